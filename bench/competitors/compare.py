@@ -1,19 +1,19 @@
 #!/usr/bin/env python3
-"""Lets Tidelog and its rivals take turns on one disk, prints a table, and writes a result file.
+"""Benchmarks Tidelog and its competitors in interleaved rounds on one disk, prints a table, and writes a result file.
 
   bench/competitors/compare.py --dir /mnt/disk --save rivals.json
   tidelog bench report rivals.json --out rivals.html
   bench/competitors/compare.py goals --dir /mnt/disk --fast-device --save goals.json
 
-The script builds Tidelog and the drivers with cargo. README.md, beside it, says how each system is run."""
+The script builds Tidelog and the drivers with cargo. README.md in this directory describes how each system is run."""
 
 import argparse, contextlib, json, os, shlex, shutil, signal, subprocess, sys
 from pathlib import Path
 
 sys.dont_write_bytecode = True
 import device, goals
-from entries import check, entry, save_reports, say, table, take_turns
-from systems import OPERATIONS, RIVALS, Cell, Failure, systems
+from entries import check, entry, save_reports, info, table, run_interleaved
+from systems import OPERATIONS, COMPETITORS, Cell, Failure, systems
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = {'etcd': 'etcd-server', 'fio': 'fio'}
@@ -21,7 +21,7 @@ FREE_BYTES_MIN = 4 << 30
 
 
 def build(name, *flags):
-    """Builds a program with cargo, and returns its path."""
+    """Builds a binary with cargo, and returns its path."""
     if not shutil.which('cargo'):
         raise Failure('cargo not found. Install Rust')
     built = subprocess.run(['cargo', 'build', '--release', '--locked', '--message-format=json-render-diagnostics', *flags],
@@ -37,7 +37,7 @@ def build_drivers():
 
 
 def plan(options):
-    """Returns the entries of each cell. Tidelog's comes first."""
+    """Maps each cell (a workload configuration) to its entries, one per system. Tidelog's entry comes first."""
     nodes, payloads = options.nodes if options.workload == 'append' else [3], [100] if options.workload == 'core' else options.payload
     loads = [(n, w, False) for n in nodes for w in options.writers or ()] + [(3, w, True) for w in options.pipelined or ()]
     sizes = [(payload, count) for payload in payloads for count in options.partitions]
@@ -58,8 +58,8 @@ def main(options):
     with contextlib.ExitStack() as stack:
         folders = {goals.DISK: options.dir} if options.dir else {}
         if options.fast_device:
-            folders[goals.FAST] = stack.enter_context(device.stand_in(options.fast_device))
-            # A signal must not stop the removal.
+            folders[goals.FAST] = stack.enter_context(device.ram_disk(options.fast_device))
+            # A signal must not interrupt the cleanup.
             stack.callback(on_signals, signal.SIG_IGN)
         if options.workload == 'goals':
             goals.measure(options, folders)
@@ -71,12 +71,12 @@ def main(options):
 def compare(options):
     reports = []
     for cell, entries in plan(options).items():
-        take_turns(options, entries)
+        run_interleaved(options, entries)
         check(entries)
         print(table(f'{goals.FAST}: ' * bool(options.fast_device) + str(cell), entries, entries[0]), flush=True)
         reports += [each.report(entries[0]) for each in entries]
     save_reports(options.save, reports)
-    say(f'wrote {options.save}; `tidelog bench report {options.save}` draws it')
+    info(f'wrote {options.save}; `tidelog bench report {options.save}` draws it')
 
 
 def arguments():
@@ -95,7 +95,7 @@ def arguments():
     writable = lambda folder: folder.is_dir() and os.access(folder, os.W_OK)
     program = path(lambda file: file.is_file() and os.access(file, os.X_OK), 'a program')
     result = path(lambda file: writable(file.parent) and (file.is_file() or not file.exists()), 'a file that can be written')
-    is_free = lambda name: name and name not in ('tidelog', 'rival', *RIVALS)
+    is_free = lambda name: name and name not in ('tidelog', 'rival', *COMPETITORS)
     fewer = lambda text: (text.partition('=')[0], within(int, 1, 1000)(text.partition('=')[2]))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 
@@ -118,7 +118,7 @@ def arguments():
     add('--pipelined', listed(within(int, 1, 65536)), None, 'appends in flight over four connections to each of three nodes')
     add('--payload', listed(within(int, 16, 1 << 20)), '1024', 'in bytes, for appends and reads')
     add('--partitions', listed(within(int, 1, 65536)), '1', 'for appends; the rivals run only with one')
-    add('--systems', listed(checked(str, (*RIVALS, 'none').__contains__, 'none or one of ' + ', '.join(RIVALS))), ','.join(RIVALS), 'beside Tidelog')
+    add('--systems', listed(checked(str, (*COMPETITORS, 'none').__contains__, 'none or one of ' + ', '.join(COMPETITORS))), ','.join(COMPETITORS), 'beside Tidelog')
     add('--rounds', within(int, 1, 1000), None, 'turns of each system (default: 5; 10 for goals)')
     add('--fewer', listed(fewer), [], 'systems with fewer rounds, such as etcd=2,fio=3')
     add('--trials', within(int, 1, 100), '5', 'short turns of each variant of a rival, to choose the fastest')
@@ -141,7 +141,7 @@ def arguments():
         parser.error('goals compares round by round, so it takes no --fewer')
     if options.workload != 'append' and (options.pipelined or options.partitions != [1]):
         parser.error('--pipelined and --partitions are only for appends')
-    if unknown := dict(options.fewer).keys() - {*RIVALS, *(name for name, *_ in options.also)}:
+    if unknown := dict(options.fewer).keys() - {*COMPETITORS, *(name for name, *_ in options.also)}:
         parser.error(f'--fewer names {", ".join(sorted(unknown))}, which is neither a rival nor a build of --also')
     if not options.pipelined:
         options.writers = options.writers or [1, 16, 256]
@@ -154,7 +154,7 @@ def on_signals(handler):
 
 
 def interrupted(*_):
-    # A second signal must not stop the removal of processes and files.
+    # A second signal must not interrupt the cleanup of processes and files.
     on_signals(signal.SIG_IGN)
     sys.exit('error: interrupted')
 

@@ -1,10 +1,10 @@
-"""The device under a comparison: its counters, and the stand-in for a fast one."""
+"""The block device under test: its I/O counters, and a RAM disk that emulates a fast device."""
 
 import contextlib, ctypes, fcntl, itertools, os, subprocess, tempfile, threading, time
 from pathlib import Path
 
 SAMPLE_SECONDS = 0.04
-# An idle WAL goes on sorting after 0.1 s.
+# An idle WAL resumes its segment rewrites after 0.1 s.
 QUIET_SECONDS, QUIET_BYTES_MAX, QUIET_TRIES = 0.15, 256 << 10, 20
 CLONE_NEWNS, LOOP_CTL_ADD, LOOP_CTL_REMOVE = 0x20000, 0x4C80, 0x4C81
 
@@ -18,19 +18,19 @@ def counters(folder):
 
 
 def wait_until_quiet(folder):
-    """The work of the last turn must not fall into the next one."""
+    """Waits until the device is idle, so that the I/O of one round does not affect the next."""
     os.sync()
-    moved = lambda: sum((counters(folder) or ())[:2])
+    io_bytes = lambda: sum((counters(folder) or ())[:2])
     for _ in range(QUIET_TRIES):
-        before = moved()
+        before = io_bytes()
         time.sleep(QUIET_SECONDS)
-        if moved() - before <= QUIET_BYTES_MAX:
+        if io_bytes() - before <= QUIET_BYTES_MAX:
             return
 
 
 @contextlib.contextmanager
 def sampled(folder, samples):
-    """Adds the time and the counters to `samples`, again and again. So all systems have the same meter."""
+    """Periodically appends the time and the device counters to `samples`, so that all systems are measured the same way."""
     def sample():
         while not ended.wait(SAMPLE_SECONDS) and (now := counters(folder)):
             samples.append((time.time(), *now))
@@ -43,8 +43,8 @@ def sampled(folder, samples):
         ended.set()
 
 
-def use(samples, measured, payload):
-    """Returns the device's figures in the measured time of a round, if there are samples of it."""
+def usage(samples, measured, payload):
+    """Returns the device statistics for the measured interval of a round, or nothing if it has too few samples."""
     begin = measured.get('started_ms', 0) / 1000
     inside = [sample for sample in samples if begin <= sample[0] <= begin + measured['seconds']]
     if len(inside) < 2 or not measured['records']:
@@ -63,7 +63,7 @@ def run(*command):
 
 @contextlib.contextmanager
 def new_loop_device():
-    """A loop device keeps its settings, so an existing one must not get those of the stand-in."""
+    """Creates a new loop device, because the settings of the RAM disk would persist on an existing one."""
     with open('/dev/loop-control', 'rb') as control:
         for number in itertools.count(1000):
             with contextlib.suppress(FileExistsError):
@@ -83,10 +83,10 @@ def new_loop_device():
 
 
 @contextlib.contextmanager
-def stand_in(gib):
-    """Yields a folder on the stand-in for an NVMe disk with power-loss protection: ext4 on a loop device in memory.
+def ram_disk(gib):
+    """Yields a directory on a RAM disk (ext4 on a loop device in memory), which emulates an NVMe disk with power-loss protection.
 
-    Only this process and its children see the mounts, so the memory comes back even after SIGKILL."""
+    Only this process and its children see the mounts, so the memory is freed even after SIGKILL."""
     if int(Path('/proc/meminfo').read_text().split('MemAvailable:')[1].split()[0]) >> 20 < gib + 2:
         raise OSError(f'the stand-in needs {gib + 2} GiB of free memory. Give --fast-device a smaller size')
     if ctypes.CDLL(None).unshare(CLONE_NEWNS):
@@ -106,6 +106,6 @@ def stand_in(gib):
             run('mkfs.ext4', '-q', '-m0', '-E', 'nodiscard,lazy_itable_init=0,lazy_journal_init=0', f'/dev/{name}')
             run('mount', f'/dev/{name}', top / 'files')
         finally:
-            # A mounted device is detached when its mount ends.
+            # A mounted device is detached when it is unmounted.
             subprocess.run(['losetup', '--detach', f'/dev/{name}'], capture_output=True)
         yield top / 'files'

@@ -1,37 +1,37 @@
-"""The entries of a comparison, their warm-up, and the rounds in which they take turns."""
+"""The entries of a comparison (one system under one workload), their warm-up, and their interleaved rounds."""
 
 import contextlib, json, os, random, sys, time
 from statistics import median
 
 import device
-from systems import BATCH_BYTES_MIN, SEGMENT_BYTES, Failure, Turn, bench_command, embedded, tidelog
+from systems import BATCH_BYTES_MIN, SEGMENT_BYTES, Failure, SystemRun, bench_command, embedded, tidelog
 
 TRIAL_SECONDS, OTHER_CORES_MAX = 0.4, 0.45
-BEGUN = time.monotonic()
+STARTED_AT = time.monotonic()
 
 
-def say(text):
-    print(f'{time.monotonic() - BEGUN:4.0f} s  {text}', file=sys.stderr)
+def info(text):
+    print(f'{time.monotonic() - STARTED_AT:4.0f} s  {text}', file=sys.stderr)
 
 
 class Entry:
-    """A system in a cell, and its rounds. Each round starts the system anew."""
+    """One system under one workload, and the results of its rounds. Each round restarts the system."""
 
     def __init__(self, options, cell, name, variants):
         self.options, self.cell, self.name, self.variants = options, cell, name, variants
         self.warmup, self.seconds, self.count = options.warmup, options.seconds, min(options.rounds, dict(options.fewer).get(name, options.rounds))
-        self.played, self.reports, self.notes = 0, [], []
+        self.rounds_done, self.reports, self.notes = 0, [], []
 
-    def turn(self, variant, warmup, seconds):
-        with Turn(self.options, self.cell, warmup, seconds) as turn:
-            return variant[0](turn, *variant[1:])
+    def run_once(self, variant, warmup, seconds):
+        with SystemRun(self.options, self.cell, warmup, seconds) as system_run:
+            return variant[0](system_run, *variant[1:])
 
     def trial(self, variant):
         os.sync()
-        return self.turn(variant, self.options.warmup, min(TRIAL_SECONDS, self.seconds))
+        return self.run_once(variant, self.options.warmup, min(TRIAL_SECONDS, self.seconds))
 
     def prepare(self):
-        """Short trials choose the fastest variant. One noisy trial must not give a rival its slower one for all rounds."""
+        """Chooses the fastest variant by the median of short trials, so that one noisy trial cannot handicap a competitor."""
         if len(self.variants) > 1:
             trials = [[self.trial(variant)['rounds'][0]['records_per_s'] for variant in self.variants] for _ in range(self.options.trials)]
             rates = [median(each) for each in zip(*trials)]
@@ -39,7 +39,7 @@ class Entry:
             self.notes.append(f'{self.variants[0][-1]}: the fastest in short trials')
 
     def lengthen(self):
-        """A pass reads each segment of small batches, so their round must be as long as a segment lasts."""
+        """Extends a round of small batches until it fills a segment, so that it includes the cost of the segment rewrite."""
         if self.cell.is_sparse() and self.options.longest > self.seconds:
             report = self.trial(self.variants[0])
             measured = report['rounds'][0]
@@ -48,10 +48,10 @@ class Entry:
             self.seconds = max(self.seconds, round(min(needed, self.options.longest), 1))
 
     def open(self, stack):
-        """Starts what lasts for all rounds."""
+        """Starts the processes that stay up across all rounds."""
 
-    def play(self):
-        self.reports.append(self.turn(self.variants[0], self.warmup, self.seconds))
+    def run_round(self):
+        self.reports.append(self.run_once(self.variants[0], self.warmup, self.seconds))
 
     def rounds(self):
         return [each for report in self.reports for each in report['rounds']]
@@ -60,25 +60,25 @@ class Entry:
         return median(each['records_per_s'] for each in self.rounds())
 
     def faults(self):
-        """Returns the reasons why the figures do not describe the load."""
+        """Returns the reasons why the measurements are invalid, if any."""
         errors, idle = sum(each.get('errors', 0) for each in self.rounds()), sum(not each['records'] for each in self.rounds())
         return [f'{errors} record(s) were not acknowledged'] * bool(errors) + [f'nothing was acknowledged in {idle} round(s)'] * bool(idle)
 
     def caveats(self):
         busy = sum(each.get('other_cores', 0) > OTHER_CORES_MAX for each in self.rounds())
-        own = [note for note in self.reports[0].get('notes', ()) if 'cores busy' not in note]
-        return self.notes + self.faults() + own + [f'other work kept over {OTHER_CORES_MAX} cores busy in {busy} round(s)'] * bool(busy)
+        entry_specific = [note for note in self.reports[0].get('notes', ()) if 'cores busy' not in note]
+        return self.notes + self.faults() + entry_specific + [f'other work kept over {OTHER_CORES_MAX} cores busy in {busy} round(s)'] * bool(busy)
 
-    def report(self, ours):
-        """Returns the rounds as one report. `ours`, Tidelog's entry in the cell, describes the load and the host."""
+    def report(self, tidelog_entry):
+        """Returns the rounds as one report. The workload and the host are copied from `tidelog_entry`, which is in the same cell."""
         notes = self.caveats()
         if self.cell.operation == 'watch':
             notes.append('a change is sent every 5 ms, so compare only the latencies')
-        if self.name == 'floor' and self.rate() < ours.rate():
+        if self.name == 'floor' and self.rate() < tidelog_entry.rate():
             notes.append('slower than Tidelog, so no bound in this run')
-        common = {key: value for key, value in ours.reports[0].items() if key in ('workload', 'shape', 'host')}
-        own = {key: value for key, value in self.reports[0].items() if key in ('build', 'settings', 'profile')}
-        return dict(common, **own, name=self.name, rounds=self.rounds(), notes=notes)
+        common = {key: value for key, value in tidelog_entry.reports[0].items() if key in ('workload', 'shape', 'host')}
+        entry_specific = {key: value for key, value in self.reports[0].items() if key in ('build', 'settings', 'profile')}
+        return dict(common, **entry_specific, name=self.name, rounds=self.rounds(), notes=notes)
 
 
 class BenchEntry(Entry):
@@ -87,15 +87,15 @@ class BenchEntry(Entry):
     def prepare(self):
         self.lengthen()
         if self.cell.is_sparse():
-            # The WAL catches up with its passes in each pause. That work lasts for about half a segment.
+            # The WAL catches up on segment rewrites during each pause, which saves it that work for about half a segment.
             self.warmup = max(self.warmup, self.seconds / 2)
 
     def open(self, stack):
-        self.run = stack.enter_context(Turn(self.options, self.cell, self.warmup, self.seconds))
+        self.run = stack.enter_context(SystemRun(self.options, self.cell, self.warmup, self.seconds))
         self.process = self.run.start(*bench_command(self.run, self.count, *self.variants[0][1:]), '--settle', self.options.settle, '--take-turns')
         self.run.ready(self.process, self.options.settle)
 
-    def play(self):
+    def run_round(self):
         with contextlib.suppress(BrokenPipeError):
             os.write(self.process.stdin.fileno(), b'\n')
         if (line := self.run.ready(self.process, self.warmup + self.seconds)) != 'ready':
@@ -107,26 +107,26 @@ class LocalEntry(Entry):
 
     def prepare(self):
         self.lengthen()
-        with Turn(self.options, self.cell, self.options.settle, 1) as turn:
-            (turn.dir / 'data').mkdir()
+        with SystemRun(self.options, self.cell, self.options.settle, 1) as system_run:
+            (system_run.dir / 'data').mkdir()
             _, program, *words = self.variants[0]
-            process, begun, names = turn.start(*turn.driver(*words, program=program, dir='data')), time.monotonic(), {}
-            while not self.is_reusing(turn, names):
+            process, started_at, names = system_run.start(*system_run.driver(*words, program=program, dir='data')), time.monotonic(), {}
+            while not self.is_reusing(system_run, names):
                 if process.poll():
-                    turn.fail(process, f'has ended with code {process.returncode}')
-                if time.monotonic() - begun > self.options.settle:
+                    system_run.fail(process, f'has ended with code {process.returncode}')
+                if time.monotonic() - started_at > self.options.settle:
                     self.notes.append('the rounds began before the WAL reused a segment: raise --settle')
                     return
                 time.sleep(0.05)
-            self.warmup = max(self.warmup, round(1.25 * (time.monotonic() - begun), 1))
+            self.warmup = max(self.warmup, round(1.25 * (time.monotonic() - started_at), 1))
 
     @staticmethod
-    def is_reusing(turn, names):
-        """Whether a segment had another name before. The files stay open, so that no new one gets an old inode."""
-        for path in turn.dir.rglob('[0-9a-f]' * 16 + '.wal'):
+    def is_reusing(system_run, names):
+        """Whether a segment was recycled under a new name. The files stay open, so that no new file can reuse an inode."""
+        for path in system_run.dir.rglob('[0-9a-f]' * 16 + '.wal'):
             with contextlib.suppress(FileNotFoundError):
                 if path not in names.values():
-                    inode = os.fstat(turn.enter_context(open(path, 'rb')).fileno()).st_ino
+                    inode = os.fstat(system_run.enter_context(open(path, 'rb')).fileno()).st_ino
                     if names.setdefault(inode, path) != path:
                         return True
         return False
@@ -138,11 +138,11 @@ def entry(options, cell, name, variants):
     return (BenchEntry if function is tidelog else LocalEntry if is_local else Entry)(options, cell, name, variants)
 
 
-def take_turns(options, entries):
-    """Runs all rounds of the entries. The first one is Tidelog's, and the rivals get its warm-up and its measured time."""
+def run_interleaved(options, entries):
+    """Runs all rounds of the entries. The first entry is Tidelog's, and the competitors use its warm-up time and round length."""
     samples = []
     with contextlib.ExitStack() as stack:
-        say(f'trials and warm-up: {entries[0].cell}')
+        info(f'trials and warm-up: {entries[0].cell}')
         for each in entries:
             each.prepare()
             if type(each) is Entry:
@@ -151,16 +151,16 @@ def take_turns(options, entries):
             each.open(stack)
         stack.enter_context(device.sampled(options.dir, samples))
         for number in range(1, options.rounds + 1):
-            say(f'round {number} of {options.rounds}')
+            info(f'round {number} of {options.rounds}')
             for each in random.sample(entries, len(entries)):
                 # A system with fewer rounds spreads them over the run.
-                if each.played * options.rounds < number * each.count:
+                if each.rounds_done * options.rounds < number * each.count:
                     device.wait_until_quiet(options.dir)
-                    each.play()
-                    each.played += 1
+                    each.run_round()
+                    each.rounds_done += 1
     for each in entries:
         for measured in each.rounds():
-            measured |= device.use(samples, measured, each.cell.payload)
+            measured |= device.usage(samples, measured, each.cell.payload)
 
 
 def check(entries):

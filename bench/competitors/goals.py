@@ -1,10 +1,10 @@
-"""The goals for speed, which docs/benchmarks.md defines, and their table."""
+"""The performance goals that docs/benchmarks.md defines, and the table of their results."""
 
 import copy, dataclasses, json, math
 from statistics import median
 
-from entries import entry, markdown, save, save_reports, say, table, take_turns
-from systems import Cell, Failure, builds, embedded, rivals, tidelog
+from entries import entry, markdown, save, save_reports, info, table, run_interleaved
+from systems import Cell, Failure, builds, embedded, competitors, tidelog
 
 DISK, FAST = 'disk', 'stand-in'
 IN_FLIGHT = 4096
@@ -22,15 +22,15 @@ def spread(values):
     return dict(median=median(values), min=min(values), max=max(values)) if values else None
 
 
-def result(figure, own, base=None):
-    """Returns a figure of an entry. With `base`, it also has the ratios to that entry, round by round."""
+def result(figure, subject, base=None):
+    """Returns one metric of an entry. With `base`, the result includes the per-round ratios to that entry."""
     values = lambda each: list(map(figure[1], each.rounds()))
-    ratios = [a / b for a, b in zip(values(own), values(base)) if b] if base else []
-    return dict(value=spread(values(own)), ratio=spread(ratios), base=base and spread(values(base)), faults=own.faults())
+    ratios = [a / b for a, b in zip(values(subject), values(base)) if b] if base else []
+    return dict(value=spread(values(subject)), ratio=spread(ratios), base=base and spread(values(base)), faults=subject.faults())
 
 
-def score(found):
-    return (found['ratio'] or found['value'] or {}).get('median', math.nan)
+def score(measurement):
+    return (measurement['ratio'] or measurement['value'] or {}).get('median', math.nan)
 
 
 def at_least(bound):
@@ -42,73 +42,73 @@ def at_most(bound):
 
 
 class Goals:
-    """The goals on one device. Each yields its rows: the load, the figure, the target, and the result of each column."""
+    """The goals on one device. Each goal yields rows of the workload, the metric, the target, and the result of each column."""
 
     def __init__(self, options, name, folder):
         self.options, self.name, self.builds = copy.copy(options), name, builds(options)
         self.options.dir = folder
         self.tables, self.reports, self.plotted = [], [], []
 
-    def either(self, disk, fast):
+    def by_device(self, disk, fast):
         return disk if self.name == DISK else fast
 
     def bench(self, cell, *flags, suffix=''):
         return {name: entry(self.options, cell, name + suffix, [(tidelog, program, *flags)]) for name, program, _ in self.builds}
 
     def run(self, *entries):
-        take_turns(self.options, entries)
+        run_interleaved(self.options, entries)
         self.tables.append(table(f'{self.name}: {entries[0].cell}', entries, entries[0]))
         self.reports += [dict(each.report(each), on=self.name, cell=str(each.cell)) for each in entries]
         print(self.tables[-1], flush=True)
 
-    def against(self, cell, rival, *sides, plot=False):
-        """Each side maps the builds to entries. Returns the results of each side, divided by the rival or else by the floor."""
-        variants = rivals(self.options, cell)
-        others = {column: entry(self.options, cell, name, variants[name]) for column, name in dict(rival=rival, floor='floor').items() if name}
+    def compare_with(self, cell, competitor, *sides, plot=False):
+        """Each side maps builds to entries. Returns the results of each side relative to the competitor, or else to the baseline."""
+        variants = competitors(self.options, cell)
+        others = {column: entry(self.options, cell, name, variants[name]) for column, name in dict(rival=competitor, floor='floor').items() if name}
         self.run(*(each for side in sides for each in side.values()), *others.values())
         if plot:
             self.plotted += [each.report(sides[0]['tidelog']) for each in (sides[0]['tidelog'], *others.values())]
         base = others.get('rival', others['floor'])
         return [{name: result(RATE, each, None if each is base else base) for name, each in (side | others).items()} for side in sides]
 
-    def closed(self, nodes, writers, rival):
+    def closed_loop(self, nodes, writers, competitor):
         cell = Cell('append', nodes, writers, 1024)
-        return self.against(cell, rival, self.bench(cell), plot=True)[0]
+        return self.compare_with(cell, competitor, self.bench(cell), plot=True)[0]
 
     def p1(self):
         cell = Cell('append', 1, 1, 1024)
-        ours = {name: entry(self.options, cell, name, [(embedded, drivers, 'local-log', 'threads=1')]) for name, _, drivers in self.builds if drivers}
-        yield '`LocalLog`, one blocking writer ÷ raft-engine', RATE, at_least(self.either(0.9, 1.05)), *self.against(cell, 'raft-engine', ours)
+        tidelog_entries = {name: entry(self.options, cell, name, [(embedded, drivers, 'local-log', 'threads=1')]) for name, _, drivers in self.builds if drivers}
+        yield '`LocalLog`, one blocking writer ÷ raft-engine', RATE, at_least(self.by_device(0.9, 1.05)), *self.compare_with(cell, 'raft-engine', tidelog_entries)
 
     def p2(self):
-        yield 'one node, W=256 ÷ raft-engine with batches', RATE, at_least(self.either(1.1, 1.25)), self.closed(1, 256, 'raft-engine-batched')
+        yield 'one node, W=256 ÷ raft-engine with batches', RATE, at_least(self.by_device(1.1, 1.25)), self.closed_loop(1, 256, 'raft-engine-batched')
 
     def p3(self):
         cell = Cell('append', 1, 256, 128)
-        yield 'one node, W=256, 128 B ÷ floor', RATE, at_least(self.either(0.7, None)), *self.against(cell, None, self.bench(cell))
+        yield 'one node, W=256, 128 B ÷ floor', RATE, at_least(self.by_device(0.7, None)), *self.compare_with(cell, None, self.bench(cell))
 
     def p4(self):
         cell = Cell('append', 3, 1, 1024)
-        sides = self.against(cell, 'raft-rs', self.bench(cell), self.bench(cell, '--threads', suffix='-threads'), plot=True)
+        sides = self.compare_with(cell, 'raft-rs', self.bench(cell), self.bench(cell, '--threads', suffix='-threads'), plot=True)
         for writer, results in zip(('a future', 'blocking'), sides):
-            yield f'three nodes, W=1, {writer} ÷ raft-rs', RATE, at_least(self.either(1.0, 1.1)), results
+            yield f'three nodes, W=1, {writer} ÷ raft-rs', RATE, at_least(self.by_device(1.0, 1.1)), results
 
     def p5(self):
         target = '≥ 1.15, or 0.9 of the floor', lambda results: score(results['tidelog']) >= min(1.15, 0.9 * score(results['floor']))
         for writers in 16, 256:
-            yield f'three nodes, W={writers} ÷ raft-rs', RATE, target, self.closed(3, writers, 'raft-rs')
+            yield f'three nodes, W={writers} ÷ raft-rs', RATE, target, self.closed_loop(3, writers, 'raft-rs')
 
     def p6(self):
         for payload, bound in (128, 0.7), (1024, 0.9):
             cell = Cell('append', 3, IN_FLIGHT, payload, pipelined=True)
-            yield f'three nodes, pipelined, {payload:,} B ÷ floor', RATE, at_least(self.either(bound, None)), *self.against(cell, None, self.bench(cell))
+            yield f'three nodes, pipelined, {payload:,} B ÷ floor', RATE, at_least(self.by_device(bound, None)), *self.compare_with(cell, None, self.bench(cell))
 
     def p7(self):
-        # Each build runs alone, because the files of all would not fit into the stand-in.
+        # Each build runs alone, because the files of all builds would not fit on the RAM disk.
         one = Cell('append', 3, IN_FLIGHT, 1024, pipelined=True)
         for count, bound in (64, 0.85), (4000, 0.5):
-            # By default a follower keeps 64 MiB of each partition, which would fill the stand-in.
-            flags = self.either((), ('--set', f'retention.follower_bytes={(64 << 10) // count}KiB'))
+            # By default a follower retains 64 MiB of each partition, which would fill the RAM disk.
+            flags = self.by_device((), ('--set', f'retention.follower_bytes={(64 << 10) // count}KiB'))
             many, single = self.bench(dataclasses.replace(one, partitions=count), *flags), self.bench(one, suffix=', one partition')
             for name in many:
                 self.run(many[name], single[name])
@@ -119,8 +119,8 @@ class Goals:
             return
         full, results = self.bench(Cell('append', 1, IN_FLIGHT, 1024, pipelined=True)), {}
         self.run(*full.values())
-        for name, own in full.items():
-            cell = dataclasses.replace(own.cell, rate=math.ceil(own.rate() / 2))
+        for name, subject in full.items():
+            cell = dataclasses.replace(subject.cell, rate=math.ceil(subject.rate() / 2))
             pair = self.bench(cell)[name], self.bench(cell, '--baseline', 'raw', suffix=', bare device')[name]
             for each in pair:
                 each.seconds *= P8_LONGER
@@ -131,22 +131,22 @@ class Goals:
     def p9(self):
         if self.name != FAST:
             return
-        # An older build may lack the profile, so it shows the defaults.
+        # An older build may not have the profile, so it runs with the defaults.
         cell = Cell('append', 1, 1, 128, rate=10_000)
-        ours = self.bench(cell) | {'tidelog': self.bench(cell, '--profile', 'endurance')['tidelog']}
-        self.run(*ours.values())
-        yield '128 B at 10,000/s, with `endurance`: written ÷ payload', WRITTEN, at_most(8), {name: result(WRITTEN, ours[name]) for name in ours}
+        tidelog_entries = self.bench(cell) | {'tidelog': self.bench(cell, '--profile', 'endurance')['tidelog']}
+        self.run(*tidelog_entries.values())
+        yield '128 B at 10,000/s, with `endurance`: written ÷ payload', WRITTEN, at_most(8), {name: result(WRITTEN, tidelog_entries[name]) for name in tidelog_entries}
 
     def p10(self):
-        ours = self.bench(Cell('failover', 3, 1, 1024, rate=5000))
-        self.run(*ours.values())
-        kept = 'kept', lambda results: all(score(results['tidelog']) <= found['value']['max'] for found in results.values())
-        yield 'fail-over after a kill', GAP, kept if len(ours) > 1 else None, {name: result(GAP, ours[name]) for name in ours}
+        tidelog_entries = self.bench(Cell('failover', 3, 1, 1024, rate=5000))
+        self.run(*tidelog_entries.values())
+        no_regression = 'kept', lambda results: all(score(results['tidelog']) <= measurement['value']['max'] for measurement in results.values())
+        yield 'fail-over after a kill', GAP, no_regression if len(tidelog_entries) > 1 else None, {name: result(GAP, tidelog_entries[name]) for name in tidelog_entries}
 
     def plots(self):
-        """The loads of the plots that no goal has."""
-        for writers, rival in self.either([(1, 'raft-engine'), (16, 'raft-engine-batched')], []):
-            yield f'one node, W={writers} ÷ {rival}', RATE, None, self.closed(1, writers, rival)
+        """The workloads that the plots need and no goal covers."""
+        for writers, competitor in self.by_device([(1, 'raft-engine'), (16, 'raft-engine-batched')], []):
+            yield f'one node, W={writers} ÷ {competitor}', RATE, None, self.closed_loop(1, writers, competitor)
 
     def rows(self, goal):
         for load, figure, target, results in getattr(self, goal.lower())():
@@ -157,19 +157,19 @@ class Goals:
 NAMES = [*(f'P{number}' for number in range(1, 11)), 'plots']
 
 
-def shown(found):
-    if not found or not found['value']:
+def format_result(measurement):
+    if not measurement or not measurement['value']:
         return ''
     number = lambda value: f'{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}'
     ranged = lambda of: f'{number(of["median"])} ({number(of["min"])} to {number(of["max"])})'
-    text = f'{ranged(found["ratio"])}; {number(found["value"]["median"])}' if found['ratio'] else ranged(found['value'])
-    return '; '.join([text, *found['faults']])
+    text = f'{ranged(measurement["ratio"])}; {number(measurement["value"]["median"])}' if measurement['ratio'] else ranged(measurement['value'])
+    return '; '.join([text, *measurement['faults']])
 
 
 def goal_table(options, rows):
     columns = {name: name.capitalize() for name, *_ in options.also} | dict(tidelog='Tidelog', rival='Rival', floor='Floor')
     line = lambda row: [row['goal'], row['load'], row['device'], row['target'] or '', {True: 'yes', False: '**no**', None: ''}[row['met']],
-                        *(shown(row['results'].get(name)) for name in columns), row['unit']]
+                        *(format_result(row['results'].get(name)) for name in columns), row['unit']]
     legend = f'Medians of {options.rounds} round(s), with the lowest and the highest. A ratio is followed by the figure itself.\n\n'
     return legend + markdown(['Goal', 'Load', 'Device', 'Target', 'Met', *columns.values(), 'Unit'], map(line, rows))
 
@@ -188,13 +188,13 @@ def measure(options, folders):
     rows, failures, devices = [], [], [Goals(options, *each) for each in folders.items()]
     for goal in options.goals:
         for each in devices:
-            say(f'{goal} on the {each.name}')
+            info(f'{goal} on the {each.name}')
             try:
                 for row in each.rows(goal):
                     rows.append(row)
             except (Failure, OSError) as error:
                 failures.append(f'{goal} on the {each.name}')
-                say(f'error: {error}')
+                info(f'error: {error}')
             write(options, rows, devices, failures)
     print(goal_table(options, rows))
     if failures:

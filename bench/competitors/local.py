@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Lets Tidelog's LocalLog and raft-engine take turns on one disk, and prints tables: appends, and the opening of a large log.
+"""Benchmarks Tidelog's LocalLog and raft-engine in interleaved rounds on one disk: appends, and the recovery of a large log.
 
   bench/competitors/local.py --dir /mnt/disk
 
-README.md, beside this script, says how each system is run."""
+README.md in this directory describes how each system is run."""
 
 import argparse, os, shutil, sys
 from pathlib import Path
@@ -11,8 +11,8 @@ from statistics import median
 
 sys.dont_write_bytecode = True
 from compare import FREE_BYTES_MIN, build_drivers, run
-from entries import entry, table, take_turns
-from systems import Cell, Failure, Turn, embedded
+from entries import entry, table, run_interleaved
+from systems import Cell, Failure, SystemRun, embedded
 
 # A large log must be written within this time.
 FILL_SECONDS_MAX = 3600
@@ -26,25 +26,25 @@ def appends(options, groups, writers):
     cell = Cell('append', 1, writers, options.payload, groups)
     variant = lambda driver, threads: (embedded, options.drivers, driver, f'threads={threads}', f'groups={groups}')
     entries = {name: entry(options, cell, name, [variant(*system)]) for name, system in systems.items()}
-    take_turns(options, list(entries.values()))
+    run_interleaved(options, list(entries.values()))
     print(table(f'{groups} group(s), W={writers}', list(entries.values()), entries['raft-engine']), flush=True)
 
 
-def opening(options, groups):
+def recovery(options, groups):
     print(f'\n| Opening {options.open_mib} MiB in {groups} group(s) | Seconds | Lowest to highest |\n' + '|---' * 3 + '|')
     for name in 'local-log', 'raft-engine':
-        with Turn(options, Cell('append', 1, 1, options.payload, groups), 0, FILL_SECONDS_MAX) as turn:
-            drive = lambda verb: turn.result(*turn.driver(f'{name}-{verb}', dir='data', threads=1, groups=groups, mib=options.open_mib))
+        with SystemRun(options, Cell('append', 1, 1, options.payload, groups), 0, FILL_SECONDS_MAX) as system_run:
+            drive = lambda verb: system_run.result(*system_run.driver(f'{name}-{verb}', dir='data', threads=1, groups=groups, mib=options.open_mib))
             drive('fill')
             times = []
             for _ in range(options.rounds):
-                forget_pages(turn.dir / 'data')
+                drop_page_cache(system_run.dir / 'data')
                 times.append(drive('open')['seconds'])
         print(f'| {name} | {median(times):.3f} | {min(times):.3f} to {max(times):.3f} |', flush=True)
 
 
-def forget_pages(folder):
-    """Takes the files out of the page cache, as a restart of the machine does."""
+def drop_page_cache(folder):
+    """Evicts the files from the page cache, as a reboot would."""
     os.sync()
     for path in filter(Path.is_file, folder.iterdir()):
         with open(path, 'rb') as file:
@@ -86,7 +86,7 @@ def compare(options):
         for writers in options.writers:
             appends(options, groups, writers)
         if options.open_mib > 0:
-            opening(options, groups)
+            recovery(options, groups)
 
 
 if __name__ == '__main__':

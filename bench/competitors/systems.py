@@ -3,7 +3,7 @@
 import contextlib, dataclasses, json, math, os, select, signal, socket, subprocess, tempfile
 from pathlib import Path
 
-# Tidelog's default segment, and its smallest batch.
+# Tidelog's default segment size, and the size of its smallest WAL batch.
 SEGMENT_BYTES, BATCH_BYTES_MIN = 64 << 20, 8192
 START_SECONDS_MAX = 120
 
@@ -14,7 +14,7 @@ class Failure(Exception):
 
 @dataclasses.dataclass(frozen=True)
 class Cell:
-    """A load. `operation` is append, failover, a level of reads, or an operation of the consistent core. A `rate` opens the loop."""
+    """A workload. `operation` is append, failover, a read consistency level, or a consistent core operation. `rate` makes it open-loop."""
 
     operation: str
     nodes: int
@@ -34,8 +34,8 @@ class Cell:
         return f'{self.operation}, {self.nodes} node{"s" * (self.nodes > 1)}, {self.payload} bytes, {load}'
 
 
-class Turn(contextlib.ExitStack):
-    """One run of one system, in a new directory. Its end kills its processes and removes its files."""
+class SystemRun(contextlib.ExitStack):
+    """One run of one system, in a new directory. Leaving the context kills its processes and removes its files."""
 
     def __init__(self, options, cell, warmup, seconds):
         super().__init__()
@@ -44,7 +44,7 @@ class Turn(contextlib.ExitStack):
         self.log = self.enter_context(open(self.dir / 'log', 'a+', errors='replace'))
 
     def start(self, *command):
-        # Variables must not change the settings. A session of its own lets one signal reach the children too.
+        # Environment variables must not change the settings. A separate session lets one signal reach the children too.
         variables = {name: value for name, value in os.environ.items() if not name.startswith(('TIDELOG_', 'ETCD_'))}
         streams = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self.log, text=True)
         process = subprocess.Popen(list(map(str, command)), cwd=self.dir, env=variables, start_new_session=True, **streams)
@@ -56,16 +56,16 @@ class Turn(contextlib.ExitStack):
         return self.servers[-1]
 
     def ready(self, server, seconds=0):
-        """Returns the next line that a server prints. It has work for `seconds` before."""
+        """Returns the next line that a server prints. `seconds` is how long the server is expected to work first."""
         line = select.select([server.stdout], [], [], seconds + START_SECONDS_MAX)[0] and server.stdout.readline()
         return line.strip() if line else self.fail(server, 'did not become ready')
 
     def result(self, *command):
-        """Runs a load to its end, and returns the JSON that it prints."""
+        """Runs a workload to completion, and returns the JSON that it prints."""
         process = self.start(*command)
         try:
             out, _ = process.communicate(timeout=self.warmup + self.seconds + START_SECONDS_MAX)
-            # `tidelog bench` ends with 1 if it has missed its rate, and prints its report all the same.
+            # `tidelog bench` exits with 1 if it missed its target rate, but still prints its report.
             return self.fail(process, f'has ended with code {process.returncode}') if process.returncode and not out else json.loads(out)
         except subprocess.TimeoutExpired:
             self.fail(process, 'did not end')
@@ -77,9 +77,9 @@ class Turn(contextlib.ExitStack):
         values |= dict(servers=','.join(str(server.pid) for server in self.servers))
         return program or self.options.drivers, *words, *(f'{key}={value}' for key, value in values.items())
 
-    def fail(self, process, what):
+    def fail(self, process, description):
         self.log.seek(0)
-        raise Failure('\n'.join([f'`{" ".join(process.args)}` {what}', *self.log.read().splitlines()[-12:]]))
+        raise Failure('\n'.join([f'`{" ".join(process.args)}` {description}', *self.log.read().splitlines()[-12:]]))
 
 
 def kill(process):
@@ -95,75 +95,75 @@ def free_addresses(count):
         return ['%s:%d' % stack.enter_context(socket.create_server(('127.0.0.1', 0))).getsockname() for _ in range(count)]
 
 
-def bench_command(turn, rounds, program, *flags):
-    cell = turn.cell
+def bench_command(system_run, rounds, program, *flags):
+    cell = system_run.cell
     words = dict(append=['append', '--partitions', cell.partitions], failover=['failover']).get(cell.operation, ['read', '--level', cell.operation])
     words += ['--rate', cell.rate] if cell.rate else ['--pipelined' if cell.pipelined else '--closed', cell.writers]
-    words += ['--nodes', cell.nodes] * (cell.nodes > 1) + ['--payload', cell.payload, *flags, *(turn.options.flags or ())]
-    run = '--rounds', rounds, '--seconds', rounds * turn.seconds, '--warmup', turn.warmup, '--no-device', '--quiet', '--output', 'json'
-    return program, 'bench', *words, '--dir', turn.dir, *run
+    words += ['--nodes', cell.nodes] * (cell.nodes > 1) + ['--payload', cell.payload, *flags, *(system_run.options.flags or ())]
+    run = '--rounds', rounds, '--seconds', rounds * system_run.seconds, '--warmup', system_run.warmup, '--no-device', '--quiet', '--output', 'json'
+    return program, 'bench', *words, '--dir', system_run.dir, *run
 
 
-# The systems. Each function runs a turn, and returns a report with one round.
+# The systems. Each function runs its system once, and returns a report with one round.
 
 
-def tidelog(turn, program, *flags):
-    return turn.result(*bench_command(turn, 1, program, *flags))
+def tidelog(system_run, program, *flags):
+    return system_run.result(*bench_command(system_run, 1, program, *flags))
 
 
-def tidelog_core(turn, program):
-    cell, addresses = turn.cell, free_addresses(3)
+def tidelog_core(system_run, program):
+    cell, addresses = system_run.cell, free_addresses(3)
     nodes = ', '.join(f'{{ id = {id}, address = "{address}" }}' for id, address in enumerate(addresses, 1))
     for id in 1, 2, 3:
         node = f'id = {id}\ndata_dir = "{id}"\nshards = 1\ncreate = true'
-        (turn.dir / f'{id}.toml').write_text(f'[node]\n{node}\n[cluster]\nname = "rivals"\npartitions = 1\nreplication = 3\nnodes = [{nodes}]\n')
-        turn.serve(program, 'serve', '--config', f'{id}.toml')
-    for server in turn.servers:
-        turn.ready(server)
+        (system_run.dir / f'{id}.toml').write_text(f'[node]\n{node}\n[cluster]\nname = "rivals"\npartitions = 1\nreplication = 3\nnodes = [{nodes}]\n')
+        system_run.serve(program, 'serve', '--config', f'{id}.toml')
+    for server in system_run.servers:
+        system_run.ready(server)
     # A node is ready before the core has a leader.
-    turn.result(program, 'core', 'put', 'started', '1', '--cluster', ','.join(addresses), '--output', 'json')
-    said = turn.result(turn.options.core, ','.join(addresses), cell.operation, cell.writers, turn.seconds)
+    system_run.result(program, 'core', 'put', 'started', '1', '--cluster', ','.join(addresses), '--output', 'json')
+    output = system_run.result(system_run.options.core, ','.join(addresses), cell.operation, cell.writers, system_run.seconds)
     shape = dict(mode='closed', writers=cell.writers, payload_bytes=cell.payload, nodes=3, parameters={'core': cell.operation})
-    measured = dict(seconds=turn.seconds, records=round(said['per_s'] * turn.seconds), records_per_s=said['per_s'])
+    measured = dict(seconds=system_run.seconds, records=round(output['per_s'] * system_run.seconds), records_per_s=output['per_s'])
     workload = 'tail' if cell.operation == 'watch' else 'append'
-    return dict(workload=workload, shape=shape, rounds=[dict(measured, latency_us=said['latency_us'])])
+    return dict(workload=workload, shape=shape, rounds=[dict(measured, latency_us=output['latency_us'])])
 
 
-def embedded(turn, program, *words):
-    (turn.dir / 'data').mkdir()
-    return dict(rounds=[turn.result(*turn.driver(*words, program=program, dir='data'))])
+def embedded(system_run, program, *words):
+    (system_run.dir / 'data').mkdir()
+    return dict(rounds=[system_run.result(*system_run.driver(*words, program=program, dir='data'))])
 
 
-def replicated(turn, name, setting):
+def replicated(system_run, name, setting):
     """The writers of a pipelined load are inside the leader's process."""
 
     def node(id, followers=''):
-        (turn.dir / str(id)).mkdir()
-        return turn.driver(f'{name}-node', setting, id=id, dir=id, followers=followers, inside=str(turn.cell.pipelined).lower())
+        (system_run.dir / str(id)).mkdir()
+        return system_run.driver(f'{name}-node', setting, id=id, dir=id, followers=followers, inside=str(system_run.cell.pipelined).lower())
 
-    leader = node(1, ','.join(map(turn.ready, [turn.serve(*node(2)), turn.serve(*node(3))])))
-    load = leader if turn.cell.pipelined else turn.driver('client', leader=turn.ready(turn.serve(*leader)))
-    return dict(rounds=[turn.result(*load)])
+    leader = node(1, ','.join(map(system_run.ready, [system_run.serve(*node(2)), system_run.serve(*node(3))])))
+    load = leader if system_run.cell.pipelined else system_run.driver('client', leader=system_run.ready(system_run.serve(*leader)))
+    return dict(rounds=[system_run.result(*load)])
 
 
-def etcd(turn):
+def etcd(system_run):
     addresses = free_addresses(6)
     clients, peers = addresses[:3], addresses[3:]
     cluster = ','.join(f'n{id}=http://{peer}' for id, peer in enumerate(peers))
     for id, (client, peer) in enumerate(zip(clients, peers)):
         flags = [f'--{flag}-client-urls=http://{client}' for flag in ('listen', 'advertise')]
         flags += [f'--{flag}-peer-urls=http://{peer}' for flag in ('listen', 'initial-advertise')]
-        turn.serve('etcd', f'--name=n{id}', f'--initial-cluster={cluster}', '--logger=zap', '--log-level=error', *flags)
-    operation = 'put' if turn.cell.operation == 'append' else turn.cell.operation
-    return dict(rounds=[turn.result(*turn.driver('etcd', operation=operation, nodes=','.join(clients)))])
+        system_run.serve('etcd', f'--name=n{id}', f'--initial-cluster={cluster}', '--logger=zap', '--log-level=error', *flags)
+    operation = 'put' if system_run.cell.operation == 'append' else system_run.cell.operation
+    return dict(rounds=[system_run.result(*system_run.driver('etcd', operation=operation, nodes=','.join(clients)))])
 
 
-def fio(turn):
-    """One durable write after the other, each of the pages that the payloads of all writers fill."""
-    writers, block = turn.cell.writers, math.ceil(turn.cell.writers * turn.cell.payload / 4096) * 4096
+def fio(system_run):
+    """Sequential durable writes, each as large as the payloads of all writers together, rounded up to pages."""
+    writers, block = system_run.cell.writers, math.ceil(system_run.cell.writers * system_run.cell.payload / 4096) * 4096
     job = f'--name=fio --rw=write --bs={block} --size={max(SEGMENT_BYTES, block)} --overwrite=1 --direct=1 --sync=dsync'
-    run = f'--time_based --runtime={turn.seconds * 1000:.0f}ms --ramp_time={turn.warmup * 1000:.0f}ms --output-format=json'
-    write = turn.result('fio', *job.split(), *run.split())['jobs'][0]['write']
+    run = f'--time_based --runtime={system_run.seconds * 1000:.0f}ms --ramp_time={system_run.warmup * 1000:.0f}ms --output-format=json'
+    write = system_run.result('fio', *job.split(), *run.split())['jobs'][0]['write']
     nanos = {f'p{share:g}'.replace('.', ''): write['clat_ns']['percentile'][f'{share:f}'] for share in (50, 90, 99, 99.9)}
     latency = {name: value / 1000 for name, value in dict(nanos, max=write['clat_ns']['max']).items()}
     measured = dict(seconds=write['runtime'] / 1000, records=write['total_ios'] * writers, records_per_s=write['iops'] * writers)
@@ -171,18 +171,18 @@ def fio(turn):
 
 
 def builds(options):
-    """Returns the name, the program and the drivers of each build of Tidelog."""
+    """Returns the name, the binary and the drivers of each build of Tidelog."""
     return [('tidelog', options.tidelog, options.drivers), *options.also]
 
 
 def systems(options, cell):
     """Maps the name of each system of a cell to its variants. A variant is a function and its arguments."""
-    ours = tidelog_core if cell.operation in OPERATIONS['core'] else tidelog
-    own = {name: [(ours, program)] for name, program, _ in builds(options)}
-    return own | {name: variants for name, variants in rivals(options, cell).items() if variants and name in options.systems}
+    run_tidelog = tidelog_core if cell.operation in OPERATIONS['core'] else tidelog
+    tidelog_builds = {name: [(run_tidelog, program)] for name, program, _ in builds(options)}
+    return tidelog_builds | {name: variants for name, variants in competitors(options, cell).items() if variants and name in options.systems}
 
 
-def rivals(options, cell):
+def competitors(options, cell):
     each = lambda name, *threads: [(embedded, options.drivers, name, f'threads={count}') for count in threads if count <= cell.writers]
     if cell.operation != 'append':
         return {'etcd': [(etcd,)]}
@@ -191,9 +191,9 @@ def rivals(options, cell):
     if cell.nodes == 3:
         # Large batches gain most when they overlap.
         depths = (2, 4) if cell.writers * cell.payload >= 512 << 10 else (1, 2)
-        floor = {'floor': [(replicated, 'floor', f'depth={depth}') for depth in depths]}
+        baseline = {'floor': [(replicated, 'floor', f'depth={depth}') for depth in depths]}
         raft = [(replicated, 'raft-rs', f'threads={threads}') for threads in (1, 2)]
-        return floor if cell.pipelined else {'raft-rs': raft, 'etcd': [(etcd,)], **floor}
+        return baseline if cell.pipelined else {'raft-rs': raft, 'etcd': [(etcd,)], **baseline}
     # With one writer, a batch has one record and needs one thread.
     many = cell.writers > 1
     return {
@@ -206,4 +206,4 @@ def rivals(options, cell):
 
 
 OPERATIONS = {'append': ['append'], 'read': ['linearizable', 'stale'], 'core': ['put', 'grant', 'keep', 'watch']}
-RIVALS = 'raft-engine', 'raft-engine-batched', 'raft-rs', 'etcd', 'floor', 'fio', 'tidelog-threads'
+COMPETITORS = 'raft-engine', 'raft-engine-batched', 'raft-rs', 'etcd', 'floor', 'fio', 'tidelog-threads'

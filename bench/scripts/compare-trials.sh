@@ -1,5 +1,5 @@
 #!/bin/bash
-# Tries `bench compare` on this machine: a build against itself, and against itself with a planted slowdown of 10 %.
+# Validates `bench compare` on this machine: compares a build with itself, and with itself under an injected slowdown of 10 %.
 #
 #   compare-trials.sh TIDELOG DIR OUT [SAME] [SLOWED]
 #
@@ -12,7 +12,7 @@ export TIDELOG=$1
 dir=$2 out=$3 same=${4:-20} slowed=${5:-5}
 mkdir -p "$dir" "$out"
 
-# The slowdown is real, and has a known size: the program is stopped for 5 ms of every 50.
+# The slowdown is real, and has a known size: the process is stopped for 5 ms out of every 50.
 cat > "$out/slowed" << 'END'
 #!/usr/bin/env -S python3 -S
 import os, signal, sys, time

@@ -1,4 +1,4 @@
-# The guest of nvme-qemu.sh and numa-qemu.sh: Debian's cloud kernel, busybox and the program. KERNEL_DEB names a kernel package to use;
+# The guest of nvme-qemu.sh and numa-qemu.sh: Debian's cloud kernel, busybox and tidelog. KERNEL_DEB names a kernel package to use;
 # by default apt downloads one. Nothing is installed.
 
 fail() { echo "error: $2" >&2; exit "$1"; }
@@ -31,7 +31,7 @@ prepare_guest() {
     echo "127.0.0.1 localhost" >"$root/etc/hosts"
 }
 
-# run_guest KERNEL_ARGUMENTS QEMU_ARGUMENT...: the guest's serial ports end in $work/console and $work/results.
+# run_guest KERNEL_ARGUMENTS QEMU_ARGUMENT...: the guest's serial ports are written to $work/console and $work/results.
 run_guest() {
     chmod +x "$root/init"
     (cd "$root" && find . | cpio --quiet -o -H newc) >"$work/initrd"

@@ -5,7 +5,7 @@
 #
 #   numa-qemu.sh TIDELOG
 #
-# It needs what nvme-qemu.sh needs.
+# It has the same dependencies as nvme-qemu.sh.
 set -euo pipefail
 source "$(dirname "$0")/guest.sh"
 [[ $# -eq 1 && -x $1 ]] || fail 2 "name the program. Example: $0 target/release/tidelog"
@@ -16,7 +16,7 @@ cat >"$root/init" <<'GUEST'
 /bin/busybox --install -s /bin
 mount -t devtmpfs none /dev; mount -t proc none /proc; mount -t sysfs none /sys
 ip link set lo up
-tell() { echo "$*" >/dev/ttyS1; }
+report() { echo "$*" >/dev/ttyS1; }
 disk() { grep -l "^$1 " /sys/block/nvme?n1/device/serial | cut -d/ -f4; }
 for drive in a b c d; do
     for _ in $(seq 100); do [ -b "/dev/$(disk $drive)" ] && break || sleep 0.1; done
@@ -44,13 +44,13 @@ for drive in a b c d; do
     id=$((id + 1)) pid=$(cat /tmp/$id.pid)
     shard=$(dirname "$(grep -l shard /proc/$pid/task/*/comm | head -n 1)")
     cores=$(awk '/Cpus_allowed_list/ { print $2 }' $shard/status)
-    tell "node $id $(cat /sys/block/$(disk $drive)/device/device/numa_node) $cores $(cat /tmp/$id.before) $(pages $id 0) $(pages $id 1)"
+    report "node $id $(cat /sys/block/$(disk $drive)/device/device/numa_node) $cores $(cat /tmp/$id.before) $(pages $id 0) $(pages $id 1)"
 done
 echo 1 >/sys/block/$(disk c)/device/device/remove
 for _ in $(seq 30); do kill -0 $(cat /tmp/3.pid) && append 5s || break; done
 for id in 1 2 3 4; do
     wget -q -O /dev/null http://127.0.0.1:7${id}80/readyz && ready=yes || ready=no
-    tell "ready $id $ready"
+    report "ready $id $ready"
 done
 tail -n 5 /tmp/?.log
 poweroff -f

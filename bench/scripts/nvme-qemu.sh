@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Boots Debian's cloud kernel in QEMU with five emulated NVMe disks. On each disk, `doctor` must name the device rightly
-# and `demo` must pass. Two of the demos use polled I/O, and one the blocking back-end.
+# Boots Debian's cloud kernel in QEMU with five emulated NVMe disks. On each disk, `doctor` must identify the device correctly
+# and `demo` must pass. Two of the demos use polled I/O, and one uses the blocking backend.
 # QEMU runs without KVM, so this says nothing about speed.
 #
 #   nvme-qemu.sh TIDELOG [IO_TESTS]
 #
-# TIDELOG is the program. IO_TESTS is the test program of engine/io/tests/it, whose conformance suite then runs on the
+# TIDELOG is the binary. IO_TESTS is the test binary of engine/io/tests/it, whose conformance suite then runs on the
 # polled disks.
 # It needs an x86-64 Debian with qemu-system-x86, busybox-static, cpio, e2fsprogs, xfsprogs, xz-utils and python3.
 set -euo pipefail
@@ -14,7 +14,7 @@ source "$(dirname "$0")/guest.sh"
 here=$(cd "$(dirname "$0")" && pwd)
 prepare_guest "$1"
 
-# Serial number, sector size, volatile cache, file system, polled I/O, back-end. Disk d is reached through NVMe multipath.
+# Serial number, sector size, volatile cache, file system, polled I/O, backend. Disk d is reached through NVMe multipath.
 disks="a 512 on ext4 true uring
 b 4096 on xfs false uring
 c 512 off ext4 false uring
@@ -35,7 +35,7 @@ echo 16384 >$trace/buffer_size_kb
 ip link set lo up
 for module in /libcrc32c.ko /xfs.ko; do [ ! -f $module ] || insmod $module; done
 # The results go to the second serial port, one line each.
-tell() { echo "$serial $*" >/dev/ttyS1; }
+report() { echo "$serial $*" >/dev/ttyS1; }
 traced() { grep -c "$1" /tmp/trace; }
 cat >/tmp/node.toml <<CONFIG
 profile = ["laptop", "io.toml"]
@@ -47,22 +47,22 @@ while read -r serial sector cache system polled backend; do
         name=$(grep -l "^$serial " /sys/block/nvme?n1/device/serial | cut -d/ -f4)
         [ -b "/dev/$name" ] && break || sleep 0.1
     done
-    # QEMU's controller reports a volatile cache even if it is switched off, so the kernel is told.
+    # QEMU's controller reports a volatile cache even if it is disabled, so override the kernel's setting.
     [ $cache = on ] || for queue in /sys/block/${name%n1}*n1/queue; do echo "write through" >$queue/write_cache; done
     mount -t $system /dev/$name /disk
     printf '[io]\npolled = %s\nbackend = "%s"\n' $polled $backend >/tmp/io.toml
-    tell doctor "$(tidelog doctor --config /tmp/node.toml --output json </dev/null)"
+    report doctor "$(tidelog doctor --config /tmp/node.toml --output json </dev/null)"
     echo >$trace/trace; echo 1 >$trace/events/nvme/nvme_setup_cmd/enable
     tidelog demo --seconds 4 --rate 40 --profile laptop,/tmp/io.toml --dir /disk/demo --report /tmp/report </dev/null
-    tell demo $?
+    report demo $?
     echo 0 >$trace/events/nvme/nvme_setup_cmd/enable; cat $trace/trace >/tmp/trace
     # With one core, queue 1 has an interrupt and queue 2 is polled. Bit 14 of `ctrl` is FUA.
-    tell commands "$(traced cmd_write)" "$(traced 'qid=2.*cmd_write')" "$(traced 'qid=2.*cmd_write.*ctrl=0x[4c]000')" "$(traced cmd_flush)"
+    report commands "$(traced cmd_write)" "$(traced 'qid=2.*cmd_write')" "$(traced 'qid=2.*cmd_write.*ctrl=0x[4c]000')" "$(traced cmd_flush)"
     if [ $polled = true ] && [ -x /bin/io-tests ]; then
         mkdir -p "$(cat /test-dir)"; mount --bind /disk "$(cat /test-dir)"
         io-tests conformance::uring_with_polled </dev/null >/tmp/tests 2>&1
         grep -q 'ok. 1 passed' /tmp/tests
-        tell conformance $?
+        report conformance $?
         cat /tmp/tests; umount "$(cat /test-dir)"
     fi
     grep -E 'WARN|ERROR' /disk/demo/*.log | tail -n 10
@@ -108,7 +108,7 @@ for serial, sector, cache, system, polled, backend in map(str.split, sys.argv[2]
                     conformance='0' if asked and sys.argv[3] == '2' else None)
     if cache:
         expected['fua'] = True
-    # Later kernels may end the writes of a polled ring by interrupts: see docs/design/io.md.
+    # Later kernels may complete the writes of a polled ring by interrupts: see docs/design/io.md.
     if not polled or version < (6, 6):
         expected.update(polled_writes=polled, polled_with_fua=polled and cache)
     print(f"Linux {kernel}, {device['name']}, {sector} B, cache {cache}, {system}, {backend}, io.polled {asked}: "

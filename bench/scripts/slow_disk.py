@@ -27,7 +27,7 @@ def attributes(node, size):
     return struct.pack('<6Q10I', node, size, size // 512, 0, 0, 0, 0, 0, 0, mode, 1, 0, 0, 0, 4096, 0)
 
 
-def answer(operation, node, body, image, sync_s):
+def handle(operation, node, body, image, sync_s):
     """Returns the reply's bytes, or an error number."""
     if operation == WRITE:
         offset, size = struct.unpack_from('<8xQI', body)
@@ -53,13 +53,13 @@ def answer(operation, node, body, image, sync_s):
     return b'' if operation in (FLUSH, RELEASE) else errno.ENOSYS
 
 
-def serve(at, gib, sync_ms):
-    # All pages are there from the start, so that the first write to each is not slower than later ones.
+def serve(mount_point, gib, sync_ms):
+    # Prefault all pages, so that the first write to a page is not slower than later writes.
     image = mmap.mmap(-1, int(gib) << 30, mmap.MAP_PRIVATE | mmap.MAP_POPULATE)
     device = os.open('/dev/fuse', os.O_RDWR)
     options = f'fd={device},rootmode=40000,user_id=0,group_id=0'
-    if ctypes.CDLL(None, use_errno=True).mount(b'slow', os.fsencode(at), b'fuse', 0, options.encode()):
-        sys.exit(f'error: cannot mount {at}: {os.strerror(ctypes.get_errno())}')
+    if ctypes.CDLL(None, use_errno=True).mount(b'slow', os.fsencode(mount_point), b'fuse', 0, options.encode()):
+        sys.exit(f'error: cannot mount {mount_point}: {os.strerror(ctypes.get_errno())}')
     request = memoryview(bytearray(WRITE_MAX + 4096))
     while True:
         try:
@@ -70,7 +70,7 @@ def serve(at, gib, sync_ms):
             raise
         operation, unique, node = struct.unpack_from('<4xIQQ', request)
         if operation not in (FORGET, BATCH_FORGET, INTERRUPT):
-            reply = answer(operation, node, request[HEADER:size], image, float(sync_ms) / 1000)
+            reply = handle(operation, node, request[HEADER:size], image, float(sync_ms) / 1000)
             error, reply = (reply, b'') if isinstance(reply, int) else (0, reply)
             os.writev(device, [struct.pack('<IiQ', 16 + len(reply), -error, unique), reply])
 

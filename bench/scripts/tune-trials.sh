@@ -5,11 +5,11 @@
 #
 # The devices are `disk` (that of DIR), `xfs` (XFS on a loop device over a file in DIR) and `slow` (ext4 on a loop device whose
 # flushes take 2 ms). By default each is tuned for throughput, which takes about four minutes. OUT gets the profiles and
-# the results. TUNE_SECONDS and PAIRS set the lengths. The script fails if a comparison finds a figure of the goal worse.
+# the results. TUNE_SECONDS and PAIRS set the durations. The script fails if a profile makes a metric of its goal worse.
 # It needs root, xfsprogs, e2fsprogs, jq, python3, /dev/fuse, and 4 GiB each of disk and memory.
 set -euo pipefail
 [ $# -ge 3 ] || { sed -n '2,9s/^# \?//p' "$0"; exit 2; }
-# A namespace of its own keeps the mounts from other processes, which would hold the devices busy.
+# A private namespace hides the mounts from other processes, which would keep the devices busy.
 [ -n "${OWN_MOUNTS:-}" ] || OWN_MOUNTS=1 exec unshare --mount "$0" "$@"
 tidelog=$1 out=$3
 mkdir -p "$2" "$out"
@@ -17,7 +17,7 @@ work=$(mktemp -d "$2/trials.XXXXXX")
 shift 3
 [ $# -gt 0 ] || set -- disk:throughput xfs:throughput slow:throughput
 
-# The kernel closes the files of a ring some time after the process has ended.
+# The kernel closes the files of an io_uring some time after the process has exited.
 unmount() {
   for _ in $(seq 100); do
     mountpoint -q "$1" || return 0
@@ -48,7 +48,7 @@ make_device() {
       mkfs.xfs -q -K "$work/image"
       mount_loop "$work/image" on ;;
     slow)
-      # A session of its own: at Ctrl-C it must serve until the file system above it is unmounted.
+      # Use a separate session, because after Ctrl-C it must serve until the file system above it is unmounted.
       setsid python3 "$(dirname "$0")/slow_disk.py" "$work/fuse" 4 2 &
       until mountpoint -q "$work/fuse"; do kill -0 $!; sleep 0.1; done
       mkfs.ext4 -q -O has_journal -E nodiscard,lazy_itable_init=0 "$work/fuse/image"
@@ -58,7 +58,7 @@ make_device() {
 }
 
 failed=0
-check() { # label, the goal's figures, the load's flags...
+check() { # label, the goal's metrics, the workload's flags...
   local result=$out/$name.$1.json figures=$2
   shift 2
   "$tidelog" bench compare default "$out/$name.toml" --pairs "${PAIRS:-16}" --output json \
@@ -74,7 +74,7 @@ for trial in "$@"; do
   make_device "${trial%:*}"
   "$tidelog" tune --dir "$work/data" --goal "$goal" --seconds "${TUNE_SECONDS:-180}" --out "$out/$name.toml"
   if grep -q '^\[' "$out/$name.toml"; then
-    # The warm-up is to use up the segments that are ready at the start.
+    # The warm-up consumes the spare segments that were prepared at startup.
     [ "$goal" = latency ] || check closed records_per_s --closed 256 --warmup "${WARMUP:-0.6}" --seconds 0.5
     [ "$goal" != latency ] || check open 'p50|p99' --rate 5000 --seconds 0.5
     [ "$goal" != balanced ] || check open 'p50|p99|cpu' --rate 5000 --seconds 0.5

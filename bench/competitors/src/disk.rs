@@ -1,31 +1,32 @@
-//! The durable writes of a node, on its own thread or on a second one. Which is faster depends on the host and the load.
+//! Performs the durable writes of a node, either inline or on a second thread. Which is faster depends on the host and
+//! the load.
 
 use crate::Result;
 use mio::Waker;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-type Write<Job> = Box<dyn FnMut(&[Job]) -> Result<()> + Send>;
+type WriteFn<Job> = Box<dyn FnMut(&[Job]) -> Result<()> + Send>;
 
 /// Writes jobs in order, and hands them back when they are durable.
 pub enum Disk<Job> {
-    Inline { write: Write<Job>, jobs: Vec<Job> },
-    Thread { jobs: Sender<Job>, done: Receiver<Result<Vec<Job>>> },
+    Inline { write: WriteFn<Job>, jobs: Vec<Job> },
+    Thread { jobs: Sender<Job>, completions: Receiver<Result<Vec<Job>>> },
 }
 
 impl<Job: Send + 'static> Disk<Job> {
-    /// With a `waker`, a second thread writes all jobs that wait with one sync, and then calls the waker.
-    pub fn new(waker: Option<Waker>, mut write: Write<Job>) -> Disk<Job> {
+    /// With a `waker`, a second thread writes all queued jobs with one fsync (group commit), and then calls the waker.
+    pub fn new(waker: Option<Waker>, mut write: WriteFn<Job>) -> Disk<Job> {
         let Some(waker) = waker else { return Disk::Inline { write, jobs: Vec::new() } };
-        let ((jobs, waiting), (written, done)) = (channel(), channel());
+        let ((jobs, job_receiver), (completion_sender, completions)) = (channel(), channel());
         std::thread::spawn(move || {
-            while let Ok(first) = waiting.recv() {
-                let group: Vec<Job> = std::iter::once(first).chain(waiting.try_iter()).collect();
-                if written.send(write(&group).map(|()| group)).is_err() || waker.wake().is_err() {
+            while let Ok(first) = job_receiver.recv() {
+                let group: Vec<Job> = std::iter::once(first).chain(job_receiver.try_iter()).collect();
+                if completion_sender.send(write(&group).map(|()| group)).is_err() || waker.wake().is_err() {
                     return;
                 }
             }
         });
-        Disk::Thread { jobs, done }
+        Disk::Thread { jobs, completions }
     }
 
     pub fn submit(&mut self, job: Job) {
@@ -36,12 +37,12 @@ impl<Job: Send + 'static> Disk<Job> {
     }
 
     /// Returns the jobs that have become durable. Without a second thread, this call writes them.
-    pub fn durable(&mut self) -> Result<Vec<Job>> {
+    pub fn take_durable(&mut self) -> Result<Vec<Job>> {
         match self {
             Disk::Inline { jobs, .. } if jobs.is_empty() => Ok(Vec::new()),
             Disk::Inline { write, jobs } => write(jobs).map(|()| std::mem::take(jobs)),
-            Disk::Thread { done, .. } => {
-                Ok(done.try_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().collect())
+            Disk::Thread { completions, .. } => {
+                Ok(completions.try_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().collect())
             }
         }
     }

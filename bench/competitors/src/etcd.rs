@@ -1,10 +1,10 @@
-//! A client of etcd's gRPC interface. The numbers of the fields are those of `etcdserverpb/rpc.proto`.
+//! A load generator for etcd's gRPC API. The protobuf field numbers are those of `etcdserverpb/rpc.proto`.
 //!
-//! Each of `writers` repeats one `operation` at the leader:
-//! - `put` sets its own key. etcd keeps every revision, so this is an append.
+//! Each of the `writers` repeats one `operation` at the leader:
+//! - `put` sets the writer's own key. etcd retains every revision, so this is an append.
 //! - `linearizable` and `stale` read one key. etcd calls the latter serializable.
-//! - `grant` gets a lease and ends it, in turns, and `keep` renews one.
-//! - `watch` sets keys as `put` does. It measures the time from sending another change until a watcher has it.
+//! - `grant` alternately grants and revokes a lease, and `keep` renews one.
+//! - `watch` sets keys as `put` does. It measures the time from sending one more change until a watcher receives it.
 
 use crate::load::Payloads;
 use crate::meter::{Meter, Samples};
@@ -19,15 +19,15 @@ use std::time::{Duration, Instant};
 
 /// The writers share connections, as gRPC intends.
 const CONNECTIONS_MAX: usize = 8;
-const ELECTION_MAX: Duration = Duration::from_secs(30);
-const CHANGE_EVERY: Duration = Duration::from_millis(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const WATCHED_PUT_INTERVAL: Duration = Duration::from_millis(5);
 const LEASE_SECONDS: u64 = 60;
 
 pub fn load(args: &Args) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (operation, writers): (String, usize) = (args.get("operation")?, args.get("writers")?);
         let (leader, mut payloads) =
-            (leader(&args.list("nodes")?).await?, Payloads::new(args.get("payload")?)?);
+            (find_leader(&args.list("nodes")?).await?, Payloads::new(args.get("payload")?)?);
         let mut clients = Vec::new();
         for _ in 0..writers.min(CONNECTIONS_MAX) {
             clients.push(Client::connect(leader).await?);
@@ -35,10 +35,16 @@ pub fn load(args: &Args) -> Result<()> {
         clients[0].put("read", payloads.next()).await?;
         let meter = Meter::start(args)?;
         let spawn = |(writer, client): (usize, &Client)| {
-            tokio::spawn(work(client.clone(), operation.clone(), writer, payloads.clone(), meter.samples()))
+            tokio::spawn(run_writer(
+                client.clone(),
+                operation.clone(),
+                writer,
+                payloads.clone(),
+                meter.samples(),
+            ))
         };
         let tasks: Vec<_> = (0..writers).zip(clients.iter().cycle()).map(spawn).collect();
-        let watched = match operation.as_str() {
+        let watch_samples = match operation.as_str() {
             "watch" => Some(watch(Client::connect(leader).await?, meter.samples()).await?),
             _ => None,
         };
@@ -46,11 +52,11 @@ pub fn load(args: &Args) -> Result<()> {
         for task in tasks {
             samples.push(task.await??);
         }
-        meter.finish(watched.map_or(samples, |watched| vec![watched]))
+        meter.finish(watch_samples.map_or(samples, |watch_samples| vec![watch_samples]))
     })
 }
 
-async fn work(
+async fn run_writer(
     client: Client,
     operation: String,
     writer: usize,
@@ -59,28 +65,28 @@ async fn work(
 ) -> Result<Samples> {
     let (key, mut lease, mut renewals) = (format!("load/{writer}"), None, None);
     if operation == "keep" {
-        let renewal = Fields::default().number(1, client.grant().await?);
+        let renewal = Fields::default().varint(1, client.grant().await?);
         renewals = Some((client.open("Lease/LeaseKeepAlive").await?, renewal));
     }
     loop {
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         match (operation.as_str(), &mut renewals) {
             ("put" | "watch", _) => client.put(&key, payloads.next()).await?,
             ("linearizable" | "stale", _) => {
-                let range = Fields::default().bytes(1, b"read").number(7, u64::from(operation == "stale"));
+                let range = Fields::default().bytes(1, b"read").varint(7, u64::from(operation == "stale"));
                 client.call("KV/Range", &range).await?.message_at(2).ok_or("the key is missing")?;
             }
             ("grant", _) => match lease.take() {
                 None => lease = Some(client.grant().await?),
-                Some(id) => drop(client.call("Lease/LeaseRevoke", &Fields::default().number(1, id)).await?),
+                Some(id) => drop(client.call("Lease/LeaseRevoke", &Fields::default().varint(1, id)).await?),
             },
             ("keep", Some((call, renewal))) => {
                 call.send(renewal, false)?;
-                call.receive().await?.number_at(3).ok_or("the lease has ended")?;
+                call.receive().await?.varint_at(3).ok_or("the lease has ended")?;
             }
             _ => return Err(format!("there is no operation {operation:?}").into()),
         }
-        if !samples.acknowledged(sent, 1) {
+        if !samples.record_ack(sent_at, 1) {
             return Ok(samples);
         }
     }
@@ -90,40 +96,40 @@ async fn watch(client: Client, mut samples: Samples) -> Result<Samples> {
     let mut events = client.open("Watch/Watch").await?;
     let create = Fields::default().bytes(1, b"watched").0.write_to_bytes()?;
     events.send(&Fields::default().bytes(1, &create), false)?;
-    events.receive().await?.number_at(3).ok_or("the watch was not created")?;
+    events.receive().await?.varint_at(3).ok_or("the watch was not created")?;
     loop {
-        let (sent, client) = (Instant::now(), client.clone());
+        let (sent_at, client) = (Instant::now(), client.clone());
         let put = tokio::spawn(async move { client.put("watched", b"1").await });
         events.receive().await?.message_at(11).ok_or("the watch has no event")?;
-        if !samples.acknowledged(sent, 1) {
+        if !samples.record_ack(sent_at, 1) {
             return Ok(samples);
         }
         put.await??;
-        tokio::time::sleep_until((sent + CHANGE_EVERY).into()).await;
+        tokio::time::sleep_until((sent_at + WATCHED_PUT_INTERVAL).into()).await;
     }
 }
 
-/// Waits until all nodes answer, and one of them leads.
-async fn leader(nodes: &[SocketAddr]) -> Result<SocketAddr> {
+/// Waits until all nodes respond and one of them is the leader. Returns the leader's address.
+async fn find_leader(nodes: &[SocketAddr]) -> Result<SocketAddr> {
     let find = async || -> Result<SocketAddr> {
         let mut leader = None;
         for node in nodes {
             let status = Client::connect(*node).await?.call("Maintenance/Status", &Fields::default()).await?;
-            let own = status.message_at(1).and_then(|header| header.number_at(2));
-            leader = leader.or((own.is_some() && own == status.number_at(4)).then_some(*node));
+            let member_id = status.message_at(1).and_then(|header| header.varint_at(2));
+            leader = leader.or((member_id.is_some() && member_id == status.varint_at(4)).then_some(*node));
         }
         leader.ok_or("no node leads".into())
     };
-    let end = Instant::now() + ELECTION_MAX;
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
     loop {
         match find().await {
-            Err(_) if Instant::now() < end => tokio::time::sleep(Duration::from_millis(20)).await,
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(20)).await,
             found => return found.map_err(|error| format!("etcd has not started: {error}").into()),
         }
     }
 }
 
-/// A connection. Its clones share it.
+/// An HTTP/2 connection to etcd, shared by all clones.
 #[derive(Clone)]
 struct Client(SendRequest<Bytes>);
 
@@ -143,16 +149,16 @@ impl Client {
     }
 
     async fn grant(&self) -> Result<u64> {
-        let answer = self.call("Lease/LeaseGrant", &Fields::default().number(1, LEASE_SECONDS)).await?;
-        answer.number_at(2).ok_or("no lease was granted".into())
+        let response = self.call("Lease/LeaseGrant", &Fields::default().varint(1, LEASE_SECONDS)).await?;
+        response.varint_at(2).ok_or("no lease was granted".into())
     }
 
     async fn call(&self, method: &str, request: &Fields) -> Result<Fields> {
         let mut call = self.open(method).await?;
         call.send(request, true)?;
-        let answer = call.receive().await?;
+        let response = call.receive().await?;
         match call.body().await?.trailers().await? {
-            Some(trailers) if trailers.get("grpc-status").is_some_and(|status| status == "0") => Ok(answer),
+            Some(trailers) if trailers.get("grpc-status").is_some_and(|status| status == "0") => Ok(response),
             trailers => Err(format!("{method} has failed: {trailers:?}").into()),
         }
     }
@@ -165,7 +171,7 @@ impl Client {
     }
 }
 
-/// A gRPC call. Each of its messages follows a zero byte and its length in four bytes, big-endian.
+/// A gRPC call. Each message is prefixed by a zero byte and its length as a big-endian `u32`.
 struct Call {
     requests: SendStream<Bytes>,
     response: ResponseFuture,
@@ -197,16 +203,16 @@ impl Call {
     async fn body(&mut self) -> Result<&mut RecvStream> {
         if self.body.is_none() {
             let (head, body) = (&mut self.response).await?.into_parts();
-            if let Some(why) = head.headers.get("grpc-message") {
-                return Err(format!("etcd has refused a call: {why:?}").into());
+            if let Some(reason) = head.headers.get("grpc-message") {
+                return Err(format!("etcd has refused a call: {reason:?}").into());
             }
             self.body = Some(body);
         }
-        Ok(self.body.as_mut().expect("it was set above"))
+        Ok(self.body.as_mut().expect("the body was set above"))
     }
 }
 
-/// A protobuf message without a schema. A number that is zero is not there.
+/// A protobuf message without a schema. As usual in protobuf, an integer field that is zero is absent.
 #[derive(Default)]
 struct Fields(Empty);
 
@@ -216,12 +222,12 @@ impl Fields {
         self
     }
 
-    fn number(mut self, field: u32, value: u64) -> Fields {
+    fn varint(mut self, field: u32, value: u64) -> Fields {
         self.0.unknown_fields.add_varint(field, value);
         self
     }
 
-    fn number_at(&self, field: u32) -> Option<u64> {
+    fn varint_at(&self, field: u32) -> Option<u64> {
         self.0.unknown_fields.get(field)?.varint.first().copied()
     }
 

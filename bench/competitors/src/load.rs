@@ -1,7 +1,7 @@
-//! Closed loops: each of `writers` has one record of `payload` bytes in flight.
+//! Closed-loop load generators: each of the `writers` has one record of `payload` bytes in flight.
 
-use crate::batch::{self, PAGE};
-use crate::hub::Hub;
+use crate::batch::{self, PAGE_BYTES};
+use crate::connections::ConnectionSet;
 use crate::meter::Meter;
 use crate::{Args, Result};
 use bytes::Bytes;
@@ -9,33 +9,36 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::time::Instant;
 
-/// Payloads that do not compress: pieces of one stretch of noise, which clones share. Payloads of whole pages are aligned.
+/// Incompressible payloads: slices of one buffer of random bytes, which all clones share. A payload whose size is a
+/// multiple of the page size is page-aligned.
 #[derive(Clone)]
 pub struct Payloads {
-    noise: &'static [u8],
+    random_bytes: &'static [u8],
     bytes: usize,
     step: usize,
-    at: usize,
+    offset: usize,
 }
 
 impl Payloads {
-    /// The number of places at which a payload can start. The noise stays in a processor's cache, as Tidelog's does.
-    const STARTS: usize = 256 << 10;
+    /// The number of offsets at which a payload can start. It is small enough for the random bytes to stay in the CPU
+    /// cache, as they do in Tidelog's own benchmark.
+    const START_OFFSETS: usize = 256 << 10;
 
     pub fn new(bytes: usize) -> Result<Payloads> {
-        let (noise, random) = (Box::leak(Box::new(batch::memory(Self::STARTS + bytes)?)), RandomState::new());
-        (0..Self::STARTS + bytes).for_each(|at| noise[at] = random.hash_one(at) as u8);
-        let step = bytes + if bytes.is_multiple_of(PAGE) { PAGE } else { 1 };
-        Ok(Payloads { noise, bytes, step, at: 0 })
+        let (random_bytes, random) =
+            (Box::leak(Box::new(batch::alloc_aligned(Self::START_OFFSETS + bytes)?)), RandomState::new());
+        (0..Self::START_OFFSETS + bytes).for_each(|at| random_bytes[at] = random.hash_one(at) as u8);
+        let step = bytes + if bytes.is_multiple_of(PAGE_BYTES) { PAGE_BYTES } else { 1 };
+        Ok(Payloads { random_bytes, bytes, step, offset: 0 })
     }
 
     pub fn next(&mut self) -> &'static [u8] {
-        self.at = (self.at + self.step) % Self::STARTS;
-        &self.noise[self.at..][..self.bytes]
+        self.offset = (self.offset + self.step) % Self::START_OFFSETS;
+        &self.random_bytes[self.offset..][..self.bytes]
     }
 }
 
-/// The Raft groups of one thread, which get its records in turn. Groups and indexes begin at 1.
+/// The Raft groups of one thread, which receive its records round-robin. Groups and indexes begin at 1.
 pub struct Groups {
     first: u64,
     count: u64,
@@ -43,15 +46,16 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// The share of `thread` in `groups`. It has at least one, because raft-engine lets only one thread write to a group.
-    pub fn of(args: &Args, thread: usize) -> Result<Groups> {
+    /// Returns the share of the `groups` that belongs to `thread`. Each thread has at least one group, because
+    /// raft-engine lets only one thread write to a group.
+    pub fn for_thread(args: &Args, thread: usize) -> Result<Groups> {
         let groups = args.list::<u64>("groups")?.pop().unwrap_or(1);
         let threads = args.get::<u64>("threads")?.min(args.get("writers")?);
         let count = (groups + thread as u64) / threads;
         Ok(Groups { first: 1 + thread as u64 * groups, count: count.max(1), records: 0 })
     }
 
-    /// Returns the groups and the indexes of the next `records`.
+    /// Assigns the next `records` records to groups, and returns each group with its range of indexes.
     pub fn take(&mut self, records: usize) -> impl Iterator<Item = (u64, Range<u64>)> + use<> {
         let Groups { first, count, records: start } = *self;
         self.records += records as u64;
@@ -63,34 +67,34 @@ impl Groups {
     }
 }
 
-/// The records of one write that fills a log.
+/// The number of records per write while filling a log.
 const FILL_RECORDS: usize = 1024;
 
-/// The number of such writes that make `mib` MiB of payload.
+/// Returns the number of writes that add up to `mib` MiB of payload.
 fn fill_writes(args: &Args) -> Result<usize> {
     Ok((args.get::<usize>("mib")? << 20).div_ceil(FILL_RECORDS * args.get::<usize>("payload")?))
 }
 
-/// Fills a log. `write` makes a number of records durable.
+/// Fills a log. `write` must make the given number of records durable.
 pub fn fill(
     args: &Args,
     mut write: impl FnMut(&mut Groups, &mut Payloads, usize) -> Result<()>,
 ) -> Result<()> {
-    let (mut groups, mut payloads) = (Groups::of(args, 0)?, Payloads::new(args.get("payload")?)?);
+    let (mut groups, mut payloads) = (Groups::for_thread(args, 0)?, Payloads::new(args.get("payload")?)?);
     (0..fill_writes(args)?).try_for_each(|_| write(&mut groups, &mut payloads, FILL_RECORDS))?;
     println!("{{}}");
     Ok(())
 }
 
-/// Prints the time in which a filled log opens, after a check that it has all its records.
-pub fn opening<L>(
+/// Measures how long a filled log takes to open, checks that it has all its records, and prints the time.
+pub fn measure_open<L>(
     args: &Args,
     open: impl FnOnce(&Args) -> Result<L>,
     last_index: impl Fn(&L, u64) -> Result<u64>,
 ) -> Result<()> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let log = open(args)?;
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started_at.elapsed().as_secs_f64();
     let records = (1..=args.get("groups")?).map(|group| last_index(&log, group)).sum::<Result<u64>>()?;
     if records != (fill_writes(args)? * FILL_RECORDS) as u64 {
         return Err(format!("the log has only {records} records").into());
@@ -99,9 +103,10 @@ pub fn opening<L>(
     Ok(())
 }
 
-/// Measures an engine in this process. The writers are divided among `threads`, and each thread writes the records of its
-/// writers as one batch. `open` gets a thread's number and its count of writers, and returns its durable write.
-pub fn threads<W>(args: &Args, mut open: impl FnMut(usize, usize) -> Result<W>) -> Result<()>
+/// Benchmarks an engine in this process. The writers are divided among `threads`, and each thread writes the records of
+/// its writers as one batch. `open` receives a thread's number and its count of writers, and returns a closure that
+/// durably writes one batch.
+pub fn run_threads<W>(args: &Args, mut open: impl FnMut(usize, usize) -> Result<W>) -> Result<()>
 where
     W: FnMut(&mut Payloads) -> Result<()> + Send,
 {
@@ -116,9 +121,9 @@ where
             let (mut samples, mut payloads) = (meter.samples(), payloads.clone());
             scope.spawn(move || {
                 loop {
-                    let sent = Instant::now();
+                    let sent_at = Instant::now();
                     write(&mut payloads)?;
-                    if !samples.acknowledged(sent, share) {
+                    if !samples.record_ack(sent_at, share) {
                         return Ok(samples);
                     }
                 }
@@ -130,21 +135,21 @@ where
     meter.finish(samples)
 }
 
-/// Measures the `leader` of the floor or of raft-rs, with a connection for each writer. A frame is a record, and an empty
-/// frame acknowledges it.
-pub fn connections(args: &Args) -> Result<()> {
+/// Benchmarks the `leader` of the baseline or of raft-rs, with one connection per writer. Each frame is a record, and
+/// an empty frame acknowledges it.
+pub fn run_clients(args: &Args) -> Result<()> {
     let (writers, mut payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
-    let mut hub = Hub::new(&vec![args.get("leader")?; writers])?;
+    let mut network = ConnectionSet::new(&vec![args.get("leader")?; writers])?;
     let meter = Meter::start(args)?;
-    let (mut samples, mut sent) = (meter.samples(), vec![Instant::now(); writers]);
+    let (mut samples, mut sent_at) = (meter.samples(), vec![Instant::now(); writers]);
     let (mut idle, mut running): (Vec<usize>, _) = ((0..writers).collect(), true);
     while running {
         for writer in idle.drain(..) {
-            sent[writer] = Instant::now();
-            hub.send(writer, &[Bytes::from_static(payloads.next())])?;
+            sent_at[writer] = Instant::now();
+            network.send(writer, &[Bytes::from_static(payloads.next())])?;
         }
-        hub.poll(None, |writer, _| {
-            running = samples.acknowledged(sent[writer], 1);
+        network.poll(None, |writer, _| {
+            running = samples.record_ack(sent_at[writer], 1);
             idle.push(writer);
             Ok(())
         })?;

@@ -1,8 +1,8 @@
-//! Tidelog's `LocalLog`, with its default settings and under the loads of raft-engine.
+//! Drivers for Tidelog's `LocalLog`, with its default settings and under the same loads as raft-engine.
 
 use crate::load::{self, Groups, Payloads};
 use crate::meter::Meter;
-use crate::raft_log::{KEEP_MIB, PURGE_EVERY};
+use crate::raft_log::{PURGE_INTERVAL, RETAIN_MIB};
 use crate::{Args, Result};
 use bytes::Bytes;
 use std::cell::RefCell;
@@ -15,8 +15,8 @@ fn open(args: &Args) -> Result<LocalLog> {
     Ok(LocalLog::open(Options::new(args.get::<String>("dir")?))?)
 }
 
-/// Opens a log that is purged as the one of raft-engine is.
-fn open_purged(args: &Args) -> Result<LocalLog> {
+/// Opens a log, and starts a thread that purges it in the same way as the raft-engine driver does.
+fn open_with_purging(args: &Args) -> Result<LocalLog> {
     let (log, payload) = (open(args)?, args.get("payload")?);
     let shared = log.clone();
     std::thread::spawn(move || {
@@ -29,20 +29,20 @@ fn open_purged(args: &Args) -> Result<LocalLog> {
 
 fn purge(log: &LocalLog, payload: u64) -> Result<Infallible> {
     loop {
-        std::thread::sleep(PURGE_EVERY);
+        std::thread::sleep(PURGE_INTERVAL);
         let (mut batch, mut bytes) = (Batch::new(), 0);
         for group in log.groups()? {
             let bounds = log.bounds(group)?;
             bytes += (bounds.end - bounds.start) * payload;
             batch.purge_to(group, bounds.end);
         }
-        if bytes > KEEP_MIB << 20 {
+        if bytes > RETAIN_MIB << 20 {
             log.write(batch)?;
         }
     }
 }
 
-/// The driver of raft-engine copies each payload too.
+/// Builds a batch of `count` records. Each payload is copied, because the raft-engine driver copies them too.
 fn batch(groups: &mut Groups, payloads: &mut Payloads, count: usize) -> Batch {
     let mut batch = Batch::new();
     for (group, indexes) in groups.take(count) {
@@ -51,32 +51,32 @@ fn batch(groups: &mut Groups, payloads: &mut Payloads, count: usize) -> Batch {
     batch
 }
 
-/// Measures writers that block their threads.
+/// Benchmarks writers that block their threads.
 pub fn threads(args: &Args) -> Result<()> {
-    let log = &open_purged(args)?;
-    load::threads(args, |thread, writers| {
-        let mut groups = Groups::of(args, thread)?;
+    let log = &open_with_purging(args)?;
+    load::run_threads(args, |thread, writers| {
+        let mut groups = Groups::for_thread(args, thread)?;
         Ok(move |payloads: &mut Payloads| Ok(log.write(batch(&mut groups, payloads, writers))?.wait()?))
     })
 }
 
-/// Measures writers that are tasks of one thread. Each write has one record.
+/// Benchmarks writers that are async tasks on one thread. Each write has one record.
 pub fn futures(args: &Args) -> Result<()> {
-    let (log, writers) = (open_purged(args)?, args.get::<usize>("writers")?);
-    let source = Rc::new(RefCell::new((Groups::of(args, 0)?, Payloads::new(args.get("payload")?)?)));
+    let (log, writers) = (open_with_purging(args)?, args.get::<usize>("writers")?);
+    let source = Rc::new(RefCell::new((Groups::for_thread(args, 0)?, Payloads::new(args.get("payload")?)?)));
     let (tasks, meter) = (tokio::task::LocalSet::new(), Meter::start(args)?);
     let spawn = |_| {
         let (log, source, mut samples) = (log.clone(), Rc::clone(&source), meter.samples());
         tasks.spawn_local(async move {
             loop {
-                let sent = Instant::now();
+                let sent_at = Instant::now();
                 // Writers of one group must write in the order of their indexes, so nothing is awaited in between.
                 let durable = {
                     let (groups, payloads) = &mut *source.borrow_mut();
                     log.write(batch(groups, payloads, 1))?
                 };
                 durable.await?;
-                if !samples.acknowledged(sent, 1) {
+                if !samples.record_ack(sent_at, 1) {
                     return Result::Ok(samples);
                 }
             }
@@ -96,7 +96,7 @@ pub fn fill(args: &Args) -> Result<()> {
     load::fill(args, |groups, payloads, count| Ok(log.write(batch(groups, payloads, count))?.wait()?))
 }
 
-/// Measures the opening of that log.
+/// Measures how long it takes to open the log that `fill` wrote.
 pub fn reopen(args: &Args) -> Result<()> {
-    load::opening(args, open, |log, group| Ok(log.bounds(group)?.end.saturating_sub(1)))
+    load::measure_open(args, open, |log, group| Ok(log.bounds(group)?.end.saturating_sub(1)))
 }

@@ -1,13 +1,14 @@
-//! The drivers of the systems that Tidelog is compared with. `compare.py` starts them, with all arguments as `NAME=VALUE`.
+//! Benchmark drivers for the systems that Tidelog is compared with. `compare.py` starts them, and passes all arguments
+//! as `NAME=VALUE`.
 //!
-//! A load prints one round of a result file, as JSON. A node prints its address when it is ready, and runs until it is
-//! killed. Every system acknowledges a record only after a sync: on one node, or on two of three.
+//! A load generator prints the results of one benchmark round as JSON. A node prints its address when it is ready, and
+//! runs until it is killed. Every system acknowledges a record only after an fsync: on one node, or on two of three.
 
+mod baseline;
 mod batch;
+mod connections;
 mod disk;
 mod etcd;
-mod floor;
-mod hub;
 mod load;
 mod local_log;
 mod meter;
@@ -19,21 +20,21 @@ use std::str::FromStr;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The `NAME=VALUE` words of the command line.
+/// The `NAME=VALUE` arguments of the command line.
 struct Args(Vec<String>);
 
 impl Args {
     fn get<T: FromStr>(&self, name: &str) -> Result<T> {
-        parse(name, self.text(name).ok_or_else(|| format!("{name}=VALUE is missing"))?)
+        parse(name, self.raw(name).ok_or_else(|| format!("{name}=VALUE is missing"))?)
     }
 
-    /// Returns the values between commas. An argument that is missing has none.
+    /// Parses a comma-separated list. A missing argument yields an empty list.
     fn list<T: FromStr>(&self, name: &str) -> Result<Vec<T>> {
-        self.text(name).unwrap_or("").split_terminator(',').map(|text| parse(name, text)).collect()
+        self.raw(name).unwrap_or("").split_terminator(',').map(|text| parse(name, text)).collect()
     }
 
-    fn text(&self, name: &str) -> Option<&str> {
-        self.0.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+    fn raw(&self, name: &str) -> Option<&str> {
+        self.0.iter().find_map(|arg| arg.strip_prefix(name)?.strip_prefix('='))
     }
 }
 
@@ -44,8 +45,8 @@ fn parse<T: FromStr>(name: &str, text: &str) -> Result<T> {
 fn main() -> ExitCode {
     let args = Args(std::env::args().skip(1).collect());
     let result = match args.0.first().map(String::as_str) {
-        Some("floor") => floor::embedded(&args),
-        Some("floor-node") => floor::node(&args),
+        Some("floor") => baseline::embedded(&args),
+        Some("floor-node") => baseline::node(&args),
         Some("raft-engine") => raft_log::embedded(&args),
         Some("raft-engine-fill") => raft_log::fill(&args),
         Some("raft-engine-open") => raft_log::reopen(&args),
@@ -54,7 +55,7 @@ fn main() -> ExitCode {
         Some("local-log-fill") => local_log::fill(&args),
         Some("local-log-open") => local_log::reopen(&args),
         Some("raft-rs-node") => raft_rs::node(&args),
-        Some("client") => load::connections(&args),
+        Some("client") => load::run_clients(&args),
         Some("etcd") => etcd::load(&args),
         _ => {
             eprintln!("error: this program has the drivers of bench/competitors/compare.py; run that script");

@@ -1,4 +1,4 @@
-//! raft-engine, the log of TiKV.
+//! Drivers for raft-engine, TiKV's Raft log store.
 
 use crate::{Args, Result, load};
 use bytes::Bytes;
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 /// The size of Tidelog's segments.
 const FILE_MIB: u64 = 64;
-/// Above this size, the engine reuses its files. `tidelog bench append` keeps as much by default.
-pub const KEEP_MIB: u64 = 128;
-pub const PURGE_EVERY: Duration = Duration::from_millis(20);
+/// Above this size, the engine recycles its files. `tidelog bench append` retains the same amount by default.
+pub const RETAIN_MIB: u64 = 128;
+pub const PURGE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Tells raft-engine the type of the entries.
 #[derive(Clone)]
@@ -26,20 +26,21 @@ impl MessageExt for Entries {
     }
 }
 
-/// Opens an engine in `dir` that runs as Tidelog does: it starts with three files that are filled already, and reuses old
-/// ones. That makes its syncs cheaper than with the defaults. Compression is off, because the payloads do not compress.
+/// Opens an engine in `dir` that is configured like Tidelog: it starts with three prefilled files, and recycles old
+/// files. That makes its fsyncs cheaper than with the defaults. Compression is off, because the payloads are
+/// incompressible.
 pub fn open(args: &Args) -> Result<Arc<Engine>> {
     let engine = Engine::open(Config {
         dir: args.get("dir")?,
         batch_compression_threshold: ReadableSize(0),
         target_file_size: ReadableSize::mb(FILE_MIB),
-        purge_threshold: ReadableSize::mb(KEEP_MIB),
+        purge_threshold: ReadableSize::mb(RETAIN_MIB),
         prefill_for_recycle: true,
-        // The engine prepares one and a half times as much.
+        // The engine prefills one and a half times this limit.
         prefill_limit: Some(ReadableSize::mb(2 * FILE_MIB)),
         ..Config::default()
     })?;
-    // The first file is never a prepared one, so it is used up.
+    // The first file is never prefilled, so use it up before the measurement.
     for _ in 0..=FILE_MIB {
         let mut batch = LogBatch::default();
         batch.put(0, b"filler".to_vec(), vec![0; 1 << 20])?;
@@ -60,8 +61,8 @@ pub fn open(args: &Args) -> Result<Arc<Engine>> {
 
 fn purge(engine: &Engine) -> Result<Infallible> {
     loop {
-        std::thread::sleep(PURGE_EVERY);
-        if engine.get_used_size() as u64 > KEEP_MIB << 20 {
+        std::thread::sleep(PURGE_INTERVAL);
+        if engine.get_used_size() as u64 > RETAIN_MIB << 20 {
             let mut batch = LogBatch::default();
             for group in engine.raft_groups() {
                 batch.add_command(group, Command::Compact { index: engine.last_index(group).unwrap_or(0) });
@@ -72,20 +73,20 @@ fn purge(engine: &Engine) -> Result<Infallible> {
     }
 }
 
-/// Measures one node. Each thread has Raft groups of its own, and the engine joins their writes.
+/// Benchmarks a single node. Each thread has its own Raft groups, and the engine combines their writes (group commit).
 pub fn embedded(args: &Args) -> Result<()> {
     let engine = &open(args)?;
-    load::threads(args, |thread, writers| {
-        let (mut batch, mut groups) = (LogBatch::default(), load::Groups::of(args, thread)?);
+    load::run_threads(args, |thread, writers| {
+        let (mut batch, mut groups) = (LogBatch::default(), load::Groups::for_thread(args, thread)?);
         Ok(move |payloads: &mut load::Payloads| {
-            add(&mut batch, &mut groups, payloads, writers)?;
+            add_entries(&mut batch, &mut groups, payloads, writers)?;
             engine.write(&mut batch, true)?;
             Ok(())
         })
     })
 }
 
-fn add(
+fn add_entries(
     batch: &mut LogBatch,
     groups: &mut load::Groups,
     payloads: &mut load::Payloads,
@@ -103,22 +104,22 @@ fn add(
     Ok(())
 }
 
-fn open_plain(args: &Args) -> Result<Engine> {
+fn open_with_defaults(args: &Args) -> Result<Engine> {
     let dir = args.get("dir")?;
     Ok(Engine::open(Config { dir, batch_compression_threshold: ReadableSize(0), ..Config::default() })?)
 }
 
 /// Writes a large log.
 pub fn fill(args: &Args) -> Result<()> {
-    let (engine, mut batch) = (open_plain(args)?, LogBatch::default());
+    let (engine, mut batch) = (open_with_defaults(args)?, LogBatch::default());
     load::fill(args, |groups, payloads, count| {
-        add(&mut batch, groups, payloads, count)?;
+        add_entries(&mut batch, groups, payloads, count)?;
         engine.write(&mut batch, true)?;
         Ok(())
     })
 }
 
-/// Measures the opening of that log.
+/// Measures how long it takes to open the log that `fill` wrote.
 pub fn reopen(args: &Args) -> Result<()> {
-    load::opening(args, open_plain, |engine, group| Ok(engine.last_index(group).unwrap_or(0)))
+    load::measure_open(args, open_with_defaults, |engine, group| Ok(engine.last_index(group).unwrap_or(0)))
 }

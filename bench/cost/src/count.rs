@@ -1,9 +1,9 @@
-//! Runs a cell in a process of its own under valgrind or strace, and reads the counts from their output.
+//! Runs a benchmark case in its own process under valgrind or strace, and parses the counts from the tool's output.
 
 use crate::Result;
-use crate::cell::{AppendFeature, CostCase};
+use crate::case::{AppendFeature, CostCase};
 use crate::meter::{COUNTED, UNCOUNTED};
-use crate::ring::MARK;
+use crate::ring::ROUND_MARKER;
 use crate::simulated::STEADY_ROUNDS;
 use serde_json::Value;
 use std::fs;
@@ -15,105 +15,106 @@ use std::process::Command;
 const GLIBC_TUNABLES: &str =
     "glibc.cpu.x86_rep_movsb_threshold=0x40000000:glibc.cpu.x86_rep_stosb_threshold=0x40000000";
 
-const UNMARKED: &str = "valgrind has counted nothing, or the simulated world too. It needs the symbols of \
+const MISSING_MARKER_SYMBOLS: &str = "valgrind has counted nothing, or the simulated world too. It needs the symbols of \
                         `counted` and `uncounted`: build without stripping them";
 
-/// A count for one record.
+/// One measured quantity, per record.
 pub(crate) struct Count {
     pub(crate) name: &'static str,
     pub(crate) value: f64,
-    /// The count is steady enough to be compared with a committed figure.
-    pub(crate) repeats: bool,
+    /// Whether the count is reproducible enough to be compared with a reference figure.
+    pub(crate) is_stable: bool,
 }
 
-/// The tool that watches a cell.
+/// The tool that measures a case.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Tool {
     Callgrind,
     Dhat,
     Strace,
-    /// The program's own allocator, which is fast enough for a long run.
+    /// The program's own counting allocator, which is fast enough for a long run.
     Allocator,
 }
 
 impl Tool {
     pub(crate) const ALL: [Tool; 4] = [Tool::Dhat, Tool::Callgrind, Tool::Strace, Tool::Allocator];
 
-    /// Whether the tool runs for a cell. A run takes seconds, so it must show something that no other run does.
-    pub(crate) fn watches(self, cell: CostCase) -> bool {
-        let is_usual = cell.payload_bytes == CostCase::LARGE && cell.connections == 1;
+    /// Whether the tool runs for a case. A run takes seconds, so it must show something that no other run does.
+    pub(crate) fn applies_to(self, case: CostCase) -> bool {
+        let is_typical = case.payload_bytes == CostCase::LARGE && case.connections == 1;
         match self {
             Tool::Callgrind => true,
-            Tool::Dhat => cell.partitions == 1 && cell.writers > 0 && cell.feature == AppendFeature::Plain,
-            Tool::Strace => is_usual && (cell.nodes == 1 || cell.partitions == 1),
-            Tool::Allocator => is_usual && cell.writers > 1,
+            Tool::Dhat => case.partitions == 1 && case.writers > 0 && case.feature == AppendFeature::Basic,
+            Tool::Strace => is_typical && (case.nodes == 1 || case.partitions == 1),
+            Tool::Allocator => is_typical && case.writers > 1,
         }
     }
 
-    /// Counts a cell. The tool's own output stays in `dir`.
-    pub(crate) fn count(self, cell: CostCase, dir: &Path) -> Result<Vec<Count>> {
-        let of_all =
-            |name, all: u64| Count { name, value: all as f64 / cell.records() as f64, repeats: true };
+    /// Measures a case. The tool's raw output remains in `dir`.
+    pub(crate) fn count(self, case: CostCase, dir: &Path) -> Result<Vec<Count>> {
+        let per_record =
+            |name, total: u64| Count { name, value: total as f64 / case.records() as f64, is_stable: true };
         match self {
             Tool::Callgrind => {
-                let file = format!("{cell}.callgrind");
+                let file = format!("{case}.callgrind");
                 let mut valgrind = Command::new("valgrind");
                 valgrind.args(["-q", "--tool=callgrind", "--collect-atstart=no"]);
                 valgrind.args([COUNTED, UNCOUNTED].map(|name| format!("--toggle-collect={name}")));
-                let printed = run(
+                let stdout = run(
                     valgrind.arg(format!("--callgrind-out-file={file}")),
-                    &["simulated", &cell.to_string()],
+                    &["simulated", &case.to_string()],
                     dir,
                 )?;
                 let (allocations, disk_bytes) =
-                    printed.trim().split_once(' ').ok_or("the cell printed no counts")?;
+                    stdout.trim().split_once(' ').ok_or("the cell printed no counts")?;
                 Ok(vec![
-                    of_all("instructions", instructions(&fs::read_to_string(dir.join(file))?)?),
-                    of_all("allocations", allocations.parse()?),
-                    of_all("disk-bytes", disk_bytes.parse()?),
+                    per_record("instructions", instructions(&fs::read_to_string(dir.join(file))?)?),
+                    per_record("allocations", allocations.parse()?),
+                    per_record("disk-bytes", disk_bytes.parse()?),
                 ])
             }
             Tool::Allocator => {
-                let printed = run(&mut Command::new("env"), &["steady", &cell.to_string()], dir)?;
-                let (allocations, _) = printed.split_once(' ').ok_or("the cell printed no counts")?;
-                let value = allocations.parse::<f64>()? / (STEADY_ROUNDS * cell.writers) as f64;
-                Ok(vec![Count { name: "allocs-steady", value, repeats: true }])
+                let stdout = run(&mut Command::new("env"), &["steady", &case.to_string()], dir)?;
+                let (allocations, _) = stdout.split_once(' ').ok_or("the cell printed no counts")?;
+                let value = allocations.parse::<f64>()? / (STEADY_ROUNDS * case.writers) as f64;
+                Ok(vec![Count { name: "allocs-steady", value, is_stable: true }])
             }
             Tool::Dhat => {
-                let file = format!("{cell}.dhat");
+                let file = format!("{case}.dhat");
                 let mut valgrind = Command::new("valgrind");
                 valgrind.args(["-q", "--tool=dhat", "--mode=copy", "--num-callers=100"]);
-                run(valgrind.arg(format!("--dhat-out-file={file}")), &["simulated", &cell.to_string()], dir)?;
-                Ok(vec![of_all("copied-bytes", copied_bytes(&fs::read_to_string(dir.join(file))?)?)])
+                run(valgrind.arg(format!("--dhat-out-file={file}")), &["simulated", &case.to_string()], dir)?;
+                Ok(vec![per_record("copied-bytes", copied_bytes(&fs::read_to_string(dir.join(file))?)?)])
             }
             Tool::Strace => {
-                let file = format!("{cell}.strace");
+                let file = format!("{case}.strace");
                 let mut strace = Command::new("strace");
-                let ran = run(
+                let run_result = run(
                     strace.args(["-f", "-qq", "-e", "signal=none", "-o", &file]),
-                    &["ring", &cell.to_string()],
+                    &["ring", &case.to_string()],
                     dir,
                 );
-                let removed = fs::remove_dir_all(dir.join(cell.to_string()));
-                ran?;
-                removed?;
-                let rounds = rounds(&fs::read_to_string(dir.join(file))?, cell.nodes == 1)?;
-                if rounds.len() as u64 != cell.rounds() {
+                let remove_result = fs::remove_dir_all(dir.join(case.to_string()));
+                run_result?;
+                remove_result?;
+                let rounds = parse_rounds(&fs::read_to_string(dir.join(file))?, case.nodes == 1)?;
+                if rounds.len() as u64 != case.rounds() {
                     return Err(
-                        format!("the trace has {} rounds, not {}", rounds.len(), cell.rounds()).into()
+                        format!("the trace has {} rounds, not {}", rounds.len(), case.rounds()).into()
                     );
                 }
-                // Timers add calls to some rounds, and to more of them on a busy machine. The median leaves
-                // these out. Several nodes run on threads, whose timing decides which events share a call.
-                let median = |name, of: fn(&Round) -> u64| {
-                    let mut counts: Vec<u64> = rounds.iter().map(of).collect();
+                // Timers add calls to some rounds, and to more rounds on a busy machine. The median excludes those. A
+                // cluster's nodes run on separate threads, whose timing decides which events share a call, so only the
+                // counts of a single node are stable.
+                let median = |name, field: fn(&Round) -> u64| {
+                    let mut counts: Vec<u64> = rounds.iter().map(field).collect();
                     counts.sort_unstable();
-                    let value = counts[counts.len() / 2] as f64 / cell.writers as f64;
-                    Count { name, value, repeats: cell.nodes == 1 }
+                    let value = counts[counts.len() / 2] as f64 / case.writers as f64;
+                    Count { name, value, is_stable: case.nodes == 1 }
                 };
-                let mean = |name, of: fn(&Round) -> u64| Count {
-                    repeats: false,
-                    ..of_all(name, rounds.iter().map(of).sum())
+                let mean = |name, field: fn(&Round) -> u64| Count {
+                    is_stable: false,
+                    ..per_record(name, rounds.iter().map(field).sum())
                 };
                 Ok(vec![
                     median("system-calls", |round| round.system_calls),
@@ -146,45 +147,48 @@ fn run(tool: &mut Command, arguments: &[&str], dir: &Path) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Runs this program under a command for callgrind, and returns the counted instructions.
+/// Runs this program under the given callgrind command, and returns the number of counted instructions.
 pub(crate) fn callgrind_total(valgrind: &mut Command, arguments: &[&str], dir: &Path) -> Result<u64> {
     let file = format!("{}.callgrind", arguments.join("-"));
     run(valgrind.arg(format!("--callgrind-out-file={file}")), arguments, dir)?;
-    total(&fs::read_to_string(dir.join(file))?)
-        .and_then(|total| (total > 0).then_some(total).ok_or(UNMARKED.into()))
+    parse_total(&fs::read_to_string(dir.join(file))?)
+        .and_then(|total| (total > 0).then_some(total).ok_or(MISSING_MARKER_SYMBOLS.into()))
 }
 
-/// The total of a cell's profile of callgrind.
+/// Returns the instruction total of a case's callgrind profile, after checking that only Tidelog's code was counted.
 fn instructions(profile: &str) -> Result<u64> {
     // The profile names only functions with counted instructions.
     if !profile.contains(COUNTED) || profile.contains("tidelog_sim::state::") {
-        return Err(UNMARKED.into());
+        return Err(MISSING_MARKER_SYMBOLS.into());
     }
-    total(profile)
+    parse_total(profile)
 }
 
-fn total(profile: &str) -> Result<u64> {
+fn parse_total(profile: &str) -> Result<u64> {
     let total =
         profile.lines().find_map(|line| line.strip_prefix("totals:")).ok_or("the profile has no total")?;
     Ok(total.trim().parse()?)
 }
 
-/// The counted bytes of a profile of DHAT. It lists each stack that has called `memcpy` or a relative.
+/// Returns the counted bytes of a DHAT profile, which lists each stack that called `memcpy` or a similar function.
 fn copied_bytes(profile: &str) -> Result<u64> {
     let profile: Value = serde_json::from_str(profile)?;
     let frames = profile["ftbl"].as_array().ok_or("the profile has no frames")?;
-    let is =
+    let is_function =
         |frame: &Value, name: &str| frame.as_str().is_some_and(|frame| frame.split(' ').nth(1) == Some(name));
-    if ![COUNTED, UNCOUNTED].iter().all(|name| frames.iter().any(|frame| is(frame, name))) {
-        return Err(UNMARKED.into());
+    if ![COUNTED, UNCOUNTED].iter().all(|name| frames.iter().any(|frame| is_function(frame, name))) {
+        return Err(MISSING_MARKER_SYMBOLS.into());
     }
     let mut bytes = 0;
     for site in profile["pps"].as_array().ok_or("the profile has no stacks")? {
         let stack = site["fs"].as_array().ok_or("a stack of the profile has no frames")?;
-        let has = |name| {
-            stack.iter().filter_map(|at| frames.get(at.as_u64()? as usize)).any(|frame| is(frame, name))
+        let contains = |name| {
+            stack
+                .iter()
+                .filter_map(|at| frames.get(at.as_u64()? as usize))
+                .any(|frame| is_function(frame, name))
         };
-        if has(COUNTED) && !has(UNCOUNTED) {
+        if contains(COUNTED) && !contains(UNCOUNTED) {
             bytes += site["tb"].as_u64().ok_or("a stack of the profile has no bytes")?;
         }
     }
@@ -197,18 +201,19 @@ struct Round {
     ring_entries: u64,
 }
 
-/// The rounds of a trace of strace. The first thread marks them. Its other calls count if it runs the node.
-fn rounds(trace: &str, first_thread_counts: bool) -> Result<Vec<Round>> {
-    let mark = format!("write(1, \"{MARK}\\n\"");
+/// Splits strace output into rounds. The first thread prints the round markers. Its other calls count only if
+/// `first_thread_counts`, that is, if it runs the node.
+fn parse_rounds(trace: &str, first_thread_counts: bool) -> Result<Vec<Round>> {
+    let marker = format!("write(1, \"{ROUND_MARKER}\\n\"");
     let first_thread = trace.split(' ').next();
     let mut rounds: Vec<Round> = Vec::new();
     for (thread, call) in trace.lines().filter_map(|line| line.split_once(' ')) {
         let call = call.trim_start();
-        if call.starts_with(&mark) {
+        if call.starts_with(&marker) {
             rounds.push(Round::default());
         } else if let Some(round) = rounds.last_mut()
-            && !call.starts_with("<...") // the end of a call that was counted at its beginning
-            && !call.starts_with("brk(") // depends on the gaps that the set-up has left in the heap
+            && !call.starts_with("<...") // the resumption of a call that was already counted
+            && !call.starts_with("brk(") // depends on the gaps that the setup left in the heap
             && (first_thread_counts || Some(thread) != first_thread)
         {
             round.system_calls += 1;
@@ -217,7 +222,7 @@ fn rounds(trace: &str, first_thread_counts: bool) -> Result<Vec<Round>> {
             }
         }
     }
-    rounds.pop(); // the end of the process
+    rounds.pop(); // The last round is only the exit of the process.
     Ok(rounds)
 }
 
@@ -226,9 +231,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_of_the_set_up_and_of_the_back_end_are_left_out() {
-        let profile = |second: &str| {
-            let frames = ["[root]", "0x1: memcpy (in a)", &format!("0x2: {COUNTED} (in b)"), second];
+    fn copies_in_setup_and_io_backend_are_excluded() {
+        let profile = |last_frame: &str| {
+            let frames = ["[root]", "0x1: memcpy (in a)", &format!("0x2: {COUNTED} (in b)"), last_frame];
             let sites = [(1, vec![1]), (20, vec![1, 2]), (300, vec![1, 3, 2]), (4000, vec![2])];
             let sites = sites.map(|(bytes, stack)| serde_json::json!({ "tb": bytes, "fs": stack }));
             serde_json::json!({ "ftbl": frames, "pps": sites }).to_string()
@@ -238,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_between_two_marks_are_counted_once() {
+    fn calls_between_round_markers_are_counted_once() {
         let trace = r#"7     io_uring_enter(3, 9, 0, 0, NULL, 8) = 9
 7     write(1, "round\n", 6) = 6
 8     io_uring_enter(4, 2, 1, IORING_ENTER_GETEVENTS, 0x7f, 24 <unfinished ...>
@@ -248,7 +253,7 @@ mod tests {
 7     write(1, "round\n", 6) = 6
 7     exit_group(0) = ?
 "#;
-        assert_eq!(rounds(trace, true).unwrap(), [Round { system_calls: 2, ring_entries: 2 }]);
-        assert_eq!(rounds(trace, false).unwrap(), [Round { system_calls: 1, ring_entries: 2 }]);
+        assert_eq!(parse_rounds(trace, true).unwrap(), [Round { system_calls: 2, ring_entries: 2 }]);
+        assert_eq!(parse_rounds(trace, false).unwrap(), [Round { system_calls: 1, ring_entries: 2 }]);
     }
 }

@@ -1,20 +1,21 @@
-//! Counts the cost of one record, and compares it with the committed figures in `figures.txt`.
+//! Counts the cost of appending one record (instructions, allocations, copied bytes, system calls), and compares it
+//! with the reference figures that are checked in as `figures.txt`.
 //!
-//! The program measures no time, so it needs no quiet machine. It starts itself once for each cell and tool:
-//! [`simulated`] runs under valgrind, and [`ring`] under strace. "Cost, counted" in `docs/benchmarks.md`
-//! defines the cells and the counts.
+//! The program measures no time, so it does not need an idle machine. It runs itself as a subprocess once for each
+//! benchmark case and tool: [`simulated`] runs under valgrind, and [`ring`] under strace. "Cost, counted" in
+//! `docs/benchmarks.md` defines the cases (*cells* in the output) and the counts.
 
-mod cell;
+mod case;
 mod count;
 mod figures;
 mod fleet;
 mod load;
-mod machine;
 mod meter;
 mod ring;
 mod simulated;
+mod state_machine;
 
-use cell::CostCase;
+use case::CostCase;
 use count::{Count, Tool};
 use figures::{Counts, Figures, rounded};
 use simulated::RunLength;
@@ -30,28 +31,28 @@ static ALLOCATOR: tidelog_io::testing::CountingAllocator = tidelog_io::testing::
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const COMMAND: &str = "cargo xtask cost";
-const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/figures.txt");
+const FIGURES_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/figures.txt");
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let passed = match (&arguments[..], arguments.last().and_then(|name| CostCase::named(name))) {
+    let passed = match (&arguments[..], arguments.last().and_then(|name| CostCase::from_name(name))) {
         _ if tidelog_io::IS_DEV_BUILD => {
             Err(format!("the figures are for an optimised build: run `{COMMAND}`").into())
         }
         ([], _) => check(false),
         (["--write"], _) => check(true),
-        ([mode @ ("simulated" | "steady"), _], Some(cell)) => {
-            simulated::run(cell, if *mode == "steady" { RunLength::Steady } else { RunLength::Short });
+        ([mode @ ("simulated" | "steady"), _], Some(case)) => {
+            simulated::run(case, if *mode == "steady" { RunLength::Steady } else { RunLength::Short });
             Ok(true)
         }
-        (["--fleet"], _) => empty_profiles().and_then(|dir| fleet::check(&dir)),
+        (["--fleet"], _) => reset_profile_dir().and_then(|dir| fleet::check(&dir)),
         (["shards", count], _) => {
             count.parse().map_err(Into::into).and_then(fleet::run_shards).map(|()| true)
         }
         (["idle", count], _) => count.parse().map(fleet::run_idle).map(|()| true).map_err(Into::into),
-        (["ring", name], Some(cell)) => {
-            ring::run(cell, Path::new(name));
+        (["ring", name], Some(case)) => {
+            ring::run(case, Path::new(name));
             Ok(true)
         }
         _ => Err(format!("unknown arguments. Usage: {COMMAND} [-- --write | --fleet]").into()),
@@ -66,8 +67,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the directory for the tools' own output.
-fn empty_profiles() -> Result<PathBuf> {
+/// Creates an empty directory for the profiles that the tools write, and returns its path.
+fn reset_profile_dir() -> Result<PathBuf> {
     let dir = std::env::current_exe()?.with_file_name("profiles");
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
@@ -76,34 +77,35 @@ fn empty_profiles() -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Counts all cells and judges the counts. With `write`, they become the committed figures first.
+/// Measures all cases and compares the counts with the reference figures. With `write`, the counts first replace the
+/// reference figures. Returns whether the comparison passed.
 fn check(write: bool) -> Result<bool> {
-    let mut figures = match fs::read_to_string(FIGURES) {
+    let mut figures = match fs::read_to_string(FIGURES_PATH) {
         Err(error) if error.kind() == ErrorKind::NotFound => Figures::default(),
-        text => Figures::parse(&text?).map_err(|error| format!("{FIGURES}: {error}"))?,
+        text => Figures::parse(&text?).map_err(|error| format!("{FIGURES_PATH}: {error}"))?,
     };
-    let dir = empty_profiles()?;
-    let mut all = count_all(&dir)?;
-    all.extend(payload_copies(&all));
-    print_table(&all);
-    let counts: Counts = all
+    let dir = reset_profile_dir()?;
+    let mut measurements = count_all(&dir)?;
+    measurements.extend(payload_copies(&measurements));
+    print_table(&measurements);
+    let counts: Counts = measurements
         .iter()
-        .filter(|(_, count)| count.repeats)
-        .map(|(cell, count)| ((count.name.to_owned(), cell.to_string()), rounded(count.value)))
+        .filter(|(_, count)| count.is_stable)
+        .map(|(case, count)| ((count.name.to_owned(), case.to_string()), rounded(count.value)))
         .collect();
     if write {
         figures = figures.updated(&counts);
-        fs::write(FIGURES, figures.to_string())?;
-        println!("{FIGURES} is written.");
+        fs::write(FIGURES_PATH, figures.to_string())?;
+        println!("{FIGURES_PATH} is written.");
     }
 
-    let verdict = figures.judge(&counts);
-    verdict.gains.iter().for_each(|line| println!("gain: {line}"));
-    if !verdict.gains.is_empty() {
+    let comparison = figures.compare(&counts);
+    comparison.gains.iter().for_each(|line| println!("gain: {line}"));
+    if !comparison.gains.is_empty() {
         println!("Keep the gains: run `{COMMAND} -- --write` and commit the file.");
     }
-    verdict.failures.iter().for_each(|line| println!("error: {line}"));
-    if verdict.failures.is_empty() {
+    comparison.failures.iter().for_each(|line| println!("error: {line}"));
+    if comparison.failures.is_empty() {
         println!("All {} figures hold.", counts.len());
     } else {
         println!(
@@ -112,63 +114,71 @@ fn check(write: bool) -> Result<bool> {
             dir.display()
         );
     }
-    Ok(verdict.failures.is_empty())
+    Ok(comparison.failures.is_empty())
 }
 
-/// Runs the cells on all cores, the largest first.
+/// Runs the cases on all cores, the largest first.
 fn count_all(dir: &Path) -> Result<Vec<(CostCase, Count)>> {
     let runs =
-        |cell| Tool::ALL.into_iter().filter(move |tool| tool.watches(cell)).map(move |tool| (cell, tool));
+        |case| Tool::ALL.into_iter().filter(move |tool| tool.applies_to(case)).map(move |tool| (case, tool));
     let jobs = Mutex::new(Vec::from_iter(CostCase::all().into_iter().flat_map(runs)));
     let next = || jobs.lock().expect("no worker panics with the lock").pop();
-    let work = || -> Result<Vec<(CostCase, Count)>> {
-        let mut all = Vec::new();
-        while let Some((cell, tool)) = next() {
-            let counts = tool.count(cell, dir).map_err(|error| format!("{cell} under {tool:?}: {error}"))?;
-            all.extend(counts.into_iter().map(|count| (cell, count)));
+    let worker_loop = || -> Result<Vec<(CostCase, Count)>> {
+        let mut measurements = Vec::new();
+        while let Some((case, tool)) = next() {
+            let counts = tool.count(case, dir).map_err(|error| format!("{case} under {tool:?}: {error}"))?;
+            measurements.extend(counts.into_iter().map(|count| (case, count)));
         }
-        Ok(all)
+        Ok(measurements)
     };
     let cores = std::thread::available_parallelism()?.get();
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
-        let mut all = Vec::new();
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(worker_loop)).collect();
+        let mut measurements = Vec::new();
         for worker in workers {
-            all.extend(worker.join().expect("a worker does not panic")?);
+            measurements.extend(worker.join().expect("a worker does not panic")?);
         }
-        Ok(all)
+        Ok(measurements)
     })
 }
 
-/// The copies of each payload byte: the rise of the copied bytes from a small payload to a larger one.
-/// A difference of two counts varies more than they do, so it is only reported.
-fn payload_copies(all: &[(CostCase, Count)]) -> Vec<(CostCase, Count)> {
-    let copied = |cell| all.iter().find(|(of, count)| *of == cell && count.name == "copied-bytes");
-    let of_cell = |large: CostCase| {
-        // A cell without a small twin is charged with all of its copies, also those of headers and of values in memory.
+/// Estimates how often each payload byte is copied, from the increase in copied bytes between a small payload and a
+/// larger one. A difference of two counts varies more than the counts do, so it is reported but not compared.
+fn payload_copies(measurements: &[(CostCase, Count)]) -> Vec<(CostCase, Count)> {
+    let copied = |case| {
+        measurements
+            .iter()
+            .find(|(counted_case, count)| *counted_case == case && count.name == "copied-bytes")
+    };
+    let copies_of = |large: CostCase| {
+        // A case without a small-payload counterpart is charged with all of its copies, including those of headers and
+        // of in-memory values.
         let small = copied(CostCase { payload_bytes: CostCase::SMALL, ..large })
             .map_or((0.0, 0), |(_, count)| (count.value, CostCase::SMALL));
         let value = (copied(large)?.1.value - small.0) / (large.payload_bytes - small.1) as f64;
-        Some((large, Count { name: "payload-copies", value, repeats: false }))
+        Some((large, Count { name: "payload-copies", value, is_stable: false }))
     };
     CostCase::all()
         .into_iter()
-        .filter(|cell| cell.payload_bytes > CostCase::SMALL)
-        .filter_map(of_cell)
+        .filter(|case| case.payload_bytes > CostCase::SMALL)
+        .filter_map(copies_of)
         .collect()
 }
 
-/// Prints a row for each cell and a column for each count.
-fn print_table(all: &[(CostCase, Count)]) {
-    let mut names: Vec<&str> = all.iter().map(|(_, count)| count.name).collect();
+/// Prints a row for each case and a column for each count.
+fn print_table(measurements: &[(CostCase, Count)]) {
+    let mut names: Vec<&str> = measurements.iter().map(|(_, count)| count.name).collect();
     names.sort_unstable();
     names.dedup();
     println!("{:<24}  {}", "for one record", names.join("  "));
-    for cell in CostCase::all() {
-        print!("{:<24}", cell.to_string());
+    for case in CostCase::all() {
+        print!("{:<24}", case.to_string());
         for name in &names {
-            let text = match all.iter().find(|(of, count)| *of == cell && count.name == *name) {
-                Some((_, count)) if count.repeats => rounded(count.value).to_string(),
+            let text = match measurements
+                .iter()
+                .find(|(counted_case, count)| *counted_case == case && count.name == *name)
+            {
+                Some((_, count)) if count.is_stable => rounded(count.value).to_string(),
                 Some((_, count)) => format!("({})", rounded(count.value)),
                 None => String::new(),
             };

@@ -1,11 +1,12 @@
-//! The latency of a modest client beside each flood of a hostile one.
+//! Tenant isolation: the latency of a well-behaved client while a hostile client floods the cluster with requests.
 //!
-//! Two equal clusters run on this host, each with a modest client, and one gets the flood. For the other cluster, the flood and
-//! its nodes are unrelated processes that are exactly as busy. So the ratio of the two leaves out the host's own contention.
+//! Two identical clusters run on this host, each with a well-behaved client, and only one is flooded. For the other
+//! cluster, the flood and the flooded nodes are unrelated processes that load the host just as much. The ratio of the
+//! two latencies therefore excludes contention on the host itself.
 
 mod floods;
 
-use crate::Failure;
+use crate::BoxError;
 use crate::output::OutputArgs;
 use clap::ValueEnum;
 use floods::Flood;
@@ -14,8 +15,8 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidelog::{Log, LogOptions};
-use tidelog_launcher::{LocalCluster, Shape, free_address};
-use tidelog_metadata::{AccountChange, Grant, Right};
+use tidelog_launcher::{ClusterSpec, LocalCluster, free_address};
+use tidelog_metadata::{AccountChange, Grant, PermissionKind};
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientOptions};
 use tidelog_runner::latency::Latencies;
@@ -31,7 +32,7 @@ The run starts two clusters of three nodes with TLS and without quotas. A client
 another client floods one of them. The ratio of the two p99 shows what the flood costs beyond the load on the host.";
 
 const NODES: u64 = 3;
-const APPEND_EVERY: Duration = Duration::from_millis(2);
+const APPEND_INTERVAL: Duration = Duration::from_millis(2);
 const WARM_UP: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Certificates are valid for this long before and after they are issued.
@@ -51,7 +52,7 @@ pub(crate) struct Args {
     /// Rounds of each flood. The result is the round with the median ratio
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=1000))]
     rounds: u64,
-    /// The program that runs the nodes. Default: the tidelog in the directory of this executable
+    /// The executable that runs the nodes. Default: the tidelog in the directory of this executable
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     #[command(flatten)]
@@ -66,7 +67,7 @@ struct FloodResult {
     p99_us: f64,
     unrelated_p99_us: f64,
     ratio: f64,
-    /// In all rounds, of the consistent core and the modest client's log.
+    /// The elections in the consistent core and in the well-behaved client's log, over all rounds.
     elections: u64,
 }
 
@@ -78,9 +79,9 @@ struct Tenant {
 }
 
 /// A cluster with two tenants.
-struct Arena {
+struct TenantCluster {
     admin: Client,
-    modest: Tenant,
+    well_behaved: Tenant,
     hostile: Tenant,
     nodes: LocalCluster,
 }
@@ -88,29 +89,29 @@ struct Arena {
 /// Makes a node create its data directory, and stop when this process ends for any reason.
 fn adjust_node_command(command: &mut Command) {
     command.arg("--until-stdin-closes").stdin(Stdio::piped());
-    // The environment may have the settings of another node, such as its data directory.
-    for variable in tidelog::config::Environment::of_process().names() {
+    // The environment may contain the settings of another node, such as its data directory.
+    for variable in tidelog::config::Environment::from_process().names() {
         command.env_remove(variable);
     }
     command.env("TIDELOG_NODE_CREATE", "true");
 }
 
-impl Arena {
-    fn start(program: &Path, dir: &Path) -> Result<Arena, Failure> {
+impl TenantCluster {
+    fn start(program: &Path, dir: &Path) -> Result<TenantCluster, BoxError> {
         let addresses = Vec::from_iter((0..NODES).map(|_| free_address()));
-        let shape = Shape {
+        let log_options = ClusterSpec {
             program: program.into(),
-            adjust: adjust_node_command,
+            customize_command: adjust_node_command,
             name: "isolation".into(),
             addresses: addresses.clone(),
             profiles: vec!["laptop".into()],
             node_lines: "shards = 1\n".into(),
-            // Leaders are not balanced, because a transfer would count as an election.
+            // Leader balancing is off, because a transfer would count as an election.
             cluster_lines: format!(
                 "partitions = 1\nreplication = {NODES}\n[replication]\nbalance_after = \"0s\"\n"
             ),
         };
-        let mut nodes = LocalCluster::prepare(dir, shape)?;
+        let mut nodes = LocalCluster::prepare(dir, log_options)?;
         let (authority, now) = (Authority::create(&dir.join("pki"), "tidelog")?, clock::wall());
         let issue =
             |principal| authority.issue(&principal, &[], now.saturating_sub(VALIDITY)..now + VALIDITY);
@@ -123,36 +124,38 @@ impl Arena {
             let files = issue(Principal::Client(name.into()))?;
             let options =
                 ClientOptions::new(addresses.clone()).timeout(TIMEOUT).tls(Credentials::load(files)?);
-            Ok::<_, Failure>((Client::connect(options.clone())?, options))
+            Ok::<_, BoxError>((Client::connect(options.clone())?, options))
         };
         let (admin, _) = connect("admin")?;
         nodes.start_stopped()?;
         let tenant = |name: &str| {
-            use Right::*;
+            use PermissionKind::*;
             let grants = [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, WriteResources]
                 .map(|it| Grant::prefix(it, name));
             let grants = AccountChange::Grant([&grants[..], &[Grant::prefix(Observe, "")]].concat());
             admin.consistent_core().change_account(name, grants).wait()?;
-            // Each node leads one partition, so the creation ends only when all have the grants.
-            let shape = LogOptions::until_trimmed().retention_bytes(32 << 20).partitions(NODES as u32);
-            admin.cluster().create_log(name, shape).wait()?;
+            // Each node leads one partition, so the creation completes only when all nodes have the grants.
+            let log_options = LogOptions::until_trimmed().retention_bytes(32 << 20).partitions(NODES as u32);
+            admin.cluster().create_log(name, log_options).wait()?;
             let (client, options) = connect(name)?;
             let log = client.cluster().open_log(name).wait()?;
-            Ok::<_, Failure>(Tenant { options, client, log })
+            Ok::<_, BoxError>(Tenant { options, client, log })
         };
-        Ok(Arena { modest: tenant("modest")?, hostile: tenant(floods::NAME)?, admin, nodes })
+        Ok(TenantCluster { well_behaved: tenant("modest")?, hostile: tenant(floods::NAME)?, admin, nodes })
     }
 
-    /// Appends at a fixed rate, and returns the p99 in microseconds from the intended times.
-    fn p99(&self, time: Duration) -> Result<f64, Failure> {
-        let Tenant { client, log, .. } = &self.modest;
-        let (mut queue, mut done, mut latencies) =
-            (client.request_queue(1 << 14), Vec::new(), Latencies::new(time));
+    /// Appends at a fixed rate for `duration`, and returns the p99 latency in microseconds. Latency is measured from
+    /// each append's scheduled time, which avoids coordinated omission.
+    fn p99(&self, duration: Duration) -> Result<f64, BoxError> {
+        let Tenant { client, log, .. } = &self.well_behaved;
+        let (mut queue, mut completions, mut latencies) =
+            (client.request_queue(1 << 14), Vec::new(), Latencies::new(duration));
         let (start, mut sent) = (clock::now(), 0);
-        let (due, measured) = (|n: u64| start.after(APPEND_EVERY * n as u32), start.after(WARM_UP));
-        latencies.begin(measured, clock::wall());
+        let (scheduled_at, measure_from) =
+            (|n: u64| start.after(APPEND_INTERVAL * n as u32), start.after(WARM_UP));
+        latencies.begin(measure_from, clock::wall());
         loop {
-            let next = Some(due(sent)).filter(|at| *at < measured.after(time));
+            let next = Some(scheduled_at(sent)).filter(|at| *at < measure_from.after(duration));
             if next.is_some_and(|at| at <= clock::now()) {
                 queue.append(&log.partition((sent % NODES) as u32), sent, vec![7; 1024])?;
                 sent += 1;
@@ -160,84 +163,87 @@ impl Arena {
             }
             match (queue.in_flight(), next.map(|at| at.since(clock::now()))) {
                 (0, None) => return Ok(latencies.summary().p99),
-                (0, Some(left)) => std::thread::park_timeout(left),
-                (_, left) => queue.wait(left, &mut done),
+                (0, Some(remaining)) => std::thread::park_timeout(remaining),
+                (_, remaining) => queue.wait(remaining, &mut completions),
             }
-            for append in done.drain(..).filter(|append| due(append.tag) >= measured) {
+            for append in completions.drain(..).filter(|append| scheduled_at(append.tag) >= measure_from) {
                 append.outcome.map_err(|error| format!("the modest client was not served: {error}"))?;
-                latencies.record(clock::now(), clock::now().nanos_since(due(append.tag)), 1);
+                latencies.record(clock::now(), clock::now().nanos_since(scheduled_at(append.tag)), 1);
             }
         }
     }
 
-    /// A sum of generations, which each election raises.
-    fn generations(&self) -> Result<u64, Failure> {
+    /// Returns the sum of the generations of the core and of the well-behaved client's log. Each election increases it.
+    fn generation_sum(&self) -> Result<u64, BoxError> {
         let status = self.admin.status(Target::Node(NodeId(1))).wait()?;
-        let counted =
+        let partitions =
             status.partitions.iter().filter(|it| it.partition == PartitionId::CORE || it.log == "modest");
-        Ok(counted.map(|it| it.generation.get()).sum())
+        Ok(partitions.map(|it| it.generation.get()).sum())
     }
 
-    /// Floods this cluster for some rounds.
-    fn measure(&self, unrelated: &Arena, flood: Flood, args: &Args) -> Result<FloodResult, Failure> {
+    /// Floods this cluster for `args.rounds` rounds, and returns the round with the median latency ratio.
+    fn measure(&self, unrelated: &TenantCluster, flood: Flood, args: &Args) -> Result<FloodResult, BoxError> {
         flood.prepare(&self.hostile)?;
-        let (time, stop, before) =
-            (Duration::from_secs(args.seconds), AtomicBool::new(false), self.generations()?);
-        let began = clock::now();
-        let (rounds, answered) = std::thread::scope(|scope| {
+        let (duration, stop, generations_before) =
+            (Duration::from_secs(args.seconds), AtomicBool::new(false), self.generation_sum()?);
+        let started_at = clock::now();
+        let (rounds, responses_per_second) = std::thread::scope(|scope| {
             let flooding = scope.spawn(|| flood.run(&self.hostile, &stop));
             let round = |_| {
-                let [own, other] = [self, unrelated]
-                    .map(|it| scope.spawn(move || it.p99(time)))
-                    .map(|it| it.join().expect("it does not panic"));
-                Ok((own?, other?))
+                let [flooded_p99, unrelated_p99] = [self, unrelated]
+                    .map(|it| scope.spawn(move || it.p99(duration)))
+                    .map(|it| it.join().expect("the measuring thread does not panic"));
+                Ok((flooded_p99?, unrelated_p99?))
             };
-            let rounds: Result<Vec<_>, Failure> = (0..args.rounds).map(round).collect();
+            let rounds: Result<Vec<_>, BoxError> = (0..args.rounds).map(round).collect();
             stop.store(true, Ordering::Relaxed);
-            let seconds = clock::now().since(began).as_secs_f64();
-            (rounds, flooding.join().expect("it does not panic").map(|count| count as f64 / seconds))
+            let seconds = clock::now().since(started_at).as_secs_f64();
+            (
+                rounds,
+                flooding.join().expect("the flood thread does not panic").map(|count| count as f64 / seconds),
+            )
         });
         let mut rounds = rounds?;
         rounds.sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
         let (p99_us, unrelated_p99_us) = rounds[rounds.len() / 2];
         Ok(FloodResult {
             flood: flood.to_possible_value().expect("no flood is hidden").get_name().into(),
-            answered_per_second: answered?,
+            answered_per_second: responses_per_second?,
             p99_us,
             unrelated_p99_us,
             ratio: p99_us / unrelated_p99_us,
-            elections: self.generations()?.saturating_sub(before),
+            elections: self.generation_sum()?.saturating_sub(generations_before),
         })
     }
 }
 
-fn measure_all(dir: &Path, args: &Args) -> Result<Vec<FloodResult>, Failure> {
+fn measure_all(dir: &Path, args: &Args) -> Result<Vec<FloodResult>, BoxError> {
     let program = match &args.program {
         Some(program) => program.clone(),
         None => std::env::current_exe()?.with_file_name("tidelog"),
     };
     let floods = if args.flood.is_empty() { Flood::value_variants() } else { &args.flood };
-    let mut flooded = Arena::start(&program, &dir.join("flooded"))?;
-    let unrelated = Arena::start(&program, &dir.join("unrelated"))?;
+    let mut flooded = TenantCluster::start(&program, &dir.join("flooded"))?;
+    let unrelated = TenantCluster::start(&program, &dir.join("unrelated"))?;
     let measure = |(flood, number): (&Flood, usize)| {
         let result = flooded.measure(&unrelated, *flood, args)?;
         eprintln!("{number}/{} {}: {:.2}", floods.len(), result.flood, result.ratio);
         Ok(result)
     };
     let results = floods.iter().zip(1..).map(measure).collect();
-    flooded.nodes.take_ended().map_or(results, |(_, error)| Err(error.into()))
+    flooded.nodes.take_exited().map_or(results, |(_, error)| Err(error.into()))
 }
 
-pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+pub(crate) fn run(args: &Args) -> Result<(), BoxError> {
     crate::clean_up_on_interrupt(&args.dir)?;
     let work_dir = WorkDir::new(&std::path::absolute(&args.dir)?, 0)?;
     let results = measure_all(work_dir.path(), args)?;
     let row = |it: &FloodResult| {
-        let [own, unrelated, ratio] =
+        let [flooded, unrelated, ratio] =
             [it.p99_us / 1e3, it.unrelated_p99_us / 1e3, it.ratio].map(|it| format!("{it:.2}"));
-        let answers = format!("{:.0}", it.answered_per_second);
-        [it.flood.clone(), answers, own, unrelated, ratio, it.elections.to_string()]
+        let responses = format!("{:.0}", it.answered_per_second);
+        [it.flood.clone(), responses, flooded, unrelated, ratio, it.elections.to_string()]
     };
-    let head = ["FLOOD", "ANSWERS/S", "P99 MS", "UNRELATED MS", "RATIO", "ELECTIONS"];
-    Ok(args.output.print(&results, head, row)?)
+    let header = ["FLOOD", "ANSWERS/S", "P99 MS", "UNRELATED MS", "RATIO", "ELECTIONS"];
+    Ok(args.output.print(&results, header, row)?)
 }

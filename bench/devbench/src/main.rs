@@ -1,6 +1,6 @@
 //! Benchmarks that only serve the development of Tidelog. Run them with `cargo xtask devbench`.
 //!
-//! Results go to stdout, and progress and errors go to stderr. `docs/benchmarks.md` has the measured figures.
+//! Results go to stdout, and progress and errors go to stderr. `docs/benchmarks.md` has the measured results.
 
 mod isolation;
 mod output;
@@ -13,16 +13,16 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 use tidelog_runner::{BenchError, WorkDir};
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Benchmarks for the development of Tidelog
 #[derive(Parser, Debug)]
 #[command(bin_name = "cargo xtask devbench")]
 enum Benchmark {
-    /// Count the bytes read and written, the memory and the start of a WAL that keeps much data
+    /// Measure bytes read and written, memory use and startup time of a WAL that retains a lot of data
     #[command(after_help = storage::EXAMPLES)]
     Storage(storage::Args),
-    /// Measure the latency of a modest client beside the floods of a hostile one
+    /// Measure the latency of a well-behaved client while a hostile client floods the cluster
     #[command(after_help = isolation::EXAMPLES)]
     Isolation(isolation::Args),
 }
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
 }
 
 /// On SIGINT, SIGTERM or SIGHUP, kills the nodes, removes the [`WorkDir`] below `dir` and exits with code 1.
-fn clean_up_on_interrupt(dir: &Path) -> Result<(), Failure> {
+fn clean_up_on_interrupt(dir: &Path) -> Result<(), BoxError> {
     // The first attempt can fail because a killed node completes one more file operation.
     const REMOVE: &str = r#"trap '' INT; rm -rf -- "$1" 2>/dev/null || { sleep 1; rm -rf -- "$1"; }; exit 1"#;
     let work_dir = WorkDir::path_below(dir);
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_in_the_help_parse() {
+    fn help_examples_parse() {
         for help in [storage::EXAMPLES, isolation::EXAMPLES] {
             let examples =
                 Vec::from_iter(help.lines().filter_map(|line| line.strip_prefix("  cargo xtask ")));

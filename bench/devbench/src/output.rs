@@ -24,7 +24,7 @@ impl OutputArgs {
     pub(crate) fn print<T: Serialize, const N: usize>(
         self,
         results: &[T],
-        head: [&str; N],
+        header: [&str; N],
         row: impl Fn(&T) -> [String; N],
     ) -> io::Result<()> {
         let mut stdout = io::stdout().lock();
@@ -33,7 +33,7 @@ impl OutputArgs {
                 .iter()
                 .try_for_each(|result| writeln!(stdout, "{}", serde_json::to_string(result)?));
         }
-        let rows = Vec::from_iter([head.map(String::from)].into_iter().chain(results.iter().map(row)));
+        let rows = Vec::from_iter([header.map(String::from)].into_iter().chain(results.iter().map(row)));
         let widths: [usize; N] =
             std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
         rows.iter().try_for_each(|row| {

@@ -16,35 +16,36 @@ fn file_count(dir: &Path) -> usize {
     dir.read_dir().expect("a directory").count()
 }
 
-/// The figures that do not depend on the size of the WAL.
+/// Checks only the measurements that do not depend on the size of the WAL.
 #[test]
-fn the_counted_costs_of_a_small_wal_meet_their_goals() {
+fn small_wal_meets_storage_cost_targets() {
     let dir = tempfile::tempdir().expect("a directory");
     let flags = "--shape trimmed,batches,quiet --budgets 3 --partitions 100 -o json";
     let output = devbench("storage", dir.path(), flags).output().expect("the program starts");
     assert!(output.status.success(), "{output:?}");
     let stdout = String::from_utf8(output.stdout).expect("text");
-    let counts: Vec<serde_json::Value> =
+    let measurements: Vec<serde_json::Value> =
         stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    assert_eq!(counts.len(), 3);
-    for count in counts {
+    assert_eq!(measurements.len(), 3);
+    for measurement in measurements {
         assert!(
-            count["value"].as_f64() > Some(0.0) && count["value"].as_f64() <= count["goal"].as_f64(),
-            "{count}"
+            measurement["value"].as_f64() > Some(0.0)
+                && measurement["value"].as_f64() <= measurement["goal"].as_f64(),
+            "{measurement}"
         );
     }
     assert_eq!(file_count(dir.path()), 0);
 }
 
 #[test]
-fn an_interrupted_run_removes_its_files() {
+fn interrupted_run_removes_its_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut child = devbench("storage", dir.path(), "--shape trimmed")
         .stderr(Stdio::piped())
         .spawn()
         .expect("the program starts");
     let mut progress = BufReader::new(child.stderr.take().expect("a pipe")).lines();
-    // The name of the shape is printed after the WAL has been opened.
+    // The name of the workload is printed after the WAL has been opened.
     let first_line = progress.next().and_then(Result::ok);
     let files_before = file_count(dir.path());
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).expect("the signal is sent");
@@ -53,9 +54,9 @@ fn an_interrupted_run_removes_its_files() {
     assert_eq!((code, file_count(dir.path())), (Some(1), 0));
 }
 
-/// This test needs the program `tidelog`, which Cargo builds with the system tests of the whole workspace.
+/// This test needs the `tidelog` binary, which Cargo builds along with the system tests of the whole workspace.
 #[test]
-fn the_isolation_benchmark_measures_a_flood_and_removes_its_files() {
+fn isolation_benchmark_measures_flood_and_removes_its_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let flags = "--flood status --rounds 1 --seconds 1 -o json";
     let output = devbench("isolation", dir.path(), flags).output().expect("the program starts");

@@ -1,15 +1,16 @@
-//! The cost of an entry in the WAL: adding it to the growing batch, and writing a whole batch to the disk.
+//! Measures the cost of a WAL entry: adding it to the open batch, and writing a full batch to disk.
 //!
-//! `cargo bench -p tidelog-runner --bench log`; the WAL goes to `TMPDIR`, which should be on a real disk.
+//! Run it with `cargo bench -p tidelog-runner --bench log`. The WAL is created in `TMPDIR`, which should be on a real
+//! disk.
 
-#![allow(missing_docs)] // criterion's macros make a public function without one
+#![allow(missing_docs)] // criterion's macros generate an undocumented public function
 
 use bytes::Bytes;
 use core::time::Duration;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
 use tidelog_runner::clock;
-use tidelog_runner::payload::{Payloads, Stamp};
+use tidelog_runner::payload::{PayloadGenerator, Stamp};
 use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
     RecordKind, ShardId, Ticket,
@@ -20,21 +21,21 @@ const PARTITION: PartitionId = PartitionId(0);
 const GENERATION: Generation = Generation(1);
 
 /// A fresh WAL has nothing to replay.
-struct Nothing;
+struct NoReplay;
 
-impl Replay for Nothing {
+impl Replay for NoReplay {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
-    fn damaged(&mut self, _: PartitionId, lost: LostEntries) {
-        panic!("nothing was damaged: {lost:?}");
+    fn corrupt(&mut self, _: PartitionId, lost: LostEntries) {
+        panic!("a fresh WAL cannot be corrupt: {lost:?}");
     }
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }
 
-struct Log {
+struct WalFixture {
     io: Box<dyn Io>,
     wal: Wal,
     index: u64,
@@ -44,20 +45,27 @@ struct Log {
     _dir: tempfile::TempDir,
 }
 
-impl Log {
-    fn open() -> Log {
+impl WalFixture {
+    fn open() -> WalFixture {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let options = IoOptions::default();
         let mut io = open_back_end(BackEnd::Uring, &options)
             .or_else(|_| open_back_end(BackEnd::Blocking, &options))
             .expect("a back-end");
         let options = Options::new(dir.path().join("wal"), NodeId(1), ShardId(0), Incarnation(1));
-        let (mut wal, _, _) = Wal::open(&mut *io, options, &mut Nothing).expect("a fresh WAL opens");
+        let (mut wal, _, _) = Wal::open(&mut *io, options, &mut NoReplay).expect("a fresh WAL opens");
         wal.append_hard_state(Ticket(1), PARTITION, GENERATION, Some(NodeId(1)))
             .expect("an empty batch has room");
-        let mut log =
-            Log { io, wal, index: 0, ticket: 1, completions: Vec::new(), events: Vec::new(), _dir: dir };
-        log.settle();
+        let mut log = WalFixture {
+            io,
+            wal,
+            index: 0,
+            ticket: 1,
+            completions: Vec::new(),
+            events: Vec::new(),
+            _dir: dir,
+        };
+        log.flush_and_wait();
         log
     }
 
@@ -75,11 +83,11 @@ impl Log {
         };
         self.wal
             .append_entry(Ticket(self.ticket), &header, payload)
-            .expect("a settled WAL has room for a batch");
+            .expect("a flushed WAL has room for a batch");
     }
 
-    /// Writes the growing batch and waits until it is durable.
-    fn settle(&mut self) {
+    /// Writes the open batch and waits until it is durable.
+    fn flush_and_wait(&mut self) {
         self.wal.flush(&mut *self.io);
         loop {
             let durable = |event: &WalEvent| matches!(event, WalEvent::Durable { ticket, .. } if ticket.0 == self.ticket);
@@ -97,32 +105,34 @@ impl Log {
 
 fn log(c: &mut Criterion) {
     let mut group = c.benchmark_group("log");
-    for (bytes, batch) in [(128usize, 256u64), (1024, 256), (16 << 10, 64)] {
-        let payload = Payloads::new(bytes).expect("within the bounds").make(Stamp { writer: 1, sequence: 1 });
+    for (bytes, batch_records) in [(128usize, 256u64), (1024, 256), (16 << 10, 64)] {
+        let payload = PayloadGenerator::new(bytes)
+            .expect("within the bounds")
+            .generate(Stamp { writer: 1, sequence: 1 });
         let crc = crc32c::crc32c(&payload);
-        let mut log = Log::open();
+        let mut log = WalFixture::open();
         group.throughput(Throughput::Elements(1));
-        // Only the appends are timed, which is the cost of an entry to the shard's thread without the disk.
+        // Only the appends are timed, which gives the cost of an entry on the shard's thread without any disk I/O.
         group.bench_function(BenchmarkId::new("append_entry", bytes), |b| {
             b.iter_custom(|records| {
-                let mut spent = Duration::ZERO;
-                let mut left = records;
-                while left > 0 {
-                    let now = left.min(batch);
+                let mut elapsed = Duration::ZERO;
+                let mut remaining = records;
+                while remaining > 0 {
+                    let count = remaining.min(batch_records);
                     let start = clock::now();
-                    (0..now).for_each(|_| log.append(&payload, crc));
-                    spent += clock::now().since(start);
-                    log.settle();
-                    left -= now;
+                    (0..count).for_each(|_| log.append(&payload, crc));
+                    elapsed += clock::now().since(start);
+                    log.flush_and_wait();
+                    remaining -= count;
                 }
-                spent
+                elapsed
             });
         });
-        group.throughput(Throughput::Elements(batch));
-        group.bench_function(BenchmarkId::new("durable batch", format!("{batch} x {bytes}")), |b| {
+        group.throughput(Throughput::Elements(batch_records));
+        group.bench_function(BenchmarkId::new("durable batch", format!("{batch_records} x {bytes}")), |b| {
             b.iter(|| {
-                (0..batch).for_each(|_| log.append(&payload, crc));
-                log.settle();
+                (0..batch_records).for_each(|_| log.append(&payload, crc));
+                log.flush_and_wait();
             });
         });
     }

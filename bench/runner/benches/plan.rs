@@ -1,8 +1,9 @@
-//! The consistent core at 10,000 partitions on 64 nodes: the next plan, a copy of the map, and the state in a snapshot.
+//! Measures the consistent core (the cluster's metadata state machine) with 10,000 partitions on 64 nodes: planning
+//! replica moves, cloning the partition map, and serialising a snapshot.
 //!
 //! `cargo bench -p tidelog-runner --bench plan`
 
-#![allow(missing_docs)] // criterion's macros make a public function without one
+#![allow(missing_docs)] // criterion's macros generate an undocumented public function
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use std::collections::BTreeMap;
@@ -13,34 +14,38 @@ use tidelog_types::{Generation, Index, LogId, NodeId, Position};
 const PARTITIONS: u64 = 10_000;
 const NODES: u64 = 64;
 
-/// A cluster in which all nodes but the last one have their share.
+/// Returns a cluster in which the replicas are balanced over all nodes except the last one.
 fn core() -> Core {
     let spec = LogSpec { partitions: PARTITIONS as u32, ..LogSpec::default() };
     let bootstrap = Command::Bootstrap { log: LogId(1), spec, nodes: (1..NODES).map(NodeId).collect() };
     let mut core = Core::default();
     core.apply(Position::new(Index(1), Generation(1)), &bootstrap.encode());
-    let attained = Vec::from_iter(core.map().all().filter_map(|(id, _)| Some((id, core.map().goal(id)?))));
-    for (some, index) in attained.chunks(tidelog_metadata::ITEMS_MAX).zip(2..) {
-        core.apply(Position::new(Index(index), Generation(1)), &Command::Attained(some.into()).encode());
+    let desired_states =
+        Vec::from_iter(core.map().entries().filter_map(|(id, _)| Some((id, core.map().desired_state(id)?))));
+    for (chunk, index) in desired_states.chunks(tidelog_metadata::ITEMS_MAX).zip(2..) {
+        core.apply(
+            Position::new(Index(index), Generation(1)),
+            &Command::ReportCommittedState(chunk.into()).encode(),
+        );
     }
     core
 }
 
 fn bench(c: &mut Criterion) {
     let core = core();
-    let sites = |nodes: u64| -> BTreeMap<NodeId, PlacementNode> {
+    let placement_nodes = |nodes: u64| -> BTreeMap<NodeId, PlacementNode> {
         (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect()
     };
-    let (level, joined) = (sites(NODES - 1), sites(NODES));
-    assert!(plan(core.map(), &level, &[]).is_empty() && !plan(core.map(), &joined, &[]).is_empty());
+    let (balanced, joined) = (placement_nodes(NODES - 1), placement_nodes(NODES));
+    assert!(plan(core.map(), &balanced, &[]).is_empty() && !plan(core.map(), &joined, &[]).is_empty());
     let mut group = c.benchmark_group("core");
-    group.bench_function("plan, nothing to do", |b| b.iter(|| plan(core.map(), &level, &[])));
+    group.bench_function("plan, nothing to do", |b| b.iter(|| plan(core.map(), &balanced, &[])));
     group.bench_function("plan, a node has joined", |b| b.iter(|| plan(core.map(), &joined, &[])));
     group.bench_function("copy of the map", |b| b.iter(|| core.map().clone()));
     group.bench_function("snapshot", |b| {
         b.iter(|| {
             let mut state = Vec::new();
-            core.save().read_to_end(&mut state).expect("it is in memory");
+            core.save().read_to_end(&mut state).expect("reading from memory cannot fail");
             state
         });
     });

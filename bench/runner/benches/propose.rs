@@ -1,15 +1,15 @@
-//! The cost of a proposal in the consensus core, from admission to commitment.
+//! Measures the cost of a proposal in the consensus state machine, from admission to commit.
 //!
 //! `cargo bench -p tidelog-runner --bench propose`
 
-#![allow(missing_docs)] // criterion's macros make a public function without one
+#![allow(missing_docs)] // criterion's macros generate an undocumented public function
 
 use core::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tidelog_consensus::{Config, Configuration, Effects, Proposal, Replica, RestoredState};
 use tidelog_types::{BatchHead, Clock, NodeId, PartitionId, Ticket, WallMs};
 
-/// A replica that is its partition's only voter, and leads it.
+/// Returns a replica that is the only voter and the leader of its partition.
 fn leader() -> (Replica, Effects, Clock) {
     let config = Config {
         node: NodeId(1),
@@ -23,27 +23,27 @@ fn leader() -> (Replica, Effects, Clock) {
         uncommitted_entries_max: 1 << 20,
         uncommitted_bytes_max: 1 << 40,
         session_expiry: core::time::Duration::from_secs(3600),
-        fences_kept: 1024,
+        retained_fences_max: 1024,
         seed: 1,
     };
     let mut clock = Clock { wall: WallMs(1_700_000_000_000), ..Clock::default() };
     let mut replica = Replica::new(config, RestoredState::new(), clock);
     let mut effects = Effects::default();
-    while !(replica.is_leader() && replica.marks().high_water == replica.log().last().index) {
+    while !(replica.is_leader() && replica.watermarks().high_water == replica.log().last().index) {
         clock.now = replica
             .deadline_before(tidelog_types::Monotonic(u64::MAX))
             .max(clock.now.after(Duration::from_millis(1)));
         replica.tick(clock, &mut effects);
-        settle(&mut replica, &mut effects, clock);
+        complete_writes(&mut replica, &mut effects, clock);
     }
     (replica, effects, clock)
 }
 
 /// Reports all requested writes as durable, and discards the other effects.
-fn settle(replica: &mut Replica, effects: &mut Effects, clock: Clock) {
+fn complete_writes(replica: &mut Replica, effects: &mut Effects, clock: Clock) {
     while let Some(ticket) = last_ticket(effects) {
-        effects.append.clear();
-        replica.durable(clock, ticket, effects);
+        effects.log_ops.clear();
+        replica.on_durable(clock, ticket, effects);
     }
     effects.send_when_durable.clear();
     effects.send_now.clear();
@@ -51,7 +51,7 @@ fn settle(replica: &mut Replica, effects: &mut Effects, clock: Clock) {
 }
 
 fn last_ticket(effects: &Effects) -> Option<Ticket> {
-    effects.append.last().map(|op| op.ticket)
+    effects.log_ops.last().map(|op| op.ticket)
 }
 
 fn propose(c: &mut Criterion) {
@@ -61,7 +61,7 @@ fn propose(c: &mut Criterion) {
         batch: BatchHead::ONE,
         session: None,
         fence: None,
-        expect: None,
+        expected_end: None,
         record_bytes: 1088,
         payload_crc: 0,
     };
@@ -72,9 +72,9 @@ fn propose(c: &mut Criterion) {
             for _ in 0..BATCH {
                 replica
                     .propose(clock, proposal, &mut effects)
-                    .expect("a leader with nothing uncommitted admits");
+                    .expect("a leader with no uncommitted entries admits proposals");
             }
-            settle(&mut replica, &mut effects, clock);
+            complete_writes(&mut replica, &mut effects, clock);
         });
     });
     group.finish();

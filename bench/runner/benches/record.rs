@@ -1,18 +1,20 @@
-//! The processor time of a record: checksum, encoding, decoding.
+//! Measures the CPU time needed to checksum, encode and decode a record.
 //!
 //! `cargo bench -p tidelog-runner --bench record`
 
-#![allow(missing_docs)] // criterion's macros make a public function without one
+#![allow(missing_docs)] // criterion's macros generate an undocumented public function
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use std::hint::black_box;
-use tidelog_runner::payload::{Payloads, Stamp};
+use tidelog_runner::payload::{PayloadGenerator, Stamp};
 use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 
 fn record(c: &mut Criterion) {
     let mut group = c.benchmark_group("record");
     for bytes in [128usize, 1024, 16 << 10] {
-        let payload = Payloads::new(bytes).expect("within the bounds").make(Stamp { writer: 1, sequence: 1 });
+        let payload = PayloadGenerator::new(bytes)
+            .expect("within the bounds")
+            .generate(Stamp { writer: 1, sequence: 1 });
         let header = RecordHeader {
             payload_len: bytes as u32,
             payload_crc: crc32c::crc32c(&payload),
@@ -27,7 +29,7 @@ fn record(c: &mut Criterion) {
             b.iter(|| {
                 let out = black_box(&mut encoded[..]);
                 header.encode(out);
-                out[header.head_bytes()..][..payload.len()].copy_from_slice(payload);
+                out[header.header_bytes()..][..payload.len()].copy_from_slice(payload);
             });
         });
         group.bench_with_input(BenchmarkId::new("decode and verify", bytes), &encoded, |b, encoded| {
@@ -41,12 +43,12 @@ fn record(c: &mut Criterion) {
 }
 
 fn payloads(c: &mut Criterion) {
-    let mut payloads = Payloads::new(1024).expect("within the bounds");
+    let mut payloads = PayloadGenerator::new(1024).expect("within the bounds");
     let mut sequence = 0;
     c.bench_function("payload of 1 KiB", |b| {
         b.iter(|| {
             sequence += 1;
-            payloads.make(Stamp { writer: 1, sequence })
+            payloads.generate(Stamp { writer: 1, sequence })
         });
     });
 }

@@ -1,9 +1,10 @@
-//! The times at which the records of an open loop are due. They do not depend on earlier records.
+//! The arrival schedule of an open-loop load: the time at which each record is due to be sent, regardless of when
+//! earlier records complete.
 
 use crate::clock::Moment;
 use crate::random::Random;
 
-/// How arrivals are spaced.
+/// The distribution of inter-arrival times.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Spacing {
     /// Exponential gaps, as with many independent clients.
@@ -13,28 +14,30 @@ pub enum Spacing {
     Uniform,
 }
 
-/// An endless schedule. Its times depend only on start, rate and seed, never on how the target does: a slow
-/// answer delays no later arrival, so latencies taken from these times omit nothing (B7).
+/// An endless arrival schedule. The times depend only on the start, the rate and the seed, never on the target's
+/// performance. A slow response therefore delays no later arrival, and latencies measured from these times are free of
+/// coordinated omission (requirement B7).
 #[derive(Debug)]
 pub struct Arrivals {
-    origin: Moment,
-    /// Nanoseconds from the origin to the next arrival: a sum of fractions, so that the rate is exact.
-    at_nanos: f64,
+    start: Moment,
+    /// Nanoseconds from `start` to the next arrival. The sum keeps fractions of a nanosecond, so that the rate is
+    /// exact.
+    next_due_nanos: f64,
     mean_gap_nanos: f64,
     spacing: Spacing,
     random: Random,
 }
 
 impl Arrivals {
-    /// Creates a schedule that starts at `origin`, with `per_second` arrivals on average.
+    /// Creates a schedule that begins at `start`, with `per_second` arrivals per second on average.
     ///
     /// # Panics
     /// If the rate is not a positive number.
-    pub fn new(origin: Moment, per_second: f64, spacing: Spacing, seed: u64) -> Arrivals {
-        assert!(per_second.is_finite() && per_second > 0.0, "a rate is a positive number");
+    pub fn new(start: Moment, per_second: f64, spacing: Spacing, seed: u64) -> Arrivals {
+        assert!(per_second.is_finite() && per_second > 0.0, "the rate must be a positive number");
         let mut arrivals = Arrivals {
-            origin,
-            at_nanos: 0.0,
+            start,
+            next_due_nanos: 0.0,
             mean_gap_nanos: 1e9 / per_second,
             spacing,
             random: Random::new(seed),
@@ -45,7 +48,7 @@ impl Arrivals {
 
     /// Returns the time at which the next arrival is due.
     pub fn next_due(&self) -> Moment {
-        self.origin.after_nanos(self.at_nanos as u64)
+        self.start.after_nanos(self.next_due_nanos as u64)
     }
 
     /// Takes the next arrival if it is due before `limit`.
@@ -58,9 +61,9 @@ impl Arrivals {
     }
 
     fn advance(&mut self) {
-        self.at_nanos += match self.spacing {
+        self.next_due_nanos += match self.spacing {
             Spacing::Uniform => self.mean_gap_nanos,
-            Spacing::Poisson => -self.random.unit().ln() * self.mean_gap_nanos,
+            Spacing::Poisson => -self.random.unit_interval().ln() * self.mean_gap_nanos,
         };
     }
 }
@@ -78,27 +81,27 @@ mod tests {
     }
 
     #[test]
-    fn uniform_arrivals_keep_the_rate_exactly() {
-        // The last one falls on the end, give or take a rounding.
+    fn uniform_arrivals_match_rate_exactly() {
+        // The last arrival coincides with the end, so rounding decides whether it counts.
         assert!((299..=300).contains(&count(Spacing::Uniform, 3.0, 100)));
         assert!((999_999..=1_000_000).contains(&count(Spacing::Uniform, 1e6, 1)));
     }
 
     #[test]
-    fn poisson_arrivals_keep_the_rate_and_vary() {
+    fn poisson_arrivals_match_rate_with_varying_gaps() {
         let n = count(Spacing::Poisson, 10_000.0, 100) as f64;
         assert!((n - 1e6).abs() < 5.0 * 1e3, "{n} is more than five standard deviations off");
         let mut arrivals = Arrivals::new(Moment::default(), 1e3, Spacing::Poisson, 1);
-        let far = Moment::default().after(Duration::from_secs(3600));
-        let times: Vec<_> = (0..1000).filter_map(|_| arrivals.take_before(far)).collect();
+        let far_future = Moment::default().after(Duration::from_secs(3600));
+        let times: Vec<_> = (0..1000).filter_map(|_| arrivals.take_before(far_future)).collect();
         let gaps: Vec<f64> = times.windows(2).map(|w| w[1].nanos_since(w[0]) as f64).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
         let deviation = (gaps.iter().map(|g| (g - mean).powi(2)).sum::<f64>() / gaps.len() as f64).sqrt();
-        assert!(deviation / mean > 0.8, "exponential gaps deviate as much as their mean");
+        assert!(deviation / mean > 0.8, "the standard deviation of exponential gaps equals their mean");
     }
 
     #[test]
-    fn a_slow_target_moves_no_arrival() {
+    fn slow_target_does_not_shift_arrivals() {
         let schedule = |limits: &[u64]| {
             let mut arrivals = Arrivals::new(Moment::default(), 500.0, Spacing::Poisson, 9);
             let mut out = Vec::new();

@@ -1,8 +1,9 @@
-//! The batches that the baselines write: records of many writers with checksums, in one aligned buffer.
+//! The batch format of the baselines (reference writers without an engine): checksummed records from many writers in
+//! one aligned buffer.
 //!
-//! This is the least that makes a batch of records: `length4 crc4 sequence8 payload`, one after the other,
-//! and zeros up to the page. There is no identity, chain, footer or index, so the comparison shows what these
-//! cost in Tidelog.
+//! The framing is minimal. Each record consists of a length (4 bytes), a CRC (4), a sequence number (8) and the
+//! payload, and the batch is zero-padded to a page boundary. There is no identity header, checksum chain, footer or
+//! index, so the comparison shows what these cost in Tidelog.
 
 use bytes::Bytes;
 use tidelog_io::{AlignedBuf, BufferPool};
@@ -10,11 +11,11 @@ use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
 const HEADER_BYTES: usize = 16;
 
-/// A batch that grows.
+/// A batch that still accepts records.
 #[derive(Debug)]
 pub(crate) struct OpenBatch {
     buffer: AlignedBuf,
-    used: usize,
+    used_bytes: usize,
     tags: Vec<u64>,
 }
 
@@ -23,13 +24,13 @@ pub(crate) struct OpenBatch {
 pub(crate) struct SealedBatch {
     /// The batch, padded to whole pages.
     pub(crate) bytes: Bytes,
-    /// The tags of the batch's records.
+    /// The tags by which the load generator identifies the batch's records.
     pub(crate) tags: Vec<u64>,
 }
 
 impl OpenBatch {
     pub(crate) fn new(pool: &BufferPool) -> OpenBatch {
-        OpenBatch { buffer: pool.take(BATCH_BYTES_MAX), used: 0, tags: Vec::new() }
+        OpenBatch { buffer: pool.take(BATCH_BYTES_MAX), used_bytes: 0, tags: Vec::new() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -38,57 +39,56 @@ impl OpenBatch {
 
     /// Adds a record. Returns `false` if it does not fit.
     pub(crate) fn push(&mut self, tag: u64, sequence: u64, payload: &[u8]) -> bool {
-        let end = self.used + HEADER_BYTES + payload.len();
-        let Some(space) = self.buffer.get_mut(self.used..end) else { return false };
+        let end = self.used_bytes + HEADER_BYTES + payload.len();
+        let Some(space) = self.buffer.get_mut(self.used_bytes..end) else { return false };
         let (header, body) = space.split_at_mut(HEADER_BYTES);
         body.copy_from_slice(payload);
         header[..4].copy_from_slice(&u32::try_from(payload.len()).unwrap_or(u32::MAX).to_le_bytes());
         header[4..8].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
         header[8..].copy_from_slice(&sequence.to_le_bytes());
-        self.used = end;
+        self.used_bytes = end;
         self.tags.push(tag);
         true
     }
 
     /// Finishes the batch, and pads it with zeros to a whole page.
     pub(crate) fn seal(mut self) -> SealedBatch {
-        let bytes = self.used.next_multiple_of(PAGE_BYTES);
-        self.buffer[self.used..bytes].fill(0);
-        self.buffer.truncate(bytes);
+        let padded_bytes = self.used_bytes.next_multiple_of(PAGE_BYTES);
+        self.buffer[self.used_bytes..padded_bytes].fill(0);
+        self.buffer.truncate(padded_bytes);
         SealedBatch { bytes: self.buffer.freeze(), tags: self.tags }
     }
 }
 
-/// Gathers records into batches: one grows while others wait to be written.
+/// Groups records into batches. New records go into the open batch, while full batches wait to be written.
 #[derive(Debug)]
 pub(crate) struct Batcher {
     pool: BufferPool,
-    growing: OpenBatch,
+    open: OpenBatch,
     full: std::collections::VecDeque<OpenBatch>,
     sequence: u64,
 }
 
 impl Batcher {
     pub(crate) fn new(pool: BufferPool) -> Batcher {
-        Batcher { growing: OpenBatch::new(&pool), pool, full: std::collections::VecDeque::new(), sequence: 0 }
+        Batcher { open: OpenBatch::new(&pool), pool, full: std::collections::VecDeque::new(), sequence: 0 }
     }
 
     pub(crate) fn push(&mut self, tag: u64, payload: &[u8]) {
         self.sequence += 1;
-        if !self.growing.push(tag, self.sequence, payload) {
-            let full = core::mem::replace(&mut self.growing, OpenBatch::new(&self.pool));
+        if !self.open.push(tag, self.sequence, payload) {
+            let full = core::mem::replace(&mut self.open, OpenBatch::new(&self.pool));
             self.full.push_back(full);
-            assert!(self.growing.push(tag, self.sequence, payload), "any payload fits an empty batch");
+            assert!(self.open.push(tag, self.sequence, payload), "any payload fits into an empty batch");
         }
     }
 
-    /// The next batch to write, if there is any record.
+    /// Seals and returns the next batch to write, or `None` if no record is pending.
     pub(crate) fn take(&mut self) -> Option<SealedBatch> {
         if let Some(full) = self.full.pop_front() {
             return Some(full.seal());
         }
-        (!self.growing.is_empty())
-            .then(|| core::mem::replace(&mut self.growing, OpenBatch::new(&self.pool)).seal())
+        (!self.open.is_empty()).then(|| core::mem::replace(&mut self.open, OpenBatch::new(&self.pool)).seal())
     }
 }
 
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_hold_the_records_in_order_with_checksums_and_zeros_behind() {
+    fn batch_has_ordered_checksummed_records_and_zero_padding() {
         let pool = BufferPool::new(8 << 20);
         let mut dirty = pool.take(BATCH_BYTES_MAX);
         dirty.fill(0xEE);
@@ -120,14 +120,11 @@ mod tests {
             assert_eq!(rest[16..16 + payload.len()], payload[..]);
             rest = &rest[16 + payload.len()..];
         }
-        assert!(
-            rest.iter().all(|b| *b == 0),
-            "what an earlier use left in the buffer does not reach the disk"
-        );
+        assert!(rest.iter().all(|b| *b == 0), "stale bytes of a reused buffer must not reach the disk");
     }
 
     #[test]
-    fn what_does_not_fit_goes_into_the_next_batch() {
+    fn overflowing_record_goes_into_next_batch() {
         let mut batcher = Batcher::new(BufferPool::new(8 << 20));
         for tag in 0..5 {
             batcher.push(tag, &vec![1; 1 << 20]);

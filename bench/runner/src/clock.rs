@@ -1,14 +1,14 @@
-//! The clock of measurements, read at the moment of the call.
+//! The clocks used for measurements. Each call reads the real time.
 //!
-//! Only this module of the crate reads clocks. Elsewhere in Tidelog, time comes through the I/O interface and
-//! stands still within a turn, so that a simulated run can be repeated. A benchmark measures the real world,
-//! and its threads have no I/O interface of their own. Its clock must not depend on the subject that it
-//! measures.
+//! This is the only module of the crate that reads clocks. Elsewhere in Tidelog, time comes from the I/O interface and
+//! is constant within an event-loop iteration, so that simulations are deterministic. A benchmark, however, measures
+//! real time, its threads have no I/O interface of their own, and its clock must be independent of the system under
+//! test.
 
 use core::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 
-/// A moment on the monotonic clock, in nanoseconds. Means nothing to another process.
+/// An instant on the monotonic clock, in nanoseconds. It is only meaningful within this process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct Moment(u64);
 
@@ -38,36 +38,37 @@ impl Moment {
 
 /// Returns the current moment.
 pub fn now() -> Moment {
-    Moment(read(ClockId::CLOCK_MONOTONIC))
+    Moment(read_nanos(ClockId::CLOCK_MONOTONIC))
 }
 
-/// Blocks this thread for `time`, also if it is unparked meanwhile.
-pub(crate) fn pause(time: Duration) {
-    let end = now().after(time);
+/// Blocks this thread for `duration`, even if the thread is unparked in the meantime.
+pub(crate) fn sleep(duration: Duration) {
+    let end = now().after(duration);
     while now() < end {
         std::thread::park_timeout(end.since(now()));
     }
 }
 
-/// Time since 1970 on the wall clock.
+/// Returns the wall-clock time since the Unix epoch.
 pub fn wall() -> Duration {
-    Duration::from_nanos(read(ClockId::CLOCK_REALTIME))
+    Duration::from_nanos(read_nanos(ClockId::CLOCK_REALTIME))
 }
 
-/// Processor time that this process has used, all its threads and the kernel's workers for it included.
+/// Returns the CPU time that this process has used, including all its threads and the kernel workers that run on its
+/// behalf.
 pub fn process_cpu() -> Duration {
-    Duration::from_nanos(read(ClockId::CLOCK_PROCESS_CPUTIME_ID))
+    Duration::from_nanos(read_nanos(ClockId::CLOCK_PROCESS_CPUTIME_ID))
 }
 
-/// Processor time that this thread has used.
+/// Returns the CPU time that this thread has used.
 pub fn thread_cpu() -> Duration {
-    Duration::from_nanos(read(ClockId::CLOCK_THREAD_CPUTIME_ID))
+    Duration::from_nanos(read_nanos(ClockId::CLOCK_THREAD_CPUTIME_ID))
 }
 
-fn read(clock: ClockId) -> u64 {
-    let time = clock_gettime(clock).expect("these clocks are there on every Linux");
-    let part = |value: i64| u64::try_from(value).unwrap_or(0);
-    part(time.tv_sec()).saturating_mul(1_000_000_000).saturating_add(part(time.tv_nsec()))
+fn read_nanos(clock: ClockId) -> u64 {
+    let time = clock_gettime(clock).expect("every Linux kernel provides these clocks");
+    let unsigned = |value: i64| u64::try_from(value).unwrap_or(0);
+    unsigned(time.tv_sec()).saturating_mul(1_000_000_000).saturating_add(unsigned(time.tv_nsec()))
 }
 
 #[cfg(test)]
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_uses_no_more_than_its_process() {
+    fn thread_cpu_time_does_not_exceed_process_cpu_time() {
         let thread = thread_cpu();
         assert!(thread <= process_cpu() && wall() > Duration::from_secs(1_500_000_000));
     }

@@ -1,13 +1,13 @@
-//! The figures of the raw device, in the directory of the load and in the same run.
+//! Measures the raw device, without an engine, in the same directory and the same run as the load.
 //!
-//! The measurements use the same I/O interface as the engine, so that differences come from the engine. They
-//! cover durable appends by size, with each back-end and each way of syncing, and direct sequential reads.
-//! They are taken in rounds that alternate with the load, because the speed of a device can change by a third
-//! from minute to minute. The report has the medians.
+//! The measurements use the same I/O interface as the engine, so that any difference is due to the engine. They cover
+//! durable appends of several sizes with each back-end and sync mode, and sequential direct reads. They are taken in
+//! rounds that alternate with the load, because the speed of a device can change by a third from minute to minute. The
+//! report contains the medians.
 
 use crate::clock;
 use crate::error::BenchError;
-use crate::payload::{Payloads, Stamp};
+use crate::payload::{PayloadGenerator, Stamp};
 use crate::report::{DeviceSample, Spread};
 use crate::scratch::ScratchFile;
 use bytes::Bytes;
@@ -22,13 +22,13 @@ use tidelog_io::{
 };
 use tidelog_types::filled;
 
-/// Sizes of the sync appends.
+/// The write sizes at which durable appends are measured.
 pub const APPEND_BYTES: [usize; 4] = [4 << 10, 16 << 10, 64 << 10, 1 << 20];
 const READ_BYTES: usize = 1 << 20;
 const READ_DEPTHS: [usize; 2] = [1, 4];
-/// The disk space that a measurement takes.
+/// The size of the scratch file that the measurements use.
 pub const FILE_BYTES: u64 = 64 << 20;
-/// The minimum number of operations in a cell, however slow they are.
+/// The minimum number of operations in one measurement, however slow they are.
 const OPERATIONS_MIN: u64 = 5;
 
 /// A combination of back-end and sync mode.
@@ -39,31 +39,35 @@ struct IoVariant {
     file: FileId,
 }
 
-/// The measurements of one size with one back-end and sync mode, over all rounds.
+/// The results of one test case, such as one write size with one back-end and sync mode, over all rounds.
 #[derive(Debug)]
 struct DeviceMeasurement {
-    per_s: Vec<f64>,
-    nanos: Histogram<u64>,
+    /// Operations per second in each round.
+    rates: Vec<f64>,
+    latency_nanos: Histogram<u64>,
 }
 
 impl DeviceMeasurement {
     fn new() -> DeviceMeasurement {
-        let nanos = Histogram::new_with_bounds(1, 60_000_000_000, 3);
-        DeviceMeasurement { per_s: Vec::new(), nanos: nanos.expect("the bounds are constant and valid") }
+        let histogram = Histogram::new_with_bounds(1, 60_000_000_000, 3);
+        DeviceMeasurement {
+            rates: Vec::new(),
+            latency_nanos: histogram.expect("the bounds are constant and valid"),
+        }
     }
 
-    fn micros(&self, quantile: f64) -> f64 {
-        (self.nanos.value_at_quantile(quantile) as f64 / 100.0).round() / 10.0
+    fn latency_us(&self, quantile: f64) -> f64 {
+        (self.latency_nanos.value_at_quantile(quantile) as f64 / 100.0).round() / 10.0
     }
 
-    fn median(&self) -> f64 {
-        Spread::of(&self.per_s).map_or(0.0, |spread| spread.median)
+    fn median_rate(&self) -> f64 {
+        Spread::of(&self.rates).map_or(0.0, |spread| spread.median)
     }
 }
 
-/// The device under a directory, being measured.
-pub struct Device {
-    ways: Vec<IoVariant>,
+/// A benchmark of the device that holds a directory.
+pub struct DeviceBench {
+    variants: Vec<IoVariant>,
     appends: Vec<DeviceMeasurement>,
     reads: Vec<DeviceMeasurement>,
     data: Bytes,
@@ -73,17 +77,17 @@ pub struct Device {
     notes: Vec<String>,
 }
 
-/// The figures of durable appends of one size, with one back-end and sync mode.
+/// The results for durable appends of one size, with one back-end and sync mode.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct AppendFigures {
+pub struct AppendMetrics {
     /// The size of each write.
     pub bytes: usize,
     /// The name of the back-end.
     pub back_end: String,
     /// The name of the sync mode.
     pub sync: String,
-    /// Durable writes per second, one at a time: the median of the rounds.
+    /// Durable writes per second at queue depth 1, as the median of the rounds.
     pub per_s: f64,
     /// Durable bytes per second: the median of the rounds.
     pub bytes_per_s: f64,
@@ -93,10 +97,10 @@ pub struct AppendFigures {
     pub p99_us: f64,
 }
 
-/// Direct sequential reads.
+/// The results for sequential direct reads at one queue depth.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ReadFigures {
+pub struct ReadMetrics {
     /// The size of each read.
     pub bytes: usize,
     /// The number of reads in flight.
@@ -105,11 +109,11 @@ pub struct ReadFigures {
     pub bytes_per_s: f64,
 }
 
-/// The latency of a single writer's durable one-page writes, with the back-end and sync mode that have the best median.
-/// It is the reference for one writer's latency.
+/// The latency of durable one-page writes at queue depth 1, using the back-end and sync mode with the lowest median. It
+/// is the reference for the latency of a single writer.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LoneWrite {
+pub struct SingleWriteLatency {
     /// The name of the back-end.
     pub back_end: String,
     /// The name of the sync mode.
@@ -120,19 +124,19 @@ pub struct LoneWrite {
     pub p99_us: f64,
 }
 
-/// The device's figures.
+/// The measured performance of the raw device.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceReport {
-    /// The number of rounds behind the medians.
+    /// The number of rounds over which the medians were taken.
     pub rounds: u32,
-    /// Sync appends.
-    pub sync_append: Vec<AppendFigures>,
-    /// See [`LoneWrite`].
-    pub lone_write: Option<LoneWrite>,
-    /// Reads.
-    pub read: Vec<ReadFigures>,
-    /// The measurements that were left out, with reasons.
+    /// The results for durable appends.
+    pub sync_append: Vec<AppendMetrics>,
+    /// The latency of a single durable write. See [`SingleWriteLatency`].
+    pub lone_write: Option<SingleWriteLatency>,
+    /// The results for sequential direct reads.
+    pub read: Vec<ReadMetrics>,
+    /// The measurements that were skipped, with the reasons.
     pub notes: Vec<String>,
 }
 
@@ -154,32 +158,33 @@ pub const fn sync_name(sync: SyncMode) -> &'static str {
 
 const TAG: IoTag = IoTag { class: IoClass::Other, value: 1 };
 
-impl Device {
-    /// Prepares to measure in `dir`, which is created if need be: takes 64 MiB there until it is dropped.
+impl DeviceBench {
+    /// Prepares to measure in `dir`, which is created if necessary. The scratch file occupies 64 MiB there until this
+    /// value is dropped.
     ///
     /// # Errors
-    /// If the file cannot be made. A back-end that is not there is left out, with a note.
-    pub fn open(dir: &Path) -> Result<Device, BenchError> {
-        let mut first = open_back_end(BackEnd::Blocking, &IoOptions::small())?;
-        let scratch = ScratchFile::create(&mut *first, dir, FILE_BYTES)?;
-        drop(first);
-        let (mut ways, mut notes) = (Vec::new(), Vec::new());
+    /// If the file cannot be created. An unavailable back-end is skipped, with a note in the report.
+    pub fn open(dir: &Path) -> Result<DeviceBench, BenchError> {
+        let mut setup_io = open_back_end(BackEnd::Blocking, &IoOptions::small())?;
+        let scratch = ScratchFile::create(&mut *setup_io, dir, FILE_BYTES)?;
+        drop(setup_io);
+        let (mut variants, mut notes) = (Vec::new(), Vec::new());
         for back_end in [BackEnd::Uring, BackEnd::Blocking] {
             for sync in [SyncMode::Dsync, SyncMode::Fdatasync] {
                 match IoVariant::open(back_end, sync, &scratch)? {
-                    Ok(way) => ways.push(way),
+                    Ok(variant) => variants.push(variant),
                     Err(error) => notes.push(format!("{}: {error}", back_end_name(back_end))),
                 }
             }
         }
         notes.dedup();
-        Ok(Device {
-            appends: (0..ways.len() * APPEND_BYTES.len()).map(|_| DeviceMeasurement::new()).collect(),
+        Ok(DeviceBench {
+            appends: (0..variants.len() * APPEND_BYTES.len()).map(|_| DeviceMeasurement::new()).collect(),
             reads: READ_DEPTHS.iter().map(|_| DeviceMeasurement::new()).collect(),
-            data: noise(
-                &*ways.first().ok_or_else(|| BenchError::Target("no back-end can be opened".into()))?.io,
+            data: incompressible_data(
+                &*variants.first().ok_or_else(|| BenchError::Target("no back-end can be opened".into()))?.io,
             ),
-            ways,
+            variants,
             rounds: 0,
             offset: 0,
             scratch,
@@ -187,74 +192,81 @@ impl Device {
         })
     }
 
-    /// Measures every cell once, for about `each`, and returns the best figures of this round.
+    /// Measures every test case once, for about `case_duration` each, and returns the best results of this round.
     ///
     /// # Errors
     /// If an operation fails.
-    pub fn round(&mut self, each: Duration) -> Result<DeviceSample, BenchError> {
-        let mut cells = self.appends.iter_mut();
+    pub fn measure_round(&mut self, case_duration: Duration) -> Result<DeviceSample, BenchError> {
+        let mut measurements = self.appends.iter_mut();
         for bytes in APPEND_BYTES {
             let data = self.data.slice(..bytes);
-            for (way, cell) in self.ways.iter_mut().zip(&mut cells) {
-                let mut clock = Stopwatch::start();
-                while clock.goes_on(each) {
+            for (variant, measurement) in self.variants.iter_mut().zip(&mut measurements) {
+                let mut stopwatch = Stopwatch::start();
+                while stopwatch.should_continue(case_duration) {
                     if self.offset + bytes as u64 > self.scratch.bytes() {
                         self.offset = 0;
                     }
                     let data = vec![data.clone()];
-                    way.run(Op::WriteDurable { file: way.file, offset: self.offset, data })?;
+                    variant.run(Op::WriteDurable { file: variant.file, offset: self.offset, data })?;
                     self.offset += bytes as u64;
-                    cell.nanos.saturating_record(clock.lap());
+                    measurement.latency_nanos.saturating_record(stopwatch.lap());
                 }
-                cell.per_s.push(clock.per_s());
+                measurement.rates.push(stopwatch.laps_per_second());
             }
         }
-        if let Some(way) = self.ways.first_mut() {
-            for (depth, cell) in READ_DEPTHS.into_iter().zip(&mut self.reads) {
-                cell.per_s.push(way.read(self.scratch.bytes(), depth, each)?);
+        if let Some(variant) = self.variants.first_mut() {
+            for (depth, measurement) in READ_DEPTHS.into_iter().zip(&mut self.reads) {
+                measurement.rates.push(variant.measure_reads(self.scratch.bytes(), depth, case_duration)?);
             }
         }
         self.rounds += 1;
-        let best = |cells: &[DeviceMeasurement]| {
-            cells.iter().filter_map(|cell| cell.per_s.last().copied()).fold(0.0, f64::max)
+        let best = |measurements: &[DeviceMeasurement]| {
+            measurements
+                .iter()
+                .filter_map(|measurement| measurement.rates.last().copied())
+                .fold(0.0, f64::max)
         };
-        let (ways, largest) = (self.ways.len(), APPEND_BYTES.len() - 1);
+        let (variant_count, largest) = (self.variants.len(), APPEND_BYTES.len() - 1);
         Ok(DeviceSample {
-            syncs_per_s: best(&self.appends[..ways]).round(),
-            write_bytes_per_s: (best(&self.appends[largest * ways..]) * APPEND_BYTES[largest] as f64).round(),
+            syncs_per_s: best(&self.appends[..variant_count]).round(),
+            write_bytes_per_s: (best(&self.appends[largest * variant_count..])
+                * APPEND_BYTES[largest] as f64)
+                .round(),
             read_bytes_per_s: (best(&self.reads) * READ_BYTES as f64).round(),
         })
     }
 
-    /// The figures so far.
+    /// Returns the results of all rounds so far.
     pub fn report(&self) -> DeviceReport {
-        let sizes = APPEND_BYTES.into_iter().flat_map(|bytes| self.ways.iter().map(move |way| (bytes, way)));
-        let sync_append: Vec<AppendFigures> = sizes
+        let sizes = APPEND_BYTES
+            .into_iter()
+            .flat_map(|bytes| self.variants.iter().map(move |variant| (bytes, variant)));
+        let sync_append: Vec<AppendMetrics> = sizes
             .zip(&self.appends)
-            .map(|((bytes, way), cell)| AppendFigures {
+            .map(|((bytes, variant), measurement)| AppendMetrics {
                 bytes,
-                back_end: back_end_name(way.back_end).to_owned(),
-                sync: sync_name(way.sync).to_owned(),
-                per_s: cell.median().round(),
-                bytes_per_s: (cell.median() * bytes as f64).round(),
-                p50_us: cell.micros(0.5),
-                p99_us: cell.micros(0.99),
+                back_end: back_end_name(variant.back_end).to_owned(),
+                sync: sync_name(variant.sync).to_owned(),
+                per_s: measurement.median_rate().round(),
+                bytes_per_s: (measurement.median_rate() * bytes as f64).round(),
+                p50_us: measurement.latency_us(0.5),
+                p99_us: measurement.latency_us(0.99),
             })
             .collect();
-        let read = READ_DEPTHS.into_iter().zip(&self.reads).map(|(depth, cell)| ReadFigures {
+        let read = READ_DEPTHS.into_iter().zip(&self.reads).map(|(depth, measurement)| ReadMetrics {
             bytes: READ_BYTES,
             depth,
-            bytes_per_s: (cell.median() * READ_BYTES as f64).round(),
+            bytes_per_s: (measurement.median_rate() * READ_BYTES as f64).round(),
         });
-        let lone = sync_append.iter().filter(|f| f.bytes == APPEND_BYTES[0]);
-        let lone = lone.min_by(|a, b| a.p50_us.total_cmp(&b.p50_us));
+        let single_write = sync_append.iter().filter(|append| append.bytes == APPEND_BYTES[0]);
+        let single_write = single_write.min_by(|a, b| a.p50_us.total_cmp(&b.p50_us));
         DeviceReport {
             rounds: self.rounds,
-            lone_write: lone.map(|f| LoneWrite {
-                back_end: f.back_end.clone(),
-                sync: f.sync.clone(),
-                p50_us: f.p50_us,
-                p99_us: f.p99_us,
+            lone_write: single_write.map(|append| SingleWriteLatency {
+                back_end: append.back_end.clone(),
+                sync: append.sync.clone(),
+                p50_us: append.p50_us,
+                p99_us: append.p99_us,
             }),
             read: read.collect(),
             sync_append,
@@ -263,12 +275,13 @@ impl Device {
     }
 }
 
-/// Incompressible pages.
-fn noise(io: &dyn Io) -> Bytes {
-    let longest = APPEND_BYTES[APPEND_BYTES.len() - 1];
-    let mut buffer = io.buffers().take(longest);
-    let mut payloads = Payloads::new(longest).expect("it is a payload's length");
-    buffer.copy_from_slice(&payloads.make(Stamp { writer: 0, sequence: 0 }));
+/// Returns incompressible data for the largest write.
+fn incompressible_data(io: &dyn Io) -> Bytes {
+    let max_bytes = APPEND_BYTES[APPEND_BYTES.len() - 1];
+    let mut buffer = io.buffers().take(max_bytes);
+    let mut payloads =
+        PayloadGenerator::new(max_bytes).expect("the largest write size is a valid payload length");
+    buffer.copy_from_slice(&payloads.generate(Stamp { writer: 0, sequence: 0 }));
     buffer.freeze()
 }
 
@@ -288,35 +301,41 @@ impl IoVariant {
 
     fn run(&mut self, op: Op) -> Result<Output, BenchError> {
         self.io.submit(TAG, op);
-        let mut done: Vec<Completion> = Vec::with_capacity(1);
-        while done.is_empty() {
-            self.io.poll(Wait::Forever, &mut done);
+        let mut completions: Vec<Completion> = Vec::with_capacity(1);
+        while completions.is_empty() {
+            self.io.poll(Wait::Forever, &mut completions);
         }
-        Ok(done.remove(0).result?)
+        Ok(completions.remove(0).result?)
     }
 
     /// Reads sequentially from the start of the file, with `depth` reads in flight. Returns reads per second.
-    fn read(&mut self, file_bytes: u64, depth: usize, each: Duration) -> Result<f64, BenchError> {
-        let mut idle: Vec<AlignedBuf> = (0..depth).map(|_| self.io.buffers().take(READ_BYTES)).collect();
-        let (mut offset, mut flying) = (0, 0);
-        let mut clock = Stopwatch::start();
-        let mut done = Vec::new();
+    fn measure_reads(
+        &mut self,
+        file_bytes: u64,
+        depth: usize,
+        case_duration: Duration,
+    ) -> Result<f64, BenchError> {
+        let mut free_buffers: Vec<AlignedBuf> =
+            (0..depth).map(|_| self.io.buffers().take(READ_BYTES)).collect();
+        let (mut offset, mut in_flight) = (0, 0);
+        let mut stopwatch = Stopwatch::start();
+        let mut completions = Vec::new();
         loop {
-            let goes_on = clock.goes_on(each);
-            while goes_on && let Some(buffer) = idle.pop() {
+            let should_continue = stopwatch.should_continue(case_duration);
+            while should_continue && let Some(buffer) = free_buffers.pop() {
                 self.io.submit(TAG, Op::Read { file: self.file, offset, buffer });
                 offset = (offset + READ_BYTES as u64) % file_bytes;
-                flying += 1;
+                in_flight += 1;
             }
-            if flying == 0 {
-                return Ok(clock.per_s());
+            if in_flight == 0 {
+                return Ok(stopwatch.laps_per_second());
             }
-            self.io.poll(Wait::Forever, &mut done);
-            for completion in done.drain(..) {
-                flying -= 1;
-                clock.lap();
+            self.io.poll(Wait::Forever, &mut completions);
+            for completion in completions.drain(..) {
+                in_flight -= 1;
+                stopwatch.lap();
                 match completion.result? {
-                    Output::Read { buffer, bytes } if bytes == READ_BYTES => idle.push(buffer),
+                    Output::Read { buffer, bytes } if bytes == READ_BYTES => free_buffers.push(buffer),
                     other => return Err(BenchError::Target(format!("reading the device gave {other:?}"))),
                 }
             }
@@ -324,31 +343,31 @@ impl IoVariant {
     }
 }
 
-/// Times one cell.
+/// Times the operations of one test case. Each operation is a lap.
 struct Stopwatch {
-    began: clock::Moment,
-    lap: clock::Moment,
+    start: clock::Moment,
+    last_lap: clock::Moment,
     laps: u64,
 }
 
 impl Stopwatch {
     fn start() -> Stopwatch {
         let now = clock::now();
-        Stopwatch { began: now, lap: now, laps: 0 }
+        Stopwatch { start: now, last_lap: now, laps: 0 }
     }
-    fn goes_on(&self, each: Duration) -> bool {
-        self.laps < OPERATIONS_MIN || self.lap.since(self.began) < each
+    fn should_continue(&self, case_duration: Duration) -> bool {
+        self.laps < OPERATIONS_MIN || self.last_lap.since(self.start) < case_duration
     }
-    /// Nanoseconds since the lap before.
+    /// Ends a lap, and returns its duration in nanoseconds.
     fn lap(&mut self) -> u64 {
         let now = clock::now();
-        let nanos = now.nanos_since(self.lap);
-        self.lap = now;
+        let nanos = now.nanos_since(self.last_lap);
+        self.last_lap = now;
         self.laps += 1;
         nanos
     }
-    fn per_s(&self) -> f64 {
-        crate::usage::ratio(self.laps as f64, self.lap.since(self.began).as_secs_f64())
+    fn laps_per_second(&self) -> f64 {
+        crate::usage::ratio(self.laps as f64, self.last_lap.since(self.start).as_secs_f64())
     }
 }
 
@@ -386,14 +405,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_cell_is_measured_and_the_file_goes_away() {
+    fn all_cases_are_measured_and_scratch_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut device = Device::open(dir.path()).unwrap();
-        device.round(Duration::from_millis(1)).unwrap();
-        let sample = device.round(Duration::from_millis(1)).unwrap();
+        let mut device = DeviceBench::open(dir.path()).unwrap();
+        device.measure_round(Duration::from_millis(1)).unwrap();
+        let sample = device.measure_round(Duration::from_millis(1)).unwrap();
         assert!(sample.syncs_per_s > 0.0 && sample.write_bytes_per_s > 0.0 && sample.read_bytes_per_s > 0.0);
         let report = device.report();
-        assert_eq!(report.sync_append.len(), device.ways.len() * APPEND_BYTES.len());
+        assert_eq!(report.sync_append.len(), device.variants.len() * APPEND_BYTES.len());
         assert!(
             report.sync_append.iter().all(|f| f.per_s > 0.0 && f.p50_us > 0.0 && f.p50_us <= f.p99_us),
             "{report:?}"

@@ -1,4 +1,4 @@
-//! The errors with which a measurement fails.
+//! The error type of a benchmark run.
 
 use std::path::PathBuf;
 use tidelog_io::{BackEndError, IoError};
@@ -6,37 +6,37 @@ use tidelog_io::{BackEndError, IoError};
 /// The reason why a measurement failed. Each message says what to change.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// The options do not fit together.
+    /// The options are out of range or inconsistent.
     #[error("{0}")]
     Options(String),
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] IoError),
     /// A file operation outside the I/O interface failed.
-    #[error("{what} {}: {source}", .path.display())]
+    #[error("{operation} {}: {source}", .path.display())]
     File {
         /// The name of the operation.
-        what: &'static str,
+        operation: &'static str,
         /// The file.
         path: PathBuf,
         /// The error of the operating system.
         source: std::io::Error,
     },
     /// A file is not a result file that this program can read.
-    #[error("{} is not a usable result file: {why}", .path.display())]
+    #[error("{} is not a usable result file: {reason}", .path.display())]
     Results {
         /// The file.
         path: PathBuf,
-        /// The defect.
-        why: String,
+        /// What is wrong with the file.
+        reason: String,
     },
-    /// A run cannot be added to those of other generators.
-    #[error("cannot merge {name}: {why}")]
+    /// A run cannot be merged with the runs of other load generators.
+    #[error("cannot merge {name}: {reason}")]
     Merge {
         /// The name of the run.
         name: String,
         /// The reason, and what to do.
-        why: String,
+        reason: String,
     },
     /// The directory has too little space for the run.
     #[error("{} has {} MiB free, and the run needs {} MiB", .dir.display(), .free_bytes >> 20, .needed_bytes.div_ceil(1 << 20))]
@@ -52,10 +52,10 @@ pub enum BenchError {
     #[error("the file system of {} became full during the run", .0.display())]
     Full(PathBuf),
     /// A request that prepares or checks a run failed.
-    #[error("cannot {what}: {source}")]
+    #[error("cannot {purpose}: {source}")]
     Request {
         /// The purpose of the request.
-        what: &'static str,
+        purpose: &'static str,
         /// The error of the request.
         source: Box<tidelog::Error>,
     },
@@ -65,21 +65,21 @@ pub enum BenchError {
     /// The engine did not open, or stopped.
     #[error("the engine: {0}")]
     Engine(#[from] tidelog::EngineError),
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] tidelog::config::ConfigError),
-    /// The target stopped answering.
+    /// The target stopped responding.
     #[error("{in_flight} records were not answered within {seconds} s: the target is stuck or gone")]
     Stuck {
-        /// The number of unanswered records.
+        /// The number of records without a response.
         in_flight: usize,
         /// The time waited, in seconds.
         seconds: u64,
     },
-    /// The target failed or is gone.
+    /// The target failed or is no longer reachable.
     #[error("{0}")]
     Target(String),
-    /// The baseline is not in this build.
+    /// The baseline is not compiled into this build.
     #[error("the baseline {name} is not in this build: build it with `--features tidelog-runner/baselines`")]
     NotBuilt {
         /// The baseline's name.
@@ -90,7 +90,7 @@ pub enum BenchError {
     LatencyLog(String),
 }
 
-/// Returns the conversion for the error of a request with this purpose.
-pub(crate) fn cannot(what: &'static str) -> impl Fn(tidelog::Error) -> BenchError {
-    move |error| BenchError::Request { what, source: Box::new(error) }
+/// Returns a function for `map_err` that wraps a request's error in the message "cannot `purpose`: ...".
+pub(crate) fn cannot(purpose: &'static str) -> impl Fn(tidelog::Error) -> BenchError {
+    move |error| BenchError::Request { purpose, source: Box::new(error) }
 }

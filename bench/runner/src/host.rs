@@ -1,20 +1,21 @@
-//! A description of the host: processor, kernel, and the block device under a directory.
+//! A description of the host: its CPU, its kernel, and the block device that holds a directory.
 //!
-//! A fact that the host does not tell, as in a container, leaves a gap in the report. Nothing here fails.
+//! Collecting it never fails. If the host does not expose a property, as is common in containers, the field stays
+//! empty.
 
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use tidelog_io::{Machine, Storage};
 
-/// The machine.
+/// The host on which a run was measured.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
-    /// The processor's name.
+    /// The CPU model.
     pub cpu: String,
     /// Cores that this process may use.
     pub cores: usize,
-    /// The rule by which the kernel sets the processor's frequency.
+    /// The kernel's CPU frequency governor.
     pub cpu_governor: Option<String>,
     /// Bytes of memory.
     pub memory_bytes: u64,
@@ -27,7 +28,7 @@ pub struct Host {
     /// The cache mode. With `write back`, acknowledged writes may be lost until a flush; with `write through` they
     /// cannot.
     pub write_cache: Option<String>,
-    /// Whether the device can write past its cache (force unit access).
+    /// Whether the device supports FUA (force unit access), that is, writes that bypass its cache.
     pub fua: Option<bool>,
     /// The filesystem that holds the directory.
     pub filesystem: Option<String>,
@@ -37,7 +38,7 @@ pub struct Host {
 
 impl Host {
     /// Describes this machine and, if `dir` is given, the device that holds it.
-    pub fn of(dir: Option<&Path>) -> Host {
+    pub fn detect(dir: Option<&Path>) -> Host {
         let machine = Machine::read();
         let storage = dir.map(Storage::of).unwrap_or_default();
         let (device, mount) = (storage.device.as_ref(), storage.mount.as_ref());

@@ -1,8 +1,8 @@
-//! Latencies, as histograms with a high dynamic range: for the whole run and by interval.
+//! Latency histograms (HdrHistogram), for the whole run and for each interval of its timeline.
 //!
-//! Values are nanoseconds with three significant digits. None is dropped: a value above the range is recorded
-//! at its upper end. The log is the `.hlog` format of the HdrHistogram tools, with one line for each
-//! interval, so that they can plot a run over time.
+//! Values are nanoseconds with three significant digits. No value is dropped, because a value above the range is
+//! recorded as the maximum. The latency log uses the `.hlog` format of the HdrHistogram tools, with one line for each
+//! interval, so that these tools can plot a run over time.
 
 use crate::clock::Moment;
 use crate::error::BenchError;
@@ -17,32 +17,32 @@ use std::io::Write;
 use std::time::UNIX_EPOCH;
 
 /// The first line of every latency log: a comment.
-pub const LOG_HEAD: &str = "#Latencies of Tidelog\n";
+pub const LOG_HEADER: &str = "#Latencies of Tidelog\n";
 
-/// Upper end of the range: ten minutes.
+/// The largest recordable latency: ten minutes.
 const NANOS_MAX: u64 = 600_000_000_000;
-const DIGITS: u8 = 3;
-/// Most intervals kept; the interval of a long run is longer instead.
+const SIGNIFICANT_DIGITS: u8 = 3;
+/// The maximum number of intervals into which a run is divided. A long run gets longer intervals instead of more.
 const INTERVALS_MAX: u32 = 120;
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// The points of the curve for each factor of ten in the share of slower records.
+/// The number of points on the percentile curve for each additional nine, such as from p99 to p99.9.
 const POINTS_PER_DECADE: u32 = 8;
 
 /// The latencies of a run.
 #[derive(Clone, Debug)]
 pub struct Latencies {
     total: Histogram<u64>,
-    done: Vec<Interval>,
+    finished: Vec<Interval>,
     current: Option<Interval>,
-    interval: Duration,
+    interval_length: Duration,
 }
 
 #[derive(Clone, Debug)]
 struct Interval {
-    began: Moment,
-    /// The start on the wall clock, since 1970.
-    began_wall: Duration,
-    ended: Moment,
+    start: Moment,
+    /// The wall-clock start time, since the Unix epoch.
+    start_wall: Duration,
+    end: Moment,
     histogram: Histogram<u64>,
 }
 
@@ -62,20 +62,21 @@ pub struct LatencySummary {
     pub max: f64,
 }
 
-/// A point of the curve of latencies.
+/// A point on the latency-by-percentile curve.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
 pub struct Percentile {
-    /// The share of the records, from 0 to 100.
+    /// The percentile, from 0 to 100.
     pub percentile: f64,
-    /// The latency that this share did not exceed, in microseconds.
+    /// The latency at this percentile, in microseconds.
     pub us: f64,
 }
 
-/// The records that ended in one interval. If there were none, rate and latencies are 0.
+/// One point of the timeline: the records that completed in one interval. If there were none, the rate and the
+/// latencies are 0.
 #[derive(Clone, Copy, PartialEq, Default, Debug, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Point {
-    /// The measured time before the interval.
+pub struct TimelinePoint {
+    /// The start of the interval, in seconds of measured time.
     pub at_s: f64,
     /// The length of the interval.
     pub seconds: f64,
@@ -87,133 +88,138 @@ pub struct Point {
     pub p99_us: f64,
 }
 
-fn micros(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+fn quantile_us(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     rounded(histogram.value_at_quantile(quantile) as f64 / 1e3, 1)
 }
 
 pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, NANOS_MAX, DIGITS).expect("the bounds are constant and valid")
+    Histogram::new_with_bounds(1, NANOS_MAX, SIGNIFICANT_DIGITS).expect("the bounds are constant and valid")
 }
 
 impl Latencies {
-    /// Creates empty histograms for a run that lasts about `run`.
-    pub fn new(run: Duration) -> Latencies {
+    /// Creates empty histograms for a run that lasts about `run_duration`.
+    pub fn new(run_duration: Duration) -> Latencies {
         Latencies {
             total: histogram(),
-            done: Vec::new(),
+            finished: Vec::new(),
             current: None,
-            interval: (run / INTERVALS_MAX).max(INTERVAL_MIN),
+            interval_length: (run_duration / INTERVALS_MAX).max(INTERVAL_MIN),
         }
     }
 
-    /// Begins an interval now: at the start of each span that is measured.
+    /// Begins a new interval at `now`. Call this at the start of each measurement window.
     pub fn begin(&mut self, now: Moment, wall: Duration) {
         self.end(now);
-        self.current = Some(Interval { began: now, began_wall: wall, ended: now, histogram: histogram() });
+        self.current = Some(Interval { start: now, start_wall: wall, end: now, histogram: histogram() });
     }
 
     /// Ends the interval. Latencies recorded after this count only in the total.
     pub fn end(&mut self, now: Moment) {
         self.advance(now);
-        self.done.extend(self.current.take().map(|interval| Interval { ended: now, ..interval }));
+        self.finished.extend(self.current.take().map(|interval| Interval { end: now, ..interval }));
     }
 
-    /// Closes the intervals that have passed, also empty ones. At the bound of their number, the last one goes on.
+    /// Closes all intervals that have elapsed, including empty ones. Once the number of intervals reaches its limit,
+    /// the last interval is extended instead.
     fn advance(&mut self, now: Moment) {
         while let Some(current) = &mut self.current
-            && now.since(current.began) > self.interval
-            && self.done.len() < 2 * INTERVALS_MAX as usize
+            && now.since(current.start) > self.interval_length
+            && self.finished.len() < 2 * INTERVALS_MAX as usize
         {
-            let (began, began_wall) =
-                (current.began.after(self.interval), current.began_wall + self.interval);
-            let next = Interval { began, began_wall, ended: began, histogram: histogram() };
-            self.done.push(Interval { ended: began, ..core::mem::replace(current, next) });
+            let (start, start_wall) =
+                (current.start.after(self.interval_length), current.start_wall + self.interval_length);
+            let next = Interval { start, start_wall, end: start, histogram: histogram() };
+            self.finished.push(Interval { end: start, ..core::mem::replace(current, next) });
         }
     }
 
-    /// Records `count` records that took `nanos` each and ended now.
+    /// Records `count` records that each took `nanos` and completed at `now`.
     pub fn record(&mut self, now: Moment, nanos: u64, count: u64) {
         self.total.saturating_record_n(nanos.max(1), count);
         self.advance(now);
         if let Some(interval) = &mut self.current {
             interval.histogram.saturating_record_n(nanos.max(1), count);
-            interval.ended = now;
+            interval.end = now;
         }
     }
 
-    /// Adds the latencies and the intervals of a later span.
+    /// Appends the latencies and intervals of a later round.
     pub fn append(&mut self, later: Latencies) {
-        self.absorb(&later);
-        self.done.extend(later.done);
+        self.add_to_total(&later);
+        self.finished.extend(later.finished);
     }
 
-    /// Adds the latencies of a span that ran at the same time, interval by interval.
-    pub fn merge(&mut self, beside: &Latencies) {
-        self.absorb(beside);
-        for (own, other) in self.done.iter_mut().zip(&beside.done) {
-            own.histogram.add(&other.histogram).expect("all histograms have the same bounds");
+    /// Merges the latencies that another worker recorded concurrently, interval by interval.
+    pub fn merge(&mut self, concurrent: &Latencies) {
+        self.add_to_total(concurrent);
+        for (interval, other) in self.finished.iter_mut().zip(&concurrent.finished) {
+            interval.histogram.add(&other.histogram).expect("all histograms have the same bounds");
         }
     }
 
-    /// Adds a finished interval of one second, which began at `began_wall` since 1970.
-    pub(crate) fn push_second(&mut self, began_wall: Duration, histogram: Histogram<u64>) {
-        let began = self.done.last().map_or(Moment::default(), |last| last.ended);
+    /// Appends a finished one-second interval that began at `start_wall`, measured from the Unix epoch.
+    pub(crate) fn push_second(&mut self, start_wall: Duration, histogram: Histogram<u64>) {
+        let start = self.finished.last().map_or(Moment::default(), |last| last.end);
         self.total.add(&histogram).expect("all histograms have the same bounds");
-        self.done.push(Interval { began, began_wall, ended: began.after(Duration::from_secs(1)), histogram });
+        self.finished.push(Interval {
+            start,
+            start_wall,
+            end: start.after(Duration::from_secs(1)),
+            histogram,
+        });
     }
 
     fn intervals(&self) -> impl Iterator<Item = &Interval> {
-        self.done.iter().chain(&self.current)
+        self.finished.iter().chain(&self.current)
     }
 
-    /// Returns the start of the first interval on the wall clock, since 1970.
-    pub fn started(&self) -> Duration {
-        self.intervals().next().map_or(Duration::ZERO, |first| first.began_wall)
+    /// Returns the wall-clock start time of the first interval, since the Unix epoch.
+    pub fn start_time(&self) -> Duration {
+        self.intervals().next().map_or(Duration::ZERO, |first| first.start_wall)
     }
 
-    /// Returns the place of a moment on the timeline: the measured seconds before it.
+    /// Returns the position of `moment` on the timeline, which is the number of measured seconds before it.
     pub fn seconds_before(&self, moment: Moment) -> f64 {
-        let before = self.intervals().map(|interval| interval.ended.min(moment).since(interval.began));
+        let before = self.intervals().map(|interval| interval.end.min(moment).since(interval.start));
         rounded(before.sum::<Duration>().as_secs_f64(), 3)
     }
 
     /// Returns rate and latency by interval. It is empty if no interval has a record.
-    pub fn timeline(&self) -> Vec<Point> {
+    pub fn timeline(&self) -> Vec<TimelinePoint> {
         if self.intervals().all(|interval| interval.histogram.is_empty()) {
             return Vec::new();
         }
-        let (mut points, mut at) = (Vec::new(), Duration::ZERO);
-        for Interval { began, ended, histogram, .. } in self.intervals() {
-            let lasted = ended.since(*began);
-            // The short rest of a span has too few records for a rate.
-            if lasted >= self.interval / 4 {
-                points.push(Point {
-                    at_s: rounded(at.as_secs_f64(), 3),
-                    seconds: rounded(lasted.as_secs_f64(), 3),
-                    records_per_s: ratio(histogram.len() as f64, lasted.as_secs_f64()).round(),
-                    p50_us: micros(histogram, 0.5),
-                    p99_us: micros(histogram, 0.99),
+        let (mut points, mut elapsed) = (Vec::new(), Duration::ZERO);
+        for Interval { start, end, histogram, .. } in self.intervals() {
+            let duration = end.since(*start);
+            // Skip a short interval at the end of a round, because it has too few records for a meaningful rate.
+            if duration >= self.interval_length / 4 {
+                points.push(TimelinePoint {
+                    at_s: rounded(elapsed.as_secs_f64(), 3),
+                    seconds: rounded(duration.as_secs_f64(), 3),
+                    records_per_s: ratio(histogram.len() as f64, duration.as_secs_f64()).round(),
+                    p50_us: quantile_us(histogram, 0.5),
+                    p99_us: quantile_us(histogram, 0.99),
                 });
             }
-            at += lasted;
+            elapsed += duration;
         }
         points
     }
 
-    /// Returns the curve of latencies, up to the percentile above which there is one record.
+    /// Returns the latency-by-percentile curve, up to the percentile above which only one record remains.
     pub fn percentiles(&self) -> Vec<Percentile> {
-        let slower = (0..).map(|step| 10f64.powf(-f64::from(step) / f64::from(POINTS_PER_DECADE)));
-        slower
-            .take_while(|slower| slower * self.count() as f64 >= 1.0 - 1e-9)
-            .map(|slower| Percentile {
-                percentile: rounded(100.0 * (1.0 - slower), 9),
-                us: micros(&self.total, 1.0 - slower),
+        let tail = (0..).map(|step| 10f64.powf(-f64::from(step) / f64::from(POINTS_PER_DECADE)));
+        tail.take_while(|tail| tail * self.count() as f64 >= 1.0 - 1e-9)
+            .map(|tail| Percentile {
+                percentile: rounded(100.0 * (1.0 - tail), 9),
+                us: quantile_us(&self.total, 1.0 - tail),
             })
             .collect()
     }
 
     /// Adds the latencies of `other` to the total, but to no interval.
-    pub fn absorb(&mut self, other: &Latencies) {
+    pub fn add_to_total(&mut self, other: &Latencies) {
         self.total.add(&other.total).expect("all histograms have the same bounds");
     }
 
@@ -224,19 +230,26 @@ impl Latencies {
 
     /// The whole run's percentiles.
     pub fn summary(&self) -> LatencySummary {
-        let at = |quantile| micros(&self.total, quantile);
-        LatencySummary { p50: at(0.5), p90: at(0.9), p99: at(0.99), p999: at(0.999), max: at(1.0) }
+        let at_quantile = |quantile| quantile_us(&self.total, quantile);
+        LatencySummary {
+            p50: at_quantile(0.5),
+            p90: at_quantile(0.9),
+            p99: at_quantile(0.99),
+            p999: at_quantile(0.999),
+            max: at_quantile(1.0),
+        }
     }
 
-    /// Writes the intervals as an HdrHistogram log. Its values are nanoseconds, its maxima milliseconds.
+    /// Writes the intervals as an HdrHistogram log. The values are in nanoseconds, and the interval maxima in
+    /// milliseconds.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the log cannot be written.
     pub fn write_log(&self, out: &mut impl Write, title: &str) -> Result<(), BenchError> {
-        let failed = |why: String| BenchError::LatencyLog(why);
-        let start = UNIX_EPOCH + self.started();
+        let log_error = |reason: String| BenchError::LatencyLog(reason);
+        let start = UNIX_EPOCH + self.start_time();
         let mut serializer = V2DeflateSerializer::new();
-        out.write_all(LOG_HEAD.as_bytes()).map_err(|e| failed(e.to_string()))?;
+        out.write_all(LOG_HEADER.as_bytes()).map_err(|e| log_error(e.to_string()))?;
         let mut builder = IntervalLogWriterBuilder::new();
         for line in title.lines() {
             builder.add_comment(line);
@@ -245,11 +258,11 @@ impl Latencies {
             .with_start_time(start)
             .with_max_value_divisor(1e6)
             .begin_log_with(out, &mut serializer)
-            .map_err(|e| failed(e.to_string()))?;
+            .map_err(|e| log_error(e.to_string()))?;
         for interval in self.intervals() {
-            let lasted = interval.ended.since(interval.began);
-            log.write_histogram(&interval.histogram, interval.began_wall, lasted, None)
-                .map_err(|e| failed(format!("{e:?}")))?;
+            let duration = interval.end.since(interval.start);
+            log.write_histogram(&interval.histogram, interval.start_wall, duration, None)
+                .map_err(|e| log_error(format!("{e:?}")))?;
         }
         Ok(())
     }
@@ -266,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_of_all_records() {
+    fn percentiles_cover_all_records() {
         let mut latencies = Latencies::new(Duration::from_secs(1));
         latencies.begin(at(0), Duration::ZERO);
         latencies.record(at(1), 100_000, 98);
@@ -275,13 +288,16 @@ mod tests {
         latencies.record(at(3), u64::MAX, 1);
         let summary = latencies.summary();
         assert!((summary.p50 - 100.0).abs() < 0.2 && (summary.p99 - 5000.0).abs() < 10.0, "{summary:?}");
-        assert!((summary.max / 6e8 - 1.0).abs() < 0.001, "what is above the range stays in: {summary:?}");
+        assert!(
+            (summary.max / 6e8 - 1.0).abs() < 0.001,
+            "a value above the range is clamped, not dropped: {summary:?}"
+        );
         assert_eq!(latencies.count(), 100);
     }
 
     #[test]
-    fn the_timeline_shows_a_gap_and_leaves_out_the_pause_between_spans() {
-        let span = |start: u64| {
+    fn timeline_shows_gaps_but_omits_pauses_between_rounds() {
+        let round = |start: u64| {
             let mut latencies = Latencies::new(Duration::from_secs(1));
             latencies.begin(at(start), Duration::from_millis(start));
             latencies.record(at(start + 50), 1_000_000, 10);
@@ -289,20 +305,23 @@ mod tests {
             latencies.end(at(start + 401));
             latencies
         };
-        let mut all = span(1000);
-        all.append(span(9000));
-        let points = all.timeline();
+        let mut combined = round(1000);
+        combined.append(round(9000));
+        let points = combined.timeline();
         let rates: Vec<f64> = points.iter().map(|point| point.records_per_s).collect();
         assert_eq!(rates, [100.0, 0.0, 0.0, 400.0].repeat(2));
         assert_eq!((points[4].at_s, points[5].p99_us), (0.401, 0.0));
-        assert_eq!((all.seconds_before(at(9150)), all.started()), (0.551, Duration::from_secs(1)));
-        let curve = all.percentiles();
+        assert_eq!(
+            (combined.seconds_before(at(9150)), combined.start_time()),
+            (0.551, Duration::from_secs(1))
+        );
+        let curve = combined.percentiles();
         assert_eq!((curve[0].percentile, curve.last().unwrap().percentile), (0.0, 99.0));
         assert!(curve.is_sorted_by(|a, b| a.us <= b.us) && curve[0].us < 1001.0 && curve[1].us > 1999.0);
     }
 
     #[test]
-    fn the_log_is_read_by_the_format_s_own_reader() {
+    fn latency_log_is_readable_by_hdrhistogram() {
         let mut latencies = Latencies::new(Duration::from_secs(120));
         latencies.begin(at(0), Duration::from_secs(1_700_000_000));
         for second in 0..3u64 {
@@ -335,14 +354,14 @@ mod tests {
             .bytes()
             .filter(|b| *b != b'=')
             .map(|b| ALPHABET.iter().position(|a| *a == b).unwrap() as u32);
-        let (mut bits, mut held, mut out) = (0u32, 0u32, Vec::new());
+        let (mut bits, mut bit_count, mut out) = (0u32, 0u32, Vec::new());
         for digit in digits {
             bits = (bits << 6) | digit;
-            held += 6;
-            if held >= 8 {
-                held -= 8;
-                out.push((bits >> held) as u8);
-                bits &= (1 << held) - 1;
+            bit_count += 6;
+            if bit_count >= 8 {
+                bit_count -= 8;
+                out.push((bits >> bit_count) as u8);
+                bits &= (1 << bit_count) - 1;
             }
         }
         out

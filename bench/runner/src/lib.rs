@@ -1,27 +1,29 @@
 //! Load generation, baselines and reports.
 //!
-//! A [`workload`] runs in [`rounds`] at a [`Site`]: an engine in this process, node processes, or a running cluster. Its
-//! [`Report`] has what is needed to judge the result (B7): latencies that count from the intended start, the
-//! figures of the raw device from the same run, processor time, the counters of the device, and every record
-//! that was not acknowledged. `docs/tuning.md` explains each figure and has the commands.
+//! A [`workload`] runs in [`rounds`] against a [`DeploymentSpec`]: an embedded engine, local node processes, or a
+//! running cluster. Its [`Report`] contains everything needed to interpret the result (requirement B7): latencies
+//! measured from the intended send time, raw device measurements from the same run, CPU time, the block device's
+//! counters, and the number of unacknowledged records. `docs/tuning.md` explains each metric and lists the commands.
 //!
-//! - **Guarantees.** A record counts as acknowledged only if the subject said so.
-//! - **Not checked here.** Whether an engine keeps the records that it acknowledged. But each payload names
-//!   its writer and sequence number ([`payload::Checker`]), so a reader can check it.
-//! - **Not tested.** Tests do not judge figures: they depend on the machine, and a person reads them.
+//! - **Guarantees.** A record counts as acknowledged only if the system under test acknowledged it.
+//! - **Not checked here.** Whether an engine retains the records that it acknowledged. However, each payload identifies
+//!   its writer and sequence number ([`payload::Checker`]), so a reader can verify that.
+//! - **Not tested.** Tests do not assert on performance, because it depends on the host. A person has to read the
+//!   results.
 
 pub mod arrival;
 pub mod baseline;
 mod batch;
+pub mod bench_log;
 pub mod clock;
 pub mod compare;
+pub mod deployment;
 pub mod device;
 pub mod error;
 pub mod host;
 pub mod latency;
 pub mod load;
 pub mod merge;
-pub mod own_log;
 pub mod page;
 pub mod payload;
 mod plot;
@@ -33,26 +35,25 @@ mod reuse;
 pub mod rounds;
 mod scratch;
 pub mod seconds;
-pub mod site;
-pub mod slow;
+pub mod slow_batches;
 pub mod sweep;
 pub mod target;
 pub mod tune;
 pub mod unacknowledged;
 pub mod usage;
+mod work_dir;
 mod workers;
 pub mod workload;
-mod workplace;
 
 pub use arrival::Spacing;
 pub use baseline::Baseline;
+pub use bench_log::BenchLog;
+pub use deployment::DeploymentSpec;
 pub use error::BenchError;
 pub use load::{Pace, Target};
-pub use own_log::OwnLog;
-pub use progress::{Progress, Silent};
-pub use report::{Build, DeviceSample, Mark, Report, Round, Shape, Spread, Workload};
+pub use progress::{NoProgress, Progress};
+pub use report::{Build, DeviceSample, Report, Round, Shape, Spread, TimelineMark, Workload};
 pub use results::Results;
 pub use rounds::Run;
-pub use site::Site;
-pub use workload::append::{Load, one_round};
-pub use workplace::WorkDir;
+pub use work_dir::WorkDir;
+pub use workload::append::{Load, measure_one_round};

@@ -1,43 +1,44 @@
-//! The load generator: a closed or an open loop on one thread. A run with several workers has one for each.
+//! The load generator, which runs a closed or an open loop on one thread. A run with several workers has one
+//! `LoadDriver` for each worker.
 //!
-//! - **Guarantees.** In an open loop, a slow answer does not delay later records. Latency counts from the time at which
-//!   a record was due, not from the time at which there was room to send it (no coordinated omission, B7). Records that
-//!   are refused, or whose outcome is unknown, are counted and never taken for acknowledged. The number of records in
-//!   flight is bounded.
-//! - **Not known here.** The target's type, and whether it keeps the records that it acknowledges. A reader
-//!   can check that by the payloads.
+//! - **Guarantees.** In an open loop, a slow response does not delay later records. Latency is measured from the time
+//!   at which a record was due, not from the time at which an in-flight slot became free (no coordinated omission,
+//!   requirement B7). Records that are rejected or have an unknown outcome are counted as errors, never as
+//!   acknowledged. The number of records in flight is bounded.
+//! - **Not known here.** The type of the target, and whether it retains the records that it acknowledges. A reader can
+//!   verify that from the payloads.
 
 use crate::arrival::{Arrivals, Spacing};
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::payload::{Payloads, Stamp};
-use crate::seconds::{RecordOutcome, Seconds};
-use crate::unacknowledged::Errors;
+use crate::payload::{PayloadGenerator, Stamp};
+use crate::seconds::{PerSecondRecorder, RecordOutcome};
+use crate::unacknowledged::ErrorCounts;
 use crate::usage::{Meter, Usage};
 use bytes::Bytes;
 use core::time::Duration;
 
-/// Most records in flight.
+/// The maximum number of records in flight.
 pub const IN_FLIGHT_LIMIT: u32 = 1 << 20;
-/// Most payload bytes in flight.
+/// The maximum number of payload bytes in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 30;
-/// Highest rate of an open loop.
+/// The maximum rate of an open loop, in records per second.
 pub const RATE_MAX: f64 = 1e7;
-/// A closed loop's pause after a refusal, so that it does not flood the target with retries.
-const BUSY_PAUSE: Duration = Duration::from_millis(1);
-/// The longest wait for the records in flight at the end of a span.
-const DRAIN_MAX: Duration = Duration::from_secs(10);
+/// How long a closed loop backs off after a failed record, so that it does not flood the target with retries.
+const BUSY_BACKOFF: Duration = Duration::from_millis(1);
+/// How long to wait for the records that are still in flight at the end of a round.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outcome of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// The record is as durable as the target guarantees.
     Acked,
-    /// The record was refused temporarily.
+    /// The record was rejected temporarily.
     Busy,
-    /// The record was refused permanently.
-    Refused,
+    /// The record was rejected permanently.
+    Rejected,
     /// The outcome is unknown.
     Unknown,
 }
@@ -51,16 +52,17 @@ pub struct RecordResult {
     pub outcome: Outcome,
 }
 
-/// A system that takes the records of a load.
+/// A system to which the load generator sends records.
 pub trait Target {
-    /// Submits a record. The target may hold it until the next [`Target::poll`].
+    /// Submits a record. The target may buffer it until the next [`Target::poll`].
     fn submit(&mut self, tag: u64, payload: Bytes);
 
-    /// Starts all submitted records, waits until one is done or `until` is reached, and adds all results to `done`.
+    /// Sends all submitted records, waits until one completes or `deadline` is reached, and appends all available
+    /// results to `results`.
     ///
     /// # Errors
-    /// If the target is gone: nothing more will be done.
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError>;
+    /// If the target has failed, so that no further record will complete.
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError>;
 
     /// Returns the number of durable batches so far, if the target counts them.
     fn batches(&mut self) -> Option<u64> {
@@ -76,7 +78,7 @@ pub trait Target {
     }
 }
 
-/// The rule for when records are sent.
+/// The load model, which determines when records are sent.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Pace {
     /// A closed loop: each logical writer has one record in flight.
@@ -84,25 +86,25 @@ pub enum Pace {
         /// The number of writers.
         writers: u32,
     },
-    /// An open loop: records are sent by a schedule, whatever the target does.
+    /// An open loop: records are sent on a schedule, regardless of how fast the target responds.
     Open {
-        /// Average rate.
+        /// The average rate, in records per second.
         per_second: f64,
-        /// How arrivals are spaced.
+        /// The distribution of inter-arrival times.
         spacing: Spacing,
-        /// Most records in flight. Further arrivals wait, and their wait counts.
+        /// The maximum number of records in flight. Further arrivals wait, and the wait counts towards their latency.
         in_flight_max: u32,
     },
 }
 
 impl Pace {
-    /// An open loop with random arrivals.
+    /// Returns an open loop with Poisson arrivals.
     pub const fn open(per_second: f64) -> Pace {
         Pace::Open { per_second, spacing: Spacing::Poisson, in_flight_max: 1 << 16 }
     }
 
-    /// Returns the part of this load that falls to `worker` of `workers`.
-    pub(crate) fn share(self, worker: u32, workers: u32) -> Pace {
+    /// Returns the share of this load that worker number `worker` out of `workers` generates.
+    pub(crate) fn worker_share(self, worker: u32, workers: u32) -> Pace {
         match self {
             Pace::Closed { writers } => {
                 Pace::Closed { writers: writers / workers + u32::from(worker < writers % workers) }
@@ -113,7 +115,7 @@ impl Pace {
         }
     }
 
-    /// Most records in flight.
+    /// Returns the maximum number of records in flight.
     pub fn in_flight_max(&self) -> u32 {
         match self {
             Pace::Closed { writers } => *writers,
@@ -122,62 +124,63 @@ impl Pace {
     }
 }
 
-/// The measurements of all spans together.
+/// The measurements of one round, or the sum of several rounds.
 #[derive(Clone, Debug)]
 pub struct Measurements {
-    /// Records acknowledged within the measured time.
+    /// The number of records acknowledged within the measurement window.
     pub acked: u64,
-    /// In an open loop, the records due in the measured time. Each was acknowledged in time, or is late, or is an
-    /// error.
+    /// In an open loop, the number of records that were due within the measurement window. Each of them was
+    /// acknowledged in time, acknowledged late, or counted as an error.
     pub due: u64,
-    /// The due records that were acknowledged only after the measured time.
+    /// The number of due records that were acknowledged only after the measurement window.
     pub late: u64,
     /// Records that were not acknowledged.
-    pub errors: Errors,
+    pub errors: ErrorCounts,
     /// Latencies.
     pub latencies: Latencies,
     /// The resources used.
     pub usage: Usage,
     /// Durable batches, if the target counts them.
     pub batches: Option<u64>,
-    /// The records by the second in which they were due, if the caller has set this.
-    pub seconds: Option<Seconds>,
-    /// The largest share of the time, from 0 to 1, in which the thread of a worker was busy.
+    /// The records grouped by the second in which they were due. They are only collected if the caller sets this to
+    /// `Some`.
+    pub per_second: Option<PerSecondRecorder>,
+    /// The CPU utilisation of the busiest worker thread, from 0 to 1.
     pub busiest_worker: f64,
 }
 
 impl Measurements {
-    /// Creates empty measurements for a run that lasts about `run`.
-    pub fn new(run: Duration) -> Measurements {
+    /// Creates empty measurements for a run that lasts about `run_duration`.
+    pub fn new(run_duration: Duration) -> Measurements {
         Measurements {
             acked: 0,
             due: 0,
             late: 0,
-            errors: Errors::default(),
-            latencies: Latencies::new(run),
+            errors: ErrorCounts::default(),
+            latencies: Latencies::new(run_duration),
             usage: Usage::default(),
             batches: None,
-            seconds: None,
+            per_second: None,
             busiest_worker: 0.0,
         }
     }
 
-    /// Adds the measurements of a later span.
+    /// Appends the measurements of a later round.
     pub fn append(&mut self, later: Measurements) {
         self.add_counts(&later);
         self.latencies.append(later.latencies);
         self.usage.add(&later.usage);
         self.batches = later.batches.map(|batches| batches + self.batches.unwrap_or(0));
-        self.seconds = later.seconds;
+        self.per_second = later.per_second;
     }
 
-    /// Adds the measurements that another worker of this process has made at the same time.
-    pub(crate) fn merge(&mut self, beside: Measurements) {
-        self.add_counts(&beside);
-        self.latencies.merge(&beside.latencies);
-        self.usage.thread_cpu += beside.usage.thread_cpu;
-        if let (Some(own), Some(other)) = (&mut self.seconds, beside.seconds) {
-            own.merge(other);
+    /// Merges the measurements that another worker of this process took concurrently.
+    pub(crate) fn merge(&mut self, concurrent: Measurements) {
+        self.add_counts(&concurrent);
+        self.latencies.merge(&concurrent.latencies);
+        self.usage.thread_cpu += concurrent.usage.thread_cpu;
+        if let (Some(seconds), Some(other_seconds)) = (&mut self.per_second, concurrent.per_second) {
+            seconds.merge(other_seconds);
         }
     }
 
@@ -189,19 +192,19 @@ impl Measurements {
         self.busiest_worker = self.busiest_worker.max(other.busiest_worker);
     }
 
-    /// Records the fate and the latency of a record of the span that began at `start`.
+    /// Records the outcome and the latency of a record, for the measurement window that began at `start`.
     #[inline]
-    fn record(&mut self, fate: RecordOutcome, start: Moment, due: Moment, now: Moment) {
-        if fate.has_latency() {
+    fn record(&mut self, outcome: RecordOutcome, start: Moment, due: Moment, now: Moment) {
+        if outcome.has_latency() {
             self.latencies.record(now, now.nanos_since(due), 1);
         }
-        if let Some(seconds) = &mut self.seconds {
-            seconds.record(due.since(start).as_secs(), fate, now.nanos_since(due));
+        if let Some(seconds) = &mut self.per_second {
+            seconds.record(due.since(start).as_secs(), outcome, now.nanos_since(due));
         }
     }
 }
 
-/// A record in flight, or room for one.
+/// An in-flight slot, which tracks one record at a time. Its index is the record's logical writer.
 #[derive(Clone, Copy, Debug, Default)]
 struct RecordSlot {
     /// The time at which the record was due.
@@ -210,22 +213,22 @@ struct RecordSlot {
     in_flight: bool,
 }
 
-/// Drives one target through spans of load.
+/// Generates the load for one target, one round at a time.
 #[derive(Debug)]
 pub struct LoadDriver {
     pace: Pace,
-    payloads: Payloads,
+    payloads: PayloadGenerator,
     slots: Vec<RecordSlot>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
     round: u32,
-    /// Tells the schedules of drivers apart that run at the same time.
+    /// Gives drivers that run concurrently different arrival schedules.
     seed: u64,
-    done: Vec<RecordResult>,
-    drain_max: Duration,
+    results: Vec<RecordResult>,
+    drain_timeout: Duration,
 }
 
 /// Returns the error for a payload whose length is out of bounds.
-pub(crate) fn wrong_payload(bytes: usize) -> BenchError {
+pub(crate) fn payload_size_error(bytes: usize) -> BenchError {
     BenchError::Options(format!(
         "a payload of {bytes} bytes: {} (the stamp that a reader checks) to {} are possible",
         crate::payload::STAMP_BYTES,
@@ -233,12 +236,12 @@ pub(crate) fn wrong_payload(bytes: usize) -> BenchError {
     ))
 }
 
-/// The phase of a span.
+/// The phase of a round.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    Warm,
+    WarmUp,
     Measure { start: Moment, end: Moment },
-    Drain { start: Moment, end: Moment, until: Moment },
+    Drain { start: Moment, end: Moment, deadline: Moment },
 }
 
 impl LoadDriver {
@@ -247,142 +250,144 @@ impl LoadDriver {
     /// # Errors
     /// If the pace or the payload is out of its bounds.
     pub fn new(pace: Pace, payload_bytes: usize) -> Result<LoadDriver, BenchError> {
-        let wrong = |what: String| Err(BenchError::Options(what));
+        let invalid = |message: String| Err(BenchError::Options(message));
         let in_flight = pace.in_flight_max();
         if !(1..=IN_FLIGHT_LIMIT).contains(&in_flight) {
-            return wrong(format!("{in_flight} records in flight: 1 to {IN_FLIGHT_LIMIT} are possible"));
+            return invalid(format!("{in_flight} records in flight: 1 to {IN_FLIGHT_LIMIT} are possible"));
         }
         if let Pace::Open { per_second, .. } = pace
             && !(per_second.is_finite() && (0.001..=RATE_MAX).contains(&per_second))
         {
-            return wrong(format!("a rate of {per_second} records/s: 0.001 to {RATE_MAX} are possible"));
+            return invalid(format!("a rate of {per_second} records/s: 0.001 to {RATE_MAX} are possible"));
         }
-        let payloads = Payloads::new(payload_bytes).ok_or_else(|| wrong_payload(payload_bytes))?;
-        let fit = (IN_FLIGHT_BYTES_MAX / payload_bytes) as u32;
-        if in_flight > fit && matches!(pace, Pace::Closed { .. }) {
-            return wrong(format!(
-                "{in_flight} records of {payload_bytes} bytes in flight: at most {fit} are possible"
+        let payloads =
+            PayloadGenerator::new(payload_bytes).ok_or_else(|| payload_size_error(payload_bytes))?;
+        let records_max = (IN_FLIGHT_BYTES_MAX / payload_bytes) as u32;
+        if in_flight > records_max && matches!(pace, Pace::Closed { .. }) {
+            return invalid(format!(
+                "{in_flight} records of {payload_bytes} bytes in flight: at most {records_max} are possible"
             ));
         }
-        let in_flight = in_flight.min(fit);
+        let in_flight = in_flight.min(records_max);
         Ok(LoadDriver {
             pace,
             payloads,
             slots: vec![RecordSlot::default(); in_flight as usize],
-            free: (0..in_flight).rev().collect(),
+            free_slots: (0..in_flight).rev().collect(),
             round: 0,
             seed: 0,
-            done: Vec::new(),
-            drain_max: DRAIN_MAX,
+            results: Vec::new(),
+            drain_timeout: DRAIN_TIMEOUT,
         })
     }
 
-    /// Gives the driver a schedule that differs from those of other seeds.
+    /// Sets the seed of the arrival schedule.
     #[must_use]
-    pub(crate) fn seeded(self, seed: u64) -> LoadDriver {
+    pub(crate) fn with_seed(self, seed: u64) -> LoadDriver {
         LoadDriver { seed, ..self }
     }
 
-    /// Runs one span: the load runs unmeasured for `warm` and measured for `measure`, and then the records in flight
-    /// are awaited. Adds the results to `measured`.
+    /// Runs one round: an unmeasured warm-up of length `warm_up`, a measurement window of length `window`, and then a
+    /// wait for the records still in flight. Adds the results to `measurements`.
     ///
     /// # Errors
-    /// If the target is gone, or acknowledged nothing at all and answers no more.
-    pub fn span(
+    /// If the target fails, or if it stops responding without having acknowledged any record.
+    pub fn run_round(
         &mut self,
         target: &mut dyn Target,
         meter: &Meter,
-        warm: Duration,
-        measure: Duration,
-        measured: &mut Measurements,
+        warm_up: Duration,
+        window: Duration,
+        measurements: &mut Measurements,
     ) -> Result<(), BenchError> {
         self.round = self.round.wrapping_add(1);
-        let began = clock::now();
+        let round_start = clock::now();
         let mut arrivals = match self.pace {
             Pace::Closed { .. } => None,
             Pace::Open { per_second, spacing, .. } => {
-                Some(Arrivals::new(began, per_second, spacing, self.seed ^ u64::from(self.round)))
+                Some(Arrivals::new(round_start, per_second, spacing, self.seed ^ u64::from(self.round)))
             }
         };
-        let warm_end = began.after(warm);
-        let mut phase = Phase::Warm;
-        let mut before = meter.read();
+        let warm_up_end = round_start.after(warm_up);
+        let mut phase = Phase::WarmUp;
+        let mut before = meter.sample();
         let mut batches_before = None;
-        let mut pause_until = began;
-        let mut lives = false;
+        let mut backoff_until = round_start;
+        let mut any_acked = false;
         loop {
             let mut now = clock::now();
             phase = match phase {
-                Phase::Warm if now >= warm_end => {
-                    meter.slow.ask();
-                    before = meter.read();
+                Phase::WarmUp if now >= warm_up_end => {
+                    meter.slow_batches.request_status();
+                    before = meter.sample();
                     batches_before = target.batches().or_else(|| meter.batches());
                     now = clock::now();
-                    measured.latencies.begin(now, clock::wall());
-                    Phase::Measure { start: now, end: now.after(measure) }
+                    measurements.latencies.begin(now, clock::wall());
+                    Phase::Measure { start: now, end: now.after(window) }
                 }
                 Phase::Measure { start, end } if now >= end => {
-                    measured.usage.add(&meter.read().since(&before));
-                    meter.slow.ask();
-                    measured.latencies.end(now);
+                    measurements.usage.add(&meter.sample().since(&before));
+                    meter.slow_batches.request_status();
+                    measurements.latencies.end(now);
                     let batches = target.batches().or_else(|| meter.batches());
                     if let (Some(before), Some(after)) = (batches_before, batches) {
-                        *measured.batches.get_or_insert(0) += after.saturating_sub(before);
+                        *measurements.batches.get_or_insert(0) += after.saturating_sub(before);
                     }
-                    Phase::Drain { start, end, until: now.after(self.drain_max) }
+                    Phase::Drain { start, end, deadline: now.after(self.drain_timeout) }
                 }
-                same => same,
+                unchanged => unchanged,
             };
-            if let Phase::Drain { start, end, until } = phase {
-                // Records that were due are still sent as room frees up, and their wait counts.
+            if let Phase::Drain { start, end, deadline } = phase {
+                // Records that were due within the window are still sent as slots become free, and the wait counts
+                // towards their latency.
                 if let Some(arrivals) = &mut arrivals {
-                    self.feed(target, Some(arrivals), now, end);
+                    self.submit_due(target, Some(arrivals), now, end);
                 }
                 if self.in_flight() == 0 {
                     return Ok(());
                 }
-                if now >= until {
-                    self.give_up_unsent(arrivals.as_mut(), start, end, now, measured);
+                if now >= deadline {
+                    self.abandon_unsent(arrivals.as_mut(), start, end, now, measurements);
                     let in_flight = self.in_flight();
-                    self.give_up_unanswered(start, end, now, measured);
-                    // A target that acknowledges only after the span is slow, not stuck.
-                    if lives || measured.acked > 0 {
+                    self.abandon_unanswered(start, end, now, measurements);
+                    // A target that acknowledges records only after the window is slow, but not stuck.
+                    if any_acked || measurements.acked > 0 {
                         return Ok(());
                     }
-                    return Err(BenchError::Stuck { in_flight, seconds: self.drain_max.as_secs() });
+                    return Err(BenchError::Stuck { in_flight, seconds: self.drain_timeout.as_secs() });
                 }
-            } else if now >= pause_until {
-                self.feed(target, arrivals.as_mut(), now, now.after_nanos(1));
+            } else if now >= backoff_until {
+                self.submit_due(target, arrivals.as_mut(), now, now.after_nanos(1));
             }
-            let until = self.wake_at(phase, warm_end, arrivals.as_ref(), pause_until, now);
-            target.poll(until, &mut self.done)?;
+            let deadline = self.next_wakeup(phase, warm_up_end, arrivals.as_ref(), backoff_until, now);
+            target.poll(deadline, &mut self.results)?;
             let now = clock::now();
-            let mut busy = false;
-            let mut answers = core::mem::take(&mut self.done);
-            for done in answers.drain(..) {
-                lives |= done.outcome == Outcome::Acked;
-                busy |= self.finish(phase, done, now, measured);
+            let mut any_failed = false;
+            let mut results = core::mem::take(&mut self.results);
+            for result in results.drain(..) {
+                any_acked |= result.outcome == Outcome::Acked;
+                any_failed |= self.on_result(phase, result, now, measurements);
             }
-            self.done = answers;
-            if busy && arrivals.is_none() {
-                pause_until = now.after(BUSY_PAUSE);
+            self.results = results;
+            if any_failed && arrivals.is_none() {
+                backoff_until = now.after(BUSY_BACKOFF);
             }
         }
     }
 
     fn in_flight(&self) -> usize {
-        self.slots.len() - self.free.len()
+        self.slots.len() - self.free_slots.len()
     }
 
-    /// Sends the records due before `limit`, as far as there is room.
-    fn feed(
+    /// Sends the records that are due before `limit`, as long as slots are free.
+    fn submit_due(
         &mut self,
         target: &mut dyn Target,
         mut arrivals: Option<&mut Arrivals>,
         now: Moment,
         limit: Moment,
     ) {
-        while !self.free.is_empty() {
+        while !self.free_slots.is_empty() {
             let due = match arrivals.as_mut() {
                 None => now,
                 Some(arrivals) => match arrivals.take_before(limit) {
@@ -390,68 +395,74 @@ impl LoadDriver {
                     None => return,
                 },
             };
-            let Some(writer) = self.free.pop() else { return };
+            let Some(writer) = self.free_slots.pop() else { return };
             let slot = &mut self.slots[writer as usize];
             *slot = RecordSlot { due, sequence: slot.sequence + 1, in_flight: true };
-            let payload = self.payloads.make(Stamp { writer, sequence: slot.sequence });
+            let payload = self.payloads.generate(Stamp { writer, sequence: slot.sequence });
             target.submit(u64::from(self.round) << 32 | u64::from(writer), payload);
         }
     }
 
-    fn wake_at(
+    fn next_wakeup(
         &self,
         phase: Phase,
-        warm_end: Moment,
+        warm_up_end: Moment,
         arrivals: Option<&Arrivals>,
-        pause_until: Moment,
+        backoff_until: Moment,
         now: Moment,
     ) -> Moment {
         let phase_end = match phase {
-            Phase::Warm => warm_end,
+            Phase::WarmUp => warm_up_end,
             Phase::Measure { end, .. } => end,
-            Phase::Drain { until, .. } => return until,
+            Phase::Drain { deadline, .. } => return deadline,
         };
-        if self.free.is_empty() {
+        if self.free_slots.is_empty() {
             return phase_end;
         }
         let next =
-            if pause_until > now { pause_until } else { arrivals.map_or(phase_end, Arrivals::next_due) };
+            if backoff_until > now { backoff_until } else { arrivals.map_or(phase_end, Arrivals::next_due) };
         next.min(phase_end)
     }
 
-    /// Handles an answer. Returns `true` if it is a failure, after which a closed loop pauses.
-    fn finish(&mut self, phase: Phase, done: RecordResult, now: Moment, measured: &mut Measurements) -> bool {
-        let writer = done.tag as u32;
+    /// Handles the result of a record. Returns `true` if the record failed, in which case a closed loop backs off.
+    fn on_result(
+        &mut self,
+        phase: Phase,
+        result: RecordResult,
+        now: Moment,
+        measurements: &mut Measurements,
+    ) -> bool {
+        let writer = result.tag as u32;
         let slot = match self.slots.get_mut(writer as usize) {
-            // Accept only the first answer to a record of this span.
-            Some(slot) if done.tag >> 32 == u64::from(self.round) && slot.in_flight => slot,
+            // Accept only the first response to a record, and only if the record belongs to this round.
+            Some(slot) if result.tag >> 32 == u64::from(self.round) && slot.in_flight => slot,
             _ => return false,
         };
         slot.in_flight = false;
         let due = slot.due;
-        self.free.push(writer);
+        self.free_slots.push(writer);
         let (start, end) = match phase {
-            Phase::Warm => return done.outcome != Outcome::Acked,
+            Phase::WarmUp => return result.outcome != Outcome::Acked,
             Phase::Measure { start, end } | Phase::Drain { start, end, .. } => (start, end),
         };
-        // An open loop counts the records that were due in the span. A closed loop counts those that end in it, and
-        // also later failures: a time-out can be longer than the span.
-        let ended_within = now < end;
-        let counts = match self.pace {
-            Pace::Closed { .. } => ended_within || done.outcome != Outcome::Acked,
+        // An open loop counts the records that were due within the window. A closed loop counts the records that
+        // complete within it, and also later failures, because a timeout can be longer than the window.
+        let completed_in_window = now < end;
+        let is_counted = match self.pace {
+            Pace::Closed { .. } => completed_in_window || result.outcome != Outcome::Acked,
             Pace::Open { .. } => {
-                let counts = due >= start && due < end;
-                measured.due += u64::from(counts);
-                counts
+                let is_counted = due >= start && due < end;
+                measurements.due += u64::from(is_counted);
+                is_counted
             }
         };
-        let (fate, errors) = match done.outcome {
+        let (outcome, error_count) = match result.outcome {
             Outcome::Acked => {
-                measured.acked += u64::from(ended_within);
-                measured.late += u64::from(counts && !ended_within);
-                if counts {
-                    measured.record(
-                        if ended_within { RecordOutcome::Acked } else { RecordOutcome::Late },
+                measurements.acked += u64::from(completed_in_window);
+                measurements.late += u64::from(is_counted && !completed_in_window);
+                if is_counted {
+                    measurements.record(
+                        if completed_in_window { RecordOutcome::Acked } else { RecordOutcome::Late },
                         start,
                         due,
                         now,
@@ -459,46 +470,53 @@ impl LoadDriver {
                 }
                 return false;
             }
-            Outcome::Busy => (RecordOutcome::Busy, &mut measured.errors.busy),
-            Outcome::Refused => (RecordOutcome::Refused, &mut measured.errors.refused),
-            Outcome::Unknown => (RecordOutcome::Unknown, &mut measured.errors.unknown),
+            Outcome::Busy => (RecordOutcome::Busy, &mut measurements.errors.busy),
+            Outcome::Rejected => (RecordOutcome::Rejected, &mut measurements.errors.rejected),
+            Outcome::Unknown => (RecordOutcome::Unknown, &mut measurements.errors.unknown),
         };
-        if counts {
-            *errors += 1;
-            measured.record(fate, start, due, now);
+        if is_counted {
+            *error_count += 1;
+            measurements.record(outcome, start, due, now);
         }
         true
     }
 
-    /// Counts the span's arrivals that never found room, and records their wait so far.
-    fn give_up_unsent(
+    /// Counts the window's arrivals that never got a free slot, and records their wait so far as their latency.
+    fn abandon_unsent(
         &mut self,
         arrivals: Option<&mut Arrivals>,
         start: Moment,
         end: Moment,
         now: Moment,
-        measured: &mut Measurements,
+        measurements: &mut Measurements,
     ) {
         let Some(arrivals) = arrivals else { return };
         while let Some(due) = arrivals.take_before(end) {
             if due >= start {
-                measured.due += 1;
-                measured.errors.unsent += 1;
-                measured.record(RecordOutcome::Unsent, start, due, now);
+                measurements.due += 1;
+                measurements.errors.unsent += 1;
+                measurements.record(RecordOutcome::Unsent, start, due, now);
             }
         }
     }
 
-    fn give_up_unanswered(&mut self, start: Moment, end: Moment, now: Moment, measured: &mut Measurements) {
-        let open = matches!(self.pace, Pace::Open { .. });
+    fn abandon_unanswered(
+        &mut self,
+        start: Moment,
+        end: Moment,
+        now: Moment,
+        measurements: &mut Measurements,
+    ) {
+        let is_open_loop = matches!(self.pace, Pace::Open { .. });
         for (writer, slot) in (0u32..).zip(&mut self.slots) {
             if core::mem::take(&mut slot.in_flight) {
-                self.free.push(writer);
-                // A writer of a closed loop that hangs since the warm-up has no later record that would show it.
-                if !open || (start..end).contains(&slot.due) {
-                    measured.due += u64::from(open);
-                    measured.errors.unanswered += 1;
-                    measured.record(RecordOutcome::Unanswered, start, slot.due, now);
+                self.free_slots.push(writer);
+                // A closed-loop writer that has been stuck since the warm-up sends no later record that would reveal
+                // the stall, so count this one.
+                if !is_open_loop || (start..end).contains(&slot.due) {
+                    measurements.due += u64::from(is_open_loop);
+                    measurements.errors.unanswered += 1;
+                    measurements.record(RecordOutcome::Unanswered, start, slot.due, now);
                 }
             }
         }
@@ -511,150 +529,172 @@ mod tests {
     use std::collections::VecDeque;
     use std::path::Path;
 
-    /// A fake target that answers in order and records what it gets.
+    /// A fake target that responds in order and remembers the records submitted to it.
     #[derive(Default)]
-    struct Fake {
+    struct FakeTarget {
         queue: VecDeque<u64>,
-        seen: Vec<Stamp>,
-        most: usize,
-        /// Answers this outcome to every n-th record.
-        every: Option<(usize, Outcome)>,
-        answers_per_poll: usize,
-        silent: bool,
-        /// How long a poll takes at least.
-        slow: Duration,
+        submitted: Vec<Stamp>,
+        max_in_flight: usize,
+        /// Responds with this outcome to every n-th record.
+        inject_every: Option<(usize, Outcome)>,
+        responses_per_poll: usize,
+        unresponsive: bool,
+        /// The minimum duration of a poll.
+        poll_delay: Duration,
     }
 
-    impl Target for Fake {
+    impl Target for FakeTarget {
         fn submit(&mut self, tag: u64, payload: Bytes) {
             let writer = u32::from_le_bytes(payload[4..8].try_into().unwrap());
             let sequence = u64::from_le_bytes(payload[8..16].try_into().unwrap());
-            self.seen.push(Stamp { writer, sequence });
+            self.submitted.push(Stamp { writer, sequence });
             self.queue.push_back(tag);
-            self.most = self.most.max(self.queue.len());
+            self.max_in_flight = self.max_in_flight.max(self.queue.len());
         }
-        fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
-            if self.silent || self.queue.is_empty() {
-                std::thread::park_timeout(until.since(clock::now()).min(Duration::from_millis(5)));
+        fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+            if self.unresponsive || self.queue.is_empty() {
+                std::thread::park_timeout(deadline.since(clock::now()).min(Duration::from_millis(5)));
                 return Ok(());
             }
-            let ready = clock::now().after(self.slow);
-            while clock::now() < ready {
+            let ready_at = clock::now().after(self.poll_delay);
+            while clock::now() < ready_at {
                 std::hint::spin_loop();
             }
-            for tag in self.queue.drain(..self.answers_per_poll.clamp(1, self.queue.len())) {
-                let outcome = match self.every {
-                    Some((n, outcome)) if (done.len() + self.seen.len()).is_multiple_of(n) => outcome,
+            for tag in self.queue.drain(..self.responses_per_poll.clamp(1, self.queue.len())) {
+                let outcome = match self.inject_every {
+                    Some((n, outcome)) if (results.len() + self.submitted.len()).is_multiple_of(n) => outcome,
                     _ => Outcome::Acked,
                 };
-                done.push(RecordResult { tag, outcome });
+                results.push(RecordResult { tag, outcome });
             }
             Ok(())
         }
     }
 
-    fn run(pace: Pace, fake: &mut Fake, spans: usize) -> Measurements {
+    fn run(pace: Pace, fake: &mut FakeTarget, rounds: usize) -> Measurements {
         let meter = Meter::new(Some(Path::new("/")), Vec::new());
         let mut driver = LoadDriver::new(pace, 64).unwrap();
-        let mut measured = Measurements::new(Duration::from_secs(1));
-        for _ in 0..spans {
-            let (warm, measure) = (Duration::from_millis(5), Duration::from_millis(40));
-            driver.span(fake, &meter, warm, measure, &mut measured).unwrap();
+        let mut measurements = Measurements::new(Duration::from_secs(1));
+        for _ in 0..rounds {
+            let (warm_up, window) = (Duration::from_millis(5), Duration::from_millis(40));
+            driver.run_round(fake, &meter, warm_up, window, &mut measurements).unwrap();
         }
-        measured
+        measurements
     }
 
     #[test]
-    fn a_closed_loop_keeps_one_record_of_each_writer_in_flight() {
-        let mut fake = Fake { answers_per_poll: 2, ..Fake::default() };
-        let measured = run(Pace::Closed { writers: 5 }, &mut fake, 2);
-        assert_eq!(fake.most, 5);
-        assert!(measured.acked > 0 && measured.errors == Errors::default());
-        assert_eq!(measured.latencies.count(), measured.acked);
+    fn closed_loop_keeps_one_record_in_flight_per_writer() {
+        let mut fake = FakeTarget { responses_per_poll: 2, ..FakeTarget::default() };
+        let measurements = run(Pace::Closed { writers: 5 }, &mut fake, 2);
+        assert_eq!(fake.max_in_flight, 5);
+        assert!(measurements.acked > 0 && measurements.errors == ErrorCounts::default());
+        assert_eq!(measurements.latencies.count(), measurements.acked);
         for writer in 0..5 {
             let sequences: Vec<u64> =
-                fake.seen.iter().filter(|s| s.writer == writer).map(|s| s.sequence).collect();
-            assert!(sequences.iter().copied().eq(1..=sequences.len() as u64), "dense across spans");
+                fake.submitted.iter().filter(|s| s.writer == writer).map(|s| s.sequence).collect();
+            assert!(
+                sequences.iter().copied().eq(1..=sequences.len() as u64),
+                "sequence numbers are consecutive across rounds"
+            );
         }
     }
 
     #[test]
-    fn refusals_are_never_acknowledgements() {
-        for outcome in [Outcome::Busy, Outcome::Refused, Outcome::Unknown] {
-            let mut fake = Fake { every: Some((1, outcome)), answers_per_poll: 8, ..Fake::default() };
-            let measured = run(Pace::Closed { writers: 3 }, &mut fake, 1);
-            assert_eq!((measured.acked, measured.latencies.count()), (0, 0));
-            assert!(measured.errors.total() > 0);
+    fn rejected_records_never_count_as_acknowledged() {
+        for outcome in [Outcome::Busy, Outcome::Rejected, Outcome::Unknown] {
+            let mut fake = FakeTarget {
+                inject_every: Some((1, outcome)),
+                responses_per_poll: 8,
+                ..FakeTarget::default()
+            };
+            let measurements = run(Pace::Closed { writers: 3 }, &mut fake, 1);
+            assert_eq!((measurements.acked, measurements.latencies.count()), (0, 0));
+            assert!(measurements.errors.total() > 0);
         }
     }
 
     #[test]
-    fn an_open_loop_keeps_its_rate_and_counts_every_arrival() {
+    fn open_loop_keeps_rate_and_counts_every_arrival() {
         let pace = Pace::Open { per_second: 20_000.0, spacing: Spacing::Uniform, in_flight_max: 4096 };
-        let mut fake = Fake { answers_per_poll: 4096, ..Fake::default() };
-        let measured = run(pace, &mut fake, 1);
-        // 40 ms at 20,000/s, whatever the machine does meanwhile: every arrival of the span has a latency.
-        assert!((799..=801).contains(&measured.latencies.count()), "{}", measured.latencies.count());
-        assert_eq!((measured.errors.unsent, measured.due), (0, measured.latencies.count()));
+        let mut fake = FakeTarget { responses_per_poll: 4096, ..FakeTarget::default() };
+        let measurements = run(pace, &mut fake, 1);
+        // 40 ms at 20,000/s are 800 arrivals, however busy the host is, and every arrival in the window has a latency.
+        assert!((799..=801).contains(&measurements.latencies.count()), "{}", measurements.latencies.count());
+        assert_eq!((measurements.errors.unsent, measurements.due), (0, measurements.latencies.count()));
     }
 
-    /// Regression: records acknowledged after the measured time were in no counter.
+    /// Regression test: records acknowledged after the measurement window were not counted anywhere.
     #[test]
-    fn a_rate_that_cannot_be_reached_leaves_no_record_uncounted() {
+    fn overloaded_open_loop_counts_every_record() {
         let pace = Pace::Open { per_second: 100_000.0, spacing: Spacing::Uniform, in_flight_max: 1 << 16 };
         let meter = Meter::new(Some(Path::new("/")), Vec::new());
         let mut driver = LoadDriver::new(pace, 64).unwrap();
-        let mut measured = Measurements::new(Duration::from_secs(1));
-        // At most a record a poll, and polls take their time: far less than what is due.
-        let mut fake = Fake { answers_per_poll: 1, slow: Duration::from_micros(100), ..Fake::default() };
-        driver.span(&mut fake, &meter, Duration::ZERO, Duration::from_millis(20), &mut measured).unwrap();
-        assert_eq!(measured.due, measured.latencies.count());
-        assert!(measured.late > 1000, "{measured:?}");
-        // `acked` has the due records that were not late, plus some that were due before the measured time.
-        assert_eq!(measured.errors, Errors::default());
-        assert!(measured.acked >= measured.due - measured.late, "{measured:?}");
-        assert!(measured.acked < measured.due / 2, "{measured:?}");
+        let mut measurements = Measurements::new(Duration::from_secs(1));
+        // The target completes one record per poll and each poll is slow, so it falls far short of the offered rate.
+        let mut fake = FakeTarget {
+            responses_per_poll: 1,
+            poll_delay: Duration::from_micros(100),
+            ..FakeTarget::default()
+        };
+        driver
+            .run_round(&mut fake, &meter, Duration::ZERO, Duration::from_millis(20), &mut measurements)
+            .unwrap();
+        assert_eq!(measurements.due, measurements.latencies.count());
+        assert!(measurements.late > 1000, "{measurements:?}");
+        // `acked` includes the due records that were not late, plus some that were due before the measurement window.
+        assert_eq!(measurements.errors, ErrorCounts::default());
+        assert!(measurements.acked >= measurements.due - measurements.late, "{measurements:?}");
+        assert!(measurements.acked < measurements.due / 2, "{measurements:?}");
     }
 
     #[test]
-    fn a_silent_target_leaves_arrivals_unsent_and_is_an_error() {
+    fn unresponsive_target_fails_round_and_leaves_arrivals_unsent() {
         let pace = Pace::Open { per_second: 10_000.0, spacing: Spacing::Uniform, in_flight_max: 10 };
         let meter = Meter::new(Some(Path::new("/")), Vec::new());
         let mut driver = LoadDriver::new(pace, 64).unwrap();
-        driver.drain_max = Duration::from_millis(20);
-        let mut measured = Measurements::new(Duration::from_secs(1));
-        let mut fake = Fake { silent: true, ..Fake::default() };
-        let span = driver.span(&mut fake, &meter, Duration::ZERO, Duration::from_millis(20), &mut measured);
-        assert!(matches!(span, Err(BenchError::Stuck { in_flight: 10, .. })), "{span:?}");
-        assert_eq!((driver.in_flight(), fake.most), (0, 10));
-        assert!((195..=200).contains(&measured.errors.total()), "20 ms at 10,000/s: {:?}", measured.errors);
-        assert!(measured.errors.unsent >= 185 && measured.errors.unanswered <= 10, "{:?}", measured.errors);
-        assert_eq!(measured.latencies.count(), measured.errors.total());
+        driver.drain_timeout = Duration::from_millis(20);
+        let mut measurements = Measurements::new(Duration::from_secs(1));
+        let mut fake = FakeTarget { unresponsive: true, ..FakeTarget::default() };
+        let result =
+            driver.run_round(&mut fake, &meter, Duration::ZERO, Duration::from_millis(20), &mut measurements);
+        assert!(matches!(result, Err(BenchError::Stuck { in_flight: 10, .. })), "{result:?}");
+        assert_eq!((driver.in_flight(), fake.max_in_flight), (0, 10));
+        assert!(
+            (195..=200).contains(&measurements.errors.total()),
+            "20 ms at 10,000/s: {:?}",
+            measurements.errors
+        );
+        assert!(
+            measurements.errors.unsent >= 185 && measurements.errors.unanswered <= 10,
+            "{:?}",
+            measurements.errors
+        );
+        assert_eq!(measurements.latencies.count(), measurements.errors.total());
     }
 
-    /// Regression: a closed loop reported no error for records that failed after the measured time.
+    /// Regression test: a closed loop reported no error for records that failed after the measurement window.
     #[test]
-    fn a_closed_loop_counts_late_failures_and_writers_that_hang_since_the_warm_up() {
+    fn closed_loop_counts_late_failures_and_stuck_writers() {
         let mut driver = LoadDriver::new(Pace::Closed { writers: 3 }, 64).unwrap();
-        let mut measured = Measurements::new(Duration::from_secs(1));
+        let mut measurements = Measurements::new(Duration::from_secs(1));
         let at = |millis| Moment::default().after(Duration::from_millis(millis));
-        driver.feed(&mut Fake::default(), None, at(0), at(0));
-        let (start, end, until) = (at(1), at(2), at(9));
+        driver.submit_due(&mut FakeTarget::default(), None, at(0), at(0));
+        let (start, end, deadline) = (at(1), at(2), at(9));
         for (tag, outcome) in [(0, Outcome::Acked), (1, Outcome::Unknown)] {
-            driver.finish(
-                Phase::Drain { start, end, until },
+            driver.on_result(
+                Phase::Drain { start, end, deadline },
                 RecordResult { tag, outcome },
                 at(3),
-                &mut measured,
+                &mut measurements,
             );
         }
-        driver.give_up_unanswered(start, end, until, &mut measured);
-        assert_eq!(measured.errors, Errors { unknown: 1, unanswered: 1, ..Errors::default() });
-        assert_eq!((measured.acked, measured.due), (0, 0));
+        driver.abandon_unanswered(start, end, deadline, &mut measurements);
+        assert_eq!(measurements.errors, ErrorCounts { unknown: 1, unanswered: 1, ..ErrorCounts::default() });
+        assert_eq!((measurements.acked, measurements.due), (0, 0));
     }
 
     #[test]
-    fn bounds_are_checked() {
+    fn driver_rejects_out_of_range_options() {
         let closed = |writers| Pace::Closed { writers };
         assert!(
             LoadDriver::new(closed(0), 64).is_err()

@@ -1,121 +1,130 @@
-//! One report from the runs of several load generators.
+//! Merges the runs of several load generators into one report.
 //!
-//! Percentiles cannot be averaged. So each generator keeps one histogram for each second, and the merge adds the histograms
-//! of the seconds that all generators have. The result is as exact as a single run's.
+//! Percentiles cannot be averaged, so each generator keeps one histogram per second, and the merge sums the histograms
+//! of the seconds that all generators measured. The result is as accurate as that of a single run.
 
 use crate::clock;
+use crate::deployment::SystemUnderTest;
 use crate::error::{BenchError, cannot};
 use crate::latency::histogram;
 use crate::load::Measurements;
 use crate::report::{Report, Round};
-use crate::seconds::{Counts, SECONDS_MAX, Second};
-use crate::site::SystemUnderTest;
+use crate::seconds::{Counts, SECONDS_MAX, SecondStats};
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidelog_net::reads::Target;
 
-/// The most that a generator's start or its clock may be off, in milliseconds.
-const OFF_MS_MAX: u64 = 100;
+/// The maximum tolerated start delay or clock skew of a generator, in milliseconds.
+const SKEW_MS_MAX: u64 = 100;
 
-/// The part of a report that a merge needs.
+/// The data in one load generator's report that is needed for a merge.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Generator {
+pub struct GeneratorData {
     /// The id of the cluster.
     pub cluster: String,
-    /// The id of the first partition of the run's log. No other run on the cluster has it.
+    /// The id of the first partition of the run's log. It identifies the run, because no other run on the cluster uses
+    /// that partition.
     pub first_partition: u64,
-    /// The intended start of the measured time, in milliseconds since 1970.
+    /// The intended start of the measurement window, in milliseconds since the Unix epoch.
     pub start_at_ms: u64,
-    /// How much later the measured time began.
+    /// How late the measurement window actually began.
     pub late_ms: u64,
-    /// How far the generator's clock was behind the median of the nodes' clocks, at the least. Negative if it was ahead.
+    /// A lower bound on how far the generator's clock lagged behind the median of the nodes' clocks. It is negative if
+    /// the clock was ahead.
     pub clock_behind_ms: i64,
-    /// Each second of the measured time.
-    pub seconds: Vec<Second>,
+    /// The results for each second of the measurement window.
+    pub seconds: Vec<SecondStats>,
 }
 
-impl Generator {
-    /// Takes the seconds out of the measurements of a run that was to start `at`, and compares the clocks.
-    pub(crate) fn of(
-        at: Duration,
-        subject: &SystemUnderTest,
-        all: &mut Measurements,
-    ) -> Result<Generator, BenchError> {
-        let client = subject.client.as_ref().expect("the run has checked its site");
-        let (mut behind, mut cluster, mut error) = (Vec::new(), String::new(), None);
+impl GeneratorData {
+    /// Takes the per-second results out of the `measurements` of a run that was scheduled for `start_at`, and compares
+    /// this host's clock with the nodes' clocks.
+    pub(crate) fn collect(
+        start_at: Duration,
+        system: &SystemUnderTest,
+        measurements: &mut Measurements,
+    ) -> Result<GeneratorData, BenchError> {
+        let client = system.client.as_ref().expect("the run has checked that it uses a running cluster");
+        let (mut skews_ms, mut cluster, mut error) = (Vec::new(), String::new(), None);
         for node in client.nodes().into_keys() {
             let before = clock::wall().as_millis() as i64;
             match client.with_timeout(Duration::from_secs(1)).status(Target::Node(node)).wait() {
                 Ok(status) => {
-                    // The node has read its clock at some time during the request.
-                    let (theirs, after) = (status.wall_ms as i64, clock::wall().as_millis() as i64);
-                    behind.push(theirs - theirs.clamp(before, after.max(before)));
+                    // The node read its clock at some point during the request, so only a time outside that interval
+                    // proves a skew.
+                    let (node_ms, after) = (status.wall_ms as i64, clock::wall().as_millis() as i64);
+                    skews_ms.push(node_ms - node_ms.clamp(before, after.max(before)));
                     cluster = status.cluster;
                 }
-                Err(failed) => error = Some(failed),
+                Err(request_error) => error = Some(request_error),
             }
         }
-        if let Some(error) = error.filter(|_| behind.is_empty()) {
+        if let Some(error) = error.filter(|_| skews_ms.is_empty()) {
             return Err(cannot("read the clock of any node")(error));
         }
-        behind.sort_unstable();
-        Ok(Generator {
+        skews_ms.sort_unstable();
+        Ok(GeneratorData {
             cluster,
-            first_partition: subject.partitions[0].id().0,
-            start_at_ms: at.as_millis() as u64,
-            late_ms: all.latencies.started().saturating_sub(at).as_millis() as u64,
-            clock_behind_ms: behind.get(behind.len() / 2).copied().unwrap_or(0),
-            seconds: all
-                .seconds
+            first_partition: system.partitions[0].id().0,
+            start_at_ms: start_at.as_millis() as u64,
+            late_ms: measurements.latencies.start_time().saturating_sub(start_at).as_millis() as u64,
+            clock_behind_ms: skews_ms.get(skews_ms.len() / 2).copied().unwrap_or(0),
+            seconds: measurements
+                .per_second
                 .take()
                 .unwrap_or_default()
-                .finish(all.usage.elapsed.as_secs_f64().round() as u64),
+                .finish(measurements.usage.elapsed.as_secs_f64().round() as u64),
         })
     }
 
-    /// Returns the reason why the seconds of this generator are not those of the others.
-    pub(crate) fn defect(&self) -> Option<String> {
-        let off_ms = self.clock_behind_ms.unsigned_abs();
-        if self.late_ms > OFF_MS_MAX {
+    /// Returns an error message if a late start or clock skew misaligns this generator's seconds with those of the
+    /// other generators.
+    pub(crate) fn timing_error(&self) -> Option<String> {
+        let skew_ms = self.clock_behind_ms.unsigned_abs();
+        if self.late_ms > SKEW_MS_MAX {
             return Some(format!("the run began {} ms late: start it earlier before its time", self.late_ms));
         }
-        (off_ms > OFF_MS_MAX).then(|| {
-            format!("the generator's clock is {off_ms} ms off the cluster's: synchronise the clocks")
+        (skew_ms > SKEW_MS_MAX).then(|| {
+            format!("the generator's clock is {skew_ms} ms off the cluster's: synchronise the clocks")
         })
     }
 }
 
-/// Adds up the runs of several generators. Each comes with its name for messages.
+/// Merges the runs of several load generators. Each run comes with a name for use in messages.
 ///
 /// # Errors
-/// If there is no run, or a run had no time to start at, is there twice, differs in its load, cluster, time or version,
-/// began more than 100 ms late, or had a clock more than 100 ms off the cluster's.
+/// If `runs` is empty, or if a run had no scheduled start time, is listed twice, differs in its load, cluster, start
+/// time or version, began more than 100 ms late, or had a clock skew of more than 100 ms relative to the cluster.
 pub fn merge(runs: &[(String, Report)]) -> Result<Report, BenchError> {
-    let generators = check(runs)?;
+    let generators = check_compatible(runs)?;
     let (first, count) = (&runs[0].1, runs.len() as u32);
-    let common = generators.iter().map(|it| it.seconds.len() as u64).fold(SECONDS_MAX, u64::min);
-    let (mut measured, mut counts) = (Measurements::new(Duration::from_secs(1)), Counts::default());
-    for at in 0..common {
+    let common_seconds = generators.iter().map(|it| it.seconds.len() as u64).fold(SECONDS_MAX, u64::min);
+    let (mut measurements, mut counts) = (Measurements::new(Duration::from_secs(1)), Counts::default());
+    for index in 0..common_seconds {
         let mut latencies = histogram();
         for ((name, _), generator) in runs.iter().zip(&generators) {
-            let second = &generator.seconds[at as usize];
-            second.add_latencies_to(&mut latencies).ok_or_else(|| refused(name, "a histogram is damaged"))?;
+            let second = &generator.seconds[index as usize];
+            second
+                .add_latencies_to(&mut latencies)
+                .ok_or_else(|| merge_error(name, "a histogram is damaged"))?;
             counts.add(second.counts);
         }
-        let began = Duration::from_millis(generators[0].start_at_ms) + Duration::from_secs(at);
-        measured.latencies.push_second(began, latencies);
+        let start = Duration::from_millis(generators[0].start_at_ms) + Duration::from_secs(index);
+        measurements.latencies.push_second(start, latencies);
     }
-    (measured.acked, measured.late, measured.errors) = (counts.records, counts.late, counts.errors);
-    measured.due = counts.records.saturating_add(counts.late).saturating_add(counts.errors.total());
-    // As in a single run, the records of the warm-up that ended in the measured time make up for the late ones.
+    (measurements.acked, measurements.late, measurements.errors) =
+        (counts.records, counts.late, counts.errors);
+    measurements.due = counts.records.saturating_add(counts.late).saturating_add(counts.errors.total());
+    // As in a single run, warm-up records that completed within the measurement window count as acknowledged, which
+    // offsets the late records.
     for ((_, report), generator) in runs.iter().zip(&generators) {
-        let of_warm_up =
+        let warm_up_records =
             generator.seconds.iter().map(|it| it.counts.records).fold(report.records, u64::saturating_sub);
-        measured.acked = measured.acked.saturating_add(of_warm_up);
+        measurements.acked = measurements.acked.saturating_add(warm_up_records);
     }
-    measured.usage.elapsed = Duration::from_secs(common);
-    let busy = runs.iter().filter_map(|(_, report)| report.busiest_worker_percent);
-    measured.busiest_worker = busy.fold(0.0, f64::max) / 100.0;
+    measurements.usage.elapsed = Duration::from_secs(common_seconds);
+    let busy_percents = runs.iter().filter_map(|(_, report)| report.busiest_worker_percent);
+    measurements.busiest_worker = busy_percents.fold(0.0, f64::max) / 100.0;
 
     let mut shape = first.shape.clone();
     shape.writers = shape.writers.map(|writers| writers.saturating_mul(count));
@@ -127,46 +136,49 @@ pub fn merge(runs: &[(String, Report)]) -> Result<Report, BenchError> {
     Ok(Report {
         host: first.host.clone(),
         build: first.build.clone(),
-        rounds: vec![Round::of(&measured)],
+        rounds: vec![Round::from_measurements(&measurements)],
         notes: notes.collect(),
-        ..Report::new(first.workload, first.name.clone(), shape, &measured)
+        ..Report::new(first.workload, first.name.clone(), shape, &measurements)
     })
 }
 
-fn refused(name: &str, why: &str) -> BenchError {
-    BenchError::Merge { name: name.to_owned(), why: why.to_owned() }
+fn merge_error(name: &str, reason: &str) -> BenchError {
+    BenchError::Merge { name: name.to_owned(), reason: reason.to_owned() }
 }
 
-/// Returns the generator of each run, if the runs fit together.
-fn check(runs: &[(String, Report)]) -> Result<Vec<&Generator>, BenchError> {
+/// Checks that the runs can be merged, and returns the generator data of each run.
+fn check_compatible(runs: &[(String, Report)]) -> Result<Vec<&GeneratorData>, BenchError> {
     let Some((first_name, first)) = runs.first() else {
         return Err(BenchError::Options("there is no run".into()));
     };
-    let mut generators: Vec<&Generator> = Vec::new();
+    let mut generators: Vec<&GeneratorData> = Vec::new();
     for (name, report) in runs {
         let generator = report.generator.as_ref().filter(|generator| !generator.seconds.is_empty());
-        let generator = generator.ok_or_else(|| refused(name, "it is not a run with --start-at"))?;
-        let leading = generators.first().unwrap_or(&generator);
+        let generator = generator.ok_or_else(|| merge_error(name, "it is not a run with --start-at"))?;
+        let first_generator = generators.first().unwrap_or(&generator);
         let differences = [
-            ("cluster", generator.cluster != leading.cluster),
-            ("--start-at", generator.start_at_ms != leading.start_at_ms),
+            ("cluster", generator.cluster != first_generator.cluster),
+            ("--start-at", generator.start_at_ms != first_generator.start_at_ms),
             ("load", (&report.shape, &report.name) != (&first.shape, &first.name)),
             ("version of Tidelog", report.build.version != first.build.version),
         ];
-        if let Some((what, _)) = differences.iter().find(|(_, differs)| *differs) {
-            return Err(refused(
+        if let Some((property, _)) = differences.iter().find(|(_, differs)| *differs) {
+            return Err(merge_error(
                 name,
                 &format!(
-                    "its {what} differs from that of {first_name}: give all generators the same command"
+                    "its {property} differs from that of {first_name}: give all generators the same command"
                 ),
             ));
         }
-        if let Some(at) =
+        if let Some(index) =
             generators.iter().position(|other| other.first_partition == generator.first_partition)
         {
-            return Err(refused(name, &format!("it is the same run as {}: name each run once", runs[at].0)));
+            return Err(merge_error(
+                name,
+                &format!("it is the same run as {}: name each run once", runs[index].0),
+            ));
         }
-        generator.defect().map_or(Ok(()), |why| Err(refused(name, &why)))?;
+        generator.timing_error().map_or(Ok(()), |reason| Err(merge_error(name, &reason)))?;
         generators.push(generator);
     }
     Ok(generators)
@@ -176,23 +188,27 @@ fn check(runs: &[(String, Report)]) -> Result<Vec<&Generator>, BenchError> {
 mod tests {
     use super::*;
     use crate::random::Random;
-    use crate::seconds::{RecordOutcome, Seconds};
+    use crate::seconds::{PerSecondRecorder, RecordOutcome};
 
-    /// A run of two workers, and its samples: the second and the latency of each record.
-    fn run(id: u64, seconds: u64, nanos_max: u64) -> ((String, Report), Vec<(u64, u64)>) {
-        let (mut random, mut workers) = (Random::new(id), [Seconds::default(), Seconds::default()]);
-        // The seconds come in any order, so most of them are packed in many parts.
+    /// Returns a run with two workers, and its samples: the second and the latency of each record.
+    fn fake_run(id: u64, seconds: u64, nanos_max: u64) -> ((String, Report), Vec<(u64, u64)>) {
+        let (mut random, mut workers) =
+            (Random::new(id), [PerSecondRecorder::default(), PerSecondRecorder::default()]);
+        // The seconds arrive in random order, so most of them are serialised in many separate parts.
         let samples = Vec::from_iter(
             (0..300 * id).map(|_| (random.next() % seconds, 1000 + random.next() % nanos_max)),
         );
-        for (at, (second, nanos)) in samples.iter().enumerate() {
-            workers[at % 2].record(*second, RecordOutcome::Acked, *nanos);
+        for (index, (second, nanos)) in samples.iter().enumerate() {
+            workers[index % 2].record(*second, RecordOutcome::Acked, *nanos);
         }
-        let [mut all, other] = workers;
-        all.merge(other);
-        all.record(0, RecordOutcome::Unknown, 1);
-        let generator =
-            Generator { first_partition: id, seconds: all.finish(seconds), ..Generator::default() };
+        let [mut merged, other] = workers;
+        merged.merge(other);
+        merged.record(0, RecordOutcome::Unknown, 1);
+        let generator = GeneratorData {
+            first_partition: id,
+            seconds: merged.finish(seconds),
+            ..GeneratorData::default()
+        };
         let mut report = Report { generator: Some(generator), ..Report::default() };
         report.shape.offered_per_s = Some(100.0);
         let saved = serde_json::to_string(&report).unwrap();
@@ -200,9 +216,11 @@ mod tests {
     }
 
     #[test]
-    fn the_count_and_the_percentiles_are_those_of_the_samples_in_the_common_seconds() {
+    fn merged_count_and_percentiles_match_samples_of_common_seconds() {
         let (runs, samples): (Vec<_>, Vec<_>) =
-            [run(1, 6, 90_000_000), run(2, 5, 3_000_000), run(3, 5, 400_000)].into_iter().unzip();
+            [fake_run(1, 6, 90_000_000), fake_run(2, 5, 3_000_000), fake_run(3, 5, 400_000)]
+                .into_iter()
+                .unzip();
         let mut nanos =
             Vec::from_iter(samples.concat().iter().filter(|(second, _)| *second < 5).map(|it| it.1));
         nanos.sort_unstable();
@@ -218,8 +236,8 @@ mod tests {
     }
 
     #[test]
-    fn runs_that_do_not_fit_are_refused() {
-        type Change = fn(&mut Report, &mut Generator);
+    fn incompatible_runs_are_rejected() {
+        type Change = fn(&mut Report, &mut GeneratorData);
         let changes: [(Change, &str); 8] = [
             (|_, generator| generator.first_partition = 1, "the same run as run 1"),
             (|report, _| report.shape.payload_bytes = 9, "its load differs"),
@@ -230,22 +248,22 @@ mod tests {
             (|_, generator| generator.seconds.clear(), "not a run with --start-at"),
             (|_, generator| generator.seconds[0].histogram.truncate(12), "damaged"),
         ];
-        for (change, why) in changes {
-            let mut runs = [run(1, 1, 10).0, run(2, 1, 10).0];
+        for (change, reason) in changes {
+            let mut runs = [fake_run(1, 1, 10).0, fake_run(2, 1, 10).0];
             let mut generator = runs[1].1.generator.take().unwrap();
             change(&mut runs[1].1, &mut generator);
             runs[1].1.generator = Some(generator);
-            let said = merge(&runs).unwrap_err().to_string();
-            assert!(said.contains("run 2") && said.contains(why), "{said}");
+            let message = merge(&runs).unwrap_err().to_string();
+            assert!(message.contains("run 2") && message.contains(reason), "{message}");
         }
     }
 
     #[test]
-    fn a_saturated_worker_shows_in_the_sum() {
-        let mut runs = [run(1, 1, 10).0, run(2, 1, 10).0];
+    fn merged_report_warns_of_saturated_worker() {
+        let mut runs = [fake_run(1, 1, 10).0, fake_run(2, 1, 10).0];
         runs[0].1.busiest_worker_percent = Some(60.0);
-        assert_eq!(merge(&runs).unwrap().saturation(), None);
+        assert_eq!(merge(&runs).unwrap().saturation_warning(), None);
         runs[1].1.busiest_worker_percent = Some(97.0);
-        assert!(merge(&runs).unwrap().saturation().unwrap().contains("97 %"));
+        assert!(merge(&runs).unwrap().saturation_warning().unwrap().contains("97 %"));
     }
 }

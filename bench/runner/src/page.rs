@@ -1,11 +1,12 @@
-//! [`Page`]: reports as one HTML file with plots and tables, and the same plots as single SVG files.
+//! [`Page`] renders reports as one HTML file with plots and tables, and provides the same plots as separate SVG files.
 //!
-//! - **Guarantees.** The page needs no script, no font and no network, and its content security policy forbids them.
-//!   All text from reports is escaped. The same reports give the same bytes.
-//! - **Not done here.** The page does not judge a difference between two subjects: see [`crate::compare`].
+//! - **Guarantees.** The page needs no scripts, fonts or network access, and its content security policy forbids them.
+//!   All text from reports is escaped. The output is deterministic.
+//! - **Not done here.** The page does not test whether a difference between two systems is significant. See
+//!   [`crate::compare`] for that.
 
-mod figure;
 mod html;
+mod metric;
 mod plots;
 mod section;
 mod setup;
@@ -20,15 +21,16 @@ use section::Section;
 /// One plot as an SVG document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plot {
-    /// A name that is unique on its page, of lower-case letters, digits and `-`.
+    /// A name that is unique within the page and consists of lower-case letters, digits and `-`.
     pub name: String,
-    /// The document. It is legible on a light and on a dark background.
+    /// The SVG source. It is legible on both light and dark backgrounds.
     pub svg: String,
 }
 
-/// The page of some reports.
+/// An HTML page that presents a set of reports.
 ///
-/// Runs that differ only in the offered rate become a sweep. Runs with the same workload and load stand side by side.
+/// Runs that differ only in the offered rate are plotted as a sweep. Runs with the same workload and load are shown
+/// side by side.
 ///
 /// ```
 /// use tidelog_runner::{Report, Round, page::Page};
@@ -48,8 +50,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// The beginning of every page.
-    pub const HEAD: &str = "<!doctype html>\n<!-- A report of Tidelog -->\n";
+    /// The prefix with which every generated page begins.
+    pub const PREFIX: &str = "<!doctype html>\n<!-- A report of Tidelog -->\n";
 
     /// Lays the reports out, and draws their plots.
     pub fn new(title: &str, reports: &[Report]) -> Page {
@@ -58,9 +60,11 @@ impl Page {
         setup::caveats(reports).iter().for_each(|caveat| head.element("p", "caveat", caveat));
 
         let (mut body, mut plots) = (Html::default(), Vec::<Plot>::new());
-        let sections = Section::all(reports);
+        let sections = Section::from_reports(reports);
         if sections.len() > 2 {
-            head.contents(sections.iter().map(|section| (section.title.as_str(), section.headline())));
+            head.table_of_contents(
+                sections.iter().map(|section| (section.title.as_str(), section.headline())),
+            );
         }
         for (number, section) in sections.iter().enumerate() {
             body.section(number, &section.title);
@@ -68,7 +72,7 @@ impl Page {
                 let stem = slug(name);
                 let names = std::iter::once(stem.clone()).chain((2..).map(|count| format!("{stem}-{count}")));
                 let name = names.into_iter().find(|name| plots.iter().all(|plot| plot.name != *name));
-                plots.push(Plot { name: name.expect("the names have no end"), svg });
+                plots.push(Plot { name: name.expect("the sequence of candidate names is infinite"), svg });
             });
         }
         let mut setup = Html::default();
@@ -76,14 +80,14 @@ impl Page {
         Page { title: title.to_owned(), head, sections: body, setup, plots }
     }
 
-    /// Adds named sentences above the plots.
-    pub fn summary(mut self, sentences: &[(&str, String)]) -> Page {
+    /// Adds a summary above the plots, as a list of labelled sentences.
+    pub fn with_summary(mut self, sentences: &[(&str, String)]) -> Page {
         self.head.definitions(sentences);
         self
     }
 
     /// Adds a table below the plots. Its first row is the header.
-    pub fn table(mut self, heading: &str, rows: &[Vec<String>]) -> Page {
+    pub fn with_table(mut self, heading: &str, rows: &[Vec<String>]) -> Page {
         self.sections.element("h2", "", heading);
         self.sections.table("numbers", rows.iter().map(|row| row.iter().map(Cell::new).collect()));
         self
@@ -107,7 +111,7 @@ fn slug(text: &str) -> String {
 }
 
 /// Groups items by a key. Groups and their members keep the order of their first appearance.
-fn grouped<K: PartialEq, T>(items: impl IntoIterator<Item = T>, key: impl Fn(&T) -> K) -> Vec<(K, Vec<T>)> {
+fn group_by<K: PartialEq, T>(items: impl IntoIterator<Item = T>, key: impl Fn(&T) -> K) -> Vec<(K, Vec<T>)> {
     let mut groups: Vec<(K, Vec<T>)> = Vec::new();
     for item in items {
         let key = key(&item);
@@ -121,5 +125,5 @@ fn grouped<K: PartialEq, T>(items: impl IntoIterator<Item = T>, key: impl Fn(&T)
 
 /// Returns each item once, in the order of its first appearance.
 fn distinct<T: PartialEq + Clone>(items: impl IntoIterator<Item = T>) -> Vec<T> {
-    grouped(items, T::clone).into_iter().map(|(item, _)| item).collect()
+    group_by(items, T::clone).into_iter().map(|(item, _)| item).collect()
 }

@@ -1,29 +1,29 @@
-//! Payloads that do not compress and that a reader can check.
+//! Incompressible payloads that a reader can verify.
 //!
-//! A payload is a stamp followed by noise, little-endian: magic (4 bytes), writer (4), sequence (8), and the
-//! noise from byte 16 on. The noise is a piece of one fixed stream. Writer, sequence and length determine the
-//! piece. So a reader can tell which record it should be, and whether any byte differs. The stream repeats
-//! from record to record. A device that deduplicates would notice this. One that compresses single blocks or
-//! records does not.
+//! A payload consists of a 16-byte little-endian header, the *stamp*, followed by pseudo-random bytes, the *noise*. The
+//! stamp holds a magic number (4 bytes), the writer (4) and the sequence number (8). The noise is a slice of one fixed
+//! stream, selected by the writer, the sequence number and the length, so a reader can tell which record it has and
+//! whether any byte has changed. All records draw on the same stream. A device that deduplicates would benefit from
+//! that, but a device that compresses individual blocks or records does not.
 
 use crate::random::{Random, mix};
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
-use tidelog_io::Processor;
+use tidelog_io::CpuPrefetcher;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
-/// Shortest payload: the stamp.
+/// The size of the stamp, which is also the minimum payload size.
 pub const STAMP_BYTES: usize = 16;
 const MAGIC: [u8; 4] = *b"TLbp";
 const NOISE_SEED: u64 = 0x0074_6964_656C_6F67;
-/// The stretch of the stream that short payloads are taken from stays in a processor's cache.
+/// The minimum length of the noise stream. It is small enough to stay in the CPU cache when payloads are short.
 const NOISE_BYTES_MIN: usize = 256 << 10;
 /// Payloads share allocations of about this size.
 const CHUNK_BYTES: usize = 1 << 20;
-/// The chunks do not stay in a core's cache, so their memory is fetched this far ahead.
-const CLAIMED_AHEAD_BYTES: usize = 3 << 10;
-/// Most allocations kept for reuse.
-const USED_MAX: usize = 64;
+/// How far ahead a chunk's memory is prefetched, because the chunks do not stay in a core's cache.
+const PREFETCH_DISTANCE_BYTES: usize = 3 << 10;
+/// The maximum number of full chunks retained for reuse.
+const FULL_CHUNKS_MAX: usize = 64;
 
 /// The identity of a payload: its writer and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -34,33 +34,33 @@ pub struct Stamp {
     pub sequence: u64,
 }
 
-/// Why bytes are not a payload of this generator.
+/// The reason why a payload failed verification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PayloadError {
     /// The bytes do not begin with a stamp.
     #[error("{bytes} bytes without the generator's stamp")]
-    Foreign {
+    MissingStamp {
         /// The number of bytes.
         bytes: usize,
     },
     /// A byte after the stamp differs from the noise that the stamp determines.
-    #[error("payload of writer {}, sequence {} differs at byte {at}", .stamp.writer, .stamp.sequence)]
-    Changed {
+    #[error("payload of writer {}, sequence {} differs at byte {offset}", .stamp.writer, .stamp.sequence)]
+    Corrupt {
         /// The payload's stamp.
         stamp: Stamp,
-        /// The first byte that differs.
-        at: usize,
+        /// The offset of the first byte that differs.
+        offset: usize,
     },
 }
 
-/// The stream of noise.
+/// The fixed pseudo-random stream from which payload bodies are taken.
 #[derive(Debug)]
 struct Noise(Vec<u8>);
 
 impl Noise {
     /// Generates enough noise for payloads of up to `payload_bytes`.
     fn new(payload_bytes: usize) -> Noise {
-        let bytes = Noise::span(payload_bytes);
+        let bytes = Noise::stream_bytes(payload_bytes);
         let mut random = Random::new(NOISE_SEED);
         let mut noise = Vec::with_capacity(bytes);
         while noise.len() < bytes {
@@ -69,82 +69,88 @@ impl Noise {
         Noise(noise)
     }
 
-    /// How much of the stream payloads of a length are taken from.
-    fn span(payload_bytes: usize) -> usize {
+    /// Returns the length of the stream prefix from which payloads of `payload_bytes` are taken.
+    fn stream_bytes(payload_bytes: usize) -> usize {
         (2 * payload_bytes).next_power_of_two().max(NOISE_BYTES_MIN)
     }
 
-    /// Returns the noise of one payload, or `None` if this stream was made for shorter ones.
-    fn of(&self, stamp: Stamp, payload_bytes: usize) -> Option<&[u8]> {
+    /// Returns the noise of one payload, or `None` if this stream was generated for shorter payloads.
+    fn slice_for(&self, stamp: Stamp, payload_bytes: usize) -> Option<&[u8]> {
         let bytes = payload_bytes.checked_sub(STAMP_BYTES)?;
-        let places = (Noise::span(payload_bytes) - bytes) as u64;
-        let start = mix(stamp.sequence ^ mix(u64::from(stamp.writer))) % places;
+        let start_positions = (Noise::stream_bytes(payload_bytes) - bytes) as u64;
+        let start = mix(stamp.sequence ^ mix(u64::from(stamp.writer))) % start_positions;
         let start = usize::try_from(start).ok()?;
         self.0.get(start..start.checked_add(bytes)?)
     }
 }
 
-/// Makes payloads of one length.
+/// A generator of fixed-length payloads.
 #[derive(Debug)]
-pub struct Payloads {
+pub struct PayloadGenerator {
     noise: Noise,
-    bytes: usize,
+    payload_bytes: usize,
     chunk: BytesMut,
     /// Full chunks, oldest first. Each can be reused once all its payloads are dropped.
-    used: VecDeque<BytesMut>,
+    full_chunks: VecDeque<BytesMut>,
 }
 
-impl Payloads {
+impl PayloadGenerator {
     /// Creates a generator of payloads of `bytes` each. Returns `None` unless that is between [`STAMP_BYTES`] and the
     /// largest payload of a record.
-    pub fn new(bytes: usize) -> Option<Payloads> {
-        (STAMP_BYTES..=PAYLOAD_BYTES_MAX).contains(&bytes).then(|| Payloads {
+    pub fn new(bytes: usize) -> Option<PayloadGenerator> {
+        (STAMP_BYTES..=PAYLOAD_BYTES_MAX).contains(&bytes).then(|| PayloadGenerator {
             noise: Noise::new(bytes),
-            bytes,
+            payload_bytes: bytes,
             chunk: BytesMut::with_capacity(bytes.max(CHUNK_BYTES)),
-            used: VecDeque::new(),
+            full_chunks: VecDeque::new(),
         })
     }
 
     /// Returns the length of each payload.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    pub fn payload_bytes(&self) -> usize {
+        self.payload_bytes
     }
 
-    /// Makes the payload of a stamp, with one copy and no allocation of its own.
-    pub fn make(&mut self, stamp: Stamp) -> Bytes {
-        if self.chunk.capacity() < self.bytes {
+    /// Generates the payload for `stamp`, with one copy and without a separate allocation.
+    pub fn generate(&mut self, stamp: Stamp) -> Bytes {
+        if self.chunk.capacity() < self.payload_bytes {
             self.next_chunk();
         }
         self.chunk.extend_from_slice(&MAGIC);
         self.chunk.extend_from_slice(&stamp.writer.to_le_bytes());
         self.chunk.extend_from_slice(&stamp.sequence.to_le_bytes());
-        let noise = self.noise.of(stamp, self.bytes).expect("the stream was made for this length");
+        let noise = self
+            .noise
+            .slice_for(stamp, self.payload_bytes)
+            .expect("the stream was generated for this length");
         self.chunk.extend_from_slice(noise);
-        if self.bytes <= CLAIMED_AHEAD_BYTES {
-            Processor::claim(self.chunk.as_ptr().wrapping_add(CLAIMED_AHEAD_BYTES), self.bytes);
+        if self.payload_bytes <= PREFETCH_DISTANCE_BYTES {
+            CpuPrefetcher::prefetch_for_write(
+                self.chunk.as_ptr().wrapping_add(PREFETCH_DISTANCE_BYTES),
+                self.payload_bytes,
+            );
         }
         self.chunk.split().freeze()
     }
 
-    /// Starts a new chunk, reusing memory where possible. Touching fresh memory costs more than making the payload, and
-    /// would distort the figures.
+    /// Starts a new chunk, reusing memory where possible, because touching fresh memory costs more than generating the
+    /// payload and would distort the results.
     fn next_chunk(&mut self) {
-        let bytes = self.bytes.max(CHUNK_BYTES);
-        let used = std::mem::take(&mut self.chunk);
-        if self.used.len() < USED_MAX {
-            self.used.push_back(used);
+        let bytes = self.payload_bytes.max(CHUNK_BYTES);
+        let full_chunk = std::mem::take(&mut self.chunk);
+        if self.full_chunks.len() < FULL_CHUNKS_MAX {
+            self.full_chunks.push_back(full_chunk);
         }
         // Only the oldest chunk is tried, because payloads are dropped roughly in the order of their creation.
-        let reclaimed = self.used.front_mut().is_some_and(|oldest| oldest.try_reclaim(bytes));
-        self.chunk = match self.used.pop_front_if(|_| reclaimed) {
+        let reclaimed = self.full_chunks.front_mut().is_some_and(|oldest| oldest.try_reclaim(bytes));
+        self.chunk = match self.full_chunks.pop_front_if(|_| reclaimed) {
             Some(oldest) => oldest,
             None => BytesMut::with_capacity(bytes),
         };
     }
 }
 
-/// Checks payloads of any length, from any writer.
+/// Verifies payloads of any length, from any writer.
 #[derive(Debug)]
 pub struct Checker(Noise);
 
@@ -158,17 +164,17 @@ impl Checker {
     /// Returns the stamp of a payload, if every byte of it is unchanged.
     ///
     /// # Errors
-    /// If the payload is foreign or changed.
+    /// If the payload has no stamp or is corrupt.
     pub fn check(&self, payload: &[u8]) -> Result<Stamp, PayloadError> {
-        let foreign = PayloadError::Foreign { bytes: payload.len() };
-        let rest = payload.strip_prefix(&MAGIC).ok_or(foreign)?;
-        let (writer, rest) = rest.split_first_chunk().ok_or(foreign)?;
-        let (sequence, rest) = rest.split_first_chunk().ok_or(foreign)?;
+        let missing_stamp = PayloadError::MissingStamp { bytes: payload.len() };
+        let rest = payload.strip_prefix(&MAGIC).ok_or(missing_stamp)?;
+        let (writer, rest) = rest.split_first_chunk().ok_or(missing_stamp)?;
+        let (sequence, rest) = rest.split_first_chunk().ok_or(missing_stamp)?;
         let stamp = Stamp { writer: u32::from_le_bytes(*writer), sequence: u64::from_le_bytes(*sequence) };
-        let noise = self.0.of(stamp, payload.len()).ok_or(foreign)?;
-        match rest.iter().zip(noise).position(|(found, made)| found != made) {
+        let noise = self.0.slice_for(stamp, payload.len()).ok_or(missing_stamp)?;
+        match rest.iter().zip(noise).position(|(actual, expected)| actual != expected) {
             None => Ok(stamp),
-            Some(at) => Err(PayloadError::Changed { stamp, at: STAMP_BYTES + at }),
+            Some(offset) => Err(PayloadError::Corrupt { stamp, offset: STAMP_BYTES + offset }),
         }
     }
 }
@@ -182,61 +188,64 @@ mod tests {
     static CHECKER: LazyLock<Checker> = LazyLock::new(Checker::default);
 
     #[test]
-    fn memory_is_used_again_when_its_payloads_are_gone() {
-        let mut payloads = Payloads::new(CHUNK_BYTES / 2).unwrap();
+    fn chunk_is_reused_after_its_payloads_are_dropped() {
+        let mut payloads = PayloadGenerator::new(CHUNK_BYTES / 2).unwrap();
         let stamp = |sequence| Stamp { writer: 1, sequence };
-        let first = payloads.make(stamp(1));
-        let at = first.as_ptr();
-        let held: Vec<Bytes> = (2..=4).map(|n| payloads.make(stamp(n))).collect();
-        assert!(held.iter().all(|payload| payload.as_ptr() != at), "it is still held");
+        let first = payloads.generate(stamp(1));
+        let first_ptr = first.as_ptr();
+        let live: Vec<Bytes> = (2..=4).map(|n| payloads.generate(stamp(n))).collect();
+        assert!(live.iter().all(|payload| payload.as_ptr() != first_ptr), "the first payload is still alive");
         drop(first);
-        drop(held);
-        let again: Vec<Bytes> = (5..=8).map(|n| payloads.make(stamp(n))).collect();
-        assert!(again.iter().any(|payload| payload.as_ptr() == at));
+        drop(live);
+        let later: Vec<Bytes> = (5..=8).map(|n| payloads.generate(stamp(n))).collect();
+        assert!(later.iter().any(|payload| payload.as_ptr() == first_ptr));
         let checker = &*CHECKER;
-        for (payload, n) in again.iter().zip(5..) {
+        for (payload, n) in later.iter().zip(5..) {
             assert_eq!(checker.check(payload), Ok(stamp(n)));
         }
     }
 
     #[test]
-    fn made_payloads_check_at_every_length_and_differ() {
+    fn payloads_of_every_length_verify_and_are_distinct() {
         let checker = Checker::default();
         for bytes in [STAMP_BYTES, STAMP_BYTES + 1, 128, 1024, 16 << 10, 300_000, PAYLOAD_BYTES_MAX] {
-            let mut payloads = Payloads::new(bytes).unwrap();
+            let mut payloads = PayloadGenerator::new(bytes).unwrap();
             let stamps = (0..40).map(|i| Stamp { writer: i % 3, sequence: u64::from(i) });
-            let made: Vec<(Stamp, Bytes)> = stamps.map(|s| (s, payloads.make(s))).collect();
-            for (stamp, payload) in &made {
+            let generated: Vec<(Stamp, Bytes)> = stamps.map(|s| (s, payloads.generate(s))).collect();
+            for (stamp, payload) in &generated {
                 assert_eq!((payload.len(), checker.check(payload)), (bytes, Ok(*stamp)));
             }
             assert_eq!(
-                made.iter().map(|(_, p)| p).collect::<std::collections::BTreeSet<_>>().len(),
-                made.len()
+                generated.iter().map(|(_, p)| p).collect::<std::collections::BTreeSet<_>>().len(),
+                generated.len()
             );
         }
     }
 
     #[test]
-    fn lengths_out_of_range_are_refused() {
-        assert!(Payloads::new(STAMP_BYTES - 1).is_none() && Payloads::new(PAYLOAD_BYTES_MAX + 1).is_none());
+    fn lengths_out_of_range_are_rejected() {
+        assert!(
+            PayloadGenerator::new(STAMP_BYTES - 1).is_none()
+                && PayloadGenerator::new(PAYLOAD_BYTES_MAX + 1).is_none()
+        );
     }
 
     proptest! {
         #[test]
-        fn any_changed_byte_is_seen(at in 0usize..200, flip in 1u8.., sequence: u64) {
+        fn any_corrupt_byte_is_detected(at in 0usize..200, flip in 1u8.., sequence: u64) {
             let stamp = Stamp { writer: 5, sequence };
-            let mut payload = Payloads::new(200).unwrap().make(stamp).to_vec();
+            let mut payload = PayloadGenerator::new(200).unwrap().generate(stamp).to_vec();
             payload[at] ^= flip;
             prop_assert_ne!(CHECKER.check(&payload), Ok(stamp));
         }
 
         #[test]
-        fn other_bytes_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..100), stamped: bool) {
+        fn arbitrary_bytes_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..100), stamped: bool) {
             let mut bytes = bytes;
             if stamped && bytes.len() >= 4 {
                 bytes[..4].copy_from_slice(&MAGIC);
             }
-            // With eight bytes of noise and more, no stamp fits by chance.
+            // With eight or more bytes of noise, random bytes do not match their stamp by chance.
             prop_assert!(CHECKER.check(&bytes).is_err() || bytes.len() < STAMP_BYTES + 8);
         }
     }

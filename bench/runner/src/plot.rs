@@ -1,8 +1,9 @@
-//! Plots as small SVG documents, drawn with `plotters`. This module knows numbers and labels, but no reports.
+//! Plots as small SVG documents, drawn with `plotters`. This module works with numbers and labels, and knows nothing
+//! about reports.
 //!
-//! - **Guarantees.** Any input gives a well-formed document: text is escaped and shortened, and values are clamped to
-//!   their axis. The background is transparent, and all colours are legible on white and on near-black.
-//! - **Not done here.** No font is measured. The layout assumes a mean width for a character.
+//! - **Guarantees.** Any input yields a well-formed document, because text is escaped and truncated, and values are
+//!   clamped to their axis. The background is transparent, and all colours are legible on white and on near-black.
+//! - **Not done here.** Text is not measured with real font metrics. The layout assumes an average character width.
 
 mod axis;
 mod bars;

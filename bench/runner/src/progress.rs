@@ -1,26 +1,26 @@
-//! How a long measurement tells its caller where it is.
+//! Progress reporting for long-running measurements.
 
-/// A receiver of progress. Calls come only between rounds, so that drawing does not disturb a measurement.
+/// A receiver of progress updates. It is only called between rounds, so that rendering does not disturb a measurement.
 pub trait Progress {
-    /// Begins a stage of `steps` steps. It ends the stage before.
-    fn stage(&self, title: &str, steps: u64);
+    /// Ends the previous stage, and begins a new stage of `steps` steps.
+    fn begin_stage(&self, title: &str, steps: u64);
 
-    /// Returns when the next round may begin.
-    fn wait_for_turn(&self) {}
+    /// Blocks until the next round may begin.
+    fn wait_for_next_round(&self) {}
 
-    /// Counts one finished step. `result` is a few words about it.
+    /// Reports one finished step. `result` is a short summary of the step.
     fn step(&self, result: &str);
 
-    /// Shows a line that stays.
-    fn say(&self, line: &str);
+    /// Prints a line that later progress updates do not overwrite.
+    fn print_line(&self, line: &str);
 }
 
 /// Ignores all progress.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Silent;
+pub struct NoProgress;
 
-impl Progress for Silent {
-    fn stage(&self, _: &str, _: u64) {}
+impl Progress for NoProgress {
+    fn begin_stage(&self, _: &str, _: u64) {}
     fn step(&self, _: &str) {}
-    fn say(&self, _: &str) {}
+    fn print_line(&self, _: &str) {}
 }

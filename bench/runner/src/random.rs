@@ -1,4 +1,4 @@
-//! Repeatable random numbers for arrival times and payloads: SplitMix64 (Steele, Lea, Flood 2014).
+//! Deterministic random numbers for arrival times and payloads, using SplitMix64 (Steele, Lea, Flood 2014).
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -24,8 +24,8 @@ impl Random {
         self.0.next_u64()
     }
 
-    /// Uniform in (0, 1]: its logarithm is finite.
-    pub(crate) fn unit(&mut self) -> f64 {
+    /// Returns a uniform value in (0, 1]. Zero is excluded so that the logarithm is finite.
+    pub(crate) fn unit_interval(&mut self) -> f64 {
         (((self.next() >> 11) + 1) as f64) / (1u64 << 53) as f64
     }
 }
@@ -35,21 +35,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_published_sequence() {
+    fn output_matches_published_sequence() {
         let mut random = Random::new(1_234_567);
         let first: Vec<u64> = (0..3).map(|_| random.next()).collect();
         assert_eq!(first, [6_457_827_717_110_365_317, 3_203_168_211_198_807_973, 9_817_491_932_198_370_423]);
     }
 
-    /// Payloads stored on a disk are checked with this function, so it must not change.
+    /// Payloads stored on disk are verified with `mix`, so its output must not change.
     #[test]
-    fn the_finaliser_is_pinned() {
+    fn finaliser_output_is_stable() {
         assert_eq!([0, 1, u64::MAX].map(mix), [0, 0x5692_161D_100B_05E5, 0xB4D0_55FC_F2CB_BD7B]);
     }
 
     #[test]
-    fn the_unit_interval_is_open_at_zero() {
+    fn unit_interval_excludes_zero() {
         let mut random = Random::new(7);
-        assert!((0..10_000).map(|_| random.unit()).all(|u| u > 0.0 && u <= 1.0));
+        assert!((0..10_000).map(|_| random.unit_interval()).all(|u| u > 0.0 && u <= 1.0));
     }
 }

@@ -1,10 +1,11 @@
-//! The report of a run, in one form for all workloads.
+//! The report of a benchmark run. All workloads use the same format.
 //!
-//! Each figure comes with the data needed to judge it: its value in every round, the host, the build, the settings, the
-//! raw device's figures from the same run, the cost, and the load from other processes meanwhile (B7).
+//! Each metric comes with the data needed to interpret it (requirement B7): its value in every round, the host, the
+//! build, the settings, raw device measurements from the same run, the resource usage, and the concurrent load from
+//! other processes.
 //!
-//! Only `workload`, `name` and `rounds` are required in JSON, so the driver of another engine can write a report.
-//! [`Report::complete`] derives the totals that it leaves out.
+//! Only `workload`, `name` and `rounds` are required in JSON, so that the benchmark driver of another engine can easily
+//! write a report. [`Report::fill_missing_totals`] derives the missing totals.
 
 mod build;
 mod round;
@@ -14,35 +15,35 @@ mod text;
 pub use build::Build;
 pub use round::{DeviceSample, Round, Spread, higher_is_better};
 pub use shape::{Shape, Workload};
-pub(crate) use text::number;
+pub(crate) use text::format_number;
 
 use crate::device::DeviceReport;
 use crate::host::Host;
-use crate::latency::{LatencySummary, Percentile, Point};
+use crate::latency::{LatencySummary, Percentile, TimelinePoint};
 use crate::load::Measurements;
-use crate::merge::Generator;
-use crate::slow::SlowBatches;
-use crate::unacknowledged::Errors;
+use crate::merge::GeneratorData;
+use crate::slow_batches::SlowBatches;
+use crate::unacknowledged::ErrorCounts;
 use crate::usage::ratio;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The result of a run. A record is what the workload counts: one that is appended, read, delivered or recovered.
+/// The result of a run. Depending on the workload, the counts refer to records appended, read, delivered or recovered.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
     /// The kind of measurement.
     pub workload: Workload,
-    /// The name of the subject: `tidelog`, a baseline's name, or a name that the caller gave.
+    /// The name of the system under test: `tidelog`, a baseline's name, or a name chosen by the caller.
     pub name: String,
-    /// The load.
+    /// The parameters of the load.
     pub shape: Shape,
-    /// Measured time.
+    /// The measured time of all rounds together.
     pub seconds: f64,
     /// Records acknowledged in the measured time.
     pub records: u64,
-    /// In an open loop, the records due in the measured time. Each was acknowledged in that time, or is late, or is an
-    /// error.
+    /// In an open loop, the number of records that were due within the measured time. Each of them was acknowledged in
+    /// time, acknowledged late, or counted as an error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     /// The due records that were acknowledged only after the measured time, because the load exceeded the capacity.
@@ -57,12 +58,13 @@ pub struct Report {
     /// Records not acknowledged.
     pub errors: u64,
     /// The unacknowledged records by kind.
-    pub error_kinds: Errors,
-    /// Processor time per record of this process, including the load generator, and of the named servers.
+    pub error_kinds: ErrorCounts,
+    /// The CPU time per record of this process, including the load generator, plus that of the server processes whose
+    /// ids were given.
     pub cpu_us_per_record: f64,
-    /// The processor time per record of the load generator's own threads.
+    /// The CPU time per record of the load generator's own threads.
     pub cpu_load_us_per_record: f64,
-    /// The processor time per record of the server processes.
+    /// The CPU time per record of the server processes.
     pub cpu_servers_us_per_record: f64,
     /// Bytes written to the device per payload byte.
     pub disk_bytes_per_payload_byte: Option<f64>,
@@ -72,54 +74,55 @@ pub struct Report {
     pub written_gb_per_day: Option<f64>,
     /// The share of the time in which the device had a request in flight.
     pub disk_busy_percent: Option<f64>,
-    /// Writes of the device per record.
+    /// Device write operations per record.
     pub disk_writes_per_record: Option<f64>,
     /// Flushes of the device's cache.
     pub flushes: Option<u64>,
-    /// The number of durable batches, if the subject counts them.
+    /// The number of durable batches, if the system under test counts them.
     pub batches: Option<u64>,
     /// The mean number of records per batch.
     pub records_per_batch: Option<f64>,
-    /// The slow batches of all nodes in a run of appends, by their likely cause.
+    /// For an append workload, the unusually slow WAL batches of all nodes, by likely cause.
     #[serde(skip_serializing_if = "SlowBatches::is_empty")]
     pub slow_batches: SlowBatches,
-    /// Cores that other processes kept busy meanwhile. Above about half a core, measure again.
+    /// The average number of cores that other processes kept busy during the run. Above about half a core, the run
+    /// should be repeated.
     pub other_cores: f64,
-    /// The share of the time in which the load generator's busiest thread ran, in a run of appends.
+    /// For an append workload, the CPU utilisation of the load generator's busiest thread.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_worker_percent: Option<f64>,
-    /// The data for a [merge](crate::merge) with other generators, if the run had a time to start at.
+    /// The data for a [merge](crate::merge) with other load generators, if the run had a scheduled start time.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub generator: Option<Generator>,
-    /// The figures of the raw device, measured in the same directory and alternating with the load.
+    pub generator: Option<GeneratorData>,
+    /// The performance of the raw device, measured in the same directory between the rounds of the load.
     pub device: Option<DeviceReport>,
-    /// The configuration profiles of the subject.
+    /// The configuration profiles of the system under test.
     pub profile: String,
-    /// The node's keys that differ from their defaults, and the value that each `auto` became. It is empty for a
-    /// cluster that the run did not start.
+    /// The node's settings that differ from their defaults, and the value to which each `auto` resolved. This is empty
+    /// for a cluster that the run did not start.
     pub settings: BTreeMap<String, String>,
-    /// The machine.
+    /// The host on which the run was measured.
     pub host: Host,
-    /// The program that measured.
+    /// The build of the benchmark executable.
     pub build: Build,
     /// The rounds, in the order in which they ran.
     pub rounds: Vec<Round>,
     /// The latency by percentile, of all rounds together.
     pub percentiles: Vec<Percentile>,
     /// Rate and latency over the measured time. The pauses between rounds are left out.
-    pub timeline: Vec<Point>,
+    pub timeline: Vec<TimelinePoint>,
     /// Events on the timeline.
-    pub marks: Vec<Mark>,
-    /// Caveats for reading the figures.
+    pub marks: Vec<TimelineMark>,
+    /// Caveats for interpreting the results.
     pub notes: Vec<String>,
 }
 
 /// An event on the timeline, such as the kill of a leader.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Mark {
-    /// The time of the event, on the axis of [`Point::at_s`].
+pub struct TimelineMark {
+    /// The time of the event, on the axis of [`TimelinePoint::at_s`].
     pub at_s: f64,
-    /// A few words.
+    /// A short description of the event.
     pub label: String,
 }
 
@@ -130,11 +133,12 @@ pub(crate) fn rounded(value: f64, digits: i32) -> f64 {
 }
 
 impl Report {
-    /// Builds the report of the measurements of all rounds. The caller adds the rounds, the host and the settings.
-    pub fn new(workload: Workload, name: String, shape: Shape, measured: &Measurements) -> Report {
+    /// Builds a report from the combined measurements of all rounds. The caller adds the individual rounds, the host
+    /// and the settings.
+    pub fn new(workload: Workload, name: String, shape: Shape, measurements: &Measurements) -> Report {
         let Measurements { acked, due, late, errors, ref latencies, usage, batches, busiest_worker, .. } =
-            *measured;
-        let open = shape.offered_per_s.is_some();
+            *measurements;
+        let is_open_loop = shape.offered_per_s.is_some();
         let seconds = usage.elapsed.as_secs_f64();
         let records = acked as f64;
         let payload_bytes = records * shape.payload_bytes as f64;
@@ -145,8 +149,8 @@ impl Report {
             shape,
             seconds: rounded(seconds, 3),
             records: acked,
-            due: open.then_some(due),
-            late: open.then_some(late),
+            due: is_open_loop.then_some(due),
+            late: is_open_loop.then_some(late),
             records_per_s: rounded(ratio(records, seconds), 1),
             bytes_per_s: rounded(ratio(payload_bytes, seconds), 0),
             latency_us: latencies.summary(),
@@ -170,15 +174,15 @@ impl Report {
             other_cores: rounded(usage.other_cores(), 2),
             busiest_worker_percent: (busiest_worker > 0.0)
                 .then(|| (100.0 * busiest_worker).min(100.0).round()),
-            build: Build::this(),
+            build: Build::current(),
             percentiles: latencies.percentiles(),
             timeline: latencies.timeline(),
             ..Report::default()
         }
     }
 
-    /// Fills the totals that are zero from the rounds: sums for counts, and medians for all others.
-    pub fn complete(&mut self) {
+    /// Derives any total that is zero from the rounds, using the sum for counts and the median for other metrics.
+    pub fn fill_missing_totals(&mut self) {
         let median = |name: &str| self.spread(name).map_or(0.0, |spread| spread.median);
         let (rate, cpu) = (median("records_per_s"), median("cpu_us_per_record"));
         let latency = LatencySummary {
@@ -193,7 +197,7 @@ impl Report {
         fill(&mut self.records_per_s, rate);
         fill(&mut self.bytes_per_s, self.records_per_s * self.shape.payload_bytes as f64);
         fill(&mut self.cpu_us_per_record, cpu);
-        let sum = |of: fn(&Round) -> u64| self.rounds.iter().map(of).fold(0, u64::saturating_add);
+        let sum = |field: fn(&Round) -> u64| self.rounds.iter().map(field).fold(0, u64::saturating_add);
         self.records = self.records.max(sum(|round| round.records));
         self.errors = self.errors.max(sum(|round| round.errors));
         if self.latency_us == LatencySummary::default() {
@@ -201,58 +205,63 @@ impl Report {
         }
     }
 
-    /// Returns the names of the figures by which this run is judged. The most important one is first.
-    pub fn figures(&self) -> Vec<String> {
-        let own = self.rounds.first().into_iter().flat_map(|round| round.figures.keys().map(String::as_str));
+    /// Returns the names of the metrics by which this run is evaluated, starting with the most important one.
+    pub fn metric_names(&self) -> Vec<String> {
+        let workload_metrics =
+            self.rounds.first().into_iter().flat_map(|round| round.metrics.keys().map(String::as_str));
         let names: Vec<&str> = match self.workload {
-            Workload::Failover | Workload::Recovery => own.collect(),
-            // The rate of an open loop is an input.
+            Workload::Failover | Workload::Recovery => workload_metrics.collect(),
+            // The rate of an open loop is an input, so it is not a metric.
             _ if self.shape.offered_per_s.is_some() => {
-                ["p50_us", "p99_us", "cpu_us_per_record"].into_iter().chain(own).collect()
+                ["p50_us", "p99_us", "cpu_us_per_record"].into_iter().chain(workload_metrics).collect()
             }
-            _ => ["records_per_s", "p50_us", "p99_us", "cpu_us_per_record"].into_iter().chain(own).collect(),
+            _ => ["records_per_s", "p50_us", "p99_us", "cpu_us_per_record"]
+                .into_iter()
+                .chain(workload_metrics)
+                .collect(),
         };
-        let measured = |name: &&str| self.series(name).iter().any(|value| *value != 0.0);
-        names.into_iter().filter(measured).map(str::to_owned).collect()
+        let was_measured = |name: &&str| self.series(name).iter().any(|value| *value != 0.0);
+        names.into_iter().filter(was_measured).map(str::to_owned).collect()
     }
 
-    /// Returns a figure's value in each round that has it. See [`Round::figure`] for the names. A round without records
-    /// has a rate, but no latency.
-    pub fn series(&self, figure: &str) -> Vec<f64> {
-        let values = self.rounds.iter().filter_map(|round| round.figure(figure));
-        values.filter(|value| *value != 0.0 || higher_is_better(figure)).collect()
+    /// Returns a metric's value in each round that has one. See [`Round::metric`] for the names. A round without
+    /// records has a rate, but no latency.
+    pub fn series(&self, metric: &str) -> Vec<f64> {
+        let values = self.rounds.iter().filter_map(|round| round.metric(metric));
+        values.filter(|value| *value != 0.0 || higher_is_better(metric)).collect()
     }
 
-    /// Returns the spread of a figure over the rounds, or `None` if no round has it.
-    pub fn spread(&self, figure: &str) -> Option<Spread> {
-        Spread::of(&self.series(figure))
+    /// Returns the minimum, median and maximum of a metric over the rounds, or `None` if no round has the metric.
+    pub fn spread(&self, metric: &str) -> Option<Spread> {
+        Spread::of(&self.series(metric))
     }
 
-    /// Returns the share of an open loop's due records that the subject did not acknowledge in the measured time. The
-    /// few that a fast system has in flight at the end count as nothing, but every error counts.
-    pub fn missed(&self) -> f64 {
-        const IN_FLIGHT_AT_THE_END: u64 = 64;
+    /// Returns the fraction of an open loop's due records that were not acknowledged within the measured time. The few
+    /// records that even a fast system has in flight at the end are ignored, but every error counts.
+    pub fn missed_fraction(&self) -> f64 {
+        const IN_FLIGHT_TOLERANCE: u64 = 64;
         let due = self.due.or_else(|| Some((self.shape.offered_per_s? * self.seconds) as u64)).unwrap_or(0);
-        // `records` includes those of the warm-up that ended in the measured time, so a steady latency misses nothing.
-        let lacking = due.saturating_sub(self.records);
-        let missed = if lacking > IN_FLIGHT_AT_THE_END { lacking.max(self.errors) } else { self.errors };
+        // `records` includes warm-up records that completed within the measured time, so a constant latency causes no
+        // deficit.
+        let deficit = due.saturating_sub(self.records);
+        let missed = if deficit > IN_FLIGHT_TOLERANCE { deficit.max(self.errors) } else { self.errors };
         ratio(missed as f64, due as f64)
     }
 
-    /// Returns a message if the load generator, and not the subject, may have set the figures.
-    pub fn saturation(&self) -> Option<String> {
+    /// Returns a warning if the load generator, rather than the system under test, may have been the bottleneck.
+    pub fn saturation_warning(&self) -> Option<String> {
         const BUSY_PERCENT_MAX: f64 = 90.0;
         self.busiest_worker_percent.filter(|percent| *percent > BUSY_PERCENT_MAX).map(|percent| {
             format!("a worker of the load generator was busy {percent} % of the time: add --workers, or generators")
         })
     }
 
-    /// Returns a message if an open loop [missed](Report::missed) more than 1 % of its records. The rate of a
-    /// workload that kills nodes is not judged.
-    pub fn shortfall(&self) -> Option<String> {
+    /// Returns a warning if an open loop [missed](Report::missed_fraction) more than 1 % of its records. Workloads that
+    /// kill nodes are exempt.
+    pub fn shortfall_warning(&self) -> Option<String> {
         let (due, late) = (self.due?, self.late?);
-        let judged = !matches!(self.workload, Workload::Failover | Workload::Recovery);
-        (judged && self.missed() > 0.01).then(|| {
+        let rate_applies = !matches!(self.workload, Workload::Failover | Workload::Recovery);
+        (rate_applies && self.missed_fraction() > 0.01).then(|| {
             format!(
                 "the rate was not reached: of {due} records that were due, {late} were late and {} not acknowledged",
                 self.errors
@@ -270,11 +279,11 @@ mod tests {
     use tidelog_io::DeviceCounters;
 
     fn report(acked: u64) -> Report {
-        let mut measured =
+        let mut measurements =
             Measurements { acked, batches: Some(50), ..Measurements::new(Duration::from_secs(2)) };
-        measured.latencies.begin(Moment::default(), Duration::ZERO);
-        measured.latencies.record(Moment::default(), 200_000, acked);
-        measured.usage = Usage {
+        measurements.latencies.begin(Moment::default(), Duration::ZERO);
+        measurements.latencies.record(Moment::default(), 200_000, acked);
+        measurements.usage = Usage {
             elapsed: Duration::from_secs(2),
             process_cpu: Duration::from_millis(300),
             thread_cpu: Duration::from_millis(100),
@@ -287,16 +296,16 @@ mod tests {
             }),
             ..Usage::default()
         };
-        measured.errors = Errors { busy: 1, unsent: 2, ..Errors::default() };
+        measurements.errors = ErrorCounts { busy: 1, unsent: 2, ..ErrorCounts::default() };
         let shape = Shape { writers: Some(4), payload_bytes: 100, partitions: 1, ..Shape::default() };
         Report {
-            rounds: vec![Round::of(&measured)],
-            ..Report::new(Workload::Append, "x".into(), shape, &measured)
+            rounds: vec![Round::from_measurements(&measurements)],
+            ..Report::new(Workload::Append, "x".into(), shape, &measurements)
         }
     }
 
     #[test]
-    fn the_fixed_field_names_are_there() {
+    fn json_has_stable_field_names() {
         let json: serde_json::Value =
             serde_json::from_str(&serde_json::to_string(&report(1000)).unwrap()).unwrap();
         assert_eq!(json["records_per_s"], 500.0);
@@ -318,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_acknowledged_is_still_a_report() {
+    fn report_without_acknowledged_records_is_valid() {
         let report = report(0);
         assert_eq!((report.records_per_s, report.cpu_us_per_record), (0.0, 0.0));
         assert!(report.to_string().contains("not acked  3"));
@@ -328,20 +337,23 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_latency_is_no_shortfall_but_a_backlog_is() {
-        let open = |records, errors| Report {
+    fn shortfall_is_reported_for_backlog_but_not_constant_latency() {
+        let open_loop = |records, errors| Report {
             due: Some(10_000),
             late: Some(500),
             records,
             errors,
             ..Report::default()
         };
-        assert_eq!(open(9_990, 0).shortfall(), None);
-        assert!(open(9_500, 0).shortfall().is_some() && open(10_000, 500).shortfall().is_some());
+        assert_eq!(open_loop(9_990, 0).shortfall_warning(), None);
         assert!(
-            Report { due: Some(100), ..open(50, 50) }.shortfall().is_some(),
+            open_loop(9_500, 0).shortfall_warning().is_some()
+                && open_loop(10_000, 500).shortfall_warning().is_some()
+        );
+        assert!(
+            Report { due: Some(100), ..open_loop(50, 50) }.shortfall_warning().is_some(),
             "half of a short run failed"
         );
-        assert_eq!(report(1000).shortfall(), None);
+        assert_eq!(report(1000).shortfall_warning(), None);
     }
 }

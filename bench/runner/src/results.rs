@@ -9,144 +9,146 @@ use std::path::{Path, PathBuf};
 
 /// The value of the field `format`.
 pub const FORMAT: &str = "tidelog-bench/1";
-/// The size of the largest file that is read.
+/// The maximum size of a result file that can be loaded.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
-/// The content of a result file. A sweep is several reports that differ only in the offered rate.
+/// The contents of a result file. A rate sweep is stored as several reports that differ only in the offered rate.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Results {
     format: String,
-    /// The reports, in the order in which they were made.
+    /// The reports, in the order in which they were measured.
     pub reports: Vec<Report>,
 }
 
 impl Results {
-    /// The beginning of every file that [`Results::save`] writes.
-    pub const HEAD: &str = r#"{"format":"tidelog-bench/"#;
+    /// The prefix of every file that [`Results::save`] writes.
+    pub const PREFIX: &str = r#"{"format":"tidelog-bench/"#;
 
-    /// Collects reports.
+    /// Wraps `reports` for saving.
     pub fn new(reports: Vec<Report>) -> Results {
         Results { format: FORMAT.to_owned(), reports }
     }
 
-    /// Reads a result file. It has at least one report, and each report has a round and its totals.
+    /// Reads a result file. The result has at least one report, and each report has at least one round and its totals
+    /// filled in.
     ///
     /// # Errors
-    /// If the file cannot be read, is damaged, or has another format.
+    /// If the file cannot be read, is corrupt, or has a different format.
     pub fn load(path: &Path) -> Result<Results, BenchError> {
         let mut bytes = Vec::new();
         fs::File::open(path)
             .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
-            .map_err(|source| BenchError::File { what: "cannot read", path: path.to_owned(), source })?;
-        Results::parse(&bytes).map_err(|why| BenchError::Results { path: path.to_owned(), why })
+            .map_err(|source| BenchError::File { operation: "cannot read", path: path.to_owned(), source })?;
+        Results::parse(&bytes).map_err(|reason| BenchError::Results { path: path.to_owned(), reason })
     }
 
     fn parse(bytes: &[u8]) -> Result<Results, String> {
-        let damaged = |error: serde_json::Error| format!("it is damaged or not JSON ({error})");
-        let document: serde_json::Value = serde_json::from_slice(bytes).map_err(damaged)?;
+        let parse_error = |error: serde_json::Error| format!("it is damaged or not JSON ({error})");
+        let document: serde_json::Value = serde_json::from_slice(bytes).map_err(parse_error)?;
         match document.get("format").and_then(|format| format.as_str()) {
             Some(FORMAT) => {}
             Some(other) => return Err(format!("its format is {other:?}, and this program reads {FORMAT:?}")),
             None => return Err("it has no field \"format\"".to_owned()),
         }
         // The text is parsed again, so that an error has a line and a column.
-        let mut results: Results = serde_json::from_slice(bytes).map_err(damaged)?;
+        let mut results: Results = serde_json::from_slice(bytes).map_err(parse_error)?;
         if results.reports.is_empty() {
             return Err("it has no report".to_owned());
         }
-        for (at, report) in results.reports.iter_mut().enumerate() {
-            let named = document["reports"][at].get("workload").is_some();
+        for (index, report) in results.reports.iter_mut().enumerate() {
+            let has_workload = document["reports"][index].get("workload").is_some();
             let present = [
-                ("workload", named),
+                ("workload", has_workload),
                 ("name", !report.name.is_empty()),
                 ("rounds", !report.rounds.is_empty()),
             ];
             if let Some((field, _)) = present.iter().find(|(_, present)| !present) {
-                return Err(format!("report {} has no {field:?}", at + 1));
+                return Err(format!("report {} has no {field:?}", index + 1));
             }
-            report.complete();
+            report.fill_missing_totals();
         }
         Ok(results)
     }
 
-    /// Writes the file with [`write_whole`].
+    /// Writes the file atomically, using [`write_atomically`].
     ///
     /// # Errors
     /// If the file cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), BenchError> {
-        let text = serde_json::to_string(self).expect("a report has string keys");
-        write_whole(path, (text + "\n").as_bytes())
+        let text = serde_json::to_string(self).expect("all map keys of a report are strings");
+        write_atomically(path, (text + "\n").as_bytes())
     }
 }
 
-/// Writes a file atomically: `path` has either its old content or all of `bytes`, and no other file stays. A path that
-/// is not a regular file, such as `/dev/stdout`, is written in place.
+/// Writes a file atomically, so that `path` has either its old content or all of `bytes`, and no temporary file is left
+/// behind. A path that is not a regular file, such as `/dev/stdout`, is written in place.
 ///
 /// # Errors
 /// If the file cannot be written.
-pub fn write_whole(path: &Path, bytes: &[u8]) -> Result<(), BenchError> {
-    if is_special(path) {
-        return fs::write(path, bytes).map_err(|source| cannot_write(path, source));
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), BenchError> {
+    if is_special_file(path) {
+        return fs::write(path, bytes).map_err(|source| write_error(path, source));
     }
-    let draft = draft_of(path);
-    let written = fs::File::create(&draft)
+    let temp_path = temp_path_for(path);
+    let result = fs::File::create(&temp_path)
         .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&draft, path));
-    written.map_err(|source| {
-        drop(fs::remove_file(&draft));
-        cannot_write(path, source)
+        .and_then(|()| fs::rename(&temp_path, path));
+    result.map_err(|source| {
+        drop(fs::remove_file(&temp_path));
+        write_error(path, source)
     })
 }
 
-/// Checks that [`write_whole`] can create `path`, so that a wrong path fails before a long measurement.
+/// Checks that [`write_atomically`] can create `path`, so that a bad path fails before a long measurement rather than
+/// after it.
 ///
 /// # Errors
-/// If `path` is a directory, or no file can be created beside it.
+/// If `path` is a directory, or no file can be created in its parent directory.
 pub fn check_writable(path: &Path) -> Result<(), BenchError> {
     if path.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        return Err(cannot_write(path, std::io::ErrorKind::IsADirectory.into()));
+        return Err(write_error(path, std::io::ErrorKind::IsADirectory.into()));
     }
-    if is_special(path) {
+    if is_special_file(path) {
         return Ok(());
     }
-    let draft = draft_of(path);
-    fs::File::create(&draft)
-        .and_then(|_| fs::remove_file(&draft))
-        .map_err(|source| cannot_write(path, source))
+    let temp_path = temp_path_for(path);
+    fs::File::create(&temp_path)
+        .and_then(|_| fs::remove_file(&temp_path))
+        .map_err(|source| write_error(path, source))
 }
 
-/// Whether a rename would replace a link, a device or a pipe.
-fn is_special(path: &Path) -> bool {
+/// Whether `path` is a symlink, a device or a pipe, which a rename would replace.
+fn is_special_file(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|file| !file.is_file())
 }
 
-fn draft_of(path: &Path) -> PathBuf {
+fn temp_path_for(path: &Path) -> PathBuf {
     path.with_file_name(format!("bench-{}-draft.scratch", std::process::id()))
 }
 
-fn cannot_write(path: &Path, source: std::io::Error) -> BenchError {
-    BenchError::File { what: "cannot write", path: path.to_owned(), source }
+fn write_error(path: &Path, source: std::io::Error) -> BenchError {
+    BenchError::File { operation: "cannot write", path: path.to_owned(), source }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const FOREIGN: &str = r#"{"format": "tidelog-bench/1", "reports": [{"workload": "append", "name": "rival",
+    const THIRD_PARTY_FILE: &str = r#"{"format": "tidelog-bench/1", "reports": [{"workload": "append", "name": "rival",
         "shape": {"writers": 4, "payload_bytes": 100}, "rounds": [
         {"seconds": 1, "records": 10, "records_per_s": 10, "latency_us": {"p50": 5, "max": 9}},
         {"seconds": 1, "records": 30, "records_per_s": 30, "latency_us": {"p50": 7, "max": 8}}]}]}"#;
 
     #[test]
-    fn a_foreign_file_needs_few_fields_and_survives_a_save() {
-        let results = Results::parse(FOREIGN.as_bytes()).unwrap();
+    fn minimal_third_party_file_loads_and_round_trips() {
+        let results = Results::parse(THIRD_PARTY_FILE.as_bytes()).unwrap();
         let report = &results.reports[0];
         assert_eq!(
             (report.records, report.seconds, report.records_per_s, report.bytes_per_s),
             (40, 2.0, 20.0, 2000.0)
         );
         assert_eq!((report.latency_us.p50, report.latency_us.max), (6.0, 9.0));
-        assert_eq!(report.figures(), ["records_per_s", "p50_us"]);
+        assert_eq!(report.metric_names(), ["records_per_s", "p50_us"]);
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("results.json");
         check_writable(&path).unwrap();
@@ -158,10 +160,10 @@ mod tests {
     }
 
     #[test]
-    fn each_defect_is_named() {
-        let changed = |old: &str, new: &str| FOREIGN.replace(old, new);
-        for (text, why) in [
-            (FOREIGN[..100].to_owned(), "damaged or not JSON"),
+    fn parse_error_names_each_problem() {
+        let changed = |old: &str, new: &str| THIRD_PARTY_FILE.replace(old, new);
+        for (text, reason) in [
+            (THIRD_PARTY_FILE[..100].to_owned(), "damaged or not JSON"),
             (String::new(), "damaged or not JSON"),
             ("[1]".to_owned(), "no field \"format\""),
             (changed("bench/1", "bench/2"), "its format is \"tidelog-bench/2\""),
@@ -171,8 +173,8 @@ mod tests {
             (changed("\"records\": 10", "\"records\": -1"), "line 3"),
             (r#"{"format": "tidelog-bench/1", "reports": []}"#.to_owned(), "no report"),
         ] {
-            let said = Results::parse(text.as_bytes()).unwrap_err();
-            assert!(said.contains(why), "{why:?} is not in {said:?}");
+            let message = Results::parse(text.as_bytes()).unwrap_err();
+            assert!(message.contains(reason), "{reason:?} is not in {message:?}");
         }
     }
 }

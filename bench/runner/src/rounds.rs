@@ -1,101 +1,101 @@
-//! The rounds of a run. All workloads share them.
+//! Executes a benchmark run as a sequence of rounds. All workloads share this code.
 //!
-//! A round measures the raw device, warms up, and measures the load. The speed of a disk changes from minute to minute,
-//! so each figure is kept for each round.
+//! Each round measures the raw device, warms up, and then measures the load. The speed of a disk changes from minute to
+//! minute, so every metric is recorded per round.
 
 use crate::clock::{self, Moment};
-use crate::device::Device;
+use crate::deployment::{DeploymentSpec, SystemUnderTest, shard_count};
+use crate::device::DeviceBench;
 use crate::error::BenchError;
 use crate::host::Host;
 use crate::load::{LoadDriver, Measurements, Pace, Target};
-use crate::merge::Generator;
-use crate::progress::{Progress, Silent};
-use crate::report::{Mark, Report, Round, Shape, Workload, number, rounded};
-use crate::results::write_whole;
-use crate::reuse::ReuseWatch;
-use crate::seconds::{SECONDS_MAX, Seconds};
-use crate::site::{Site, SystemUnderTest, shards};
-use crate::slow::{SlowBatches, SlowProbe};
+use crate::merge::GeneratorData;
+use crate::progress::{NoProgress, Progress};
+use crate::report::{Report, Round, Shape, TimelineMark, Workload, format_number, rounded};
+use crate::results::write_atomically;
+use crate::reuse::SegmentReuseWatcher;
+use crate::seconds::{PerSecondRecorder, SECONDS_MAX};
+use crate::slow_batches::{SlowBatchProbe, SlowBatches};
 use crate::usage::Meter;
-use crate::workplace::WorkDir;
+use crate::work_dir::WorkDir;
 use core::time::Duration;
 use std::collections::BTreeMap;
 use std::path::Path;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Most rounds of a run.
+/// The maximum number of rounds in a run.
 pub const ROUNDS_MAX: u32 = 1000;
-/// A run that waits for a segment roll has at most this many times its rounds.
-const LONGER_MAX: u32 = 6;
-/// The time between two looks at the segments, while a run waits for their reuse.
-const SETTLE_STEP: Duration = Duration::from_millis(100);
-/// The longest wait for the time to start at.
-const WAIT_MAX: Duration = Duration::from_secs(3600);
-/// Cores of other processes above which a report warns.
+/// A run that waits for a segment roll is extended to at most this multiple of its configured rounds.
+const EXTENSION_FACTOR_MAX: u32 = 6;
+/// How often the segment files are checked while a run waits for their reuse.
+const REUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How far in the future a scheduled start time may be.
+const START_DELAY_MAX: Duration = Duration::from_secs(3600);
+/// A report warns if other processes kept more than this many cores busy.
 pub(crate) const OTHER_CORES_MAX: f64 = 0.45;
 
-/// The place and the length of a run.
+/// The options that all workloads share: where a run executes and how long it lasts.
 #[derive(Clone, Copy)]
 pub struct Run<'a> {
-    /// The nodes.
-    pub site: Site<'a>,
-    /// Measured time, all rounds together.
+    /// The nodes to measure.
+    pub deployment: DeploymentSpec<'a>,
+    /// The measured time of all rounds together.
     pub seconds: f64,
     /// The unmeasured warm-up of each round, in seconds.
-    pub warm_seconds: f64,
-    /// Before the first round, appends run until the WALs reuse segments, but for at most this many seconds. This
-    /// applies only to nodes that the run starts.
+    pub warm_up_seconds: f64,
+    /// Before the first round, appends run until the WALs start to reuse segments (steady state), but for at most this
+    /// many seconds. This applies only to nodes that the run starts.
     pub settle_seconds: f64,
     /// The number of rounds.
     pub rounds: u32,
-    /// Whether a run of appends adds rounds until it has filled a segment, up to six times as many.
+    /// Whether an append workload adds rounds until it has filled a segment, up to six times the configured number.
     pub until_roll: bool,
     /// Whether the raw device is measured before each round. That takes about half as long as the round.
-    pub device: bool,
-    /// The start of the measured time on the wall clock, since 1970. Such a run is one round of appends on a running
-    /// cluster, and can be [merged](crate::merge) with those of other generators.
+    pub measure_device: bool,
+    /// The scheduled wall-clock start of the measurement window, since the Unix epoch. A scheduled run is one round of
+    /// appends against a running cluster, and can be [merged](crate::merge) with the runs of other load generators.
     pub start_at: Option<Duration>,
     /// Where to write the latencies as an HdrHistogram log.
     pub latency_log: Option<&'a Path>,
-    /// The receiver of progress.
+    /// The receiver of progress updates.
     pub progress: &'a dyn Progress,
 }
 
-/// One round, as a workload sees it.
-pub(crate) struct Span {
-    pub(crate) warm: Duration,
-    pub(crate) measure: Duration,
+/// The state that a workload uses to execute one round and record its results.
+pub(crate) struct RoundContext {
+    pub(crate) warm_up: Duration,
+    pub(crate) window: Duration,
     pub(crate) meter: Meter,
-    pub(crate) measured: Measurements,
+    pub(crate) measurements: Measurements,
     /// Whether the nodes are in other processes.
     pub(crate) is_remote: bool,
-    figures: BTreeMap<String, f64>,
+    metrics: BTreeMap<String, f64>,
     marks: Vec<(Moment, String)>,
 }
 
-impl Span {
-    /// Runs the warm-up and the measured time.
+impl RoundContext {
+    /// Drives `target` through the warm-up and the measurement window.
     pub(crate) fn drive(
         &mut self,
         driver: &mut LoadDriver,
         target: &mut dyn Target,
     ) -> Result<(), BenchError> {
-        driver.span(target, &self.meter, self.warm, self.measure, &mut self.measured)
+        driver.run_round(target, &self.meter, self.warm_up, self.window, &mut self.measurements)
     }
 
-    /// Adds a figure of the workload's own.
-    pub(crate) fn figure(&mut self, name: &str, value: f64) {
-        self.figures.insert(name.to_owned(), rounded(value, 3));
+    /// Records a workload-specific metric.
+    pub(crate) fn record_metric(&mut self, name: &str, value: f64) {
+        self.metrics.insert(name.to_owned(), rounded(value, 3));
     }
 
     /// Adds an event to the timeline.
-    pub(crate) fn mark(&mut self, at: Moment, label: String) {
+    pub(crate) fn add_mark(&mut self, at: Moment, label: String) {
         self.marks.push((at, label));
     }
 }
 
-/// Returns the shape of a load on one partition.
-pub(crate) fn shape(pace: Pace, payload_bytes: usize, parameters: &[(&str, String)]) -> Shape {
+/// Returns the parameters of a load on a single partition, for the report.
+pub(crate) fn load_shape(pace: Pace, payload_bytes: usize, parameters: &[(&str, String)]) -> Shape {
     let (mode, writers, offered_per_s) = match pace {
         Pace::Closed { writers } => ("closed", Some(writers), None),
         Pace::Open { per_second, .. } => ("open", None, Some(per_second)),
@@ -113,43 +113,44 @@ pub(crate) fn shape(pace: Pace, payload_bytes: usize, parameters: &[(&str, Strin
 }
 
 impl<'a> Run<'a> {
-    /// One round of `measure` after `warm`, without the device and without progress.
-    pub fn once(site: Site<'a>, warm: Duration, measure: Duration) -> Run<'a> {
+    /// Creates a run with a single round, which measures for `window` after `warm_up`. It neither measures the raw
+    /// device nor reports progress.
+    pub fn once(deployment: DeploymentSpec<'a>, warm_up: Duration, window: Duration) -> Run<'a> {
         Run {
-            site,
-            seconds: measure.as_secs_f64(),
-            warm_seconds: warm.as_secs_f64(),
+            deployment,
+            seconds: window.as_secs_f64(),
+            warm_up_seconds: warm_up.as_secs_f64(),
             settle_seconds: 0.0,
             rounds: 1,
             until_roll: false,
-            device: false,
+            measure_device: false,
             start_at: None,
             latency_log: None,
-            progress: &Silent,
+            progress: &NoProgress,
         }
     }
 
-    /// Checks the bounds. A workload calls it before it creates anything.
-    pub(crate) fn check(&self) -> Result<(), BenchError> {
-        let wrong = |what: &str| Err(BenchError::Options(what.to_owned()));
+    /// Validates the options. A workload calls this before it creates anything.
+    pub(crate) fn validate(&self) -> Result<(), BenchError> {
+        let invalid = |message: &str| Err(BenchError::Options(message.to_owned()));
         if !(self.seconds > 0.0 && self.seconds <= 86_400.0) {
-            return wrong("the measured time must be more than 0 and at most 86400 s");
+            return invalid("the measured time must be more than 0 and at most 86400 s");
         }
-        if ![self.warm_seconds, self.settle_seconds].iter().all(|time| (0.0..=3600.0).contains(time)) {
-            return wrong("the warm-up and the time to settle must be 0 to 3600 s");
+        if ![self.warm_up_seconds, self.settle_seconds].iter().all(|time| (0.0..=3600.0).contains(time)) {
+            return invalid("the warm-up and the time to settle must be 0 to 3600 s");
         }
         if !(1..=ROUNDS_MAX).contains(&self.rounds) {
-            return wrong("a run has 1 to 1000 rounds");
+            return invalid("a run has 1 to 1000 rounds");
         }
-        if let Some(at) = self.start_at {
-            if !matches!(self.site, Site::Cluster { .. }) || self.rounds > 1 {
-                return wrong("a run with a time to start at has one round, on a running cluster");
+        if let Some(start_at) = self.start_at {
+            if !matches!(self.deployment, DeploymentSpec::Cluster { .. }) || self.rounds > 1 {
+                return invalid("a run with a time to start at has one round, on a running cluster");
             }
             if self.seconds.fract() != 0.0 || self.seconds > SECONDS_MAX as f64 {
-                return wrong("a run with a time to start at measures 1 to 3600 whole seconds");
+                return invalid("a run with a time to start at measures 1 to 3600 whole seconds");
             }
-            if at.checked_sub(clock::wall()).is_none_or(|wait| wait > WAIT_MAX) {
-                return wrong(
+            if start_at.checked_sub(clock::wall()).is_none_or(|wait| wait > START_DELAY_MAX) {
+                return invalid(
                     "the time to start at must be within the next hour: check this host's clock too",
                 );
             }
@@ -157,166 +158,192 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Calls `round` for each round, and returns the report. `subject` is `None` if the load has no nodes of its own.
+    /// Calls `run_round` for each round, and returns the report. `system` is `None` if the target writes to the disk
+    /// itself, as a baseline or an inline node does.
     pub(crate) fn measure(
         &self,
         (workload, name, mut shape): (Workload, &str, Shape),
-        subject: Option<&SystemUnderTest>,
-        mut round: impl FnMut(&mut Span) -> Result<(), BenchError>,
+        system: Option<&SystemUnderTest>,
+        mut run_round: impl FnMut(&mut RoundContext) -> Result<(), BenchError>,
     ) -> Result<Report, BenchError> {
-        shape.nodes = subject.and_then(|subject| subject.replicas);
-        self.progress.stage(&format!("{name} {workload}: {shape}"), self.rounds.into());
-        let mut device = self.site.dir().filter(|_| self.device).map(Device::open).transpose()?;
-        let whole = Duration::from_secs_f64(self.seconds);
-        let (mut all, mut rounds, mut marks) = (Measurements::new(whole), Vec::new(), Vec::new());
-        let rolls = workload == Workload::Append && subject.is_some();
+        shape.nodes = system.and_then(|system| system.replicas);
+        self.progress.begin_stage(&format!("{name} {workload}: {shape}"), self.rounds.into());
+        let mut device =
+            self.deployment.dir().filter(|_| self.measure_device).map(DeviceBench::open).transpose()?;
+        let total_duration = Duration::from_secs_f64(self.seconds);
+        let (mut totals, mut rounds, mut marks) = (Measurements::new(total_duration), Vec::new(), Vec::new());
+        let appends_to_nodes = workload == Workload::Append && system.is_some();
         let mut slow_batches = SlowBatches::default();
-        let lacks_roll = |all: &Measurements| rolls && !self.fills_a_segment(all, &shape);
-        let lacks_reuse = workload == Workload::Append && !self.settle(&shape, subject, &mut round)?;
-        for done in 0..(self.rounds * LONGER_MAX).min(ROUNDS_MAX) {
-            if done >= self.rounds && !(self.until_roll && lacks_roll(&all)) {
+        let is_roll_missing = |totals: &Measurements| appends_to_nodes && !self.fills_segment(totals, &shape);
+        let reuse_missing =
+            workload == Workload::Append && !self.wait_for_segment_reuse(&shape, system, &mut run_round)?;
+        for completed_rounds in 0..(self.rounds * EXTENSION_FACTOR_MAX).min(ROUNDS_MAX) {
+            if completed_rounds >= self.rounds && !(self.until_roll && is_roll_missing(&totals)) {
                 break;
             }
-            self.progress.wait_for_turn();
-            // The device has 18 cells.
-            let cell = (whole / self.rounds / 40).min(Duration::from_millis(100));
-            let sample = device.as_mut().map(|device| device.round(cell)).transpose()?;
-            let probe =
-                SlowProbe::new(subject.filter(|_| rolls).map(SystemUnderTest::nodes).unwrap_or_default());
-            let span = self.span(subject, probe, &mut round)?;
-            slow_batches.add(&span.meter.slow.finish());
-            let figures = Round { device: sample, figures: span.figures, ..Round::of(&span.measured) };
-            self.progress.step(&summary(&figures));
-            rounds.push(figures);
-            all.append(span.measured);
+            self.progress.wait_for_next_round();
+            // The device benchmark has 18 test cases, so it takes about half as long as a round.
+            let case_duration = (total_duration / self.rounds / 40).min(Duration::from_millis(100));
+            let sample = device.as_mut().map(|device| device.measure_round(case_duration)).transpose()?;
+            let probe = SlowBatchProbe::new(
+                system.filter(|_| appends_to_nodes).map(SystemUnderTest::status_sources).unwrap_or_default(),
+            );
+            let context = self.execute_round(system, probe, &mut run_round)?;
+            slow_batches.add(&context.meter.slow_batches.finish());
+            let round = Round {
+                device: sample,
+                metrics: context.metrics,
+                ..Round::from_measurements(&context.measurements)
+            };
+            self.progress.step(&summary(&round));
+            rounds.push(round);
+            totals.append(context.measurements);
             marks.extend(
-                span.marks
+                context
+                    .marks
                     .into_iter()
-                    .map(|(at, label)| Mark { at_s: all.latencies.seconds_before(at), label }),
+                    .map(|(at, label)| TimelineMark { at_s: totals.latencies.seconds_before(at), label }),
             );
         }
-        let misses_roll = lacks_roll(&all);
-        let generator = self.start_at.zip(subject).map(|(at, subject)| Generator::of(at, subject, &mut all));
+        let roll_missing = is_roll_missing(&totals);
+        let generator =
+            self.start_at.zip(system).map(|(at, system)| GeneratorData::collect(at, system, &mut totals));
         let mut report = Report {
             generator: generator.transpose()?,
             device: device.map(|device| device.report()),
-            profile: self.site.config().map(|config| config.profile.join(", ")).unwrap_or_default(),
-            settings: self.site.settings(),
-            host: Host::of(self.site.dir()),
+            profile: self.deployment.config().map(|config| config.profile.join(", ")).unwrap_or_default(),
+            settings: self.deployment.settings(),
+            host: Host::detect(self.deployment.dir()),
             rounds,
             marks,
             slow_batches,
-            ..Report::new(workload, name.to_owned(), shape, &all)
+            ..Report::new(workload, name.to_owned(), shape, &totals)
         };
-        report.notes = notes(&report, misses_roll, lacks_reuse);
+        report.notes = notes(&report, roll_missing, reuse_missing);
         if let Some(path) = self.latency_log {
             let mut log = Vec::new();
-            all.latencies.write_log(&mut log, &report.to_string())?;
-            write_whole(path, &log)?;
+            totals.latencies.write_log(&mut log, &report.to_string())?;
+            write_atomically(path, &log)?;
         }
         Ok(report)
     }
 
-    /// Runs the load until as many WALs as there are nodes reuse segments. Returns `false` if the time does not suffice.
+    /// Runs the load until as many WALs as there are nodes reuse segments. Returns `false` if that takes longer than
+    /// `settle_seconds`.
     ///
-    /// A faster load would not do: the size of the batches decides how segments are prepared.
-    fn settle(
+    /// Speeding this up with a heavier load would not work, because the batch size determines how segments are
+    /// prepared.
+    fn wait_for_segment_reuse(
         &self,
         shape: &Shape,
-        subject: Option<&SystemUnderTest>,
-        round: &mut impl FnMut(&mut Span) -> Result<(), BenchError>,
+        system: Option<&SystemUnderTest>,
+        run_round: &mut impl FnMut(&mut RoundContext) -> Result<(), BenchError>,
     ) -> Result<bool, BenchError> {
-        let Some(config) = self.site.config().filter(|_| self.settle_seconds > 0.0) else { return Ok(true) };
-        // At best each record is a batch of its own. A slow open loop cannot fill two segments even then.
+        let Some(config) = self.deployment.config().filter(|_| self.settle_seconds > 0.0) else {
+            return Ok(true);
+        };
+        // The WAL grows fastest if each record is a batch of its own. Give up at once if an open loop is too slow to
+        // fill two segments even then.
         let bytes_max =
             |rate: f64| rate * self.settle_seconds * (shape.payload_bytes + 2 * PAGE_BYTES) as f64;
         if shape.offered_per_s.is_some_and(|rate| bytes_max(rate) < 2.0 * config.wal.segment_size as f64) {
             return Ok(false);
         }
-        let (dir, mut watch) = (WorkDir::path_below(&config.node.data_dir), ReuseWatch::default());
-        let until = clock::now().after(Duration::from_secs_f64(self.settle_seconds));
-        while watch.scan(&dir) < shape.nodes.unwrap_or(1) as usize {
-            if clock::now() >= until {
+        let (dir, mut watcher) = (WorkDir::path_below(&config.node.data_dir), SegmentReuseWatcher::default());
+        let deadline = clock::now().after(Duration::from_secs_f64(self.settle_seconds));
+        while watcher.scan(&dir) < shape.nodes.unwrap_or(1) as usize {
+            if clock::now() >= deadline {
                 return Ok(false);
             }
-            Run::once(self.site, Duration::ZERO, SETTLE_STEP).span(subject, SlowProbe::default(), round)?;
+            Run::once(self.deployment, Duration::ZERO, REUSE_POLL_INTERVAL).execute_round(
+                system,
+                SlowBatchProbe::default(),
+                run_round,
+            )?;
         }
         Ok(true)
     }
 
     /// Runs the load of one round.
-    fn span(
+    fn execute_round(
         &self,
-        subject: Option<&SystemUnderTest>,
-        probe: SlowProbe,
-        round: &mut impl FnMut(&mut Span) -> Result<(), BenchError>,
-    ) -> Result<Span, BenchError> {
-        let whole = Duration::from_secs_f64(self.seconds);
+        system: Option<&SystemUnderTest>,
+        probe: SlowBatchProbe,
+        run_round: &mut impl FnMut(&mut RoundContext) -> Result<(), BenchError>,
+    ) -> Result<RoundContext, BenchError> {
+        let total_duration = Duration::from_secs_f64(self.seconds);
         let mut meter =
-            Meter::new(self.site.dir(), subject.map(SystemUnderTest::servers).unwrap_or_default());
-        meter.slow = probe;
-        let mut span = Span {
-            warm: Duration::from_secs_f64(self.warm_seconds),
-            measure: whole / self.rounds,
-            meter: meter.counting(subject.and_then(|subject| subject.engine.clone())),
-            measured: Measurements::new(whole),
-            is_remote: subject.is_some_and(|subject| subject.engine.is_none()),
-            figures: BTreeMap::new(),
+            Meter::new(self.deployment.dir(), system.map(SystemUnderTest::server_pids).unwrap_or_default());
+        meter.slow_batches = probe;
+        let mut context = RoundContext {
+            warm_up: Duration::from_secs_f64(self.warm_up_seconds),
+            window: total_duration / self.rounds,
+            meter: meter.with_engine(system.and_then(|system| system.engine.clone())),
+            measurements: Measurements::new(total_duration),
+            is_remote: system.is_some_and(|system| system.engine.is_none()),
+            metrics: BTreeMap::new(),
             marks: Vec::new(),
         };
-        if let Some(at) = self.start_at {
-            self.progress
-                .say(&format!("the measurement begins in {} s", at.saturating_sub(clock::wall()).as_secs()));
-            clock::pause(at.saturating_sub(clock::wall() + span.warm));
-            span.warm = at.saturating_sub(clock::wall());
-            span.measured.seconds = Some(Seconds::default());
+        if let Some(start_at) = self.start_at {
+            self.progress.print_line(&format!(
+                "the measurement begins in {} s",
+                start_at.saturating_sub(clock::wall()).as_secs()
+            ));
+            clock::sleep(start_at.saturating_sub(clock::wall() + context.warm_up));
+            context.warm_up = start_at.saturating_sub(clock::wall());
+            context.measurements.per_second = Some(PerSecondRecorder::default());
         }
-        let result = round(&mut span);
-        if let Some(config) = self.site.config()
-            && (result.is_err() || span.measured.errors.total() > 0)
+        let result = run_round(&mut context);
+        if let Some(config) = self.deployment.config()
+            && (result.is_err() || context.measurements.errors.total() > 0)
             && tidelog_io::space(&config.node.data_dir)?.free_bytes < 2 * config.wal.segment_size
         {
             return Err(BenchError::Full(config.node.data_dir.clone()));
         }
-        result.map(|()| span)
+        result.map(|()| context)
     }
 
-    /// Whether the measured records fill a segment of each shard. It is `true` if the segments are not known.
-    fn fills_a_segment(&self, all: &Measurements, shape: &Shape) -> bool {
-        let records = all.acked * tidelog_types::record::record_bytes(shape.payload_bytes, false) as u64;
-        // A batch takes at least a page, and has at most one record of each writer.
-        let batches = all.batches.or_else(|| all.acked.checked_div(shape.writers?.into()));
-        let pages = batches.unwrap_or(0) * PAGE_BYTES as u64;
-        self.site
-            .config()
-            .is_none_or(|config| records.max(pages) >= config.wal.segment_size * u64::from(shards(config)))
+    /// Whether the measured records fill one segment on each shard. Returns `true` if the segment size is not known.
+    fn fills_segment(&self, totals: &Measurements, shape: &Shape) -> bool {
+        let record_bytes =
+            totals.acked * tidelog_types::record::record_bytes(shape.payload_bytes, false) as u64;
+        // A batch occupies at least one page, and in a closed loop it has at most one record from each writer.
+        let batches = totals.batches.or_else(|| totals.acked.checked_div(shape.writers?.into()));
+        let page_bytes = batches.unwrap_or(0) * PAGE_BYTES as u64;
+        self.deployment.config().is_none_or(|config| {
+            record_bytes.max(page_bytes) >= config.wal.segment_size * u64::from(shard_count(config))
+        })
     }
 }
 
-/// Returns a few words about a round.
+/// Returns a one-line summary of a round.
 fn summary(round: &Round) -> String {
-    let own: String =
-        round.figures.iter().map(|(name, value)| format!(", {name} {}", number(*value))).collect();
+    let workload_metrics: String =
+        round.metrics.iter().map(|(name, value)| format!(", {name} {}", format_number(*value))).collect();
     format!(
-        "{:.0} records/s, p50 {:.0} µs, p99 {:.0} µs{own}",
+        "{:.0} records/s, p50 {:.0} µs, p99 {:.0} µs{workload_metrics}",
         round.records_per_s, round.latency_us.p50, round.latency_us.p99
     )
 }
 
 /// Returns the caveats of a report.
-fn notes(report: &Report, misses_roll: bool, lacks_reuse: bool) -> Vec<String> {
-    let busy = format!("others kept {:.2} cores busy: measure again on a quiet machine", report.other_cores);
+fn notes(report: &Report, roll_missing: bool, reuse_missing: bool) -> Vec<String> {
+    let busy_note =
+        format!("others kept {:.2} cores busy: measure again on a quiet machine", report.other_cores);
     let in_memory = matches!(report.host.filesystem.as_deref(), Some("tmpfs" | "ramfs"));
     let notes = [
         (report.build.optimised == Some(false), "this build is not optimised: build with --release"),
         (in_memory, "the directory is in memory, so nothing was durable"),
-        (report.other_cores > OTHER_CORES_MAX, busy.as_str()),
-        (lacks_reuse, "the rounds began before the WAL reused a segment: raise --settle"),
+        (report.other_cores > OTHER_CORES_MAX, busy_note.as_str()),
+        (reuse_missing, "the rounds began before the WAL reused a segment: raise --settle"),
         (
-            misses_roll,
+            roll_missing,
             "the measured records fill less than one segment, so a segment roll may be missing from the figures",
         ),
     ];
     let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
-    notes.chain(report.saturation()).chain(report.generator.as_ref().and_then(Generator::defect)).collect()
+    notes
+        .chain(report.saturation_warning())
+        .chain(report.generator.as_ref().and_then(GeneratorData::timing_error))
+        .collect()
 }

@@ -1,16 +1,15 @@
-//! A temporary file to write into. It is filled with zeros that are on the disk, and removed when it is
-//! dropped.
+//! A temporary file for write benchmarks. It is filled with zeros and fsynced when it is created, and removed when it
+//! is dropped.
 //!
-//! The file is written before its use and not only allocated, as the segments of the log are. Otherwise each
-//! write would first convert unwritten extents, and the measurement would show the file system instead of the
-//! device.
+//! Like a WAL segment, the file is written in full before use rather than only allocated. Otherwise each write would
+//! first have to convert unwritten extents, and the benchmark would measure the file system instead of the device.
 
 use crate::error::BenchError;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tidelog_io::{FileId, Foreground, Io, Op, OpenMode, Output};
 
-/// Bytes of zeros in one write.
+/// The size of each write that zero-fills the file.
 const FILL_BYTES: usize = 1 << 20;
 
 /// A zero-filled temporary file.
@@ -31,7 +30,7 @@ impl ScratchFile {
         io.run(Op::CreateDir { path: dir.to_owned() })?;
         // A killed process with the same id may have left this file behind.
         drop(std::fs::remove_file(&path));
-        let file = opened(io.run(Op::Open { path: path.clone(), mode: OpenMode::Create })?)?;
+        let file = opened_file(io.run(Op::Open { path: path.clone(), mode: OpenMode::Create })?)?;
         let scratch = ScratchFile { path, bytes: bytes.next_multiple_of(FILL_BYTES as u64) };
         for offset in (0..scratch.bytes).step_by(FILL_BYTES) {
             io.run(Op::Write { file, offset, data: vec![zeros.clone()] })?;
@@ -45,7 +44,7 @@ impl ScratchFile {
     /// Opens the file on a back-end.
     pub(crate) fn open(&self, io: &mut dyn Io) -> Result<FileId, BenchError> {
         let op = Op::Open { path: self.path.clone(), mode: OpenMode::ReadWrite };
-        opened(Foreground::new(io).run(op)?)
+        opened_file(Foreground::new(io).run(op)?)
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -57,7 +56,7 @@ impl ScratchFile {
     }
 }
 
-fn opened(output: Output) -> Result<FileId, BenchError> {
+fn opened_file(output: Output) -> Result<FileId, BenchError> {
     match output {
         Output::Opened { file, .. } => Ok(file),
         other => Err(BenchError::Target(format!("opening a file gave {other:?}"))),
@@ -66,7 +65,7 @@ fn opened(output: Output) -> Result<FileId, BenchError> {
 
 impl Drop for ScratchFile {
     fn drop(&mut self) {
-        // A failure is harmless: at worst a file with an obvious name stays.
+        // A failure is harmless, because at worst it leaves behind a file with a recognisable name.
         drop(std::fs::remove_file(&self.path));
     }
 }

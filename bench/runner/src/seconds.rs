@@ -1,49 +1,54 @@
-//! The records of a run by the second in which they were due. Several generators' seconds can be added up.
+//! Per-second counts and latency histograms, keyed by the second in which each record was due. They allow the runs of
+//! several load generators to be merged.
 
 use crate::latency::histogram;
-use crate::unacknowledged::Errors;
+use crate::unacknowledged::ErrorCounts;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer, V2Serializer};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The longest run that counts by the second.
+/// The maximum length, in seconds, of a run that collects per-second results.
 pub(crate) const SECONDS_MAX: u64 = 3600;
-/// The most seconds of a worker that are not packed. A histogram takes 250 KiB, and a packed one a few.
-const OPEN_MAX: usize = 4;
+/// The maximum number of seconds that a worker keeps as live histograms. A live histogram takes 250 KiB, but a
+/// serialised one only a few KiB.
+const LIVE_HISTOGRAMS_MAX: usize = 4;
 
 /// The outcome of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RecordOutcome {
-    /// It was acknowledged in the measured time.
+    /// The record was acknowledged within the measurement window.
     Acked,
-    /// It was acknowledged after the measured time.
+    /// The record was acknowledged after the measurement window.
     Late,
-    /// It was refused temporarily, refused for good, or its outcome is unknown. It has no latency.
+    /// The record was rejected temporarily. It has no latency.
     Busy,
-    Refused,
+    /// The record was rejected permanently. It has no latency.
+    Rejected,
+    /// The record's outcome is unknown. It has no latency.
     Unknown,
-    /// At the end it had no answer, or was not sent. Its wait so far is its latency.
+    /// The record had no response at the end of the round. Its wait so far counts as its latency.
     Unanswered,
+    /// The record was still unsent at the end of the round. Its wait so far counts as its latency.
     Unsent,
 }
 
 impl RecordOutcome {
     pub(crate) fn has_latency(self) -> bool {
-        !matches!(self, RecordOutcome::Busy | RecordOutcome::Refused | RecordOutcome::Unknown)
+        !matches!(self, RecordOutcome::Busy | RecordOutcome::Rejected | RecordOutcome::Unknown)
     }
 }
 
-/// The number of records of one second, by their outcomes.
+/// The number of records that were due in one second, by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Counts {
-    /// Records acknowledged in the measured time.
+    /// Records acknowledged within the measurement window.
     pub records: u64,
-    /// Records acknowledged after it.
+    /// Records acknowledged after the measurement window.
     pub late: u64,
     /// Records that were not acknowledged.
-    pub errors: Errors,
+    pub errors: ErrorCounts,
 }
 
 impl Counts {
@@ -54,91 +59,99 @@ impl Counts {
     }
 }
 
-/// The records that were due in one second, as a result file has them.
+/// The results for the records that were due in one second, as stored in a result file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Second {
-    /// The numbers of records.
+pub struct SecondStats {
+    /// The record counts.
     #[serde(flatten)]
     pub counts: Counts,
     /// The latencies in nanoseconds, from the intended send times: a compressed HdrHistogram in Base64, as in `.hlog` files.
     pub histogram: String,
 }
 
-impl Second {
-    /// Adds the latencies to `sum`. Returns `None` if they are damaged.
+impl SecondStats {
+    /// Adds the latencies to `sum`. Returns `None` if the encoded histogram is corrupt.
     pub(crate) fn add_latencies_to(&self, sum: &mut Histogram<u64>) -> Option<()> {
-        add_packed(&BASE64_STANDARD.decode(&self.histogram).ok()?, sum)
+        add_serialized(&BASE64_STANDARD.decode(&self.histogram).ok()?, sum)
     }
 }
 
-fn add_packed(mut bytes: &[u8], sum: &mut Histogram<u64>) -> Option<()> {
+fn add_serialized(mut bytes: &[u8], sum: &mut Histogram<u64>) -> Option<()> {
     sum.add(Deserializer::new().deserialize::<u64, _>(&mut bytes).ok()?).ok()
 }
 
-fn pack(mut serializer: impl Serializer, histogram: &Histogram<u64>) -> Vec<u8> {
+fn serialize_histogram(mut serializer: impl Serializer, histogram: &Histogram<u64>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    serializer.serialize(histogram, &mut bytes).expect("a vector takes every write");
+    serializer.serialize(histogram, &mut bytes).expect("writing to a vector cannot fail");
     bytes
 }
 
-/// Collects the seconds of a run.
+/// Collects the per-second results of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Seconds {
-    open: BTreeMap<u64, (Counts, Histogram<u64>)>,
-    /// A second may have several parts: one of each worker, and more if records came very late.
-    packed: Vec<(u64, Counts, Vec<u8>)>,
+pub struct PerSecondRecorder {
+    live: BTreeMap<u64, (Counts, Histogram<u64>)>,
+    /// The serialised histograms. A second can have several parts: one from each worker, and more if records completed
+    /// very late.
+    serialized: Vec<(u64, Counts, Vec<u8>)>,
 }
 
-impl Seconds {
-    /// Counts a record that was due in this second of the run, and that took `nanos`.
-    pub(crate) fn record(&mut self, second: u64, fate: RecordOutcome, nanos: u64) {
-        if self.open.len() >= OPEN_MAX && !self.open.contains_key(&second) {
-            self.pack_oldest();
+impl PerSecondRecorder {
+    /// Counts a record that was due in the given `second` of the run and took `nanos`.
+    pub(crate) fn record(&mut self, second: u64, outcome: RecordOutcome, nanos: u64) {
+        if self.live.len() >= LIVE_HISTOGRAMS_MAX && !self.live.contains_key(&second) {
+            self.serialize_oldest();
         }
-        let (counts, latencies) = self.open.entry(second).or_insert_with(|| (Counts::default(), histogram()));
-        *match fate {
+        let (counts, latencies) = self.live.entry(second).or_insert_with(|| (Counts::default(), histogram()));
+        *match outcome {
             RecordOutcome::Acked => &mut counts.records,
             RecordOutcome::Late => &mut counts.late,
             RecordOutcome::Busy => &mut counts.errors.busy,
-            RecordOutcome::Refused => &mut counts.errors.refused,
+            RecordOutcome::Rejected => &mut counts.errors.rejected,
             RecordOutcome::Unknown => &mut counts.errors.unknown,
             RecordOutcome::Unanswered => &mut counts.errors.unanswered,
             RecordOutcome::Unsent => &mut counts.errors.unsent,
         } += 1;
-        if fate.has_latency() {
+        if outcome.has_latency() {
             latencies.saturating_record(nanos.max(1));
         }
     }
 
-    fn pack_oldest(&mut self) {
-        let oldest = self.open.pop_first();
-        self.packed.extend(oldest.map(|(at, (counts, all))| (at, counts, pack(V2Serializer::new(), &all))));
+    fn serialize_oldest(&mut self) {
+        let oldest = self.live.pop_first();
+        self.serialized.extend(oldest.map(|(second, (counts, latencies))| {
+            (second, counts, serialize_histogram(V2Serializer::new(), &latencies))
+        }));
     }
 
-    fn into_packed(mut self) -> Vec<(u64, Counts, Vec<u8>)> {
-        (0..self.open.len()).for_each(|_| self.pack_oldest());
-        self.packed
+    fn into_serialized(mut self) -> Vec<(u64, Counts, Vec<u8>)> {
+        (0..self.live.len()).for_each(|_| self.serialize_oldest());
+        self.serialized
     }
 
     /// Adds the seconds of another worker.
-    pub(crate) fn merge(&mut self, other: Seconds) {
-        self.packed.extend(other.into_packed());
+    pub(crate) fn merge(&mut self, other: PerSecondRecorder) {
+        self.serialized.extend(other.into_serialized());
     }
 
-    /// Returns the first `count` seconds. A closed loop may send a record just after them, which counts in the last.
-    pub(crate) fn finish(self, count: u64) -> Vec<Second> {
+    /// Returns the results for the first `count` seconds. A closed loop may send a record just after them, which is
+    /// counted in the last second.
+    pub(crate) fn finish(self, count: u64) -> Vec<SecondStats> {
         let mut parts = vec![Vec::new(); count.max(1) as usize];
-        for (at, counts, bytes) in self.into_packed() {
-            parts[at.min(count.max(1) - 1) as usize].push((counts, bytes));
+        for (second, counts, bytes) in self.into_serialized() {
+            parts[second.min(count.max(1) - 1) as usize].push((counts, bytes));
         }
-        let second = |parts: Vec<(Counts, Vec<u8>)>| {
+        let combine = |parts: Vec<(Counts, Vec<u8>)>| {
             let (mut counts, mut latencies) = (Counts::default(), histogram());
-            for (part, bytes) in parts {
-                counts.add(part);
-                add_packed(&bytes, &mut latencies).expect("this run has packed it");
+            for (part_counts, bytes) in parts {
+                counts.add(part_counts);
+                add_serialized(&bytes, &mut latencies).expect("this run serialised the histogram itself");
             }
-            Second { counts, histogram: BASE64_STANDARD.encode(pack(V2DeflateSerializer::new(), &latencies)) }
+            SecondStats {
+                counts,
+                histogram: BASE64_STANDARD
+                    .encode(serialize_histogram(V2DeflateSerializer::new(), &latencies)),
+            }
         };
-        parts.into_iter().map(second).collect()
+        parts.into_iter().map(combine).collect()
     }
 }

@@ -5,25 +5,26 @@ use serde::{Deserialize, Serialize};
 /// Counts of unacknowledged records, by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Errors {
-    /// Records refused temporarily. Nothing was appended.
+pub struct ErrorCounts {
+    /// Records rejected temporarily. Nothing was appended.
     pub busy: u64,
-    /// Records refused for another reason. Nothing was appended.
-    pub refused: u64,
+    /// Records rejected for another reason. Nothing was appended.
+    #[serde(rename = "refused")]
+    pub rejected: u64,
     /// Records with an unknown outcome. They may be in the log.
     pub unknown: u64,
-    /// Records without an answer at the end of the run. Their wait so far counts as a latency.
+    /// Records without a response at the end of the run. Their wait so far counts as their latency.
     pub unanswered: u64,
     /// Records of an open loop that were due but never sent, because too many were in flight. Their wait so far counts
     /// as a latency.
     pub unsent: u64,
 }
 
-impl Errors {
-    /// Adds other counts.
-    pub fn add(&mut self, other: &Errors) {
+impl ErrorCounts {
+    /// Adds the counts of `other`.
+    pub fn add(&mut self, other: &ErrorCounts) {
         self.busy += other.busy;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.unknown += other.unknown;
         self.unanswered += other.unanswered;
         self.unsent += other.unsent;
@@ -31,6 +32,6 @@ impl Errors {
 
     /// Returns the sum of all counts.
     pub fn total(&self) -> u64 {
-        self.busy + self.refused + self.unknown + self.unanswered + self.unsent
+        self.busy + self.rejected + self.unknown + self.unanswered + self.unsent
     }
 }

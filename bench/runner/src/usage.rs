@@ -1,24 +1,24 @@
-//! The cost of a measurement: processor time, and the counters of the device.
+//! The resource usage of a measurement: CPU time and the block device's counters.
 //!
-//! The counters come from the kernel and the device, not from the subject. A sync that was left out therefore
-//! shows as a missing flush (R12, B7). They count everything on the machine, so the report also says how busy
-//! others were meanwhile.
+//! The counters come from the kernel and the device rather than from the system under test, so a skipped fsync shows up
+//! as a missing cache flush (requirements R12 and B7). They cover the whole host, so the report also states how busy
+//! other processes were at the time.
 
 use crate::clock::{self, Moment};
-use crate::slow::SlowProbe;
+use crate::slow_batches::SlowBatchProbe;
 use core::time::Duration;
 use std::fs;
 use std::path::Path;
 use tidelog::Engine;
 use tidelog_io::{Device, DeviceCounters, Storage};
 
-/// Reads the counters.
+/// Samples the CPU and device counters.
 #[derive(Debug)]
 pub struct Meter {
     disk: Option<Device>,
-    servers: Vec<u32>,
+    server_pids: Vec<u32>,
     engine: Option<Engine>,
-    pub(crate) slow: SlowProbe,
+    pub(crate) slow_batches: SlowBatchProbe,
 }
 
 /// The counters at one moment.
@@ -27,56 +27,56 @@ pub struct UsageSample {
     at: Moment,
     process_cpu: Duration,
     thread_cpu: Duration,
-    /// By server, so that one that is killed does not hide the time of the others.
+    /// The CPU time of each server separately, so that a killed server does not cancel out the time of the others.
     servers_cpu: Vec<Duration>,
-    machine_cpu: Duration,
+    host_cpu: Duration,
     disk: Option<DeviceCounters>,
 }
 
-/// The resources used between two readings, or during several such spans.
+/// The resources used between two samples, or the sum over several such periods.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct Usage {
     /// Wall time.
     pub elapsed: Duration,
-    /// Processor time of this process.
+    /// The CPU time of this process.
     pub process_cpu: Duration,
     /// The part of `process_cpu` that the load generator's thread used.
     pub thread_cpu: Duration,
-    /// Processor time of the server processes that were named.
+    /// The CPU time of the server processes whose ids were given.
     pub servers_cpu: Duration,
-    /// Processor time of all other processes on the machine.
+    /// The CPU time of all other processes on the host.
     pub other_cpu: Duration,
     /// The device's counters, or `None` if the device is not known.
     pub disk: Option<DeviceCounters>,
 }
 
 impl Meter {
-    /// Creates a meter for the device that holds `dir` and for the server processes `servers`. `dir` is `None` if the
-    /// data is elsewhere, and `servers` is empty if this process serves it.
-    pub fn new(dir: Option<&Path>, servers: Vec<u32>) -> Meter {
+    /// Creates a meter for the device that holds `dir` and for the processes `server_pids`. `dir` is `None` if the data
+    /// is on another host, and `server_pids` is empty if the engine runs in this process.
+    pub fn new(dir: Option<&Path>, server_pids: Vec<u32>) -> Meter {
         let disk = dir.and_then(|dir| Storage::of(dir).device);
-        Meter { disk, servers, engine: None, slow: SlowProbe::default() }
+        Meter { disk, server_pids, engine: None, slow_batches: SlowBatchProbe::default() }
     }
 
-    /// Adds the node in this process whose batches are counted.
+    /// Sets the embedded engine whose batches are counted.
     #[must_use]
-    pub fn counting(self, engine: Option<Engine>) -> Meter {
+    pub fn with_engine(self, engine: Option<Engine>) -> Meter {
         Meter { engine, ..self }
     }
 
-    /// Returns the durable batches so far of the node in this process.
+    /// Returns the number of durable batches that the embedded engine has written so far.
     pub fn batches(&self) -> Option<u64> {
         self.engine.as_ref().map(|engine| engine.metrics().batches)
     }
 
-    /// Reads the counters. Call it on the load generator's thread.
-    pub fn read(&self) -> UsageSample {
+    /// Samples the counters. Call this on the load generator's thread, because it reads the calling thread's CPU time.
+    pub fn sample(&self) -> UsageSample {
         UsageSample {
             at: clock::now(),
             process_cpu: clock::process_cpu(),
             thread_cpu: clock::thread_cpu(),
-            servers_cpu: self.servers.iter().map(|pid| process_cpu_of(*pid)).collect(),
-            machine_cpu: fs::read_to_string("/proc/stat").map_or(Duration::ZERO, |t| machine_cpu(&t)),
+            servers_cpu: self.server_pids.iter().map(|pid| process_cpu_of(*pid)).collect(),
+            host_cpu: fs::read_to_string("/proc/stat").map_or(Duration::ZERO, |t| parse_host_cpu(&t)),
             disk: self.disk.as_ref().and_then(Device::counters),
         }
     }
@@ -87,31 +87,35 @@ impl UsageSample {
     pub fn since(&self, before: &UsageSample) -> Usage {
         let process_cpu = self.process_cpu.saturating_sub(before.process_cpu);
         let servers = self.servers_cpu.iter().zip(&before.servers_cpu);
-        let servers_cpu = servers.map(|(now, then)| now.saturating_sub(*then)).sum();
-        let machine_cpu = self.machine_cpu.saturating_sub(before.machine_cpu);
+        let servers_cpu = servers.map(|(current, previous)| current.saturating_sub(*previous)).sum();
+        let host_cpu = self.host_cpu.saturating_sub(before.host_cpu);
         Usage {
             elapsed: self.at.since(before.at),
             process_cpu,
-            // The two clocks are read one after the other, so the part could come out above the whole.
+            // The two clocks are read one after the other, so the thread's time could otherwise exceed the process's
+            // time.
             thread_cpu: self.thread_cpu.saturating_sub(before.thread_cpu).min(process_cpu),
             servers_cpu,
-            other_cpu: machine_cpu.saturating_sub(process_cpu + servers_cpu),
-            disk: self.disk.zip(before.disk).map(|(now, then)| now.combine(then, u64::saturating_sub)),
+            other_cpu: host_cpu.saturating_sub(process_cpu + servers_cpu),
+            disk: self
+                .disk
+                .zip(before.disk)
+                .map(|(current, previous)| current.combine(previous, u64::saturating_sub)),
         }
     }
 }
 
 impl Usage {
-    /// Adds another span.
+    /// Adds the usage of another period.
     pub fn add(&mut self, other: &Usage) {
-        let first = self.elapsed.is_zero();
+        let is_first = self.elapsed.is_zero();
         self.elapsed += other.elapsed;
         self.process_cpu += other.process_cpu;
         self.thread_cpu += other.thread_cpu;
         self.servers_cpu += other.servers_cpu;
         self.other_cpu += other.other_cpu;
         self.disk = match (self.disk, other.disk) {
-            (None, disk) if first => disk,
+            (None, disk) if is_first => disk,
             (Some(a), Some(b)) => Some(a.combine(b, u64::saturating_add)),
             _ => None,
         };
@@ -122,7 +126,7 @@ impl Usage {
         self.disk.map(|disk| ratio(disk.bytes_written as f64 / 1e9 * 86_400.0, self.elapsed.as_secs_f64()))
     }
 
-    /// Cores' worth of processor time that others used.
+    /// Returns the average number of cores that other processes kept busy.
     pub fn other_cores(&self) -> f64 {
         ratio(self.other_cpu.as_secs_f64(), self.elapsed.as_secs_f64())
     }
@@ -133,22 +137,23 @@ pub(crate) fn ratio(a: f64, b: f64) -> f64 {
     if b > 0.0 { a / b } else { 0.0 }
 }
 
-/// Processor time of another process's live threads, from the scheduler's nanosecond counters.
+/// Returns the CPU time of another process's live threads, from the scheduler's nanosecond counters.
 fn process_cpu_of(pid: u32) -> Duration {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return Duration::ZERO };
-    let of = |thread: fs::DirEntry| {
+    let thread_nanos = |thread: fs::DirEntry| {
         let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
         text.split_whitespace().next()?.parse::<u64>().ok()
     };
-    Duration::from_nanos(threads.flatten().filter_map(of).sum())
+    Duration::from_nanos(threads.flatten().filter_map(thread_nanos).sum())
 }
 
-/// Busy time of all cores, from the first line of `/proc/stat`: user, nice, system, interrupts, steal.
-fn machine_cpu(stat: &str) -> Duration {
+/// Returns the busy time of all cores from the first line of `/proc/stat`: the sum of user, nice, system, interrupt and
+/// steal time.
+fn parse_host_cpu(stat: &str) -> Duration {
     const TICK: Duration = Duration::from_millis(10); // USER_HZ is 100 on every Linux that this runs on
     let Some(line) = stat.lines().next().and_then(|l| l.strip_prefix("cpu ")) else { return Duration::ZERO };
     let fields: Vec<u64> = line.split_whitespace().map_while(|f| f.parse().ok()).collect();
-    let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|at| fields.get(*at)).sum();
+    let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| fields.get(*index)).sum();
     Duration::from_nanos(busy.saturating_mul(TICK.as_nanos() as u64))
 }
 
@@ -157,13 +162,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_and_waiting_are_not_busy() {
-        assert_eq!(machine_cpu("cpu  1 2 3 1000 2000 4 5 6 7 8\ncpu0 1 1"), Duration::from_millis(210));
-        assert_eq!(machine_cpu("intr 5"), Duration::ZERO);
+    fn host_cpu_excludes_idle_and_iowait() {
+        assert_eq!(parse_host_cpu("cpu  1 2 3 1000 2000 4 5 6 7 8\ncpu0 1 1"), Duration::from_millis(210));
+        assert_eq!(parse_host_cpu("intr 5"), Duration::ZERO);
     }
 
     #[test]
-    fn spans_add_up_and_an_unknown_device_stays_unknown() {
+    fn usage_adds_up_and_unknown_device_stays_unknown() {
         let disk = |n| {
             Some(DeviceCounters {
                 writes: n,
@@ -173,34 +178,34 @@ mod tests {
                 busy_ms: 2 * n,
             })
         };
-        let span = |n, disk| Usage {
+        let usage = |n, disk| Usage {
             elapsed: Duration::from_secs(1),
             process_cpu: Duration::from_secs(n),
             disk,
             ..Usage::default()
         };
         let mut sum = Usage::default();
-        sum.add(&span(1, disk(2)));
-        sum.add(&span(2, disk(3)));
+        sum.add(&usage(1, disk(2)));
+        sum.add(&usage(2, disk(3)));
         assert_eq!((sum.elapsed, sum.process_cpu), (Duration::from_secs(2), Duration::from_secs(3)));
         assert_eq!(sum.disk, disk(5));
-        sum.add(&span(2, None));
+        sum.add(&usage(2, None));
         assert_eq!(sum.disk, None);
-        sum.add(&span(2, disk(1)));
+        sum.add(&usage(2, disk(1)));
         assert_eq!(sum.disk, None);
     }
 
     #[test]
-    fn work_shows_in_the_meter() {
+    fn meter_measures_cpu_time_of_busy_loop() {
         let meter = Meter::new(Some(Path::new("/")), vec![std::process::id()]);
-        let before = meter.read();
+        let before = meter.sample();
         let mut x = 1u64;
         while clock::now().since(before.at) < Duration::from_millis(20)
             || clock::thread_cpu() == before.thread_cpu
         {
             x = std::hint::black_box(x.wrapping_mul(3));
         }
-        let used = meter.read().since(&before);
+        let used = meter.sample().since(&before);
         assert!(used.thread_cpu > Duration::ZERO && used.process_cpu > Duration::ZERO, "{used:?}");
     }
 }

@@ -1,105 +1,119 @@
-//! The threads of a load. Each has a driver and a target of its own, and they share nothing during a span.
+//! The worker threads that generate a load. Each has its own driver and target, and they share nothing during a round.
 
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::load::{LoadDriver, Measurements, Target};
-use crate::rounds::Span;
+use crate::rounds::RoundContext;
 use crate::usage::{Meter, ratio};
 use core::time::Duration;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// Most workers of a run.
+/// The maximum number of workers in a run.
 pub(crate) const WORKERS_MAX: u32 = 256;
 
 /// Opens the driver and the target of a worker, on that worker's thread.
-type Open<'a> = &'a (dyn Fn(u32) -> Result<(LoadDriver, Box<dyn Target>), BenchError> + Sync);
+type OpenWorker<'a> = &'a (dyn Fn(u32) -> Result<(LoadDriver, Box<dyn Target>), BenchError> + Sync);
 
-/// The order for one span.
-struct Order {
+/// A request for a worker to run one round.
+struct RoundRequest {
+    /// The end of the warm-up and the start of the measurement window.
     start: Moment,
-    measure: Duration,
-    measured: Measurements,
+    window: Duration,
+    measurements: Measurements,
 }
 
-/// The workers of a run. The first one is the caller's thread, whose meter counts for the whole process.
+/// The workers of a run. The first worker runs on the caller's thread, and its meter covers the whole process.
 pub(crate) struct Workers {
-    own: (LoadDriver, Box<dyn Target>),
-    others: Vec<OtherWorker>,
+    local: (LoadDriver, Box<dyn Target>),
+    spawned: Vec<WorkerThread>,
 }
 
-struct OtherWorker {
-    orders: Sender<Order>,
-    /// The first result says that the worker is open.
+struct WorkerThread {
+    requests: Sender<RoundRequest>,
+    /// The result of each round, preceded by one result that reports whether the worker opened successfully.
     results: Receiver<Result<Measurements, BenchError>>,
 }
 
-impl OtherWorker {
-    fn result(&self) -> Result<Measurements, BenchError> {
+impl WorkerThread {
+    fn recv_result(&self) -> Result<Measurements, BenchError> {
         self.results
             .recv()
             .unwrap_or_else(|_| Err(BenchError::Target("a worker of the load has ended".into())))
     }
 }
 
-/// Opens `count` workers, calls `run`, and ends them.
-pub(crate) fn with<T>(
+/// Starts `count` workers, calls `run` with them, and then stops them.
+pub(crate) fn with_workers<T>(
     count: u32,
-    open: Open<'_>,
+    open: OpenWorker<'_>,
     run: impl FnOnce(&mut Workers) -> Result<T, BenchError>,
 ) -> Result<T, BenchError> {
     std::thread::scope(|scope| {
         let start = |worker: u32| {
-            let ((orders, taken), (done, results)) = (channel::<Order>(), channel());
+            let ((requests, request_receiver), (result_sender, results)) =
+                (channel::<RoundRequest>(), channel());
             let work = move || {
                 let (mut worker, meter) = (open(worker), Meter::new(None, Vec::new()));
                 let Ok((driver, target)) = &mut worker else {
-                    return drop(done.send(worker.map(|_| nothing())));
+                    return drop(result_sender.send(worker.map(|_| empty_measurements())));
                 };
-                drop(done.send(Ok(nothing())));
-                for Order { start, measure, mut measured } in taken {
-                    let ended =
-                        driver.span(&mut **target, &meter, start.since(clock::now()), measure, &mut measured);
-                    drop(done.send(ended.map(|()| measured)));
+                drop(result_sender.send(Ok(empty_measurements())));
+                for RoundRequest { start, window, mut measurements } in request_receiver {
+                    let result = driver.run_round(
+                        &mut **target,
+                        &meter,
+                        start.since(clock::now()),
+                        window,
+                        &mut measurements,
+                    );
+                    drop(result_sender.send(result.map(|()| measurements)));
                 }
             };
             let thread = std::thread::Builder::new().name("tidelog-load".into()).spawn_scoped(scope, work);
             thread.map_err(|e| BenchError::Target(format!("cannot start a worker's thread: {e}")))?;
-            Ok(OtherWorker { orders, results })
+            Ok(WorkerThread { requests, results })
         };
-        let others = (1..count).map(start).collect::<Result<Vec<_>, BenchError>>()?;
-        let own = open(0)?;
-        others.iter().try_for_each(|other| other.result().map(drop))?;
-        run(&mut Workers { own, others })
+        let spawned = (1..count).map(start).collect::<Result<Vec<_>, BenchError>>()?;
+        let local = open(0)?;
+        spawned.iter().try_for_each(|worker_thread| worker_thread.recv_result().map(drop))?;
+        run(&mut Workers { local, spawned })
     })
 }
 
-fn nothing() -> Measurements {
+fn empty_measurements() -> Measurements {
     Measurements::new(Duration::ZERO)
 }
 
 impl Workers {
-    /// Runs the warm-up and the measured time on all workers.
-    pub(crate) fn drive(&mut self, span: &mut Span) -> Result<(), BenchError> {
-        let start = clock::now().after(span.warm);
-        for other in &self.others {
-            drop(other.orders.send(Order { start, measure: span.measure, measured: span.measured.clone() }));
+    /// Runs the warm-up and the measurement window on all workers.
+    pub(crate) fn drive(&mut self, context: &mut RoundContext) -> Result<(), BenchError> {
+        let start = clock::now().after(context.warm_up);
+        for worker in &self.spawned {
+            drop(worker.requests.send(RoundRequest {
+                start,
+                window: context.window,
+                measurements: context.measurements.clone(),
+            }));
         }
-        span.warm = start.since(clock::now());
-        span.drive(&mut self.own.0, &mut *self.own.1)?;
-        let share =
-            |all: &Measurements, time: Duration| ratio(time.as_secs_f64(), all.usage.elapsed.as_secs_f64());
-        let all = &mut span.measured;
-        all.busiest_worker = share(all, all.usage.thread_cpu);
-        for other in &self.others {
-            let mut beside = other.result()?;
-            beside.busiest_worker = share(&beside, beside.usage.thread_cpu);
-            all.merge(beside);
+        context.warm_up = start.since(clock::now());
+        context.drive(&mut self.local.0, &mut *self.local.1)?;
+        let utilisation = |totals: &Measurements, cpu_time: Duration| {
+            ratio(cpu_time.as_secs_f64(), totals.usage.elapsed.as_secs_f64())
+        };
+        let totals = &mut context.measurements;
+        totals.busiest_worker = utilisation(totals, totals.usage.thread_cpu);
+        for worker in &self.spawned {
+            let mut worker_measurements = worker.recv_result()?;
+            worker_measurements.busiest_worker =
+                utilisation(&worker_measurements, worker_measurements.usage.thread_cpu);
+            totals.merge(worker_measurements);
         }
-        if span.is_remote {
-            // The rest of this process is the client, with a thread for each worker.
-            let client =
-                all.usage.process_cpu.saturating_sub(all.usage.thread_cpu) / (self.others.len() as u32 + 1);
-            all.busiest_worker = all.busiest_worker.max(share(all, client));
+        if context.is_remote {
+            // The remaining CPU time of this process belongs to the client library, which has one thread for each
+            // worker.
+            let client_cpu = totals.usage.process_cpu.saturating_sub(totals.usage.thread_cpu)
+                / (self.spawned.len() as u32 + 1);
+            totals.busiest_worker = totals.busiest_worker.max(utilisation(totals, client_cpu));
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
-//! [`CachedCatalog`]: the back-end of handles whose log was looked up in a cached copy of the catalog.
+//! [`CachedCatalog`]: the backend of handles whose log was looked up in a cached copy of the catalog.
 //!
-//! A copy may still give a name to a log that has been deleted and created again. The answer "the log was deleted" is then
-//! true of the partition that was asked, but false of the name that the caller has opened. So these handles report
-//! [`Error::StaleCatalog`](crate::Error::StaleCatalog) instead, for every kind of request.
+//! A stale copy may still map a name to a log that has since been deleted and created again. The response "the log was
+//! deleted" is then true of the partition that received the request, but false of the name that the caller opened. So
+//! these handles report [`Error::StaleCatalog`](crate::Error::StaleCatalog) instead, for every kind of request.
 
-use crate::backend::{Backend, Clock, OpenLogs, Responder, Via};
+use crate::backend::{Backend, Clock, OpenLogs, Responder, SendOptions};
 use std::sync::Arc;
 use tidelog_io::Waker;
 use tidelog_protocol::Request;
@@ -18,12 +18,12 @@ impl Backend for CachedCatalog {
         Arc::new(CachedCatalog(Arc::clone(&self.0).for_partition(partition)))
     }
 
-    fn submit(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
-        self.0.submit(request, via, responder.for_cached_catalog())
+    fn submit(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker> {
+        self.0.submit(request, send_options, responder.for_cached_catalog())
     }
 
-    fn note_dropped(&self, partition: PartitionId) {
-        self.0.note_dropped(partition);
+    fn on_read_dropped(&self, partition: PartitionId) {
+        self.0.on_read_dropped(partition);
     }
 
     fn reads_locally(&self) -> bool {

@@ -7,14 +7,14 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// The source of time and of random numbers. The default is the operating system's; it runs a thread only while a
-/// timer is set.
+/// The source of time and of random numbers. The default clock uses the operating system, and runs a timer thread only
+/// while a timer is set.
 #[derive(Clone, Debug, Default)]
 pub struct Clock(Arc<ClockState>);
 
 #[derive(Debug, Default)]
 struct ClockState {
-    driven: Option<ManualTime>,
+    manual: Option<ManualTime>,
     timers: Mutex<Timers>,
     changed: Condvar,
 }
@@ -23,13 +23,13 @@ struct ClockState {
 struct ManualTime {
     now: AtomicU64,
     seed: u64,
-    drawn: AtomicU64,
+    draw_count: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct Timers {
-    set: BTreeMap<(Monotonic, u64), Waker>,
-    last: u64,
+    pending: BTreeMap<(Monotonic, u64), Waker>,
+    last_id: u64,
     has_thread: bool,
 }
 
@@ -41,33 +41,33 @@ pub(crate) struct Timer {
 }
 
 impl Clock {
-    /// A clock that moves only by [`Self::advance`], with numbers that follow from `seed`.
-    pub fn driven(now: Monotonic, seed: u64) -> Clock {
-        let driven = ManualTime { now: AtomicU64::new(now.0), seed, drawn: AtomicU64::new(0) };
-        Clock(Arc::new(ClockState { driven: Some(driven), ..ClockState::default() }))
+    /// Creates a clock that moves only through [`Self::advance`], and whose random numbers are derived from `seed`.
+    pub fn manual(now: Monotonic, seed: u64) -> Clock {
+        let manual = ManualTime { now: AtomicU64::new(now.0), seed, draw_count: AtomicU64::new(0) };
+        Clock(Arc::new(ClockState { manual: Some(manual), ..ClockState::default() }))
     }
 
     /// The current time.
     pub fn now(&self) -> Monotonic {
-        match &self.0.driven {
+        match &self.0.manual {
             None => tidelog_io::monotonic(),
-            Some(driven) => Monotonic(driven.now.load(Ordering::Relaxed)),
+            Some(manual) => Monotonic(manual.now.load(Ordering::Relaxed)),
         }
     }
 
-    /// A number that no other program draws.
-    pub fn unique(&self) -> u128 {
-        let (high, low) = match &self.0.driven {
+    /// Returns a random number that is unique across all processes.
+    pub fn unique_id(&self) -> u128 {
+        let (high, low) = match &self.0.manual {
             None => (tidelog_io::random(), tidelog_io::random()),
-            Some(driven) => (driven.seed, driven.drawn.fetch_add(1, Ordering::Relaxed)),
+            Some(manual) => (manual.seed, manual.draw_count.fetch_add(1, Ordering::Relaxed)),
         };
         u128::from(high) << 64 | u128::from(low)
     }
 
-    /// Moves a driven clock on, and fires the timers that are due. Returns the time of the next one.
+    /// Advances a manual clock to `now`, and fires the timers that are due. Returns the deadline of the next timer.
     pub fn advance(&self, now: Monotonic) -> Option<Monotonic> {
-        if let Some(driven) = &self.0.driven {
-            driven.now.fetch_max(now.0, Ordering::Relaxed);
+        if let Some(manual) = &self.0.manual {
+            manual.now.fetch_max(now.0, Ordering::Relaxed);
         }
         // A waker may set a timer, so the lock is not held while it runs.
         while let Some(waker) = self.take_due() {
@@ -76,20 +76,20 @@ impl Clock {
         self.next_timer()
     }
 
-    /// The time of the next timer.
+    /// The deadline of the next timer.
     pub fn next_timer(&self) -> Option<Monotonic> {
-        self.timers().set.first_key_value().map(|((at, _), _)| *at)
+        self.timers().pending.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Wakes `waker` at the time `at`.
-    pub(crate) fn wake_at(&self, at: Monotonic, waker: Waker) -> Timer {
+    /// Wakes `waker` at `deadline`.
+    pub(crate) fn wake_at(&self, deadline: Monotonic, waker: Waker) -> Timer {
         let mut timers = self.timers();
-        timers.last += 1;
-        let key = (at, timers.last);
-        timers.set.insert(key, waker);
+        timers.last_id += 1;
+        let key = (deadline, timers.last_id);
+        timers.pending.insert(key, waker);
         if timers.has_thread {
             self.0.changed.notify_one();
-        } else if self.0.driven.is_none() {
+        } else if self.0.manual.is_none() {
             let clock = self.clone();
             // If no thread can be started, the next timer tries again.
             let thread = std::thread::Builder::new().name("tidelog-timers".into());
@@ -98,14 +98,14 @@ impl Clock {
         Timer { clock: self.clone(), key }
     }
 
-    /// Waits for this long.
-    pub async fn sleep(&self, time: Duration) {
-        let (until, mut timer) = (self.now().after(time), None);
+    /// Waits for the given duration.
+    pub async fn sleep(&self, duration: Duration) {
+        let (deadline, mut timer) = (self.now().after(duration), None);
         std::future::poll_fn(|cx| {
-            if self.now() >= until {
+            if self.now() >= deadline {
                 return Poll::Ready(());
             }
-            timer = Some(self.wake_at(until, cx.waker().clone()));
+            timer = Some(self.wake_at(deadline, cx.waker().clone()));
             Poll::Pending
         })
         .await;
@@ -117,7 +117,7 @@ impl Clock {
 
     fn take_due(&self) -> Option<Waker> {
         let now = self.now();
-        self.timers().set.first_entry().filter(|first| first.key().0 <= now).map(|first| first.remove())
+        self.timers().pending.first_entry().filter(|first| first.key().0 <= now).map(|first| first.remove())
     }
 
     /// Fires timers until none is set.
@@ -125,7 +125,7 @@ impl Clock {
         loop {
             self.advance(self.now());
             let mut timers = self.timers();
-            let Some((&(at, _), _)) = timers.set.first_key_value() else {
+            let Some((&(at, _), _)) = timers.pending.first_key_value() else {
                 timers.has_thread = false;
                 return;
             };
@@ -135,14 +135,14 @@ impl Clock {
 }
 
 impl Timer {
-    pub(crate) fn at(&self) -> Monotonic {
+    pub(crate) fn deadline(&self) -> Monotonic {
         self.key.0
     }
 }
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        let waker = self.clock.timers().set.remove(&self.key);
+        let waker = self.clock.timers().pending.remove(&self.key);
         if waker.is_some() {
             self.clock.0.changed.notify_one();
         }
@@ -155,22 +155,22 @@ mod tests {
     use crate::Pending;
 
     #[test]
-    fn a_sleep_ends_by_the_systems_clock() {
+    fn sleep_completes_on_system_clock() {
         let clock = Clock::default();
         for _ in 0..3 {
-            let (own, until) = (clock.clone(), clock.now().after(Duration::from_millis(1)));
+            let (task_clock, deadline) = (clock.clone(), clock.now().after(Duration::from_millis(1)));
             let sleep = async move {
-                own.sleep(Duration::from_millis(1)).await;
+                task_clock.sleep(Duration::from_millis(1)).await;
                 Ok(())
             };
             assert_eq!(Pending::from_future(sleep).wait(), Ok(()));
-            assert!(clock.now() >= until);
+            assert!(clock.now() >= deadline);
         }
     }
 
     #[test]
-    fn a_driven_clock_names_its_next_timer_and_forgets_a_dropped_one() {
-        let clock = Clock::driven(Monotonic(0), 1);
+    fn manual_clock_reports_next_timer_and_skips_dropped_timer() {
+        let clock = Clock::manual(Monotonic(0), 1);
         let [_first, second, _third] =
             [5, 7, 9].map(|at| clock.wake_at(Monotonic(at), Waker::noop().clone()));
         assert_eq!(clock.advance(Monotonic(4)), Some(Monotonic(5)));

@@ -1,39 +1,37 @@
-//! [`Error`]: the errors with which requests end, in a program that embeds a node and in a client.
+//! [`Error`]: the errors of requests, both in an application that embeds a node and in a network client.
 
-use tidelog_metadata::LogRefusal;
+use tidelog_metadata::LogRejection;
 use tidelog_protocol::{BusyReason, InvalidReason, Outcome, RequestError, UnavailableReason};
 use tidelog_types::InvalidName;
 
-/// The reason why a request was not carried out, or why its outcome is unknown. The error covers all attempts of the
+/// The reason why a request was not executed, or why its outcome is unknown. The error covers all attempts of the
 /// request.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A node refused the request. A client has already tried again where that helps; an embedded node has not, see
+    /// A node rejected the request. A client has already retried if that could help; an embedded node has not, see
     /// [`Error::retry`].
     #[error(transparent)]
-    Refused(RequestError),
-    /// The request was sent, and no answer said whether it took effect: the record may or may not be in the
-    /// log.
-    #[error("outcome unknown: {why}")]
+    Rejected(RequestError),
+    /// The request was sent, but no response confirmed whether it took effect: the record may or may not be in the log.
+    #[error("outcome unknown: {reason}")]
     Unknown {
-        /// A human-readable account of what happened, with advice.
-        why: String,
+        /// A human-readable description of what happened, with advice.
+        reason: String,
     },
-    /// The request was not carried out within its time. Nothing was appended.
-    #[error("not done in time: {why}")]
+    /// The request timed out before it was executed. Nothing was appended.
+    #[error("not done in time: {reason}")]
     Unavailable {
-        /// A human-readable description of the last obstacle, with advice.
-        why: String,
+        /// A human-readable description of the last failure, with advice.
+        reason: String,
     },
-    /// The request was not carried out within its time, and the last node that was asked was busy. Nothing
-    /// was appended.
-    #[error("the request was not carried out in time, because the node is busy: {reason}; {why}")]
+    /// The request timed out before it was executed, and the last node that was tried was busy. Nothing was appended.
+    #[error("the request was not carried out in time, because the node is busy: {reason}; {message}")]
     Busy {
-        /// The resource that the node lacks.
+        /// The resource that the node has run out of.
         reason: BusyReason,
         /// A human-readable text that names the node, with advice.
-        why: String,
+        message: String,
     },
     /// The client, the queue or the writer has reached its limit of requests in flight. Nothing was sent.
     #[error(
@@ -45,70 +43,71 @@ pub enum Error {
         "there is no log {name:?}: `tidelog log list` shows the logs, and `tidelog log create` creates one"
     )]
     NoSuchLog {
-        /// The name that was asked for.
+        /// The requested name.
         name: String,
     },
-    /// The handle comes from [`Cluster::open_log_known`](crate::Cluster::open_log_known), and the cached catalog that named
-    /// its log is out of date. Another log may have the name now, so open the log again. Nothing was changed.
+    /// The handle comes from [`Cluster::open_log_cached`](crate::Cluster::open_log_cached), and the cached catalog in
+    /// which its log was found is stale. Another log may have the name by now, so open the log again. Nothing was
+    /// changed.
     #[error(
         "the log was opened from a cached catalog that is out of date: open it again, or repeat the command"
     )]
     StaleCatalog,
-    /// The cluster refused to create, alter or delete a log. Nothing was changed.
+    /// The cluster rejected a request to create, alter or delete a log. Nothing was changed.
     #[error(transparent)]
-    Log(#[from] LogRefusal),
+    Log(#[from] LogRejection),
     /// The name of a log or of a cursor is not valid. Nothing was sent.
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
-    /// The cluster has accepted the change or the deletion of a log, and completes it by itself. Some partitions have
-    /// not committed it yet.
+    /// The cluster has accepted the change or deletion of a log, and will complete it in the background, but some
+    /// partitions have not committed it yet.
     #[error(
         "the change of log {name:?} is accepted, but {pending} of its partitions have not committed it yet: {partitions:?}. They do so as soon as they have a leader; check them with `tidelog status`. A forced deletion does not wait for them"
     )]
     Incomplete {
-        /// The log.
+        /// The name of the log.
         name: String,
-        /// The number of such partitions.
+        /// The number of partitions that have not committed the change.
         pending: u32,
-        /// The numbers of the first of them.
+        /// The numbers of the first few of these partitions.
         partitions: Vec<u32>,
     },
 }
 
-/// The advice of an [`Error`] about sending its request again.
+/// Whether a request that failed with an [`Error`] should be retried.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Retry {
-    /// Nothing was done, and the cause may pass. Send the request again after a pause.
+    /// The request had no effect, and the cause may be transient. Retry after a backoff.
     Later,
-    /// The request may have taken effect. Send it again only if a second copy does no harm: a read, a trim, or an append in a session.
+    /// The request may have taken effect. Retry only if it is idempotent: a read, a trim, or an append in a session.
     IfRepeatable,
     /// The same request would fail again. Something else must change first.
     No,
 }
 
 impl Error {
-    /// Says whether to send the request again. An error of a send has ended its [`Writer`](crate::Writer), so a retry needs a new one.
+    /// Returns whether to retry the request. A failed send terminates its [`Writer`](crate::Writer), so a retry needs a
+    /// new writer.
     ///
     /// # Examples
     /// ```
     /// use tidelog::{Error, RequestError, Retry};
     /// assert_eq!(Error::Full.retry(), Retry::Later);
-    /// assert_eq!(Error::Unknown { why: "the connection broke".into() }.retry(), Retry::IfRepeatable);
-    /// assert_eq!(Error::Refused(RequestError::LogDeleted).retry(), Retry::No);
+    /// assert_eq!(Error::Unknown { reason: "the connection broke".into() }.retry(), Retry::IfRepeatable);
+    /// assert_eq!(Error::Rejected(RequestError::LogDeleted).retry(), Retry::No);
     /// ```
     pub const fn retry(&self) -> Retry {
         match self {
             Error::Unknown { .. } | Error::Incomplete { .. } => Retry::IfRepeatable,
-            Error::Refused(RequestError::SessionsFull { .. }) | Error::Log(LogRefusal::Deleting { .. }) => {
-                Retry::Later
-            }
-            _ if self.is_worth_a_retry() => Retry::Later,
+            Error::Rejected(RequestError::SessionsFull { .. })
+            | Error::Log(LogRejection::Deleting { .. }) => Retry::Later,
+            _ if self.is_retryable() => Retry::Later,
             _ => Retry::No,
         }
     }
 
-    /// Whether the error is transient: there was no leader, or the nodes were busy. Nothing was done, and the same
-    /// request may succeed later.
+    /// Whether the error is transient: there was no leader, or the nodes were busy. The request had no effect, and may
+    /// succeed later.
     #[doc(hidden)]
     pub const fn is_transient(&self) -> bool {
         use RequestError::{Busy, NotLeader, Unavailable};
@@ -116,57 +115,58 @@ impl Error {
             self,
             Error::Unavailable { .. }
                 | Error::Busy { .. }
-                | Error::Refused(NotLeader { .. } | Busy { .. } | Unavailable { .. })
+                | Error::Rejected(NotLeader { .. } | Busy { .. } | Unavailable { .. })
         )
     }
 
-    /// Whether the client lacks a valid certificate or a right, or has reached a quota.
+    /// Whether access was denied, because the client is missing a valid certificate or a permission, or has reached a
+    /// quota.
     pub const fn is_denied(&self) -> bool {
-        matches!(self, Error::Refused(RequestError::Denied { .. }))
+        matches!(self, Error::Rejected(RequestError::Denied { .. }))
     }
 
-    /// Returns the node's refusal, if the error is one.
-    pub const fn refusal(&self) -> Option<&RequestError> {
+    /// Returns the node's rejection, if this error is a rejection.
+    pub const fn rejection(&self) -> Option<&RequestError> {
         match self {
-            Error::Refused(refusal) => Some(refusal),
+            Error::Rejected(rejection) => Some(rejection),
             _ => None,
         }
     }
 
-    /// Whether a request that is safe to repeat, such as a read or a trim, should be sent again after a pause. Unlike
-    /// [`Self::is_transient`], this includes unknown outcomes and partitions that a node does not know yet. It excludes an
-    /// embedded node that has stopped.
+    /// Whether an idempotent request, such as a read or a trim, should be retried after a backoff. Unlike
+    /// [`Self::is_transient`], this includes unknown outcomes and partitions that a node does not know yet. It excludes
+    /// an embedded node that has stopped.
     #[doc(hidden)]
-    pub const fn is_worth_a_retry(&self) -> bool {
+    pub const fn is_retryable(&self) -> bool {
         match self {
-            // Only an embedded node reports this, and it does not come back.
-            Error::Refused(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }) => false,
-            Error::Refused(RequestError::NoSuchPartition(_) | RequestError::Checksum) => true,
+            // Only an embedded node reports this, and a stopped embedded node never restarts.
+            Error::Rejected(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }) => false,
+            Error::Rejected(RequestError::NoSuchPartition(_) | RequestError::Checksum) => true,
             Error::Unknown { .. } | Error::Full => true,
             _ => self.is_transient(),
         }
     }
 
-    /// Returns this error as the caller must see it if it has found the partition in a cached copy of the catalog.
+    /// Translates this error for a caller that found the partition in a cached copy of the catalog.
     #[doc(hidden)]
     #[must_use]
     pub fn for_cached_catalog(self) -> Error {
         if self == RequestError::LogDeleted { Error::StaleCatalog } else { self }
     }
 
-    pub(crate) fn invalid(reason: InvalidReason, why: impl Into<String>) -> Error {
-        RequestError::invalid(reason, why).into()
+    pub(crate) fn invalid(reason: InvalidReason, message: impl Into<String>) -> Error {
+        RequestError::invalid(reason, message).into()
     }
 
     pub(crate) fn too_large(bytes: usize, limit: usize) -> Error {
         RequestError::TooLarge { bytes: bytes as u64, limit: limit as u64 }.into()
     }
 
-    /// The error for an answer of another kind than its request.
+    /// The error for a reply whose type does not match its request.
     #[doc(hidden)]
-    pub fn mismatched() -> Error {
-        let why = "the node's answer is of another kind than the request: is it of this version?";
-        Error::Unknown { why: why.into() }
+    pub fn unexpected_reply() -> Error {
+        let reason = "the node's answer is of another kind than the request: is it of this version?";
+        Error::Unknown { reason: reason.into() }
     }
 
     /// Returns the effect of the request, over all its attempts.
@@ -175,11 +175,11 @@ impl Error {
     /// ```
     /// use tidelog_api::{Error, Outcome};
     /// assert_eq!(Error::Full.outcome(), Outcome::NotDone);
-    /// assert_eq!(Error::Unknown { why: "the connection broke".into() }.outcome(), Outcome::Unknown);
+    /// assert_eq!(Error::Unknown { reason: "the connection broke".into() }.outcome(), Outcome::Unknown);
     /// ```
     pub const fn outcome(&self) -> Outcome {
         match self {
-            Error::Refused(error) => error.outcome(),
+            Error::Rejected(error) => error.outcome(),
             Error::Unknown { .. } | Error::Incomplete { .. } => Outcome::Unknown,
             Error::Unavailable { .. }
             | Error::Busy { .. }
@@ -197,9 +197,9 @@ impl From<RequestError> for Error {
     fn from(error: RequestError) -> Error {
         match error {
             RequestError::Unknown => Error::Unknown {
-                why: "the record may or may not be in the log; read the log to tell, or send it again under the same session and sequence".into(),
+                reason: "the record may or may not be in the log; read the log to tell, or send it again under the same session and sequence".into(),
             },
-            refusal => Error::Refused(refusal),
+            rejection => Error::Rejected(rejection),
         }
     }
 }
@@ -208,7 +208,7 @@ impl PartialEq<RequestError> for Error {
     fn eq(&self, other: &RequestError) -> bool {
         match self {
             Error::Unknown { .. } => *other == RequestError::Unknown,
-            _ => self.refusal() == Some(other),
+            _ => self.rejection() == Some(other),
         }
     }
 }

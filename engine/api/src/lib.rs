@@ -1,18 +1,22 @@
-//! The handles of Tidelog. The same types serve a program that embeds a node and one that connects over the network.
+//! The handle types that make up Tidelog's API. The same types serve an application that embeds a node and one that
+//! connects over the network.
 //!
-//! Programs get a [`Cluster`] from the crate `tidelog` or from `tidelog-client`. Both export everything in here.
+//! An application gets a [`Cluster`] from the crate `tidelog` or from `tidelog-client`. Both re-export everything in
+//! this crate.
 //!
 //! | To | Use |
 //! |---|---|
 //! | create, open, alter, delete and list logs | [`Cluster`], [`Log`] |
-//! | own a partition, and write in order through fail-overs | [`Writer`] |
-//! | append, trim, seal, and keep cursors | [`Partition`], [`writes`] |
+//! | own a partition, and write in order across failovers | [`Writer`] |
+//! | append, trim, seal, and manage cursors | [`Partition`], [`writes`] |
 //! | read a range, or follow the log | [`reads`] |
-//! | store a place in a log | [`Token`] |
+//! | store a position in a log | [`Token`] |
 //!
-//! - **Guarantees.** [`Error::outcome`] says for every error whether the call took effect. Every call returns a
-//!   [`Pending`] result or a stream, which any executor can run, and which a thread can wait for without one.
-//! - **Not known here.** Connections, leaders and disks. A back-end carries the requests.
+//! - **Guarantees.** For every error, [`Error::outcome`] says whether the call took effect. Every call returns a
+//!   [`Pending`] result or a stream, which any async executor can poll, and which a thread can also block on without an
+//!   executor.
+//! - **Not handled here.** Connections, leaders and disks. A backend, either an embedded node or a network client,
+//!   carries out the requests.
 //!
 //! # Examples
 //! ```
@@ -21,7 +25,7 @@
 //! use tidelog::{Batch, LogOptions};
 //! let cluster = engine.cluster(); // or tidelog_client::connect(["db1:7101"])?
 //! let wal = cluster.create_log("region-7", LogOptions::until_trimmed()).wait()?.partition(0);
-//! let mut writer = wal.take_over().wait()?; // a task: .await
+//! let mut writer = wal.acquire_writer().wait()?; // a task: .await
 //! let done = writer.send(Batch::from_iter(["put a 1", "put b 2"])).wait()?;
 //! let offsets = done.wait()?.offsets; // durable on a majority
 //! assert_eq!(wal.read(offsets).wait()?[1].payload, "put b 2");
@@ -29,9 +33,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod answer;
 #[doc(hidden)]
 pub mod backend;
+mod blocking_wait;
 mod cached_catalog;
 mod clock;
 mod cluster;
@@ -39,18 +43,18 @@ mod error;
 mod log;
 mod log_options;
 mod open_logs;
-mod own_thread;
 mod partition;
 mod pending;
 mod reader;
 mod request_queue;
+mod response;
+mod shard_thread;
 mod tail;
 mod target;
 mod token;
-mod waiting;
 mod writer;
 
-/// Everything that the crates of the back-ends export again.
+/// Everything that the backend crates re-export.
 #[doc(hidden)]
 pub mod public {
     pub use crate::cluster::Cluster;
@@ -62,7 +66,7 @@ pub mod public {
     pub use crate::token::Token;
     pub use crate::writer::Writer;
     pub use bytes::Bytes;
-    pub use tidelog_protocol::{Appended, Batch, Level, NoResult, Outcome, Record, RequestError};
+    pub use tidelog_protocol::{Appended, Batch, ConsistencyLevel, NoResult, Outcome, Record, RequestError};
     pub use tidelog_types::{Fence, NodeId, Offset, Offsets, PartitionId};
 
     /// The settings, names and descriptions of logs.
@@ -74,7 +78,7 @@ pub mod public {
         pub use tidelog_types::{CursorName, LogId, LogName, LogSettings, Suspended};
     }
 
-    /// Options of writers, conditions, sessions, and appends in bulk.
+    /// Writer options, conditional appends, sessions and bulk appends.
     pub mod writes {
         pub use crate::request_queue::{Completed, RequestQueue};
         pub use crate::writer::{Sending, WriterOptions};
@@ -83,7 +87,7 @@ pub mod public {
         };
     }
 
-    /// Streams of records, and the choice of the node that answers.
+    /// Streams of records, and the choice of which node serves a read.
     pub mod reads {
         pub use crate::reader::{Blocking, Reader};
         pub use crate::tail::{Tail, TailError, TailEvent};
@@ -94,10 +98,10 @@ pub mod public {
         pub use tidelog_types::{Address, ReplicatedMs};
     }
 
-    /// The reasons within errors, and the errors of parsing.
+    /// The detailed reasons that errors carry, and the parse errors.
     pub mod errors {
         pub use crate::token::InvalidToken;
-        pub use tidelog_metadata::LogRefusal;
+        pub use tidelog_metadata::LogRejection;
         pub use tidelog_protocol::{
             BusyReason, InvalidReadToken, InvalidReason, SessionScope, TransferReason, UnavailableReason,
         };
@@ -107,17 +111,18 @@ pub mod public {
     /// The state of nodes and replicas, for monitoring.
     pub mod status {
         pub use tidelog_protocol::{
-            BoundStatus, DamageStatus, FollowerStatus, Histogram, Metrics, NodeStatus, PartitionStatus,
-            PeerReport, ReplicaCounts, ReplicaRole, ScrubStatus, ShardReport, SlowStatus, SnapshotProgress,
-            Storage, Symptom, SymptomKind, Traffic, WaitStatus,
+            Alarm, AlarmKind, CorruptionStatus, FollowerStatus, Histogram, Metrics, NodeStatus,
+            PartitionStatus, PeerReport, QueueStatus, ReplicaCounts, ReplicaRole, ScrubStatus, ShardReport,
+            SlowBatchStatus, SnapshotProgress, Storage, Traffic, WaitStatus,
         };
     }
 
-    /// The parts of a [`Token`], and the numbers of replication. Tools need them; a program uses offsets and tokens.
+    /// The parts of a [`Token`], and replication-level numbers such as generations and log indexes. Tools need these
+    /// types; an application uses offsets and tokens.
     pub mod positions {
-        pub use crate::token::Place;
+        pub use crate::token::TokenSource;
         pub use tidelog_protocol::ReadToken;
-        pub use tidelog_types::{At, Era, Generation, Index, Position};
+        pub use tidelog_types::{Generation, Index, OffsetAndEpoch, Position, RecoveryEpoch};
     }
 }
 

@@ -8,13 +8,14 @@ use tidelog_metadata::{LogInfo, PartitionIds};
 use tidelog_protocol::{Bounds, Description, RequestError};
 use tidelog_types::{Authority, LogId, Offset};
 
-/// The most partitions that one call asks at a time.
-const ASKED_AT_ONCE: usize = 256;
+/// The maximum number of partitions to which one call has requests in flight.
+const CONCURRENT_REQUESTS_MAX: usize = 256;
 
-/// A log: a handle, cheap to clone, usable from any thread. It never reaches a later log of the same name.
+/// A handle to a log. It is cheap to clone and usable from any thread. It never refers to a later log with the same
+/// name.
 ///
-/// The handle learns of added partitions: at once if its own client or engine adds them, and otherwise within about a
-/// second, while the consistent core answers.
+/// The handle discovers added partitions immediately if its own client or engine adds them, and otherwise within about
+/// a second, as long as the consistent core is available.
 ///
 /// # Examples
 /// ```
@@ -32,7 +33,8 @@ pub struct Log {
     cluster: Cluster,
     info: Arc<LogInfo>,
     layout: Arc<Layout>,
-    /// The handles that were asked for. Making one takes a lock, and a program may ask for every record.
+    /// The partition handles created so far. They are cached because creating a handle takes a lock, and an application
+    /// may look up a partition for every record.
     partitions: Arc<[OnceLock<Box<Partition>>]>,
 }
 
@@ -53,20 +55,20 @@ impl Log {
         self.info.id
     }
 
-    /// The log's settings and state, as of its opening.
+    /// The log's settings and state at the time when this handle was opened.
     pub fn info(&self) -> &LogInfo {
         &self.info
     }
 
-    /// Whether the log was [opened from a cached copy](Cluster::open_log_known) of the catalog. Its settings and its number
+    /// Whether the log was [opened from a cached copy](Cluster::open_log_cached) of the catalog. Its settings and its number
     /// of partitions may then be out of date.
     pub fn uses_cached_catalog(&self) -> bool {
         self.cluster.uses_cached_catalog
     }
 
-    /// The number of partitions. It can rise between two calls.
+    /// The number of partitions. It can increase between two calls.
     pub fn partition_count(&self) -> u32 {
-        self.layout.with(PartitionIds::len)
+        self.layout.with_partitions(PartitionIds::len)
     }
 
     /// Returns the partition with this number. Every log has a partition 0.
@@ -85,11 +87,13 @@ impl Log {
 
     /// Returns the partition with this number, if the log has it.
     pub fn get_partition(&self, number: u32) -> Option<Partition> {
-        let id = self.layout.with(|partitions| partitions.get(number))?;
-        let make = || self.cluster.partition(self.id(), id);
-        let known =
-            self.partitions.get(number as usize).map(|known| &**known.get_or_init(|| Box::new(make())));
-        Some(known.filter(|known| known.id() == id).map_or_else(make, Partition::clone))
+        let id = self.layout.with_partitions(|partitions| partitions.get(number))?;
+        let create_handle = || self.cluster.partition(self.id(), id);
+        let cached = self
+            .partitions
+            .get(number as usize)
+            .map(|cached| &**cached.get_or_init(|| Box::new(create_handle())));
+        Some(cached.filter(|cached| cached.id() == id).map_or_else(create_handle, Partition::clone))
     }
 
     /// Returns all partitions, in the order of their numbers.
@@ -97,25 +101,25 @@ impl Log {
         (0..self.partition_count()).map(|number| self.partition(number))
     }
 
-    /// The number of the partition that a key belongs to: the same in every program. Adding partitions to the log
-    /// moves some keys to the new ones.
+    /// Returns the number of the partition that a routing key maps to. The mapping is the same in every application.
+    /// Adding partitions to the log moves some keys to the new partitions.
     pub fn number_for(&self, key: impl AsRef<[u8]>) -> u32 {
         tidelog_metadata::partition_of(key.as_ref(), self.partition_count())
     }
 
-    /// Returns the partition that a key belongs to: see [`Self::number_for`].
+    /// Returns the partition that a routing key maps to: see [`Self::number_for`].
     pub fn partition_for(&self, key: impl AsRef<[u8]>) -> Partition {
         self.partition(self.number_for(key))
     }
 
     /// Describes every partition: see [`Partition::describe`].
     pub fn describe(&self) -> Pending<PerPartition<Description>> {
-        self.each(Partition::describe).without_effect()
+        self.call_each_partition(Partition::describe).read_only()
     }
 
-    /// Bars new partitions in the catalog, which needs the consistent core, and then seals every partition: see
-    /// [`Partition::seal`]. A partition that fails does not stop the others, and the call can
-    /// be repeated.
+    /// Freezes the number of partitions in the catalog, which requires the consistent core, and then seals every
+    /// partition: see [`Partition::seal`]. A failure on one partition does not stop the others, and the call is
+    /// idempotent.
     ///
     /// # Examples
     /// ```
@@ -134,49 +138,53 @@ impl Log {
         self.seal_with(Authority::None)
     }
 
-    /// Seals as [`Self::seal`] does, with a fence or by force. If a partition refuses the fence, the call fails
+    /// Seals the log like [`Self::seal`], with a fence or by force. If a partition rejects the fence, the call fails
     /// before it changes anything.
-    pub fn seal_with(&self, by: impl Into<Authority>) -> Pending<PerPartition<Bounds>> {
-        let (log, by) = (self.clone(), by.into());
-        Pending::started(async move {
-            if !matches!(by, Authority::Force | Authority::Admin) {
-                log.check_authority(by).await?;
+    pub fn seal_with(&self, authority: impl Into<Authority>) -> Pending<PerPartition<Bounds>> {
+        let (log, authority) = (self.clone(), authority.into());
+        Pending::start(async move {
+            if !matches!(authority, Authority::Force | Authority::Admin) {
+                log.check_authority(authority).await?;
             }
             let info = log.cluster.freeze_partition_count(log.id()).await?;
-            log.layout.learn(Some(&info), info.version);
-            log.each(move |partition| partition.seal_with(by)).await
+            log.layout.update(Some(&info), info.version);
+            log.call_each_partition(move |partition| partition.seal_with(authority)).await
         })
     }
 
-    /// Fails if a partition refuses this authority, or if none accepts it. A trim to offset 0 is judged like a seal,
-    /// and changes nothing.
-    async fn check_authority(&self, by: Authority) -> Result<(), Error> {
-        let PerPartition(answers) = self.each(move |partition| partition.trim_with(by, Offset::ZERO)).await?;
-        let weight = |answer: &Result<Bounds, Error>| match answer {
-            Err(Error::Refused(RequestError::FenceRequired | RequestError::TokenTooOld { .. })) => 2,
-            answer => u8::from(answer.is_ok()),
+    /// Fails if any partition rejects this authority, or if none accepts it. The probe is a trim to offset 0, which is
+    /// authorized like a seal but changes nothing.
+    async fn check_authority(&self, authority: Authority) -> Result<(), Error> {
+        let PerPartition(results) =
+            self.call_each_partition(move |partition| partition.trim_with(authority, Offset::ZERO)).await?;
+        let precedence = |result: &Result<Bounds, Error>| match result {
+            Err(Error::Rejected(RequestError::FenceRequired | RequestError::TokenTooOld { .. })) => 2,
+            result => u8::from(result.is_ok()),
         };
-        // The core denies the same clients, and names the seal in its error. But it does not see whose token they use.
-        answers
+        // Without a fence, ignore denials: the consistent core denies the same clients, and its error mentions the
+        // seal. With a fence they count, because the core cannot see whose fencing token the client uses.
+        results
             .into_iter()
-            .filter(|answer| by.fence().is_some() || !answer.as_ref().is_err_and(Error::is_denied))
-            .max_by_key(weight)
+            .filter(|result| authority.fence().is_some() || !result.as_ref().is_err_and(Error::is_denied))
+            .max_by_key(precedence)
             .transpose()
             .map(drop)
     }
 
-    fn each<T: Send + 'static>(
+    fn call_each_partition<T: Send + 'static>(
         &self,
         call: impl Fn(&Partition) -> Pending<T> + Send + 'static,
     ) -> Pending<PerPartition<T>> {
         let log = self.clone();
-        Pending::started(async move {
-            let (mut numbers, mut asked, mut all) = (0..log.partition_count(), VecDeque::new(), Vec::new());
+        Pending::start(async move {
+            let (mut numbers, mut in_flight, mut results) =
+                (0..log.partition_count(), VecDeque::new(), Vec::new());
             loop {
-                let room = ASKED_AT_ONCE - asked.len();
-                asked.extend(numbers.by_ref().take(room).map(|number| call(&log.partition(number))));
-                let Some(first) = asked.pop_front() else { return Ok(PerPartition(all)) };
-                all.push(first.await);
+                let free_slots = CONCURRENT_REQUESTS_MAX - in_flight.len();
+                in_flight
+                    .extend(numbers.by_ref().take(free_slots).map(|number| call(&log.partition(number))));
+                let Some(oldest) = in_flight.pop_front() else { return Ok(PerPartition(results)) };
+                results.push(oldest.await);
             }
         })
     }
@@ -191,7 +199,7 @@ impl<T> PerPartition<T> {
     /// Returns the values of all partitions, in the order of their numbers.
     ///
     /// # Errors
-    /// That of the first partition which has failed.
+    /// Returns the error of the first partition that failed.
     pub fn all(self) -> Result<Vec<T>, Error> {
         self.0.into_iter().collect()
     }

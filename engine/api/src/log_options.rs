@@ -1,13 +1,12 @@
-//! The options of a new log, and the changes of an existing one.
+//! The options for creating a log, and the changes that can be made to an existing log.
 
 use crate::Error;
 use core::num::NonZeroU64;
 use core::time::Duration;
-use tidelog_metadata::{LogRefusal, LogSpec};
+use tidelog_metadata::{LogRejection, LogSpec};
 use tidelog_types::{LogSettings, Suspended};
 
-/// The options of a new log: see [`Cluster::create_log`](crate::Cluster::create_log). Sizes are those of one
-/// partition.
+/// The options of a new log: see [`Cluster::create_log`](crate::Cluster::create_log). Sizes are per partition.
 ///
 /// # Examples
 /// ```
@@ -19,7 +18,8 @@ use tidelog_types::{LogSettings, Suspended};
 pub struct LogOptions(LogChange);
 
 impl LogOptions {
-    /// A log with one partition and the cluster's usual number of replicas. It keeps every record until it is trimmed.
+    /// A log with one partition and the cluster's default number of replicas. It retains every record until it is
+    /// trimmed.
     pub fn until_trimmed() -> LogOptions {
         LogOptions::default()
     }
@@ -34,28 +34,28 @@ impl LogOptions {
         LogOptions(self.0.replicas(replicas))
     }
 
-    /// Removes records that are older than this, unless a cursor holds them.
+    /// Removes records that are older than this, unless a cursor protects them.
     pub fn retention_age(self, age: Duration) -> LogOptions {
         LogOptions(self.0.retention_age(Some(age)))
     }
 
-    /// Removes the oldest records of a partition that has more bytes than this, unless a cursor holds them. The entries
-    /// that set cursors and open sessions count too.
+    /// Removes the oldest records of a partition that exceeds this size, unless a cursor protects them. The log entries
+    /// that set cursors and open sessions count towards the size too.
     pub fn retention_bytes(self, bytes: u64) -> LogOptions {
         LogOptions(self.0.retention_bytes(Some(bytes)))
     }
 
-    /// Refuses appends to a partition that has this many bytes, counted as for [`Self::retention_bytes`].
+    /// Rejects appends to a partition that has reached this size, counted as for [`Self::retention_bytes`].
     pub fn quota(self, bytes: u64) -> LogOptions {
         LogOptions(self.0.quota(Some(bytes)))
     }
 
-    /// Refuses records that are larger than this.
+    /// Rejects records that are larger than this.
     pub fn record_bytes_max(self, bytes: u32) -> LogOptions {
         LogOptions(self.0.record_bytes_max(Some(bytes)))
     }
 
-    /// Sets whether appends without a fence are refused.
+    /// Sets whether appends without a fence are rejected.
     pub fn require_fence(self, required: bool) -> LogOptions {
         LogOptions(self.0.require_fence(required))
     }
@@ -65,8 +65,8 @@ impl LogOptions {
     }
 }
 
-/// A change of a log: see [`Cluster::alter_log`](crate::Cluster::alter_log). Options that it does not name stay as
-/// they are. `None` removes a limit. [`LogOptions`] explains each option.
+/// A change to a log: see [`Cluster::alter_log`](crate::Cluster::alter_log). Options that are not set keep their
+/// current values. `None` removes a limit. [`LogOptions`] explains each option.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[must_use]
 pub struct LogChange {
@@ -81,12 +81,13 @@ pub struct LogChange {
 }
 
 impl LogChange {
-    /// A change of nothing.
+    /// Creates an empty change.
     pub fn new() -> LogChange {
         LogChange::default()
     }
 
-    /// Raises the number of partitions. Some keys then belong to the new partitions; their records stay where they are.
+    /// Increases the number of partitions. Some routing keys then map to the new partitions, but their existing records
+    /// are not moved.
     pub fn partitions(self, partitions: u32) -> LogChange {
         LogChange { partitions: Some(partitions), ..self }
     }
@@ -107,17 +108,17 @@ impl LogChange {
         LogChange { retention_bytes: Some(bytes), ..self }
     }
 
-    /// Sets the size at which appends are refused.
+    /// Sets the size at which appends are rejected.
     pub fn quota(self, bytes: Option<u64>) -> LogChange {
         LogChange { quota_bytes: Some(bytes), ..self }
     }
 
-    /// Sets the size of the largest record.
+    /// Sets the maximum size of a record.
     pub fn record_bytes_max(self, bytes: Option<u32>) -> LogChange {
         LogChange { record_bytes_max: bytes.or(Some(LogSettings::UNTIL_TRIMMED.record_bytes_max)), ..self }
     }
 
-    /// Sets whether appends without a fence are refused.
+    /// Sets whether appends without a fence are rejected.
     pub fn require_fence(self, required: bool) -> LogChange {
         LogChange { require_fence: Some(required), ..self }
     }
@@ -127,24 +128,25 @@ impl LogChange {
         LogChange { resumes_retention: true, ..self }
     }
 
-    /// Returns `spec` with this change.
+    /// Returns `spec` with this change applied.
     pub(crate) fn applied_to(&self, spec: LogSpec) -> Result<LogSpec, Error> {
-        // Zero could mean "no limit" or "remove everything". Guessing wrongly would lose records.
-        let limit = |new: Option<Option<u64>>, old, name: &str| match new {
-            Some(Some(0)) => Err(LogRefusal::Invalid(format!("{name} is 0: name a larger one, or none"))),
+        // A limit of zero is rejected, because it could mean "no limit" or "remove everything", and a wrong guess would
+        // lose records.
+        let merge_limit = |new: Option<Option<u64>>, old, name: &str| match new {
+            Some(Some(0)) => Err(LogRejection::Invalid(format!("{name} is 0: name a larger one, or none"))),
             Some(new) => Ok(new.and_then(NonZeroU64::new)),
             None => Ok(old),
         };
         let old = spec.settings;
         let settings = LogSettings {
-            retention_age_ms: limit(self.retention_age_ms, old.retention_age_ms, "the retention age")?,
-            retention_bytes: limit(self.retention_bytes, old.retention_bytes, "the retention size")?,
-            quota_bytes: limit(self.quota_bytes, old.quota_bytes, "the quota")?,
+            retention_age_ms: merge_limit(self.retention_age_ms, old.retention_age_ms, "the retention age")?,
+            retention_bytes: merge_limit(self.retention_bytes, old.retention_bytes, "the retention size")?,
+            quota_bytes: merge_limit(self.quota_bytes, old.quota_bytes, "the quota")?,
             record_bytes_max: self.record_bytes_max.unwrap_or(old.record_bytes_max),
             require_fence: self.require_fence.unwrap_or(old.require_fence),
             suspended: match old.suspended {
                 Suspended::Everything if self.resumes_retention => {
-                    return Err(LogRefusal::Invalid(
+                    return Err(LogRejection::Invalid(
                         "the log is still being restored: let `tidelog restore` end first".into(),
                     )
                     .into());
@@ -166,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_keeps_what_it_does_not_name_and_refuses_a_limit_of_zero() {
+    fn change_keeps_unset_options_and_rejects_zero_limit() {
         let spec = || LogOptions::until_trimmed().partitions(4).quota(9).retention_bytes(5).spec().unwrap();
         let changed = LogChange::new().quota(None).require_fence(true).applied_to(spec()).unwrap();
         let settings = LogSettings { quota_bytes: None, require_fence: true, ..spec().settings };

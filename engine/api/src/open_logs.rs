@@ -1,7 +1,8 @@
-//! [`OpenLogs`]: keeps the handles of logs informed of added partitions.
+//! [`OpenLogs`]: keeps log handles up to date when partitions are added to their logs.
 //!
-//! While a program has a [`Log`](crate::Log), its back-end asks the consistent core once a second whether any log has
-//! grown. Only then does it ask for each open log. The timers of the back-end's clock drive this, so it needs no executor.
+//! While an application holds a [`Log`](crate::Log), its backend queries the consistent core once a second to check
+//! whether any log has gained partitions. Only then does it query each open log. The timers of the backend's clock
+//! drive this refresh, so it needs no executor.
 
 use crate::clock::Timer;
 use crate::{Cluster, Error, Pending};
@@ -10,25 +11,25 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
-use tidelog_metadata::{Answer, LogInfo, PartitionIds, Query};
+use tidelog_metadata::{LogInfo, PartitionIds, Query, QueryResponse};
 use tidelog_types::LogId;
 
-/// The pause between two rounds of questions, and between two looks for the answers of a round.
-const ASK_EVERY: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// The most logs that are asked for at a time.
-const ASKED_AT_ONCE: usize = 256;
+/// The interval between two refresh rounds, and the interval at which a running round is polled.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The maximum number of logs that are queried concurrently.
+const CONCURRENT_QUERIES_MAX: usize = 256;
 
-/// The open logs of one back-end. It does not keep them, or the back-end, alive.
+/// The open logs of one backend. It keeps neither the logs nor the backend alive.
 #[derive(Debug, Default)]
 pub struct OpenLogs(Mutex<Weak<Refresher>>);
 
-/// The partitions of one log. All handles of the log share them.
+/// The list of partitions of one log, shared by all handles of that log.
 #[derive(Debug)]
 pub(crate) struct Layout {
     log: LogId,
-    /// The partitions, and a version of the map in which the log had no others.
-    known: Mutex<(PartitionIds, u64)>,
+    /// The partitions, and the version of the cluster's partition map as of which the list is known to be complete.
+    state: Mutex<(PartitionIds, u64)>,
     refresher: Arc<Refresher>,
 }
 
@@ -36,8 +37,8 @@ pub(crate) struct Layout {
 struct Refresher {
     cluster: Cluster,
     layouts: Arc<Layouts>,
-    /// The next turn, and the round that is under way.
-    next: Mutex<(Option<Timer>, Option<Pending<()>>)>,
+    /// The timer for the next tick, and the refresh round in progress.
+    schedule: Mutex<(Option<Timer>, Option<Pending<()>>)>,
 }
 
 type Layouts = Mutex<BTreeMap<LogId, Weak<Layout>>>;
@@ -47,39 +48,41 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl OpenLogs {
-    /// Returns the shared layout of a log, which learns from `info`.
+    /// Returns the shared layout of a log, after updating it from `info`.
     pub(crate) fn layout(&self, cluster: &Cluster, info: &LogInfo) -> Arc<Layout> {
         let mut shared = lock(&self.0);
         let refresher = shared.upgrade().unwrap_or_else(|| {
-            let cluster = cluster.clone().within(ASK_EVERY);
-            let refresher = Arc::new(Refresher { cluster, layouts: Arc::default(), next: Mutex::default() });
-            refresher.turn_after(ASK_EVERY, None);
+            let cluster = cluster.clone().within(REFRESH_INTERVAL);
+            let refresher =
+                Arc::new(Refresher { cluster, layouts: Arc::default(), schedule: Mutex::default() });
+            refresher.schedule_tick(REFRESH_INTERVAL, None);
             refresher
         });
         *shared = Arc::downgrade(&refresher);
-        let known = lock(&refresher.layouts).get(&info.id).and_then(Weak::upgrade);
+        let existing = lock(&refresher.layouts).get(&info.id).and_then(Weak::upgrade);
         let layout =
-            known.unwrap_or_else(|| Arc::new(Layout { log: info.id, known: Mutex::default(), refresher }));
-        layout.learn(Some(info), info.version);
+            existing.unwrap_or_else(|| Arc::new(Layout { log: info.id, state: Mutex::default(), refresher }));
+        layout.update(Some(info), info.version);
         lock(&layout.refresher.layouts).insert(info.id, Arc::downgrade(&layout));
         layout
     }
 }
 
 impl Layout {
-    pub(crate) fn with<T>(&self, look: impl FnOnce(&PartitionIds) -> T) -> T {
-        look(&lock(&self.known).0)
+    pub(crate) fn with_partitions<T>(&self, f: impl FnOnce(&PartitionIds) -> T) -> T {
+        f(&lock(&self.state).0)
     }
 
-    /// Takes the state of the log in this version of the map, unless a later one is known.
-    pub(crate) fn learn(&self, info: Option<&LogInfo>, version: u64) {
-        let (partitions, known) = &mut *lock(&self.known);
-        // The number never falls, because callers rely on one that they were told.
-        let is_news = |info: &&LogInfo| (info.partitions.len(), version) > (partitions.len(), *known);
-        if let Some(info) = info.filter(is_news) {
+    /// Records the state of the log as of this version of the partition map, unless a later state is already known.
+    pub(crate) fn update(&self, info: Option<&LogInfo>, version: u64) {
+        let (partitions, known_version) = &mut *lock(&self.state);
+        // The number of partitions never decreases, because callers rely on a count that they have already seen.
+        let is_newer =
+            |info: &&LogInfo| (info.partitions.len(), version) > (partitions.len(), *known_version);
+        if let Some(info) = info.filter(is_newer) {
             partitions.clone_from(&info.partitions);
         }
-        *known = version.max(*known);
+        *known_version = version.max(*known_version);
     }
 }
 
@@ -94,48 +97,54 @@ impl Drop for Layout {
 }
 
 impl Refresher {
-    fn turn(self: &Arc<Self>) {
-        let begun = lock(&self.next).1.take();
-        let mut round = begun.unwrap_or_else(|| {
+    fn tick(self: &Arc<Self>) {
+        let in_progress = lock(&self.schedule).1.take();
+        let mut round = in_progress.unwrap_or_else(|| {
             Pending::from_future(refresh(self.cluster.clone(), Arc::clone(&self.layouts)))
         });
         match Pin::new(&mut round).poll(&mut Context::from_waker(Waker::noop())) {
-            // The next round makes up for one that has failed.
-            Poll::Ready(_) => self.turn_after(ASK_EVERY, None),
-            Poll::Pending => self.turn_after(LOOK_EVERY, Some(round)),
+            // Errors are ignored, because the next round retries.
+            Poll::Ready(_) => self.schedule_tick(REFRESH_INTERVAL, None),
+            Poll::Pending => self.schedule_tick(POLL_INTERVAL, Some(round)),
         }
     }
 
-    fn turn_after(self: &Arc<Self>, pause: Duration, round: Option<Pending<()>>) {
-        let (clock, mut next) = (self.cluster.backend().clock(), lock(&self.next));
-        let waker = Arc::new(TurnWaker(Arc::downgrade(self))).into();
-        *next = (Some(clock.wake_at(clock.now().after(pause), waker)), round);
+    fn schedule_tick(self: &Arc<Self>, delay: Duration, round: Option<Pending<()>>) {
+        let (clock, mut schedule) = (self.cluster.backend().clock(), lock(&self.schedule));
+        let waker = Arc::new(TickWaker(Arc::downgrade(self))).into();
+        *schedule = (Some(clock.wake_at(clock.now().after(delay), waker)), round);
     }
 }
 
-struct TurnWaker(Weak<Refresher>);
+struct TickWaker(Weak<Refresher>);
 
-impl Wake for TurnWaker {
+impl Wake for TickWaker {
     fn wake(self: Arc<Self>) {
-        self.0.upgrade().iter().for_each(Refresher::turn);
+        self.0.upgrade().iter().for_each(Refresher::tick);
     }
 }
 
-/// One round. It holds no layout while it waits, so the drop of the last handle ends it.
+/// Runs one refresh round. It holds no strong reference to a layout while it waits, so dropping the last handle cancels
+/// it.
 async fn refresh(cluster: Cluster, layouts: Arc<Layouts>) -> Result<(), Error> {
-    let Answer::Growth(grown) = cluster.ask(Query::Growth).await? else { return Err(Error::mismatched()) };
-    let mut behind = Vec::from_iter(lock(&layouts).iter().map(|(log, layout)| (*log, layout.clone())));
-    behind.retain(|(_, layout)| layout.upgrade().is_some_and(|layout| lock(&layout.known).1 < grown));
-    for some in behind.chunks(ASKED_AT_ONCE) {
-        let asked =
-            Vec::from_iter(some.iter().map(|(log, layout)| (cluster.ask(Query::LogById(*log)), layout)));
-        for (answer, layout) in asked {
-            let info = match answer.await {
-                Ok(Answer::Log(view)) => view.map(|view| view.info),
+    let QueryResponse::LastGrowthVersion(growth_version) =
+        cluster.query_core(Query::LastGrowthVersion).await?
+    else {
+        return Err(Error::unexpected_reply());
+    };
+    let mut stale = Vec::from_iter(lock(&layouts).iter().map(|(log, layout)| (*log, layout.clone())));
+    stale.retain(|(_, layout)| layout.upgrade().is_some_and(|layout| lock(&layout.state).1 < growth_version));
+    for chunk in stale.chunks(CONCURRENT_QUERIES_MAX) {
+        let queries = Vec::from_iter(
+            chunk.iter().map(|(log, layout)| (cluster.query_core(Query::LogById(*log)), layout)),
+        );
+        for (response, layout) in queries {
+            let info = match response.await {
+                Ok(QueryResponse::Log(view)) => view.map(|view| view.info),
                 Err(error) if error.is_denied() => None,
                 _ => continue,
             };
-            layout.upgrade().inspect(|layout| layout.learn(info.as_ref(), grown));
+            layout.upgrade().inspect(|layout| layout.update(info.as_ref(), growth_version));
         }
     }
     Ok(())

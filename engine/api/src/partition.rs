@@ -1,9 +1,9 @@
 //! [`Partition`]: the handle to one ordered sequence of records.
 
-use crate::backend::{Backend, Via, send};
+use crate::backend::{Backend, SendOptions, send};
 use crate::pending::ReplyMapper;
 use crate::reads::{Reader, Tail, Target};
-use crate::token::Place;
+use crate::token::TokenSource;
 use crate::writes::WriterOptions;
 use crate::{Error, Pending, Token, Writer};
 use bytes::Bytes;
@@ -11,37 +11,44 @@ use core::ops::RangeBounds;
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_protocol::{
-    Admin, AdminReply, Appended, Batch, Bounds, Description, InvalidReason, Level, Operation, Page, Read,
-    ReadToken, Reply, Request, Start, Until, WaitPolicy, Write, read_bounds,
+    Admin, AdminReply, Appended, Batch, Bounds, ConsistencyLevel, Description, InvalidReason, Operation,
+    Page, Read, ReadToken, Reply, Request, Start, Until, WaitPolicy, Write, read_bounds,
 };
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
-    AppendOptions, At, Authority, CursorName, Index, LogId, NodeId, Offset, PartitionId, Position, SessionId,
-    SessionKey, SessionRef, SessionTerms,
+    AppendOptions, Authority, CursorName, Index, LogId, NodeId, Offset, OffsetAndEpoch, PartitionId,
+    Position, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
-/// Most bytes of records that a node is asked for at a time over the network.
+/// The maximum number of record bytes that one read requests from a node over the network.
 const REMOTE_READ_BYTES_MAX: u32 = 1 << 20;
 
-/// One partition of a log: a handle, cheap to clone, usable from any thread. It does not keep an engine open.
+/// A handle to one partition of a log. It is cheap to clone and usable from any thread. It does not keep an engine
+/// open.
 ///
-/// Writes go to the partition's leader. A client finds it, and an embedded node of a cluster forwards to it. A write
-/// whose outcome is [unknown](Error::Unknown) may be in the log; a [`Writer`] resolves that by itself.
+/// Writes go to the partition's leader: a client locates the leader, and an embedded node of a cluster forwards to it.
+/// A write whose outcome is [unknown](Error::Unknown) may be in the log; a [`Writer`] resolves such outcomes
+/// automatically.
 #[derive(Clone, Debug)]
 pub struct Partition {
     backend: Arc<dyn Backend>,
     log: LogId,
     id: PartitionId,
-    via: Via,
+    send_options: SendOptions,
 }
 
 impl Partition {
     #[doc(hidden)]
-    pub fn new(backend: Arc<dyn Backend>, log: LogId, id: PartitionId, via: Via) -> Partition {
-        Partition { backend, log, id, via }
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        log: LogId,
+        id: PartitionId,
+        send_options: SendOptions,
+    ) -> Partition {
+        Partition { backend, log, id, send_options }
     }
 
-    /// The internal id of the partition. It is never used for another one.
+    /// The internal id of the partition. It is never reused for another partition.
     pub fn id(&self) -> PartitionId {
         self.id
     }
@@ -49,36 +56,37 @@ impl Partition {
     /// Returns a handle that sends its requests to this node. Any replica serves reads and tails.
     #[must_use]
     pub fn at(&self, target: Target) -> Partition {
-        self.with(Via { target, ..self.via.clone() })
+        self.with_send_options(SendOptions { target, ..self.send_options.clone() })
     }
 
-    /// Returns a handle with this time-out for requests over the network, including retries, and for the wait of a
-    /// read at an embedded node. [`Pending::wait_timeout`] bounds any wait.
+    /// Returns a handle with this timeout. It applies to requests over the network, including retries, and to the time
+    /// that a read waits at an embedded node. [`Pending::wait_timeout`] bounds any wait.
     #[must_use]
     pub fn within(&self, timeout: Duration) -> Partition {
-        self.with(Via { timeout: Some(timeout), ..self.via.clone() })
+        self.with_send_options(SendOptions { timeout: Some(timeout), ..self.send_options.clone() })
     }
 
-    /// Returns a handle that uses this one of a client's connections to a node. Only the requests of one lane stay in
-    /// order.
+    /// Returns a handle that uses the given lane, that is, one specific connection of the client to a node. Requests
+    /// are ordered only within a lane.
     #[must_use]
     pub fn on_lane(&self, lane: u32) -> Partition {
-        self.with(Via { lane: Some(lane), ..self.via.clone() })
+        self.with_send_options(SendOptions { lane: Some(lane), ..self.send_options.clone() })
     }
 
-    fn with(&self, via: Via) -> Partition {
-        Partition { backend: Arc::clone(&self.backend), log: self.log, id: self.id, via }
+    fn with_send_options(&self, send_options: SendOptions) -> Partition {
+        Partition { backend: Arc::clone(&self.backend), log: self.log, id: self.id, send_options }
     }
 
     // --- writing -----------------------------------------------------------------------------------------
 
-    /// Takes the partition over: from now on it refuses the appends, trims and seals of every earlier writer, and those
-    /// without a fence. [`Writer::end`] is the end of the log at that moment. See [`Writer`] for an example.
-    pub fn take_over(&self) -> Pending<Writer> {
-        self.writer_with(WriterOptions::take_over())
+    /// Acquires the partition's exclusive writer, and fences all earlier writers: from now on the partition rejects
+    /// their appends, trims and seals, as well as any without a fence. [`Writer::end`] is the end of the log at that
+    /// moment. See [`Writer`] for an example.
+    pub fn acquire_writer(&self) -> Pending<Writer> {
+        self.writer_with(WriterOptions::exclusive())
     }
 
-    /// Returns a writer that shares the partition with others.
+    /// Returns a writer that shares the partition with other writers.
     pub fn writer(&self) -> Pending<Writer> {
         self.writer_with(WriterOptions::shared())
     }
@@ -88,9 +96,9 @@ impl Partition {
         Writer::open(self.clone(), options)
     }
 
-    /// Appends one record, or a [`Batch`] of records: all of them or none. The answer comes when they are durable on a
-    /// quorum and, on a partition with a state machine, applied by the leader: then it holds the state machine's result
-    /// ([`Appended::result`]).
+    /// Atomically appends one record, or a [`Batch`] of records. The call completes when the records are durable on a
+    /// quorum. On a partition with a state machine it also waits until the leader has applied them, and returns the
+    /// state machine's result ([`Appended::result`]).
     ///
     /// # Examples
     /// ```
@@ -107,8 +115,9 @@ impl Partition {
         self.append_with(AppendOptions::new(), batch)
     }
 
-    /// Appends a batch at most once under (session, sequence). A retry gets the offsets of the first try, and its
-    /// result [while that is kept](crate::NoResult::Forgotten). A [`Writer`] does all this by itself.
+    /// Appends a batch idempotently, at most once per (session, sequence). A retry returns the offsets of the first
+    /// attempt, and also its result [while that is retained](crate::NoResult::Evicted). A [`Writer`] does all this
+    /// automatically.
     ///
     /// # Examples
     /// ```
@@ -127,11 +136,13 @@ impl Partition {
         self.append_with(AppendOptions::new().session(session), batch)
     }
 
-    /// Appends a batch if the log ends where the caller expects it, or if no later holder of a resource has appended,
-    /// or both. Otherwise nothing is appended, and the error names the end of the log or the highest token.
+    /// Appends a batch conditionally: only if the log ends where the caller expects, or only if no holder of a resource
+    /// with a higher fencing token has appended, or both. If a condition fails, nothing is appended, and the error
+    /// reports the end of the log or the highest fencing token.
     ///
-    /// A client repeats an append with an expected end when its outcome is unknown, because only one batch can follow
-    /// that end. The outcome stays unknown if a batch is there already, because it may be this one.
+    /// A client retries an append with an expected end when its outcome is unknown, because only one batch can follow
+    /// that end. If the retry finds a batch already there, the outcome stays unknown, because that batch may be its
+    /// own.
     ///
     /// # Examples
     /// Two writers that each append after what they have read do not overwrite each other's decisions:
@@ -141,31 +152,32 @@ impl Partition {
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// use tidelog::{RequestError, writes::AppendOptions};
     /// let read = orders.append("two apples").wait()?;
-    /// let behind_it = AppendOptions::new().expect(read.end());
-    /// let first = orders.append_with(behind_it, "three apples").wait()?;
-    /// let second = orders.append_with(behind_it, "no apples").wait();
+    /// let at_end = AppendOptions::new().expect(read.end());
+    /// let first = orders.append_with(at_end, "three apples").wait()?;
+    /// let second = orders.append_with(at_end, "no apples").wait();
     /// assert_eq!(second, Err(RequestError::Mismatch { end: first.offsets.end }.into()));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn append_with(&self, options: AppendOptions, batch: impl Into<Batch>) -> Pending<Appended> {
-        self.request(Request::append_in_process(self.id, options, batch.into()), appended)
+        self.request(Request::append_in_process(self.id, options, batch.into()), into_appended)
     }
 
-    /// Opens a session, or finds the one that is open under this key: see [`Self::append_once`].
+    /// Opens a session, or returns the session that is already open under this key: see [`Self::append_once`].
     ///
-    /// The session holds one of the partition's 4,096 places until it expires or is [closed](Self::close_session).
+    /// The session occupies one of the partition's 4,096 session slots until it expires or is
+    /// [closed](Self::close_session).
     pub fn open_session(&self, key: SessionKey) -> Pending<SessionId> {
         self.request(
             Request::Write(Write::OpenSession { partition: self.id, key, terms: SessionTerms::NAMED }),
             |reply| match reply {
                 Reply::SessionOpened { session, .. } => Ok(session),
-                _ => Err(Error::mismatched()),
+                _ => Err(Error::unexpected_reply()),
             },
         )
     }
 
-    /// Closes a session, if it is open under this key. Its requests are then refused, retries included. The key opens a
-    /// new session, whose sequence numbers begin at 1.
+    /// Closes a session, if it is open under this key. Its requests are then rejected, including retries. Using the key
+    /// again opens a new session, whose sequence numbers begin at 1.
     pub fn close_session(&self, key: SessionKey, session: SessionId) -> Pending<()> {
         let operation = Operation::CloseSession { key, session };
         self.request(Request::operate(self.id, operation), |_| Ok(()))
@@ -180,43 +192,56 @@ impl Partition {
         Reader::new(self.clone(), from, to)
     }
 
-    /// Reads the committed records from an offset, a [place](At) or a time on, as [`Self::read`] does.
+    /// Reads the committed records like [`Self::read`], starting at an offset, a [position](OffsetAndEpoch) or a time.
     pub fn read_from(&self, from: impl Into<Start>) -> Reader {
         Reader::new(self.clone(), from.into(), None)
     }
 
     /// Reads the first records of a range with one request: at most 1 MiB over the network and 3 MiB from an embedded
-    /// node, or one larger batch. Every replica serves every [`Level`]. The read waits until that replica is as fresh
-    /// as the level says.
-    pub fn read_page(&self, range: impl RangeBounds<Offset>, level: Level) -> Pending<Page> {
+    /// node, or a single larger batch. Every replica serves every [`ConsistencyLevel`]. The read waits until that
+    /// replica is as fresh as the consistency level requires.
+    pub fn read_page(&self, range: impl RangeBounds<Offset>, consistency: ConsistencyLevel) -> Pending<Page> {
         let (from, to) = read_bounds(&range);
         let (bytes_max, wait_policy) = (self.read_bytes_max(), WaitPolicy::NONE);
         self.request(
-            Request::Read(Read::Records { partition: self.id, from, to, bytes_max, level, wait_policy }),
-            page,
+            Request::Read(Read::Records {
+                partition: self.id,
+                from,
+                to,
+                bytes_max,
+                consistency,
+                wait_policy,
+            }),
+            into_page,
         )
-        .without_effect()
+        .read_only()
     }
 
     /// Streams the committed records from `from` on, and each new record when it commits. See [`Tail`] for an example.
-    /// A tail that begins beyond the end of the log fails, as a read does.
+    /// A tail that starts past the end of the log fails, as a read does.
     pub fn tail(&self, from: impl Into<Start>) -> Tail {
         Tail::new(self.clone(), from.into())
     }
 
-    /// Sends a query of at most 32 KiB to the partition's state machine, in that machine's own format. Any replica can
-    /// answer, from a state that is as fresh as `level` says.
-    pub fn query(&self, query: impl Into<Bytes>, level: Level) -> Pending<Bytes> {
+    /// Sends a query of at most 32 KiB to the partition's state machine, in that state machine's own format. Any
+    /// replica can respond, from a state that is as fresh as `consistency` requires.
+    pub fn query(&self, query: impl Into<Bytes>, consistency: ConsistencyLevel) -> Pending<Bytes> {
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
         let request =
-            Request::Read(Read::Query { partition: self.id, level, wait_policy, query: query.into() });
-        self.request(request, answered).without_effect()
+            Request::Read(Read::Query { partition: self.id, consistency, wait_policy, query: query.into() });
+        self.request(request, into_query_result).read_only()
     }
 
-    /// Returns the place behind an [`Appended`] or a [`Record`](crate::Record), in the form that a program stores. [`Token`] has an example.
-    pub fn token(&self, place: impl Into<Place>) -> Token {
-        let Place(at, entry) = place.into();
-        Token { log: self.log, partition: self.id, at, entry: entry.and_then(|entry| self.read_token(entry)) }
+    /// Returns the position after an [`Appended`] or a [`Record`](crate::Record), in a form that an application can
+    /// store. [`Token`] has an example.
+    pub fn token(&self, source: impl Into<TokenSource>) -> Token {
+        let TokenSource(position, entry) = source.into();
+        Token {
+            log: self.log,
+            partition: self.id,
+            position,
+            entry: entry.and_then(|entry| self.read_token(entry)),
+        }
     }
 
     /// Returns `None` before a client has reached a node, or before an embedded node has opened its WAL.
@@ -225,28 +250,29 @@ impl Partition {
         self.backend.cluster_tag().map(|cluster| ReadToken::new(cluster, self.id, entry))
     }
 
-    /// Returns the place of a stored token. A read, a trim, a cursor or an append with that place fails with
+    /// Returns the position of a stored token. A read, trim, cursor update or append at that position fails with
     /// [`Diverged`](crate::RequestError::Diverged) if the log has lost records below it.
     ///
     /// # Errors
     /// If the token belongs to another log or partition.
-    pub fn resolve(&self, token: Token) -> Result<At, Error> {
-        let is_known = ![self.log, token.log].contains(&LogId::default());
-        if token.partition == self.id && (token.log == self.log || !is_known) {
-            return Ok(token.at);
+    pub fn resolve(&self, token: Token) -> Result<OffsetAndEpoch, Error> {
+        let has_log_ids = ![self.log, token.log].contains(&LogId::default());
+        if token.partition == self.id && (token.log == self.log || !has_log_ids) {
+            return Ok(token.position);
         }
-        let why = format!(
+        let reason = format!(
             "the token {token} belongs to another log or partition, perhaps to a deleted log of this name"
         );
-        Err(Error::invalid(InvalidReason::Token, why))
+        Err(Error::invalid(InvalidReason::Token, reason))
     }
 
     // --- the partition's state ---------------------------------------------------------------------------
 
-    /// Removes the records below an offset or a place, on all replicas. The call can be repeated. It is refused beyond
-    /// the end of the log, and beyond a cursor.
+    /// Removes the records below an offset or a position, on all replicas. The call is idempotent. A trim past the end
+    /// of the log or past a cursor is rejected.
     ///
-    /// A partition that requires fences or was taken over refuses this call. Use [`Writer::trim`] or [`Self::trim_with`].
+    /// A partition that requires fences, or whose writer has been acquired, rejects this call. Use [`Writer::trim`] or
+    /// [`Self::trim_with`].
     ///
     /// # Examples
     /// ```
@@ -255,7 +281,7 @@ impl Partition {
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// let first = orders.append("two apples").wait()?;
     /// orders.set_cursor("billing", first.offsets.start).wait()?;
-    /// assert!(orders.trim(first.end()).wait().is_err()); // the cursor holds the record
+    /// assert!(orders.trim(first.end()).wait().is_err()); // the cursor protects the record
     /// orders.set_cursor("billing", first.end()).wait()?;
     /// assert_eq!(orders.trim(first.end()).wait()?.start, first.offsets.end);
     ///
@@ -263,53 +289,62 @@ impl Partition {
     /// assert!(orders.append("three pears").wait().is_err());
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn trim(&self, before: impl Into<At>) -> Pending<Bounds> {
+    pub fn trim(&self, before: impl Into<OffsetAndEpoch>) -> Pending<Bounds> {
         self.trim_with(Authority::None, before)
     }
 
-    /// Trims as [`Self::trim`] does: with the fence of the newest take-over or append, or with [`Authority::Force`].
-    pub fn trim_with(&self, by: impl Into<Authority>, before: impl Into<At>) -> Pending<Bounds> {
-        self.operate(Operation::Trim { before: before.into(), by: by.into() }, bounds)
+    /// Trims like [`Self::trim`], with the fence of the latest writer acquisition or append, or with
+    /// [`Authority::Force`].
+    pub fn trim_with(
+        &self,
+        authority: impl Into<Authority>,
+        before: impl Into<OffsetAndEpoch>,
+    ) -> Pending<Bounds> {
+        self.send_operation(Operation::Trim { before: before.into(), by: authority.into() }, into_bounds)
     }
 
-    /// Ends the partition for ever, and returns its extent. Tails are told. The call can be repeated.
+    /// Closes the partition permanently for appends, and returns its bounds. Tails are notified. The call is
+    /// idempotent.
     ///
-    /// A partition that requires fences or was taken over refuses this call. Use [`Writer::seal`] or [`Self::seal_with`].
+    /// A partition that requires fences, or whose writer has been acquired, rejects this call. Use [`Writer::seal`] or
+    /// [`Self::seal_with`].
     pub fn seal(&self) -> Pending<Bounds> {
         self.seal_with(Authority::None)
     }
 
-    /// Seals as [`Self::seal`] does: with the fence of the newest take-over or append, or with [`Authority::Force`].
-    pub fn seal_with(&self, by: impl Into<Authority>) -> Pending<Bounds> {
-        self.operate(Operation::Seal { by: by.into() }, bounds)
+    /// Seals like [`Self::seal`], with the fence of the latest writer acquisition or append, or with
+    /// [`Authority::Force`].
+    pub fn seal_with(&self, authority: impl Into<Authority>) -> Pending<Bounds> {
+        self.send_operation(Operation::Seal { by: authority.into() }, into_bounds)
     }
 
-    /// Creates or moves a cursor: a durable, named place. Neither a trim nor the retention removes a record from there
-    /// on. [`Self::trim`] has an example.
-    pub fn set_cursor(&self, name: &str, at: impl Into<At>) -> Pending<()> {
+    /// Creates or moves a cursor, which is a durable, named position. Records at or after a cursor are never trimmed or
+    /// expired. [`Self::trim`] has an example.
+    pub fn set_cursor(&self, name: &str, at: impl Into<OffsetAndEpoch>) -> Pending<()> {
         self.set_cursor_with(Authority::None, name, at, None)
     }
 
-    /// Sets a cursor that is deleted after `expiry`, unless it is set again. It suits a long read or a backup.
-    /// A cursor that is set again at the same place may last up to an eighth longer.
-    pub fn set_cursor_for(&self, name: &str, at: impl Into<At>, expiry: Duration) -> Pending<()> {
+    /// Sets a cursor that is deleted after `expiry` unless it is set again, which suits a long read or a backup. A
+    /// cursor that is set again at the same position may last up to an eighth longer.
+    pub fn set_cursor_for(&self, name: &str, at: impl Into<OffsetAndEpoch>, expiry: Duration) -> Pending<()> {
         self.set_cursor_with(Authority::None, name, at, Some(expiry))
     }
 
-    /// Sets a cursor with a fence, such as [`Writer::fence`] or that of a consumer's lease. A caller with a lower token, or
-    /// without one, can then neither move nor delete it. [`Authority::Force`] moves any cursor, and leaves its token.
+    /// Sets a cursor with a fence, such as [`Writer::fence`] or the fence of a consumer's lease. A caller with a lower
+    /// fencing token, or without one, can then neither move nor delete the cursor. [`Authority::Force`] moves any
+    /// cursor, and leaves its fencing token unchanged.
     pub fn set_cursor_with(
         &self,
-        by: impl Into<Authority>,
+        authority: impl Into<Authority>,
         name: &str,
-        at: impl Into<At>,
+        at: impl Into<OffsetAndEpoch>,
         expiry: Option<Duration>,
     ) -> Pending<()> {
         self.change_cursor(name, |name| Operation::SetCursor {
             name: name.pack(),
             at: at.into(),
             expiry: expiry.into(),
-            by: by.into(),
+            by: authority.into(),
         })
     }
 
@@ -318,14 +353,14 @@ impl Partition {
         self.delete_cursor_with(Authority::None, name)
     }
 
-    /// Deletes a cursor that may have been [set with a token](Self::set_cursor_with).
-    pub fn delete_cursor_with(&self, by: impl Into<Authority>, name: &str) -> Pending<()> {
-        self.change_cursor(name, |name| Operation::DeleteCursor { name, by: by.into() })
+    /// Deletes a cursor that may have been [set with a fencing token](Self::set_cursor_with).
+    pub fn delete_cursor_with(&self, authority: impl Into<Authority>, name: &str) -> Pending<()> {
+        self.change_cursor(name, |name| Operation::DeleteCursor { name, by: authority.into() })
     }
 
     fn change_cursor(&self, name: &str, operation: impl FnOnce(CursorName) -> Operation) -> Pending<()> {
         match name.parse::<CursorName>() {
-            Ok(name) => self.operate(operation(name), |reply| bounds(reply).map(drop)),
+            Ok(name) => self.send_operation(operation(name), |reply| into_bounds(reply).map(drop)),
             Err(error) => Pending::ready(Err(error.into())),
         }
     }
@@ -333,67 +368,73 @@ impl Partition {
     /// Returns the offset of a cursor, or `None` if it does not exist.
     pub fn cursor(&self, name: &str) -> Pending<Option<Offset>> {
         let (partition, name) = (self.clone(), name.parse::<CursorName>());
-        Pending::started(async move {
+        Pending::start(async move {
             let name = name?;
             let cursors = partition.describe().await?.cursors;
             Ok(cursors.iter().find(|cursor| cursor.name == name).map(|cursor| cursor.offset))
         })
-        .without_effect()
+        .read_only()
     }
 
-    /// Returns the partition's extent, size, settings and cursors, as its leader has committed them.
+    /// Returns the partition's bounds, size, settings and cursors, as committed by its leader.
     pub fn describe(&self) -> Pending<Description> {
-        self.operate(Operation::Describe, |reply| match reply {
+        self.send_operation(Operation::Describe, |reply| match reply {
             Reply::Described(description) => Ok(*description),
-            _ => Err(Error::mismatched()),
+            _ => Err(Error::unexpected_reply()),
         })
-        .without_effect()
+        .read_only()
     }
 
     // --- replicas ----------------------------------------------------------------------------------------
 
-    /// Changes the members of the partition. `expect` is the id of the configuration that the new one follows
-    /// ([`PartitionStatus::configuration`](crate::status::PartitionStatus)). Returns the position of the new configuration's
-    /// entry when it is committed. If the voters change, the leader completes the change by itself right after that.
+    /// Changes the members of the partition. `expected_configuration` is the id of the configuration that the new one
+    /// replaces ([`PartitionStatus::configuration`](crate::status::PartitionStatus)). Returns the position of the new
+    /// configuration's entry once it is committed. If the set of voters changes, the leader completes the change
+    /// automatically right after that.
     ///
-    /// A node becomes a learner first, and a voter when it has caught up.
-    /// [`MembersUnchanged`](crate::RequestError::MembersUnchanged) says why nothing was changed, and whether the same
-    /// request may succeed later. The number of voters cannot fall below the log's number of replicas.
+    /// A node first becomes a learner, and then a voter once it has caught up.
+    /// [`MembersUnchanged`](crate::RequestError::MembersUnchanged) reports why nothing was changed, and whether the
+    /// same request may succeed later. The number of voters cannot fall below the log's number of replicas.
     pub fn change_members(
         &self,
-        expect: Index,
+        expected_configuration: Index,
         voters: impl Into<Vec<NodeId>>,
         learners: impl Into<Vec<NodeId>>,
     ) -> Pending<Position> {
         let (voters, learners) = (voters.into(), learners.into());
-        let request =
-            Request::Admin(Admin::Reconfigure { partition: self.id, expect, voters, learners, force: false });
+        let request = Request::Admin(Admin::Reconfigure {
+            partition: self.id,
+            expected_configuration,
+            voters,
+            learners,
+            force: false,
+        });
         self.request(request, |reply| match reply {
             Reply::Admin(AdminReply::Reconfigured { position }) => Ok(position),
-            _ => Err(Error::mismatched()),
+            _ => Err(Error::unexpected_reply()),
         })
     }
 
-    /// Transfers the leadership of this partition to `to`, or to the best-placed voter if `to` is `None`. Returns the
-    /// new leader. Writers are told to try again meanwhile, for at most an election time-out.
+    /// Transfers the leadership of this partition to `to`, or to the most suitable voter if `to` is `None`. Returns the
+    /// new leader. During the transfer, which takes at most an election timeout, writers are told to retry.
     ///
-    /// Fails with [`NotTransferred`](crate::RequestError::NotTransferred) and the reason if the leader stays.
+    /// Fails with [`NotTransferred`](crate::RequestError::NotTransferred) and the reason if the leader does not change.
     pub fn transfer_leadership(&self, to: Option<NodeId>) -> Pending<NodeId> {
         self.request(Request::Admin(Admin::Transfer { partition: self.id, to }), |reply| match reply {
             Reply::Admin(AdminReply::Transferred { leader, .. }) => Ok(leader),
-            _ => Err(Error::mismatched()),
+            _ => Err(Error::unexpected_reply()),
         })
-        .without_effect()
+        .read_only()
     }
 
-    /// Sends a request of the protocol.
+    /// Sends a raw protocol request.
     #[doc(hidden)]
     #[inline]
     pub fn request<T>(&self, request: Request, map: ReplyMapper<T>) -> Pending<T> {
-        send(self.backend(), request, &self.via, map)
+        send(self.backend(), request, &self.send_options, map)
     }
 
-    fn operate<T>(&self, operation: Operation, map: ReplyMapper<T>) -> Pending<T> {
+    fn send_operation<T>(&self, operation: Operation, map: ReplyMapper<T>) -> Pending<T> {
         self.request(Request::operate(self.id, operation), map)
     }
 
@@ -407,36 +448,36 @@ impl Partition {
     }
 
     #[inline]
-    pub(crate) fn via(&self) -> &Via {
-        &self.via
+    pub(crate) fn send_options(&self) -> &SendOptions {
+        &self.send_options
     }
 }
 
 #[inline]
-pub(crate) fn appended(reply: Reply) -> Result<Appended, Error> {
+pub(crate) fn into_appended(reply: Reply) -> Result<Appended, Error> {
     match reply {
         Reply::Appended { offsets, position, result } => Ok(Appended::new(offsets, position, result)),
-        _ => Err(Error::mismatched()),
+        _ => Err(Error::unexpected_reply()),
     }
 }
 
-pub(crate) fn page(reply: Reply) -> Result<Page, Error> {
+pub(crate) fn into_page(reply: Reply) -> Result<Page, Error> {
     match reply {
         Reply::Records(records) => Ok(Page::try_from(&*records)?),
-        _ => Err(Error::mismatched()),
+        _ => Err(Error::unexpected_reply()),
     }
 }
 
-pub(crate) fn answered(reply: Reply) -> Result<Bytes, Error> {
+pub(crate) fn into_query_result(reply: Reply) -> Result<Bytes, Error> {
     match reply {
-        Reply::Answer { answer } => Ok(answer),
-        _ => Err(Error::mismatched()),
+        Reply::QueryResult { result } => Ok(result),
+        _ => Err(Error::unexpected_reply()),
     }
 }
 
-fn bounds(reply: Reply) -> Result<Bounds, Error> {
+fn into_bounds(reply: Reply) -> Result<Bounds, Error> {
     match reply {
         Reply::Bounds(bounds) => Ok(bounds),
-        _ => Err(Error::mismatched()),
+        _ => Err(Error::unexpected_reply()),
     }
 }

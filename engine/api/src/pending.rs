@@ -1,8 +1,8 @@
-//! [`Pending`]: a request in progress, as a future for any executor or a blocking wait without one.
+//! [`Pending`]: a request in progress, which can be awaited on any executor or waited for by a blocking call.
 
 use crate::Error;
-use crate::answer::Answer;
-use crate::own_thread::assert_may_wait;
+use crate::response::ResponseReceiver;
+use crate::shard_thread::assert_may_block;
 use core::future::Future;
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
@@ -11,17 +11,17 @@ use tidelog_protocol::{Reply, RequestError, UnavailableReason};
 
 pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 
-/// The pending result of a call: a future that any executor can run or spawn. `.await` it, or [`Pending::wait`] for
-/// it without an executor. Dropping it does not cancel a write. A call that takes several requests sends the later
-/// ones only while it is awaited.
+/// The pending result of a call: a future that any executor can run or spawn. `.await` it, or block on it with
+/// [`Pending::wait`] without an executor. Dropping it does not cancel a write. A call that consists of several requests
+/// sends the later requests only while it is awaited.
 ///
 /// # Deadlines
-/// [`Pending::wait_timeout`] gives up after a time; in an executor, its own time-out around the future does
-/// the same. A passed deadline ends the wait, not the request:
+/// [`Pending::wait_timeout`] gives up after a timeout; on an executor, wrap the future in the executor's own timeout.
+/// An expired deadline ends the wait, not the request:
 ///
-/// - An append may still be carried out, or may have been: its outcome is [`Error::Unknown`]. An append in a session
-///   can be sent again under the same sequence, and is in the log at most once.
-/// - A read has no effect. One that nobody waits for is not read from the disk any more.
+/// - An append may still be executed, or may already have been: its outcome is [`Error::Unknown`]. An append in a
+///   session can be retried with the same sequence number, and is in the log at most once.
+/// - A read has no effect. Once its caller has stopped waiting, it is no longer served from disk.
 ///
 /// # Examples
 /// ```
@@ -37,16 +37,16 @@ pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[must_use = "nothing is known of the request's outcome before this is awaited"]
+#[must_use = "the request's outcome is unknown until this is awaited"]
 pub struct Pending<T> {
     source: PendingSource<T>,
-    /// Makes the error for a wait whose time is up.
-    late: fn(Duration) -> Error,
+    /// Builds the error for a wait that has timed out.
+    timeout_error: fn(Duration) -> Error,
 }
 
 enum PendingSource<T> {
-    Answer(Answer, ReplyMapper<T>),
-    Steps(Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>),
+    Response(ResponseReceiver, ReplyMapper<T>),
+    Future(Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>),
 }
 
 impl<T> core::fmt::Debug for Pending<T> {
@@ -58,61 +58,68 @@ impl<T> core::fmt::Debug for Pending<T> {
 impl<T> Pending<T> {
     /// The result of one request.
     #[doc(hidden)]
-    pub fn new(answer: Answer, map: ReplyMapper<T>) -> Pending<T> {
-        Pending { source: PendingSource::Answer(answer, map), late: |_| RequestError::Unknown.into() }
+    pub fn new(receiver: ResponseReceiver, map: ReplyMapper<T>) -> Pending<T> {
+        Pending {
+            source: PendingSource::Response(receiver, map),
+            timeout_error: |_| RequestError::Unknown.into(),
+        }
     }
 
-    /// The result of a sequence of steps. Nothing happens before the first poll.
+    /// The result of a multi-step call. Nothing happens before the first poll.
     #[doc(hidden)]
-    pub fn from_future(steps: impl Future<Output = Result<T, Error>> + Send + 'static) -> Pending<T> {
-        let late = |time| Error::Unknown {
-            why: format!("there was no answer within {time:?}, and the call may still take effect"),
+    pub fn from_future(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Pending<T> {
+        let timeout_error = |timeout| Error::Unknown {
+            reason: format!("there was no answer within {timeout:?}, and the call may still take effect"),
         };
-        Pending { source: PendingSource::Steps(Box::pin(steps)), late }
+        Pending { source: PendingSource::Future(Box::pin(future)), timeout_error }
     }
 
-    /// Sets the error for a wait whose time is up.
+    /// Sets the error for a wait that has timed out.
     #[doc(hidden)]
-    pub fn with_timeout_error(self, late: fn(Duration) -> Error) -> Pending<T> {
-        Pending { late, ..self }
+    pub fn with_timeout_error(self, timeout_error: fn(Duration) -> Error) -> Pending<T> {
+        Pending { timeout_error, ..self }
     }
 
-    /// Marks the request as one that writes nothing to the log.
+    /// Marks the request as writing nothing to the log, so a timeout is reported as unavailability instead of an
+    /// unknown outcome.
     #[doc(hidden)]
-    pub fn without_effect(self) -> Pending<T> {
-        self.with_timeout_error(|time| {
-            RequestError::unavailable(UnavailableReason::Late, format!("there was no answer within {time:?}"))
-                .into()
+    pub fn read_only(self) -> Pending<T> {
+        self.with_timeout_error(|timeout| {
+            RequestError::unavailable(
+                UnavailableReason::TimedOut,
+                format!("there was no answer within {timeout:?}"),
+            )
+            .into()
         })
     }
 
-    /// Blocks this thread until the result is there.
+    /// Blocks this thread until the result is available.
     ///
     /// # Errors
-    /// The request's own; [`Error::Unknown`] if the engine went away without an answer.
+    /// Returns the request's error, or [`Error::Unknown`] if the engine stopped without responding.
     ///
     /// # Panics
-    /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
+    /// On a shard thread (in a state machine or a waker), where blocking would deadlock.
     pub fn wait(self) -> Result<T, Error> {
         self.wait_for(None)
     }
 
-    /// Blocks this thread until the result is there, for `time_max` at most.
+    /// Blocks this thread until the result is available, for at most `timeout`.
     ///
     /// # Errors
-    /// As [`Self::wait`]. If the time is up: [`Error::Unknown`] for a request that may still take effect,
-    /// [`RequestError::Unavailable`] for one that changes nothing.
+    /// As [`Self::wait`]. On a timeout, returns [`Error::Unknown`] for a request that may still take effect, and
+    /// [`RequestError::Unavailable`] for a request that changes nothing.
     ///
     /// # Panics
     /// As [`Self::wait`].
-    pub fn wait_timeout(self, time_max: Duration) -> Result<T, Error> {
-        self.wait_for(Some(time_max))
+    pub fn wait_timeout(self, timeout: Duration) -> Result<T, Error> {
+        self.wait_for(Some(timeout))
     }
 
-    fn wait_for(mut self, time_max: Option<Duration>) -> Result<T, Error> {
-        assert_may_wait("Pending::wait");
-        crate::waiting::wait(time_max, |cx| Pin::new(&mut self).poll(cx))
-            .unwrap_or_else(|| Err((self.late)(time_max.unwrap_or_default())))
+    fn wait_for(mut self, timeout: Option<Duration>) -> Result<T, Error> {
+        assert_may_block("Pending::wait");
+        crate::blocking_wait::wait(timeout, |cx| Pin::new(&mut self).poll(cx))
+            .unwrap_or_else(|| Err((self.timeout_error)(timeout.unwrap_or_default())))
     }
 }
 
@@ -122,9 +129,9 @@ impl<T: Send + 'static> Pending<T> {
         Pending::from_future(core::future::ready(result))
     }
 
-    /// The result of a sequence of steps whose first request is sent at once.
-    pub(crate) fn started(steps: impl Future<Output = Result<T, Error>> + Send + 'static) -> Pending<T> {
-        let mut pending = Pending::from_future(steps);
+    /// The result of a multi-step call. The future is polled once, so that its first request is sent immediately.
+    pub(crate) fn start(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Pending<T> {
+        let mut pending = Pending::from_future(future);
         match Pin::new(&mut pending).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => Pending::ready(result),
             Poll::Pending => pending,
@@ -137,8 +144,8 @@ impl<T> Future for Pending<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.source {
-            PendingSource::Answer(answer, map) => answer.poll(cx).map(|outcome| outcome.and_then(*map)),
-            PendingSource::Steps(steps) => steps.as_mut().poll(cx),
+            PendingSource::Response(receiver, map) => receiver.poll(cx).map(|outcome| outcome.and_then(*map)),
+            PendingSource::Future(future) => future.as_mut().poll(cx),
         }
     }
 }

@@ -1,10 +1,10 @@
 //! [`Reader`]: the records of a range, as a stream.
 //!
-//! The position is kept at the reader, so nodes keep no state for it, and it can continue at any replica.
+//! The reader tracks its own position, so nodes keep no state for it and it can continue at any replica.
 
-use crate::backend::{Via, send};
-use crate::own_thread::assert_may_wait;
-use crate::partition::page;
+use crate::backend::{SendOptions, send};
+use crate::partition::into_page;
+use crate::shard_thread::assert_may_block;
 use crate::{Error, Partition, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::Pin;
@@ -12,12 +12,12 @@ use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use std::collections::VecDeque;
 use tidelog_protocol::{
-    Level, Page, Read, Record, Request, RequestError, Start, UnavailableReason, WaitPolicy,
+    ConsistencyLevel, Page, Read, Record, Request, RequestError, Start, UnavailableReason, WaitPolicy,
 };
-use tidelog_types::{At, Offset, ReplicatedMs};
+use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 
 /// A stream of the committed records of a range, from [`Partition::read`]. It ends after its last record, or after an
-/// error. It fetches more only when all of its records were consumed. Dropping it cancels its request.
+/// error. It fetches the next page only when all buffered records have been consumed. Dropping it cancels its request.
 ///
 /// # Examples
 /// ```
@@ -39,22 +39,22 @@ pub struct Reader {
     fetcher: PageFetcher,
     progress: ReadProgress,
     to: Option<Offset>,
-    level: Level,
+    consistency: ConsistencyLevel,
     bytes_max: u32,
     /// Whether there is nothing more to fetch.
-    is_fetched: bool,
+    is_exhausted: bool,
 }
 
 impl Reader {
     pub(crate) fn new(partition: Partition, from: Start, to: Option<Offset>) -> Reader {
-        let (bytes_max, level) = (partition.read_bytes_max(), Level::Linearizable);
+        let (bytes_max, consistency) = (partition.read_bytes_max(), ConsistencyLevel::Linearizable);
         let (fetcher, progress) = (PageFetcher::new(partition), ReadProgress::new(from));
-        Reader { fetcher, progress, to, level, bytes_max, is_fetched: false }
+        Reader { fetcher, progress, to, consistency, bytes_max, is_exhausted: false }
     }
 
-    /// Sets how fresh the read must be.
-    pub fn level(self, level: Level) -> Reader {
-        Reader { level, ..self }
+    /// Sets the consistency level, which determines how fresh the read must be.
+    pub fn consistency(self, consistency: ConsistencyLevel) -> Reader {
+        Reader { consistency, ..self }
     }
 
     /// Ends the read before this offset.
@@ -62,31 +62,31 @@ impl Reader {
         Reader { to: Some(end), ..self }
     }
 
-    /// Fetches at most this many bytes at a time, or one larger batch.
+    /// Fetches at most this many bytes per request, or a single larger batch.
     pub fn at_most(self, bytes_max: u32) -> Reader {
         Reader { bytes_max, ..self }
     }
 
-    /// The place of the next record, once it is known. Another read can continue there after an error.
-    pub fn position(&self) -> Option<At> {
+    /// The position of the next record, once it is known. After an error, a new read can resume there.
+    pub fn position(&self) -> Option<OffsetAndEpoch> {
         self.progress.position()
     }
 
-    /// Waits for the next record. Dropping the future loses nothing.
+    /// Waits for the next record. This is cancel safe: dropping the future loses no record.
     pub async fn next(&mut self) -> Option<Result<Record, Error>> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
     /// Collects the remaining records in memory.
     pub fn all(mut self) -> Pending<Vec<Record>> {
-        Pending::started(async move {
-            let mut all = Vec::new();
+        Pending::start(async move {
+            let mut records = Vec::new();
             while let Some(record) = self.next().await {
-                all.push(record?);
+                records.push(record?);
             }
-            Ok(all)
+            Ok(records)
         })
-        .without_effect()
+        .read_only()
     }
 
     /// Blocks this thread until it has [all](Self::all) records.
@@ -100,14 +100,14 @@ impl Reader {
         self.all().wait()
     }
 
-    fn take(&mut self, page: Page) -> Result<(), Error> {
-        let is_first = !self.progress.has_begun;
+    fn on_page(&mut self, page: Page) -> Result<(), Error> {
+        let is_first = !self.progress.has_first_page;
         let (next, end, is_empty) = (page.next.offset, page.bounds.end, page.records.is_empty());
-        self.progress.take(page)?;
+        self.progress.on_page(page)?;
         let to = self.to.map_or(end, |to| if is_first { to.min(end) } else { to });
-        (self.to, self.is_fetched) = (Some(to), next >= to);
-        if is_empty && !self.is_fetched {
-            return Err(unreadable(format!(
+        (self.to, self.is_exhausted) = (Some(to), next >= to);
+        if is_empty && !self.is_exhausted {
+            return Err(unreadable_error(format!(
                 "the node has no record from offset {next} on: read at the leader"
             )));
         }
@@ -120,8 +120,8 @@ impl Stream for Reader {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let reader = self.get_mut();
-        while reader.progress.records.is_empty() && !reader.is_fetched {
-            let Reader { to, level, bytes_max, .. } = *reader;
+        while reader.progress.records.is_empty() && !reader.is_exhausted {
+            let Reader { to, consistency, bytes_max, .. } = *reader;
             let (from, wait_policy) = (reader.progress.from, WaitPolicy::NONE);
             let page = ready!(reader.fetcher.poll(cx, |partition| {
                 let request = Request::Read(Read::Records {
@@ -129,13 +129,13 @@ impl Stream for Reader {
                     from,
                     to,
                     bytes_max,
-                    level,
+                    consistency,
                     wait_policy,
                 });
-                (request, partition.via().clone())
+                (request, partition.send_options().clone())
             }));
-            if let Err(error) = page.and_then(|page| reader.take(page)) {
-                reader.is_fetched = true;
+            if let Err(error) = page.and_then(|page| reader.on_page(page)) {
+                reader.is_exhausted = true;
                 return Poll::Ready(Some(Err(error)));
             }
         }
@@ -160,101 +160,106 @@ impl<S: Stream + Unpin> Iterator for Blocking<S> {
     type Item = S::Item;
 
     /// # Panics
-    /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
+    /// On a shard thread (in a state machine or a waker), where blocking would deadlock.
     fn next(&mut self) -> Option<S::Item> {
-        assert_may_wait("the iterator of a read or a tail");
+        assert_may_block("the iterator of a read or a tail");
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self.0).poll_next(cx)).flatten()
     }
 }
 
-/// The sender of a stream's reads, one at a time. Dropping it cancels the read in flight.
+/// Sends the read requests of a stream, one at a time. Dropping it cancels the read in flight.
 #[derive(Debug)]
 pub(crate) struct PageFetcher {
     pub(crate) partition: Partition,
-    asked: Option<Pending<Page>>,
+    in_flight: Option<Pending<Page>>,
 }
 
 impl PageFetcher {
     pub(crate) fn new(partition: Partition) -> PageFetcher {
-        PageFetcher { partition, asked: None }
+        PageFetcher { partition, in_flight: None }
     }
 
-    /// Polls the read in flight. Sends one first if there is none.
+    /// Polls the read in flight. If there is none, first sends the request that `build_request` returns.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        read: impl FnOnce(&Partition) -> (Request, Via),
+        build_request: impl FnOnce(&Partition) -> (Request, SendOptions),
     ) -> Poll<Result<Page, Error>> {
-        let asked = self.asked.get_or_insert_with(|| {
-            let (request, via) = read(&self.partition);
-            send(self.partition.backend(), request, &via, page)
+        let in_flight = self.in_flight.get_or_insert_with(|| {
+            let (request, send_options) = build_request(&self.partition);
+            send(self.partition.backend(), request, &send_options, into_page)
         });
-        let page = ready!(Pin::new(asked).poll(cx));
-        self.asked = None;
+        let page = ready!(Pin::new(in_flight).poll(cx));
+        self.in_flight = None;
         Poll::Ready(page)
     }
 }
 
 impl Drop for PageFetcher {
     fn drop(&mut self) {
-        if self.asked.take().is_some() {
-            self.partition.backend().note_dropped(self.partition.id());
+        if self.in_flight.take().is_some() {
+            self.partition.backend().on_read_dropped(self.partition.id());
         }
     }
 }
 
-/// The records that a stream has fetched and not returned, and the place of the next ones.
+/// The records that a stream has fetched but not yet returned, and the position of the next fetch.
 #[derive(Debug)]
 pub(crate) struct ReadProgress {
     pub(crate) from: Start,
     pub(crate) records: VecDeque<Record>,
     /// Whether a page has arrived.
-    has_begun: bool,
-    /// Records before this time are skipped. The log may have had none that late at the first request.
-    since: ReplicatedMs,
+    has_first_page: bool,
+    /// Records older than this are skipped. This is needed because the log may not have reached this time yet when the
+    /// first request was served.
+    min_timestamp: ReplicatedMs,
 }
 
 impl ReadProgress {
     pub(crate) fn new(from: Start) -> ReadProgress {
-        let since = if let Start::Time(time) = from { time } else { ReplicatedMs(0) };
-        ReadProgress { from, records: VecDeque::new(), has_begun: false, since }
+        let min_timestamp = if let Start::Time(time) = from { time } else { ReplicatedMs(0) };
+        ReadProgress { from, records: VecDeque::new(), has_first_page: false, min_timestamp }
     }
 
-    /// The place of the next read, once it is known.
-    pub(crate) fn next(&self) -> Option<At> {
+    /// The position of the next fetch, once it is known.
+    pub(crate) fn fetch_position(&self) -> Option<OffsetAndEpoch> {
         if let Start::At(at) = self.from { Some(at) } else { None }
     }
 
-    /// The place of the next record that the stream returns.
-    pub(crate) fn position(&self) -> Option<At> {
-        self.records.front().map(|record| At::new(record.offset, record.generation.era())).or(self.next())
+    /// The position of the next record that the stream returns.
+    pub(crate) fn position(&self) -> Option<OffsetAndEpoch> {
+        self.records
+            .front()
+            .map(|record| OffsetAndEpoch::new(record.offset, record.generation.recovery_epoch()))
+            .or(self.fetch_position())
     }
 
-    /// Takes the answer to a read from `self.from`. A page that does not continue the stream changes nothing.
-    pub(crate) fn take(&mut self, page: Page) -> Result<(), Error> {
+    /// Handles the response to a read from `self.from`. A page that does not continue the stream is an error and
+    /// changes nothing.
+    pub(crate) fn on_page(&mut self, page: Page) -> Result<(), Error> {
         let first = page.records.first().map(|record| record.offset);
-        match (self.next(), first) {
-            // The place keeps its era: this replica may not have reached it.
+        match (self.fetch_position(), first) {
+            // Keep the position's recovery epoch, because this replica may not have reached that epoch yet.
             (Some(_), None) => {}
             (Some(at), Some(first)) if first != at.offset => {
-                return Err(unreadable(format!(
+                return Err(unreadable_error(format!(
                     "records from offset {} on were asked for, and others came",
                     at.offset
                 )));
             }
-            (Some(at), Some(_)) if at.era > Some(page.bounds.era) => {
-                return Err(unreadable(
+            (Some(at), Some(_)) if at.recovery_epoch > Some(page.bounds.recovery_epoch) => {
+                return Err(unreadable_error(
                     "the node has not caught up since a recovery: read at the leader".into(),
                 ));
             }
             _ => self.from = page.next.into(),
         }
-        self.has_begun = true;
-        self.records.extend(page.records.into_iter().filter(|record| record.timestamp >= self.since));
+        self.has_first_page = true;
+        self.records.extend(page.records.into_iter().filter(|record| record.timestamp >= self.min_timestamp));
         Ok(())
     }
 }
 
-pub(crate) fn unreadable(why: String) -> Error {
-    RequestError::unavailable(UnavailableReason::Unreadable, why).into()
+pub(crate) fn unreadable_error(reason: String) -> Error {
+    RequestError::unavailable(UnavailableReason::Unreadable, reason).into()
 }

@@ -1,13 +1,13 @@
-//! Many appends of one thread or task, with answers in bulk.
+//! Pipelining of many appends from one thread or task, with responses delivered in bulk.
 //!
-//! A future costs a wake-up for each append. A thread or task with many appends in flight, such as a
-//! server that writes for its own clients, can take its answers in groups instead. The back-end wakes the caller once
-//! for all available answers, and the caller wakes the back-end once for all appends before its next wait.
+//! A future per append costs a wake-up per append. A thread or task with many appends in flight, such as a server that
+//! writes on behalf of its own clients, can take its responses in groups instead. The backend wakes the caller once for
+//! all available responses, and the caller wakes the backend once for all appends that it queued before its next wait.
 
-use crate::answer::Answers;
-use crate::backend::{Backend, Via};
-use crate::own_thread::assert_may_wait;
+use crate::backend::{Backend, SendOptions};
 use crate::pending::ReplyMapper;
+use crate::response::ResponseQueue;
+use crate::shard_thread::assert_may_block;
 use crate::{Batch, Error, Partition};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,26 +19,26 @@ use tidelog_types::{AppendOptions, Monotonic, SessionRef};
 /// The maximum number of requests that one queue may have in flight.
 const IN_FLIGHT_LIMIT: usize = 1 << 16;
 
-/// The number of requests after which the back-end is woken without a flush, so that it can encode them while more
-/// are appended.
-const FLUSH_AT: usize = 32;
+/// The number of requests after which the backend is woken even without a flush, so that it can encode them while more
+/// are being appended.
+const AUTO_FLUSH_REQUESTS: usize = 32;
 
 /// A completed request of a [`RequestQueue`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Completed<T = Appended> {
-    /// The tag that the request was given.
+    /// The tag that the caller assigned to the request.
     pub tag: u64,
     /// The result, or the error.
     pub outcome: Result<T, Error>,
-    /// The time at which a client received the answer, or at which it was taken from an embedded node, on this
-    /// machine's boot clock.
+    /// The time at which a client received the response, or at which the response was taken from an embedded node, on
+    /// this machine's boot clock.
     pub at: Monotonic,
 }
 
-/// A queue for many appends of one thread or task, with answers in bulk. Made by
-/// [`Cluster::request_queue`](crate::Cluster::request_queue). Dropping it cancels no append. It does not keep an engine
-/// open.
+/// A queue that pipelines many appends of one thread or task, and delivers their responses in bulk. Created by
+/// [`Cluster::request_queue`](crate::Cluster::request_queue). Dropping it does not cancel any append. It does not keep
+/// an engine open.
 ///
 /// # Examples
 /// ```
@@ -60,23 +60,23 @@ pub struct Completed<T = Appended> {
 #[derive(Debug)]
 pub struct RequestQueue<T = Appended> {
     backend: Arc<dyn Backend>,
-    answers: Answers,
+    responses: ResponseQueue,
     map: ReplyMapper<T>,
     in_flight: usize,
     in_flight_max: usize,
-    unwoken: PendingWakeups,
+    pending_wakeups: PendingWakeups,
 }
 
-/// The threads of the back-end that have got requests since the last flush.
+/// The backend threads that have received requests since the last flush.
 #[derive(Debug, Default)]
 struct PendingWakeups(Vec<BackendThread>);
 
 #[derive(Debug)]
 struct BackendThread {
-    /// The address of the back-end's own waker, which tells the threads apart.
+    /// The address of the thread's waker inside the backend, which identifies the thread.
     address: usize,
     waker: Waker,
-    requests: usize,
+    unflushed_requests: usize,
 }
 
 impl PendingWakeups {
@@ -84,17 +84,20 @@ impl PendingWakeups {
     fn add(&mut self, waker: &Waker) {
         let address = core::ptr::from_ref(waker).addr();
         let Some(thread) = self.0.iter_mut().find(|thread| thread.address == address) else {
-            return self.0.push(BackendThread { address, waker: waker.clone(), requests: 1 });
+            return self.0.push(BackendThread { address, waker: waker.clone(), unflushed_requests: 1 });
         };
-        thread.requests += 1;
-        if thread.requests >= FLUSH_AT {
-            thread.requests = 0;
+        thread.unflushed_requests += 1;
+        if thread.unflushed_requests >= AUTO_FLUSH_REQUESTS {
+            thread.unflushed_requests = 0;
             waker.wake();
         }
     }
 
     fn wake(&mut self) {
-        self.0.drain(..).filter(|thread| thread.requests > 0).for_each(|thread| thread.waker.wake());
+        self.0
+            .drain(..)
+            .filter(|thread| thread.unflushed_requests > 0)
+            .for_each(|thread| thread.waker.wake());
     }
 }
 
@@ -102,21 +105,21 @@ impl<T> RequestQueue<T> {
     #[doc(hidden)]
     pub fn new(backend: Arc<dyn Backend>, in_flight_max: usize, map: ReplyMapper<T>) -> RequestQueue<T> {
         let in_flight_max = in_flight_max.clamp(1, IN_FLIGHT_LIMIT);
-        let (answers, unwoken) = (Answers::default(), PendingWakeups::default());
-        RequestQueue { backend, answers, map, in_flight: 0, in_flight_max, unwoken }
+        let (responses, pending_wakeups) = (ResponseQueue::default(), PendingWakeups::default());
+        RequestQueue { backend, responses, map, in_flight: 0, in_flight_max, pending_wakeups }
     }
 
-    /// Appends a batch. `tag` identifies its answer. The batch may leave only at the next [`Self::flush`],
+    /// Appends a batch. `tag` identifies its response. The batch may not be sent until the next [`Self::flush`],
     /// [`Self::poll`] or [`Self::wait`].
     ///
     /// # Errors
-    /// [`Error::Full`] if as many requests as the queue allows are in flight: take answers first. Other errors come
-    /// as answers.
+    /// [`Error::Full`] if the queue has reached its limit of requests in flight; take responses first. All other errors
+    /// are delivered as responses.
     pub fn append(&mut self, partition: &Partition, tag: u64, batch: impl Into<Batch>) -> Result<(), Error> {
         self.append_with(partition, AppendOptions::new(), tag, batch)
     }
 
-    /// Appends a batch at most once under (session, sequence), as [`Partition::append_once`] does.
+    /// Appends a batch at most once per (session, sequence), as [`Partition::append_once`] does.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -130,7 +133,7 @@ impl<T> RequestQueue<T> {
         self.append_with(partition, AppendOptions::new().session(session), tag, batch)
     }
 
-    /// Appends a batch under conditions, as [`Partition::append_with`] does.
+    /// Appends a batch conditionally, as [`Partition::append_with`] does.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -141,17 +144,17 @@ impl<T> RequestQueue<T> {
         tag: u64,
         batch: impl Into<Batch>,
     ) -> Result<(), Error> {
-        self.count()?;
+        self.reserve_slot()?;
         let request = Request::append_in_process(partition.id(), options, batch.into());
         if let Some(waker) =
-            partition.backend().submit(request, partition.via(), self.answers.responder_for(tag))
+            partition.backend().submit(request, partition.send_options(), self.responses.responder_for(tag))
         {
-            self.unwoken.add(waker);
+            self.pending_wakeups.add(waker);
         }
         Ok(())
     }
 
-    fn count(&mut self) -> Result<(), Error> {
+    fn reserve_slot(&mut self) -> Result<(), Error> {
         if self.in_flight == self.in_flight_max {
             return Err(Error::Full);
         }
@@ -159,69 +162,69 @@ impl<T> RequestQueue<T> {
         Ok(())
     }
 
-    /// The number of requests whose answers have not been taken yet.
+    /// The number of requests whose responses have not been taken yet.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }
 
     /// Sends the queued requests.
     pub fn flush(&mut self) {
-        self.unwoken.wake();
+        self.pending_wakeups.wake();
     }
 
-    /// Flushes, and adds the available answers to `done`. If there are none and requests are in flight, `cx` is woken
-    /// when an answer arrives.
-    pub fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completed<T>>) -> Poll<()> {
+    /// Flushes, and adds the available responses to `completed`. If there are none and requests are in flight, `cx` is
+    /// woken when a response arrives.
+    pub fn poll(&mut self, cx: &mut Context<'_>, completed: &mut Vec<Completed<T>>) -> Poll<()> {
         self.flush();
-        let before = done.len();
+        let len_before = completed.len();
         if self.in_flight > 0 {
-            let first = self.answers.take_or_wake(cx);
-            self.take(first, done);
+            let first = self.responses.take_or_register(cx);
+            self.drain_responses(first, completed);
         }
-        if done.len() > before || self.in_flight == 0 { Poll::Ready(()) } else { Poll::Pending }
+        if completed.len() > len_before || self.in_flight == 0 { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Flushes, waits without blocking the thread until there are answers, and adds them to `done`. Ready at
-    /// once if nothing is in flight. No answer is lost if the future is dropped.
-    pub async fn next(&mut self, done: &mut Vec<Completed<T>>) {
-        std::future::poll_fn(|cx| self.poll(cx, done)).await;
+    /// Flushes, waits asynchronously until there are responses, and adds them to `completed`. Returns immediately if
+    /// nothing is in flight. This is cancel safe: dropping the future loses no response.
+    pub async fn next(&mut self, completed: &mut Vec<Completed<T>>) {
+        std::future::poll_fn(|cx| self.poll(cx, completed)).await;
     }
 
-    /// Flushes, waits until there are answers, for `time_max` at most, and adds them to `done`. It returns
-    /// without any only when the time is up, or if nothing is in flight.
+    /// Flushes, blocks for at most `timeout` until there are responses, and adds them to `completed`. It returns
+    /// without a response only on a timeout, or if nothing is in flight.
     ///
     /// # Panics
-    /// On a shard's own thread (in a state machine, in a waker), where it would wait for itself.
-    pub fn wait(&mut self, time_max: Option<Duration>, done: &mut Vec<Completed<T>>) {
-        assert_may_wait("RequestQueue::wait");
+    /// On a shard thread (in a state machine or a waker), where blocking would deadlock.
+    pub fn wait(&mut self, timeout: Option<Duration>, completed: &mut Vec<Completed<T>>) {
+        assert_may_block("RequestQueue::wait");
         // A spurious wake-up does not end the wait.
-        crate::waiting::wait(time_max, |cx| self.poll(cx, done));
+        crate::blocking_wait::wait(timeout, |cx| self.poll(cx, completed));
     }
 
-    /// Moves `next` and all other available answers to `done`.
-    fn take(&mut self, mut next: Option<Completed<Reply>>, done: &mut Vec<Completed<T>>) {
+    /// Moves `next` and all other available responses to `completed`.
+    fn drain_responses(&mut self, mut next: Option<Completed<Reply>>, completed: &mut Vec<Completed<T>>) {
         let mut now = None;
         while let Some(Completed { tag, outcome, at }) = next {
             self.in_flight -= 1;
             let at =
                 if at == Monotonic(0) { *now.get_or_insert_with(|| self.backend.clock().now()) } else { at };
-            done.push(Completed { tag, outcome: outcome.and_then(self.map), at });
-            next = self.answers.take();
+            completed.push(Completed { tag, outcome: outcome.and_then(self.map), at });
+            next = self.responses.take();
         }
     }
 }
 
 impl RequestQueue<Reply> {
-    /// Adds any request of the protocol; `tag` identifies its answer.
+    /// Queues a raw protocol request. `tag` identifies its response.
     ///
     /// # Errors
     /// As [`Self::append`].
     #[doc(hidden)]
-    pub fn request(&mut self, tag: u64, request: impl Into<(Request, Via)>) -> Result<(), Error> {
-        self.count()?;
-        let (request, via) = request.into();
-        if let Some(waker) = self.backend.submit(request, &via, self.answers.responder_for(tag)) {
-            self.unwoken.add(waker);
+    pub fn request(&mut self, tag: u64, request: impl Into<(Request, SendOptions)>) -> Result<(), Error> {
+        self.reserve_slot()?;
+        let (request, send_options) = request.into();
+        if let Some(waker) = self.backend.submit(request, &send_options, self.responses.responder_for(tag)) {
+            self.pending_wakeups.add(waker);
         }
         Ok(())
     }

@@ -1,9 +1,14 @@
-//! [`Tail`]: the committed records of a partition, and each new one.
+//! [`Tail`]: a stream of the committed records of a partition that follows new commits.
 //!
-//! A tail that has nothing to read asks for its next record, and lets the node wait for it.
+//! A tail that has nothing left to read long-polls: it requests its next record, and the node holds the request until
+//! that record is committed.
+//!
+//! A position consists of an offset and a recovery epoch. The epoch advances when a recovery may have discarded
+//! committed records, so it lets the tail notice that the log has diverged. A *bare offset* is an offset whose epoch is
+//! not known yet.
 
-use crate::backend::Via;
-use crate::reader::{PageFetcher, ReadProgress, unreadable};
+use crate::backend::SendOptions;
+use crate::reader::{PageFetcher, ReadProgress, unreadable_error};
 use crate::reads::{Blocking, Target};
 use crate::{Error, Partition};
 use core::future::poll_fn;
@@ -11,20 +16,22 @@ use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use core::time::Duration;
 use futures_core::Stream;
-use tidelog_protocol::{Bounds, Level, Page, Read, Record, Request, RequestError, Start, Until, WaitPolicy};
-use tidelog_types::{At, Era, Offset};
+use tidelog_protocol::{
+    Bounds, ConsistencyLevel, Page, Read, Record, Request, RequestError, Start, Until, WaitPolicy,
+};
+use tidelog_types::{Offset, OffsetAndEpoch, RecoveryEpoch};
 
-/// How long a node waits for the next record. It then answers that there is none, and is asked again.
-const WAIT: Duration = Duration::from_secs(20);
-/// The wait while no leader has confirmed the end of the log. The tail asks for the end again afterwards.
-const WAIT_UNCONFIRMED: Duration = Duration::from_secs(1);
-/// The time for a leader to name the era of a bare offset. A longer wait could span a recovery.
-const ERA_WITHIN: Duration = Duration::from_secs(1);
-/// The time-out of a request over the network, in addition to the node's wait for the next record.
-const TIME: Duration = Duration::from_secs(10);
+/// How long a node waits for the next record. It then returns an empty page, and the tail sends a new request.
+const LONG_POLL_WAIT: Duration = Duration::from_secs(20);
+/// The long-poll wait while no leader has confirmed the end of the log. The tail retries the confirmation afterwards.
+const UNCONFIRMED_POLL_WAIT: Duration = Duration::from_secs(1);
+/// The timeout for a leader to report the recovery epoch of a bare offset. A longer wait could span a recovery.
+const RECOVERY_EPOCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of a request over the network, in addition to the node's wait for the next record.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The staleness bound of a tail that may read from any node. It keeps the tail from waiting at an isolated node, which
 /// would never get the next record.
-const STALENESS: Duration = Duration::from_secs(5);
+const STALENESS_MAX: Duration = Duration::from_secs(5);
 
 /// An item that a tail returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,8 +39,8 @@ const STALENESS: Duration = Duration::from_secs(5);
 pub enum TailEvent {
     /// The next record.
     Record(Record),
-    /// The tail has returned every record that was acknowledged before it was first polled, even if the answering node
-    /// was behind. This is returned once, and only after a leader has confirmed the end of the log.
+    /// The tail has returned every record that was acknowledged before it was first polled, even if the serving node
+    /// was lagging. This event is returned once, and only after a leader has confirmed the end of the log.
     CaughtUp {
         /// The offset after the last committed record.
         end: Offset,
@@ -56,11 +63,12 @@ pub enum TailError {
         /// The first offset that can be read.
         first: Offset,
     },
-    /// The log has lost its end in a recovery. The records from `next` on that this tail has returned are not in it.
-    /// The next poll continues at `next`.
+    /// A recovery has discarded the end of the log, so the records that this tail has returned from `next` on are no
+    /// longer in the log. The next poll continues at `next`.
     ///
-    /// A tail that begins at an offset without an era, and finds no leader, assumes the era of its replica. It also gets
-    /// this error if that replica has missed a recovery. Begin at a saved [`Tail::position`] to avoid that.
+    /// A tail that starts at an offset without a recovery epoch, and finds no leader, assumes the recovery epoch of its
+    /// replica. It therefore also gets this error if that replica has missed a recovery. Start at a saved
+    /// [`Tail::position`] to avoid that.
     #[error(
         "the tail's position is not from this log's history: its era is wrong, or the log has lost records in a recovery or a restore. The tail goes on at offset {next}"
     )]
@@ -69,16 +77,16 @@ pub enum TailError {
         next: Offset,
     },
     /// The request for the next records has failed. The next poll continues at the same position. The stream ends
-    /// instead if the log was deleted, or if the position lies beyond its end ([`RequestError::BeyondEnd`]).
+    /// instead if the log was deleted, or if the position is past its end ([`RequestError::BeyondEnd`]).
     #[error(transparent)]
     Failed(#[from] Error),
 }
 
 /// A stream of a partition's committed records, which follows new commits: see [`Partition::tail`].
 ///
-/// It continues through fail-overs, restarts and changes of members, without gaps or duplicates. It fetches more only
-/// when all of its records were consumed, so a slow reader buffers one answer. It ends with a sealed or deleted log.
-/// Dropping it cancels its request at the node.
+/// It continues through failovers, restarts and membership changes, without gaps or duplicates. It fetches the next
+/// page only when all buffered records have been consumed, so a slow reader buffers only one response. It ends when the
+/// log is sealed or deleted. Dropping it cancels its request at the node.
 ///
 /// # Examples
 /// ```
@@ -107,19 +115,18 @@ impl Tail {
         Tail { fetcher: PageFetcher::new(partition), state: TailState::new(from) }
     }
 
-    /// Lets each request of the tail take this long before it fails. A request that waits for the next record has up to
-    /// 20 s more.
-    pub fn within(mut self, time: Duration) -> Tail {
-        self.fetcher.partition = self.fetcher.partition.within(time);
+    /// Sets the timeout of each request of the tail. A request that waits for the next record gets up to 20 s more.
+    pub fn within(mut self, timeout: Duration) -> Tail {
+        self.fetcher.partition = self.fetcher.partition.within(timeout);
         self
     }
 
-    /// The place at which the tail continues, once it is known.
-    pub fn position(&self) -> Option<At> {
+    /// The position at which the tail continues, once it is known.
+    pub fn position(&self) -> Option<OffsetAndEpoch> {
         self.state.progress.position()
     }
 
-    /// Waits for the next item. Dropping the future loses nothing.
+    /// Waits for the next item. This is cancel safe: dropping the future loses no item.
     pub async fn next(&mut self) -> Option<Result<TailEvent, TailError>> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
@@ -127,11 +134,12 @@ impl Tail {
     /// Polls for the next item, as [`Stream::poll_next`] does.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<TailEvent, TailError>>> {
         while !self.state.has_ended {
-            if let Some(event) = self.state.pop() {
+            if let Some(event) = self.state.pop_event() {
                 return Poll::Ready(Some(Ok(event)));
             }
-            let answer = ready!(self.fetcher.poll(cx, |partition| request(partition, self.state.read())));
-            if let Err(error) = self.state.take(answer) {
+            let response =
+                ready!(self.fetcher.poll(cx, |partition| build_request(partition, self.state.next_read())));
+            if let Err(error) = self.state.on_response(response) {
                 return Poll::Ready(Some(Err(error)));
             }
         }
@@ -156,82 +164,95 @@ impl IntoIterator for Tail {
     }
 }
 
-/// Fits a read to the node that serves it.
-fn request(
+/// Builds the request for a read, adapting its consistency level and timeout to the node that serves it.
+fn build_request(
     partition: &Partition,
-    (from, mut level, mut wait_policy): (Start, Level, WaitPolicy),
-) -> (Request, Via) {
-    let mut via = partition.via().clone();
+    (from, mut consistency, mut wait_policy): (Start, ConsistencyLevel, WaitPolicy),
+) -> (Request, SendOptions) {
+    let mut send_options = partition.send_options().clone();
     if wait_policy.until == Until::FirstRecord {
-        if via.target == Target::Leader && !partition.backend().reads_locally() {
-            (level, wait_policy.time) = (Level::Stale(STALENESS), wait_policy.time.min(STALENESS));
+        if send_options.target == Target::Leader && !partition.backend().reads_locally() {
+            (consistency, wait_policy.time) =
+                (ConsistencyLevel::Stale(STALENESS_MAX), wait_policy.time.min(STALENESS_MAX));
         }
-        via.timeout = Some(wait_policy.time.saturating_add(via.timeout.unwrap_or(TIME)));
+        send_options.timeout =
+            Some(wait_policy.time.saturating_add(send_options.timeout.unwrap_or(REQUEST_TIMEOUT)));
     }
-    // A leader only judges a position, so the range is empty.
+    // A linearizable read at a position only has the leader validate that position, so its range is empty.
     let to = match from {
-        Start::At(at) if level.is_linearizable() => {
-            via.timeout = if at.era.is_none() { Some(ERA_WITHIN) } else { via.timeout };
+        Start::At(at) if consistency.is_linearizable() => {
+            send_options.timeout =
+                if at.recovery_epoch.is_none() { Some(RECOVERY_EPOCH_TIMEOUT) } else { send_options.timeout };
             Some(at.offset)
         }
         _ => None,
     };
     let bytes_max = if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max() };
-    (Request::Read(Read::Records { partition: partition.id(), from, to, bytes_max, level, wait_policy }), via)
+    (
+        Request::Read(Read::Records {
+            partition: partition.id(),
+            from,
+            to,
+            bytes_max,
+            consistency,
+            wait_policy,
+        }),
+        send_options,
+    )
 }
 
 /// The progress towards reporting that the tail has caught up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CatchUp {
-    /// The known end may be stale. The tail asks for the true one when it has no more to read.
+    /// The known end may be stale. The tail requests the true end from the leader when it has nothing more to read.
     Unconfirmed,
-    /// That request has failed. The tail reads once before it asks again.
+    /// The request for the true end has failed. The tail performs one ordinary read before it retries.
     Postponed,
-    /// The tail knows an end that is not older than the tail itself.
+    /// The tail knows an end that is at least as recent as the start of the tail.
     Confirmed,
-    Told,
+    Reported,
 }
 
-/// The decisions of a tail.
+/// The logic of a tail, without I/O: it chooses the next read and turns responses into events.
 #[derive(Debug)]
 struct TailState {
     progress: ReadProgress,
     /// The highest end that any node has reported.
     end: Offset,
-    /// The era that a node has reported last.
-    era: Option<Era>,
+    /// The recovery epoch that a node reported most recently.
+    recovery_epoch: Option<RecoveryEpoch>,
     /// Whether `end` is final.
     is_sealed: bool,
     /// Whether the node has no more records, so that the next request waits for one.
-    waits: bool,
-    catching: CatchUp,
+    is_at_end: bool,
+    catch_up: CatchUp,
     has_ended: bool,
 }
 
 impl TailState {
     fn new(from: Start) -> TailState {
-        let (progress, catching) = (ReadProgress::new(from), CatchUp::Unconfirmed);
+        let (progress, catch_up) = (ReadProgress::new(from), CatchUp::Unconfirmed);
         TailState {
             progress,
             end: Offset::ZERO,
-            era: None,
+            recovery_epoch: None,
             is_sealed: false,
-            waits: false,
-            catching,
+            is_at_end: false,
+            catch_up,
             has_ended: false,
         }
     }
 
     /// Returns the next item that needs no request.
-    fn pop(&mut self) -> Option<TailEvent> {
+    fn pop_event(&mut self) -> Option<TailEvent> {
         if let Some(record) = self.progress.records.pop_front() {
             return Some(TailEvent::Record(record));
         }
-        if !self.waits || self.progress.next()?.offset < self.end {
+        if !self.is_at_end || self.progress.fetch_position()?.offset < self.end {
             return None;
         }
-        if self.catching == CatchUp::Confirmed {
-            self.catching = CatchUp::Told;
+        if self.catch_up == CatchUp::Confirmed {
+            self.catch_up = CatchUp::Reported;
             return Some(TailEvent::CaughtUp { end: self.end });
         }
         self.has_ended = self.is_sealed;
@@ -239,113 +260,120 @@ impl TailState {
     }
 
     /// Whether the tail is about to wait at a bare offset, where it would not notice a recovery.
-    fn lacks_era(&self) -> bool {
-        self.waits && self.progress.next().is_some_and(|at| at.era.is_none())
+    fn is_missing_recovery_epoch(&self) -> bool {
+        self.is_at_end && self.progress.fetch_position().is_some_and(|at| at.recovery_epoch.is_none())
     }
 
-    /// Whether the next request only asks a replica for its era.
-    fn asks_era(&self) -> bool {
-        self.lacks_era() && self.era.is_none()
+    /// Whether the next request only fetches a replica's recovery epoch.
+    fn should_fetch_recovery_epoch(&self) -> bool {
+        self.is_missing_recovery_epoch() && self.recovery_epoch.is_none()
     }
 
     /// Whether the next request only has a leader confirm the position and the end of the log.
-    fn confirms(&self) -> bool {
-        self.waits && self.catching == CatchUp::Unconfirmed || self.lacks_era()
+    fn should_confirm(&self) -> bool {
+        self.is_at_end && self.catch_up == CatchUp::Unconfirmed || self.is_missing_recovery_epoch()
     }
 
-    /// The next read.
-    fn read(&self) -> (Start, Level, WaitPolicy) {
-        let time = if self.catching == CatchUp::Postponed { WAIT_UNCONFIRMED } else { WAIT };
+    /// Returns the parameters of the next read.
+    fn next_read(&self) -> (Start, ConsistencyLevel, WaitPolicy) {
+        let time = if self.catch_up == CatchUp::Postponed { UNCONFIRMED_POLL_WAIT } else { LONG_POLL_WAIT };
         match self.progress.from {
-            _ if self.asks_era() => (Start::End, Level::Local, WaitPolicy::NONE),
-            from if self.confirms() => (from, Level::Linearizable, WaitPolicy::NONE),
-            from @ (Start::End | Start::Time(_)) => (from, Level::Linearizable, WaitPolicy::NONE),
-            from if self.waits => (from, Level::Local, WaitPolicy { time, until: Until::FirstRecord }),
-            from => (from, Level::Local, WaitPolicy::NONE),
+            _ if self.should_fetch_recovery_epoch() => {
+                (Start::End, ConsistencyLevel::Local, WaitPolicy::NONE)
+            }
+            from if self.should_confirm() => (from, ConsistencyLevel::Linearizable, WaitPolicy::NONE),
+            from @ (Start::End | Start::Time(_)) => (from, ConsistencyLevel::Linearizable, WaitPolicy::NONE),
+            from if self.is_at_end => {
+                (from, ConsistencyLevel::Local, WaitPolicy { time, until: Until::FirstRecord })
+            }
+            from => (from, ConsistencyLevel::Local, WaitPolicy::NONE),
         }
     }
 
-    /// Handles the answer to [`Self::read`].
-    fn take(&mut self, answer: Result<Page, Error>) -> Result<(), TailError> {
-        let is_linearizable = self.read().1.is_linearizable();
-        if self.asks_era() {
-            return answer.map(|page| self.era = Some(page.bounds.era)).or_else(|error| self.refused(error));
-        } else if self.confirms() {
-            return self.confirmed(answer);
+    /// Handles the response to [`Self::next_read`].
+    fn on_response(&mut self, response: Result<Page, Error>) -> Result<(), TailError> {
+        let is_linearizable = self.next_read().1.is_linearizable();
+        if self.should_fetch_recovery_epoch() {
+            return response
+                .map(|page| self.recovery_epoch = Some(page.bounds.recovery_epoch))
+                .or_else(|error| self.on_error(error));
+        } else if self.should_confirm() {
+            return self.on_confirmation(response);
         }
-        if self.catching == CatchUp::Postponed {
-            self.catching = CatchUp::Unconfirmed;
+        if self.catch_up == CatchUp::Postponed {
+            self.catch_up = CatchUp::Unconfirmed;
         }
-        let page = match answer {
+        let page = match response {
             Ok(page) => page,
-            Err(error) => return self.refused(error),
+            Err(error) => return self.on_error(error),
         };
         let (bounds, next) = (page.bounds, page.next.offset);
         if page.records.is_empty() && next < bounds.end {
-            return Err(unreadable(format!("the node gave no record from offset {next} on")).into());
+            return Err(unreadable_error(format!("the node gave no record from offset {next} on")).into());
         }
-        self.progress.take(page)?;
-        self.waits = next >= bounds.end;
-        self.note(bounds, is_linearizable);
+        self.progress.on_page(page)?;
+        self.is_at_end = next >= bounds.end;
+        self.record_bounds(bounds, is_linearizable);
         Ok(())
     }
 
-    /// Handles a leader's judgement of the position. A bare offset gets the leader's era, or else the replica's.
-    fn confirmed(&mut self, answer: Result<Page, Error>) -> Result<(), TailError> {
+    /// Handles a leader's validation of the position. A bare offset gets the leader's recovery epoch, or the replica's
+    /// if no leader responded.
+    fn on_confirmation(&mut self, response: Result<Page, Error>) -> Result<(), TailError> {
         use RequestError::{BeyondEnd, Diverged, Truncated};
-        match answer {
-            Ok(page) => self.note(page.bounds, true),
-            Err(error @ Error::Refused(BeyondEnd { .. } | Diverged { .. } | Truncated { .. })) => {
-                return self.refused(error);
+        match response {
+            Ok(page) => self.record_bounds(page.bounds, true),
+            Err(error @ Error::Rejected(BeyondEnd { .. } | Diverged { .. } | Truncated { .. })) => {
+                return self.on_error(error);
             }
             // Records can be read without a leader, so a failure of this request does not fail the tail.
-            Err(_) if self.catching == CatchUp::Unconfirmed => self.catching = CatchUp::Postponed,
+            Err(_) if self.catch_up == CatchUp::Unconfirmed => self.catch_up = CatchUp::Postponed,
             Err(_) => {}
         }
         if let Start::At(at) = &mut self.progress.from {
-            at.era = at.era.or(self.era);
+            at.recovery_epoch = at.recovery_epoch.or(self.recovery_epoch);
         }
         Ok(())
     }
 
-    /// Records the extent that a node has reported.
-    fn note(&mut self, bounds: Bounds, is_confirmed: bool) {
-        self.era = Some(bounds.era);
+    /// Records the bounds that a node has reported.
+    fn record_bounds(&mut self, bounds: Bounds, is_confirmed: bool) {
+        self.recovery_epoch = Some(bounds.recovery_epoch);
         // A replica that has missed a recovery reports an end that the log has lost. A leader corrects that.
         self.end = if is_confirmed || bounds.sealed { bounds.end } else { self.end.max(bounds.end) };
         self.is_sealed |= bounds.sealed;
-        if (is_confirmed || bounds.sealed) && self.catching != CatchUp::Told {
-            self.catching = CatchUp::Confirmed;
+        if (is_confirmed || bounds.sealed) && self.catch_up != CatchUp::Reported {
+            self.catch_up = CatchUp::Confirmed;
         }
     }
 
-    fn refused(&mut self, error: Error) -> Result<(), TailError> {
-        let next = self.progress.next();
-        match error.refusal() {
-            // A leader has confirmed that end, or it is sealed. Waiting would skip the records below the position.
-            Some(RequestError::BeyondEnd { .. }) if self.waits => {
+    fn on_error(&mut self, error: Error) -> Result<(), TailError> {
+        let next = self.progress.fetch_position();
+        match error.rejection() {
+            // A leader has confirmed that end, or the log is sealed. Waiting would skip the records below the position.
+            Some(RequestError::BeyondEnd { .. }) if self.is_at_end => {
                 self.has_ended = true;
                 Err(error.into())
             }
-            // This replica may only be behind.
+            // This replica may only be lagging.
             Some(RequestError::BeyondEnd { .. } | RequestError::Ahead { .. }) if next.is_some() => {
-                self.waits = true;
+                self.is_at_end = true;
                 Ok(())
             }
             Some(&RequestError::Truncated { first }) if next.is_none_or(|next| first > next.offset) => {
-                (self.progress.from, self.waits) = (first.into(), false);
+                (self.progress.from, self.is_at_end) = (first.into(), false);
                 next.map_or(Ok(()), |_| Err(TailError::Lagged { first }))
             }
             Some(&RequestError::Diverged { from }) => {
-                (self.progress.from, self.waits) = (from.into(), false);
-                (self.end, self.era, self.is_sealed) = (from, None, false);
-                if self.catching != CatchUp::Told {
-                    self.catching = CatchUp::Unconfirmed;
+                (self.progress.from, self.is_at_end) = (from.into(), false);
+                (self.end, self.recovery_epoch, self.is_sealed) = (from, None, false);
+                if self.catch_up != CatchUp::Reported {
+                    self.catch_up = CatchUp::Unconfirmed;
                 }
                 Err(TailError::Diverged { next: from })
             }
-            refusal => {
-                self.has_ended = refusal == Some(&RequestError::LogDeleted) || error == Error::StaleCatalog;
+            rejection => {
+                self.has_ended = rejection == Some(&RequestError::LogDeleted) || error == Error::StaleCatalog;
                 Err(error.into())
             }
         }
@@ -358,23 +386,24 @@ mod tests {
     use tidelog_protocol::Records;
     use tidelog_types::{BatchHead, Generation, Offsets, PartitionId, RecordHeader, RecordKind, filled};
 
-    /// A log of empty records, and the reads that it has got.
+    /// A fake log of empty records, which keeps track of the reads that it receives.
     #[derive(Default)]
-    struct Log {
+    struct FakeLog {
         start: u64,
         end: u64,
         sealed: bool,
-        /// The offset at which era 1 began, if it has.
+        /// The offset at which recovery epoch 1 began, if there has been a recovery.
         recovered_at: Option<u64>,
-        /// The number of records that the replica lacks until a read waits for them.
-        lacks: u64,
+        /// The number of records that the replica is missing until a read waits for them.
+        lag: u64,
         /// The number of linearizable reads that find no leader.
-        leaderless: u32,
-        asked: Vec<(Option<u64>, bool)>,
+        leaderless_reads: u32,
+        /// The start offset of each read, and whether the read was a long poll.
+        requests: Vec<(Option<u64>, bool)>,
     }
 
-    /// The request for the end of the log.
-    const END: (Option<u64>, bool) = (Some(u64::MAX), false);
+    /// The entry in `requests` for a linearizable read, which confirms the end of the log.
+    const CONFIRM_END: (Option<u64>, bool) = (Some(u64::MAX), false);
 
     fn page(offsets: Offsets, bounds: Bounds) -> Page {
         let entry = |offset| {
@@ -395,51 +424,59 @@ mod tests {
         Page::try_from(&filled!(Records { offsets, bounds, records })).unwrap()
     }
 
-    impl Log {
-        fn answer(
+    impl FakeLog {
+        fn respond(
             &mut self,
-            (from, level, wait_policy): (Start, Level, WaitPolicy),
+            (from, consistency, wait_policy): (Start, ConsistencyLevel, WaitPolicy),
         ) -> Result<Page, RequestError> {
-            let waits = wait_policy.until == Until::FirstRecord;
+            let is_long_poll = wait_policy.until == Until::FirstRecord;
             let at = if let Start::At(at) = from { Some(at) } else { None };
-            self.asked.push(if level == Level::Linearizable {
-                END
+            self.requests.push(if consistency == ConsistencyLevel::Linearizable {
+                CONFIRM_END
             } else {
-                (at.map(|at| at.offset.0), waits)
+                (at.map(|at| at.offset.0), is_long_poll)
             });
-            if level == Level::Linearizable && self.leaderless > 0 {
-                self.leaderless -= 1;
+            if consistency == ConsistencyLevel::Linearizable && self.leaderless_reads > 0 {
+                self.leaderless_reads -= 1;
                 return Err(RequestError::NotLeader { hint: None, address: None });
             }
-            self.lacks *= u64::from(!waits);
-            let (start, end) =
-                (Offset(self.start), Offset(self.end - self.lacks * u64::from(level == Level::Local)));
+            self.lag *= u64::from(!is_long_poll);
+            let (start, end) = (
+                Offset(self.start),
+                Offset(self.end - self.lag * u64::from(consistency == ConsistencyLevel::Local)),
+            );
             let first = at.map_or(if from == Start::End { end } else { start }, |at| at.offset);
             match self.recovered_at.map(Offset) {
-                Some(from) if at.is_some_and(|at| at.era == Some(Era(0))) && from < first => {
+                Some(from)
+                    if at.is_some_and(|at| at.recovery_epoch == Some(RecoveryEpoch(0))) && from < first =>
+                {
                     Err(RequestError::Diverged { from })
                 }
                 _ if first < start => Err(RequestError::Truncated { first: start }),
-                _ if first > end && (!waits || self.sealed) => {
-                    Err(RequestError::BeyondEnd { asked: first, end })
+                _ if first > end && (!is_long_poll || self.sealed) => {
+                    Err(RequestError::BeyondEnd { requested: first, end })
                 }
                 recovered => {
-                    let bounds =
-                        Bounds { start, end, era: Era(recovered.is_some().into()), sealed: self.sealed };
+                    let bounds = Bounds {
+                        start,
+                        end,
+                        recovery_epoch: RecoveryEpoch(recovered.is_some().into()),
+                        sealed: self.sealed,
+                    };
                     Ok(page(Offsets { start: first, end: end.max(first) }, bounds))
                 }
             }
         }
 
         /// Returns the tail's next item that is not a record.
-        fn next(&mut self, tail: &mut TailState) -> Result<TailEvent, TailError> {
+        fn next_event(&mut self, tail: &mut TailState) -> Result<TailEvent, TailError> {
             loop {
-                match tail.pop() {
+                match tail.pop_event() {
                     Some(TailEvent::Record(_)) => {}
                     Some(event) => return Ok(event),
-                    None => tail.take(self.answer(tail.read()).map_err(Error::from))?,
+                    None => tail.on_response(self.respond(tail.next_read()).map_err(Error::from))?,
                 }
-                assert!(self.asked.len() < 100, "the tail asks for ever");
+                assert!(self.requests.len() < 100, "the tail never stops sending requests");
             }
         }
     }
@@ -449,124 +486,147 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_says_once_that_it_has_caught_up_and_then_waits() {
-        let (mut log, mut tail) = (Log { start: 5, end: 9, ..Log::default() }, TailState::new(Start::First));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-        assert_eq!(log.asked, [(None, false), END], "what was never there is not missed");
+    fn tail_reports_caught_up_once_then_long_polls() {
+        let (mut log, mut tail) =
+            (FakeLog { start: 5, end: 9, ..FakeLog::default() }, TailState::new(Start::First));
+        assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        assert_eq!(
+            log.requests,
+            [(None, false), CONFIRM_END],
+            "records trimmed before the tail started are not reported as lag"
+        );
         assert_eq!(position(&tail), Some(9));
         (log.start, log.end) = (20, 30);
-        assert_eq!(log.next(&mut tail), Err(TailError::Lagged { first: Offset(20) }));
-        assert_eq!(log.asked.last(), Some(&(Some(9), true)));
+        assert_eq!(log.next_event(&mut tail), Err(TailError::Lagged { first: Offset(20) }));
+        assert_eq!(log.requests.last(), Some(&(Some(9), true)));
         assert_eq!(position(&tail), Some(20));
     }
 
-    /// A follower that had not heard of two acknowledged records yet made a tail say that it had caught up.
+    /// Regression test: a follower that had not yet received two acknowledged records made a tail report that it had
+    /// caught up.
     #[test]
-    fn a_tail_has_not_caught_up_before_it_has_given_what_was_acknowledged() {
-        let (mut log, mut tail) = (Log { end: 9, lacks: 2, ..Log::default() }, TailState::new(Start::First));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-        assert_eq!(log.asked, [(None, false), END, (Some(7), true)]);
-    }
-
-    #[test]
-    fn a_tail_reads_on_while_no_leader_confirms_the_end() {
+    fn tail_returns_all_acknowledged_records_before_caught_up() {
         let (mut log, mut tail) =
-            (Log { end: 9, leaderless: 2, ..Log::default() }, TailState::new(Start::First));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-        assert_eq!(log.asked, [(None, false), END, (Some(9), true), END, (Some(9), true), END]);
+            (FakeLog { end: 9, lag: 2, ..FakeLog::default() }, TailState::new(Start::First));
+        assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        assert_eq!(log.requests, [(None, false), CONFIRM_END, (Some(7), true)]);
     }
 
-    /// After a recovery, a tail that was ahead of the new log said nothing until that log had passed it.
     #[test]
-    fn a_tail_that_is_ahead_of_a_shorter_log_is_told() {
-        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, TailState::new(Start::First));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+    fn tail_keeps_reading_while_no_leader_confirms_end() {
+        let (mut log, mut tail) =
+            (FakeLog { end: 9, leaderless_reads: 2, ..FakeLog::default() }, TailState::new(Start::First));
+        assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        assert_eq!(
+            log.requests,
+            [(None, false), CONFIRM_END, (Some(9), true), CONFIRM_END, (Some(9), true), CONFIRM_END]
+        );
+    }
+
+    /// Regression test: after a recovery, a tail that was ahead of the new log reported nothing until that log had
+    /// grown past it.
+    #[test]
+    fn tail_ahead_of_recovered_log_reports_divergence() {
+        let (mut log, mut tail) = (FakeLog { end: 9, ..FakeLog::default() }, TailState::new(Start::First));
+        assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         (log.end, log.recovered_at) = (4, Some(4));
-        assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
+        assert_eq!(log.next_event(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
         assert_eq!(position(&tail), Some(4));
     }
 
     #[test]
-    fn a_log_that_was_replaced_is_noticed() {
-        let (mut log, mut tail) = (Log { end: 9, ..Log::default() }, TailState::new(Offset(5).into()));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-        (log.end, log.recovered_at, log.sealed) = (12, Some(6), true);
-        assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(6) }));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(12) }));
-    }
-
-    #[test]
-    fn a_replica_that_has_missed_a_recovery_gives_no_record() {
+    fn tail_detects_replaced_log() {
         let (mut log, mut tail) =
-            (Log { end: 9, ..Log::default() }, TailState::new(At::new(Offset(5), Era(1)).into()));
-        assert!(matches!(log.next(&mut tail), Err(TailError::Failed(_))));
-        assert_eq!((position(&tail), tail.pop()), (Some(5), None));
+            (FakeLog { end: 9, ..FakeLog::default() }, TailState::new(Offset(5).into()));
+        assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        (log.end, log.recovered_at, log.sealed) = (12, Some(6), true);
+        assert_eq!(log.next_event(&mut tail), Err(TailError::Diverged { next: Offset(6) }));
+        assert_eq!(log.next_event(&mut tail), Ok(TailEvent::Sealed { end: Offset(12) }));
     }
 
-    /// The replica is still in era 0, which has ended at offset 4.
     #[test]
-    fn a_bare_offset_gets_a_stale_era_only_without_a_leader() {
+    fn tail_rejects_records_from_replica_that_missed_recovery() {
+        let (mut log, mut tail) = (
+            FakeLog { end: 9, ..FakeLog::default() },
+            TailState::new(OffsetAndEpoch::new(Offset(5), RecoveryEpoch(1)).into()),
+        );
+        assert!(matches!(log.next_event(&mut tail), Err(TailError::Failed(_))));
+        assert_eq!((position(&tail), tail.pop_event()), (Some(5), None));
+    }
+
+    /// The replica is still in recovery epoch 0, which ended at offset 4.
+    #[test]
+    fn bare_offset_gets_stale_recovery_epoch_only_without_leader() {
         let (caught_up, diverged) =
             (TailEvent::CaughtUp { end: Offset(9) }, TailError::Diverged { next: Offset(4) });
-        for (leaderless, expected) in [(0, Ok(caught_up)), (1, Err(diverged))] {
+        for (leaderless_reads, expected) in [(0, Ok(caught_up)), (1, Err(diverged))] {
             let (mut replica, mut tail) =
-                (Log { end: 4, ..Log::default() }, TailState::new(Offset(7).into()));
-            for _ in ["its records", "its era"] {
-                assert_eq!(tail.read().1, Level::Local);
-                tail.take(replica.answer(tail.read()).map_err(Error::from)).unwrap();
+                (FakeLog { end: 4, ..FakeLog::default() }, TailState::new(Offset(7).into()));
+            for _ in ["its records", "its recovery epoch"] {
+                assert_eq!(tail.next_read().1, ConsistencyLevel::Local);
+                tail.on_response(replica.respond(tail.next_read()).map_err(Error::from)).unwrap();
             }
-            let mut log = Log { end: 9, recovered_at: Some(4), leaderless, ..Log::default() };
-            assert_eq!(log.next(&mut tail), expected);
+            let mut log = FakeLog { end: 9, recovered_at: Some(4), leaderless_reads, ..FakeLog::default() };
+            assert_eq!(log.next_event(&mut tail), expected);
         }
     }
 
     #[test]
-    fn a_replica_that_is_behind_does_not_make_it_caught_up() {
-        let (mut log, mut tail) = (Log { end: 9, lacks: 3, ..Log::default() }, TailState::new(Start::End));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+    fn lagging_replica_does_not_cause_early_caught_up() {
+        let (mut log, mut tail) =
+            (FakeLog { end: 9, lag: 3, ..FakeLog::default() }, TailState::new(Start::End));
+        assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(position(&tail), Some(9));
         let mut tail = TailState::new(Offset(5).into());
-        tail.note(Bounds { end: Offset(9), ..Bounds::default() }, true);
+        tail.record_bounds(Bounds { end: Offset(9), ..Bounds::default() }, true);
         assert_eq!(
-            tail.take(Err(RequestError::BeyondEnd { asked: Offset(5), end: Offset(2) }.into())),
+            tail.on_response(Err(RequestError::BeyondEnd { requested: Offset(5), end: Offset(2) }.into())),
             Ok(())
         );
-        assert_eq!((tail.pop(), tail.waits), (None, true));
+        assert_eq!((tail.pop_event(), tail.is_at_end), (None, true));
     }
 
     #[test]
-    fn a_tail_beyond_the_confirmed_end_is_refused() {
-        for (sealed, leaderless) in [(false, 0), (false, 2), (true, 0), (true, 99)] {
-            let mut log = Log { end: 9, sealed, leaderless, ..Log::default() };
+    fn tail_past_confirmed_end_is_rejected() {
+        for (sealed, leaderless_reads) in [(false, 0), (false, 2), (true, 0), (true, 99)] {
+            let mut log = FakeLog { end: 9, sealed, leaderless_reads, ..FakeLog::default() };
             let mut tail = TailState::new(Offset(50).into());
-            let beyond = RequestError::BeyondEnd { asked: Offset(50), end: Offset(9) };
-            assert_eq!((log.next(&mut tail), tail.has_ended), (Err(Error::from(beyond).into()), true));
+            let beyond_end = RequestError::BeyondEnd { requested: Offset(50), end: Offset(9) };
+            assert_eq!(
+                (log.next_event(&mut tail), tail.has_ended),
+                (Err(Error::from(beyond_end).into()), true)
+            );
         }
         let (mut log, mut tail) =
-            (Log { end: 9, lacks: 3, ..Log::default() }, TailState::new(Offset(8).into()));
-        assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }), "a replica only lags");
+            (FakeLog { end: 9, lag: 3, ..FakeLog::default() }, TailState::new(Offset(8).into()));
+        assert_eq!(
+            log.next_event(&mut tail),
+            Ok(TailEvent::CaughtUp { end: Offset(9) }),
+            "the replica is only lagging"
+        );
     }
 
     #[test]
-    fn a_tail_that_has_read_nothing_notices_a_replaced_log() {
-        for (lacks, leaderless) in [(0, 0), (5, 0), (0, 1), (5, 1)] {
-            let mut log = Log { end: 9, lacks, leaderless, ..Log::default() };
+    fn tail_without_records_detects_replaced_log() {
+        for (lag, leaderless_reads) in [(0, 0), (5, 0), (0, 1), (5, 1)] {
+            let mut log = FakeLog { end: 9, lag, leaderless_reads, ..FakeLog::default() };
             let mut tail = TailState::new(Offset(9).into());
-            while tail.pop().is_some() || tail.read().2.until != Until::FirstRecord {
-                tail.take(log.answer(tail.read()).map_err(Error::from)).unwrap();
-                assert!(log.asked.len() < 100, "the tail never waits");
+            while tail.pop_event().is_some() || tail.next_read().2.until != Until::FirstRecord {
+                tail.on_response(log.respond(tail.next_read()).map_err(Error::from)).unwrap();
+                assert!(log.requests.len() < 100, "the tail never waits");
             }
             (log.end, log.recovered_at) = (12, Some(4));
-            assert_eq!(log.next(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
+            assert_eq!(log.next_event(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
         }
     }
 
     #[test]
-    fn a_tail_of_a_sealed_log_ends_behind_its_last_record() {
+    fn tail_of_sealed_log_ends_after_last_record() {
         for from in [Start::First, Start::End, Offset(9).into()] {
-            let (mut log, mut tail) = (Log { end: 9, sealed: true, ..Log::default() }, TailState::new(from));
-            assert_eq!(log.next(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-            assert_eq!(log.next(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));
+            let (mut log, mut tail) =
+                (FakeLog { end: 9, sealed: true, ..FakeLog::default() }, TailState::new(from));
+            assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+            assert_eq!(log.next_event(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));
             assert!(tail.has_ended);
         }
     }

@@ -1,14 +1,15 @@
-//! [`Token`]: a place in a log that a program can store or pass on.
+//! [`Token`]: a position in a log that an application can store or pass on.
 
 use core::fmt;
 use core::str::FromStr;
-use tidelog_protocol::{Appended, Level, ReadToken, Record};
-use tidelog_types::{At, Era, LogId, Offset, PartitionId, Position};
+use tidelog_protocol::{Appended, ConsistencyLevel, ReadToken, Record};
+use tidelog_types::{LogId, Offset, OffsetAndEpoch, PartitionId, Position, RecoveryEpoch};
 
-/// A place between two records, from [`Partition::token`](crate::Partition::token). A program keeps it as opaque text.
+/// A position between two records, from [`Partition::token`](crate::Partition::token). An application stores it as
+/// opaque text.
 ///
-/// Unlike an [`Offset`], it names its log and that log's history. So it is refused by a later log of the same name, and by one
-/// that has lost records below it.
+/// Unlike an [`Offset`], a token identifies its log and that log's history. It is therefore rejected by a later log
+/// with the same name, and by a log that has lost records below the position.
 ///
 /// # Examples
 /// ```
@@ -21,67 +22,72 @@ use tidelog_types::{At, Era, LogId, Offset, PartitionId, Position};
 ///
 /// let token: tidelog::Token = text.parse()?;
 /// assert_eq!(wal.read_from(wal.resolve(token)?).wait()?.len(), 1); // the records after it
-/// assert_eq!(wal.read(..token.offset()).level(token.level()).wait()?.len(), 1); // on any replica
+/// assert_eq!(wal.read(..token.offset()).consistency(token.consistency()).wait()?.len(), 1); // on any replica
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Token {
-    /// It is zero if the partition was named by its id alone.
+    /// Zero if the partition was opened by its id alone.
     pub(crate) log: LogId,
     pub(crate) partition: PartitionId,
-    pub(crate) at: At,
-    /// The entry before the place, if it is known.
+    pub(crate) position: OffsetAndEpoch,
+    /// The log entry before the position, if it is known.
     pub(crate) entry: Option<ReadToken>,
 }
 
 impl Token {
     /// The offset of the next record.
     pub fn offset(&self) -> Offset {
-        self.at.offset
+        self.position.offset
     }
 
-    /// The cheapest level at which a read or a query reflects all records before this place, on any replica.
-    pub fn level(&self) -> Level {
-        self.entry.map_or(Level::Linearizable, Level::Session)
+    /// The cheapest consistency level at which a read or a query on any replica reflects all records before this
+    /// position.
+    pub fn consistency(&self) -> ConsistencyLevel {
+        self.entry.map_or(ConsistencyLevel::Linearizable, ConsistencyLevel::Session)
     }
 
-    /// The place without its log. It suits a log that was restored from a backup, and so has another id.
-    pub fn in_restored_log(&self) -> At {
-        self.at
+    /// The position without the id of its log. Use it with a log that was restored from a backup, which has a different
+    /// id.
+    pub fn in_restored_log(&self) -> OffsetAndEpoch {
+        self.position
     }
 }
 
-/// The source of a [`Token`]: the place behind an append or a record, or that of a reader or a tail.
+/// The source of a [`Token`]: the position after an append or a record, or the position of a reader or a tail.
 #[derive(Clone, Copy, Debug)]
-pub struct Place(pub(crate) At, pub(crate) Option<Position>);
+pub struct TokenSource(pub(crate) OffsetAndEpoch, pub(crate) Option<Position>);
 
-impl From<&Appended> for Place {
-    fn from(done: &Appended) -> Place {
-        Place(done.end(), Some(done.position))
+impl From<&Appended> for TokenSource {
+    fn from(appended: &Appended) -> TokenSource {
+        TokenSource(appended.end(), Some(appended.position))
     }
 }
 
-impl From<&Record> for Place {
-    fn from(record: &Record) -> Place {
-        Place(record.end(), Some(Position::new(record.index, record.generation)))
+impl From<&Record> for TokenSource {
+    fn from(record: &Record) -> TokenSource {
+        TokenSource(record.end(), Some(Position::new(record.index, record.generation)))
     }
 }
 
-impl From<At> for Place {
-    fn from(at: At) -> Place {
-        Place(at, None)
+impl From<OffsetAndEpoch> for TokenSource {
+    fn from(at: OffsetAndEpoch) -> TokenSource {
+        TokenSource(at, None)
     }
 }
 
-/// The error for a text that is not a [`Token`].
+/// The error for a string that is not a valid [`Token`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this is no token: give back its whole text")]
 pub struct InvalidToken;
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let era = self.at.era.map_or_else(String::new, |era| era.0.to_string());
-        write!(f, "{}:{}:{era}:{}", self.log, self.partition.0, self.at.offset.0)?;
+        let recovery_epoch = self
+            .position
+            .recovery_epoch
+            .map_or_else(String::new, |recovery_epoch| recovery_epoch.0.to_string());
+        write!(f, "{}:{}:{recovery_epoch}:{}", self.log, self.partition.0, self.position.offset.0)?;
         self.entry.map_or(Ok(()), |entry| write!(f, ":{entry}"))
     }
 }
@@ -91,16 +97,25 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Token, InvalidToken> {
         let parse = || {
-            let [log, partition, era, offset, ref entry @ ..] = *text.splitn(5, ':').collect::<Vec<_>>()
+            let [log, partition, recovery_epoch, offset, ref entry @ ..] =
+                *text.splitn(5, ':').collect::<Vec<_>>()
             else {
                 return None;
             };
-            let at = At { offset: Offset(offset.parse().ok()?), era: era.parse().ok().map(Era) };
+            let position = OffsetAndEpoch {
+                offset: Offset(offset.parse().ok()?),
+                recovery_epoch: recovery_epoch.parse().ok().map(RecoveryEpoch),
+            };
             let (log, partition) =
                 (LogId(u128::from_str_radix(log, 16).ok()?), PartitionId(partition.parse().ok()?));
-            Some(Token { log, partition, at, entry: entry.first().and_then(|entry| entry.parse().ok()) })
+            Some(Token {
+                log,
+                partition,
+                position,
+                entry: entry.first().and_then(|entry| entry.parse().ok()),
+            })
         };
-        // Each token has exactly one text.
+        // Accept only the canonical form, so that each token has exactly one text representation.
         parse().filter(|token| token.to_string() == text).ok_or(InvalidToken)
     }
 }
@@ -110,17 +125,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_has_one_text() {
+    fn token_parses_only_from_canonical_text() {
         let partition = PartitionId(1 << 48);
-        for (at, entry) in [
-            (At::new(Offset(7), Era(2)), Some(ReadToken::new(7, partition, Position::ZERO))),
+        for (position, entry) in [
+            (
+                OffsetAndEpoch::new(Offset(7), RecoveryEpoch(2)),
+                Some(ReadToken::new(7, partition, Position::ZERO)),
+            ),
             (Offset(0).into(), None),
         ] {
-            let token = Token { log: LogId(0xabc), partition, at, entry };
+            let token = Token { log: LogId(0xabc), partition, position, entry };
             let text = token.to_string();
             assert_eq!(text.parse(), Ok(token));
-            for wrong in ["", "7", &text[1..], &format!("{text}:"), &text.to_uppercase()] {
-                assert_eq!(wrong.parse::<Token>(), Err(InvalidToken), "{wrong}");
+            for invalid in ["", "7", &text[1..], &format!("{text}:"), &text.to_uppercase()] {
+                assert_eq!(invalid.parse::<Token>(), Err(InvalidToken), "{invalid}");
             }
         }
     }

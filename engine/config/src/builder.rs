@@ -1,4 +1,4 @@
-//! A builder for configurations made in code.
+//! A builder for creating a configuration in code.
 //!
 //! The builder generates TOML text, which is then parsed like a file. Keys, bounds and errors are therefore the same
 //! for both.
@@ -33,7 +33,7 @@ use tidelog_types::Address;
 pub struct ConfigBuilder {
     profiles: Vec<String>,
     initial_members: Vec<(u64, Vec<Address>)>,
-    /// Values by section and name.
+    /// The values that were set, by section and key name.
     keys: BTreeMap<(String, String), String>,
 }
 
@@ -86,57 +86,62 @@ impl ConfigBuilder {
     /// # Errors
     /// Lists every problem. Positions refer to the generated text, which has one key per line.
     pub fn build(&self) -> Result<Config, ConfigError> {
-        let origin = "the builder's configuration";
-        document::read(&self.to_toml(), origin, Path::new(""), None, &Environment::of_process())
+        let source_name = "the builder's configuration";
+        document::parse(&self.to_toml(), source_name, Path::new(""), None, &Environment::from_process())
     }
 
     fn to_toml(&self) -> String {
         let mut text = String::new();
-        let mut put = |line: std::fmt::Arguments<'_>| {
-            text.write_fmt(line).expect("a string grows");
+        let mut push_line = |line: std::fmt::Arguments<'_>| {
+            text.write_fmt(line).expect("writing to a String cannot fail");
             text.push('\n');
         };
         if !self.profiles.is_empty() {
-            put(format_args!("profile = {}", array(self.profiles.iter().map(|name| quoted(name)))));
+            push_line(format_args!(
+                "profile = {}",
+                toml_array(self.profiles.iter().map(|name| toml_string(name)))
+            ));
         }
         let initial_members = self.initial_members.iter().map(|(id, addresses)| match addresses.as_slice() {
-            [address] => format!("{{ id = {id}, address = {} }}", quoted(&address.to_string())),
-            many => {
-                let addresses = array(many.iter().map(|address| quoted(&address.to_string())));
+            [address] => format!("{{ id = {id}, address = {} }}", toml_string(&address.to_string())),
+            per_shard => {
+                let addresses = toml_array(per_shard.iter().map(|address| toml_string(&address.to_string())));
                 format!("{{ id = {id}, addresses = {addresses} }}")
             }
         });
-        put(format_args!("cluster.nodes = {}", array(initial_members)));
+        push_line(format_args!("cluster.nodes = {}", toml_array(initial_members)));
         for ((section, name), value) in &self.keys {
-            let is_text = |key: &Key| {
+            let is_string = |key: &Key| {
                 use ValueKind::{Cores, File, Name, Path, Zone};
                 matches!(key.kind, Cores(_) | Name(_) | Zone(_) | Path(_) | File(_))
             };
-            let is_text = crate::table::find(&format!("{section}.{name}")).is_some_and(is_text);
+            let is_string = crate::table::find(&format!("{section}.{name}")).is_some_and(is_string);
             let value = match value.parse::<u64>() {
-                Ok(number) if !is_text && i64::try_from(number).is_ok() => number.to_string(),
-                _ => quoted(value),
+                Ok(number) if !is_string && i64::try_from(number).is_ok() => number.to_string(),
+                _ => toml_string(value),
             };
             match section.as_str() {
-                "" => put(format_args!("{} = {value}", quoted(name))),
-                _ => put(format_args!("{}.{} = {value}", quoted(section), quoted(name))),
+                "" => push_line(format_args!("{} = {value}", toml_string(name))),
+                _ => push_line(format_args!("{}.{} = {value}", toml_string(section), toml_string(name))),
             }
         }
         text
     }
 }
 
-fn array(items: impl Iterator<Item = String>) -> String {
+fn toml_array(items: impl Iterator<Item = String>) -> String {
     format!("[{}]", items.collect::<Vec<_>>().join(", "))
 }
 
 /// Quotes `text` as a basic TOML string.
-fn quoted(text: &str) -> String {
+fn toml_string(text: &str) -> String {
     let mut quoted = String::from("\"");
     for c in text.chars() {
         match c {
             '"' | '\\' => quoted.extend(['\\', c]),
-            c if c.is_control() => write!(quoted, "\\U{:08X}", u32::from(c)).expect("a string grows"),
+            c if c.is_control() => {
+                write!(quoted, "\\U{:08X}", u32::from(c)).expect("writing to a String cannot fail")
+            }
             c => quoted.push(c),
         }
     }
@@ -148,23 +153,24 @@ fn quoted(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn three() -> ConfigBuilder {
+    fn three_nodes() -> ConfigBuilder {
         let builder = Config::builder("demo").node(2, "da\"ta\\\n/\u{1}n2");
         (1..=3).fold(builder, |builder, id| {
             builder.initial_member(id, SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16)))
         })
     }
 
-    /// Regression: `config init` failed on a host that had one core for each drive.
+    /// Regression test: `config init` failed on a host that had one core for each drive, where `node.cores` is a single
+    /// number.
     #[test]
-    fn a_text_may_consist_of_digits() {
-        let node = three().set("node.cores", 0).set("node.host", 17).build().unwrap().node;
+    fn string_value_may_consist_of_digits() {
+        let node = three_nodes().set("node.cores", 0).set("node.host", 17).build().unwrap().node;
         assert_eq!((node.cores, node.host.as_str()), (vec![0], "17"));
     }
 
     #[test]
-    fn what_is_set_is_what_is_read() {
-        let config = three().profile("laptop").set("wal.segment_size", "32MiB").set("wal.in_flight", 2);
+    fn built_config_has_the_values_that_were_set() {
+        let config = three_nodes().profile("laptop").set("wal.segment_size", "32MiB").set("wal.in_flight", 2);
         let config = config.build().unwrap();
         assert_eq!(config.cluster.name, "demo");
         assert_eq!(config.node.data_dir, Path::new("da\"ta\\\n/\u{1}n2"));
@@ -174,19 +180,24 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_all_at_once() {
-        let error = three().set("wal.segmentsize", "1MiB").set("wal.in_flight", "many").build().unwrap_err();
-        let told = error.to_string();
-        assert!(told.contains("\"segmentsize\" in [wal]") && told.contains("wal.in_flight"), "{told}");
+    fn build_reports_all_errors_at_once() {
+        let error =
+            three_nodes().set("wal.segmentsize", "1MiB").set("wal.in_flight", "many").build().unwrap_err();
+        let message = error.to_string();
+        assert!(
+            message.contains("\"segmentsize\" in [wal]") && message.contains("wal.in_flight"),
+            "{message}"
+        );
         let error = Config::builder("x").build().unwrap_err().to_string();
         assert!(error.contains("node.id") && error.contains("node.data_dir"), "{error}");
     }
 
     #[test]
-    fn a_node_that_is_no_founder_and_has_no_address_is_warned() {
-        let joins = Config::builder("x").node(9, "d").initial_member(1, "127.0.0.1:1".parse().unwrap());
-        let told = joins.build().unwrap().warnings[0].to_string();
-        assert!(told.contains('9') && told.contains("node.listen"), "{told}");
-        assert!(joins.set("node.advertise", "db9:1").build().unwrap().warnings.is_empty());
+    fn joining_node_without_address_gets_warning() {
+        let joining_node =
+            Config::builder("x").node(9, "d").initial_member(1, "127.0.0.1:1".parse().unwrap());
+        let message = joining_node.build().unwrap().warnings[0].to_string();
+        assert!(message.contains('9') && message.contains("node.listen"), "{message}");
+        assert!(joining_node.set("node.advertise", "db9:1").build().unwrap().warnings.is_empty());
     }
 }

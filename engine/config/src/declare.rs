@@ -12,7 +12,8 @@ macro_rules! configuration {
         #[derive(Clone, Debug)]
         #[non_exhaustive]
         pub struct Config {
-            /// The profiles of this configuration, as it names them: the device's, the goal's, and then files.
+            /// The profiles of this configuration, as named in it: the device profile, the goal profile, and then
+            /// profile files.
             pub profile: Vec<String>,
             $(
                 #[doc = concat!("`[", stringify!($section), "]`.")]
@@ -21,16 +22,16 @@ macro_rules! configuration {
             /// Whether the node is new or was wiped, and joins a running cluster (`tidelog serve --join`). No key sets this,
             /// because it applies to one start only.
             pub joins: bool,
-            /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose ids are unknown. The node asks
-            /// them for its peers while some peers are not connected.
+            /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose IDs are unknown. While
+            /// some of its peers are not connected, the node queries the seeds for its peers.
             pub seeds: Vec<Address>,
-            /// For tests of upgrades: the node claims one feature level more than this version has. The engine ignores
-            /// this without its feature `testing`.
+            /// For upgrade tests: the node reports a feature level that is one higher than this version supports. The
+            /// engine ignores this unless its Cargo feature `testing` is enabled.
             #[doc(hidden)]
             pub as_later_version: bool,
-            /// The origin of each key's value.
+            /// Where the value of each key came from.
             pub origins: BTreeMap<&'static str, Origin>,
-            /// Complaints about values that are allowed but doubtful.
+            /// Warnings about values that are allowed but questionable.
             pub warnings: Vec<Diagnostic>,
         }
 
@@ -44,7 +45,7 @@ macro_rules! configuration {
         )+
 
         impl Config {
-            /// Returns zeros and empty values, which are not the defaults of the keys.
+            /// Returns a configuration of zeros and empty values. These are not the defaults of the keys.
             pub(super) fn blank() -> Config {
                 Config {
                     profile: Vec::new(),
@@ -61,7 +62,8 @@ macro_rules! configuration {
         static KEYS: &[Key] = &[$($(Key {
             name: concat!(stringify!($section), ".", stringify!($key)),
             scope: Scope::$scope,
-            // Each line of a comment begins with a space.
+            // Each line of a doc comment begins with a space, which separates the concatenated lines. Only the first
+            // space is removed.
             effect: concat!($($effect),+).trim_ascii_start(),
             kind: kind!([$section.$key] $kind $($(, $bound)+)?),
             default: $default,
@@ -69,7 +71,7 @@ macro_rules! configuration {
     };
 }
 
-/// The `ValueKind` of a key, with the accessors of its field. The bounds of a number must fit the field's type.
+/// Expands to the `ValueKind` of a key, with accessors for its field. The bounds of a number must fit the field's type.
 macro_rules! kind {
     ($path:tt Count, $min:expr, $max:expr) => {
         ValueKind::Count { field: kind!(number $path), min: $min, max: $max }

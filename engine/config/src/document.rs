@@ -1,8 +1,9 @@
-//! Parsing and validation of a configuration's text, in this order: profiles, keys, the environment, missing keys,
-//! relations. Every diagnostic has its position in the text.
+//! Parses and validates a configuration document. The steps are, in this order: apply the profiles, the keys and the
+//! environment variables, then check for missing keys, and finally check the constraints between keys. Diagnostics
+//! carry their position in the document.
 
+use super::constraint::CONSTRAINTS;
 use super::error::{ConfigError, Diagnostic, TextPosition};
-use super::relation::RELATIONS;
 use super::{Config, Environment, Origin, keys, profile, table};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,79 +12,82 @@ use tidelog_types::Address;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Maximum characters of a wrong value that a diagnostic quotes.
+/// Maximum number of characters of an invalid value that a diagnostic quotes.
 const VALUE_CHARS_MAX: usize = 60;
 
-/// Parses and validates `text`. The paths of profile files begin at `dir`. `listen` overrides `node.listen`.
-pub(super) fn read(
+/// Parses and validates `text`. The paths of profile files are relative to `dir`, and `listen` overrides `node.listen`.
+pub(super) fn parse(
     text: &str,
-    origin: &str,
+    source_name: &str,
     dir: &Path,
     listen: Option<Address>,
     environment: &Environment,
 ) -> Result<Config, ConfigError> {
-    let mut reading = DocumentParser::new(text, origin, DocumentKind::Configuration);
-    let Some(root) = reading.syntax() else { return Err(reading.refusal()) };
+    let mut parser = DocumentParser::new(text, source_name, DocumentKind::Configuration);
+    let Some(root) = parser.parse_toml() else { return Err(parser.into_error()) };
     let mut config = Config::defaults();
-    reading.profiles(&mut config, root.get_ref(), dir);
+    parser.apply_profiles(&mut config, root.get_ref(), dir);
     for (name, value) in root.get_ref() {
         if name.get_ref() != "profile" {
-            reading.section(&mut config, name.get_ref(), name.span(), value);
+            parser.apply_section(&mut config, name.get_ref(), name.span(), value);
         }
     }
     for (key, diagnostic) in environment.apply(&mut config) {
-        reading.wrong.extend(key);
-        reading.diagnostics.push(diagnostic);
+        parser.invalid_keys.extend(key);
+        parser.diagnostics.push(diagnostic);
     }
-    reading.missing(&config, root.get_ref());
-    config.derive_rest();
+    parser.check_required_keys(&config, root.get_ref());
+    config.derive_defaults();
     config.node.listen = listen.or(config.node.listen);
-    reading.relations(&mut config);
-    profile::report_conflicts(&mut config);
-    if reading.diagnostics.is_empty() { Ok(config) } else { Err(reading.refusal()) }
+    parser.check_constraints(&mut config);
+    profile::update_conflict_warnings(&mut config);
+    if parser.diagnostics.is_empty() { Ok(config) } else { Err(parser.into_error()) }
 }
 
-/// Sets the keys of the profile file `text`, which the configuration calls `name`.
-pub(super) fn read_profile(config: &mut Config, text: &str, name: &str) -> Result<(), ConfigError> {
-    let mut reading = DocumentParser::new(text, name, DocumentKind::Profile);
-    let Some(root) = reading.syntax() else { return Err(reading.refusal()) };
+/// Parses the profile file `text` and sets its keys in `config`. `name` is the file's name as written in the
+/// configuration.
+pub(super) fn parse_profile(config: &mut Config, text: &str, name: &str) -> Result<(), ConfigError> {
+    let mut parser = DocumentParser::new(text, name, DocumentKind::Profile);
+    let Some(root) = parser.parse_toml() else { return Err(parser.into_error()) };
     for (section, value) in root.get_ref() {
         if section.get_ref() == "profile" {
-            reading.add_diagnostic("profile", section.span(), false, "a profile cannot name profiles".into());
+            parser.add_diagnostic("profile", section.span(), false, "a profile cannot name profiles".into());
         } else {
-            reading.section(config, section.get_ref(), section.span(), value);
+            parser.apply_section(config, section.get_ref(), section.span(), value);
         }
     }
-    if reading.diagnostics.is_empty() { Ok(()) } else { Err(reading.refusal()) }
+    if parser.diagnostics.is_empty() { Ok(()) } else { Err(parser.into_error()) }
 }
 
-/// The kind of a text.
+/// Whether a document is a configuration or a profile file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DocumentKind {
     Configuration,
     Profile,
 }
 
+/// Parses one TOML document and collects its diagnostics.
 struct DocumentParser<'t> {
     text: &'t str,
-    origin: &'t str,
-    role: DocumentKind,
+    source_name: &'t str,
+    kind: DocumentKind,
     diagnostics: Vec<Diagnostic>,
-    /// Keys with a diagnostic. Relations that involve them are not checked.
-    wrong: BTreeSet<&'static str>,
+    /// Keys that already have a diagnostic. Constraints that involve them are not checked.
+    invalid_keys: BTreeSet<&'static str>,
 }
 
 impl<'t> DocumentParser<'t> {
-    fn new(text: &'t str, origin: &'t str, role: DocumentKind) -> DocumentParser<'t> {
-        DocumentParser { text, origin, role, diagnostics: Vec::new(), wrong: BTreeSet::new() }
+    fn new(text: &'t str, source_name: &'t str, kind: DocumentKind) -> DocumentParser<'t> {
+        DocumentParser { text, source_name, kind, diagnostics: Vec::new(), invalid_keys: BTreeSet::new() }
     }
 
-    /// Parses the text. After a syntax error its meaning is a guess, so the result is `None`.
-    fn syntax(&mut self) -> Option<Spanned<DeTable<'t>>> {
+    /// Parses the text as TOML. Returns `None` after a syntax error, because the meaning of the document would be a
+    /// guess.
+    fn parse_toml(&mut self) -> Option<Spanned<DeTable<'t>>> {
         let (root, errors) = DeTable::parse_recoverable(self.text);
         for error in &errors {
             self.diagnostics.push(Diagnostic {
-                at: error.span().map(|span| self.at(span.start)),
+                at: error.span().map(|span| self.position(span.start)),
                 key: String::new(),
                 value: String::new(),
                 problem: format!("not TOML: {}", error.message().replace('\n', ", ")),
@@ -92,33 +96,39 @@ impl<'t> DocumentParser<'t> {
         errors.is_empty().then_some(root)
     }
 
-    fn refusal(mut self) -> ConfigError {
+    fn into_error(mut self) -> ConfigError {
         self.diagnostics.sort();
-        ConfigError::Invalid { origin: self.origin.into(), diagnostics: self.diagnostics }
+        ConfigError::Invalid { source_name: self.source_name.into(), diagnostics: self.diagnostics }
     }
 
-    fn at(&self, offset: usize) -> TextPosition {
+    fn position(&self, offset: usize) -> TextPosition {
         let before = self.text.get(..offset).unwrap_or(self.text);
-        let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+        let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
         TextPosition {
             line: before.matches('\n').count() + 1,
             column: before.get(line_start..).map_or(0, |line| line.chars().count()) + 1,
         }
     }
 
-    fn add_diagnostic(&mut self, key: impl Into<String>, span: Range<usize>, value: bool, problem: String) {
-        let written = if value { self.text.get(span.clone()).unwrap_or("") } else { "" };
-        let line = written.lines().next().unwrap_or("");
-        let mut shown: String = line.chars().take(VALUE_CHARS_MAX).collect();
-        if shown.len() < written.len() {
-            shown.push_str(" ...");
+    fn add_diagnostic(
+        &mut self,
+        key: impl Into<String>,
+        span: Range<usize>,
+        quote_value: bool,
+        problem: String,
+    ) {
+        let value_text = if quote_value { self.text.get(span.clone()).unwrap_or("") } else { "" };
+        let line = value_text.lines().next().unwrap_or("");
+        let mut excerpt: String = line.chars().take(VALUE_CHARS_MAX).collect();
+        if excerpt.len() < value_text.len() {
+            excerpt.push_str(" ...");
         }
-        let at = Some(self.at(span.start));
-        self.diagnostics.push(Diagnostic { at, key: key.into(), value: shown, problem });
+        let at = Some(self.position(span.start));
+        self.diagnostics.push(Diagnostic { at, key: key.into(), value: excerpt, problem });
     }
 
-    /// Applies the profiles that the text names.
-    fn profiles(&mut self, config: &mut Config, root: &DeTable<'_>, dir: &Path) {
+    /// Applies the profiles that the document names.
+    fn apply_profiles(&mut self, config: &mut Config, root: &DeTable<'_>, dir: &Path) {
         let Some(value) = root.get("profile") else { return };
         let names: Vec<(&str, Range<usize>)> = match value.get_ref() {
             DeValue::String(name) => vec![(name, value.span())],
@@ -137,7 +147,7 @@ impl<'t> DocumentParser<'t> {
         }
     }
 
-    fn section(
+    fn apply_section(
         &mut self,
         config: &mut Config,
         section: &str,
@@ -146,14 +156,16 @@ impl<'t> DocumentParser<'t> {
     ) {
         let sections: BTreeSet<&str> = keys().iter().map(|k| k.section()).collect();
         if !sections.contains(section) {
-            let mut problem = format!("unknown section [{}]", shortened(section));
-            if let Some(key) = keys().iter().find(|k| k.short() == section) {
+            let mut problem = format!("unknown section [{}]", truncated(section));
+            if let Some(key) = keys().iter().find(|k| k.short_name() == section) {
                 problem = format!("unknown key at the top: {section} stands in [{}]", key.section());
-            } else if let Some(near) = nearest(section, sections.iter().copied().chain(["profile"])) {
-                problem = format!("{problem}; is [{near}] meant?");
+            } else if let Some(suggestion) =
+                closest_name(section, sections.iter().copied().chain(["profile"]))
+            {
+                problem = format!("{problem}; is [{suggestion}] meant?");
             } else {
-                let all = sections.into_iter().collect::<Vec<_>>().join(", ");
-                problem = format!("{problem}; there are {all}");
+                let known_sections = sections.into_iter().collect::<Vec<_>>().join(", ");
+                problem = format!("{problem}; there are {known_sections}");
             }
             self.add_diagnostic("", span, false, problem);
             return;
@@ -165,42 +177,44 @@ impl<'t> DocumentParser<'t> {
                 true,
                 format!("must be a table: write [{section}] on a line"),
             );
-            self.wrong.extend(keys().iter().filter(|k| k.section() == section).map(|k| k.name));
+            self.invalid_keys.extend(keys().iter().filter(|k| k.section() == section).map(|k| k.name));
             return;
         };
         for (name, value) in table {
-            let full = format!("{section}.{}", name.get_ref());
-            match table::find(&full) {
-                Some(key) if self.role == DocumentKind::Profile && !key.tunes() => {
+            let full_name = format!("{section}.{}", name.get_ref());
+            match table::find(&full_name) {
+                Some(key) if self.kind == DocumentKind::Profile && !key.is_tunable() => {
                     let problem = "does not tune: only the configuration itself can set it".into();
                     self.add_diagnostic(key.name, name.span(), false, problem);
                 }
                 Some(key) => {
                     let mut problems = Vec::new();
-                    key.read(config, value, &mut |span, problem| problems.push((span, problem)));
+                    key.set_toml(config, value, &mut |span, problem| problems.push((span, problem)));
                     if problems.is_empty() {
-                        let (origin, at) = (self.origin.into(), self.at(value.span().start));
-                        let origin = match self.role {
-                            DocumentKind::Configuration => Origin::Text { origin, at },
+                        let (origin, at) = (self.source_name.into(), self.position(value.span().start));
+                        let origin = match self.kind {
+                            DocumentKind::Configuration => Origin::Document { source_name: origin, at },
                             DocumentKind::Profile => Origin::ProfileFile { file: origin, at },
                         };
                         config.origins.insert(key.name, origin);
                     } else {
-                        self.wrong.insert(key.name);
+                        self.invalid_keys.insert(key.name);
                     }
                     for (span, problem) in problems {
                         self.add_diagnostic(key.name, span, true, problem);
                     }
                 }
                 None => {
-                    let mut problem = format!("unknown key {:?} in [{section}]", shortened(name.get_ref()));
-                    let here = keys().iter().filter(|k| k.section() == section).map(|k| k.short());
-                    if let Some(elsewhere) = keys().iter().find(|k| k.short() == name.get_ref()) {
-                        problem = format!("{problem}; it stands in [{}]", elsewhere.section());
-                    } else if let Some(near) = nearest(name.get_ref(), here.clone()) {
-                        problem = format!("{problem}; is {near:?} meant?");
+                    let mut problem = format!("unknown key {:?} in [{section}]", truncated(name.get_ref()));
+                    let section_keys =
+                        keys().iter().filter(|k| k.section() == section).map(|k| k.short_name());
+                    if let Some(misplaced) = keys().iter().find(|k| k.short_name() == name.get_ref()) {
+                        problem = format!("{problem}; it stands in [{}]", misplaced.section());
+                    } else if let Some(suggestion) = closest_name(name.get_ref(), section_keys.clone()) {
+                        problem = format!("{problem}; is {suggestion:?} meant?");
                     } else {
-                        problem = format!("{problem}; there are {}", here.collect::<Vec<_>>().join(", "));
+                        problem =
+                            format!("{problem}; there are {}", section_keys.collect::<Vec<_>>().join(", "));
                     }
                     self.add_diagnostic("", name.span(), false, problem);
                 }
@@ -208,44 +222,51 @@ impl<'t> DocumentParser<'t> {
         }
     }
 
-    /// Reports missing required keys at the position of their section.
-    fn missing(&mut self, config: &Config, root: &DeTable<'_>) {
-        for key in keys().iter().filter(|k| k.required()) {
-            if self.wrong.contains(key.name) || config.origins.contains_key(key.name) {
+    /// Reports each missing required key, at the position of its section.
+    fn check_required_keys(&mut self, config: &Config, root: &DeTable<'_>) {
+        for key in keys().iter().filter(|k| k.is_required()) {
+            if self.invalid_keys.contains(key.name) || config.origins.contains_key(key.name) {
                 continue;
             }
-            self.wrong.insert(key.name);
-            let section = root.get_key_value(key.section()).map(|(name, _)| self.at(name.span().start));
+            self.invalid_keys.insert(key.name);
+            let section_position =
+                root.get_key_value(key.section()).map(|(name, _)| self.position(name.span().start));
             self.diagnostics.push(Diagnostic {
-                at: section,
+                at: section_position,
                 key: key.name.into(),
                 value: String::new(),
-                problem: format!("is missing: set {} in [{}], {}", key.short(), key.section(), key.unit()),
+                problem: format!(
+                    "is missing: set {} in [{}], {}",
+                    key.short_name(),
+                    key.section(),
+                    key.type_description()
+                ),
             });
         }
     }
 
-    fn relations(&mut self, config: &mut Config) {
-        for relation in RELATIONS {
-            if relation.keys.iter().any(|key| self.wrong.contains(key)) {
+    fn check_constraints(&mut self, config: &mut Config) {
+        for constraint in CONSTRAINTS {
+            if constraint.keys.iter().any(|key| self.invalid_keys.contains(key)) {
                 continue;
             }
-            let Some(mut problem) = (relation.check)(config) else { continue };
-            let Some(blamed) = relation.keys.first().copied() else { continue };
-            // Report the position of the relation's first key that the text sets. The others may come from a profile.
-            let at = relation.keys.iter().find_map(|key| match config.origin(key) {
-                Origin::Text { at, .. } => Some(*at),
+            let Some(mut problem) = (constraint.check)(config) else { continue };
+            let Some(primary_key) = constraint.keys.first().copied() else { continue };
+            // Report the position of the first of the constraint's keys that the document sets, because the others may
+            // come from a profile.
+            let at = constraint.keys.iter().find_map(|key| match config.origin(key) {
+                Origin::Document { at, .. } => Some(*at),
                 _ => None,
             });
-            let value = table::find(blamed).and_then(|key| key.value(config)).unwrap_or_default();
+            let value = table::find(primary_key).and_then(|key| key.value(config)).unwrap_or_default();
             let value = if value.contains('\n') { String::new() } else { value };
-            for key in relation.keys {
+            for key in constraint.keys {
                 if let origin @ (Origin::Profile(_) | Origin::ProfileFile { .. }) = config.origin(key) {
                     problem = format!("{problem}; {key} comes from {origin}");
                 }
             }
-            let diagnostic = Diagnostic { at, key: blamed.into(), value, problem };
-            if relation.warning {
+            let diagnostic = Diagnostic { at, key: primary_key.into(), value, problem };
+            if constraint.is_warning {
                 config.warnings.push(diagnostic);
             } else {
                 self.diagnostics.push(diagnostic);
@@ -254,29 +275,33 @@ impl<'t> DocumentParser<'t> {
     }
 }
 
-/// The error message for a full name that is no key.
-pub(super) fn unknown_key(name: &str) -> String {
-    let elsewhere = keys().iter().find(|key| key.short() == name).map(|key| key.name);
-    match elsewhere.or_else(|| nearest(name, keys().iter().map(|key| key.name))) {
-        Some(near) => format!("unknown key; is {near} meant?"),
+/// Returns the error message for an unknown `section.key` name, with a suggestion if a similar key exists.
+pub(super) fn unknown_key_message(name: &str) -> String {
+    let same_short_name = keys().iter().find(|key| key.short_name() == name).map(|key| key.name);
+    match same_short_name.or_else(|| closest_name(name, keys().iter().map(|key| key.name))) {
+        Some(suggestion) => format!("unknown key; is {suggestion} meant?"),
         None => "unknown key; `tidelog config reference` lists all keys".into(),
     }
 }
 
-fn shortened(name: &str) -> String {
+fn truncated(name: &str) -> String {
     name.chars().take(VALUE_CHARS_MAX).collect()
 }
 
-/// Returns the closest name within an edit distance of two from `wrong`.
-fn nearest<'n>(wrong: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
-    if wrong.len() > VALUE_CHARS_MAX {
+/// Returns the name that is closest to `misspelled`, if its edit distance is at most two.
+fn closest_name<'n>(misspelled: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
+    if misspelled.len() > VALUE_CHARS_MAX {
         return None;
     }
-    names.map(|name| (distance(wrong, name), name)).filter(|(d, _)| *d <= 2).min().map(|(_, name)| name)
+    names
+        .map(|name| (edit_distance(misspelled, name), name))
+        .filter(|(d, _)| *d <= 2)
+        .min()
+        .map(|(_, name)| name)
 }
 
 /// Returns the Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.chars().count()).collect();
     for (i, x) in a.chars().enumerate() {
         let mut next = vec![i + 1];
@@ -294,12 +319,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_between_words() {
-        assert_eq!(distance("heartbeat", "heartbeat"), 0);
-        assert_eq!(distance("hartbeat", "heartbeat"), 1);
-        assert_eq!(distance("segmentsize", "segment_size"), 1);
-        assert_eq!(distance("", "sync"), 4);
-        assert_eq!(nearest("hartbeet", ["heartbeat", "sync"].into_iter()), Some("heartbeat"));
-        assert_eq!(nearest("zzzzzz", ["heartbeat", "sync"].into_iter()), None);
+    fn edit_distance_finds_closest_name() {
+        assert_eq!(edit_distance("heartbeat", "heartbeat"), 0);
+        assert_eq!(edit_distance("hartbeat", "heartbeat"), 1);
+        assert_eq!(edit_distance("segmentsize", "segment_size"), 1);
+        assert_eq!(edit_distance("", "sync"), 4);
+        assert_eq!(closest_name("hartbeet", ["heartbeat", "sync"].into_iter()), Some("heartbeat"));
+        assert_eq!(closest_name("zzzzzz", ["heartbeat", "sync"].into_iter()), None);
     }
 }

@@ -1,6 +1,6 @@
-//! Keys from the environment: `TIDELOG_SECTION_KEY` overrides `key` of `[section]`.
+//! Overrides from environment variables: `TIDELOG_SECTION_KEY` overrides `key` in `[section]`.
 //!
-//! A variable that names a section but none of its keys is refused, like an unknown key in a file. Variables that name
+//! A variable that names a section but none of its keys is rejected, like an unknown key in a file. Variables that name
 //! no section, such as `TIDELOG_LOG` and `TIDELOG_CLUSTER`, are ignored here.
 
 use super::key::{Key, ValueKind};
@@ -10,25 +10,25 @@ use toml::de::DeValue;
 
 const PREFIX: &str = "TIDELOG_";
 
-/// The variables that override keys, by name.
+/// The environment variables that override keys, as a map from name to value.
 #[derive(Clone, Debug, Default)]
 pub struct Environment(BTreeMap<String, String>);
 
 impl Key {
-    /// The variable that overrides the key, such as `TIDELOG_WAL_SEGMENT_SIZE`.
-    pub fn variable(&self) -> String {
-        format!("{PREFIX}{}_{}", self.section(), self.short()).to_uppercase()
+    /// Returns the name of the environment variable that overrides this key, such as `TIDELOG_WAL_SEGMENT_SIZE`.
+    pub fn env_var(&self) -> String {
+        format!("{PREFIX}{}_{}", self.section(), self.short_name()).to_uppercase()
     }
 }
 
 impl Environment {
-    /// The variables of this process.
-    pub fn of_process() -> Environment {
+    /// Collects the overrides from the environment of this process.
+    pub fn from_process() -> Environment {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        Environment::of(std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+        Environment::from_vars(std::env::vars_os().map(|(name, value)| (text(name), text(value))))
     }
 
-    pub(super) fn of(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
+    pub(super) fn from_vars(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
         Environment(variables.into_iter().filter(|(name, _)| section_of(name).is_some()).collect())
     }
 
@@ -37,12 +37,16 @@ impl Environment {
         self.0.keys().map(String::as_str)
     }
 
-    /// Sets the keys. Returns a diagnostic for each wrong variable, with its key if it has one.
+    /// Applies the overrides to `config`. Returns a diagnostic for each invalid variable, together with its key if it
+    /// names one.
     pub(super) fn apply(&self, config: &mut Config) -> Vec<(Option<&'static str>, Diagnostic)> {
         let mut diagnostics = Vec::new();
         for (name, text) in &self.0 {
-            let key = keys().iter().find(|key| key.variable() == *name);
-            match key.ok_or_else(|| unknown(name)).and_then(|key| set(key, config, text).map(|()| key)) {
+            let key = keys().iter().find(|key| key.env_var() == *name);
+            match key
+                .ok_or_else(|| unknown_variable_message(name))
+                .and_then(|key| set(key, config, text).map(|()| key))
+            {
                 Ok(key) => _ = config.origins.insert(key.name, Origin::Environment(name.clone())),
                 Err(problem) => {
                     let diagnostic =
@@ -55,27 +59,28 @@ impl Environment {
     }
 }
 
-/// The section that a variable's name begins with.
+/// Returns the section that the variable `name` refers to, if any.
 fn section_of(name: &str) -> Option<&'static str> {
     let (section, _) = name.strip_prefix(PREFIX)?.split_once('_')?;
     keys().iter().map(Key::section).find(|known| known.to_uppercase() == section)
 }
 
-fn unknown(name: &str) -> String {
+fn unknown_variable_message(name: &str) -> String {
     let section = section_of(name);
     let known: Vec<String> =
-        keys().iter().filter(|key| Some(key.section()) == section).map(Key::variable).collect();
+        keys().iter().filter(|key| Some(key.section()) == section).map(Key::env_var).collect();
     format!("this variable of the environment names no key; there are {}", known.join(", "))
 }
 
-/// Sets `key` from a variable or a flag. Values have no quotes, but the list of initial members is written as in a file.
+/// Sets `key` from an environment variable or a command-line flag. Values are unquoted, except that the list of initial
+/// members is written in TOML, as in a file.
 pub(super) fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), String> {
     if !matches!(key.kind, ValueKind::InitialMembers(_)) {
         return key.set_text(config, text);
     }
     let value = DeValue::parse(text).map_err(|error| format!("not TOML: {}", error.message()))?;
     let mut problems = Vec::new();
-    key.read(config, &value, &mut |_, problem| problems.push(problem));
+    key.set_toml(config, &value, &mut |_, problem| problems.push(problem));
     if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
 }
 
@@ -87,16 +92,16 @@ mod tests {
     const FILE: &str = "profile = \"laptop\"\n[node]\ndata_dir = \"d\"\n[cluster]\nname = \"c\"\npartitions = 1\n\
                         nodes = [{ id = 1, address = \"127.0.0.1:1\" }]\n";
 
-    fn read(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
+    fn parse_with_env(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let environment =
-            Environment::of(variables.iter().map(|(name, value)| ((*name).into(), (*value).into())));
-        document::read(FILE, "node.toml", "".as_ref(), None, &environment)
+            Environment::from_vars(variables.iter().map(|(name, value)| ((*name).into(), (*value).into())));
+        document::parse(FILE, "node.toml", "".as_ref(), None, &environment)
     }
 
     #[test]
     fn variables_override_files_and_profiles_and_supply_missing_keys() {
         let nodes = (1..=3).map(|id| format!("{{ id = {id}, address = \"10.0.0.{id}:7101\" }}"));
-        let config = read(&[
+        let config = parse_with_env(&[
             ("TIDELOG_NODE_ID", "2"),
             ("TIDELOG_NODE_DATA_DIR", "17"),
             ("TIDELOG_WAL_SEGMENT_SIZE", "32MiB"),
@@ -113,23 +118,25 @@ mod tests {
     }
 
     #[test]
-    fn every_key_has_a_variable_of_its_own() {
-        let config = read(&[("TIDELOG_NODE_ID", "1")]).unwrap();
+    fn every_key_has_distinct_variable() {
+        let config = parse_with_env(&[("TIDELOG_NODE_ID", "1")]).unwrap();
         for (key, value) in keys().iter().filter_map(|key| Some((key, key.value(&config)?))) {
-            let set = read(&[("TIDELOG_NODE_ID", "1"), (&key.variable(), value.trim_matches('"'))]);
-            let set = set.unwrap_or_else(|error| panic!("{}: {error}", key.name));
-            assert_eq!(set.origin(key.name), &Origin::Environment(key.variable()));
-            assert_eq!(key.value(&set), Some(value));
+            let overridden =
+                parse_with_env(&[("TIDELOG_NODE_ID", "1"), (&key.env_var(), value.trim_matches('"'))]);
+            let overridden = overridden.unwrap_or_else(|error| panic!("{}: {error}", key.name));
+            assert_eq!(overridden.origin(key.name), &Origin::Environment(key.env_var()));
+            assert_eq!(key.value(&overridden), Some(value));
         }
     }
 
     #[test]
-    fn wrong_variables_are_named_all_at_once() {
-        let wrong =
+    fn invalid_variables_are_reported_at_once() {
+        let invalid =
             [("TIDELOG_NODE_ID", "one"), ("TIDELOG_WAL_SINC", "auto"), ("TIDELOG_CLUSTER_NODES", "[")];
-        let error = read(&wrong).unwrap_err();
-        let named: Vec<&str> = error.diagnostics().iter().map(|diagnostic| diagnostic.key.as_str()).collect();
-        assert_eq!(named, ["TIDELOG_CLUSTER_NODES", "TIDELOG_NODE_ID", "TIDELOG_WAL_SINC"], "{error}");
+        let error = parse_with_env(&invalid).unwrap_err();
+        let reported: Vec<&str> =
+            error.diagnostics().iter().map(|diagnostic| diagnostic.key.as_str()).collect();
+        assert_eq!(reported, ["TIDELOG_CLUSTER_NODES", "TIDELOG_NODE_ID", "TIDELOG_WAL_SINC"], "{error}");
         assert!(error.to_string().contains("TIDELOG_WAL_SYNC"), "{error}");
     }
 }

@@ -1,9 +1,9 @@
-//! Complaints about a configuration, reported all at once.
+//! Errors and warnings about a configuration. All problems are reported at once.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// A position in a configuration's text, counted from 1.
+/// A position in a configuration document. Lines and columns start at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TextPosition {
     /// Line.
@@ -15,40 +15,41 @@ pub struct TextPosition {
 /// One error or warning about a configuration.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Diagnostic {
-    /// The position in the text, or `None` if the key's whole section is missing.
+    /// The position in the document, or `None` if there is none, for example because the key's entire section is
+    /// missing.
     pub at: Option<TextPosition>,
     /// The key, such as `wal.segment_size`; empty for the document as a whole.
     pub key: String,
     /// The value as written; empty if there is none.
     pub value: String,
-    /// The problem, and a value that would be right.
+    /// A description of the problem and of what would be valid.
     pub problem: String,
 }
 
-/// The reason why a configuration could not be loaded. Every case needs a fix by an operator.
+/// The reason why a configuration could not be loaded. In every case an operator has to fix it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read the configuration {}: {why}", .path.display())]
+    #[error("cannot read the configuration {}: {reason}", .path.display())]
     Read {
         /// The file.
         path: PathBuf,
         /// The error message.
-        why: String,
+        reason: String,
     },
-    /// The text is invalid.
-    #[error("{} in the configuration{}", counted(.diagnostics.len()), listed(.origin, .diagnostics))]
+    /// The document is invalid.
+    #[error("{} in the configuration{}", format_error_count(.diagnostics.len()), format_diagnostics(.source_name, .diagnostics))]
     Invalid {
-        /// The name of the text: usually its file.
-        origin: String,
-        /// All problems, in the order of the text.
+        /// The name of the document, usually its file name.
+        source_name: String,
+        /// All problems, in document order.
         diagnostics: Vec<Diagnostic>,
     },
 }
 
 impl ConfigError {
-    /// The diagnostics about the text; empty if the file could not be read.
+    /// Returns the diagnostics about the document, which are empty if the file could not be read.
     pub fn diagnostics(&self) -> &[Diagnostic] {
         match self {
             ConfigError::Read { .. } => &[],
@@ -57,12 +58,12 @@ impl ConfigError {
     }
 }
 
-fn counted(diagnostics: usize) -> String {
-    if diagnostics == 1 { "1 error".into() } else { format!("{diagnostics} errors") }
+fn format_error_count(count: usize) -> String {
+    if count == 1 { "1 error".into() } else { format!("{count} errors") }
 }
 
-fn listed(origin: &str, diagnostics: &[Diagnostic]) -> String {
-    diagnostics.iter().map(|c| format!("\n  {origin}:{c}")).collect()
+fn format_diagnostics(source_name: &str, diagnostics: &[Diagnostic]) -> String {
+    diagnostics.iter().map(|diagnostic| format!("\n  {source_name}:{diagnostic}")).collect()
 }
 
 impl fmt::Display for Diagnostic {

@@ -1,7 +1,8 @@
-//! One configuration key: its type and bounds, and how its value is read into a [`Config`] and written back.
+//! The definition of one configuration key: its type and bounds, how its value is parsed into a [`Config`], and how it
+//! is formatted again.
 
 use super::unit;
-use super::{BackEnd, Config, InitialMember, PlaceCheck, SecurityMode, Switch, SyncMethod};
+use super::{BackEnd, Config, CopyCheck, InitialMember, SecurityMode, Switch, SyncMethod};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,32 +13,32 @@ use toml::de::DeValue;
 
 /// Maximum number of initial members.
 pub(super) const INITIAL_MEMBERS_MAX: usize = 64;
-/// Longest name of a cluster, in bytes.
+/// Maximum length of a cluster name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 
-/// A key of the configuration.
+/// The definition of a configuration key.
 pub struct Key {
     /// Section and name, such as `wal.segment_size`.
     pub name: &'static str,
-    /// The nodes that have to agree on its value.
+    /// Which nodes have to agree on the key's value.
     pub scope: Scope,
-    /// A human-readable description of the effect.
+    /// The help text, which describes what the key does.
     pub effect: &'static str,
     pub(super) kind: ValueKind,
     pub(super) default: KeyDefault,
 }
 
-/// The nodes that have to agree on a key's value.
+/// Which nodes have to agree on a key's value, and when the value may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope {
     /// The key identifies this node.
     Identity,
     /// The value is the same on every node, and fixed when the cluster is created.
     Cluster,
-    /// The value shapes the log `default`. It is the same on all initial members at the bootstrap, and is ignored
-    /// afterwards.
+    /// The value configures the log named `default` when the cluster is bootstrapped. It is the same on all initial
+    /// members at that time, and is ignored afterwards.
     Bootstrap,
-    /// The value may differ from node to node and change at a restart.
+    /// The value may differ from node to node, and may change across restarts.
     Node,
 }
 
@@ -46,25 +47,25 @@ pub enum Scope {
 pub(super) enum KeyDefault {
     /// There is no default: the configuration has to set the key.
     Required,
-    /// The default, as a user would write it.
-    Given(&'static str),
-    /// The default follows from other keys.
+    /// A fixed default, written as a user would write it.
+    Literal(&'static str),
+    /// The default is derived from other keys: `derive` computes it, and `rule` describes it to users.
     Derived { rule: &'static str, derive: fn(&mut Config) },
 }
 
 impl KeyDefault {
-    pub(super) fn given(&self) -> Option<&'static str> {
-        if let KeyDefault::Given(text) = self { Some(text) } else { None }
+    pub(super) fn literal(&self) -> Option<&'static str> {
+        if let KeyDefault::Literal(text) = self { Some(text) } else { None }
     }
 }
 
-/// A whole number in a [`Config`], whatever its type there.
+/// Accessors for an integer field of a [`Config`]. They convert between `u64` and the field's own type.
 pub(super) struct Number {
     pub(super) get: fn(&Config) -> u64,
     pub(super) set: fn(&mut Config, u64),
 }
 
-/// Any other field of a [`Config`].
+/// Accessors for any other field of a [`Config`].
 pub(super) struct Field<T: 'static> {
     pub(super) get: fn(&Config) -> &T,
     pub(super) set: fn(&mut Config) -> &mut T,
@@ -92,19 +93,20 @@ pub(super) enum ValueKind {
     Shards(Field<u32>),
     Cores(Field<Vec<u16>>),
     Name(Field<String>),
-    /// With the word that stands for no address.
+    /// An optional address. The string is the keyword that stands for `None`, such as "auto".
     Address(Field<Option<Address>>, &'static str),
     Zone(Field<String>),
-    /// An address with placeholders.
+    /// An address with placeholders such as `{host}` and `{id}`.
     Pattern(Field<String>),
     Path(Field<PathBuf>),
     /// A path, or "none".
     File(Field<Option<PathBuf>>),
+    /// A comma-separated list of client names.
     Clients(Field<Vec<String>>),
     Security(Field<SecurityMode>),
     BackEnd(Field<BackEnd>),
     Sync(Field<SyncMethod>),
-    Place(Field<PlaceCheck>),
+    CopyCheck(Field<CopyCheck>),
     Switch(Field<Switch>),
     Flag(Field<bool>),
     InitialMembers(Field<Vec<InitialMember>>),
@@ -112,27 +114,27 @@ pub(super) enum ValueKind {
 
 /// The value of `node.shards = "auto"`: one shard for each core that the process may use when the data directory is
 /// created.
-const AUTO: u32 = 0;
-/// The keyword for an empty list of cores.
-const ANY: &str = "any";
+const AUTO_SHARDS: u32 = 0;
+/// The keyword for an empty list of cores, which means that shards are not pinned.
+const ANY_CORE: &str = "any";
 /// The keyword for an address that is derived from other keys.
-const DERIVED: &str = "auto";
+const AUTO_ADDRESS: &str = "auto";
 /// The keyword for a node without a zone.
 const NO_ZONE: &str = "none";
 /// The highest core number that fits into the system's CPU set.
 const CORE_MAX: u16 = 1023;
 
-const BACK_ENDS: [(&str, BackEnd); 3] =
+const BACKENDS: [(&str, BackEnd); 3] =
     [("auto", BackEnd::Auto), ("uring", BackEnd::Uring), ("blocking", BackEnd::Blocking)];
-const PLACES: [(&str, PlaceCheck); 2] =
-    [("checked", PlaceCheck::Checked), ("unchecked", PlaceCheck::Unchecked)];
-const MODES: [(&str, SecurityMode); 3] =
-    [("auto", SecurityMode::Auto), ("tls", SecurityMode::Tls), ("open", SecurityMode::Open)];
+const COPY_CHECKS: [(&str, CopyCheck); 2] =
+    [("checked", CopyCheck::Checked), ("unchecked", CopyCheck::Unchecked)];
+const SECURITY_MODES: [(&str, SecurityMode); 3] =
+    [("auto", SecurityMode::Auto), ("tls", SecurityMode::Tls), ("open", SecurityMode::Plaintext)];
 const SWITCHES: [(&str, Switch); 2] = [("off", Switch::Off), ("on", Switch::On)];
-const SYNCS: [(&str, SyncMethod); 3] =
+const SYNC_METHODS: [(&str, SyncMethod); 3] =
     [("auto", SyncMethod::Auto), ("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
 
-/// Receives a diagnostic about a range of the text.
+/// A callback that receives each problem, together with the byte range of the document that it concerns.
 pub(super) type DiagnosticSink<'a> = &'a mut dyn FnMut(Range<usize>, String);
 
 impl Key {
@@ -141,13 +143,13 @@ impl Key {
         self.name.split_once('.').map_or("", |(section, _)| section)
     }
 
-    /// The name within its section.
-    pub fn short(&self) -> &'static str {
-        self.name.split_once('.').map_or(self.name, |(_, short)| short)
+    /// The name without its section, such as `segment_size`.
+    pub fn short_name(&self) -> &'static str {
+        self.name.split_once('.').map_or(self.name, |(_, short_name)| short_name)
     }
 
     /// Describes the type and unit of the value.
-    pub fn unit(&self) -> &'static str {
+    pub fn type_description(&self) -> &'static str {
         match self.kind {
             ValueKind::Count { .. } | ValueKind::NodeId(_) => "a whole number",
             ValueKind::Size { .. } => "a size with its unit, such as 16MiB or 1.5GB",
@@ -155,7 +157,7 @@ impl Key {
             ValueKind::Shards(_) => "a whole number, or \"auto\"",
             ValueKind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
             ValueKind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
-            ValueKind::Address(_, DERIVED) => "IP:port or host:port, or \"auto\"",
+            ValueKind::Address(_, AUTO_ADDRESS) => "IP:port or host:port, or \"auto\"",
             ValueKind::Address(..) => "IP:port or host:port, or \"none\"",
             ValueKind::Zone(_) => "a name, or \"none\"",
             ValueKind::Pattern(_) => "host:port, with placeholders",
@@ -165,7 +167,7 @@ impl Key {
             ValueKind::Flag(_) => "true or false",
             ValueKind::BackEnd(_)
             | ValueKind::Sync(_)
-            | ValueKind::Place(_)
+            | ValueKind::CopyCheck(_)
             | ValueKind::Switch(_)
             | ValueKind::Security(_) => "a word",
             ValueKind::InitialMembers(_) => {
@@ -179,11 +181,15 @@ impl Key {
         match &self.kind {
             ValueKind::Count { min, max, .. } => format!("{min} to {max}"),
             ValueKind::Size { min, max, step, .. } => {
-                let range = format!("{} to {}", unit::size_text(*min), unit::size_text(*max));
-                if *step == 1 { range } else { format!("{range}, a multiple of {}", unit::size_text(*step)) }
+                let range = format!("{} to {}", unit::format_size(*min), unit::format_size(*max));
+                if *step == 1 {
+                    range
+                } else {
+                    format!("{range}, a multiple of {}", unit::format_size(*step))
+                }
             }
             ValueKind::Time { min, max, .. } => {
-                format!("{} to {}", unit::duration_text(*min), unit::duration_text(*max))
+                format!("{} to {}", unit::format_duration(*min), unit::format_duration(*max))
             }
             ValueKind::NodeId(_) => format!("1 to {}", NodeId::MAX),
             ValueKind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
@@ -195,11 +201,11 @@ impl Key {
             ValueKind::Zone(_) => format!("1 to {ZONE_BYTES_MAX} bytes, without control characters"),
             ValueKind::Path(_) | ValueKind::File(_) => "not empty".into(),
             ValueKind::Clients(_) => "any number".into(),
-            ValueKind::Security(_) => words(&MODES),
-            ValueKind::BackEnd(_) => words(&BACK_ENDS),
-            ValueKind::Sync(_) => words(&SYNCS),
-            ValueKind::Place(_) => words(&PLACES),
-            ValueKind::Switch(_) => words(&SWITCHES),
+            ValueKind::Security(_) => list_keywords(&SECURITY_MODES),
+            ValueKind::BackEnd(_) => list_keywords(&BACKENDS),
+            ValueKind::Sync(_) => list_keywords(&SYNC_METHODS),
+            ValueKind::CopyCheck(_) => list_keywords(&COPY_CHECKS),
+            ValueKind::Switch(_) => list_keywords(&SWITCHES),
             ValueKind::Flag(_) => "false, true".into(),
             ValueKind::InitialMembers(_) => {
                 format!("1 to {INITIAL_MEMBERS_MAX} nodes, each id and each address once")
@@ -211,25 +217,25 @@ impl Key {
     pub fn default_text(&self) -> String {
         match self.default {
             KeyDefault::Required => "none; the key must be set".into(),
-            KeyDefault::Given(text) => text.into(),
+            KeyDefault::Literal(text) => text.into(),
             KeyDefault::Derived { rule, .. } => rule.into(),
         }
     }
 
     /// Whether the configuration must set this key.
-    pub fn required(&self) -> bool {
+    pub fn is_required(&self) -> bool {
         matches!(self.default, KeyDefault::Required)
     }
 
-    /// Whether the key only tunes speed and the use of resources. Profiles set only such keys.
-    pub fn tunes(&self) -> bool {
+    /// Whether the key affects only performance and resource usage. Profiles may set only tunable keys.
+    pub fn is_tunable(&self) -> bool {
         match self.section() {
             "io" | "wal" | "snapshot" => true,
-            "node" => matches!(self.short(), "shards" | "cores"),
+            "node" => matches!(self.short_name(), "shards" | "cores"),
             "replication" => {
-                !matches!(self.short(), "leader_first" | "lease_reads" | "clock_drift" | "time_step")
+                !matches!(self.short_name(), "leader_first" | "lease_reads" | "clock_drift" | "time_step")
             }
-            "limits" => self.short() != "session_expiry",
+            "limits" => self.short_name() != "session_expiry",
             _ => false,
         }
     }
@@ -238,46 +244,47 @@ impl Key {
     pub fn value(&self, config: &Config) -> Option<String> {
         Some(match &self.kind {
             ValueKind::Count { field, .. } => (field.get)(config).to_string(),
-            ValueKind::Size { field, .. } => quoted(&unit::size_text((field.get)(config))),
-            ValueKind::Time { field, .. } => quoted(&unit::duration_text(*(field.get)(config))),
+            ValueKind::Size { field, .. } => toml_string(&unit::format_size((field.get)(config))),
+            ValueKind::Time { field, .. } => toml_string(&unit::format_duration(*(field.get)(config))),
             ValueKind::NodeId(field) => (field.get)(config).to_string(),
             ValueKind::Shards(field) => match (field.get)(config) {
-                &AUTO => quoted("auto"),
+                &AUTO_SHARDS => toml_string("auto"),
                 shards => shards.to_string(),
             },
-            ValueKind::Cores(field) => quoted(&core_list((field.get)(config))),
-            ValueKind::Name(field) => quoted((field.get)(config)),
+            ValueKind::Cores(field) => toml_string(&format_cores((field.get)(config))),
+            ValueKind::Name(field) => toml_string((field.get)(config)),
             ValueKind::Address(field, unset) => {
-                quoted(&(field.get)(config).as_ref().map_or(unset.to_string(), Address::to_string))
+                toml_string(&(field.get)(config).as_ref().map_or(unset.to_string(), Address::to_string))
             }
             ValueKind::Zone(field) => match (field.get)(config).as_str() {
-                "" => quoted(NO_ZONE),
-                zone => quoted(zone),
+                "" => toml_string(NO_ZONE),
+                zone => toml_string(zone),
             },
-            ValueKind::Pattern(field) => quoted((field.get)(config)),
-            ValueKind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
+            ValueKind::Pattern(field) => toml_string((field.get)(config)),
+            ValueKind::Path(field) => toml_string(&(field.get)(config).to_string_lossy()),
             ValueKind::File(field) => {
-                quoted(&(field.get)(config).as_ref().map_or("none".into(), |it| it.to_string_lossy()))
+                toml_string(&(field.get)(config).as_ref().map_or("none".into(), |it| it.to_string_lossy()))
             }
-            ValueKind::Clients(field) => quoted(&(field.get)(config).join(",")),
-            ValueKind::Security(field) => quoted(word(&MODES, (field.get)(config))),
-            ValueKind::BackEnd(field) => quoted(word(&BACK_ENDS, (field.get)(config))),
-            ValueKind::Sync(field) => quoted(word(&SYNCS, (field.get)(config))),
-            ValueKind::Place(field) => quoted(word(&PLACES, (field.get)(config))),
+            ValueKind::Clients(field) => toml_string(&(field.get)(config).join(",")),
+            ValueKind::Security(field) => toml_string(keyword_of(&SECURITY_MODES, (field.get)(config))),
+            ValueKind::BackEnd(field) => toml_string(keyword_of(&BACKENDS, (field.get)(config))),
+            ValueKind::Sync(field) => toml_string(keyword_of(&SYNC_METHODS, (field.get)(config))),
+            ValueKind::CopyCheck(field) => toml_string(keyword_of(&COPY_CHECKS, (field.get)(config))),
             ValueKind::Flag(field) => (field.get)(config).to_string(),
-            ValueKind::Switch(field) => quoted(word(&SWITCHES, (field.get)(config))),
+            ValueKind::Switch(field) => toml_string(keyword_of(&SWITCHES, (field.get)(config))),
             ValueKind::InitialMembers(field) => {
                 let initial_members = (field.get)(config).iter().map(|initial_member| {
                     match initial_member.addresses.as_slice() {
                         [address] => {
                             format!("  {{ id = {}, address = \"{address}\" }},\n", initial_member.id)
                         }
-                        many => {
-                            let many: Vec<String> = many.iter().map(|a| quoted(&a.to_string())).collect();
+                        per_shard => {
+                            let per_shard: Vec<String> =
+                                per_shard.iter().map(|a| toml_string(&a.to_string())).collect();
                             format!(
                                 "  {{ id = {}, addresses = [{}] }},\n",
                                 initial_member.id,
-                                many.join(", ")
+                                per_shard.join(", ")
                             )
                         }
                     }
@@ -287,7 +294,7 @@ impl Key {
         })
     }
 
-    /// Sets a value from the text that the table and profiles use, which has no quotes.
+    /// Sets the value from an unquoted string, the form that defaults and built-in profiles use.
     pub(super) fn set_text(&self, config: &mut Config, text: &str) -> Result<(), String> {
         match (&self.kind, text.parse::<u64>()) {
             (ValueKind::Count { .. } | ValueKind::Shards(_) | ValueKind::NodeId(_), Ok(number)) => {
@@ -297,16 +304,16 @@ impl Key {
         }
     }
 
-    /// Reads a TOML value.
-    pub(super) fn read(
+    /// Sets the value from TOML, and passes any problems to `report`.
+    pub(super) fn set_toml(
         &self,
         config: &mut Config,
         value: &Spanned<DeValue<'_>>,
-        complain: DiagnosticSink<'_>,
+        report: DiagnosticSink<'_>,
     ) {
         let result = match (value.get_ref(), &self.kind) {
             (_, ValueKind::InitialMembers(field)) => {
-                if let Some(initial_members) = initial_members(value, complain) {
+                if let Some(initial_members) = parse_initial_members(value, report) {
                     *(field.set)(config) = initial_members;
                 }
                 return;
@@ -315,33 +322,33 @@ impl Key {
             (DeValue::String(text), _) => self.set_string(config, text),
             (DeValue::Integer(number), _) => match u64::from_str_radix(number.as_str(), number.radix()) {
                 Ok(number) => self.set_number(config, number),
-                Err(_) => Err(format!("must be {} within {}", self.unit(), self.bounds())),
+                Err(_) => Err(format!("must be {} within {}", self.type_description(), self.bounds())),
             },
-            (other, _) => Err(format!("must be {}, not {}", self.unit(), named(other))),
+            (other, _) => Err(format!("must be {}, not {}", self.type_description(), toml_type_name(other))),
         };
         if let Err(problem) = result {
-            complain(value.span(), problem);
+            report(value.span(), problem);
         }
     }
 
     fn set_number(&self, config: &mut Config, number: u64) -> Result<(), String> {
         match &self.kind {
             ValueKind::Count { field, min, max } => {
-                self.within(number, *min, *max)?;
+                self.check_bounds(number, *min, *max)?;
                 (field.set)(config, number);
             }
             ValueKind::NodeId(field) => {
-                self.within(number, 1, NodeId::MAX.0)?;
+                self.check_bounds(number, 1, NodeId::MAX.0)?;
                 *(field.set)(config) = NodeId(number);
             }
             ValueKind::Shards(field) => {
-                self.within(number, 1, u64::from(SHARDS_MAX))?;
+                self.check_bounds(number, 1, u64::from(SHARDS_MAX))?;
                 *(field.set)(config) = u32::try_from(number).unwrap_or(SHARDS_MAX);
             }
             ValueKind::Size { .. } | ValueKind::Time { .. } => {
-                return Err(format!("needs its unit: must be {}, in quotes", self.unit()));
+                return Err(format!("needs its unit: must be {}, in quotes", self.type_description()));
             }
-            _ => return Err(format!("must be {}, not a number", self.unit())),
+            _ => return Err(format!("must be {}, not a number", self.type_description())),
         }
         Ok(())
     }
@@ -349,36 +356,37 @@ impl Key {
     fn set_string(&self, config: &mut Config, text: &str) -> Result<(), String> {
         match &self.kind {
             ValueKind::Size { field, min, max, step } => {
-                let bytes = unit::size(text).map_err(|e| e.to_string())?;
-                self.within(bytes, *min, *max)?;
-                // Hardly any size in powers of 1000 is a multiple, so those are rounded down.
+                let bytes = unit::parse_size(text).map_err(|e| e.to_string())?;
+                self.check_bounds(bytes, *min, *max)?;
+                // A size in decimal units (powers of 1000) is hardly ever a multiple of the step, so it is rounded down
+                // instead of rejected.
                 if !bytes.is_multiple_of(*step) && (bytes < *step || !unit::is_decimal(text)) {
-                    return Err(format!("must be a multiple of {}", unit::size_text(*step)));
+                    return Err(format!("must be a multiple of {}", unit::format_size(*step)));
                 }
                 (field.set)(config, bytes - bytes % step);
             }
             ValueKind::Time { field, min, max } => {
-                let duration = unit::duration(text).map_err(|e| e.to_string())?;
-                self.within(duration, *min, *max)?;
+                let duration = unit::parse_duration(text).map_err(|e| e.to_string())?;
+                self.check_bounds(duration, *min, *max)?;
                 *(field.set)(config) = duration;
             }
-            ValueKind::Shards(field) if text == "auto" => *(field.set)(config) = AUTO,
+            ValueKind::Shards(field) if text == "auto" => *(field.set)(config) = AUTO_SHARDS,
             ValueKind::Cores(field) => {
-                let cores = if text == ANY { Some(Vec::new()) } else { cores(text) };
-                let problem = || format!("must be {}; {}", self.unit(), self.bounds());
+                let cores = if text == ANY_CORE { Some(Vec::new()) } else { parse_cores(text) };
+                let problem = || format!("must be {}; {}", self.type_description(), self.bounds());
                 *(field.set)(config) = cores.ok_or_else(problem)?;
             }
             ValueKind::Name(field) => {
                 let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
                 if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(allowed) {
-                    return Err(format!("must be {}, {}", self.unit(), self.bounds()));
+                    return Err(format!("must be {}, {}", self.type_description(), self.bounds()));
                 }
                 *(field.set)(config) = text.into();
             }
             ValueKind::Address(field, unset) if text == *unset => *(field.set)(config) = None,
-            ValueKind::Address(field, _) => *(field.set)(config) = Some(address(text)?),
+            ValueKind::Address(field, _) => *(field.set)(config) = Some(parse_address(text)?),
             ValueKind::Pattern(field) => {
-                address(
+                parse_address(
                     &crate::expand_pattern(text, 1, "host", 9092)
                         .ok_or("has another placeholder than {host}, {port}, {id} and {NUMBER+id}")?,
                 )?;
@@ -386,7 +394,7 @@ impl Key {
             }
             ValueKind::Zone(field) => {
                 if text.is_empty() || text.len() > ZONE_BYTES_MAX || text.chars().any(char::is_control) {
-                    return Err(format!("must be {}; {}", self.unit(), self.bounds()));
+                    return Err(format!("must be {}; {}", self.type_description(), self.bounds()));
                 }
                 *(field.set)(config) = if text == NO_ZONE { String::new() } else { text.into() };
             }
@@ -401,42 +409,42 @@ impl Key {
                     names.map(|name| tidelog_types::Principal::check_name(name).map(|()| name.to_owned()));
                 *(field.set)(config) = names
                     .collect::<Result<_, _>>()
-                    .map_err(|why| format!("must be {}: {why}", self.unit()))?;
+                    .map_err(|reason| format!("must be {}: {reason}", self.type_description()))?;
             }
-            ValueKind::Security(field) => *(field.set)(config) = chosen(&MODES, text)?,
-            ValueKind::BackEnd(field) => *(field.set)(config) = chosen(&BACK_ENDS, text)?,
-            ValueKind::Sync(field) => *(field.set)(config) = chosen(&SYNCS, text)?,
-            ValueKind::Place(field) => *(field.set)(config) = chosen(&PLACES, text)?,
+            ValueKind::Security(field) => *(field.set)(config) = parse_keyword(&SECURITY_MODES, text)?,
+            ValueKind::BackEnd(field) => *(field.set)(config) = parse_keyword(&BACKENDS, text)?,
+            ValueKind::Sync(field) => *(field.set)(config) = parse_keyword(&SYNC_METHODS, text)?,
+            ValueKind::CopyCheck(field) => *(field.set)(config) = parse_keyword(&COPY_CHECKS, text)?,
             ValueKind::Flag(field) => {
                 *(field.set)(config) =
                     text.parse().map_err(|_| format!("must be one of {}", self.bounds()))?
             }
-            ValueKind::Switch(field) => *(field.set)(config) = chosen(&SWITCHES, text)?,
+            ValueKind::Switch(field) => *(field.set)(config) = parse_keyword(&SWITCHES, text)?,
             ValueKind::Count { .. }
             | ValueKind::NodeId(_)
             | ValueKind::Shards(_)
             | ValueKind::InitialMembers(_) => {
-                return Err(format!("must be {}, not text", self.unit()));
+                return Err(format!("must be {}, not text", self.type_description()));
             }
         }
         Ok(())
     }
 
-    fn within<T: PartialOrd>(&self, value: T, min: T, max: T) -> Result<(), String> {
+    fn check_bounds<T: PartialOrd>(&self, value: T, min: T, max: T) -> Result<(), String> {
         if value < min || value > max { Err(format!("must be within {}", self.bounds())) } else { Ok(()) }
     }
 }
 
 /// Parses a list of cores such as `0-3,8`, keeping its order. Returns `None` if it is malformed or has a duplicate.
-fn cores(text: &str) -> Option<Vec<u16>> {
-    let number = |text: &str| {
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        text.parse().ok().filter(|core| digits && *core <= CORE_MAX)
+fn parse_cores(text: &str) -> Option<Vec<u16>> {
+    let parse_core = |text: &str| {
+        let all_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        text.parse().ok().filter(|core| all_digits && *core <= CORE_MAX)
     };
     let mut cores = Vec::new();
     for part in text.split(',').map(str::trim) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u16, u16) = (number(first)?, number(last)?);
+        let (first, last): (u16, u16) = (parse_core(first)?, parse_core(last)?);
         for core in first..=last {
             if cores.contains(&core) {
                 return None;
@@ -451,64 +459,67 @@ fn cores(text: &str) -> Option<Vec<u16>> {
 }
 
 /// Formats cores as the shortest list that keeps their order.
-fn core_list(cores: &[u16]) -> String {
-    let runs = cores.chunk_by(|core, next| core.checked_add(1) == Some(*next));
-    let runs: Vec<String> = runs
-        .filter_map(|run| match run {
+fn format_cores(cores: &[u16]) -> String {
+    let ranges = cores.chunk_by(|core, next| core.checked_add(1) == Some(*next));
+    let ranges: Vec<String> = ranges
+        .filter_map(|range| match range {
             [only] => Some(only.to_string()),
             [first, .., last] => Some(format!("{first}-{last}")),
             [] => None,
         })
         .collect();
-    if runs.is_empty() { ANY.into() } else { runs.join(",") }
+    if ranges.is_empty() { ANY_CORE.into() } else { ranges.join(",") }
 }
 
 /// Parses and sorts the list of initial members. Returns `None` if anything in it is invalid.
-fn initial_members(value: &Spanned<DeValue<'_>>, complain: DiagnosticSink<'_>) -> Option<Vec<InitialMember>> {
+fn parse_initial_members(
+    value: &Spanned<DeValue<'_>>,
+    report: DiagnosticSink<'_>,
+) -> Option<Vec<InitialMember>> {
     let Some(list) = value.get_ref().as_array() else {
-        complain(value.span(), "must be a list such as [{ id = 1, address = \"10.0.0.1:7101\" }]".into());
+        report(value.span(), "must be a list such as [{ id = 1, address = \"10.0.0.1:7101\" }]".into());
         return None;
     };
     if list.is_empty() || list.len() > INITIAL_MEMBERS_MAX {
-        complain(value.span(), format!("must have 1 to {INITIAL_MEMBERS_MAX} nodes, has {}", list.len()));
+        report(value.span(), format!("must have 1 to {INITIAL_MEMBERS_MAX} nodes, has {}", list.len()));
         return None;
     }
-    let mut found: Vec<InitialMember> = Vec::new();
-    let mut sound = true;
-    let mut complain = |span: Range<usize>, problem: String| {
-        sound = false;
-        complain(span, problem);
+    let mut members: Vec<InitialMember> = Vec::new();
+    let mut valid = true;
+    let mut report = |span: Range<usize>, problem: String| {
+        valid = false;
+        report(span, problem);
     };
     for item in list {
-        let Some(initial_member) = initial_member(item, &mut complain) else { continue };
-        if found.iter().any(|f| f.id == initial_member.id) {
-            complain(item.span(), format!("id {} is there twice", initial_member.id));
+        let Some(initial_member) = parse_initial_member(item, &mut report) else { continue };
+        if members.iter().any(|member| member.id == initial_member.id) {
+            report(item.span(), format!("id {} is there twice", initial_member.id));
         }
-        for (at, address) in initial_member.addresses.iter().enumerate() {
-            let twice = address.port() != 0 && initial_member.addresses[..at].contains(address);
-            if twice || found.iter().any(|f| f.addresses.contains(address)) {
-                complain(item.span(), format!("address {address} is there twice"));
+        for (i, address) in initial_member.addresses.iter().enumerate() {
+            let is_duplicate = address.port() != 0 && initial_member.addresses[..i].contains(address);
+            if is_duplicate || members.iter().any(|member| member.addresses.contains(address)) {
+                report(item.span(), format!("address {address} is there twice"));
             }
             if list.len() > 1 && (address.port() == 0 || address.is_wildcard()) {
                 let problem =
                     format!("{address} cannot be dialled by the other nodes: it needs a host and a port");
-                complain(item.span(), problem);
+                report(item.span(), problem);
             }
         }
-        found.push(initial_member);
+        members.push(initial_member);
     }
-    found.sort_by_key(|f| f.id);
-    sound.then_some(found)
+    members.sort_by_key(|member| member.id);
+    valid.then_some(members)
 }
 
-fn initial_member(item: &Spanned<DeValue<'_>>, complain: DiagnosticSink<'_>) -> Option<InitialMember> {
+fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Option<InitialMember> {
     let Some(table) = item.get_ref().as_table() else {
-        complain(item.span(), "must be a table such as { id = 1, address = \"10.0.0.1:7101\" }".into());
+        report(item.span(), "must be a table such as { id = 1, address = \"10.0.0.1:7101\" }".into());
         return None;
     };
-    let (mut id, mut addresses, mut sound) = (None, None, true);
+    let (mut id, mut addresses, mut valid) = (None, None, true);
     for (name, value) in table {
-        let read = match (name.get_ref().as_ref(), value.get_ref()) {
+        let result = match (name.get_ref().as_ref(), value.get_ref()) {
             ("id", DeValue::Integer(n)) => match u64::from_str_radix(n.as_str(), n.radix()) {
                 Ok(n) if n > NodeId::MAX.0 => Err(format!("id must be at most {}", NodeId::MAX)),
                 Ok(n) if n > 0 => {
@@ -518,15 +529,15 @@ fn initial_member(item: &Spanned<DeValue<'_>>, complain: DiagnosticSink<'_>) -> 
                 _ => Err("id must be a whole number, 1 or more".into()),
             },
             ("id", _) => Err("id must be a whole number, 1 or more".into()),
-            ("address", DeValue::String(text)) => address(text).map(|a| addresses = Some(vec![a])),
+            ("address", DeValue::String(text)) => parse_address(text).map(|a| addresses = Some(vec![a])),
             ("addresses", DeValue::Array(list)) if !list.is_empty() => {
                 let list: Result<Vec<Address>, String> = list
                     .iter()
                     .map(|a| match a.get_ref() {
-                        DeValue::String(text) => address(text),
+                        DeValue::String(text) => parse_address(text),
                         other => Err(format!(
                             "an address is a text such as \"10.0.0.1:7101\", not {}",
-                            named(other)
+                            toml_type_name(other)
                         )),
                     })
                     .collect();
@@ -536,51 +547,51 @@ fn initial_member(item: &Spanned<DeValue<'_>>, complain: DiagnosticSink<'_>) -> 
             ("addresses", _) => Err("addresses must be a list of texts, one for each shard".into()),
             (other, _) => Err(format!("unknown key {other:?}; a node has id and address or addresses")),
         };
-        if let Err(problem) = read {
-            sound = false;
-            complain(value.span(), problem);
+        if let Err(problem) = result {
+            valid = false;
+            report(value.span(), problem);
         }
     }
-    if sound && table.contains_key("address") && table.contains_key("addresses") {
-        sound = false;
-        complain(item.span(), "has both address and addresses: one of them says it".into());
+    if valid && table.contains_key("address") && table.contains_key("addresses") {
+        valid = false;
+        report(item.span(), "has both address and addresses: one of them says it".into());
     }
-    if !sound {
+    if !valid {
         return None;
     }
     let missing = if id.is_none() { "id" } else { "address" };
     match (id, addresses) {
         (Some(id), Some(addresses)) => Some(InitialMember { id, addresses }),
         _ => {
-            complain(item.span(), format!("{missing} is missing"));
+            report(item.span(), format!("{missing} is missing"));
             None
         }
     }
 }
 
-fn address(text: &str) -> Result<Address, String> {
+fn parse_address(text: &str) -> Result<Address, String> {
     text.parse().map_err(|error| format!("{text:?} is not an address: {error}"))
 }
 
-fn quoted(text: &str) -> String {
+fn toml_string(text: &str) -> String {
     toml::Value::String(text.into()).to_string()
 }
 
-fn words<T>(all: &[(&str, T)]) -> String {
-    all.iter().map(|(name, _)| format!("{name:?}")).collect::<Vec<_>>().join(", ")
+fn list_keywords<T>(choices: &[(&str, T)]) -> String {
+    choices.iter().map(|(name, _)| format!("{name:?}")).collect::<Vec<_>>().join(", ")
 }
 
-fn word<T: PartialEq>(all: &[(&'static str, T)], value: &T) -> &'static str {
-    all.iter().find(|(_, v)| v == value).map_or("", |(name, _)| name)
+fn keyword_of<T: PartialEq>(choices: &[(&'static str, T)], value: &T) -> &'static str {
+    choices.iter().find(|(_, v)| v == value).map_or("", |(name, _)| name)
 }
 
-fn chosen<T: Copy>(all: &[(&str, T)], text: &str) -> Result<T, String> {
-    let found = all.iter().find(|(name, _)| *name == text);
-    found.map(|(_, value)| *value).ok_or_else(|| format!("must be one of {}", words(all)))
+fn parse_keyword<T: Copy>(choices: &[(&str, T)], text: &str) -> Result<T, String> {
+    let found = choices.iter().find(|(name, _)| *name == text);
+    found.map(|(_, value)| *value).ok_or_else(|| format!("must be one of {}", list_keywords(choices)))
 }
 
 /// The name of a TOML value's type, for error messages.
-fn named(value: &DeValue<'_>) -> &'static str {
+fn toml_type_name(value: &DeValue<'_>) -> &'static str {
     match value {
         DeValue::String(_) => "text",
         DeValue::Integer(_) => "a whole number",

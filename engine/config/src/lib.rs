@@ -1,13 +1,14 @@
-//! The configuration of a Tidelog node: a TOML text with profiles and keys. Keys override profiles, and the
-//! environment overrides keys.
+//! The configuration of a Tidelog node. It is a TOML document that sets individual keys and may name profiles, which
+//! are predefined sets of values. Keys override profiles, and environment variables override keys.
 //!
-//! One table ([`keys`]) declares every key with its name, type, bounds, default and effect. Reading, checking
-//! and explaining a configuration follow that table, and so do the fields of [`Config`] and the page `docs/configuration.md`.
+//! A single table ([`keys`]) declares every key with its name, type, bounds, default and description. Parsing,
+//! validating and explaining a configuration are driven by that table, and the fields of [`Config`] and the page
+//! `docs/configuration.md` are generated from it.
 //!
-//! - **Guarantees.** Unknown keys, values out of bounds and contradictions between keys are refused. All diagnostics are
-//!   reported at once, each with key, value, bound and position. No profile and no key changes the meaning of an
+//! - **Guarantees.** Unknown keys, out-of-bounds values and contradictions between keys are rejected. All problems are
+//!   reported at once, each with its key, value, bound and position. No profile and no key changes the meaning of an
 //!   acknowledgement (R12).
-//! - **Not checked here.** Whether the addresses can be reached, and whether the directory exists.
+//! - **Not checked here.** Whether the addresses are reachable, and whether the data directory exists.
 //!
 //! # Examples
 //! ```
@@ -19,14 +20,14 @@
 //! ```
 
 mod builder;
+mod constraint;
 mod declare;
 mod document;
 mod environment;
 mod error;
 mod key;
-mod page;
 mod profile;
-mod relation;
+mod render;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -36,8 +37,8 @@ pub use builder::ConfigBuilder;
 pub use environment::Environment;
 pub use error::{ConfigError, Diagnostic, TextPosition};
 pub use key::{Key, Scope};
-pub use page::{Explanation, reference};
 pub use profile::{PROFILES, Profile, ProfileKind, profile_text};
+pub use render::{Explanation, reference};
 pub use table::*;
 pub use tidelog_types::limits::SHARDS_MAX;
 
@@ -47,17 +48,18 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tidelog_types::{Address, NodeId, ShardId};
 
-/// Maximum size of a configuration file.
-const TEXT_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of a configuration file, in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Treatment of a data directory that was copied or restored, which shows in a changed inode of its identity file.
+/// Whether a node rejects a data directory that was copied or restored (the key `node.place`). A copy is detected by
+/// the changed inode of its identity file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub enum PlaceCheck {
-    /// The directory is refused.
+pub enum CopyCheck {
+    /// A copied directory is rejected.
     #[default]
     Checked,
-    /// The directory is accepted. This is for file systems whose inode numbers change at each mount.
+    /// A copied directory is accepted. This is for file systems whose inode numbers change on every mount.
     Unchecked,
 }
 
@@ -77,22 +79,23 @@ impl InitialMember {
         InitialMember { id, addresses: addresses.into_iter().map(Into::into).collect() }
     }
 
-    /// Returns the address of `shard`, or `None` if there is no such port or address. Port 0 means any free port.
+    /// Returns the address of `shard`, or `None` if its port would overflow or the list has no entry for it. Port 0
+    /// means any free port.
     pub fn address(&self, shard: ShardId) -> Option<Address> {
         match self.addresses.as_slice() {
-            [base] if base.port() == 0 => Some(base.clone()),
-            [base] => {
-                let port = u16::try_from(shard.get()).ok().and_then(|s| base.port().checked_add(s))?;
-                Some(base.with_port(port))
+            [first] if first.port() == 0 => Some(first.clone()),
+            [first] => {
+                let port = u16::try_from(shard.get()).ok().and_then(|s| first.port().checked_add(s))?;
+                Some(first.with_port(port))
             }
-            many => many.get(usize::try_from(shard.get()).ok()?).cloned(),
+            per_shard => per_shard.get(usize::try_from(shard.get()).ok()?).cloned(),
         }
     }
 }
 
-/// The back-end for files and sockets.
+/// The I/O backend for files and sockets.
 ///
-/// The enum is exhaustive on purpose: the engine must have a back-end for each value.
+/// The enum is exhaustive on purpose, because the engine must implement a backend for each value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum BackEnd {
     /// io_uring where the host allows it, otherwise blocking calls.
@@ -100,17 +103,16 @@ pub enum BackEnd {
     Auto,
     /// io_uring.
     Uring,
-    /// Plain blocking calls, for hosts where io_uring is forbidden.
+    /// Blocking system calls, for hosts where io_uring is forbidden.
     Blocking,
 }
 
-/// The way in which writes are made durable. All ways are equally durable; the device decides which is
-/// fastest.
+/// How writes are made durable. All methods are equally durable; which is fastest depends on the device.
 ///
-/// The enum is exhaustive on purpose: the engine must know how each value makes a write durable.
+/// The enum is exhaustive on purpose, because the engine must know how each value makes a write durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SyncMethod {
-    /// The back-end chooses.
+    /// The I/O backend chooses the method.
     #[default]
     Auto,
     /// Write, then fdatasync.
@@ -130,18 +132,28 @@ pub enum Switch {
 }
 
 impl KafkaSection {
-    /// The most connections whose TLS handshake has not ended. They count beside [`Self::connections`].
+    /// Maximum number of connections with a TLS handshake in progress. They are allowed in addition to
+    /// [`Self::connections`].
     pub const HANDSHAKES_MAX: usize = 256;
 
-    /// The address of a node's gateway, given that of its first shard. Kafka's ids have only 31 bits.
-    pub fn advertised(&self, node: NodeId, own: &Address) -> Option<Address> {
-        let (id, own) = (i32::try_from(node.0).ok()?, own.to_string());
-        expand_pattern(&self.advertise, id.into(), own.rsplit_once(':')?.0, self.listen.as_ref()?.port())?
-            .parse()
-            .ok()
+    /// Returns the address at which clients reach the Kafka gateway of `node`, given the address of that node's first
+    /// shard. Returns `None` if the gateway is disabled, if the pattern does not expand to an address, or if the node
+    /// ID does not fit into the 31 bits of a Kafka broker ID.
+    pub fn advertised_address(&self, node: NodeId, node_address: &Address) -> Option<Address> {
+        let (id, node_address) = (i32::try_from(node.0).ok()?, node_address.to_string());
+        expand_pattern(
+            &self.advertise,
+            id.into(),
+            node_address.rsplit_once(':')?.0,
+            self.listen.as_ref()?.port(),
+        )?
+        .parse()
+        .ok()
     }
 }
 
+/// Replaces the placeholders `{host}`, `{port}`, `{id}` and `{NUMBER+id}` in `pattern`. Returns `None` if the pattern
+/// is invalid.
 fn expand_pattern(pattern: &str, id: i64, host: &str, port: u16) -> Option<String> {
     let Some((before, rest)) = pattern.split_once('{') else { return Some(pattern.into()) };
     let (name, rest) = rest.split_once('}').filter(|_| pattern.len() <= Address::TEXT_BYTES_MAX)?;
@@ -155,13 +167,13 @@ fn expand_pattern(pattern: &str, id: i64, host: &str, port: u16) -> Option<Strin
 }
 
 impl SecuritySection {
-    /// Whether the node's own connections use TLS.
+    /// Whether the node uses TLS for its outgoing connections.
     pub fn dials_tls(&self) -> bool {
         self.mode == SecurityMode::Tls || self.mode == SecurityMode::Auto && self.certificate.is_some()
     }
 
-    /// Whether anybody who reaches a port has all rights.
-    pub fn accepts_plain(&self) -> bool {
+    /// Whether the node accepts plaintext connections, so that anybody who can reach a port has all permissions.
+    pub fn accepts_plaintext(&self) -> bool {
         self.accept_plain || !self.dials_tls()
     }
 }
@@ -170,40 +182,40 @@ impl SecuritySection {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum SecurityMode {
-    /// [`Self::Tls`] if there is a certificate. Otherwise [`Self::Open`], but only on a loopback address.
+    /// [`Self::Tls`] if the node has a certificate. Otherwise [`Self::Plaintext`], but only on a loopback address.
     #[default]
     Auto,
-    /// TLS 1.3 with certificates on both sides.
+    /// Mutual TLS (mTLS), version 1.3.
     Tls,
-    /// No authentication and no encryption, for a trusted network.
-    Open,
+    /// No authentication and no encryption, for a trusted network. The configuration calls this mode "open".
+    Plaintext,
 }
 
-/// The origin of a value.
+/// Where the value of a key came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Origin {
     /// The built-in default.
     Default,
-    /// A default that follows from other keys by this rule.
+    /// A default that is derived from other keys. The text describes the rule.
     Derived(&'static str),
     /// The named built-in profile.
     Profile(&'static str),
     /// A profile file.
     ProfileFile {
-        /// The file, as the configuration names it.
+        /// The path of the file, as written in the configuration.
         file: String,
-        /// The position in the file.
+        /// The position of the value in the file.
         at: TextPosition,
     },
-    /// [`Config::set`], which a program or a flag calls.
+    /// A call of [`Config::set`], by the application or for a command-line flag.
     Set,
     /// The named environment variable.
     Environment(String),
-    /// The configuration's text.
-    Text {
-        /// The name of the text.
-        origin: String,
-        /// The position in the text.
+    /// The configuration document itself.
+    Document {
+        /// The name of the document, usually its file name.
+        source_name: String,
+        /// The position of the value in the document.
         at: TextPosition,
     },
 }
@@ -217,48 +229,48 @@ impl fmt::Display for Origin {
             Origin::ProfileFile { file, at } => write!(f, "profile {file}:{}:{}", at.line, at.column),
             Origin::Set => f.write_str("set by the program"),
             Origin::Environment(variable) => write!(f, "environment {variable}"),
-            Origin::Text { origin, at } => write!(f, "{origin}:{}:{}", at.line, at.column),
+            Origin::Document { source_name, at } => write!(f, "{source_name}:{}:{}", at.line, at.column),
         }
     }
 }
 
 impl Config {
-    /// Reads and checks a file. Variables `TIDELOG_SECTION_KEY` of the environment override its keys. The paths of
-    /// profile files begin at the file's directory.
+    /// Reads and validates a configuration file. Environment variables of the form `TIDELOG_SECTION_KEY` override its
+    /// keys. The paths of profile files are relative to the file's directory.
     ///
     /// # Errors
     /// If the file cannot be read or is invalid. The error lists every problem.
     pub fn load(path: impl AsRef<Path>) -> Result<Config, ConfigError> {
-        Config::read_file(path.as_ref(), None)
+        Config::load_file(path.as_ref(), None)
     }
 
-    /// Loads a file and overrides `node.listen` with `listen`.
+    /// Like [`Config::load`], but overrides `node.listen` with `listen`.
     ///
     /// # Errors
     /// As [`Config::load`].
-    pub fn load_at(path: impl AsRef<Path>, listen: Address) -> Result<Config, ConfigError> {
-        Config::read_file(path.as_ref(), Some(listen))
+    pub fn load_with_listen(path: impl AsRef<Path>, listen: Address) -> Result<Config, ConfigError> {
+        Config::load_file(path.as_ref(), Some(listen))
     }
 
-    fn read_file(path: &Path, listen: Option<Address>) -> Result<Config, ConfigError> {
-        let (origin, dir) = (path.display().to_string(), path.parent().unwrap_or(path));
-        document::read(&Config::text(path)?, &origin, dir, listen, &Environment::of_process())
+    fn load_file(path: &Path, listen: Option<Address>) -> Result<Config, ConfigError> {
+        let (source_name, dir) = (path.display().to_string(), path.parent().unwrap_or(path));
+        document::parse(&Config::read_text(path)?, &source_name, dir, listen, &Environment::from_process())
     }
 
-    fn text(path: &Path) -> Result<String, ConfigError> {
-        let unreadable = |why: String| ConfigError::Read { path: path.to_owned(), why };
-        let file = std::fs::File::open(path).map_err(|e| unreadable(e.to_string()))?;
+    fn read_text(path: &Path) -> Result<String, ConfigError> {
+        let read_error = |reason: String| ConfigError::Read { path: path.to_owned(), reason };
+        let file = std::fs::File::open(path).map_err(|e| read_error(e.to_string()))?;
         let mut bytes = Vec::new();
-        file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|e| unreadable(e.to_string()))?;
-        if bytes.len() as u64 > TEXT_BYTES_MAX {
-            return Err(unreadable(format!("it is larger than {}", unit::size_text(TEXT_BYTES_MAX))));
+        file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|e| read_error(e.to_string()))?;
+        if bytes.len() as u64 > FILE_BYTES_MAX {
+            return Err(read_error(format!("it is larger than {}", unit::format_size(FILE_BYTES_MAX))));
         }
         String::from_utf8(bytes)
-            .map_err(|e| unreadable(format!("it is not UTF-8 at byte {}", e.utf8_error().valid_up_to())))
+            .map_err(|e| read_error(format!("it is not UTF-8 at byte {}", e.utf8_error().valid_up_to())))
     }
 
-    /// Parses and validates a text, ignoring the environment. `origin` names the text in diagnostics and origins.
-    /// The paths of profile files begin at the working directory.
+    /// Parses and validates a TOML document, ignoring environment variables. `source_name` identifies the document in
+    /// diagnostics and in the origins of values. The paths of profile files are relative to the working directory.
     ///
     /// ```
     /// use tidelog_config::Config;
@@ -281,12 +293,12 @@ impl Config {
     ///
     /// # Errors
     /// If the text is invalid. The error lists every problem.
-    pub fn parse(text: &str, origin: &str) -> Result<Config, ConfigError> {
-        document::read(text, origin, Path::new(""), None, &Environment::default())
+    pub fn parse(text: &str, source_name: &str) -> Result<Config, ConfigError> {
+        document::parse(text, source_name, Path::new(""), None, &Environment::default())
     }
 
-    /// A cluster of one node with one partition, for development. It listens on a free port of the loopback
-    /// interface, and creates its data directory.
+    /// Returns the configuration of a single-node cluster with one partition, for development. The node listens on a
+    /// free port of the loopback interface, and creates its data directory.
     ///
     /// ```
     /// let config = tidelog_config::Config::single("data");
@@ -301,43 +313,45 @@ impl Config {
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         config.cluster.nodes = vec![InitialMember::new(NodeId(1), vec![listen])];
         config.cluster.partitions = 1;
-        config.derive_rest();
+        config.derive_defaults();
         config
     }
 
     /// Applies a built-in profile, or a profile file relative to the working directory. The profile overrides keys that
-    /// were set before. Among profiles, a file overrides the device's profile, and that overrides the goal's.
+    /// were set earlier. Among profiles, a file overrides the device profile, which in turn overrides the goal profile.
     ///
     /// # Errors
-    /// If there is no such profile, if the file is invalid, or if there is a built-in profile of the same kind already.
+    /// If there is no such profile, if the file is invalid, or if a built-in profile of the same kind was already
+    /// applied.
     pub fn apply_profile(&mut self, name: &str) -> Result<(), ConfigError> {
-        let mut changed = self.clone();
-        profile::apply(&mut changed, name, Path::new(""))
-            .map_err(|problems| refusal("profile", name, problems))?;
-        changed.derive_rest();
-        *self = changed;
-        profile::report_conflicts(self);
+        let mut updated = self.clone();
+        profile::apply(&mut updated, name, Path::new(""))
+            .map_err(|problems| invalid_setting("profile", name, problems))?;
+        updated.derive_defaults();
+        *self = updated;
+        profile::update_conflict_warnings(self);
         Ok(())
     }
 
-    /// Sets one key from text without quotes, such as `16MiB`. [`Config::checked`] checks the relations between keys.
+    /// Sets one key from an unquoted string such as `16MiB`. Constraints between keys are not checked until
+    /// [`Config::validated`] is called.
     ///
     /// ```
     /// let mut config = tidelog_config::Config::single("data");
     /// config.set("wal.batch_delay", "1000us")?;
-    /// assert_eq!(config.changed(), [("wal.batch_delay", "1ms".to_owned())]);
+    /// assert_eq!(config.changed_tunables(), [("wal.batch_delay", "1ms".to_owned())]);
     /// # Ok::<(), tidelog_config::ConfigError>(())
     /// ```
     ///
     /// # Errors
     /// If there is no such key, or the value is malformed or out of bounds.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), ConfigError> {
-        let refused = |problem| refusal(key, value, vec![problem]);
-        let found = table::find(key).ok_or_else(|| refused(document::unknown_key(key)))?;
-        environment::set(found, self, value).map_err(refused)?;
-        self.origins.insert(found.name, Origin::Set);
-        self.derive_rest();
-        profile::report_conflicts(self);
+        let to_error = |problem| invalid_setting(key, value, vec![problem]);
+        let definition = table::find(key).ok_or_else(|| to_error(document::unknown_key_message(key)))?;
+        environment::set(definition, self, value).map_err(to_error)?;
+        self.origins.insert(definition.name, Origin::Set);
+        self.derive_defaults();
+        profile::update_conflict_warnings(self);
         Ok(())
     }
 
@@ -348,36 +362,36 @@ impl Config {
         Some(text.unwrap_or(value))
     }
 
-    /// Returns the keys that [tune](Key::tunes) and differ from their defaults, with their values. A default that
-    /// follows from other keys is computed from this configuration.
-    pub fn changed(&self) -> Vec<(&'static str, String)> {
+    /// Returns the [tunable](Key::is_tunable) keys that differ from their defaults, with their values. A default that
+    /// is derived from other keys is computed from this configuration.
+    pub fn changed_tunables(&self) -> Vec<(&'static str, String)> {
         let differs = |key: &&Key| {
             let mut default = self.clone();
             match key.default {
-                key::KeyDefault::Given(text) => drop(key.set_text(&mut default, text)),
+                key::KeyDefault::Literal(text) => drop(key.set_text(&mut default, text)),
                 key::KeyDefault::Derived { derive, .. } => derive(&mut default),
                 key::KeyDefault::Required => {}
             }
             key.value(&default) != key.value(self)
         };
-        let changed = keys().iter().filter(|key| key.tunes()).filter(differs);
+        let changed = keys().iter().filter(|key| key.is_tunable()).filter(differs);
         changed.filter_map(|key| Some((key.name, self.get(key.name)?))).collect()
     }
 
-    /// Checks a configuration whose fields a program has set.
+    /// Validates a configuration whose fields the application has set directly, and returns the validated copy.
     ///
     /// # Errors
     /// Lists every problem. Positions refer to the text of [`Config::to_toml`].
-    pub fn checked(&self) -> Result<Config, ConfigError> {
+    pub fn validated(&self) -> Result<Config, ConfigError> {
         Config::parse(&self.to_toml(), "configuration")
     }
 
-    /// Returns this configuration with the environment's overrides applied, and validates it.
+    /// Returns this configuration with the overrides from environment variables applied, and validates it.
     ///
     /// # Errors
-    /// As [`Config::checked`].
-    pub fn overridden(&self) -> Result<Config, ConfigError> {
-        document::read(&self.to_toml(), "configuration", Path::new(""), None, &Environment::of_process())
+    /// As [`Config::validated`].
+    pub fn with_env_overrides(&self) -> Result<Config, ConfigError> {
+        document::parse(&self.to_toml(), "configuration", Path::new(""), None, &Environment::from_process())
     }
 
     /// Validates the configuration with `node.shards = "auto"` resolved to `shards`.
@@ -390,39 +404,41 @@ impl Config {
         }
         let mut resolved = self.clone();
         resolved.node.shards = shards;
-        resolved.checked().map(drop)
+        resolved.validated().map(drop)
     }
 
-    /// Returns the effective configuration with every key, as TOML that parses to the same values. The text
-    /// needs no profile file.
+    /// Returns the effective configuration, with every key, as TOML that parses to the same values. The result does not
+    /// depend on any profile file.
     pub fn to_toml(&self) -> String {
-        page::effective(self)
+        render::effective_toml(self)
     }
 
-    /// This node's own entry among the initial members.
-    pub fn own(&self) -> Option<&InitialMember> {
+    /// Returns this node's entry in `cluster.nodes`, or `None` if it is not an initial member.
+    pub fn local_member(&self) -> Option<&InitialMember> {
         self.cluster.nodes.iter().find(|n| n.id == self.node.id)
     }
 
     /// The address at which peers and clients reach this node: `node.advertise`; otherwise `node.listen`, unless that
     /// is a wildcard; otherwise the node's entry in `cluster.nodes`. Returns `None` if none of them is set.
-    pub fn advertised(&self) -> Option<Address> {
+    pub fn advertised_address(&self) -> Option<Address> {
         let listen = || self.node.listen.clone().filter(|listen| !listen.is_wildcard());
-        self.node.advertise.clone().or_else(listen).or_else(|| self.own()?.address(ShardId(0)))
+        self.node.advertise.clone().or_else(listen).or_else(|| self.local_member()?.address(ShardId(0)))
     }
 
-    /// The address on which a shard listens, derived from the first that is set of `node.listen`, the node's entry in
-    /// `cluster.nodes` and `node.advertise`. Returns `None` if none is set, or if there is no port for the shard.
+    /// Returns the address on which `shard` listens. It is derived from `node.listen`, the node's entry in
+    /// `cluster.nodes` or `node.advertise`, whichever is set first in that order. Returns `None` if none is set, or if
+    /// there is no port for the shard.
     pub fn listen_address(&self, shard: ShardId) -> Option<Address> {
-        let from = |base: &Address| InitialMember::new(self.node.id, vec![base.clone()]).address(shard);
-        match (&self.node.listen, self.own()) {
-            (Some(listen), _) => from(listen),
-            (None, Some(own)) => own.address(shard),
-            (None, None) => from(self.node.advertise.as_ref()?),
+        let shard_address =
+            |first: &Address| InitialMember::new(self.node.id, vec![first.clone()]).address(shard);
+        match (&self.node.listen, self.local_member()) {
+            (Some(listen), _) => shard_address(listen),
+            (None, Some(member)) => member.address(shard),
+            (None, None) => shard_address(self.node.advertise.as_ref()?),
         }
     }
 
-    /// The origin of a key's value.
+    /// Returns where the value of `key` came from.
     pub fn origin(&self, key: &str) -> &Origin {
         self.origins.get(key).unwrap_or(&Origin::Default)
     }
@@ -432,19 +448,20 @@ impl Config {
         table::find(key).map(|key| Explanation { key, config: self })
     }
 
-    /// All defaults. The node's identity is still missing.
+    /// Returns a configuration with all fixed defaults. Required keys, such as the node's identity, and derived
+    /// defaults are not set yet.
     fn defaults() -> Config {
         let mut config = Config::blank();
         for key in keys() {
-            if let Some(text) = key.default.given() {
+            if let Some(text) = key.default.literal() {
                 key.set_text(&mut config, text).expect("the table's defaults are within its bounds");
             }
         }
         config
     }
 
-    /// Sets keys whose default follows from other keys, unless they have a value of their own.
-    fn derive_rest(&mut self) {
+    /// Computes the defaults that are derived from other keys, except for keys that were set explicitly.
+    fn derive_defaults(&mut self) {
         for key in keys() {
             if let key::KeyDefault::Derived { rule, derive } = key.default
                 && matches!(self.origin(key.name), Origin::Default | Origin::Derived(_))
@@ -456,11 +473,11 @@ impl Config {
     }
 }
 
-/// The error for a value that a program has given.
-fn refusal(key: &str, value: &str, problems: Vec<String>) -> ConfigError {
+/// Builds the error for an invalid value or profile that the application passed in through the API.
+fn invalid_setting(key: &str, value: &str, problems: Vec<String>) -> ConfigError {
     let diagnostic = |problem| Diagnostic { at: None, key: key.into(), value: format!("{value:?}"), problem };
     ConfigError::Invalid {
-        origin: "setting".into(),
+        source_name: "setting".into(),
         diagnostics: problems.into_iter().map(diagnostic).collect(),
     }
 }

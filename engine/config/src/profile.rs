@@ -1,13 +1,14 @@
-//! Profiles: sets of values for a kind of device, for a goal, or from a file.
+//! Profiles, which are named sets of values. A built-in profile suits either a kind of device or an optimization goal,
+//! such as low latency. Further profiles can be loaded from files.
 //!
-//! A configuration names at most one built-in profile of each kind, and any files. The order of precedence is: the
-//! configuration's keys, files (the last one first), the device's profile, the goal's. No profile changes durability
-//! (R12): profiles set only keys that [tune](crate::Key::tunes).
+//! A configuration names at most one built-in profile of each kind, and may name several files. From highest to lowest,
+//! the precedence is: the configuration's own keys, profile files (the last one first), the device profile, the goal
+//! profile. No profile changes durability (R12), because profiles set only [tunable](crate::Key::is_tunable) keys.
 
 use super::{Config, ConfigError, Diagnostic, Origin, document, table};
 use std::path::Path;
 
-/// Maximum profiles of one configuration.
+/// Maximum number of profiles in one configuration.
 const PROFILES_MAX: usize = 16;
 
 /// The kind of a profile.
@@ -15,7 +16,7 @@ const PROFILES_MAX: usize = 16;
 pub enum ProfileKind {
     /// For a kind of disk and host.
     Device,
-    /// For a goal, such as low latency.
+    /// For an optimization goal, such as low latency.
     Goal,
 }
 
@@ -28,47 +29,52 @@ pub struct Profile {
     pub kind: ProfileKind,
     /// Advice on when to choose the profile, and the reason for its values.
     pub summary: &'static str,
-    /// Keys and values, as a user would write them.
-    pub sets: &'static [(&'static str, &'static str)],
+    /// The keys that the profile sets, with their values as a user would write them.
+    pub settings: &'static [(&'static str, &'static str)],
 }
 
-/// All profiles.
+/// All built-in profiles.
 pub static PROFILES: &[Profile] = &[
     Profile {
         name: "laptop",
         kind: ProfileKind::Device,
         summary: "A workstation or a laptop, perhaps with several nodes on one disk. Three nodes fit into the 8 MiB of locked memory that Linux gives a user, and the WAL of each takes at least 64 MiB instead of 256 MiB once it has grown.",
-        sets: &[("io.registered_memory", "2MiB"), ("wal.segment_size", "16MiB"), ("wal.cache", "16MiB")],
+        settings: &[("io.registered_memory", "2MiB"), ("wal.segment_size", "16MiB"), ("wal.cache", "16MiB")],
     },
     Profile {
         name: "cloud-ssd",
         kind: ProfileKind::Device,
         summary: "A virtual machine with a network or virtio disk. Such hosts stall now and then, so heartbeat and elections are as patient as etcd's defaults.",
-        sets: &[("replication.heartbeat", "100ms"), ("replication.election_timeout", "1s")],
+        settings: &[("replication.heartbeat", "100ms"), ("replication.election_timeout", "1s")],
     },
     Profile {
         name: "nvme",
         kind: ProfileKind::Device,
         summary: "A local NVMe disk. At 1 GB/s the default segment and cache last for 67 ms, and these for a quarter of a second. The values follow from that rate, and were not measured on such a disk.",
-        sets: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB")],
+        settings: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB")],
     },
     Profile {
         name: "hdd",
         kind: ProfileKind::Device,
         summary: "A rotating disk, or any disk with slow syncs. At 7,200 revolutions a minute a sync takes 8 ms, in which the disk could write 1 MiB, so batches wait for their writers. The election time-out leaves room for a queue of some hundred seeks.",
-        sets: &[
+        settings: &[
             ("wal.batch_delay", "2ms"),
             ("wal.batch_target", "1MiB"),
             ("replication.heartbeat", "200ms"),
             ("replication.election_timeout", "3s"),
         ],
     },
-    Profile { name: "balanced", kind: ProfileKind::Goal, summary: "The defaults of all keys.", sets: &[] },
+    Profile {
+        name: "balanced",
+        kind: ProfileKind::Goal,
+        summary: "The defaults of all keys.",
+        settings: &[],
+    },
     Profile {
         name: "latency",
         kind: ProfileKind::Goal,
         summary: "The shortest time for one append, and quick fail-over. Shards and callers poll instead of sleeping, which needs idle cores. The time-outs need a quiet network; the Raft paper recommends 150 to 300 ms.",
-        sets: &[
+        settings: &[
             ("io.spin", "500us"),
             ("replication.heartbeat", "20ms"),
             ("replication.election_timeout", "200ms"),
@@ -78,13 +84,13 @@ pub static PROFILES: &[Profile] = &[
         name: "endurance",
         kind: ProfileKind::Goal,
         summary: "Little wear of a fast flash disk under many small records. A shard writes a small batch at most once a millisecond, so an append waits up to that long on each node.",
-        sets: &[("wal.write_interval", "1ms"), ("wal.batch_target", "64KiB")],
+        settings: &[("wal.write_interval", "1ms"), ("wal.batch_target", "64KiB")],
     },
     Profile {
         name: "tiny",
         kind: ProfileKind::Goal,
         summary: "For tests. Every bound is as low as is sensible, so that events that are rare elsewhere (a full queue, a new segment, a read from disk) happen all the time.",
-        sets: &[
+        settings: &[
             ("io.registered_memory", "0B"),
             ("io.ring_entries", "64"),
             ("wal.segment_size", "16MiB"),
@@ -104,24 +110,25 @@ pub static PROFILES: &[Profile] = &[
     },
 ];
 
-pub(super) fn named(name: &str) -> Option<&'static Profile> {
+pub(super) fn find_built_in(name: &str) -> Option<&'static Profile> {
     PROFILES.iter().find(|p| p.name == name)
 }
 
-/// The error message for an unknown profile name.
-fn unknown(name: &str) -> String {
-    let of = |kind: ProfileKind| {
+/// Returns the error message for an unknown profile name.
+fn unknown_profile_message(name: &str) -> String {
+    let names_of = |kind: ProfileKind| {
         PROFILES.iter().filter(|p| p.kind == kind).map(|p| p.name).collect::<Vec<_>>().join(", ")
     };
-    let shown: String = name.chars().take(40).collect();
+    let excerpt: String = name.chars().take(40).collect();
     format!(
-        "there is no profile {shown:?}; devices: {}; goals: {}; the name of a file has a / or ends with .toml",
-        of(ProfileKind::Device),
-        of(ProfileKind::Goal)
+        "there is no profile {excerpt:?}; devices: {}; goals: {}; the name of a file has a / or ends with .toml",
+        names_of(ProfileKind::Device),
+        names_of(ProfileKind::Goal)
     )
 }
 
-/// Applies the built-in profile or the file `name`, whose path begins at `dir`. Returns all problems.
+/// Applies the profile `name`, which is either built in or a file path relative to `dir`. On failure, returns all
+/// problems.
 pub(super) fn apply(config: &mut Config, name: &str, dir: &Path) -> Result<(), Vec<String>> {
     if config.profile.len() >= PROFILES_MAX {
         return Err(vec![format!("a configuration names at most {PROFILES_MAX} profiles")]);
@@ -132,18 +139,18 @@ pub(super) fn apply(config: &mut Config, name: &str, dir: &Path) -> Result<(), V
         apply_built_in(config, name).map_err(|problem| vec![problem])?;
     }
     config.profile.push(name.to_owned());
-    config.profile.sort_by_key(|name| named(name).map_or((true, None), |it| (false, Some(it.kind))));
+    config.profile.sort_by_key(|name| find_built_in(name).map_or((true, None), |it| (false, Some(it.kind))));
     Ok(())
 }
 
 fn apply_file(config: &mut Config, name: &str, path: &Path) -> Result<(), Vec<String>> {
-    // Opening a pipe or reading a terminal could wait for ever.
-    if path.metadata().is_ok_and(|found| !found.is_file()) {
+    // Opening a pipe or reading from a terminal could block forever.
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(vec![format!("{} is not a regular file", path.display())]);
     }
-    Config::text(path).and_then(|text| document::read_profile(config, &text, name)).map_err(|error| {
+    Config::read_text(path).and_then(|text| document::parse_profile(config, &text, name)).map_err(|error| {
         match error {
-            ConfigError::Read { why, .. } => vec![format!("cannot read {}: {why}", path.display())],
+            ConfigError::Read { reason, .. } => vec![format!("cannot read {}: {reason}", path.display())],
             ConfigError::Invalid { diagnostics, .. } => {
                 diagnostics.iter().map(|diagnostic| format!("{}:{diagnostic}", path.display())).collect()
             }
@@ -152,43 +159,45 @@ fn apply_file(config: &mut Config, name: &str, path: &Path) -> Result<(), Vec<St
 }
 
 fn apply_built_in(config: &mut Config, name: &str) -> Result<(), String> {
-    let profile = named(name).ok_or_else(|| unknown(name))?;
-    if let Some(other) = of_kind(config, profile.kind) {
+    let profile = find_built_in(name).ok_or_else(|| unknown_profile_message(name))?;
+    if let Some(other) = applied_profile(config, profile.kind) {
         let kind = if profile.kind == ProfileKind::Device { "device" } else { "goal" };
         return Err(format!("is a second {kind} profile beside {:?}: one of each kind", other.name));
     }
-    for (name, text) in profile.sets {
-        let key = table::find(name).expect("profiles set keys of the table");
+    for (name, text) in profile.settings {
+        let key = table::find(name).expect("built-in profiles set only declared keys");
         let is_overridden = match config.origin(name) {
             Origin::ProfileFile { .. } => true,
             Origin::Profile(_) => profile.kind == ProfileKind::Goal,
             _ => false,
         };
         if !is_overridden {
-            key.set_text(config, text).expect("profiles keep to the bounds");
+            key.set_text(config, text).expect("the values of built-in profiles are within bounds");
             config.origins.insert(key.name, Origin::Profile(profile.name));
         }
     }
     Ok(())
 }
 
-fn of_kind(config: &Config, kind: ProfileKind) -> Option<&'static Profile> {
-    config.profile.iter().filter_map(|name| named(name)).find(|profile| profile.kind == kind)
+fn applied_profile(config: &Config, kind: ProfileKind) -> Option<&'static Profile> {
+    config.profile.iter().filter_map(|name| find_built_in(name)).find(|profile| profile.kind == kind)
 }
 
-/// Replaces the warnings about profiles: one for each key in which the device's profile overrules the goal's.
-pub(super) fn report_conflicts(config: &mut Config) {
+/// Recomputes the warnings about profiles. There is one for each key in which the device profile overrides the goal
+/// profile.
+pub(super) fn update_conflict_warnings(config: &mut Config) {
     config.warnings.retain(|warning| warning.key != "profile");
-    let Some(device) = of_kind(config, ProfileKind::Device) else { return };
-    let Some(goal) = of_kind(config, ProfileKind::Goal) else { return };
-    for (key, wanted) in goal.sets {
-        let Some((_, needed)) = device.sets.iter().find(|(name, value)| name == key && value != wanted)
+    let Some(device) = applied_profile(config, ProfileKind::Device) else { return };
+    let Some(goal) = applied_profile(config, ProfileKind::Goal) else { return };
+    for (key, goal_value) in goal.settings {
+        let Some((_, device_value)) =
+            device.settings.iter().find(|(name, value)| name == key && value != goal_value)
         else {
             continue;
         };
         if *config.origin(key) == Origin::Profile(device.name) {
             let problem = format!(
-                "{:?} and {:?} conflict: {key} is {needed}, as the device needs, and not {wanted}. Set the key to choose",
+                "{:?} and {:?} conflict: {key} is {device_value}, as the device needs, and not {goal_value}. Set the key to choose",
                 device.name, goal.name
             );
             config.warnings.push(Diagnostic {
@@ -201,8 +210,8 @@ pub(super) fn report_conflicts(config: &mut Config) {
     }
 }
 
-/// Returns the text of a profile file. Each of `values` is a key, its value as [`Config::set`] takes it, and the
-/// evidence for the value. `heading` and the evidence become comments.
+/// Generates the text of a profile file. Each element of `values` consists of a key, its value as [`Config::set`] takes
+/// it, and the evidence for the value, such as a measurement. `heading` and the evidence become comments.
 ///
 /// ```
 /// let text = tidelog_config::profile_text("Disk 7", &[("wal.sync", "dsync", "12 % more records")])?;
@@ -211,7 +220,7 @@ pub(super) fn report_conflicts(config: &mut Config) {
 /// ```
 ///
 /// # Errors
-/// If a key is unknown, is there twice or does not tune, or if a value is invalid.
+/// If a key is unknown, duplicated or not tunable, or if a value is invalid.
 pub fn profile_text(heading: &str, values: &[(&str, &str, &str)]) -> Result<String, ConfigError> {
     let comment = |text: &str| -> String {
         text.lines().map(|line| format!("# {}", one_line(line)).trim_end().to_owned() + "\n").collect()
@@ -226,13 +235,13 @@ pub fn profile_text(heading: &str, values: &[(&str, &str, &str)]) -> Result<Stri
                 text += &format!("\n[{section}]\n");
             }
             let value = key.value(&config).unwrap_or_default();
-            text += &format!("{}{} = {value}\n", comment(evidence), key.short());
+            text += &format!("{}{} = {value}\n", comment(evidence), key.short_name());
         }
     }
-    document::read_profile(&mut config, &text, "the new profile").map(|()| text)
+    document::parse_profile(&mut config, &text, "the new profile").map(|()| text)
 }
 
-/// Replaces control characters, which a file name can contain and a TOML comment cannot.
+/// Replaces control characters with spaces, because a file name can contain them but a TOML comment cannot.
 pub(super) fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use std::time::Duration;
 
 /// A configuration with three initial members, followed by `rest`.
-fn text(rest: &str) -> String {
+fn config_text(rest: &str) -> String {
     format!(
         "[node]\nid = 1\ndata_dir = \"data/n1\"\n[cluster]\nname = \"demo\"\nnodes = [\n  \
          {{ id = 1, address = \"127.0.0.1:7101\" }},\n  {{ id = 2, address = \"127.0.0.1:7102\" }},\n  \
@@ -14,18 +14,19 @@ fn text(rest: &str) -> String {
     )
 }
 
-/// Lines before `rest` in [`text`].
-const LINES: usize = 11;
+/// The number of lines that [`config_text`] generates before `rest`.
+const BASE_LINES: usize = 11;
 
 fn diagnostics(text: &str) -> Vec<Diagnostic> {
-    Config::parse(text, "node.toml").expect_err("should be refused").diagnostics().to_vec()
+    Config::parse(text, "node.toml").expect_err("should be rejected").diagnostics().to_vec()
 }
 
 /// Sets `key = value` in the base text and returns the single resulting diagnostic.
-fn diagnostic(key: &Key, value: &str) -> Diagnostic {
-    let base = text("");
-    let line = format!("{} = ", key.short());
-    let changed = if matches!(key.scope, Scope::Node | Scope::Bootstrap) && key.name != "cluster.partitions" {
+fn single_diagnostic(key: &Key, value: &str) -> Diagnostic {
+    let base = config_text("");
+    let line = format!("{} = ", key.short_name());
+    let modified = if matches!(key.scope, Scope::Node | Scope::Bootstrap) && key.name != "cluster.partitions"
+    {
         if key.section() == "cluster" {
             format!("{base}{line}{value}\n")
         } else if key.section() == "node" {
@@ -34,59 +35,59 @@ fn diagnostic(key: &Key, value: &str) -> Diagnostic {
             format!("{base}[{}]\n{line}{value}\n", key.section())
         }
     } else {
-        let start = base.find(&line).expect("the base text says every required key");
-        let end = if key.short() == "nodes" {
+        let start = base.find(&line).expect("the base text sets every required key");
+        let end = if key.short_name() == "nodes" {
             base.find("\n]").map(|at| at + 2)
         } else {
             base[start..].find('\n').map(|at| start + at)
         };
         format!("{}{line}{value}{}", &base[..start], &base[end.unwrap()..])
     };
-    let found = diagnostics(&changed);
-    let place = changed.lines().position(|l| l.starts_with(&format!("{line}{value}"))).unwrap() + 1;
-    let about: Vec<&Diagnostic> = found.iter().filter(|c| c.key == key.name).collect();
-    assert_eq!(about.len(), 1, "{} = {value}: {found:?}", key.name);
+    let found = diagnostics(&modified);
+    let line_number = modified.lines().position(|l| l.starts_with(&format!("{line}{value}"))).unwrap() + 1;
+    let for_key: Vec<&Diagnostic> = found.iter().filter(|it| it.key == key.name).collect();
+    assert_eq!(for_key.len(), 1, "{} = {value}: {found:?}", key.name);
     assert_eq!(found.len(), 1, "nothing else is wrong: {found:?}");
-    let at = about[0].at.expect("a place");
-    assert_eq!((at.line, at.column), (place, line.len() + 1), "{} = {value}", key.name);
-    assert!(value.starts_with(about[0].value.trim_end_matches(" ...")), "{}", about[0].value);
-    assert!(!about[0].value.is_empty());
-    about[0].clone()
+    let at = for_key[0].at.expect("the diagnostic has a position");
+    assert_eq!((at.line, at.column), (line_number, line.len() + 1), "{} = {value}", key.name);
+    assert!(value.starts_with(for_key[0].value.trim_end_matches(" ...")), "{}", for_key[0].value);
+    assert!(!for_key[0].value.is_empty());
+    for_key[0].clone()
 }
 
 #[test]
-fn every_key_refuses_a_wrong_type() {
+fn every_key_rejects_wrong_type() {
     for key in keys() {
-        for wrong in ["1.5", "{ a = 1 }", "1979-05-27"] {
-            diagnostic(key, wrong);
+        for invalid in ["1.5", "{ a = 1 }", "1979-05-27"] {
+            single_diagnostic(key, invalid);
         }
         if !matches!(key.kind, ValueKind::Flag(_)) {
-            diagnostic(key, "true");
+            single_diagnostic(key, "true");
         }
         if !matches!(key.kind, ValueKind::InitialMembers(_)) {
-            diagnostic(key, "[]");
+            single_diagnostic(key, "[]");
         }
         match key.kind {
             ValueKind::Count { .. } | ValueKind::NodeId(_) | ValueKind::Shards(_) => {
-                drop(diagnostic(key, "\"many\""))
+                drop(single_diagnostic(key, "\"many\""))
             }
             ValueKind::Size { .. } | ValueKind::Time { .. } => {
-                assert!(diagnostic(key, "5").problem.contains("unit"));
-                assert!(diagnostic(key, "\"5\"").problem.contains("unit"));
-                assert!(diagnostic(key, "\"5 parsecs\"").problem.contains("unit"));
+                assert!(single_diagnostic(key, "5").problem.contains("unit"));
+                assert!(single_diagnostic(key, "\"5\"").problem.contains("unit"));
+                assert!(single_diagnostic(key, "\"5 parsecs\"").problem.contains("unit"));
             }
-            _ => drop(diagnostic(key, "5")),
+            _ => drop(single_diagnostic(key, "5")),
         }
     }
 }
 
 #[test]
-fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
-    let size = |bytes: u64| format!("\"{}\"", unit::size_text(bytes));
-    let time = |d: Duration| format!("\"{}\"", unit::duration_text(d));
+fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
+    let size = |bytes: u64| format!("\"{}\"", unit::format_size(bytes));
+    let time = |d: Duration| format!("\"{}\"", unit::format_duration(d));
     let millisecond = Duration::from_millis(1);
     for key in keys() {
-        let wrong = match &key.kind {
+        let invalid = match &key.kind {
             ValueKind::Count { min, max, .. } => {
                 vec![
                     (i128::from(*min) - 1).to_string(),
@@ -96,12 +97,12 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
                 ]
             }
             ValueKind::Size { min, max, step, .. } => {
-                let mut wrong = vec![size(max + step)];
-                wrong.extend(min.checked_sub(*step).map(size));
+                let mut invalid = vec![size(max + step)];
+                invalid.extend(min.checked_sub(*step).map(size));
                 if *step > 1 {
-                    assert!(diagnostic(key, &size(min + 1)).problem.contains("multiple"));
+                    assert!(single_diagnostic(key, &size(min + 1)).problem.contains("multiple"));
                 }
-                wrong
+                invalid
             }
             ValueKind::Time { min, max, .. } => {
                 let below = min.checked_sub(millisecond).map(time);
@@ -113,36 +114,36 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
             ValueKind::Name(_) => vec!["\"\"".into(), format!("\"{}\"", "n".repeat(65)), "\"a b\"".into()],
             ValueKind::Zone(_) => vec!["\"\"".into(), format!("\"{}\"", "z".repeat(65))],
             ValueKind::Pattern(_) | ValueKind::Address(..) => {
-                assert!(diagnostic(key, "\"db\"").problem.contains("host:port"));
+                assert!(single_diagnostic(key, "\"db\"").problem.contains("host:port"));
                 vec![]
             }
             ValueKind::Clients(_) => {
-                assert!(diagnostic(key, "\"a,b c\"").problem.contains("letters"));
+                assert!(single_diagnostic(key, "\"a,b c\"").problem.contains("letters"));
                 vec![]
             }
             ValueKind::Path(_) | ValueKind::File(_) => {
-                assert!(diagnostic(key, "\"\"").problem.contains("not empty"));
+                assert!(single_diagnostic(key, "\"\"").problem.contains("not empty"));
                 vec![]
             }
             ValueKind::BackEnd(_)
             | ValueKind::Sync(_)
-            | ValueKind::Place(_)
+            | ValueKind::CopyCheck(_)
             | ValueKind::Switch(_)
             | ValueKind::Security(_) => {
                 vec!["\"magic\"".into()]
             }
             ValueKind::Flag(_) => vec!["\"yes\"".into()],
             ValueKind::InitialMembers(_) => {
-                diagnostic(key, "[]");
+                single_diagnostic(key, "[]");
                 vec![]
             }
         };
-        for value in wrong {
+        for value in invalid {
             if value.len() > 30 && !value.starts_with('"') {
                 // A value beyond TOML's integers still gives one diagnostic with its position.
-                diagnostic(key, &value);
+                single_diagnostic(key, &value);
             } else {
-                let diagnostic = diagnostic(key, &value);
+                let diagnostic = single_diagnostic(key, &value);
                 assert!(diagnostic.problem.contains(&key.bounds()), "{}: {}", key.name, diagnostic.problem);
             }
         }
@@ -150,19 +151,19 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
 }
 
 #[test]
-fn required_keys_are_asked_for() {
+fn missing_required_keys_are_reported() {
     let found = diagnostics("");
-    let missing: Vec<&str> = keys().iter().filter(|k| k.required()).map(|k| k.name).collect();
-    let mut asked: Vec<&str> = found.iter().map(|c| c.key.as_str()).collect();
-    asked.sort_by_key(|name| keys().iter().position(|k| k.name == *name));
-    assert_eq!(asked, missing);
-    let found = diagnostics(&text("").replace("id = 1\ndata_dir", "data_dir"));
+    let missing: Vec<&str> = keys().iter().filter(|k| k.is_required()).map(|k| k.name).collect();
+    let mut reported: Vec<&str> = found.iter().map(|it| it.key.as_str()).collect();
+    reported.sort_by_key(|name| keys().iter().position(|k| k.name == *name));
+    assert_eq!(reported, missing);
+    let found = diagnostics(&config_text("").replace("id = 1\ndata_dir", "data_dir"));
     assert_eq!(found.len(), 1);
     assert_eq!((found[0].key.as_str(), found[0].at), ("node.id", Some(TextPosition { line: 1, column: 2 })));
 }
 
 #[test]
-fn unknown_names_are_refused_with_a_guess() {
+fn unknown_names_are_rejected_with_suggestion() {
     for (rest, line, column, expected) in [
         ("[wal]\nsegmentsize = \"16MiB\"\n", 2, 1, "is \"segment_size\" meant?"),
         ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it stands in [replication]"),
@@ -173,24 +174,24 @@ fn unknown_names_are_refused_with_a_guess() {
         ("[wall]\n", 1, 2, "is [wal] meant?"),
         ("[whatever]\n", 1, 2, "there are admin, cluster, io"),
     ] {
-        let found = diagnostics(&text(rest));
+        let found = diagnostics(&config_text(rest));
         assert_eq!(found.len(), 1, "{rest}: {found:?}");
-        assert_eq!(found[0].at, Some(TextPosition { line: LINES + line, column }), "{rest}");
+        assert_eq!(found[0].at, Some(TextPosition { line: BASE_LINES + line, column }), "{rest}");
         assert!(found[0].problem.contains("unknown") && found[0].problem.contains(expected), "{}", found[0]);
     }
-    let found = diagnostics(&format!("heartbeat = \"50ms\"\n{}", text("")));
+    let found = diagnostics(&format!("heartbeat = \"50ms\"\n{}", config_text("")));
     assert!(found[0].problem.contains("stands in [replication]"), "{}", found[0]);
 }
 
 #[test]
-fn all_complaints_come_at_once_in_the_order_of_the_text() {
-    let found = diagnostics(&text(
+fn all_errors_are_reported_at_once_in_document_order() {
+    let found = diagnostics(&config_text(
         "replication = 12\n[wal]\nsegment_size = \"1MiB\"\nsync = \"never\"\n[replication]\nheartbeat = 50\nelection = 1\n",
     ));
-    let places: Vec<(usize, &str)> =
-        found.iter().map(|c| (c.at.unwrap().line - LINES, c.key.as_str())).collect();
+    let positions: Vec<(usize, &str)> =
+        found.iter().map(|it| (it.at.unwrap().line - BASE_LINES, it.key.as_str())).collect();
     assert_eq!(
-        places,
+        positions,
         [
             (1, "cluster.replication"),
             (3, "wal.segment_size"),
@@ -199,31 +200,32 @@ fn all_complaints_come_at_once_in_the_order_of_the_text() {
             (7, "")
         ]
     );
-    let said = Config::parse(&text("[wal]\nsegment_size = \"1MiB\"\n"), "node.toml").unwrap_err().to_string();
+    let message =
+        Config::parse(&config_text("[wal]\nsegment_size = \"1MiB\"\n"), "node.toml").unwrap_err().to_string();
     assert_eq!(
-        said,
+        message,
         "1 error in the configuration\n  node.toml:13:16: wal.segment_size = \"1MiB\": must be within 16MiB to 4GiB, a multiple of 1MiB"
     );
 }
 
 #[test]
-fn text_that_is_not_toml_is_refused_with_its_place() {
+fn invalid_toml_is_rejected_with_its_position() {
     for (broken, line) in [("[node\nid = 1\n", 1), ("[node]\nid = \n", 2), ("[node]\nid = 1\nid = 2\n", 3)] {
         let found = diagnostics(broken);
-        assert!(found.iter().any(|c| c.at.is_some_and(|at| at.line == line)), "{broken}: {found:?}");
+        assert!(found.iter().any(|it| it.at.is_some_and(|at| at.line == line)), "{broken}: {found:?}");
     }
     // This nesting would overflow the stack if the parser followed it.
     diagnostics(&format!("a = {}", "[".repeat(200_000)));
 }
 
 #[test]
-fn founders_are_judged_one_by_one() {
-    let with = |nodes: &str| {
+fn each_initial_member_is_validated() {
+    let with_nodes = |nodes: &str| {
         format!(
             "[node]\nid = 1\ndata_dir = \"d\"\n[cluster]\nname = \"demo\"\npartitions = 8\nnodes = [\n{nodes}\n]\n"
         )
     };
-    let one = "{ id = 1, address = \"127.0.0.1:7101\" }";
+    let first_node = "{ id = 1, address = \"127.0.0.1:7101\" }";
     for (nodes, expected) in [
         ("7".to_string(), "must be a table"),
         ("{ id = 1 }".into(), "address is missing"),
@@ -237,27 +239,30 @@ fn founders_are_judged_one_by_one() {
             "{ id = 1, address = \"127.0.0.1:7101\", addresses = [\"127.0.0.1:7101\"] }".into(),
             "both address and addresses",
         ),
-        (format!("{one}, {{ id = 1, address = \"127.0.0.1:7102\" }}"), "id 1 is there twice"),
-        (format!("{one}, {{ id = 2, address = \"127.0.0.1:7101\" }}"), "127.0.0.1:7101 is there twice"),
-        (format!("{one}, {{ id = 2, address = \"0.0.0.0:7102\" }}"), "cannot be dialled"),
-        (format!("{one}, {{ id = 2, address = \"127.0.0.1:0\" }}"), "cannot be dialled"),
+        (format!("{first_node}, {{ id = 1, address = \"127.0.0.1:7102\" }}"), "id 1 is there twice"),
+        (
+            format!("{first_node}, {{ id = 2, address = \"127.0.0.1:7101\" }}"),
+            "127.0.0.1:7101 is there twice",
+        ),
+        (format!("{first_node}, {{ id = 2, address = \"0.0.0.0:7102\" }}"), "cannot be dialled"),
+        (format!("{first_node}, {{ id = 2, address = \"127.0.0.1:0\" }}"), "cannot be dialled"),
     ] {
-        let found = diagnostics(&with(&nodes));
+        let found = diagnostics(&with_nodes(&nodes));
         assert_eq!(found.len(), 1, "{nodes}: {found:?}");
         assert_eq!(found[0].at.unwrap().line, 8, "{nodes}");
         assert!(found[0].problem.contains(expected), "{nodes}: {}", found[0]);
     }
     let many: Vec<String> =
         (1..=65).map(|n| format!("{{ id = {n}, address = \"127.0.0.1:{}\" }}", 7100 + n)).collect();
-    assert!(diagnostics(&with(&many.join(",")))[0].problem.contains("has 65"));
+    assert!(diagnostics(&with_nodes(&many.join(",")))[0].problem.contains("has 65"));
 
     // A single node may listen on any free port, and on all interfaces.
-    let alone = Config::parse(&with("{ id = 1, address = \"0.0.0.0:0\" }"), "alone").unwrap();
-    assert_eq!(alone.own().unwrap().address(ShardId(0)), "0.0.0.0:0".parse().ok());
+    let single_node = Config::parse(&with_nodes("{ id = 1, address = \"0.0.0.0:0\" }"), "alone").unwrap();
+    assert_eq!(single_node.local_member().unwrap().address(ShardId(0)), "0.0.0.0:0".parse().ok());
 }
 
 #[test]
-fn relations_are_judged() {
+fn constraints_between_keys_are_enforced() {
     for (from, to, rest, key, expected) in [
         (
             "id = 1\ndata_dir",
@@ -296,23 +301,23 @@ fn relations_are_judged() {
             "lists 2 addresses for node 1",
         ),
     ] {
-        let found = diagnostics(&text(rest).replacen(from, to, 1));
+        let found = diagnostics(&config_text(rest).replacen(from, to, 1));
         assert_eq!(found.len(), 1, "{found:?}");
         assert_eq!(found[0].key, key);
         assert!(found[0].at.is_some() && found[0].problem.contains(expected), "{}", found[0]);
     }
-    // A relation is not checked if one of its keys is invalid by itself.
-    let found = diagnostics(&text("[replication]\nheartbeat = \"1h\"\nelection_timeout = \"20ms\"\n"));
+    // A constraint is not checked if one of its keys is invalid by itself.
+    let found = diagnostics(&config_text("[replication]\nheartbeat = \"1h\"\nelection_timeout = \"20ms\"\n"));
     assert_eq!(found.len(), 1, "{found:?}");
 }
 
 #[test]
-fn what_deserves_a_second_look_is_allowed() {
+fn questionable_values_are_accepted_with_warning() {
     for (rest, key, expected) in [
         ("replication = 2\n", "cluster.replication", "than 1 do"),
         ("[replication]\nchannel_timeout = \"400ms\"\n", "replication.channel_timeout", "busy node"),
     ] {
-        let config = Config::parse(&text(rest), "node.toml").unwrap();
+        let config = Config::parse(&config_text(rest), "node.toml").unwrap();
         assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);
         assert_eq!(config.warnings[0].key, key);
         assert!(config.warnings[0].problem.contains(expected), "{}", config.warnings[0]);
@@ -320,15 +325,15 @@ fn what_deserves_a_second_look_is_allowed() {
 }
 
 #[test]
-fn profiles_come_first_and_keys_override_them() {
+fn keys_override_profiles() {
     let config = Config::parse(
-        &format!("profile = [\"tiny\", \"nvme\"]\n{}", text("[wal]\nspare_segments = 7\n")),
+        &format!("profile = [\"tiny\", \"nvme\"]\n{}", config_text("[wal]\nspare_segments = 7\n")),
         "node.toml",
     )
     .unwrap();
-    assert_eq!(config.profile, ["nvme", "tiny"], "the device's first");
-    assert_eq!(config.wal.segment_size, 256 << 20, "the device's over the goal's");
-    assert_eq!(config.wal.spare_segments, 7, "the key over both");
+    assert_eq!(config.profile, ["nvme", "tiny"], "the device profile is listed first");
+    assert_eq!(config.wal.segment_size, 256 << 20, "the device profile overrides the goal profile");
+    assert_eq!(config.wal.spare_segments, 7, "the key overrides both profiles");
     assert_eq!(config.origin("wal.segment_size").to_string(), "profile nvme");
     assert_eq!(config.origin("limits.inbox").to_string(), "profile tiny");
     assert_eq!(config.origin("wal.spare_segments").to_string(), "node.toml:14:18");
@@ -339,14 +344,14 @@ fn profiles_come_first_and_keys_override_them() {
     );
 
     // Derived defaults also follow a key that a profile sets.
-    let config = Config::parse(&format!("profile = \"latency\"\n{}", text("")), "node.toml").unwrap();
+    let config = Config::parse(&format!("profile = \"latency\"\n{}", config_text("")), "node.toml").unwrap();
     assert_eq!(config.replication.channel_timeout, Duration::from_millis(200));
     assert_eq!(config.replication.stall_timeout, Duration::from_millis(400));
     assert_eq!(config.cluster.replication, 3);
 }
 
 #[test]
-fn profiles_that_do_not_go_together() {
+fn invalid_profile_lists_are_rejected() {
     for (profile, column, expected) in [
         ("[\"laptop\", \"hdd\"]", 22, "second device profile beside \"laptop\""),
         ("[\"tiny\", \"latency\"]", 20, "second goal profile"),
@@ -354,66 +359,73 @@ fn profiles_that_do_not_go_together() {
         ("7", 11, "must be a list of names"),
         ("[7]", 11, "must be a list of names"),
     ] {
-        let found = diagnostics(&format!("profile = {profile}\n{}", text("")));
+        let found = diagnostics(&format!("profile = {profile}\n{}", config_text("")));
         assert_eq!(found.len(), 1, "{profile}: {found:?}");
         assert_eq!(found[0].at, Some(TextPosition { line: 1, column }), "{profile}");
         assert!(found[0].problem.contains(expected), "{}", found[0]);
     }
 }
 
-/// All pairs of profiles are valid, warn only of their conflicts, and set nothing that nodes must agree on (R12). No key at all
-/// changes the meaning of an acknowledgement.
+/// Every pair of a device and a goal profile is valid, warns only about conflicts between the two, and sets nothing
+/// that nodes must agree on (R12). No key at all changes the meaning of an acknowledgement.
 #[test]
-fn every_profile_is_sound() {
+fn every_profile_combination_is_valid() {
     for profile in PROFILES {
-        for (name, _) in profile.sets {
-            assert!(table::find(name).unwrap().tunes(), "{}: {name}", profile.name);
+        for (name, _) in profile.settings {
+            assert!(table::find(name).unwrap().is_tunable(), "{}: {name}", profile.name);
         }
     }
-    assert!(keys().iter().filter(|key| key.tunes()).all(|key| key.scope == Scope::Node));
+    assert!(keys().iter().filter(|key| key.is_tunable()).all(|key| key.scope == Scope::Node));
     for device in PROFILES.iter().filter(|p| p.kind == ProfileKind::Device) {
         for goal in PROFILES.iter().filter(|p| p.kind == ProfileKind::Goal) {
-            let text = format!("profile = [{:?}, {:?}]\n{}", device.name, goal.name, text(""));
+            let text = format!("profile = [{:?}, {:?}]\n{}", device.name, goal.name, config_text(""));
             let config = Config::parse(&text, "node.toml").unwrap();
             assert!(config.warnings.iter().all(|it| it.key == "profile"), "{:?}", config.warnings);
-            assert!(device.sets.iter().all(|(key, value)| config.get(key).unwrap() == *value), "{text}");
+            assert!(device.settings.iter().all(|(key, value)| config.get(key).unwrap() == *value), "{text}");
             assert_same(&config, &Config::parse(&config.to_toml(), "again").unwrap());
         }
     }
 }
 
-/// Regression: these profiles gave a rotating disk an election time-out of 200 ms, and no warning.
+/// Regression test: these profiles gave a rotating disk an election timeout of 200 ms, without a warning.
 #[test]
-fn the_device_overrules_the_goal_with_a_warning() {
+fn device_profile_overrides_goal_profile_with_warning() {
     let parsed = |profile: &str, rest: &str| {
-        Config::parse(&format!("profile = {profile}\n{}", text(rest)), "node.toml").unwrap()
+        Config::parse(&format!("profile = {profile}\n{}", config_text(rest)), "node.toml").unwrap()
     };
-    let about_elections = |config: &Config| {
+    let election_warning = |config: &Config| {
         config.warnings.iter().map(|it| it.problem.clone()).find(|it| it.contains("election_timeout"))
     };
     for profile in [r#"["hdd", "latency"]"#, r#"["latency", "hdd"]"#] {
         let config = parsed(profile, "");
         assert_eq!(config.replication.election_timeout, Duration::from_secs(3));
-        let warning = about_elections(&config).unwrap();
+        let warning = election_warning(&config).unwrap();
         assert!(["hdd", "latency", "3s", "200ms"].iter().all(|part| warning.contains(part)), "{warning}");
-        assert_eq!(about_elections(&parsed(profile, "[replication]\nelection_timeout = \"1s\"\n")), None);
+        assert_eq!(election_warning(&parsed(profile, "[replication]\nelection_timeout = \"1s\"\n")), None);
     }
 }
 
 #[test]
-fn every_value_of_a_profile_makes_a_difference() {
+fn profile_values_differ_from_defaults() {
     for profile in PROFILES.iter().filter(|profile| profile.name != "tiny") {
         let config =
-            Config::parse(&format!("profile = {:?}\n{}", profile.name, text("")), "node.toml").unwrap();
-        assert_eq!(config.changed().len(), profile.sets.len(), "{}: {:?}", profile.name, config.changed());
+            Config::parse(&format!("profile = {:?}\n{}", profile.name, config_text("")), "node.toml")
+                .unwrap();
+        assert_eq!(
+            config.changed_tunables().len(),
+            profile.settings.len(),
+            "{}: {:?}",
+            profile.name,
+            config.changed_tunables()
+        );
     }
 }
 
-/// Loads a configuration that names `profile`, from a directory with these other files.
-fn with_files(profile: &str, rest: &str, files: &[(&str, &str)]) -> Result<Config, ConfigError> {
+/// Loads a configuration that names `profile`, from a temporary directory that also contains `files`.
+fn load_with_files(profile: &str, rest: &str, files: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let dir = tempfile::tempdir().unwrap();
-    let own = format!("profile = {profile}\n{}", text(rest));
-    for (name, content) in files.iter().chain([&("node.toml", own.as_str())]) {
+    let main_file = format!("profile = {profile}\n{}", config_text(rest));
+    for (name, content) in files.iter().chain([&("node.toml", main_file.as_str())]) {
         std::fs::write(dir.path().join(name), content).unwrap();
     }
     Config::load(dir.path().join("node.toml"))
@@ -425,17 +437,18 @@ fn profile_files_override_built_in_profiles_and_earlier_files() {
         [("wal.cache", "24MiB", "a\nb\u{7}"), ("wal.in_flight", "2", ""), ("io.polled", "true", "c")];
     let first = profile_text("Measured", &values).unwrap();
     let files = [("a.toml", first.as_str()), ("b", "[wal]\nin_flight = 3\nspare_segments = 5\n")];
-    let config = with_files(r#"["a.toml", "./b", "laptop"]"#, "[wal]\nspare_segments = 6\n", &files).unwrap();
+    let config =
+        load_with_files(r#"["a.toml", "./b", "laptop"]"#, "[wal]\nspare_segments = 6\n", &files).unwrap();
     assert_eq!(config.profile, ["laptop", "a.toml", "./b"]);
     let wal = &config.wal;
     assert_eq!((wal.segment_size, wal.cache, wal.in_flight, wal.spare_segments), (16 << 20, 24 << 20, 3, 6));
     assert_eq!(config.origin("wal.in_flight").to_string(), "profile ./b:2:13");
-    // The files are gone by now.
-    assert!(config.io.polled && config.checked().unwrap().changed() == config.changed());
+    // The files were deleted by now, so this shows that validating again does not need them.
+    assert!(config.io.polled && config.validated().unwrap().changed_tunables() == config.changed_tunables());
 }
 
 #[test]
-fn a_profile_file_only_tunes() {
+fn profile_file_accepts_only_valid_tunable_keys() {
     for (content, expected) in [
         ("[node]\nid = 2\n", "p.toml:2:1: node.id: does not tune"),
         ("[node]\nplace = \"unchecked\"\n", "does not tune"),
@@ -446,14 +459,14 @@ fn a_profile_file_only_tunes() {
         ("[wal\n", "not TOML"),
         ("[replication]\nheartbeat = \"1s\"\n", "replication.heartbeat comes from profile p.toml:2:13"),
     ] {
-        let said = with_files("\"p.toml\"", "", &[("p.toml", content)]).unwrap_err().to_string();
-        assert!(said.contains(expected), "{said}");
+        let message = load_with_files("\"p.toml\"", "", &[("p.toml", content)]).unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
     }
     for (name, expected) in
         [("absent.toml", "cannot read"), ("/dev/zero", "regular file"), ("/", "regular file")]
     {
-        let said = with_files(&format!("{name:?}"), "", &[]).unwrap_err().to_string();
-        assert!(said.contains(name) && said.contains(expected), "{said}");
+        let message = load_with_files(&format!("{name:?}"), "", &[]).unwrap_err().to_string();
+        assert!(message.contains(name) && message.contains(expected), "{message}");
     }
     assert!(profile_text("", &[("scrub.rate", "0B", "")]).is_err());
 }
@@ -465,13 +478,16 @@ fn keys_are_set_and_read_by_name() {
     for key in keys() {
         config.clone().set(key.name, &config.get(key.name).unwrap()).unwrap();
     }
-    assert_eq!((config.get("node.data_dir").unwrap().as_str(), config.changed()), ("it's \"here\"", vec![]));
+    assert_eq!(
+        (config.get("node.data_dir").unwrap().as_str(), config.changed_tunables()),
+        ("it's \"here\"", vec![])
+    );
     assert!(config.set("wal.inflight", "2").unwrap_err().to_string().contains("is wal.in_flight meant?"));
     assert!(config.set("wal.in_flight", "5").unwrap_err().to_string().contains("1 to 4"));
     assert_same(&config, &before);
     config.set("replication.heartbeat", "20ms").unwrap();
     assert_eq!(config.get("replication.channel_timeout").unwrap(), "200ms");
-    assert_eq!(config.changed(), [("replication.heartbeat", "20ms".to_owned())]);
+    assert_eq!(config.changed_tunables(), [("replication.heartbeat", "20ms".to_owned())]);
 }
 
 fn assert_same(a: &Config, b: &Config) {
@@ -485,20 +501,20 @@ fn assert_same(a: &Config, b: &Config) {
 }
 
 #[test]
-fn the_effective_configuration_says_every_key_and_its_origin() {
-    let config = Config::parse(&text("[snapshot]\nevery = \"128MiB\"\n"), "a\n\"b\".toml").unwrap();
+fn effective_config_lists_every_key_with_its_origin() {
+    let config = Config::parse(&config_text("[snapshot]\nevery = \"128MiB\"\n"), "a\n\"b\".toml").unwrap();
     let effective = config.to_toml();
     for key in keys() {
-        assert!(effective.contains(&format!("\n{} = ", key.short())), "{}", key.name);
+        assert!(effective.contains(&format!("\n{} = ", key.short_name())), "{}", key.name);
     }
     assert!(effective.contains("segment_size = \"64MiB\" # default\n"), "{effective}");
     assert_same(&config, &Config::parse(&effective, "again").unwrap());
 }
 
 #[test]
-fn a_configuration_put_together_by_a_program() {
+fn config_modified_in_code_is_validated() {
     let mut config = Config::single("some \"where\\ else");
-    assert_same(&config, &config.checked().unwrap());
+    assert_same(&config, &config.validated().unwrap());
     config.apply_profile("hdd").unwrap();
     config.apply_profile("latency").unwrap();
     assert_eq!(config.replication.channel_timeout, Duration::from_secs(2));
@@ -508,27 +524,27 @@ fn a_configuration_put_together_by_a_program() {
 
     config.wal.segment_size = 1;
     config.cluster.partitions = 0;
-    let error = config.checked().unwrap_err();
-    let wrong: Vec<&str> = error.diagnostics().iter().map(|c| c.key.as_str()).collect();
-    assert_eq!(wrong, ["cluster.partitions", "wal.segment_size"]);
+    let error = config.validated().unwrap_err();
+    let invalid_keys: Vec<&str> = error.diagnostics().iter().map(|it| it.key.as_str()).collect();
+    assert_eq!(invalid_keys, ["cluster.partitions", "wal.segment_size"]);
 }
 
 #[test]
-fn numbers_in_every_way_that_toml_has() {
+fn all_toml_integer_notations_are_accepted() {
     for eight in ["8", "+8", "0x8", "0o10", "0b1000"] {
-        let text = text("").replace("partitions = 8", &format!("partitions = {eight}"));
+        let text = config_text("").replace("partitions = 8", &format!("partitions = {eight}"));
         assert_eq!(Config::parse(&text, "node.toml").unwrap().cluster.partitions, 8, "{eight}");
     }
-    let many = text("").replace("partitions = 8", "partitions = 1_024");
+    let many = config_text("").replace("partitions = 8", "partitions = 1_024");
     assert_eq!(Config::parse(&many, "node.toml").unwrap().cluster.partitions, 1024);
 }
 
 #[test]
-fn shards_have_addresses() {
+fn shard_address_is_derived_from_port_or_list() {
     let address = |text: &str| text.parse::<Address>().ok();
-    let base = InitialMember { id: NodeId(1), addresses: vec![address("10.0.0.1:65535").unwrap()] };
-    assert_eq!(base.address(ShardId(0)), address("10.0.0.1:65535"));
-    assert_eq!(base.address(ShardId(1)), None);
+    let single = InitialMember { id: NodeId(1), addresses: vec![address("10.0.0.1:65535").unwrap()] };
+    assert_eq!(single.address(ShardId(0)), address("10.0.0.1:65535"));
+    assert_eq!(single.address(ShardId(1)), None);
     let listed = ["10.0.0.1:5", "10.0.0.1:9"].map(|a| address(a).unwrap());
     let listed = InitialMember { id: NodeId(1), addresses: listed.to_vec() };
     assert_eq!(listed.address(ShardId(1)), address("10.0.0.1:9"));
@@ -536,37 +552,39 @@ fn shards_have_addresses() {
 }
 
 #[test]
-fn shards_of_a_node_need_ports_of_their_own() {
-    let text = |shards: &str| text("").replacen("[node]\n", &format!("[node]\nshards = {shards}\n"), 1);
-    let apart = |shards: &str| text(shards).replace("7102", "7201").replace("7103", "7301");
-    assert_eq!(Config::parse(&apart("4"), "node.toml").unwrap().node.shards, 4);
+fn shard_ports_must_not_collide_or_overflow() {
+    let text =
+        |shards: &str| config_text("").replacen("[node]\n", &format!("[node]\nshards = {shards}\n"), 1);
+    let with_spaced_ports = |shards: &str| text(shards).replace("7102", "7201").replace("7103", "7301");
+    assert_eq!(Config::parse(&with_spaced_ports("4"), "node.toml").unwrap().node.shards, 4);
     assert_eq!(Config::parse(&text("\"auto\""), "node.toml").unwrap().node.shards, 0);
     let auto = Config::parse(&text("\"auto\""), "node.toml").unwrap();
     assert!(auto.check_shards(1).is_ok() && auto.check_shards(2).is_err());
     let overlap = &diagnostics(&text("2"))[0];
     assert!(overlap.key == "cluster.nodes" && overlap.problem.contains("127.0.0.1:7102"), "{overlap:?}");
-    let none = &diagnostics(&apart("3").replace("7101", "65534"))[0];
-    assert!(none.problem.contains("no port for shard 2"), "{none:?}");
+    let overflow = &diagnostics(&with_spaced_ports("3").replace("7101", "65534"))[0];
+    assert!(overflow.problem.contains("no port for shard 2"), "{overflow:?}");
 }
 
 #[test]
-fn cores_are_a_list() {
-    let with =
-        |cores: &str| text("").replacen("[node]\n", &format!("[node]\nshards = 4\ncores = {cores}\n"), 1);
-    let apart = |cores: &str| with(cores).replace("7102", "7201").replace("7103", "7301");
-    let parsed = |cores: &str| Config::parse(&apart(cores), "node.toml").unwrap();
-    for (given, cores, shown) in [
+fn core_list_is_parsed_and_validated() {
+    let with_cores = |cores: &str| {
+        config_text("").replacen("[node]\n", &format!("[node]\nshards = 4\ncores = {cores}\n"), 1)
+    };
+    let with_spaced_ports = |cores: &str| with_cores(cores).replace("7102", "7201").replace("7103", "7301");
+    let parsed = |cores: &str| Config::parse(&with_spaced_ports(cores), "node.toml").unwrap();
+    for (input, cores, formatted) in [
         ("\"any\"", vec![], "any"),
         ("\"8, 0-2\"", vec![8, 0, 1, 2], "8,0-2"),
         ("\"5,4,3,2\"", vec![5, 4, 3, 2], "5,4,3,2"),
     ] {
-        let config = parsed(given);
+        let config = parsed(input);
         assert_eq!((&config.node.cores, config.warnings.len()), (&cores, 0));
-        assert!(config.to_toml().contains(&format!("cores = \"{shown}\"")), "{}", config.to_toml());
+        assert!(config.to_toml().contains(&format!("cores = \"{formatted}\"")), "{}", config.to_toml());
     }
     assert!(parsed("\"0\"").warnings[0].problem.contains("some shards share a core"));
     assert!(parsed("\"0-7\"").warnings[0].problem.contains("not used"));
-    for wrong in [
+    for invalid in [
         "\"\"",
         "\"0,\"",
         "\"3-1\"",
@@ -578,40 +596,40 @@ fn cores_are_a_list() {
         "\"all\"",
         "2",
     ] {
-        assert_eq!(diagnostics(&apart(wrong))[0].key, "node.cores", "{wrong}");
+        assert_eq!(diagnostics(&with_spaced_ports(invalid))[0].key, "node.cores", "{invalid}");
     }
 }
 
 #[test]
-fn a_node_lists_each_address_once() {
+fn duplicate_shard_address_is_rejected() {
     let list = |addresses: &str| {
         let one = "address = \"127.0.0.1:7101\"";
-        assert!(text("").contains(one));
-        let text = text("").replacen("[node]\n", "[node]\nshards = 2\n", 1);
+        assert!(config_text("").contains(one));
+        let text = config_text("").replacen("[node]\n", "[node]\nshards = 2\n", 1);
         text.replacen(one, &format!("addresses = [{addresses}]"), 1)
     };
-    let twice = &diagnostics(&list("\"127.0.0.1:7001\", \"127.0.0.1:7001\""))[0];
-    assert!(twice.key == "cluster.nodes" && twice.problem.contains("there twice"), "{twice:?}");
+    let duplicate = &diagnostics(&list("\"127.0.0.1:7001\", \"127.0.0.1:7001\""))[0];
+    assert!(duplicate.key == "cluster.nodes" && duplicate.problem.contains("there twice"), "{duplicate:?}");
     assert!(Config::parse(&list("\"127.0.0.1:7001\", \"127.0.0.1:7002\""), "node.toml").is_ok());
 }
 
 #[test]
-fn files_that_cannot_be_read() {
+fn load_reports_unreadable_and_oversized_files() {
     let error = Config::load("/nonexistent/node.toml").unwrap_err().to_string();
     assert!(error.contains("/nonexistent/node.toml"), "{error}");
     assert!(Config::load("/dev/zero").unwrap_err().to_string().contains("larger than 1MiB"));
-    let own = Config::load("/").unwrap_err().to_string();
-    assert!(own.contains("cannot read"), "{own}");
+    let directory_error = Config::load("/").unwrap_err().to_string();
+    assert!(directory_error.contains("cannot read"), "{directory_error}");
 }
 
 #[test]
-fn a_key_is_explained() {
-    let config = Config::parse(&text("[snapshot]\nevery = \"128MiB\"\n"), "node.toml").unwrap();
-    let said = config.explain("snapshot.every").unwrap().to_string();
+fn explain_shows_value_origin_default_and_scope() {
+    let config = Config::parse(&config_text("[snapshot]\nevery = \"128MiB\"\n"), "node.toml").unwrap();
+    let message = config.explain("snapshot.every").unwrap().to_string();
     for part in
         ["snapshot.every = \"128MiB\"", "origin   node.toml:13:9", "default  64MiB", "scope    may differ"]
     {
-        assert!(said.contains(part), "{said}");
+        assert!(message.contains(part), "{message}");
     }
     assert!(config.explain("snapshot").is_none());
     for key in keys() {
@@ -619,10 +637,9 @@ fn a_key_is_explained() {
     }
 }
 
-/// `docs/configuration.md` matches the table. To regenerate it, run
-/// `cargo xtask pages`.
+/// `docs/configuration.md` matches the key table. To regenerate it, run `cargo xtask pages`.
 #[test]
-fn the_page_is_up_to_date() {
+fn reference_page_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     if std::env::var_os("TIDELOG_WRITE_PAGES").is_some() {
         std::fs::write(&path, reference()).unwrap();
@@ -633,35 +650,36 @@ fn the_page_is_up_to_date() {
 
 proptest! {
     #[test]
-    fn any_text_is_an_answer(text: String) {
+    fn parse_never_panics_on_arbitrary_text(text: String) {
         let _ = Config::parse(&text, "any");
     }
 
-    /// A valid text with a piece replaced never causes a panic, and each diagnostic's position lies within the text.
+    /// A valid document with one part replaced never causes a panic, and the position of each diagnostic lies within
+    /// the document.
     #[test]
-    fn a_damaged_text_is_an_answer(
-        from in 0usize..400, len in 0usize..12, with in "[ -~\n]{0,12}", cut in proptest::bool::ANY,
+    fn parse_never_panics_on_mutated_config(
+        from in 0usize..400, len in 0usize..12, replacement in "[ -~\n]{0,12}", truncate in proptest::bool::ANY,
     ) {
-        let mut damaged: Vec<char> = text("[wal]\nsegment_size = \"16MiB\"\n[replication]\nheartbeat = \"50ms\"\n").chars().collect();
-        let from = from.min(damaged.len());
-        let to = if cut { damaged.len() } else { (from + len).min(damaged.len()) };
-        damaged.splice(from..to, with.chars());
-        let damaged: String = damaged.into_iter().collect();
-        match Config::parse(&damaged, "damaged") {
+        let mut mutated: Vec<char> = config_text("[wal]\nsegment_size = \"16MiB\"\n[replication]\nheartbeat = \"50ms\"\n").chars().collect();
+        let from = from.min(mutated.len());
+        let to = if truncate { mutated.len() } else { (from + len).min(mutated.len()) };
+        mutated.splice(from..to, replacement.chars());
+        let mutated: String = mutated.into_iter().collect();
+        match Config::parse(&mutated, "damaged") {
             Ok(config) => assert_same(&config, &Config::parse(&config.to_toml(), "again").unwrap()),
             Err(error) => {
                 prop_assert!(!error.diagnostics().is_empty());
-                for at in error.diagnostics().iter().filter_map(|c| c.at) {
-                    prop_assert!(at.line <= damaged.matches('\n').count() + 1, "{error}");
+                for at in error.diagnostics().iter().filter_map(|it| it.at) {
+                    prop_assert!(at.line <= mutated.matches('\n').count() + 1, "{error}");
                 }
             }
         }
     }
 }
 
-/// A joining node's file may be a copy of an initial member's.
+/// The file of a joining node may be a copy of an initial member's file, so the listen address can be given separately.
 #[test]
-fn a_node_can_listen_elsewhere_than_its_file_says() {
+fn listen_address_can_be_overridden_at_load() {
     let dir = std::env::temp_dir().join(format!("tidelog-config-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let path = dir.join("node.toml");
@@ -669,22 +687,23 @@ fn a_node_can_listen_elsewhere_than_its_file_says() {
     std::fs::write(&path, text).unwrap();
     assert!(Config::load(&path).unwrap().warnings[0].to_string().contains("is not among cluster.nodes"));
     let listen: Address = "127.0.0.1:4".parse().unwrap();
-    let config = Config::load_at(&path, listen.clone()).unwrap();
-    assert_eq!(config.advertised(), Some(listen));
+    let config = Config::load_with_listen(&path, listen.clone()).unwrap();
+    assert_eq!(config.advertised_address(), Some(listen));
     assert!(config.warnings.iter().all(|warning| warning.key != "node.id"), "{:?}", config.warnings);
-    assert_eq!(config.cluster.replication, 2, "it follows from the nodes in the file");
+    assert_eq!(config.cluster.replication, 2, "the default is derived from the nodes in the file");
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
 /// Regression test: nodes that listened on 0.0.0.0 advertised that address to clients.
 #[test]
-fn a_wildcard_is_listened_on_and_never_advertised() {
+fn wildcard_listen_address_is_never_advertised() {
     let addresses = |id: u64, keys: &str| {
         let text = format!(
             "[node]\nid = {id}\ndata_dir = \"d\"\n{keys}\n[cluster]\nname = \"c\"\npartitions = 1\nnodes = [{{ id = 1, address = \"db1:10\" }}]\n"
         );
         let config = Config::parse(&text, "node.toml").map_err(|error| error.to_string())?;
-        let (listen, advertised) = (config.listen_address(ShardId(1)).unwrap(), config.advertised().unwrap());
+        let (listen, advertised) =
+            (config.listen_address(ShardId(1)).unwrap(), config.advertised_address().unwrap());
         Ok::<_, String>(format!("{listen} {advertised}"))
     };
     assert_eq!(addresses(1, "").unwrap(), "db1:11 db1:10");

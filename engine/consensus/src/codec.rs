@@ -5,21 +5,21 @@ use tidelog_types::{Generation, Index, Position};
 /// The highest generation, index or offset accepted from a peer. No log reaches it, and arithmetic below it cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
-/// An error in decoding the state of a replica or the base of a log.
+/// An error from decoding a replica's saved state or a log's snapshot point.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Too few bytes, or too many.
+    /// The input is too short or too long.
     #[error("a replica's state has another length than it says")]
     Length,
     /// The bytes have an unknown format version.
     #[error("version {0} of a replica's state is not known to this program")]
     Version(u64),
-    /// A part contradicts the others.
+    /// The named part is inconsistent with the rest of the state.
     #[error("the {0} of a replica's state contradict the rest of it")]
     Contradiction(&'static str),
 }
 
-/// A reader of consecutive numbers.
+/// Reads consecutive little-endian `u64` values.
 pub(crate) struct NumberReader<'a> {
     rest: &'a [u8],
 }
@@ -65,14 +65,15 @@ impl<'a> NumberReader<'a> {
         }
     }
 
-    /// Reads a count of items of at least `bytes` each. Fails if the remaining input is too short for them.
-    pub(crate) fn count(&mut self, bytes: usize) -> Result<usize, DecodeError> {
+    /// Reads the length of a list whose items take at least `item_bytes` each. Fails if the remaining input is too
+    /// short for that many items.
+    pub(crate) fn count(&mut self, item_bytes: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.number()?).map_err(|_| DecodeError::Length)?;
-        let fits = count.checked_mul(bytes).is_some_and(|bytes| bytes <= self.rest.len());
+        let fits = count.checked_mul(item_bytes).is_some_and(|item_bytes| item_bytes <= self.rest.len());
         if fits { Ok(count) } else { Err(DecodeError::Length) }
     }
 }
 
-pub(crate) fn put(out: &mut Vec<u8>, number: u64) {
+pub(crate) fn put_u64(out: &mut Vec<u8>, number: u64) {
     out.extend_from_slice(&number.to_le_bytes());
 }

@@ -4,7 +4,7 @@ use crate::membership::Configuration;
 use core::time::Duration;
 use tidelog_types::{NodeId, PartitionId};
 
-/// Settings of one replica. Times may differ per node; the voters must agree.
+/// The settings of one replica. Timeouts may differ between nodes, but all nodes must agree on the voters.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This node.
@@ -13,27 +13,28 @@ pub struct Config {
     pub partition: PartitionId,
     /// The partition's initial configuration. A node that is not a voter never campaigns.
     pub configuration: Configuration,
-    /// Shortest time without a leader before a campaign; the actual time is drawn from [1, 2) of it.
+    /// The minimum time without a leader before a campaign. The actual wait is drawn at random from 1 to 2 times this
+    /// value.
     pub election_timeout: Duration,
-    /// A disk counts as stalled once its oldest pending write has this age. At half this age, a peer's disk no longer
-    /// counts as steady.
+    /// A disk counts as stalled once its oldest pending write reaches this age. At half this age, a peer's disk no
+    /// longer counts as steady, which a leadership transfer requires.
     pub stall_timeout: Duration,
-    /// Time between heartbeats of a leader.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// Most append messages in flight to one peer.
+    /// The maximum number of append messages in flight to one peer.
     pub in_flight_messages_max: usize,
-    /// Most bytes of entries in flight to one peer.
+    /// The maximum bytes of entries in flight to one peer.
     pub in_flight_bytes_max: u64,
-    /// Most entries proposed and not yet committed; above it proposals are refused as busy.
+    /// The maximum number of uncommitted entries. Further proposals are rejected as busy.
     pub uncommitted_entries_max: u64,
-    /// Most bytes proposed and not yet committed.
+    /// The maximum bytes of uncommitted entries.
     pub uncommitted_bytes_max: u64,
     /// The idle time, in replicated time, after which a session opened by this leader expires. Zero means never.
     pub session_expiry: Duration,
-    /// The number of resources whose fencing tokens this replica keeps. Beyond it, tokens issued by the consistent core
-    /// are evicted. At most [`crate::FENCES_MAX`].
-    pub fences_kept: usize,
-    /// Seed of the replica's own randomness (election jitter only).
+    /// The number of resources whose fencing tokens this replica retains. Beyond this number, tokens issued by the
+    /// consistent core are evicted. At most [`crate::FENCES_MAX`].
+    pub retained_fences_max: usize,
+    /// The seed of the replica's random number generator, which determines the election jitter.
     pub seed: u64,
 }
 
@@ -49,11 +50,11 @@ pub(crate) struct Settings {
     pub(crate) uncommitted_entries_max: u64,
     pub(crate) uncommitted_bytes_max: u64,
     pub(crate) session_expiry: Duration,
-    pub(crate) fences_kept: usize,
+    pub(crate) retained_fences_max: usize,
 }
 
 impl Settings {
-    pub(crate) fn of(config: &Config) -> Settings {
+    pub(crate) fn from_config(config: &Config) -> Settings {
         Settings {
             node: config.node,
             election_timeout: config.election_timeout,
@@ -64,7 +65,7 @@ impl Settings {
             uncommitted_entries_max: config.uncommitted_entries_max,
             uncommitted_bytes_max: config.uncommitted_bytes_max,
             session_expiry: config.session_expiry,
-            fences_kept: config.fences_kept,
+            retained_fences_max: config.retained_fences_max,
         }
     }
 }

@@ -8,9 +8,9 @@ pub enum DiskHealth {
     /// The disk keeps up with its writes.
     #[default]
     Steady,
-    /// The disk stalled recently. Nodes whose disks did not are preferred.
-    Behind,
-    /// The oldest write has been pending for the stall time-out or longer.
+    /// The disk stalled recently, so other nodes are preferred as leaders. A drained or full node reports this too.
+    Deprioritized,
+    /// The oldest write has been pending for the stall timeout or longer.
     Stalled,
 }
 
@@ -18,7 +18,7 @@ pub enum DiskHealth {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct DiskState {
     /// Age of the oldest write that is not durable, in milliseconds.
-    pub oldest_ms: u64,
+    pub oldest_write_age_ms: u64,
     /// The disk's health.
     pub health: DiskHealth,
 }

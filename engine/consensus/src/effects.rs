@@ -1,30 +1,30 @@
-//! The effects of a step: everything that a replica asks its shard to do.
+//! The outputs of a replica: everything that it asks its shard (the event loop that hosts it) to do.
 
 use crate::membership::Member;
-use crate::message::{AssertingMessage, FreeMessage};
-use crate::no_transfer::NoTransfer;
+use crate::message::{AssertingMessage, ImmediateMessage};
+use crate::transfer_error::TransferError;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, Ticket};
 
 /// A message and its recipient.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outgoing<M> {
-    /// The recipient. Another replica on the same node ignores the message.
+    /// The recipient. A different replica of the partition on the same node ignores the message.
     pub to: Member,
     /// The message.
     pub message: M,
 }
 
-/// One durable step, to be written to the shard's WAL in the given order. The WAL reports `ticket` when the step is
-/// durable, after all earlier tickets.
+/// One log operation, to be written to the shard's WAL in the given order. The WAL reports `ticket` once the operation
+/// is durable, after all earlier tickets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogOp {
-    /// Strictly increasing within the replica's life.
+    /// The sequence number of the write. Strictly increasing for the lifetime of the replica.
     pub ticket: Ticket,
-    /// The step.
+    /// The operation.
     pub kind: LogOpKind,
 }
 
-/// The kind of a durable step.
+/// The kind of a log operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LogOpKind {
     /// Append the entries `first ..= last`. Their bytes come from the proposal or the append message.
@@ -34,18 +34,18 @@ pub enum LogOpKind {
         /// Last index.
         last: Index,
     },
-    /// Rewrite the damaged entries `first ..= last` with the bytes from the stepped message or [`crate::Input::Repair`].
-    /// This changes where entries are stored, never which entries exist.
+    /// Rewrite the corrupt entries `first ..= last` with the bytes from the message being handled or from
+    /// [`crate::Input::Repair`]. This changes where entries are stored, never which entries exist.
     Repair {
         /// First index.
         first: Index,
         /// Last index.
         last: Index,
     },
-    /// One entry that the replica itself makes: the no-op that opens a generation, or a log start.
-    Make(Box<EntryMeta>),
-    /// An entry that changes the members, with its payload.
-    Configure {
+    /// Append one entry that the replica builds itself, such as the no-op that starts a generation, or a log start.
+    AppendControl(Box<EntryMeta>),
+    /// Append a configuration entry, which changes the membership.
+    AppendConfiguration {
         /// The entry.
         entry: Box<EntryMeta>,
         /// Its payload.
@@ -53,40 +53,41 @@ pub enum LogOpKind {
     },
     /// Persist the hard state: generation and vote.
     HardState {
-        /// The generation adopted.
+        /// The generation to persist.
         generation: Generation,
         /// The vote in that generation.
         vote: Option<NodeId>,
     },
     /// Remove every entry above `keep`.
     Truncate {
-        /// The last entry kept.
+        /// The last entry that remains.
         keep: Position,
     },
-    /// Commit a snapshot that is durable and covers all entries up to `covered`.
+    /// Record that a durable snapshot covers all entries up to `covered`, which commits the snapshot.
     SnapshotMark {
         /// The last entry covered.
         covered: Position,
     },
-    /// Raise the low-water mark: entries below `first` are no longer kept.
+    /// Raise the low-water mark: entries below `first` are no longer retained.
     LowWater {
-        /// First index kept.
+        /// The first retained index.
         first: Index,
     },
-    /// Install a base: the log begins after `start`.
-    Base {
-        /// The last entry before the log.
+    /// Install a snapshot point: the retained log now begins after `start`.
+    SnapshotPoint {
+        /// The last entry before the retained log.
         start: Position,
-        /// Whether the log contains `start`, so that later entries are kept. Otherwise all entries are dropped.
-        keeps: bool,
-        /// Whether this node's disk has a snapshot that covers `start`. The snapshot is valid from this step on.
-        snapshot: bool,
-        /// The bytes of the [`crate::Base`].
-        base: Vec<u8>,
+        /// Whether the log contains `start`, so that later entries are retained. Otherwise all entries are dropped.
+        retains_suffix: bool,
+        /// Whether this node's disk has a snapshot that covers `start`. The snapshot is valid once this operation is
+        /// durable.
+        has_snapshot: bool,
+        /// The encoded [`crate::SnapshotPoint`].
+        encoded: Vec<u8>,
     },
 }
 
-/// The answer to a read-index request.
+/// The result of a read-index request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadOutcome {
     /// The read is linearizable once this index is applied.
@@ -95,11 +96,11 @@ pub enum ReadOutcome {
     NotLeader,
 }
 
-/// An event to report to the operator. The shard also acts on some of them.
+/// An abnormal event to report to the operator. The shard also acts on some of these events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TroubleEvent {
+pub enum Anomaly {
     /// A leader's entries conflict with entries that this replica knows to be committed. The replica does not follow
-    /// it: some replica has violated the protocol, and following would lose acknowledged entries.
+    /// that leader, because some replica has violated the protocol and following would lose acknowledged entries.
     Contradicted {
         /// The leader.
         leader: NodeId,
@@ -110,27 +111,28 @@ pub enum TroubleEvent {
         /// This replica's high-water mark.
         high_water: Index,
     },
-    /// A follower has lost entries that it had confirmed to this leader, and is no longer counted.
-    PeerLost {
+    /// A follower has lost entries that it had acknowledged to this leader, and no longer counts towards a quorum.
+    PeerLostEntries {
         /// The follower.
         node: NodeId,
-        /// The last entry that it had confirmed.
+        /// The last entry that the follower had acknowledged.
         confirmed: Position,
-        /// The highest index at which its log can still match the leader's.
+        /// The highest index at which the follower's log can still match the leader's.
         end: Index,
     },
-    /// This replica has lost entries that it had confirmed. The node must exclude itself, durably.
+    /// This replica has lost entries that it had acknowledged. The node must durably exclude itself, so that it stops
+    /// voting and acknowledging.
     Excluded {
-        /// The entry that it had confirmed.
+        /// The lost entry that this replica had acknowledged.
         confirmed: Position,
     },
     /// This replica was removed from the partition. It must be stopped, and its data may be deleted.
     Removed {
         /// A committed entry whose configuration does not include this replica.
-        by: Position,
+        entry: Position,
     },
-    /// A peer reports a generation that no election can explain.
-    Jump {
+    /// A peer reported a generation that is too high for elections to explain.
+    GenerationJump {
         /// The peer.
         from: NodeId,
         /// The reported generation.
@@ -138,60 +140,61 @@ pub enum TroubleEvent {
     },
 }
 
-/// Effects of steps, gathered over a turn. The shard drains it.
+/// The outputs that a replica accumulates during one event-loop tick. The shard drains them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Effects {
-    /// Messages to send at once.
-    pub send_now: Vec<Outgoing<FreeMessage>>,
-    /// Steps to write to the WAL, in this order.
-    pub append: Vec<LogOp>,
+    /// Messages to send immediately.
+    pub send_now: Vec<Outgoing<ImmediateMessage>>,
+    /// Log operations to write to the WAL, in this order.
+    pub log_ops: Vec<LogOp>,
     /// Messages to send, in this order, once their ticket is durable. The shard drops them if the replica's generation
     /// has changed by then. Ticket 0 is always durable.
     pub send_when_durable: Vec<(Ticket, Outgoing<AssertingMessage>)>,
-    /// The new high-water mark. The shard applies entries and answers requests up to it.
+    /// The new high-water mark. The shard applies entries and responds to requests up to this index.
     pub committed: Option<Index>,
-    /// Answers to read-index requests, by the caller's number.
+    /// The results of read-index requests, each with the caller's request ID.
     pub reads: Vec<(u64, ReadOutcome)>,
-    /// Whether the role, leader or generation changed. If leadership was lost, all requests that wait on it are
+    /// Whether the role, leader or generation changed. If leadership was lost, all requests that were waiting on it are
     /// resolved now.
     pub role_changed: bool,
-    /// Whether a read waits for the next shard heartbeats. The shard must send them now and report the answers to the
-    /// replica ([`crate::Input::HeartbeatsAnswered`]).
-    pub shard_heartbeat_wanted: bool,
-    /// The generation of a leadership that was lost in this turn.
+    /// Whether a read is waiting for the next shard heartbeats. The shard must send them now and report their
+    /// acknowledgements to the replica ([`crate::Input::HeartbeatsAcked`]).
+    pub needs_shard_heartbeat: bool,
+    /// The generation in which this replica was leader, if it lost that leadership during this tick.
     pub deposed: Option<Generation>,
     /// The reason why a planned leadership transfer was aborted. This replica remains the leader.
-    pub transfer_aborted: Option<NoTransfer>,
-    /// Events that an operator should know of.
-    pub trouble: Vec<TroubleEvent>,
+    pub transfer_aborted: Option<TransferError>,
+    /// Abnormal events that an operator should know about.
+    pub anomalies: Vec<Anomaly>,
 }
 
 impl Effects {
     /// Whether all effects have been drained.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.append.len() | self.send_when_durable.len() == 0
+        self.log_ops.len() | self.send_when_durable.len() == 0
             && self.committed.is_none()
-            && !self.has_occasional()
+            && !self.has_rare_effects()
     }
 
-    /// Whether there are effects other than those that every append has: log steps, held messages and a commit.
+    /// Whether there are effects other than those that every append produces (log operations, messages waiting for a
+    /// ticket, and a commit).
     #[inline]
-    pub fn has_occasional(&self) -> bool {
+    pub fn has_rare_effects(&self) -> bool {
         let Effects {
-            append: _,
+            log_ops: _,
             send_when_durable: _,
             committed: _,
             send_now,
             reads,
-            shard_heartbeat_wanted,
+            needs_shard_heartbeat,
             role_changed,
             deposed,
             transfer_aborted,
-            trouble,
+            anomalies,
         } = self;
-        send_now.len() | reads.len() | trouble.len() > 0
-            || *shard_heartbeat_wanted
+        send_now.len() | reads.len() | anomalies.len() > 0
+            || *needs_shard_heartbeat
             || *role_changed
             || deposed.is_some()
             || transfer_aborted.is_some()

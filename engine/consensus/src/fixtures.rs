@@ -1,4 +1,4 @@
-//! Values that the unit tests share.
+//! Shared fixtures for the unit tests.
 
 use crate::{Config, Configuration, RestoredState};
 use core::time::Duration;
@@ -7,8 +7,8 @@ use tidelog_types::{
     Position, RecordKind, ReplicatedMs, SessionKey, WallMs,
 };
 
-/// Returns a data entry without a session, whose predecessor is of generation `prev`. Its timestamp is ten times its
-/// index. It has one record, and so has every entry before it.
+/// Returns a data entry without a session, whose predecessor has generation `prev`. Its timestamp is ten times its
+/// index, and its offset assumes that it and every earlier entry hold one record each.
 pub(crate) fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
     EntryMeta {
         position: Position::new(Index(index), Generation(generation)),
@@ -26,12 +26,13 @@ pub(crate) fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
     }
 }
 
-/// Gives `entry` another content, and the kind of that content. Its offsets stay, so the next entry still follows it.
-pub(crate) fn with(control: Control, entry: EntryMeta) -> EntryMeta {
+/// Replaces the control content of `entry`, and sets its kind to match. Its offsets are unchanged, so the next entry
+/// still follows it.
+pub(crate) fn with_control(control: Control, entry: EntryMeta) -> EntryMeta {
     EntryMeta { kind: control.kind().unwrap_or(entry.kind), control, ..entry }
 }
 
-/// Returns the opening of a session that never expires.
+/// Returns the control content that opens a session that never expires.
 pub(crate) fn session(key: u128) -> Control {
     Control::Session { key: SessionKey(key), expiry_ms: 0, terms: Default::default(), evicts: None }
 }
@@ -55,29 +56,29 @@ pub(crate) fn config() -> Config {
         uncommitted_entries_max: 3,
         uncommitted_bytes_max: 1000,
         session_expiry: Duration::from_secs(3600),
-        fences_kept: 1024,
+        retained_fences_max: 1024,
         seed: 0,
     }
 }
 
-/// Returns a log of generation 1, whose replica has voted for node 3.
+/// Returns a log with two entries of generation 1, whose replica has voted for node 3.
 pub(crate) fn two_entries() -> RestoredState {
-    let mut r = RestoredState::new();
-    r.hard_state(Generation(1), Some(NodeId(3)));
-    r.entry(&entry(1, 1, 0));
-    r.entry(&entry(2, 1, 1));
-    assert_eq!(r.check(), Ok(()));
-    r
+    let mut restored = RestoredState::new();
+    restored.hard_state(Generation(1), Some(NodeId(3)));
+    restored.entry(&entry(1, 1, 0));
+    restored.entry(&entry(2, 1, 1));
+    assert_eq!(restored.check(), Ok(()));
+    restored
 }
 
 pub(crate) fn position(index: u64, generation: u64) -> Position {
     Position::new(Index(index), Generation(generation))
 }
 
-pub(crate) fn at(ms: u64) -> Monotonic {
+pub(crate) fn clock_at(ms: u64) -> Monotonic {
     Monotonic(ms * 1_000_000)
 }
 
 pub(crate) fn clock(ms: u64) -> Clock {
-    Clock { now: at(ms), wall: WallMs(ms) }
+    Clock { now: clock_at(ms), wall: WallMs(ms) }
 }

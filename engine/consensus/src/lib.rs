@@ -1,81 +1,86 @@
-//! The replication protocol of one partition: Raft with tickets, without I/O.
+//! The replication protocol of one partition: Raft as a pure state machine, without I/O.
 //!
-//! Nothing here can reach a file, a socket or a clock: input goes in by [`Replica`]'s methods, effects come
-//! out as data ([`Effects`]), entries are known by their [`tidelog_types::EntryMeta`] only. The local disk is
-//! one more voter whose durable position is reported by ticket. `docs/design/replication.md` has the protocol message
-//! by message.
+//! Nothing in this crate can reach a file, a socket or a clock. Input arrives through [`Replica`]'s methods, effects
+//! come out as data ([`Effects`]), and entries are known only by their [`tidelog_types::EntryMeta`]. The *shard*, the
+//! event loop that hosts the replica, performs the effects. Every write to the WAL gets a *ticket*, an increasing
+//! sequence number that the shard reports back once the write is durable, so the local disk acts as one more voter.
+//! Raft's term is called the *generation*, and its commit index the *high-water mark*. `docs/design/replication.md`
+//! describes the protocol message by message.
 //!
 //! # Start reading here
-//! | Verb | Input |
+//! | Method | Input |
 //! |---|---|
-//! | [`Replica::step`] | a [`Message`] of a peer |
-//! | [`Replica::propose`], [`Replica::propose_run`] | a [`Proposal`] of a client; several in a row |
-//! | [`Replica::request_round`] | a read or a refusal that needs the proof of a leadership: a [`RoundKind`] |
-//! | [`Replica::durable`], [`Replica::tick`] | a ticket of the WAL; the time |
-//! | [`Replica::handle`] | any other [`Input`] that has effects and no answer |
-//! | [`Replica::observe`] | an [`Observation`], which has neither |
+//! | [`Replica::step`] | a [`Message`] from a peer |
+//! | [`Replica::propose`], [`Replica::propose_batch`] | a client's [`Proposal`]; several consecutive proposals |
+//! | [`Replica::request_round`] | a read or a rejection that needs the leadership confirmed: a [`RoundKind`] |
+//! | [`Replica::on_durable`], [`Replica::tick`] | a ticket that the WAL has made durable; the passage of time |
+//! | [`Replica::handle`] | any other [`Input`] that has effects but no result |
+//! | [`Replica::observe`] | an [`Observation`], which has neither effects nor a result |
 //!
-//! A request with an answer of its own type, such as [`Replica::transfer`], is a method. [`Replica::status`] shows the state.
+//! A request with a result type of its own, such as [`Replica::transfer`], has its own method. [`Replica::status`]
+//! reports the state.
 //!
-//! `replica/mod.rs` has the state of a replica, and `effects.rs` has every output. Then:
+//! `replica/mod.rs` defines the state of a replica, and `effects.rs` defines all of its outputs. Beyond those:
 //!
-//! - `replica/` has the rules, a file for each part of the protocol: `election`, `leader`, `admission`, `follower`,
-//!   `shard_heartbeats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Its other files each have
-//!   one part of the state, such as the `ElectionTimer` or the `LeaderContact`, which knows nothing of the replica.
-//! - `state/` has the [`Log`]: everything that follows from the entries. It rebuilds that when a WAL is opened.
-//! - `membership/` counts majorities, with the arithmetic of `quorum.rs`.
+//! - `replica/` holds the protocol rules, with one file for each part: `election`, `leader`, `admission`, `follower`,
+//!   `shard_heartbeats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Each of its
+//!   other files holds one self-contained part of the state, such as the `ElectionTimer` or the `LeaderContact`.
+//! - `state/` holds the [`Log`]: all state that is derived from the entries. It rebuilds that state during WAL
+//!   recovery.
+//! - `membership/` computes majorities, using the arithmetic in `quorum.rs`.
 //!
 //! **A proposal**
-//! 1. `replica/admission.rs` compares it with the end of the log (`state/sessions/`), and `replica/rules.rs` with
-//!    the partition's state there (`state/partition.rs`). It is refused, or gets the next index and the next offsets.
-//! 2. `replica/leader.rs` timestamps the entry (`replica/replicated_time.rs`). The shard writes it, and asks which
-//!    appends each peer may get (`replica/progress.rs`).
+//! 1. `replica/admission.rs` checks the proposal against the sessions at the end of the log (`state/sessions/`), and
+//!    `replica/rules.rs` checks it against the partition's state there (`state/partition.rs`). The proposal is either
+//!    rejected or assigned the next index and the next offsets.
+//! 2. `replica/leader.rs` timestamps the entry (`replica/replicated_time.rs`). The shard writes the entry, and asks
+//!    which appends it may send to each peer (`replica/progress.rs`).
 //! 3. The local disk's ticket (`replica/tickets.rs`) and the peers' replies arrive. `membership/configuration.rs`
-//!    computes the index that a majority has.
-//! 4. `replica/leader.rs` raises the high-water mark, and the shard answers the client.
+//!    computes the highest index that a majority has.
+//! 4. `replica/leader.rs` raises the high-water mark, and the shard responds to the client.
 //!
 //! **An append at a follower**
-//! 1. `replica/follower.rs` compares the preceding entry with the local log (`state/log.rs`). On a mismatch it refuses
-//!    the append, with a hint where to continue.
-//! 2. It truncates conflicting entries, and emits the log step that appends the new ones.
-//! 3. The reply waits for the ticket of that step (`replica/tickets.rs`). [`Replica::release`] checks that the reply is
-//!    still valid.
+//! 1. `replica/follower.rs` compares the preceding entry with the local log (`state/log.rs`). On a mismatch it rejects
+//!    the append, with a hint about where to continue.
+//! 2. It truncates conflicting entries, and emits the log operation that appends the new ones.
+//! 3. The reply waits for the ticket of that operation (`replica/tickets.rs`). [`Replica::release`] checks that the
+//!    reply is still valid.
 //!
 //! **An election**
-//! 1. `replica/election.rs` asks for pre-votes after an election time-out without a leader. It then persists a new
-//!    generation and asks for votes.
+//! 1. `replica/election.rs` requests pre-votes after an election timeout without a leader. It then persists a new
+//!    generation and requests votes.
 //! 2. The candidate's own vote counts once the hard state is durable. `membership/configuration.rs` decides whether a
-//!    majority has granted its vote.
-//! 3. `replica/leader.rs` opens the generation with a no-op. A candidate with damaged entries goes through
+//!    majority has voted for the candidate.
+//! 3. `replica/leader.rs` starts the generation with a no-op entry. A candidate with corrupt entries goes through
 //!    `replica/repair.rs` first.
 //!
-//! **A change of the members**
+//! **A membership change**
 //! 1. `replica/reconfigure.rs` checks the request, and creates an entry with the next configuration.
 //! 2. Each replica uses that configuration as soon as the entry is in its log (`state/configurations.rs`).
-//! 3. When a joint configuration is committed, the leader makes the entry that ends it.
+//! 3. When a joint configuration is committed, the leader appends the entry that leaves it.
 //!
 //! **A replica that is too far behind**
-//! 1. `replica/progress.rs` notices that a peer needs entries which the leader has removed, and
-//!    `replica/catch_up.rs` makes a base for it (`state/base.rs`).
-//! 2. The peer restarts its log after the base. It answers when that is durable, and appends resume.
+//! 1. `replica/progress.rs` notices that a peer needs entries which the leader has removed, and `replica/catch_up.rs`
+//!    builds a snapshot point for the peer (`state/snapshot_point.rs`).
+//! 2. The peer restarts its log after the snapshot point. It replies once that is durable, and appends resume.
 //!
-//! **A denial**
-//! 1. An elected candidate has damaged entries: the shard asks the other voters for them
-//!    ([`Replica::repair_wanted`]).
-//! 2. A voter returns the bytes, and they are rewritten (`replica/repair.rs`). Or it denies the entry
+//! **A candidate with corrupt entries**
+//! 1. An elected candidate has corrupt entries, so its shard requests them from the other voters
+//!    ([`Replica::next_range_to_repair`]).
+//! 2. A voter either returns the bytes, which are then rewritten (`replica/repair.rs`), or denies having the entry
 //!    ([`Log::denies`]).
-//! 3. `replica/repair.rs` collects the denials. When no majority can have the entry, it is truncated, and the candidate
-//!    leads.
+//! 3. `replica/repair.rs` collects the denials. Once no majority can have the entry, the entry is truncated and the
+//!    candidate becomes leader.
 //!
-//! # Words
-//! | Word | Means |
+//! # Terminology
+//! | Term | Meaning |
 //! |---|---|
-//! | *damaged* | the bytes of an entry of this log are lost here |
-//! | *suspect* | damaged, and it cannot be told whether the entry was ever durable here |
-//! | *unknown* | damaged before this replica had read the entry, so that its offsets and effects are not known |
-//! | *missing* | a peer's answer: it cannot give the entry. If the entry is not in its log, the answer is a *denial* |
-//! | *lost* (of a peer) | it lacks entries that it had confirmed, and counts for nothing (`replica/leader.rs`) |
-//! | *base* | the entry before the first one that is kept, and what a replica must know to begin behind it |
+//! | *corrupt* | the local bytes of an entry in this log are lost |
+//! | *suspect* | corrupt, and it is impossible to tell whether the entry was ever durable here (it may be a torn write) |
+//! | *unknown* | corrupted before this replica had read the entry, so its offsets and effects are not known |
+//! | *missing* | a peer's response that it cannot supply an entry. If the entry is not in its log, the response is a *denial* |
+//! | *lost* (of a peer) | it is missing entries that it had acknowledged, so it counts for no quorum (`replica/leader.rs`) |
+//! | *snapshot point* | the last entry before the retained log, with the state that a replica needs to continue after it |
 //!
 //! # Example
 //! A single voter, from its election to its first commit. The loop that reports tickets stands in for the shard's WAL.
@@ -96,26 +101,26 @@
 //!     uncommitted_entries_max: 10_000,
 //!     uncommitted_bytes_max: 64 << 20,
 //!     session_expiry: Duration::from_secs(3600),
-//!     fences_kept: 1024,
+//!     retained_fences_max: 1024,
 //!     seed: 1,
 //! };
 //! let clock = Clock::default();
 //! let mut effects = Effects::default();
 //! let mut replica = Replica::new(config, RestoredState::new(), clock);
 //!
-//! replica.tick(clock, &mut effects); // a promise
-//! while let Some(op) = effects.append.pop() {
-//!     replica.durable(clock, op.ticket, &mut effects); // then the no-op that opens the generation
+//! replica.tick(clock, &mut effects); // campaigns, and emits a hard state
+//! while let Some(op) = effects.log_ops.pop() {
+//!     replica.on_durable(clock, op.ticket, &mut effects); // the hard state, then the generation's no-op
 //! }
 //! assert!(replica.is_leader());
 //!
-//! let (batch, session, fence, expect) = (BatchHead::framed(3), None, None, None);
-//! let data = Proposal::Append { batch, session, fence, expect, record_bytes: 128, payload_crc: 0 };
-//! let Ok(Admitted::New(entry)) = replica.propose(clock, data, &mut effects) else { panic!("it leads") };
+//! let (batch, session, fence, expected_end) = (BatchHead::framed(3), None, None, None);
+//! let data = Proposal::Append { batch, session, fence, expected_end, record_bytes: 128, payload_crc: 0 };
+//! let Ok(Admitted::New(entry)) = replica.propose(clock, data, &mut effects) else { panic!("not the leader") };
 //! assert_eq!(entry.position.index, Index(2));
-//! assert_eq!(replica.marks().high_water, Index(1), "not durable yet");
-//! let op = effects.append.pop().expect("the entry's step");
-//! replica.durable(clock, op.ticket, &mut effects);
+//! assert_eq!(replica.watermarks().high_water, Index(1), "not durable yet");
+//! let op = effects.log_ops.pop().expect("the entry's log operation");
+//! replica.on_durable(clock, op.ticket, &mut effects);
 //! assert_eq!(effects.committed, Some(Index(2)));
 //! assert_eq!(replica.end_offset(), Offset(3));
 //! ```
@@ -127,30 +132,32 @@ pub mod effects;
 mod fixtures;
 mod membership;
 pub mod message;
-mod no_transfer;
 mod proposal;
 pub mod quorum;
 mod replica;
 mod state;
+mod transfer_error;
 
 pub use codec::DecodeError;
 pub use config::Config;
 pub use disk::{DiskHealth, DiskState};
-pub use effects::{Effects, LogOp, LogOpKind, Outgoing, ReadOutcome, TroubleEvent};
-pub use membership::{Change, ChangeRefused, Configuration, JoinedNode, Member, Reconfiguration};
-pub use message::{Append, AssertingMessage, Entries, FreeMessage, Message, RepairMessage};
-pub use no_transfer::NoTransfer;
-pub use proposal::{Admitted, Proposal, Receipt, Refused};
+pub use effects::{Anomaly, Effects, LogOp, LogOpKind, Outgoing, ReadOutcome};
+pub use membership::{ChangeRejected, Configuration, JoinedNode, Member, MembershipChange, Reconfiguration};
+pub use message::{Append, AssertingMessage, Entries, ImmediateMessage, Message, RepairMessage};
+pub use proposal::{Admitted, Proposal, Receipt, Rejection};
 pub use replica::{
-    AnsweredHeartbeat, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Lease, Marks,
-    NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, RoundKind, SPARE_ENTRIES,
-    SessionIds, SharedValues, Status,
+    AckedHeartbeat, Environment, Input, LEASE_PROMISE_MAX, Lease, Observation, Peer, ProposalBatch,
+    READS_MAX, RECLAIM_RATIO_MIN, RECOVERY_GENERATION_GAP, RESERVED_ENTRIES, RecoveryRejected, Replica, Role,
+    RoundKind, SessionIds, SharedValues, Status, Watermarks,
 };
-pub use state::base::Base;
 pub use state::checkpoint::LoadError;
-pub use state::damage::DamagedRange;
+pub use state::corruption::CorruptRange;
 pub use state::log::Log;
 pub use state::partition::{Cursor, ImportedState, Lineage, PartitionState};
 pub use state::restored::{RestoreFault, RestoredState};
-pub use state::sessions::{FENCES_MAX, OWN_FENCES_MAX, RETRIES_KEPT, RUNS_MAX, SESSIONS_MAX, SessionFault};
+pub use state::sessions::{
+    FENCES_MAX, NUMBERED_FENCES_MAX, RETRY_WINDOW, SEQUENCE_RANGES_MAX, SESSIONS_MAX, SessionFault,
+};
 pub use state::snapshot_meta::SnapshotMeta;
+pub use state::snapshot_point::SnapshotPoint;
+pub use transfer_error::TransferError;

@@ -1,19 +1,21 @@
 //! The messages between the replicas of a partition.
 //!
-//! Messages for the replica have two types, so that the compiler enforces the protocol's most important rule: [`FreeMessage`]
-//! messages may be sent at once, and [`AssertingMessage`] messages only when a ticket is durable locally. [`RepairMessage`] messages
-//! request and return the bytes of damaged entries. The shard handles them, because it has the bytes.
+//! Raft messages are split into two types, so that the compiler enforces the protocol's most important rule: no message
+//! may assert a fact before that fact is durable. A [`ImmediateMessage`] may be sent immediately, but an
+//! [`AssertingMessage`] only once its ticket (the sequence number of a WAL write) is durable locally. A
+//! [`RepairMessage`] requests or returns the bytes of corrupt entries. The shard handles those, because it has the
+//! bytes.
 //!
 //! The order of variants and fields is part of the wire format (`docs/formats/wire.md`). New variants come last.
 
 use crate::disk::DiskState;
 use crate::membership::Reconfiguration;
-use crate::state::base::Base;
+use crate::state::snapshot_point::SnapshotPoint;
 use tidelog_types::{EntryMeta, Generation, Index, Position, WallMs};
 
-/// A message that may be sent at once, because it asserts nothing that is not durable already.
+/// A message that may be sent immediately, because everything that it asserts is already durable.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub enum FreeMessage {
+pub enum ImmediateMessage {
     /// Asks whether the receiver would vote for the sender in `generation`. Changes no state on either side.
     PreVote {
         /// The generation that the sender would campaign in (its own plus one).
@@ -21,29 +23,30 @@ pub enum FreeMessage {
         /// The sender's last entry.
         last: Position,
     },
-    /// Answer to a pre-vote.
+    /// The response to a pre-vote.
     PreVoteReply {
         /// The requested generation if granted, otherwise the responder's durable generation.
         generation: Generation,
         /// Whether the responder would vote for the sender.
         granted: bool,
     },
-    /// Entries, from a leader; see [`Append`].
+    /// Entries from a leader (Raft's AppendEntries); see [`Append`].
     Append(Append),
-    /// Tells the receiver to restart its log after the attached base ([`Entries::base`]), because the leader no longer
-    /// keeps the entries that it needs. Without a base, the receiver needs a snapshot.
-    Base {
+    /// Tells the receiver to restart its log after the attached snapshot point ([`Entries::snapshot_point`]), because
+    /// the leader no longer retains the entries that the receiver needs. If no snapshot point is attached, the receiver
+    /// must fetch a snapshot.
+    SnapshotPoint {
         /// The leader's generation.
         generation: Generation,
-        /// Number of the leader's round.
+        /// The leader's heartbeat round.
         round: u64,
     },
-    /// Tells the receiver that it has lost an entry that it had confirmed. It is no longer counted, and must exclude
-    /// itself.
-    Lost {
+    /// Tells the receiver that it has lost an entry that it had acknowledged. It no longer counts towards a quorum, and
+    /// must exclude itself.
+    EntriesLost {
         /// The leader's generation.
         generation: Generation,
-        /// The last entry that the receiver had confirmed.
+        /// The last entry that the receiver had acknowledged.
         confirmed: Position,
     },
     /// The leader's heartbeat.
@@ -52,22 +55,22 @@ pub enum FreeMessage {
         generation: Generation,
         /// The leader's high-water mark.
         high_water: Index,
-        /// The number of the leader's round, from 1 in each generation. The reply confirms this round.
+        /// The leader's heartbeat round, counted from 1 in each generation. The reply acknowledges this round.
         round: u64,
     },
     /// Tells the receiver that it was removed from the partition.
     Removed {
         /// A committed entry whose configuration does not include the receiver.
-        by: Position,
+        entry: Position,
     },
     /// Asks the leader for a read index, so that a follower can serve linearizable reads.
     ReadIndex {
-        /// Identifies this run of the asking replica. A later run never has the same value.
+        /// Identifies this run (process lifetime) of the requesting replica. A later run never has the same value.
         run_id: u64,
-        /// The number of the request in that run, from 1.
+        /// The sequence number of the request within that run, counted from 1.
         number: u64,
     },
-    /// The answer to [`FreeMessage::ReadIndex`].
+    /// The response to [`ImmediateMessage::ReadIndex`].
     ReadIndexReply {
         /// The leader's generation, or zero if the responder is not the leader.
         generation: Generation,
@@ -79,29 +82,31 @@ pub enum FreeMessage {
         /// not the leader.
         index: Index,
     },
-    /// Transfers leadership to the receiver, which campaigns at once. The sender remains leader until it receives the
-    /// vote request that refers to this transfer.
+    /// Transfers leadership to the receiver, which campaigns immediately (etcd's `MsgTimeoutNow`). The sender remains
+    /// leader until it receives the vote request that refers to this transfer.
     TransferLeadership {
         /// The leader's generation (durable since its election).
         generation: Generation,
-        /// The number of the planned transfer in that generation, or 0 if the cause is a stall of the leader's disk.
+        /// The sequence number of the planned transfer in that generation, or 0 if the transfer is caused by a stall of
+        /// the leader's disk.
         transfer: u64,
     },
-    /// Refuses a planned leadership transfer: the sender does not campaign.
-    TransferRefused {
+    /// Rejects a planned leadership transfer: the sender will not campaign.
+    TransferRejected {
         /// The generation of the request.
         generation: Generation,
-        /// The number in the request.
+        /// The transfer's sequence number, copied from the request.
         transfer: u64,
     },
 }
 
-/// A message that is sent only when its ticket is durable locally.
+/// A message that asserts local state, such as a vote or an acknowledgement. It is sent only once its ticket is durable
+/// locally.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum AssertingMessage {
     /// A vote request. It is sent once the candidate's hard state is durable.
     Vote {
-        /// The generation campaigned in.
+        /// The generation that the candidate campaigns in.
         generation: Generation,
         /// The candidate's last entry.
         last: Position,
@@ -109,44 +114,45 @@ pub enum AssertingMessage {
         /// its vote because of that leader.
         by_transfer: bool,
     },
-    /// Answer to a vote request.
+    /// The response to a vote request.
     VoteReply {
         /// The responder's generation.
         generation: Generation,
         /// Whether the responder voted for the candidate in that generation.
         granted: bool,
-        /// The responder's wall clock. A leader's timestamps need a quorum's agreement.
+        /// The responder's wall clock. A leader derives its timestamps from the clocks of a quorum.
         wall: WallMs,
     },
-    /// All entries up to `matched` are durable here and are those of the leader of `generation`.
+    /// Acknowledges that all entries up to `matched` are durable here and match the log of the leader of `generation`.
     AppendReply {
         /// The responder's generation, which equals the leader's.
         generation: Generation,
         /// Last index that is both verified to match the leader and durable.
         matched: Index,
-        /// The round of the append answered.
+        /// The round of the acknowledged append.
         round: u64,
     },
     /// The append does not match the responder's log.
-    AppendRefused {
+    AppendRejected {
         /// The responder's generation. If it is higher than the leader's, the leader is deposed.
         generation: Generation,
-        /// `prev.index` of the append refused.
+        /// The `prev.index` of the rejected append.
         prev: Index,
         /// The position to try next: the responder's last entry at or below `prev` whose generation is not above
-        /// `prev.generation` (fast back-tracking by generation).
+        /// `prev.generation` (fast backtracking by generation).
         hint: Position,
-        /// The round of the refused append, or 0 if the append had a lower generation. Rounds restart in each
-        /// generation, so that number would mean nothing in the responder's.
+        /// The round of the rejected append, or 0 if the append had a lower generation. Rounds restart in each
+        /// generation, so that number would be meaningless in the responder's generation.
         round: u64,
-        /// Whether the cause is damage: the responder's log has the preceding entries, but their bytes are damaged.
-        damaged: bool,
+        /// Whether the cause is corruption: the responder's log has the preceding entries, but their bytes are corrupt.
+        corrupt: bool,
     },
-    /// Answer to a heartbeat: evidence for `round`, and a refusal if the generation is higher.
+    /// The response to a heartbeat. It acknowledges `round`, or rejects the heartbeat if the responder's generation is
+    /// higher.
     HeartbeatReply {
         /// The responder's generation.
         generation: Generation,
-        /// The round answered; 0 if the heartbeat was of a lower generation.
+        /// The acknowledged round, or 0 if the heartbeat had a lower generation.
         round: u64,
         /// Last index that is both verified to match the leader and durable.
         matched: Index,
@@ -157,13 +163,14 @@ pub enum AssertingMessage {
     },
 }
 
-/// Requests for the bytes of damaged entries, and the answers. They assert nothing about leadership, need no leader,
-/// and may be sent at once: index and generation determine an entry's bytes on every replica (invariant 3).
+/// Requests for the bytes of corrupt entries, and their responses. These messages assert nothing about leadership, need
+/// no leader, and may be sent immediately, because index and generation determine an entry's bytes on every replica
+/// (invariant 3).
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum RepairMessage {
-    /// Requests the bytes of entries that are damaged at the sender.
+    /// Requests the bytes of entries that are corrupt on the sender.
     Fetch {
-        /// Their generation.
+        /// The generation of the entries.
         generation: Generation,
         /// First index.
         first: Index,
@@ -173,46 +180,47 @@ pub enum RepairMessage {
     /// A consecutive range of the requested entries, with their bytes attached. If the range starts after the first
     /// requested entry, the responder cannot supply the earlier ones.
     Fetched {
-        /// Their generation.
+        /// The generation of the entries.
         generation: Generation,
         /// First index.
         first: Index,
         /// The number of entries.
         count: u64,
     },
-    /// Requests a base. The sender has damaged entries that no peer supplied, or entries that were removed before their
-    /// effects were known.
-    FetchBase {
+    /// Requests a snapshot point. The sender has corrupt entries that no peer could supply, or has removed entries
+    /// before their effects were known.
+    FetchSnapshotPoint {
         /// The last entry that the sender has already removed. It was committed.
         removed: Index,
     },
-    /// The answer to a request for a base, which is attached ([`Entries::base`]).
-    Base,
+    /// The response to a request for a snapshot point, which is attached ([`Entries::snapshot_point`]).
+    SnapshotPoint,
     /// The responder can supply none of the requested entries.
     Missing {
-        /// The generation asked for.
+        /// The requested generation.
         generation: Generation,
-        /// The first index asked for.
+        /// The first requested index.
         first: Index,
-        /// True if the responder has or had the entry, but its bytes are damaged or no longer kept. False is a denial:
-        /// the entry is not in the responder's log ([`crate::Log::denies`]).
-        damaged: bool,
+        /// True if the responder has or had the entry, but its bytes are corrupt or no longer retained. False is a
+        /// denial: the entry is not in the responder's log ([`crate::Log::denies`]).
+        corrupt: bool,
         /// The generation in the responder's durable hard state. The responder does not help a leader of this or a
         /// lower generation to commit an entry that it has denied.
-        promised: Generation,
+        durable_generation: Generation,
     },
 }
 
-/// A message for the replica.
+/// A Raft message, as passed to the replica.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Message {
-    /// See [`FreeMessage`].
-    Free(FreeMessage),
+    /// See [`ImmediateMessage`].
+    Immediate(ImmediateMessage),
     /// See [`AssertingMessage`].
     Asserting(AssertingMessage),
 }
 
-/// The entries after `prev`, or none for a probe. Their bytes are attached, and are the same on every replica.
+/// Raft's AppendEntries: the entries after `prev`, or no entries for a probe. Their bytes travel with the message, and
+/// are the same on every replica.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Append {
     /// The leader's generation.
@@ -223,41 +231,41 @@ pub struct Append {
     pub count: u64,
     /// The leader's high-water mark.
     pub high_water: Index,
-    /// Number of the leader's round.
+    /// The leader's heartbeat round.
     pub round: u64,
-    /// Whether the entries lead to an uncommitted log start that releases [`crate::GAIN`] times the bytes up to it. A
-    /// follower with a full disk takes them. The protocol does not depend on this hint.
-    pub frees: bool,
+    /// Whether the entries lead up to an uncommitted log start that frees [`crate::RECLAIM_RATIO_MIN`] times their
+    /// bytes. A follower with a full disk still accepts such entries. Correctness does not depend on this hint.
+    pub frees_space: bool,
 }
 
-/// The entries that came with a message, verified.
+/// The entries attached to a message, already verified by the shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Entries<'a> {
     /// The metadata of each entry.
     pub metas: &'a [EntryMeta],
-    /// The index and content of each configuration entry among them. Few messages have any.
+    /// The index and content of each configuration entry among the entries. Usually empty.
     pub changes: &'a [(Index, Reconfiguration)],
-    /// The base that came instead of entries.
-    pub base: Option<&'a Base>,
+    /// The snapshot point that was attached instead of entries, if any.
+    pub snapshot_point: Option<&'a SnapshotPoint>,
 }
 
 impl<'a> Entries<'a> {
     /// Wraps entries that include no configuration entry.
-    pub const fn plain(metas: &'a [EntryMeta]) -> Entries<'a> {
-        Entries { metas, changes: &[], base: None }
+    pub const fn from_metas(metas: &'a [EntryMeta]) -> Entries<'a> {
+        Entries { metas, changes: &[], snapshot_point: None }
     }
 
-    /// The content of the entry at `index`, if it changes the members.
+    /// Returns the content of the entry at `index`, if it is a configuration entry.
     pub(crate) fn change_at(&self, index: Index) -> Option<&'a Reconfiguration> {
-        self.changes.iter().find(|(at, _)| *at == index).map(|(_, change)| change)
+        self.changes.iter().find(|(entry_index, _)| *entry_index == index).map(|(_, change)| change)
     }
 }
 
 impl Message {
-    /// Whether the message counts towards a majority at the receiver, so that only members may send it.
-    pub(crate) fn is_counted(&self) -> bool {
+    /// Whether the message counts towards a quorum at the receiver, in which case only members may send it.
+    pub(crate) fn counts_towards_quorum(&self) -> bool {
         match self {
-            Message::Free(m) => matches!(m, FreeMessage::PreVoteReply { .. }),
+            Message::Immediate(m) => matches!(m, ImmediateMessage::PreVoteReply { .. }),
             Message::Asserting(m) => !matches!(m, AssertingMessage::Vote { .. }),
         }
     }
@@ -265,18 +273,18 @@ impl Message {
     /// The generation that the message refers to.
     pub fn generation(&self) -> Generation {
         match self {
-            Message::Free(m) => match m {
-                FreeMessage::PreVote { generation, .. }
-                | FreeMessage::PreVoteReply { generation, .. }
-                | FreeMessage::Lost { generation, .. }
-                | FreeMessage::Heartbeat { generation, .. }
-                | FreeMessage::Base { generation, .. }
-                | FreeMessage::TransferLeadership { generation, .. }
-                | FreeMessage::ReadIndexReply { generation, .. }
-                | FreeMessage::TransferRefused { generation, .. } => *generation,
-                FreeMessage::Removed { by } => by.generation,
-                FreeMessage::ReadIndex { .. } => Generation::ZERO,
-                FreeMessage::Append(a) => a.generation,
+            Message::Immediate(m) => match m {
+                ImmediateMessage::PreVote { generation, .. }
+                | ImmediateMessage::PreVoteReply { generation, .. }
+                | ImmediateMessage::EntriesLost { generation, .. }
+                | ImmediateMessage::Heartbeat { generation, .. }
+                | ImmediateMessage::SnapshotPoint { generation, .. }
+                | ImmediateMessage::TransferLeadership { generation, .. }
+                | ImmediateMessage::ReadIndexReply { generation, .. }
+                | ImmediateMessage::TransferRejected { generation, .. } => *generation,
+                ImmediateMessage::Removed { entry } => entry.generation,
+                ImmediateMessage::ReadIndex { .. } => Generation::ZERO,
+                ImmediateMessage::Append(a) => a.generation,
             },
             Message::Asserting(m) => m.generation(),
         }
@@ -287,18 +295,22 @@ impl AssertingMessage {
     /// Whether `newer` makes this message redundant, if both are sent to the same peer at the same moment.
     #[inline]
     pub fn is_superseded_by(&self, newer: &AssertingMessage) -> bool {
-        use AssertingMessage::{AppendRefused, AppendReply, HeartbeatReply, VoteReply};
-        let older_is_less = match (self, newer) {
-            (AppendReply { matched, round, .. }, AppendReply { matched: more, round: later, .. })
-            | (HeartbeatReply { matched, round, .. }, HeartbeatReply { matched: more, round: later, .. }) => {
-                matched <= more && round <= later
-            }
-            // A leader waits for the answer to its last probe only.
-            (AppendRefused { round, .. }, AppendRefused { round: later, .. }) => round <= later,
-            (VoteReply { granted, .. }, VoteReply { granted: again, .. }) => granted == again,
+        use AssertingMessage::{AppendRejected, AppendReply, HeartbeatReply, VoteReply};
+        let is_covered = match (self, newer) {
+            (
+                AppendReply { matched, round, .. },
+                AppendReply { matched: newer_matched, round: newer_round, .. },
+            )
+            | (
+                HeartbeatReply { matched, round, .. },
+                HeartbeatReply { matched: newer_matched, round: newer_round, .. },
+            ) => matched <= newer_matched && round <= newer_round,
+            // A leader only waits for the response to its latest probe.
+            (AppendRejected { round, .. }, AppendRejected { round: newer_round, .. }) => round <= newer_round,
+            (VoteReply { granted, .. }, VoteReply { granted: newer_granted, .. }) => granted == newer_granted,
             _ => false,
         };
-        older_is_less && self.generation() == newer.generation()
+        is_covered && self.generation() == newer.generation()
     }
 
     /// The generation that the message asserts.
@@ -307,7 +319,7 @@ impl AssertingMessage {
             AssertingMessage::Vote { generation, .. }
             | AssertingMessage::VoteReply { generation, .. }
             | AssertingMessage::AppendReply { generation, .. }
-            | AssertingMessage::AppendRefused { generation, .. }
+            | AssertingMessage::AppendRejected { generation, .. }
             | AssertingMessage::HeartbeatReply { generation, .. } => *generation,
         }
     }

@@ -1,10 +1,10 @@
-//! A client's request to change a log, and the answers to it.
+//! Proposals, which are clients' requests to change a log, and their outcomes.
 
 use crate::state::sessions::{FENCES_MAX, SESSIONS_MAX};
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
-    At, Authority, BatchHead, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId, Offset,
-    Position, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
+    Authority, BatchHead, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId, Offset,
+    OffsetAndEpoch, Position, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// A request to append an entry.
@@ -14,92 +14,93 @@ pub enum Proposal {
     Append {
         /// The format and the number of the records. The caller has checked them against the payload.
         batch: BatchHead,
-        /// The session and the sequence number.
+        /// The session and sequence number, if the append is idempotent.
         session: Option<SessionRef>,
-        /// The fencing token. After a take-over, only the writer's is admitted.
+        /// The fencing token. Once a writer has been acquired, only that writer's token is admitted.
         fence: Option<Fence>,
-        /// The place at which the log has to end.
-        expect: Option<At>,
-        /// Bytes of the whole entry, padding included.
+        /// The location at which the log must end for the append to succeed.
+        expected_end: Option<OffsetAndEpoch>,
+        /// The size of the entire entry in bytes, including padding.
         record_bytes: u32,
         /// CRC32C of the payload.
         payload_crc: u32,
     },
-    /// Opens a session, or finds the one that is open under the key.
+    /// Opens a session, or returns the session that is already open under the key.
     OpenSession {
         /// The client's name for the session.
         key: SessionKey,
-        /// The client's promises.
+        /// The terms that the client commits to, such as its window of unacknowledged appends.
         terms: SessionTerms,
     },
-    /// Ends a session, if it is open under the key.
+    /// Closes a session, if it is open under the key.
     CloseSession {
         /// The client's name for the session.
         key: SessionKey,
         /// The session.
         session: SessionId,
     },
-    /// Opens a session, and fences every earlier writer.
-    TakeOver {
-        /// The client's name for the session. A retry finds its first attempt by it.
+    /// Acquires the writer: opens a session and fences every earlier writer.
+    AcquireWriter {
+        /// The client's name for the session. A retry uses it to find its first attempt.
         key: SessionKey,
-        /// The writer's token, which must be higher than all before. With `None` the leader chooses it.
+        /// The writer's fencing token, which must be higher than all earlier tokens. With `None`, the leader chooses
+        /// it.
         token: Option<u64>,
         /// See [`SessionTerms::window`].
         window: u16,
     },
-    /// Removes the records below a place.
+    /// Removes the records before a location.
     Trim {
-        /// The new start.
-        below: At,
+        /// The new start of the log.
+        below: OffsetAndEpoch,
         /// An entry at or before the one that holds that offset, or [`Index::ZERO`].
         hint: Index,
-        /// The caller's fence, or force.
-        by: Authority,
+        /// The caller's fencing token, or a request to force the operation.
+        authority: Authority,
     },
-    /// Ends the log.
+    /// Seals the log, so that it accepts no more records.
     Seal {
-        /// The caller's fence, or force.
-        by: Authority,
+        /// The caller's fencing token, or a request to force the operation.
+        authority: Authority,
     },
     /// Deletes the partition.
     Delete,
-    /// Replaces the settings, unless the log has this version or a higher one.
+    /// Replaces the settings, unless the log already has this version or a higher one.
     Settings {
-        /// Their version.
+        /// The version of the settings.
         version: u64,
         /// The settings.
         settings: LogSettings,
     },
     /// Sets or deletes a cursor.
     Cursor {
-        /// The cursor.
+        /// The cursor's name.
         name: CursorName,
-        /// Its place, or `None` to delete it.
-        at: Option<At>,
-        /// Its lifetime in ms of replicated time, or 0 if it never expires.
+        /// The cursor's new location, or `None` to delete the cursor.
+        at: Option<OffsetAndEpoch>,
+        /// The cursor's lifetime in milliseconds of replicated time, or 0 if it never expires.
         expiry_ms: u64,
-        /// The caller's fence, or force.
-        by: Authority,
+        /// The caller's fencing token, or a request to force the operation.
+        authority: Authority,
     },
 }
 
 /// A proposal that was admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Admitted {
-    /// The proposal is the log's new last entry. Its log step is among the effects.
+    /// The proposal became the log's new last entry. Its log operation is among the effects.
     New(EntryMeta),
-    /// The proposal is in the log already, or would change nothing. The client waits for the receipt's entry.
-    Known(Receipt),
+    /// The proposal is already in the log, or would change nothing. The client waits for the receipt's entry to commit.
+    Existing(Receipt),
 }
 
 impl Admitted {
-    /// The answer for the client, which holds once its entry is committed.
+    /// Returns the result for the client, which is valid once its entry is committed.
     pub fn receipt(&self) -> Receipt {
         match self {
-            Admitted::Known(receipt) => *receipt,
+            Admitted::Existing(receipt) => *receipt,
             Admitted::New(entry) => {
-                let token = if let Control::TakeOver { token, .. } = entry.control { token } else { 0 };
+                let token = if let Control::AcquireWriter { token, .. } = entry.control { token } else { 0 };
                 Receipt { position: entry.position, offset: entry.offset, count: entry.batch.count, token }
             }
         }
@@ -111,18 +112,18 @@ impl Admitted {
 pub struct Receipt {
     /// The proposal's entry. For a proposal that changes nothing, it is the log's last entry.
     pub position: Position,
-    /// The first offset of an append. For a take-over and a seal, it is the log's end at that entry.
+    /// The first offset of an append. For a writer acquisition or a seal, it is the log's end at that entry.
     pub offset: Offset,
     /// The number of appended records.
     pub count: u32,
-    /// The token of a take-over, or 0.
+    /// The fencing token of a writer acquisition, or 0.
     pub token: u64,
 }
 
-/// The reason why a request was not admitted. Most reasons are definite only after a
-/// [confirmation](Refused::needs_confirmation).
+/// The reason why a request was not admitted. Most reasons are final only after the leadership is
+/// [confirmed](Rejection::needs_confirmation).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Refused {
+pub enum Rejection {
     /// This replica is not the leader.
     #[error("not the leader{}", hint.map(|node| format!("; node {node} is")).unwrap_or_default())]
     NotLeader {
@@ -135,10 +136,10 @@ pub enum Refused {
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
     #[error("busy: the leadership is being transferred")]
     Transferring,
-    /// The session is not known to this log, or has expired: open another.
+    /// The session is unknown to this log or has expired. The client must open a new one.
     #[error("the session is not known, or expired")]
     SessionExpired,
-    /// The limit of open sessions is reached, and none may be evicted.
+    /// The limit on open sessions is reached, and no session may be evicted.
     #[error(
         "the partition has {SESSIONS_MAX} sessions, as many as it may have: none expires within {} ms",
         until_ms
@@ -147,16 +148,16 @@ pub enum Refused {
         /// Milliseconds until the first session can expire.
         until_ms: u64,
     },
-    /// The sequence is in the log with another payload.
+    /// The sequence number is already in the log with a different payload.
     #[error("the sequence is in the log at offset {offset}, with another payload")]
     SequenceReused {
         /// The first offset of that entry.
         offset: Offset,
     },
-    /// A request of the session is missing: send that first.
+    /// An earlier request of the session is missing, and must be sent first.
     #[error("the session is at sequence {expected}")]
     SequenceGap {
-        /// The next sequence.
+        /// The next expected sequence number.
         expected: Sequence,
     },
     /// The log does not end at the expected offset.
@@ -165,75 +166,75 @@ pub enum Refused {
         /// The log's end.
         end: Offset,
     },
-    /// The log has a higher token of the resource, or another writer has taken the partition over.
+    /// The log has a higher fencing token for the resource, or another client has acquired the writer.
     #[error("the token of the resource is {newest} by now")]
     TokenTooOld {
-        /// The resource's highest token.
+        /// The resource's highest fencing token.
         newest: u64,
     },
-    /// The limit of fenced resources is reached.
+    /// The limit on fenced resources is reached.
     #[error("the partition has fences of {FENCES_MAX} resources, as many as it may have")]
     FencesFull,
-    /// The request was appended so long ago that its position is no longer known.
+    /// The request is a duplicate, but it was appended so long ago that its position is no longer retained.
     #[error("the request was appended too long ago to know where")]
     SequenceTooOld,
-    /// A take-over names the key of a session that no take-over opened.
+    /// A writer acquisition uses the key of a session that was not opened by a writer acquisition.
     #[error("a session is open under this key: choose another key for the take-over")]
     KeyInUse,
-    /// The log has lost records below the given place.
+    /// A recovery has lost records before the given location.
     #[error("a recovery has lost the records from offset {end} on")]
     Diverged {
-        /// The caller's records below this offset are still the log's.
+        /// The records that the caller saw below this offset are still in the log.
         end: Offset,
     },
-    /// The request lacks a fence that it needs. Or it has a writer's fence, and nobody has taken the partition over since
-    /// its creation or its restore.
+    /// The request is missing a required fencing token. Or it carries a writer's token, but nobody has acquired the
+    /// writer since the partition was created or restored.
     #[error("the request needs a fence: take the partition over first")]
     FenceRequired,
     /// The partition is sealed.
     #[error("the partition is sealed at offset {end}")]
     Sealed {
-        /// Its final end.
+        /// The offset at which the log was sealed.
         end: Offset,
     },
     /// The partition is deleted.
     #[error("the partition is deleted")]
     Deleted,
-    /// The partition has as many bytes as its quota allows.
+    /// The partition has reached its quota.
     #[error("the partition has reached its quota of {quota} bytes: trim it")]
     QuotaExceeded {
         /// The quota in bytes.
         quota: u64,
     },
-    /// A log with a size limit has too many entries without records.
+    /// A log with a size limit has too many entries that hold no records, such as cursor updates and sessions.
     #[error(
         "the partition has {entries} entries of cursors and sessions, too many for its size limit: append a record, trim the log, or raise the limit"
     )]
     Overhead {
-        /// A lower bound of their number.
+        /// A lower bound on the number of such entries.
         entries: u64,
     },
-    /// A trim or a cursor names an offset above the log's end.
+    /// A trim or a cursor refers to an offset past the log's end.
     #[error("the log ends at offset {end}")]
     BeyondEnd {
         /// The log's end.
         end: Offset,
     },
-    /// A cursor names a record that is trimmed.
+    /// A cursor refers to a record that has been trimmed.
     #[error("the log starts at offset {start}")]
     BelowStart {
         /// The log's start.
         start: Offset,
     },
-    /// A trim would remove records that a cursor holds.
+    /// A trim would remove records that a cursor retains.
     #[error("the cursor {name} holds the records from offset {offset} on")]
     HeldByCursor {
-        /// The cursor that holds the most records.
+        /// The cursor that retains the most records.
         name: CursorName,
-        /// Its offset.
+        /// The cursor's offset.
         offset: Offset,
     },
-    /// The limit of cursors is reached.
+    /// The limit on cursors is reached.
     #[error("the partition has {CURSORS_MAX} cursors, as many as it may have")]
     CursorsFull,
     /// The log is being restored.
@@ -241,16 +242,16 @@ pub enum Refused {
         "the log is being restored: wait for the end of `tidelog restore`, or run it again if it was interrupted"
     )]
     Restoring,
-    /// An entry of a backup does not fit the log, for this reason.
+    /// An entry from a backup cannot be imported, for the given reason.
     #[error("the import is refused: {0}")]
     Import(&'static str),
 }
 
-impl Refused {
-    /// Whether the refusal rests on entries that may still be truncated, or that a later leader may have followed by
-    /// others. The client may be told only after a round for the [`crate::RoundKind::LogEnd`].
+impl Rejection {
+    /// Whether the rejection is based on entries that may still be truncated, or after which a later leader may have
+    /// appended more. If so, it may be returned to the client only after a [`crate::RoundKind::LogEnd`] round.
     pub const fn needs_confirmation(&self) -> bool {
-        use Refused::{Busy, FencesFull, KeyInUse, NotLeader, SessionsFull, Transferring};
+        use Rejection::{Busy, FencesFull, KeyInUse, NotLeader, SessionsFull, Transferring};
         !matches!(self, NotLeader { .. } | Busy | Transferring | SessionsFull { .. } | FencesFull | KeyInUse)
     }
 }

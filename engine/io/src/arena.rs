@@ -1,25 +1,24 @@
-//! The arena: one page-aligned mapping that is registered with a ring and divided into blocks of powers of
-//! two.
+//! The arena: a single page-aligned mapping that is registered with io_uring and divided into power-of-two blocks.
 //!
-//! This is a buddy allocator. Its bookkeeping lies outside the memory that it hands out, so no write into a
-//! block can damage it, and it never allocates after the start.
+//! This is a buddy allocator. Its bookkeeping is stored outside the memory that it hands out, so a write into a block
+//! cannot corrupt it. It never allocates after construction.
 
 use crate::sys::{self, Errno};
 use std::ptr::NonNull;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Orders of blocks: 4 KiB … 2 GiB.
+/// The number of block orders (size classes), from 4 KiB to 2 GiB.
 const ORDERS: usize = 20;
 
-/// The mapping and which of its blocks are free.
+/// The mapping and its free lists.
 #[derive(Debug)]
 pub(crate) struct Arena {
     start: NonNull<u8>,
     bytes: usize,
-    /// First pages of the free blocks, by order.
+    /// For each order, the first page of each free block.
     free: [Vec<u32>; ORDERS],
-    /// For each page that begins a free block: the block's order, and its place in `free`.
-    begins: Vec<Option<(u8, u32)>>,
+    /// For each page that starts a free block: the block's order, and its index in that order's `free` list.
+    block_starts: Vec<Option<(u8, u32)>>,
 }
 
 // SAFETY: an Arena is the sole owner of its mapping, and its bookkeeping is not tied to a thread.
@@ -31,17 +30,21 @@ impl Arena {
         let bytes = bytes.min(1 << 30) / PAGE_BYTES * PAGE_BYTES;
         let start = NonNull::new(sys::map_huge(bytes)?).ok_or(libc::ENOMEM)?;
         let pages = bytes / PAGE_BYTES;
-        let mut arena =
-            Arena { start, bytes, free: std::array::from_fn(|_| Vec::new()), begins: vec![None; pages] };
+        let mut arena = Arena {
+            start,
+            bytes,
+            free: std::array::from_fn(|_| Vec::new()),
+            block_starts: vec![None; pages],
+        };
         for (order, list) in arena.free.iter_mut().enumerate() {
             list.reserve(pages >> order);
         }
         // Cover the mapping with the largest aligned blocks that fit.
         let mut page = 0;
         while page < pages {
-            let fits = (pages - page).ilog2();
-            let order = if page == 0 { fits } else { fits.min(page.trailing_zeros()) } as usize;
-            arena.put(page, order);
+            let max_order = (pages - page).ilog2();
+            let order = if page == 0 { max_order } else { max_order.min(page.trailing_zeros()) } as usize;
+            arena.push_free(page, order);
             page += 1 << order;
         }
         Ok(arena)
@@ -53,57 +56,57 @@ impl Arena {
     }
 
     /// Allocates a block of `bytes` bytes, which is a power-of-two number of pages.
-    pub(crate) fn take(&mut self, bytes: usize) -> Option<NonNull<u8>> {
-        let wanted = order_of(bytes);
-        let mut order = (wanted..ORDERS).find(|order| !self.free[*order].is_empty())?;
+    pub(crate) fn allocate(&mut self, bytes: usize) -> Option<NonNull<u8>> {
+        let requested_order = order_of(bytes);
+        let mut order = (requested_order..ORDERS).find(|order| !self.free[*order].is_empty())?;
         let page = *self.free[order].last()? as usize;
-        self.pull(page);
-        while order > wanted {
+        self.remove_free(page);
+        while order > requested_order {
             order -= 1;
-            self.put(page + (1 << order), order);
+            self.push_free(page + (1 << order), order);
         }
         // SAFETY: the block lies within the mapping.
         Some(unsafe { self.start.add(page * PAGE_BYTES) })
     }
 
     /// Whether `block` lies in this arena.
-    pub(crate) fn holds(&self, block: NonNull<u8>) -> bool {
-        let at = block.as_ptr() as usize;
+    pub(crate) fn contains(&self, block: NonNull<u8>) -> bool {
+        let address = block.as_ptr() as usize;
         let start = self.start.as_ptr() as usize;
-        (start..start + self.bytes).contains(&at)
+        (start..start + self.bytes).contains(&address)
     }
 
-    /// Frees a block that [`Arena::take`] allocated with the same size.
-    pub(crate) fn give_back(&mut self, block: NonNull<u8>, bytes: usize) {
-        assert!(self.holds(block), "a block goes back to the arena that it came from");
+    /// Frees a block that [`Arena::allocate`] allocated with the same size.
+    pub(crate) fn deallocate(&mut self, block: NonNull<u8>, bytes: usize) {
+        assert!(self.contains(block), "the block must belong to this arena");
         let mut page = (block.as_ptr() as usize - self.start.as_ptr() as usize) / PAGE_BYTES;
         let mut order = order_of(bytes);
-        assert!(self.begins[page].is_none(), "a block is given back once");
+        assert!(self.block_starts[page].is_none(), "double free of an arena block");
         while order + 1 < ORDERS {
             let buddy = page ^ (1 << order);
-            match self.begins.get(buddy) {
-                Some(Some((found, _))) if usize::from(*found) == order => {
-                    self.pull(buddy);
+            match self.block_starts.get(buddy) {
+                Some(Some((buddy_order, _))) if usize::from(*buddy_order) == order => {
+                    self.remove_free(buddy);
                     page = page.min(buddy);
                     order += 1;
                 }
                 _ => break,
             }
         }
-        self.put(page, order);
+        self.push_free(page, order);
     }
 
-    fn put(&mut self, page: usize, order: usize) {
-        self.begins[page] = Some((order as u8, self.free[order].len() as u32));
+    fn push_free(&mut self, page: usize, order: usize) {
+        self.block_starts[page] = Some((order as u8, self.free[order].len() as u32));
         self.free[order].push(page as u32);
     }
 
-    fn pull(&mut self, page: usize) {
-        let (order, at) = self.begins[page].take().expect("the page begins a free block");
+    fn remove_free(&mut self, page: usize) {
+        let (order, index) = self.block_starts[page].take().expect("the page begins a free block");
         let list = &mut self.free[usize::from(order)];
-        list.swap_remove(at as usize);
-        if let Some(moved) = list.get(at as usize) {
-            self.begins[*moved as usize] = Some((order, at));
+        list.swap_remove(index as usize);
+        if let Some(moved) = list.get(index as usize) {
+            self.block_starts[*moved as usize] = Some((order, index));
         }
     }
 }
@@ -131,49 +134,49 @@ mod tests {
 
     proptest! {
         #[test]
-        fn blocks_never_overlap_and_all_come_together_again(
+        fn blocks_never_overlap_and_coalesce_when_freed(
             pages in 1usize..200,
             steps in proptest::collection::vec((any::<bool>(), 0usize..6, any::<prop::sample::Index>()), 0..200),
         ) {
             let mut arena = Arena::new(pages * PAGE_BYTES).unwrap();
-            let whole: Vec<Vec<u32>> = arena.free.to_vec();
-            let mut held: Vec<(NonNull<u8>, usize)> = Vec::new();
-            for (take, order, which) in steps {
-                if take {
+            let initial_free: Vec<Vec<u32>> = arena.free.to_vec();
+            let mut allocated: Vec<(NonNull<u8>, usize)> = Vec::new();
+            for (should_allocate, order, victim) in steps {
+                if should_allocate {
                     let bytes = PAGE_BYTES << order;
-                    if let Some(block) = arena.take(bytes) {
-                        let at = block.as_ptr() as usize;
-                        prop_assert_eq!(at % PAGE_BYTES, 0);
-                        for (other, other_bytes) in &held {
+                    if let Some(block) = arena.allocate(bytes) {
+                        let address = block.as_ptr() as usize;
+                        prop_assert_eq!(address % PAGE_BYTES, 0);
+                        for (other, other_bytes) in &allocated {
                             let other = other.as_ptr() as usize;
-                            prop_assert!(at + bytes <= other || other + other_bytes <= at);
+                            prop_assert!(address + bytes <= other || other + other_bytes <= address);
                         }
-                        held.push((block, bytes));
+                        allocated.push((block, bytes));
                     }
-                } else if !held.is_empty() {
-                    let (block, bytes) = held.swap_remove(which.index(held.len()));
-                    arena.give_back(block, bytes);
+                } else if !allocated.is_empty() {
+                    let (block, bytes) = allocated.swap_remove(victim.index(allocated.len()));
+                    arena.deallocate(block, bytes);
                 }
-                let held_bytes: usize = held.iter().map(|(_, bytes)| bytes).sum();
-                prop_assert_eq!(free_bytes(&arena) + held_bytes, pages * PAGE_BYTES);
+                let allocated_bytes: usize = allocated.iter().map(|(_, bytes)| bytes).sum();
+                prop_assert_eq!(free_bytes(&arena) + allocated_bytes, pages * PAGE_BYTES);
             }
-            for (block, bytes) in held.drain(..) {
-                arena.give_back(block, bytes);
+            for (block, bytes) in allocated.drain(..) {
+                arena.deallocate(block, bytes);
             }
-            let sorted = |lists: &[Vec<u32>]| -> Vec<Vec<u32>> {
+            let sort_lists = |lists: &[Vec<u32>]| -> Vec<Vec<u32>> {
                 lists.iter().map(|list| { let mut list = list.clone(); list.sort_unstable(); list }).collect()
             };
-            prop_assert_eq!(sorted(&arena.free), sorted(&whole));
+            prop_assert_eq!(sort_lists(&arena.free), sort_lists(&initial_free));
         }
     }
 
     #[test]
-    fn an_exhausted_arena_gives_nothing() {
+    fn exhausted_arena_fails_allocation() {
         let mut arena = Arena::new(4 * PAGE_BYTES).unwrap();
-        let block = arena.take(4 * PAGE_BYTES).unwrap();
-        assert_eq!(arena.take(PAGE_BYTES), None);
-        arena.give_back(block, 4 * PAGE_BYTES);
-        assert_eq!(arena.take(8 * PAGE_BYTES), None);
-        assert!(arena.take(PAGE_BYTES).is_some());
+        let block = arena.allocate(4 * PAGE_BYTES).unwrap();
+        assert_eq!(arena.allocate(PAGE_BYTES), None);
+        arena.deallocate(block, 4 * PAGE_BYTES);
+        assert_eq!(arena.allocate(8 * PAGE_BYTES), None);
+        assert!(arena.allocate(PAGE_BYTES).is_some());
     }
 }

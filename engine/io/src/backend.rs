@@ -1,15 +1,15 @@
-//! Opening a back-end. Errors say what to change.
+//! Opening an I/O backend, and the errors that tell the operator how to fix a failure.
 
 use crate::blocking::BlockingIo;
 #[cfg(feature = "uring")]
 use crate::uring::UringIo;
 use crate::{BackEnd, Capabilities, Io, IoOptions};
 
-/// The reason why a back-end cannot be opened. The text says what to change.
+/// The reason why a backend cannot be opened. The message tells the operator what to change.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackEndError {
-    /// The kernel has io_uring, but this process must not use it.
+    /// The kernel supports io_uring, but this process is not allowed to use it.
     #[error(
         "io_uring is forbidden here: {reason}. Allow it, or set `backend = \"blocking\"` under [io] in the configuration"
     )]
@@ -17,7 +17,7 @@ pub enum BackEndError {
         /// The setting that forbids it.
         reason: &'static str,
     },
-    /// The kernel has no io_uring, or a filter hides it.
+    /// The kernel has no io_uring, or a seccomp filter hides it.
     #[error(
         "io_uring is not there (kernel {kernel}; a container's filter may hide it). Use Linux 5.11 or later, \
          or set `backend = \"blocking\"` under [io] in the configuration"
@@ -26,7 +26,7 @@ pub enum BackEndError {
         /// The kernel's release.
         kernel: String,
     },
-    /// The process can lock too little memory.
+    /// The limit on locked memory is too low to create a ring.
     #[error(
         "the kernel has no memory for an io_uring: raise the limit on locked memory (`ulimit -l`), or set \
          `backend = \"blocking\"` under [io] in the configuration"
@@ -43,30 +43,30 @@ pub enum BackEndError {
         /// The missing operations.
         missing: String,
     },
-    /// This program was built without the feature `uring`.
+    /// This binary was built without the `uring` feature.
     #[error(
         "this program was built without io_uring. Use one with it, or set `backend = \"blocking\"` under [io] in the \
          configuration"
     )]
     NotBuilt,
-    /// The options cannot be met.
-    #[error("{what}")]
+    /// The options cannot be satisfied.
+    #[error("{message}")]
     Options {
-        /// The option, and the reason.
-        what: String,
+        /// Names the option and explains the problem.
+        message: String,
     },
-    /// Something else failed.
-    #[error("{what}: {message}")]
+    /// A system call failed for another reason.
+    #[error("{operation}: {message}")]
     System {
         /// The system call.
-        what: &'static str,
+        operation: &'static str,
         /// The system's error message.
         message: String,
     },
 }
 
 impl BackEndError {
-    /// The cause, without the advice.
+    /// Describes the cause, without the advice on how to fix it.
     pub(crate) fn cause(&self) -> String {
         match self {
             BackEndError::Forbidden { reason } => (*reason).into(),
@@ -86,10 +86,10 @@ impl BackEnd {
     }
 }
 
-/// Opens a ring and closes it again.
+/// Checks that io_uring is usable by opening a ring and closing it again.
 #[cfg(feature = "uring")]
 pub(crate) fn try_uring(options: &IoOptions) -> Result<Capabilities, BackEndError> {
-    UringIo::open_silently(options).map(|io| io.capabilities().clone())
+    UringIo::open_without_logging(options).map(|io| io.capabilities().clone())
 }
 
 #[cfg(not(feature = "uring"))]
@@ -97,7 +97,7 @@ pub(crate) fn try_uring(_: &IoOptions) -> Result<Capabilities, BackEndError> {
     Err(BackEndError::NotBuilt)
 }
 
-/// Opens a back-end for the calling thread. It must be used and dropped on that thread.
+/// Opens a backend for the calling thread. It must be used and dropped on that thread.
 ///
 /// # Errors
 /// See [`BackEndError`].

@@ -1,15 +1,15 @@
-//! Aligned buffers, taken from a pool and returned to it.
+//! Page-aligned buffers and the pool that recycles them.
 //!
-//! One buffer serves the disk and the peers. It is filled while it has one owner ([`AlignedBuf`]), and then
-//! frozen into [`bytes::Bytes`]. The last clone returns the memory to the pool.
+//! The same buffer serves both the disk write and the sends to peers. It is filled while it has a single owner
+//! ([`AlignedBuf`]), and then frozen into [`bytes::Bytes`]. Dropping the last clone returns the memory to the pool.
 //!
-//! The pool cuts buffers from slabs: one mapping for many buffers, instead of a call to the allocator for
-//! each. Slabs for larger buffers use huge pages, so that the kernel and the device see a write of a megabyte
-//! as one piece of memory instead of 256. So do all slabs of a pool that already lends much memory. A pool that must
-//! not keep the rest of a slab allocates from the heap.
+//! The pool carves buffers out of slabs, so that one mapping serves many buffers instead of one allocator call each.
+//! Slabs for larger buffers use huge pages, so that the kernel and the device see a 1 MiB write as one contiguous range
+//! instead of 256 pages. Once a pool has much memory in use, its small buffers use huge pages too. If the pool's idle
+//! limit is too low to retain the rest of a slab, it allocates from the heap instead.
 //!
-//! A pool may have an arena: memory that is registered with a ring, so that the kernel need not look up its
-//! pages for every operation. Buffers come from the arena while it has room, and then from elsewhere.
+//! A pool may also have an arena: memory that is registered with io_uring, so that the kernel does not have to look up
+//! its pages for every operation. Buffers come from the arena while it has room, and then from slabs or the heap.
 
 use crate::arena::Arena;
 use crate::sys;
@@ -25,15 +25,17 @@ use tidelog_types::limits::PAGE_BYTES;
 const CLASS_MIN: u32 = 12;
 /// Number of size classes: 4 KiB … 8 MiB.
 const CLASSES: usize = 12;
-/// The size of a slab for small buffers, and the largest buffer that is cut from one.
+/// The size of a slab for small buffers, and the size of the largest buffer that counts as small.
 const SLAB_BYTES: usize = 1 << 20;
-const OF_SLAB_MAX: usize = SLAB_BYTES / 16;
-/// The size of a slab for larger buffers. The largest buffers get a slab each.
+const SMALL_BUFFER_BYTES_MAX: usize = SLAB_BYTES / 16;
+/// The size of a slab for larger buffers. Buffers of at least this size get a slab each.
 const LARGE_SLAB_BYTES: usize = sys::HUGE_PAGE_BYTES;
-/// Only a pool that may keep this much cuts small buffers from large slabs. Each of their classes takes one slab.
+/// The minimum idle limit at which a busy pool carves small buffers out of large slabs. The limit must be high because
+/// each small size class then occupies a whole large slab.
 const BUSY_IDLE_BYTES_MIN: usize = 8 * LARGE_SLAB_BYTES;
 
-/// A pool of page-aligned buffers in power-of-two classes. Clones share it; it may be used from any thread.
+/// A pool of page-aligned buffers in power-of-two size classes. Clones share the same pool, and it may be used from any
+/// thread.
 #[derive(Clone, Debug)]
 pub struct BufferPool {
     shared: Arc<PoolState>,
@@ -42,15 +44,15 @@ pub struct BufferPool {
 #[derive(Debug)]
 struct PoolState {
     idle: Mutex<IdleBuffers>,
-    /// Maximum bytes of idle buffers that are kept for reuse.
+    /// Maximum bytes of idle buffers that are retained for reuse.
     idle_bytes_max: usize,
     /// Bytes of buffers that are in use.
-    live: AtomicUsize,
-    /// Memory that is registered with a ring.
+    live_bytes: AtomicUsize,
+    /// Memory that is registered with io_uring.
     arena: Option<Mutex<Arena>>,
 }
 
-/// The buffers that wait to be used again.
+/// The idle buffers that are available for reuse, by size class.
 #[derive(Debug, Default)]
 struct IdleBuffers {
     classes: [Vec<Region>; CLASSES],
@@ -64,10 +66,10 @@ impl IdleBuffers {
         Some(region)
     }
 
-    /// Keeps `region` within `bytes_max`, or as the only one. Other classes make room first, so that sizes that are no
-    /// longer used do not stay.
+    /// Retains `region` for reuse if it fits within `bytes_max` or is the only idle buffer, and evicts it otherwise.
+    /// Other size classes are evicted first to make room, so that sizes that are no longer used do not linger.
     #[inline(always)]
-    fn keep(&mut self, class: usize, region: Region, bytes_max: usize) {
+    fn retain_or_evict(&mut self, class: usize, region: Region, bytes_max: usize) {
         if self.bytes + region.capacity() <= bytes_max || self.make_room(class, region.capacity(), bytes_max)
         {
             self.bytes += region.capacity();
@@ -77,7 +79,7 @@ impl IdleBuffers {
         }
     }
 
-    /// Frees buffers of other classes than `class`. Returns whether `bytes` more may be kept then.
+    /// Evicts idle buffers of size classes other than `class`. Returns whether `bytes` more can be retained afterwards.
     #[cold]
     fn make_room(&mut self, class: usize, bytes: usize, bytes_max: usize) -> bool {
         while self.bytes > 0 && self.bytes + bytes > bytes_max {
@@ -94,24 +96,25 @@ impl IdleBuffers {
 #[derive(Debug)]
 struct Region {
     start: NonNull<u8>,
-    /// The capacity, as a power of two. A region is small, because each operation and completion has room for one.
-    power: u8,
-    /// Whether the region belongs to the pool's arena, and returns there instead of being freed.
-    of_arena: bool,
+    /// The base-2 logarithm of the capacity. This keeps `Region` small, which matters because every operation and
+    /// completion has room for one.
+    capacity_log2: u8,
+    /// Whether the region belongs to the pool's arena, and is returned to it instead of being freed.
+    in_arena: bool,
     /// The slab that contains the region, or `None` for arena and heap memory. A slab is unmapped with its last region.
     slab: Option<Arc<Slab>>,
 }
 
-/// A mapping that regions are cut from.
+/// A memory mapping that is divided into regions.
 #[derive(Debug)]
 struct Slab {
     start: NonNull<u8>,
     bytes: usize,
-    /// Whether the kernel may use huge pages. It would fill the holes of evicted regions to make them.
+    /// Whether the kernel may use huge pages. To form them, it would repopulate the holes left by evicted regions.
     is_huge: AtomicBool,
 }
 
-// SAFETY: a Slab only unmaps its memory, when no region of it is left; any thread may do that.
+// SAFETY: a Slab only unmaps its memory once none of its regions remains, and any thread may do that.
 unsafe impl Send for Slab {}
 // SAFETY: shared access only changes atomics.
 unsafe impl Sync for Slab {}
@@ -119,9 +122,9 @@ unsafe impl Sync for Slab {}
 impl Slab {
     /// Maps a new slab. Returns `None` if the mapping fails.
     fn new(bytes: usize) -> Option<Arc<Slab>> {
-        let large = bytes >= LARGE_SLAB_BYTES;
-        let mapping = if large { sys::map_huge(bytes) } else { sys::map_anonymous(bytes) };
-        Some(Arc::new(Slab { start: NonNull::new(mapping.ok()?)?, bytes, is_huge: large.into() }))
+        let is_large = bytes >= LARGE_SLAB_BYTES;
+        let mapping = if is_large { sys::map_huge(bytes) } else { sys::map_anonymous(bytes) };
+        Some(Arc::new(Slab { start: NonNull::new(mapping.ok()?)?, bytes, is_huge: is_large.into() }))
     }
 }
 
@@ -137,7 +140,7 @@ unsafe impl Send for Region {}
 
 impl Region {
     const fn capacity(&self) -> usize {
-        1 << self.power
+        1 << self.capacity_log2
     }
     fn layout(capacity: usize) -> Layout {
         Layout::from_size_align(capacity, PAGE_BYTES).expect("classes are small powers of two")
@@ -148,31 +151,32 @@ impl Region {
         let start = unsafe { alloc_zeroed(layout) };
         Region {
             start: NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout)),
-            power: power_of(capacity),
-            of_arena: false,
+            capacity_log2: exact_log2(capacity),
+            in_arena: false,
             slab: None,
         }
     }
 
-    /// Frees the memory at once. Otherwise one long-lived buffer would keep its whole slab resident.
+    /// Returns the region's memory to the kernel immediately. Otherwise one long-lived buffer would keep its whole slab
+    /// resident.
     #[cold]
     fn evict(self) {
         let Some(slab) = self.slab.as_ref().filter(|slab| Arc::strong_count(slab) > 1) else { return };
         if slab.is_huge.swap(false, Ordering::Relaxed) {
             sys::forbid_huge_pages(slab.start.as_ptr(), slab.bytes);
         }
-        // SAFETY: this region owns the memory, and ends here.
+        // SAFETY: this region owns the memory, and is dropped when this function returns.
         unsafe { sys::discard(self.start.as_ptr(), self.capacity()) }
     }
 
-    /// Cuts a new slab into regions. Yields nothing if the slab cannot be mapped.
-    fn cut(slab_bytes: usize, capacity: usize) -> impl Iterator<Item = Region> {
+    /// Maps a new slab and divides it into regions. Yields nothing if the mapping fails.
+    fn carve_slab(slab_bytes: usize, capacity: usize) -> impl Iterator<Item = Region> {
         Slab::new(slab_bytes).into_iter().flat_map(move |slab| {
-            (0..slab.bytes / capacity).map(move |at| Region {
+            (0..slab.bytes / capacity).map(move |i| Region {
                 // SAFETY: within the slab's mapping.
-                start: unsafe { slab.start.add(at * capacity) },
-                power: power_of(capacity),
-                of_arena: false,
+                start: unsafe { slab.start.add(i * capacity) },
+                capacity_log2: exact_log2(capacity),
+                in_arena: false,
                 slab: Some(Arc::clone(&slab)),
             })
         })
@@ -181,7 +185,7 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        assert!(!self.of_arena, "the arena's memory goes back to the arena");
+        assert!(!self.in_arena, "arena memory must be returned to the arena, not dropped");
         if self.slab.is_some() {
             return; // unmapped with the slab's last region
         }
@@ -191,68 +195,71 @@ impl Drop for Region {
 }
 
 impl BufferPool {
-    /// A pool that keeps at most `idle_bytes_max` bytes for reuse, or one larger buffer.
+    /// Creates a pool that retains at most `idle_bytes_max` bytes for reuse, or a single buffer that is larger than
+    /// that.
     pub fn new(idle_bytes_max: usize) -> BufferPool {
-        BufferPool::with(idle_bytes_max, None)
+        BufferPool::build(idle_bytes_max, None)
     }
 
-    /// A pool that allocates from `arena` first.
+    /// Creates a pool that allocates from `arena` first.
     pub(crate) fn with_arena(idle_bytes_max: usize, arena: Arena) -> BufferPool {
-        BufferPool::with(idle_bytes_max, Some(Mutex::new(arena)))
+        BufferPool::build(idle_bytes_max, Some(Mutex::new(arena)))
     }
 
-    fn with(idle_bytes_max: usize, arena: Option<Mutex<Arena>>) -> BufferPool {
-        let live = AtomicUsize::new(0);
-        BufferPool { shared: Arc::new(PoolState { idle: Mutex::default(), idle_bytes_max, live, arena }) }
+    fn build(idle_bytes_max: usize, arena: Option<Mutex<Arena>>) -> BufferPool {
+        let live_bytes = AtomicUsize::new(0);
+        BufferPool {
+            shared: Arc::new(PoolState { idle: Mutex::default(), idle_bytes_max, live_bytes, arena }),
+        }
     }
 
     /// The total capacity in bytes of the buffers in use, owned or frozen.
     pub fn live_bytes(&self) -> usize {
-        self.shared.live.load(Ordering::Relaxed)
+        self.shared.live_bytes.load(Ordering::Relaxed)
     }
 
-    /// A buffer of `bytes` bytes, rounded up to whole pages. Its content is
-    /// arbitrary, but never uninitialised.
+    /// Returns a buffer of `bytes` bytes, rounded up to whole pages. Its content is arbitrary, but never uninitialised.
     pub fn take(&self, bytes: usize) -> AlignedBuf {
         let len = (bytes.max(1) + (PAGE_BYTES - 1)) & !(PAGE_BYTES - 1);
         let capacity = len.next_power_of_two();
-        let region = match self.take_of_arena(capacity) {
+        let region = match self.take_from_arena(capacity) {
             Some(region) => region,
-            None => class_of(capacity)
+            None => size_class(capacity)
                 .and_then(|class| lock(&self.shared.idle).take(class))
                 .unwrap_or_else(|| self.allocate(capacity)),
         };
-        self.shared.live.fetch_add(capacity, Ordering::Relaxed);
+        self.shared.live_bytes.fetch_add(capacity, Ordering::Relaxed);
         AlignedBuf { region: ManuallyDrop::new(region), len, pool: self.clone() }
     }
 
     #[cold]
     fn allocate(&self, capacity: usize) -> Region {
-        self.take_of_new_slab(capacity).unwrap_or_else(|| Region::new(capacity))
+        self.take_from_new_slab(capacity).unwrap_or_else(|| Region::new(capacity))
     }
 
-    fn take_of_arena(&self, capacity: usize) -> Option<Region> {
-        let start = lock(self.shared.arena.as_ref()?).take(capacity)?;
-        Some(Region { start, power: power_of(capacity), of_arena: true, slab: None })
+    fn take_from_arena(&self, capacity: usize) -> Option<Region> {
+        let start = lock(self.shared.arena.as_ref()?).allocate(capacity)?;
+        Some(Region { start, capacity_log2: exact_log2(capacity), in_arena: true, slab: None })
     }
 
-    /// Cuts a new slab, if the pool may keep the rest of it.
-    fn take_of_new_slab(&self, capacity: usize) -> Option<Region> {
+    /// Maps a new slab, returns its first region and adds the others to the idle buffers. Returns `None` if the idle
+    /// limit is too low to retain them.
+    fn take_from_new_slab(&self, capacity: usize) -> Option<Region> {
         let idle_bytes_max = self.shared.idle_bytes_max;
-        // A huge page is resident as a whole, which would multiply the memory of a quiet or a small pool.
+        // A huge page is resident as a whole, which would multiply the memory use of a small or mostly idle pool.
         let is_busy = self.live_bytes() >= LARGE_SLAB_BYTES && idle_bytes_max >= BUSY_IDLE_BYTES_MIN;
-        let is_small = capacity <= OF_SLAB_MAX && !is_busy;
+        let is_small = capacity <= SMALL_BUFFER_BYTES_MAX && !is_busy;
         let bytes = if is_small { SLAB_BYTES } else { capacity.max(LARGE_SLAB_BYTES) };
-        if idle_bytes_max < bytes || class_of(capacity).is_none() {
+        if idle_bytes_max < bytes || size_class(capacity).is_none() {
             return None;
         }
-        let mut regions = Region::cut(bytes, capacity);
+        let mut regions = Region::carve_slab(bytes, capacity);
         let first = regions.next()?;
-        regions.for_each(|region| self.give_back(region));
+        regions.for_each(|region| self.recycle(region));
         Some(first)
     }
 
-    /// Like [`Self::take`], all zero.
+    /// Like [`Self::take`], but fills the buffer with zeros.
     pub fn take_zeroed(&self, bytes: usize) -> AlignedBuf {
         let mut buffer = self.take(bytes);
         buffer.fill(0);
@@ -260,17 +267,17 @@ impl BufferPool {
     }
 
     #[inline(always)]
-    fn give_back(&self, mut region: Region) {
-        if region.of_arena {
+    fn recycle(&self, mut region: Region) {
+        if region.in_arena {
             if let Some(arena) = &self.shared.arena {
-                lock(arena).give_back(region.start, region.capacity());
+                lock(arena).deallocate(region.start, region.capacity());
             }
-            region.of_arena = false;
+            region.in_arena = false;
             std::mem::forget(region); // the arena owns the memory
             return;
         }
-        if let Some(class) = class_of(region.capacity()) {
-            lock(&self.shared.idle).keep(class, region, self.shared.idle_bytes_max);
+        if let Some(class) = size_class(region.capacity()) {
+            lock(&self.shared.idle).retain_or_evict(class, region, self.shared.idle_bytes_max);
         }
     }
 }
@@ -279,17 +286,17 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-fn power_of(capacity: usize) -> u8 {
+fn exact_log2(capacity: usize) -> u8 {
     assert!(capacity.is_power_of_two(), "classes are powers of two");
     capacity.trailing_zeros() as u8
 }
 
-fn class_of(capacity: usize) -> Option<usize> {
+fn size_class(capacity: usize) -> Option<usize> {
     let class = capacity.trailing_zeros().checked_sub(CLASS_MIN)? as usize;
     (class < CLASSES).then_some(class)
 }
 
-/// A page-aligned buffer that is owned and may be written. Dropping it returns the memory to its pool.
+/// An owned, writable, page-aligned buffer. Dropping it returns the memory to its pool.
 #[derive(Debug)]
 pub struct AlignedBuf {
     region: ManuallyDrop<Region>,
@@ -301,10 +308,10 @@ impl AlignedBuf {
     /// Shortens the buffer. `len` need not be a multiple of the page size.
     ///
     /// # Panics
-    /// If `len` is more than its length.
+    /// If `len` is greater than the current length.
     #[inline]
     pub fn truncate(&mut self, len: usize) {
-        assert!(len <= self.len, "truncate only shortens");
+        assert!(len <= self.len, "truncate cannot grow a buffer");
         self.len = len;
     }
 
@@ -343,8 +350,8 @@ impl Drop for AlignedBuf {
     fn drop(&mut self) {
         // SAFETY: this is the last use of the field.
         let region = unsafe { ManuallyDrop::take(&mut self.region) };
-        self.pool.shared.live.fetch_sub(region.capacity(), Ordering::Relaxed);
-        self.pool.give_back(region);
+        self.pool.shared.live_bytes.fetch_sub(region.capacity(), Ordering::Relaxed);
+        self.pool.recycle(region);
     }
 }
 
@@ -356,23 +363,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_are_aligned_and_reused_up_to_the_bound() {
+    fn buffers_are_aligned_and_reused_up_to_idle_limit() {
         let pool = BufferPool::new(8 * PAGE_BYTES);
         let first = pool.take(1);
         assert_eq!(first.len(), PAGE_BYTES);
         assert_eq!(first.as_ptr() as usize % PAGE_BYTES, 0);
-        let at = first.as_ptr();
+        let address = first.as_ptr();
         drop(first.freeze());
-        assert_eq!(pool.take(PAGE_BYTES).as_ptr(), at);
-        let held: Vec<_> = (0..20).map(|_| pool.take(PAGE_BYTES)).collect();
+        assert_eq!(pool.take(PAGE_BYTES).as_ptr(), address);
+        let buffers: Vec<_> = (0..20).map(|_| pool.take(PAGE_BYTES)).collect();
         assert_eq!(pool.live_bytes(), 20 * PAGE_BYTES);
-        drop(held);
-        assert_eq!(pool.live_bytes(), 0, "what is kept for reuse is not in use");
+        drop(buffers);
+        assert_eq!(pool.live_bytes(), 0, "idle buffers do not count as live");
         assert_eq!(lock(&pool.shared.idle).classes[0].len(), 8);
     }
 
     #[test]
-    fn all_sizes_share_the_bound_and_the_newest_size_stays() {
+    fn newest_size_class_evicts_others_at_idle_limit() {
         let pool = BufferPool::new(64 * PAGE_BYTES);
         for class in [0, 3, 1, 4, 2] {
             drop((0..100).map(|_| pool.take(PAGE_BYTES << class)).collect::<Vec<_>>());
@@ -385,7 +392,7 @@ mod tests {
     #[test]
     fn small_buffers_share_slabs_that_outlive_their_pool() {
         let pool = BufferPool::new(SLAB_BYTES);
-        let held: Vec<_> = (0..SLAB_BYTES / PAGE_BYTES)
+        let buffers: Vec<_> = (0..SLAB_BYTES / PAGE_BYTES)
             .map(|n| {
                 let mut buffer = pool.take(PAGE_BYTES);
                 assert!(buffer.iter().all(|byte| *byte == 0), "never uninitialised");
@@ -393,21 +400,25 @@ mod tests {
                 buffer.freeze()
             })
             .collect();
-        assert_eq!(lock(&pool.shared.idle).classes[0].len(), 0, "one slab held them all");
-        let starts: std::collections::BTreeSet<_> = held.iter().map(|b| b.as_ptr() as usize).collect();
+        assert_eq!(lock(&pool.shared.idle).classes[0].len(), 0, "all buffers came from one slab");
+        let starts: std::collections::BTreeSet<_> = buffers.iter().map(|b| b.as_ptr() as usize).collect();
         let span = starts.last().unwrap() - starts.first().unwrap();
-        assert_eq!((starts.len(), span), (held.len(), SLAB_BYTES - PAGE_BYTES), "and none overlaps another");
+        assert_eq!(
+            (starts.len(), span),
+            (buffers.len(), SLAB_BYTES - PAGE_BYTES),
+            "the buffers must not overlap"
+        );
         assert!(
-            pool.take(2 * OF_SLAB_MAX).region.slab.is_none(),
-            "this pool may not keep the rest of a large slab"
+            pool.take(2 * SMALL_BUFFER_BYTES_MAX).region.slab.is_none(),
+            "the idle limit is too low to retain the rest of a large slab"
         );
         drop(pool);
-        for (n, buffer) in held.iter().enumerate() {
+        for (n, buffer) in buffers.iter().enumerate() {
             assert!(buffer.iter().all(|byte| *byte == n as u8));
         }
     }
 
-    /// The bytes of `slab` that occupy memory.
+    /// Returns how many bytes of `slab` are resident in memory.
     fn resident_bytes(slab: &Slab) -> usize {
         let mut pages = vec![0; slab.bytes / sys::memory_page_bytes()];
         // SAFETY: the slab is mapped, and `pages` has a byte for each of its pages.
@@ -416,10 +427,10 @@ mod tests {
     }
 
     #[test]
-    fn a_buffer_that_outlives_a_burst_does_not_keep_its_slab_resident() {
+    fn long_lived_buffer_does_not_keep_slab_resident() {
         let pool = BufferPool::new(BUSY_IDLE_BYTES_MIN);
         let mut survivors = Vec::new();
-        for bytes in [OF_SLAB_MAX, 2 * OF_SLAB_MAX].repeat(2) {
+        for bytes in [SMALL_BUFFER_BYTES_MAX, 2 * SMALL_BUFFER_BYTES_MAX].repeat(2) {
             let mut burst: Vec<_> = (0..2 * BUSY_IDLE_BYTES_MIN / bytes).map(|_| pool.take(bytes)).collect();
             burst.iter_mut().for_each(|buffer| buffer.fill(7));
             survivors.extend(burst.into_iter().step_by(LARGE_SLAB_BYTES / bytes));
@@ -433,54 +444,59 @@ mod tests {
     }
 
     #[test]
-    fn large_buffers_lie_in_large_pages() {
+    fn large_buffers_use_huge_pages() {
         let pool = BufferPool::new(2 * LARGE_SLAB_BYTES);
-        let mut held: Vec<_> = (0..4).map(|_| pool.take(LARGE_SLAB_BYTES / 4)).collect();
-        let mut starts: Vec<_> = held.iter().map(|b| b.as_ptr() as usize).collect();
+        let mut buffers: Vec<_> = (0..4).map(|_| pool.take(LARGE_SLAB_BYTES / 4)).collect();
+        let mut starts: Vec<_> = buffers.iter().map(|b| b.as_ptr() as usize).collect();
         starts.sort_unstable();
-        assert!(starts[0].is_multiple_of(LARGE_SLAB_BYTES), "a slab begins at a large page");
-        assert!(starts.windows(2).all(|pair| pair[1] - pair[0] == LARGE_SLAB_BYTES / 4), "one holds all");
-        held.push(pool.take(2 * LARGE_SLAB_BYTES));
-        for (n, buffer) in held.iter_mut().enumerate() {
+        assert!(starts[0].is_multiple_of(LARGE_SLAB_BYTES), "a slab starts on a huge page boundary");
+        assert!(
+            starts.windows(2).all(|pair| pair[1] - pair[0] == LARGE_SLAB_BYTES / 4),
+            "one slab holds all buffers"
+        );
+        buffers.push(pool.take(2 * LARGE_SLAB_BYTES));
+        for (n, buffer) in buffers.iter_mut().enumerate() {
             assert!(buffer.iter().all(|byte| *byte == 0), "never uninitialised");
             assert!(n < 4 || (buffer.as_ptr() as usize).is_multiple_of(LARGE_SLAB_BYTES));
             buffer.fill(n as u8 + 1);
         }
         drop(pool);
-        for (n, buffer) in held.iter().enumerate() {
+        for (n, buffer) in buffers.iter().enumerate() {
             assert!(buffer.iter().all(|byte| *byte == n as u8 + 1));
         }
     }
 
     #[test]
-    fn small_buffers_of_a_busy_pool_lie_in_large_pages() {
+    fn busy_pool_uses_huge_pages_for_small_buffers() {
         let pool = BufferPool::new(BUSY_IDLE_BYTES_MIN);
-        let held: Vec<_> = (0..=LARGE_SLAB_BYTES / OF_SLAB_MAX).map(|_| pool.take(OF_SLAB_MAX)).collect();
-        let slabs = [held.first(), held.last()].map(|buffer| Some(buffer?.region.slab.as_ref()?.bytes));
+        let buffers: Vec<_> = (0..=LARGE_SLAB_BYTES / SMALL_BUFFER_BYTES_MAX)
+            .map(|_| pool.take(SMALL_BUFFER_BYTES_MAX))
+            .collect();
+        let slabs = [buffers.first(), buffers.last()].map(|buffer| Some(buffer?.region.slab.as_ref()?.bytes));
         assert_eq!(slabs, [Some(SLAB_BYTES), Some(LARGE_SLAB_BYTES)]);
     }
 
     #[test]
-    fn an_arena_is_used_first_and_then_the_heap() {
+    fn pool_allocates_from_arena_until_it_is_full() {
         let arena = Arena::new(4 * PAGE_BYTES).unwrap();
         let (start, bytes) = arena.span();
         let pool = BufferPool::with_arena(1 << 20, arena);
-        let within = |at: *const u8| {
-            (start.as_ptr() as usize..start.as_ptr() as usize + bytes).contains(&(at as usize))
+        let in_arena = |ptr: *const u8| {
+            (start.as_ptr() as usize..start.as_ptr() as usize + bytes).contains(&(ptr as usize))
         };
         let mut first = pool.take(3 * PAGE_BYTES);
         first.fill(0xAA);
         let first = first.freeze();
         let second = pool.take(PAGE_BYTES);
-        assert!(within(first.as_ptr()));
-        assert!(!within(second.as_ptr()), "4 pages of 4 are in use");
+        assert!(in_arena(first.as_ptr()));
+        assert!(!in_arena(second.as_ptr()), "4 pages of 4 are in use");
         let tail = first.slice(PAGE_BYTES..);
         drop(first);
-        assert!(!within(pool.take(PAGE_BYTES).as_ptr()), "a slice keeps the whole buffer");
+        assert!(!in_arena(pool.take(PAGE_BYTES).as_ptr()), "a slice keeps the whole buffer alive");
         drop(pool.clone());
         drop(tail);
-        assert!(within(pool.take(4 * PAGE_BYTES).as_ptr()));
+        assert!(in_arena(pool.take(4 * PAGE_BYTES).as_ptr()));
         let zeroed = pool.take_zeroed(PAGE_BYTES);
-        assert!(within(zeroed.as_ptr()) && zeroed.iter().all(|byte| *byte == 0));
+        assert!(in_arena(zeroed.as_ptr()) && zeroed.iter().all(|byte| *byte == 0));
     }
 }

@@ -1,17 +1,17 @@
-//! The features of the host that a back-end uses, and those that it had to do without.
+//! The kernel features that a backend uses, and the features that it had to disable.
 
 use crate::{BackEnd, SyncMode, TaskWork};
 
-/// How a ring was set up.
+/// The features with which an io_uring instance was set up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RingFeatures {
-    /// The mode of completion task work. Deferred task work needs a ring with a single submitting thread.
+    /// How the kernel runs completion task work. Deferred task work requires a ring with a single submitting thread.
     pub task_work: TaskWork,
     /// Whether files are addressed by their index in a registered table.
     pub registered_files: bool,
     /// Bytes of registered buffer memory.
     pub registered_bytes: usize,
-    /// Whether large sends leave without a copy (`SENDMSG_ZC`), on connections whose route allows that.
+    /// Whether large sends use zero-copy (`SENDMSG_ZC`) on connections whose route supports it.
     pub zero_copy_sends: bool,
     /// Whether durable writes go through a ring that polls the device.
     pub polled: bool,
@@ -19,29 +19,29 @@ pub struct RingFeatures {
 
 /// A feature that was requested but is unavailable.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SwitchedOff {
+pub struct DisabledFeature {
     /// The name of the feature.
-    pub what: &'static str,
+    pub name: &'static str,
     /// The reason, as the system reported it.
-    pub why: String,
+    pub reason: String,
 }
 
-impl SwitchedOff {
-    /// The name of io_uring as a whole.
+impl DisabledFeature {
+    /// The feature name for io_uring as a whole.
     pub const URING: &'static str = "io_uring";
-    /// The name of [`crate::IoOptions::polled`].
+    /// The feature name for [`crate::IoOptions::polled`].
     pub const POLLED: &'static str = "polled I/O";
 }
 
-/// The host features that a back-end uses, and those that are unavailable.
+/// The kernel features that a backend uses, and those that are unavailable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Capabilities {
-    /// The kind of back-end.
+    /// The kind of backend.
     pub back_end: BackEnd,
-    /// The features of the ring, if the back-end has one.
+    /// The features of the ring, if the backend has one.
     pub ring: Option<RingFeatures>,
     /// The method that makes writes durable. It is never `Auto`.
     pub sync: SyncMode,
-    /// The unavailable features. They affect only speed, never the guarantees.
-    pub switched_off: Vec<SwitchedOff>,
+    /// The unavailable features. They affect only performance, never the guarantees.
+    pub disabled_features: Vec<DisabledFeature>,
 }

@@ -1,18 +1,19 @@
-//! Synchronous use of the I/O interface, for opening, recovery and tools.
+//! A synchronous wrapper around the I/O interface, for startup, recovery and tools.
 
 use crate::sys::misuse;
 use crate::{Completion, Io, IoClass, IoError, IoTag, Op, Output, Wait};
 use std::collections::BTreeMap;
 use tidelog_types::Monotonic;
 
-/// A synchronous wrapper that runs operations and waits for each, or starts several and collects their results later.
-/// Completions of other submitters that arrive meanwhile are kept, and [`Foreground::finish`] returns them.
+/// Runs operations synchronously, either one at a time or by starting several and collecting their results later.
+/// Completions for other submitters that arrive meanwhile are buffered, and [`Foreground::finish`] returns them.
 pub struct Foreground<'a> {
     io: &'a mut dyn Io,
-    next: u64,
-    stash: Vec<Completion>,
-    /// The results of started operations that were not collected yet. `None` means still in flight.
-    begun: BTreeMap<u64, Option<Result<Output, IoError>>>,
+    next_id: u64,
+    other_completions: Vec<Completion>,
+    /// The results of started operations that have not been collected yet. `None` means that the operation is still in
+    /// flight.
+    results: BTreeMap<u64, Option<Result<Output, IoError>>>,
 }
 
 /// A handle to a started operation.
@@ -22,7 +23,7 @@ pub struct OpHandle(u64);
 impl<'a> Foreground<'a> {
     /// Wraps `io`.
     pub fn new(io: &'a mut dyn Io) -> Foreground<'a> {
-        Foreground { io, next: 0, stash: Vec::new(), begun: BTreeMap::new() }
+        Foreground { io, next_id: 0, other_completions: Vec::new(), results: BTreeMap::new() }
     }
 
     /// Runs `op` and waits for it.
@@ -30,22 +31,22 @@ impl<'a> Foreground<'a> {
     /// # Errors
     /// If the operation fails.
     pub fn run(&mut self, op: Op) -> Result<Output, IoError> {
-        let begun = self.begin(op);
-        self.result_of(begun)
+        let handle = self.begin(op);
+        self.wait_for(handle)
     }
 
-    /// Starts an operation, for which [`Self::result_of`] waits. It reaches the device at the next wait, or with
-    /// [`Self::hand_over`].
+    /// Starts an operation; wait for it with [`Self::wait_for`]. The operation reaches the device at the next wait or
+    /// the next call to [`Self::submit_pending`].
     pub fn begin(&mut self, op: Op) -> OpHandle {
-        let value = self.next;
-        self.next += 1;
-        self.begun.insert(value, None);
+        let value = self.next_id;
+        self.next_id += 1;
+        self.results.insert(value, None);
         self.io.submit(IoTag { class: IoClass::Foreground, value }, op);
         OpHandle(value)
     }
 
     /// Submits the started operations to the device and collects completions, without waiting.
-    pub fn hand_over(&mut self) {
+    pub fn submit_pending(&mut self) {
         self.poll(Wait::No);
     }
 
@@ -53,52 +54,52 @@ impl<'a> Foreground<'a> {
     ///
     /// # Errors
     /// If the operation fails.
-    pub fn result_of(&mut self, OpHandle(value): OpHandle) -> Result<Output, IoError> {
-        while self.begun.get(&value).is_some_and(Option::is_none) {
+    pub fn wait_for(&mut self, OpHandle(value): OpHandle) -> Result<Output, IoError> {
+        while self.results.get(&value).is_some_and(Option::is_none) {
             self.poll(Wait::Forever);
         }
-        self.begun.remove(&value).flatten().unwrap_or_else(|| Err(misuse("poll", "", "no completion")))
+        self.results.remove(&value).flatten().unwrap_or_else(|| Err(misuse("poll", "", "no completion")))
     }
 
     /// Whether a started operation had succeeded as of the last poll. This does not poll.
     pub fn has_succeeded(&self, OpHandle(value): &OpHandle) -> bool {
-        matches!(self.begun.get(value), Some(Some(Ok(_))))
+        matches!(self.results.get(value), Some(Some(Ok(_))))
     }
 
     /// Waits for all started operations and discards their results.
-    pub fn settle(&mut self) {
-        while self.begun.values().any(Option::is_none) {
+    pub fn wait_all(&mut self) {
+        while self.results.values().any(Option::is_none) {
             self.poll(Wait::Forever);
         }
-        self.begun.clear();
+        self.results.clear();
     }
 
     fn poll(&mut self, wait: Wait) {
-        let mut got = Vec::new();
-        self.io.poll(wait, &mut got);
-        got.into_iter().for_each(|completion| self.keep(completion));
+        let mut completions = Vec::new();
+        self.io.poll(wait, &mut completions);
+        completions.into_iter().for_each(|completion| self.store_completion(completion));
     }
 
-    /// Stores a completion as the result of a started operation, or stashes it for another submitter.
-    fn keep(&mut self, completion: Completion) {
-        match self.begun.get_mut(&completion.tag.value) {
+    /// Stores a completion as the result of a started operation, or buffers it if it belongs to another submitter.
+    fn store_completion(&mut self, completion: Completion) {
+        match self.results.get_mut(&completion.tag.value) {
             Some(result @ None) if completion.tag.class == IoClass::Foreground => {
                 *result = Some(completion.result);
             }
-            _ => self.stash.push(completion),
+            _ => self.other_completions.push(completion),
         }
     }
 
     /// Runs several operations concurrently and waits for all. Returns the results in the given order.
     pub fn run_all(&mut self, ops: Vec<Op>) -> Vec<Result<Output, IoError>> {
-        let begun: Vec<OpHandle> = ops.into_iter().map(|op| self.begin(op)).collect();
-        begun.into_iter().map(|begun| self.result_of(begun)).collect()
+        let handles: Vec<OpHandle> = ops.into_iter().map(|op| self.begin(op)).collect();
+        handles.into_iter().map(|handles| self.wait_for(handles)).collect()
     }
 
-    /// Waits until `until`. Completions that arrive meanwhile are kept.
-    pub fn wait(&mut self, until: Monotonic) {
-        while self.io.clock().now < until {
-            self.poll(Wait::Until(until));
+    /// Sleeps until `deadline`, buffering the completions that arrive meanwhile.
+    pub fn sleep_until(&mut self, deadline: Monotonic) {
+        while self.io.clock().now < deadline {
+            self.poll(Wait::Until(deadline));
         }
     }
 
@@ -109,7 +110,7 @@ impl<'a> Foreground<'a> {
 
     /// Waits for all started operations, and returns the completions of other submitters.
     pub fn finish(mut self) -> Vec<Completion> {
-        self.settle();
-        self.stash
+        self.wait_all();
+        self.other_completions
     }
 }

@@ -1,4 +1,4 @@
-//! The lock of a data directory, so that only one process uses it.
+//! The lock on a data directory, which ensures that only one process uses it.
 
 use crate::IoError;
 use crate::sys::{self, c_path, check, file_error};
@@ -6,8 +6,8 @@ use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// An exclusive lock on a directory, held until it is dropped or the process ends in any way. A child that was forked
-/// without exec shares the lock, but does not extend its life.
+/// An exclusive lock on a directory, held until it is dropped or the process exits for any reason. A child forked
+/// without exec shares the lock, but does not keep it held after the parent drops it.
 #[derive(Debug)]
 pub struct DirectoryLock {
     /// The locked directory itself, which cannot be removed and recreated under a running node without losing its
@@ -16,16 +16,17 @@ pub struct DirectoryLock {
     file: std::fs::File,
     path: PathBuf,
     /// The id of the process that took the lock.
-    process: u32,
+    owner_pid: u32,
 }
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
-        // Closing is not enough if a forked child also has the file open. A child must not release its parent's lock.
-        if self.process == std::process::id() {
-            for held in self.dir.iter().chain([&self.file]) {
+        // Unlock explicitly, because closing is not enough if a forked child also has the file open. A child must not
+        // release its parent's lock.
+        if self.owner_pid == std::process::id() {
+            for file in self.dir.iter().chain([&self.file]) {
                 // SAFETY: no memory is passed.
-                let _ = check(unsafe { libc::flock(held.as_raw_fd(), libc::LOCK_UN) });
+                let _ = check(unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_UN) });
             }
         }
     }
@@ -48,10 +49,10 @@ pub enum LockError {
 }
 
 impl LockError {
-    /// Says who uses a directory whose lock names `holder`, and what to do.
+    /// Returns a message that says which process is using the directory, and what to do about it.
     pub fn in_use_message(holder: Option<u32>) -> String {
         let who = match holder {
-            // Each container may have a process with this id.
+            // A process in another container may have the same pid.
             Some(pid) if pid == std::process::id() => format!("this process, or another with its pid {pid}"),
             Some(pid) => format!("another process (pid {pid})"),
             None => "another process".into(),
@@ -60,32 +61,32 @@ impl LockError {
     }
 }
 
-/// Locks the directory at `path` with advisory locks on the directory itself and on the file `LOCK` in it. The file
-/// records the holder's process id and stays after the unlock. If somebody removes it as a leftover, the lock on the
-/// directory still holds. (With the file alone, two processes could lock two files of the same name.)
+/// Locks the directory at `path` with advisory locks on both the directory itself and the `LOCK` file in it. The file
+/// records the holder's process id and remains after unlocking. If someone deletes it as a leftover, the lock on the
+/// directory still holds; with the file alone, two processes could lock two different files of the same name.
 ///
-/// An empty directory becomes private (0700), like one that this crate creates.
+/// An empty directory is made private (mode 0700), like the directories that this crate creates.
 ///
 /// # Errors
 /// If the lock is held, or the file cannot be created.
 pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
-    let lock = path.join("LOCK");
-    let refuse = |errno| LockError::Io(file_error(errno, "lock", &lock));
-    let held = |holder| LockError::Held { directory: path.to_path_buf(), holder };
-    let dir = match lock_itself(path) {
+    let lock_path = path.join("LOCK");
+    let to_error = |errno| LockError::Io(file_error(errno, "lock", &lock_path));
+    let held_error = |holder| LockError::Held { directory: path.to_path_buf(), holder };
+    let dir = match flock_directory(path) {
         Ok(dir) => dir,
         Err(libc::EWOULDBLOCK) => {
-            let told = std::fs::read_to_string(&lock).unwrap_or_default();
-            return Err(held(told.trim().parse().ok()));
+            let contents = std::fs::read_to_string(&lock_path).unwrap_or_default();
+            return Err(held_error(contents.trim().parse().ok()));
         }
-        Err(errno) => return Err(refuse(errno)),
+        Err(errno) => return Err(to_error(errno)),
     };
     if crate::directory::list(path).is_ok_and(|names| names.iter().all(|name| name == "lost+found")) {
-        // Only its owner can change it. The files in it are private in any case.
+        // Only the directory's owner can change its mode, so ignore a failure. The files in it are private in any case.
         let _ = std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o700));
     }
-    let raw = c_path("lock", &lock)?;
-    let fd = sys::open(&raw, libc::O_RDWR | libc::O_CREAT).map_err(refuse)?;
+    let raw = c_path("lock", &lock_path)?;
+    let fd = sys::open(&raw, libc::O_RDWR | libc::O_CREAT).map_err(to_error)?;
     let mut file = std::fs::File::from(fd);
     // SAFETY: no memory is passed.
     match check(unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) }) {
@@ -94,21 +95,22 @@ pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
             let mut holder = String::new();
             let read = (&file).take(32).read_to_string(&mut holder);
             let holder = read.ok().and_then(|_| holder.trim().parse().ok());
-            return Err(held(holder));
+            return Err(held_error(holder));
         }
-        Err(errno) => return Err(refuse(errno)),
+        Err(errno) => return Err(to_error(errno)),
     }
-    // The process id serves only operators and the message above, so it is not synced, and a full disk may refuse it.
+    // The process id is only for operators and error messages, so it is not fsynced, and a failure to write it (on a
+    // full disk) is ignored.
     let _ = file
         .set_len(0)
         .and_then(|()| file.seek(SeekFrom::Start(0)))
         .and_then(|_| writeln!(file, "{}", std::process::id()));
-    Ok(DirectoryLock { dir, file, path: lock, process: std::process::id() })
+    Ok(DirectoryLock { dir, file, path: lock_path, owner_pid: std::process::id() })
 }
 
 /// Locks the directory itself. Returns `None` if the file system cannot do that (some network file systems lock only
 /// files that are open for writing).
-fn lock_itself(path: &Path) -> Result<Option<std::fs::File>, libc::c_int> {
+fn flock_directory(path: &Path) -> Result<Option<std::fs::File>, libc::c_int> {
     let raw = c_path("lock", path).map_err(|_| libc::EINVAL)?;
     let dir = std::fs::File::from(sys::open(&raw, libc::O_RDONLY | libc::O_DIRECTORY)?);
     // SAFETY: no memory is passed.
@@ -119,24 +121,25 @@ fn lock_itself(path: &Path) -> Result<Option<std::fs::File>, libc::c_int> {
     }
 }
 
-/// Checks that no process holds the lock of the directory at `path`, which need not exist. The check writes nothing, and
-/// holds a shared lock for an instant.
+/// Checks that no process holds the lock on the directory at `path`, which need not exist. The check writes nothing,
+/// but briefly takes a shared lock.
 ///
 /// # Errors
 /// [`LockError::Held`] if a process holds the lock.
 pub fn check_unlocked(path: &Path) -> Result<(), LockError> {
-    let lock = path.join("LOCK");
+    let lock_path = path.join("LOCK");
     let is_held = |path: &Path| {
-        // Without `O_NONBLOCK`, opening a pipe would wait.
+        // Without `O_NONBLOCK`, opening a FIFO would block.
         let opened = c_path("lock", path).ok().map(|raw| sys::open(&raw, libc::O_RDONLY | libc::O_NONBLOCK));
         let Some(Ok(fd)) = opened else { return false };
         // SAFETY: no memory is passed.
         let flock = |how| check(unsafe { libc::flock(fd.as_raw_fd(), how) });
-        // Closing is not enough if a child is forked meanwhile.
+        // Unlock explicitly, because closing is not enough if a child is forked in the meantime.
         flock(libc::LOCK_SH | libc::LOCK_NB).and_then(|_| flock(libc::LOCK_UN)) == Err(libc::EWOULDBLOCK)
     };
-    if is_held(path) || is_held(&lock) {
-        let holder = std::fs::read_to_string(&lock).ok().and_then(|told| told.trim().parse().ok());
+    if is_held(path) || is_held(&lock_path) {
+        let holder =
+            std::fs::read_to_string(&lock_path).ok().and_then(|contents| contents.trim().parse().ok());
         return Err(LockError::Held { directory: path.to_path_buf(), holder });
     }
     Ok(())
@@ -148,33 +151,33 @@ pub fn check_unlocked(path: &Path) -> Result<(), LockError> {
 /// # Errors
 /// If `path`, or its nearest existing ancestor, is not a directory or is not writable by this user.
 pub fn may_lock_directory(path: &Path) -> Result<(), IoError> {
-    let everything = libc::R_OK | libc::W_OK | libc::X_OK;
-    // Appending the dot makes the check fail for a plain file.
-    if may_use(&path.join("."), everything)? {
-        // The file outlives its holder, so it may belong to another user.
-        return may_use(&path.join("LOCK"), libc::R_OK | libc::W_OK).map(drop);
+    let rwx = libc::R_OK | libc::W_OK | libc::X_OK;
+    // Appending `.` makes the check fail if `path` is a regular file.
+    if check_access(&path.join("."), rwx)? {
+        // The lock file outlives its holder, so it may belong to another user.
+        return check_access(&path.join("LOCK"), libc::R_OK | libc::W_OK).map(drop);
     }
-    for above in path.ancestors().skip(1) {
-        if may_use(&above.join("."), everything)? {
+    for ancestor in path.ancestors().skip(1) {
+        if check_access(&ancestor.join("."), rwx)? {
             break;
         }
     }
     Ok(())
 }
 
-/// Checks that this user may read and change a file, or the entries of a directory. A missing one passes.
+/// Checks that this user may read and modify a file, or the entries of a directory. A missing path passes the check.
 ///
 /// # Errors
-/// If the permissions or the mount forbid that.
+/// If the permissions or the mount options forbid it.
 pub fn may_change(path: &Path) -> Result<(), IoError> {
-    may_use(path, libc::R_OK | libc::W_OK | if path.is_dir() { libc::X_OK } else { 0 }).map(drop)
+    check_access(path, libc::R_OK | libc::W_OK | if path.is_dir() { libc::X_OK } else { 0 }).map(drop)
 }
 
 /// Checks this process's access to `path`. Returns `false` if the path does not exist.
-fn may_use(path: &Path, ways: libc::c_int) -> Result<bool, IoError> {
+fn check_access(path: &Path, mode: libc::c_int) -> Result<bool, IoError> {
     let raw = c_path("use", path)?;
     // SAFETY: the path is a C string that outlives the call.
-    match check(unsafe { libc::faccessat(libc::AT_FDCWD, raw.as_ptr(), ways, libc::AT_EACCESS) }) {
+    match check(unsafe { libc::faccessat(libc::AT_FDCWD, raw.as_ptr(), mode, libc::AT_EACCESS) }) {
         Ok(_) => Ok(true),
         Err(libc::ENOENT) => Ok(false),
         Err(errno) => Err(file_error(errno, "use", path)),

@@ -1,4 +1,4 @@
-//! The operations and their completions.
+//! I/O operations and their completions.
 
 use crate::{AlignedBuf, RecvBuffer, Space};
 use bytes::Bytes;
@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tidelog_types::{Address, Monotonic};
 
-/// The tag of an operation: its owner's class and a number that the owner chooses.
+/// Identifies an operation in its completion: the submitting component, and a number chosen by that component.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct IoTag {
-    /// The owner, by which completions are dispatched.
+    /// The submitting component, to which the completion is dispatched.
     pub class: IoClass,
-    /// The owner's own number, below 2^56.
+    /// A number chosen by the submitter. It must be below 2^56.
     pub value: u64,
 }
 
@@ -21,40 +21,41 @@ pub struct IoTag {
 pub enum IoClass {
     /// The shard's WAL.
     Wal = 1,
-    /// Channels, server, client.
+    /// Networking: the channels between nodes, the server and the client.
     Net = 2,
     /// The engine itself.
     Engine = 3,
-    /// Run-to-completion work of [`crate::Foreground`].
+    /// Synchronous operations run by [`crate::Foreground`].
     Foreground = 4,
     /// Tests, benchmarks, tools.
     Other = 5,
-    /// The small files that record facts about other nodes, and the shard's time.
+    /// The small files that record information about other nodes, and the shard's time.
     Peers = 6,
 }
 
 impl IoTag {
-    /// A token of the WAL.
+    /// Returns a tag for a WAL operation.
     pub const fn wal(value: u64) -> IoTag {
         IoTag { class: IoClass::Wal, value }
     }
-    /// A token of the network.
+    /// Returns a tag for a network operation.
     pub const fn net(value: u64) -> IoTag {
         IoTag { class: IoClass::Net, value }
     }
-    /// The token of the file that records facts about other nodes. It has one operation in flight at a time.
+    /// The tag for the file that records information about other nodes. That file has one operation in flight at a
+    /// time.
     pub const fn peers() -> IoTag {
         IoTag { class: IoClass::Peers, value: 0 }
     }
-    /// The token of the file with the addresses of other nodes.
+    /// The tag for the file that stores the addresses of other nodes.
     pub const fn addresses() -> IoTag {
         IoTag { class: IoClass::Peers, value: 2 }
     }
-    /// The token of the file with a shard's time.
+    /// The tag for the file that stores a shard's time.
     pub const fn time() -> IoTag {
         IoTag { class: IoClass::Peers, value: 1 }
     }
-    /// A token of the engine.
+    /// Returns a tag for an operation of the engine.
     pub const fn engine(value: u64) -> IoTag {
         IoTag { class: IoClass::Engine, value }
     }
@@ -68,38 +69,38 @@ macro_rules! handle {
     };
 }
 handle!(
-    /// An open file of this back-end. Ids are never reused within a process.
+    /// An open file of this backend. Ids are never reused within a process.
     FileId
 );
 handle!(
-    /// A connection of this back-end. Ids are never reused within a process.
+    /// A connection of this backend. Ids are never reused within a process.
     ConnId
 );
 handle!(
-    /// A listening socket of this back-end. Ids are never reused within a process.
+    /// A listening socket of this backend. Ids are never reused within a process.
     ListenerId
 );
 
 /// How to open a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenMode {
-    /// Existing file, reading only, direct I/O.
+    /// Opens an existing file read-only, with direct I/O.
     Read,
-    /// Existing file, reading and writing, direct I/O.
+    /// Opens an existing file for reading and writing, with direct I/O.
     ReadWrite,
-    /// New file (an existing one is an error), reading and writing, direct I/O. Its name is durable only
-    /// after `SyncDir` of its directory.
+    /// Creates a new file for reading and writing, with direct I/O, and fails if it exists. Its name is durable only
+    /// after a `SyncDir` of its directory.
     Create,
 }
 
-/// Maximum pieces of one `Write` or `WriteDurable`. A `Send` may have any number.
-pub const PIECES_MAX: usize = 1024;
+/// Maximum number of buffers in one `Write` or `WriteDurable`. A `Send` may have any number.
+pub const BUFFERS_MAX: usize = 1024;
 
-/// Consecutive bytes in pieces. A single piece needs no allocation.
-pub type Pieces = smallvec::SmallVec<[Bytes; 1]>;
+/// A list of buffers that form one byte sequence. A list with a single buffer does not allocate.
+pub type BufferList = smallvec::SmallVec<[Bytes; 1]>;
 
-/// An operation. Paths are absolute or relative to the working directory; offsets, lengths and buffers of
-/// files are multiples of [`tidelog_types::limits::PAGE_BYTES`], and never empty.
+/// An I/O operation. Paths are absolute or relative to the working directory. For file operations, offsets, lengths and
+/// buffer addresses must be multiples of [`tidelog_types::limits::PAGE_BYTES`], and buffers must not be empty.
 #[derive(Debug)]
 pub enum Op {
     /// Opens a file. Output: `Opened`.
@@ -114,27 +115,27 @@ pub enum Op {
         /// The file to close.
         file: FileId,
     },
-    /// Writes bytes, which are not durable before a `Sync` of the file. Output: `Done`.
+    /// Writes bytes, which are not durable until a `Sync` of the file completes. Output: `Done`.
     Write {
         /// The file to write to.
         file: FileId,
         /// The byte offset in the file.
         offset: u64,
-        /// Aligned pieces, written consecutively.
+        /// Page-aligned buffers, written consecutively.
         data: Vec<Bytes>,
     },
-    /// Writes and completes when the bytes are on stable storage. Output: `Done`.
+    /// Writes bytes, and completes once they are on stable storage. Output: `Done`.
     WriteDurable {
         /// The file to write to.
         file: FileId,
         /// The byte offset in the file.
         offset: u64,
-        /// Aligned pieces, written consecutively.
+        /// Page-aligned buffers, written consecutively.
         data: Vec<Bytes>,
     },
-    /// Makes completed writes of the file durable (data and size). Output: `Done`.
+    /// Makes the file's completed writes and its size durable (`fdatasync`). Output: `Done`.
     Sync {
-        /// The file to sync.
+        /// The file to fsync.
         file: FileId,
     },
     /// Reserves disk space for the first `bytes` bytes of the file, and extends it with zeros to at least that size
@@ -142,27 +143,27 @@ pub enum Op {
     Allocate {
         /// The file to extend.
         file: FileId,
-        /// The least size of the file.
+        /// The minimum size of the file.
         bytes: u64,
         /// Whether the device also zeroes the blocks, so that later writes change no metadata
         /// (`FALLOC_FL_WRITE_ZEROES`, Linux 6.17). The file must be empty. Only some devices can do this.
         zeroed: bool,
     },
-    /// Fills `buffer` from the file. Output: `Read`, with fewer bytes only at the end of the file.
+    /// Fills `buffer` from the file. Output: `Read`, which is short only at the end of the file.
     Read {
         /// The file to read from.
         file: FileId,
         /// The byte offset in the file.
         offset: u64,
-        /// The buffer, whose whole length is read.
+        /// The buffer to fill. Its length is the number of bytes to read.
         buffer: AlignedBuf,
     },
-    /// Gets the identity of the file within its file system. Output: `Located`, or `NotFound` if the file was deleted.
-    Locate {
+    /// Gets the identity of the file within its file system. Output: `Identity`, or `NotFound` if the file was deleted.
+    Identify {
         /// The file to identify.
         file: FileId,
     },
-    /// Renames within one directory, replacing what `to` names. Durable after `SyncDir`. Output: `Done`.
+    /// Renames a file within one directory, replacing `to` if it exists. Durable after `SyncDir`. Output: `Done`.
     Rename {
         /// Old name.
         from: PathBuf,
@@ -174,14 +175,14 @@ pub enum Op {
         /// The file or directory to remove.
         path: PathBuf,
     },
-    /// Creates a directory; an existing one is fine. Output: `Done`.
+    /// Creates a directory, and succeeds if it already exists. Output: `Done`.
     CreateDir {
         /// The directory to create.
         path: PathBuf,
     },
-    /// Makes the names in a directory durable. Output: `Done`.
+    /// Fsyncs a directory, which makes its entries durable. Output: `Done`.
     SyncDir {
-        /// The directory to sync.
+        /// The directory to fsync.
         path: PathBuf,
     },
     /// Lists a directory. Output: `Names`, sorted.
@@ -189,41 +190,42 @@ pub enum Op {
         /// The directory to list.
         path: PathBuf,
     },
-    /// Queries the space of the file system that holds a path. Only one such query may be in flight. Output: `Space`.
+    /// Queries the free and total space of the file system that contains a path. Only one such query may be in flight.
+    /// Output: `Space`.
     Space {
         /// An existing path.
         path: PathBuf,
     },
-    /// Listens. Output: `Listening`.
+    /// Opens a listening socket. Output: `Listening`.
     Listen {
-        /// The local address. Port 0 means any free port. A host name stands for its lowest IP address.
+        /// The local address. Port 0 means any free port, and a host name resolves to its lowest IP address.
         address: Address,
     },
-    /// Waits for one connection. Output: `Connected`.
+    /// Accepts one connection. Output: `Connected`.
     Accept {
         /// The listening socket.
         listener: ListenerId,
     },
-    /// Connects. Output: `Connected`.
+    /// Connects to a peer. Output: `Connected`.
     Connect {
         /// The peer's address. A host name is resolved for each connect, without blocking the caller's thread.
         address: Address,
     },
-    /// Sends all pieces, in order. Output: `Done` once the kernel has taken every byte, otherwise an error.
+    /// Sends all buffers in order. Output: `Done` once the kernel has accepted every byte, otherwise an error.
     Send {
         /// The connection. Each may have one send in flight.
         conn: ConnId,
-        /// The pieces to send.
-        data: Pieces,
+        /// The buffers to send.
+        data: BufferList,
     },
-    /// Like `Send`, for a caller that has nothing to do when it succeeds. If the kernel takes every byte at once, the
-    /// completion ends no wait: the next poll returns it, whenever that poll ends. A failure always ends a wait, and
-    /// so does the success of a send that has outlasted one poll.
+    /// Like `Send`, for a caller that has nothing to do on success. If the kernel accepts every byte immediately, the
+    /// completion is *quiet*: the next poll returns it, but does not stop waiting because of it. A failure always ends
+    /// a wait, and so does the success of a send that was still in flight after one poll.
     SendQuietly {
         /// The connection. Each may have one send of either kind in flight.
         conn: ConnId,
-        /// The pieces to send.
-        data: Pieces,
+        /// The buffers to send.
+        data: BufferList,
     },
     /// Receives at least one byte into `buffer`. Output: `Received`, with 0 bytes if the peer has closed.
     Recv {
@@ -245,8 +247,8 @@ pub enum Op {
 }
 
 impl Op {
-    /// Whether the operation concerns a socket. All others concern files.
-    pub const fn is_of_socket(&self) -> bool {
+    /// Whether this is a socket operation. All other operations are file operations.
+    pub const fn is_socket_op(&self) -> bool {
         match self {
             Op::Listen { .. }
             | Op::Accept { .. }
@@ -263,7 +265,7 @@ impl Op {
             | Op::Sync { .. }
             | Op::Allocate { .. }
             | Op::Read { .. }
-            | Op::Locate { .. }
+            | Op::Identify { .. }
             | Op::Rename { .. }
             | Op::Remove { .. }
             | Op::CreateDir { .. }
@@ -294,10 +296,10 @@ pub enum Output {
         bytes: usize,
     },
     /// The identity of a file.
-    Located(FileIdentity),
+    Identity(FileIdentity),
     /// Names in a directory, sorted.
     Names(Vec<String>),
-    /// Space of a file system.
+    /// The free and total space of a file system.
     Space(Space),
     /// A listening socket and its address.
     Listening {
@@ -306,11 +308,11 @@ pub enum Output {
         /// Its address, with the port that was bound.
         address: SocketAddr,
     },
-    /// A connection and its other end.
+    /// An established connection and its peer's address.
     Connected {
         /// The connection.
         conn: ConnId,
-        /// The other end.
+        /// The peer's address.
         peer: SocketAddr,
     },
     /// The buffer, and the number of bytes received into it.
@@ -322,22 +324,24 @@ pub enum Output {
     },
 }
 
-/// The identity that distinguishes a file from its copies. Renaming keeps both fields; copying and restoring change at
-/// least one.
+/// Distinguishes a file from copies of it. Renaming the file preserves both fields, whereas copying or restoring it
+/// changes at least one.
 ///
-/// The file system's own id is left out: some derive it from the device's number, which a reboot may change.
+/// The file system id is not included, because some file systems derive it from the device number, which can change
+/// across reboots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct FileIdentity {
     /// The inode number. A file system may reuse it after the file is removed.
     pub inode: u64,
     /// The inode's creation time in nanoseconds since 1970, or `None` if the file system does not record it.
-    pub born_ns: Option<u64>,
+    #[serde(rename = "born_ns")]
+    pub created_ns: Option<u64>,
 }
 
 /// The completion of an operation.
 #[derive(Debug)]
 pub struct Completion {
-    /// The token that was submitted with the operation.
+    /// The tag that was submitted with the operation.
     pub tag: IoTag,
     /// The operation's result.
     pub result: Result<Output, IoError>,
@@ -350,25 +354,25 @@ pub enum IoErrorKind {
     NotFound,
     /// The file already exists.
     Exists,
-    /// No space, or a quota or a size limit.
+    /// The disk is full, or a quota or file size limit was reached.
     NoSpace,
-    /// The device failed (EIO and the like). After a write or a sync, this is final for the file.
+    /// The device failed (`EIO` and similar). After a write or an fsync, this error is permanent for the file.
     Device,
-    /// Fewer bytes written than asked.
+    /// Fewer bytes were written than requested.
     ShortWrite,
-    /// Not allowed, or read-only.
+    /// Permission was denied, or the file system is read-only.
     Denied,
-    /// The file system does not have this operation.
+    /// The file system does not support this operation.
     Unsupported,
     /// The address is in use.
     AddressInUse,
-    /// The host answered that nobody listens at the address.
-    Refused,
+    /// The connection was refused, because nothing is listening at the address.
+    ConnectionRefused,
     /// The connection was reset, closed or timed out.
     Disconnected,
-    /// Interrupted by closing, or by the end of a simulated node.
+    /// The operation was cancelled by a close, or because a simulated node stopped.
     Cancelled,
-    /// A misuse of the interface, or anything else.
+    /// The interface was misused, or any other error occurred.
     Other,
 }
 
@@ -389,12 +393,12 @@ pub struct IoError {
 /// How long a poll may wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
-    /// Not at all.
+    /// Do not wait.
     No,
     /// Until a completion, a wake-up or this deadline.
     Until(Monotonic),
-    /// Like `Until`, for a deadline so near that a sleep may overshoot it. A back-end may busy-poll instead, and need
-    /// not do so for long if the deadline is further away.
+    /// Like `Until`, for a deadline so close that a sleep might overshoot it. A backend may busy-poll instead of
+    /// sleeping, but need not do so for long if the deadline is further away.
     Briefly(Monotonic),
     /// Until a completion or a wake-up.
     Forever,

@@ -1,24 +1,24 @@
-//! The settings of the back-ends.
+//! The settings of the I/O backends.
 
 use core::time::Duration;
 
-/// The kinds of back-ends.
+/// The kinds of I/O backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackEnd {
     /// io_uring: the shard's thread never blocks.
     Uring,
-    /// Plain blocking calls for files, epoll for sockets: where io_uring is
-    /// forbidden, and for client threads.
+    /// Blocking system calls for files, and epoll for sockets. It is used where io_uring is forbidden, and for client
+    /// threads.
     Blocking,
 }
 
 /// The method that makes a write durable. All methods are equally durable; the fastest depends on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncMode {
-    /// The method that [`crate::IoPlan`] chooses for the device. A back-end that is opened without a plan uses
+    /// The method that [`crate::IoPlan`] chooses for the device. A backend that is opened without a plan uses
     /// [`SyncMode::Dsync`].
     Auto,
-    /// A write, then `fdatasync` of the file.
+    /// A write followed by `fdatasync` of the file.
     Fdatasync,
     /// One write with `RWF_DSYNC`.
     Dsync,
@@ -54,19 +54,19 @@ impl SyncMode {
     }
 }
 
-/// The mode in which a ring's thread runs the kernel's task work for completions. If the kernel lacks the requested
-/// mode, the next best one is used.
+/// When the kernel runs io_uring task work (the processing of completions) on the ring's thread. If the kernel does not
+/// support the requested mode, the next best mode is used.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TaskWork {
     /// At any time, by interrupting the thread.
     Interrupting,
     /// At the thread's next system call of any kind (Linux 5.19).
     Cooperative,
-    /// When the thread asks for completions (Linux 6.1): the most throughput.
+    /// Only when the thread requests completions (Linux 6.1). This gives the highest throughput.
     Deferred,
 }
 
-/// Limits and modes of a back-end. The defaults suit a server shard; [`IoOptions::small`] is for clients and tools.
+/// The limits and modes of a backend. The defaults suit a server shard; [`IoOptions::small`] is for clients and tools.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct IoOptions {
@@ -74,11 +74,11 @@ pub struct IoOptions {
     pub sync: SyncMode,
     /// The mode of the ring's task work.
     pub task_work: TaskWork,
-    /// The longest time for which a wait on io_uring polls before it sleeps. Up to the default of 50 µs, it polls only
-    /// for other threads. Above, it also polls for the disk and the network.
+    /// How long a wait on io_uring may busy-poll before it sleeps. Up to the default of 50 µs, it busy-polls only for
+    /// wake-ups from other threads. With a higher limit, it also busy-polls for the disk and the network.
     pub spin: Duration,
     /// Whether writes with `RWF_DSYNC` go through a second ring that polls the device (`IORING_SETUP_IOPOLL`).
-    /// [`crate::IoPlan`] switches it off where it has no use.
+    /// [`crate::IoPlan`] disables it where it would have no effect.
     pub polled: bool,
     /// Maximum file operations in flight. Further ones are queued.
     pub file_operations_max: u16,
@@ -86,13 +86,13 @@ pub struct IoOptions {
     pub files_max: u16,
     /// Maximum connections, including those that are still connecting.
     pub connections_max: u16,
-    /// Bytes of buffer memory to register with the kernel, which locks them. Less is used if the limit on locked memory
-    /// requires it. 0 registers none.
+    /// Bytes of buffer memory to register with the kernel, which locks them in RAM. Less is registered if the limit on
+    /// locked memory requires it, and 0 disables registration.
     pub registered_bytes: usize,
-    /// Bytes of idle buffers kept for reuse.
+    /// Maximum bytes of idle buffers that are retained for reuse.
     pub pool_idle_bytes: usize,
-    /// The time for which the kernel may lack memory for submissions before the waiting writes fail.
-    pub starved_max: Duration,
+    /// How long submissions may keep failing because the kernel is out of memory before the pending writes are failed.
+    pub out_of_memory_timeout: Duration,
 }
 
 impl Default for IoOptions {
@@ -100,20 +100,20 @@ impl Default for IoOptions {
         IoOptions {
             sync: SyncMode::Auto,
             task_work: TaskWork::Deferred,
-            spin: crate::spin::DEFAULT,
+            spin: crate::spin::DEFAULT_LIMIT,
             polled: false,
             file_operations_max: 256,
             files_max: 4096,
             connections_max: 1024,
             registered_bytes: 16 << 20,
             pool_idle_bytes: 32 << 20,
-            starved_max: Duration::from_secs(10),
+            out_of_memory_timeout: Duration::from_secs(10),
         }
     }
 }
 
 impl IoOptions {
-    /// For a client or a tool: few connections, nothing registered.
+    /// Options for a client or a tool: few connections and no registered memory.
     #[must_use]
     pub fn small() -> IoOptions {
         IoOptions {
@@ -128,13 +128,13 @@ impl IoOptions {
 
     /// Maximum listening sockets.
     pub(crate) const LISTENERS_MAX: u16 = 16;
-    /// Maximum operations queued behind those in flight. Further ones fail.
+    /// Maximum operations queued in addition to those in flight. Further operations fail.
     pub(crate) const BACKLOG_MAX: usize = 1 << 16;
     /// Maximum accepts and connects in flight.
-    pub(crate) const DIALS_MAX: u16 = 256;
+    pub(crate) const PENDING_CONNECTS_MAX: u16 = 256;
 
     /// Maximum socket operations in flight: a send and a receive on each connection, plus accepts and connects.
     pub(crate) fn socket_operations_max(&self) -> usize {
-        2 * usize::from(self.connections_max) + usize::from(Self::DIALS_MAX)
+        2 * usize::from(self.connections_max) + usize::from(Self::PENDING_CONNECTS_MAX)
     }
 }

@@ -1,7 +1,7 @@
-//! Waiting for a future on the current thread, without an executor.
+//! Blocking the current thread on a future, without an executor.
 //!
-//! A waiting thread may poll before it parks. It belongs to no node, so it takes the limit from the thread that woke it
-//! last. Nodes with different limits can thus share a process.
+//! A waiting thread may spin before it parks. Because it does not belong to any node, it takes its spin limit from the
+//! thread that last woke it. Nodes with different limits can therefore share a process.
 
 use crate::spin::{self, SpinPolicy};
 use crate::sys;
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// ```
 /// use std::task::Poll;
 /// let mut future = std::pin::pin!(std::future::ready(7));
-/// let value = tidelog_io::on_this_thread(|cx| {
+/// let value = tidelog_io::with_thread_context(|cx| {
 ///     loop {
 ///         match future.as_mut().poll(cx) {
 ///             Poll::Ready(value) => return value,
@@ -28,12 +28,12 @@ use std::time::Duration;
 /// });
 /// assert_eq!(value, 7);
 /// ```
-pub fn on_this_thread<T>(f: impl FnOnce(&mut Context<'_>) -> T) -> T {
+pub fn with_thread_context<T>(f: impl FnOnce(&mut Context<'_>) -> T) -> T {
     PARKER.with(|parker| f(&mut Context::from_waker(&parker.waker)))
 }
 
-/// Blocks this thread until `poll` is ready or `time_max`, if given, has passed. Returns `None` on a time-out. `poll`
-/// is called at least once.
+/// Blocks this thread until `poll` returns `Ready`, or until `timeout` has passed if one is given. Returns `None` on
+/// timeout. `poll` is called at least once.
 ///
 /// # Examples
 /// ```
@@ -42,24 +42,24 @@ pub fn on_this_thread<T>(f: impl FnOnce(&mut Context<'_>) -> T) -> T {
 /// assert_eq!(tidelog_io::wait_on_this_thread(Some(Duration::ZERO), |_| Poll::<u8>::Pending), None);
 /// ```
 pub fn wait_on_this_thread<T>(
-    time_max: Option<Duration>,
+    timeout: Option<Duration>,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Option<T> {
     PARKER.with(|parker| {
         let cx = &mut Context::from_waker(&parker.waker);
-        // Only a wait with a time-out reads the clock.
-        let begun = time_max.map(|_| sys::clock().now);
+        // Read the clock only if there is a timeout.
+        let start = timeout.map(|_| sys::clock().now);
         loop {
             if let Poll::Ready(value) = poll(cx) {
                 return Some(value);
             }
-            match (time_max, begun) {
-                (Some(time_max), Some(begun)) => {
-                    let left = time_max.saturating_sub(sys::clock().now.since(begun));
-                    if left.is_zero() {
+            match (timeout, start) {
+                (Some(timeout), Some(start)) => {
+                    let remaining = timeout.saturating_sub(sys::clock().now.since(start));
+                    if remaining.is_zero() {
                         return None;
                     }
-                    parker.wait(Some(left));
+                    parker.wait(Some(remaining));
                 }
                 _ => parker.wait(None),
             }
@@ -67,8 +67,9 @@ pub fn wait_on_this_thread<T>(
     })
 }
 
-/// Lets the threads that this thread wakes poll for up to `limit` in their next waits, if the limit is meant for that.
-pub(crate) fn let_callers_spin(limit: Duration) {
+/// Sets the spin limit that this thread passes to the threads it wakes. They spin for up to `limit` in their next
+/// waits, but only if `limit` is above the default.
+pub(crate) fn set_caller_spin_limit(limit: Duration) {
     let micros = if spin::is_eager(limit) { u32::try_from(limit.as_micros()).unwrap_or(u32::MAX) } else { 0 };
     CALLERS_SPIN_US.set(micros);
 }
@@ -93,30 +94,32 @@ impl Parker {
         Parker { waker: Waker::from(Arc::clone(&unpark)), unpark, policy }
     }
 
-    /// Waits for a wake-up, or until `time_max` has passed. It may return earlier.
-    fn wait(&self, time_max: Option<Duration>) {
+    /// Waits for a wake-up, or until `timeout` has passed. It may return spuriously.
+    fn wait(&self, timeout: Option<Duration>) {
         let park =
-            |time_max: Option<Duration>| time_max.map_or_else(std::thread::park, std::thread::park_timeout);
+            |timeout: Option<Duration>| timeout.map_or_else(std::thread::park, std::thread::park_timeout);
         let spin_us = self.unpark.spin_us.load(Ordering::Relaxed);
         if spin_us == 0 {
-            return park(time_max);
+            return park(timeout);
         }
-        let (mut policy, began) = (self.policy.get(), sys::monotonic());
-        policy.limit = Duration::from_micros(spin_us.into()).min(time_max.unwrap_or(Duration::MAX));
-        let (woken, until) = (&self.unpark.woken, policy.until(began));
-        while !woken.load(Ordering::Relaxed) && until.is_some_and(|until| sys::monotonic() < until) {
+        let (mut policy, start) = (self.policy.get(), sys::monotonic());
+        policy.limit = Duration::from_micros(spin_us.into()).min(timeout.unwrap_or(Duration::MAX));
+        let (woken, spin_deadline) = (&self.unpark.woken, policy.spin_deadline(start));
+        while !woken.load(Ordering::Relaxed)
+            && spin_deadline.is_some_and(|spin_deadline| sys::monotonic() < spin_deadline)
+        {
             spin::relax();
         }
-        // The token of an earlier wake-up may end one `park`.
-        let mut waited = sys::monotonic().since(began);
-        let in_time = woken.load(Ordering::Relaxed);
-        while !woken.swap(false, Ordering::Acquire) && time_max.is_none_or(|time| waited < time) {
-            park(time_max.map(|time| time - waited));
-            waited = sys::monotonic().since(began);
+        // Park in a loop, because the unpark token of an earlier wake-up can end one `park` early.
+        let mut waited = sys::monotonic().since(start);
+        let woken_while_spinning = woken.load(Ordering::Relaxed);
+        while !woken.swap(false, Ordering::Acquire) && timeout.is_none_or(|time| waited < time) {
+            park(timeout.map(|time| time - waited));
+            waited = sys::monotonic().since(start);
         }
-        match until {
-            Some(_) => policy.note_spin_result(in_time),
-            None => policy.slept(waited, time_max.is_none_or(|time| waited < time)),
+        match spin_deadline {
+            Some(_) => policy.record_spin(woken_while_spinning),
+            None => policy.record_sleep(waited, timeout.is_none_or(|time| waited < time)),
         }
         self.policy.set(policy);
     }
@@ -126,7 +129,7 @@ impl Parker {
 struct Unpark {
     thread: Thread,
     woken: AtomicBool,
-    /// The limit of polling of the thread that woke this one last.
+    /// The spin limit in microseconds, set by the thread that last woke this one.
     spin_us: AtomicU32,
 }
 
@@ -147,34 +150,36 @@ mod tests {
     use super::*;
     use std::sync::mpsc::channel;
 
-    /// Waits `rounds` times for a thread with this limit. Returns the limit that the waiting thread has then.
-    fn limit_after_answers_of(limit: Duration, rounds: u32) -> u32 {
-        let (ask, asked) = channel::<Waker>();
-        let answers = &AtomicU32::new(0);
+    /// Waits `rounds` times for a wake-up from a thread with this spin limit. Returns the waiting thread's resulting
+    /// limit in microseconds.
+    fn spin_limit_after_wakeups(limit: Duration, rounds: u32) -> u32 {
+        let (waker_tx, waker_rx) = channel::<Waker>();
+        let wakeups = &AtomicU32::new(0);
         std::thread::scope(|scope| {
             scope.spawn(move || {
-                let_callers_spin(limit);
-                for waker in asked {
-                    answers.fetch_add(1, Ordering::Release);
+                set_caller_spin_limit(limit);
+                for waker in waker_rx {
+                    wakeups.fetch_add(1, Ordering::Release);
                     waker.wake();
                 }
             });
             for round in 0..rounds {
-                on_this_thread(|cx| ask.send(cx.waker().clone())).expect("the other thread lives");
-                // A lost wake-up would leave this thread here for ever.
+                with_thread_context(|cx| waker_tx.send(cx.waker().clone()))
+                    .expect("the waking thread is running");
+                // A lost wake-up would block this thread here forever.
                 wait_on_this_thread(None, |_| {
-                    if answers.load(Ordering::Acquire) > round { Poll::Ready(()) } else { Poll::Pending }
+                    if wakeups.load(Ordering::Acquire) > round { Poll::Ready(()) } else { Poll::Pending }
                 });
             }
-            drop(ask);
+            drop(waker_tx);
         });
         PARKER.with(|parker| parker.unpark.spin_us.load(Ordering::Relaxed))
     }
 
     #[test]
-    fn a_caller_polls_as_long_as_its_last_waker_allows_and_loses_no_wake_up() {
-        assert_eq!(limit_after_answers_of(Duration::from_micros(200), 200), 200);
+    fn waiter_inherits_spin_limit_and_loses_no_wakeup() {
+        assert_eq!(spin_limit_after_wakeups(Duration::from_micros(200), 200), 200);
         assert_eq!(wait_on_this_thread(Some(Duration::from_micros(10)), |_| Poll::<()>::Pending), None);
-        assert_eq!(limit_after_answers_of(spin::DEFAULT, 2), 0);
+        assert_eq!(spin_limit_after_wakeups(spin::DEFAULT_LIMIT, 2), 0);
     }
 }

@@ -1,14 +1,15 @@
-//! The choice of a back-end and its options for one host and one directory.
+//! Choosing an I/O backend and its options for a given host and data directory.
 //!
-//! The choice rests on facts, not on a measurement: it is the same at each start, and it writes nothing. No choice
-//! changes durability.
+//! The choice is based on properties of the host rather than on a benchmark, so it is the same at every start and
+//! writes nothing to disk. None of the choices affects durability.
 
 use crate::backend::try_uring;
 use crate::{
-    BackEnd, BackEndError, Device, DeviceKind, Io, IoOptions, Storage, SwitchedOff, SyncMode, open_back_end,
+    BackEnd, BackEndError, Device, DeviceKind, DisabledFeature, Io, IoOptions, Storage, SyncMode,
+    open_back_end,
 };
 
-/// A back-end and its options, with every `auto` resolved.
+/// A backend and its options, with every automatic choice resolved.
 ///
 /// # Examples
 /// ```
@@ -20,27 +21,29 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct IoPlan {
-    /// The back-end.
+    /// The backend.
     pub back_end: BackEnd,
-    /// Its options. `sync` is never `Auto`, and `polled` is set only if it has an effect.
+    /// The backend's options. `sync` is never `Auto`, and `polled` is set only if it has an effect.
     pub options: IoOptions,
-    /// The reason for `options.sync`.
+    /// Explains why `options.sync` was chosen.
     pub sync_reason: &'static str,
-    /// The features that were wanted and are unavailable: io_uring and polled I/O.
-    pub switched_off: Vec<SwitchedOff>,
-    /// Whether the back-end was left to this plan.
-    auto: bool,
+    /// The requested features that are unavailable. These can be io_uring and polled I/O.
+    pub disabled_features: Vec<DisabledFeature>,
+    /// Whether the plan chose the backend itself, and so may fall back to blocking calls.
+    is_auto: bool,
 }
 
 impl IoPlan {
-    /// Chooses for files on `storage`. Without a `back_end`, it takes io_uring if the calling thread may use it.
+    /// Chooses a backend and options for files on `storage`. If `back_end` is `None`, it chooses io_uring if the
+    /// calling thread may use it.
     pub fn new(back_end: Option<BackEnd>, mut options: IoOptions, storage: &Storage) -> IoPlan {
-        let mut switched_off = Vec::new();
-        let auto = back_end.is_none();
+        let mut disabled_features = Vec::new();
+        let is_auto = back_end.is_none();
         let back_end = back_end.unwrap_or_else(|| match try_uring(&IoOptions::small()) {
             Ok(_) => BackEnd::Uring,
             Err(error) => {
-                switched_off.push(SwitchedOff { what: SwitchedOff::URING, why: error.cause() });
+                disabled_features
+                    .push(DisabledFeature { name: DisabledFeature::URING, reason: error.cause() });
                 BackEnd::Blocking
             }
         });
@@ -50,32 +53,34 @@ impl IoPlan {
             sync => (sync, "it is configured"),
         };
         if options.polled
-            && let Some(why) = obstacle_to_polling(back_end, options.sync, storage)
+            && let Some(reason) = polling_unavailable_reason(back_end, options.sync, storage)
         {
             options.polled = false;
-            switched_off.push(SwitchedOff { what: SwitchedOff::POLLED, why: why.into() });
+            disabled_features.push(DisabledFeature { name: DisabledFeature::POLLED, reason: reason.into() });
         }
-        IoPlan { back_end, options, sync_reason, switched_off, auto }
+        IoPlan { back_end, options, sync_reason, disabled_features, is_auto }
     }
 
-    /// Opens the back-end for the calling thread. If `options.spin` is above its default, the threads that this one
-    /// wakes in [`crate::wait_on_this_thread`] poll too.
+    /// Opens the backend for the calling thread. If `options.spin` is above its default, threads that this thread wakes
+    /// from [`crate::wait_on_this_thread`] also spin before they park.
     ///
     /// # Errors
     /// See [`BackEndError`].
     pub fn open(&self) -> Result<Box<dyn Io>, BackEndError> {
-        crate::parking::let_callers_spin(self.options.spin);
+        crate::parking::set_caller_spin_limit(self.options.spin);
         self.open_with(|back_end| open_back_end(back_end, &self.options))
     }
 
-    /// Calls `open` with the planned back-end, and again with blocking calls if the plan allows that fallback.
+    /// Calls `open` with the planned backend. If an automatically chosen io_uring cannot get enough locked memory,
+    /// calls it again with the blocking backend.
     pub(crate) fn open_with<T>(
         &self,
         open: impl Fn(BackEnd) -> Result<T, BackEndError>,
     ) -> Result<T, BackEndError> {
         match open(self.back_end) {
-            // Some kernels count rings as locked memory, which other shards may have used up since the trial.
-            Err(error @ BackEndError::Memory) if self.auto => {
+            // Some kernels count rings as locked memory, which other shards may have used up since the plan probed
+            // io_uring.
+            Err(error @ BackEndError::Memory) if self.is_auto => {
                 tracing::warn!(
                     "io_uring is not available: {}. This shard uses blocking calls",
                     error.cause()
@@ -87,9 +92,11 @@ impl IoPlan {
     }
 }
 
-/// Where a write needs a flush, both methods send the same commands. `RWF_DSYNC` then takes less processor time, but its
-/// flush waits for a kernel worker that is bound to one core, which may be busy. The worker of a linked `fdatasync` can
-/// run on any core, and its cost does not count beside a flush of milliseconds.
+/// Chooses the sync method for `Auto`, and returns it with the reason.
+///
+/// If a write needs a cache flush, both methods send the same commands to the device. `RWF_DSYNC` then takes less CPU
+/// time, but its flush waits for a kernel worker that is bound to one core, which may be busy. The worker of a linked
+/// `fdatasync` can run on any core, and its extra cost is negligible next to a flush that takes milliseconds.
 fn choose_sync(back_end: BackEnd, storage: &Storage) -> (SyncMode, &'static str) {
     let is_slow = |device: &&Device| matches!(device.kind, DeviceKind::Hdd | DeviceKind::Network);
     match &storage.device {
@@ -107,7 +114,7 @@ fn choose_sync(back_end: BackEnd, storage: &Storage) -> (SyncMode, &'static str)
     }
 }
 
-fn obstacle_to_polling(back_end: BackEnd, sync: SyncMode, storage: &Storage) -> Option<&'static str> {
+fn polling_unavailable_reason(back_end: BackEnd, sync: SyncMode, storage: &Storage) -> Option<&'static str> {
     let file_system = storage.mount.as_ref().map(|mount| mount.file_system.as_str());
     let device = storage.device.as_ref().filter(|device| device.poll_queues == Some(true));
     Some(match device {
@@ -143,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn auto_takes_fdatasync_only_where_a_ring_waits_for_slow_flushes() {
+    fn auto_selects_fdatasync_only_for_uring_with_slow_flushes() {
         let auto = |back_end, storage: &Storage| plan(back_end, SyncMode::Auto, false, storage).options.sync;
         let hdd = storage("xfs", DeviceKind::Hdd, true, false);
         let mut volume = storage("xfs", DeviceKind::Mapper, true, false);
@@ -163,13 +170,13 @@ mod tests {
     }
 
     #[test]
-    fn polling_is_switched_off_with_the_reason_where_it_cannot_work() {
+    fn unsupported_polling_is_disabled_with_reason() {
         let nvme = |file_system, cache, fua| storage(file_system, DeviceKind::Nvme, cache, fua);
         for suitable in [nvme("ext4", true, true), nvme("xfs", false, false)] {
             let plan = plan(BackEnd::Uring, SyncMode::Auto, true, &suitable);
-            assert!(plan.options.polled && plan.switched_off.is_empty(), "{plan:?}");
+            assert!(plan.options.polled && plan.disabled_features.is_empty(), "{plan:?}");
         }
-        for (back_end, sync, storage, words) in [
+        for (back_end, sync, storage, expected_reason) in [
             (BackEnd::Blocking, SyncMode::Auto, nvme("xfs", true, true), "needs io_uring"),
             (BackEnd::Uring, SyncMode::Fdatasync, nvme("xfs", true, true), "use dsync"),
             (BackEnd::Uring, SyncMode::Auto, nvme("btrfs", true, true), "ext4 or XFS"),
@@ -177,9 +184,13 @@ mod tests {
             (BackEnd::Uring, SyncMode::Auto, storage("xfs", DeviceKind::Ssd, true, true), "nvme.poll_queues"),
             (BackEnd::Uring, SyncMode::Auto, Storage::default(), "no poll queues"),
         ] {
-            let asked = plan(back_end, sync, true, &storage);
-            assert!(!asked.options.polled && asked.switched_off[0].why.contains(words), "{asked:?}");
-            assert_eq!(plan(back_end, sync, false, &storage).switched_off, []);
+            let polled_plan = plan(back_end, sync, true, &storage);
+            assert!(
+                !polled_plan.options.polled
+                    && polled_plan.disabled_features[0].reason.contains(expected_reason),
+                "{polled_plan:?}"
+            );
+            assert_eq!(plan(back_end, sync, false, &storage).disabled_features, []);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A description of the host for operators: kernel, io_uring, direct I/O, locked memory, and the latency of
-//! durable writes.
+//! Preflight checks that describe the host to operators: the kernel, io_uring, direct I/O, locked memory, and the
+//! latency of durable writes.
 //!
 //! A node does not need any of this to run.
 
@@ -18,7 +18,7 @@ use tidelog_types::limits::PAGE_BYTES;
 pub struct Preflight {
     /// The kernel's release.
     pub kernel: String,
-    /// The capabilities of io_uring on this host, or an error that says what to change.
+    /// The capabilities of io_uring on this host, or an error that tells the operator what to change.
     pub io_uring: Result<Capabilities, BackEndError>,
     /// The limit on locked memory in bytes; `u64::MAX` means no limit. It does not apply to a privileged process.
     pub locked_bytes: Limit,
@@ -28,13 +28,13 @@ pub struct Preflight {
     pub file_system: FileSystem,
 }
 
-/// A soft and a hard limit.
+/// The soft and hard values of a resource limit (`getrlimit`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limit {
     /// The soft limit, which is in force.
-    pub now: u64,
+    pub soft: u64,
     /// The hard limit, up to which the soft limit may be raised.
-    pub most: u64,
+    pub hard: u64,
 }
 
 /// The capabilities of a directory's file system.
@@ -42,78 +42,80 @@ pub struct Limit {
 pub struct FileSystem {
     /// `ext4`, `xfs`, …, or `unknown`.
     pub name: String,
-    /// Whether direct I/O is available. If not, writes are buffered and then synced.
+    /// Whether direct I/O is available. If it is not, writes go through the page cache and are then fsynced.
     pub direct: bool,
-    /// The alignment that direct I/O needs, if the file system reports it: for memory, then for offsets and lengths.
+    /// The alignment in bytes that direct I/O requires, if the file system reports it: first for memory, then for
+    /// offsets and lengths.
     pub alignment: Option<(u32, u32)>,
 }
 
 impl FileSystem {
     /// Whether direct I/O in units of 4096 bytes works here.
-    pub fn suits(&self) -> bool {
+    pub fn supports_page_direct_io(&self) -> bool {
         let page = PAGE_BYTES as u32;
         self.direct && self.alignment.is_none_or(|(memory, offset)| memory <= page && offset <= page)
     }
 }
 
-/// Returns this process's limit on descriptors. Opening a back-end raises the soft limit as far as allowed.
+/// Returns this process's limit on file descriptors. Opening a backend raises the soft limit as far as allowed.
 pub fn descriptor_limit() -> Limit {
     match sys::limits(libc::RLIMIT_NOFILE) {
-        Ok((now, most)) => Limit { now, most },
-        // An unknown limit shows only when the descriptors run out.
-        Err(_) => Limit { now: u64::MAX, most: u64::MAX },
+        Ok((soft, hard)) => Limit { soft, hard },
+        // Treat an unknown limit as unlimited. It then shows only when the descriptors run out.
+        Err(_) => Limit { soft: u64::MAX, hard: u64::MAX },
     }
 }
 
-/// Inspects the host and the file system of `dir`, in which it creates and removes a file.
+/// Inspects the host and the file system of `dir`. This creates and removes a temporary file in `dir`.
 ///
 /// # Errors
 /// If `dir` cannot be used.
 pub fn probe(dir: &Path, options: &IoOptions) -> Result<Preflight, IoError> {
     let limit = |resource| match sys::limits(resource) {
-        Ok((now, most)) => Limit { now, most },
-        Err(_) => Limit { now: 0, most: 0 },
+        Ok((soft, hard)) => Limit { soft, hard },
+        Err(_) => Limit { soft: 0, hard: 0 },
     };
     Ok(Preflight {
         kernel: sys::kernel_release(),
         io_uring: crate::backend::try_uring(options),
         locked_bytes: limit(libc::RLIMIT_MEMLOCK),
         descriptors: limit(libc::RLIMIT_NOFILE),
-        file_system: file_system(dir)?,
+        file_system: probe_file_system(dir)?,
     })
 }
 
-fn file_system(dir: &Path) -> Result<FileSystem, IoError> {
+fn probe_file_system(dir: &Path) -> Result<FileSystem, IoError> {
     let path = probe_path(dir, "probe");
-    let refuse = |errno| file_error(errno, "probe", &path);
+    let to_error = |errno| file_error(errno, "probe", &path);
     let raw = c_path("probe", &path)?;
-    let fd = sys::open(&raw, libc::O_RDWR | libc::O_CREAT | libc::O_EXCL).map_err(refuse)?;
+    let fd = sys::open(&raw, libc::O_RDWR | libc::O_CREAT | libc::O_EXCL).map_err(to_error)?;
     let removed = std::fs::remove_file(&path);
-    removed.map_err(|error| refuse(error.raw_os_error().unwrap_or(libc::EIO)))?;
-    let direct = sys::set_direct(fd.as_raw_fd()).map_err(refuse)?;
+    removed.map_err(|error| to_error(error.raw_os_error().unwrap_or(libc::EIO)))?;
+    let direct = sys::set_direct(fd.as_raw_fd()).map_err(to_error)?;
     // SAFETY: an all-zero value is valid.
     let mut status: libc::statx = unsafe { std::mem::zeroed() };
     // SAFETY: the path is an empty C string, `status` is valid for writing during the call.
-    let told = check(unsafe {
+    let statx_result = check(unsafe {
         libc::statx(fd.as_raw_fd(), c"".as_ptr(), libc::AT_EMPTY_PATH, libc::STATX_DIOALIGN, &mut status)
     });
-    let aligned =
-        told.is_ok() && status.stx_mask & libc::STATX_DIOALIGN != 0 && status.stx_dio_offset_align > 0;
+    let reports_alignment = statx_result.is_ok()
+        && status.stx_mask & libc::STATX_DIOALIGN != 0
+        && status.stx_dio_offset_align > 0;
     Ok(FileSystem {
         name: crate::Storage::of(dir).mount.map_or("unknown".into(), |mount| mount.file_system),
         direct,
-        alignment: aligned.then_some((status.stx_dio_mem_align, status.stx_dio_offset_align)),
+        alignment: reports_alignment.then_some((status.stx_dio_mem_align, status.stx_dio_offset_align)),
     })
 }
 
 /// Whether `name` is a temporary file that a killed process left behind in [`probe`] or [`measure_sync`]. Nothing
 /// depends on such a file.
-pub fn is_left_by_probe(name: &str) -> bool {
+pub fn is_probe_leftover(name: &str) -> bool {
     name.starts_with(".tidelog-probe-") || name.starts_with(".tidelog-sync-")
 }
 
-fn probe_path(dir: &Path, what: &str) -> PathBuf {
-    dir.join(format!(".tidelog-{what}-{}-{:016x}", std::process::id(), sys::Entropy::new().next()))
+fn probe_path(dir: &Path, purpose: &str) -> PathBuf {
+    dir.join(format!(".tidelog-{purpose}-{}-{:016x}", std::process::id(), sys::Entropy::new().next()))
 }
 
 /// The latency of durable writes.
@@ -121,23 +123,24 @@ fn probe_path(dir: &Path, what: &str) -> PathBuf {
 pub struct SyncLatency {
     /// One write with `RWF_DSYNC`.
     pub dsync: Latency,
-    /// A write, then `fdatasync`.
+    /// A write followed by `fdatasync`.
     pub fdatasync: Latency,
 }
 
-/// Percentiles of one measurement.
+/// Latency percentiles of a series of writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Latency {
     /// The median.
     pub p50: Duration,
     /// The 99th percentile.
     pub p99: Duration,
-    /// The slowest.
+    /// The maximum.
     pub max: Duration,
 }
 
 impl SyncLatency {
-    /// Returns the faster method. `Fdatasync` must be clearly faster to win over `Dsync`, which takes less CPU.
+    /// Returns the faster method. `Fdatasync` must be more than 10% faster to be chosen, because `Dsync` takes less CPU
+    /// time.
     #[must_use]
     pub fn faster(&self) -> SyncMode {
         if self.fdatasync.p50 < self.dsync.p50.mul_f64(0.9) { SyncMode::Fdatasync } else { SyncMode::Dsync }
@@ -145,7 +148,7 @@ impl SyncLatency {
 }
 
 /// Measures `count` durable writes of `bytes` bytes (rounded up to pages) with each method, alternating between them.
-/// The temporary file in `dir` is written and synced beforehand, like a WAL segment, and removed afterwards.
+/// The temporary file in `dir` is prewritten and fsynced like a WAL segment, and removed afterwards.
 ///
 /// # Errors
 /// If `dir` cannot be written to.
@@ -162,16 +165,16 @@ pub fn measure_sync(dir: &Path, bytes: usize, count: usize) -> Result<SyncLatenc
     let measured = (|| {
         let file = open_file(&mut dsync, &path, OpenMode::Create)?;
         let zeros = dsync.buffers().take_zeroed(FILE_BYTES).freeze();
-        write(&mut dsync, file, 0, &zeros)?;
+        timed_write(&mut dsync, file, 0, &zeros)?;
         let data = zeros.slice(..bytes);
-        let other = open_file(&mut fdatasync, &path, OpenMode::ReadWrite)?;
+        let fdatasync_file = open_file(&mut fdatasync, &path, OpenMode::ReadWrite)?;
         let mut times = (Vec::new(), Vec::new());
-        let steps = FILE_BYTES / bytes;
-        for turn in 0..count.max(1) {
-            let offset = ((2 * turn) % steps * bytes) as u64;
-            times.0.push(write(&mut dsync, file, offset, &data)?);
-            let offset = ((2 * turn + 1) % steps * bytes) as u64;
-            times.1.push(write(&mut fdatasync, other, offset, &data)?);
+        let offset_count = FILE_BYTES / bytes;
+        for round in 0..count.max(1) {
+            let offset = ((2 * round) % offset_count * bytes) as u64;
+            times.0.push(timed_write(&mut dsync, file, offset, &data)?);
+            let offset = ((2 * round + 1) % offset_count * bytes) as u64;
+            times.1.push(timed_write(&mut fdatasync, fdatasync_file, offset, &data)?);
         }
         Ok(SyncLatency { dsync: percentiles(times.0), fdatasync: percentiles(times.1) })
     })();
@@ -188,24 +191,24 @@ fn open_file(io: &mut BlockingIo, path: &Path, mode: OpenMode) -> Result<crate::
     }
 }
 
-fn write(
+fn timed_write(
     io: &mut BlockingIo,
     file: crate::FileId,
     offset: u64,
     data: &bytes::Bytes,
 ) -> Result<Duration, IoError> {
-    let began = sys::monotonic();
+    let start = sys::monotonic();
     Foreground::new(io).run(Op::WriteDurable { file, offset, data: vec![data.clone()] })?;
-    Ok(io.clock().now.since(began))
+    Ok(io.clock().now.since(start))
 }
 
 fn percentiles(mut times: Vec<Duration>) -> Latency {
     times.sort_unstable();
-    let at = |percent: usize| {
+    let percentile = |percent: usize| {
         let rank = (times.len() * percent).div_ceil(100).max(1);
         times.get(rank - 1).copied().unwrap_or_default()
     };
-    Latency { p50: at(50), p99: at(99), max: at(100) }
+    Latency { p50: percentile(50), p99: percentile(99), max: percentile(100) }
 }
 
 #[cfg(test)]
@@ -218,15 +221,15 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_nearest_ranks() {
+    fn percentiles_use_nearest_rank() {
         let times: Vec<Duration> = (1..=200).rev().map(Duration::from_micros).collect();
-        let found = percentiles(times);
-        assert_eq!((found.p50.as_micros(), found.p99.as_micros(), found.max.as_micros()), (100, 198, 200));
+        let result = percentiles(times);
+        assert_eq!((result.p50.as_micros(), result.p99.as_micros(), result.max.as_micros()), (100, 198, 200));
         assert_eq!(percentiles(vec![Duration::from_micros(7)]), latency(7));
     }
 
     #[test]
-    fn fdatasync_has_to_be_clearly_faster() {
+    fn fdatasync_wins_only_if_clearly_faster() {
         let faster =
             |dsync, fdatasync| SyncLatency { dsync: latency(dsync), fdatasync: latency(fdatasync) }.faster();
         assert_eq!(faster(100, 95), SyncMode::Dsync);

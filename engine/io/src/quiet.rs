@@ -1,12 +1,13 @@
-//! The count of the completions that end no wait: those of [`Op::SendQuietly`] in the poll that starts it.
+//! Accounting for *quiet* completions, which a poll returns but which do not end its wait. The completion of an
+//! [`Op::SendQuietly`] is quiet if the send succeeds in the poll that starts it.
 
 use crate::Op;
 
-/// The poll in which the success of a send ends no wait, if there is one.
+/// The number of the poll in which a send's success is quiet, or `None` if the operation is not a quiet send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct QuietPoll(Option<u64>);
 
-/// A back-end's count of its quiet completions.
+/// Counts a backend's quiet completions, so that the backend can tell whether a ready completion should end a wait.
 #[derive(Debug, Default)]
 pub struct QuietSends {
     /// The number of polls that have returned.
@@ -16,27 +17,27 @@ pub struct QuietSends {
 }
 
 impl QuietSends {
-    /// The value that an operation keeps from its submission on.
+    /// Returns the value that the backend stores with `op` at submission, and passes to `record_success` later.
     pub fn poll_of(&self, op: &Op) -> QuietPoll {
         QuietPoll(matches!(op, Op::SendQuietly { .. }).then_some(self.polls))
     }
 
-    /// Whether the success of a send would end no wait now.
+    /// Whether the send's success would be quiet if it happened now.
     pub fn is_quiet(&self, send: QuietPoll) -> bool {
         send.0 == Some(self.polls)
     }
 
-    /// Notes that the completion of a successful send is ready.
-    pub fn succeeded(&mut self, send: QuietPoll) {
+    /// Records that a send has succeeded and its completion is ready.
+    pub fn record_success(&mut self, send: QuietPoll) {
         self.completed += usize::from(self.is_quiet(send));
     }
 
-    /// Whether one of the `ready` completions ends a wait.
+    /// Whether any of the `ready` completions is not quiet, and so ends a wait.
     pub fn ends_wait(&self, ready: usize) -> bool {
         ready > self.completed
     }
 
-    /// Notes that a poll returns all completions that are ready.
+    /// Records that a poll is returning all ready completions.
     pub fn end_poll(&mut self) {
         self.polls += 1;
         self.returned = std::mem::take(&mut self.completed);
@@ -51,17 +52,17 @@ impl QuietSends {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ConnId, Pieces};
+    use crate::{BufferList, ConnId};
 
     #[test]
-    fn a_send_that_has_outlasted_a_poll_ends_a_wait() {
+    fn send_that_outlasts_its_poll_ends_wait() {
         let mut sends = QuietSends::default();
         let [quick, slow] =
-            [1, 2].map(|id| sends.poll_of(&Op::SendQuietly { conn: ConnId(id), data: Pieces::new() }));
-        sends.succeeded(quick);
+            [1, 2].map(|id| sends.poll_of(&Op::SendQuietly { conn: ConnId(id), data: BufferList::new() }));
+        sends.record_success(quick);
         assert!(!sends.ends_wait(1) && sends.ends_wait(2));
         sends.end_poll();
-        sends.succeeded(slow);
+        sends.record_success(slow);
         assert!(sends.ends_wait(1));
     }
 }

@@ -1,12 +1,13 @@
-//! The memory that a receive fills.
+//! The destination buffer of a receive.
 //!
-//! One receive can end a large payload in an aligned buffer, and continue with the next frame in another one. So the
-//! payload needs no copy on its way to the disk, and no receive of its own.
+//! A single receive can finish a large payload in an aligned buffer and continue with the next frame in a second
+//! buffer. The payload therefore needs neither a copy on its way to the disk nor a separate receive.
 
 use crate::AlignedBuf;
 use bytes::BytesMut;
 
-/// The destination of [`Op::Recv`](crate::Op::Recv): the rest of `aligned`, and then up to `room` further `bytes`.
+/// The destination of [`Op::Recv`](crate::Op::Recv). Received data first fills the rest of `aligned`, and up to `room`
+/// further bytes are appended to `bytes`.
 ///
 /// # Examples
 /// ```
@@ -19,11 +20,11 @@ use bytes::BytesMut;
 /// ```
 #[derive(Debug)]
 pub struct RecvBuffer {
-    /// A buffer that is filled first, and the number of bytes in use at its front.
+    /// A buffer that is filled first, and the number of its bytes that are already filled.
     pub aligned: Option<(AlignedBuf, usize)>,
     /// The buffer to which further bytes are appended. It never grows beyond its capacity.
     pub bytes: BytesMut,
-    /// The most bytes that may still be appended to `bytes`.
+    /// The maximum number of bytes that may still be appended to `bytes`.
     pub room: usize,
 }
 
@@ -33,24 +34,24 @@ impl RecvBuffer {
         RecvBuffer { aligned: None, bytes: BytesMut::with_capacity(room), room }
     }
 
-    /// The number of bytes that fit into each of the two buffers.
+    /// The free space in `aligned` and in `bytes`.
     #[inline]
-    fn free_each(&self) -> (usize, usize) {
+    fn free_per_buffer(&self) -> (usize, usize) {
         let first = self.aligned.as_ref().map_or(0, |(buffer, filled)| buffer.len().saturating_sub(*filled));
         (first, self.room.min(self.bytes.capacity() - self.bytes.len()))
     }
 
-    /// The number of bytes that fit.
+    /// The total number of bytes that can still be received.
     #[inline]
     pub fn free(&self) -> usize {
-        let (first, second) = self.free_each();
+        let (first, second) = self.free_per_buffer();
         first + second
     }
 
-    /// Copies as many bytes as fit, as a receive does. Returns their number.
-    pub fn put(&mut self, arrived: &[u8]) -> usize {
-        let (first, second) = self.free_each();
-        let (first, rest) = arrived.split_at(first.min(arrived.len()));
+    /// Copies as much of `data` as fits, the way a receive would, and returns the number of bytes copied.
+    pub fn put(&mut self, data: &[u8]) -> usize {
+        let (first, second) = self.free_per_buffer();
+        let (first, rest) = data.split_at(first.min(data.len()));
         if let Some((buffer, filled)) = self.aligned.as_mut().filter(|_| !first.is_empty()) {
             buffer[*filled..][..first.len()].copy_from_slice(first);
             *filled += first.len();
@@ -61,9 +62,10 @@ impl RecvBuffer {
         first.len() + second
     }
 
-    /// The free memory, for the kernel. It stays in place when this value is moved. Either piece may be empty.
-    pub(crate) fn pieces(&mut self) -> [libc::iovec; 2] {
-        let (first, second) = self.free_each();
+    /// Returns the free space as two iovecs for the kernel, either of which may be empty. They stay valid when this
+    /// value is moved.
+    pub(crate) fn iovecs(&mut self) -> [libc::iovec; 2] {
+        let (first, second) = self.free_per_buffer();
         let start = match self.aligned.as_mut().filter(|_| first > 0) {
             Some((buffer, filled)) => buffer[*filled..].as_mut_ptr(),
             None => std::ptr::null_mut(),
@@ -75,19 +77,19 @@ impl RecvBuffer {
         ]
     }
 
-    /// Counts the bytes that the kernel has received.
+    /// Marks `count` bytes as received after the kernel has written them.
     ///
     /// # Safety
-    /// The first `count` bytes of [`Self::pieces`] must have been written.
+    /// The first `count` bytes of [`Self::iovecs`] must have been written.
     pub(crate) unsafe fn advance(&mut self, count: usize) {
-        let (first, second) = self.free_each();
-        assert!(count <= first + second, "the kernel receives no more than there is room for");
+        let (first, second) = self.free_per_buffer();
+        assert!(count <= first + second, "the kernel cannot receive more than the free space");
         let first = first.min(count);
         if let Some((_, filled)) = &mut self.aligned {
             *filled += first;
         }
         self.room -= count - first;
-        // SAFETY: these bytes lie within the capacity, and the caller has had them written.
+        // SAFETY: these bytes lie within the capacity, and the caller guarantees that they have been written.
         unsafe { self.bytes.set_len(self.bytes.len() + count - first) };
     }
 }

@@ -1,7 +1,7 @@
-//! Host names in [`Op::Connect`] and [`Op::Listen`], for the back-ends of the real system.
+//! Resolves host names in [`Op::Connect`] and [`Op::Listen`] for the real (not simulated) backends.
 //!
-//! The system's resolver blocks, so each lookup runs on a thread of its own. Nothing is cached: every operation gets
-//! the present addresses of its name. A connect tries them one after the other, until one works.
+//! The system resolver blocks, so each lookup runs on its own thread. Nothing is cached, so every operation gets the
+//! current addresses of its name. A connect tries them one after another until one succeeds.
 
 use crate::sys::misuse;
 use crate::{Completion, IoError, IoTag, Op, Waker};
@@ -15,140 +15,140 @@ const LOOKUPS_MAX: usize = 128;
 /// Maximum operations that wait for one lookup.
 const WAITING_MAX: usize = 256;
 
-/// A name, and its addresses or the reason why it has none.
+/// A host name with its addresses, or with the error from its lookup.
 type Resolution = (String, Result<Vec<SocketAddr>, String>);
 
 /// An operation whose address is a host name.
 struct UnresolvedOp {
     tag: IoTag,
-    listens: bool,
+    is_listen: bool,
     address: Address,
-    /// The addresses that were not tried yet, the next one last.
+    /// The addresses that have not been tried yet. The last one is tried next.
     untried: Vec<SocketAddr>,
 }
 
 impl UnresolvedOp {
     fn failure(&self, message: String) -> Completion {
-        let operation = if self.listens { "listen" } else { "connect" };
+        let operation = if self.is_listen { "listen" } else { "connect" };
         Completion { tag: self.tag, result: Err(misuse(operation, &self.address, message)) }
     }
 }
 
 /// Resolves the host names of operations on background threads.
 pub(crate) struct Resolver {
-    look_up: fn(&str) -> std::io::Result<Vec<SocketAddr>>,
-    answers: (Sender<Resolution>, Receiver<Resolution>),
+    lookup: fn(&str) -> std::io::Result<Vec<SocketAddr>>,
+    results: (Sender<Resolution>, Receiver<Resolution>),
     waiting: BTreeMap<String, Vec<UnresolvedOp>>,
-    /// Operations in flight in the back-end that still have untried addresses.
-    trying: Vec<UnresolvedOp>,
-    /// The number of connects so far. Connects start at different addresses, so that an unresponsive address does not
-    /// hold up all of them.
+    /// Connects in flight in the backend that still have untried addresses.
+    connecting: Vec<UnresolvedOp>,
+    /// The number of connects so far. It rotates the first address that a connect tries, so that one unresponsive
+    /// address does not delay every connect.
     connects: usize,
 }
 
 impl Default for Resolver {
     fn default() -> Resolver {
         Resolver {
-            look_up: |name| Ok((name, 0).to_socket_addrs()?.collect()),
-            answers: channel(),
+            lookup: |name| Ok((name, 0).to_socket_addrs()?.collect()),
+            results: channel(),
             waiting: BTreeMap::new(),
-            trying: Vec::new(),
+            connecting: Vec::new(),
             connects: 0,
         }
     }
 }
 
 impl Resolver {
-    /// Returns the IP address of an operation. For a host name it returns `None`, and [`Self::advance`] returns the
-    /// operation later.
+    /// Returns the socket address if `address` is an IP address. For a host name it starts a lookup and returns `None`,
+    /// and [`Self::advance`] returns the operation later.
     ///
     /// # Errors
-    /// If too many lookups are under way.
-    pub(crate) fn socket(
+    /// If too many lookups are in progress.
+    pub(crate) fn resolve(
         &mut self,
         tag: IoTag,
-        listens: bool,
+        is_listen: bool,
         address: Address,
         waker: impl FnOnce() -> Waker,
     ) -> Result<Option<SocketAddr>, IoError> {
         let Some(name) = address.name() else { return Ok(address.socket()) };
-        let refuse = |why: String| misuse("look up", &address, why);
+        let to_error = |reason: String| misuse("look up", &address, reason);
         let waiting = self.waiting.get(name).map_or(0, Vec::len);
         if waiting >= WAITING_MAX || waiting == 0 && self.waiting.len() >= LOOKUPS_MAX {
-            return Err(refuse("too many lookups wait for the name service".into()));
+            return Err(to_error("too many lookups wait for the name service".into()));
         }
         if waiting == 0 {
-            let (name, look_up, answers, waker) =
-                (name.to_owned(), self.look_up, self.answers.0.clone(), waker());
+            let (name, lookup, results, waker) =
+                (name.to_owned(), self.lookup, self.results.0.clone(), waker());
             let work = move || {
                 crate::cores::unpin();
-                let found = look_up(&name).map_err(|error| error.to_string());
-                // The back-end may be gone.
-                if answers.send((name, found)).is_ok() {
+                let addresses = lookup(&name).map_err(|error| error.to_string());
+                // The backend may have been dropped in the meantime.
+                if results.send((name, addresses)).is_ok() {
                     waker.wake();
                 }
             };
             let thread = std::thread::Builder::new().name("tidelog-resolve".into());
-            thread.spawn(work).map_err(|error| refuse(error.to_string()))?;
+            thread.spawn(work).map_err(|error| to_error(error.to_string()))?;
         }
         let waiting = self.waiting.entry(name.to_owned()).or_default();
-        waiting.push(UnresolvedOp { tag, listens, address, untried: Vec::new() });
+        waiting.push(UnresolvedOp { tag, is_listen, address, untried: Vec::new() });
         Ok(None)
     }
 
-    /// Whether no operation with a host name is under way.
+    /// Whether no operation with a host name is in progress.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.trying.is_empty()
+        self.waiting.is_empty() && self.connecting.is_empty()
     }
 
-    /// Returns the operations to submit next, with IP addresses. Removes from `ready` the failures that will be
-    /// retried, and adds the failed lookups.
+    /// Returns the operations to submit next, with their host names replaced by IP addresses. Removes from `ready` the
+    /// failed connects that will be retried at another address, and adds a completion for each failed lookup.
     pub(crate) fn advance(&mut self, ready: &mut Vec<Completion>) -> Vec<(IoTag, Op)> {
         let mut next = Vec::new();
-        for named in std::mem::take(&mut self.trying) {
-            match ready.iter().position(|done| done.tag == named.tag) {
-                None => self.trying.push(named),
-                Some(at) if ready[at].result.is_err() => {
-                    ready.remove(at);
-                    next.push(named);
+        for op in std::mem::take(&mut self.connecting) {
+            match ready.iter().position(|completion| completion.tag == op.tag) {
+                None => self.connecting.push(op),
+                Some(i) if ready[i].result.is_err() => {
+                    ready.remove(i);
+                    next.push(op);
                 }
                 Some(_) => {}
             }
         }
-        while let Ok((name, found)) = self.answers.1.try_recv() {
-            for mut named in self.waiting.remove(&name).unwrap_or_default() {
-                match &found {
-                    Ok(found) if found.is_empty() => {
-                        ready.push(named.failure("the name has no address".into()))
+        while let Ok((name, addresses)) = self.results.1.try_recv() {
+            for mut op in self.waiting.remove(&name).unwrap_or_default() {
+                match &addresses {
+                    Ok(addresses) if addresses.is_empty() => {
+                        ready.push(op.failure("the name has no address".into()))
                     }
-                    Ok(found) => {
-                        named.untried.clone_from(found);
-                        // A listener takes the same address at every start, and prefers IPv4.
-                        named.untried.sort_unstable_by(|a, b| b.cmp(a));
-                        if !named.listens {
-                            named.untried.rotate_right(self.connects % found.len());
+                    Ok(addresses) => {
+                        op.untried.clone_from(addresses);
+                        // Sort the addresses so that a listener binds the same one at every start, and prefers IPv4.
+                        op.untried.sort_unstable_by(|a, b| b.cmp(a));
+                        if !op.is_listen {
+                            op.untried.rotate_right(self.connects % addresses.len());
                             self.connects = self.connects.wrapping_add(1);
                         }
-                        next.push(named);
+                        next.push(op);
                     }
-                    Err(why) => ready.push(named.failure(why.clone())),
+                    Err(reason) => ready.push(op.failure(reason.clone())),
                 }
             }
         }
-        next.into_iter().filter_map(|named| self.try_next(named)).collect()
+        next.into_iter().filter_map(|op| self.try_next(op)).collect()
     }
 
-    fn try_next(&mut self, mut named: UnresolvedOp) -> Option<(IoTag, Op)> {
-        let address = Address::from(named.untried.pop()?).with_port(named.address.port());
-        if named.listens {
-            // An address in use must be reported. Trying another address of the name would hide the process that holds
-            // it.
-            return Some((named.tag, Op::Listen { address }));
+    fn try_next(&mut self, mut op: UnresolvedOp) -> Option<(IoTag, Op)> {
+        let address = Address::from(op.untried.pop()?).with_port(op.address.port());
+        if op.is_listen {
+            // Never retry a listen: "address in use" must be reported, and binding another address of the name would
+            // hide the process that holds this one.
+            return Some((op.tag, Op::Listen { address }));
         }
-        let tag = named.tag;
-        if !named.untried.is_empty() {
-            self.trying.push(named);
+        let tag = op.tag;
+        if !op.untried.is_empty() {
+            self.connecting.push(op);
         }
         Some((tag, Op::Connect { address }))
     }
@@ -162,17 +162,17 @@ mod tests {
 
     /// Submits a connect to a name with two addresses, and waits for the lookup.
     fn connect(resolver: &mut Resolver, name: &str) {
-        let (woken, wakes) = channel();
-        let waker = || Waker::new(move || woken.send(()).expect("the test waits"));
-        resolver.look_up = |name| match name {
+        let (wake_tx, wake_rx) = channel();
+        let waker = || Waker::new(move || wake_tx.send(()).expect("the test is waiting"));
+        resolver.lookup = |name| match name {
             "two" => Ok(vec![([10, 0, 0, 2], 0).into(), ([10, 0, 0, 1], 0).into()]),
             _ => Err(std::io::Error::other("not known")),
         };
-        assert_eq!(resolver.socket(TAG, false, format!("{name}:7").parse().unwrap(), waker), Ok(None));
-        wakes.recv().unwrap();
+        assert_eq!(resolver.resolve(TAG, false, format!("{name}:7").parse().unwrap(), waker), Ok(None));
+        wake_rx.recv().unwrap();
     }
 
-    fn dialled(resolver: &mut Resolver, ready: &mut Vec<Completion>) -> Vec<String> {
+    fn next_connects(resolver: &mut Resolver, ready: &mut Vec<Completion>) -> Vec<String> {
         let address = |(_, op)| match op {
             Op::Connect { address } => address.to_string(),
             other => panic!("{other:?}"),
@@ -181,25 +181,25 @@ mod tests {
     }
 
     #[test]
-    fn each_address_of_a_name_is_tried_and_the_last_failure_is_reported() {
+    fn connect_tries_each_address_and_reports_last_failure() {
         let mut resolver = Resolver::default();
         let failed = || vec![Completion { tag: TAG, result: Err(misuse("connect", "", "refused")) }];
         for [first, second] in [["10.0.0.1:7", "10.0.0.2:7"], ["10.0.0.2:7", "10.0.0.1:7"]] {
             connect(&mut resolver, "two");
-            assert_eq!(dialled(&mut resolver, &mut Vec::new()), [first]);
+            assert_eq!(next_connects(&mut resolver, &mut Vec::new()), [first]);
             let mut ready = failed();
-            assert_eq!((dialled(&mut resolver, &mut ready), ready.len()), (vec![second.to_owned()], 0));
+            assert_eq!((next_connects(&mut resolver, &mut ready), ready.len()), (vec![second.to_owned()], 0));
             let mut ready = failed();
-            assert_eq!((dialled(&mut resolver, &mut ready).len(), ready.len()), (0, 1));
+            assert_eq!((next_connects(&mut resolver, &mut ready).len(), ready.len()), (0, 1));
             assert!(resolver.is_idle());
         }
     }
 
     #[test]
-    fn a_name_that_is_not_known_fails_the_operation() {
+    fn unknown_host_name_fails_operation() {
         let (mut resolver, mut ready) = (Resolver::default(), Vec::new());
         connect(&mut resolver, "none");
-        assert!(dialled(&mut resolver, &mut ready).is_empty() && resolver.is_idle());
+        assert!(next_connects(&mut resolver, &mut ready).is_empty() && resolver.is_idle());
         assert_eq!(ready[0].result.as_ref().unwrap_err().to_string(), "connect none:7: not known");
     }
 }

@@ -1,45 +1,45 @@
-//! Blocking writes, also by threads that do not own the file's back-end.
+//! Blocking file writes, used by the blocking backend and by threads that do not own the file's backend.
 
-use crate::ProcessMark;
+use crate::ForkDetector;
 use crate::alignment::check_write;
-use crate::sys::{self, Errno, check, file_error, uninterrupted};
+use crate::sys::{self, Errno, check, file_error, retry_on_eintr};
 use crate::{IoError, SyncMode};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 
-/// A descriptor of its own for an open file, with which any thread may write. [`crate::Io::share`] returns it.
+/// A duplicated descriptor of an open file, through which any thread may write. It is returned by [`crate::Io::share`].
 #[derive(Debug)]
 pub struct SharedFile {
     fd: OwnedFd,
     path: PathBuf,
     sync: SyncMode,
-    opener: ProcessMark,
+    fork_detector: ForkDetector,
 }
 
 impl SharedFile {
     pub(crate) fn new(fd: &OwnedFd, path: &Path, sync: SyncMode) -> Option<SharedFile> {
-        let opener = ProcessMark::current()?;
-        Some(SharedFile { fd: fd.try_clone().ok()?, path: path.to_path_buf(), sync, opener })
+        let fork_detector = ForkDetector::current()?;
+        Some(SharedFile { fd: fd.try_clone().ok()?, path: path.to_path_buf(), sync, fork_detector })
     }
 
-    /// Whether this process is a forked child of the one that has opened the file.
+    /// Whether this process is a forked child of the process that opened the file.
     #[inline]
     pub fn is_inherited(&self) -> bool {
-        self.opener.is_inherited()
+        self.fork_detector.is_inherited()
     }
 
-    /// Does [`crate::Op::WriteDurable`] on the calling thread, with the back-end's method.
+    /// Performs an [`crate::Op::WriteDurable`] on the calling thread, using the backend's sync method.
     ///
     /// # Errors
-    /// As that operation.
+    /// The same as for `Op::WriteDurable`.
     pub fn write_durable(&self, offset: u64, data: &[Bytes]) -> Result<(), IoError> {
         write(self.fd.as_raw_fd(), &self.path, offset, data, Some(self.sync))
     }
 }
 
-/// Writes `data`, and makes it durable if `sync` names a method.
+/// Writes `data`, and makes it durable if `sync` is given.
 pub(crate) fn write(
     fd: RawFd,
     path: &Path,
@@ -48,13 +48,13 @@ pub(crate) fn write(
     sync: Option<SyncMode>,
 ) -> Result<(), IoError> {
     let bytes = check_write("write", offset, data)?;
-    let pieces: SmallVec<[libc::iovec; 4]> = data.iter().map(sys::piece_of).collect();
+    let iovecs: SmallVec<[libc::iovec; 4]> = data.iter().map(sys::iovec_of).collect();
     let dsync = sync == Some(SyncMode::Dsync);
     let flags = if dsync { libc::RWF_DSYNC } else { 0 };
-    let written = uninterrupted(|| {
-        // SAFETY: the pieces point into `data`, which outlives the call.
+    let written = retry_on_eintr(|| {
+        // SAFETY: the iovecs point into `data`, which outlives the call.
         sys::check_size(unsafe {
-            libc::pwritev2(fd, pieces.as_ptr(), pieces.len() as i32, offset as i64, flags)
+            libc::pwritev2(fd, iovecs.as_ptr(), iovecs.len() as i32, offset as i64, flags)
         })
     });
     let written = written.map_err(|errno| file_error(errno, "write", path))?;
@@ -67,7 +67,8 @@ pub(crate) fn write(
     Ok(())
 }
 
-/// The call is never retried, because a sync after a failed sync proves nothing.
+/// Calls `fdatasync`. It is never retried, because a successful fsync after a failed one does not prove that the data
+/// is durable.
 pub(crate) fn fdatasync(fd: RawFd) -> Result<(), Errno> {
     // SAFETY: no memory is passed.
     check(unsafe { libc::fdatasync(fd) }).map(drop)

@@ -1,7 +1,7 @@
-//! Signals: noticing that this process is asked to end, and sending signals to others.
+//! Signals: handling termination requests for this process, and sending signals to other processes.
 
 use crate::IoError;
-use crate::sys::{self, Errno, check, misuse, uninterrupted};
+use crate::sys::{self, Errno, check, misuse, retry_on_eintr};
 use std::io::{PipeWriter, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
@@ -9,75 +9,74 @@ use std::process::Command;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 /// The eventfd to which the handler writes, or -1 if there is none.
-static NOTES: AtomicI32 = AtomicI32::new(-1);
+static SIGNAL_EVENTFD: AtomicI32 = AtomicI32::new(-1);
 
-extern "C" fn note(_signal: libc::c_int) {
-    let fd = NOTES.load(Ordering::Relaxed);
+extern "C" fn handle_signal(_signal: libc::c_int) {
+    let fd = SIGNAL_EVENTFD.load(Ordering::Relaxed);
     let one = 1u64.to_ne_bytes();
-    // SAFETY: write(2) may be called in a signal handler; `one` is valid for reading its 8
-    // bytes. errno is put back.
+    // SAFETY: write(2) is async-signal-safe, and `one` is valid for reading its 8 bytes. errno is restored afterwards.
     unsafe {
         let errno = libc::__errno_location();
-        let before = *errno;
+        let saved_errno = *errno;
         libc::write(fd, one.as_ptr().cast(), one.len());
-        *errno = before;
+        *errno = saved_errno;
     }
 }
 
-fn refuse(errno: Errno, what: &'static str) -> IoError {
-    misuse("signal", what, std::io::Error::from_raw_os_error(errno).to_string())
+fn signal_error(errno: Errno, subject: &'static str) -> IoError {
+    misuse("signal", subject, std::io::Error::from_raw_os_error(errno).to_string())
 }
 
-/// Calls `asked` on a dedicated thread whenever the process gets SIGTERM, SIGINT or SIGHUP, with the number of such
-/// signals so far. These signals then have no other effect. Call this once per process. An ignored SIGHUP stays
-/// ignored, so that a program started with `nohup` outlives its terminal.
+/// Calls `callback` on a dedicated thread whenever the process receives SIGTERM, SIGINT or SIGHUP, passing the number
+/// of such signals so far. These signals then have no other effect. Call this once per process. If SIGHUP is already
+/// ignored it stays ignored, so that a process started with `nohup` outlives its terminal.
 ///
 /// # Errors
-/// If it was called before, or the system has no descriptor left.
-pub fn on_termination(asked: impl Fn(u64) + Send + 'static) -> Result<(), IoError> {
+/// If it has been called before, or no file descriptor is available.
+pub fn on_termination(callback: impl Fn(u64) + Send + 'static) -> Result<(), IoError> {
     // SAFETY: no memory is passed.
-    let fd = check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }).map_err(|e| refuse(e, "eventfd"))?;
+    let fd = check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }).map_err(|e| signal_error(e, "eventfd"))?;
     // SAFETY: the descriptor is new and has no other owner.
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-    NOTES
+    SIGNAL_EVENTFD
         .compare_exchange(-1, fd.as_raw_fd(), Ordering::AcqRel, Ordering::Acquire)
         .map_err(|_| misuse("signal", "termination", "somebody listens already"))?;
-    // The handler uses it from now on, for the rest of the process's life.
+    // Leak the descriptor, because the signal handler uses it for the rest of the process's lifetime.
     let fd = std::mem::ManuallyDrop::new(fd).as_raw_fd();
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(move || {
-            let mut times = 0;
+            let mut count = 0;
             loop {
-                times += wait(fd);
-                asked(times);
+                count += wait_for_signals(fd);
+                callback(count);
             }
         })
-        .map_err(|error| refuse(error.raw_os_error().unwrap_or(libc::EAGAIN), "thread"))?;
+        .map_err(|error| signal_error(error.raw_os_error().unwrap_or(libc::EAGAIN), "thread"))?;
     for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
         // SAFETY: an all-zero sigaction is a valid value.
         let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
         // SAFETY: nothing is changed; `action` is valid for writing during the call.
         check(unsafe { libc::sigaction(signal, std::ptr::null(), &mut action) })
-            .map_err(|errno| refuse(errno, "handler"))?;
+            .map_err(|errno| signal_error(errno, "handler"))?;
         if signal == libc::SIGHUP && action.sa_sigaction == libc::SIG_IGN {
             continue;
         }
         // SAFETY: as above.
         action = unsafe { std::mem::zeroed() };
-        action.sa_sigaction = note as extern "C" fn(libc::c_int) as usize;
+        action.sa_sigaction = handle_signal as extern "C" fn(libc::c_int) as usize;
         action.sa_flags = libc::SA_RESTART;
         // SAFETY: the handler is async-signal-safe; `action` is valid for reading during the call.
         check(unsafe { libc::sigaction(signal, &action, std::ptr::null_mut()) })
-            .map_err(|errno| refuse(errno, "handler"))?;
+            .map_err(|errno| signal_error(errno, "handler"))?;
     }
     Ok(())
 }
 
-/// Waits for signals and returns their number.
-fn wait(fd: RawFd) -> u64 {
+/// Blocks until at least one signal has arrived, and returns how many did.
+fn wait_for_signals(fd: RawFd) -> u64 {
     let mut count = [0u8; 8];
-    let read = uninterrupted(|| {
+    let read = retry_on_eintr(|| {
         // SAFETY: `count` is valid for writing its 8 bytes during the call.
         sys::check_size(unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) })
     });
@@ -90,7 +89,7 @@ fn wait(fd: RawFd) -> u64 {
 pub enum Signal {
     /// Requests a clean stop (SIGTERM).
     Terminate,
-    /// Reports that the terminal is gone (SIGHUP).
+    /// Reports that the terminal was closed (SIGHUP).
     HangUp,
     /// Kills the process at once (SIGKILL).
     Kill,
@@ -103,7 +102,7 @@ pub enum Signal {
 /// Sends a signal to the process `pid`.
 ///
 /// # Errors
-/// If there is no such process, or it is not ours.
+/// If the process does not exist, or this process may not signal it.
 pub fn send(pid: u32, signal: Signal) -> Result<(), IoError> {
     let number = match signal {
         Signal::Terminate => libc::SIGTERM,
@@ -112,16 +111,16 @@ pub fn send(pid: u32, signal: Signal) -> Result<(), IoError> {
         Signal::Pause => libc::SIGSTOP,
         Signal::Resume => libc::SIGCONT,
     };
-    // 0 and negative numbers would name whole groups.
+    // `kill` would interpret 0 and negative numbers as process groups.
     let pid = libc::pid_t::try_from(pid).ok().filter(|pid| *pid > 0);
     let pid = pid.ok_or_else(|| misuse("signal", "process", "not a process id"))?;
     // SAFETY: no memory is passed.
-    check(unsafe { libc::kill(pid, number) }).map(drop).map_err(|errno| refuse(errno, "process"))
+    check(unsafe { libc::kill(pid, number) }).map(drop).map_err(|errno| signal_error(errno, "process"))
 }
 
-/// Makes the process of `command` write its id to `pipe` before its program begins, as a little-endian `u64`. The reader
-/// can then signal it, whatever happens to its parent. The program does not begin if the write fails.
-pub fn announce(command: &mut Command, mut pipe: PipeWriter) {
+/// Makes the child spawned by `command` write its pid to `pipe` as a little-endian `u64` before it calls exec. The
+/// reader can then signal the child, whatever happens to its parent. If the write fails, the child does not exec.
+pub fn report_pid_before_exec(command: &mut Command, mut pipe: PipeWriter) {
     let write_id = move || pipe.write_all(&u64::from(std::process::id()).to_le_bytes());
     // SAFETY: the closure calls only getpid(2) and write(2), which are async-signal-safe, and allocates nothing.
     unsafe { command.pre_exec(write_id) };

@@ -1,14 +1,13 @@
 //! The size of a file system and its free space.
 //!
-//! A hanging file system may not answer for a long time. The io_uring back-end therefore queries it on a separate
-//! thread.
+//! A query can block for a long time on a hung file system, so the io_uring backend runs it on a separate thread.
 
-use crate::sys::{self, c_path, check, file_error, misuse, uninterrupted};
+use crate::sys::{self, c_path, check, file_error, misuse, retry_on_eintr};
 use crate::{Completion, IoError, IoTag, Output, Waker};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Space of a file system.
+/// The free and total space of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Space {
     /// Bytes available to an unprivileged process.
@@ -17,79 +16,79 @@ pub struct Space {
     pub total_bytes: u64,
 }
 
-/// The space of the file system that `path` lies on.
+/// Returns the free and total space of the file system that contains `path`.
 ///
 /// # Errors
 /// If `path` does not exist, or the query fails.
 pub fn space(path: &Path) -> Result<Space, IoError> {
     let raw = c_path("ask for space of", path)?;
     // SAFETY: an all-zero statvfs is a valid value.
-    let mut told: libc::statvfs = unsafe { std::mem::zeroed() };
-    uninterrupted(|| {
-        // SAFETY: the path is a C string that outlives the call, `told` is valid for writing during it.
-        check(unsafe { libc::statvfs(raw.as_ptr(), &mut told) })
+    let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
+    retry_on_eintr(|| {
+        // SAFETY: the path is a C string that outlives the call, `stats` is valid for writing during it.
+        check(unsafe { libc::statvfs(raw.as_ptr(), &mut stats) })
     })
     .map_err(|errno| file_error(errno, "ask for space of", path))?;
-    let bytes = |blocks: u64| blocks.saturating_mul(told.f_frsize);
-    Ok(Space { free_bytes: bytes(told.f_bavail), total_bytes: bytes(told.f_blocks) })
+    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+    Ok(Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
 }
 
-/// A space query on a background thread, and its result. Only one runs at a time.
+/// Runs a space query on a background thread and holds its result. Only one query runs at a time.
 #[derive(Default)]
 pub(crate) struct SpaceQuery {
-    answers: Arc<Mutex<Vec<Completion>>>,
-    under_way: bool,
+    completions: Arc<Mutex<Vec<Completion>>>,
+    in_flight: bool,
 }
 
 impl SpaceQuery {
-    /// Starts a query. After `waker` fires, [`Self::answers`] returns the result.
+    /// Starts a query. After `waker` fires, [`Self::take_completion`] returns the result.
     pub(crate) fn begin(&mut self, tag: IoTag, path: PathBuf, waker: Waker) -> Result<(), IoError> {
-        if self.under_way {
+        if self.in_flight {
             return Err(misuse("ask for space of", path.display(), "another question is under way"));
         }
-        let answers = Arc::clone(&self.answers);
-        let named = path.display().to_string();
+        let completions = Arc::clone(&self.completions);
+        let subject = path.display().to_string();
         std::thread::Builder::new()
             .name("tidelog-space".into())
             .spawn(move || {
                 crate::cores::unpin();
                 let result = space(&path).map(Output::Space);
-                answers.lock().unwrap_or_else(PoisonError::into_inner).push(Completion { tag, result });
+                completions.lock().unwrap_or_else(PoisonError::into_inner).push(Completion { tag, result });
                 waker.wake();
             })
             .map_err(|error| {
                 let errno = error.raw_os_error().unwrap_or(libc::EAGAIN);
-                misuse("ask for space of", named, std::io::Error::from_raw_os_error(errno).to_string())
+                misuse("ask for space of", subject, std::io::Error::from_raw_os_error(errno).to_string())
             })?;
-        self.under_way = true;
+        self.in_flight = true;
         Ok(())
     }
 
     /// Moves the result to `out` if the query has finished.
-    pub(crate) fn answers(&mut self, out: &mut Vec<Completion>) {
-        if self.under_way {
-            let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-            self.under_way = answers.is_empty();
-            out.append(&mut answers);
+    pub(crate) fn take_completion(&mut self, out: &mut Vec<Completion>) {
+        if self.in_flight {
+            let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
+            self.in_flight = completions.is_empty();
+            out.append(&mut completions);
         }
     }
 }
 
 /// Ignores SIGXFSZ, so that a write beyond the file size limit (`ulimit -f`) fails with EFBIG instead of killing the
-/// process. A handler that the program has installed stays.
+/// process. A handler that the application has installed is left in place.
 pub(crate) fn ignore_sigxfsz() {
     // SAFETY: an all-zero sigaction is a valid value.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     // SAFETY: `action` is valid for writing during the call; nothing is set.
-    let asked = unsafe { libc::sigaction(libc::SIGXFSZ, std::ptr::null(), &mut action) };
-    if asked == 0 && action.sa_sigaction == libc::SIG_DFL {
+    let query_result = unsafe { libc::sigaction(libc::SIGXFSZ, std::ptr::null(), &mut action) };
+    if query_result == 0 && action.sa_sigaction == libc::SIG_DFL {
         action.sa_sigaction = libc::SIG_IGN;
         // SAFETY: `action` is valid for reading during the call; ignoring a signal runs no code of ours.
-        let set = unsafe { libc::sigaction(libc::SIGXFSZ, &action, std::ptr::null_mut()) };
-        if set != 0 {
+        let set_result = unsafe { libc::sigaction(libc::SIGXFSZ, &action, std::ptr::null_mut()) };
+        if set_result != 0 {
             tracing::warn!(
                 errno = sys::errno(),
-                "SIGXFSZ stays as it is: a file above `ulimit -f` ends this process"
+                "cannot ignore SIGXFSZ: a write beyond `ulimit -f` will kill this process"
             );
         }
     }

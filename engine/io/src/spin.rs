@@ -1,43 +1,45 @@
-//! The decision whether a wait polls for a moment before it sleeps.
+//! Adaptive spinning: decides whether a wait busy-polls briefly before it sleeps.
 //!
-//! Waking a sleeping thread costs a system call, and the thread runs only several microseconds later. A
-//! thread that polls sees the wake-up at once, at no cost for the waker. Polling pays if the next request is
-//! already on its way, for instance from a writer that continues as soon as it is answered. Otherwise it
-//! takes the core from others. So a wait polls only after a run of waits that ended almost at once, never for
-//! long, and no longer when polls are in vain.
+//! Waking a sleeping thread costs a system call, and the thread runs only several microseconds later. A spinning thread
+//! sees the wake-up immediately, at no cost to the waker. Spinning pays off if the next request is already on its way,
+//! for example from a writer that sends again as soon as it gets a response. Otherwise it only takes the core from
+//! other threads. So a wait spins only after a series of waits that ended almost immediately, never for long, and stops
+//! doing so when spins stop succeeding.
 
 use core::time::Duration;
 use tidelog_types::Monotonic;
 
-/// The default limit of polling before a sleep. It covers waking another thread, also on a virtual machine, and that
-/// thread's reaction.
-pub(crate) const DEFAULT: Duration = Duration::from_micros(50);
-/// Waits shorter than this are spent polling, because a kernel timer is late by its slack (50 us by default).
-pub(crate) const UNTIMED: Duration = Duration::from_micros(110);
-/// The allowance for the sleeper's own wake-up latency, which a poll would not have had.
-const WAKING: Duration = Duration::from_micros(20);
-/// The score from which polling is worthwhile. A wait that ended in time adds one, and any other subtracts two, so at
-/// most a third of the polls are wasted in the long run.
-const WORTH_IT: u8 = 4;
+/// The default limit for spinning before a sleep. It is long enough for another thread to wake up and react, even on a
+/// virtual machine.
+pub(crate) const DEFAULT_LIMIT: Duration = Duration::from_micros(50);
+/// Waits shorter than this spin instead of using a timer, because a kernel timer fires late by its slack (50 µs by
+/// default).
+pub(crate) const TIMER_WAIT_MIN: Duration = Duration::from_micros(110);
+/// The wake-up latency that is subtracted from a measured sleep, because a spin would not have incurred it.
+const WAKEUP_LATENCY: Duration = Duration::from_micros(20);
+/// The minimum score at which a wait spins. A wait that ends within the limit adds one, and any other wait subtracts
+/// two, so in the long run at most a third of the spins are wasted.
+const SCORE_THRESHOLD: u8 = 4;
 const SCORE_MAX: u8 = 8;
 
-/// Whether the limit is meant for longer waits than that for another thread: those for the disk and the network, and
-/// those of callers for an answer. Polling through them needs idle cores, so the default does not.
+/// Whether `limit` is above the default, which enables spinning for longer waits than a wake-up from another thread:
+/// waits for the disk and the network, and callers' waits for a response. That needs idle cores, so it is off by
+/// default.
 pub(crate) fn is_eager(limit: Duration) -> bool {
-    limit > DEFAULT
+    limit > DEFAULT_LIMIT
 }
 
-/// Spends the time between two checks of memory that other threads or the kernel write.
+/// Pauses briefly between two checks of memory that another thread or the kernel writes.
 pub(crate) fn relax() {
     for _ in 0..16 {
         core::hint::spin_loop();
     }
 }
 
-/// A score of recent waits, which decides whether the next wait polls before it sleeps.
+/// Scores recent waits, to decide whether the next wait spins before it sleeps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SpinPolicy {
-    /// The longest poll. Zero means none.
+    /// The maximum duration of a spin. Zero disables spinning.
     pub(crate) limit: Duration,
     score: u8,
 }
@@ -47,20 +49,20 @@ impl SpinPolicy {
         SpinPolicy { limit, score: 0 }
     }
 
-    /// Returns the end of polling for a wait that begins now, or `None` to sleep at once.
-    pub(crate) fn until(&self, now: Monotonic) -> Option<Monotonic> {
-        (self.score >= WORTH_IT && !self.limit.is_zero()).then(|| now.after(self.limit))
+    /// Returns when a wait that starts at `now` should stop spinning, or `None` if it should sleep immediately.
+    pub(crate) fn spin_deadline(&self, now: Monotonic) -> Option<Monotonic> {
+        (self.score >= SCORE_THRESHOLD && !self.limit.is_zero()).then(|| now.after(self.limit))
     }
 
-    /// Records a sleep without polling that lasted `time`. `awaited` says whether it was ended by an event that
-    /// is worth polling for.
-    pub(crate) fn slept(&mut self, time: Duration, awaited: bool) {
-        self.note_spin_result(awaited && time.saturating_sub(WAKING) <= self.limit);
+    /// Records a wait that slept for `duration` without spinning. `worth_spinning_for` says whether the event that
+    /// ended it is of a kind that spinning is meant to catch.
+    pub(crate) fn record_sleep(&mut self, duration: Duration, worth_spinning_for: bool) {
+        self.record_spin(worth_spinning_for && duration.saturating_sub(WAKEUP_LATENCY) <= self.limit);
     }
 
-    /// Records whether polling paid off.
-    pub(crate) fn note_spin_result(&mut self, good: bool) {
-        self.score = if good { (self.score + 1).min(SCORE_MAX) } else { self.score.saturating_sub(2) };
+    /// Records whether a spin caught an event.
+    pub(crate) fn record_spin(&mut self, succeeded: bool) {
+        self.score = if succeeded { (self.score + 1).min(SCORE_MAX) } else { self.score.saturating_sub(2) };
     }
 }
 
@@ -72,43 +74,43 @@ mod tests {
     const SHORT_SLEEP: Duration = Duration::from_micros(70);
 
     #[test]
-    fn the_limit_decides_which_sleeps_are_short_and_zero_never_polls() {
-        let until = |limit, sleep| {
+    fn spinning_requires_sleeps_within_nonzero_limit() {
+        let deadline_after_sleeps = |limit, sleep| {
             let mut policy = SpinPolicy::new(Duration::from_micros(limit));
-            (0..SCORE_MAX).for_each(|_| policy.slept(Duration::from_micros(sleep), true));
-            policy.until(NOW)
+            (0..SCORE_MAX).for_each(|_| policy.record_sleep(Duration::from_micros(sleep), true));
+            policy.spin_deadline(NOW)
         };
-        assert_eq!(until(500, 300), Some(NOW.after(Duration::from_micros(500))));
-        assert_eq!(until(50, 300), None);
-        assert_eq!(until(0, 1), None);
+        assert_eq!(deadline_after_sleeps(500, 300), Some(NOW.after(Duration::from_micros(500))));
+        assert_eq!(deadline_after_sleeps(50, 300), None);
+        assert_eq!(deadline_after_sleeps(0, 1), None);
     }
 
     #[test]
-    fn short_sleeps_lead_to_looks_and_looks_in_vain_end_them() {
-        let mut lookout = SpinPolicy::new(DEFAULT);
-        for _ in 0..WORTH_IT {
-            assert_eq!(lookout.until(NOW), None);
-            lookout.slept(SHORT_SLEEP, true);
+    fn short_sleeps_enable_spinning_and_failed_spins_disable_it() {
+        let mut policy = SpinPolicy::new(DEFAULT_LIMIT);
+        for _ in 0..SCORE_THRESHOLD {
+            assert_eq!(policy.spin_deadline(NOW), None);
+            policy.record_sleep(SHORT_SLEEP, true);
         }
-        assert_eq!(lookout.until(NOW), Some(NOW.after(DEFAULT)));
+        assert_eq!(policy.spin_deadline(NOW), Some(NOW.after(DEFAULT_LIMIT)));
         for _ in 0..100 {
-            lookout.note_spin_result(true);
+            policy.record_spin(true);
         }
-        let looks = (0..100).take_while(|_| {
-            let looks = lookout.until(NOW).is_some();
-            lookout.note_spin_result(false);
-            looks
+        let spins = (0..100).take_while(|_| {
+            let spins = policy.spin_deadline(NOW).is_some();
+            policy.record_spin(false);
+            spins
         });
-        assert_eq!(looks.count(), 3);
+        assert_eq!(spins.count(), 3);
     }
 
     #[test]
-    fn long_sleeps_and_sleeps_that_something_else_ended_do_not() {
-        let mut lookout = SpinPolicy::new(DEFAULT);
+    fn long_or_unrelated_sleeps_do_not_enable_spinning() {
+        let mut policy = SpinPolicy::new(DEFAULT_LIMIT);
         for round in 0..100 {
-            lookout.slept(SHORT_SLEEP * 2, true);
-            lookout.slept(Duration::ZERO, round % 2 == 0);
+            policy.record_sleep(SHORT_SLEEP * 2, true);
+            policy.record_sleep(Duration::ZERO, round % 2 == 0);
         }
-        assert_eq!(lookout.until(NOW), None);
+        assert_eq!(policy.spin_deadline(NOW), None);
     }
 }

@@ -1,9 +1,9 @@
-//! System calls as functions: clocks, randomness, sockets and their addresses.
+//! Thin wrappers around system calls: clocks, randomness, files, sockets and memory mappings.
 //!
-//! Both back-ends use them. Each failure is an errno, which [`file_error`] and [`socket_error`] turn into the
-//! kinds of errors that callers distinguish.
+//! Both real backends use them. Each failure is an errno, which [`file_error`] and [`socket_error`] convert to the
+//! error kinds that callers distinguish.
 
-use crate::{IoError, IoErrorKind, OpenMode, PIECES_MAX};
+use crate::{BUFFERS_MAX, IoError, IoErrorKind, OpenMode};
 use std::ffi::CString;
 use std::io;
 use std::mem;
@@ -27,12 +27,12 @@ pub(crate) fn errno() -> Errno {
     errno_of(io::Error::last_os_error())
 }
 
-/// The errno in an error of the standard library.
+/// Extracts the errno from an `io::Error`, or returns `EIO` if it has none.
 pub(crate) fn errno_of(error: io::Error) -> Errno {
     error.raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// The result of a call that returns -1 on failure.
+/// Converts the result of a system call that returns -1 on failure.
 pub(crate) fn check(result: libc::c_int) -> Result<libc::c_int, Errno> {
     if result < 0 { Err(errno()) } else { Ok(result) }
 }
@@ -42,8 +42,8 @@ pub(crate) fn check_size(result: libc::ssize_t) -> Result<usize, Errno> {
     usize::try_from(result).map_err(|_| errno())
 }
 
-/// Repeats a call that a signal interrupted.
-pub(crate) fn uninterrupted<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
+/// Retries a system call for as long as it fails with `EINTR`.
+pub(crate) fn retry_on_eintr<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     loop {
         match call() {
             Err(libc::EINTR) => {}
@@ -88,7 +88,7 @@ pub(crate) fn file_error(errno: Errno, operation: &'static str, subject: &Path) 
     error
 }
 
-/// The error of a write of `bytes`, whose `result` is a smaller count or a negated errno.
+/// Returns the error for a failed write of `bytes` bytes. `result` is either a short count or a negated errno.
 pub(crate) fn write_error(path: &Path, result: i32, bytes: usize) -> IoError {
     if result < 0 {
         return file_error(-result, "write", path);
@@ -101,7 +101,7 @@ pub(crate) fn write_error(path: &Path, result: i32, bytes: usize) -> IoError {
 pub(crate) fn socket_error(errno: Errno, operation: &'static str, subject: SocketAddr) -> IoError {
     use IoErrorKind as K;
     let kind = match errno {
-        libc::ECONNREFUSED => K::Refused,
+        libc::ECONNREFUSED => K::ConnectionRefused,
         libc::ECONNRESET
         | libc::ECONNABORTED
         | libc::EPIPE
@@ -125,7 +125,7 @@ pub(crate) fn misuse(operation: &'static str, subject: impl ToString, message: i
     IoError { kind: IoErrorKind::Other, operation, subject: subject.to_string(), message: message.into() }
 }
 
-/// The error of an operation that a close has cancelled.
+/// Returns the error for an operation that was cancelled by a close.
 pub(crate) fn cancelled(operation: &'static str, subject: impl ToString) -> IoError {
     IoError { kind: IoErrorKind::Cancelled, ..misuse(operation, subject, "closed meanwhile") }
 }
@@ -136,36 +136,37 @@ pub(crate) fn c_path(operation: &'static str, path: &Path) -> Result<CString, Io
         .map_err(|_| misuse(operation, path.display(), "the path has a zero byte in it"))
 }
 
-fn read_clock(which: libc::clockid_t) -> libc::timespec {
+fn read_clock(clock_id: libc::clockid_t) -> libc::timespec {
     // SAFETY: an all-zero timespec is a valid value.
-    let mut at: libc::timespec = unsafe { mem::zeroed() };
-    // SAFETY: `at` is valid for writing during the call.
-    let result = unsafe { libc::clock_gettime(which, &mut at) };
+    let mut time: libc::timespec = unsafe { mem::zeroed() };
+    // SAFETY: `time` is valid for writing during the call.
+    let result = unsafe { libc::clock_gettime(clock_id, &mut time) };
     assert_eq!(result, 0, "the boot and wall clocks exist on every supported kernel");
-    at
+    time
 }
 
-/// Nanoseconds since boot, suspend included. A thread that drives a back-end uses the back-end's clock instead.
+/// Nanoseconds since boot, including time spent suspended. A thread that drives a backend should use the backend's
+/// clock instead.
 pub fn monotonic() -> Monotonic {
-    let at = read_clock(libc::CLOCK_BOOTTIME);
-    Monotonic((at.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(at.tv_nsec as u64))
+    let time = read_clock(libc::CLOCK_BOOTTIME);
+    Monotonic((time.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as u64))
 }
 
-/// Maximum time for which the end of a back-end waits for its operations.
-pub(crate) const FAREWELL: core::time::Duration = core::time::Duration::from_secs(10);
+/// Maximum time for which a backend's shutdown waits for its operations in flight.
+pub(crate) const SHUTDOWN_TIMEOUT: core::time::Duration = core::time::Duration::from_secs(10);
 
-/// Waits up to `time_max` until `fd` is readable, and returns whether it is. A signal ends the wait early.
-pub(crate) fn is_readable(fd: std::os::fd::BorrowedFd<'_>, time_max: core::time::Duration) -> bool {
-    let mut watched = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+/// Waits up to `timeout` until `fd` is readable, and returns whether it is. A signal ends the wait early.
+pub(crate) fn is_readable(fd: std::os::fd::BorrowedFd<'_>, timeout: core::time::Duration) -> bool {
+    let mut poll_fd = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     let time = libc::timespec {
-        tv_sec: libc::time_t::try_from(time_max.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: time_max.subsec_nanos().into(),
+        tv_sec: libc::time_t::try_from(timeout.as_secs()).unwrap_or(libc::time_t::MAX),
+        tv_nsec: timeout.subsec_nanos().into(),
     };
-    // SAFETY: `watched` and `time` live in this stack frame, which outlives the call.
-    unsafe { libc::ppoll(&mut watched, 1, &time, std::ptr::null()) > 0 }
+    // SAFETY: `poll_fd` and `time` live in this stack frame, which outlives the call.
+    unsafe { libc::ppoll(&mut poll_fd, 1, &time, std::ptr::null()) > 0 }
 }
 
-/// Sleeps, for waits that have nothing to poll.
+/// Sleeps for `time`. It is used for waits that have no descriptor to poll.
 pub(crate) fn pause(time: core::time::Duration) {
     let time = libc::timespec {
         tv_sec: libc::time_t::try_from(time.as_secs()).unwrap_or(libc::time_t::MAX),
@@ -190,26 +191,26 @@ pub fn random() -> u64 {
 /// Random bits from the kernel, fetched in blocks.
 pub(crate) struct Entropy {
     words: [u64; 32],
-    left: usize,
+    remaining: usize,
 }
 
 impl Entropy {
     pub(crate) fn new() -> Entropy {
-        Entropy { words: [0; 32], left: 0 }
+        Entropy { words: [0; 32], remaining: 0 }
     }
 
     pub(crate) fn next(&mut self) -> u64 {
-        if self.left == 0 {
+        if self.remaining == 0 {
             let bytes = mem::size_of_val(&self.words);
-            let got = uninterrupted(|| {
+            let result = retry_on_eintr(|| {
                 // SAFETY: `words` is valid for writing `bytes` bytes, and any bits are valid words.
                 check_size(unsafe { libc::getrandom(self.words.as_mut_ptr().cast(), bytes, 0) })
             });
-            assert_eq!(got, Ok(bytes), "a request of 256 bytes or less is always met in full");
-            self.left = self.words.len();
+            assert_eq!(result, Ok(bytes), "getrandom always fills a request of up to 256 bytes");
+            self.remaining = self.words.len();
         }
-        self.left -= 1;
-        self.words[self.left]
+        self.remaining -= 1;
+        self.words[self.remaining]
     }
 }
 
@@ -223,7 +224,7 @@ impl RawAddress {
     pub(crate) fn new(address: SocketAddr) -> RawAddress {
         // SAFETY: an all-zero sockaddr_storage is a valid value.
         let mut raw = RawAddress { storage: unsafe { mem::zeroed() }, bytes: 0 };
-        let to = (&raw mut raw.storage).cast::<u8>();
+        let storage = (&raw mut raw.storage).cast::<u8>();
         match address {
             SocketAddr::V4(v4) => {
                 // SAFETY: an all-zero sockaddr_in is a valid value.
@@ -233,7 +234,7 @@ impl RawAddress {
                 sin.sin_addr.s_addr = u32::from_ne_bytes(v4.ip().octets());
                 raw.bytes = mem::size_of_val(&sin) as libc::socklen_t;
                 // SAFETY: the storage is larger than a sockaddr_in and aligned for it.
-                unsafe { to.cast::<libc::sockaddr_in>().write(sin) };
+                unsafe { storage.cast::<libc::sockaddr_in>().write(sin) };
             }
             SocketAddr::V6(v6) => {
                 // SAFETY: an all-zero sockaddr_in6 is a valid value.
@@ -245,7 +246,7 @@ impl RawAddress {
                 sin.sin6_scope_id = v6.scope_id();
                 raw.bytes = mem::size_of_val(&sin) as libc::socklen_t;
                 // SAFETY: the storage is larger than a sockaddr_in6 and aligned for it.
-                unsafe { to.cast::<libc::sockaddr_in6>().write(sin) };
+                unsafe { storage.cast::<libc::sockaddr_in6>().write(sin) };
             }
         }
         raw
@@ -282,31 +283,32 @@ fn tcp_socket(address: SocketAddr, flags: libc::c_int) -> Result<OwnedFd, Errno>
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Creates a socket for a connect that gives up after a few seconds, not after the system's two minutes. An attempt
-/// cannot be cancelled, and a peer that has come back must not wait for an old one.
-pub(crate) fn dialling_socket(address: SocketAddr, flags: libc::c_int) -> Result<TcpStream, Errno> {
-    const REPEATED_SYNS: libc::c_int = 2;
+/// Creates a socket whose connect times out after a few seconds instead of the system's default of two minutes. A
+/// connect cannot be cancelled, so a peer that has come back would otherwise have to wait for an old attempt to time
+/// out.
+pub(crate) fn connecting_socket(address: SocketAddr, flags: libc::c_int) -> Result<TcpStream, Errno> {
+    const SYN_RETRIES: libc::c_int = 2;
     let fd = TcpStream::from(tcp_socket(address, flags)?);
     fd.set_nodelay(true).map_err(errno_of)?;
-    set_option(fd.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_SYNCNT, REPEATED_SYNS)?;
+    set_option(fd.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_SYNCNT, SYN_RETRIES)?;
     Ok(fd)
 }
 
-/// Refuses a TCP self-connection. A socket that dials an ephemeral port on its own host may get that very port and
-/// connect to itself. Nobody listens there, and nobody could while the connection lasts, so it is ended without leaving
-/// the port in use.
-pub(crate) fn refuse_self_connection(socket: &TcpStream, peer: SocketAddr) -> Result<(), IoError> {
-    let failed = |errno| socket_error(errno, "connect", peer);
-    if socket.local_addr().map_err(errno_of).map_err(failed)? != peer {
+/// Rejects a TCP self-connection. A socket that connects to an ephemeral port on its own host may be assigned that same
+/// port and connect to itself. Nothing is listening there, and nothing could while the connection lasts, so the
+/// connection is reset in a way that does not leave the port in use.
+pub(crate) fn reject_self_connection(socket: &TcpStream, peer: SocketAddr) -> Result<(), IoError> {
+    let to_error = |errno| socket_error(errno, "connect", peer);
+    if socket.local_addr().map_err(errno_of).map_err(to_error)? != peer {
         return Ok(());
     }
-    let at_once = libc::linger { l_onoff: 1, l_linger: 0 };
-    set_option(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_LINGER, at_once).map_err(failed)?;
+    let reset_on_close = libc::linger { l_onoff: 1, l_linger: 0 };
+    set_option(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_LINGER, reset_on_close).map_err(to_error)?;
     let message = "nobody listens there: the socket had connected to itself".to_owned();
-    Err(IoError { message, ..failed(libc::ECONNREFUSED) })
+    Err(IoError { message, ..to_error(libc::ECONNREFUSED) })
 }
 
-/// A listening socket and its address.
+/// Creates a listening socket, and returns it with its bound address.
 pub(crate) fn listening_socket(
     address: SocketAddr,
     flags: libc::c_int,
@@ -324,16 +326,16 @@ pub(crate) fn listening_socket(
     Ok((listener.into(), address))
 }
 
-/// Whether the other end has closed the connection, or it broke.
-pub(crate) fn is_abandoned(fd: RawFd) -> bool {
+/// Whether the peer has closed the connection, or the connection has failed.
+pub(crate) fn is_peer_closed(fd: RawFd) -> bool {
     let mut poll = libc::pollfd { fd, events: libc::POLLRDHUP, revents: 0 };
     // SAFETY: one valid entry, and the call does not wait.
     unsafe { libc::poll(&mut poll, 1, 0) };
     poll.revents != 0
 }
 
-/// Shuts down both directions, which completes everything pending on the socket. A disconnected socket has nothing
-/// pending.
+/// Shuts down both directions, which completes all pending operations on the socket. Errors are ignored, because a
+/// disconnected socket has nothing pending.
 pub(crate) fn shut_down(fd: RawFd) {
     // SAFETY: no memory is passed.
     unsafe { libc::shutdown(fd, libc::SHUT_RDWR) };
@@ -348,8 +350,8 @@ pub(crate) fn file_bytes(fd: RawFd) -> Result<u64, Errno> {
     u64::try_from(stat.st_size).map_err(|_| libc::EOVERFLOW)
 }
 
-/// The file's inode number and creation time. Fails with `ENOENT` if the file has no name any more.
-pub(crate) fn place(fd: RawFd) -> Result<crate::FileIdentity, Errno> {
+/// Returns the file's inode number and creation time. Fails with `ENOENT` if the file has been unlinked.
+pub(crate) fn file_identity(fd: RawFd) -> Result<crate::FileIdentity, Errno> {
     // SAFETY: an all-zero statx is a valid value.
     let mut stat: libc::statx = unsafe { mem::zeroed() };
     let mask = libc::STATX_INO | libc::STATX_BTIME | libc::STATX_NLINK;
@@ -358,16 +360,16 @@ pub(crate) fn place(fd: RawFd) -> Result<crate::FileIdentity, Errno> {
     if stat.stx_mask & libc::STATX_NLINK != 0 && stat.stx_nlink == 0 {
         return Err(libc::ENOENT);
     }
-    let born = (stat.stx_mask & libc::STATX_BTIME != 0).then_some(stat.stx_btime);
-    let born_ns = born.and_then(|at| {
-        u64::try_from(at.tv_sec).ok()?.checked_mul(1_000_000_000)?.checked_add(u64::from(at.tv_nsec))
+    let birth_time = (stat.stx_mask & libc::STATX_BTIME != 0).then_some(stat.stx_btime);
+    let created_ns = birth_time.and_then(|time| {
+        u64::try_from(time.tv_sec).ok()?.checked_mul(1_000_000_000)?.checked_add(u64::from(time.tv_nsec))
     });
-    Ok(crate::FileIdentity { inode: stat.stx_ino, born_ns })
+    Ok(crate::FileIdentity { inode: stat.stx_ino, created_ns })
 }
 
-/// Turns direct I/O on, and access times off. Returns `false` if the file system has no direct I/O.
+/// Enables direct I/O and disables access time updates. Returns `false` if the file system does not support direct I/O.
 ///
-/// This is not a flag of `open`, because some file systems create the file and then refuse the flag.
+/// `O_DIRECT` is not passed to `open`, because some file systems create the file and only then reject the flag.
 pub(crate) fn set_direct(fd: RawFd) -> Result<bool, Errno> {
     // SAFETY: no memory is passed.
     let flags = check(unsafe { libc::fcntl(fd, libc::F_GETFL) })?;
@@ -384,7 +386,7 @@ pub(crate) fn set_direct(fd: RawFd) -> Result<bool, Errno> {
 
 /// Opens a file without direct I/O, which `set_direct` turns on later.
 pub(crate) fn open(path: &CString, flags: libc::c_int) -> Result<OwnedFd, Errno> {
-    let fd = uninterrupted(|| {
+    let fd = retry_on_eintr(|| {
         // SAFETY: the path is a C string that outlives the call.
         check(unsafe { libc::open(path.as_ptr(), flags | libc::O_CLOEXEC, FILE_MODE) })
     })?;
@@ -401,35 +403,35 @@ pub(crate) const fn open_flags(mode: OpenMode) -> libc::c_int {
     }
 }
 
-/// Turns direct I/O on for an opened file, or warns once that there is none. Returns the file's size.
+/// Enables direct I/O for an opened file, or warns once if it is not supported. Returns the file's size.
 pub(crate) fn prepare_file(fd: RawFd, path: &Path, has_warned: &mut bool) -> Result<u64, Errno> {
     if !set_direct(fd)? && !mem::replace(has_warned, true) {
-        tracing::warn!(path = %path.display(), "this file system has no direct I/O: writes are buffered, then synced");
+        tracing::warn!(path = %path.display(), "this file system does not support direct I/O: writes are buffered and then fsynced");
     }
     file_bytes(fd)
 }
 
-/// Describes bytes that the kernel is to read.
-pub(crate) fn piece_of(piece: &impl AsRef<[u8]>) -> libc::iovec {
-    libc::iovec { iov_base: piece.as_ref().as_ptr().cast_mut().cast(), iov_len: piece.as_ref().len() }
+/// Returns an iovec for bytes that the kernel will read.
+pub(crate) fn iovec_of(buffer: &impl AsRef<[u8]>) -> libc::iovec {
+    libc::iovec { iov_base: buffer.as_ref().as_ptr().cast_mut().cast(), iov_len: buffer.as_ref().len() }
 }
 
-/// Describes `data` without its first `skip` bytes, in as many pieces as one call takes.
+/// Appends iovecs for `data` without its first `skip` bytes, up to the number that one system call accepts.
 #[inline]
-pub(crate) fn gather(data: &[bytes::Bytes], mut skip: usize, pieces: &mut Vec<libc::iovec>) {
-    for piece in data {
-        if skip >= piece.len() {
-            skip -= piece.len();
+pub(crate) fn gather(data: &[bytes::Bytes], mut skip: usize, iovecs: &mut Vec<libc::iovec>) {
+    for buffer in data {
+        if skip >= buffer.len() {
+            skip -= buffer.len();
             continue;
         }
-        pieces.push(piece_of(&&piece[mem::take(&mut skip)..]));
-        if pieces.len() == PIECES_MAX {
+        iovecs.push(iovec_of(&&buffer[mem::take(&mut skip)..]));
+        if iovecs.len() == BUFFERS_MAX {
             break;
         }
     }
 }
 
-/// Permissions of new files, less the umask.
+/// The permissions of new files, before the umask is applied.
 pub(crate) const FILE_MODE: libc::mode_t = 0o600;
 
 /// A page-aligned, zeroed mapping of `bytes` bytes.
@@ -451,19 +453,19 @@ pub(crate) fn map_anonymous(bytes: usize) -> Result<*mut u8, Errno> {
 /// The size of a huge page.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// A zeroed mapping that is aligned to a huge page, and backed by huge pages where the kernel has some.
+/// Creates a zeroed mapping that is aligned to a huge page, and backed by huge pages if the kernel has any available.
 pub(crate) fn map_huge(bytes: usize) -> Result<*mut u8, Errno> {
-    let wider = bytes.checked_add(HUGE_PAGE_BYTES).ok_or(libc::ENOMEM)?;
-    let mapping = map_anonymous(wider)?;
-    let before = mapping.align_offset(HUGE_PAGE_BYTES);
-    if before > HUGE_PAGE_BYTES {
+    let padded_bytes = bytes.checked_add(HUGE_PAGE_BYTES).ok_or(libc::ENOMEM)?;
+    let mapping = map_anonymous(padded_bytes)?;
+    let head = mapping.align_offset(HUGE_PAGE_BYTES);
+    if head > HUGE_PAGE_BYTES {
         // SAFETY: this is the mapping made above, which has no other user.
-        unsafe { unmap(mapping, wider) };
+        unsafe { unmap(mapping, padded_bytes) };
         return Err(libc::ENOMEM);
     }
-    let start = mapping.wrapping_add(before);
-    let (behind, tail) = (start.wrapping_add(bytes), HUGE_PAGE_BYTES - before);
-    for (part, len) in [(mapping, before), (behind, tail)] {
+    let start = mapping.wrapping_add(head);
+    let (end, tail) = (start.wrapping_add(bytes), HUGE_PAGE_BYTES - head);
+    for (part, len) in [(mapping, head), (end, tail)] {
         if len > 0 {
             // SAFETY: this part of the mapping made above lies before or after the returned range. It consists of whole
             // pages, because `bytes` does.
@@ -475,7 +477,7 @@ pub(crate) fn map_huge(bytes: usize) -> Result<*mut u8, Errno> {
     Ok(start)
 }
 
-/// Unmaps a mapping of [`map_anonymous`] or [`map_huge`], or whole pages of it.
+/// Unmaps a mapping created by [`map_anonymous`] or [`map_huge`], or whole pages of it.
 ///
 /// # Safety
 /// `start` and `bytes` must describe memory that is no longer in use.
@@ -484,7 +486,7 @@ pub(crate) unsafe fn unmap(start: *mut u8, bytes: usize) {
     unsafe { libc::munmap(start.cast(), bytes) };
 }
 
-/// Keeps the kernel from making new huge pages in a mapping of [`map_huge`].
+/// Prevents the kernel from forming new huge pages in a mapping created by [`map_huge`].
 pub(crate) fn forbid_huge_pages(start: *mut u8, bytes: usize) {
     // SAFETY: this advice changes no content.
     unsafe { libc::madvise(start.cast(), bytes, libc::MADV_NOHUGEPAGE) };
@@ -496,12 +498,14 @@ pub(crate) fn memory_page_bytes() -> usize {
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
-/// Returns the whole pages of a part of a mapping to the kernel. Does nothing unless `start` begins a page.
+/// Releases the whole pages in this range of a mapping to the kernel (`MADV_DONTNEED`). Does nothing unless `start` is
+/// page-aligned.
 ///
 /// # Safety
 /// `start` and `bytes` must describe memory that is no longer in use.
 pub(crate) unsafe fn discard(start: *mut u8, bytes: usize) {
-    // SAFETY: the caller guarantees that the memory is unused. The kernel would round the length up.
+    // SAFETY: the caller guarantees that the memory is unused. The length is rounded down here, because the kernel
+    // would round it up.
     unsafe { libc::madvise(start.cast(), bytes - bytes % memory_page_bytes(), libc::MADV_DONTNEED) };
 }
 
@@ -515,18 +519,18 @@ pub(crate) fn limits(resource: libc::__rlimit_resource_t) -> Result<(u64, u64), 
 
 /// Raises this process's soft limit on descriptors to the hard limit, up to a sensible maximum.
 pub(crate) fn raise_descriptor_limit() -> Result<u64, Errno> {
-    const ENOUGH: u64 = 1 << 20;
+    const DESCRIPTORS_MAX: u64 = 1 << 20;
     let (soft, hard) = limits(libc::RLIMIT_NOFILE)?;
-    let wanted = hard.min(ENOUGH);
-    if soft < wanted {
-        let limit = libc::rlimit { rlim_cur: wanted, rlim_max: hard };
+    let target = hard.min(DESCRIPTORS_MAX);
+    if soft < target {
+        let limit = libc::rlimit { rlim_cur: target, rlim_max: hard };
         // SAFETY: `limit` is valid for reading during the call.
         check(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) })?;
     }
-    Ok(soft.max(wanted))
+    Ok(soft.max(target))
 }
 
-/// The kernel's release, as `uname -r` says it.
+/// The kernel release, as printed by `uname -r`.
 pub(crate) fn kernel_release() -> String {
     std::fs::read_to_string("/proc/sys/kernel/osrelease")
         .map_or_else(|_| "unknown".into(), |release| release.trim().to_owned())

@@ -1,77 +1,77 @@
-//! Tables of open files, connections and listeners, by id. An id is never used twice.
+//! Handle tables, which map the ids of open files, connections and listeners to their state. Ids are never reused.
 
-/// A table of up to 65,536 values. An id holds the slot index (low 16 bits) and a running number (the rest), so a
-/// lookup is one index operation and one comparison.
+/// A table of up to 65,536 values. An id consists of the slot index (the low 16 bits) and an insertion counter (the
+/// other bits), so a lookup takes one array access and one comparison.
 pub(crate) struct HandleTable<T> {
-    places: Vec<Option<(u64, T)>>,
+    slots: Vec<Option<(u64, T)>>,
     free: Vec<u16>,
     capacity: usize,
-    made: u64,
+    insertions: u64,
 }
 
-const PLACE_BITS: u32 = 16;
+const SLOT_BITS: u32 = 16;
 
 /// The slot index of an id.
-pub(crate) fn place(id: u64) -> usize {
+pub(crate) fn slot_of(id: u64) -> usize {
     usize::from(id as u16)
 }
 
 impl<T> HandleTable<T> {
     pub(crate) fn new(capacity: u16) -> HandleTable<T> {
-        HandleTable { places: Vec::new(), free: Vec::new(), capacity: usize::from(capacity), made: 0 }
+        HandleTable { slots: Vec::new(), free: Vec::new(), capacity: usize::from(capacity), insertions: 0 }
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.free.is_empty() && self.places.len() >= self.capacity
+        self.free.is_empty() && self.slots.len() >= self.capacity
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.free.len() == self.places.len()
+        self.free.len() == self.slots.len()
     }
 
-    /// Inserts a value and returns its id. Gives the value back if the table is full.
+    /// Inserts a value and returns its id, or returns the value as the error if the table is full.
     pub(crate) fn insert(&mut self, value: T) -> Result<u64, T> {
-        let at = match self.free.pop() {
-            Some(at) => at,
-            None if self.places.len() < self.capacity => {
-                self.places.push(None);
-                (self.places.len() - 1) as u16
+        let slot = match self.free.pop() {
+            Some(slot) => slot,
+            None if self.slots.len() < self.capacity => {
+                self.slots.push(None);
+                (self.slots.len() - 1) as u16
             }
             None => return Err(value),
         };
-        self.made += 1;
-        let id = (self.made << PLACE_BITS) | u64::from(at);
-        self.places[usize::from(at)] = Some((id, value));
+        self.insertions += 1;
+        let id = (self.insertions << SLOT_BITS) | u64::from(slot);
+        self.slots[usize::from(slot)] = Some((id, value));
         Ok(id)
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<&T> {
-        match self.places.get(place(id)) {
-            Some(Some((found, value))) if *found == id => Some(value),
+        match self.slots.get(slot_of(id)) {
+            Some(Some((stored_id, value))) if *stored_id == id => Some(value),
             _ => None,
         }
     }
 
     pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut T> {
-        match self.places.get_mut(place(id)) {
-            Some(Some((found, value))) if *found == id => Some(value),
+        match self.slots.get_mut(slot_of(id)) {
+            Some(Some((stored_id, value))) if *stored_id == id => Some(value),
             _ => None,
         }
     }
 
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         self.get(id)?;
-        let (_, value) = self.places.get_mut(place(id))?.take()?;
+        let (_, value) = self.slots.get_mut(slot_of(id))?.take()?;
         self.free.push(id as u16);
         Some(value)
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.places.iter_mut().flatten().map(|(_, value)| value)
+        self.slots.iter_mut().flatten().map(|(_, value)| value)
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
-        self.places.iter().flatten().map(|(_, value)| value)
+        self.slots.iter().flatten().map(|(_, value)| value)
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_never_used_twice_and_the_bound_holds() {
+    fn ids_are_never_reused_and_capacity_is_enforced() {
         let mut table = HandleTable::new(2);
         let a = table.insert('a').unwrap();
         let b = table.insert('b').unwrap();
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(table.remove(a), None);
         let c = table.insert('c').unwrap();
         assert_ne!(a, c);
-        assert_eq!(place(a), place(c));
+        assert_eq!(slot_of(a), slot_of(c));
         assert_eq!(table.get(a), None);
         assert_eq!(table.get(c), Some(&'c'));
         assert_eq!(table.get_mut(b), Some(&mut 'b'));

@@ -1,12 +1,13 @@
-//! Waking a thread that waits in `poll`: an eventfd that is written only while the thread sleeps.
+//! Waking a thread that waits in `poll`. The wake-up uses an eventfd, which is written only while the thread is asleep,
+//! so waking a busy thread costs no system call.
 
 use crate::Waker;
 use crate::sys::{self, Errno};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
-mod rest;
-/// The atomics of [`rest`].
+mod sleep_state;
+/// The atomics that [`sleep_state`] uses. Its loom tests substitute their own.
 mod atomic {
     pub(super) use std::sync::atomic::{AtomicU32, Ordering};
 }
@@ -15,13 +16,13 @@ mod atomic {
 #[derive(Clone)]
 pub(crate) struct WakeFd {
     shared: Arc<WakeState>,
-    /// The waker that is handed out instead of this one's.
+    /// If set, this waker is handed out instead of one for this eventfd.
     redirected: Option<Waker>,
 }
 
 struct WakeState {
-    rest: rest::SleepState,
-    event: OwnedFd,
+    sleep_state: sleep_state::SleepState,
+    eventfd: OwnedFd,
 }
 
 impl WakeState {
@@ -29,7 +30,7 @@ impl WakeState {
         let one = 1u64.to_ne_bytes();
         // The write cannot fail: the counter is read long before it is full, and a write of 8 bytes is never short.
         // SAFETY: `one` is valid for reading 8 bytes during the call.
-        unsafe { libc::write(self.event.as_raw_fd(), one.as_ptr().cast(), one.len()) };
+        unsafe { libc::write(self.eventfd.as_raw_fd(), one.as_ptr().cast(), one.len()) };
     }
 }
 
@@ -39,20 +40,23 @@ impl WakeFd {
         // SAFETY: no memory is passed.
         let fd = sys::check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | flags) })?;
         // SAFETY: the descriptor is new and has no other owner.
-        let event = unsafe { OwnedFd::from_raw_fd(fd) };
-        Ok(WakeFd { shared: Arc::new(WakeState { rest: rest::SleepState::new(), event }), redirected: None })
+        let eventfd = unsafe { OwnedFd::from_raw_fd(fd) };
+        Ok(WakeFd {
+            shared: Arc::new(WakeState { sleep_state: sleep_state::SleepState::new(), eventfd }),
+            redirected: None,
+        })
     }
 
     /// The eventfd, which becomes readable when the sleeping thread is woken.
     pub(crate) fn fd(&self) -> RawFd {
-        self.shared.event.as_raw_fd()
+        self.shared.eventfd.as_raw_fd()
     }
 
     pub(crate) fn borrow_fd(&self) -> BorrowedFd<'_> {
-        self.shared.event.as_fd()
+        self.shared.eventfd.as_fd()
     }
 
-    /// Makes the eventfd readable, without a wake-up of the poll.
+    /// Makes the eventfd readable without recording a wake-up.
     pub(crate) fn signal(&self) {
         self.shared.signal();
     }
@@ -66,33 +70,34 @@ impl WakeFd {
 
     /// Whether there was a wake-up since the last check. The waker's earlier writes are visible afterwards.
     pub(crate) fn take_wakeup(&self) -> bool {
-        self.shared.rest.take_wakeup()
+        self.shared.sleep_state.take_wakeup()
     }
 
     /// Announces a wait. Returns `false` if there was a wake-up, in which case the caller must not wait.
     pub(crate) fn begin_sleep(&self) -> bool {
-        self.shared.rest.begin_sleep()
+        self.shared.sleep_state.begin_sleep()
     }
 
-    /// Ends the announced wait. Returns `true` if there was a wake-up.
+    /// Ends the wait announced by `begin_sleep`. Returns `true` if there was a wake-up.
     pub(crate) fn end_sleep(&self) -> bool {
-        self.shared.rest.end_sleep()
+        self.shared.sleep_state.end_sleep()
     }
 
-    /// Makes [`Self::waker`] return `waker`, for a back-end that never waits itself.
+    /// Makes [`Self::waker`] return `waker`. This is for a backend that never sleeps itself.
     pub(crate) fn redirect(&mut self, waker: Waker) {
         self.redirected = Some(waker);
     }
 
     pub(crate) fn waker(&self) -> Waker {
-        self.redirected.clone().unwrap_or_else(|| self.waker_or(|| false))
+        self.redirected.clone().unwrap_or_else(|| self.waker_with_shortcut(|| false))
     }
 
-    /// Returns a waker that tries `shortcut` first. The shortcut returns whether it has ended the wait.
-    pub(crate) fn waker_or(&self, shortcut: impl Fn() -> bool + Send + Sync + 'static) -> Waker {
+    /// Returns a waker that tries `shortcut` before it writes to the eventfd. `shortcut` returns whether it has ended
+    /// the wait.
+    pub(crate) fn waker_with_shortcut(&self, shortcut: impl Fn() -> bool + Send + Sync + 'static) -> Waker {
         let shared = Arc::clone(&self.shared);
         Waker::new(move || {
-            if shared.rest.wake() && !shortcut() {
+            if shared.sleep_state.wake() && !shortcut() {
                 shared.signal();
             }
         })
@@ -104,21 +109,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wake_up_is_seen_once_and_never_lost() {
-        let bell = WakeFd::new(libc::EFD_NONBLOCK).unwrap();
-        let waker = bell.waker();
-        assert!(!bell.take_wakeup());
+    fn wakeup_is_seen_exactly_once() {
+        let wake_fd = WakeFd::new(libc::EFD_NONBLOCK).unwrap();
+        let waker = wake_fd.waker();
+        assert!(!wake_fd.take_wakeup());
         waker.wake();
         waker.wake();
-        assert!(bell.take_wakeup());
-        assert!(!bell.take_wakeup());
+        assert!(wake_fd.take_wakeup());
+        assert!(!wake_fd.take_wakeup());
         waker.wake();
-        assert!(!bell.begin_sleep(), "a wake-up before the wait");
-        assert!(bell.begin_sleep());
-        assert!(!bell.end_sleep());
-        assert!(bell.begin_sleep());
+        assert!(!wake_fd.begin_sleep(), "an earlier wake-up must prevent the sleep");
+        assert!(wake_fd.begin_sleep());
+        assert!(!wake_fd.end_sleep());
+        assert!(wake_fd.begin_sleep());
         waker.wake();
-        assert!(bell.end_sleep());
-        assert!(!bell.take_wakeup());
+        assert!(wake_fd.end_sleep());
+        assert!(!wake_fd.take_wakeup());
     }
 }

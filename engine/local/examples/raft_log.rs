@@ -1,4 +1,4 @@
-//! The writes of two Raft groups: votes, entries, a new leader's cut, and a purge after a snapshot.
+//! The writes of two Raft groups: votes, entries, a truncation by a new leader, and a purge after a snapshot.
 //!
 //!     cargo run -p tidelog-local --example raft_log -- NEW_DIRECTORY
 

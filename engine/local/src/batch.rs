@@ -4,19 +4,20 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-/// The bytes that an entry or a change counts beside its content, in memory and in the WAL.
+/// The bytes that an entry or a change is charged in addition to its content, in memory and in the WAL.
 pub(crate) const OVERHEAD_BYTES: usize = 128;
-/// The size up to which a full disk takes any batch without entries.
+/// The maximum size of a batch without entries that is still accepted when the disk is full.
 const FULL_DISK_BYTES_MAX: usize = 4096;
 
-/// One change of one group. The journal stores it as it is, so the order of variants and fields is part of the format.
+/// One change to one group. The journal serializes it directly, so the order of variants and fields is part of the
+/// on-disk format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum GroupChange {
-    /// `count` entries from the index `first` on. Each of them is stored in `chunks` records of the WAL.
+    /// Appends `count` entries starting at `first_index`. Each entry is stored in `chunks_per_entry` WAL records.
     Append {
-        first: u64,
+        first_index: u64,
         count: u64,
-        chunks: u64,
+        chunks_per_entry: u64,
     },
     TruncateFrom {
         index: u64,
@@ -34,8 +35,8 @@ pub(crate) enum GroupChange {
     DropGroup,
 }
 
-/// Changes of any groups, which [`LocalLog::write`](crate::LocalLog::write) applies in order, and all or none. A group
-/// is any number. It exists from its first change on.
+/// A list of changes to any groups, which [`LocalLog::write`](crate::LocalLog::write) applies in order and atomically.
+/// A group is identified by an arbitrary number, and is created by its first change.
 ///
 /// # Examples
 /// ```
@@ -54,7 +55,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// An empty batch. Writing it waits for all earlier writes.
+    /// Creates an empty batch. Writing an empty batch waits for all earlier writes.
     #[inline]
     pub fn new() -> Batch {
         Batch::default()
@@ -68,23 +69,24 @@ impl Batch {
         first_index: u64,
         entries: impl IntoIterator<Item = E>,
     ) -> &mut Batch {
-        let before = self.entries.len();
+        let len_before = self.entries.len();
         self.entries.extend(entries.into_iter().map(Into::into));
-        let added = &self.entries[before..];
+        let added = &self.entries[len_before..];
         if added.is_empty() {
             return self;
         }
         let (count, bytes) =
             (added.len() as u64, added.iter().map(|entry| entry.len() + OVERHEAD_BYTES).sum());
-        self.push(group, GroupChange::Append { first: first_index, count, chunks: 1 }, bytes)
+        self.push(group, GroupChange::Append { first_index, count, chunks_per_entry: 1 }, bytes)
     }
 
-    /// Removes the entries from `index` on, if there are any. Their space is reclaimed when a purge has passed them.
+    /// Removes the entries from `index` on, if there are any. Their disk space is reclaimed once a purge has passed
+    /// them.
     pub fn truncate_from(&mut self, group: u64, index: u64) -> &mut Batch {
         self.push(group, GroupChange::TruncateFrom { index }, 0)
     }
 
-    /// Removes the entries below `index` for good, and lets the log reclaim their space. If `index` lies beyond the
+    /// Permanently removes the entries below `index`, and lets the log reclaim their space. If `index` is past the
     /// group's end, the group continues at `index`.
     pub fn purge_to(&mut self, group: u64, index: u64) -> &mut Batch {
         self.push(group, GroupChange::PurgeTo { index }, 0)
@@ -97,14 +99,14 @@ impl Batch {
         self.push(group, GroupChange::Put { key, value }, bytes)
     }
 
-    /// Removes a key of the group, if it is there.
+    /// Removes a key of the group, if it exists.
     pub fn remove(&mut self, group: u64, key: impl Into<Vec<u8>>) -> &mut Batch {
         let key = key.into();
         let bytes = key.len();
         self.push(group, GroupChange::Remove { key }, bytes)
     }
 
-    /// Removes the group with its entries and keys. A later change begins a new group of that number.
+    /// Removes the group with its entries and keys. A later change creates a new group with the same number.
     pub fn drop_group(&mut self, group: u64) -> &mut Batch {
         self.push(group, GroupChange::DropGroup, 0)
     }
@@ -116,24 +118,25 @@ impl Batch {
         self
     }
 
-    /// Whether a full disk takes this batch: it only frees space, or is small and has no entries while the reserve lasts.
-    pub(crate) fn suits_full_disk(&self, is_reserve_spent: bool) -> bool {
-        let frees = |(_, change): &(u64, GroupChange)| {
+    /// Whether this batch is accepted when the disk is full: it either only frees space, or it is small, has no
+    /// entries, and the space reserve is not yet used up.
+    pub(crate) fn is_allowed_on_full_disk(&self, is_reserve_exhausted: bool) -> bool {
+        let frees_space = |(_, change): &(u64, GroupChange)| {
             matches!(change, GroupChange::PurgeTo { .. } | GroupChange::DropGroup)
         };
-        !is_reserve_spent && self.entries.is_empty() && self.bytes <= FULL_DISK_BYTES_MAX
-            || self.changes.iter().all(frees)
+        !is_reserve_exhausted && self.entries.is_empty() && self.bytes <= FULL_DISK_BYTES_MAX
+            || self.changes.iter().all(frees_space)
     }
 
-    /// Moves the changes of `later`, which are checked and divided, behind those of this batch. An append that
-    /// continues the last one becomes a part of it.
-    pub(crate) fn absorb(&mut self, later: &mut Batch) {
+    /// Moves the changes of `later`, which must already be validated and split by chunk count, to the end of this
+    /// batch. An append that continues the previous append is merged into it.
+    pub(crate) fn merge(&mut self, later: &mut Batch) {
         for (group, change) in later.changes.drain(..) {
             match (self.changes.last_mut(), &change) {
                 (
-                    Some((last_group, GroupChange::Append { count, chunks, .. })),
-                    GroupChange::Append { count: more, chunks: each, .. },
-                ) if (*last_group, *chunks) == (group, *each) => *count += more,
+                    Some((last_group, GroupChange::Append { count, chunks_per_entry: chunks, .. })),
+                    GroupChange::Append { count: later_count, chunks_per_entry: later_chunks, .. },
+                ) if (*last_group, *chunks) == (group, *later_chunks) => *count += later_count,
                 _ => self.changes.push((group, change)),
             }
         }
@@ -141,24 +144,27 @@ impl Batch {
         self.bytes += std::mem::take(&mut later.bytes);
     }
 
-    /// Divides the appends into runs of entries that need the same number of chunks of `chunk_bytes`.
-    pub(crate) fn divide(&mut self, chunk_bytes: usize) {
+    /// Splits the appends into ranges of entries that need the same number of chunks of `chunk_bytes`.
+    pub(crate) fn split_by_chunk_count(&mut self, chunk_bytes: usize) {
         if self.entries.iter().all(|entry| entry.len() <= chunk_bytes) {
             return;
         }
         let chunks_of = |entry: &Bytes| entry.len().div_ceil(chunk_bytes).max(1) as u64;
-        let mut rest = self.entries.as_slice();
+        let mut remaining = self.entries.as_slice();
         for (group, change) in std::mem::take(&mut self.changes) {
-            let GroupChange::Append { mut first, count, .. } = change else {
+            let GroupChange::Append { first_index: mut first, count, .. } = change else {
                 self.changes.push((group, change));
                 continue;
             };
-            let own;
-            (own, rest) = rest.split_at(count as usize);
-            for run in own.chunk_by(|a, b| chunks_of(a) == chunks_of(b)) {
-                let count = run.len() as u64;
-                self.changes.push((group, GroupChange::Append { first, count, chunks: chunks_of(&run[0]) }));
-                // The run before an overflow is refused, and the batch with it.
+            let entries;
+            (entries, remaining) = remaining.split_at(count as usize);
+            for range in entries.chunk_by(|a, b| chunks_of(a) == chunks_of(b)) {
+                let count = range.len() as u64;
+                self.changes.push((
+                    group,
+                    GroupChange::Append { first_index: first, count, chunks_per_entry: chunks_of(&range[0]) },
+                ));
+                // Saturating is safe: the range that overflows fails validation, which rejects the entire batch.
                 first = first.saturating_add(count);
             }
         }

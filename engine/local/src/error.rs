@@ -1,30 +1,30 @@
-//! Errors, told apart by what the caller does next.
+//! The errors of a local log, distinguished by how the caller should react.
 
 use crate::options::{METADATA_BYTES_MAX, READS_MAX};
 use std::path::PathBuf;
 use tidelog_io::{IoError, LockError};
 use tidelog_wal::OpenError;
 
-/// The reason why a call has failed. [`Error::is_retryable`] tells whether to repeat it.
+/// The reason why a call has failed. [`Error::is_retryable`] returns whether it can be retried.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting is out of its range.
-    #[error("wrong setting: {what}")]
+    /// A setting is out of range.
+    #[error("wrong setting: {description}")]
     Options {
-        /// The setting and its range.
-        what: &'static str,
+        /// The setting and its valid range.
+        description: &'static str,
     },
-    /// The log is open already, in this process or in another one.
+    /// The log is already open, in this process or in another.
     #[error("{} is open already{}: close that log, or use another directory", dir.display(),
         holder.map(|pid| format!(" in process {pid}")).unwrap_or_default())]
     Locked {
         /// The directory.
         dir: PathBuf,
-        /// The id of the process that has it open, if it is known.
+        /// The id of the process that holds the lock, if it is known.
         holder: Option<u32>,
     },
-    /// The directory holds something else. It was left as it is.
+    /// The directory contains files that do not belong to a local log. It was not modified.
     #[error("{} has the file {name}, but no local log that this version can open: use an empty directory, or salvage the log if it has lost its file local-*", dir.display())]
     Foreign {
         /// The directory.
@@ -32,27 +32,27 @@ pub enum Error {
         /// One of its files.
         name: String,
     },
-    /// The directory holds a part of a [salvaged](crate::salvage::copy) log.
+    /// The directory contains an incomplete copy of a [salvaged](crate::salvage::copy) log.
     #[error("the salvage into {} was interrupted: repeat it", dir.display())]
     UnfinishedSalvage {
         /// The directory.
         dir: PathBuf,
     },
-    /// The system refused an operation of an opening or a read. The call may be repeated.
+    /// An I/O operation failed while the log was opened or read. The call may be retried.
     #[error("{message}")]
     Io {
         /// The operation, its file, and the system's error.
         message: String,
     },
-    /// Bytes that were durable are damaged or missing. [`salvage`](crate::salvage) saves the rest.
+    /// Data that was durable is corrupt or missing. [`salvage`](crate::salvage) recovers the rest.
     #[error("the log is damaged: {message}. `tidelog wal repair` tells what can be salvaged")]
-    Damaged {
-        /// The place and the kind of the damage.
+    Corrupt {
+        /// The location and the kind of the corruption.
         message: String,
     },
-    /// An append does not continue its group.
+    /// An append does not start at its group's next index.
     #[error("group {group} continues at index {expected}, not at {index}: truncate or purge it first")]
-    NotNext {
+    NonContiguous {
         /// The group.
         group: u64,
         /// The first index of the append.
@@ -79,18 +79,18 @@ pub enum Error {
         "groups, keys and values would exceed {METADATA_BYTES_MAX} bytes: remove some, or store large values as entries"
     )]
     MetadataFull,
-    /// The disk is full. Any batch of only purges and drops is still accepted, and so is half a segment of small writes without
-    /// entries. The log may learn of a full disk only after it has accepted a write. It ends with [`Error::Failed`] then: open it
-    /// again, and purge.
+    /// The disk is full. Batches that only purge entries or drop groups are still accepted, and so is up to half a
+    /// segment of small writes without entries. The log may detect a full disk only after it has accepted a write. In
+    /// that case it stops with [`Error::Failed`]: reopen it, and purge.
     #[error("the disk is full: purge entries or free other space, and write again")]
     DiskFull,
-    /// [`READS_MAX`] reads wait for the disk.
+    /// [`READS_MAX`] reads are already waiting for the disk.
     #[error("{READS_MAX} reads wait for the disk: repeat this one when some have ended")]
     TooManyReads,
-    /// A callback has made a call that would wait for the log's thread, on which the callback runs.
+    /// A callback made a call that would deadlock, because it waits for the log's thread, on which the callback runs.
     #[error("a callback must not wait for its own log: hand the work to another thread")]
-    OwnThread,
-    /// A write or a sync has failed. Writes that were not reported durable may or may not be in the log.
+    WouldDeadlock,
+    /// A write or an fsync has failed. Writes that were not reported durable may or may not be in the log.
     #[error("the log has failed: {message}. Close it and open it again")]
     Failed {
         /// The operation, its file, and the system's error.
@@ -102,16 +102,16 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the same call may succeed later. It has changed nothing then. After [`Error::Failed`] no call succeeds: open
-    /// the log again.
+    /// Whether the same call may succeed later. If so, the failed call has changed nothing. After [`Error::Failed`] no
+    /// call succeeds until the log is reopened.
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Error::Locked { .. } | Error::Io { .. } | Error::DiskFull | Error::TooManyReads)
     }
 
-    /// The text without the advice about damage.
+    /// The error message, without the advice that is added for corruption.
     pub(crate) fn into_reason(self) -> String {
         match self {
-            Error::Damaged { message } => message,
+            Error::Corrupt { message } => message,
             other => other.to_string(),
         }
     }
@@ -120,35 +120,35 @@ impl Error {
         Error::Io { message: error.to_string() }
     }
 
-    pub(crate) fn damaged(message: impl ToString) -> Error {
-        Error::Damaged { message: message.to_string() }
+    pub(crate) fn corrupt(message: impl ToString) -> Error {
+        Error::Corrupt { message: message.to_string() }
     }
 
     pub(crate) fn failed(message: impl ToString) -> Error {
         Error::Failed { message: message.to_string() }
     }
 
-    pub(crate) fn of_lock(error: LockError) -> Error {
+    pub(crate) fn from_lock_error(error: LockError) -> Error {
         match error {
             LockError::Held { directory, holder } => Error::Locked { dir: directory, holder },
             LockError::Io(error) => Error::io(error),
         }
     }
 
-    pub(crate) fn of_opening(error: OpenError) -> Error {
+    pub(crate) fn from_open_error(error: OpenError) -> Error {
         match error {
-            OpenError::Options { what } => Error::Options { what },
+            OpenError::Options { description } => Error::Options { description },
             OpenError::Io(_) | OpenError::NoSpace { .. } => Error::io(error),
-            // The WAL's own texts for these speak of nodes and votes.
-            OpenError::Gone { dir } | OpenError::Older { dir, .. } => {
-                Error::damaged(format!("the newest segments are gone from {}", dir.display()))
+            // The WAL's own messages for these errors mention nodes and votes, which a local log does not have.
+            OpenError::WalMissing { dir } | OpenError::RolledBack { dir, .. } => {
+                Error::corrupt(format!("the newest segments are gone from {}", dir.display()))
             }
-            _ => Error::damaged(error),
+            _ => Error::corrupt(error),
         }
     }
 }
 
-/// Converts the result of an operation of the back-end.
-pub(crate) fn checked<T>(result: Result<T, IoError>) -> Result<T, Error> {
+/// Converts the result of an operation of the I/O backend.
+pub(crate) fn map_io_error<T>(result: Result<T, IoError>) -> Result<T, Error> {
     result.map_err(Error::io)
 }

@@ -1,7 +1,7 @@
-//! Tidelog's write-ahead log without replication, for programs that bring their own consensus or need none.
+//! Tidelog's write-ahead log without replication, for applications that bring their own consensus or need none.
 //!
-//! A [`LocalLog`] holds many *groups* in one directory. A group has entries with consecutive indexes, and a few keys
-//! with values, such as a vote. One sync makes the waiting writes of all groups durable.
+//! A [`LocalLog`] holds many *groups* (for example, Raft groups) in one directory. A group has entries with consecutive
+//! indexes, and a few key-value pairs, such as a vote. One fsync makes the pending writes of all groups durable.
 //!
 //! ```
 //! use tidelog_local::{Batch, LocalLog, Options};
@@ -24,7 +24,7 @@
 //! log.write(batch)?.wait()?;
 //! log.close()?;
 //!
-//! // After a restart, ask the log what it has.
+//! // After a restart, query what the log contains.
 //! let log = LocalLog::open(options)?;
 //! assert_eq!(log.groups()?, [7]);
 //! assert_eq!(log.get(7, "vote")?, Some(b"node 2".to_vec()));
@@ -33,31 +33,31 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! This crate is the only dependency that you need. It works without a runtime, and with any.
+//! This crate is the only dependency that you need. It works with any async runtime, or without one.
 //!
 //! | To | See |
 //! |---|---|
 //! | handle an error | [`Error::is_retryable`] |
-//! | watch the log, and choose the groups to purge | [`usage`] |
-//! | save a damaged log | [`salvage`] |
+//! | monitor the log, and choose the groups to purge | [`usage`] |
+//! | recover data from a corrupt log | [`salvage`] |
 //!
 //! # Guarantees
-//! - Writes have one order, and become durable in it. After a crash the log has a prefix of them, which includes every
-//!   write that was reported durable.
-//! - A write is there whole or not at all, whatever its size and its number of groups.
-//! - A failed write or sync is final. Every later call fails until the log is opened again.
-//! - Damage to needed data is an error of the opening or of a read. So is an end that is lost after a clean close.
-//!   `docs/guarantees.md` names the exceptions.
-//! - A batch that [`LocalLog::write`] refuses has changed nothing.
+//! - Writes are totally ordered, and become durable in that order. After a crash the log contains a prefix of them,
+//!   which includes every write that was reported durable.
+//! - A write is atomic, regardless of its size and its number of groups.
+//! - A failed write or fsync is fatal. Every later call fails until the log is reopened.
+//! - Corruption of live data is reported as an error when the log is opened or read. So is the loss of the log's tail
+//!   after a clean close. `docs/guarantees.md` lists the exceptions.
+//! - A batch that [`LocalLog::write`] rejects has changed nothing.
 //!
-//! `docs/design/local-log.md` gives the reasons, and a map of the source.
+//! `docs/design/local-log.md` explains the design, and gives a map of the source.
 
 mod batch;
-mod closing;
+mod clean_close;
 mod committer;
 mod driver;
 mod error;
-mod front;
+mod frontend;
 mod handle;
 mod identity;
 mod journal;
@@ -83,7 +83,8 @@ pub mod limits {
     pub use crate::options::{METADATA_BYTES_MAX, READS_MAX};
 }
 
-/// A log on any back-end and without a thread, for tests in the simulator. It is not a stable interface.
+/// A log that runs on any I/O backend and without its own thread, for tests in the simulator. This is not a stable
+/// interface.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::driver::Driver;

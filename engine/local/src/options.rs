@@ -4,10 +4,11 @@ use crate::Error;
 use std::path::PathBuf;
 use tidelog_types::limits::{PAGE_BYTES, SEGMENT_BYTES_MAX};
 
-/// Maximum bytes of all keys and values, which are kept in memory. A key counts 64 bytes more, and a group 256.
-/// Every checkpoint holds all of them, so the disk needs room for five times their bytes beside the entries.
+/// The maximum total size of all keys and values, which are kept in memory. Each key is charged 64 extra bytes, and
+/// each group 256. Every checkpoint contains all of them, so the disk needs space for five times their size in addition
+/// to the entries.
 pub const METADATA_BYTES_MAX: usize = 64 << 20;
-/// Maximum reads that wait for the disk.
+/// The maximum number of reads that may wait for the disk.
 pub const READS_MAX: usize = 1 << 14;
 const SEGMENT_BYTES_MIN: u64 = 256 << 10;
 
@@ -21,13 +22,14 @@ const SEGMENT_BYTES_MIN: u64 = 256 << 10;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// The directory, which holds nothing else. It is created if it is missing; its parent must exist.
+    /// The directory of the log, which must contain nothing else. It is created if it is missing; its parent must
+    /// exist.
     pub dir: PathBuf,
-    /// The length of a file in bytes: a multiple of 4 KiB from 256 KiB to 4 GiB, 64 MiB by default. An empty log takes
-    /// four files. A log that exists keeps the length with which it was created.
+    /// The size of a segment file in bytes: a multiple of 4 KiB from 256 KiB to 4 GiB, 64 MiB by default. An empty log
+    /// uses four files. An existing log keeps the size with which it was created.
     pub segment_bytes: u64,
-    /// Bytes of the newest entries that are read from memory, 32 MiB by default. Entries that are not durable yet stay in
-    /// memory in any case.
+    /// The size of the in-memory cache of the newest entries, 32 MiB by default. Entries that are not durable yet stay
+    /// in memory regardless of this limit.
     pub cache_bytes: usize,
     /// Writers wait while this many bytes are not durable yet, 32 MiB by default. The write that reaches the limit may
     /// exceed it by any amount.
@@ -35,7 +37,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The defaults, for a directory.
+    /// Returns the default settings for a log in `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Options {
         Options {
             dir: dir.into(),
@@ -45,17 +47,19 @@ impl Options {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        if !is_segment_length(self.segment_bytes) {
-            return Err(Error::Options { what: "segment_bytes: a multiple of 4 KiB, from 256 KiB to 4 GiB" });
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        if !is_valid_segment_size(self.segment_bytes) {
+            return Err(Error::Options {
+                description: "segment_bytes: a multiple of 4 KiB, from 256 KiB to 4 GiB",
+            });
         }
         if self.pending_bytes_max == 0 {
-            return Err(Error::Options { what: "pending_bytes_max: not 0" });
+            return Err(Error::Options { description: "pending_bytes_max: not 0" });
         }
         Ok(())
     }
 }
 
-pub(crate) fn is_segment_length(bytes: u64) -> bool {
+pub(crate) fn is_valid_segment_size(bytes: u64) -> bool {
     bytes.is_multiple_of(PAGE_BYTES as u64) && (SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes)
 }

@@ -1,6 +1,8 @@
-//! The outbox: the [`Io`] that the running WAL sees. It only collects operations, so any thread may use it.
+//! The outbox: the [`Io`] implementation that the WAL uses while the log is running. It only queues operations, so any
+//! thread may use it.
 //!
-//! The log's thread hands the operations to its back-end. A caller takes only the write of a batch.
+//! The log's thread submits the queued operations to its I/O backend. A caller that writes inline, on its own thread,
+//! takes only the write of a WAL batch.
 
 use std::sync::Arc;
 use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, IoTag, Op, Output, SharedFile, Wait, Waker};
@@ -10,41 +12,43 @@ pub(crate) struct Outbox {
     pub(crate) ops: Vec<(IoTag, Op)>,
     clock: Clock,
     pool: BufferPool,
-    /// The active segment as the log's thread saw it last, and its descriptor for callers. The simulator has none.
-    active: FileId,
-    shared: Option<Arc<SharedFile>>,
+    /// The active segment as the log's thread last saw it, and a file descriptor through which callers can write to it.
+    /// The simulator has no such descriptor.
+    active_file: FileId,
+    shared_file: Option<Arc<SharedFile>>,
 }
 
 impl Outbox {
-    pub(crate) fn new(io: &dyn Io, active: FileId) -> Outbox {
-        let shared = io.share(active).map(Arc::new);
-        Outbox { ops: Vec::new(), clock: io.clock(), pool: io.buffers(), active, shared }
+    pub(crate) fn new(io: &dyn Io, active_file: FileId) -> Outbox {
+        let shared_file = io.share(active_file).map(Arc::new);
+        Outbox { ops: Vec::new(), clock: io.clock(), pool: io.buffers(), active_file, shared_file }
     }
 
-    /// Follows the WAL to its next segment.
-    pub(crate) fn follow(&mut self, io: &dyn Io, active: FileId) {
-        if self.active != active {
-            (self.active, self.shared) = (active, io.share(active).map(Arc::new));
+    /// Switches to the WAL's active segment if that has changed.
+    pub(crate) fn set_active_file(&mut self, io: &dyn Io, active_file: FileId) {
+        if self.active_file != active_file {
+            (self.active_file, self.shared_file) = (active_file, io.share(active_file).map(Arc::new));
         }
     }
 
-    /// Sets the clock, unless another thread has set a later one.
-    pub(crate) fn advance(&mut self, clock: Clock) {
+    /// Sets the clock, unless another thread has already set a later time.
+    pub(crate) fn advance_clock(&mut self, clock: Clock) {
         if clock.now >= self.clock.now {
             self.clock = clock;
         }
     }
 
-    /// Whether callers can write. A forked child would overwrite the batches of its parent.
-    pub(crate) fn is_shared(&self) -> bool {
-        self.shared.as_ref().is_some_and(|file| !file.is_inherited())
+    /// Whether callers can write inline. A forked child cannot, because it would overwrite the batches of its parent.
+    pub(crate) fn allows_inline_writes(&self) -> bool {
+        self.shared_file.as_ref().is_some_and(|file| !file.is_inherited())
     }
 
-    /// Takes the write of a batch, as a call that blocks until the batch is durable.
-    pub(crate) fn take_batch(&mut self) -> Option<impl FnOnce() -> Completion + use<>> {
-        let is_batch = |op: &Op| matches!(op, Op::WriteDurable { file, .. } if *file == self.active);
-        let (at, file) = (self.ops.iter().position(|(_, op)| is_batch(op))?, self.shared.clone()?);
-        let (tag, Op::WriteDurable { offset, data, .. }) = self.ops.remove(at) else {
+    /// Removes the queued write of a WAL batch, and returns a closure that performs it and blocks until the batch is
+    /// durable.
+    pub(crate) fn take_batch_write(&mut self) -> Option<impl FnOnce() -> Completion + use<>> {
+        let is_batch = |op: &Op| matches!(op, Op::WriteDurable { file, .. } if *file == self.active_file);
+        let (index, file) = (self.ops.iter().position(|(_, op)| is_batch(op))?, self.shared_file.clone()?);
+        let (tag, Op::WriteDurable { offset, data, .. }) = self.ops.remove(index) else {
             unreachable!("a batch is a durable write");
         };
         Some(move || Completion { tag, result: file.write_durable(offset, &data).map(|()| Output::Done) })
@@ -64,16 +68,16 @@ impl Io for Outbox {
         self.clock
     }
 
-    fn moment(&self) -> Monotonic {
-        if self.shared.is_some() { tidelog_io::monotonic() } else { self.clock.now }
+    fn precise_now(&self) -> Monotonic {
+        if self.shared_file.is_some() { tidelog_io::monotonic() } else { self.clock.now }
     }
 
-    fn is_abandoned(&self, _: ConnId) -> bool {
+    fn is_peer_closed(&self, _: ConnId) -> bool {
         false
     }
 
     fn random(&mut self) -> u64 {
-        unreachable!("the WAL draws no random numbers");
+        unreachable!("the WAL does not use random numbers");
     }
 
     fn buffers(&self) -> BufferPool {

@@ -1,20 +1,22 @@
-//! The reader serves the reads that need the disk. It joins chunks to entries.
+//! The reader serves the reads that need the disk. It reassembles entries from their chunks in the WAL.
 
 use crate::Error;
-use crate::front::{DiskRead, Entries, GatheredEntries};
+use crate::frontend::{DiskRead, GatheredEntries, ReadResult};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_io::Io;
 use tidelog_types::{Index, PartitionId, record};
-use tidelog_wal::{ReadError, ReadId, RecordRun, Wal};
+use tidelog_wal::{ReadError, ReadId, RecordRange, Wal};
 
-/// Maximum reads that the WAL has at once. With its own, they stay below its limit.
+/// The maximum number of reads in flight at the WAL. Together with the WAL's internal reads, this stays below the WAL's
+/// limit.
 const IN_FLIGHT_MAX: usize = 16;
-/// The bounds of the bytes that one step asks for.
-const STEP_BYTES_MIN: usize = 4 << 10;
-const STEP_BYTES_MAX: usize = 1 << 20;
-/// The WAL gives up a read whose chunks are moved under it several times. It is begun again this often.
-const REPEATS_MAX: u32 = 16;
+/// The minimum and the maximum number of bytes that one WAL read requests.
+const READ_BYTES_MIN: usize = 4 << 10;
+const READ_BYTES_MAX: usize = 1 << 20;
+/// The WAL abandons a read if its chunks are relocated several times during the read. Such a read is retried up to this
+/// many times.
+const RETRIES_MAX: u32 = 16;
 
 #[derive(Default)]
 pub(crate) struct EntryReader {
@@ -24,23 +26,23 @@ pub(crate) struct EntryReader {
 }
 
 struct EntryReadJob {
-    /// Its extents are those that are left to read.
+    /// The request. Its extents shrink to the entries that remain to be read.
     read: DiskRead,
-    found: GatheredEntries,
-    /// The bytes so far of the first entry that is left, and the number of their chunks.
-    part: Vec<u8>,
-    part_chunks: u64,
-    repeats: u32,
+    gathered: GatheredEntries,
+    /// The bytes read so far of the first remaining entry, and the number of chunks that they came from.
+    partial_entry: Vec<u8>,
+    partial_chunks: u64,
+    retries: u32,
 }
 
 impl EntryReader {
     pub(crate) fn accept(&mut self, reads: impl Iterator<Item = DiskRead>) {
         self.waiting.extend(reads.map(|read| EntryReadJob {
-            found: GatheredEntries::new(read.bytes_max),
+            gathered: GatheredEntries::new(read.bytes_max),
             read,
-            part: Vec::new(),
-            part_chunks: 0,
-            repeats: 0,
+            partial_entry: Vec::new(),
+            partial_chunks: 0,
+            retries: 0,
         }));
     }
 
@@ -49,88 +51,89 @@ impl EntryReader {
     }
 
     /// The first chunk of each partition that a read still needs.
-    pub(crate) fn needed(&self) -> BTreeMap<PartitionId, u64> {
-        let mut needed = BTreeMap::new();
+    pub(crate) fn pinned_chunks(&self) -> BTreeMap<PartitionId, u64> {
+        let mut pinned = BTreeMap::new();
         for EntryReadJob { read, .. } in self.waiting.iter().chain(self.in_flight.values()) {
-            let first = needed.entry(read.partition).or_insert(u64::MAX);
-            *first = read.extents[0].chunk.min(*first);
+            let first = pinned.entry(read.partition).or_insert(u64::MAX);
+            *first = read.extents[0].first_chunk.min(*first);
         }
-        needed
+        pinned
     }
 
-    /// Gives the WAL the next step of the reads that wait.
+    /// Submits the next WAL read of each waiting job, up to the limit of reads in flight.
     pub(crate) fn submit(&mut self, wal: &mut Wal, io: &mut dyn Io) {
         while self.in_flight.len() < IN_FLIGHT_MAX
             && let Some(job) = self.waiting.pop_front()
         {
             self.next_id += 1;
             let (id, extent) = (ReadId(self.next_id), job.read.extents[0]);
-            let (first, last) = (Index(extent.chunk + job.part_chunks), Index(extent.end_chunk() - 1));
-            let bytes = job.found.bytes_left.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX);
+            let (first, last) =
+                (Index(extent.first_chunk + job.partial_chunks), Index(extent.end_chunk() - 1));
+            let bytes = job.gathered.remaining_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
             wal.read(io, id, job.read.partition, first, last, bytes);
             self.in_flight.insert(id, job);
         }
     }
 
-    /// Takes the result of a step. If the read has ended, it is returned with its answer.
+    /// Handles the result of one WAL read. If the job has finished, returns its request with the result.
     pub(crate) fn complete(
         &mut self,
         id: ReadId,
-        result: Result<RecordRun, ReadError>,
-    ) -> Option<(DiskRead, Entries)> {
+        result: Result<RecordRange, ReadError>,
+    ) -> Option<(DiskRead, ReadResult)> {
         let mut job = self.in_flight.remove(&id)?;
-        let ended = match result {
-            Ok(run) => job.take(&run),
-            Err(ReadError::Busy | ReadError::Truncated) if job.repeats < REPEATS_MAX => {
-                job.repeats += 1;
+        let finished = match result {
+            Ok(records) => job.add_chunks(&records),
+            Err(ReadError::Busy | ReadError::Truncated) if job.retries < RETRIES_MAX => {
+                job.retries += 1;
                 Ok(false)
             }
-            Err(error) => Err(job.explain(error)),
+            Err(error) => Err(job.translate_error(error)),
         };
-        if ended == Ok(false) && !job.read.answer.is_canceled() {
+        if finished == Ok(false) && !job.read.result_sender.is_canceled() {
             self.waiting.push_back(job);
             return None;
         }
-        Some((job.read, ended.map(|_| job.found.entries)))
+        Some((job.read, finished.map(|_| job.gathered.entries)))
     }
 }
 
 impl EntryReadJob {
-    /// Translates an error about chunks into one about entries.
-    fn explain(&self, error: ReadError) -> Error {
+    /// Translates an error about chunks into an error about entries.
+    fn translate_error(&self, error: ReadError) -> Error {
         let (group, extent) = (self.read.group, self.read.extents[0]);
-        let ReadError::Damaged { file, offset, index, why, .. } = error else {
-            return Error::io(format!("group {group}, from index {} on: {error}", extent.first));
+        let ReadError::Corrupt { file, offset, index, reason, .. } = error else {
+            return Error::io(format!("group {group}, from index {} on: {error}", extent.first_index));
         };
-        let index = extent.first + index.0.saturating_sub(extent.chunk) / extent.chunks;
-        Error::damaged(format!("group {group}, index {index}: {}, byte {offset}: {why}", file.display()))
+        let index = extent.first_index + index.0.saturating_sub(extent.first_chunk) / extent.chunks_per_entry;
+        Error::corrupt(format!("group {group}, index {index}: {}, byte {offset}: {reason}", file.display()))
     }
 
-    /// Takes the next chunks. Returns whether the read has all its entries.
-    fn take(&mut self, run: &RecordRun) -> Result<bool, Error> {
-        self.repeats = 0;
+    /// Adds the next chunks. Returns whether the read has all its entries.
+    fn add_chunks(&mut self, records: &RecordRange) -> Result<bool, Error> {
+        self.retries = 0;
         let extent = &mut self.read.extents[0];
-        for chunk in record::in_pieces(&run.pieces) {
-            let (header, _, payload) = chunk.map_err(Error::damaged)?;
+        for chunk in record::records_in_buffers(&records.buffers) {
+            let (header, _, payload) = chunk.map_err(Error::corrupt)?;
             assert_eq!(
                 header.index.0,
-                extent.chunk + self.part_chunks,
-                "the WAL returns the chunks asked for"
+                extent.first_chunk + self.partial_chunks,
+                "the WAL returns the requested chunks"
             );
-            // The copy keeps the caller from holding the WAL's large buffers.
-            self.part.extend_from_slice(payload);
-            self.part_chunks += 1;
-            if self.part_chunks == extent.chunks {
-                if !self.found.add(Bytes::from(std::mem::take(&mut self.part))) {
+            // Copy the payload, so that the caller does not pin the WAL's large buffers.
+            self.partial_entry.extend_from_slice(payload);
+            self.partial_chunks += 1;
+            if self.partial_chunks == extent.chunks_per_entry {
+                if !self.gathered.add(Bytes::from(std::mem::take(&mut self.partial_entry))) {
                     return Ok(true);
                 }
-                (extent.first, extent.count) = (extent.first + 1, extent.count - 1);
-                (extent.chunk, self.part_chunks) = (extent.chunk + extent.chunks, 0);
+                (extent.first_index, extent.count) = (extent.first_index + 1, extent.count - 1);
+                (extent.first_chunk, self.partial_chunks) = (extent.first_chunk + extent.chunks_per_entry, 0);
             }
         }
         self.read.extents.pop_front_if(|extent| extent.count == 0);
         if self.read.extents.is_empty() {
-            self.read.recent.drain(..).all(|entry| self.found.add(entry));
+            self.read.recent.drain(..).all(|entry| self.gathered.add(entry));
         }
         Ok(self.read.extents.is_empty())
     }

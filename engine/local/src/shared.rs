@@ -1,107 +1,112 @@
-//! The state that callers share with the log's thread, and the turn of a caller.
+//! The state that callers share with the log's thread, and the *inline* tick, in which a blocking caller writes a batch
+//! on its own thread to save the handoff to the log's thread.
 //!
-//! A writer never waits for the core or the seat. It leaves whatever it cannot do at once to the log's thread, and wakes
-//! that. Nobody holds the core during I/O.
+//! A writer never blocks on the core or on the inline slot. It leaves whatever it cannot do immediately to the log's
+//! thread, and wakes that thread. The core is never locked during I/O.
 
 use crate::Error;
-use crate::front::{Front, WATCH_EVERY, WriteWaiter, notify};
+use crate::frontend::{Frontend, POLL_INTERVAL, WriteWaiter, notify};
 use crate::log_core::LogCore;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, PoisonError, TryLockError};
 use tidelog_io::{Completion, Io};
 use tidelog_wal::Wal;
 
-const PANICKED: &str = "a caller has panicked in its turn";
+const PANICKED: &str = "a caller panicked during an inline write";
 
 pub(crate) struct SharedLog {
-    pub(crate) front: Front,
-    /// It is `None` once the log has ended.
+    pub(crate) frontend: Frontend,
+    /// `None` once the log has stopped.
     core: Mutex<Option<LogCore>>,
-    /// A caller holds the seat for its whole turn. It leaves the completion of its batch here if the core is taken.
-    seat: Mutex<Option<Completion>>,
+    /// A caller holds this lock for its entire inline tick. If the core is locked afterwards, the caller leaves the
+    /// completion of its batch here.
+    inline_slot: Mutex<Option<Completion>>,
 }
 
 impl SharedLog {
-    pub(crate) fn new(front: Front, core: LogCore) -> SharedLog {
-        SharedLog { front, core: Mutex::new(Some(core)), seat: Mutex::new(None) }
+    pub(crate) fn new(frontend: Frontend, core: LogCore) -> SharedLog {
+        SharedLog { frontend, core: Mutex::new(Some(core)), inline_slot: Mutex::new(None) }
     }
 
     /// Writes at most one batch on the calling thread, and wakes the log's thread if work is left.
-    pub(crate) fn drive(&self) {
+    pub(crate) fn write_inline(&self) {
         let mut waiters = Vec::new();
-        // A panic poisons the seat, which fails the log. A thread that unwinds already would poison nothing.
+        // A panic poisons the inline slot, which fails the log. A thread that is already unwinding would not poison it,
+        // so it must not write.
         let is_done = !std::thread::panicking()
-            && matches!(catch_unwind(AssertUnwindSafe(|| self.turn(&mut waiters))), Ok(Some(())));
+            && matches!(catch_unwind(AssertUnwindSafe(|| self.tick_inline(&mut waiters))), Ok(Some(())));
         if !is_done {
-            self.front.wake_thread();
+            self.frontend.wake_thread();
         }
         notify(waiters, &Ok(()));
     }
 
-    /// Returns `None` if work is left.
-    fn turn(&self, waiters: &mut Vec<WriteWaiter>) -> Option<()> {
-        let mut seat = self.seat.try_lock().ok().filter(|seat| seat.is_none())?;
+    /// Runs one tick on the calling thread. Returns `None` if work is left for the log's thread.
+    fn tick_inline(&self, waiters: &mut Vec<WriteWaiter>) -> Option<()> {
+        let mut slot = self.inline_slot.try_lock().ok().filter(|slot| slot.is_none())?;
         let (write, needs_thread) = self.try_with_core(|core| {
-            core.accept(&self.front);
-            let wait = core.write(WATCH_EVERY);
-            Some((core.outbox.take_batch()?, core.needs_thread(wait)))
+            core.accept(&self.frontend);
+            let wait = core.write(POLL_INTERVAL);
+            Some((core.outbox.take_batch_write()?, core.needs_thread(wait)))
         })?;
         if needs_thread {
-            self.front.wake_thread();
+            self.frontend.wake_thread();
         }
-        *seat = Some(write());
+        *slot = Some(write());
         self.try_with_core(|core| {
-            core.complete(seat.take()?);
-            let awaited = core.report_durable(&self.front, waiters)?;
-            core.expect_writes(core.outbox.clock().now, awaited);
-            (!core.needs_thread(core.wait_after_batch(WATCH_EVERY))).then_some(())
+            core.complete(slot.take()?);
+            let expected_write = core.report_durable(&self.frontend, waiters)?;
+            core.expect_writes(core.outbox.clock().now, expected_write);
+            (!core.needs_thread(core.wait_after_batch(POLL_INTERVAL))).then_some(())
         })
     }
 
     fn try_with_core<T>(&self, step: impl FnOnce(&mut LogCore) -> Option<T>) -> Option<T> {
         let mut core = self.core.try_lock().ok()?;
-        let core = core.as_mut().filter(|core| core.outbox.is_shared() && !core.has_reports())?;
-        core.outbox.advance(tidelog_io::clock());
+        let core =
+            core.as_mut().filter(|core| core.outbox.allows_inline_writes() && !core.has_unreported())?;
+        core.outbox.advance_clock(tidelog_io::clock());
         step(core)
     }
 
-    /// Looks at the WAL between two steps of a turn.
-    pub(crate) fn look_at_wal<T>(&self, look: impl FnOnce(&mut Wal) -> T) -> Result<T, Error> {
-        // A callback runs while its thread has the core.
-        let mut core = match self.front.is_own_thread() {
-            true => self.core.try_lock().map_err(|_| Error::OwnThread)?,
+    /// Calls `f` with the WAL, between two steps of a tick.
+    pub(crate) fn with_wal<T>(&self, f: impl FnOnce(&mut Wal) -> T) -> Result<T, Error> {
+        // A callback may run while the log's thread holds the core, so that thread must not block on the lock.
+        let mut core = match self.frontend.is_log_thread() {
+            true => self.core.try_lock().map_err(|_| Error::WouldDeadlock)?,
             false => self.core.lock().map_err(|_| Error::failed(PANICKED))?,
         };
-        core.as_mut().map(|core| look(&mut core.wal)).ok_or_else(|| self.front.end_reason())
+        core.as_mut().map(|core| f(&mut core.wal)).ok_or_else(|| self.frontend.stop_reason())
     }
 
-    // The calls of the log's thread.
+    // Methods called by the log's thread.
 
     pub(crate) fn with_core<T>(&self, step: impl FnOnce(&mut LogCore) -> T) -> T {
-        step(self.core.lock().expect(PANICKED).as_mut().expect("a log that has ended takes no turn"))
+        step(self.core.lock().expect(PANICKED).as_mut().expect("a stopped log does not tick"))
     }
 
-    /// Takes the completion that a caller has left. A caller that still has the seat wakes the thread again for it.
+    /// Takes the completion that a caller has left. If a caller still holds the inline slot, that caller wakes the
+    /// log's thread again.
     pub(crate) fn take_completion(&self) -> Option<Completion> {
-        match self.seat.try_lock() {
-            Ok(mut seat) => seat.take(),
+        match self.inline_slot.try_lock() {
+            Ok(mut slot) => slot.take(),
             Err(TryLockError::WouldBlock) => None,
             Err(TryLockError::Poisoned(_)) => panic!("{PANICKED}"),
         }
     }
 
-    /// Ends the log with `reason`, and waits for the batch that a caller is writing. The first call returns the core and
-    /// the completion of that batch, unless a caller has panicked.
-    pub(crate) fn end(&self, reason: Error) -> Option<(LogCore, Option<Completion>)> {
+    /// Stops the log with `reason`, and waits for any batch that a caller is writing inline. The first call returns the
+    /// core and the completion of that batch, unless a caller has panicked.
+    pub(crate) fn stop(&self, reason: Error) -> Option<(LogCore, Option<Completion>)> {
         let core = self.core.lock().unwrap_or_else(PoisonError::into_inner).take();
-        self.front.end(reason);
-        core.zip(self.seat.lock().ok().map(|mut seat| seat.take()))
+        self.frontend.stop(reason);
+        core.zip(self.inline_slot.lock().ok().map(|mut slot| slot.take()))
     }
 }
 
 impl std::fmt::Debug for SharedLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.front.fmt(f)
+        self.frontend.fmt(f)
     }
 }
 
@@ -115,58 +120,58 @@ mod tests {
     use tidelog_io::testing::watch_file_calls;
     use tidelog_io::{BlockingIo, IoOptions};
 
-    /// Opens a log, and gives it a write.
+    /// Opens a log, and queues one write.
     fn open(dir: &tempfile::TempDir) -> Driver {
         let io = Box::new(BlockingIo::open(&IoOptions::small()).unwrap());
         let driver =
             Driver::open(io, &Options { segment_bytes: 256 << 10, ..Options::new(dir.path()) }).unwrap();
-        assert!(driver.log().front.write(&mut Batch::new(), Waker::noop(), true).is_ready());
+        assert!(driver.log().frontend.write(&mut Batch::new(), Waker::noop(), true).is_ready());
         driver
     }
 
     #[test]
-    fn a_caller_leaves_its_completion_if_the_core_is_taken() {
-        for ends in [false, true] {
+    fn inline_writer_leaves_completion_if_core_is_locked() {
+        for stop_log in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let mut driver = open(&dir);
-            let (log, mut held) = (driver.log(), None);
-            watch_file_calls(|| log.drive(), |_| held = log.core.try_lock().ok()).unwrap();
-            drop(held.expect("the core is free during the write"));
-            log.drive();
-            assert!(!log.front.is_durable(1));
-            if ends {
-                assert!(matches!(log.end(Error::Closed), Some((_, Some(_)))));
+            let (log, mut core_guard) = (driver.log(), None);
+            watch_file_calls(|| log.write_inline(), |_| core_guard = log.core.try_lock().ok()).unwrap();
+            drop(core_guard.expect("the core is unlocked during the write"));
+            log.write_inline();
+            assert!(!log.frontend.is_durable(1));
+            if stop_log {
+                assert!(matches!(log.stop(Error::Closed), Some((_, Some(_)))));
             } else {
-                assert!(driver.turn(Duration::ZERO) && log.front.is_durable(1));
+                assert!(driver.tick(Duration::ZERO) && log.frontend.is_durable(1));
             }
         }
     }
 
     #[test]
-    fn the_first_writer_after_a_group_is_not_taken_for_a_lone_one() {
+    fn first_write_after_group_commit_counts_as_contended() {
         let dir = tempfile::tempdir().unwrap();
         let driver = open(&dir);
         let log = driver.log();
-        for is_lone in [false, false, true] {
-            let written = log.front.write(&mut Batch::new(), Waker::noop(), true);
-            let Poll::Ready(Ok((write, lone))) = written else { panic!("{written:?}") };
-            assert_eq!(lone.is_some(), is_lone);
-            log.front.note_durable(write, &mut Vec::new());
+        for is_uncontended in [false, false, true] {
+            let result = log.frontend.write(&mut Batch::new(), Waker::noop(), true);
+            let Poll::Ready(Ok((write, uncontended))) = result else { panic!("{result:?}") };
+            assert_eq!(uncontended.is_some(), is_uncontended);
+            log.frontend.mark_durable(write, &mut Vec::new());
         }
     }
 
     #[test]
-    fn a_panic_in_the_seat_fails_the_log() {
+    fn panic_during_inline_write_fails_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut driver = open(&dir);
         let log = driver.log();
-        let turn = || {
-            let _seat = log.seat.lock();
+        let panicking_tick = || {
+            let _slot = log.inline_slot.lock();
             panic!("this caller panics on purpose");
         };
-        assert!(catch_unwind(AssertUnwindSafe(turn)).is_err());
-        log.drive();
-        assert!(catch_unwind(AssertUnwindSafe(move || driver.turn(Duration::ZERO))).is_err());
-        assert!(!log.front.is_durable(1) && matches!(log.front.end_reason(), Error::Failed { .. }));
+        assert!(catch_unwind(AssertUnwindSafe(panicking_tick)).is_err());
+        log.write_inline();
+        assert!(catch_unwind(AssertUnwindSafe(move || driver.tick(Duration::ZERO))).is_err());
+        assert!(!log.frontend.is_durable(1) && matches!(log.frontend.stop_reason(), Error::Failed { .. }));
     }
 }

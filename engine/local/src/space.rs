@@ -1,58 +1,60 @@
-//! Tells the WAL how much space its file system has left.
+//! Reports the free space of the file system to the WAL.
 //!
-//! Without that the WAL learns of a full disk only when the zeros of a new segment no longer fit. Fast writers have taken
-//! a reserved segment by then, which a later opening needs.
+//! Without this, the WAL would detect a full disk only when zero-filling a new segment fails. By then, fast writers
+//! would have consumed a reserved segment that a later recovery needs.
 
 use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Io, IoTag, Op, Output};
 use tidelog_wal::{RESERVED_SEGMENTS, Wal};
 
-/// Asks whenever the WAL has prepared, begun or freed a file. An idle log asks nothing.
-pub(crate) struct SpaceWatch {
+/// Queries the free space whenever the WAL has prepared, started or freed a file. An idle log makes no queries.
+pub(crate) struct SpaceMonitor {
     dir: PathBuf,
-    /// The WAL's prepared segments and its freed files at the last query.
-    files: Option<(usize, u64)>,
-    is_asking: bool,
+    /// The WAL's numbers of spare segments and of freed files at the last query.
+    file_counts: Option<(usize, u64)>,
+    is_query_in_flight: bool,
     segment_bytes: u64,
-    /// The WAL's written bytes when a full disk began to use the reserve.
-    reserve_from: Option<u64>,
+    /// The number of bytes that the WAL had written when it began to use the reserve on a full disk.
+    reserve_start_bytes: Option<u64>,
 }
 
-impl SpaceWatch {
-    pub(crate) fn new(dir: &Path, segment_bytes: u64) -> SpaceWatch {
-        SpaceWatch {
+impl SpaceMonitor {
+    pub(crate) fn new(dir: &Path, segment_bytes: u64) -> SpaceMonitor {
+        SpaceMonitor {
             dir: dir.to_path_buf(),
-            files: None,
-            is_asking: false,
+            file_counts: None,
+            is_query_in_flight: false,
             segment_bytes,
-            reserve_from: None,
+            reserve_start_bytes: None,
         }
     }
 
-    /// On a full disk, returns whether half of a reserved segment is used. The rest is for purges, and the other one for an opening.
-    pub(crate) fn is_reserve_spent(&mut self, wal: &Wal) -> Option<bool> {
-        let (stats, before) = (wal.is_full().then(|| wal.stats()), self.reserve_from.take());
+    /// On a full disk, returns whether half of a reserved segment has been used. The other half is kept for purges, and
+    /// the second reserved segment for recovery.
+    pub(crate) fn is_reserve_exhausted(&mut self, wal: &Wal) -> Option<bool> {
+        let (stats, start_bytes) = (wal.is_full().then(|| wal.stats()), self.reserve_start_bytes.take());
         let (bytes, spares) = stats.map(|it| (it.bytes, it.spares))?;
         Some(
             spares < RESERVED_SEGMENTS
-                && bytes - *self.reserve_from.insert(before.unwrap_or(bytes)) >= self.segment_bytes / 2,
+                && bytes - *self.reserve_start_bytes.insert(start_bytes.unwrap_or(bytes))
+                    >= self.segment_bytes / 2,
         )
     }
 
     pub(crate) fn query(&mut self, wal: &Wal, io: &mut dyn Io) {
         let stats = wal.stats();
-        let files = Some((stats.spares, stats.reclaimed));
-        if !self.is_asking && self.files != files {
-            (self.files, self.is_asking) = (files, true);
+        let file_counts = Some((stats.spares, stats.reclaimed));
+        if !self.is_query_in_flight && self.file_counts != file_counts {
+            (self.file_counts, self.is_query_in_flight) = (file_counts, true);
             io.submit(IoTag::engine(0), Op::Space { path: self.dir.clone() });
         }
     }
 
-    /// A failed query changes nothing.
+    /// Passes the result of a query to the WAL. A failed query is ignored.
     pub(crate) fn complete(&mut self, completion: Completion, wal: &mut Wal) {
-        self.is_asking = false;
+        self.is_query_in_flight = false;
         if let Ok(Output::Space(space)) = completion.result {
-            wal.note_space(space);
+            wal.record_space(space);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! The table: all groups, their keys, and the places of their entries in the WAL.
+//! The group table: all groups, their keys, and the locations of their entries in the WAL.
 //!
-//! Each group has a partition of the WAL to itself. The partition holds *chunks*, which are only ever appended. A
-//! truncation changes the table alone, so the WAL needs to undo nothing when a write stays incomplete.
+//! Each group has its own partition of the WAL. The partition holds the entries split into *chunks*, which are only
+//! ever appended. A truncation changes only the table, so the WAL has nothing to undo when a write stays incomplete.
 //!
-//! The table is a function of the changes that it was given. Callers, the log's thread and the replay each apply the same
-//! changes to a table of their own, and so agree on every place. Checkpoints store the table as it is, so the order of
-//! its fields is part of the format.
+//! The table is a deterministic function of the changes applied to it. The callers, the log's thread and recovery each
+//! apply the same changes to their own table, and therefore agree on every location. Checkpoints serialize the table
+//! directly, so the order of its fields is part of the on-disk format.
 
 use crate::Error;
 use crate::batch::GroupChange;
@@ -15,16 +15,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
 use tidelog_types::{FixedMap, PartitionId};
 
-/// The bytes that a group counts against [`METADATA_BYTES_MAX`].
-const GROUP_BYTES: usize = 256;
-/// The bytes that a key counts beside itself and its value.
-const KEY_BYTES: usize = 64;
+/// The bytes that a group is charged against [`METADATA_BYTES_MAX`].
+const GROUP_OVERHEAD_BYTES: usize = 256;
+/// The bytes that a key is charged in addition to its own length and that of its value.
+const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// All groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupTable {
-    /// The highest partition that a group ever had. Groups get them from 1 on, and none twice.
-    partitions: u64,
+    /// The highest partition id ever assigned to a group. Ids are assigned from 1 upwards, and never reused.
+    last_partition: u64,
     /// The bytes that count against [`METADATA_BYTES_MAX`].
     metadata_bytes: usize,
     groups: FixedMap<u64, Group>,
@@ -34,15 +34,15 @@ pub(crate) struct GroupTable {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Group {
     partition: u64,
-    /// The index of the last chunk in the partition, whether its entry is still there or not.
+    /// The index of the last chunk in the partition, even if its entry has been removed.
     last_chunk: u64,
     bounds: Bounds,
-    /// They cover the bounds without a gap, in ascending order.
+    /// The locations of the entries. They cover the bounds without gaps, in ascending order.
     extents: VecDeque<Extent>,
     keys: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// The indexes of a group. A group without entries has `purged` in all three fields.
+/// The index range of a group. In a group without entries, all three fields equal `purged`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Bounds {
     /// No entry below this index can ever be appended.
@@ -51,29 +51,29 @@ struct Bounds {
     next: u64,
 }
 
-/// Consecutive entries that lie in consecutive chunks, and have the same number of them.
+/// Consecutive entries that are stored in consecutive chunks, and that all have the same number of chunks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Extent {
     /// The index of the first entry.
-    pub(crate) first: u64,
+    pub(crate) first_index: u64,
     pub(crate) count: u64,
     /// The index of the first entry's first chunk in the partition.
-    pub(crate) chunk: u64,
-    /// The chunks of each entry.
-    pub(crate) chunks: u64,
+    pub(crate) first_chunk: u64,
+    /// The number of chunks of each entry.
+    pub(crate) chunks_per_entry: u64,
 }
 
-/// The meaning of a change for the WAL.
+/// The effect of a change on the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Effect {
     None,
-    /// The entries of an append lie here.
-    Placed(PartitionId, Extent),
-    /// The partition has chunks that nobody needs any more.
+    /// The entries of an append were assigned to this extent.
+    Appended(PartitionId, Extent),
+    /// The partition has chunks that are no longer needed.
     Released(PartitionId, Release),
 }
 
-/// The chunks of a partition that nobody needs. A greater release includes a smaller one.
+/// The chunks of a partition that are no longer needed. A greater release includes a smaller one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Release {
     Below(u64),
@@ -96,36 +96,41 @@ impl GroupTable {
 
     /// Whether a group has this partition, or once had it.
     pub(crate) fn was_assigned(&self, partition: PartitionId) -> bool {
-        partition.0 <= self.partitions
+        partition.0 <= self.last_partition
     }
 
-    /// Checks that each append continues its group, as the changes before it leave the group.
-    pub(crate) fn check(&self, changes: &[(u64, GroupChange)]) -> Result<(), Error> {
-        let mut changed = BTreeMap::new();
-        for (at, (group, change)) in changes.iter().enumerate() {
-            let known = changed.get(group).copied().or_else(|| self.group(*group).map(|it| it.bounds));
-            let bounds = known.unwrap_or_default();
-            if let GroupChange::Append { first, count, .. } = *change {
-                if first != bounds.next && bounds != Bounds::default() {
-                    return Err(Error::NotNext { group: *group, index: first, expected: bounds.next });
+    /// Checks that each append starts at its group's next index, taking the preceding changes into account.
+    pub(crate) fn check_indexes(&self, changes: &[(u64, GroupChange)]) -> Result<(), Error> {
+        let mut updated_bounds = BTreeMap::new();
+        for (i, (group, change)) in changes.iter().enumerate() {
+            let current =
+                updated_bounds.get(group).copied().or_else(|| self.group(*group).map(|it| it.bounds));
+            let bounds = current.unwrap_or_default();
+            if let GroupChange::Append { first_index, count, .. } = *change {
+                if first_index != bounds.next && bounds != Bounds::default() {
+                    return Err(Error::NonContiguous {
+                        group: *group,
+                        index: first_index,
+                        expected: bounds.next,
+                    });
                 }
-                first.checked_add(count).ok_or(Error::IndexOverflow { group: *group })?;
+                first_index.checked_add(count).ok_or(Error::IndexOverflow { group: *group })?;
             }
             // Most writes have one change, and so need no allocation here.
-            if at + 1 < changes.len() {
-                changed.insert(*group, bounds.after(change));
+            if i + 1 < changes.len() {
+                updated_bounds.insert(*group, bounds.after(change));
             }
         }
         Ok(())
     }
 
-    /// Checks that the metadata stays within its limit. Space that the changes free does not count.
+    /// Checks that the metadata stays within its limit. Space that the same changes would free is not credited.
     pub(crate) fn check_size(&self, changes: &[(u64, GroupChange)]) -> Result<(), Error> {
         let mut bytes = self.metadata_bytes;
-        for run in changes.chunk_by(|a, b| a.0 == b.0) {
-            let group = self.group(run[0].0);
-            bytes += if group.is_none() { GROUP_BYTES } else { 0 };
-            for (_, change) in run {
+        for group_changes in changes.chunk_by(|a, b| a.0 == b.0) {
+            let group = self.group(group_changes[0].0);
+            bytes += if group.is_none() { GROUP_OVERHEAD_BYTES } else { 0 };
+            for (_, change) in group_changes {
                 if let GroupChange::Put { key, value } = change {
                     let old = group.and_then(|group| group.get(key)).map_or(0, |old| key_bytes(key, old));
                     bytes += key_bytes(key, value).saturating_sub(old);
@@ -135,23 +140,24 @@ impl GroupTable {
         if bytes > METADATA_BYTES_MAX { Err(Error::MetadataFull) } else { Ok(()) }
     }
 
-    /// Applies a change that has passed [`Self::check`].
+    /// Applies a change that has passed [`Self::check_indexes`].
     pub(crate) fn apply(&mut self, id: u64, change: &GroupChange) -> Effect {
         let group = self.groups.entry(id).or_insert_with(|| {
-            self.partitions += 1;
-            self.metadata_bytes += GROUP_BYTES;
-            Group::new(self.partitions)
+            self.last_partition += 1;
+            self.metadata_bytes += GROUP_OVERHEAD_BYTES;
+            Group::new(self.last_partition)
         });
         group.bounds = group.bounds.after(change);
         let partition = group.partition();
         match change {
-            &GroupChange::Append { first, count, chunks } => {
-                let extent = Extent { first, count, chunk: group.last_chunk + 1, chunks };
+            &GroupChange::Append { first_index, count, chunks_per_entry } => {
+                let extent =
+                    Extent { first_index, count, first_chunk: group.last_chunk + 1, chunks_per_entry };
                 group.extend(extent);
-                return Effect::Placed(partition, extent);
+                return Effect::Appended(partition, extent);
             }
             GroupChange::TruncateFrom { .. } | GroupChange::PurgeTo { .. } => {
-                group.clip();
+                group.trim_extents();
                 return Effect::Released(partition, Release::Below(group.first_chunk()));
             }
             GroupChange::Put { key, value } => {
@@ -163,8 +169,8 @@ impl GroupTable {
                 self.metadata_bytes -= group.keys.remove(key).map_or(0, |old| key_bytes(key, &old));
             }
             GroupChange::DropGroup => {
-                let keys: usize = group.keys.iter().map(|(key, value)| key_bytes(key, value)).sum();
-                self.metadata_bytes -= GROUP_BYTES + keys;
+                let keys_bytes: usize = group.keys.iter().map(|(key, value)| key_bytes(key, value)).sum();
+                self.metadata_bytes -= GROUP_OVERHEAD_BYTES + keys_bytes;
                 self.groups.remove(&id);
                 return Effect::Released(partition, Release::All);
             }
@@ -174,7 +180,7 @@ impl GroupTable {
 }
 
 fn key_bytes(key: &[u8], value: &[u8]) -> usize {
-    KEY_BYTES + key.len() + value.len()
+    KEY_OVERHEAD_BYTES + key.len() + value.len()
 }
 
 impl Group {
@@ -197,8 +203,9 @@ impl Group {
 
     /// The keys that begin with `prefix`, and their values, in ascending order.
     pub(crate) fn scan(&self, prefix: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let rest = self.keys.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
-        rest.map(|(key, value)| (key.as_slice(), value.as_slice()))
+        let from_prefix = self.keys.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        from_prefix
+            .map(|(key, value)| (key.as_slice(), value.as_slice()))
             .take_while(move |(key, _)| key.starts_with(prefix))
     }
 
@@ -207,49 +214,53 @@ impl Group {
     }
 
     /// The first entry that needs one of these chunks.
-    pub(crate) fn entry_in(&self, chunks: &Range<u64>) -> Option<u64> {
+    pub(crate) fn first_entry_in(&self, chunks: &Range<u64>) -> Option<u64> {
         let extent = self.extents.get(self.extents.partition_point(|it| it.end_chunk() <= chunks.start))?;
-        (extent.chunk < chunks.end)
-            .then(|| extent.first + chunks.start.saturating_sub(extent.chunk) / extent.chunks)
+        (extent.first_chunk < chunks.end).then(|| {
+            extent.first_index + chunks.start.saturating_sub(extent.first_chunk) / extent.chunks_per_entry
+        })
     }
 
-    /// The first chunk that is still needed. It follows the last one if the group has no entries.
+    /// The first chunk that is still needed. If the group has no entries, this is the chunk after the last one.
     pub(crate) fn first_chunk(&self) -> u64 {
-        self.extents.front().map_or(self.last_chunk + 1, |extent| extent.chunk)
+        self.extents.front().map_or(self.last_chunk + 1, |extent| extent.first_chunk)
     }
 
     pub(crate) const fn last_chunk(&self) -> u64 {
         self.last_chunk
     }
 
-    /// The places of the entries within `range`.
+    /// The locations of the entries within `range`.
     pub(crate) fn extents(&self, range: Range<u64>) -> impl Iterator<Item = Extent> {
-        let start = self.extents.partition_point(|extent| extent.first + extent.count <= range.start);
-        self.extents.range(start..).map_while(move |extent| extent.within(&range))
+        let start = self.extents.partition_point(|extent| extent.first_index + extent.count <= range.start);
+        self.extents.range(start..).map_while(move |extent| extent.intersect(&range))
     }
 
     fn extend(&mut self, extent: Extent) {
         self.last_chunk = extent.end_chunk() - 1;
         match self.extents.back_mut() {
-            Some(last) if last.end_chunk() == extent.chunk && last.chunks == extent.chunks => {
+            Some(last)
+                if last.end_chunk() == extent.first_chunk
+                    && last.chunks_per_entry == extent.chunks_per_entry =>
+            {
                 last.count += extent.count;
             }
             _ => self.extents.push_back(extent),
         }
     }
 
-    /// Cuts the extents to the bounds.
-    fn clip(&mut self) {
+    /// Trims the extents to the bounds.
+    fn trim_extents(&mut self) {
         let bounds = self.bounds();
         while let Some(extent) = self.extents.pop_front() {
-            if let Some(rest) = extent.within(&bounds) {
-                self.extents.push_front(rest);
+            if let Some(remainder) = extent.intersect(&bounds) {
+                self.extents.push_front(remainder);
                 break;
             }
         }
         while let Some(extent) = self.extents.pop_back() {
-            if let Some(rest) = extent.within(&bounds) {
-                self.extents.push_back(rest);
+            if let Some(remainder) = extent.intersect(&bounds) {
+                self.extents.push_back(remainder);
                 break;
             }
         }
@@ -260,7 +271,7 @@ impl Bounds {
     fn after(self, change: &GroupChange) -> Bounds {
         let Bounds { purged, first, next } = self;
         let (purged, first, next) = match *change {
-            GroupChange::Append { first: from, count, .. } => {
+            GroupChange::Append { first_index: from, count, .. } => {
                 (purged, if first < next { first } else { from }, from + count)
             }
             GroupChange::TruncateFrom { index } => (purged, first, next.min(index)),
@@ -277,19 +288,20 @@ impl Bounds {
 }
 
 impl Extent {
-    /// The index of the chunk after its last one.
+    /// The index of the chunk after the extent's last chunk.
     pub(crate) const fn end_chunk(&self) -> u64 {
-        self.chunk + self.count * self.chunks
+        self.first_chunk + self.count * self.chunks_per_entry
     }
 
-    /// Its part within `range`, if there is one.
-    pub(crate) fn within(&self, range: &Range<u64>) -> Option<Extent> {
-        let (first, end) = (self.first.max(range.start), (self.first + self.count).min(range.end));
+    /// The part of the extent that lies within `range`, if any.
+    pub(crate) fn intersect(&self, range: &Range<u64>) -> Option<Extent> {
+        let (first, end) =
+            (self.first_index.max(range.start), (self.first_index + self.count).min(range.end));
         (first < end).then(|| Extent {
-            first,
+            first_index: first,
             count: end - first,
-            chunk: self.chunk + (first - self.first) * self.chunks,
-            chunks: self.chunks,
+            first_chunk: self.first_chunk + (first - self.first_index) * self.chunks_per_entry,
+            chunks_per_entry: self.chunks_per_entry,
         })
     }
 }

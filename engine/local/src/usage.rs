@@ -17,28 +17,28 @@ use tidelog_wal::Wal;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct GroupSize {
-    /// The number of its entries.
+    /// The number of entries in the group.
     pub entries: u64,
-    /// The estimated bytes of its entries on the disk, with their headers. They follow a write or a purge with a short
-    /// delay. Truncated entries count until a purge has passed them.
+    /// The estimated size of the group's entries on disk, including their headers. It reflects a write or a purge after
+    /// a short delay. Truncated entries count until a purge has passed them.
     pub entry_bytes: u64,
-    /// The bytes of its keys and values.
+    /// The size of the group's keys and values.
     pub key_bytes: u64,
 }
 
-/// Gauges, and counters since the opening.
+/// Gauges, and counters since the log was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
     /// Writes that have become durable.
     pub writes: u64,
-    /// Syncs of batches. One serves many writes.
+    /// The number of fsyncs of WAL batches. One fsync covers many writes.
     pub syncs: u64,
-    /// The time that the last batch took, with its sync.
+    /// The time that the last batch took to write, including its fsync.
     pub last_sync: Duration,
-    /// Bytes of all batches.
+    /// Bytes written in all batches.
     pub written_bytes: u64,
-    /// Bytes that were written again to free old files.
+    /// Bytes that were rewritten in order to free old files.
     pub rewritten_bytes: u64,
     /// Bytes that were read from the disk.
     pub read_bytes: u64,
@@ -48,23 +48,23 @@ pub struct Metrics {
     pub metadata_bytes: usize,
     /// Files in use.
     pub files: usize,
-    /// Bytes of those files, and of the prepared ones.
+    /// The size of the files in use, and of the preallocated spare files.
     pub disk_bytes: u64,
-    /// Whether entries are refused for lack of space.
+    /// Whether new entries are rejected because the disk is full.
     pub is_disk_full: bool,
 }
 
 impl Metrics {
-    /// The part that the WAL knows.
-    pub(crate) fn of(wal: &Wal) -> Metrics {
+    /// Returns the metrics that the WAL provides.
+    pub(crate) fn from_wal(wal: &Wal) -> Metrics {
         let stats = wal.stats();
         Metrics {
             syncs: stats.syncs,
-            last_sync: wal.last_write(),
+            last_sync: wal.last_write_duration(),
             written_bytes: stats.bytes,
-            rewritten_bytes: stats.sorted_bytes,
+            rewritten_bytes: stats.rewrite_written_bytes,
             read_bytes: stats.disk_read_bytes,
-            files: stats.segments + stats.sorted_files,
+            files: stats.segments + stats.sorted_segments,
             disk_bytes: wal.disk_bytes(),
             is_disk_full: wal.is_full(),
             ..Metrics::default()

@@ -1,33 +1,35 @@
-//! The rights and quotas of clients.
+//! Access control: the permissions and quotas of clients.
 //!
-//! The core only stores rights. Each node checks requests against its own copy. The core itself enforces the rules that
-//! depend on its state: the owners of leases, and the quotas and [shares](Share) of logs, keys and leases.
+//! The consistent core only stores permissions, and each node checks requests against its own copy of them. The core
+//! itself enforces only the rules that depend on its state: lease ownership, and the quotas and [fair
+//! shares](FairShare) of logs, keys and leases.
 //!
-//! The order of fields and variants is part of the format.
+//! The order of fields and variants is part of the serialization format.
 
-use crate::keys::size;
+use crate::keys::entry_size;
 use crate::leases::{self, Claim};
-use crate::{Command, Core, LEASES_MAX, RESOURCES_MAX, SPACE_BYTES_MAX, Share};
+use crate::{Command, Core, FairShare, KEY_SPACE_BYTES_MAX, LEASES_MAX, RESOURCES_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Principal, PrincipalId};
 
-/// The name under which the quota of all clients is kept, for each limit that they do not have themselves.
+/// The name of the account that holds the default quotas. A default applies to each client that does not have its own
+/// limit for that quota.
 pub const EVERY_CLIENT: &str = "*";
-/// Most clients that have rights or a quota, or are revoked.
+/// The maximum number of accounts, that is, of clients that have permissions or a quota, or are revoked.
 const ACCOUNTS_MAX: usize = 4096;
-/// Most grants of one client.
+/// The maximum number of grants per client.
 pub const GRANTS_MAX: usize = 64;
-/// Most bytes of the name in a grant. An account fits into an answer.
+/// The maximum length in bytes of the name or prefix in a grant, so that an account fits into one query response.
 const PREFIX_BYTES_MAX: usize = 128;
 
-/// A kind of access. Only [`Right::Admin`] includes others.
+/// A kind of access. No permission implies another, except for [`PermissionKind::Admin`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Right {
+pub enum PermissionKind {
     /// Read records, and query state machines.
     ReadLogs,
     /// Append records, and open sessions.
@@ -38,51 +40,52 @@ pub enum Right {
     ReadKeys,
     /// Set and delete keys.
     WriteKeys,
-    /// See who holds resources and tasks.
+    /// See who holds the leases on resources and tasks.
     ReadResources,
-    /// Hold resources and tasks.
+    /// Acquire leases on resources and tasks.
     WriteResources,
-    /// See the state of the cluster, without records and keys.
+    /// See the state of the cluster, but no records or keys.
     Observe,
-    /// Everything.
+    /// All permissions.
     Admin,
 }
 
-/// A right for one name, or for all names that begin with a prefix.
+/// A permission for one name, or for all names that begin with a prefix.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "(u8, String)", into = "(u8, String)")]
 pub struct Grant {
-    /// The right.
-    pub right: Right,
-    /// The name or the prefix. An empty prefix covers all names. [`Right::Observe`] and [`Right::Admin`] have no other.
+    /// The granted permission.
+    pub permission: PermissionKind,
+    /// The name or the prefix. An empty prefix covers all names. For [`PermissionKind::Observe`] and
+    /// [`PermissionKind::Admin`] it is always empty.
     pub name: String,
-    /// Whether the grant covers only this name.
+    /// Whether `name` must match exactly, rather than as a prefix.
     pub is_exact: bool,
 }
 
-/// The bit for [`Grant::is_exact`] in the number of a right.
-const EXACT: u8 = 64;
+/// The bit that encodes [`Grant::is_exact`] in the byte that holds the permission.
+const EXACT_BIT: u8 = 64;
 
 impl Grant {
-    /// Returns a right for all names that begin with `prefix`.
-    pub fn prefix(right: Right, prefix: impl Into<String>) -> Grant {
-        Grant { right, name: prefix.into(), is_exact: false }
+    /// Returns a grant for all names that begin with `prefix`.
+    pub fn prefix(permission: PermissionKind, prefix: impl Into<String>) -> Grant {
+        Grant { permission, name: prefix.into(), is_exact: false }
     }
 
-    /// Returns a right for one name.
-    pub fn exact(right: Right, name: impl Into<String>) -> Grant {
-        Grant { right, name: name.into(), is_exact: true }
+    /// Returns a grant for exactly one name.
+    pub fn exact(permission: PermissionKind, name: impl Into<String>) -> Grant {
+        Grant { permission, name: name.into(), is_exact: true }
     }
 
-    /// Whether the grant is for this name.
+    /// Whether the grant applies to `name`.
     pub fn covers(&self, name: &[u8]) -> bool {
         if self.is_exact { name == self.name.as_bytes() } else { name.starts_with(self.name.as_bytes()) }
     }
 }
 
 impl From<Grant> for (u8, String) {
-    fn from(Grant { right, name, is_exact }: Grant) -> (u8, String) {
-        (right as u8 | if is_exact { EXACT } else { 0 }, name)
+    fn from(Grant { permission, name, is_exact }: Grant) -> (u8, String) {
+        (permission as u8 | if is_exact { EXACT_BIT } else { 0 }, name)
     }
 }
 
@@ -90,52 +93,56 @@ impl TryFrom<(u8, String)> for Grant {
     type Error = postcard::Error;
 
     fn try_from((code, name): (u8, String)) -> postcard::Result<Grant> {
-        Ok(Grant { right: postcard::from_bytes(&[code & !EXACT])?, name, is_exact: code & EXACT != 0 })
+        Ok(Grant {
+            permission: postcard::from_bytes(&[code & !EXACT_BIT])?,
+            name,
+            is_exact: code & EXACT_BIT != 0,
+        })
     }
 }
 
-/// The grant as the arguments of `tidelog acl grant`.
+/// Formats the grant as the arguments of `tidelog acl grant`.
 impl core::fmt::Display for Grant {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        let words = match self.right {
-            Right::ReadLogs => "read --log",
-            Right::AppendLogs => "append --log",
-            Right::OwnLogs => "own --log",
-            Right::ReadKeys => "read --key",
-            Right::WriteKeys => "write --key",
-            Right::ReadResources => "read --resource",
-            Right::WriteResources => "write --resource",
-            Right::Observe => return f.write_str("observe"),
-            Right::Admin => return f.write_str("admin"),
+        let arguments = match self.permission {
+            PermissionKind::ReadLogs => "read --log",
+            PermissionKind::AppendLogs => "append --log",
+            PermissionKind::OwnLogs => "own --log",
+            PermissionKind::ReadKeys => "read --key",
+            PermissionKind::WriteKeys => "write --key",
+            PermissionKind::ReadResources => "read --resource",
+            PermissionKind::WriteResources => "write --resource",
+            PermissionKind::Observe => return f.write_str("observe"),
+            PermissionKind::Admin => return f.write_str("admin"),
         };
-        write!(f, "{words}{} {:?}", if self.is_exact { "" } else { "s" }, self.name)
+        write!(f, "{arguments}{} {:?}", if self.is_exact { "" } else { "s" }, self.name)
     }
 }
 
-/// The subject of a limit.
+/// The quantity that a per-client limit applies to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Quota {
     /// Connections to each shard.
     Connections,
-    /// Bytes of requests and answers per second, at each shard.
+    /// Bytes of requests and responses per second, at each shard.
     BytesPerSecond,
     /// Logs that the client has created.
     Logs,
-    /// The partitions of these logs.
+    /// Partitions of the logs that the client has created.
     Partitions,
     /// Open sessions in each partition.
     Sessions,
-    /// Keys that the client has written last.
+    /// Keys whose last writer is the client.
     Keys,
-    /// Leases, including memberships of groups.
+    /// Leases, including memberships of task groups.
     Leases,
 }
 
 impl Quota {
-    /// The words for the refusal of a request that would exceed `limit`.
-    pub fn reached(self, limit: u64) -> String {
+    /// Returns the error message for a request that would exceed `limit`.
+    pub fn exceeded_message(self, limit: u64) -> String {
         format!(
             "this client's quota of {self} is {limit}, and is reached: free some, or raise it with `tidelog quota set`"
         )
@@ -156,54 +163,61 @@ impl core::fmt::Display for Quota {
     }
 }
 
-/// The rights and the limits of one client.
+/// The permissions and the quotas of one client.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Account {
     /// The name in the client's certificate, or [`EVERY_CLIENT`].
     pub name: String,
-    /// Whether every connection of the client is refused.
+    /// Whether the client is revoked, so that all its connections are rejected.
     pub revoked: bool,
-    /// Its rights.
+    /// The client's permissions.
     pub grants: BTreeSet<Grant>,
-    /// Its own limits.
+    /// The client's own limits, which override the defaults.
     pub quotas: BTreeMap<Quota, u64>,
 }
 
 impl Account {
-    /// Whether the client has a right for this name. With `None`, a right for any name is enough.
-    pub fn has(&self, right: Right, name: Option<&[u8]>) -> bool {
+    /// Whether the client has `permission` for `name`. If `name` is `None`, a grant for any name is enough.
+    pub fn has_permission(&self, permission: PermissionKind, name: Option<&[u8]>) -> bool {
         if name == Some(tidelog_types::LogName::GROUPS.as_bytes())
-            && matches!(right, Right::ReadLogs | Right::AppendLogs | Right::OwnLogs)
+            && matches!(
+                permission,
+                PermissionKind::ReadLogs | PermissionKind::AppendLogs | PermissionKind::OwnLogs
+            )
         {
-            return self.has(Right::Admin, None);
+            return self.has_permission(PermissionKind::Admin, None);
         }
-        self.grants.iter().any(|grant| grant.right == right && name.is_none_or(|name| grant.covers(name)))
+        self.grants
+            .iter()
+            .any(|grant| grant.permission == permission && name.is_none_or(|name| grant.covers(name)))
     }
 
-    /// Whether the client has a right for all names that begin with `prefix`.
-    pub fn has_all(&self, right: Right, prefix: &[u8]) -> bool {
-        self.grants.iter().any(|grant| grant.right == right && !grant.is_exact && grant.covers(prefix))
+    /// Whether the client has `permission` for all names that begin with `prefix`.
+    pub fn has_prefix_permission(&self, permission: PermissionKind, prefix: &[u8]) -> bool {
+        self.grants
+            .iter()
+            .any(|grant| grant.permission == permission && !grant.is_exact && grant.covers(prefix))
     }
 }
 
-/// A change of an [`Account`]. Each can be repeated.
+/// A change to an [`Account`]. Every change is idempotent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AccountChange {
-    /// Adds rights, unless the client is revoked.
+    /// Adds these grants, unless the client is revoked.
     Grant(Vec<Grant>),
     /// Removes exactly these grants.
     Withdraw(Vec<Grant>),
-    /// Removes all rights, and refuses the client's connections.
+    /// Removes all grants, and rejects the client's connections from now on.
     Revoke,
     /// Ends a revocation. Every valid certificate with this name is accepted again.
     Reinstate,
-    /// Sets limits. `None` removes one.
+    /// Sets limits. A value of `None` removes the limit.
     Limit(Vec<(Quota, Option<u64>)>),
 }
 
-/// All accounts. A copy is cheap.
+/// The accounts of all clients. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Access {
     version: u64,
@@ -211,7 +225,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// The version of the map that has changed an account last.
+    /// The version of the partition map at the last change of an account.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -222,54 +236,60 @@ impl Access {
     }
 
     /// Whether a client has an account.
-    pub fn knows(&self, client: PrincipalId) -> bool {
+    pub fn has_account(&self, client: PrincipalId) -> bool {
         self.accounts.contains_key(&client)
     }
 
-    /// A client's own limit, or else that of every client.
+    /// Returns the client's own limit for `quota`, or else the default for all clients.
     pub fn limit(&self, client: PrincipalId, quota: Quota) -> Option<u64> {
         let accounts = self.accounts.get(&client).into_iter().chain(self.account(EVERY_CLIENT));
         accounts.filter_map(|account| account.quotas.get(&quota).copied()).next()
     }
 
-    /// Whether a client has the right to hold a lease.
+    /// Whether the client has permission to hold a lease on this resource or task group.
     pub(crate) fn may_hold(
         &self,
         client: PrincipalId,
         (Claim::Resource(name) | Claim::Group(name)): &Claim,
     ) -> bool {
-        let has_right = |it: &Arc<Account>| {
-            it.has(Right::WriteResources, Some(name.as_bytes())) || it.has(Right::Admin, None)
+        let is_permitted = |account: &Arc<Account>| {
+            account.has_permission(PermissionKind::WriteResources, Some(name.as_bytes()))
+                || account.has_permission(PermissionKind::Admin, None)
         };
-        client == PrincipalId::NONE || self.accounts.get(&client).is_some_and(has_right)
+        client == PrincipalId::NONE || self.accounts.get(&client).is_some_and(is_permitted)
     }
 
     /// All accounts.
     pub fn accounts(&self) -> impl Iterator<Item = &Account> {
-        self.from(PrincipalId::NONE)
+        self.accounts_from(PrincipalId::NONE)
     }
 
-    /// The accounts from this id on.
-    pub(crate) fn from(&self, first: PrincipalId) -> impl Iterator<Item = &Account> {
+    /// The accounts with an id of at least `first`, in the order of their ids.
+    pub(crate) fn accounts_from(&self, first: PrincipalId) -> impl Iterator<Item = &Account> {
         self.accounts.range(first..).map(|(_, account)| &**account)
     }
 
-    /// Changes an account in the map that will have `version`.
-    pub(crate) fn change(&mut self, name: String, change: AccountChange, version: u64) -> Result<(), String> {
-        if name != EVERY_CLIENT || !matches!(change, AccountChange::Limit(_)) {
+    /// Applies a change to the account `name`. `version` is the version that the partition map will have afterwards.
+    pub(crate) fn apply_change(
+        &mut self,
+        name: String,
+        apply_change: AccountChange,
+        version: u64,
+    ) -> Result<(), String> {
+        if name != EVERY_CLIENT || !matches!(apply_change, AccountChange::Limit(_)) {
             Principal::check_name(&name)?;
         }
         let id = PrincipalId::of(&name);
         let empty = Account { name: name.clone(), ..Account::default() };
         let mut account = match self.accounts.get(&id) {
-            Some(known) if known.name == name => Account::clone(known),
+            Some(existing) if existing.name == name => Account::clone(existing),
             Some(other) => {
                 return Err(format!("{name} has the same id as {}: choose another name", other.name));
             }
             None if self.accounts.len() < ACCOUNTS_MAX => empty.clone(),
             None => return Err(format!("there are {ACCOUNTS_MAX} clients, as many as there may be")),
         };
-        match change {
+        match apply_change {
             AccountChange::Grant(_) if account.revoked => {
                 return Err(format!(
                     "{name} is revoked: use a new name, or accept all its certificates again with `tidelog acl reinstate`"
@@ -286,13 +306,17 @@ impl Access {
                 }
             }
         }
-        let longest =
-            |right| if matches!(right, Right::Observe | Right::Admin) { 0 } else { PREFIX_BYTES_MAX };
+        let name_bytes_max = |permission| {
+            if matches!(permission, PermissionKind::Observe | PermissionKind::Admin) {
+                0
+            } else {
+                PREFIX_BYTES_MAX
+            }
+        };
         if account.grants.len() > GRANTS_MAX
-            || account
-                .grants
-                .iter()
-                .any(|it| it.name.len() > longest(it.right) || it.is_exact && it.name.is_empty())
+            || account.grants.iter().any(|grant| {
+                grant.name.len() > name_bytes_max(grant.permission) || grant.is_exact && grant.name.is_empty()
+            })
         {
             return Err(format!(
                 "a client has at most {GRANTS_MAX} grants, with prefixes of at most {PREFIX_BYTES_MAX} bytes, or names of 1 to as many. The rights observe and admin have neither"
@@ -306,132 +330,149 @@ impl Access {
     }
 }
 
-/// Each partition needs an election when it is created, and when its leader fails. Only an admin knows how many the hosts can bear.
+/// The partition limit for a client that has no partition quota. Each partition needs an election when it is created
+/// and whenever its leader fails, and only an admin knows how many elections the hosts can sustain.
 const PARTITIONS_WITHOUT_QUOTA: u64 = 1024;
 
-/// The number of things that each client owns.
+/// The amount of something (keys, bytes, leases) that each client owns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct OwnershipCounts(BTreeMap<PrincipalId, u64>);
 
 impl OwnershipCounts {
-    pub(crate) fn count(&mut self, owner: PrincipalId, step: i64) {
-        match self.by(owner).saturating_add_signed(step) {
+    pub(crate) fn adjust(&mut self, owner: PrincipalId, delta: i64) {
+        match self.get(owner).saturating_add_signed(delta) {
             0 => self.0.remove(&owner),
             count => self.0.insert(owner, count),
         };
     }
 
-    fn by(&self, owner: PrincipalId) -> u64 {
+    fn get(&self, owner: PrincipalId) -> u64 {
         self.0.get(&owner).copied().unwrap_or(0)
     }
 }
 
-/// Checks a client's command against the owners and the quotas in the state. The error is the reason of the denial.
+/// Checks a client's command against the ownership rules and quotas in the core's state. The error is the reason for
+/// the denial.
 pub(crate) fn check(
     Core { map, keys, leases, .. }: &Core,
-    by: PrincipalId,
+    client: PrincipalId,
     command: &Command,
 ) -> Result<(), String> {
-    if by == PrincipalId::NONE {
+    if client == PrincipalId::NONE {
         return Ok(());
     }
     let access = map.access();
-    let within = |owner, quota, wanted: &dyn Fn() -> u64| match access.limit(owner, quota) {
-        Some(limit) if wanted() > limit => Err(quota.reached(limit)),
+    let check_quota = |owner, quota, new_usage: &dyn Fn() -> u64| match access.limit(owner, quota) {
+        Some(limit) if new_usage() > limit => Err(quota.exceeded_message(limit)),
         _ => Ok(()),
     };
-    let uses = |id: u64| match leases.leases.get(&leases::key(id)) {
-        Some(lease) if lease.owner != by => Err(format!("lease {id} belongs to another principal")),
+    let check_lease_owner = |id: u64| match leases.leases.get(&leases::lease_key(id)) {
+        Some(lease) if lease.owner != client => Err(format!("lease {id} belongs to another principal")),
         _ => Ok(()),
     };
-    // A quota replaces the client's fair share, but does not open the reserve.
-    let shares = |what: &str,
-                  quota: Option<Quota>,
-                  own: &dyn Fn() -> u64,
-                  more: u64,
-                  [used, capacity]: [u64; 2]| {
-        // Most requests would be fair even if the client had everything, so its rows need not be counted.
-        let all = Share { own: used + more, used: used + more, capacity: Share::unreserved(capacity) };
-        let has_quota = || quota.is_some_and(|quota| access.limit(by, quota).is_some());
-        if more == 0
-            || all.may_keep()
-            || has_quota() && all.used <= all.capacity
-            || (Share { own: own() + more, ..all }).may_keep()
+    // A quota replaces the client's fair share, but gives no access to the capacity that is reserved for admins and
+    // nodes.
+    let check_fair_share = |description: &str,
+                            quota: Option<Quota>,
+                            client_usage: &dyn Fn() -> u64,
+                            additional: u64,
+                            [used, capacity]: [u64; 2]| {
+        // Most requests would be fair even if this client owned everything in use, so its own usage rarely has to be
+        // counted.
+        let worst_case = FairShare {
+            client_usage: used + additional,
+            total_usage: used + additional,
+            capacity: FairShare::unreserved(capacity),
+        };
+        let has_quota = || quota.is_some_and(|quota| access.limit(client, quota).is_some());
+        if additional == 0
+            || worst_case.allows_permanent_use()
+            || has_quota() && worst_case.total_usage <= worst_case.capacity
+            || (FairShare { client_usage: client_usage() + additional, ..worst_case }).allows_permanent_use()
         {
             return Ok(());
         }
         Err(format!(
-            "this client has {} {what}, and {more} more would exceed its share: {used} of {capacity} are in use, and the rest is kept for others. Free some",
-            own()
+            "this client has {} {description}, and {additional} more would exceed its share: {used} of {capacity} are in use, and the rest is kept for others. Free some",
+            client_usage()
         ))
     };
-    let claims = |claim: Claim, holder: &str, tasks: u32| match leases.held_by(&claim, holder) {
-        _ if !access.may_hold(by, &claim) => Err("this client may not hold the resource".into()),
-        Some(id) => uses(id),
+    let check_claim = |claim: Claim, holder: &str, tasks: u32| match leases.held_by(&claim, holder) {
+        _ if !access.may_hold(client, &claim) => Err("this client may not hold the resource".into()),
+        Some(id) => check_lease_owner(id),
         None => {
-            within(by, Quota::Leases, &|| leases.owned.by(by) + 1)?;
-            shares("leases", Some(Quota::Leases), &|| leases.owned.by(by), 1, [leases.count, LEASES_MAX])?;
-            let (more, quota) = (
-                leases.free_resources(&claim, tasks),
+            check_quota(client, Quota::Leases, &|| leases.leases_by_owner.get(client) + 1)?;
+            check_fair_share(
+                "leases",
+                Some(Quota::Leases),
+                &|| leases.leases_by_owner.get(client),
+                1,
+                [leases.lease_count, LEASES_MAX],
+            )?;
+            let (additional, quota) = (
+                leases.additional_resources(&claim, tasks),
                 matches!(claim, Claim::Resource(_)).then_some(Quota::Leases),
             );
-            shares(
+            check_fair_share(
                 "resources and tasks",
                 quota,
-                &|| leases.held.by_owner.by(by),
-                more,
-                [leases.held.count, RESOURCES_MAX],
+                &|| leases.held_resources.by_owner.get(client),
+                additional,
+                [leases.held_resources.count, RESOURCES_MAX],
             )
         }
     };
     let logs_of = |owner| map.logs().filter(move |log| log.owner == owner);
-    let adds_partitions = |owner, more: u32| {
-        let own = || logs_of(owner).map(|log| u64::from(log.partitions.len())).sum();
-        within(owner, Quota::Partitions, &|| own() + u64::from(more))?;
+    let check_new_partitions = |owner, additional: u32| {
+        let client_usage = || logs_of(owner).map(|log| u64::from(log.partitions.len())).sum();
+        check_quota(owner, Quota::Partitions, &|| client_usage() + u64::from(additional))?;
         if access.limit(owner, Quota::Partitions).is_none()
-            && own() + u64::from(more) > PARTITIONS_WITHOUT_QUOTA
+            && client_usage() + u64::from(additional) > PARTITIONS_WITHOUT_QUOTA
         {
             return Err(format!(
                 "a client without a quota of partitions may have {PARTITIONS_WITHOUT_QUOTA}. An admin can give it more with `tidelog quota set`"
             ));
         }
-        shares(
+        check_fair_share(
             "partitions",
             Some(Quota::Partitions),
-            &own,
-            more.into(),
-            [map.partitions() as u64, PARTITIONS_MAX],
+            &client_usage,
+            additional.into(),
+            [map.partition_count() as u64, PARTITIONS_MAX],
         )
     };
     match command {
         Command::Put { key, value, lease, .. } => {
-            uses(*lease)?;
-            let before = keys.values.get(key);
-            if before.is_none_or(|it| it.owner != by) {
-                within(by, Quota::Keys, &|| keys.owned.by(by) + 1)?;
+            check_lease_owner(*lease)?;
+            let previous = keys.values.get(key);
+            if previous.is_none_or(|it| it.owner != client) {
+                check_quota(client, Quota::Keys, &|| keys.keys_by_owner.get(client) + 1)?;
             }
-            let more = size(key, value).saturating_sub(before.map_or(0, |it| size(key, &it.bytes)));
-            shares(
+            let additional =
+                entry_size(key, value).saturating_sub(previous.map_or(0, |it| entry_size(key, &it.bytes)));
+            check_fair_share(
                 "bytes of keys and values",
                 None,
-                &|| keys.owned_bytes.by(by),
-                more,
-                [keys.bytes(), SPACE_BYTES_MAX],
+                &|| keys.bytes_by_owner.get(client),
+                additional,
+                [keys.bytes(), KEY_SPACE_BYTES_MAX],
             )
         }
-        Command::Grant { resource, holder, .. } => claims(Claim::Resource(resource.clone()), holder, 1),
-        Command::Join { group, holder, tasks, .. } => claims(Claim::Group(group.clone()), holder, *tasks),
-        Command::Keep(ids) => ids.iter().take(crate::ITEMS_MAX).try_for_each(|id| uses(*id)),
-        Command::Revoke(id) => uses(*id),
-        Command::GiveBack { group, task, token } => {
+        Command::Grant { resource, holder, .. } => check_claim(Claim::Resource(resource.clone()), holder, 1),
+        Command::Join { group, holder, tasks, .. } => {
+            check_claim(Claim::Group(group.clone()), holder, *tasks)
+        }
+        Command::Renew(ids) => ids.iter().take(crate::ITEMS_MAX).try_for_each(|id| check_lease_owner(*id)),
+        Command::Revoke(id) => check_lease_owner(*id),
+        Command::ReleaseTask { group, task, token } => {
             let task = leases.groups.get(group.as_bytes()).and_then(|group| group.tasks.get(*task as usize));
-            task.filter(|task| task.token == *token).map_or(Ok(()), |task| uses(task.lease))
+            task.filter(|task| task.token == *token).map_or(Ok(()), |task| check_lease_owner(task.lease))
         }
         Command::CreateLog { name, spec, .. } | Command::CreateTopic { name, spec, .. }
             if map.log_named(name).is_none() =>
         {
-            within(by, Quota::Logs, &|| logs_of(by).count() as u64 + 1)
-                .and(adds_partitions(by, spec.partitions))
+            check_quota(client, Quota::Logs, &|| logs_of(client).count() as u64 + 1)
+                .and(check_new_partitions(client, spec.partitions))
         }
         Command::AlterLog { log, .. }
         | Command::GrowLog { log, .. }
@@ -439,18 +480,24 @@ pub(crate) fn check(
         | Command::DeleteLog { log, .. }
         | Command::SealLog { log } => {
             let Some(log) = map.log(*log) else { return Ok(()) };
-            // The node that took the command may not have known the name of the log yet.
-            if !access.accounts.get(&by).is_some_and(|it| it.has(Right::OwnLogs, Some(log.name.as_bytes()))) {
+            // Check the permission again, because the node that received the command may not have known the log's name
+            // yet.
+            if !access
+                .accounts
+                .get(&client)
+                .is_some_and(|it| it.has_permission(PermissionKind::OwnLogs, Some(log.name.as_bytes())))
+            {
                 return Err("this client does not own the log".into());
             }
             match command {
                 Command::AlterLog { spec, .. } | Command::GrowLog { spec, .. }
                     if spec.partitions > log.partitions.len() =>
                 {
-                    // Another client's log passes to this one as a whole.
-                    adds_partitions(
-                        by,
-                        spec.partitions - if log.owner == by { log.partitions.len() } else { 0 },
+                    // Growing another client's log transfers its ownership, so all its partitions count against this
+                    // client.
+                    check_new_partitions(
+                        client,
+                        spec.partitions - if log.owner == client { log.partitions.len() } else { 0 },
                     )
                 }
                 _ => Ok(()),

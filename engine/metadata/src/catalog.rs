@@ -1,31 +1,36 @@
 //! The catalog of logs: their names, settings and partitions.
 //!
-//! The catalog says what is wanted. The leader of each partition writes that into its own log, as a `Settings` or a
-//! `Delete` entry, and reports when the entry is committed. Until then the partition is *pending*.
+//! The catalog holds the desired state of each log. The leader of each partition writes that state into the partition's
+//! own log, as a `Settings` or a `Delete` entry, and reports back once the entry is committed. Until then the partition
+//! is *pending*.
 
 use crate::ids::PartitionIds;
 use crate::pages::PagedMap;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use tidelog_types::{CursorName, Era, LogId, LogName, LogSettings, NodeId, PartitionId, PrincipalId};
+use tidelog_types::{
+    CursorName, LogId, LogName, LogSettings, NodeId, PartitionId, PrincipalId, RecoveryEpoch,
+};
 
-/// The number of deleted logs whose ids are remembered, so that a late copy of their creation is refused.
+/// The number of deleted logs whose ids are remembered, so that a delayed duplicate of their create command is
+/// rejected.
 const DELETED_MAX: usize = 1024;
 
-/// The cursors with which added partitions begin, each with its lifetime in ms, or 0 if it never expires.
-pub type FirstCursors = BTreeMap<CursorName, u64>;
+/// The cursors that newly added partitions start with, each with its lifetime in milliseconds, or 0 if it never
+/// expires.
+pub type InitialCursors = BTreeMap<CursorName, u64>;
 
-/// Texts that a log carries for the Kafka gateway, by their names. They have at most 2 KiB.
+/// Named string properties that a log stores for the Kafka gateway. Their total size is at most 2 KiB.
 pub type Properties = BTreeMap<String, String>;
 
-/// The wanted shape of a log.
+/// The requested configuration of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogSpec {
-    /// The number of partitions. It can only rise.
+    /// The number of partitions. It can only increase.
     pub partitions: u32,
-    /// The number of replicas of each partition. With `None`, an existing log keeps its number. A new one gets 3, or
-    /// `cluster.replication` of the bootstrap if that is more, and at most one on each node.
+    /// The number of replicas of each partition. With `None`, an existing log keeps its current number. A new log gets
+    /// 3, or the value that `cluster.replication` had at bootstrap if that is higher, but at most one per host.
     pub replicas: Option<u32>,
     /// The settings.
     pub settings: LogSettings,
@@ -37,14 +42,14 @@ impl Default for LogSpec {
     }
 }
 
-/// The stage of a log's life.
+/// The lifecycle stage of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LogState {
-    /// Not every partition has reported its first settings. The log can be used already.
+    /// Not every partition has reported its first settings yet, but the log can already be used.
     Creating,
-    /// Every partition has begun.
+    /// Every partition has started.
     Live,
-    /// The log is being deleted. Its name is free when all partitions have committed their deletion.
+    /// The log is being deleted. Its name becomes available once all partitions have committed their deletion.
     Deleting,
 }
 
@@ -61,36 +66,38 @@ impl core::fmt::Display for LogState {
 /// A log in the catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogInfo {
-    /// The id, which its creator has drawn.
+    /// The id, which the log's creator chose at random.
     pub id: LogId,
     /// The name.
     pub name: String,
-    /// The stage of its life.
+    /// The lifecycle stage.
     pub state: LogState,
-    /// The version of the settings. It rises with each alteration, also across recoveries of the core.
+    /// The version of the settings. It increases with each alteration, even across recoveries of the consistent core.
     pub version: u64,
     /// The settings.
     pub settings: LogSettings,
-    /// The wanted number of replicas of each partition.
+    /// The desired number of replicas of each partition.
     pub replicas: u32,
-    /// The partitions.
+    /// The ids of the partitions.
     pub partitions: PartitionIds,
-    /// The number of partitions that have not reported these settings, or their deletion.
+    /// The number of partitions that have not yet reported these settings, or their deletion, as committed.
     pub pending: u32,
-    /// The client that has created it or added partitions last, whose quota it counts for.
+    /// The client whose quota the log counts against: its creator, or the last client that added partitions.
     pub owner: PrincipalId,
-    /// Whether a seal of the whole log has begun. No partition can be added then.
+    /// Whether sealing of the whole log has begun, after which no partition can be added.
     pub sealed: bool,
-    /// The settings that only Kafka clients use. They travel in the tail of a message: see `docs/formats/envelope.md`.
+    /// The settings that only Kafka clients use. They are encoded separately, in the extension tail of a message: see
+    /// `docs/formats/envelope.md`.
     #[serde(skip)]
     pub properties: Properties,
 }
 
 impl LogInfo {
-    /// The property with the id that the log had before its cluster was restored.
+    /// The name of the property that holds the id that the log had before its cluster was restored from a backup.
     pub const TOPIC_ID: &str = "topic.id";
 
-    /// Whether Kafka clients rely on the last record of each key. Such a log keeps all records.
+    /// Whether the log has `cleanup.policy=compact`. Kafka clients then rely on the last record of each key, so the log
+    /// retains all records.
     pub fn is_compact(&self) -> bool {
         self.properties.get("cleanup.policy").is_some_and(|policy| policy == "compact")
     }
@@ -103,7 +110,7 @@ impl LogInfo {
             .unwrap_or(self.id.0)
     }
 
-    /// Returns a log without partitions, whose settings remove nothing.
+    /// Returns a log without partitions, whose settings retain all records.
     pub(crate) fn new(id: LogId, name: String, owner: PrincipalId, version: u64, replicas: u32) -> LogInfo {
         let (state, settings, partitions) =
             (LogState::Creating, LogSettings::UNTIL_TRIMMED, PartitionIds::default());
@@ -122,55 +129,57 @@ impl LogInfo {
         }
     }
 
-    /// The log's shape, as the start of an alteration.
+    /// The log's current configuration, as the starting point for an alteration.
     pub fn spec(&self) -> LogSpec {
         LogSpec { partitions: self.partitions.len(), replicas: Some(self.replicas), settings: self.settings }
     }
 
-    /// The state that each of its partitions is to reach.
-    pub fn goal(&self) -> Goal {
-        Goal {
+    /// The state that each of the log's partitions must reach.
+    pub fn desired_state(&self) -> DesiredState {
+        DesiredState {
             version: self.version,
             settings: self.settings,
             deleted: self.state == LogState::Deleting,
-            era: Era(0),
+            recovery_epoch: RecoveryEpoch(0),
         }
     }
 }
 
-/// The part of a partition's state that follows the catalog.
+/// The part of a partition's state that the catalog determines. A partition's leader uses the same type to report the
+/// state that it has committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Goal {
+pub struct DesiredState {
     /// The version of the settings, or 0 if there is no `Settings` entry.
     pub version: u64,
     /// The settings.
     pub settings: LogSettings,
     /// Whether there is a `Delete` entry.
     pub deleted: bool,
-    /// In a report: the era of the partition.
-    pub era: Era,
+    /// The partition's recovery epoch, which advances whenever its log may have lost its tail. It is only set in
+    /// reports.
+    pub recovery_epoch: RecoveryEpoch,
 }
 
-impl Goal {
-    /// Whether a partition in this state needs no further entry for `goal`.
-    pub fn meets(&self, goal: &Goal) -> bool {
-        self.deleted || !goal.deleted && self.version >= goal.version
+impl DesiredState {
+    /// Whether a partition in this state needs no further entry to reach `desired`.
+    pub fn satisfies(&self, desired: &DesiredState) -> bool {
+        self.deleted || !desired.deleted && self.version >= desired.version
     }
 }
 
-/// A partition whose creation the core has lost, as one of its replicas describes it.
+/// A partition whose creation was lost in a recovery of the core, as described by one of its replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OrphanPartition {
-    /// Its id.
+    /// The partition's id.
     pub id: PartitionId,
-    /// Its initial replicas, each with the [tag](crate::directory_tag) of its data directory.
-    pub initial: Vec<(NodeId, u32)>,
+    /// The initial replicas, each with the [tag](crate::directory_tag) of its data directory.
+    pub initial_replicas: Vec<(NodeId, u32)>,
 }
 
 /// The reason why a log was not created, altered or deleted. Nothing has changed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum LogRefusal {
-    /// The name is not allowed, for this reason.
+pub enum LogRejection {
+    /// The name is invalid, for the given reason.
     #[error("{0}")]
     BadName(String),
     /// Another log has the name.
@@ -187,38 +196,38 @@ pub enum LogRefusal {
     /// The log is being deleted.
     #[error("the log {name} is being deleted: wait until it is gone")]
     Deleting {
-        /// Its name.
+        /// The log's name.
         name: String,
     },
-    /// The log has another version than was expected.
+    /// The log's version differs from the expected one.
     #[error("the log was altered meanwhile, and has version {version} now: read it again")]
-    Changed {
-        /// Its version.
+    VersionConflict {
+        /// The log's current version.
         version: u64,
     },
     /// The cluster would have too many partitions.
-    #[error("the cluster has room for {free} more partitions, not for {wanted}: delete a log first")]
+    #[error("the cluster has room for {free} more partitions, not for {requested}: delete a log first")]
     TooManyPartitions {
-        /// The number of new partitions.
-        wanted: u64,
-        /// The number for which there is room.
+        /// The requested number of new partitions.
+        requested: u64,
+        /// The number of partitions that can still be created.
         free: u64,
     },
-    /// More replicas than hosts.
+    /// The log would have more replicas than there are hosts.
     #[error("{replicas} replicas need as many nodes on different hosts, and the cluster has {nodes}")]
     TooFewNodes {
-        /// The wanted number of replicas.
+        /// The requested number of replicas.
         replicas: u32,
-        /// The number of hosts that can hold one.
+        /// The number of hosts that can hold a replica.
         nodes: u32,
     },
-    /// A number or a setting is not allowed, for this reason.
+    /// A number or a setting is invalid, for the given reason.
     #[error("{0}")]
     Invalid(String),
-    /// Partitions were to be added to a sealed log.
+    /// The command would add partitions to a sealed log.
     #[error("the log {name} is sealed and takes no more partitions: create another log")]
     Sealed {
-        /// Its name.
+        /// The log's name.
         name: String,
     },
 }
@@ -226,25 +235,25 @@ pub enum LogRefusal {
 /// Checks the name of a log.
 ///
 /// # Errors
-/// If it is no [`LogName`].
-pub fn check_log_name(name: &str) -> Result<(), LogRefusal> {
-    name.parse::<LogName>().map(drop).map_err(|invalid| LogRefusal::BadName(invalid.to_string()))
+/// If `name` is not a valid [`LogName`].
+pub fn check_log_name(name: &str) -> Result<(), LogRejection> {
+    name.parse::<LogName>().map(drop).map_err(|invalid| LogRejection::BadName(invalid.to_string()))
 }
 
-/// The logs, by id and by name. Copies share what has not changed.
+/// The logs, indexed by id and by name. Clones share all unchanged data.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Catalog {
-    /// A snapshot has them in parts of their own.
+    /// Skipped by serde, because a snapshot stores the logs in separate sections.
     #[serde(skip)]
     logs: PagedMap<LogInfo, LogId>,
     #[serde(skip)]
     names: PagedMap<LogId>,
-    /// The logs that were deleted last, the oldest first.
+    /// The most recently deleted logs, oldest first.
     deleted: Arc<VecDeque<LogId>>,
-    /// The version of the map that last added partitions to an existing log.
-    pub(crate) grown: u64,
-    /// The cursors for added partitions, until no partition of their log is pending.
-    first_cursors: Arc<BTreeMap<LogId, Arc<FirstCursors>>>,
+    /// The version of the partition map that last added partitions to an existing log.
+    pub(crate) last_growth_version: u64,
+    /// The initial cursors for added partitions. They are retained until their log has no pending partition.
+    initial_cursors: Arc<BTreeMap<LogId, Arc<InitialCursors>>>,
 }
 
 impl Catalog {
@@ -252,16 +261,16 @@ impl Catalog {
         self.logs.get(&id)
     }
 
-    pub(crate) fn named(&self, name: &str) -> Option<&LogInfo> {
+    pub(crate) fn get_by_name(&self, name: &str) -> Option<&LogInfo> {
         self.get(*self.names.get(name.as_bytes())?)
     }
 
-    /// The logs from this name on, in the order of their names.
-    pub(crate) fn from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a LogInfo> {
-        self.names.from(name).filter_map(|(_, id)| self.get(*id))
+    /// The logs whose names are at or after `name`, in the order of their names.
+    pub(crate) fn iter_from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a LogInfo> {
+        self.names.iter_from(name).filter_map(|(_, id)| self.get(*id))
     }
 
-    /// Whether this log is one of those that were deleted last.
+    /// Whether the log is among the most recently deleted ones.
     pub(crate) fn was_deleted(&self, id: LogId) -> bool {
         self.deleted.contains(&id)
     }
@@ -274,28 +283,29 @@ impl Catalog {
         self.logs.insert(log.id, log);
     }
 
-    pub(crate) fn first_cursors(&self, id: LogId) -> Option<&FirstCursors> {
-        self.first_cursors.get(&id).map(Arc::as_ref)
+    pub(crate) fn initial_cursors(&self, id: LogId) -> Option<&InitialCursors> {
+        self.initial_cursors.get(&id).map(Arc::as_ref)
     }
 
-    /// Sets the cursors for the partitions of a pending log that have not begun yet.
-    pub(crate) fn set_first_cursors(&mut self, id: LogId, cursors: FirstCursors) {
-        Arc::make_mut(&mut self.first_cursors).insert(id, Arc::new(cursors));
+    /// Sets the initial cursors for those partitions of a pending log that have not started yet.
+    pub(crate) fn set_initial_cursors(&mut self, id: LogId, cursors: InitialCursors) {
+        Arc::make_mut(&mut self.initial_cursors).insert(id, Arc::new(cursors));
     }
 
-    /// Counts that so many partitions have reached the log's goal. The last one completes a creation or a deletion.
-    pub(crate) fn settle(&mut self, id: LogId, partitions: u32) {
-        let is_gone = self.logs.change(&id, |log| {
-            log.pending = log.pending.saturating_sub(partitions);
+    /// Records that `count` more partitions have reached the log's desired state. The last partition to do so completes
+    /// the log's creation or deletion.
+    pub(crate) fn complete_pending(&mut self, id: LogId, count: u32) {
+        let is_deleted = self.logs.update(&id, |log| {
+            log.pending = log.pending.saturating_sub(count);
             if log.pending == 0 && log.state == LogState::Creating {
                 log.state = LogState::Live;
             }
             log.pending == 0 && log.state == LogState::Deleting
         });
-        if self.first_cursors.contains_key(&id) && self.get(id).is_none_or(|log| log.pending == 0) {
-            Arc::make_mut(&mut self.first_cursors).remove(&id);
+        if self.initial_cursors.contains_key(&id) && self.get(id).is_none_or(|log| log.pending == 0) {
+            Arc::make_mut(&mut self.initial_cursors).remove(&id);
         }
-        if is_gone == Some(true)
+        if is_deleted == Some(true)
             && let Some(entry) = self.logs.remove(&id)
         {
             self.names.remove(entry.1.name.as_bytes());
@@ -310,7 +320,7 @@ impl Catalog {
         &self.logs
     }
 
-    /// Takes the logs of a snapshot.
+    /// Replaces the logs with those from a snapshot.
     pub(crate) fn restore(&mut self, logs: PagedMap<LogInfo, LogId>) {
         self.names = PagedMap::default();
         logs.iter().for_each(|(id, log)| self.names.insert(log.name.clone().into_bytes(), *id));

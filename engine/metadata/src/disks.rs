@@ -1,29 +1,31 @@
-//! The disks of the nodes, as these report them, and the room that is left for replicas.
+//! The disk usage that nodes report, and the space that remains for new replicas.
 //!
-//! A disk's *size* is what the node's WALs take, and the free space. So the files of other programs make a disk smaller,
-//! not fuller. Its *used* part is what the node must keep: garbage and the logs of removed replicas count as free.
+//! A disk's *size* is the space that the node's WALs occupy plus the free space, so the files of other programs make a
+//! disk smaller, not fuller. Its *used* part is the data that the node must retain: garbage and the logs of removed
+//! replicas count as free.
 //!
-//! Reports are late. The map therefore sums up the bytes that moves bring to a node and take from it, and each report says
-//! up to which sums it includes them. A node that has not reported has no room.
+//! Reports lag behind reality. The partition map therefore keeps running totals of the bytes that moves add to a node
+//! and remove from it, and each report states the totals that it already includes. A node that has never reported is
+//! treated as having no space.
 
 use crate::map::PartitionMap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidelog_types::NodeId;
 
-/// The least change of a partition's size that its leader reports.
+/// The smallest change in a partition's size that its leader reports.
 const RESIZE_BYTES_MIN: u64 = 1 << 20;
 
 /// The state of a node's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskUsage {
-    /// Bytes of the whole file system.
+    /// The size of the whole file system, in bytes.
     pub total_bytes: u64,
-    /// Bytes that the node's WALs take or could take.
+    /// The bytes that the node's WALs occupy or could grow into.
     pub size_bytes: u64,
     /// The part of `size_bytes` that the node needs for its replicas, in percent.
     pub used_percent: u8,
-    /// Whether a shard refuses entries for lack of space.
+    /// Whether a shard is rejecting entries because it is out of space.
     pub is_full: bool,
 }
 
@@ -34,164 +36,172 @@ impl DiskUsage {
         DiskUsage { total_bytes, size_bytes, used_percent: percent.min(100) as u8, is_full: false }
     }
 
-    /// Whether a node reports this usage after it has reported `before`. A fall needs two steps, so that a usage near a step
-    /// is not reported again and again.
-    pub fn differs_from(&self, before: &DiskUsage) -> bool {
-        let is_far = |now: u64, before: u64| now.abs_diff(before) > before / 16;
-        self.is_full != before.is_full
-            || !(before.used_percent.saturating_sub(1)..=before.used_percent).contains(&self.used_percent)
-            || is_far(self.size_bytes, before.size_bytes)
-            || is_far(self.total_bytes, before.total_bytes)
+    /// Whether this usage differs enough from the previously reported one to be reported. A decrease must be at least
+    /// two percentage points, so that a usage that hovers around a boundary is not reported again and again.
+    pub fn should_report(&self, previous: &DiskUsage) -> bool {
+        let differs_much = |current: u64, previous: u64| current.abs_diff(previous) > previous / 16;
+        self.is_full != previous.is_full
+            || !(previous.used_percent.saturating_sub(1)..=previous.used_percent).contains(&self.used_percent)
+            || differs_much(self.size_bytes, previous.size_bytes)
+            || differs_much(self.total_bytes, previous.total_bytes)
     }
 
-    fn part(&self, percent: u8) -> u64 {
+    /// Returns `percent` of the disk's size, in bytes.
+    fn percent_to_bytes(&self, percent: u8) -> u64 {
         (self.size_bytes / 100).saturating_mul(percent.into())
     }
 }
 
-/// Whether a leader reports that its partition has `bytes`, while the map says `known`.
-pub fn is_resized(known: u64, bytes: u64) -> bool {
-    bytes.abs_diff(known) > (known / 8).max(RESIZE_BYTES_MIN)
+/// Whether a leader should report that its partition's size is `bytes`, given that the partition map records
+/// `recorded_bytes`.
+pub fn should_report_size(recorded_bytes: u64, bytes: u64) -> bool {
+    bytes.abs_diff(recorded_bytes) > (recorded_bytes / 8).max(RESIZE_BYTES_MIN)
 }
 
-/// The bytes of all replicas that have come to a node, and of those that have left it.
+/// Running totals of the bytes of all replicas that have moved to a node, and of those that have moved off it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MovedBytes {
-    /// The replicas that have come.
-    pub gained: u64,
-    /// The replicas that have left.
-    pub lost: u64,
+    /// The bytes of replicas that were added to the node.
+    pub added: u64,
+    /// The bytes of replicas that were removed from the node.
+    pub removed: u64,
 }
 
-/// A node's report of its disk.
+/// A node's report of its disk usage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskReport {
     /// The state of the disk.
     pub usage: DiskUsage,
-    /// The value of [`Disk::moved`] that the usage includes.
-    pub includes: MovedBytes,
+    /// The value of [`Disk::moved`] that `usage` already reflects.
+    pub included_moves: MovedBytes,
 }
 
-/// The map's entry for a disk.
+/// The partition map's entry for a node's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Disk {
     /// The last report.
     pub report: DiskReport,
-    /// The moves that have ended.
+    /// The totals of all completed moves.
     pub moved: MovedBytes,
-    /// Whether the usage has passed `disk-high` lately.
-    pub crowding: DiskPressure,
+    /// Whether the usage has recently exceeded the `disk-high` watermark.
+    pub pressure: DiskPressure,
 }
 
-/// The state of a disk after its usage has passed `disk-high`.
+/// The state of a disk relative to the `disk-high` watermark, with hysteresis.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum DiskPressure {
-    /// It has not passed the mark, or has fallen to two thirds of it since.
+    /// The usage has not exceeded `disk-high`, or has since fallen to two thirds of it.
     #[default]
     None,
-    /// It has not yet fallen ten points below the mark, so replicas leave.
-    Crowded,
-    /// Enough replicas have left. Balancing brings none back, even if too many left because their sizes were out of date.
+    /// The usage has exceeded `disk-high` and has not yet fallen ten percentage points below it, so replicas are moved
+    /// off the disk.
+    High,
+    /// Enough replicas have moved off the disk. Balancing moves none back, even if too many were moved because their
+    /// recorded sizes were stale.
     Relieved,
 }
 
 impl Disk {
-    /// Judges the last report by the mark `disk-high`.
-    pub(crate) fn judge(&mut self, high_percent: u8) {
+    /// Updates the pressure by comparing the last report with the `disk-high` watermark.
+    pub(crate) fn update_pressure(&mut self, high_percent: u8) {
         let is_above = |percent: u8| self.report.usage.used_percent > percent;
-        self.crowding = match self.crowding {
-            _ if is_above(high_percent) => DiskPressure::Crowded,
-            DiskPressure::Crowded if is_above(DiskMark::Relieved.percent(high_percent)) => {
-                DiskPressure::Crowded
+        self.pressure = match self.pressure {
+            _ if is_above(high_percent) => DiskPressure::High,
+            DiskPressure::High if is_above(DiskWatermark::Relieved.percent(high_percent)) => {
+                DiskPressure::High
             }
-            DiskPressure::Crowded | DiskPressure::Relieved if is_above(high_percent / 3 * 2) => {
+            DiskPressure::High | DiskPressure::Relieved if is_above(high_percent / 3 * 2) => {
                 DiskPressure::Relieved
             }
             _ => DiskPressure::None,
         };
     }
 
-    /// Whether replicas leave the disk.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.crowding == DiskPressure::Crowded
+    /// Whether replicas should be moved off the disk.
+    pub(crate) fn is_under_pressure(&self) -> bool {
+        self.pressure == DiskPressure::High
     }
 }
 
-/// A limit for the usage of a disk. Its value is its distance below `disk-high`, in points.
+/// A threshold for the usage of a disk. The discriminant is its distance below `disk-high`, in percentage points.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DiskMark {
-    /// Above it, replicas leave the disk.
+pub enum DiskWatermark {
+    /// Above this watermark, replicas are moved off the disk.
     High = 0,
-    /// Healing and drains fill a disk up to it.
-    Refill = 5,
-    /// Replicas leave a crowded disk down to it.
+    /// Re-replication and drains fill a disk up to this watermark.
+    Repair = 5,
+    /// Replicas are moved off a disk under pressure until its usage is down to this watermark.
     Relieved = 10,
-    /// Balancing fills a disk up to it. Above it, a node deletes the logs of removed replicas.
+    /// Balancing fills a disk up to this watermark. Above it, a node deletes the logs of removed replicas.
     Balance = 15,
 }
 
-impl DiskMark {
-    /// The limit in percent, if `disk-high` is `high_percent`.
+impl DiskWatermark {
+    /// The watermark in percent, given that `disk-high` is `high_percent`.
     pub fn percent(self, high_percent: u8) -> u8 {
         high_percent.saturating_sub(self as u8)
     }
 }
 
-/// The disks with the moves that are ordered, or planned.
+/// The projected usage of all disks, including the moves that are in progress or planned.
 #[derive(Debug)]
 pub(crate) struct DiskForecast<'a> {
     map: &'a PartitionMap,
-    under_way: BTreeMap<NodeId, MovedBytes>,
+    in_progress: BTreeMap<NodeId, MovedBytes>,
 }
 
 impl<'a> DiskForecast<'a> {
-    pub(crate) fn of(map: &'a PartitionMap) -> DiskForecast<'a> {
-        let mut room = DiskForecast { map, under_way: BTreeMap::new() };
-        for (partition, order) in map.orders() {
-            let (come, go) = order.moved();
-            room.note(&come, &go, map.held(partition).map_or(0, |held| held.bytes));
+    pub(crate) fn new(map: &'a PartitionMap) -> DiskForecast<'a> {
+        let mut forecast = DiskForecast { map, in_progress: BTreeMap::new() };
+        for (partition, request) in map.move_requests() {
+            let (targets, sources) = request.targets_and_sources();
+            forecast.record_move(&targets, &sources, map.entry(partition).map_or(0, |entry| entry.bytes));
         }
-        room
+        forecast
     }
 
-    /// Counts a move.
-    pub(crate) fn note(&mut self, come: &[NodeId], go: &[NodeId], bytes: u64) {
-        for node in come {
-            let gained = &mut self.under_way.entry(*node).or_default().gained;
-            *gained = gained.saturating_add(bytes);
+    /// Accounts for a move that adds a replica of `bytes` to each of `targets`, and removes one from each of `sources`.
+    pub(crate) fn record_move(&mut self, targets: &[NodeId], sources: &[NodeId], bytes: u64) {
+        for node in targets {
+            let added = &mut self.in_progress.entry(*node).or_default().added;
+            *added = added.saturating_add(bytes);
         }
-        for node in go {
-            let lost = &mut self.under_way.entry(*node).or_default().lost;
-            *lost = lost.saturating_add(bytes);
+        for node in sources {
+            let removed = &mut self.in_progress.entry(*node).or_default().removed;
+            *removed = removed.saturating_add(bytes);
         }
     }
 
-    /// The disk of a node, and the moves that its report does not include.
-    fn unreported(&self, node: NodeId) -> Option<(&Disk, MovedBytes)> {
-        let (disk, more) =
-            (self.map.nodes().disk(node)?, self.under_way.get(&node).copied().unwrap_or_default());
-        let rest = |of: fn(MovedBytes) -> u64| {
-            of(disk.moved).saturating_sub(of(disk.report.includes)).saturating_add(of(more))
+    /// Returns a node's disk, and the moves that its last report does not include.
+    fn unreported_moves(&self, node: NodeId) -> Option<(&Disk, MovedBytes)> {
+        let (disk, in_progress) =
+            (self.map.nodes().disk(node)?, self.in_progress.get(&node).copied().unwrap_or_default());
+        let unreported = |field: fn(MovedBytes) -> u64| {
+            field(disk.moved)
+                .saturating_sub(field(disk.report.included_moves))
+                .saturating_add(field(in_progress))
         };
-        Some((disk, MovedBytes { gained: rest(|it| it.gained), lost: rest(|it| it.lost) }))
+        Some((disk, MovedBytes { added: unreported(|it| it.added), removed: unreported(|it| it.removed) }))
     }
 
-    /// The bytes that a node can take up to a mark, or `None` if it can take no replica. Replicas that leave it make no room
-    /// before it has reported that.
-    pub(crate) fn left(&self, node: NodeId, mark: DiskMark) -> Option<u64> {
-        let (disk, moved) = self.unreported(node)?;
-        let is_spared = mark == DiskMark::Balance && disk.crowding == DiskPressure::Relieved;
-        let usage = Some(disk.report.usage).filter(|usage| !usage.is_full && !is_spared)?;
-        let points = mark.percent(self.map.settings().disk_high_percent).checked_sub(usage.used_percent)?;
-        usage.part(points).checked_sub(moved.gained)
+    /// The bytes that a node can accept before it reaches `watermark`, or `None` if it cannot accept any replica.
+    /// Replicas that move off the node free no space until the node has reported it.
+    pub(crate) fn available_bytes(&self, node: NodeId, watermark: DiskWatermark) -> Option<u64> {
+        let (disk, moved) = self.unreported_moves(node)?;
+        let is_exempt = watermark == DiskWatermark::Balance && disk.pressure == DiskPressure::Relieved;
+        let usage = Some(disk.report.usage).filter(|usage| !usage.is_full && !is_exempt)?;
+        let headroom_percent =
+            watermark.percent(self.map.settings().disk_high_percent).checked_sub(usage.used_percent)?;
+        usage.percent_to_bytes(headroom_percent).checked_sub(moved.added)
     }
 
-    /// Whether more replicas must leave a node for the sake of its disk.
+    /// Whether more replicas must be moved off a node to relieve its disk.
     pub(crate) fn must_shed(&self, node: NodeId) -> bool {
-        let mark = DiskMark::Relieved.percent(self.map.settings().disk_high_percent);
-        self.unreported(node).is_some_and(|(disk, moved)| {
+        let target_percent = DiskWatermark::Relieved.percent(self.map.settings().disk_high_percent);
+        self.unreported_moves(node).is_some_and(|(disk, moved)| {
             let usage = disk.report.usage;
-            disk.is_crowded() && usage.part(usage.used_percent.saturating_sub(mark)) > moved.lost
+            disk.is_under_pressure()
+                && usage.percent_to_bytes(usage.used_percent.saturating_sub(target_percent)) > moved.removed
         })
     }
 }
@@ -201,12 +211,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_usage_near_a_step_is_reported_once() {
+    fn usage_hovering_at_boundary_is_reported_once() {
         let usage = |used| DiskUsage::new(10_000, 10_000, used);
-        let reports = [5000, 5001, 4999, 5001, 4900, 20_000].into_iter().scan(usage(0), |told, used| {
-            let differs = usage(used).differs_from(told);
-            *told = if differs { usage(used) } else { *told };
-            Some(differs.then_some(told.used_percent))
+        let reports = [5000, 5001, 4999, 5001, 4900, 20_000].into_iter().scan(usage(0), |reported, used| {
+            let differs = usage(used).should_report(reported);
+            *reported = if differs { usage(used) } else { *reported };
+            Some(differs.then_some(reported.used_percent))
         });
         assert_eq!(Vec::from_iter(reports), [Some(50), Some(51), None, None, Some(49), Some(100)]);
     }

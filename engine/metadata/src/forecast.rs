@@ -1,30 +1,32 @@
-//! Forecasts of the moves after a command. The planner runs to its end on a copy of the map.
+//! Dry runs: predicts the replica moves that a command would cause, by running the planner to completion on a copy of
+//! the partition map.
 //!
-//! The forecast assumes that all moves of a plan end together. In a cluster they end one by one, so the planner may
-//! choose other partitions among equals. Nodes that fail or return meanwhile are not foreseen.
+//! The forecast assumes that all moves of a plan finish together. In a real cluster they finish one by one, so the
+//! planner may choose differently among equally good partitions. The forecast does not account for nodes that fail or
+//! return in the meantime.
 
 use crate::command::{Command, Outcome};
-use crate::disks::{DiskForecast, DiskMark};
-use crate::healing::ClusterSettings;
+use crate::disks::{DiskForecast, DiskWatermark};
 use crate::map::{Members, PartitionMap};
 use crate::plan::{PlacementNode, plan};
 use crate::query::{NodeView, PartitionView};
+use crate::rereplication::ClusterSettings;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId, Position};
 
-/// A cluster, as the core and the nodes have described it.
+/// The input of a forecast: a cluster as described by the consistent core and the nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Forecast {
     /// All partitions, in order.
     pub partitions: Vec<PartitionView>,
-    /// The nodes, with their sites, disks and marks.
+    /// The nodes, with their topology, disk usage and operator flags.
     pub nodes: Vec<NodeView>,
     /// The settings of the cluster.
     pub settings: ClusterSettings,
-    /// Partitions move only off drained nodes.
+    /// Whether balancing is off, so that partitions move only off drained nodes.
     pub frozen: bool,
-    /// The nodes of the cluster.
-    pub sites: BTreeMap<NodeId, PlacementNode>,
+    /// The nodes of the cluster, and whether each is up.
+    pub placement_nodes: BTreeMap<NodeId, PlacementNode>,
 }
 
 /// A partition whose final nodes differ from its current ones.
@@ -32,9 +34,9 @@ pub struct Forecast {
 pub struct Relocation {
     /// The partition.
     pub partition: PartitionId,
-    /// Its members now.
+    /// The current members.
     pub from: Members,
-    /// Its members in the end. Their position is not used.
+    /// The final members. Their position is not used.
     pub to: Members,
 }
 
@@ -42,58 +44,68 @@ impl Forecast {
     /// Returns the partitions that would move after these commands, including those that are already moving.
     ///
     /// # Errors
-    /// The reason, if the core would refuse a command.
-    pub fn after(&self, commands: impl IntoIterator<Item = Command>) -> Result<Vec<Relocation>, String> {
-        let mut map = PartitionMap::of(self);
+    /// The reason, if the core would reject a command.
+    pub fn relocations_after(
+        &self,
+        commands: impl IntoIterator<Item = Command>,
+    ) -> Result<Vec<Relocation>, String> {
+        let mut map = PartitionMap::from_forecast(self);
         let before = map.clone();
         for command in commands {
-            if let Outcome::Refused(why) | Outcome::NotYet(why) = map.apply(command) {
-                return Err(why);
+            if let Outcome::Rejected(reason) | Outcome::NotYet(reason) = map.apply(command) {
+                return Err(reason);
             }
         }
         loop {
             // The core plans while moves are in progress, so it does not undo an operator's move.
             let version = map.version();
-            map.apply(Command::Plan(plan(&map, &self.sites, &[])));
-            let carried_out = map.orders().filter_map(|(partition, order)| {
-                let now = map.held(partition)?.members.at;
-                let at = Position::new(now.index.next(), now.generation);
-                Some((partition, Members { at, ..order.to.clone() }))
+            map.apply(Command::Plan(plan(&map, &self.placement_nodes, &[])));
+            let completed = map.move_requests().filter_map(|(partition, request)| {
+                let current = map.entry(partition)?.members.position;
+                let position = Position::new(current.index.next(), current.generation);
+                Some((partition, Members { position, ..request.to.clone() }))
             });
-            map.apply(Command::Report(carried_out.collect()));
+            map.apply(Command::ReportMembers(completed.collect()));
             if map.version() == version {
                 break;
             }
         }
-        let moved = before.all().zip(map.all()).filter_map(|((partition, before), (_, after))| {
+        let moved = before.entries().zip(map.entries()).filter_map(|((partition, before), (_, after))| {
             let (from, to) = (&before.members, &after.members);
-            (!from.are_same(to)).then(|| Relocation { partition, from: from.clone(), to: to.clone() })
+            (!from.eq_ignoring_position(to)).then(|| Relocation {
+                partition,
+                from: from.clone(),
+                to: to.clone(),
+            })
         });
         Ok(moved.collect())
     }
 
-    /// Returns the nodes that could not be healed for lack of room, each with the bytes that would not fit. Only
-    /// partitions that have a replica on every host are counted: the other nodes of the same host must take them.
-    pub fn lacking_room(&self) -> Vec<(NodeId, u64)> {
-        let map = PartitionMap::of(self);
-        let (room, nodes) =
-            (DiskForecast::of(&map), || self.sites.keys().copied().filter(|it| map.takes_replicas(*it)));
-        let (hosts, mut confined) = (map.nodes().count_hosts(nodes()), BTreeMap::<NodeId, u64>::new());
-        for (_, held) in map.all().filter(|(_, held)| held.members.voters.len() >= hosts) {
-            for node in &held.members.voters {
-                let bytes = confined.entry(*node).or_default();
-                *bytes = bytes.saturating_add(held.bytes);
+    /// Returns the nodes whose replicas could not be re-replicated after a failure because space is short, each with
+    /// the bytes that would not fit. Only partitions that have a replica on every host are counted, because only the
+    /// other nodes of the same host can take those replicas.
+    pub fn space_shortfalls(&self) -> Vec<(NodeId, u64)> {
+        let map = PartitionMap::from_forecast(self);
+        let (disks, nodes) = (DiskForecast::new(&map), || {
+            self.placement_nodes.keys().copied().filter(|it| map.accepts_replicas(*it))
+        });
+        let (hosts, mut host_bound_bytes) =
+            (map.nodes().count_hosts(nodes()), BTreeMap::<NodeId, u64>::new());
+        for (_, entry) in map.entries().filter(|(_, entry)| entry.members.voters.len() >= hosts) {
+            for node in &entry.members.voters {
+                let bytes = host_bound_bytes.entry(*node).or_default();
+                *bytes = bytes.saturating_add(entry.bytes);
             }
         }
-        let lacks = |(node, bytes): (NodeId, u64)| {
+        let shortfall = |(node, bytes): (NodeId, u64)| {
             let siblings = nodes().filter(|other| map.nodes().share_host(node, *other));
-            let left = siblings
-                .map(|it| room.left(it, DiskMark::Refill).unwrap_or(0))
+            let available = siblings
+                .map(|it| disks.available_bytes(it, DiskWatermark::Repair).unwrap_or(0))
                 .reduce(u64::saturating_add)?;
-            (bytes > left && map.takes_replicas(node) && self.settings.heal_after_ms > 0)
-                .then(|| (node, bytes - left))
+            (bytes > available && map.accepts_replicas(node) && self.settings.heal_after_ms > 0)
+                .then(|| (node, bytes - available))
         };
-        confined.into_iter().filter_map(lacks).collect()
+        host_bound_bytes.into_iter().filter_map(shortfall).collect()
     }
 }
 
@@ -111,53 +123,60 @@ mod tests {
             replicas: 3,
             ..PartitionView::default()
         };
-        let sites = (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect();
+        let placement_nodes = (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect();
         let node = |node| {
             let report =
                 crate::DiskReport { usage: crate::DiskUsage::new(1000, 1000, 0), ..Default::default() };
-            let (site, standing, disk) =
+            let (topology, rereplication, disk) =
                 (Default::default(), Default::default(), crate::Disk { report, ..Default::default() });
-            NodeView { node: NodeId(node), site, drained: false, leaves: false, standing, disk: Some(disk) }
+            NodeView {
+                node: NodeId(node),
+                topology,
+                drained: false,
+                leaving: false,
+                rereplication,
+                disk: Some(disk),
+            }
         };
         let nodes = (1..=nodes).map(node).collect();
-        Forecast { partitions: (0..8).map(view).collect(), nodes, sites, ..Forecast::default() }
+        Forecast { partitions: (0..8).map(view).collect(), nodes, placement_nodes, ..Forecast::default() }
     }
 
     #[test]
-    fn with_three_hosts_a_node_needs_room_on_its_own_host() {
+    fn three_hosts_need_spare_space_on_same_host() {
         let mut cluster = cluster(4);
         cluster.partitions.iter_mut().for_each(|view| view.bytes = 101);
-        assert_eq!(cluster.lacking_room(), [], "four hosts");
-        [0, 3].into_iter().for_each(|at| cluster.nodes[at].site.host = "db1".into());
-        assert_eq!(cluster.lacking_room(), [(NodeId(1), 8)]);
+        assert_eq!(cluster.space_shortfalls(), [], "four hosts");
+        [0, 3].into_iter().for_each(|i| cluster.nodes[i].topology.host = "db1".into());
+        assert_eq!(cluster.space_shortfalls(), [(NodeId(1), 8)]);
         cluster.settings.disk_high_percent = 86;
-        assert_eq!(cluster.lacking_room(), []);
+        assert_eq!(cluster.space_shortfalls(), []);
     }
 
     #[test]
-    fn the_planner_runs_to_its_end() {
+    fn forecast_runs_planner_to_completion() {
         let drain = || [Command::Drain { node: NodeId(2), drained: true }];
-        assert_eq!(cluster(3).after(drain()), Ok(vec![]), "no other node could hold them");
-        assert_eq!(cluster(4).after([]).unwrap().len(), 6, "a new node gets its share");
-        let drained = cluster(4).after(drain()).unwrap();
+        assert_eq!(cluster(3).relocations_after(drain()), Ok(vec![]), "no other node could hold them");
+        assert_eq!(cluster(4).relocations_after([]).unwrap().len(), 6, "a new node gets its share");
+        let drained = cluster(4).relocations_after(drain()).unwrap();
         assert!(drained.len() == 8 && drained.iter().all(|moved| moved.to.voters == [1, 3, 4].map(NodeId)));
-        assert_eq!(Forecast { frozen: true, ..cluster(4) }.after([]), Ok(vec![]));
+        assert_eq!(Forecast { frozen: true, ..cluster(4) }.relocations_after([]), Ok(vec![]));
         let mut full = cluster(4);
         full.nodes[3].disk.as_mut().unwrap().report.usage.is_full = true;
-        assert_eq!(full.after(drain()), Ok(vec![]));
+        assert_eq!(full.relocations_after(drain()), Ok(vec![]));
     }
 
     /// Regression: the forecast moved the partition back, and reported that nothing would move.
     #[test]
-    fn the_move_of_an_operator_is_levelled_by_another_partition() {
-        let mut level = cluster(4);
-        for moved in level.after([]).unwrap() {
-            level.partitions[moved.partition.get() as usize].members.voters = moved.to.voters;
+    fn operator_move_is_rebalanced_by_moving_another_partition() {
+        let mut balanced = cluster(4);
+        for moved in balanced.relocations_after([]).unwrap() {
+            balanced.partitions[moved.partition.get() as usize].members.voters = moved.to.voters;
         }
-        for view in &level.partitions {
-            let to = (1..=4).map(NodeId).find(|node| !view.members.has(*node)).unwrap();
+        for view in &balanced.partitions {
+            let to = (1..=4).map(NodeId).find(|node| !view.members.contains(*node)).unwrap();
             let command = Command::Move { partition: view.partition, from: view.members.voters[0], to };
-            let moved = level.after([command]).unwrap();
+            let moved = balanced.relocations_after([command]).unwrap();
             assert!(
                 moved.len() == 2 && moved.iter().any(|moved| moved.partition == view.partition),
                 "{moved:?}"
@@ -166,8 +185,11 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_refused_as_by_the_core() {
+    fn forecast_rejects_commands_like_core() {
         let command = Command::Move { partition: PartitionId(0), from: NodeId(1), to: NodeId(2) };
-        assert_eq!(cluster(4).after([command]), Err("node 2 has a replica of partition 0 already".into()));
+        assert_eq!(
+            cluster(4).relocations_after([command]),
+            Err("node 2 has a replica of partition 0 already".into())
+        );
     }
 }

@@ -1,39 +1,42 @@
-//! The ids of partitions: how they are given out, and what the absence of one means.
+//! Partition ids: how they are allocated, and what it means when the partition map does not contain an id.
 //!
-//! A partition gets the next number of a counter that has the core's era in its highest 16 bits. So the ids rise even
-//! if the core loses the end of its log. After the first log the counter goes on at [`PARTITIONS_MAX`], so that nobody can take
-//! a partition's number for the id of another one.
+//! A partition gets the next value of a counter whose highest 16 bits are the consistent core's recovery epoch. That
+//! epoch advances whenever the core may have lost the tail of its log, so ids keep increasing even then. After the
+//! first log, the counter continues at [`PARTITIONS_MAX`], so that a partition's number within its log cannot be
+//! mistaken for the id of another partition.
 //!
-//! Two restores of one copy reach the same era, and know nothing of each other. So in each era but the first, the counter
-//! begins at a random one of 2^46 numbers.
+//! Two clusters that are restored from the same copy reach the same recovery epoch, and know nothing of each other. So
+//! in every recovery epoch but the first, the counter starts at a random one of 2^46 values.
 //!
-//! The core keeps no tombstones. It keeps the ranges of ids that its own history has given out, about one for each era.
+//! The core keeps no tombstones. Instead it retains the ranges of ids that were allocated in its own history, about one
+//! range per recovery epoch.
 
 use serde::{Deserialize, Serialize};
 use tidelog_types::PartitionId;
 use tidelog_types::limits::PARTITIONS_MAX;
 
-/// The most ranges in a list of ids. The description of a log must fit one answer.
+/// The maximum number of ranges in a list of ids, so that the description of a log fits into one query response.
 pub(crate) const RANGES_MAX: usize = 1024;
 
-/// The counter has this bit once its start in the era is drawn. The era lies above it.
-const DRAWN: u64 = 1 << 47;
+/// This bit of the counter is set once the counter has its random start in the current recovery epoch. The bits above
+/// it hold the epoch.
+const SEEDED_BIT: u64 = 1 << 47;
 
-/// The judgement of one state of the core about a partition's id.
+/// The status of a partition id, according to one state of the core.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum PartitionLifecycle {
     /// The partition exists. Its deletion may have begun.
     Live,
-    /// The partition was deleted. Its replicas are to be dropped.
+    /// The partition was deleted, so its replicas must be dropped.
     Deleted,
-    /// The id has not been given out yet. A later state may know it.
+    /// The id has not been allocated yet. A later state of the core may know it.
     Unknown,
-    /// This history has not given the id out, and never will. If there are replicas, the core has lost their creation.
-    /// They are kept.
+    /// The id was not allocated in the core's history, and never will be. If replicas with this id exist, the core has
+    /// lost their creation, and they are retained.
     Orphan,
 }
 
-/// The ids of a log's partitions, in the order of their numbers. The ids ascend.
+/// The ids of a log's partitions, in the order of the partition numbers. The ids are ascending.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionIds {
     /// The first id and the length of each range.
@@ -64,13 +67,13 @@ impl PartitionIds {
 
     /// Returns the number of the partition with this id.
     pub fn number_of(&self, partition: PartitionId) -> Option<u32> {
-        let mut before = 0u32;
+        let mut preceding = 0u32;
         for (first, count) in &self.ranges {
-            let within = partition.get().checked_sub(*first).and_then(|at| u32::try_from(at).ok());
-            if let Some(at) = within.filter(|at| at < count) {
-                return before.checked_add(at);
+            let distance = partition.get().checked_sub(*first).and_then(|offset| u32::try_from(offset).ok());
+            if let Some(offset) = distance.filter(|offset| offset < count) {
+                return preceding.checked_add(offset);
             }
-            before = before.checked_add(*count)?;
+            preceding = preceding.checked_add(*count)?;
         }
         None
     }
@@ -86,7 +89,7 @@ impl PartitionIds {
         self.ranges.len() < RANGES_MAX
     }
 
-    /// Adds `count` ids from `first` on.
+    /// Appends `count` consecutive ids, starting at `first`.
     pub(crate) fn push(&mut self, first: PartitionId, count: u32) {
         match self.ranges.last_mut() {
             Some((last, length)) if last.checked_add((*length).into()) == Some(first.get()) => {
@@ -97,79 +100,81 @@ impl PartitionIds {
     }
 }
 
-/// The source of ids, and the record of those that were given out.
+/// Allocates partition ids, and records which ones it has allocated.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct IdSource {
+pub(crate) struct IdAllocator {
     next: u64,
-    /// Half-open ranges in ascending order. The ids of a range that was dropped count as orphans, which is safe.
-    issued: Vec<(u64, u64)>,
+    /// The allocated ids, as half-open ranges in ascending order. If there are too many ranges, one is dropped; its ids
+    /// then count as orphans, which is safe.
+    allocated: Vec<(u64, u64)>,
 }
 
-impl IdSource {
-    /// The number of ids below [`PARTITIONS_MAX`] that were given out.
-    pub(crate) fn first_count(&self) -> u64 {
-        self.issued.first().filter(|(first, _)| *first == 0).map_or(0, |(_, end)| PARTITIONS_MAX.min(*end))
+impl IdAllocator {
+    /// The number of allocated ids below [`PARTITIONS_MAX`], which are those of the first log.
+    pub(crate) fn first_log_count(&self) -> u64 {
+        self.allocated.first().filter(|(first, _)| *first == 0).map_or(0, |(_, end)| PARTITIONS_MAX.min(*end))
     }
 
-    /// Leaves out the ids below `floor`, which another history may have given out.
-    pub(crate) fn rise_above(&mut self, floor: u64) {
+    /// Skips the ids below `floor`, because they may have been allocated in a lost part of the core's log.
+    pub(crate) fn raise_floor(&mut self, floor: u64) {
         self.next = self.next.max(floor);
     }
 
-    /// Whether the counter still needs a random start, once it has risen to `floor`.
+    /// Whether the counter would still need a random start after being raised to `floor`.
     pub(crate) fn needs_random_start(&self, floor: u64) -> bool {
         let next = self.next.max(floor);
-        next > DRAWN && next & DRAWN == 0
+        next > SEEDED_BIT && next & SEEDED_BIT == 0
     }
 
-    /// Gives the counter its start in this era, unless it has one. Returns whether it had none.
-    pub(crate) fn draw(&mut self, random: u64) -> bool {
-        let awaited = self.needs_random_start(0);
-        if awaited {
-            self.skip(DRAWN + random % (DRAWN / 2));
+    /// Gives the counter its random start in this recovery epoch, unless it already has one. Returns whether the
+    /// counter changed.
+    pub(crate) fn seed(&mut self, random: u64) -> bool {
+        let needs_seed = self.needs_random_start(0);
+        if needs_seed {
+            self.skip(SEEDED_BIT + random % (SEEDED_BIT / 2));
         }
-        awaited
+        needs_seed
     }
 
-    /// Leaves out the next `count` ids.
+    /// Skips the next `count` ids without allocating them.
     pub(crate) fn skip(&mut self, count: u64) {
         self.next = self.next.saturating_add(count);
     }
 
-    /// The next id that would be given out.
+    /// The id that would be allocated next.
     pub(crate) fn next(&self) -> PartitionId {
         PartitionId(self.next)
     }
 
-    /// Gives out `count` consecutive ids, and returns the first. Returns `None` if there are no more.
-    pub(crate) fn take(&mut self, count: u32) -> Option<PartitionId> {
+    /// Allocates `count` consecutive ids, and returns the first. Returns `None` if the ids are exhausted.
+    pub(crate) fn allocate(&mut self, count: u32) -> Option<PartitionId> {
         let first = self.next;
         self.next = first.checked_add(count.into())?;
-        match self.issued.last_mut() {
+        match self.allocated.last_mut() {
             Some((_, end)) if *end == first => *end = self.next,
-            _ => self.issued.push((first, self.next)),
+            _ => self.allocated.push((first, self.next)),
         }
-        if self.issued.len() > RANGES_MAX {
-            self.issued.remove(1);
+        if self.allocated.len() > RANGES_MAX {
+            self.allocated.remove(1);
         }
         Some(PartitionId(first))
     }
 
-    /// Counts an orphan's id as given out, so that its deletion drops its replicas.
+    /// Marks an orphan's id as allocated, so that deleting the partition later drops its replicas.
     pub(crate) fn adopt(&mut self, PartitionId(id): PartitionId) {
-        let at = self.issued.partition_point(|(_, end)| *end < id);
-        match self.issued.get_mut(at) {
+        let index = self.allocated.partition_point(|(_, end)| *end < id);
+        match self.allocated.get_mut(index) {
             Some((_, end)) if *end == id => *end += 1,
-            _ => self.issued.insert(at, (id, id + 1)),
+            _ => self.allocated.insert(index, (id, id + 1)),
         }
-        if self.issued.len() > RANGES_MAX {
-            self.issued.remove(1);
+        if self.allocated.len() > RANGES_MAX {
+            self.allocated.remove(1);
         }
     }
 
-    /// Judges an id that no live partition has.
+    /// Classifies an id that no live partition has.
     pub(crate) fn lifecycle_of_absent(&self, PartitionId(id): PartitionId) -> PartitionLifecycle {
-        let range = self.issued.get(self.issued.partition_point(|(_, end)| *end <= id));
+        let range = self.allocated.get(self.allocated.partition_point(|(_, end)| *end <= id));
         match range {
             Some((first, _)) if *first <= id => PartitionLifecycle::Deleted,
             _ if id >= self.next => PartitionLifecycle::Unknown,
@@ -194,9 +199,9 @@ mod tests {
     }
 
     #[test]
-    fn the_id_of_the_core_is_never_given_out() {
-        let mut source = IdSource::default();
-        source.rise_above(u64::MAX - 1);
-        assert_eq!((source.take(1), source.take(1)), (Some(PartitionId(u64::MAX - 1)), None));
+    fn core_partition_id_is_never_allocated() {
+        let mut allocator = IdAllocator::default();
+        allocator.raise_floor(u64::MAX - 1);
+        assert_eq!((allocator.allocate(1), allocator.allocate(1)), (Some(PartitionId(u64::MAX - 1)), None));
     }
 }

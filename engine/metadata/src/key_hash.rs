@@ -1,15 +1,15 @@
-//! The partition of a key.
+//! Maps a routing key to a partition.
 //!
 //! The hash is XXH64 with seed 0. Clients, nodes and tools of all versions must agree on it, so the tests pin it
 //! with the published vectors of the algorithm. It does not defend against keys that are chosen to collide,
 //! because partitions divide load and do not isolate users.
 //!
 //! The hash is mapped to a partition of the key's log by jump consistent hashing (Lamping and Veach, 2014). When a log
-//! grows from n to m partitions, the share (m − n) / m of its keys moves, and only to the new partitions.
+//! grows from n to m partitions, the fraction (m − n) / m of its keys moves, and only to the new partitions.
 
 use twox_hash::XxHash64;
 
-/// Version of the map from keys to partitions. Nodes with another version refuse each other.
+/// The version of the mapping from keys to partitions. Nodes with different versions reject each other.
 pub const KEY_HASH_VERSION: u32 = 2;
 
 /// The pinned hash of a key: XXH64, seed 0.
@@ -21,7 +21,7 @@ pub fn key_hash(key: &[u8]) -> u64 {
     XxHash64::oneshot(0, key)
 }
 
-/// The number of the partition that a key belongs to, in a log with so many partitions.
+/// Returns the number of the partition that a key belongs to, in a log with `partitions` partitions.
 ///
 /// ```
 /// assert!(tidelog_metadata::partition_of(b"orders", 8) < 8);
@@ -30,7 +30,7 @@ pub fn key_hash(key: &[u8]) -> u64 {
 /// # Panics
 /// If `partitions` is 0: a log has at least one.
 pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
-    share_of(key_hash(key), partitions)
+    partition_of_hash(key_hash(key), partitions)
 }
 
 /// Returns the number of a key's partition, given only the key's hash.
@@ -38,7 +38,7 @@ pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
 /// # Panics
 /// If `partitions` is 0.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the algorithm rounds down")]
-pub fn share_of(mut hash: u64, partitions: u32) -> u32 {
+pub fn partition_of_hash(mut hash: u64, partitions: u32) -> u32 {
     assert!(partitions > 0, "a log has at least one partition");
     let (mut number, mut next) = (0, 0);
     while next < partitions {
@@ -55,9 +55,9 @@ pub fn share_of(mut hash: u64, partitions: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// Published vectors of XXH64 with seed 0; lengths below, at and above each of its steps.
+    /// The published test vectors of XXH64 with seed 0, with input lengths below, at and above each of its block sizes.
     #[test]
-    fn published_vectors() {
+    fn hash_matches_published_vectors() {
         for (key, hash) in [
             ("", 0xEF46_DB37_51D8_E999),
             ("a", 0xD24E_C4F1_A98C_6E5B),
@@ -74,14 +74,17 @@ mod tests {
 
     /// The vectors of the Go implementation `lithammer/go-jump-consistent-hash`.
     #[test]
-    fn published_jumps() {
+    fn jump_hash_matches_published_vectors() {
         let inputs = [(1, 1), (42, 57), (0xDEAD_10CC, 1), (0xDEAD_10CC, 666), (256, 1024)];
-        assert_eq!(inputs.map(|(hash, partitions)| share_of(hash, partitions)), [0, 43, 0, 361, 520]);
+        assert_eq!(
+            inputs.map(|(hash, partitions)| partition_of_hash(hash, partitions)),
+            [0, 43, 0, 361, 520]
+        );
     }
 
-    /// Keys never change their partition: these were written down when version 2 was made.
+    /// A key must never change its partition. These values were recorded when version 2 of the mapping was introduced.
     #[test]
-    fn pinned_partitions() {
+    fn keys_map_to_pinned_partitions() {
         for (key, partitions, partition) in [
             ("orders", 1, 0),
             ("", 8, 7),
@@ -110,14 +113,14 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn always_within_range(key: Vec<u8>, partitions in 1u32..) {
+        fn partition_is_always_within_range(key: Vec<u8>, partitions in 1u32..) {
             proptest::prop_assert!(partition_of(&key, partitions) < partitions);
         }
 
         #[test]
         fn keys_move_only_to_new_partitions(hash: u64, before in 1u32..100, added in 1u32..100) {
-            let after = share_of(hash, before + added);
-            proptest::prop_assert!(after == share_of(hash, before) || after >= before);
+            let after = partition_of_hash(hash, before + added);
+            proptest::prop_assert!(after == partition_of_hash(hash, before) || after >= before);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! The key space: small values that the programs of a cluster agree on, such as settings and locations.
+//! The key space: the core's key-value store, for small values that the applications of a cluster agree on, such as
+//! settings and locations.
 //!
-//! Every change has a number, its *version*. The versions of all keys are one sequence, so of two values the one with
-//! the higher version was written later. A change may name the version that the key must have, and is refused
-//! otherwise: two programs that change the same key notice each other.
+//! Every change has a number, its *version*. All keys share one sequence of versions, so of two values the one with the
+//! higher version was written later. A change may name the version that the key must have, and is rejected otherwise
+//! (compare-and-swap), so two applications that change the same key detect the conflict.
 
 use crate::access::OwnershipCounts;
 use crate::command::Outcome;
@@ -12,14 +13,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tidelog_types::PrincipalId;
 
-/// Most bytes of a key.
+/// The maximum size of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Most bytes of a value, so that it fits into an answer together with its key.
+/// The maximum size of a value in bytes, so that it fits into a query response together with its key.
 pub const VALUE_BYTES_MAX: usize = 24 << 10;
-/// Most bytes of all keys and values together.
-pub const SPACE_BYTES_MAX: u64 = 64 << 20;
-/// The overhead counted for an entry, beside its key and value.
-const ENTRY_BYTES: u64 = 64;
+/// The maximum total size of all keys and values, in bytes.
+pub const KEY_SPACE_BYTES_MAX: u64 = 64 << 20;
+/// The overhead that is counted for each entry, in addition to its key and value.
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 /// The value of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,7 +29,7 @@ pub(crate) struct Value {
     pub(crate) bytes: Vec<u8>,
     /// The lease that the key is attached to, or 0 for none.
     pub(crate) lease: u64,
-    /// The client that has written the value, whose quota it counts for.
+    /// The client that wrote the value, and whose quota it counts against.
     pub(crate) owner: PrincipalId,
 }
 
@@ -39,14 +40,14 @@ pub(crate) struct Keys {
     pub(crate) version: u64,
     pub(crate) values: PagedMap<Value>,
     pub(crate) history: ChangeHistory,
-    pub(crate) owned: OwnershipCounts,
-    pub(crate) owned_bytes: OwnershipCounts,
+    pub(crate) keys_by_owner: OwnershipCounts,
+    pub(crate) bytes_by_owner: OwnershipCounts,
     /// The total size of all entries.
     bytes: u64,
 }
 
-pub(crate) fn size(key: &[u8], value: &[u8]) -> u64 {
-    (key.len() + value.len()) as u64 + ENTRY_BYTES
+pub(crate) fn entry_size(key: &[u8], value: &[u8]) -> u64 {
+    (key.len() + value.len()) as u64 + ENTRY_OVERHEAD_BYTES
 }
 
 impl Keys {
@@ -54,12 +55,12 @@ impl Keys {
         self.bytes
     }
 
-    /// Counts an entry of this size in, with `step` 1, or out, with -1.
-    fn count(&mut self, owner: PrincipalId, bytes: u64, step: i64) {
-        let bytes = bytes.cast_signed() * step;
+    /// Adds an entry of `bytes` to the totals if `sign` is 1, or subtracts it if `sign` is -1.
+    fn adjust_usage(&mut self, owner: PrincipalId, bytes: u64, sign: i64) {
+        let bytes = bytes.cast_signed() * sign;
         self.bytes = self.bytes.saturating_add_signed(bytes);
-        self.owned.count(owner, step);
-        self.owned_bytes.count(owner, bytes);
+        self.keys_by_owner.adjust(owner, sign);
+        self.bytes_by_owner.adjust(owner, bytes);
     }
 
     /// Sets a key. `expected` is the version that it must have, where 0 means that it must not exist. `lease` is the
@@ -73,32 +74,32 @@ impl Keys {
         owner: PrincipalId,
     ) -> Outcome {
         if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
-            return Outcome::Refused(format!(
+            return Outcome::Rejected(format!(
                 "a key has 1 to {KEY_BYTES_MAX} bytes, and this one has {}",
                 key.len()
             ));
         }
         if value.len() > VALUE_BYTES_MAX {
-            return Outcome::Refused(format!(
+            return Outcome::Rejected(format!(
                 "a value has at most {VALUE_BYTES_MAX} bytes, and this one has {}: keep it in a partition, and its place here",
                 value.len()
             ));
         }
-        let before = self.values.get(&key);
-        if let Some(conflict) = conflict(before, expected) {
+        let previous = self.values.get(&key);
+        if let Some(conflict) = conflict(previous, expected) {
             return conflict;
         }
-        let freed = before.map_or(0, |before| size(&key, &before.bytes));
-        let bytes = self.bytes - freed + size(&key, &value);
-        if bytes > SPACE_BYTES_MAX && bytes > self.bytes {
-            return Outcome::Refused(format!(
-                "the key space is full: all keys and values have at most {SPACE_BYTES_MAX} bytes together. Delete some"
+        let freed = previous.map_or(0, |previous| entry_size(&key, &previous.bytes));
+        let bytes = self.bytes - freed + entry_size(&key, &value);
+        if bytes > KEY_SPACE_BYTES_MAX && bytes > self.bytes {
+            return Outcome::Rejected(format!(
+                "the key space is full: all keys and values have at most {KEY_SPACE_BYTES_MAX} bytes together. Delete some"
             ));
         }
-        if let Some(owner) = before.map(|before| before.owner) {
-            self.count(owner, freed, -1);
+        if let Some(owner) = previous.map(|previous| previous.owner) {
+            self.adjust_usage(owner, freed, -1);
         }
-        self.count(owner, size(&key, &value), 1);
+        self.adjust_usage(owner, entry_size(&key, &value), 1);
         self.version += 1;
         self.history.add(Change { version: self.version, key: key.clone(), value: Some(value.clone()) });
         self.values.insert(key, Value { version: self.version, bytes: value, lease, owner });
@@ -107,33 +108,33 @@ impl Keys {
 
     /// Deletes a key, which must have the version `expected`. Deleting an absent key changes nothing.
     pub(crate) fn delete(&mut self, key: &[u8], expected: Option<u64>) -> Outcome {
-        let before = self.values.get(key);
-        if let Some(conflict) = conflict(before, expected) {
+        let previous = self.values.get(key);
+        if let Some(conflict) = conflict(previous, expected) {
             return conflict;
         }
         self.delete_all(&BTreeSet::from([key.to_vec()]));
         Outcome::Done { version: self.version }
     }
 
-    /// Deletes keys in one change, if any of them is there.
+    /// Deletes those of `keys` that exist, all under one version.
     pub(crate) fn delete_all(&mut self, keys: &BTreeSet<Vec<u8>>) {
         let version = self.version + 1;
         for key in keys {
-            if let Some(before) = self.values.remove(key) {
-                self.count(before.1.owner, size(key, &before.1.bytes), -1);
+            if let Some(previous) = self.values.remove(key) {
+                self.adjust_usage(previous.1.owner, entry_size(key, &previous.1.bytes), -1);
                 self.version = version;
                 self.history.add(Change { version, key: key.clone(), value: None });
             }
         }
     }
 
-    /// Raises the version to `floor`. Lower versions may have been given to changes that are lost, so watchers must
-    /// read the keys again.
-    pub(crate) fn rise_above(&mut self, floor: u64) {
+    /// Raises the version to `floor`. Lower versions may have been used by changes in a lost part of the core's log, so
+    /// watchers must read the keys again.
+    pub(crate) fn raise_floor(&mut self, floor: u64) {
         if self.version < floor {
             self.version = floor;
             self.history.begin_after(floor);
-            tidelog_types::Branch::VersionsRise.mark();
+            tidelog_types::Branch::KeyVersionsRaised.mark();
         }
     }
 
@@ -143,21 +144,22 @@ impl Keys {
     }
 
     /// Returns an empty key space at `version`.
-    pub(crate) fn at(version: u64, history: ChangeHistory) -> Keys {
+    pub(crate) fn at_version(version: u64, history: ChangeHistory) -> Keys {
         Keys { version, history, ..Keys::default() }
     }
 
     /// Adds a page of a snapshot. Returns false if the page is invalid.
     pub(crate) fn restore(&mut self, page: Page<Value>) -> bool {
-        page.iter().for_each(|entry| self.count(entry.1.owner, size(&entry.0, &entry.1.bytes), 1));
-        let known = page.iter().all(|entry| (1..=self.version).contains(&entry.1.version));
-        known && self.values.append(page)
+        page.iter()
+            .for_each(|entry| self.adjust_usage(entry.1.owner, entry_size(&entry.0, &entry.1.bytes), 1));
+        let has_valid_versions = page.iter().all(|entry| (1..=self.version).contains(&entry.1.version));
+        has_valid_versions && self.values.append(page)
     }
 }
 
 /// Returns a conflict if the key's version is not the expected one.
-fn conflict(before: Option<&Value>, expected: Option<u64>) -> Option<Outcome> {
-    let version = before.map_or(0, |before| before.version);
+fn conflict(previous: Option<&Value>, expected: Option<u64>) -> Option<Outcome> {
+    let version = previous.map_or(0, |previous| previous.version);
     expected.is_some_and(|expected| expected != version).then_some(Outcome::Conflict { version })
 }
 
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn two_programs_that_change_a_key_notice_each_other() {
+    fn conditional_writes_detect_conflicts() {
         let mut keys = Keys::default();
         assert_eq!(put(&mut keys, "a", "1", Some(0)), Outcome::Done { version: 1 });
         assert_eq!(put(&mut keys, "a", "2", Some(0)), Outcome::Conflict { version: 1 });
@@ -183,21 +185,24 @@ mod tests {
         assert_eq!(put(&mut keys, "a", "2", Some(1)), Outcome::Done { version: 3 });
         assert_eq!(keys.delete(b"a", Some(1)), Outcome::Conflict { version: 3 });
         assert_eq!(keys.delete(b"a", Some(3)), Outcome::Done { version: 4 });
-        assert_eq!(keys.delete(b"a", None), Outcome::Done { version: 4 }, "it is gone already");
+        assert_eq!(keys.delete(b"a", None), Outcome::Done { version: 4 }, "the key is already deleted");
         assert_eq!(put(&mut keys, "a", "3", Some(3)), Outcome::Conflict { version: 0 });
-        assert_eq!(keys.bytes, size(b"b", b"1"));
+        assert_eq!(keys.bytes, entry_size(b"b", b"1"));
     }
 
     #[test]
-    fn everything_has_a_bound() {
+    fn key_value_and_total_sizes_are_limited() {
         let mut keys = Keys::default();
-        let refused = |outcome: Outcome, expected: &str| match outcome {
-            Outcome::Refused(why) => assert!(why.contains(expected), "{why}"),
+        let assert_rejected = |outcome: Outcome, expected: &str| match outcome {
+            Outcome::Rejected(reason) => assert!(reason.contains(expected), "{reason}"),
             other => panic!("{other:?}"),
         };
-        refused(put(&mut keys, vec![], vec![], None), "a key has 1 to 1024 bytes, and this one has 0");
-        refused(put(&mut keys, vec![1; 1025], vec![], None), "this one has 1025");
-        refused(
+        assert_rejected(
+            put(&mut keys, vec![], vec![], None),
+            "a key has 1 to 1024 bytes, and this one has 0",
+        );
+        assert_rejected(put(&mut keys, vec![1; 1025], vec![], None), "this one has 1025");
+        assert_rejected(
             put(&mut keys, vec![1], vec![0; VALUE_BYTES_MAX + 1], None),
             "a value has at most 24576 bytes",
         );
@@ -206,11 +211,12 @@ mod tests {
             last += 1;
         }
         assert!(
-            u64::from(last) * VALUE_BYTES_MAX as u64 > SPACE_BYTES_MAX - (64 << 10) - u64::from(last) * 68
+            u64::from(last) * VALUE_BYTES_MAX as u64
+                > KEY_SPACE_BYTES_MAX - (64 << 10) - u64::from(last) * 68
         );
-        refused(put(&mut keys, "more", vec![0; VALUE_BYTES_MAX], None), "the key space is full");
+        assert_rejected(put(&mut keys, "more", vec![0; VALUE_BYTES_MAX], None), "the key space is full");
         let smaller = put(&mut keys, 0u32.to_be_bytes(), vec![], None);
-        assert!(matches!(smaller, Outcome::Done { .. }), "who makes a value smaller is not refused");
+        assert!(matches!(smaller, Outcome::Done { .. }), "shrinking a value is not rejected");
         assert!(matches!(keys.delete(&1u32.to_be_bytes(), None), Outcome::Done { .. }));
         assert!(matches!(put(&mut keys, "more", vec![0; VALUE_BYTES_MAX], None), Outcome::Done { .. }));
     }

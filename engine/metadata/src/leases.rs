@@ -1,14 +1,16 @@
-//! Leases: a program holds a resource for as long as it keeps renewing its lease.
+//! Leases: an application holds a named resource for as long as it keeps renewing its lease.
 //!
-//! If a lease is not renewed for its duration, the core's leader ends it, and another program may have the resource. No
-//! clock is read here. The leader reports that the time is over, and names the lease's renewal count at that moment. If
-//! the lease was renewed again meanwhile, it does not end.
+//! If a lease is not renewed within its time to live (TTL), the consistent core's leader ends it, and another
+//! application may acquire the resource. This module reads no clock. Instead, the leader commits a command that says
+//! that the lease has timed out, and names the lease's renewal count at that moment. If the lease has been renewed
+//! again in the meantime, it does not end.
 //!
-//! A new leader does not know how long a holder has been silent. So leaders also count whole seconds in the log ([`LeaseClock`]).
+//! A new leader does not know how long ago a lease was last renewed, so leaders also count whole seconds in the log
+//! ([`LeaseClock`]).
 //!
-//! Each lease has a **token**, which is higher than those of all earlier leases. Appends name it, and a partition
-//! refuses a token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not know that its
-//! lease has ended cannot write after the next holder.
+//! Each lease has a **fencing token**, which is higher than those of all earlier leases. Appends carry the token, and a
+//! partition rejects a token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not
+//! know that its lease has ended cannot write after the next holder has.
 
 use crate::access::OwnershipCounts;
 use crate::command::{ITEMS_MAX, Outcome};
@@ -20,91 +22,92 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidelog_types::{Generation, Position, PrincipalId, ResourceId};
 
-/// The shortest and longest duration of a lease, in milliseconds.
-pub const LEASE_TIME_MS: core::ops::RangeInclusive<u32> = 1000..=3_600_000;
-/// Most leases at a time.
+/// The shortest and longest TTL of a lease, in milliseconds.
+pub const LEASE_TTL_MS: core::ops::RangeInclusive<u32> = 1000..=3_600_000;
+/// The maximum number of concurrent leases.
 pub const LEASES_MAX: u64 = 65_536;
-/// Most bytes of the names of resources, groups and holders.
+/// The maximum length in bytes of the name of a resource, a task group or a holder.
 pub const NAME_BYTES_MAX: usize = 256;
-/// Most keys that are attached to a lease, and most bytes of them all: when the lease ends, their deletion is one change.
-pub const ATTACHED_MAX: usize = 1024;
-/// See [`ATTACHED_MAX`].
+/// The maximum number of keys that are attached to a lease. Their number and total size are limited because they are
+/// all deleted in one change when the lease ends.
+pub const ATTACHED_KEYS_MAX: usize = 1024;
+/// The maximum total size in bytes of the keys that are attached to a lease. See [`ATTACHED_KEYS_MAX`].
 pub const ATTACHED_BYTES_MAX: usize = 16 << 10;
-/// The most resources, including the tasks of groups. To make room, the resources that have been free longest are
-/// evicted.
+/// The maximum number of resources, including the tasks of groups. To make room, the resources that have been free the
+/// longest are evicted.
 pub const RESOURCES_MAX: u64 = 64 << 10;
 
-/// The subject of a lease.
+/// The resource or task group that a lease is for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Claim {
-    /// The resource of this name.
+    /// The resource with this name.
     Resource(String),
-    /// Tasks of the group of this name.
+    /// Membership of the task group with this name.
     Group(String),
 }
 
-/// An active lease. Its id is its token.
+/// An active lease. Its id is also its fencing token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) claim: Claim,
     pub(crate) holder: String,
-    /// The client that alone may renew, use and end the lease.
+    /// The only client that may renew, use and end the lease.
     pub(crate) owner: PrincipalId,
-    pub(crate) time_ms: u32,
+    pub(crate) ttl_ms: u32,
     /// The number of renewals.
-    pub(crate) kept: u64,
-    /// [`LeaseClock::count`] at the grant or the last renewal.
-    pub(crate) kept_at: u64,
-    /// The attached keys. They are shared, so that a renewal during a snapshot does not copy them.
+    pub(crate) renewals: u64,
+    /// [`LeaseClock::ticks`] at the grant or the last renewal.
+    pub(crate) renewed_at: u64,
+    /// The attached keys. They are behind an `Arc`, so that a renewal during a snapshot does not copy them.
     pub(crate) keys: Arc<BTreeSet<Vec<u8>>>,
 }
 
 impl Lease {
-    pub(crate) fn keep(&mut self, now: LeaseClock, time_ms: u32) {
-        (self.kept, self.kept_at, self.time_ms) = (self.kept + 1, now.count, time_ms);
+    pub(crate) fn renew(&mut self, now: LeaseClock, ttl_ms: u32) {
+        (self.renewals, self.renewed_at, self.ttl_ms) = (self.renewals + 1, now.ticks, ttl_ms);
     }
 }
 
-/// The time for which the core has had leaders, as they have counted it by [`crate::Command::Tick`]. At least a second lies
-/// between two ticks in the log, whichever leaders appended them.
+/// A replicated clock that counts the seconds for which the core has had a leader, one per [`crate::Command::Tick`]. At
+/// least a second passes between two ticks in the log, whichever leaders appended them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LeaseClock {
-    count: u64,
-    /// The count when the core lost the end of its log. Any lease may have been renewed in the lost part.
-    lost_at: u64,
+    ticks: u64,
+    /// The tick count when the core last lost the tail of its log. Any lease may have been renewed in the lost part.
+    recovered_at: u64,
     /// The generation of the last tick.
     generation: Generation,
 }
 
 impl LeaseClock {
-    pub(crate) fn tick(&mut self, at: Position) {
-        (self.count, self.generation) = (self.count + 1, at.generation);
+    pub(crate) fn tick(&mut self, position: Position) {
+        (self.ticks, self.generation) = (self.ticks + 1, position.generation);
     }
 
-    /// Whether the holder was silent for the lease's whole duration. The first tick may have come right after the
-    /// renewal.
-    fn exceed_ttl(self, lease: &Lease) -> bool {
-        let ticks = self.count.saturating_sub(lease.kept_at.max(self.lost_at));
-        ticks > u64::from(lease.time_ms.div_ceil(1000))
+    /// Whether the lease has gone without a renewal for its whole TTL. One extra tick is required, because the first
+    /// tick may have come right after the renewal.
+    fn has_expired(self, lease: &Lease) -> bool {
+        let ticks = self.ticks.saturating_sub(lease.renewed_at.max(self.recovered_at));
+        ticks > u64::from(lease.ttl_ms.div_ceil(1000))
     }
 }
 
-/// A resource that is or was held, and was not evicted.
+/// A resource that is or was held, and has not been evicted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Resource {
     /// The current lease, or 0 if the resource is free.
     pub(crate) lease: u64,
-    /// The token of the entry that began or ended its last lease.
-    pub(crate) changed: u64,
+    /// The token of the log entry that began or ended the resource's last lease.
+    pub(crate) version: u64,
 }
 
-/// The highest granted token of each resource that was not evicted, by resource number. Cloning is cheap.
+/// The highest granted fencing token of each resource that has not been evicted, by resource id. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GrantedTokens {
-    /// Each token with the owner of its lease.
+    /// Each token, with the owner of its lease.
     tokens: PagedMap<(u64, PrincipalId)>,
     last: u64,
-    since: u64,
+    min_valid: u64,
 }
 
 impl GrantedTokens {
@@ -113,7 +116,7 @@ impl GrantedTokens {
         self.tokens.get(&resource.get().to_be_bytes()).map_or(0, |(token, _)| *token)
     }
 
-    /// Returns the client that a resource was granted to last, unless that was an admin or a node.
+    /// Returns the client that the resource was last granted to, unless that was an admin or a node.
     pub fn owner(&self, resource: ResourceId) -> Option<PrincipalId> {
         self.tokens
             .get(&resource.get().to_be_bytes())
@@ -121,58 +124,64 @@ impl GrantedTokens {
             .filter(|it| *it != PrincipalId::NONE)
     }
 
-    /// The highest token of all: it rises whenever one is granted.
+    /// The highest token of any resource. It increases with every grant.
     pub fn last(&self) -> u64 {
         self.last
     }
 
-    /// Returns the lowest valid token. Lower ones predate a loss of the end of the core's log, so their successors may
-    /// be unknown.
-    pub fn since(&self) -> u64 {
-        self.since
+    /// Returns the lowest valid token. Lower tokens were granted before the core lost the tail of its log, so they may
+    /// have been superseded by grants that are now unknown.
+    pub fn min_valid(&self) -> u64 {
+        self.min_valid
     }
 
     pub(crate) fn pages(&self) -> &PagedMap<(u64, PrincipalId)> {
         &self.tokens
     }
 
-    pub(crate) fn from_pages(tokens: PagedMap<(u64, PrincipalId)>, last: u64, since: u64) -> GrantedTokens {
-        GrantedTokens { tokens, last, since }
+    pub(crate) fn from_pages(
+        tokens: PagedMap<(u64, PrincipalId)>,
+        last: u64,
+        min_valid: u64,
+    ) -> GrantedTokens {
+        GrantedTokens { tokens, last, min_valid }
     }
 
-    pub(crate) fn note(&mut self, resource: ResourceId, token: u64, owner: PrincipalId) {
+    pub(crate) fn record(&mut self, resource: ResourceId, token: u64, owner: PrincipalId) {
         self.tokens.insert(resource.get().to_be_bytes().to_vec(), (token, owner));
         self.last = self.last.max(token);
     }
 
-    fn forget(&mut self, resource: ResourceId) {
+    fn remove(&mut self, resource: ResourceId) {
         self.tokens.remove(&resource.get().to_be_bytes());
     }
 }
 
-/// All leases, resources and groups.
+/// All leases, resources and task groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Leases {
-    /// By id.
+    /// Keyed by lease id.
     pub(crate) leases: PagedMap<Lease>,
-    /// By name.
+    /// Keyed by resource name.
     pub(crate) resources: PagedMap<Resource>,
-    /// By name.
+    /// Keyed by group name.
     pub(crate) groups: PagedMap<TaskGroup>,
     pub(crate) granted: GrantedTokens,
-    pub(crate) seconds: LeaseClock,
-    /// The lease of each member of a group, by the name of the group and that of the program.
+    pub(crate) clock: LeaseClock,
+    /// The lease of each group member, keyed by the names of the group and the holder.
     pub(crate) members: PagedMap<u64>,
-    /// Free resources and groups without members, by [`free_key`].
+    /// The candidates for eviction: free resources and groups without members, keyed by [`free_key`].
     pub(crate) free: PagedMap<Claim>,
-    /// The number of leases. `numbers` is the number of resources.
-    pub(crate) count: u64,
-    pub(crate) numbers: u64,
-    pub(crate) owned: OwnershipCounts,
-    pub(crate) held: HeldResources,
+    /// The number of leases.
+    pub(crate) lease_count: u64,
+    /// The number of resources, including the tasks of groups.
+    pub(crate) resource_count: u64,
+    pub(crate) leases_by_owner: OwnershipCounts,
+    pub(crate) held_resources: HeldResources,
 }
 
-/// The resources that cannot be evicted. The tasks of a group count for the owner of its oldest member.
+/// Counts the resources that are held, and so cannot be evicted. The tasks of a group count against the owner of its
+/// oldest member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct HeldResources {
     pub(crate) count: u64,
@@ -180,117 +189,121 @@ pub(crate) struct HeldResources {
 }
 
 impl HeldResources {
-    pub(crate) fn count(&mut self, holding: Option<(PrincipalId, usize)>, step: i64) {
-        let Some((owner, resources)) = holding else { return };
-        self.count = self.count.saturating_add_signed(resources as i64 * step);
-        self.by_owner.count(owner, resources as i64 * step);
+    pub(crate) fn adjust(&mut self, usage: Option<(PrincipalId, usize)>, sign: i64) {
+        let Some((owner, resources)) = usage else { return };
+        self.count = self.count.saturating_add_signed(resources as i64 * sign);
+        self.by_owner.adjust(owner, resources as i64 * sign);
     }
 }
 
-/// Returns a resource's number in fences: the first 16 bytes of the SHA-256 of its name, with the highest bit set.
+/// Returns the id that identifies a resource in fences: the first 16 bytes of the SHA-256 of its name, with the highest
+/// bit set.
 ///
-/// A resource that is made again, after the core has lost the end of its log, has its old number. So partitions still refuse
-/// its earlier holders. Nobody can find a name that has the number of another one.
+/// A resource that is created again after the core has lost the tail of its log gets its old id, so partitions still
+/// reject its earlier holders. It is infeasible to find a name whose id collides with that of another name.
 pub fn resource_id(name: &str) -> ResourceId {
     let hash = Sha256::digest(name);
     ResourceId::named(hash.iter().take(16).fold(0, |number, byte| number << 8 | u128::from(*byte)))
 }
 
-/// Returns a task's number in fences, which is that of its name, such as `jobs#3`. No other name contains a `#`.
+/// Returns the id that identifies a task in fences, which is the id of the task's name, such as `jobs#3`. No other name
+/// contains a `#`.
 pub fn task_id(group: &str, task: u32) -> ResourceId {
     resource_id(&format!("{group}#{task}"))
 }
 
-/// Orders resources and groups by the token of the entry that made them free.
-pub(crate) fn free_key(changed: u64, claim: &Claim) -> Vec<u8> {
+/// Returns a key that orders resources and groups by the token of the log entry that freed them.
+pub(crate) fn free_key(free_since: u64, claim: &Claim) -> Vec<u8> {
     let (kind, name) = match claim {
         Claim::Resource(name) => (0, name),
         Claim::Group(name) => (1, name),
     };
-    [&changed.to_be_bytes()[..], &[kind], name.as_bytes()].concat()
+    [&free_since.to_be_bytes()[..], &[kind], name.as_bytes()].concat()
 }
 
 /// Returns the key of a group's member. The separator is safe, because names have no control characters.
-pub(crate) fn member(group: &str, holder: &str) -> Vec<u8> {
+pub(crate) fn member_key(group: &str, holder: &str) -> Vec<u8> {
     format!("{group}\n{holder}").into_bytes()
 }
 
-/// A number as a key that keeps the order.
-pub(crate) fn key(number: u64) -> Vec<u8> {
-    number.to_be_bytes().to_vec()
+/// Encodes a lease id as a map key that preserves the numeric order.
+pub(crate) fn lease_key(id: u64) -> Vec<u8> {
+    id.to_be_bytes().to_vec()
 }
 
-pub(crate) fn number(key: &[u8]) -> u64 {
+pub(crate) fn lease_id_from_key(key: &[u8]) -> u64 {
     key.try_into().map_or(0, u64::from_be_bytes)
 }
 
 const INDEX_BITS: u32 = 48;
 
-/// Returns the lower bound of tokens and versions from `generation` on. When the core is recovered without the end of
-/// its log, it skips 65,536 generations, and the bound rises above all numbers issued in the lost part.
-pub(crate) fn floor(generation: Generation) -> u64 {
+/// Returns the lower bound of all tokens and versions from `generation` on. When the core is recovered without the tail
+/// of its log, it skips 65,536 generations (one recovery epoch), so the bound rises above all numbers issued in the
+/// lost part.
+pub(crate) fn epoch_floor(generation: Generation) -> u64 {
     (generation.0 >> 16).min(u16::MAX.into()) << INDEX_BITS
 }
 
-/// Returns the era of the core in which a token or a version was given out.
-pub(crate) fn era_of(number: u64) -> tidelog_types::Era {
-    tidelog_types::Era(number >> INDEX_BITS)
+/// Returns the core's recovery epoch in which a token or a version was issued.
+pub(crate) fn recovery_epoch_of(number: u64) -> tidelog_types::RecoveryEpoch {
+    tidelog_types::RecoveryEpoch(number >> INDEX_BITS)
 }
 
-/// Returns the token that the entry at `at` grants. Tokens rise with the log.
-pub(crate) fn token(at: Position) -> u64 {
-    floor(at.generation) | at.index.0 & ((1 << INDEX_BITS) - 1)
+/// Returns the fencing token that the log entry at `position` grants. Tokens increase along the log.
+pub(crate) fn token_at(position: Position) -> u64 {
+    epoch_floor(position.generation) | position.index.0 & ((1 << INDEX_BITS) - 1)
 }
 
-pub(crate) fn refuse_bad_ttl(time_ms: u32) -> Option<Outcome> {
-    let why = "a lease has a time from 1 second to 1 hour";
-    (!LEASE_TIME_MS.contains(&time_ms)).then(|| Outcome::Refused(why.into()))
+pub(crate) fn reject_bad_ttl(ttl_ms: u32) -> Option<Outcome> {
+    let reason = "a lease has a time from 1 second to 1 hour";
+    (!LEASE_TTL_MS.contains(&ttl_ms)).then(|| Outcome::Rejected(reason.into()))
 }
 
-/// Checks the name of a resource, a group or a holder. The refused names are reserved for resource numbers, and for
-/// tasks such as `jobs#3`.
+/// Checks the name of a resource, a group or a holder. Numeric names are reserved for resource ids, and names with a
+/// `#` for tasks such as `jobs#3`.
 ///
 /// # Errors
 /// A description of valid names.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_number = name.trim_start_matches('+').bytes().all(|byte| byte.is_ascii_digit());
-    let good =
+    let is_valid =
         name.len() <= NAME_BYTES_MAX && !is_number && !name.contains(|c: char| c.is_control() || c == '#');
-    let why = || {
+    let reason = || {
         format!(
             "a name has 1 to {NAME_BYTES_MAX} bytes, is no number, and has neither # nor control characters"
         )
     };
-    if good { Ok(()) } else { Err(why()) }
+    if is_valid { Ok(()) } else { Err(reason()) }
 }
 
-pub(crate) fn unusable(what: &str, name: &str) -> Option<Outcome> {
-    let why = check_name(name).err()?;
-    // The outcome has to fit a result, however long the name is.
+pub(crate) fn reject_bad_name(kind: &str, name: &str) -> Option<Outcome> {
+    let reason = check_name(name).err()?;
+    // Truncate the name, because the outcome must fit into the size limit of a result.
     let name = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
-    Some(Outcome::Refused(format!("the {what} {name:?} has no usable name: {why}")))
+    Some(Outcome::Rejected(format!("the {kind} {name:?} has no usable name: {reason}")))
 }
 
 impl Leases {
-    /// Invalidates all leases below `floor`, after the core has lost the end of its log, in which they may have had
-    /// successors. Their holders are told so. Others get the resources once the leases' durations have passed.
-    pub(crate) fn rise_above(&mut self, floor: u64) {
-        if floor > self.granted.since {
-            (self.granted.since, self.seconds.lost_at) = (floor, self.seconds.count);
+    /// Invalidates all leases below `floor`. The core has lost the tail of its log, in which these leases may have been
+    /// superseded. Their holders find out at their next renewal, and others can acquire the resources once the leases'
+    /// TTLs have passed.
+    pub(crate) fn raise_floor(&mut self, floor: u64) {
+        if floor > self.granted.min_valid {
+            (self.granted.min_valid, self.clock.recovered_at) = (floor, self.clock.ticks);
         }
     }
 
-    /// Returns the leases that have timed out by the ticks, with their renewal counts. There are none before a tick of
-    /// this generation: the state may not show a loss of the log's end yet, and holders get a second to find the new
-    /// leader.
+    /// Returns the leases that have timed out according to the lease clock, with their renewal counts. Returns none
+    /// until the log has a tick of this generation, because the state may not yet reflect a lost log tail, and because
+    /// holders get a second to find the new leader.
     pub(crate) fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
-        let leases = self.behind(0).take_while(move |_| self.seconds.generation == generation);
-        leases.filter(|(_, lease)| self.seconds.exceed_ttl(lease)).map(|(id, lease)| (id, lease.kept))
+        let leases = self.iter_after(0).take_while(move |_| self.clock.generation == generation);
+        leases.filter(|(_, lease)| self.clock.has_expired(lease)).map(|(id, lease)| (id, lease.renewals))
     }
 
-    /// Whether a lease was invalidated by a loss of the log's end, so that it cannot be renewed.
+    /// Whether a lease was invalidated because the core lost the tail of its log, so that it cannot be renewed.
     fn is_invalidated(&self, id: u64) -> bool {
-        id < self.granted.since
+        id < self.granted.min_valid
     }
 
     /// Returns the invalidated lease that `holder` has for `claim`, if any.
@@ -302,53 +315,54 @@ impl Leases {
     pub(crate) fn held_by(&self, claim: &Claim, holder: &str) -> Option<u64> {
         let id = match claim {
             Claim::Resource(name) => self.resources.get(name.as_bytes())?.lease,
-            Claim::Group(name) => *self.members.get(&member(name, holder))?,
+            Claim::Group(name) => *self.members.get(&member_key(name, holder))?,
         };
-        self.leases.get(&key(id)).filter(|lease| lease.holder == holder).map(|_| id)
+        self.leases.get(&lease_key(id)).filter(|lease| lease.holder == holder).map(|_| id)
     }
 
-    /// Grants a resource to a holder. A repeated request gets the same lease.
+    /// Grants a resource to a holder. A retry by the current holder renews and returns the same lease.
     pub(crate) fn grant(
         &mut self,
-        at: Position,
+        position: Position,
         resource: String,
         (holder, owner): (String, PrincipalId),
-        time_ms: u32,
+        ttl_ms: u32,
     ) -> Outcome {
-        if let Some(refused) = refuse_bad_ttl(time_ms) {
-            return refused;
+        if let Some(rejected) = reject_bad_ttl(ttl_ms) {
+            return rejected;
         }
-        if let Some(refused) = unusable("resource", &resource) {
-            return refused;
+        if let Some(rejected) = reject_bad_name("resource", &resource) {
+            return rejected;
         }
-        let known = self.resources.get(resource.as_bytes()).cloned();
-        let number = resource_id(&resource);
-        if let Some(Resource { lease: id @ 1.., .. }) = known {
-            let Some(lease) = self.leases.get(&key(id)) else {
-                return Outcome::Refused("no such lease".into());
+        let existing = self.resources.get(resource.as_bytes()).cloned();
+        let hashed_id = resource_id(&resource);
+        if let Some(Resource { lease: id @ 1.., .. }) = existing {
+            let Some(lease) = self.leases.get(&lease_key(id)) else {
+                return Outcome::Rejected("no such lease".into());
             };
             if lease.holder != holder {
-                return Outcome::Held { holder: lease.holder.clone() };
+                return Outcome::AlreadyHeld { holder: lease.holder.clone() };
             }
-            self.leases.change(&key(id), |lease| lease.keep(self.seconds, time_ms));
-            return Outcome::Granted { lease: id, resource: number };
+            self.leases.update(&lease_key(id), |lease| lease.renew(self.clock, ttl_ms));
+            return Outcome::Granted { lease: id, resource: hashed_id };
         }
         let claim = Claim::Resource(resource.clone());
-        let id = match self.add(at, claim.clone(), (holder, owner), time_ms, known.is_none().into()) {
+        let id = match self.add(position, claim.clone(), (holder, owner), ttl_ms, existing.is_none().into()) {
             Ok(id) => id,
-            Err(refused) => return refused,
+            Err(rejected) => return rejected,
         };
-        if let Some(known) = known {
-            self.free.remove(&free_key(known.changed, &claim));
+        if let Some(existing) = existing {
+            self.free.remove(&free_key(existing.version, &claim));
         }
-        self.granted.note(number, id, owner);
-        self.resources.insert(resource.into_bytes(), Resource { lease: id, changed: id });
-        self.held.count(self.holding(&claim), 1);
-        Outcome::Granted { lease: id, resource: number }
+        self.granted.record(hashed_id, id, owner);
+        self.resources.insert(resource.into_bytes(), Resource { lease: id, version: id });
+        self.held_resources.adjust(self.claim_usage(&claim), 1);
+        Outcome::Granted { lease: id, resource: hashed_id }
     }
 
-    /// The client for which a claim counts, and the number of its resources, unless it is free.
-    pub(crate) fn holding(&self, claim: &Claim) -> Option<(PrincipalId, usize)> {
+    /// Returns the client that a claim counts against and the number of resources in the claim, or `None` if the claim
+    /// is free.
+    pub(crate) fn claim_usage(&self, claim: &Claim) -> Option<(PrincipalId, usize)> {
         let (lease, resources) = match claim {
             Claim::Resource(name) => (self.resources.get(name.as_bytes())?.lease, 1),
             Claim::Group(name) => {
@@ -356,13 +370,14 @@ impl Leases {
                 (*group.members.first()?, group.tasks.len())
             }
         };
-        Some((self.leases.get(&key(lease))?.owner, resources))
+        Some((self.leases.get(&lease_key(lease))?.owner, resources))
     }
 
-    /// The number of resources that a new lease would take. `tasks` counts only for a new group.
-    pub(crate) fn free_resources(&self, claim: &Claim, tasks: u32) -> u64 {
+    /// The number of additional resources that would be held after a new lease on `claim`. `tasks` is only used for a
+    /// new group.
+    pub(crate) fn additional_resources(&self, claim: &Claim, tasks: u32) -> u64 {
         match claim {
-            _ if self.holding(claim).is_some() => 0,
+            _ if self.claim_usage(claim).is_some() => 0,
             Claim::Resource(_) => 1,
             Claim::Group(name) => {
                 self.groups.get(name.as_bytes()).map_or(tasks.into(), |it| it.tasks.len() as u64)
@@ -370,177 +385,192 @@ impl Leases {
         }
     }
 
-    /// Makes room for `more` resources by evicting as few as needed, longest free first. The work is bounded by the
-    /// tasks of two groups. An evicted name later gets a higher token, because tokens rise over all resources.
-    fn make_room(&mut self, more: u64) -> Result<(), Outcome> {
-        let (mut left, mut forgotten) = (self.numbers, Vec::new());
-        let mut free = self.free.from(b"");
-        while left + more > RESOURCES_MAX {
+    /// Makes room for `additional` resources by evicting as few as needed, starting with those that have been free the
+    /// longest. The work is bounded by the tasks of two groups. An evicted name still gets a higher token later,
+    /// because tokens increase across all resources.
+    fn make_room(&mut self, additional: u64) -> Result<(), Outcome> {
+        let (mut remaining, mut evicted) = (self.resource_count, Vec::new());
+        let mut free = self.free.iter_from(b"");
+        while remaining + additional > RESOURCES_MAX {
             let Some((key, claim)) = free.next() else {
-                return Err(Outcome::Refused(format!(
-                    "programs hold {left} resources, the tasks of groups included, and there can be {RESOURCES_MAX}: wait until some are free"
+                return Err(Outcome::Rejected(format!(
+                    "programs hold {remaining} resources, the tasks of groups included, and there can be {RESOURCES_MAX}: wait until some are free"
                 )));
             };
-            left -= match claim {
+            remaining -= match claim {
                 Claim::Resource(_) => 1,
                 Claim::Group(name) => {
                     self.groups.get(name.as_bytes()).map_or(0, |group| group.tasks.len() as u64)
                 }
             };
-            forgotten.push(key.to_vec());
+            evicted.push(key.to_vec());
         }
         drop(free);
-        for entry in forgotten.iter().filter_map(|key| self.free.remove(key)) {
+        for entry in evicted.iter().filter_map(|key| self.free.remove(key)) {
             match &entry.1 {
                 Claim::Resource(name) => {
                     self.resources.remove(name.as_bytes());
-                    self.granted.forget(resource_id(name));
+                    self.granted.remove(resource_id(name));
                 }
                 Claim::Group(name) => {
                     let tasks = self.groups.remove(name.as_bytes()).map_or(0, |group| group.1.tasks.len());
-                    (0..).take(tasks).for_each(|task| self.granted.forget(task_id(name, task)));
+                    (0..).take(tasks).for_each(|task| self.granted.remove(task_id(name, task)));
                 }
             }
         }
-        self.numbers = left + more;
+        self.resource_count = remaining + additional;
         Ok(())
     }
 
-    /// Creates a lease, and returns its id. `new` is the number of resources created with it.
+    /// Creates a lease, and returns its id. `new_resources` is the number of resources that are created with it.
     pub(crate) fn add(
         &mut self,
-        at: Position,
+        position: Position,
         claim: Claim,
         (holder, owner): (String, PrincipalId),
-        time_ms: u32,
-        new: u64,
+        ttl_ms: u32,
+        new_resources: u64,
     ) -> Result<u64, Outcome> {
-        if let Some(refused) = unusable("holder", &holder) {
-            return Err(refused);
+        if let Some(rejected) = reject_bad_name("holder", &holder) {
+            return Err(rejected);
         }
-        if self.count >= LEASES_MAX {
-            return Err(Outcome::Refused(format!("there are {LEASES_MAX} leases, as many as there may be")));
+        if self.lease_count >= LEASES_MAX {
+            return Err(Outcome::Rejected(format!("there are {LEASES_MAX} leases, as many as there may be")));
         }
-        self.make_room(new)?;
-        let id = token(at);
-        self.count += 1;
-        self.owned.count(owner, 1);
+        self.make_room(new_resources)?;
+        let id = token_at(position);
+        self.lease_count += 1;
+        self.leases_by_owner.adjust(owner, 1);
         self.leases.insert(
-            key(id),
+            lease_key(id),
             Lease {
                 claim,
                 holder,
                 owner,
-                time_ms,
-                kept: 0,
-                kept_at: self.seconds.count,
+                ttl_ms,
+                renewals: 0,
+                renewed_at: self.clock.ticks,
                 keys: Arc::default(),
             },
         );
         Ok(id)
     }
 
-    /// Derives the counts and indexes that a snapshot leaves out.
-    pub(crate) fn derive(&mut self) {
-        for (id, lease) in self.leases.from(b"") {
-            self.count += 1;
-            self.owned.count(lease.owner, 1);
+    /// Rebuilds the counts and indexes that a snapshot omits.
+    pub(crate) fn rebuild_indexes(&mut self) {
+        for (id, lease) in self.leases.iter_from(b"") {
+            self.lease_count += 1;
+            self.leases_by_owner.adjust(lease.owner, 1);
             if let Claim::Group(group) = &lease.claim {
-                self.members.insert(member(group, &lease.holder), number(id));
+                self.members.insert(member_key(group, &lease.holder), lease_id_from_key(id));
             }
         }
-        let text = |name| String::from_utf8_lossy(name).into_owned();
-        let resources = self.resources.from(b"").map(|(name, resource)| {
-            (Claim::Resource(text(name)), 1, (resource.lease == 0).then_some(resource.changed))
+        let to_string = |name| String::from_utf8_lossy(name).into_owned();
+        let resources = self.resources.iter_from(b"").map(|(name, resource)| {
+            (Claim::Resource(to_string(name)), 1, (resource.lease == 0).then_some(resource.version))
         });
-        let groups = self.groups.from(b"").map(|(name, group)| {
-            (Claim::Group(text(name)), group.tasks.len(), group.members.is_empty().then_some(group.changed))
+        let groups = self.groups.iter_from(b"").map(|(name, group)| {
+            (
+                Claim::Group(to_string(name)),
+                group.tasks.len(),
+                group.members.is_empty().then_some(group.version),
+            )
         });
-        for (claim, numbers, freed) in resources.chain(groups) {
-            self.numbers += numbers as u64;
-            self.held.count(self.holding(&claim), 1);
-            if let Some(changed) = freed {
-                self.free.insert(free_key(changed, &claim), claim);
+        for (claim, resource_count, free_since) in resources.chain(groups) {
+            self.resource_count += resource_count as u64;
+            self.held_resources.adjust(self.claim_usage(&claim), 1);
+            if let Some(version) = free_since {
+                self.free.insert(free_key(version, &claim), claim);
             }
         }
     }
 
-    /// Renews leases. The outcome lists those that have ended, and those that are not `allowed` any more. These
-    /// run out by themselves, because their holders may still act on them.
-    pub(crate) fn keep(&mut self, ids: &[u64], allowed: impl Fn(&Lease) -> bool) -> Outcome {
+    /// Renews leases. The outcome lists the leases that have ended, and those that are no longer `allowed`. The latter
+    /// are left to expire, because their holders may still be acting on them.
+    pub(crate) fn renew(&mut self, ids: &[u64], allowed: impl Fn(&Lease) -> bool) -> Outcome {
         if ids.len() > ITEMS_MAX {
-            return Outcome::Refused(format!("one command keeps at most {ITEMS_MAX} leases: send several"));
+            return Outcome::Rejected(format!("one command keeps at most {ITEMS_MAX} leases: send several"));
         }
         let mut lost = Vec::new();
         for id in ids {
             if self.is_invalidated(*id)
-                || !self.leases.get(&key(*id)).is_some_and(&allowed)
-                || self.leases.change(&key(*id), |lease| lease.keep(self.seconds, lease.time_ms)).is_none()
+                || !self.leases.get(&lease_key(*id)).is_some_and(&allowed)
+                || self
+                    .leases
+                    .update(&lease_key(*id), |lease| lease.renew(self.clock, lease.ttl_ms))
+                    .is_none()
             {
                 lost.push(*id);
-                tidelog_types::Branch::LeaseOver.mark_if(self.is_invalidated(*id));
+                tidelog_types::Branch::LeaseInvalidated.mark_if(self.is_invalidated(*id));
             }
         }
-        Outcome::Lost(lost)
+        Outcome::LostLeases(lost)
     }
 
-    /// Ends a lease and frees its claim. If `kept` is given, the lease's renewal count must equal it.
-    pub(crate) fn end(&mut self, at: Position, id: u64, kept: Option<u64>) -> Option<Lease> {
-        let lease = self.leases.get(&key(id))?;
-        if kept.is_some_and(|kept| kept != lease.kept) {
+    /// Ends a lease and frees its claim. If `expected_renewals` is given and differs from the lease's renewal count,
+    /// nothing changes.
+    pub(crate) fn end(
+        &mut self,
+        position: Position,
+        id: u64,
+        expected_renewals: Option<u64>,
+    ) -> Option<Lease> {
+        let lease = self.leases.get(&lease_key(id))?;
+        if expected_renewals.is_some_and(|expected_renewals| expected_renewals != lease.renewals) {
             tidelog_types::Branch::LateExpiry.mark();
             return None;
         }
-        self.held.count(self.holding(&lease.claim), -1);
-        let (_, lease) = Arc::unwrap_or_clone(self.leases.remove(&key(id))?);
-        self.count -= 1;
-        self.owned.count(lease.owner, -1);
-        tidelog_types::Branch::LeaseExpired.mark_if(kept.is_some());
+        self.held_resources.adjust(self.claim_usage(&lease.claim), -1);
+        let (_, lease) = Arc::unwrap_or_clone(self.leases.remove(&lease_key(id))?);
+        self.lease_count -= 1;
+        self.leases_by_owner.adjust(lease.owner, -1);
+        tidelog_types::Branch::LeaseExpired.mark_if(expected_renewals.is_some());
         tidelog_types::Branch::LeaseEndsWithKeys.mark_if(lease.keys.len() > 1);
-        let changed = token(at);
+        let version = token_at(position);
         let is_free = match &lease.claim {
             Claim::Resource(name) => {
-                self.resources.change(name.as_bytes(), |known| *known = Resource { lease: 0, changed });
+                self.resources.update(name.as_bytes(), |resource| *resource = Resource { lease: 0, version });
                 true
             }
             Claim::Group(name) => {
-                self.members.remove(&member(name, &lease.holder));
-                self.groups.change(name.as_bytes(), |group| group.leave(id, changed)) == Some(0)
+                self.members.remove(&member_key(name, &lease.holder));
+                self.groups.update(name.as_bytes(), |group| group.leave(id, version)) == Some(0)
             }
         };
-        self.held.count(self.holding(&lease.claim), 1);
+        self.held_resources.adjust(self.claim_usage(&lease.claim), 1);
         if is_free {
-            self.free.insert(free_key(changed, &lease.claim), lease.claim.clone());
+            self.free.insert(free_key(version, &lease.claim), lease.claim.clone());
         }
         Some(lease)
     }
 
-    /// Attaches a key to a lease, or says why it cannot be.
+    /// Attaches a key to a lease, or returns the reason why it cannot be attached.
     pub(crate) fn attach(&mut self, id: u64, name: &[u8]) -> Result<(), Outcome> {
-        let Some(lease) = self.leases.get(&key(id)).filter(|_| !self.is_invalidated(id)) else {
-            tidelog_types::Branch::AttachRefused.mark();
-            return Err(Outcome::Refused(format!("there is no lease {id}: it has ended")));
+        let Some(lease) = self.leases.get(&lease_key(id)).filter(|_| !self.is_invalidated(id)) else {
+            tidelog_types::Branch::AttachRejected.mark();
+            return Err(Outcome::Rejected(format!("there is no lease {id}: it has ended")));
         };
         let bytes = lease.keys.iter().map(Vec::len).sum::<usize>() + name.len();
-        if !lease.keys.contains(name) && (lease.keys.len() >= ATTACHED_MAX || bytes > ATTACHED_BYTES_MAX) {
-            return Err(Outcome::Refused(format!(
-                "a lease has at most {ATTACHED_MAX} keys, of {ATTACHED_BYTES_MAX} bytes together"
+        if !lease.keys.contains(name) && (lease.keys.len() >= ATTACHED_KEYS_MAX || bytes > ATTACHED_BYTES_MAX)
+        {
+            return Err(Outcome::Rejected(format!(
+                "a lease has at most {ATTACHED_KEYS_MAX} keys, of {ATTACHED_BYTES_MAX} bytes together"
             )));
         }
-        self.leases.change(&key(id), |lease| Arc::make_mut(&mut lease.keys).insert(name.to_vec()));
+        self.leases.update(&lease_key(id), |lease| Arc::make_mut(&mut lease.keys).insert(name.to_vec()));
         Ok(())
     }
 
     /// Detaches a key from a lease.
     pub(crate) fn detach(&mut self, id: u64, name: &[u8]) {
-        self.leases.change(&key(id), |lease| Arc::make_mut(&mut lease.keys).remove(name));
+        self.leases.update(&lease_key(id), |lease| Arc::make_mut(&mut lease.keys).remove(name));
     }
 
-    /// The number of a resource in fences, and its lease. A task is named by its group and its number,
-    /// as in `jobs#3`.
+    /// Returns a resource's id in fences and its current lease (0 if it is free). A task is named by its group and its
+    /// number, as in `jobs#3`.
     pub(crate) fn resource(&self, name: &str) -> Option<(ResourceId, u64)> {
-        if let Some(known) = self.resources.get(name.as_bytes()) {
-            return Some((resource_id(name), known.lease));
+        if let Some(resource) = self.resources.get(name.as_bytes()) {
+            return Some((resource_id(name), resource.lease));
         }
         let (name, task) = name.rsplit_once('#')?;
         let group = self.groups.get(name.as_bytes())?;
@@ -549,9 +579,9 @@ impl Leases {
     }
 
     /// Returns all leases with an id above `id`, in order.
-    pub(crate) fn behind(&self, id: u64) -> impl Iterator<Item = (u64, &Lease)> {
+    pub(crate) fn iter_after(&self, id: u64) -> impl Iterator<Item = (u64, &Lease)> {
         let first = id.saturating_add(1).to_be_bytes();
-        self.leases.from(first).map(|(id, lease)| (number(id), lease))
+        self.leases.iter_from(first).map(|(id, lease)| (lease_id_from_key(id), lease))
     }
 }
 
@@ -559,18 +589,18 @@ impl Leases {
 mod tests {
     use super::*;
 
-    /// The numbers are part of the format. `printf printer | sha256sum` gives the first, but for its highest bit.
+    /// The ids are part of the format. `printf printer | sha256sum` gives the first id, except for its highest bit.
     #[test]
-    fn numbers_are_hashes_of_names() {
+    fn resource_ids_are_hashes_of_names() {
         assert_eq!(resource_id("printer").get(), 0xba70_e1da_cc17_e1a7_7072_ce97_05bc_be3b);
         assert_eq!(task_id("jobs", 3).get(), 0xa936_987b_3b20_7ce2_7d3c_5abe_c5a4_a703);
     }
 
-    /// The era overflowed its 16 bits, and tokens began again at 0.
+    /// Regression: the recovery epoch overflowed its 16 bits, and tokens started again at 0.
     #[test]
-    fn tokens_do_not_fall_behind_the_last_era() {
-        let floors =
-            [0, 1 << 16, (1 << 32) - 1, 1 << 32, u64::MAX].map(|generation| floor(Generation(generation)));
+    fn tokens_do_not_wrap_after_last_recovery_epoch() {
+        let floors = [0, 1 << 16, (1 << 32) - 1, 1 << 32, u64::MAX]
+            .map(|generation| epoch_floor(Generation(generation)));
         assert!(floors.is_sorted() && floors[0] < floors[1], "{floors:?}");
     }
 }

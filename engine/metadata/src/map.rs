@@ -1,62 +1,63 @@
 //! The partition map, with the catalog of logs.
 //!
-//! A partition's log determines its *current* members. The map has a copy of them, as reported by the partition's
-//! leader, and its [`Order`]s give the *desired* members. An order ends when a report shows that it was carried out, or
-//! that something else has changed the members.
+//! A partition's own log determines its *current* members. The map holds a copy of them, as reported by the partition's
+//! leader, and its move requests ([`MoveRequest`]) give the *desired* members. A move request ends when a report shows
+//! that it was carried out, or that something else has changed the members.
 //!
-//! Reports are ordered by the position of their configuration entry, so a late one changes nothing.
+//! Reports are ordered by the log position of their configuration entry, so a stale report changes nothing.
 
 mod logs;
 mod nodes;
 mod recovered;
 
 use crate::access::Access;
-use crate::catalog::{Catalog, Goal, LogInfo, LogState};
+use crate::catalog::{Catalog, DesiredState, LogInfo, LogState};
 use crate::command::{Command, Outcome};
-use crate::disks::{DiskForecast, DiskMark};
+use crate::disks::{DiskForecast, DiskWatermark};
 use crate::forecast::Forecast;
-use crate::healing::ClusterSettings;
-use crate::ids::{IdSource, PartitionIds, PartitionLifecycle};
+use crate::ids::{IdAllocator, PartitionIds, PartitionLifecycle};
 use crate::loads::ShardCounts;
-use crate::machines::{MachineReport, Machines};
+use crate::move_request::{MoveReason, MoveRequest};
 use crate::nodes::{NodeEntry, NodeTable};
-use crate::order::{Order, Reason};
 use crate::pages::PagedMap;
 use crate::plan::PlannedChange;
 use crate::query::{NodeView, PartitionView};
-use crate::register::{DirectoryStatement, Register};
+use crate::registry::{DirectoryRegistration, NodeRegistry};
+use crate::rereplication::ClusterSettings;
+use crate::state_machines::{StateMachineInfo, StateMachineReport};
 use crate::table::{PartitionEntry, PartitionTable};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX};
 use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, Position, PrincipalId};
 
-/// The number of versions and of ids that are left out behind skipped entries.
+/// The number of versions and partition ids that are left unused after entries of the core's log were skipped.
 const SKIPPED_GAP: u64 = 1 << 32;
 
 /// The members of a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
-    /// The configuration entry that set these members, or [`Position::ZERO`] for the initial members.
-    pub at: Position,
+    /// The position of the configuration entry that set these members, or [`Position::ZERO`] for the initial members.
+    pub position: Position,
     /// The voters, in ascending order.
     pub voters: Vec<NodeId>,
     /// The learners, in ascending order.
     pub learners: Vec<NodeId>,
-    /// The members on data directories that were admitted after bootstrap, in ascending order. Each has the
+    /// The members whose data directories were admitted after bootstrap, in ascending order, each with the
     /// [`tag`](directory_tag) of its directory.
     pub directories: Vec<(NodeId, u32)>,
 }
 
-/// Returns a number that distinguishes the data directories of a node, or 0 for its directory at bootstrap. Clients see
-/// the number, so it is not the whole incarnation.
+/// Returns a number that distinguishes the data directories of a node, or 0 for the directory that it had at bootstrap.
+/// The tag is only part of the incarnation (the directory's random id), because clients can see it.
 pub fn directory_tag(directory: Option<Incarnation>) -> u32 {
     // The truncation is intended.
     directory.map_or(0, |directory| (directory.0 as u32).max(1))
 }
 
 impl Members {
-    /// Members without a position, from lists in any order. `directory` gives the tag of each one's data directory.
+    /// Returns members without a position, from lists in any order. `directory` returns the tag of each member's data
+    /// directory.
     pub fn new(
         mut voters: Vec<NodeId>,
         mut learners: Vec<NodeId>,
@@ -67,7 +68,7 @@ impl Members {
         let tagged = voters.iter().chain(&learners).map(|node| (*node, directory(*node)));
         let mut directories: Vec<(NodeId, u32)> = tagged.filter(|(_, tag)| *tag != 0).collect();
         directories.sort_unstable();
-        Members { at: Position::ZERO, voters, learners, directories }
+        Members { position: Position::ZERO, voters, learners, directories }
     }
 
     /// The voters, and then the learners.
@@ -77,22 +78,22 @@ impl Members {
 
     /// The tag of a member's data directory.
     pub fn directory(&self, node: NodeId) -> u32 {
-        self.directories.iter().find(|(of, _)| *of == node).map_or(0, |(_, tag)| *tag)
+        self.directories.iter().find(|(member, _)| *member == node).map_or(0, |(_, tag)| *tag)
     }
 
-    /// Whether these are the same members, whatever entry made them so.
-    pub fn are_same(&self, other: &Members) -> bool {
+    /// Whether the members are the same, regardless of the position of their configuration entry.
+    pub fn eq_ignoring_position(&self, other: &Members) -> bool {
         (&self.voters, &self.learners, &self.directories)
             == (&other.voters, &other.learners, &other.directories)
     }
 
     /// Whether the node is a voter or a learner.
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn contains(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.learners.contains(&node)
     }
 
     /// Whether these are valid members of a partition.
-    fn are_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let sorted = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
         (1..=VOTERS_MAX).contains(&self.voters.len())
             && self.learners.len() <= LEARNERS_MAX
@@ -100,32 +101,32 @@ impl Members {
             && sorted(&self.learners)
             && !self.learners.iter().any(|node| self.voters.contains(node))
             && self.directories.is_sorted_by(|a, b| a.0 < b.0)
-            && self.directories.iter().all(|(node, tag)| self.has(*node) && *tag != 0)
+            && self.directories.iter().all(|(node, tag)| self.contains(*node) && *tag != 0)
     }
 }
 
-/// The partition map, with the catalog of logs, and the entries and the register of the nodes. A copy is cheap: it shares
-/// the logs and the partitions with the original.
+/// The cluster metadata: the partitions and their members, the catalog of logs, and the state and registry of the
+/// nodes. Cloning is cheap, because a clone shares the logs and the partitions with the original.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionMap {
-    /// Rises with every change.
+    /// Increases with every change.
     version: u64,
     /// The number of replicas in [`Command::Bootstrap`], or 0 before that command.
     replication: u32,
-    /// A snapshot has the partitions in parts of their own.
+    /// Skipped by serde, because a snapshot stores the partitions in separate sections.
     #[serde(skip)]
     table: PartitionTable,
     catalog: Catalog,
-    ids: IdSource,
-    orders: BTreeMap<PartitionId, Order>,
-    /// No entry is the default.
+    ids: IdAllocator,
+    move_requests: BTreeMap<PartitionId, MoveRequest>,
+    /// A node without an entry has the default state.
     nodes: NodeTable,
-    register: Register,
-    /// Nodes that were admitted, and are no members of the core yet.
+    registry: NodeRegistry,
+    /// Nodes that were admitted, but are not yet members of the core.
     joining: BTreeSet<NodeId>,
     /// Nodes that have left the cluster.
-    gone: BTreeSet<NodeId>,
-    /// Partitions move only off nodes that are drained.
+    departed: BTreeSet<NodeId>,
+    /// Whether balancing is off, so that partitions move only off drained nodes.
     frozen: bool,
     settings: ClusterSettings,
     access: Access,
@@ -141,15 +142,15 @@ impl PartitionMap {
         let (mut table, mut catalog) = (PartitionTable::default(), Catalog::default());
         let mut count = 0;
         for voters in placement {
-            let initial = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
+            let initial_replicas = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
             let (replicas, reported) = (u32::try_from(replication).unwrap_or(u32::MAX), replication == 1);
-            let held = PartitionEntry {
+            let entry = PartitionEntry {
                 replicas,
                 reported,
                 pending: false,
-                ..PartitionEntry::new(LogId(0), count, 0, initial)
+                ..PartitionEntry::new(LogId(0), count, 0, initial_replicas)
             };
-            table.insert(PartitionId(count.into()), held);
+            table.insert(PartitionId(count.into()), entry);
             count += 1;
         }
         let replication = u32::try_from(replication).unwrap_or(u32::MAX);
@@ -159,9 +160,9 @@ impl PartitionMap {
             let log = LogInfo::new(LogId(0), LogName::DEFAULT.into(), PrincipalId::NONE, 0, replication);
             catalog.put(LogInfo { state: LogState::Live, partitions, ..log });
         }
-        let mut ids = IdSource::default();
-        ids.take(count);
-        ids.rise_above(PARTITIONS_MAX);
+        let mut ids = IdAllocator::default();
+        ids.allocate(count);
+        ids.raise_floor(PARTITIONS_MAX);
         PartitionMap { replication, table, catalog, ids, ..PartitionMap::default() }
     }
 
@@ -170,78 +171,107 @@ impl PartitionMap {
         (self.table.pages(), self.catalog.pages())
     }
 
-    /// Takes the partitions and the logs of a snapshot.
+    /// Replaces the partitions and the logs with those from a snapshot.
     pub(crate) fn restore(
         &mut self,
         partitions: PagedMap<PartitionEntry, PartitionId>,
         logs: PagedMap<LogInfo, LogId>,
     ) {
-        self.count_by_shard(partitions);
+        self.rebuild_table(partitions);
         self.catalog.restore(logs);
     }
 
-    /// Builds the table of these partitions for the shards that the nodes have now.
-    fn count_by_shard(&mut self, partitions: PagedMap<PartitionEntry, PartitionId>) {
-        self.table =
-            PartitionTable::of(partitions, self.nodes.iter().map(|(node, entry)| (node, entry.site.shards)));
+    /// Rebuilds the partition table and its per-shard counts, using the nodes' current numbers of shards.
+    fn rebuild_table(&mut self, partitions: PagedMap<PartitionEntry, PartitionId>) {
+        self.table = PartitionTable::new(
+            partitions,
+            self.nodes.iter().map(|(node, entry)| (node, entry.topology.shards)),
+        );
     }
 
-    /// Rebuilds a map from the answers in `told`. In it, every node is on its first data directory.
-    pub(crate) fn of(told: &Forecast) -> PartitionMap {
-        let plain = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
-        let order = |order: &Order| Order { from: plain(&order.from), to: plain(&order.to), ..*order };
-        let entry = |&NodeView { node, ref site, drained, leaves, standing, disk }: &NodeView| {
-            (node, NodeEntry { site: site.clone(), drained, leaves, forced: false, standing, disk })
+    /// Builds a map from the query responses in `forecast`. In the result, every node is on its original data
+    /// directory.
+    pub(crate) fn from_forecast(forecast: &Forecast) -> PartitionMap {
+        let without_directories = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
+        let request = |request: &MoveRequest| MoveRequest {
+            from: without_directories(&request.from),
+            to: without_directories(&request.to),
+            ..*request
         };
-        let views = || told.partitions.iter();
+        let entry = |&NodeView { node, ref topology, drained, leaving, rereplication, disk }: &NodeView| {
+            (
+                node,
+                NodeEntry {
+                    topology: topology.clone(),
+                    drained,
+                    leaving,
+                    forced: false,
+                    rereplication,
+                    disk,
+                },
+            )
+        };
+        let views = || forecast.partitions.iter();
         let mut map = PartitionMap {
-            orders: views().filter_map(|view| Some((view.partition, order(view.order.as_ref()?)))).collect(),
-            nodes: told.nodes.iter().map(entry).collect(),
-            frozen: told.frozen,
-            settings: told.settings,
+            move_requests: views()
+                .filter_map(|view| Some((view.partition, request(view.move_request.as_ref()?))))
+                .collect(),
+            nodes: forecast.nodes.iter().map(entry).collect(),
+            frozen: forecast.frozen,
+            settings: forecast.settings,
             ..PartitionMap::default()
         };
-        map.count_by_shard(PagedMap::default());
-        for view @ &PartitionView { partition, reported, replicas, preferred, bytes, .. } in views() {
-            let (members, machines) = (plain(&view.members), view.machines.clone());
-            let rest = PartitionEntry::default();
+        map.rebuild_table(PagedMap::default());
+        for view @ &PartitionView { partition, reported, replicas, preferred_leader, bytes, .. } in views() {
+            let (members, state_machines) = (without_directories(&view.members), view.state_machines.clone());
+            let defaults = PartitionEntry::default();
             map.table.insert(
                 partition,
-                PartitionEntry { members, reported, replicas, machines, preferred, bytes, ..rest },
+                PartitionEntry {
+                    members,
+                    reported,
+                    replicas,
+                    state_machines,
+                    preferred_leader,
+                    bytes,
+                    ..defaults
+                },
             );
         }
         map
     }
 
-    /// The map's version, which rises with every change. It is not an index of the core's log.
+    /// The map's version, which increases with every change. It is not an index of the core's log.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The era of the core in which this copy was made.
-    pub fn era(&self) -> tidelog_types::Era {
-        crate::leases::era_of(self.version)
+    /// The core's recovery epoch at this version of the map. The epoch advances whenever the core may have lost the
+    /// tail of its log.
+    pub fn recovery_epoch(&self) -> tidelog_types::RecoveryEpoch {
+        crate::leases::recovery_epoch_of(self.version)
     }
 
-    /// Raises the version and the next id to `floor`, because lower ones may have been given out in maps that are lost.
-    pub(crate) fn rise_above(&mut self, floor: u64) {
+    /// Raises the version and the next partition id to `floor`, because lower values may have been used in a lost part
+    /// of the core's log.
+    pub(crate) fn raise_floor(&mut self, floor: u64) {
         self.version = self.version.max(floor);
-        self.ids.rise_above(floor);
+        self.ids.raise_floor(floor);
     }
 
-    /// Whether a leader of this generation must append a [`Command::Draw`] before partitions can be placed.
+    /// Whether a leader of this generation must append a [`Command::SeedPartitionIds`] before partitions can be placed.
     pub fn needs_random_start(&self, generation: tidelog_types::Generation) -> bool {
-        self.ids.needs_random_start(crate::leases::floor(generation))
+        self.ids.needs_random_start(crate::leases::epoch_floor(generation))
     }
 
-    /// Leaves out the versions and the ids that a node may have given out by applying entries that were skipped.
-    pub(crate) fn pass_skipped(&mut self) {
+    /// Jumps over the versions and partition ids that a node may have used by applying entries that were later skipped.
+    pub(crate) fn advance_past_skipped(&mut self) {
         self.version = self.version.saturating_add(SKIPPED_GAP);
         self.ids.skip(SKIPPED_GAP);
     }
 
-    /// The number of live partitions of all logs. The core itself is not among them.
-    pub fn partitions(&self) -> usize {
+    /// The number of live partitions of all logs, not counting the core itself.
+    pub fn partition_count(&self) -> usize {
         self.table.len()
     }
 
@@ -250,40 +280,42 @@ impl PartitionMap {
         self.replication > 0
     }
 
-    /// The number of partitions whose ids begin at 0. All other ids are at least [`PARTITIONS_MAX`].
-    pub fn first_partitions(&self) -> u64 {
-        self.ids.first_count()
+    /// The number of partitions that the first log was created with, whose ids start at 0. All other ids are at least
+    /// [`PARTITIONS_MAX`].
+    pub fn first_log_partition_count(&self) -> u64 {
+        self.ids.first_log_count()
     }
 
-    /// The number of replicas with which the first log began. Each partition has [its own](PartitionEntry::replicas).
+    /// The number of replicas that the first log was created with. Each partition has [its own
+    /// number](PartitionEntry::replicas).
     pub fn replication(&self) -> usize {
         self.replication as usize
     }
 
     /// Returns a partition's entry, or `None` if there is no such partition.
-    pub fn held(&self, partition: PartitionId) -> Option<&PartitionEntry> {
+    pub fn entry(&self, partition: PartitionId) -> Option<&PartitionEntry> {
         self.table.pages().get(&partition)
     }
 
-    /// All partitions, in order.
-    pub fn all(&self) -> impl Iterator<Item = (PartitionId, &PartitionEntry)> {
-        self.from(PartitionId(0))
+    /// All partitions, in the order of their ids.
+    pub fn entries(&self) -> impl Iterator<Item = (PartitionId, &PartitionEntry)> {
+        self.entries_from(PartitionId(0))
     }
 
-    /// The partitions from this id on, in order.
-    pub fn from(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &PartitionEntry)> {
-        self.table.pages().starting_at(&first).map(|(partition, held)| (*partition, held))
+    /// The partitions with an id of at least `first`, in the order of their ids.
+    pub fn entries_from(&self, first: PartitionId) -> impl Iterator<Item = (PartitionId, &PartitionEntry)> {
+        self.table.pages().starting_at(&first).map(|(partition, entry)| (*partition, entry))
     }
 
-    /// Returns the partitions that were created or forgotten since an earlier copy of the map, or whose members or goal
-    /// may have changed, in order. Without an earlier copy, these are all live partitions.
+    /// Returns, in order, the partitions that were created or removed since an earlier copy of the map, or whose
+    /// members or desired state may have changed. Without an earlier copy, returns all live partitions.
     pub fn changes_since(&self, before: Option<&PartitionMap>) -> Vec<PartitionId> {
         self.table.pages().differences(before.map_or(&PagedMap::default(), |before| before.table.pages()))
     }
 
-    /// Judges a partition's id.
+    /// Classifies a partition id as live, deleted, unknown or orphaned.
     pub fn lifecycle(&self, partition: PartitionId) -> PartitionLifecycle {
-        match partition == PartitionId::CORE || self.held(partition).is_some() {
+        match partition == PartitionId::CORE || self.entry(partition).is_some() {
             true => PartitionLifecycle::Live,
             false => self.ids.lifecycle_of_absent(partition),
         }
@@ -296,7 +328,7 @@ impl PartitionMap {
 
     /// Returns a log by its name.
     pub fn log_named(&self, name: &str) -> Option<&LogInfo> {
-        self.catalog.named(name)
+        self.catalog.get_by_name(name)
     }
 
     /// All logs, in the order of their names.
@@ -304,46 +336,47 @@ impl PartitionMap {
         self.logs_from("")
     }
 
-    /// The logs from this name on, in the order of their names.
+    /// The logs whose names are at or after `name`, in the order of their names.
     pub(crate) fn logs_from<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a LogInfo> {
-        self.catalog.from(name)
+        self.catalog.iter_from(name)
     }
 
-    /// Returns the state that a partition's leader is to write into its log.
-    pub fn goal(&self, partition: PartitionId) -> Option<Goal> {
-        self.log(self.held(partition)?.log).map(LogInfo::goal)
+    /// Returns the state that a partition's leader must write into the partition's log.
+    pub fn desired_state(&self, partition: PartitionId) -> Option<DesiredState> {
+        self.log(self.entry(partition)?.log).map(LogInfo::desired_state)
     }
 
-    /// The change of a partition's members that is under way.
-    pub fn order(&self, partition: PartitionId) -> Option<&Order> {
-        self.orders.get(&partition)
+    /// Returns the partition's membership change that is in progress, if any.
+    pub fn move_request(&self, partition: PartitionId) -> Option<&MoveRequest> {
+        self.move_requests.get(&partition)
     }
 
-    /// Returns the members that a partition's leader should propose next, given its committed members `now`. Returns
-    /// `None` if there is no order, or if this map has another configuration of the partition.
-    pub fn next_step(&self, partition: PartitionId, now: &Members) -> Option<Members> {
-        let order = self.order(partition)?;
-        (self.held(partition)?.members.at == now.at).then(|| now.step_towards(&order.to))
+    /// Returns the members that a partition's leader should propose next, given its committed members `current`.
+    /// Returns `None` if there is no move request, or if this map records a different configuration of the partition.
+    pub fn next_step(&self, partition: PartitionId, current: &Members) -> Option<Members> {
+        let request = self.move_request(partition)?;
+        (self.entry(partition)?.members.position == current.position)
+            .then(|| current.step_towards(&request.to))
     }
 
-    /// All changes that are under way.
-    pub fn orders(&self) -> impl Iterator<Item = (PartitionId, &Order)> {
-        self.orders.iter().map(|(partition, order)| (*partition, order))
+    /// All membership changes that are in progress.
+    pub fn move_requests(&self) -> impl Iterator<Item = (PartitionId, &MoveRequest)> {
+        self.move_requests.iter().map(|(partition, request)| (*partition, request))
     }
 
-    /// The rights and quotas of clients.
+    /// The permissions and quotas of clients.
     pub fn access(&self) -> &Access {
         &self.access
     }
 
-    /// Whether a member is on a data directory that another one has replaced.
+    /// Whether a member's replica is lost, because its data directory has been replaced by another one.
     pub fn is_lost(&self, members: &Members, node: NodeId) -> bool {
-        members.has(node) && members.directory(node) != directory_tag(self.directory(node))
+        members.contains(node) && members.directory(node) != directory_tag(self.directory(node))
     }
 
     /// Whether a partition feeds a state machine, and the node is known to run none for it.
-    pub fn is_plain(&self, partition: PartitionId, node: NodeId) -> bool {
-        self.held(partition).is_some_and(|held| held.machines.is_plain(node))
+    pub fn is_log_only(&self, partition: PartitionId, node: NodeId) -> bool {
+        self.entry(partition).is_some_and(|entry| entry.state_machines.is_log_only(node))
     }
 
     /// The settings of the cluster.
@@ -351,37 +384,38 @@ impl PartitionMap {
         self.settings
     }
 
-    /// The partitions that prefer a node as their leader.
-    pub(crate) fn preferences(&self, node: NodeId) -> Option<&ShardCounts> {
-        self.table.preferences(node)
+    /// The number of partitions, per shard, whose preferred leader is `node`.
+    pub(crate) fn preferred_leader_counts(&self, node: NodeId) -> Option<&ShardCounts> {
+        self.table.preferred_leader_counts(node)
     }
 
-    /// Whether partitions move only off drained nodes.
+    /// Whether balancing is off, so that partitions move only off drained nodes.
     pub fn is_frozen(&self) -> bool {
         self.frozen
     }
 
     /// Whether the node is a current or desired member of any partition.
-    pub fn holds(&self, node: NodeId) -> bool {
-        self.table.replicas(node).is_some() || self.orders.values().any(|order| order.names(node))
+    pub fn has_replicas_on(&self, node: NodeId) -> bool {
+        self.table.replica_counts(node).is_some()
+            || self.move_requests.values().any(|request| request.has_desired_member(node))
     }
 
-    /// Carries out a command.
+    /// Applies a command that has no client as its author.
     pub(crate) fn apply(&mut self, command: Command) -> Outcome {
         self.apply_as(PrincipalId::NONE, command)
     }
 
-    /// Carries out the command of a client.
-    pub(crate) fn apply_as(&mut self, by: PrincipalId, command: Command) -> Outcome {
-        self.try_apply(by, command).unwrap_or_else(|refused| refused)
+    /// Applies a command on behalf of the client `author`.
+    pub(crate) fn apply_as(&mut self, author: PrincipalId, command: Command) -> Outcome {
+        self.try_apply(author, command).unwrap_or_else(|rejected| rejected)
     }
 
-    fn try_apply(&mut self, by: PrincipalId, command: Command) -> Result<Outcome, Outcome> {
+    fn try_apply(&mut self, author: PrincipalId, command: Command) -> Result<Outcome, Outcome> {
         let changed = match command {
-            Command::Report(reports) => {
-                change_each(reports, |(partition, members)| self.report(partition, members))
+            Command::ReportMembers(reports) => {
+                apply_each(reports, |(partition, members)| self.report_members(partition, members))
             }
-            Command::Draw(random) => self.ids.draw(random),
+            Command::SeedPartitionIds(random) => self.ids.seed(random),
             Command::CreateLog { .. }
             | Command::CreateTopic { .. }
             | Command::AlterLog { .. }
@@ -390,100 +424,117 @@ impl PartitionMap {
             {
                 return Err(Outcome::NotYet("the core's leader has yet to draw the ids of this era".into()));
             }
-            Command::Plan(plans) => change_each(plans, |planned| self.start_change(planned)),
+            Command::Plan(plans) => apply_each(plans, |planned| self.start_change(planned)),
             Command::Bootstrap { log, spec, nodes } => self.create_first_log(log, spec, &nodes),
             Command::CreateLog { .. } | Command::CreateTopic { .. } if !self.is_bootstrapped() => {
                 return Err(Outcome::NotYet("the cluster is still being bootstrapped".into()));
             }
             Command::CreateLog { name, .. } if name == tidelog_types::LogName::GROUPS => {
-                let why = format!("the name {name} is reserved: the first consumer group creates that log");
-                return Ok(self.outcome(Err(crate::catalog::LogRefusal::BadName(why))));
+                let reason =
+                    format!("the name {name} is reserved: the first consumer group creates that log");
+                return Ok(self.log_outcome(Err(crate::catalog::LogRejection::BadName(reason))));
             }
-            Command::CreateLog { log, name, spec, sites } => {
-                let created = self.create_log(log, by, name, spec, &sites, BTreeMap::new());
-                return Ok(self.outcome(created));
+            Command::CreateLog { log, name, spec, placement_nodes } => {
+                let created = self.create_log(log, author, name, spec, &placement_nodes, BTreeMap::new());
+                return Ok(self.log_outcome(created));
             }
             Command::AlterTopic { log, expected, settings, properties } => {
                 let altered = self.alter_topic(log, expected, settings, properties);
-                return Ok(self.outcome(altered));
+                return Ok(self.log_outcome(altered));
             }
-            Command::CreateTopic { log, name, spec, sites, properties } => {
-                let created = self.create_log(log, by, name, spec, &sites, properties);
-                return Ok(self.outcome(created));
+            Command::CreateTopic { log, name, spec, placement_nodes, properties } => {
+                let created = self.create_log(log, author, name, spec, &placement_nodes, properties);
+                return Ok(self.log_outcome(created));
             }
-            Command::AlterLog { log, expected, spec, sites } => {
-                let altered = self.alter_log(log, by, expected, spec, &sites, BTreeMap::new());
-                return Ok(self.outcome(altered));
+            Command::AlterLog { log, expected, spec, placement_nodes } => {
+                let altered = self.alter_log(log, author, expected, spec, &placement_nodes, BTreeMap::new());
+                return Ok(self.log_outcome(altered));
             }
-            Command::GrowLog { log, expected, spec, sites, cursors } => {
-                let altered = self.alter_log(log, by, expected, spec, &sites, cursors);
-                return Ok(self.outcome(altered));
+            Command::GrowLog { log, expected, spec, placement_nodes, cursors } => {
+                let altered = self.alter_log(log, author, expected, spec, &placement_nodes, cursors);
+                return Ok(self.log_outcome(altered));
             }
             Command::DeleteLog { log, force } => {
                 let deleted = self.delete_log(log, force);
-                return Ok(self.outcome(deleted));
+                return Ok(self.log_outcome(deleted));
             }
             Command::SealLog { log } => {
                 let sealed = self.seal_log(log);
-                return Ok(self.outcome(sealed));
+                return Ok(self.log_outcome(sealed));
             }
             Command::NameOrphans { log, name, first, orphans } => {
                 let named = self.name_orphans(log, name, first, &orphans);
-                return Ok(self.outcome(named));
+                return Ok(self.log_outcome(named));
             }
-            Command::Attained(reports) => {
-                change_each(reports, |(partition, attained)| self.report_attained(partition, attained))
-            }
-            Command::Account { name, change } => match self.access.change(name, change, self.version + 1) {
-                Ok(()) => true,
-                Err(why) => return Err(Outcome::Refused(why)),
-            },
-            Command::ReportMachines { node, reports } => {
-                change_each(reports, |(partition, report)| self.note_machine(partition, node, report))
-            }
-            Command::ForgetState(partition) => {
-                let Some(fed) = self.held(partition).map(|held| held.machines.fed) else {
-                    return Err(Outcome::Refused(format!("the cluster has no partition {partition}")));
-                };
-                self.table.change(partition, |held| held.machines = Machines::default());
-                fed
-            }
-            Command::BackedUp { began_ms } => self.last_backup_ms.replace(began_ms) != Some(began_ms),
-            Command::RestoreOwner { log, owner } => self.restore_owner(log, owner),
-            Command::Left(node) => self.leave(node),
-            Command::Joined(node) => self.joining.remove(&node),
-            Command::Admit { stated, replaces } => self.admit(stated, replaces).map(|()| true)?,
-            Command::Confirm(orders) => change_each(orders, |(partition, number)| {
-                let order = self.orders.get_mut(&partition).filter(|order| order.number == number);
-                order.is_some_and(|order| !std::mem::replace(&mut order.confirmed, true))
+            Command::ReportCommittedState(reports) => apply_each(reports, |(partition, committed)| {
+                self.report_committed_state(partition, committed)
             }),
-            Command::Record(all) => {
+            Command::Account { name, change } => {
+                match self.access.apply_change(name, change, self.version + 1) {
+                    Ok(()) => true,
+                    Err(reason) => return Err(Outcome::Rejected(reason)),
+                }
+            }
+            Command::ReportStateMachines { node, reports } => {
+                apply_each(reports, |(partition, report)| self.report_state_machine(partition, node, report))
+            }
+            Command::ForgetStateMachine(partition) => {
+                let Some(had_state_machine) = self
+                    .entry(partition)
+                    .map(|partition_entry| partition_entry.state_machines.has_state_machine)
+                else {
+                    return Err(Outcome::Rejected(format!("the cluster has no partition {partition}")));
+                };
+                self.table.update(partition, |partition_entry| {
+                    partition_entry.state_machines = StateMachineInfo::default()
+                });
+                had_state_machine
+            }
+            Command::RecordBackup { began_ms } => self.last_backup_ms.replace(began_ms) != Some(began_ms),
+            Command::RestoreOwner { log, owner } => self.restore_owner(log, owner),
+            Command::NodeLeft(node) => self.mark_left(node),
+            Command::NodeJoined(node) => self.joining.remove(&node),
+            Command::Admit { registration, replaces } => self.admit(registration, replaces).map(|()| true)?,
+            Command::ConfirmMoves(requests) => apply_each(requests, |(partition, number)| {
+                let request_number = self
+                    .move_requests
+                    .get_mut(&partition)
+                    .filter(|request_number| request_number.number == number);
+                request_number
+                    .is_some_and(|request_number| !std::mem::replace(&mut request_number.confirmed, true))
+            }),
+            Command::RegisterNodes(registrations) => {
                 let mut changed = false;
-                for stated in all.into_iter().take(crate::command::ITEMS_MAX) {
-                    if let Some(statement) = self.news(&stated) {
-                        changed |= self.record(DirectoryStatement { statement, ..stated }).is_ok();
+                for registration in registrations.into_iter().take(crate::command::ITEMS_MAX) {
+                    if let Some(update) = self.registration_update(&registration) {
+                        changed |= self
+                            .register_node(DirectoryRegistration { registration: update, ..registration })
+                            .is_ok();
                     }
                 }
                 changed
             }
             Command::Drain { node, drained } => self.drain(node, drained)?,
             Command::Remove { node, force } => {
-                let changed = self.mark(node, |entry| (entry.leaves, entry.forced) = (true, force))?;
+                let changed =
+                    self.update_node(node, |entry| (entry.leaving, entry.forced) = (true, force))?;
                 self.joining.remove(&node) || changed
             }
-            Command::Maintain { nodes, time_ms } => self.maintain(&nodes, time_ms)?,
-            Command::Absent(nodes) => self.count_absences(&nodes),
-            Command::Set { heal_after_ms, disk_high_percent } => {
-                self.set(heal_after_ms, disk_high_percent)?
+            Command::SetMaintenance { nodes, duration_ms } => self.set_maintenance(&nodes, duration_ms)?,
+            Command::CountAbsences(nodes) => self.count_absences(&nodes),
+            Command::SetClusterSettings { heal_after_ms, disk_high_percent } => {
+                self.set_cluster_settings(heal_after_ms, disk_high_percent)?
             }
-            Command::Refuse { partition, order, node } => self.refuse(partition, order, node)?,
-            Command::Prefer(leaders) => change_each(leaders, |(partition, node)| {
-                self.change_entry(partition, node, |held| &mut held.preferred)
+            Command::RejectMove { partition, request_number, node } => {
+                self.reject_move(partition, request_number, node)?
+            }
+            Command::SetPreferredLeaders(leaders) => apply_each(leaders, |(partition, node)| {
+                self.set_entry_field(partition, node, |partition_entry| &mut partition_entry.preferred_leader)
             }),
-            Command::ReportSizes(sizes) => change_each(sizes, |(partition, bytes)| {
-                self.change_entry(partition, bytes, |held| &mut held.bytes)
+            Command::ReportSizes(sizes) => apply_each(sizes, |(partition, bytes)| {
+                self.set_entry_field(partition, bytes, |partition_entry| &mut partition_entry.bytes)
             }),
-            Command::Cancel(partition) => self.cancel(partition)?,
+            Command::CancelMove(partition) => self.cancel_move(partition)?,
             Command::Move { partition, from, to } => self.move_replica(partition, from, to)?,
             Command::Freeze(frozen) => std::mem::replace(&mut self.frozen, frozen) != frozen,
             Command::ReportDisk { node, report } => self.report_disk(node, report),
@@ -495,177 +546,186 @@ impl PartitionMap {
         Ok(Outcome::Done { version: self.version })
     }
 
-    /// The time at which the last complete backup began, in ms since 1970.
+    /// The time at which the last complete backup began, in milliseconds since the Unix epoch.
     pub fn last_backup_ms(&self) -> Option<u64> {
         self.last_backup_ms
     }
 
     /// Sets one field of a partition's entry. Returns whether the map changed.
-    fn change_entry<T: PartialEq + Copy>(
+    fn set_entry_field<T: PartialEq + Copy>(
         &mut self,
         partition: PartitionId,
         value: T,
         field: fn(&mut PartitionEntry) -> &mut T,
     ) -> bool {
         let mut changed = false;
-        self.table.change(partition, |held| changed = std::mem::replace(field(held), value) != value);
+        self.table.update(partition, |entry| changed = std::mem::replace(field(entry), value) != value);
         changed
     }
 
     /// Applies a leader's report of its partition's members. Returns whether the map changed.
-    fn report(&mut self, partition: PartitionId, members: Members) -> bool {
-        let Some(held) = self.held(partition) else { return false };
-        let newer = members.at > held.members.at || members.at == held.members.at && !held.reported;
-        if !newer || !members.are_possible() {
+    fn report_members(&mut self, partition: PartitionId, members: Members) -> bool {
+        let Some(entry) = self.entry(partition) else { return false };
+        let is_newer = members.position > entry.members.position
+            || members.position == entry.members.position && !entry.reported;
+        if !is_newer || !members.is_valid() {
             return false;
         }
-        let (before, bytes) = (held.members.clone(), held.bytes);
-        if self.orders.get(&partition).is_some_and(|order| order.ends(&before, &members)) {
-            self.orders.remove(&partition);
+        let (before, bytes) = (entry.members.clone(), entry.bytes);
+        if self.move_requests.get(&partition).is_some_and(|request| request.is_ended_by(&before, &members)) {
+            self.move_requests.remove(&partition);
         }
-        self.nodes.count_moved(&before, &members, bytes);
-        let moves = self.orders.contains_key(&partition);
-        self.table.change(partition, |held| {
-            (held.members, held.reported) = (members, true);
-            held.shrinks &= moves || held.has_spare_voters();
+        self.nodes.record_moved_bytes(&before, &members, bytes);
+        let is_moving = self.move_requests.contains_key(&partition);
+        self.table.update(partition, |entry| {
+            (entry.members, entry.reported) = (members, true);
+            entry.is_shrinking &= is_moving || entry.has_surplus_voters();
         });
         true
     }
 
     /// Applies a node's report about its state machine. Returns whether the map changed.
-    fn note_machine(&mut self, partition: PartitionId, node: NodeId, report: MachineReport) -> bool {
-        let counts = self.held(partition).is_some_and(|held| held.takes(node, report));
-        if counts {
-            self.table.change(partition, |held| {
-                held.machines.plain.retain(|node| !self.gone.contains(node));
-                held.machines.note(node, report);
+    fn report_state_machine(
+        &mut self,
+        partition: PartitionId,
+        node: NodeId,
+        report: StateMachineReport,
+    ) -> bool {
+        let changed = self.entry(partition).is_some_and(|entry| entry.accepts_report(node, report));
+        if changed {
+            self.table.update(partition, |entry| {
+                entry.state_machines.log_only_nodes.retain(|node| !self.departed.contains(node));
+                entry.state_machines.record(node, report);
             });
         }
-        counts
+        changed
     }
 
     /// Starts a planned membership change, replacing any that is in progress. Returns whether the map changed.
     fn start_change(&mut self, planned: PlannedChange) -> bool {
-        let PlannedChange { partition, after, replaces, voters, learners, reason } = planned;
-        let Some(held) = self.held(partition) else { return false };
-        let before = self.orders.get(&partition).map(|order| order.number);
+        let PlannedChange { partition, based_on, replaces, voters, learners, reason } = planned;
+        let Some(entry) = self.entry(partition) else { return false };
+        let current_request = self.move_requests.get(&partition).map(|request| request.number);
         // The state that the plan was based on may have changed since.
-        if !held.reported
-            || held.members.at != after
-            || before != replaces
-            || self.nodes.new_host_mates(&held.members.voters, &voters).is_some()
+        if !entry.reported
+            || entry.members.position != based_on
+            || current_request != replaces
+            || self.nodes.new_host_conflict(&entry.members.voters, &voters).is_some()
         {
             return false;
         }
-        let from = held.members.clone();
-        Members { voters: voters.clone(), learners: learners.clone(), ..Members::default() }.are_possible()
-            && {
-                self.begin(partition, from, (voters, learners), reason);
-                true
-            }
+        let from = entry.members.clone();
+        Members { voters: voters.clone(), learners: learners.clone(), ..Members::default() }.is_valid() && {
+            self.insert_move_request(partition, from, (voters, learners), reason);
+            true
+        }
     }
 
-    /// Stores an order. New replicas and new voters are on the admitted data directories; the other members keep theirs.
-    fn begin(
+    /// Stores a move request. New replicas and new voters use their node's currently admitted data directory; the other
+    /// members keep theirs.
+    fn insert_move_request(
         &mut self,
         partition: PartitionId,
         from: Members,
         (voters, learners): (Vec<NodeId>, Vec<NodeId>),
-        reason: Reason,
+        reason: MoveReason,
     ) {
-        let keeps = |node| {
-            let same_role = from.voters.contains(&node) || from.has(node) && learners.contains(&node);
-            same_role && reason != Reason::Replaced(node)
+        let keeps_directory = |node| {
+            let same_role = from.voters.contains(&node) || from.contains(node) && learners.contains(&node);
+            same_role && reason != MoveReason::Replaced(node)
         };
-        let directory =
-            |node| if keeps(node) { from.directory(node) } else { directory_tag(self.directory(node)) };
+        let directory = |node| {
+            if keeps_directory(node) { from.directory(node) } else { directory_tag(self.directory(node)) }
+        };
         let to = Members::new(voters, learners.clone(), directory);
-        self.orders.insert(partition, Order { number: self.version + 1, from, to, reason, confirmed: false });
+        self.move_requests
+            .insert(partition, MoveRequest { number: self.version + 1, from, to, reason, confirmed: false });
     }
 
-    /// Cancels a partition's change, so that its members return to their earlier state. Returns false if no change is
-    /// in progress, or if it is already cancelled.
-    fn cancel(&mut self, partition: PartitionId) -> Result<bool, Outcome> {
-        if self.held(partition).is_none() {
-            return Err(Outcome::Refused(format!("the cluster has no partition {partition}")));
+    /// Cancels a partition's move, so that its members return to their earlier state. Returns false if no move is in
+    /// progress, or if it is already cancelled.
+    fn cancel_move(&mut self, partition: PartitionId) -> Result<bool, Outcome> {
+        if self.entry(partition).is_none() {
+            return Err(Outcome::Rejected(format!("the cluster has no partition {partition}")));
         }
-        let Some(order) = self.orders.get(&partition).filter(|order| order.reason != Reason::Cancelled)
+        let Some(request) =
+            self.move_requests.get(&partition).filter(|request| request.reason != MoveReason::Cancelled)
         else {
             return Ok(false);
         };
-        if let Reason::Replaced(node) = order.reason {
-            return Err(Outcome::Refused(format!(
+        if let MoveReason::Replaced(node) = request.reason {
+            return Err(Outcome::Rejected(format!(
                 "partition {partition} gets its lost replica on node {node} back. To give the node up, use `tidelog member remove {node}`"
             )));
         }
         let (from, confirmed) =
-            (self.held(partition).map(|held| held.members.clone()).unwrap_or_default(), order.confirmed);
-        let learners = from.learners.iter().copied().filter(|node| order.from.has(*node)).collect();
-        self.begin(partition, from.clone(), (from.voters, learners), Reason::Cancelled);
+            (self.entry(partition).map(|entry| entry.members.clone()).unwrap_or_default(), request.confirmed);
+        let learners = from.learners.iter().copied().filter(|node| request.from.contains(*node)).collect();
+        self.insert_move_request(partition, from.clone(), (from.voters, learners), MoveReason::Cancelled);
         // A step that was already confirmed may still be taken.
-        self.orders.entry(partition).and_modify(|order| order.confirmed = confirmed);
+        self.move_requests.entry(partition).and_modify(|request| request.confirmed = confirmed);
         Ok(true)
     }
 
-    /// Orders the move of a replica. Returns false if it is already ordered or done, so that the command can be retried
-    /// safely.
+    /// Requests the move of a replica. Returns false if the move is already requested or done, so that the command can
+    /// be retried safely.
     fn move_replica(&mut self, partition: PartitionId, from: NodeId, to: NodeId) -> Result<bool, Outcome> {
-        let refused = |why| Err(Outcome::Refused(why));
-        let Some(held) = self.held(partition).cloned() else {
-            return refused(format!("the cluster has no partition {partition}"));
+        let rejected = |reason| Err(Outcome::Rejected(reason));
+        let Some(entry) = self.entry(partition).cloned() else {
+            return rejected(format!("the cluster has no partition {partition}"));
         };
-        let order = self.orders.get(&partition);
-        let is_there = |voters: &[NodeId]| voters.contains(&to) && !voters.contains(&from);
-        if is_there(&order.map_or(&held.members, |order| &order.to).voters) {
+        let request = self.move_requests.get(&partition);
+        let is_moved = |voters: &[NodeId]| voters.contains(&to) && !voters.contains(&from);
+        if is_moved(&request.map_or(&entry.members, |request| &request.to).voters) {
             return Ok(false);
         }
-        if order.is_some() {
-            return refused(format!("partition {partition} moves already"));
+        if request.is_some() {
+            return rejected(format!("partition {partition} moves already"));
         }
-        if !held.reported {
+        if !entry.reported {
             return Err(Outcome::NotYet(format!(
                 "the leader of partition {partition} has yet to say who its members are"
             )));
         }
-        if !held.members.voters.contains(&from) {
-            return refused(format!("node {from} has no replica of partition {partition} that votes"));
+        if !entry.members.voters.contains(&from) {
+            return rejected(format!("node {from} has no replica of partition {partition} that votes"));
         }
-        if held.members.voters.contains(&to) {
-            return refused(format!("node {to} has a replica of partition {partition} already"));
+        if entry.members.voters.contains(&to) {
+            return rejected(format!("node {to} has a replica of partition {partition} already"));
         }
         if self.is_drained(to) {
-            return refused(format!("node {to} is drained, or has failed"));
+            return rejected(format!("node {to} is drained, or has failed"));
         }
-        if held.machines.is_loss(from, to) {
-            return refused(format!(
+        if entry.state_machines.loses_state_copy(from, to) {
+            return rejected(format!(
                 "partition {partition} feeds a state machine, and node {to} runs none for it: start the program that has it there, or choose another node"
             ));
         }
-        if self.nodes.is_full(to) && !held.members.has(to) {
-            return refused(format!("the disk of node {to} is full: free space there first"));
+        if self.nodes.is_full(to) && !entry.members.contains(to) {
+            return rejected(format!("the disk of node {to} is full: free space there first"));
         }
-        let lacks_room = self.nodes.disk(to).is_some()
-            && DiskForecast::of(self).left(to, DiskMark::High) < Some(held.bytes);
-        if lacks_room && !held.members.has(to) {
-            return refused(format!(
+        let is_short_of_space = self.nodes.disk(to).is_some()
+            && DiskForecast::new(self).available_bytes(to, DiskWatermark::High) < Some(entry.bytes);
+        if is_short_of_space && !entry.members.contains(to) {
+            return rejected(format!(
                 "partition {partition} would fill the disk of node {to} above {} %: free space there, or raise the mark with `tidelog cluster set --disk-high`",
                 self.settings.disk_high_percent
             ));
         }
         let voters =
-            Vec::from_iter(held.members.voters.iter().copied().filter(|node| *node != from).chain([to]));
-        if let Some(mates) = self.nodes.new_host_mates(&held.members.voters, &voters) {
-            return refused(format!("partition {partition} cannot have both: {mates}"));
+            Vec::from_iter(entry.members.voters.iter().copied().filter(|node| *node != from).chain([to]));
+        if let Some(conflict) = self.nodes.new_host_conflict(&entry.members.voters, &voters) {
+            return rejected(format!("partition {partition} cannot have both: {conflict}"));
         }
-        let learners = held.members.learners.iter().copied().filter(|node| *node != to).collect();
-        self.begin(partition, held.members, (voters, learners), Reason::Operator);
+        let learners = entry.members.learners.iter().copied().filter(|node| *node != to).collect();
+        self.insert_move_request(partition, entry.members, (voters, learners), MoveReason::Operator);
         Ok(true)
     }
 }
 
-/// Calls `change` for every item. Returns whether any call has changed something.
-fn change_each<T>(items: Vec<T>, mut change: impl FnMut(T) -> bool) -> bool {
-    items.into_iter().fold(false, |changed, item| changed | change(item))
+/// Calls `apply` for every item. Returns whether any call changed something.
+fn apply_each<T>(items: Vec<T>, mut apply: impl FnMut(T) -> bool) -> bool {
+    items.into_iter().fold(false, |changed, item| changed | apply(item))
 }
 
 #[cfg(test)]
@@ -680,18 +740,22 @@ mod tests {
     }
 
     fn members(index: u64, voters: &[u64], learners: &[u64]) -> Members {
-        let at = Position::new(Index(index), Generation(2));
-        Members { at, voters: nodes(voters), learners: nodes(learners), directories: vec![] }
+        let position = Position::new(Index(index), Generation(2));
+        Members { position, voters: nodes(voters), learners: nodes(learners), directories: vec![] }
     }
 
     #[test]
-    fn removals_of_unknown_ids_do_not_fill_the_map() {
+    fn removing_unknown_nodes_does_not_fill_map() {
         let mut map = map();
-        crate::register::tests::set_zone(&mut map, NodeId(4), "a");
+        crate::registry::tests::set_zone(&mut map, NodeId(4), "a");
         for node in (4..3 * crate::nodes::NODES_MAX as u64).map(NodeId) {
             map.apply(Command::Remove { node, force: false });
-            map.apply(Command::Left(node));
-            assert!(map.is_gone(node) && map.is_gone(NodeId(4)) && map.gone.len() <= crate::nodes::NODES_MAX);
+            map.apply(Command::NodeLeft(node));
+            assert!(
+                map.has_left(node)
+                    && map.has_left(NodeId(4))
+                    && map.departed.len() <= crate::nodes::NODES_MAX
+            );
         }
     }
 
@@ -700,19 +764,19 @@ mod tests {
     }
 
     fn report(map: &mut PartitionMap, members: Members) {
-        map.apply(Command::Report(vec![(P, members)]));
+        map.apply(Command::ReportMembers(vec![(P, members)]));
     }
 
     fn start_change(map: &mut PartitionMap, index: u64, voters: &[u64]) -> bool {
-        let after = Position::new(Index(index), Generation(2));
-        let replaces = map.order(P).map(|order| order.number);
+        let based_on = Position::new(Index(index), Generation(2));
+        let replaces = map.move_request(P).map(|request| request.number);
         let planned = PlannedChange {
             partition: P,
-            after,
+            based_on,
             replaces,
             voters: nodes(voters),
             learners: vec![],
-            reason: Reason::Load,
+            reason: MoveReason::Load,
         };
         let before = map.version();
         map.apply(Command::Plan(vec![planned]));
@@ -720,79 +784,89 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_moves_a_replica() {
+    fn operator_move_is_validated_and_idempotent() {
         let mut map = map();
-        let order = |from, to| Command::Move { partition: P, from: NodeId(from), to: NodeId(to) };
-        let refused = |map: &mut PartitionMap, from, to, expected: &str| match map.apply(order(from, to)) {
-            Outcome::Refused(why) => assert!(why.contains(expected), "{why}"),
-            done => panic!("{done:?}"),
-        };
-        assert!(matches!(map.apply(order(1, 4)), Outcome::NotYet(_)), "its leader has told nothing");
+        let move_command = |from, to| Command::Move { partition: P, from: NodeId(from), to: NodeId(to) };
+        let assert_rejected =
+            |map: &mut PartitionMap, from, to, expected: &str| match map.apply(move_command(from, to)) {
+                Outcome::Rejected(reason) => assert!(reason.contains(expected), "{reason}"),
+                done => panic!("{done:?}"),
+            };
+        assert!(
+            matches!(map.apply(move_command(1, 4)), Outcome::NotYet(_)),
+            "the partition's leader has not reported yet"
+        );
         report(&mut map, members(5, &[1, 2, 3], &[4]));
-        refused(&mut map, 5, 4, "node 5 has no replica");
-        refused(&mut map, 1, 3, "node 3 has a replica of partition 1 already");
-        let done = map.apply(order(1, 4));
-        assert_eq!(map.apply(order(1, 4)), done, "given again, it changes nothing");
-        refused(&mut map, 2, 5, "moves already");
-        let moves = map.order(P).unwrap();
-        assert_eq!((&moves.to.voters, moves.to.learners.len()), (&nodes(&[2, 3, 4]), 0));
+        assert_rejected(&mut map, 5, 4, "node 5 has no replica");
+        assert_rejected(&mut map, 1, 3, "node 3 has a replica of partition 1 already");
+        let done = map.apply(move_command(1, 4));
+        assert_eq!(map.apply(move_command(1, 4)), done, "a retry changes nothing");
+        assert_rejected(&mut map, 2, 5, "moves already");
+        let request = map.move_request(P).unwrap();
+        assert_eq!((&request.to.voters, request.to.learners.len()), (&nodes(&[2, 3, 4]), 0));
         report(&mut map, members(7, &[2, 3, 4], &[]));
-        assert!(map.order(P).is_none());
+        assert!(map.move_request(P).is_none());
         map.apply(Command::Drain { node: NodeId(1), drained: true });
-        refused(&mut map, 2, 1, "node 1 is drained");
+        assert_rejected(&mut map, 2, 1, "node 1 is drained");
         let unknown = Command::Move { partition: PartitionId(99), from: NodeId(1), to: NodeId(4) };
-        assert_eq!(map.apply(unknown), Outcome::Refused("the cluster has no partition 99".into()));
+        assert_eq!(map.apply(unknown), Outcome::Rejected("the cluster has no partition 99".into()));
     }
 
     #[test]
-    fn a_late_report_changes_nothing() {
+    fn stale_report_changes_nothing() {
         let mut map = map();
-        assert_eq!(map.held(P).unwrap().members.voters, nodes(&[1, 2, 3]));
+        assert_eq!(map.entry(P).unwrap().members.voters, nodes(&[1, 2, 3]));
         report(&mut map, members(7, &[1, 2, 4], &[]));
         let version = map.version();
         report(&mut map, members(5, &[1, 2, 3], &[4]));
         report(&mut map, members(7, &[1, 2, 3], &[4]));
         report(&mut map, members(9, &[], &[4]));
         assert_eq!(
-            (map.held(P).unwrap().members.clone(), map.version()),
+            (map.entry(P).unwrap().members.clone(), map.version()),
             (members(7, &[1, 2, 4], &[]), version)
         );
     }
 
     #[test]
-    fn an_order_ends_with_the_report_that_shows_it() {
+    fn move_request_ends_when_report_shows_target_members() {
         let mut map = map();
         assert!(!start_change(&mut map, 0, &[1, 2, 4]), "nobody has reported the members yet");
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        assert!(!start_change(&mut map, 4, &[1, 2, 4]), "the members are others than those of the plan");
+        assert!(!start_change(&mut map, 4, &[1, 2, 4]), "the plan is based on a different configuration");
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
         report(&mut map, members(6, &[1, 2, 3], &[4]));
-        assert!(map.order(P).is_some(), "a step towards it");
+        assert!(map.move_request(P).is_some(), "this is only an intermediate step");
         report(&mut map, members(8, &[1, 2, 4], &[]));
-        assert!(map.order(P).is_none() && map.holds(NodeId(4)));
+        assert!(map.move_request(P).is_none() && map.has_replicas_on(NodeId(4)));
     }
 
     #[test]
-    fn a_cancelled_move_goes_back() {
+    fn cancelled_move_restores_original_members() {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        let (none, rests) = (Command::Cancel(PartitionId(99)), Outcome::Done { version: map.version() });
-        assert_eq!(map.apply(none), Outcome::Refused("the cluster has no partition 99".into()));
-        assert_eq!(map.apply(Command::Cancel(P)), rests, "it does not move, and nothing changes");
+        let (cancel_unknown, unchanged) =
+            (Command::CancelMove(PartitionId(99)), Outcome::Done { version: map.version() });
+        assert_eq!(map.apply(cancel_unknown), Outcome::Rejected("the cluster has no partition 99".into()));
+        assert_eq!(
+            map.apply(Command::CancelMove(P)),
+            unchanged,
+            "the partition is not moving, so nothing changes"
+        );
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
         report(&mut map, members(6, &[1, 2, 3], &[4]));
-        let cancelled = map.apply(Command::Cancel(P));
+        let cancelled = map.apply(Command::CancelMove(P));
         assert_eq!(cancelled, Outcome::Done { version: map.version() });
-        assert_eq!(map.apply(Command::Cancel(P)), cancelled, "given again, it changes nothing");
-        let order = map.order(P).unwrap();
-        assert_eq!((&order.to.voters, &order.to.learners), (&nodes(&[1, 2, 3]), &vec![]));
+        assert_eq!(map.apply(Command::CancelMove(P)), cancelled, "a retry changes nothing");
+        let request = map.move_request(P).unwrap();
+        assert_eq!((&request.to.voters, &request.to.learners), (&nodes(&[1, 2, 3]), &vec![]));
         report(&mut map, members(7, &[1, 2, 3], &[]));
-        assert!(map.order(P).is_none());
+        assert!(map.move_request(P).is_none());
     }
 
-    /// Regression: the voters equalled the order's initial ones, so a leader with an old map began the order again.
+    /// Regression: the voters equalled the move request's initial ones, so a leader with a stale map restarted the
+    /// move.
     #[test]
-    fn a_leader_with_an_old_map_does_nothing() {
+    fn leader_with_stale_map_takes_no_step() {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
@@ -804,56 +878,57 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_move_gets_no_consent() {
+    fn cancelled_move_is_not_confirmed() {
         for cancels in [false, true] {
             let mut map = map();
             report(&mut map, members(5, &[1, 2, 3], &[]));
             assert!(start_change(&mut map, 5, &[1, 2, 4]));
-            let number = map.order(P).unwrap().number;
+            let number = map.move_request(P).unwrap().number;
             if cancels {
-                map.apply(Command::Cancel(P));
+                map.apply(Command::CancelMove(P));
             }
-            map.apply(Command::Confirm(vec![(P, number)]));
-            assert_eq!(map.order(P).unwrap().confirmed, !cancels);
+            map.apply(Command::ConfirmMoves(vec![(P, number)]));
+            assert_eq!(map.move_request(P).unwrap().confirmed, !cancels);
         }
     }
 
-    /// A stale leader must not find the configuration that an abandoned order was given for.
+    /// A leader with a stale map must not find the configuration that a cancelled move request was based on, or it
+    /// would resume the move.
     #[test]
-    fn a_cancelled_move_ends_only_with_a_new_configuration() {
+    fn cancelled_move_ends_only_with_new_configuration() {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
-        map.apply(Command::Cancel(P));
+        map.apply(Command::CancelMove(P));
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        assert!(map.order(P).is_some());
+        assert!(map.move_request(P).is_some());
         report(&mut map, members(6, &[1, 2, 3], &[]));
-        assert!(map.order(P).is_none());
+        assert!(map.move_request(P).is_none());
     }
 
     #[test]
-    fn a_node_leaves_when_it_holds_nothing() {
+    fn removed_node_leaves_once_it_has_no_replicas() {
         let mut map = map();
-        assert!(matches!(map.apply(Command::Left(NodeId(9))), Outcome::Done { version: 0 }));
+        assert!(matches!(map.apply(Command::NodeLeft(NodeId(9))), Outcome::Done { version: 0 }));
         map.apply(Command::Remove { node: NodeId(3), force: false });
         assert!(map.is_drained(NodeId(3)));
-        map.apply(Command::Left(NodeId(3)));
-        assert!(!map.is_gone(NodeId(3)), "it has replicas");
+        map.apply(Command::NodeLeft(NodeId(3)));
+        assert!(!map.has_left(NodeId(3)), "the node still has replicas");
         for partition in (0..3).map(PartitionId) {
-            map.apply(Command::Report(vec![(partition, members(9, &[1, 2, 4], &[]))]));
+            map.apply(Command::ReportMembers(vec![(partition, members(9, &[1, 2, 4], &[]))]));
         }
-        map.apply(Command::Left(NodeId(3)));
-        assert!(map.is_gone(NodeId(3)) && map.nodes().get(NodeId(3)).is_none());
-        map.apply(crate::register::tests::admission(&map, NodeId(3), None));
-        assert!(!map.is_gone(NodeId(3)) && map.joining().eq([NodeId(3)]));
+        map.apply(Command::NodeLeft(NodeId(3)));
+        assert!(map.has_left(NodeId(3)) && map.nodes().get(NodeId(3)).is_none());
+        map.apply(crate::registry::tests::admission(&map, NodeId(3), None));
+        assert!(!map.has_left(NodeId(3)) && map.joining().eq([NodeId(3)]));
     }
 
     #[test]
-    fn who_works_again_does_not_leave() {
+    fn ending_drain_cancels_removal() {
         let mut map = map();
         map.apply(Command::Remove { node: NodeId(3), force: false });
         map.apply(Command::Drain { node: NodeId(3), drained: false });
-        assert!(map.nodes().get(NodeId(3)).is_none(), "nothing is said of it any more");
-        assert!(matches!(map.apply(Command::Remove { node: NodeId(0), force: false }), Outcome::Refused(_)));
+        assert!(map.nodes().get(NodeId(3)).is_none(), "the node's entry is empty, so it is dropped");
+        assert!(matches!(map.apply(Command::Remove { node: NodeId(0), force: false }), Outcome::Rejected(_)));
     }
 }

@@ -1,231 +1,237 @@
-//! The planner, which computes the next changes of the partition map.
+//! The placement planner, which computes the next membership changes for the partition map.
 //!
-//! The core's leader plans when something has changed. It looks at the members that each partition has, or will
-//! have when the changes under way are carried out. In this order it looks for:
+//! The consistent core's leader runs the planner whenever something has changed. The planner considers the members that
+//! each partition has, or will have once the changes in progress are complete. It looks for the following, in this
+//! order:
 //!
-//! 1. a change that cannot be finished, because a new replica's node is down or has no room, or because it drops a working
-//!    replica in place of one that is away. The change is cancelled;
-//! 2. replicas on lost data directories, missing replicas, replicas on drained, failed or leaving nodes, and those beyond a
-//!    lowered number of replicas. Partitions with the fewest good copies come first;
+//! 1. a change that cannot finish, because a new replica's node is down or has no space, or because it would drop a
+//!    working replica instead of an offline one. Such a change is cancelled;
+//! 2. replicas on lost data directories, missing replicas, replicas on drained, failed or leaving nodes, and surplus
+//!    replicas after the number of replicas was lowered. Partitions with the fewest healthy replicas come first;
 //! 3. partitions with two voters on one host, or whose replicas can be spread more evenly over the zones;
-//! 4. voters that lack their partition's state machine, while another node may have it;
-//! 5. disks above `disk-high`;
-//! 6. uneven [loads](crate::loads) of shards, and then of nodes. This waits for drains and for learners that are about to
-//!    vote, which change the loads anyway.
+//! 4. log-only voters, which do not run their partition's state machine, if another node may run it;
+//! 5. disks above the `disk-high` watermark;
+//! 6. uneven [loads](crate::loads) of shards, and then of nodes. Balancing waits for drains and for learners that are
+//!    about to be promoted, because these change the loads anyway.
 //!
-//! A partition that lacks a replica does not move for zones or loads: a member may be being replaced. Neither does
-//! one that is pending: it may not have begun, or is about to be deleted.
+//! A partition that is missing a replica is not moved for zones or loads, because one of its members may be in the
+//! middle of being replaced. Neither is a pending partition (one that has not yet committed the catalog's latest
+//! state), because it may not have started, or may be about to be deleted.
 //!
-//! Each step lowers one of these counts and raises no earlier one, so planning terminates. No step puts a voter on the host
-//! of another one, and each needs [room](crate::disks) at its target. The order of preference on the ring of virtual nodes
-//! breaks ties ([`HashRing`]).
+//! Each step lowers one of these counts and raises no earlier one, so planning terminates. No step puts two voters on
+//! the same host, and each step needs [disk space](crate::disks) at its target. Ties are broken by the partition's
+//! order of preference on a consistent hash ring ([`HashRing`]).
 //!
-//! A replica on a node that is down stays where it is, because the node may return with all its data. It moves when an
-//! operator drains the node, or when the node is [healed](crate::healing).
+//! A replica on a node that is down stays where it is, because the node may return with all its data. The replica moves
+//! when an operator drains the node, or when the node has been offline for long enough to be
+//! [re-replicated](crate::rereplication).
 //!
-//! No copy of a state moves to a node that is known to run no state machine for it. A move that finds this out is cancelled.
+//! A replica with a state machine is never moved to a node that is known to run none for the partition. If that only
+//! becomes known during a move, the move is cancelled.
 
-use crate::disks::DiskMark;
+use crate::disks::DiskWatermark;
 use crate::loads::{Loads, NodeShard};
 use crate::map::{Members, PartitionMap};
-use crate::order::{Order, Reason};
-use crate::places::{Places, UnplacedReplica};
+use crate::move_request::{MoveReason, MoveRequest};
 use crate::ring::HashRing;
 use crate::table::PartitionEntry;
+use crate::targets::{PlacementTargets, UnplacedReplica};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use tidelog_types::{NodeId, PartitionId, Position};
 
-/// Most changes in which a node takes part at the same time. The move of a small partition mostly waits for syncs, which
-/// many moves share.
+/// The maximum number of concurrent changes that a node takes part in. The limit is high because moving a small
+/// partition mostly waits for fsyncs, which many moves share.
 pub const MOVES_PER_NODE: usize = 128;
-/// Most bytes that are copied to one shard at the same time, unless they belong to one partition. Otherwise all shards of a
-/// cluster would refill one drive at once, and no copy would end before the last one.
+/// The maximum number of bytes that are copied to one shard at a time, unless they belong to a single partition.
+/// Otherwise all shards of a cluster would refill one drive at once, and no copy would finish before the last one.
 const COPY_BYTES_MAX: u64 = 64 << 20;
-/// The least that a partition with a state machine counts as. The size of a state is not known.
-const STATE_BYTES: u64 = COPY_BYTES_MAX / 4;
-/// Most changes that one plan begins.
+/// The minimum size that is assumed for a partition with a state machine, because the size of its state is unknown.
+const ASSUMED_STATE_BYTES: u64 = COPY_BYTES_MAX / 4;
+/// The maximum number of changes that one plan starts.
 const PLANNED_MAX: usize = 128;
-/// The number of candidate partitions among which the ring chooses one to move.
-const CHOICE: usize = 16;
+/// The number of candidate partitions among which the hash ring chooses one to move.
+const CANDIDATES_MAX: usize = 16;
 
-/// A change that the core's leader has decided.
+/// A membership change that the core's leader has planned.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlannedChange {
     /// The partition.
     pub partition: PartitionId,
-    /// The position of the partition's current configuration.
-    pub after: Position,
-    /// The number of the order that this change replaces, or `None` if no change is in progress.
+    /// The position of the partition's configuration that the plan is based on.
+    pub based_on: Position,
+    /// The number of the move request that this change replaces, or `None` if no change is in progress.
     pub replaces: Option<u64>,
     /// The desired voters, in ascending order.
     pub voters: Vec<NodeId>,
     /// The desired learners, in ascending order.
     pub learners: Vec<NodeId>,
     /// The reason for the change.
-    pub reason: Reason,
+    pub reason: MoveReason,
 }
 
 /// A node of the cluster, as the core's leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlacementNode {
-    /// The node is connected, or was a moment ago, and its disk has not been hanging for long.
+    /// Whether the node is connected, or was a moment ago, and its disk has not been stalled for long.
     pub is_up: bool,
 }
 
 /// Returns the next changes. The list is empty if nothing needs to change, or if changes in progress must finish first.
 ///
-/// `absent` has the nodes that are not connected now, although their [`PlacementNode`] may still be up. They are the first to lose
-/// a surplus replica, and get none for the sake of the loads.
+/// `disconnected` lists the nodes that are not connected right now, even though their [`PlacementNode`] may still count
+/// as up. They are the first to lose a surplus replica, and load balancing gives them no replicas.
 pub fn plan(
     map: &PartitionMap,
-    sites: &BTreeMap<NodeId, PlacementNode>,
-    absent: &[NodeId],
+    placement_nodes: &BTreeMap<NodeId, PlacementNode>,
+    disconnected: &[NodeId],
 ) -> Vec<PlannedChange> {
-    let mut planner = Planner::new(map, sites, absent);
+    let mut planner = Planner::new(map, placement_nodes, disconnected);
     planner.cancel_infeasible();
     planner.repair();
-    planner.end_learners();
+    planner.remove_drained_learners();
     if !map.is_frozen() {
-        planner.separate();
-        planner.leave_plain_nodes();
+        planner.spread_over_failure_domains();
+        planner.move_off_log_only_nodes();
         planner.relieve_disks();
-        if !planner.loads_change {
-            planner.level();
+        if !planner.loads_will_change {
+            planner.balance_loads();
         }
     }
     planner.planned
 }
 
-/// A partition and its entry.
+/// A partition that may be moved, with its entry in the map.
 type Candidate<'a> = (PartitionId, &'a PartitionEntry);
 
-/// A vacancy for which a disk may be filled beyond the mark of balancing.
-fn needed(held: &PartitionEntry, from: Option<NodeId>) -> UnplacedReplica<'_> {
-    UnplacedReplica { held, from, mark: DiskMark::Refill }
+/// Returns a replica whose placement is required, so that it may fill a disk beyond the watermark for balancing.
+fn required_replica(entry: &PartitionEntry, source: Option<NodeId>) -> UnplacedReplica<'_> {
+    UnplacedReplica { entry, source, watermark: DiskWatermark::Repair }
 }
 
-fn copy_bytes(held: &PartitionEntry) -> u64 {
-    held.bytes.max(if held.machines.fed { STATE_BYTES } else { 0 })
+fn copy_bytes(entry: &PartitionEntry) -> u64 {
+    entry.bytes.max(if entry.state_machines.has_state_machine { ASSUMED_STATE_BYTES } else { 0 })
 }
 
 struct Planner<'a> {
     map: &'a PartitionMap,
-    sites: &'a BTreeMap<NodeId, PlacementNode>,
-    absent: &'a [NodeId],
-    places: Places<'a>,
+    placement_nodes: &'a BTreeMap<NodeId, PlacementNode>,
+    disconnected: &'a [NodeId],
+    placement: PlacementTargets<'a>,
     ring: HashRing,
-    /// The voters of each shard, when all changes are carried out.
+    /// The number of voters on each shard, once all changes are complete.
     loads: Loads,
     /// The number of changes in which each node takes part.
-    busy: BTreeMap<NodeId, usize>,
+    moves_by_node: BTreeMap<NodeId, usize>,
     /// The bytes that are being copied to each shard.
-    copied: BTreeMap<NodeShard, u64>,
-    /// Whether the loads are about to change, because replicas wait to leave a node or to vote again.
-    loads_change: bool,
+    copy_bytes_by_shard: BTreeMap<NodeShard, u64>,
+    /// Whether the loads are about to change, because replicas are waiting to leave a node or to be promoted again.
+    loads_will_change: bool,
     planned: Vec<PlannedChange>,
-    /// The partitions of `planned`.
-    changed: BTreeSet<PartitionId>,
+    /// The partitions in `planned`.
+    planned_partitions: BTreeSet<PartitionId>,
 }
 
 impl<'a> Planner<'a> {
     fn new(
         map: &'a PartitionMap,
-        sites: &'a BTreeMap<NodeId, PlacementNode>,
-        absent: &'a [NodeId],
+        placement_nodes: &'a BTreeMap<NodeId, PlacementNode>,
+        disconnected: &'a [NodeId],
     ) -> Planner<'a> {
-        let places = Places::new(map, sites);
+        let placement = PlacementTargets::new(map, placement_nodes);
         let mut planner = Planner {
             map,
-            sites,
-            absent,
-            ring: HashRing::new(places.open.iter().copied()),
-            places,
-            loads: Loads::new(map, sites.keys().copied(), |_| None),
-            busy: BTreeMap::new(),
-            copied: BTreeMap::new(),
-            loads_change: false,
+            placement_nodes,
+            disconnected,
+            ring: HashRing::new(placement.eligible.iter().copied()),
+            placement,
+            loads: Loads::new(map, placement_nodes.keys().copied(), |_| None),
+            moves_by_node: BTreeMap::new(),
+            copy_bytes_by_shard: BTreeMap::new(),
+            loads_will_change: false,
             planned: Vec::new(),
-            changed: BTreeSet::new(),
+            planned_partitions: BTreeSet::new(),
         };
-        for (partition, held) in map.all() {
-            let order = map.order(partition);
-            let wanted = order.map_or(&held.members, |order| &order.to);
-            wanted.voters.iter().for_each(|node| planner.loads.add(*node, partition, 1));
-            if let Some((come, go)) = order.map(Order::moved) {
-                planner.occupy((partition, held), &come, &go);
+        for (partition, entry) in map.entries() {
+            let request = map.move_request(partition);
+            let desired = request.map_or(&entry.members, |request| &request.to);
+            desired.voters.iter().for_each(|node| planner.loads.add(*node, partition, 1));
+            if let Some((targets, sources)) = request.map(MoveRequest::targets_and_sources) {
+                planner.reserve((partition, entry), &targets, &sources);
             }
         }
         planner
     }
 
-    /// Counts the work of a change. A partition without a majority copies nothing, and must not hold up the others.
-    fn occupy(&mut self, (partition, held): Candidate<'_>, come: &[NodeId], go: &[NodeId]) {
-        come.iter().chain(go).for_each(|node| *self.busy.entry(*node).or_default() += 1);
-        let bytes = if self.has_majority(held) { copy_bytes(held) } else { 0 };
-        for node in come {
-            let copied = self.copied.entry(self.loads.shard(*node, partition)).or_default();
-            *copied = copied.saturating_add(bytes);
+    /// Counts a change against the concurrency limits of its nodes and shards. A partition without a majority copies
+    /// nothing, so it must not delay the others.
+    fn reserve(&mut self, (partition, entry): Candidate<'_>, targets: &[NodeId], sources: &[NodeId]) {
+        targets.iter().chain(sources).for_each(|node| *self.moves_by_node.entry(*node).or_default() += 1);
+        let bytes = if self.has_majority(entry) { copy_bytes(entry) } else { 0 };
+        for node in targets {
+            let copying = self.copy_bytes_by_shard.entry(self.loads.shard(*node, partition)).or_default();
+            *copying = copying.saturating_add(bytes);
         }
     }
 
-    fn is_full(&self) -> bool {
+    fn is_plan_full(&self) -> bool {
         self.planned.len() >= PLANNED_MAX
     }
 
     fn is_up(&self, node: NodeId) -> bool {
-        self.sites.get(&node).is_some_and(|site| site.is_up)
+        self.placement_nodes.get(&node).is_some_and(|status| status.is_up)
     }
 
     /// Whether a member's replica can acknowledge an entry now.
     fn can_acknowledge(&self, members: &Members, node: NodeId) -> bool {
-        self.is_up(node) && !self.absent.contains(&node) && !self.map.is_lost(members, node)
+        self.is_up(node) && !self.disconnected.contains(&node) && !self.map.is_lost(members, node)
     }
 
-    /// The number of a partition's voters that are up, and have their data.
-    fn good_copies(&self, now: &Members) -> usize {
-        now.voters.iter().filter(|node| self.is_up(**node) && !self.map.is_lost(now, **node)).count()
+    /// The number of a partition's voters that are up and still have their data.
+    fn healthy_voters(&self, current: &Members) -> usize {
+        current.voters.iter().filter(|node| self.is_up(**node) && !self.map.is_lost(current, **node)).count()
     }
 
-    fn has_majority(&self, held: &PartitionEntry) -> bool {
-        2 * self.good_copies(&held.members) > held.members.voters.len()
+    fn has_majority(&self, entry: &PartitionEntry) -> bool {
+        2 * self.healthy_voters(&entry.members) > entry.members.voters.len()
     }
 
     /// Whether a node can take part in one more change.
-    fn has_time(&self, node: NodeId) -> bool {
-        self.busy.get(&node).is_none_or(|busy| *busy < MOVES_PER_NODE)
+    fn has_move_slot(&self, node: NodeId) -> bool {
+        self.moves_by_node.get(&node).is_none_or(|moves| *moves < MOVES_PER_NODE)
     }
 
-    /// Whether a node can begin to copy a partition now.
-    fn can_copy(&self, (partition, held): Candidate<'_>, node: NodeId) -> bool {
-        let copied = self.copied.get(&self.loads.shard(node, partition)).copied().unwrap_or(0);
-        self.has_time(node)
-            && (copied == 0
-                || copy_bytes(held) == 0
-                || copied.saturating_add(copy_bytes(held)) <= COPY_BYTES_MAX)
+    /// Whether a node can start copying a partition now.
+    fn can_copy(&self, (partition, entry): Candidate<'_>, node: NodeId) -> bool {
+        let copying = self.copy_bytes_by_shard.get(&self.loads.shard(node, partition)).copied().unwrap_or(0);
+        self.has_move_slot(node)
+            && (copying == 0
+                || copy_bytes(entry) == 0
+                || copying.saturating_add(copy_bytes(entry)) <= COPY_BYTES_MAX)
     }
 
-    /// Returns the partitions whose members are reported and not changing.
-    fn settled(&self) -> impl Iterator<Item = Candidate<'a>> + use<'a> {
+    /// Returns the partitions whose members have been reported and are not changing.
+    fn stable_partitions(&self) -> impl Iterator<Item = Candidate<'a>> + use<'a> {
         let map = self.map;
-        map.all().filter(move |(partition, held)| held.reported && map.order(*partition).is_none())
+        map.entries()
+            .filter(move |(partition, entry)| entry.reported && map.move_request(*partition).is_none())
     }
 
     /// Plans to remove the voter `from` and to add the voter `to`. Either may be `None`.
-    fn replace(
+    fn plan_move(
         &mut self,
         candidate: Candidate<'_>,
         from: Option<NodeId>,
         to: Option<NodeId>,
-        reason: Reason,
+        reason: MoveReason,
     ) {
-        let (partition, held) = candidate;
+        let (partition, entry) = candidate;
         let mut voters =
-            Vec::from_iter(held.members.voters.iter().copied().filter(|it| Some(*it) != from).chain(to));
+            Vec::from_iter(entry.members.voters.iter().copied().filter(|it| Some(*it) != from).chain(to));
         voters.sort_unstable();
-        self.occupy(candidate, to.as_slice(), from.as_slice());
-        self.places.room.note(to.as_slice(), from.as_slice(), held.bytes);
+        self.reserve(candidate, to.as_slice(), from.as_slice());
+        self.placement.disks.record_move(to.as_slice(), from.as_slice(), entry.bytes);
         to.into_iter().for_each(|node| self.loads.add(node, partition, 1));
         from.into_iter().for_each(|node| self.loads.add(node, partition, -1));
         self.start_change(candidate, None, voters, reason);
@@ -233,129 +239,156 @@ impl<'a> Planner<'a> {
 
     fn start_change(
         &mut self,
-        (partition, held): Candidate<'_>,
-        replaces: Option<&Order>,
+        (partition, entry): Candidate<'_>,
+        replaces: Option<&MoveRequest>,
         voters: Vec<NodeId>,
-        reason: Reason,
+        reason: MoveReason,
     ) {
         // Learners that an operator added stay, unless their node is drained.
-        let came_with_it = |node: &NodeId| replaces.is_some_and(|order| !order.from.has(*node));
-        let learners = held.members.learners.iter().copied();
+        let added_by_replaced_move =
+            |node: &NodeId| replaces.is_some_and(|request| !request.from.contains(*node));
+        let learners = entry.members.learners.iter().copied();
         let learners = learners
-            .filter(|node| !voters.contains(node) && !self.map.is_drained(*node) && !came_with_it(node))
+            .filter(|node| {
+                !voters.contains(node) && !self.map.is_drained(*node) && !added_by_replaced_move(node)
+            })
             .collect();
-        let (after, replaces) = (held.members.at, replaces.map(|order| order.number));
-        self.changed.insert(partition);
-        self.planned.push(PlannedChange { partition, after, replaces, voters, learners, reason });
+        let (based_on, replaces) = (entry.members.position, replaces.map(|request| request.number));
+        self.planned_partitions.insert(partition);
+        self.planned.push(PlannedChange { partition, based_on, replaces, voters, learners, reason });
     }
 
-    /// Returns the best node for a vacancy: in the best zone, least loaded, and earliest on the ring. Returns `None` while
-    /// all nodes of the best zones are busy, because a worse zone would put the majority at risk.
-    fn place_for(&self, partition: PartitionId, vacancy: UnplacedReplica<'_>) -> Option<NodeId> {
-        let (held, places) = (vacancy.held, &self.places);
-        let able = Vec::from_iter(
-            places.open.iter().copied().filter(|node| self.can_copy((partition, held), *node)),
+    /// Returns the best node for a replica: in the best zone, then least loaded, then earliest on the ring. Returns
+    /// `None` while all nodes of the best zones are busy, because a worse zone would put the majority at risk.
+    fn choose_target(&self, partition: PartitionId, replica: UnplacedReplica<'_>) -> Option<NodeId> {
+        let (entry, placement) = (replica.entry, &self.placement);
+        let available = Vec::from_iter(
+            placement.eligible.iter().copied().filter(|node| self.can_copy((partition, entry), *node)),
         );
-        let fewest = able.first().and_then(|_| places.fewest_pairs(vacancy))?;
-        let best = able
-            .iter()
-            .filter(|to| places.can_hold(vacancy, **to) && places.zone_pairs(vacancy, **to) == fewest);
-        // A node that may have the state machine comes first, and then one that has the log already.
+        let min_pairs = available.first().and_then(|_| placement.min_same_zone_pairs(replica))?;
+        let best = available.iter().filter(|to| {
+            placement.can_host(replica, **to) && placement.same_zone_pairs(replica, **to) == min_pairs
+        });
+        // Prefer a node that may run the state machine, and then a node that already has the log as a learner.
         let cost = |node: NodeId| {
             (
-                held.machines.is_plain(node),
-                !held.members.learners.contains(&node),
-                self.loads.with(node, partition),
+                entry.state_machines.is_log_only(node),
+                !entry.members.learners.contains(&node),
+                self.loads.load_if_added(node, partition),
             )
         };
         let costs = BTreeMap::from_iter(best.map(|node| (*node, cost(*node))));
-        let least = costs.values().min()?;
-        self.ring.preference(partition).find(|node| costs.get(node) == Some(least))
+        let min_cost = costs.values().min()?;
+        self.ring.preference(partition).find(|node| costs.get(node) == Some(min_cost))
     }
 
-    /// Cancels changes whose new replicas are on nodes that cannot take them now, and those that drop the wrong replica.
+    /// Cancels changes whose new replicas are on nodes that cannot take them now, and changes that would drop the wrong
+    /// replica.
     fn cancel_infeasible(&mut self) {
         let map = self.map;
-        for (partition, order) in map.orders() {
-            let Some(held) = map.held(partition).filter(|_| !self.is_full()) else { continue };
-            let (come, go) = order.moved();
-            let cannot = |node: &NodeId| {
-                !self.places.open.contains(node)
-                    || map.is_lost(&order.to, *node)
-                    || self.overfills(held, order, *node)
+        for (partition, request) in map.move_requests() {
+            let Some(entry) = map.entry(partition).filter(|_| !self.is_plan_full()) else { continue };
+            let (targets, sources) = request.targets_and_sources();
+            let is_unusable = |node: &NodeId| {
+                !self.placement.eligible.contains(node)
+                    || map.is_lost(&request.to, *node)
+                    || self.overfills_target(entry, request, *node)
             };
-            // A node may have stated another host since.
-            let joins_mates = map.nodes().new_host_mates(&held.members.voters, &order.to.voters).is_some();
-            let stuck = match order.reason {
-                Reason::Cancelled => false,
-                _ if joins_mates => true,
-                // Like any replica, a replacement waits for its node until the node is given up.
-                Reason::Replaced(node) => {
+            // A node may have registered a different host since the move was planned.
+            let has_host_conflict =
+                map.nodes().new_host_conflict(&entry.members.voters, &request.to.voters).is_some();
+            let is_stuck = match request.reason {
+                MoveReason::Cancelled => false,
+                _ if has_host_conflict => true,
+                // Like any replica, a replacement waits for its node until the node counts as drained.
+                MoveReason::Replaced(node) => {
                     map.is_drained(node) && (!self.is_up(node) || map.nodes().is_full(node))
                 }
-                Reason::Surplus => {
-                    let works = |node: &NodeId| self.can_acknowledge(&order.from, *node);
-                    !held.has_spare_voters() || go.iter().any(works) && !order.to.voters.iter().all(works)
+                MoveReason::SurplusReplica => {
+                    let is_working = |node: &NodeId| self.can_acknowledge(&request.from, *node);
+                    !entry.has_surplus_voters()
+                        || sources.iter().any(is_working) && !request.to.voters.iter().all(is_working)
                 }
-                _ => come.iter().any(cannot),
+                _ => targets.iter().any(is_unusable),
             };
-            if stuck || self.wastes_copy(held, order) {
+            if is_stuck || self.wastes_state_copy(entry, request) {
                 self.start_change(
-                    (partition, held),
-                    Some(order),
-                    held.members.voters.clone(),
-                    Reason::Cancelled,
+                    (partition, entry),
+                    Some(request),
+                    entry.members.voters.clone(),
+                    MoveReason::Cancelled,
                 );
-            } else if matches!(order.reason, Reason::Replaced(node) if map.is_lost(&order.to, node)) {
+            } else if matches!(request.reason, MoveReason::Replaced(node) if map.is_lost(&request.to, node)) {
                 // The new directory is lost as well.
-                self.start_change((partition, held), Some(order), order.to.voters.clone(), order.reason);
+                self.start_change(
+                    (partition, entry),
+                    Some(request),
+                    request.to.voters.clone(),
+                    request.reason,
+                );
             }
         }
     }
 
-    /// Whether a move must give way, because the disk of its target has filled up. A move that is needed waits for space,
-    /// unless it holds up a drain that another node could help with.
-    fn overfills(&self, held: &PartitionEntry, order: &Order, to: NodeId) -> bool {
+    /// Whether a move must be cancelled because its target's disk has filled up. A required move waits for space
+    /// instead, unless it blocks a drain that another node could serve.
+    fn overfills_target(&self, entry: &PartitionEntry, request: &MoveRequest, to: NodeId) -> bool {
         let map = self.map;
-        let Some(disk) = map.nodes().disk(to).filter(|_| !order.from.has(to)) else { return false };
-        let helps_drain = |from: &NodeId| {
-            map.is_drained(*from) && self.places.all(needed(held, Some(*from))).any(|other| other != to)
+        let Some(disk) = map.nodes().disk(to).filter(|_| !request.from.contains(to)) else { return false };
+        let has_other_drain_target = |from: &NodeId| {
+            map.is_drained(*from)
+                && self.placement.candidates(required_replica(entry, Some(*from))).any(|other| other != to)
         };
         let (usage, high) = (disk.report.usage, map.settings().disk_high_percent);
-        match order.reason {
-            Reason::Load | Reason::Zones => {
-                usage.is_full || usage.used_percent > DiskMark::Refill.percent(high)
+        match request.reason {
+            MoveReason::Load | MoveReason::SharedZone => {
+                usage.is_full || usage.used_percent > DiskWatermark::Repair.percent(high)
             }
-            Reason::Crowded(_) => usage.is_full || disk.is_crowded(),
-            _ => (usage.is_full || disk.is_crowded()) && order.from.voters.iter().any(helps_drain),
+            MoveReason::DiskPressure(_) => usage.is_full || disk.is_under_pressure(),
+            _ => {
+                (usage.is_full || disk.is_under_pressure())
+                    && request.from.voters.iter().any(has_other_drain_target)
+            }
         }
     }
 
-    /// Whether an order would not have been given with the present knowledge of plain nodes.
-    fn wastes_copy(&self, held: &PartitionEntry, order: &Order) -> bool {
-        let (machines, (come, go)) = (&held.machines, order.moved());
-        let Some(&from) = go.first().filter(|_| !machines.plain.is_empty()) else { return false };
-        let is_loss = |to: &NodeId| machines.is_loss(from, *to);
-        match order.reason {
-            Reason::Plain(_) => machines.among(&come) == 0,
-            Reason::Surplus => self.can_acknowledge(&order.from, from) && order.to.voters.iter().any(is_loss),
-            Reason::Drained(_) if come.is_empty() => !self.may_drop(from, held),
-            _ => come.iter().any(is_loss),
+    /// Whether a move would not have been requested, given what is now known about log-only nodes.
+    fn wastes_state_copy(&self, entry: &PartitionEntry, request: &MoveRequest) -> bool {
+        let (state_machines, (targets, sources)) = (&entry.state_machines, request.targets_and_sources());
+        let Some(&from) = sources.first().filter(|_| !state_machines.log_only_nodes.is_empty()) else {
+            return false;
+        };
+        let loses_copy = |to: &NodeId| state_machines.loses_state_copy(from, *to);
+        match request.reason {
+            MoveReason::LogOnly(_) => state_machines.count_state_copies(&targets) == 0,
+            MoveReason::SurplusReplica => {
+                self.can_acknowledge(&request.from, from) && request.to.voters.iter().any(loses_copy)
+            }
+            MoveReason::Drained(_) if targets.is_empty() => !self.may_drop(from, entry),
+            _ => targets.iter().any(loses_copy),
         }
     }
 
-    /// The reason for a replica to leave a node that counts as drained.
-    fn leaving(&self, node: NodeId) -> Reason {
-        if self.map.is_healed(node) { Reason::Failed(node) } else { Reason::Drained(node) }
+    /// The reason for moving a replica off a node that counts as drained.
+    fn drain_reason(&self, node: NodeId) -> MoveReason {
+        if self.map.is_auto_drained(node) { MoveReason::Failed(node) } else { MoveReason::Drained(node) }
     }
 
     /// Removes learners on drained nodes.
-    fn end_learners(&mut self) {
-        for (partition, held) in self.free() {
-            let leaver = held.members.learners.iter().copied().find(|node| self.map.is_drained(*node));
-            if let Some(node) = leaver.filter(|node| self.has_time(*node) && !self.is_full()) {
-                self.occupy((partition, held), &[], &[node]);
-                self.start_change((partition, held), None, held.members.voters.clone(), self.leaving(node));
+    fn remove_drained_learners(&mut self) {
+        for (partition, entry) in self.unplanned_partitions() {
+            let drained_learner =
+                entry.members.learners.iter().copied().find(|node| self.map.is_drained(*node));
+            if let Some(node) =
+                drained_learner.filter(|node| self.has_move_slot(*node) && !self.is_plan_full())
+            {
+                self.reserve((partition, entry), &[], &[node]);
+                self.start_change(
+                    (partition, entry),
+                    None,
+                    entry.members.voters.clone(),
+                    self.drain_reason(node),
+                );
             }
         }
     }
@@ -363,258 +396,299 @@ impl<'a> Planner<'a> {
     /// Replaces replicas that are lost or on drained nodes, and adds those that are missing.
     fn repair(&mut self) {
         let map = self.map;
-        let is_needy = |(_, held): &Candidate<'_>| {
-            let must_go = |node| map.is_lost(&held.members, node) || map.is_drained(node);
-            held.lacks_voters() || held.shrinks || held.members.all().any(must_go)
+        let needs_repair = |(_, entry): &Candidate<'_>| {
+            let must_move = |node| map.is_lost(&entry.members, node) || map.is_drained(node);
+            entry.is_missing_voters() || entry.is_shrinking || entry.members.all().any(must_move)
         };
-        let mut needy = Vec::from_iter(self.settled().filter(is_needy));
-        needy.sort_by_cached_key(|(_, held)| self.good_copies(&held.members));
-        for candidate in needy {
-            if self.is_full() {
+        let mut to_repair = Vec::from_iter(self.stable_partitions().filter(needs_repair));
+        to_repair.sort_by_cached_key(|(_, entry)| self.healthy_voters(&entry.members));
+        for candidate in to_repair {
+            if self.is_plan_full() {
                 return;
             }
-            if !self.shrink(candidate) && !self.renew(candidate) && !self.add_missing(candidate) {
+            if !self.remove_surplus(candidate)
+                && !self.replace_lost_directory(candidate)
+                && !self.add_missing(candidate)
+            {
                 self.drain(candidate);
             }
         }
     }
 
-    /// Removes a voter beyond a lowered number of replicas: the least fit one, then the one whose host or zone the partition
-    /// needs least, then the one on the most loaded shard. Returns false if there is none to remove.
-    fn shrink(&mut self, (partition, held): Candidate<'_>) -> bool {
-        let (map, now) = (self.map, &held.members);
-        if !held.shrinks || !held.has_spare_voters() || map.is_frozen() {
+    /// Removes a surplus voter after the number of replicas was lowered. It prefers the least healthy voter, then the
+    /// one whose host or zone the partition needs least, then the one on the most loaded shard. Returns false if there
+    /// is no voter to remove.
+    fn remove_surplus(&mut self, (partition, entry): Candidate<'_>) -> bool {
+        let (map, current) = (self.map, &entry.members);
+        if !entry.is_shrinking || !entry.has_surplus_voters() || map.is_frozen() {
             return false;
         }
-        self.loads_change = true;
-        let worth = |node: &NodeId| {
+        self.loads_will_change = true;
+        let keep_priority = |node: &NodeId| {
             let fitness = (
-                !map.is_lost(now, *node),
+                !map.is_lost(current, *node),
                 self.is_up(*node),
-                self.can_acknowledge(now, *node),
-                !held.machines.is_plain(*node),
+                self.can_acknowledge(current, *node),
+                !entry.state_machines.is_log_only(*node),
                 !map.is_drained(*node),
             );
-            let rest = now.voters.iter().copied().filter(|other| other != node);
-            let spread = (Reverse(map.nodes().count_hosts(rest.clone())), map.nodes().zone_pairs(rest));
-            (fitness, spread, Reverse(self.loads.of(self.loads.shard(*node, partition))))
+            let rest = current.voters.iter().copied().filter(|other| other != node);
+            let spread = (Reverse(map.nodes().count_hosts(rest.clone())), map.nodes().same_zone_pairs(rest));
+            (fitness, spread, Reverse(self.loads.load(self.loads.shard(*node, partition))))
         };
-        if let Some(from) = now.voters.iter().copied().min_by_key(worth).filter(|node| self.has_time(*node)) {
-            self.replace((partition, held), Some(from), None, Reason::Surplus);
+        if let Some(from) =
+            current.voters.iter().copied().min_by_key(keep_priority).filter(|node| self.has_move_slot(*node))
+        {
+            self.plan_move((partition, entry), Some(from), None, MoveReason::SurplusReplica);
         }
         true
     }
 
-    /// Whether a drained node gives up its replica of a partition even if no other node takes it. Healing never does that.
-    fn may_drop(&self, node: NodeId, held: &PartitionEntry) -> bool {
+    /// Whether a drained node may drop its replica of a partition even if no other node takes it. Automatic
+    /// re-replication never does that.
+    fn may_drop(&self, node: NodeId, partition_entry: &PartitionEntry) -> bool {
         let forced = self.map.nodes().get(node).is_some_and(|entry| entry.forced);
-        let has_other_copy = |other: &NodeId| *other != node && !held.machines.is_plain(*other);
-        held.can_spare(node) && !self.map.is_healed(node)
-            || forced && held.members.voters.iter().any(has_other_copy)
+        let has_other_copy =
+            |other: &NodeId| *other != node && !partition_entry.state_machines.is_log_only(*other);
+        partition_entry.is_surplus(node) && !self.map.is_auto_drained(node)
+            || forced && partition_entry.members.voters.iter().any(has_other_copy)
     }
 
-    /// Plans to replace a lost data directory by its node's new one. Returns false if there is none to replace.
-    fn renew(&mut self, candidate @ (_, held): Candidate<'_>) -> bool {
-        let now = &held.members;
-        let stays = |node: NodeId| {
+    /// Plans to replace a replica on a lost data directory with one on the node's new directory. Returns false if there
+    /// is none to replace.
+    fn replace_lost_directory(&mut self, candidate @ (_, entry): Candidate<'_>) -> bool {
+        let current = &entry.members;
+        let keeps_replica = |node: NodeId| {
             !self.map.is_drained(node)
-                || now.voters.contains(&node)
+                || current.voters.contains(&node)
                     && !self.map.nodes().is_full(node)
-                    && !self.may_drop(node, held)
-                    && self.places.fewest_pairs(needed(held, Some(node))).is_none()
+                    && !self.may_drop(node, entry)
+                    && self.placement.min_same_zone_pairs(required_replica(entry, Some(node))).is_none()
         };
-        let lost = now.all().find(|node| self.map.is_lost(now, *node) && self.is_up(*node) && stays(*node));
+        let lost = current
+            .all()
+            .find(|node| self.map.is_lost(current, *node) && self.is_up(*node) && keeps_replica(*node));
         let Some(node) = lost else { return false };
-        self.loads_change = true;
+        self.loads_will_change = true;
         if self.can_copy(candidate, node) {
-            let gets_vote = held.lacks_voters() && self.places.is_apart(needed(held, None), node);
+            let gets_vote = entry.is_missing_voters()
+                && self.placement.is_on_distinct_host(required_replica(entry, None), node);
             if !gets_vote {
-                self.occupy(candidate, &[node], &[]);
+                self.reserve(candidate, &[node], &[]);
             }
-            self.replace(candidate, None, gets_vote.then_some(node), Reason::Replaced(node));
+            self.plan_move(candidate, None, gets_vote.then_some(node), MoveReason::Replaced(node));
         }
         true
     }
 
-    /// Adds a replica that a partition lacks. If the partition has learners that could vote, it is one of them. Returns
-    /// false if it lacks none, or no node can take it now.
-    fn add_missing(&mut self, candidate @ (partition, held): Candidate<'_>) -> bool {
-        if !held.lacks_voters() || self.map.is_frozen() {
+    /// Adds a missing replica, by promoting a learner if the partition has one that could vote. Returns false if no
+    /// replica is missing, or if no node can take it now.
+    fn add_missing(&mut self, candidate @ (partition, entry): Candidate<'_>) -> bool {
+        if !entry.is_missing_voters() || self.map.is_frozen() {
             return false;
         }
-        let (vacancy, open) = (needed(held, None), &self.places.open);
-        let could_vote = |node: &NodeId| !self.map.is_drained(*node) && self.places.is_apart(vacancy, *node);
-        let learners = || held.members.learners.iter().copied().filter(could_vote);
-        let (to, comes_later) = match learners().next() {
-            None => (self.place_for(partition, vacancy), self.places.all(vacancy).next().is_some()),
+        let (replica, eligible) = (required_replica(entry, None), &self.placement.eligible);
+        let could_vote =
+            |node: &NodeId| !self.map.is_drained(*node) && self.placement.is_on_distinct_host(replica, *node);
+        let learners = || entry.members.learners.iter().copied().filter(could_vote);
+        let (to, has_future_target) = match learners().next() {
+            None => {
+                (self.choose_target(partition, replica), self.placement.candidates(replica).next().is_some())
+            }
             Some(_) => (
-                learners().find(|node| open.contains(node) && self.has_time(*node)),
-                learners().any(|node| open.contains(&node)),
+                learners().find(|node| eligible.contains(node) && self.has_move_slot(*node)),
+                learners().any(|node| eligible.contains(&node)),
             ),
         };
         match to {
-            Some(_) => self.replace(candidate, None, to, Reason::Missing),
-            None => self.loads_change |= comes_later,
+            Some(_) => self.plan_move(candidate, None, to, MoveReason::MissingReplica),
+            None => self.loads_will_change |= has_future_target,
         }
         to.is_some()
     }
 
     /// Moves a replica off a drained node.
-    fn drain(&mut self, candidate @ (partition, held): Candidate<'_>) {
-        // Without a majority nobody could carry out the order. An operator's drain waits in it, but healing must go on.
-        let must_go = |node: &NodeId| {
-            self.map.is_drained(*node) && (!self.map.is_healed(*node) || self.has_majority(held))
+    fn drain(&mut self, candidate @ (partition, entry): Candidate<'_>) {
+        // Without a majority, the partition could not carry out the move. An operator's drain requests the move anyway
+        // and waits, but automatic re-replication skips the partition, so that it can proceed with others.
+        let must_move = |node: &NodeId| {
+            self.map.is_drained(*node) && (!self.map.is_auto_drained(*node) || self.has_majority(entry))
         };
-        let leavers = held.members.voters.iter().copied().filter(must_go);
-        // Prefer a voter that can go without a replacement, then one that has a place, in the best zone.
+        let drained_voters = entry.members.voters.iter().copied().filter(must_move);
+        // Prefer a voter that can be dropped without a replacement, then one that has a target node, in the best zone.
         let cost = |node: NodeId| {
             (
-                !self.may_drop(node, held),
-                self.places.fewest_pairs(needed(held, Some(node))).unwrap_or(usize::MAX),
+                !self.may_drop(node, entry),
+                self.placement.min_same_zone_pairs(required_replica(entry, Some(node))).unwrap_or(usize::MAX),
             )
         };
-        let Some(from) = leavers.reduce(|one, other| if cost(other) < cost(one) { other } else { one })
+        let Some(from) =
+            drained_voters.reduce(|one, other| if cost(other) < cost(one) { other } else { one })
         else {
             return;
         };
-        if !self.has_time(from) {
-            self.loads_change = true;
+        if !self.has_move_slot(from) {
+            self.loads_will_change = true;
             return;
         }
-        // An operator may have given the partition more replicas than its log asks for.
-        let (vacancy, reason) = (needed(held, Some(from)), self.leaving(from));
-        let has_place = self.places.all(vacancy).next().is_some();
-        if (!has_place || held.can_spare(from)) && self.may_drop(from, held) {
-            self.replace(candidate, Some(from), None, reason);
-        } else if let Some(to) = self.place_for(partition, vacancy) {
-            self.replace(candidate, Some(from), Some(to), reason);
+        // An operator may have given the partition more replicas than its log is configured for.
+        let (replica, reason) = (required_replica(entry, Some(from)), self.drain_reason(from));
+        let has_target = self.placement.candidates(replica).next().is_some();
+        if (!has_target || entry.is_surplus(from)) && self.may_drop(from, entry) {
+            self.plan_move(candidate, Some(from), None, reason);
+        } else if let Some(to) = self.choose_target(partition, replica) {
+            self.plan_move(candidate, Some(from), Some(to), reason);
         } else {
-            self.loads_change |= has_place;
+            self.loads_will_change |= has_target;
         }
     }
 
-    /// Returns the settled partitions that are not in this plan yet.
-    fn free(&self) -> Vec<Candidate<'a>> {
-        self.settled().filter(|(partition, _)| !self.changed.contains(partition)).collect()
+    /// Returns the stable partitions that are not yet part of this plan.
+    fn unplanned_partitions(&self) -> Vec<Candidate<'a>> {
+        self.stable_partitions()
+            .filter(|(partition, _)| !self.planned_partitions.contains(partition))
+            .collect()
     }
 
-    /// Returns the free partitions that have all their replicas and are not pending.
-    fn complete(&self) -> Vec<Candidate<'a>> {
-        let mut free = self.free();
-        free.retain(|(_, held)| !held.lacks_voters() && !held.pending);
-        free
+    /// Returns the unplanned partitions that have all their replicas and are not pending.
+    fn movable_partitions(&self) -> Vec<Candidate<'a>> {
+        let mut partitions = self.unplanned_partitions();
+        partitions.retain(|(_, entry)| !entry.is_missing_voters() && !entry.pending);
+        partitions
     }
 
-    /// Plans a move for a vacancy, if its best place `gains` something. Returns whether it did.
-    fn improve(
+    /// Plans a move of `replica` to its best target, if `is_improvement` accepts that target. Returns whether a move
+    /// was planned.
+    fn try_improve(
         &mut self,
         partition: PartitionId,
-        (vacancy, reason): (UnplacedReplica<'_>, Reason),
-        gains: impl Fn(&Places<'_>, NodeId) -> bool,
+        (replica, reason): (UnplacedReplica<'_>, MoveReason),
+        is_improvement: impl Fn(&PlacementTargets<'_>, NodeId) -> bool,
     ) -> bool {
-        let has_time = !self.is_full() && vacancy.from.is_some_and(|from| self.has_time(from));
-        let to = has_time
-            .then(|| self.place_for(partition, vacancy))
+        let can_start = !self.is_plan_full() && replica.source.is_some_and(|from| self.has_move_slot(from));
+        let to = can_start
+            .then(|| self.choose_target(partition, replica))
             .flatten()
-            .filter(|to| gains(&self.places, *to));
-        to.inspect(|_| self.replace((partition, vacancy.held), vacancy.from, to, reason)).is_some()
+            .filter(|to| is_improvement(&self.placement, *to));
+        to.inspect(|_| self.plan_move((partition, replica.entry), replica.source, to, reason)).is_some()
     }
 
-    /// Moves a voter off a host that has another one, or out of a zone that has two more than another zone with a node for it.
-    fn separate(&mut self) {
+    /// Moves a voter off a host that has a second voter, or out of a zone that has at least two more voters than
+    /// another zone with a suitable node.
+    fn spread_over_failure_domains(&mut self) {
         let map = self.map;
-        if map.nodes().iter().all(|(_, entry)| entry.site.zone.is_empty() && entry.site.host.is_empty()) {
+        if map
+            .nodes()
+            .iter()
+            .all(|(_, entry)| entry.topology.zone.is_empty() && entry.topology.host.is_empty())
+        {
             return;
         }
-        for (partition, held) in self.complete() {
-            let voters = || held.members.voters.iter().copied();
-            let mut mates = voters().filter(|one| voters().any(|other| map.nodes().share_host(*one, other)));
-            let before = map.nodes().zone_pairs(voters());
-            _ = mates
-                .any(|from| self.improve(partition, (needed(held, Some(from)), Reason::Hosts), |_, _| true))
-                || before > 0
-                    && voters().any(|from| {
-                        let vacancy = UnplacedReplica { held, from: Some(from), mark: DiskMark::Balance };
-                        self.improve(partition, (vacancy, Reason::Zones), |places, to| {
-                            places.zone_pairs(vacancy, to) < before
-                        })
-                    });
+        for (partition, entry) in self.movable_partitions() {
+            let voters = || entry.members.voters.iter().copied();
+            let mut colocated =
+                voters().filter(|one| voters().any(|other| map.nodes().share_host(*one, other)));
+            let pairs_before = map.nodes().same_zone_pairs(voters());
+            _ = colocated.any(|from| {
+                self.try_improve(
+                    partition,
+                    (required_replica(entry, Some(from)), MoveReason::SharedHost),
+                    |_, _| true,
+                )
+            }) || pairs_before > 0
+                && voters().any(|from| {
+                    let replica =
+                        UnplacedReplica { entry, source: Some(from), watermark: DiskWatermark::Balance };
+                    self.try_improve(partition, (replica, MoveReason::SharedZone), |placement, to| {
+                        placement.same_zone_pairs(replica, to) < pairs_before
+                    })
+                });
         }
     }
 
-    /// Moves a voter without a state machine to a node that may have one, unless that is worse for the zones.
-    fn leave_plain_nodes(&mut self) {
-        for (partition, held) in self.complete() {
-            _ = held.members.voters.iter().filter(|node| held.machines.is_plain(**node)).any(|&from| {
-                let vacancy = needed(held, Some(from));
-                self.improve(partition, (vacancy, Reason::Plain(from)), |places, to| {
-                    !held.machines.is_plain(to) && places.keeps_spread(vacancy, to)
-                })
-            });
+    /// Moves a log-only voter to a node that may run the state machine, unless that worsens the spread over the zones.
+    fn move_off_log_only_nodes(&mut self) {
+        for (partition, entry) in self.movable_partitions() {
+            _ = entry.members.voters.iter().filter(|node| entry.state_machines.is_log_only(**node)).any(
+                |&from| {
+                    let replica = required_replica(entry, Some(from));
+                    self.try_improve(partition, (replica, MoveReason::LogOnly(from)), |placement, to| {
+                        !entry.state_machines.is_log_only(to) && placement.keeps_zone_spread(replica, to)
+                    })
+                },
+            );
         }
     }
 
-    /// Moves the largest replicas off the disks that are above `disk-high`.
+    /// Moves the largest replicas off the disks that are above the `disk-high` watermark.
     fn relieve_disks(&mut self) {
-        for from in
-            Vec::from_iter(self.places.open.iter().copied().filter(|it| self.places.room.must_shed(*it)))
-        {
-            let mut own = self.complete();
-            own.retain(|(_, held)| held.members.voters.contains(&from) && held.bytes > 0);
-            own.sort_by_key(|(_, held)| Reverse(held.bytes));
-            for (partition, held) in own {
-                let vacancy = needed(held, Some(from));
-                if self.places.room.must_shed(from) {
-                    self.improve(partition, (vacancy, Reason::Crowded(from)), |places, to| {
-                        places.keeps_spread(vacancy, to)
-                    });
+        for from in Vec::from_iter(
+            self.placement.eligible.iter().copied().filter(|it| self.placement.disks.must_shed(*it)),
+        ) {
+            let mut partitions = self.movable_partitions();
+            partitions.retain(|(_, entry)| entry.members.voters.contains(&from) && entry.bytes > 0);
+            partitions.sort_by_key(|(_, entry)| Reverse(entry.bytes));
+            for (partition, entry) in partitions {
+                let replica = required_replica(entry, Some(from));
+                if self.placement.disks.must_shed(from) {
+                    self.try_improve(
+                        partition,
+                        (replica, MoveReason::DiskPressure(from)),
+                        |placement, to| placement.keeps_zone_spread(replica, to),
+                    );
                 }
             }
         }
     }
 
     /// Moves replicas from the most to the least loaded shards, until no move makes the loads more even.
-    fn level(&mut self) {
-        let mut held_by: BTreeMap<NodeShard, Vec<Candidate<'a>>> = BTreeMap::new();
-        for (partition, held) in self.complete() {
-            for node in held.members.voters.iter().filter(|node| self.places.open.contains(node)) {
-                held_by.entry(self.loads.shard(*node, partition)).or_default().push((partition, held));
+    fn balance_loads(&mut self) {
+        let mut by_shard: BTreeMap<NodeShard, Vec<Candidate<'a>>> = BTreeMap::new();
+        for (partition, entry) in self.movable_partitions() {
+            for node in entry.members.voters.iter().filter(|node| self.placement.eligible.contains(node)) {
+                by_shard.entry(self.loads.shard(*node, partition)).or_default().push((partition, entry));
             }
         }
         let mut sources: BinaryHeap<_> =
-            held_by.keys().map(|shard| (self.loads.of(*shard), *shard)).collect();
-        while let Some((load, from)) = sources.pop().filter(|_| !self.is_full()) {
-            // A move from another shard of the node has changed its rank.
-            if load == self.loads.of(from) {
-                let Some((candidate, to)) = self.balancing_move(from, &held_by[&from]) else { continue };
-                self.replace(candidate, Some(from.node), Some(to), Reason::Load);
+            by_shard.keys().map(|shard| (self.loads.load(*shard), *shard)).collect();
+        while let Some((load, from)) = sources.pop().filter(|_| !self.is_plan_full()) {
+            // The heap entry is stale if a move from another shard of the same node has changed the load. It is then
+            // only requeued.
+            if load == self.loads.load(from) {
+                let Some((candidate, to)) = self.balancing_move(from, &by_shard[&from]) else { continue };
+                self.plan_move(candidate, Some(from.node), Some(to), MoveReason::Load);
             }
-            sources.push((self.loads.of(from), from));
+            sources.push((self.loads.load(from), from));
         }
     }
 
-    /// Returns the best of the `own` partitions of a shard to move for the loads, and its destination.
-    fn balancing_move(&self, from: NodeShard, own: &[Candidate<'a>]) -> Option<(Candidate<'a>, NodeId)> {
-        let is_able = |to: &NodeShard| {
-            self.places.open.contains(&to.node)
-                && !self.absent.contains(&to.node)
-                && self.has_time(from.node)
-                && self.has_time(to.node)
+    /// Returns the best of a shard's `partitions` to move for load balancing, and its target node.
+    fn balancing_move(
+        &self,
+        from: NodeShard,
+        partitions: &[Candidate<'a>],
+    ) -> Option<(Candidate<'a>, NodeId)> {
+        let is_available = |to: &NodeShard| {
+            self.placement.eligible.contains(&to.node)
+                && !self.disconnected.contains(&to.node)
+                && self.has_move_slot(from.node)
+                && self.has_move_slot(to.node)
         };
-        self.loads.lighter_than(from).into_iter().filter(is_able).find_map(
+        self.loads.lighter_than(from).into_iter().filter(is_available).find_map(
             |shard @ NodeShard { node: to, .. }| {
-                let moves = |&(partition, held): &Candidate<'_>| {
-                    let vacancy = UnplacedReplica { held, from: Some(from.node), mark: DiskMark::Balance };
+                let can_move = |&(partition, entry): &Candidate<'_>| {
+                    let replica =
+                        UnplacedReplica { entry, source: Some(from.node), watermark: DiskWatermark::Balance };
                     self.loads.shard(to, partition) == shard
-                        && !self.changed.contains(&partition)
-                        && self.can_copy((partition, held), to)
-                        && self.places.can_hold(vacancy, to)
-                        && self.places.keeps_spread(vacancy, to)
+                        && !self.planned_partitions.contains(&partition)
+                        && self.can_copy((partition, entry), to)
+                        && self.placement.can_host(replica, to)
+                        && self.placement.keeps_zone_spread(replica, to)
                 };
                 let rank = |(partition, _): &Candidate<'_>| {
                     self.ring.preference(*partition).position(|node| node == to)
                 };
-                Some((own.iter().copied().filter(moves).take(CHOICE).min_by_key(rank)?, to))
+                Some((partitions.iter().copied().filter(can_move).take(CANDIDATES_MAX).min_by_key(rank)?, to))
             },
         )
     }

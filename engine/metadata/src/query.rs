@@ -1,113 +1,114 @@
-//! Queries of the core's state. Every node answers them from its own copy.
+//! Read-only queries of the consistent core's state. Every node serves them from its own replica of that state.
 
 use crate::access::Account;
 use crate::catalog::LogInfo;
 use crate::command::ITEMS_MAX;
 use crate::disks::Disk;
 use crate::groups::Task;
-use crate::healing::{ClusterSettings, HealingState};
 use crate::history::{self, Change};
 use crate::ids::PartitionLifecycle;
 use crate::keys::{Keys, Value};
 use crate::leases::{Claim, Lease, Leases};
-use crate::machines::Machines;
 use crate::map::{Members, PartitionMap};
-use crate::order::{Order, Reason};
-use crate::register::Site;
+use crate::move_request::{MoveReason, MoveRequest};
+use crate::registry::Topology;
+use crate::rereplication::{ClusterSettings, RereplicationState};
+use crate::state_machines::StateMachineInfo;
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{LogId, NodeId, PartitionId, PrincipalId, ResourceId};
 
-/// Most bytes of an answer.
-pub const ANSWER_BYTES_MAX: usize = RESULT_BYTES_MAX;
-/// The most pending partitions that the description of a log names.
-const PENDING_NAMED_MAX: usize = 64;
+/// The maximum size of an encoded response, in bytes.
+pub const RESPONSE_BYTES_MAX: usize = RESULT_BYTES_MAX;
+/// The maximum number of pending partitions that the description of a log lists.
+const PENDING_LISTED_MAX: usize = 64;
 
-/// A query. The order of the variants is part of the format: new ones come last.
+/// A query of the core's state. The order of the variants is part of the wire format, so new variants must be added at
+/// the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Query {
-    /// The partitions from this one on.
+    /// Lists the partitions, starting at this id.
     Partitions(PartitionId),
-    /// The nodes, from this node on.
+    /// Lists the nodes, starting at this id.
     Nodes(NodeId),
-    /// A key of the key space.
+    /// Gets one key of the key space.
     Get(Vec<u8>),
-    /// Keys that begin with these bytes.
+    /// Lists the keys with a prefix.
     List {
-        /// The first bytes of the keys.
+        /// The prefix of the keys.
         prefix: Vec<u8>,
         /// If set, only keys after this one are listed.
-        behind: Option<Vec<u8>>,
+        after: Option<Vec<u8>>,
     },
-    /// The next changes of keys that begin with these bytes.
+    /// Watches the keys with a prefix, and returns their next changes.
     Changes {
-        /// The first bytes of the keys.
+        /// The prefix of the keys.
         prefix: Vec<u8>,
-        /// The version of the first change.
+        /// The version of the first change to return.
         from: u64,
     },
-    /// The leases after this one.
+    /// Lists the leases with an id above this one.
     Leases(u64),
-    /// A resource or a task by its name.
+    /// Gets a resource or a task by name.
     Resource(String),
-    /// A resource or a task by its name. The answer waits until it is free.
-    Free(String),
-    /// A group. The answer waits until the group has changed since `seen`.
+    /// Gets a resource or a task by name. The response is delayed until it is free.
+    WaitUntilFree(String),
+    /// Gets a task group. The response is delayed until the group has changed since `seen_version`.
     Group {
-        /// Its name.
+        /// The name of the group.
         name: String,
-        /// The last seen value of [`GroupView::changed`], or 0 if there is none.
-        seen: u64,
+        /// The last seen value of [`GroupView::version`], or 0 if there is none.
+        seen_version: u64,
     },
-    /// Nodes whose disks are full.
+    /// Lists the nodes whose disks are full.
     FullNodes,
-    /// The progress of the orders that concern a node.
+    /// Gets the progress of the moves that involve a node.
     Progress(NodeId),
-    /// A log by its name.
+    /// Gets a log by name.
     Log(String),
-    /// A log by its id.
+    /// Gets a log by id.
     LogById(LogId),
-    /// A log by its id. The answer waits until none of its partitions is pending, or until it is gone.
-    Settled(LogId),
-    /// Logs in the order of their names.
+    /// Gets a log by id. The response is delayed until none of its partitions is pending, or until the log is deleted.
+    WaitUntilSettled(LogId),
+    /// Lists the logs in the order of their names.
     Logs {
         /// If set, only logs after this name are listed.
-        behind: Option<String>,
+        after: Option<String>,
     },
-    /// The fates of these partitions, of at most [`ITEMS_MAX`].
-    Fates(Vec<PartitionId>),
-    /// The accounts of clients, from this id on.
+    /// Gets the lifecycle status of these partitions, up to [`ITEMS_MAX`] of them.
+    Lifecycles(Vec<PartitionId>),
+    /// Lists the accounts of clients, starting at this id.
     Accounts(PrincipalId),
-    /// When partitions were last added to any log.
-    Growth,
+    /// Gets the version of the partition map that last added partitions to an existing log.
+    LastGrowthVersion,
 }
 
-/// The answer to a [`Query`].
+/// The response to a [`Query`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Answer {
-    /// Some partitions.
+pub enum QueryResponse {
+    /// A page of partitions.
     Partitions {
-        /// The version of the map.
+        /// The version of the partition map.
         version: u64,
         /// The partitions, in ascending order.
         partitions: Vec<PartitionView>,
-        /// The first partition of the next answer, or `None` if these are the last ones.
+        /// The first partition of the next page, or `None` if this is the last page.
         next: Option<PartitionId>,
-        /// Partitions move only off drained nodes.
+        /// Whether balancing is off, so that partitions move only off drained nodes.
         frozen: bool,
     },
-    /// Some nodes.
+    /// A page of nodes.
     Nodes {
-        /// The version of the map.
+        /// The version of the partition map.
         version: u64,
         /// The nodes, in ascending order.
         nodes: Vec<NodeView>,
-        /// The first node of the next answer.
+        /// The first node of the next page, or `None` if this is the last page.
         next: Option<NodeId>,
         /// The settings of the cluster.
         settings: ClusterSettings,
     },
-    /// Some keys.
+    /// A page of keys.
     Keys {
         /// The version of the last change of the key space.
         version: u64,
@@ -116,19 +117,19 @@ pub enum Answer {
         /// Whether more keys follow the last one.
         more: bool,
     },
-    /// Some changes of keys.
+    /// A batch of changes to keys.
     Changes {
-        /// The changes in order. All changes of one version are in the same answer.
+        /// The changes, in order. All changes of one version are in the same response.
         changes: Vec<Change>,
         /// The version at which the next query should start.
         next: u64,
     },
-    /// The changes that were asked for are not kept any more.
+    /// The requested changes are no longer retained.
     Compacted {
-        /// The first version that is still kept.
+        /// The first version that is still retained.
         first: u64,
     },
-    /// Some leases.
+    /// A page of leases.
     Leases {
         /// The leases, in ascending order.
         leases: Vec<LeaseView>,
@@ -137,176 +138,179 @@ pub enum Answer {
     },
     /// A resource.
     Resource {
-        /// The resource's number in fences, or `None` if it was never held or was evicted.
-        number: Option<ResourceId>,
+        /// The resource's id in fences, or `None` if it was never held or was evicted.
+        id: Option<ResourceId>,
         /// The current lease, or 0 if the resource is free.
         lease: u64,
     },
-    /// A group, or `None` if there is no such group.
+    /// A task group, or `None` if there is no such group.
     Group(Option<GroupView>),
     /// Nodes whose disks are full, in ascending order.
     FullNodes(Vec<NodeId>),
-    /// The progress of the orders that concern a node.
+    /// The progress of the moves that involve a node.
     Progress(NodeProgress),
     /// A log, or `None` if there is no such log.
     Log(Option<LogView>),
-    /// Some logs.
+    /// A page of logs.
     Logs {
         /// The logs, in the order of their names.
         logs: Vec<LogView>,
         /// Whether more logs follow the last one.
         more: bool,
     },
-    /// The fates of partitions, in the order of the query.
-    Fates(Vec<PartitionLifecycle>),
-    /// Some accounts.
+    /// The lifecycle status of each partition, in the order of the query.
+    Lifecycles(Vec<PartitionLifecycle>),
+    /// A page of accounts.
     Accounts {
         /// The accounts, in the order of their ids.
         accounts: Vec<Account>,
-        /// The first id of the next answer.
+        /// The first id of the next page, or `None` if this is the last page.
         next: Option<PrincipalId>,
     },
-    /// The version of the map that last added partitions to an existing log, or 0.
-    Growth(u64),
+    /// The version of the partition map that last added partitions to an existing log, or 0.
+    LastGrowthVersion(u64),
 }
 
-/// A log in an answer.
+/// A log in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogView {
-    /// Its entry in the catalog.
+    /// The log's entry in the catalog.
     pub info: LogInfo,
-    /// The numbers of its first 64 pending partitions. A list of logs leaves them out.
+    /// The numbers of the log's first 64 pending partitions. Omitted when logs are listed.
     pub pending_numbers: Vec<u32>,
 }
 
 impl LogView {
-    fn of(log: &LogInfo) -> LogView {
+    fn new(log: &LogInfo) -> LogView {
         LogView { info: log.clone(), pending_numbers: Vec::new() }
     }
 
     pub(crate) fn with_pending(map: &PartitionMap, log: &LogInfo) -> LogView {
-        let pending = log.partitions.iter().filter_map(|id| map.held(id)).filter(|held| held.pending);
-        let named = pending.take(PENDING_NAMED_MAX.min(log.pending as usize)).map(|held| held.number);
-        LogView { info: log.clone(), pending_numbers: named.collect() }
+        let pending = log.partitions.iter().filter_map(|id| map.entry(id)).filter(|entry| entry.pending);
+        let numbers = pending.take(PENDING_LISTED_MAX.min(log.pending as usize)).map(|entry| entry.number);
+        LogView { info: log.clone(), pending_numbers: numbers.collect() }
     }
 }
 
 /// Counts of a node's replicas, for a caller that waits until the node is drained, removed or replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeProgress {
-    /// The version of the map.
+    /// The version of the partition map.
     pub version: u64,
     /// The number of partitions that have the node as a current or desired member.
-    pub holds: u64,
-    /// The number of partitions that still have its lost data directory as a member, or whose new replica has no vote
-    /// yet.
-    pub lost: u64,
-    /// Bytes of the partitions that `holds` counts.
-    pub holds_bytes: u64,
-    /// Bytes of the partitions that `lost` counts.
+    pub partitions: u64,
+    /// The number of partitions that still have the node's lost data directory as a member, or whose replacement
+    /// replica is not yet a voter.
+    pub lost_partitions: u64,
+    /// The total size of the partitions that `partitions` counts, in bytes.
+    pub bytes: u64,
+    /// The total size of the partitions that `lost_partitions` counts, in bytes.
     pub lost_bytes: u64,
 }
 
 impl NodeProgress {
-    fn of(map: &PartitionMap, node: NodeId) -> NodeProgress {
+    fn new(map: &PartitionMap, node: NodeId) -> NodeProgress {
         let mut progress = NodeProgress { version: map.version(), ..NodeProgress::default() };
-        for (partition, held) in map.all() {
-            let order = map.order(partition);
-            if held.members.has(node) || order.is_some_and(|order| order.names(node)) {
-                progress.holds += 1;
-                progress.holds_bytes = progress.holds_bytes.saturating_add(held.bytes);
+        for (partition, entry) in map.entries() {
+            let request = map.move_request(partition);
+            if entry.members.contains(node) || request.is_some_and(|request| request.has_desired_member(node))
+            {
+                progress.partitions += 1;
+                progress.bytes = progress.bytes.saturating_add(entry.bytes);
             }
-            let renews = order.is_some_and(|order| order.reason == Reason::Replaced(node));
-            if renews || map.is_lost(&held.members, node) {
-                progress.lost += 1;
-                progress.lost_bytes = progress.lost_bytes.saturating_add(held.bytes);
+            let is_being_replaced =
+                request.is_some_and(|request| request.reason == MoveReason::Replaced(node));
+            if is_being_replaced || map.is_lost(&entry.members, node) {
+                progress.lost_partitions += 1;
+                progress.lost_bytes = progress.lost_bytes.saturating_add(entry.bytes);
             }
         }
         progress
     }
 }
 
-/// A group in an answer.
+/// A task group in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupView {
-    /// A number that rises with each change.
-    pub changed: u64,
+    /// A number that increases with each change of the group.
+    pub version: u64,
     /// The tasks, in order of their numbers.
     pub tasks: Vec<Task>,
 }
 
-/// A lease in an answer.
+/// A lease in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LeaseView {
-    /// Its id, which is its token.
+    /// The lease's id, which is also its fencing token.
     pub lease: u64,
     /// The resource or group that the lease is for.
     pub claim: Claim,
-    /// The name of the program that holds it.
+    /// The name of the application that holds the lease.
     pub holder: String,
-    /// The lease's duration in milliseconds.
-    pub time_ms: u32,
+    /// The lease's time to live, in milliseconds.
+    pub ttl_ms: u32,
     /// The number of attached keys.
     pub keys: u64,
 }
 
-/// A key in an answer.
+/// A key in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeyView {
     /// The key.
     pub key: Vec<u8>,
-    /// Its value.
+    /// The key's value.
     pub value: Vec<u8>,
-    /// The version of the change that set it.
+    /// The version of the change that set the value.
     pub version: u64,
 }
 
-/// A partition in an answer.
+/// A partition in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionView {
     /// The partition.
     pub partition: PartitionId,
-    /// Its log.
+    /// The log that the partition belongs to.
     pub log: LogId,
-    /// Its number in that log.
+    /// The partition's number in that log.
     pub number: u32,
-    /// The wanted number of voters.
+    /// The desired number of voters.
     pub replicas: u32,
-    /// Its members.
+    /// The current members.
     pub members: Members,
-    /// Whether its leader has reported them.
+    /// Whether the partition's leader has reported the members.
     pub reported: bool,
-    /// The change that is under way.
-    pub order: Option<Order>,
-    /// Its state machines.
-    pub machines: Machines,
-    /// The voter that should lead it.
-    pub preferred: NodeId,
-    /// Bytes of its log, to an eighth or to 1 MiB. The leaders of a single node do not report them.
+    /// The membership change that is in progress, if any.
+    pub move_request: Option<MoveRequest>,
+    /// Which nodes run a state machine for the partition.
+    pub state_machines: StateMachineInfo,
+    /// The voter that should lead the partition.
+    pub preferred_leader: NodeId,
+    /// The size of the partition's log in bytes, accurate to an eighth or to 1 MiB. In a single-node cluster, leaders
+    /// do not report sizes.
     pub bytes: u64,
 }
 
-/// A node in an answer.
+/// A node in a response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeView {
     /// The node.
     pub node: NodeId,
-    /// Its zone, its host and its shards.
-    pub site: Site,
-    /// Whether an operator has drained it.
+    /// The node's zone, host and number of shards.
+    pub topology: Topology,
+    /// Whether an operator has drained the node.
     pub drained: bool,
     /// Whether the node is leaving the cluster.
-    pub leaves: bool,
-    /// Its absences and its maintenance.
-    pub standing: HealingState,
-    /// Its disk, once it has reported that.
+    pub leaving: bool,
+    /// The node's absence counter and maintenance timer.
+    pub rereplication: RereplicationState,
+    /// The node's disk, once the node has reported it.
     pub disk: Option<Disk>,
 }
 
 impl Query {
     /// Returns the encoding.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("questions are made of numbers")
+        postcard::to_allocvec(self).expect("a query always serializes")
     }
 
     /// Decodes a query. Returns `None` if the bytes are not a query that this version knows.
@@ -315,32 +319,32 @@ impl Query {
     }
 }
 
-impl Answer {
-    /// Returns the encoding, of at most [`ANSWER_BYTES_MAX`] bytes.
+impl QueryResponse {
+    /// Returns the encoding, of at most [`RESPONSE_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         encode_with_tail(
             self,
             match self {
-                Answer::Log(log) => log.as_slice(),
-                Answer::Logs { logs, .. } => logs,
+                QueryResponse::Log(log) => log.as_slice(),
+                QueryResponse::Logs { logs, .. } => logs,
                 _ => &[],
             },
         )
     }
 
-    /// Decodes an answer. Returns `None` if the bytes are not an answer.
-    pub fn decode(bytes: &[u8]) -> Option<Answer> {
-        let (mut answer, tail) = postcard::take_from_bytes(bytes).ok()?;
-        match &mut answer {
-            Answer::Log(log) => take_tail(tail, log.as_mut_slice()),
-            Answer::Logs { logs, .. } => take_tail(tail, logs),
+    /// Decodes a response. Returns `None` if the bytes are not a valid response.
+    pub fn decode(bytes: &[u8]) -> Option<QueryResponse> {
+        let (mut response, tail) = postcard::take_from_bytes(bytes).ok()?;
+        match &mut response {
+            QueryResponse::Log(log) => decode_tail(tail, log.as_mut_slice()),
+            QueryResponse::Logs { logs, .. } => decode_tail(tail, logs),
             _ => {}
         }
-        Some(answer)
+        Some(response)
     }
 }
 
-/// Encodes a message, and behind it the properties of its logs.
+/// Encodes a message, followed by an extension tail with the properties of its logs.
 pub(crate) fn encode_with_tail(message: &impl Serialize, logs: &[LogView]) -> Vec<u8> {
     let tail = Vec::from_iter(logs.iter().map(|log| &log.info.properties));
     let bytes = if logs.is_empty() {
@@ -348,58 +352,66 @@ pub(crate) fn encode_with_tail(message: &impl Serialize, logs: &[LogView]) -> Ve
     } else {
         postcard::to_allocvec(&(message, tail))
     };
-    bytes.expect("answers and outcomes are made of numbers, texts and lists")
+    bytes.expect("responses and outcomes always serialize")
 }
 
-pub(crate) fn take_tail(tail: &[u8], logs: &mut [LogView]) {
+pub(crate) fn decode_tail(tail: &[u8], logs: &mut [LogView]) {
     for (log, properties) in logs.iter_mut().zip(postcard::from_bytes::<Vec<_>>(tail).unwrap_or_default()) {
         log.info.properties = properties;
     }
 }
 
-/// As many of the views as fit an answer, and the first one that does not.
-fn fitting<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>) {
-    let (mut taken, mut bytes) = (Vec::new(), 64);
+/// Returns as many of the views as fit into one response, and the first view that does not fit.
+fn fill_page<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>) {
+    let (mut page, mut bytes) = (Vec::new(), 64);
     for view in views {
-        bytes += postcard::experimental::serialized_size(&view).unwrap_or(ANSWER_BYTES_MAX);
-        if bytes > ANSWER_BYTES_MAX {
-            return (taken, Some(view));
+        bytes += postcard::experimental::serialized_size(&view).unwrap_or(RESPONSE_BYTES_MAX);
+        if bytes > RESPONSE_BYTES_MAX {
+            return (page, Some(view));
         }
-        taken.push(view);
+        page.push(view);
     }
-    (taken, None)
+    (page, None)
 }
 
-/// Returns as many of the next changes as fit an answer, or `None` if there is nothing to report yet.
-fn changes(space: &Keys, prefix: &[u8], from: u64) -> Option<Answer> {
-    /// A watch without matches is advanced after this many versions, long before they are dropped.
-    const SAID_AFTER: u64 = 1024;
-    let first = space.history.first();
-    if !space.history.has(prefix, from) {
+/// Returns as many of the next changes as fit into one response, or `None` if there is nothing to report yet.
+fn changes(key_space: &Keys, prefix: &[u8], from: u64) -> Option<QueryResponse> {
+    /// A watch without matches is sent a progress update after this many versions, long before they are dropped from
+    /// the history.
+    const PROGRESS_INTERVAL: u64 = 1024;
+    let first = key_space.history.first_version();
+    if !key_space.history.is_complete(prefix, from) {
         tidelog_types::Branch::WatchCompacted.mark();
-        return Some(Answer::Compacted { first });
+        return Some(QueryResponse::Compacted { first });
     }
-    // An answer searches a bounded part of the history, and at least one whole version.
-    let oldest = space.history.from(from).next().map_or(0, |change| change.version);
-    let beyond =
-        space.history.version_after(from, SAID_AFTER as usize).map(|version| version.max(oldest + 1));
-    let mut next = beyond.unwrap_or(space.version + 1);
-    let searched = space.history.from(from).take_while(|change| change.version < next);
-    let (mut changes, rest) = fitting(searched.filter(|change| change.key.starts_with(prefix)).cloned());
-    tidelog_types::Branch::WatchAnswerFull.mark_if(rest.is_some());
+    // One response scans a bounded part of the history, but always at least one complete version.
+    let oldest = key_space.history.iter_from(from).next().map_or(0, |change| change.version);
+    let scan_end = key_space
+        .history
+        .version_after(from, PROGRESS_INTERVAL as usize)
+        .map(|version| version.max(oldest + 1));
+    let mut next = scan_end.unwrap_or(key_space.version + 1);
+    let searched = key_space.history.iter_from(from).take_while(|change| change.version < next);
+    let (mut changes, rest) = fill_page(searched.filter(|change| change.key.starts_with(prefix)).cloned());
+    tidelog_types::Branch::WatchResponseFull.mark_if(rest.is_some());
     if let Some(rest) = rest {
         changes.retain(|change| change.version < rest.version);
         next = rest.version;
     }
-    let bytes = || space.history.from(from).map(history::size).sum::<usize>();
+    let bytes = || key_space.history.iter_from(from).map(history::size).sum::<usize>();
     (!changes.is_empty()
-        || beyond.is_some()
-        || next.saturating_sub(from) >= SAID_AFTER
+        || scan_end.is_some()
+        || next.saturating_sub(from) >= PROGRESS_INTERVAL
         || bytes() >= history::BYTES_MAX / 16)
-        .then_some(Answer::Changes { changes, next })
+        .then_some(QueryResponse::Changes { changes, next })
 }
 
-pub(crate) fn answer(map: &PartitionMap, space: &Keys, leases: &Leases, query: &Query) -> Option<Answer> {
+pub(crate) fn evaluate(
+    map: &PartitionMap,
+    key_space: &Keys,
+    leases: &Leases,
+    query: &Query,
+) -> Option<QueryResponse> {
     let version = map.version();
     let view = |(key, value): (&[u8], &Value)| KeyView {
         key: key.to_vec(),
@@ -407,96 +419,104 @@ pub(crate) fn answer(map: &PartitionMap, space: &Keys, leases: &Leases, query: &
         version: value.version,
     };
     let resource = |name: &str| {
-        let (number, lease) = leases.resource(name).unzip();
-        Answer::Resource { number, lease: lease.unwrap_or(0) }
+        let (id, lease) = leases.resource(name).unzip();
+        QueryResponse::Resource { id, lease: lease.unwrap_or(0) }
     };
-    let described = |log: Option<&LogInfo>| Answer::Log(log.map(|log| LogView::with_pending(map, log)));
+    let describe = |log: Option<&LogInfo>| QueryResponse::Log(log.map(|log| LogView::with_pending(map, log)));
     Some(match query {
-        Query::Changes { prefix, from } => return changes(space, prefix, *from),
-        &Query::Leases(behind) => {
+        Query::Changes { prefix, from } => return changes(key_space, prefix, *from),
+        &Query::Leases(after) => {
             let view = |(id, lease): (u64, &Lease)| LeaseView {
                 lease: id,
                 claim: lease.claim.clone(),
                 holder: lease.holder.clone(),
-                time_ms: lease.time_ms,
+                ttl_ms: lease.ttl_ms,
                 keys: lease.keys.len() as u64,
             };
-            let (leases, rest) = fitting(leases.behind(behind).map(view));
-            Answer::Leases { leases, more: rest.is_some() }
+            let (leases, rest) = fill_page(leases.iter_after(after).map(view));
+            QueryResponse::Leases { leases, more: rest.is_some() }
         }
         Query::Resource(name) => resource(name),
-        Query::Free(name) => match resource(name) {
-            Answer::Resource { lease: 1.., .. } => return None,
+        Query::WaitUntilFree(name) => match resource(name) {
+            QueryResponse::Resource { lease: 1.., .. } => return None,
             free => free,
         },
-        Query::Group { name, seen } => match leases.groups.get(name.as_bytes()) {
-            Some(group) if group.changed <= *seen => return None,
-            group => Answer::Group(
-                group.map(|group| GroupView { changed: group.changed, tasks: group.tasks.clone() }),
+        Query::Group { name, seen_version } => match leases.groups.get(name.as_bytes()) {
+            Some(group) if group.version <= *seen_version => return None,
+            group => QueryResponse::Group(
+                group.map(|group| GroupView { version: group.version, tasks: group.tasks.clone() }),
             ),
         },
         Query::Get(key) => {
-            let keys = space.values.get(key).map(|value| view((key, value))).into_iter().collect();
-            Answer::Keys { version: space.version, keys, more: false }
+            let keys = key_space.values.get(key).map(|value| view((key, value))).into_iter().collect();
+            QueryResponse::Keys { version: key_space.version, keys, more: false }
         }
-        Query::List { prefix, behind } => {
-            let first = behind.as_ref().unwrap_or(prefix).max(prefix);
-            let found = space.values.from(first).skip_while(|(key, _)| behind.as_deref() == Some(*key));
-            let (keys, next) = fitting(found.take_while(|(key, _)| key.starts_with(prefix)).map(view));
-            Answer::Keys { version: space.version, keys, more: next.is_some() }
+        Query::List { prefix, after } => {
+            let first = after.as_ref().unwrap_or(prefix).max(prefix);
+            let found =
+                key_space.values.iter_from(first).skip_while(|(key, _)| after.as_deref() == Some(*key));
+            let (keys, next) = fill_page(found.take_while(|(key, _)| key.starts_with(prefix)).map(view));
+            QueryResponse::Keys { version: key_space.version, keys, more: next.is_some() }
         }
-        &Query::Progress(node) => Answer::Progress(NodeProgress::of(map, node)),
+        &Query::Progress(node) => QueryResponse::Progress(NodeProgress::new(map, node)),
         Query::Log(_) | Query::Logs { .. } if !map.is_bootstrapped() => return None,
-        Query::Log(name) => described(map.log_named(name)),
-        &Query::LogById(id) => described(map.log(id)),
-        &Query::Settled(id) => match map.log(id) {
+        Query::Log(name) => describe(map.log_named(name)),
+        &Query::LogById(id) => describe(map.log(id)),
+        &Query::WaitUntilSettled(id) => match map.log(id) {
             Some(log) if log.pending > 0 => return None,
-            settled => described(settled),
+            settled => describe(settled),
         },
-        Query::Logs { behind } => {
-            let behind = behind.as_deref().unwrap_or_default();
-            let (logs, rest) = fitting(
-                map.logs_from(behind)
-                    .filter(|log| log.name != behind)
-                    .map(|log| (LogView::of(log), &log.properties)),
+        Query::Logs { after } => {
+            let after = after.as_deref().unwrap_or_default();
+            let (logs, rest) = fill_page(
+                map.logs_from(after)
+                    .filter(|log| log.name != after)
+                    .map(|log| (LogView::new(log), &log.properties)),
             );
-            Answer::Logs { logs: logs.into_iter().map(|(log, _)| log).collect(), more: rest.is_some() }
+            QueryResponse::Logs { logs: logs.into_iter().map(|(log, _)| log).collect(), more: rest.is_some() }
         }
-        Query::Fates(ids) => Answer::Fates(ids.iter().take(ITEMS_MAX).map(|id| map.lifecycle(*id)).collect()),
+        Query::Lifecycles(ids) => {
+            QueryResponse::Lifecycles(ids.iter().take(ITEMS_MAX).map(|id| map.lifecycle(*id)).collect())
+        }
         &Query::Accounts(first) => {
-            let (accounts, next) = fitting(map.access().from(first).cloned());
-            Answer::Accounts { accounts, next: next.map(|account| PrincipalId::of(&account.name)) }
+            let (accounts, next) = fill_page(map.access().accounts_from(first).cloned());
+            QueryResponse::Accounts { accounts, next: next.map(|account| PrincipalId::of(&account.name)) }
         }
-        Query::Growth => Answer::Growth(map.grown()),
-        Query::FullNodes => Answer::FullNodes(map.nodes().full().collect()),
+        Query::LastGrowthVersion => QueryResponse::LastGrowthVersion(map.last_growth_version()),
+        Query::FullNodes => QueryResponse::FullNodes(map.nodes().full_nodes().collect()),
         &Query::Partitions(first) => {
-            let views = map.from(first).map(|(partition, held)| PartitionView {
+            let views = map.entries_from(first).map(|(partition, entry)| PartitionView {
                 partition,
-                log: held.log,
-                number: held.number,
-                replicas: held.replicas,
-                members: held.members.clone(),
-                reported: held.reported,
-                order: map.order(partition).cloned(),
-                machines: held.machines.clone(),
-                preferred: held.preferred,
-                bytes: held.bytes,
+                log: entry.log,
+                number: entry.number,
+                replicas: entry.replicas,
+                members: entry.members.clone(),
+                reported: entry.reported,
+                move_request: map.move_request(partition).cloned(),
+                state_machines: entry.state_machines.clone(),
+                preferred_leader: entry.preferred_leader,
+                bytes: entry.bytes,
             });
-            let (partitions, next) = fitting(views);
+            let (partitions, next) = fill_page(views);
             let next = next.map(|view| view.partition);
-            Answer::Partitions { version, partitions, next, frozen: map.is_frozen() }
+            QueryResponse::Partitions { version, partitions, next, frozen: map.is_frozen() }
         }
         &Query::Nodes(first) => {
             let views = map.nodes().iter().filter(|(node, _)| *node >= first).map(|(node, entry)| NodeView {
                 node,
-                site: entry.site.clone(),
+                topology: entry.topology.clone(),
                 drained: entry.drained,
-                leaves: entry.leaves,
-                standing: entry.standing,
+                leaving: entry.leaving,
+                rereplication: entry.rereplication,
                 disk: entry.disk,
             });
-            let (nodes, next) = fitting(views);
-            Answer::Nodes { version, nodes, next: next.map(|view| view.node), settings: map.settings() }
+            let (nodes, next) = fill_page(views);
+            QueryResponse::Nodes {
+                version,
+                nodes,
+                next: next.map(|view| view.node),
+                settings: map.settings(),
+            }
         }
     })
 }
@@ -507,73 +527,85 @@ mod tests {
 
     /// See `docs/formats/envelope.md`.
     #[test]
-    fn a_log_can_grow_in_answers_and_outcomes() {
-        let log = LogView::of(&LogInfo::new(LogId(7), "a".into(), PrincipalId(8), 9, 3));
-        let released = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 3, 0, 0, 8, 0];
-        assert_eq!(postcard::to_allocvec(&log.info).unwrap(), released, "a new field belongs in the tail");
-        let answer = Answer::Logs { logs: vec![log.clone(); 2], more: true };
-        let grown = postcard::to_allocvec(&(&answer, vec![5u32, 6])).unwrap();
-        assert_eq!(Answer::decode(&grown), Some(answer));
+    fn responses_and_outcomes_tolerate_extension_tail() {
+        let log = LogView::new(&LogInfo::new(LogId(7), "a".into(), PrincipalId(8), 9, 3));
+        let released_encoding = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 3, 0, 0, 8, 0];
+        assert_eq!(
+            postcard::to_allocvec(&log.info).unwrap(),
+            released_encoding,
+            "a new field belongs in the tail"
+        );
+        let response = QueryResponse::Logs { logs: vec![log.clone(); 2], more: true };
+        let extended = postcard::to_allocvec(&(&response, vec![5u32, 6])).unwrap();
+        assert_eq!(QueryResponse::decode(&extended), Some(response));
         let outcome = crate::Outcome::Log(log);
-        let grown = postcard::to_allocvec(&(&outcome, 5u32)).unwrap();
-        assert_eq!(crate::Outcome::decode(&grown), Some(outcome));
+        let extended = postcard::to_allocvec(&(&outcome, 5u32)).unwrap();
+        assert_eq!(crate::Outcome::decode(&extended), Some(outcome));
     }
 
     #[test]
-    fn keys_are_listed_by_their_first_bytes() {
-        let mut space = Keys::default();
+    fn keys_are_listed_by_prefix_in_pages() {
+        let mut key_space = Keys::default();
         for number in 0..40u8 {
-            space.put(vec![b'a' + number / 20, number], vec![number; 6000], None, 0, Default::default());
+            key_space.put(vec![b'a' + number / 20, number], vec![number; 6000], None, 0, Default::default());
         }
-        let ask = |query| answer(&PartitionMap::bootstrap([], 3), &space, &Leases::default(), &query);
-        let (mut behind, mut seen, mut answers) = (None, Vec::new(), 0);
+        let run_query =
+            |query| evaluate(&PartitionMap::bootstrap([], 3), &key_space, &Leases::default(), &query);
+        let (mut after, mut seen, mut responses) = (None, Vec::new(), 0);
         loop {
-            let query = Query::List { prefix: b"b".to_vec(), behind: behind.take() };
-            let bytes = ask(query).unwrap().encode();
-            assert!(bytes.len() <= ANSWER_BYTES_MAX);
-            let Some(Answer::Keys { version: 40, keys, more }) = Answer::decode(&bytes) else { panic!() };
+            let query = Query::List { prefix: b"b".to_vec(), after: after.take() };
+            let bytes = run_query(query).unwrap().encode();
+            assert!(bytes.len() <= RESPONSE_BYTES_MAX);
+            let Some(QueryResponse::Keys { version: 40, keys, more }) = QueryResponse::decode(&bytes) else {
+                panic!()
+            };
             seen.extend(keys.iter().map(|view| view.key[1]));
-            answers += 1;
+            responses += 1;
             if !more {
                 break;
             }
-            behind = keys.last().map(|view| view.key.clone());
+            after = keys.last().map(|view| view.key.clone());
         }
-        assert!(answers > 1 && seen.iter().copied().eq(20..40), "{seen:?}");
-        let get = |key: &[u8]| match ask(Query::Get(key.to_vec())) {
-            Some(Answer::Keys { keys, .. }) => keys.first().map(|view| (view.value.len(), view.version)),
+        assert!(responses > 1 && seen.iter().copied().eq(20..40), "{seen:?}");
+        let get = |key: &[u8]| match run_query(Query::Get(key.to_vec())) {
+            Some(QueryResponse::Keys { keys, .. }) => {
+                keys.first().map(|view| (view.value.len(), view.version))
+            }
             _ => None,
         };
         assert_eq!((get(&[b'a', 3]), get(b"a")), (Some((6000, 4)), None));
     }
 
     #[test]
-    fn an_old_watch_searches_a_bounded_part_of_the_history_and_misses_nothing() {
-        let mut space = Keys::default();
+    fn lagging_watch_scans_bounded_history_and_misses_nothing() {
+        let mut key_space = Keys::default();
         for n in 1..=3000 {
-            space.put(vec![if n % 1025 == 0 { b'a' } else { b'b' }], vec![], None, 0, Default::default());
+            key_space.put(vec![if n % 1025 == 0 { b'a' } else { b'b' }], vec![], None, 0, Default::default());
         }
-        let ask = |from| match changes(&space, b"a", from) {
-            Some(Answer::Changes { changes, next }) => {
+        let poll = |from| match changes(&key_space, b"a", from) {
+            Some(QueryResponse::Changes { changes, next }) => {
                 (Vec::from_iter(changes.iter().map(|it| it.version)), next)
             }
             other => panic!("{other:?}"),
         };
-        assert_eq!([1, 1025, 2049].map(ask), [(vec![], 1025), (vec![1025], 2049), (vec![2050], 3001)]);
+        assert_eq!([1, 1025, 2049].map(poll), [(vec![], 1025), (vec![1025], 2049), (vec![2050], 3001)]);
     }
 
     #[test]
-    fn a_long_map_comes_in_several_answers() {
+    fn large_partition_map_is_paginated() {
         let map = PartitionMap::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 9000], 3);
-        let (mut first, mut seen, mut answers) = (Some(PartitionId(0)), Vec::new(), 0);
+        let (mut first, mut seen, mut responses) = (Some(PartitionId(0)), Vec::new(), 0);
         while let Some(from) = first {
             let query = Query::decode(&Query::Partitions(from).encode()).unwrap();
-            let bytes = answer(&map, &Keys::default(), &Leases::default(), &query).unwrap().encode();
-            assert!(bytes.len() <= ANSWER_BYTES_MAX);
-            let Some(Answer::Partitions { partitions, next, .. }) = Answer::decode(&bytes) else { panic!() };
+            let bytes = evaluate(&map, &Keys::default(), &Leases::default(), &query).unwrap().encode();
+            assert!(bytes.len() <= RESPONSE_BYTES_MAX);
+            let Some(QueryResponse::Partitions { partitions, next, .. }) = QueryResponse::decode(&bytes)
+            else {
+                panic!()
+            };
             seen.extend(partitions.iter().map(|view| view.partition));
-            (first, answers) = (next, answers + 1);
+            (first, responses) = (next, responses + 1);
         }
-        assert!(answers > 1 && seen.iter().copied().eq((0..9000).map(PartitionId)));
+        assert!(responses > 1 && seen.iter().copied().eq((0..9000).map(PartitionId)));
     }
 }

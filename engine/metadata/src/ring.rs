@@ -1,16 +1,16 @@
-//! The ring of virtual nodes.
+//! A consistent hash ring with virtual nodes, which the planner uses to break ties between nodes.
 //!
-//! Each node owns [`VIRTUAL_NODES`] points on a circle of 2^64. A partition has one point. Its order of
-//! preference is the order in which the nodes' points follow on the circle. When a node comes or goes, this
-//! order changes only where the node's own points are.
+//! Each node owns [`VIRTUAL_NODES`] points on a ring of 2^64 positions, and a partition has one point. The partition's
+//! order of preference is the order in which the nodes' points follow its own. When a node is added or removed, this
+//! order changes only at that node's points.
 
 use crate::key_hash::key_hash;
 use tidelog_types::{NodeId, PartitionId};
 
-/// Points of one node. Part of the placement's version.
+/// The number of points per node. It is part of the placement algorithm's version.
 const VIRTUAL_NODES: u64 = 128;
 
-/// Nodes on a circle.
+/// A consistent hash ring of nodes.
 #[derive(Clone, Debug)]
 pub struct HashRing {
     /// Sorted by point, then node.
@@ -20,7 +20,7 @@ pub struct HashRing {
 }
 
 impl HashRing {
-    /// A ring of these nodes; order and repetitions do not matter.
+    /// Returns a ring of these nodes. Their order and any duplicates do not matter.
     ///
     /// ```
     /// use tidelog_metadata::HashRing;
@@ -48,8 +48,8 @@ impl HashRing {
     /// All nodes, each once, in the order in which a partition prefers them.
     pub fn preference(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
         let start = point(partition.get(), u64::MAX);
-        let first = self.points.partition_point(|(at, _)| *at < start);
-        let mut met: Vec<NodeId> = Vec::with_capacity(self.nodes.len());
+        let first = self.points.partition_point(|(position, _)| *position < start);
+        let mut seen: Vec<NodeId> = Vec::with_capacity(self.nodes.len());
         self.points
             .iter()
             .cycle()
@@ -57,23 +57,24 @@ impl HashRing {
             .take(self.points.len())
             .map(|(_, node)| *node)
             .filter(move |node| {
-                let new = !met.contains(node);
-                if new {
-                    met.push(*node);
+                let is_new = !seen.contains(node);
+                if is_new {
+                    seen.push(*node);
                 }
-                new
+                is_new
             })
             .take(self.nodes.len())
     }
 }
 
-/// The point of a node's virtual node, or of a partition (`which` = `u64::MAX`, which no virtual node has).
-fn point(id: u64, which: u64) -> u64 {
-    let mut name = [0u8; 16];
-    let (left, right) = name.split_at_mut(8);
+/// The position on the ring of a virtual node, or of a partition (with `index` = `u64::MAX`, which no virtual node
+/// has).
+fn point(id: u64, index: u64) -> u64 {
+    let mut bytes = [0u8; 16];
+    let (left, right) = bytes.split_at_mut(8);
     left.copy_from_slice(&id.to_le_bytes());
-    right.copy_from_slice(&which.to_le_bytes());
-    key_hash(&name)
+    right.copy_from_slice(&index.to_le_bytes());
+    key_hash(&bytes)
 }
 
 #[cfg(test)]
@@ -85,19 +86,19 @@ mod tests {
     }
 
     #[test]
-    fn every_partition_meets_every_node_once() {
+    fn preference_lists_every_node_once() {
         for nodes in 0..=9 {
             let ring = ring(nodes);
             for partition in 0..64 {
-                let mut met: Vec<NodeId> = ring.preference(PartitionId(partition)).collect();
-                met.sort_unstable();
-                assert_eq!(met, ring.nodes());
+                let mut listed: Vec<NodeId> = ring.preference(PartitionId(partition)).collect();
+                listed.sort_unstable();
+                assert_eq!(listed, ring.nodes());
             }
         }
     }
 
     #[test]
-    fn order_and_repetition_of_the_input_do_not_matter() {
+    fn input_order_and_duplicates_do_not_matter() {
         let (a, b) = (ring(3), HashRing::new([3, 1, 2, 1].map(NodeId)));
         for partition in (0..64).map(PartitionId) {
             assert!(a.preference(partition).eq(b.preference(partition)));
@@ -106,16 +107,16 @@ mod tests {
 
     /// Adding a node keeps the relative order of the others.
     #[test]
-    fn a_new_node_does_not_reorder_the_others() {
+    fn new_node_does_not_reorder_others() {
         let (before, after) = (ring(5), ring(6));
         for partition in (0..256).map(PartitionId) {
             assert!(before.preference(partition).eq(after.preference(partition).filter(|n| *n != NodeId(6))));
         }
     }
 
-    /// The raw ring, before loads are levelled: the share of first choices stays within 25 % of its mean.
+    /// On the raw ring, before any load balancing, each node's share of first choices stays within 25 % of the mean.
     #[test]
-    fn first_choices_spread() {
+    fn first_choices_are_spread_evenly() {
         for nodes in [3u64, 5, 9] {
             let ring = ring(nodes);
             let partitions = 1u32 << 14;

@@ -1,65 +1,69 @@
 //! The table of live partitions, and the load that they put on each node.
 
-use crate::leases::era_of;
+use crate::leases::recovery_epoch_of;
 use crate::loads::ShardCounts;
-use crate::machines::{MachineReport, Machines};
 use crate::map::{Members, directory_tag};
 use crate::pages::PagedMap;
+use crate::state_machines::{StateMachineInfo, StateMachineReport};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidelog_types::{Era, Incarnation, LogId, NodeId, PartitionId};
+use tidelog_types::{Incarnation, LogId, NodeId, PartitionId, RecoveryEpoch};
 
-/// The map's entry for a partition.
+/// The partition map's entry for a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionEntry {
-    /// Its log.
+    /// The log that the partition belongs to.
     pub log: LogId,
-    /// Its number in that log.
+    /// The partition's number in that log.
     pub number: u32,
-    /// The version of the map that created it, or 0 if a recovery has lost its creation.
-    pub since: u64,
-    /// The data directories of its initial replicas, the first leader first. The incarnation 0 stands for the
-    /// directory with which a node took part in the bootstrap.
-    pub initial: Vec<(NodeId, Incarnation)>,
-    /// The wanted number of voters.
+    /// The version of the map that created the partition, or 0 if its creation was lost in a recovery of the core.
+    pub created_version: u64,
+    /// The data directories of the initial replicas, starting with the first leader. Incarnation 0 stands for the
+    /// directory that a node had at bootstrap.
+    pub initial_replicas: Vec<(NodeId, Incarnation)>,
+    /// The desired number of voters.
     pub replicas: u32,
-    /// Whether that number was lowered, and voters have yet to go. Voters that an operator adds afterwards stay.
-    pub shrinks: bool,
-    /// Its members.
+    /// Whether `replicas` was lowered, and surplus voters have yet to be removed. Voters that an operator adds
+    /// afterwards stay.
+    pub is_shrinking: bool,
+    /// The current members.
     pub members: Members,
-    /// Whether orders can begin from these members. Otherwise they are those of the bootstrap, and may be outdated.
+    /// Whether moves can start from these members. If not, they are the members from bootstrap, and may be stale.
     pub reported: bool,
-    /// Whether it has yet to report the log's settings, or its deletion.
+    /// Whether the partition has yet to report that it has committed the log's settings, or its deletion.
     pub pending: bool,
-    /// The voter that should lead it. It may be no voter for a moment after a move.
-    pub preferred: NodeId,
-    /// Bytes of its log, as its leader has last reported them.
+    /// The voter that should lead the partition. For a moment after a move, this node may not be a voter.
+    pub preferred_leader: NodeId,
+    /// The size of the partition's log in bytes, as its leader last reported it.
     pub bytes: u64,
-    /// Its state machines.
-    pub machines: Machines,
-    /// The eras in which the catalog last had the partition's settings, or newer ones.
-    pub compared: Eras,
+    /// Which nodes run a state machine for the partition.
+    pub state_machines: StateMachineInfo,
+    /// The recovery epochs in which the catalog was last known to have the partition's settings, or newer ones.
+    pub verified_epochs: RecoveryEpochs,
 }
 
-/// The eras of a partition and of the consistent core.
+/// The recovery epochs of a partition and of the consistent core. A log's recovery epoch advances whenever it may have
+/// lost its tail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Eras {
-    /// The era of the partition.
-    pub partition: Era,
-    /// The era of the core.
-    pub core: Era,
+pub struct RecoveryEpochs {
+    /// The recovery epoch of the partition.
+    pub partition: RecoveryEpoch,
+    /// The recovery epoch of the core.
+    pub core: RecoveryEpoch,
 }
 
-impl Eras {
-    /// Whether either log may have lost its end since `before`.
-    pub fn any_after(self, before: Eras) -> bool {
+impl RecoveryEpochs {
+    /// Whether either log may have lost its tail since `before`.
+    pub fn any_advanced_since(self, before: RecoveryEpochs) -> bool {
         self.partition > before.partition || self.core > before.core
     }
 
-    /// Whether both may have lost an acknowledged alteration. A step of one era loses none: it follows a move of a
-    /// directory, or the removal of one suspect batch, and the core writes two batches before it acknowledges.
-    pub fn both_recovered(self, before: Eras) -> bool {
-        let is_recovered = |now: Era, before: Era| now.get().saturating_sub(before.get()) > 1;
+    /// Whether both logs may have lost an acknowledged alteration since `before`. A step of a single epoch loses none,
+    /// because it follows a moved data directory or the removal of one suspect WAL batch, and the core writes two
+    /// batches before it acknowledges.
+    pub fn both_recovered(self, before: RecoveryEpochs) -> bool {
+        let is_recovered =
+            |current: RecoveryEpoch, before: RecoveryEpoch| current.get().saturating_sub(before.get()) > 1;
         is_recovered(self.partition, before.partition) && is_recovered(self.core, before.core)
     }
 }
@@ -69,54 +73,65 @@ impl PartitionEntry {
     pub(crate) fn new(
         log: LogId,
         number: u32,
-        since: u64,
-        initial: Vec<(NodeId, Incarnation)>,
+        created_version: u64,
+        initial_replicas: Vec<(NodeId, Incarnation)>,
     ) -> PartitionEntry {
-        let tag = |node| initial.iter().find(|(of, _)| *of == node).map_or(0, |(_, it)| tag_of(*it));
-        let members = Members::new(initial.iter().map(|(node, _)| *node).collect(), Vec::new(), tag);
-        let replicas = u32::try_from(initial.len()).unwrap_or(u32::MAX);
+        let tag = |node| {
+            initial_replicas
+                .iter()
+                .find(|(member, _)| *member == node)
+                .map_or(0, |(_, directory)| tag_of(*directory))
+        };
+        let members = Members::new(initial_replicas.iter().map(|(node, _)| *node).collect(), Vec::new(), tag);
+        let replicas = u32::try_from(initial_replicas.len()).unwrap_or(u32::MAX);
         PartitionEntry {
             log,
             number,
-            since,
-            preferred: initial.first().map(|(node, _)| *node).unwrap_or_default(),
+            created_version,
+            preferred_leader: initial_replicas.first().map(|(node, _)| *node).unwrap_or_default(),
             bytes: 0,
-            initial,
+            initial_replicas,
             replicas,
-            shrinks: false,
+            is_shrinking: false,
             members,
             reported: true,
             pending: true,
-            machines: Machines::default(),
-            compared: Eras { partition: Era(0), core: era_of(since) },
+            state_machines: StateMachineInfo::default(),
+            verified_epochs: RecoveryEpochs {
+                partition: RecoveryEpoch(0),
+                core: recovery_epoch_of(created_version),
+            },
         }
     }
 
-    /// Whether this data directory is to begin an initial replica. `directory` is 0 unless the node has joined after the
-    /// bootstrap. A replica that was removed before it began is not begun.
-    pub fn begins_on(&self, node: NodeId, directory: Incarnation) -> bool {
-        self.initial.contains(&(node, directory)) && self.members.has(node)
+    /// Whether this data directory should start an initial replica. `directory` is 0 unless the node joined after
+    /// bootstrap. A replica that was removed before it started is not started.
+    pub fn starts_on(&self, node: NodeId, directory: Incarnation) -> bool {
+        self.initial_replicas.contains(&(node, directory)) && self.members.contains(node)
     }
 
-    /// Whether a node's report would change this entry. Only members speak about replicas.
-    pub fn takes(&self, node: NodeId, report: MachineReport) -> bool {
-        self.machines.is_news(node, report) && self.members.has(node) != (report == MachineReport::Unknown)
+    /// Whether a node's state machine report would change this entry. Only members may report on a replica, and only
+    /// non-members may withdraw a report.
+    pub fn accepts_report(&self, node: NodeId, report: StateMachineReport) -> bool {
+        self.state_machines.is_changed_by(node, report)
+            && self.members.contains(node) != (report == StateMachineReport::Unknown)
     }
 
-    /// Whether it has fewer voters than it should.
-    pub(crate) fn lacks_voters(&self) -> bool {
+    /// Whether the partition has fewer voters than it should.
+    pub(crate) fn is_missing_voters(&self) -> bool {
         self.members.voters.len() < self.replicas as usize
     }
 
-    /// Whether it has more voters than it needs.
-    pub(crate) fn has_spare_voters(&self) -> bool {
+    /// Whether the partition has more voters than it needs.
+    pub(crate) fn has_surplus_voters(&self) -> bool {
         self.members.voters.len() > self.replicas as usize
     }
 
-    /// Whether it has enough voters and copies of its state without this voter.
-    pub(crate) fn can_spare(&self, node: NodeId) -> bool {
-        let copies = self.machines.among(&self.members.voters);
-        self.has_spare_voters() && (self.machines.is_plain(node) || copies > self.replicas as usize)
+    /// Whether the partition would have enough voters and enough copies of its state without this voter.
+    pub(crate) fn is_surplus(&self, node: NodeId) -> bool {
+        let copies = self.state_machines.count_state_copies(&self.members.voters);
+        self.has_surplus_voters()
+            && (self.state_machines.is_log_only(node) || copies > self.replicas as usize)
     }
 }
 
@@ -124,92 +139,94 @@ fn tag_of(directory: Incarnation) -> u32 {
     directory_tag(Some(directory).filter(|it| *it != Incarnation(0)))
 }
 
-/// A count for each shard of each node. No node has only zeros.
+/// A count for each shard of each node. Nodes whose counts are all zero are omitted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct NodeCounts(BTreeMap<NodeId, ShardCounts>);
 
-/// The partitions that each shard holds, and those that it should lead.
+/// The number of partitions that each shard holds, and the number that it should lead.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Tally {
-    /// The nodes with more than one shard.
+struct PlacementCounts {
+    /// The shard counts of the nodes that have more than one shard.
     shards: BTreeMap<NodeId, u32>,
     replicas: NodeCounts,
-    preferences: NodeCounts,
+    preferred_leaders: NodeCounts,
 }
 
-impl Tally {
-    /// Adds a partition to the counts of its members, or takes it out.
-    fn count(&mut self, partition: PartitionId, held: &PartitionEntry, step: i32) {
-        let add = |NodeCounts(all): &mut NodeCounts, node: NodeId| {
+impl PlacementCounts {
+    /// Adds a partition to the counts of its members if `delta` is 1, or subtracts it if `delta` is -1.
+    fn adjust(&mut self, partition: PartitionId, entry: &PartitionEntry, delta: i32) {
+        let add = |NodeCounts(by_node): &mut NodeCounts, node: NodeId| {
             let shards = || ShardCounts::new(self.shards.get(&node).copied().unwrap_or(1));
-            let counts = all.entry(node).or_insert_with(shards);
-            counts.add(partition, step);
+            let counts = by_node.entry(node).or_insert_with(shards);
+            counts.add(partition, delta);
             if counts.total() == 0 {
-                all.remove(&node);
+                by_node.remove(&node);
             }
         };
-        held.members.all().for_each(|node| add(&mut self.replicas, node));
-        add(&mut self.preferences, held.preferred);
+        entry.members.all().for_each(|node| add(&mut self.replicas, node));
+        add(&mut self.preferred_leaders, entry.preferred_leader);
     }
 }
 
-/// The live partitions. Copies share what has not changed.
+/// The live partitions. Clones share all unchanged data.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PartitionTable {
-    held: PagedMap<PartitionEntry, PartitionId>,
+    entries: PagedMap<PartitionEntry, PartitionId>,
     len: usize,
-    tally: Tally,
+    counts: PlacementCounts,
 }
 
 impl PartitionTable {
-    /// Returns the table of these partitions, on nodes with so many shards.
-    pub(crate) fn of(
-        held: PagedMap<PartitionEntry, PartitionId>,
+    /// Returns the table of these partitions, given the number of shards of each node.
+    pub(crate) fn new(
+        entries: PagedMap<PartitionEntry, PartitionId>,
         shards: impl Iterator<Item = (NodeId, u32)>,
     ) -> PartitionTable {
-        let mut tally =
-            Tally { shards: shards.filter(|(_, shards)| *shards > 1).collect(), ..Tally::default() };
-        let len = held.iter().map(|(partition, held)| tally.count(*partition, held, 1)).count();
-        PartitionTable { held, len, tally }
+        let mut counts = PlacementCounts {
+            shards: shards.filter(|(_, shards)| *shards > 1).collect(),
+            ..PlacementCounts::default()
+        };
+        let len = entries.iter().map(|(partition, entries)| counts.adjust(*partition, entries, 1)).count();
+        PartitionTable { entries, len, counts }
     }
 
     pub(crate) fn pages(&self) -> &PagedMap<PartitionEntry, PartitionId> {
-        &self.held
+        &self.entries
     }
 
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// The partitions of which a node is a member, or `None` if there are none.
-    pub(crate) fn replicas(&self, node: NodeId) -> Option<&ShardCounts> {
-        self.tally.replicas.0.get(&node)
+    /// The number of partitions, per shard, of which a node is a member, or `None` if there are none.
+    pub(crate) fn replica_counts(&self, node: NodeId) -> Option<&ShardCounts> {
+        self.counts.replicas.0.get(&node)
     }
 
-    /// The partitions that prefer a node as their leader, or `None` if there are none.
-    pub(crate) fn preferences(&self, node: NodeId) -> Option<&ShardCounts> {
-        self.tally.preferences.0.get(&node)
+    /// The number of partitions, per shard, whose preferred leader is this node, or `None` if there are none.
+    pub(crate) fn preferred_leader_counts(&self, node: NodeId) -> Option<&ShardCounts> {
+        self.counts.preferred_leaders.0.get(&node)
     }
 
     /// Adds a partition, or replaces it.
-    pub(crate) fn insert(&mut self, partition: PartitionId, held: PartitionEntry) {
+    pub(crate) fn insert(&mut self, partition: PartitionId, entry: PartitionEntry) {
         self.remove(partition);
-        self.tally.count(partition, &held, 1);
-        self.held.insert(partition, held);
+        self.counts.adjust(partition, &entry, 1);
+        self.entries.insert(partition, entry);
         self.len += 1;
     }
 
-    pub(crate) fn change(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionEntry)) {
-        self.held.change(&partition, |held| {
-            self.tally.count(partition, held, -1);
-            change(held);
-            self.tally.count(partition, held, 1);
+    pub(crate) fn update(&mut self, partition: PartitionId, update: impl FnOnce(&mut PartitionEntry)) {
+        self.entries.update(&partition, |entry| {
+            self.counts.adjust(partition, entry, -1);
+            update(entry);
+            self.counts.adjust(partition, entry, 1);
         });
     }
 
     pub(crate) fn remove(&mut self, partition: PartitionId) {
-        if let Some(entry) = self.held.remove(&partition) {
-            self.tally.count(partition, &entry.1, -1);
+        if let Some(entry) = self.entries.remove(&partition) {
+            self.counts.adjust(partition, &entry.1, -1);
             self.len -= 1;
         }
     }

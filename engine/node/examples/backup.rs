@@ -1,5 +1,5 @@
-//! Backs up a partition while it is being written. A cursor holds the records that are still to be copied, so that
-//! neither a trim nor the retention removes them. It expires by itself if the backup dies.
+//! Backs up a partition while it is being written. A cursor protects the records that have not been copied yet, so that
+//! neither a trim nor retention removes them. The cursor expires automatically if the backup process dies.
 //!
 //! `cargo run --release -p tidelog --example backup -- /tmp/log /tmp/copy`
 
@@ -12,17 +12,17 @@ use tidelog::{Engine, Error, LogOptions, Partition, RequestError};
 const CURSOR: &str = "backup";
 const EXPIRY: Duration = Duration::from_secs(600);
 /// The number of records after which the cursor is moved and renewed.
-const STEP: u64 = 10_000;
+const RENEW_EVERY_RECORDS: u64 = 10_000;
 
 /// Copies the offset, length and payload of every record that is committed at the first read. Returns the number of
 /// records.
 fn back_up(log: &Partition, out: &mut impl Write) -> Result<u64, Box<dyn std::error::Error>> {
-    // Start at the first record that is kept. Retry, because the log may be trimmed concurrently.
+    // Start at the first retained record. Retry, because the log may be trimmed concurrently.
     let start = loop {
         let start = log.describe().wait()?.bounds.start;
         match log.set_cursor_for(CURSOR, start, EXPIRY).wait() {
-            Err(Error::Refused(RequestError::Truncated { .. })) => {}
-            set => break set.map(|()| start)?,
+            Err(Error::Rejected(RequestError::Truncated { .. })) => {}
+            result => break result.map(|()| start)?,
         }
     };
     let mut copied = 0;
@@ -32,7 +32,7 @@ fn back_up(log: &Partition, out: &mut impl Write) -> Result<u64, Box<dyn std::er
         out.write_all(&(record.payload.len() as u64).to_le_bytes())?;
         out.write_all(&record.payload)?;
         copied += 1;
-        if copied % STEP == 0 {
+        if copied % RENEW_EVERY_RECORDS == 0 {
             log.set_cursor_for(CURSOR, record.end(), EXPIRY).wait()?;
         }
     }

@@ -1,5 +1,5 @@
 //! A key-value store that survives restarts, on one partition and without a network. A `put` returns the previous value
-//! of the key: the state machine's result goes back to the caller that appended the entry.
+//! of the key, because the state machine's result is returned to the caller that appended the entry.
 //!
 //! `cargo run --release -p tidelog --example embed -- /tmp/store colour=red colour=blue shape=round`
 
@@ -9,14 +9,15 @@ use tidelog::config::Config;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use tidelog::{Engine, LogOptions, Partition};
 
-/// The state machine: it is given every record of the log, in order.
+/// The state machine, which receives every record of the log in order.
 #[derive(Default)]
 struct Store(BTreeMap<String, String>);
 
 impl StateMachine for Store {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
         for entry in batch {
-            // Each record is a line "key=value". A malformed record changes nothing and is no reason to stop the node.
+            // Each record is a line "key=value". A malformed record is skipped, because returning an error would stop
+            // the node.
             for (key, value) in entry.records().filter_map(|line| str::from_utf8(line).ok()?.split_once('='))
             {
                 results.set(entry, self.0.insert(key.into(), value.into()).unwrap_or_default());
@@ -26,7 +27,8 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&mut self) -> std::io::Result<Snapshot> {
-        // A few keys can be written out at once. A large state clones a persistent map, or lives on disk.
+        // A few keys can be serialized at once. A large state would clone a persistent map instead, or be stored on
+        // disk.
         let lines: String = self.0.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
         Ok(Box::new(Cursor::new(lines)))
     }
@@ -40,13 +42,13 @@ impl StateMachine for Store {
     }
 }
 
-/// Sets a key. Returns the value that it had before; empty if it had none.
+/// Sets a key. Returns its previous value, or an empty string if it had none.
 fn put(log: &Partition, key: &str, value: &str) -> Result<String, Box<dyn std::error::Error>> {
-    let done = log.append(format!("{key}={value}")).wait()?;
-    // There is no result if the node stopped leading before it applied the entry. The entry
-    // is in the log all the same.
-    let previous = done.result?;
-    println!("record {}: {key} is {value}", done.offsets.start);
+    let appended = log.append(format!("{key}={value}")).wait()?;
+    // There is no result if the node lost its leadership before it applied the entry. The entry is still in the log in
+    // that case.
+    let previous = appended.result?;
+    println!("record {}: {key} is {value}", appended.offsets.start);
     Ok(String::from_utf8_lossy(&previous).into_owned())
 }
 

@@ -1,14 +1,14 @@
 //! Parts of the engine that the other crates of this repository need: the network, the tools, the simulator.
 //!
-//! Programs that embed the engine use the crate's root instead. Nothing in here is stable: any of it may change or be
-//! removed in any version.
+//! Applications that embed the engine use the crate's root instead. Nothing in this module is stable: any of it may
+//! change or be removed in any version.
 
-pub use crate::mailbox::inbox::Commands;
+pub use crate::mailbox::inbox::InboxReceiver;
 pub use crate::model::data_dir::DataDir;
 pub use crate::model::options::Options;
 pub use crate::node::Node;
 pub use crate::node::directory_checks::MAP_VERSION;
-pub use crate::shard::{Shard, Turn};
+pub use crate::shard::{Shard, TickOutcome};
 pub use tidelog_protocol as request;
 
 /// The nodes of a cluster as one node knows them.
@@ -28,17 +28,17 @@ pub mod directory {
     pub use crate::node::dry_run::DryRun;
 }
 
-/// The engine on the caller's transport, and handles of a node that the caller drives itself.
+/// The engine on a transport that the caller provides, and the handles of a node that the caller drives itself.
 pub mod engine {
     pub use crate::api::backend::Connect;
-    pub use crate::api::engine::{CommandSender, Handles, commands, connect_shards};
-    pub use crate::api::opening::Finish;
-    pub use crate::mailbox::life_cycle::CatalogView;
+    pub use crate::api::engine::{CommandSender, Handles, command_channel, connect_shards};
+    pub use crate::api::opening::OpenHook;
+    pub use crate::mailbox::lifecycle::CatalogView;
     pub use crate::runtime::MakeTransport;
-    pub use crate::runtime::checks::refusals;
+    pub use crate::runtime::checks::startup_errors;
 }
 
-/// Records and messages that a cluster may use.
+/// The feature level, which determines the records and messages that a cluster may use.
 pub mod feature_level {
     pub use crate::model::feature_level::*;
 }
@@ -53,19 +53,19 @@ pub mod identity {
     pub use crate::model::identity::*;
 }
 
-/// The names that identify each opening of a WAL.
-pub mod openings {
-    pub use crate::model::openings::*;
+/// The identifiers of WAL epochs. Each open of a WAL begins a new epoch.
+pub mod wal_epochs {
+    pub use crate::model::wal_epochs::*;
 }
 
-/// The members that may connect over TLS.
-pub mod roster {
-    pub use crate::model::roster::*;
+/// The allowlist of the members that may connect over TLS.
+pub mod peer_allowlist {
+    pub use crate::model::peer_allowlist::*;
 }
 
 /// The retention settings of a node.
-pub mod keep {
-    pub use crate::model::keep::*;
+pub mod retention {
+    pub use crate::model::retention::*;
 }
 
 /// The format of snapshots.

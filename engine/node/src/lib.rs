@@ -1,14 +1,15 @@
-//! Tidelog: an embeddable replicated write-ahead log. A record that was acknowledged is durable on a majority of its replicas.
+//! Tidelog: an embeddable replicated write-ahead log. An acknowledged record is durable on a quorum (a majority) of its
+//! replicas.
 //!
-//! | The program is | Its one dependency | It begins with |
+//! | Your application is | Its only dependency | Entry point |
 //! |---|---|---|
 //! | a single node | `tidelog` | [`Engine::open`] |
-//! | a node of a cluster | `tidelog-net`, which exports all of this crate | `tidelog_net::open` |
+//! | a node of a cluster | `tidelog-net`, which re-exports all of this crate | `tidelog_net::open` |
 //! | a client of a cluster | `tidelog-client`, which has the same handles | `tidelog_client::connect` |
-//! | its own Raft, and needs only a log on its disk | `tidelog-local` | `LocalLog::open` |
+//! | its own Raft implementation, which needs only a local log | `tidelog-local` | `LocalLog::open` |
 //!
-//! Each call returns a [`Pending`] result. A thread calls `.wait()` on it, and a task of any executor uses `.await`.
-//! `tidelog-testing` has simulated clusters for tests, and `simulate`, which searches a state machine for mistakes.
+//! Each call returns a [`Pending`] result. Block on it with `.wait()`, or `.await` it on any executor.
+//! `tidelog-testing` provides simulated clusters for tests, and `simulate`, which searches for bugs in a state machine.
 //!
 //! # 1. Append and read
 //! A [`Log`] has partitions. A [`Partition`] numbers its records by [`Offset`], from 0 and without gaps.
@@ -24,28 +25,29 @@
 //! ```
 //!
 //! # 2. The WAL of a database
-//! A [`Writer`] appends in order and exactly once, through fail-overs. A take-over shuts all earlier writers out. A [`Token`] is a place
-//! that the program stores.
+//! A [`Writer`] appends in order and exactly once, even across failovers. Acquiring the writer fences all earlier
+//! writers. A [`Token`] is a position in the log that the application can store.
 //! ```
 //! # let dir = tempfile::tempdir()?;
 //! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
 //! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-//! let mut writer = orders.take_over().wait()?;
-//! let sent = writer.send("put a 1").wait()?; // waits for room
+//! let mut writer = orders.acquire_writer().wait()?;
+//! let sent = writer.send("put a 1").wait()?; // waits for buffer space
 //! sent.wait()?; // waits until it is durable
 //! let checkpoint = writer.token().to_string(); // flush the database with this text, then trim
 //! writer.trim(writer.end()).wait()?;
 //! writer.send("put b 2").wait()?.wait()?;
 //!
 //! // After a crash:
-//! let writer = orders.take_over().wait()?;
+//! let writer = orders.acquire_writer().wait()?;
 //! let replay = orders.read_from(orders.resolve(checkpoint.parse()?)?).until(writer.end()).wait()?;
 //! assert_eq!(replay[0].payload, "put b 2");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! # 3. A queue
-//! A [tail](Partition::tail) follows the log. A cursor stores the consumer's progress, and keeps the unread records.
+//! A [tail](Partition::tail) follows the log. A cursor stores the consumer's progress, and protects the unread records
+//! from being trimmed.
 //! ```
 //! # let dir = tempfile::tempdir()?;
 //! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
@@ -60,10 +62,11 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # 4. A replicated state
-//! Every replica applies the records to its [`StateMachine`]. The sender gets the result. [`state_machine`] has the rules for a state on disk.
+//! # 4. A replicated state machine
+//! Every replica applies the records to its [`StateMachine`], and the sender gets the result. [`state_machine`]
+//! describes the rules for state that is stored on disk.
 //! ```
-//! use tidelog::{Config, Engine, Level, LogOptions, state_machine::*};
+//! use tidelog::{Config, ConsistencyLevel, Engine, LogOptions, state_machine::*};
 //!
 //! struct Count(u64);
 //!
@@ -94,12 +97,12 @@
 //! let visits = engine.cluster().create_log("visits", LogOptions::until_trimmed()).wait()?.partition(0);
 //! let done = visits.writer().wait()?.send("Ada").wait()?.wait()?;
 //! assert_eq!(done.result?, "1");
-//! assert_eq!(visits.query("", Level::Linearizable).wait()?, "1");
+//! assert_eq!(visits.query("", ConsistencyLevel::Linearizable).wait()?, "1");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! # 5. Conditions and errors
-//! [`Error::outcome`] says whether a request took effect, and [`Error::retry`] whether to send it again.
+//! [`Error::outcome`] returns whether a request took effect, and [`Error::retry`] whether to retry it.
 //! ```
 //! use tidelog::{Offset, Outcome, Retry, writes::AppendOptions};
 //! # let dir = tempfile::tempdir()?;
@@ -135,12 +138,12 @@ pub use tidelog_api::public::*;
 #[doc(inline)]
 pub use tidelog_config::{self as config, Config};
 
-/// The life of an embedded node: its start, its state machines, its events and its end.
+/// The lifecycle of an embedded node: its startup, its state machines, its events and its shutdown.
 pub mod embedded {
-    pub use crate::api::change::{Ended, WaitServing};
     pub use crate::api::engine::no_machines;
+    pub use crate::api::waits::{Ended, WaitServing};
     pub use crate::mailbox::events::{Event, Events};
-    pub use crate::mailbox::marks::{Leadership, Marks};
+    pub use crate::mailbox::watermarks::{Leadership, Watermarks};
     pub use crate::model::error::RecoveryReason;
     pub use crate::model::partition_name::PartitionName;
     pub use crate::runtime::OpenedNode;
@@ -148,7 +151,7 @@ pub mod embedded {
     pub use tidelog_consensus::Role;
 }
 
-/// Shards on the program's own executor, and buffers that are written without a copy.
+/// Running shards on the application's own executor, and buffers for zero-copy writes.
 pub mod hosting {
     pub use crate::api::opening::Opening;
     pub use crate::runtime::{Shard, UnstartedShard, io_plan};
@@ -157,7 +160,8 @@ pub mod hosting {
 
 pub(crate) use tidelog_protocol as request;
 
-/// The examples of the guide and the README. `pages` has links to the documents, so that the package contains them.
+/// Runs the examples of the guide and the README as doctests. `pages` contains links to those documents, so that the
+/// package includes them.
 #[cfg(doctest)]
 #[doc = include_str!("../pages/embedding.txt")]
 #[doc = include_str!("../pages/readme.txt")]

@@ -1,38 +1,40 @@
-//! An operator's orders to a node or to a replica, and their answers.
+//! Administrative requests to a node or a replica, and their responses.
 //!
-//! The order of variants and fields is the wire format (`docs/formats/wire.md`). New variants come last.
+//! The order of variants and fields is part of the wire format (`docs/formats/wire.md`), so add new variants at the
+//! end.
 
 use crate::{AuditPolicy, Cost, Permission, RequestProfile};
 use tidelog_types::{Address, Generation, Index, NodeId, PartitionId, Position};
 
-/// An operator's order.
+/// An administrative request from an operator.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Admin {
-    /// Take a snapshot of a partition's state machine on the node that is asked.
+    /// Take a snapshot of a partition's state machine on the receiving node.
     Snapshot {
         /// The partition whose state machine is saved.
         partition: PartitionId,
     },
-    /// Change the members of a partition. Asking again for the members that there are already is
-    /// answered like the first time.
+    /// Change the membership of a partition. The request is idempotent: requesting the current membership again gets
+    /// the same response as the first time.
     Reconfigure {
         /// The partition.
         partition: PartitionId,
-        /// The id of the configuration that the new one follows: [`crate::PartitionStatus::configuration`].
-        expect: Index,
+        /// The id of the configuration that the new one must replace: [`crate::PartitionStatus::configuration`].
+        expected_configuration: Index,
         /// The desired voters, in ascending order. A new voter must be a learner that has caught up.
         voters: Vec<NodeId>,
-        /// The desired learners, which get the log and have no vote.
+        /// The desired learners, which replicate the log but do not vote.
         learners: Vec<NodeId>,
         /// Whether the number of voters may fall below the cluster's replication factor.
         force: bool,
     },
-    /// Have the consistent core admit the node that waits at an address to the cluster. The core completes this by
-    /// itself. Until the node is a member, the answer gives a reason to ask again.
+    /// Ask the consistent core to admit the node that is waiting at an address to the cluster. The core completes the
+    /// admission by itself. Until the node is a member, the response is an error that says why the request should be
+    /// retried.
     Admit {
         /// The node's id.
         node: NodeId,
-        /// The address at which it waits, or runs.
+        /// The address at which the node is waiting or running.
         address: Address,
         /// Whether the node may replace a member whose data directory is lost.
         replace: bool,
@@ -41,51 +43,54 @@ pub enum Admin {
     Transfer {
         /// The partition.
         partition: PartitionId,
-        /// The new leader, or `None` for the best placed voter.
+        /// The new leader, or `None` to choose the most suitable voter.
         to: Option<NodeId>,
     },
-    /// Confirm that the receiving node's wall clock is right, however far it has jumped.
+    /// Confirm that the receiving node's wall clock is correct, however far it has jumped.
     AcceptTime,
-    /// Drain the receiving node of all leaderships that others can take, or end the drain.
+    /// Drain the receiving node of all leaderships that other nodes can take, or end the drain.
     Drain {
-        /// Whether the node is drained.
+        /// `true` to drain the node, or `false` to end the drain.
         drained: bool,
     },
-    /// Drop the receiving node's replica of a partition. An operator confirms with this that the replica was removed.
+    /// Drop the receiving node's replica of a partition. With this request, an operator confirms that the replica has
+    /// been removed from the partition.
     Forget {
         /// The partition.
         partition: PartitionId,
     },
-    /// Persist a generation on the receiving node, in preparation for the recovery of a partition without a leader. The
-    /// node answers busy until the hard state is durable.
+    /// Persist a generation on the receiving node, in preparation for recovering a partition that has no leader. The
+    /// node responds with `Busy` until the hard state is durable.
     PrepareRecovery {
         /// The partition.
         partition: PartitionId,
-        /// The generation.
+        /// The generation to persist.
         generation: Generation,
         /// The node on which the partition will be recovered. Every other node waits for it from now on, and ignores
         /// replicas from before the recovery.
         chosen: NodeId,
     },
-    /// Recover a partition that has permanently lost its quorum, on an operator's order. The answer names the entry
-    /// that makes the receiving node the only voter. The partition is available again when that entry is committed.
+    /// Recover a partition that has permanently lost its quorum. The response identifies the entry that makes the
+    /// receiving node the only voter. The partition is available again once that entry is committed.
     Recover {
         /// The partition.
         partition: PartitionId,
-        /// The last entry to keep, as the operator has seen it: the end of the node's log, or the entry before its first damaged one.
+        /// The last entry to retain, as the operator saw it: the end of the node's log, or the entry before its first
+        /// corrupt entry.
         end: Position,
         /// The generation that all replicas have persisted ([`Admin::PrepareRecovery`]).
         prepared: Generation,
-        /// Nodes that keep their replicas, as learners. Their logs must not be newer.
-        kept: Vec<NodeId>,
+        /// The nodes that retain their replicas, as learners. Their logs must not be newer than the receiving node's
+        /// log.
+        retained: Vec<NodeId>,
     },
     /// Raise the receiving node's feature level to the highest that its version supports, if every member of its
     /// partitions supports it too.
-    Raise,
+    RaiseFeatureLevel,
 }
 
 impl Admin {
-    /// The rows of [`crate::Request::profile`] for orders.
+    /// The part of [`crate::Request::profile`] that covers administrative requests.
     #[inline]
     pub(crate) fn profile(&self) -> RequestProfile<'static> {
         use AuditPolicy::{Always, Once};
@@ -100,30 +105,32 @@ impl Admin {
             Admin::PrepareRecovery { partition, .. } | Admin::Recover { partition, .. } => {
                 ("recover a partition", Always, Some(partition))
             }
-            Admin::Raise => ("raise the feature level", Always, None),
+            Admin::RaiseFeatureLevel => ("raise the feature level", Always, None),
         };
         RequestProfile { verb, permission: Permission::Admin, audited, cost: Cost::call(20), partition }
     }
 
-    /// Whether a decoded order may reach a shard. The frame bounds its lists, and the replica judges them.
+    /// Whether a decoded request may be passed to a shard. Its lists are not checked here, because the frame size
+    /// bounds them and the replica validates them.
     pub(crate) fn is_valid(&self) -> bool {
         !matches!(self, Admin::Admit { node: NodeId(0), .. })
     }
 }
 
-/// The answer to an order that was carried out.
+/// The response to a successful administrative request.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum AdminReply {
-    /// A snapshot is durable, verified, and marked in the log.
+    /// The snapshot is durable, verified, and recorded in the WAL.
     Snapshot {
         /// The last entry that the snapshot covers.
         covered: Position,
-        /// Size of the snapshot in bytes; 0 if it existed already, because nothing was applied since.
+        /// The size of the snapshot in bytes, or 0 if no new snapshot was needed because nothing has been applied since
+        /// the last one.
         bytes: u64,
     },
-    /// The members of a partition were changed. If the voters changed, the change is finished when the partition's
-    /// configuration has no outgoing voters any more.
+    /// The membership of a partition was changed. If the voters changed, the change is complete once the partition's
+    /// configuration has no outgoing voters left (joint consensus has ended).
     Reconfigured {
         /// The entry of the new configuration.
         position: Position,
@@ -132,25 +139,25 @@ pub enum AdminReply {
     Transferred {
         /// The leader.
         leader: NodeId,
-        /// Its generation.
+        /// The leader's generation.
         generation: Generation,
     },
     /// The node has applied the request to drain, or to end the drain.
     Drained {
-        /// Number of partitions that it still leads.
-        leads: u64,
+        /// The number of partitions that the node still leads.
+        partitions_led: u64,
     },
-    /// The node's time is that of its wall clock from now on.
+    /// The node's time follows its wall clock from now on.
     TimeAccepted {
-        /// The step that the node's time has made; negative if it went back.
+        /// How far the node's time has jumped, in milliseconds. It is negative if the time went backwards.
         step_ms: i64,
     },
-    /// The node drops its replica.
+    /// The node is dropping its replica.
     Forgotten,
-    /// The generation that a recovery asked for is durable in the hard state.
+    /// The generation requested for a recovery is durable in the hard state.
     Prepared,
-    /// The node's current feature level. It switches to the requested one a moment later.
-    Raised {
+    /// The node's current feature level. The node switches to the requested level shortly afterwards.
+    FeatureLevelRaised {
         /// The level.
         level: u32,
     },

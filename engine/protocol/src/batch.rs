@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use tidelog_types::{BatchHead, BatchRecords, frame_record};
 
-/// Records that are appended together: all of them, with consecutive offsets, or none.
+/// Records that are appended atomically: either all of them, with consecutive offsets, or none.
 ///
-/// A single record converts into a batch without a copy. Collecting several records copies them into one buffer. A node
-/// refuses a batch without records, with more than 65,536, or with more than 2 MiB.
+/// A single record converts into a batch without a copy, whereas collecting several records copies them into one
+/// buffer. A node rejects a batch that is empty, has more than 65,536 records, or is larger than 2 MiB.
 ///
 /// # Examples
 /// ```
@@ -17,31 +17,34 @@ use tidelog_types::{BatchHead, BatchRecords, frame_record};
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
-    // The fields of the head lie beside the flags, which keeps a request small enough to be moved in registers.
+    // The fields of `BatchHead` are stored inline next to the flags, which keeps a request small enough to be moved in
+    // registers.
     format: u8,
-    is_run: bool,
+    /// Whether each record is an independent append that the client coalesced into this batch.
+    is_coalesced: bool,
     count: u32,
     is_in_place: bool,
-    pub(crate) lacks_checksum: bool,
+    pub(crate) is_checksum_missing: bool,
     payload: Bytes,
 }
 
 impl Batch {
-    /// Returns the batch with this encoding. The encoding is not checked here: [`BatchHead::check`] does that.
+    /// Creates a batch from an encoded payload. The encoding is not checked here; use [`BatchHead::check`] for that.
     pub const fn from_parts(head: BatchHead, payload: Bytes) -> Batch {
         Batch {
             format: head.format,
             count: head.count,
-            is_run: false,
+            is_coalesced: false,
             is_in_place: false,
-            lacks_checksum: false,
+            is_checksum_missing: false,
             payload,
         }
     }
 
-    /// Lets a node in this process write the batch to its disk and its peers from where it lies, without a copy. The
-    /// node does so if the payload has at least 16 KiB and begins on a page, as a buffer of a `BufferPool` does. It
-    /// then keeps the payload, and with it all of its buffer, for as long as the batch is in its cache (`wal.cache`).
+    /// Lets a node in this process write the batch to its disk and send it to its peers directly from the payload's
+    /// memory, without a copy. The node does so if the payload is at least 16 KiB and page-aligned, as a buffer from a
+    /// `BufferPool` is. It then keeps the payload, and with it the whole underlying buffer, alive for as long as the
+    /// batch is in its cache (`wal.cache`).
     #[must_use]
     pub fn in_place(self) -> Batch {
         Batch { is_in_place: true, ..self }
@@ -54,15 +57,15 @@ impl Batch {
 
     /// Whether the batch's request has no checksum yet: see [`Request::append_in_process`](crate::Request::append_in_process).
     #[doc(hidden)]
-    pub const fn lacks_checksum(&self) -> bool {
-        self.lacks_checksum
+    pub const fn is_checksum_missing(&self) -> bool {
+        self.is_checksum_missing
     }
 
-    /// Whether the payload has the checksum of its request, if that has one.
+    /// Whether the payload matches its request's checksum. It is always `true` if the request has no checksum yet.
     #[doc(hidden)]
     #[inline]
     pub fn is_intact(&self, payload_crc: u32) -> bool {
-        self.lacks_checksum || tidelog_types::checksum(&self.payload) == payload_crc
+        self.is_checksum_missing || tidelog_types::checksum(&self.payload) == payload_crc
     }
 
     /// The format and the number of the records.
@@ -70,13 +73,13 @@ impl Batch {
         BatchHead { format: self.format, count: self.count }
     }
 
-    /// Marks each record as an append of its own.
-    pub(crate) fn into_run(self) -> Batch {
-        Batch { is_run: true, ..self }
+    /// Marks each record as an independent append, which the client has merely coalesced into one request.
+    pub(crate) fn into_coalesced(self) -> Batch {
+        Batch { is_coalesced: true, ..self }
     }
 
-    pub(crate) const fn is_run(&self) -> bool {
-        self.is_run
+    pub(crate) const fn is_coalesced(&self) -> bool {
+        self.is_coalesced
     }
 
     /// The encoded records.
@@ -99,7 +102,7 @@ impl Batch {
         self.count == 0
     }
 
-    /// The records, in their order.
+    /// Iterates over the records in order.
     pub fn records(&self) -> BatchRecords<'_> {
         self.head().records(&self.payload)
     }
@@ -113,9 +116,10 @@ impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
             count = count.saturating_add(1);
         }
         if let (1, Some(record)) = (count, BatchHead::framed(1).records(&payload).next()) {
-            // One record has one encoding, so a retry has the same checksum however its batch was built.
-            let framing = payload.len() - record.len();
-            return Bytes::from(payload).slice(framing..).into();
+            // Strip the framing from a single record, so that it has only one encoding and a retry has the same
+            // checksum however its batch was built.
+            let prefix_bytes = payload.len() - record.len();
+            return Bytes::from(payload).slice(prefix_bytes..).into();
         }
         Batch::from_parts(BatchHead::framed(count), payload.into())
     }

@@ -1,4 +1,4 @@
-//! Errors that a node answers with, and their effect on the request.
+//! The errors that a node responds with, and whether the request took effect in each case.
 
 use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 use core::time::Duration;
@@ -6,47 +6,49 @@ use tidelog_types::{CursorName, Index, NodeId, Offset, PartitionId, Sequence};
 
 /// The effect of a request that ended with an error.
 ///
-/// The enum is exhaustive on purpose: a program must know what to do in each case, and there is no fourth.
+/// The enum is deliberately exhaustive, because an application must handle each case and there is no fourth.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The request took effect earlier: the record is in the log and need not be sent again.
+    /// The request already took effect: the record is in the log and need not be sent again.
     Done,
-    /// The request did not take effect and will not: no record was appended, no session opened.
+    /// The request did not take effect and never will: no record was appended and no session was opened.
     NotDone,
-    /// The request may or may not take effect. Only a retry under the same session and sequence is safe.
+    /// The request may or may not take effect. Only a retry with the same session and sequence number is safe.
     Unknown,
 }
 
-/// The reason why a request was not carried out, or why that is not known.
+/// The reason why a request failed, or why its outcome is unknown.
 ///
-/// [`RequestError::Unknown`] is not a failure: the record may be in the log. [`RequestError::outcome`]
-/// separates the cases.
+/// [`RequestError::Unknown`] does not mean failure, because the record may be in the log. Use [`RequestError::outcome`]
+/// to distinguish the cases.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// Another node leads the partition: ask that one.
+    /// This node is not the partition's leader. Send the request to the leader instead.
     #[error("this node does not lead the partition{}", match .hint { Some(n) => format!(": ask node {n}"), None => ", and no leader is known: try again after an election".into() })]
     NotLeader {
         /// The leader, if this node knows it.
         hint: Option<NodeId>,
-        /// The address at which the leader is reached, if this node knows it.
+        /// The leader's address, if this node knows it.
         address: Option<String>,
     },
-    /// Too much is in flight, or there is no space: try again later. Nothing was appended.
+    /// Backpressure: too much is in flight, or the disk is full. Nothing was appended, so retry later.
     #[error("busy: {reason}, try again in {} ms", .retry_after.as_millis())]
     Busy {
-        /// Time to wait before the next try.
+        /// How long to wait before retrying.
         retry_after: Duration,
-        /// The resource that is used up.
+        /// The resource that is exhausted.
         reason: BusyReason,
     },
-    /// The log has a higher token of the resource, which another holder has acquired since. Nothing was appended.
+    /// The writer has been fenced: another holder has since acquired the resource, and the log has seen its higher
+    /// token. Nothing was appended.
     #[error(
         "the token is too old: {}. Stop writing, and acquire the resource again",
         match .newest { 0 => "its lease is over".into(), newest => format!("another holder has written under token {newest}") }
     )]
     TokenTooOld {
-        /// The highest token of the resource in the log, or 0 if the consistent core says that the lease has ended.
+        /// The resource's highest fencing token in the log, or 0 if the consistent core reports that the lease has
+        /// ended.
         newest: u64,
     },
     /// The partition's limit of fenced resources is reached. Nothing was appended.
@@ -63,25 +65,26 @@ pub enum RequestError {
         /// The offset that the next record gets.
         end: Offset,
     },
-    /// The records before `first` are gone.
+    /// The records before `first` have been removed by a trim or by retention.
     #[error("the records before offset {first} have been removed: go on from offset {first}")]
     Truncated {
-        /// The first offset that is still kept.
+        /// The first retained offset.
         first: Offset,
     },
-    /// The offset lies behind the end of the committed records. Nothing was changed.
+    /// The offset is past the end of the committed records. Nothing was changed.
     #[error(
-        "offset {asked} lies behind the end of the log, which is at offset {end}: name an offset up to {end}"
+        "offset {requested} lies behind the end of the log, which is at offset {end}: name an offset up to {end}"
     )]
     BeyondEnd {
-        /// The offset that was named.
-        asked: Offset,
+        /// The requested offset.
+        requested: Offset,
         /// The offset after the last committed record.
         end: Offset,
     },
-    /// The log has lost records below the place that the request names. Other records may have their offsets by now.
-    /// A place of an era that the log does not have gets this error too, with the offset 0. Nothing was changed.
-    #[error("{}", diverged(*from))]
+    /// The log has lost records before the position in the request, and their offsets may since have been assigned to
+    /// other records. A position with a recovery epoch that the log does not know also gets this error, with offset 0.
+    /// Nothing was changed.
+    #[error("{}", diverged_message(*from))]
     Diverged {
         /// The first offset whose record is lost.
         from: Offset,
@@ -92,7 +95,7 @@ pub enum RequestError {
         /// The offset after the last record.
         end: Offset,
     },
-    /// The log was deleted. A log that has its name now is another log.
+    /// The log was deleted. Any log that now has the same name is a different log.
     #[error("the log was deleted: create it again, or open the log that has its name now")]
     LogDeleted,
     /// The partition has reached the quota of its log. Nothing was appended.
@@ -105,20 +108,21 @@ pub enum RequestError {
         /// The quota in bytes.
         limit: u64,
     },
-    /// The request lacks a valid fence: the log requires one, a writer has taken the partition over, or the cursor was set
-    /// with a token. After a restore, a writer needs a new take-over. Nothing was changed.
+    /// The request needs a valid fence but has none: the log requires fences, a client has acquired the partition's
+    /// writer, or the cursor was set with a token. After a restore, the writer must be acquired again. Nothing was
+    /// changed.
     #[error(
         "the request needs the current fence: take the partition over, or name the fence of its newest append"
     )]
     FenceRequired,
-    /// A cursor holds records that the trim would remove. Nothing was removed.
+    /// A cursor retains records that the trim would remove. Nothing was removed.
     #[error(
         "the cursor {name} holds the records from offset {offset} on: trim up to there, or move or delete the cursor"
     )]
     HeldByCursor {
         /// The cursor with the lowest offset.
         name: CursorName,
-        /// Its offset.
+        /// The cursor's offset.
         offset: Offset,
     },
     /// The partition's limit of cursors is reached. No cursor was set.
@@ -127,13 +131,13 @@ pub enum RequestError {
         /// The limit.
         limit: u64,
     },
-    /// The record may or may not enter the log. A retry under the same session and sequence resolves this, and appends
-    /// the record at most once.
+    /// The record may or may not enter the log. A retry with the same session and sequence number resolves this, and
+    /// appends the record at most once.
     #[error(
         "outcome unknown: the record may or may not be in the log; read the log to tell, or send it again under the same session and sequence"
     )]
     Unknown,
-    /// The session does not exist, or not any more.
+    /// The session never existed, or has expired, been closed or been evicted.
     #[error(
         "no such session in this partition: it has expired, was closed or evicted, or never existed. Open a new one"
     )]
@@ -141,34 +145,35 @@ pub enum RequestError {
     /// The limit of open sessions is reached. No session was opened.
     #[error("no session was opened: {scope} has reached the limit of {limit} sessions. An unused one expires in {} s at the earliest; try again then", .retry_after.as_secs())]
     SessionsFull {
-        /// The table of sessions that is full.
+        /// Which session table is full.
         scope: SessionScope,
         /// The table's limit.
         limit: u64,
         /// Time after which there may be room again.
         retry_after: Duration,
     },
-    /// The log has this sequence with another payload. Nothing was appended, and this payload never will be
-    /// under this sequence.
+    /// The log already has a different payload with this sequence number. Nothing was appended, and this payload will
+    /// never be appended with this sequence number.
     #[error(
         "another batch has this sequence number already, at offset {offset}. Send this batch under the next sequence number"
     )]
     SequenceReused {
-        /// The first offset of the batch that has the sequence.
+        /// The first offset of the batch that has this sequence number.
         offset: Offset,
     },
-    /// The sequences of a session begin at 1 and have no gaps: an earlier one is missing, or this one is 0.
+    /// A session's sequence numbers must start at 1 and have no gaps, but an earlier one is missing or this one is 0.
     /// Nothing was appended.
     #[error("sequence gap: the next sequence number of this session is {expected}; send that record first")]
     SequenceGap {
-        /// The session's next sequence.
+        /// The session's next sequence number.
         expected: Sequence,
     },
-    /// The sequence is in the log, but its offsets and payload are no longer known. A node remembers them only for a
-    /// session's newest 4096 sequences at most. It forgets the position of a removed record after 1024 further leaderships.
+    /// The request is a duplicate that is already in the log, but its offsets and payload are no longer known. A node
+    /// remembers them for at most the latest 4096 sequence numbers of a session, and forgets the position of a removed
+    /// record after 1024 further leader changes.
     #[error("the record is in the log already, too long ago to tell its offset; do not send it again")]
     SequenceTooOld,
-    /// The batch, or one of its records, is over its limit.
+    /// The batch, or one of its records, exceeds its size limit.
     #[error("the payload has {bytes} bytes, and the limit is {limit}: split it into smaller ones")]
     TooLarge {
         /// Size of the payload.
@@ -182,61 +187,63 @@ pub enum RequestError {
     /// The partition does not exist, or has no replica on this node.
     #[error("this node has no partition {0}: `tidelog status --partitions` lists the partitions")]
     NoSuchPartition(PartitionId),
-    /// The node has not committed the entry that the read's level or token needs.
+    /// The node has not yet committed the entry that the read's consistency level or read token requires.
     #[error(
-        "index {asked} is not committed yet: the last committed index is {high_water}. Try again later or at another node, or ask for less"
+        "index {requested} is not committed yet: the last committed index is {high_water}. Try again later or at another node, or ask for less"
     )]
     Ahead {
-        /// The index that was asked for.
-        asked: Index,
+        /// The index that the read requires.
+        requested: Index,
         /// The node's high-water mark.
         high_water: Index,
     },
     /// Leadership was not transferred as requested.
-    #[error("the leadership was not transferred: {why}")]
+    #[error("the leadership was not transferred: {message}")]
     NotTransferred {
-        /// The reason for programs.
+        /// The machine-readable reason.
         reason: TransferReason,
-        /// The reason in words, and advice.
-        why: String,
+        /// A human-readable explanation, with advice.
+        message: String,
     },
     /// The node's cluster is not bootstrapped yet, or the node is shutting down or recovering its WAL. Nothing was
     /// appended.
-    #[error("the node cannot serve this now: {why}")]
+    #[error("the node cannot serve this now: {message}")]
     Unavailable {
-        /// The reason for programs.
+        /// The machine-readable reason.
         reason: UnavailableReason,
-        /// The reason in words, and advice.
-        why: String,
+        /// A human-readable explanation, with advice.
+        message: String,
     },
-    /// The client lacks the right, has reached a quota, or has named the session or the lease of another principal.
-    #[error("denied: {why}")]
+    /// The client does not have the required permission, has reached a quota, or has referred to another principal's
+    /// session or lease.
+    #[error("denied: {reason}")]
     Denied {
-        /// The reason in words, and advice.
-        why: String,
+        /// A human-readable explanation, with advice.
+        reason: String,
     },
-    /// The request itself is wrong.
-    #[error("invalid request: {why}")]
+    /// The request itself is invalid.
+    #[error("invalid request: {message}")]
     Invalid {
-        /// The reason for programs.
+        /// The machine-readable reason.
         reason: InvalidReason,
-        /// The reason in words, and advice.
-        why: String,
+        /// A human-readable explanation, with advice.
+        message: String,
     },
-    /// The members of the partition were not changed.
-    #[error("the members were not changed: {why}")]
+    /// The membership of the partition was not changed.
+    #[error("the members were not changed: {reason}")]
     MembersUnchanged {
-        /// The id of the configuration in force.
+        /// The id of the current configuration.
         current: Index,
         /// Whether the same request may succeed later.
-        again: bool,
-        /// The reason.
-        why: String,
+        retryable: bool,
+        /// A human-readable explanation.
+        reason: String,
     },
 }
 
-/// A log cannot tell an era that never existed from one that it has lost completely.
-fn diverged(from: Offset) -> String {
+/// Returns the message for `Diverged`. At offset 0, a log cannot distinguish a recovery epoch that never existed from
+/// one whose records it has all lost.
+fn diverged_message(from: Offset) -> String {
     match from {
         Offset::ZERO => "the position is not from this log's history: check its era. If the era is right, the log has lost \
              those records: read it from its start"
@@ -248,26 +255,26 @@ fn diverged(from: Offset) -> String {
 }
 
 impl RequestError {
-    /// Returns the error for too much load, with the time to wait before the next try.
+    /// Returns the error for an overloaded node, with the time to wait before retrying.
     pub const fn busy(retry_after: Duration) -> RequestError {
         RequestError::Busy { retry_after, reason: BusyReason::Load }
     }
 
     /// Returns the error for a request that the node cannot serve now.
-    pub fn unavailable(reason: UnavailableReason, why: impl Into<String>) -> RequestError {
-        RequestError::Unavailable { reason, why: why.into() }
+    pub fn unavailable(reason: UnavailableReason, message: impl Into<String>) -> RequestError {
+        RequestError::Unavailable { reason, message: message.into() }
     }
 
     /// Returns the error for an invalid request.
-    pub fn invalid(reason: InvalidReason, why: impl Into<String>) -> RequestError {
-        RequestError::Invalid { reason, why: why.into() }
+    pub fn invalid(reason: InvalidReason, message: impl Into<String>) -> RequestError {
+        RequestError::Invalid { reason, message: message.into() }
     }
 
-    /// The effect of the request that was answered with this error.
+    /// Whether the request that failed with this error took effect.
     ///
-    /// The answer concerns one try. An earlier try of the same request that got no answer may still take
-    /// effect, unless the error is [`RequestError::SequenceReused`] or [`RequestError::SequenceTooOld`]. The
-    /// client in `tidelog-client` keeps track of that; its own errors concern all tries.
+    /// The result applies to a single attempt. An earlier attempt of the same request that got no response may still
+    /// take effect, unless the error is [`RequestError::SequenceReused`] or [`RequestError::SequenceTooOld`]. The
+    /// client in `tidelog-client` tracks this, so its own errors cover all attempts.
     ///
     /// # Examples
     /// ```
@@ -311,7 +318,7 @@ impl RequestError {
     }
 }
 
-/// The table of sessions that is full.
+/// Which session table is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SessionScope {

@@ -1,17 +1,17 @@
-//! A histogram with fixed buckets, which histograms of other shards and other times can be added to and taken from.
+//! A histogram with fixed buckets, so that histograms can be summed across shards and subtracted to get an interval.
 
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// Buckets for each doubling of the value.
-const PER_OCTAVE: usize = 2;
+/// The number of buckets per doubling of the value.
+const BUCKETS_PER_OCTAVE: usize = 2;
 /// The base-2 logarithm of the first bucket's upper bound.
-const FIRST: u32 = 3;
-/// The last bucket is unbounded. The others reach to 2²³: 8 seconds, or 8 MiB.
-const BUCKETS: usize = 2 + 20 * PER_OCTAVE;
+const FIRST_BOUND_LOG2: u32 = 3;
+/// The number of buckets. The last one is unbounded, and the others reach up to 2²³, which is 8 seconds or 8 MiB.
+const BUCKETS: usize = 2 + 20 * BUCKETS_PER_OCTAVE;
 
-/// A histogram of microseconds or bytes. A bucket ends at most one and a half times as high as it begins, so a quantile
-/// is not further off than that.
+/// A histogram of microseconds or bytes. A bucket's upper bound is at most 1.5 times its lower bound, so a quantile is
+/// overestimated by at most 50%.
 ///
 /// # Examples
 /// ```
@@ -34,19 +34,20 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Records a value so many times.
+    /// Records `count` occurrences of `value`.
     #[inline]
-    pub fn add(&mut self, value: u64, times: u64) {
-        let below = value.saturating_sub(1);
-        let at = match below.checked_ilog2() {
-            Some(octave) if octave >= FIRST => {
-                1 + (octave - FIRST) as usize * PER_OCTAVE + ((below >> (octave - 1)) & 1) as usize
+    pub fn add(&mut self, value: u64, count: u64) {
+        let predecessor = value.saturating_sub(1);
+        let index = match predecessor.checked_ilog2() {
+            Some(octave) if octave >= FIRST_BOUND_LOG2 => {
+                1 + (octave - FIRST_BOUND_LOG2) as usize * BUCKETS_PER_OCTAVE
+                    + ((predecessor >> (octave - 1)) & 1) as usize
             }
             _ => 0,
         };
-        let bucket = &mut self.buckets[at.min(BUCKETS - 1)];
-        *bucket = bucket.wrapping_add(times);
-        self.sum = self.sum.wrapping_add(value.wrapping_mul(times));
+        let bucket = &mut self.buckets[index.min(BUCKETS - 1)];
+        *bucket = bucket.wrapping_add(count);
+        self.sum = self.sum.wrapping_add(value.wrapping_mul(count));
     }
 
     /// Records one duration, in microseconds.
@@ -57,7 +58,7 @@ impl Histogram {
 
     /// The number of values.
     pub fn count(&self) -> u64 {
-        self.buckets.iter().fold(0, |all, count| all.saturating_add(*count))
+        self.buckets.iter().fold(0, |total, count| total.saturating_add(*count))
     }
 
     /// The sum of the values.
@@ -71,40 +72,44 @@ impl Histogram {
         self.combine(earlier, u64::saturating_sub)
     }
 
-    /// The values of both histograms.
+    /// Returns the sum of both histograms.
     #[must_use]
-    pub fn with(&self, other: &Histogram) -> Histogram {
+    pub fn merged(&self, other: &Histogram) -> Histogram {
         self.combine(other, u64::saturating_add)
     }
 
-    fn combine(&self, other: &Histogram, by: fn(u64, u64) -> u64) -> Histogram {
-        let buckets = core::array::from_fn(|at| by(self.buckets[at], other.buckets[at]));
-        Histogram { buckets, sum: by(self.sum, other.sum) }
+    fn combine(&self, other: &Histogram, op: fn(u64, u64) -> u64) -> Histogram {
+        let buckets = core::array::from_fn(|i| op(self.buckets[i], other.buckets[i]));
+        Histogram { buckets, sum: op(self.sum, other.sum) }
     }
 
-    /// Returns an upper bound for the quantile `q`, such as 0.99, or `None` if the histogram is empty. [`u64::MAX`] stands
-    /// for more than 2²³.
+    /// Returns an upper bound for the quantile `q`, such as 0.99, or `None` if the histogram is empty. [`u64::MAX`]
+    /// means that the quantile is above 2²³.
     pub fn quantile(&self, q: f64) -> Option<u64> {
         let mut rank = (self.count() as f64 * q.clamp(0.0, 1.0)).ceil().max(1.0) as u64;
-        self.buckets().find_map(|(end, count)| {
+        self.buckets().find_map(|(upper_bound, count)| {
             rank = rank.saturating_sub(count);
-            (rank == 0).then_some(end)
+            (rank == 0).then_some(upper_bound)
         })
     }
 
     /// Returns the inclusive upper bound and the count of each bucket.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.buckets.iter().enumerate().map(|(at, count)| {
-            let octave = 1u64 << (FIRST as usize + at / PER_OCTAVE);
+        self.buckets.iter().enumerate().map(|(index, count)| {
+            let octave = 1u64 << (FIRST_BOUND_LOG2 as usize + index / BUCKETS_PER_OCTAVE);
             (
-                if at == BUCKETS - 1 { u64::MAX } else { octave + octave / 2 * (at % PER_OCTAVE) as u64 },
+                if index == BUCKETS - 1 {
+                    u64::MAX
+                } else {
+                    octave + octave / 2 * (index % BUCKETS_PER_OCTAVE) as u64
+                },
                 *count,
             )
         })
     }
 }
 
-/// The form in JSON: the upper bound and the count of each bucket that is not empty.
+/// The JSON representation: the upper bound and the count of each non-empty bucket.
 #[derive(Serialize, Deserialize)]
 struct SparseHistogram {
     sum: u64,
@@ -123,7 +128,7 @@ impl From<Histogram> for SparseHistogram {
 impl From<SparseHistogram> for Histogram {
     fn from(SparseHistogram { sum, buckets }: SparseHistogram) -> Histogram {
         let mut histogram = Histogram::default();
-        buckets.into_iter().for_each(|(end, count)| histogram.add(end, count));
+        buckets.into_iter().for_each(|(upper_bound, count)| histogram.add(upper_bound, count));
         Histogram { sum, ..histogram }
     }
 }
@@ -133,13 +138,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quantile_is_at_most_half_too_high() {
+    fn quantile_overestimates_by_at_most_half() {
         assert_eq!(Histogram::default().quantile(0.5), None);
         for value in [8, 9, 11, 12, 13, 15, 16, 17, 100, 1_000, 33_333, 8_000_000] {
             let mut one = Histogram::default();
             one.add(value, 1);
-            let told = one.quantile(0.5).unwrap();
-            assert!(told >= value && told <= value * 3 / 2, "{value} was told as {told}");
+            let estimate = one.quantile(0.5).unwrap();
+            assert!(estimate >= value && estimate <= value * 3 / 2, "{value} was estimated as {estimate}");
         }
         let mut many = Histogram::default();
         many.add(5, 99);

@@ -1,51 +1,53 @@
-//! Batch format 2: [Kafka's record batch](https://kafka.apache.org/documentation/#recordbatch) from its attributes on.
+//! Decodes batch format 2: a [Kafka record batch](https://kafka.apache.org/documentation/#recordbatch), starting at its
+//! `attributes` field.
 //!
-//! Any bytes may be decoded. Memory is bounded by [`INFLATED_BYTES_MAX`], and never follows a count.
+//! The decoder accepts arbitrary bytes. Its memory use is bounded by [`DECOMPRESSED_BYTES_MAX`], and it never allocates
+//! based on a count in the input.
 
 use bytes::{Buf, Bytes};
 use tidelog_types::limits::KAFKA_RECORDS_MAX;
 
-/// The most bytes of a batch's records after decompression.
-pub const INFLATED_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of a batch's records after decompression.
+pub const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
 
-/// The reason why a batch has no records.
+/// The reason why a Kafka batch cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KafkaBatchError {
     /// A length, a count or an offset is wrong.
     #[error("the records of the batch do not fit its head")]
     Malformed,
-    /// The records exceed [`INFLATED_BYTES_MAX`], or are too many.
+    /// The records exceed [`DECOMPRESSED_BYTES_MAX`], or there are too many of them.
     #[error("the batch has more than 16 MiB of records, or more than 2^20: send smaller batches")]
     TooLarge,
-    /// The codec is unknown, or was not built.
+    /// The compression codec is unknown, or is not included in this build.
     #[error("the batch is compressed with codec {0}. The codecs 1 to 4 need the feature `compression`")]
     Codec(u16),
 }
 
 use KafkaBatchError::{Malformed, TooLarge};
 
-/// A batch whose head is decoded.
+/// A Kafka record batch whose header has been decoded.
 #[derive(Clone, Debug)]
 pub struct KafkaBatch {
-    /// The codec in the low three bits, and flags.
+    /// The compression codec in the low three bits, and flags in the others.
     pub attributes: u16,
-    /// The producer, or −1.
+    /// The producer id, or −1 if there is none.
     pub producer_id: i64,
-    /// Its epoch.
+    /// The producer epoch.
     pub producer_epoch: i16,
-    /// Its number of the first record.
+    /// The producer's sequence number of the first record.
     pub first_sequence: i32,
     /// The number of records.
     pub count: u32,
-    first_ms: i64,
-    newest_ms: i64,
+    base_timestamp_ms: i64,
+    max_timestamp_ms: i64,
     body: Bytes,
 }
 
-/// The parts of a record from a Kafka producer.
+/// A decoded record from a Kafka producer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KafkaRecord {
-    /// The timestamp that Kafka's consumers see, in ms since 1970.
+    /// The timestamp that Kafka consumers see, in milliseconds since 1970.
     pub timestamp_ms: i64,
     /// The key.
     pub key: Option<Bytes>,
@@ -58,11 +60,11 @@ impl KafkaRecord {
     /// The names and values of the headers.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let mut rest = &self.headers[..];
-        std::iter::from_fn(move || Some((field(&mut rest)??, field(&mut rest)?)))
+        std::iter::from_fn(move || Some((nullable_bytes(&mut rest)??, nullable_bytes(&mut rest)?)))
     }
 }
 
-/// A record inside its batch.
+/// A record that borrows its key, value and headers from its batch.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordView<'a> {
     /// See [`KafkaRecord::timestamp_ms`].
@@ -77,28 +79,33 @@ pub struct RecordView<'a> {
 
 impl From<RecordView<'_>> for KafkaRecord {
     fn from(RecordView { timestamp_ms, key, value, headers, body }: RecordView<'_>) -> KafkaRecord {
-        let own = |part| body.slice_ref(part);
-        KafkaRecord { timestamp_ms, key: key.map(own), value: value.map(own), headers: own(headers) }
+        let to_bytes = |part| body.slice_ref(part);
+        KafkaRecord {
+            timestamp_ms,
+            key: key.map(to_bytes),
+            value: value.map(to_bytes),
+            headers: to_bytes(headers),
+        }
     }
 }
 
 impl KafkaBatch {
-    /// The attribute that gives all records the batch's newest timestamp.
+    /// The attribute flag for Kafka's `LogAppendTime`, which gives all records the batch's maximum timestamp.
     pub const APPEND_TIME: u16 = 8;
 
-    /// Decodes the head of a payload.
+    /// Decodes the batch header at the start of a payload.
     ///
     /// # Errors
-    /// If it is cut, or its counts disagree.
+    /// If the header is truncated, or its record count and last offset delta disagree.
     pub fn parse(mut body: Bytes) -> Result<KafkaBatch, KafkaBatchError> {
         if body.len() < 40 {
             return Err(Malformed);
         }
-        let (attributes, last_delta, first_ms, newest_ms) =
+        let (attributes, last_offset_delta, base_timestamp_ms, max_timestamp_ms) =
             (body.get_u16(), body.get_u32(), body.get_i64(), body.get_i64());
         let (producer_id, producer_epoch, first_sequence) = (body.get_i64(), body.get_i16(), body.get_i32());
         match body.get_u32() {
-            count if count.checked_sub(1) != Some(last_delta) => Err(Malformed),
+            count if count.checked_sub(1) != Some(last_offset_delta) => Err(Malformed),
             count if count > KAFKA_RECORDS_MAX => Err(TooLarge),
             count => Ok(KafkaBatch {
                 attributes,
@@ -106,44 +113,45 @@ impl KafkaBatch {
                 producer_epoch,
                 first_sequence,
                 count,
-                first_ms,
-                newest_ms,
+                base_timestamp_ms,
+                max_timestamp_ms,
                 body,
             }),
         }
     }
 
-    /// Decompresses the records, and visits each with its number. Returns their bytes.
+    /// Decompresses the records, and calls `visit` with each record and its index in the batch. Returns their
+    /// uncompressed size in bytes.
     ///
     /// # Errors
-    /// If they are not exactly those of the head. Some may have been visited.
+    /// If the records do not match the header exactly. Some of them may already have been visited.
     pub fn visit(&self, mut visit: impl FnMut(u32, RecordView<'_>)) -> Result<usize, KafkaBatchError> {
         let body = match self.attributes & 7 {
             0 => self.body.clone(),
             #[cfg(feature = "compression")]
-            codec @ 1..=4 => inflate(codec, &self.body)?.into(),
+            codec @ 1..=4 => decompress(codec, &self.body)?.into(),
             codec => return Err(KafkaBatchError::Codec(codec)),
         };
         let mut rest = &body[..];
-        for number in 0..self.count {
-            visit(number, self.record(number, &body, &mut rest).ok_or(Malformed)?);
+        for index in 0..self.count {
+            visit(index, self.read_record(index, &body, &mut rest).ok_or(Malformed)?);
         }
         if rest.is_empty() { Ok(body.len()) } else { Err(Malformed) }
     }
 
     #[inline]
-    fn record<'a>(&self, number: u32, body: &'a Bytes, all: &mut &'a [u8]) -> Option<RecordView<'a>> {
-        let rest = &mut field(all)??.get(1..)?;
+    fn read_record<'a>(&self, index: u32, body: &'a Bytes, input: &mut &'a [u8]) -> Option<RecordView<'a>> {
+        let rest = &mut nullable_bytes(input)??.get(1..)?;
         let (time_delta, offset_delta, key, value) =
-            (varint(rest, 10)?, varint(rest, 5)?, field(rest)?, field(rest)?);
+            (varint(rest, 10)?, varint(rest, 5)?, nullable_bytes(rest)?, nullable_bytes(rest)?);
         let (count, headers) = (u32::try_from(varint(rest, 5)?).ok()?, *rest);
-        (0..count).try_for_each(|_| field(rest)?.and(field(rest)).map(drop))?;
+        (0..count).try_for_each(|_| nullable_bytes(rest)?.and(nullable_bytes(rest)).map(drop))?;
         let timestamp_ms = if self.attributes & Self::APPEND_TIME == 0 {
-            self.first_ms.wrapping_add(time_delta)
+            self.base_timestamp_ms.wrapping_add(time_delta)
         } else {
-            self.newest_ms
+            self.max_timestamp_ms
         };
-        (rest.is_empty() && offset_delta == i64::from(number)).then_some(RecordView {
+        (rest.is_empty() && offset_delta == i64::from(index)).then_some(RecordView {
             timestamp_ms,
             key,
             value,
@@ -153,13 +161,14 @@ impl KafkaBatch {
     }
 }
 
-/// Reads a zigzag number. Java's consumers refuse one that is longer than its type needs.
+/// Reads a zigzag-encoded varint of at most `bytes_max` bytes. Java consumers reject a varint that is longer than its
+/// type needs, so this does too.
 #[inline]
 fn varint(rest: &mut &[u8], bytes_max: u32) -> Option<i64> {
     let mut number = 0;
-    for at in 0..bytes_max {
+    for i in 0..bytes_max {
         let byte = *rest.split_off_first()?;
-        number |= u64::from(byte & 0x7f) << (7 * at);
+        number |= u64::from(byte & 0x7f) << (7 * i);
         if byte < 0x80 {
             return Some((number >> 1).cast_signed() ^ -(number & 1).cast_signed());
         }
@@ -167,9 +176,9 @@ fn varint(rest: &mut &[u8], bytes_max: u32) -> Option<i64> {
     None
 }
 
-/// Reads bytes with their length. The inner `None` is null.
+/// Reads a length-prefixed byte string. The outer `None` means malformed input, and the inner `None` means null.
 #[inline]
-fn field<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+fn nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     match varint(rest, 5)? {
         -1 => Some(None),
         length => rest.split_off(..usize::try_from(length).ok()?).map(Some),
@@ -177,21 +186,24 @@ fn field<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
 }
 
 #[cfg(feature = "compression")]
-fn inflate(codec: u16, mut body: &[u8]) -> Result<Vec<u8>, KafkaBatchError> {
+fn decompress(codec: u16, mut body: &[u8]) -> Result<Vec<u8>, KafkaBatchError> {
     fn read(stream: &mut dyn std::io::Read, out: &mut Vec<u8>) -> Result<(), KafkaBatchError> {
         use std::io::Read;
-        stream.take((INFLATED_BYTES_MAX + 1 - out.len()) as u64).read_to_end(out).or(Err(Malformed))?;
-        if out.len() > INFLATED_BYTES_MAX { Err(TooLarge) } else { Ok(()) }
+        stream.take((DECOMPRESSED_BYTES_MAX + 1 - out.len()) as u64).read_to_end(out).or(Err(Malformed))?;
+        if out.len() > DECOMPRESSED_BYTES_MAX { Err(TooLarge) } else { Ok(()) }
     }
     fn snappy(block: &[u8], out: &mut Vec<u8>) -> Result<(), KafkaBatchError> {
         let (start, length) = (out.len(), snap::raw::decompress_len(block).or(Err(Malformed))?);
-        out.resize(start.checked_add(length).filter(|end| *end <= INFLATED_BYTES_MAX).ok_or(TooLarge)?, 0);
+        out.resize(
+            start.checked_add(length).filter(|end| *end <= DECOMPRESSED_BYTES_MAX).ok_or(TooLarge)?,
+            0,
+        );
         snap::raw::Decoder::new().decompress(block, &mut out[start..]).map(drop).or(Err(Malformed))
     }
     let mut out = Vec::new();
     match codec {
         1 => read(&mut flate2::bufread::GzDecoder::new(&mut body), &mut out)?,
-        // Java's producers frame their blocks.
+        // Java producers wrap their Snappy blocks in their own framing.
         2 if body.starts_with(b"\x82SNAPPY\0") => {
             body = body.get(16..).ok_or(Malformed)?;
             while let Ok(length) = body.try_get_u32() {
@@ -204,7 +216,7 @@ fn inflate(codec: u16, mut body: &[u8]) -> Result<Vec<u8>, KafkaBatchError> {
             while !body.is_empty() {
                 let mut frame = ruzstd::decoding::StreamingDecoder::new_with_max_window_size(
                     &mut body,
-                    INFLATED_BYTES_MAX as u64,
+                    DECOMPRESSED_BYTES_MAX as u64,
                 )
                 .or(Err(Malformed))?;
                 read(&mut frame, &mut out)?;

@@ -1,12 +1,13 @@
 //! The client protocol of Tidelog: requests, replies and errors, and the frames that carry them over a
 //! connection.
 //!
-//! A program that embeds the engine and a program that reaches a cluster over the network use the same types.
-//! [`frame`] encodes and decodes them as `docs/formats/wire.md` describes.
+//! Applications use the same types whether they embed the engine or connect to a cluster over the network. [`frame`]
+//! encodes and decodes them as `docs/formats/wire.md` describes.
 //!
-//! - **Guarantees.** Decoders accept any bytes: they return an error, never panic, and never allocate more than the
-//!   bytes at hand justify. [`RequestError::outcome`] says for every error whether the request took effect.
-//! - **Not known here.** Connections, time, retries, the log, and the messages between nodes.
+//! - **Guarantees.** Decoders accept arbitrary bytes: they return an error for invalid input, never panic, and never
+//!   allocate more memory than the received bytes justify. For every error, [`RequestError::outcome`] says whether the
+//!   request took effect.
+//! - **Out of scope.** Connections, time, retries, the log, and the messages between nodes.
 //!
 //! # Examples
 //! ```
@@ -19,6 +20,7 @@
 
 mod admin;
 mod batch;
+mod coalesced;
 mod error;
 pub mod frame;
 mod histogram;
@@ -31,23 +33,24 @@ mod reply;
 mod report;
 mod request;
 mod routes;
-mod run;
 mod status;
 
 pub use admin::{Admin, AdminReply};
 pub use batch::Batch;
+pub use coalesced::{COALESCED_APPENDS_MAX, COALESCED_BYTES_MAX, COALESCED_RECORD_BYTES_MAX};
 pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
-pub use operation::{Bounds, Cursor, Description, Expiry, Operation, TakenOver};
-pub use profile::{AuditPolicy, Cost, Permission, Place, RequestProfile, STATUS_CHARGE};
+pub use operation::{Bounds, Cursor, Description, Expiry, Operation, WriterAcquired};
+pub use profile::{AdmissionPool, AuditPolicy, Cost, Permission, RequestProfile, STATUS_RESPONSE_BYTES};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
-pub use reply::{Appended, DamagedAnswer, NoResult, Page, Record, Records, Reply, Response};
-pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Storage, Symptom, SymptomKind, Traffic};
-pub use request::{Conditions, Export, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
+pub use reply::{Appended, CorruptResponse, NoResult, Page, Record, Records, Reply, Response};
+pub use report::{Alarm, AlarmKind, Metrics, PeerReport, ReplicaCounts, ShardReport, Storage, Traffic};
+pub use request::{
+    Conditions, ConsistencyLevel, Export, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
+};
 pub use routes::{Host, PartitionRoute, Routes};
-pub use run::{RUN_APPENDS_MAX, RUN_BYTES_MAX, RUN_RECORD_BYTES_MAX};
 pub use status::{
-    BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, ScrubStatus,
-    SlowStatus, SnapshotProgress, WaitStatus,
+    CorruptionStatus, FollowerStatus, NodeStatus, PartitionStatus, QueueStatus, ReplicaRole, ScrubStatus,
+    SlowBatchStatus, SnapshotProgress, WaitStatus,
 };

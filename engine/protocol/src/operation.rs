@@ -1,87 +1,91 @@
-//! Operations on the state of a partition, and their answers. Each operation can be repeated.
+//! Operations on the state of a partition, and their responses. Every operation is safe to retry.
 
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidelog_types::{
-    At, Authority, CursorName, Era, Fence, LogSettings, NodeId, Offset, PackedName, SessionId, SessionKey,
+    Authority, CursorName, Fence, LogSettings, NodeId, Offset, OffsetAndEpoch, PackedName, RecoveryEpoch,
+    SessionId, SessionKey,
 };
 
-/// An operation that the leader of a partition carries out. It is answered when its effect is committed.
+/// An operation that the leader of a partition executes. The response is sent once its effect is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operation {
-    /// Removes the records below a place. The answer is [`Bounds`].
+    /// Removes the records before a position. The response is [`Bounds`].
     Trim {
-        /// The new start of the log. A place at or below the present start changes nothing.
-        before: At,
-        /// The caller's fence, or force.
+        /// The new start of the log. A position at or before the current start changes nothing.
+        before: OffsetAndEpoch,
+        /// The caller's fence, or a forced override.
         by: Authority,
     },
-    /// Ends the log for ever. The answer is [`Bounds`].
+    /// Permanently closes the log to appends. The response is [`Bounds`].
     Seal {
-        /// The caller's fence, or force.
+        /// The caller's fence, or a forced override.
         by: Authority,
     },
-    /// Opens a session, and refuses the appends of all earlier writers from now on. The answer is [`TakenOver`].
-    TakeOver {
-        /// A random name for this take-over, by which a retry finds it.
+    /// Acquires the partition's writer: opens a session, and fences all earlier writers so that their appends are
+    /// rejected from now on. The response is [`WriterAcquired`].
+    AcquireWriter {
+        /// A random key for this acquisition, by which a retry finds the original.
         key: SessionKey,
-        /// The new token, which must be higher than every earlier one. `None` lets the leader choose.
+        /// The new fencing token, which must be higher than every earlier one. `None` lets the leader choose it.
         token: Option<u64>,
-        /// See [`tidelog_types::SessionTerms::window`]. It travels in the frame's header.
+        /// See [`tidelog_types::SessionTerms::window`]. It is sent in the frame header.
         #[serde(skip)]
         window: u16,
     },
-    /// Creates or moves a cursor. The answer is [`Bounds`].
+    /// Creates or moves a cursor. The response is [`Bounds`].
     SetCursor {
-        /// The cursor.
+        /// The name of the cursor.
         name: PackedName,
-        /// Its place, from the start of the log to the committed end. No record from there on is removed.
-        at: At,
-        /// The replicated time after which the cursor is deleted, unless it is set again.
+        /// The cursor's position, between the start of the log and its committed end. Records at or after it are never
+        /// removed.
+        at: OffsetAndEpoch,
+        /// How much replicated time may pass before the cursor is deleted, unless it is set again.
         expiry: Expiry,
-        /// The caller's fence, or force. A frame has it as an optional tail.
+        /// The caller's fence, or a forced override. It is sent as an optional trailing field of the frame.
         #[serde(skip)]
         by: Authority,
     },
-    /// Deletes a cursor, if it exists. The answer is [`Bounds`].
+    /// Deletes a cursor, if it exists. The response is [`Bounds`].
     DeleteCursor {
-        /// The cursor.
+        /// The name of the cursor.
         name: CursorName,
-        /// The caller's fence, or force. A frame has it as an optional tail.
+        /// The caller's fence, or a forced override. It is sent as an optional trailing field of the frame.
         #[serde(skip)]
         by: Authority,
     },
-    /// Changes nothing. The answer is a linearizable [`Description`].
+    /// Changes nothing. The response is a linearizable [`Description`].
     Describe,
-    /// Lets the consistent core, or a partition that is being restored, go on in this era or a later one. That takes an
-    /// election. The answer is [`Bounds`].
-    BeginEra(Era),
-    /// Ends a session, if it is open under this key. The answer is [`Bounds`].
+    /// Moves the consistent core, or a partition that is being restored, to this recovery epoch or a later one. This
+    /// requires an election. The response is [`Bounds`].
+    BeginRecoveryEpoch(RecoveryEpoch),
+    /// Closes a session, if it is open with this key. The response is [`Bounds`].
     CloseSession {
-        /// The session's key, which proves its owner.
+        /// The session's key, which proves ownership.
         key: SessionKey,
-        /// The session. A late copy of the request thus cannot end a later session of the key.
+        /// The session's id, so that a delayed duplicate of this request cannot close a later session with the same
+        /// key.
         session: SessionId,
     },
 }
 
 impl Operation {
-    /// The fencing token under which the operation is requested, if it names one.
+    /// The fence under which the operation is requested, if it has one.
     pub const fn fence(&self) -> Option<Fence> {
         match self {
             Operation::Trim { by, .. }
             | Operation::Seal { by }
             | Operation::SetCursor { by, .. }
             | Operation::DeleteCursor { by, .. } => by.fence(),
-            Operation::TakeOver { .. }
+            Operation::AcquireWriter { .. }
             | Operation::Describe
-            | Operation::BeginEra(_)
+            | Operation::BeginRecoveryEpoch(_)
             | Operation::CloseSession { .. } => None,
         }
     }
 }
 
-/// The time until a cursor expires, in milliseconds. With 0 it never expires.
+/// The time until a cursor expires, in milliseconds. 0 means that it never expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "Option<Duration>", into = "Option<Duration>")]
 pub struct Expiry(pub u64);
@@ -98,30 +102,33 @@ impl From<Expiry> for Option<Duration> {
     }
 }
 
-/// The committed extent of a partition.
+/// The range of committed records in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Bounds {
     /// The offset of the first record that can be read.
     pub start: Offset,
     /// The offset after the last committed record.
     pub end: Offset,
-    /// The era of the last committed entry. A [place](At) up to `end` is valid with this era.
-    pub era: Era,
-    /// Whether the log has ended: no record will ever follow `end`.
+    /// The recovery epoch of the last committed entry. Any [position](OffsetAndEpoch) up to `end` is valid with this
+    /// epoch.
+    #[serde(rename = "era")]
+    pub recovery_epoch: RecoveryEpoch,
+    /// Whether the log is sealed, so that no record will ever follow `end`.
     pub sealed: bool,
 }
 
-/// The answer to a take-over.
+/// The response to acquiring a partition's writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct TakenOver {
-    /// The session that the take-over has opened.
+pub struct WriterAcquired {
+    /// The session that was opened for the new writer.
     pub session: SessionId,
     /// The token for [`Fence::writer`](tidelog_types::Fence::writer).
     pub token: u64,
-    /// The end of the log at the take-over. No earlier writer has a record from there on.
+    /// The end of the log when the writer was acquired. No earlier writer has a record at or after this offset.
     pub end: Offset,
-    /// The era of the take-over.
-    pub era: Era,
+    /// The recovery epoch in which the writer was acquired.
+    #[serde(rename = "era")]
+    pub recovery_epoch: RecoveryEpoch,
 }
 
 /// The committed state of a partition.
@@ -129,29 +136,29 @@ pub struct TakenOver {
 pub struct Description {
     /// The node that leads the partition.
     pub leader: NodeId,
-    /// The extent of the partition.
+    /// The range of committed records.
     pub bounds: Bounds,
-    /// An estimate of the stored bytes of the records from the start on.
+    /// An estimate of the stored size in bytes of the records from the start of the log onwards.
     pub bytes: u64,
     /// The settings that the partition enforces.
     pub settings: LogSettings,
     /// The version of these settings, or 0 if the partition has received none.
     pub settings_version: u64,
-    /// The token of the newest take-over, if there was one.
+    /// The fencing token of the most recent writer, if the writer has ever been acquired.
     pub writer_token: Option<u64>,
     /// The cursors, ordered by name.
     pub cursors: Vec<Cursor>,
 }
 
-/// A named place in a partition. No record from there on is removed.
+/// A named position in a partition. Records at or after it are never trimmed or expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Cursor {
-    /// Its name.
+    /// The name of the cursor.
     pub name: CursorName,
-    /// The first record that it holds.
+    /// The offset of the first record that the cursor retains.
     pub offset: Offset,
-    /// An estimate of the stored bytes of the records that it holds.
+    /// An estimate of the stored size in bytes of the records that the cursor retains.
     pub bytes: u64,
-    /// The replicated time until it expires, if it does.
+    /// The replicated time until the cursor expires, or `None` if it never does.
     pub expires_in: Option<Duration>,
 }

@@ -1,6 +1,6 @@
-//! The table from every request to its right, its cost and its route.
+//! Maps every request to the permission it requires, its cost for admission control, and the partition it is routed to.
 //!
-//! The matches have no wildcard, so a new request or operation does not compile until it has a row.
+//! The matches have no wildcard arms, so a new request or operation does not compile until it has been classified here.
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use crate::frame::STATUS_PARTITIONS_MAX;
@@ -8,62 +8,62 @@ use crate::{Batch, Operation, Read, Request, Until, Write};
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::{Authority, Import, PartitionId, ResourceId};
 
-/// Bytes that a status counts for while it is in flight: a KiB for each partition.
-pub const STATUS_CHARGE: usize = (STATUS_PARTITIONS_MAX as usize) << 10;
+/// The bytes charged for a status request while it is in flight: one KiB for each partition that it may report.
+pub const STATUS_RESPONSE_BYTES: usize = (STATUS_PARTITIONS_MAX as usize) << 10;
 
-/// The facts that a node needs before it carries out a request.
+/// What a node needs to know about a request before executing it.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestProfile<'a> {
-    /// The request, as it follows "may not".
+    /// A description of the request that completes the phrase "may not …" in an error message.
     pub verb: &'static str,
-    /// The right that it needs.
+    /// The permission that the request requires.
     pub permission: Permission<'a>,
-    /// Its audit, if it is allowed.
+    /// Whether the request is written to the audit log when it is allowed.
     pub audited: AuditPolicy,
-    /// Its cost. A command or query of the consistent core adds that of its own row.
+    /// The request's cost. A command or query of the consistent core adds its own specific cost to this.
     pub cost: Cost,
-    /// Its route: the shard of this partition, or with `None` the node.
+    /// The partition whose shard handles the request, or `None` if the node handles it.
     pub partition: Option<PartitionId>,
 }
 
-/// The charge to a client's account before a request is carried out. `docs/design/accounts.md` has the rules.
+/// What is charged to a client's account before its request is executed. `docs/design/accounts.md` describes the rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cost {
-    /// The place that the request holds until its answer.
-    pub place: Place,
-    /// The memory that it holds until its answer, which includes a small answer.
+    /// The admission pool that the request counts against until it gets its response.
+    pub pool: AdmissionPool,
+    /// The memory in bytes that the request holds until its response, including room for a small response.
     pub bytes: usize,
-    /// The memory that is reserved for a large answer.
-    pub answer_bytes: usize,
-    /// An estimate of the shard's time for it, without the bytes of its answer.
+    /// The memory in bytes that is reserved for a large response.
+    pub response_bytes: usize,
+    /// An estimate of the shard's processing time for the request, excluding the time for the bytes of its response.
     pub work_ns: u64,
-    /// Whether it renews or frees something, and so may use the account's reserve.
+    /// Whether the request renews or frees something, and so may use the account's reserve.
     pub is_urgent: bool,
 }
 
-/// The place that a request holds in a node.
+/// The admission pool that a request counts against.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
-    /// Records on their way to the disks.
+pub enum AdmissionPool {
+    /// Writes whose records are on their way to disk.
     Write,
-    /// A request that is answered soon.
+    /// Requests that get a prompt response.
     Call,
-    /// A tail or a watch, which may wait for a minute.
+    /// Tail reads and watches, which may wait for a minute.
     Wait,
 }
 
 impl Cost {
-    /// The memory of an append beside its payload.
+    /// The memory overhead of an append in bytes, excluding its payload.
     pub const APPEND_BYTES: usize = 64;
-    /// The memory of any other request beside its payload.
+    /// The memory overhead of any other request in bytes, excluding its payload.
     pub const CALL_BYTES: usize = 512;
 
     /// Returns the cost of a small request that takes about this many microseconds.
     pub const fn call(work_us: u64) -> Cost {
         Cost {
-            place: Place::Call,
+            pool: AdmissionPool::Call,
             bytes: Cost::CALL_BYTES,
-            answer_bytes: 0,
+            response_bytes: 0,
             work_ns: work_us * 1000,
             is_urgent: false,
         }
@@ -71,11 +71,16 @@ impl Cost {
 
     #[inline(always)]
     const fn write(appends: usize, payload_bytes: usize) -> Cost {
-        let bytes = appends.wrapping_mul(Cost::APPEND_BYTES).wrapping_add(payload_bytes); // a frame bounds both
-        Cost { place: Place::Write, bytes, work_ns: (bytes as u64).wrapping_add(1500), ..Cost::call(0) }
+        let bytes = appends.wrapping_mul(Cost::APPEND_BYTES).wrapping_add(payload_bytes); // the frame size bounds both values
+        Cost {
+            pool: AdmissionPool::Write,
+            bytes,
+            work_ns: (bytes as u64).wrapping_add(1500),
+            ..Cost::call(0)
+        }
     }
 
-    /// Adds a payload that the shard decodes, which is much slower than a copy.
+    /// Adds the cost of a payload that the shard has to decode, which is much slower than copying it.
     const fn decoding(self, bytes: usize) -> Cost {
         Cost { bytes: self.bytes + bytes, work_ns: self.work_ns + 20 * bytes as u64, ..self }
     }
@@ -85,62 +90,63 @@ impl Cost {
     }
 }
 
-/// The right that a request needs. `docs/security.md` describes the rights.
+/// The permission that a request requires. `docs/security.md` describes the permissions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Permission<'a> {
-    /// Any right.
+    /// Any permission.
     Any,
-    /// The right `observe`.
+    /// The `observe` permission.
     Observe,
-    /// Any right on the partition's log, or `observe`.
+    /// Any permission on the partition's log, or `observe`.
     SeeLog,
-    /// The right `read-logs` on the partition's log.
+    /// The `read-logs` permission on the partition's log.
     ReadLog,
-    /// The right `append-logs` on it.
+    /// The `append-logs` permission on the partition's log.
     AppendLog,
-    /// The right `own-logs` on it.
+    /// The `own-logs` permission on the partition's log.
     OwnLog,
-    /// The right `admin`.
+    /// The `admin` permission.
     Admin,
-    /// The right and the audit of this encoded command of the consistent core.
+    /// The permission and the audit policy depend on this encoded command of the consistent core.
     OfCommand(&'a [u8]),
-    /// The right of this encoded query of the consistent core.
+    /// The permission depends on this encoded query of the consistent core.
     OfQuery(&'a [u8]),
 }
 
-/// The audit of a request that is allowed.
+/// Whether an allowed request is written to the audit log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AuditPolicy {
     /// The request is not logged.
     Never,
     /// The request is logged.
     Always,
-    /// The request is one of many for the same act, which is logged once for each connection.
+    /// The request is one of many that make up a single action, which is logged once per connection.
     Once,
-    /// The request is an administrative act only if an admin sends it.
+    /// The request counts as an administrative action, and is logged, only if an admin sends it.
     ForAdmins,
 }
 
 impl Request {
-    /// Returns the request's right, cost and route.
-    #[inline(always)] // a caller pays only for the fields that it uses
+    /// Returns the request's required permission, cost and route.
+    #[inline(always)] // inlined so that a caller pays only for the fields that it uses
     pub fn profile(&self) -> RequestProfile<'_> {
         use AuditPolicy::{Always, Never, Once};
         use Permission::*;
         let ((verb, permission, audited), cost, partition) = match self {
             Request::Write(write) => {
-                let (right, cost) = match write {
+                let (access, cost) = match write {
                     Write::Append { conditions, .. } => {
-                        let right = match conditions.and_then(|it| it.fence).map(|it| it.resource) {
-                            // Its writer chooses the token, and can shut all others out.
-                            Some(own) if !own.is_named() && own != ResourceId::WRITER => {
+                        let access = match conditions.and_then(|it| it.fence).map(|it| it.resource) {
+                            // With a numbered fence the writer chooses its own token, so it can fence all other
+                            // writers.
+                            Some(resource) if !resource.is_named() && resource != ResourceId::WRITER => {
                                 ("append under a numbered fence", OwnLog, Never)
                             }
                             Some(_) | None => ("append", AppendLog, Never),
                         };
-                        (right, Cost::write(self.as_run().map_or(1, Batch::len), write.bytes()))
+                        (access, Cost::write(self.as_coalesced().map_or(1, Batch::len), write.bytes()))
                     }
-                    // The leader searches a full table of sessions.
+                    // Opening is expensive, because the leader may have to search a full session table.
                     Write::OpenSession { .. } => (("open a session", AppendLog, Never), Cost::call(200)),
                     Write::Command { command } => (
                         ("send this command", OfCommand(command), Never),
@@ -182,41 +188,48 @@ impl Request {
                                 (("seal by force", OwnLog, Always), cost)
                             }
                             Operation::Seal { .. } => (("seal", OwnLog, Always), cost),
-                            Operation::TakeOver { .. } => (("take over", OwnLog, Always), Cost::call(200)),
+                            Operation::AcquireWriter { .. } => {
+                                (("take over", OwnLog, Always), Cost::call(200))
+                            }
                             Operation::CloseSession { .. } => {
                                 (("close a session", AppendLog, Never), cost.urgent())
                             }
-                            Operation::BeginEra(_) => (("begin an era", Admin, Always), cost),
+                            Operation::BeginRecoveryEpoch(_) => (("begin an era", Admin, Always), cost),
                         }
                     }
                 };
-                (right, cost, Some(write.partition()))
+                (access, cost, Some(write.partition()))
             }
             Request::Read(Read::Records { partition, bytes_max, wait_policy, .. }) => {
-                let right = match *partition {
+                let access = match *partition {
                     PartitionId::CORE => ("read the log of the core", Admin, Once),
                     PartitionId(_) => ("read", ReadLog, Never),
                 };
                 let cost = if wait_policy.until == Until::Fresh {
-                    Cost { answer_bytes: (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX), ..Cost::call(5) }
+                    Cost { response_bytes: (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX), ..Cost::call(5) }
                 } else {
-                    Cost { place: Place::Wait, ..Cost::call(5) }
+                    Cost { pool: AdmissionPool::Wait, ..Cost::call(5) }
                 };
-                (right, cost, Some(*partition))
+                (access, cost, Some(*partition))
             }
             Request::Read(Read::Query { partition, query, wait_policy, .. }) => {
-                let right = match *partition {
+                let access = match *partition {
                     PartitionId::CORE => ("send this query", OfQuery(query), Never),
                     PartitionId(_) => ("query a state", ReadLog, Never),
                 };
-                let place = if wait_policy.until == Until::Answered { Place::Wait } else { Place::Call };
-                (right, Cost { place, ..Cost::call(5).decoding(query.len()) }, Some(*partition))
+                let pool = if wait_policy.until == Until::NonEmptyResult {
+                    AdmissionPool::Wait
+                } else {
+                    AdmissionPool::Call
+                };
+                (access, Cost { pool, ..Cost::call(5).decoding(query.len()) }, Some(*partition))
             }
             Request::Read(Read::Export { partition, .. }) => {
-                let cost = Cost { answer_bytes: Import::PIECE_BYTES, ..Cost::call(20) };
+                let cost = Cost { response_bytes: Import::CHUNK_BYTES, ..Cost::call(20) };
                 (("back up", Admin, Once), cost, Some(*partition))
             }
-            // The library sends it by itself, so it must not hold up a renewal or a release behind it.
+            // The client library sends this request on its own, so it is urgent: it must not delay a lease renewal or
+            // release that is queued after it.
             Request::Read(Read::Routes { .. }) => (
                 ("ask for routes", Any, Never),
                 Cost { bytes: RESULT_BYTES_MAX, ..Cost::call(50).urgent() },
@@ -224,7 +237,7 @@ impl Request {
             ),
             Request::Read(Read::Status { .. }) => (
                 ("ask for the status", Observe, Never),
-                Cost { answer_bytes: STATUS_CHARGE, ..Cost::call(1000) },
+                Cost { response_bytes: STATUS_RESPONSE_BYTES, ..Cost::call(1000) },
                 None,
             ),
             Request::Admin(admin) => return admin.profile(),

@@ -1,17 +1,17 @@
-//! Tokens: the position of an acknowledged record, for reads that must reflect it.
+//! Read tokens for read-your-writes consistency: the position of an acknowledged record that a later read must reflect.
 
 use core::fmt;
 use core::str::FromStr;
 use tidelog_types::{Generation, Index, PartitionId, Position};
 
-/// The prefix of this format. Another format would have another prefix.
+/// The version prefix of the string format. A different format would use a different prefix.
 const PREFIX: &str = "t1";
 
-/// The position of an acknowledged record. A read at [`Level::Session`](crate::Level::Session) with this token reflects
-/// the record and everything before it, whichever replica serves the read.
+/// The position of an acknowledged record. A read at [`ConsistencyLevel::Session`](crate::ConsistencyLevel::Session)
+/// with this token reflects the record and everything before it, whichever replica serves the read.
 ///
-/// As text a token is opaque: programs keep it and give it back. It names its cluster and partition, so a token of
-/// another cluster or partition is refused.
+/// In string form, a token is opaque: applications store it and pass it back unchanged. It identifies its cluster and
+/// partition, so a token from a different cluster or partition is rejected.
 ///
 /// # Examples
 /// ```
@@ -23,7 +23,7 @@ const PREFIX: &str = "t1";
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadToken {
-    /// The tag of the cluster, which every record carries as well.
+    /// The cluster's tag, a digest of its id that every record also carries.
     pub cluster: u32,
     /// The partition.
     pub partition: PartitionId,
@@ -31,7 +31,7 @@ pub struct ReadToken {
     pub position: Position,
 }
 
-/// The error for a text that is not a token.
+/// The error returned when a string is not a valid read token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this is no token: give back the whole text that an acknowledged append came with")]
 pub struct InvalidReadToken;
@@ -42,7 +42,7 @@ impl ReadToken {
         ReadToken { cluster, partition, position }
     }
 
-    /// Returns the checksum that detects truncated or mistyped texts.
+    /// Returns the checksum that detects a truncated or mistyped token.
     fn checksum(self) -> u32 {
         let ReadToken { cluster, partition, position } = self;
         let words = [u64::from(cluster), partition.0, position.generation.0, position.index.0];
@@ -72,9 +72,9 @@ impl FromStr for ReadToken {
         let (generation, index, checksum) = (Generation(number()?), Index(number()?), number()?);
         let cluster = u32::try_from(cluster).map_err(|_| InvalidReadToken)?;
         let token = ReadToken::new(cluster, partition, Position::new(index, generation));
-        let whole = parts.next().is_none() && u64::from(token.checksum()) == checksum;
-        // Each token has exactly one text, so signs and leading zeros are refused too.
-        if whole && token.to_string() == text { Ok(token) } else { Err(InvalidReadToken) }
+        let is_intact = parts.next().is_none() && u64::from(token.checksum()) == checksum;
+        // Each token has exactly one string form, so signs and leading zeros are rejected too.
+        if is_intact && token.to_string() == text { Ok(token) } else { Err(InvalidReadToken) }
     }
 }
 
@@ -83,18 +83,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_that_was_changed_is_none() {
+    fn modified_token_is_rejected() {
         let token = ReadToken::new(u32::MAX, PartitionId(3), Position::new(Index(u64::MAX), Generation(2)));
         let text = token.to_string();
         assert_eq!(text.parse(), Ok(token));
-        for at in 0..text.len() {
-            assert_eq!(text[..at].parse::<ReadToken>(), Err(InvalidReadToken));
+        for i in 0..text.len() {
+            assert_eq!(text[..i].parse::<ReadToken>(), Err(InvalidReadToken));
             let mut changed = text.clone();
-            changed.replace_range(at..=at, if &text[at..=at] == "1" { "2" } else { "1" });
+            changed.replace_range(i..=i, if &text[i..=i] == "1" { "2" } else { "1" });
             assert_eq!(changed.parse::<ReadToken>(), Err(InvalidReadToken), "{changed}");
         }
-        for wrong in ["", "t1", "t1-+1-3-2-1-0", &format!("{text}-"), &text.to_uppercase()] {
-            assert_eq!(wrong.parse::<ReadToken>(), Err(InvalidReadToken), "{wrong}");
+        for invalid in ["", "t1", "t1-+1-3-2-1-0", &format!("{text}-"), &text.to_uppercase()] {
+            assert_eq!(invalid.parse::<ReadToken>(), Err(InvalidReadToken), "{invalid}");
         }
     }
 }

@@ -1,21 +1,22 @@
-//! The reasons of refusals: the cases that a program can tell apart. The error's text is for people.
+//! Machine-readable reasons for rejected requests, which applications can match on. The error's message is for humans.
 
 /// The reason why a node is busy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum BusyReason {
-    /// The limit of requests in flight is reached, or a later version has given a reason that this one does not know.
+    /// The limit on requests in flight has been reached, or a later version sent a reason that this version does not
+    /// know.
     #[default]
     Load,
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
     Transferring,
     /// There is no space for another segment. Until there is, the node writes only votes and hard state.
     DiskFull,
-    /// The consistent core has not granted the token of the append, as far as this node knows.
+    /// As far as this node knows, the consistent core has not granted the append's fencing token.
     NotGranted,
-    /// The client has its share of the shard's places for tails and watches.
+    /// The client has used up its share of the shard's slots for tail reads and watches.
     Waits,
-    /// The client has written its share of the audit in this second.
+    /// The client has used up its share of audited requests for this second.
     Audit,
 }
 
@@ -38,39 +39,39 @@ impl core::fmt::Display for BusyReason {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum UnavailableReason {
-    /// None of the others. Nodes of other versions may have reasons that this one does not know.
+    /// Any other reason, including one sent by a different version that this version does not know.
     #[default]
     Other,
     /// The cluster is not bootstrapped yet. All its initial members must run and be connected.
     NotBootstrapped,
-    /// The node is opening its WAL, after a failure or for lack of space.
-    Opening,
-    /// The node is stopping, or has ended. Another node may serve the request.
+    /// The node is recovering its WAL, after a failure or after running out of space.
+    Recovering,
+    /// The node is stopping or has stopped. Another node may be able to serve the request.
     Stopped,
-    /// The entry is damaged on this node, or the disk did not return it.
+    /// The entry is corrupt on this node, or could not be read from the disk.
     Unreadable,
     /// No snapshot could be taken.
     NoSnapshot,
-    /// The caller's time-out has passed.
-    Late,
+    /// The caller's timeout has expired.
+    TimedOut,
 }
 
 /// The reason why a request is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum InvalidReason {
-    /// None of the others. Nodes of other versions may have reasons that this one does not know.
+    /// Any other reason, including one sent by a different version that this version does not know.
     #[default]
     Other,
     /// The partition has no state machine on this node.
     NoStateMachine,
-    /// The cluster has no node of this id, or does not know its address.
+    /// The cluster has no node with this id, or does not know its address.
     UnknownNode,
     /// The state of the cluster does not permit the operator's request.
     NotPermitted,
-    /// The token is of another cluster or partition, or of a record that the log does not have.
+    /// The read token belongs to a different cluster or partition, or to a record that the log does not have.
     Token,
-    /// The batch is empty, has too many records, or is not encoded as its head says.
+    /// The batch is empty, has too many records, or does not match its declared format and count.
     Batch,
 }
 
@@ -78,19 +79,19 @@ pub enum InvalidReason {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum TransferReason {
-    /// None of the others. Nodes of other versions may have reasons that this one does not know.
+    /// Any other reason, including one sent by a different version that this version does not know.
     #[default]
     Other,
-    /// The target has no vote in the partition.
-    NoVoter,
-    /// Another transfer or a change of the members is under way. Try again when it has ended.
-    Changing,
-    /// The target, or a majority, does not answer or has a stalled disk.
-    Unsteady,
-    /// The target lacks too much of the log. Try again when it has caught up, or under less load.
+    /// The target is not a voter of the partition.
+    NotVoter,
+    /// Another transfer or a membership change is in progress. Retry when it has finished.
+    ChangeInProgress,
+    /// The target or a majority of the voters is unreachable or has a stalled disk.
+    Unhealthy,
+    /// The target lags too far behind the leader. Retry when it has caught up, or under less load.
     Behind,
-    /// The target did not take over in time.
-    Late,
-    /// Another node was elected meanwhile.
-    Overtaken,
+    /// The target did not become the leader in time.
+    TimedOut,
+    /// A different node was elected in the meantime.
+    OtherLeaderElected,
 }

@@ -1,19 +1,21 @@
 //! Replies to clients, and the records that reads return.
 
-use crate::kafka::{INFLATED_BYTES_MAX, KafkaBatch, KafkaBatchError, KafkaRecord};
+use crate::kafka::{DECOMPRESSED_BYTES_MAX, KafkaBatch, KafkaBatchError, KafkaRecord};
 use crate::{
-    AdminReply, Bounds, Description, NodeStatus, RequestError, Routes, TakenOver, UnavailableReason,
+    AdminReply, Bounds, Description, NodeStatus, RequestError, Routes, UnavailableReason, WriterAcquired,
 };
 use bytes::Bytes;
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::record::{RecordError, RecordHeader, RecordKind, in_pieces};
-use tidelog_types::{At, BatchHead, Generation, Index, Offset, Offsets, Position, ReplicatedMs, SessionId};
+use tidelog_types::record::{RecordError, RecordHeader, RecordKind, records_in_buffers};
+use tidelog_types::{
+    BatchHead, Generation, Index, Offset, OffsetAndEpoch, Offsets, Position, ReplicatedMs, SessionId,
+};
 
-/// The answer to a request.
+/// The response to a request: a reply on success, or an error.
 pub type Response = Result<Reply, RequestError>;
 
-/// The answer to a request that was carried out.
+/// The response to a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Reply {
@@ -23,32 +25,32 @@ pub enum Reply {
         offsets: Offsets,
         /// The entry that holds the batch.
         position: Position,
-        /// The answer of the partition's state machine to the batch.
+        /// The result that the partition's state machine returned for the batch.
         result: Result<Bytes, NoResult>,
     },
     /// The session is open.
     SessionOpened {
-        /// Its id.
+        /// The ID of the session.
         session: SessionId,
         /// The position of the entry that opened it.
         position: Position,
     },
     /// Committed records.
     Records(Box<Records>),
-    /// A trim, a seal or the change of a cursor is committed.
+    /// A trim, a seal or a cursor update is committed. Holds the resulting bounds of the partition.
     Bounds(Bounds),
-    /// A take-over is committed.
-    TakenOver(TakenOver),
+    /// The client has acquired the partition's writer role, and the entry that fences earlier writers is committed.
+    WriterAcquired(WriterAcquired),
     /// The state of a partition.
     Described(Box<Description>),
-    /// An operator's order was carried out.
+    /// An admin request succeeded.
     Admin(AdminReply),
-    /// The answer of a state machine to a query.
-    Answer {
-        /// Its bytes, at most [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX).
-        answer: Bytes,
+    /// The result of a state machine query.
+    QueryResult {
+        /// The encoded result, at most [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes.
+        result: Bytes,
     },
-    /// The nodes, and the leaders of partitions.
+    /// The cluster's nodes and the leaders of a range of partitions.
     Routes(Arc<Routes>),
     /// The state of a node.
     Status(Box<NodeStatus>),
@@ -58,39 +60,40 @@ pub enum Reply {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoResult {
-    /// The partition has no state machine, or had none when a writer packed this send with others.
+    /// The partition has no state machine, or had none when a writer packed this send into one batch with other sends.
     #[error("the records are in the log, and have no result: the partition has no state machine")]
     NoStateMachine = 0,
-    /// The result has more than 32 KiB.
+    /// The result is larger than 32 KiB.
     #[error("the records are applied, but their result has more than 32 KiB: fetch it in pieces, by queries")]
     TooLarge = 1,
-    /// The leader could not apply the entry: it was deposed, or its state machine has stopped. A retry in the session may get
-    /// the result. A writer has tried that.
+    /// The leader could not apply the entry because it was deposed or its state machine has stopped. A retry in the
+    /// same session may return the result; a `Writer` has already tried that.
     #[error(
         "the records are in the log, but their leader could not apply them: query the state for their effect"
     )]
     NotApplied = 2,
-    /// The client's unread answers take all of its share of the node's memory. A retry may get the result, as above.
+    /// The client's unread responses use up its share of the node's memory. A retry in the same session may return the
+    /// result.
     #[error(
         "the records are applied, but the node had no memory for their result: have fewer appends in flight"
     )]
-    NoRoom = 3,
-    /// This is a retry, and the leader no longer has the result. Each shard keeps the newest 16 MiB of results, in memory.
-    /// After a restart it has only those of the entries that it has applied again.
+    NoMemory = 3,
+    /// The request is a retry, and the leader no longer has the result. Each shard caches the newest 16 MiB of results
+    /// in memory. After a restart, the cache only holds the results of entries that the shard has applied again.
     #[error(
         "the records were applied earlier, and their result is no longer kept: query the state for their effect"
     )]
-    Forgotten = 4,
+    Evicted = 4,
 }
 
 impl NoResult {
-    /// The reasons in the order of their codes.
+    /// All variants, in the order of their wire codes.
     pub(crate) const ALL: [NoResult; 5] = [
         NoResult::NoStateMachine,
         NoResult::TooLarge,
         NoResult::NotApplied,
-        NoResult::NoRoom,
-        NoResult::Forgotten,
+        NoResult::NoMemory,
+        NoResult::Evicted,
     ];
 }
 
@@ -98,23 +101,24 @@ impl NoResult {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Appended {
-    /// The offsets of its records.
+    /// The offsets of the batch's records.
     pub offsets: Offsets,
-    /// The entry that holds the batch. Small appends may share an entry, so only offsets tell records apart.
+    /// The entry that holds the batch. Small appends may share an entry, so only offsets identify records uniquely.
     pub position: Position,
-    /// The bytes that the partition's state machine has set for the batch, which may be empty, or the reason why there are none.
+    /// The result that the partition's state machine set for the batch (possibly empty), or the reason why there is no
+    /// result.
     pub result: Result<Bytes, NoResult>,
 }
 
 impl Appended {
-    /// A batch in the entry at `position`, with the state machine's result.
+    /// Describes a batch stored in the entry at `position`, with the state machine's result.
     pub fn new(offsets: Offsets, position: Position, result: Result<Bytes, NoResult>) -> Appended {
         Appended { offsets, position, result }
     }
 
-    /// The place behind the batch.
-    pub const fn end(&self) -> At {
-        At::new(self.offsets.end, self.position.generation.era())
+    /// Returns the location just after the batch's last record.
+    pub const fn end(&self) -> OffsetAndEpoch {
+        OffsetAndEpoch::new(self.offsets.end, self.position.generation.recovery_epoch())
     }
 }
 
@@ -125,89 +129,91 @@ impl core::ops::Deref for Appended {
     }
 }
 
-/// The answer to a read, as it travels: consecutive entries in the WAL's own encoding. The first and the last one may
-/// have records outside [`Self::offsets`], which are no part of the answer.
+/// The response to a read in its wire form: consecutive log entries in the WAL's encoding. The first and last entries
+/// may contain records outside [`Self::offsets`], which are not part of the response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Records {
-    /// The records of the answer. The next read begins at their end, also if there are none.
+    /// The offsets of the returned records. The next read starts at the end of this range, even if the range is empty.
     pub offsets: Offsets,
-    /// The extent of the partition at the answering node.
+    /// The bounds of the partition on the responding node.
     pub bounds: Bounds,
-    /// The answering node's high-water mark. A linearizable read is valid for this mark, or for a lower one.
+    /// The responding node's high-water mark (commit index). A linearizable read is valid as of this mark or a lower
+    /// one.
     pub high_water: Index,
-    /// The answer reflects everything that was acknowledged longer ago than this. It is `None` if the node does not
-    /// know.
+    /// The response reflects every write that was acknowledged longer ago than this. `None` if the node does not know
+    /// its staleness.
     pub staleness: Option<Duration>,
-    /// The encoded entries back to back, in one or more pieces. [`in_pieces`] walks over them.
+    /// The encoded entries back to back, in one or more chunks. [`records_in_buffers`] iterates over them.
     pub records: Vec<Bytes>,
 }
 
-/// The reason why the entries of an answer are not the records that it announces.
+/// The reason why the entries in a read response do not decode to the records that the response announces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum DamagedAnswer {
+pub enum CorruptResponse {
     /// An entry does not match its checksums.
     #[error(transparent)]
     Entry(#[from] RecordError),
-    /// The entries do not have this record in its place.
+    /// The entries do not contain the record at this offset.
     #[error("the record at offset {0} is missing")]
     Missing(Offset),
-    /// The batch of a Kafka producer cannot be read.
+    /// A batch written by a Kafka producer cannot be parsed.
     #[error(transparent)]
     Kafka(#[from] KafkaBatchError),
 }
 
 impl Records {
-    /// The records of the answer, checked and decoded. Payloads are slices of the answer, not copies. The batches of Kafka
-    /// producers can be far larger than their bytes, so the records end early after 16 MiB of those.
+    /// Verifies and decodes the records. Payloads are zero-copy slices of the response. Batches from Kafka producers
+    /// can expand to far more than their encoded size, so decoding stops early once they take 16 MiB of memory.
     ///
     /// # Errors
-    /// If the bytes were changed between the node's WAL and here.
-    pub fn decode(&self) -> Result<Vec<Record>, DamagedAnswer> {
-        let (mut out, mut next, mut inflated) = (Vec::new(), self.offsets.start, 0);
-        for entry in in_pieces(&self.records) {
-            let (header, piece, payload) = entry?;
-            header.check(payload)?;
+    /// Fails if the bytes were corrupted between the node's WAL and this process.
+    pub fn decode(&self) -> Result<Vec<Record>, CorruptResponse> {
+        let (mut decoded, mut next_offset, mut inflated_bytes) = (Vec::new(), self.offsets.start, 0);
+        for entry in records_in_buffers(&self.records) {
+            let (header, chunk, payload) = entry?;
+            header.verify_payload(payload)?;
             if header.batch.format == BatchHead::KAFKA {
-                inflated += self.decode_kafka(&header, piece.slice_ref(payload), &mut out)?;
-                next = self.offsets.start.plus(out.len() as u64);
-                if inflated >= INFLATED_BYTES_MAX && !out.is_empty() {
-                    return Ok(out);
+                inflated_bytes += self.decode_kafka(&header, chunk.slice_ref(payload), &mut decoded)?;
+                next_offset = self.offsets.start.plus(decoded.len() as u64);
+                if inflated_bytes >= DECOMPRESSED_BYTES_MAX && !decoded.is_empty() {
+                    return Ok(decoded);
                 }
             }
             let payloads = header.batch.records(payload).filter(|_| header.kind == RecordKind::Data);
             for (offset, payload) in header.offsets().into_iter().zip(payloads) {
-                if offset == next && next < self.offsets.end {
+                if offset == next_offset && next_offset < self.offsets.end {
                     let RecordHeader { index, generation, timestamp, .. } = header;
-                    out.push(Record {
+                    decoded.push(Record {
                         offset,
                         index,
                         generation,
                         timestamp,
-                        payload: piece.slice_ref(payload),
+                        payload: chunk.slice_ref(payload),
                         kafka: None,
                     });
-                    next = next.next();
+                    next_offset = next_offset.next();
                 }
             }
         }
-        if next < self.offsets.end { Err(DamagedAnswer::Missing(next)) } else { Ok(out) }
+        if next_offset < self.offsets.end { Err(CorruptResponse::Missing(next_offset)) } else { Ok(decoded) }
     }
 
-    /// Adds the records of a batch that follow those in `out`. Returns the memory that they take.
+    /// Appends the records of a Kafka batch that come after those already in `decoded`. Returns the batch's decoded
+    /// size in bytes.
     #[inline(never)]
     fn decode_kafka(
         &self,
         header: &RecordHeader,
         payload: Bytes,
-        out: &mut Vec<Record>,
+        decoded: &mut Vec<Record>,
     ) -> Result<usize, KafkaBatchError> {
         let RecordHeader { index, generation, timestamp, .. } = *header;
-        let bytes = KafkaBatch::parse(payload)?.visit(|number, view| {
-            let offset = header.offset.plus(number.into());
-            if offset == self.offsets.start.plus(out.len() as u64) && offset < self.offsets.end {
+        let inflated_bytes = KafkaBatch::parse(payload)?.visit(|offset_delta, view| {
+            let offset = header.offset.plus(offset_delta.into());
+            if offset == self.offsets.start.plus(decoded.len() as u64) && offset < self.offsets.end {
                 let kafka = Box::new(KafkaRecord::from(view));
-                out.push(Record {
+                decoded.push(Record {
                     offset,
                     index,
                     generation,
@@ -217,12 +223,12 @@ impl Records {
                 });
             }
         })?;
-        Ok(bytes + header.batch.count as usize * size_of::<(Record, KafkaRecord)>())
+        Ok(inflated_bytes + header.batch.count as usize * size_of::<(Record, KafkaRecord)>())
     }
 
-    /// The place at which the next read continues.
-    pub const fn next(&self) -> At {
-        At::new(self.offsets.end, self.bounds.era)
+    /// Returns the location at which the next read continues.
+    pub const fn next(&self) -> OffsetAndEpoch {
+        OffsetAndEpoch::new(self.offsets.end, self.bounds.recovery_epoch)
     }
 }
 
@@ -230,41 +236,42 @@ impl Records {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Record {
-    /// Its offset.
+    /// The record's offset in its partition.
     pub offset: Offset,
-    /// The index of the entry that holds it. The records of one batch have the same index, and so may those of small appends
-    /// that came together.
+    /// The index of the entry that holds the record. Records of one batch share an index, and so may the records of
+    /// small appends that arrived together.
     pub index: Index,
-    /// The generation of the leader that appended it.
+    /// The generation (Raft's term) of the leader that appended the record.
     pub generation: Generation,
-    /// The replicated time at which it was appended.
+    /// The time at which the record was appended, in the partition's replicated time.
     pub timestamp: ReplicatedMs,
-    /// Its payload.
+    /// The record's payload.
     pub payload: Bytes,
-    /// The key, the headers and the timestamp of a record from a Kafka producer. Its value is the payload.
+    /// The key, headers and timestamp, if a Kafka producer wrote the record. The Kafka value is in `payload`.
     pub kafka: Option<Box<KafkaRecord>>,
 }
 
 impl Record {
-    /// The place behind the record.
-    pub const fn end(&self) -> At {
-        At::new(self.offset.next(), self.generation.era())
+    /// Returns the location just after the record.
+    pub const fn end(&self) -> OffsetAndEpoch {
+        OffsetAndEpoch::new(self.offset.next(), self.generation.recovery_epoch())
     }
 }
 
-/// The decoded answer to one read.
+/// The decoded response to one read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Page {
     /// The records, with consecutive offsets.
     pub records: Vec<Record>,
-    /// The place at which the next read continues.
-    pub next: At,
-    /// The extent of the partition at the answering node.
+    /// The location at which the next read continues.
+    pub next: OffsetAndEpoch,
+    /// The bounds of the partition on the responding node.
     pub bounds: Bounds,
-    /// The answering node's high-water mark.
+    /// The responding node's high-water mark (commit index).
     pub high_water: Index,
-    /// The answer reflects everything that was acknowledged longer ago than this; none if that is not known.
+    /// The response reflects every write that was acknowledged longer ago than this. `None` if the staleness is
+    /// unknown.
     pub staleness: Option<Duration>,
 }
 
@@ -279,17 +286,19 @@ impl IntoIterator for Page {
 impl TryFrom<&Records> for Page {
     type Error = RequestError;
 
-    /// Fails if a record does not decode: its bytes were changed between the WAL and here.
-    fn try_from(answer: &Records) -> Result<Page, RequestError> {
-        let records = answer.decode().map_err(|e| {
-            if let DamagedAnswer::Kafka(why) = e {
-                return RequestError::invalid(crate::InvalidReason::Batch, why.to_string());
+    /// Fails if a record does not decode, which means that it was corrupted between the node's WAL and this process.
+    fn try_from(response: &Records) -> Result<Page, RequestError> {
+        let records = response.decode().map_err(|e| {
+            if let CorruptResponse::Kafka(reason) = e {
+                return RequestError::invalid(crate::InvalidReason::Batch, reason.to_string());
             }
-            let why = format!("a record of the answer is damaged: {e}");
-            RequestError::unavailable(UnavailableReason::Unreadable, why)
+            let reason = format!("a record of the answer is damaged: {e}");
+            RequestError::unavailable(UnavailableReason::Unreadable, reason)
         })?;
-        let Records { bounds, high_water, staleness, .. } = *answer;
-        let next = records.last().map_or(answer.next(), |last| At::new(last.offset.next(), bounds.era));
+        let Records { bounds, high_water, staleness, .. } = *response;
+        let next = records
+            .last()
+            .map_or(response.next(), |last| OffsetAndEpoch::new(last.offset.next(), bounds.recovery_epoch));
         Ok(Page { records, next, bounds, high_water, staleness })
     }
 }
@@ -311,17 +320,18 @@ mod tests {
         };
         let mut bytes = vec![0; header.record_bytes()];
         header.encode(&mut bytes);
-        bytes[header.head_bytes()..][..batch.payload().len()].copy_from_slice(batch.payload());
+        bytes[header.header_bytes()..][..batch.payload().len()].copy_from_slice(batch.payload());
         bytes.into()
     }
 
     #[test]
-    fn an_answer_begins_and_ends_inside_batches_and_has_no_gap() {
+    fn decode_clips_batches_to_range_and_detects_gaps() {
         let records = vec![entry(4, &["a", "b", ""]), entry(7, &["d"]), entry(8, &["e", "f"])];
-        let mut answer = Records { offsets: Offsets::new(Offset(5), 4), records, ..Records::default() };
-        let read: Vec<_> = answer.decode().unwrap().into_iter().map(|r| (r.offset.0, r.payload)).collect();
-        assert_eq!(read, [(5, "b".into()), (6, "".into()), (7, "d".into()), (8, "e".into())]);
-        answer.records.remove(1);
-        assert_eq!(answer.decode(), Err(DamagedAnswer::Missing(Offset(7))));
+        let mut response = Records { offsets: Offsets::new(Offset(5), 4), records, ..Records::default() };
+        let decoded: Vec<_> =
+            response.decode().unwrap().into_iter().map(|r| (r.offset.0, r.payload)).collect();
+        assert_eq!(decoded, [(5, "b".into()), (6, "".into()), (7, "d".into()), (8, "e".into())]);
+        response.records.remove(1);
+        assert_eq!(response.decode(), Err(CorruptResponse::Missing(Offset(7))));
     }
 }

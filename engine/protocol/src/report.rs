@@ -1,15 +1,16 @@
-//! The figures of a shard for operators. Their number does not depend on the number of partitions.
+//! Per-shard metrics and alarms for operators. The number of metrics does not depend on the number of partitions.
 
-use crate::{BoundStatus, Histogram};
+use crate::{Histogram, QueueStatus};
 use serde::{Deserialize, Serialize};
 use tidelog_types::NodeId;
 
-/// Declares each metric once, as a field and as a word.
+/// Declares each metric once, generating both its field in `Metrics` and its slot in the flat `u64` array of
+/// `to_words`.
 macro_rules! metrics {
     ($($(#[$doc:meta])* $field:ident,)*) => {
-        /// Counters and gauges of a shard or a node, as of the end of one turn.
+        /// Counters and gauges of a shard or a node, as of the end of one event-loop tick.
         ///
-        /// Counters begin at 0 when the node is opened, and only rise.
+        /// Counters start at 0 when the node is opened and never decrease.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
         #[serde(default)]
         #[non_exhaustive]
@@ -36,184 +37,200 @@ macro_rules! metrics {
 metrics! {
     /// Records written to the WAL, including those received from a leader and the node's own control records.
     records,
-    /// Payload bytes of the written records.
+    /// Payload bytes of the records written to the WAL.
     payload_bytes,
-    /// Bytes written to the WAL, with headers and padding.
+    /// Bytes written to the WAL, including headers and padding.
     log_bytes,
-    /// Bytes read from the WAL's files: for readers, peers, passes and scrubbing.
+    /// Bytes read from WAL files for readers, peers, segment rewrites and scrubbing.
     read_bytes,
-    /// Batches submitted: records that come together are written together.
+    /// WAL batches submitted to the disk. Records that arrive together are written as one batch (group commit).
     batches,
-    /// Durable writes completed.
+    /// Durable (fsynced) writes completed.
     syncs,
     /// Gauge: batches submitted to the disk and not yet completed.
     batches_in_flight,
-    /// Gauge: requests of this process that the node has not taken yet.
+    /// Gauge: in-process requests that the node has not dequeued yet.
     requests_waiting,
-    /// Gauge: reads that wait for their turn, or for the disk.
+    /// Gauge: reads that are queued or waiting for the disk.
     reads_waiting,
-    /// Gauge: bytes of records from peers that wait for room in the WAL.
+    /// Gauge: bytes of records from peers that are waiting for space in the WAL.
     peer_bytes_waiting,
     /// Changes of a partition's leader, or of this node's role, that this node has seen.
     leadership_changes,
     /// Elections that this node has won.
     elections_won,
-    /// How often the disk has stalled without an error.
+    /// Number of times the disk has stalled without returning an error.
     stalls,
     /// Gauge: the duration of the current disk stall in milliseconds, or 0 if there is none.
     stalled_ms,
-    /// How often a write or a sync failed, so that the WAL was opened again.
+    /// Number of times a write or an fsync failed, which makes the shard reopen its WAL.
     wal_failures,
-    /// How often this process was found to have been paused.
+    /// Number of times the node detected that its process had been paused.
     pauses,
-    /// Entries that scrubbing found damaged and that were repaired from a peer or rewritten.
+    /// Corrupt entries that scrubbing found and that were repaired from a peer or rewritten.
     repaired,
-    /// Gauge: free bytes of the disk, as far as they are known.
+    /// Gauge: free bytes on the disk, if known.
     free_bytes,
-    /// Gauge: bytes that the WAL takes on the disk, its prepared segments included.
+    /// Gauge: bytes that the WAL occupies on disk, including preallocated segments.
     disk_bytes,
 }
 
 impl Metrics {
-    /// Combines the metrics of two shards. Those of the shared disk and process are not summed.
+    /// Combines the metrics of two shards. Metrics of the disk and the process are not summed, because shards share
+    /// both.
     #[must_use]
-    pub fn with(&self, other: &Metrics) -> Metrics {
-        let (own, others) = (self.to_words(), other.to_words());
+    pub fn merge(&self, other: &Metrics) -> Metrics {
+        let (words, other_words) = (self.to_words(), other.to_words());
         Metrics {
             free_bytes: if self.free_bytes == 0 { other.free_bytes } else { self.free_bytes },
             stalled_ms: self.stalled_ms.max(other.stalled_ms),
             pauses: self.pauses.max(other.pauses),
-            ..Metrics::from_words(core::array::from_fn(|at| own[at].saturating_add(others[at])))
+            ..Metrics::from_words(core::array::from_fn(|i| words[i].saturating_add(other_words[i])))
         }
     }
 }
 
-/// The report that a shard makes about once a second. Counters and histograms begin when the node is opened.
+/// The report that a shard publishes about once a second. Counters and histograms start when the node is opened.
 ///
-/// A status that was sent over the network has its reports without `peers`, `queues`, `symptoms` and the kinds of requests.
+/// In a status that was sent over the network, reports omit `peers`, `queues`, `alarms` and the request counts by kind.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ShardReport {
-    /// The shard.
+    /// The shard's number.
     pub shard: u32,
-    /// The time from the shard's start to this report. It stands still while the shard hangs.
+    /// The time from the shard's start to this report. It stops advancing while the shard hangs.
     pub uptime_ms: u64,
-    /// Whether the node stops, is being removed from its cluster, or has been.
-    pub leaves: bool,
-    /// Whether all of the shard's replicas that have leaders have caught up, at some time since the start.
+    /// Whether the node is shutting down, or is being (or has been) removed from its cluster.
+    #[serde(rename = "leaves")]
+    pub is_leaving: bool,
+    /// Whether, at some point since startup, all of the shard's replicas that have a leader had caught up.
     pub has_caught_up: bool,
-    /// The counters and gauges that each turn updates.
+    /// The counters and gauges that are updated on every event-loop tick.
     pub metrics: Metrics,
-    /// The shard's connections.
+    /// Counters of the shard's network connections.
     pub traffic: Traffic,
-    /// The shard's replicas.
+    /// Counts of the shard's replicas, by state.
     pub replicas: ReplicaCounts,
-    /// The files of the shard's WAL.
+    /// Statistics of the shard's WAL files.
     pub storage: Storage,
-    /// At leaders, for each advance of a high-water mark: the time since the proposal of its oldest entry.
+    /// Commit latency on leaders. Each advance of a high-water mark records the time since the oldest newly committed
+    /// entry was proposed.
     pub commit_us: Histogram,
-    /// Durable writes to the WAL, from submission to completion.
+    /// Latency of durable WAL writes, from submission to completion.
     pub write_us: Histogram,
-    /// Batches of entries in state machines, from the call to its result.
+    /// Latency of applying a batch of entries to a state machine, from the call to its result.
     pub apply_us: Histogram,
-    /// Turns, without the wait for work.
-    pub turn_us: Histogram,
+    /// Duration of event-loop ticks, excluding the time spent waiting for work.
+    #[serde(rename = "turn_us")]
+    pub tick_us: Histogram,
     /// Sizes of the WAL's batches.
     pub batch_bytes: Histogram,
-    /// How often damage was found: by a recovery, a read, or scrubbing.
-    pub damage_found: u64,
-    /// The lead of the host's clock over the time of most of the peers, as far as it is certain; negative if it is behind.
+    /// Number of times corruption was found by WAL recovery, a read or scrubbing.
+    #[serde(rename = "damage_found")]
+    pub corruption_found: u64,
+    /// How far the host's clock is certain to be ahead of the clocks of most peers; negative if it is behind.
     pub clock_skew_ms: i64,
-    /// The time since the cluster's last complete backup began, if it has had one.
+    /// The time since the cluster's last complete backup began, or `None` if there has been no backup.
     pub backup_age_ms: Option<u64>,
     /// The nodes with which the shard shares a partition.
     #[serde(skip)]
     pub peers: Vec<PeerReport>,
-    /// The queues of the shard as a whole.
+    /// The fill levels of the shard-wide queues.
     #[serde(skip)]
-    pub queues: Vec<BoundStatus>,
-    /// The present symptoms.
+    pub queues: Vec<QueueStatus>,
+    /// The active alarms.
     #[serde(skip)]
-    pub symptoms: Vec<Symptom>,
+    pub alarms: Vec<Alarm>,
 }
 
-/// The old entries of a shard's WAL, and the background work on them. The counters begin with each opening of the WAL.
+/// Statistics of the older entries in a shard's WAL and of segment rewrites, the background job that copies live
+/// entries into segments sorted by partition. The counters restart whenever the WAL is reopened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Storage {
     /// Bytes of the live entries outside the two newest segments.
     pub live_bytes: u64,
-    /// Bytes beside those entries in their files, which passes can free.
+    /// Bytes of garbage in the files that hold those entries. Segment rewrites can reclaim them.
     pub garbage_bytes: u64,
-    /// Bytes of the old segments whose partitions are interleaved. Passes keep them near `wal.budget`.
+    /// Bytes of old segments in which partitions are still interleaved. Segment rewrites keep this close to
+    /// `wal.budget`.
     pub unsorted_bytes: u64,
-    /// Sorted files.
-    pub sorted_files: u64,
-    /// Whether a pass is under way.
-    pub is_passing: bool,
-    /// Passes that have ended.
-    pub passes: u64,
-    /// Bytes that passes have read.
-    pub pass_read_bytes: u64,
-    /// Bytes that passes have written.
-    pub pass_written_bytes: u64,
+    /// Number of sorted segments.
+    #[serde(rename = "sorted_files")]
+    pub sorted_segments: u64,
+    /// Whether a segment rewrite is in progress.
+    #[serde(rename = "is_passing")]
+    pub is_rewriting: bool,
+    /// Number of finished segment rewrites.
+    #[serde(rename = "passes")]
+    pub rewrites: u64,
+    /// Bytes read by segment rewrites.
+    #[serde(rename = "pass_read_bytes")]
+    pub rewrite_read_bytes: u64,
+    /// Bytes written by segment rewrites.
+    #[serde(rename = "pass_written_bytes")]
+    pub rewrite_written_bytes: u64,
     /// Bytes of the newest checkpoint.
     pub checkpoint_bytes: u64,
 }
 
-/// The counters of a shard's connections. Requests of the embedding program are not among them.
+/// Counters of a shard's network connections. In-process requests from the embedding application are not included.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Traffic {
-    /// The requests of clients, by kind.
+    /// Client requests, by kind.
     #[serde(skip)]
     pub requests: Vec<(&'static str, u64)>,
-    /// The errors that clients were told, by kind.
+    /// Errors returned to clients, by kind.
     #[serde(skip)]
     pub errors: Vec<(&'static str, u64)>,
-    /// Acknowledged appends of clients, from the turn of their arrival to the turn of their answer.
+    /// Latency of acknowledged client appends, from the event-loop tick in which they arrived to the tick in which the
+    /// response was sent.
     pub append_us: Histogram,
-    /// Bytes of frames to peers.
+    /// Bytes of frames sent to peers.
     pub peer_sent_bytes: u64,
-    /// Bytes from peers.
+    /// Bytes received from peers.
     pub peer_received_bytes: u64,
-    /// Connections and requests that were refused for lack of a certificate, a right or a quota.
+    /// Connections and requests that were rejected because of a missing certificate or permission, or because of a
+    /// quota.
     pub denials: u64,
     /// The time at which the node's certificate expires, in milliseconds since 1970, if it has one.
     pub certificate_expiry_ms: Option<u64>,
     /// The time from which that certificate is valid.
     #[serde(skip)]
     pub certificate_start_ms: u64,
-    /// Whether the node is in the mode `tls`, and still accepts connections without TLS.
+    /// Whether the node is in `tls` mode but still accepts plaintext connections.
     #[serde(skip)]
-    pub accepts_plain: bool,
-    /// How often clients have met each limit of their accounts.
+    pub accepts_plaintext: bool,
+    /// Number of times clients were throttled, by the account limit that they hit.
     #[serde(skip)]
     pub throttles: Vec<(&'static str, u64)>,
-    /// The 64 highest of these counts by principal and limit.
+    /// The 64 highest throttle counts, by principal and limit.
     #[serde(skip)]
-    pub throttled: Vec<(String, &'static str, u64)>,
+    pub top_throttled: Vec<(String, &'static str, u64)>,
 }
 
-/// The replicas of a shard, including that of the consistent core. A shard counts 4,000 of them in a second.
+/// Counts of a shard's replicas, including its replica of the consistent core. A shard counts 4,000 replicas per
+/// second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ReplicaCounts {
     /// All replicas.
     pub all: u64,
-    /// Those that lead.
+    /// Replicas that are leaders.
     pub leaders: u64,
-    /// Those that have had no leader for ten election time-outs.
+    /// Replicas that have had no leader for ten election timeouts.
     pub leaderless: u64,
-    /// Leaders with fewer voters in sync than their log asks for.
+    /// Leaders with fewer in-sync voters than the replication factor of their log.
     pub under_replicated: u64,
-    /// Their entries that are damaged and not yet repaired.
-    pub damaged_entries: u64,
-    /// The most bytes that one cursor holds in a partition that is led here.
+    /// Corrupt entries in these replicas that are not repaired yet.
+    #[serde(rename = "damaged_entries")]
+    pub corrupt_entries: u64,
+    /// The largest number of bytes that a single cursor retains in any partition that this shard leads.
     pub cursor_bytes: u64,
 }
 
@@ -221,97 +238,99 @@ pub struct ReplicaCounts {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct PeerReport {
-    /// The node.
+    /// The peer's node ID.
     pub node: NodeId,
-    /// The round trip of the last shard heartbeat, or `None` while the node does not answer. Beside linearizable reads, it
-    /// may be up to a quarter of `replication.heartbeat` too long.
+    /// The round-trip time of the last shard heartbeat, or `None` while the peer is unreachable. While linearizable
+    /// reads are being served, it may be overstated by up to a quarter of `replication.heartbeat`.
     pub round_trip_us: Option<u64>,
-    /// The committed entries that it has not confirmed, in the partitions that are led here.
+    /// Committed entries that the peer has not acknowledged, in the partitions that this shard leads.
     pub lag_entries: u64,
-    /// The bytes of those of these entries that are still kept, roughly.
+    /// The approximate size of those unacknowledged entries that are still retained.
     pub lag_bytes: u64,
 }
 
-/// A condition that an operator should act on. The node logs its beginning and its end.
+/// A condition that an operator should act on. The node logs when an alarm is raised and when it clears.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Symptom {
-    /// Its kind.
-    pub kind: SymptomKind,
-    /// The other node that it concerns.
+pub struct Alarm {
+    /// The kind of alarm.
+    pub kind: AlarmKind,
+    /// The peer that the alarm concerns, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<NodeId>,
-    /// A sentence with the figures.
+    /// A human-readable description with the relevant figures.
     pub text: String,
-    /// The time since it was noticed.
+    /// The time since the alarm was raised.
     pub for_ms: u64,
 }
 
-/// The kinds of symptoms, causes before their effects. `docs/monitoring.md` has their thresholds.
+/// The kinds of alarms, ordered so that causes come before their effects. `docs/monitoring.md` lists their thresholds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum SymptomKind {
+pub enum AlarmKind {
     /// The WAL has no space.
     DiskFull,
-    /// The shard does not get the processor, or its turns are long.
+    /// The shard is starved of CPU time, or its event-loop ticks take too long.
     NodeSlow,
-    /// Durable writes are slow, or one hangs.
+    /// Durable writes are slow, or a write hangs.
     DiskSlow,
     /// The wall clock differs from the cluster's time.
     ClockSkew,
-    /// Damage was found recently, or is not repaired.
-    Damage,
+    /// Corruption was found recently, or has not been repaired.
+    #[serde(rename = "damage")]
+    Corruption,
     /// A file of the WAL cannot be opened, read or deleted.
     FileInaccessible,
-    /// A peer does not answer.
+    /// A peer does not respond.
     PeerUnreachable,
-    /// A peer answers late, or only at times.
+    /// A peer responds slowly or intermittently.
     PeerSlow,
-    /// A change of a partition's members makes no progress.
+    /// A membership change of a partition makes no progress.
     MoveStuck,
     /// A partition has a leader, but commits or applies nothing.
     PartitionStuck,
-    /// A cursor holds many bytes back.
+    /// A lagging cursor prevents many bytes from being trimmed.
     CursorBehind,
-    /// The node's certificate is near the end of its life, or has expired.
+    /// The node's certificate expires soon or has expired.
     CertificateExpires,
-    /// A partition has reached its log's quota, and refuses appends.
+    /// A partition has reached its log's quota and rejects appends.
     QuotaReached,
-    /// The node is in the mode `tls`, but gives all rights to connections without TLS.
-    AcceptsPlain,
-    /// The cluster has had a complete backup, but not for a long time.
+    /// The node is in `tls` mode but grants all permissions to plaintext connections.
+    #[serde(rename = "accepts_plain")]
+    AcceptsPlaintext,
+    /// The cluster has been backed up before, but its last complete backup is old.
     BackupOld,
     /// The disk is nearly full, but the WAL still accepts appends.
     DiskLow,
-    /// A kind that only a later version knows.
+    /// A kind that was added in a later version.
     #[default]
     #[serde(other)]
     Other,
 }
 
-impl SymptomKind {
+impl AlarmKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(SymptomKind, &str); 16] = [
-        (SymptomKind::DiskFull, "disk_full"),
-        (SymptomKind::DiskLow, "disk_low"),
-        (SymptomKind::NodeSlow, "node_slow"),
-        (SymptomKind::DiskSlow, "disk_slow"),
-        (SymptomKind::ClockSkew, "clock_skew"),
-        (SymptomKind::Damage, "damage"),
-        (SymptomKind::FileInaccessible, "file_inaccessible"),
-        (SymptomKind::PeerUnreachable, "peer_unreachable"),
-        (SymptomKind::PeerSlow, "peer_slow"),
-        (SymptomKind::MoveStuck, "move_stuck"),
-        (SymptomKind::PartitionStuck, "partition_stuck"),
-        (SymptomKind::CursorBehind, "cursor_behind"),
-        (SymptomKind::CertificateExpires, "certificate_expires"),
-        (SymptomKind::QuotaReached, "quota_reached"),
-        (SymptomKind::AcceptsPlain, "accepts_plain"),
-        (SymptomKind::BackupOld, "backup_old"),
+    pub const NAMES: [(AlarmKind, &str); 16] = [
+        (AlarmKind::DiskFull, "disk_full"),
+        (AlarmKind::DiskLow, "disk_low"),
+        (AlarmKind::NodeSlow, "node_slow"),
+        (AlarmKind::DiskSlow, "disk_slow"),
+        (AlarmKind::ClockSkew, "clock_skew"),
+        (AlarmKind::Corruption, "damage"),
+        (AlarmKind::FileInaccessible, "file_inaccessible"),
+        (AlarmKind::PeerUnreachable, "peer_unreachable"),
+        (AlarmKind::PeerSlow, "peer_slow"),
+        (AlarmKind::MoveStuck, "move_stuck"),
+        (AlarmKind::PartitionStuck, "partition_stuck"),
+        (AlarmKind::CursorBehind, "cursor_behind"),
+        (AlarmKind::CertificateExpires, "certificate_expires"),
+        (AlarmKind::QuotaReached, "quota_reached"),
+        (AlarmKind::AcceptsPlaintext, "accepts_plain"),
+        (AlarmKind::BackupOld, "backup_old"),
     ];
 
-    /// Its name.
+    /// Returns the name used in JSON, metrics and the log.
     pub fn name(self) -> &'static str {
-        SymptomKind::NAMES.iter().find(|(kind, _)| *kind == self).map_or("other", |(_, name)| name)
+        AlarmKind::NAMES.iter().find(|(kind, _)| *kind == self).map_or("other", |(_, name)| name)
     }
 }

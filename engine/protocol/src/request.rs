@@ -1,47 +1,49 @@
-//! Requests of clients, in process and over the network.
+//! Client requests, which are the same in process and over the network.
 
 use crate::{Admin, Batch, Operation, ReadToken};
 use bytes::Bytes;
 use core::ops::{Bound, RangeBounds};
 use core::time::Duration;
 use tidelog_types::{
-    AppendOptions, At, Fence, Offset, PartitionId, PrincipalId, ReplicatedMs, SessionKey, SessionRef,
-    SessionTerms,
+    AppendOptions, Fence, Offset, OffsetAndEpoch, PartitionId, PrincipalId, ReplicatedMs, SessionKey,
+    SessionRef, SessionTerms,
 };
 
-/// How fresh a read must be.
+/// The consistency level of a read, which determines how fresh its result must be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub enum Level {
-    /// The read reflects everything that was acknowledged before it began. Before it is served, a majority confirms the
-    /// leader. Any replica serves it if the read may wait ([`WaitPolicy`]); otherwise only the leader does.
+pub enum ConsistencyLevel {
+    /// The read reflects every write that was acknowledged before it began. A majority confirms the leader before the
+    /// read is served. Any replica can serve it if the read may wait ([`WaitPolicy`]); otherwise only the leader can.
     #[default]
     Linearizable,
-    /// A linearizable read that a leader with a lease answers at once, without asking its peers. This relies on clocks:
-    /// see the configuration key `replication.lease_reads`. Without a lease, and on other replicas, this is
-    /// [`Level::Linearizable`].
+    /// A linearizable read that a leader with a valid leader lease serves immediately, without contacting its peers.
+    /// This relies on clocks: see the configuration key `replication.lease_reads`. Without a lease, and on other
+    /// replicas, it behaves like [`ConsistencyLevel::Linearizable`].
     Lease,
-    /// The read reflects the node's own log up to the node's own high-water mark. No other node is asked.
+    /// The read reflects the node's own log up to its own high-water mark. No other node is contacted.
     Local,
-    /// Like [`Level::Local`], but the read reflects everything that was acknowledged longer ago than this.
+    /// Like [`ConsistencyLevel::Local`], but with bounded staleness: the read reflects every write that was
+    /// acknowledged longer ago than this.
     Stale(Duration),
-    /// The read reflects this token's record, and everything before it.
+    /// The read reflects the record that this read token identifies, and everything before it.
     Session(ReadToken),
 }
 
-impl Level {
-    /// Whether the read reflects everything that was acknowledged before it began.
+impl ConsistencyLevel {
+    /// Whether the read reflects every write that was acknowledged before it began.
     pub fn is_linearizable(self) -> bool {
-        matches!(self, Level::Linearizable | Level::Lease)
+        matches!(self, ConsistencyLevel::Linearizable | ConsistencyLevel::Lease)
     }
 }
 
 /// How long a node may keep a read waiting, and for what.
 ///
-/// The default is not to wait: then only a leader serves a linearizable read, and others name the leader.
+/// The default is not to wait. In that case only the leader serves a linearizable read, and other replicas redirect to
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct WaitPolicy {
-    /// The time after which the node must answer in any case. Nodes wait for at most a minute.
+    /// The time after which the node must respond regardless. Nodes wait for at most a minute.
     pub time: Duration,
     /// The event that the read waits for.
     pub until: Until,
@@ -51,45 +53,44 @@ pub struct WaitPolicy {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Until {
-    /// The node's log is as fresh as the level says.
+    /// The node's log is as fresh as the consistency level requires.
     #[default]
     Fresh,
-    /// The log is fresh, and the first record of the range is committed. If the time runs out first, the answer holds
-    /// no records.
+    /// The log is fresh, and the first record of the range is committed. On timeout, the response holds no records.
     FirstRecord,
-    /// The log is fresh, and the node's state machine has applied everything that the level requires. The answer holds
-    /// no records.
+    /// The log is fresh, and the node's state machine has applied everything that the consistency level requires. The
+    /// response holds no records.
     Applied,
-    /// For a query: the state is fresh, and the state machine's answer is not empty. If the time runs out first, the
-    /// empty answer is sent.
-    Answered,
+    /// For a query: the state is fresh, and the state machine returns a non-empty result. On timeout, the empty result
+    /// is sent.
+    NonEmptyResult,
 }
 
 impl WaitPolicy {
     /// Does not wait.
     pub const NONE: WaitPolicy = WaitPolicy { time: Duration::ZERO, until: Until::Fresh };
 
-    /// Waits for this time until the log is as fresh as the level says.
+    /// Waits up to `time` for the log to be as fresh as the consistency level requires.
     pub const fn of(time: Duration) -> WaitPolicy {
         WaitPolicy { time, until: Until::Fresh }
     }
 }
 
-/// The place at which a read begins.
+/// The location at which a read begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Start {
-    /// The first record that is kept.
+    /// The first retained record.
     First,
     /// The record with this offset.
-    At(At),
+    At(OffsetAndEpoch),
     /// The first record that was appended at this replicated time or later.
     Time(ReplicatedMs),
     /// The end of the committed records.
     End,
 }
 
-impl From<At> for Start {
-    fn from(at: At) -> Start {
+impl From<OffsetAndEpoch> for Start {
+    fn from(at: OffsetAndEpoch) -> Start {
         Start::At(at)
     }
 }
@@ -100,38 +101,40 @@ impl From<Offset> for Start {
     }
 }
 
-/// The conditions of an append, beside its session.
+/// The preconditions of an append, other than its session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Conditions {
-    /// The end that the log has to have.
-    pub expected: Option<At>,
-    /// The resource that the writer holds.
+    /// The append succeeds only if the log ends exactly here.
+    pub expected: Option<OffsetAndEpoch>,
+    /// The resource that the writer holds, with its fencing token.
     pub fence: Option<Fence>,
 }
 
-/// A part of a partition that a backup cannot read as records.
+/// The state of a partition that a backup must export separately, because it cannot be read as records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Export {
-    /// The cursors, the writer's token, and the highest token of each resource that programs number themselves.
+    /// The cursors, the writer's fencing token, and the highest fencing token of each application-numbered resource.
     Tokens,
-    /// No entry. The offsets of the answer end where the records of the state machine do. It is refused if that cannot go on.
+    /// The state machine's progress. The response holds no entries, and its offsets end after the last applied record.
+    /// The request is rejected if the state machine cannot continue.
     Applied,
-    /// A piece of a snapshot of the state machine. Its entry has the end of the state's records as its offset.
+    /// One chunk of a state machine snapshot. The offset of the returned entry is the end of the records that the
+    /// snapshot covers.
     State {
-        /// The client's random name for the snapshot, which is taken for the first piece.
-        name: u64,
-        /// The number of the piece: 0, that of the last request, or the next.
-        piece: u64,
+        /// A random ID that the client chooses for the snapshot. The request for the first chunk takes the snapshot.
+        snapshot_id: u64,
+        /// The chunk number: 0, the same as in the previous request, or the next one.
+        chunk: u64,
     },
 }
 
 /// A request of a client.
 ///
-/// The enum is exhaustive on purpose: a node must decide about every request that the protocol has.
+/// The enum is exhaustive on purpose, so that a node has to handle every request in the protocol.
 ///
 /// # Examples
 /// ```
-/// use tidelog_protocol::{Level, Read, Request, Start};
+/// use tidelog_protocol::{ConsistencyLevel, Read, Request, Start};
 /// use tidelog_types::{AppendOptions, PartitionId};
 /// let append = Request::append(PartitionId(0), AppendOptions::new(), "hello".into());
 /// let read = Request::Read(Read::Records {
@@ -139,90 +142,94 @@ pub enum Export {
 ///     from: Start::First,
 ///     to: None,
 ///     bytes_max: 1 << 20,
-///     level: Level::Linearizable,
+///     consistency: ConsistencyLevel::Linearizable,
 ///     wait_policy: Default::default(),
 /// });
 /// assert_eq!(append.partition(), read.partition());
 /// ```
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// A request for the log of a partition's leader.
+    /// A request that goes to the partition's leader and may append to its log.
     Write(Write),
-    /// A request that changes nothing.
+    /// A read-only request.
     Read(Read),
-    /// An operator's order.
+    /// An admin request from an operator.
     Admin(Admin),
 }
 
-/// A request for the log of a partition's leader. The writes of a client to a partition keep their order.
+/// A request that goes to the partition's leader and may append to its log. One client's writes to one partition stay
+/// in order.
 #[derive(Clone, Debug)]
 pub enum Write {
-    /// Append one batch of records, all or none.
+    /// Append one batch of records atomically.
     Append {
         /// The partition that the batch is for.
         partition: PartitionId,
-        /// The session and sequence under which the batch enters the log at most once, or `None` for a plain append.
+        /// The session and sequence number that make the append idempotent, or `None` for a non-idempotent append.
         session: Option<SessionRef>,
-        /// The conditions under which the batch is appended, if any. They are not boxed: a small allocation per record
-        /// that another thread frees cost 5 % or more of the append rate.
+        /// The preconditions of the append, if any. They are not boxed, because a small per-record allocation that
+        /// another thread frees reduced the append rate by 5% or more.
         conditions: Option<Conditions>,
         /// The records.
         batch: Batch,
         /// CRC32C of the batch's payload, computed by the client. It is 0 after [`Request::append_in_process`].
         payload_crc: u32,
-        /// The client that sends it. This is not on the wire: the node that has the connection sets it.
-        by: PrincipalId,
+        /// The client that sent the request. This is not on the wire: the node that accepted the connection sets it.
+        principal: PrincipalId,
     },
-    /// Open a session, or find the one that is open under the same key.
+    /// Open a session, or return the session that is already open under the same key.
     OpenSession {
         /// The partition that the session belongs to.
         partition: PartitionId,
         /// The client's name for the session.
         key: SessionKey,
-        /// The client's promises. A session that is open keeps its own.
+        /// The terms that the client commits to, such as its window of unacknowledged appends. A session that is
+        /// already open keeps its original terms.
         terms: SessionTerms,
     },
-    /// Have the leader of a partition change or describe the partition's state.
+    /// Change or describe the partition's state on its leader.
     Operate {
         /// The partition.
         partition: PartitionId,
         /// The operation.
         operation: Operation,
-        /// The client that sends it. This is not on the wire: the node that has the connection sets it.
-        by: PrincipalId,
+        /// The client that sent the request. This is not on the wire: the node that accepted the connection sets it.
+        principal: PrincipalId,
     },
-    /// Have the consistent core carry out a command. This is the only way for a client to write to the core. The
-    /// answer is that of an append, with the command's outcome as its result.
+    /// Execute a command in the consistent core, the partition that holds the cluster's metadata. This is the only way
+    /// for a client to write to the core. The response is the same as for an append, with the command's outcome as the
+    /// result.
     Command {
         /// The encoded command: see `docs/formats/core.md`.
         command: Bytes,
     },
-    /// Append entries of a backup to a partition that is being restored. Those that it has already are passed over. The
-    /// answer is [`crate::Bounds`]. After a refusal, the partition may have the first of them.
+    /// Append entries from a backup to a partition that is being restored, skipping entries that it already has. The
+    /// response is [`crate::Bounds`]. After a rejection, the partition may still contain a prefix of the entries.
     Import {
         /// The partition.
         partition: PartitionId,
-        /// The entries in the WAL's encoding: one, or several of at most 1 MiB in all.
+        /// The entries in the WAL's encoding: either a single entry, or several that total at most 1 MiB.
         entries: Bytes,
     },
 }
 
-/// A request that changes nothing. Its answer can be large.
+/// A read-only request. Its response can be large.
 #[derive(Clone, Debug)]
 pub enum Read {
     /// Read committed records.
     Records {
         /// The partition to read.
         partition: PartitionId,
-        /// The first record wanted.
+        /// The first record to return.
         from: Start,
-        /// The offset after the last record wanted, or `None` for the end of the committed records.
+        /// The offset after the last record to return, or `None` for the end of the committed records.
         to: Option<Offset>,
-        /// Most bytes of entries in the answer. The answer holds at least one entry, however large it is.
+        /// The maximum bytes of entries in the response. The response holds at least one entry, however large that
+        /// entry is.
         bytes_max: u32,
         /// How fresh the read must be.
-        level: Level,
-        /// How long the node may keep the read waiting for that.
+        consistency: ConsistencyLevel,
+        /// How long the node may keep the read waiting, and for what.
         wait_policy: WaitPolicy,
     },
     /// Query the state machine of a partition.
@@ -230,32 +237,35 @@ pub enum Read {
         /// The partition.
         partition: PartitionId,
         /// How fresh the queried state must be.
-        level: Level,
-        /// How long the node may keep the query waiting for that.
+        consistency: ConsistencyLevel,
+        /// How long the node may keep the query waiting, and for what.
         wait_policy: WaitPolicy,
         /// The query, in the state machine's own encoding, of at most
         /// [`RESULT_BYTES_MAX`](tidelog_types::limits::RESULT_BYTES_MAX) bytes.
         query: Bytes,
     },
-    /// Ask the leader for a part of a partition. The answer is that of a read, with [`tidelog_types::Import`] entries.
+    /// Export part of a partition's state from its leader. The response is the same as for a read, with
+    /// [`tidelog_types::Import`] entries.
     Export {
         /// The partition.
         partition: PartitionId,
-        /// The part must reflect at least the records below this offset. With `None`, any replica gives what it has.
+        /// The export must reflect at least the records below this offset. With `None`, any replica exports its current
+        /// state.
         end: Option<Offset>,
-        /// The part.
+        /// The part of the state to export.
         part: Export,
     },
-    /// Ask for the cluster's nodes and the partitions' leaders, as the receiving shard knows them.
+    /// Request the cluster's nodes and the partitions' leaders, as far as the receiving shard knows them.
     Routes {
-        /// A partition that the answer is to cover. It covers up to [`crate::Routes::WAYS_MAX`] around it.
+        /// A partition that the response must cover. The response covers up to [`crate::Routes::PARTITIONS_MAX`]
+        /// partitions around it.
         around: PartitionId,
     },
-    /// Ask for the state of the receiving node, and of some of its partitions.
+    /// Request the state of the receiving node and of a range of its partitions.
     Status {
-        /// The first partition wanted.
+        /// The first partition to report.
         first: PartitionId,
-        /// Most partitions in the answer.
+        /// The maximum number of partitions in the response.
         partitions_max: u32,
     },
 }
@@ -275,7 +285,7 @@ pub fn read_bounds(range: &impl RangeBounds<Offset>) -> (Start, Option<Offset>) 
     (from, to)
 }
 
-// Each append moves its request several times. The compiler calls `memcpy` for a larger one.
+// A request is moved several times per append, and the compiler would call `memcpy` to move a larger type.
 const _: () = assert!(size_of::<Request>() <= 128);
 
 impl Request {
@@ -284,13 +294,13 @@ impl Request {
         Request::append_with(partition, options, Some(tidelog_types::checksum(batch.payload())), batch)
     }
 
-    /// Returns a request to carry out an operation on a partition.
+    /// Returns a request to execute an operation on a partition.
     pub const fn operate(partition: PartitionId, operation: Operation) -> Request {
-        Request::Write(Write::Operate { partition, operation, by: PrincipalId::NONE })
+        Request::Write(Write::Operate { partition, operation, principal: PrincipalId::NONE })
     }
 
-    /// Like [`Self::append`], but the checksum is computed only when the batch leaves this process, in a frame or in an
-    /// entry. An embedded node thus reads the bytes once.
+    /// Like [`Self::append`], but the checksum is deferred until the batch leaves this process in a frame or a log
+    /// entry, so an embedded node reads the bytes only once.
     #[inline]
     pub fn append_in_process(partition: PartitionId, options: AppendOptions, batch: Batch) -> Request {
         Request::append_with(partition, options, None, batch)
@@ -303,32 +313,32 @@ impl Request {
         crc: Option<u32>,
         mut batch: Batch,
     ) -> Request {
-        batch.lacks_checksum = crc.is_none();
+        batch.is_checksum_missing = crc.is_none();
         let payload_crc = crc.unwrap_or(0);
         let AppendOptions { session, expected, fence, .. } = options;
-        let conditional = expected.is_some() || fence.is_some();
-        let conditions = conditional.then_some(Conditions { expected, fence });
+        let is_conditional = expected.is_some() || fence.is_some();
+        let conditions = is_conditional.then_some(Conditions { expected, fence });
         Request::Write(Write::Append {
             partition,
             session,
             conditions,
             batch,
             payload_crc,
-            by: PrincipalId::NONE,
+            principal: PrincipalId::NONE,
         })
     }
 
-    /// The bytes of the records or of the command that the request writes.
+    /// Returns the size in bytes of the records or the command that the request writes.
     #[inline]
     pub fn written_bytes(&self) -> usize {
         if let Request::Write(write) = self { write.bytes() } else { 0 }
     }
 
-    /// The partition that the request is sent to; none for a request that concerns the node.
+    /// Returns the partition that the request is sent to, or `None` if the request addresses the node itself.
     #[inline]
     pub fn partition(&self) -> Option<PartitionId> {
         match self {
-            // The compiler would keep the arithmetic of an append's cost.
+            // Bypasses `profile()`, because the compiler would not optimize away its computation of an append's cost.
             Request::Write(write) => Some(write.partition()),
             Request::Read(_) | Request::Admin(_) => self.profile().partition,
         }
@@ -336,7 +346,7 @@ impl Request {
 }
 
 impl Write {
-    /// The partition whose leader takes the write.
+    /// Returns the partition whose leader handles the write.
     #[inline]
     pub fn partition(&self) -> PartitionId {
         match self {
@@ -348,7 +358,7 @@ impl Write {
         }
     }
 
-    /// The bytes of its records or of its command.
+    /// Returns the size in bytes of the write's records or command.
     #[inline]
     pub fn bytes(&self) -> usize {
         match self {

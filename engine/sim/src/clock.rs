@@ -1,4 +1,5 @@
-//! The clocks of a node: the world's true time with drift, an unknown start, and a wall clock that jumps.
+//! The clocks of a simulated node. They are derived from the world's true time, but the monotonic clock starts at an
+//! arbitrary value, both clocks drift, and the wall clock can jump.
 
 use tidelog_types::{Clock, Monotonic, WallMs};
 
@@ -8,7 +9,7 @@ const WALL_START_MS: i128 = 1_760_000_000_000;
 /// Converts true time into the clock readings of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeClock {
-    /// At true time `true_base`, the monotonic clock said `local_base`.
+    /// The reference point of the conversion: at true time `true_base`, the monotonic clock read `local_base`.
     true_base: u64,
     local_base: u64,
     drift_ppm: i64,
@@ -20,39 +21,40 @@ impl NodeClock {
         NodeClock { true_base: now, local_base: local, drift_ppm: 0, wall_offset_ms: 0 }
     }
 
-    fn local(&self, now: u64) -> u64 {
+    fn monotonic_at(&self, now: u64) -> u64 {
         let elapsed = i128::from(now.saturating_sub(self.true_base));
         let drifted = elapsed + (elapsed * i128::from(self.drift_ppm)).div_euclid(1_000_000);
         self.local_base.saturating_add(u64::try_from(drifted).unwrap_or(0))
     }
 
-    /// The first true time at which the monotonic clock says `local` or more.
+    /// Returns the first true time at which the monotonic clock reads `local` or more.
     pub(crate) fn true_time(&self, local: Monotonic) -> u64 {
         let ahead = i128::from(local.0.saturating_sub(self.local_base));
         let rate = i128::from(1_000_000 + self.drift_ppm);
-        let guess = u64::try_from(ahead * 1_000_000 / rate).unwrap_or(u64::MAX);
-        let mut at = self.true_base.saturating_add(guess);
+        let estimate = u64::try_from(ahead * 1_000_000 / rate).unwrap_or(u64::MAX);
+        let mut at = self.true_base.saturating_add(estimate);
         // The two conversions round differently, by a few nanoseconds at most.
-        while at < u64::MAX && self.local(at) < local.0 {
+        while at < u64::MAX && self.monotonic_at(at) < local.0 {
             at += 1;
         }
         at
     }
 
+    /// Returns the node's monotonic and wall-clock readings at true time `now`.
     pub(crate) fn at(&self, now: u64) -> Clock {
         let elapsed_ms = i128::from(now) * i128::from(1_000_000 + self.drift_ppm) / 1_000_000_000_000;
         let wall = WALL_START_MS + elapsed_ms + i128::from(self.wall_offset_ms);
-        Clock { now: Monotonic(self.local(now)), wall: WallMs(u64::try_from(wall).unwrap_or(0)) }
+        Clock { now: Monotonic(self.monotonic_at(now)), wall: WallMs(u64::try_from(wall).unwrap_or(0)) }
     }
 
-    /// Runs at another rate from `now` on. The monotonic clock does not jump.
+    /// Changes the drift from `now` on, without a jump of the monotonic clock.
     pub(crate) fn set_drift(&mut self, now: u64, ppm: i64) {
-        self.local_base = self.local(now);
+        self.local_base = self.monotonic_at(now);
         self.true_base = now;
         self.drift_ppm = ppm.clamp(-500_000, 500_000);
     }
 
-    pub(crate) fn jump_wall(&mut self, ms: i64) {
+    pub(crate) fn jump_wall_clock(&mut self, ms: i64) {
         self.wall_offset_ms = self.wall_offset_ms.saturating_add(ms);
     }
 
@@ -70,7 +72,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn deadlines_are_met_and_not_early(start in 0u64..1 << 40, ppm in -1000i64..1000, ahead in 0u64..1 << 45) {
+        fn true_time_is_first_instant_that_meets_deadline(start in 0u64..1 << 40, ppm in -1000i64..1000, ahead in 0u64..1 << 45) {
             let mut clock = NodeClock::new(start, 77);
             clock.set_drift(start, ppm);
             let deadline = Monotonic(77 + ahead);
@@ -80,12 +82,12 @@ mod tests {
         }
 
         #[test]
-        fn the_monotonic_clock_never_goes_back(steps in proptest::collection::vec((0u64..1 << 30, -1000i64..1000), 1..20)) {
+        fn monotonic_clock_never_goes_backwards(steps in proptest::collection::vec((0u64..1 << 30, -1000i64..1000), 1..20)) {
             let mut clock = NodeClock::new(0, 5);
             let (mut now, mut last) = (0, Monotonic(0));
             for (step, ppm) in steps {
                 now += step;
-                clock.jump_wall(-ppm);
+                clock.jump_wall_clock(-ppm);
                 prop_assert!(clock.at(now).now >= last);
                 last = clock.at(now).now;
                 clock.set_drift(now, ppm);

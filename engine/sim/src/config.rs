@@ -1,23 +1,24 @@
-//! The speed of the simulated world and the sizes of its buffers.
+//! The latencies, throughputs and buffer sizes of the simulated world.
 
-/// Times and sizes of a world without faults. Values are drawn uniformly from the ranges.
+/// The timing and sizes of a world, apart from faults. Each pair is an inclusive range, from which values are drawn
+/// uniformly.
 #[derive(Clone, Debug)]
 pub struct WorldConfig {
     /// The latency of a read, in nanoseconds.
     pub read_ns: (u64, u64),
     /// The latency of a write into the device's cache.
     pub write_ns: (u64, u64),
-    /// The latency of a sync.
+    /// The latency of an fsync.
     pub sync_ns: (u64, u64),
-    /// The latency of opening, creating, renaming, removing and listing.
-    pub name_ns: (u64, u64),
+    /// The latency of metadata operations: opening, creating, renaming, removing and listing.
+    pub metadata_ns: (u64, u64),
     /// The throughput of a disk, in bytes per microsecond.
     pub disk_bytes_per_us: u64,
     /// The latency of a packet between two nodes. Some packets take ten times as long.
     pub network_ns: (u64, u64),
     /// The latency of a packet that a node sends to itself.
     pub loopback_ns: (u64, u64),
-    /// Makes some packets slow or tiny, and some receives short. Measurements switch this off.
+    /// Whether some packets are slow or tiny, and some receives are short. Benchmarks turn this off.
     pub uneven_network: bool,
     /// The throughput of a link, in bytes per microsecond.
     pub network_bytes_per_us: u64,
@@ -25,13 +26,13 @@ pub struct WorldConfig {
     pub window_bytes: usize,
     /// The maximum number of connections that wait to be accepted.
     pub backlog: usize,
-    /// The time-out of an unanswered attempt to connect.
+    /// The timeout of a connection attempt that gets no response.
     pub connect_timeout_ns: u64,
     /// The duration of one poll. It makes time advance even for a node that only polls.
     pub poll_ns: (u64, u64),
     /// The limit on one node's operations in flight. Exceeding it is a bug in the node.
     pub in_flight_max: usize,
-    /// Idle bytes that a node's buffer pool keeps.
+    /// The maximum bytes of idle buffers that a node's buffer pool retains.
     pub pool_idle_bytes: usize,
 }
 
@@ -41,7 +42,7 @@ impl Default for WorldConfig {
             read_ns: (40_000, 120_000),
             write_ns: (15_000, 60_000),
             sync_ns: (100_000, 600_000),
-            name_ns: (5_000, 40_000),
+            metadata_ns: (5_000, 40_000),
             disk_bytes_per_us: 1_500,
             network_ns: (50_000, 400_000),
             loopback_ns: (8_000, 40_000),

@@ -1,22 +1,24 @@
-//! The disk of a node: directories and files. It outlives the node's processes.
+//! The simulated disk of a node, with its directories and files. It outlives the node's processes.
 //!
-//! Directory entries follow the same rule as file data. A directory has durable entries, and changes since its last
-//! sync. A power loss can lose each change independently. Syncing a file saves its bytes but not its name.
+//! Directory entries follow the same durability rule as file data. A directory consists of its durable entries and the
+//! changes since its last fsync, and a power loss can lose each change independently. An fsync of a file makes its
+//! bytes durable, but not its directory entry.
 
-use crate::file::{File, PageRun};
+use crate::file::{File, PageRange};
 use crate::random::Random;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
-use tidelog_io::{FileIdentity, IoErrorKind, PIECES_MAX, Space};
+use tidelog_io::{BUFFERS_MAX, FileIdentity, IoErrorKind, Space};
 use tidelog_types::limits::PAGE_BYTES;
 
-/// The number of a file or directory, independent of its name.
+/// The inode number of a file or directory, which is independent of its name.
 pub(crate) type Inode = u64;
 
 const ROOT: Inode = 1;
-/// The number of distinct inode numbers that the simulated file system reports.
-const INODES: u64 = 7;
+/// The number of distinct inode numbers that the simulated file system reports. It is small, so that numbers are
+/// reused.
+const REPORTED_INODES: u64 = 7;
 
 /// The capacity that a disk without a limit reports.
 const UNLIMITED_BYTES: u64 = 1 << 40;
@@ -36,7 +38,8 @@ impl DiskError {
     const EXISTS: DiskError = DiskError::new(IoErrorKind::Exists, "exists already");
     const NOT_A_DIRECTORY: DiskError = DiskError::new(IoErrorKind::Other, "not a directory");
     const IS_A_DIRECTORY: DiskError = DiskError::new(IoErrorKind::Other, "is a directory");
-    const PATH: DiskError = DiskError::new(IoErrorKind::Other, "not a path that the simulated disk takes");
+    const INVALID_PATH: DiskError =
+        DiskError::new(IoErrorKind::Other, "not a path that the simulated disk takes");
     pub(crate) const NO_SPACE: DiskError = DiskError::new(IoErrorKind::NoSpace, "no space left on device");
 }
 
@@ -48,9 +51,11 @@ enum FsNode {
 
 #[derive(Clone, Debug, Default)]
 struct Directory {
-    now: BTreeMap<String, Inode>,
+    /// The entries that a process sees.
+    entries: BTreeMap<String, Inode>,
+    /// The entries as of the last fsync of the directory.
     durable: BTreeMap<String, Inode>,
-    /// Changes since the last sync, by the number of the operation.
+    /// The changes since the last fsync, each with its sequence number.
     pending: Vec<(u64, DirectoryChange)>,
 }
 
@@ -94,31 +99,31 @@ impl DirectoryChange {
 
 impl Directory {
     /// Maps every entry to a new inode number.
-    fn renumber(&mut self, moved: &impl Fn(Inode) -> Inode) {
-        for inode in self.now.values_mut().chain(self.durable.values_mut()) {
-            *inode = moved(*inode);
+    fn renumber(&mut self, new_inode: &impl Fn(Inode) -> Inode) {
+        for inode in self.entries.values_mut().chain(self.durable.values_mut()) {
+            *inode = new_inode(*inode);
         }
         for (_, change) in &mut self.pending {
             match change {
                 DirectoryChange::Link { inode, .. } | DirectoryChange::Rename { inode, .. } => {
-                    *inode = moved(*inode)
+                    *inode = new_inode(*inode)
                 }
                 DirectoryChange::Unlink { .. } => {}
             }
         }
     }
 
-    fn change(&mut self, seq: u64, change: DirectoryChange) {
-        change.apply(&mut self.now);
+    fn apply_change(&mut self, seq: u64, change: DirectoryChange) {
+        change.apply(&mut self.entries);
         self.pending.push((seq, change));
     }
 }
 
-/// The losses of a power failure.
+/// The number of unsynced sectors and directory changes that a power loss discarded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct PowerLossDamage {
+pub(crate) struct PowerLossCounts {
     pub(crate) sectors: u64,
-    pub(crate) names: u64,
+    pub(crate) directory_changes: u64,
 }
 
 /// The disk of one node.
@@ -126,23 +131,23 @@ pub(crate) struct PowerLossDamage {
 pub(crate) struct Disk {
     nodes: BTreeMap<Inode, FsNode>,
     next_inode: Inode,
-    /// The sequence number of the last applied change. It determines which changes a sync saves.
+    /// The sequence number of the last applied change. It determines which changes an fsync covers.
     seq: u64,
     /// The capacity in bytes, or `None` if unlimited.
     pub(crate) capacity: Option<u64>,
     /// The total number of bytes written.
-    pub(crate) written: u64,
-    /// Whether the file system keeps a file's time of birth.
-    pub(crate) keeps_births: bool,
+    pub(crate) written_bytes: u64,
+    /// Whether the file system records the birth time of files.
+    pub(crate) has_birth_times: bool,
 }
 
-fn split(path: &Path) -> Result<Vec<String>, DiskError> {
+fn path_components(path: &Path) -> Result<Vec<String>, DiskError> {
     let mut names = Vec::new();
     for component in path.components() {
         match component {
             Component::RootDir | Component::CurDir => {}
-            Component::Normal(name) => names.push(name.to_str().ok_or(DiskError::PATH)?.to_owned()),
-            Component::ParentDir | Component::Prefix(_) => return Err(DiskError::PATH),
+            Component::Normal(name) => names.push(name.to_str().ok_or(DiskError::INVALID_PATH)?.to_owned()),
+            Component::ParentDir | Component::Prefix(_) => return Err(DiskError::INVALID_PATH),
         }
     }
     Ok(names)
@@ -156,14 +161,14 @@ impl Disk {
             next_inode: ROOT + 1,
             seq: 0,
             capacity: None,
-            written: 0,
-            keeps_births: true,
+            written_bytes: 0,
+            has_birth_times: true,
         };
         disk.make_durable_directory(Path::new("/data"));
         disk
     }
 
-    /// The number of the last change: a sync that begins now saves everything up to it.
+    /// Returns the sequence number of the last change. An fsync that starts now covers all changes up to it.
     pub(crate) const fn seq(&self) -> u64 {
         self.seq
     }
@@ -190,21 +195,21 @@ impl Disk {
     }
 
     fn walk(&self, names: &[String]) -> Result<Inode, DiskError> {
-        let mut at = ROOT;
+        let mut inode = ROOT;
         for name in names {
-            at = *self.directory(at)?.now.get(name).ok_or(DiskError::NOT_FOUND)?;
+            inode = *self.directory(inode)?.entries.get(name).ok_or(DiskError::NOT_FOUND)?;
         }
-        Ok(at)
+        Ok(inode)
     }
 
     pub(crate) fn lookup(&self, path: &Path) -> Result<Inode, DiskError> {
-        self.walk(&split(path)?)
+        self.walk(&path_components(path)?)
     }
 
     /// Returns the parent directory of a path, and its last component.
     fn parent(&self, path: &Path) -> Result<(Inode, String), DiskError> {
-        let mut names = split(path)?;
-        let name = names.pop().ok_or(DiskError::PATH)?;
+        let mut names = path_components(path)?;
+        let name = names.pop().ok_or(DiskError::INVALID_PATH)?;
         let parent = self.walk(&names)?;
         self.directory(parent)?;
         Ok((parent, name))
@@ -232,32 +237,31 @@ impl Disk {
 
     /// Returns a file's identity as a file system reports it. Inode numbers are reused, so some files differ only in
     /// their birth time.
-    pub(crate) fn place(&self, inode: Inode) -> FileIdentity {
-        FileIdentity { inode: inode % INODES, born_ns: self.keeps_births.then_some(inode) }
+    pub(crate) fn identity(&self, inode: Inode) -> FileIdentity {
+        FileIdentity { inode: inode % REPORTED_INODES, created_ns: self.has_birth_times.then_some(inode) }
     }
 
-    /// Fails if no directory names the file.
-    pub(crate) fn check_named(&self, inode: Inode) -> Result<(), DiskError> {
-        let names =
-            |node: &FsNode| matches!(node, FsNode::Directory(it) if it.now.values().any(|at| *at == inode));
-        if self.nodes.values().any(names) { Ok(()) } else { Err(DiskError::NOT_FOUND) }
+    /// Fails if the file is unlinked, so that no directory has an entry for it.
+    pub(crate) fn check_linked(&self, inode: Inode) -> Result<(), DiskError> {
+        let links_to_file = |node: &FsNode| matches!(node, FsNode::Directory(it) if it.entries.values().any(|entry| *entry == inode));
+        if self.nodes.values().any(links_to_file) { Ok(()) } else { Err(DiskError::NOT_FOUND) }
     }
 
     /// Returns a disk with the same names and bytes but new inodes, as after a copy or a restore.
     pub(crate) fn copied(&self) -> Disk {
         let mut copy = self.clone();
-        let first = self.next_inode;
-        let moved = |inode: Inode| if inode == ROOT { ROOT } else { inode + first };
+        let inode_offset = self.next_inode;
+        let new_inode = |inode: Inode| if inode == ROOT { ROOT } else { inode + inode_offset };
         copy.nodes = std::mem::take(&mut copy.nodes)
             .into_iter()
             .map(|(inode, mut node)| {
                 if let FsNode::Directory(directory) = &mut node {
-                    directory.renumber(&moved);
+                    directory.renumber(&new_inode);
                 }
-                (moved(inode), node)
+                (new_inode(inode), node)
             })
             .collect();
-        copy.next_inode = first + first;
+        copy.next_inode = inode_offset + inode_offset;
         copy
     }
 
@@ -267,23 +271,24 @@ impl Disk {
 
     /// Returns this disk with everything erased except the directory `/data`.
     pub(crate) fn wiped(&self) -> Disk {
-        let mut disk = Disk { next_inode: self.next_inode, keeps_births: self.keeps_births, ..Disk::new() };
+        let mut disk =
+            Disk { next_inode: self.next_inode, has_birth_times: self.has_birth_times, ..Disk::new() };
         disk.nodes.retain(|inode, _| *inode == ROOT);
         disk.nodes.insert(ROOT, FsNode::Directory(Directory::default()));
-        (disk.seq, disk.capacity, disk.written) = (self.seq, self.capacity, self.written);
+        (disk.seq, disk.capacity, disk.written_bytes) = (self.seq, self.capacity, self.written_bytes);
         disk.make_durable_directory(Path::new("/data"));
         disk
     }
 
     fn add(&mut self, path: &Path, node: FsNode) -> Result<Inode, DiskError> {
         let (parent, name) = self.parent(path)?;
-        if self.directory(parent)?.now.contains_key(&name) {
+        if self.directory(parent)?.entries.contains_key(&name) {
             return Err(DiskError::EXISTS);
         }
         let inode = self.next_inode;
         self.next_inode += 1;
         let seq = self.next_seq();
-        self.directory_mut(parent)?.change(seq, DirectoryChange::Link { name, inode });
+        self.directory_mut(parent)?.apply_change(seq, DirectoryChange::Link { name, inode });
         self.nodes.insert(inode, node);
         Ok(inode)
     }
@@ -294,7 +299,7 @@ impl Disk {
 
     /// Succeeds if the directory exists already.
     pub(crate) fn create_directory(&mut self, path: &Path) -> Result<(), DiskError> {
-        if split(path)?.is_empty() {
+        if path_components(path)?.is_empty() {
             return Ok(());
         }
         match self.add(path, FsNode::Directory(Directory::default())) {
@@ -308,55 +313,56 @@ impl Disk {
 
     /// Creates a directory and its ancestors durably, as if they existed before the simulation.
     pub(crate) fn make_durable_directory(&mut self, path: &Path) {
-        let mut at = std::path::PathBuf::from("/");
+        let mut current = std::path::PathBuf::from("/");
         for component in path.components() {
-            let parent = at.clone();
-            at.push(component);
-            if self.create_directory(&at).is_ok() {
-                let upto = self.seq;
-                // The parent was just walked through.
-                let _ = self.sync_directory(&parent, upto);
+            let parent = current.clone();
+            current.push(component);
+            if self.create_directory(&current).is_ok() {
+                let up_to_seq = self.seq;
+                // This cannot fail, because the parent was just traversed.
+                let _ = self.sync_directory(&parent, up_to_seq);
             }
         }
     }
 
     pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> Result<(), DiskError> {
-        let (parent, old) = self.parent(from)?;
-        let (other, new) = self.parent(to)?;
-        if parent != other {
+        let (parent, old_name) = self.parent(from)?;
+        let (target_parent, new_name) = self.parent(to)?;
+        if parent != target_parent {
             return Err(DiskError::new(IoErrorKind::Other, "rename across directories"));
         }
         let directory = self.directory(parent)?;
-        let inode = *directory.now.get(&old).ok_or(DiskError::NOT_FOUND)?;
-        if let Some(FsNode::Directory(_)) = directory.now.get(&new).and_then(|i| self.nodes.get(i)) {
+        let inode = *directory.entries.get(&old_name).ok_or(DiskError::NOT_FOUND)?;
+        if let Some(FsNode::Directory(_)) = directory.entries.get(&new_name).and_then(|i| self.nodes.get(i)) {
             return Err(DiskError::IS_A_DIRECTORY);
         }
-        if old != new {
+        if old_name != new_name {
             let seq = self.next_seq();
-            self.directory_mut(parent)?.change(seq, DirectoryChange::Rename { from: old, to: new, inode });
+            self.directory_mut(parent)?
+                .apply_change(seq, DirectoryChange::Rename { from: old_name, to: new_name, inode });
         }
         Ok(())
     }
 
     pub(crate) fn remove(&mut self, path: &Path) -> Result<(), DiskError> {
         let (parent, name) = self.parent(path)?;
-        let inode = *self.directory(parent)?.now.get(&name).ok_or(DiskError::NOT_FOUND)?;
-        if self.directory(inode).is_ok_and(|directory| !directory.now.is_empty()) {
+        let inode = *self.directory(parent)?.entries.get(&name).ok_or(DiskError::NOT_FOUND)?;
+        if self.directory(inode).is_ok_and(|directory| !directory.entries.is_empty()) {
             return Err(DiskError::IS_A_DIRECTORY);
         }
         let seq = self.next_seq();
-        self.directory_mut(parent)?.change(seq, DirectoryChange::Unlink { name });
+        self.directory_mut(parent)?.apply_change(seq, DirectoryChange::Unlink { name });
         Ok(())
     }
 
     pub(crate) fn list(&self, path: &Path) -> Result<Vec<String>, DiskError> {
-        Ok(self.directory(self.lookup(path)?)?.now.keys().cloned().collect())
+        Ok(self.directory(self.lookup(path)?)?.entries.keys().cloned().collect())
     }
 
-    pub(crate) fn sync_directory(&mut self, path: &Path, upto: u64) -> Result<(), DiskError> {
+    pub(crate) fn sync_directory(&mut self, path: &Path, up_to_seq: u64) -> Result<(), DiskError> {
         let inode = self.lookup(path)?;
         let directory = self.directory_mut(inode)?;
-        for (_, change) in directory.pending.extract_if(.., |(seq, _)| *seq <= upto) {
+        for (_, change) in directory.pending.extract_if(.., |(seq, _)| *seq <= up_to_seq) {
             change.apply(&mut directory.durable);
         }
         Ok(())
@@ -379,19 +385,20 @@ impl Disk {
         self.nodes.values().map(|node| if let FsNode::File(file) = node { file.size() } else { 0 }).sum()
     }
 
-    /// Applies a completed write. `mask` says which sectors of each page arrived.
+    /// Applies a completed write that is not durable. `mask` returns, for each page, the sectors that reached the disk.
+    /// If `unsyncable` is set, no later fsync makes the write durable.
     pub(crate) fn write(
         &mut self,
         inode: Inode,
         offset: u64,
         data: &[Bytes],
-        doomed: bool,
+        unsyncable: bool,
         mask: impl FnMut(u64) -> u8,
     ) {
         let seq = self.next_seq();
-        self.written += crate::file::total(data);
+        self.written_bytes += crate::file::total_len(data);
         if let Some(file) = self.file_mut(inode) {
-            file.write(seq, offset, data, doomed, mask);
+            file.write(seq, offset, data, unsyncable, mask);
         }
     }
 
@@ -407,7 +414,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Applies a write that a power loss interrupted. Exactly the sectors in `mask` arrived.
+    /// Applies a write that a power loss interrupted. Exactly the sectors in `mask` reached the disk.
     pub(crate) fn write_sectors(&mut self, inode: Inode, offset: u64, data: &[Bytes], mask: u64) {
         self.next_seq();
         if let Some(file) = self.file_mut(inode) {
@@ -416,63 +423,65 @@ impl Disk {
     }
 
     /// Applies a completed durable write.
-    pub(crate) fn write_durable(&mut self, inode: Inode, offset: u64, data: &[Bytes]) -> Vec<PageRun> {
+    pub(crate) fn write_durable(&mut self, inode: Inode, offset: u64, data: &[Bytes]) -> Vec<PageRange> {
         self.next_seq();
-        self.written += crate::file::total(data);
+        self.written_bytes += crate::file::total_len(data);
         self.file_mut(inode).map_or_else(Vec::new, |file| file.write_durable(offset, data))
     }
 
-    pub(crate) fn power_loss(&mut self, random: &mut Random) -> PowerLossDamage {
-        let mut lost = PowerLossDamage::default();
+    /// Simulates a power loss, in which a random subset of the unsynced writes and directory changes survives.
+    pub(crate) fn power_loss(&mut self, random: &mut Random) -> PowerLossCounts {
+        let mut lost = PowerLossCounts::default();
         for node in self.nodes.values_mut() {
             match node {
                 FsNode::File(file) => lost.sectors += file.power_loss(random),
                 FsNode::Directory(directory) => {
-                    let odds = *random.pick(&[0, 1, 2, 3, 4]).unwrap_or(&2);
+                    let survival_quarters = *random.pick(&[0, 1, 2, 3, 4]).unwrap_or(&2);
                     for (_, change) in std::mem::take(&mut directory.pending) {
-                        if random.below(4) < odds {
+                        if random.below(4) < survival_quarters {
                             change.apply(&mut directory.durable);
                         } else {
-                            lost.names += 1;
+                            lost.directory_changes += 1;
                         }
                     }
-                    directory.now = directory.durable.clone();
+                    directory.entries = directory.durable.clone();
                 }
             }
         }
-        self.collect(&BTreeSet::new());
+        self.free_unreachable(&BTreeSet::new());
         lost
     }
 
-    /// Frees the inodes that are not open and that no name leads to, now or after a power loss.
-    pub(crate) fn collect(&mut self, open: &BTreeSet<Inode>) {
+    /// Frees the inodes that are not open and that no directory entry refers to, either now or after a possible power
+    /// loss.
+    pub(crate) fn free_unreachable(&mut self, open: &BTreeSet<Inode>) {
         let mut reached = BTreeSet::from([ROOT]);
         let mut todo = vec![ROOT];
         reached.extend(open);
         while let Some(inode) = todo.pop() {
             if let Some(FsNode::Directory(directory)) = self.nodes.get(&inode) {
                 let pending = directory.pending.iter().filter_map(|(_, change)| change.inode());
-                let names = directory.now.values().chain(directory.durable.values()).copied();
+                let names = directory.entries.values().chain(directory.durable.values()).copied();
                 todo.extend(names.chain(pending).filter(|inode| reached.insert(*inode)));
             }
         }
         self.nodes.retain(|inode, _| reached.contains(inode));
     }
 
-    /// Returns the file that a path is certain to lead to after a power loss.
+    /// Returns the file that `path` is certain to refer to after a power loss.
     pub(crate) fn durable_lookup(&self, path: &Path) -> Option<&File> {
-        let mut at = ROOT;
-        for name in split(path).ok()? {
-            let directory = self.directory(at).ok()?;
+        let mut inode = ROOT;
+        for name in path_components(path).ok()? {
+            let directory = self.directory(inode).ok()?;
             if directory.pending.iter().any(|(_, change)| change.touches(&name)) {
                 return None;
             }
-            at = *directory.durable.get(&name)?;
+            inode = *directory.durable.get(&name)?;
         }
-        self.file(at)
+        self.file(inode)
     }
 
-    /// All files by path.
+    /// Returns the path and inode of every file, sorted by path.
     pub(crate) fn files(&self) -> Vec<(String, Inode)> {
         let mut out = Vec::new();
         let mut todo = vec![(String::new(), ROOT)];
@@ -480,7 +489,9 @@ impl Disk {
             match self.nodes.get(&inode) {
                 Some(FsNode::File(_)) => out.push((path, inode)),
                 Some(FsNode::Directory(directory)) => {
-                    todo.extend(directory.now.iter().map(|(name, inode)| (format!("{path}/{name}"), *inode)));
+                    todo.extend(
+                        directory.entries.iter().map(|(name, inode)| (format!("{path}/{name}"), *inode)),
+                    );
                 }
                 None => {}
             }
@@ -496,7 +507,7 @@ impl Disk {
 
     fn path_below(&self, directory: Inode, file: Inode) -> Option<String> {
         let Some(FsNode::Directory(directory)) = self.nodes.get(&directory) else { return None };
-        directory.now.iter().rev().find_map(|(name, inode)| {
+        directory.entries.iter().rev().find_map(|(name, inode)| {
             let rest = if *inode == file { String::new() } else { self.path_below(*inode, file)? };
             Some(["/", name, &rest].concat())
         })
@@ -506,11 +517,11 @@ impl Disk {
 /// Whether a write obeys the rules of direct I/O and of the I/O interface.
 pub(crate) fn is_aligned(offset: u64, data: &[Bytes]) -> bool {
     offset.is_multiple_of(PAGE_BYTES as u64)
-        && (1..=PIECES_MAX).contains(&data.len())
-        && data.iter().all(|piece| {
-            !piece.is_empty()
-                && piece.len().is_multiple_of(PAGE_BYTES)
-                && piece.as_ptr().addr().is_multiple_of(PAGE_BYTES)
+        && (1..=BUFFERS_MAX).contains(&data.len())
+        && data.iter().all(|buffer| {
+            !buffer.is_empty()
+                && buffer.len().is_multiple_of(PAGE_BYTES)
+                && buffer.as_ptr().addr().is_multiple_of(PAGE_BYTES)
         })
 }
 
@@ -518,7 +529,7 @@ pub(crate) fn is_aligned(offset: u64, data: &[Bytes]) -> bool {
 mod tests {
     use super::*;
 
-    fn names_after(script: impl Fn(&mut Disk)) -> BTreeSet<Vec<String>> {
+    fn listings_after_power_loss(script: impl Fn(&mut Disk)) -> BTreeSet<Vec<String>> {
         (0..200)
             .map(|seed| {
                 let mut disk = Disk::new();
@@ -530,36 +541,39 @@ mod tests {
     }
 
     fn sync(disk: &mut Disk) {
-        let upto = disk.seq();
-        disk.sync_directory(Path::new("/data"), upto).unwrap();
+        let up_to_seq = disk.seq();
+        disk.sync_directory(Path::new("/data"), up_to_seq).unwrap();
     }
 
     #[test]
-    fn a_name_is_safe_only_after_a_sync_of_its_directory() {
-        let both = names_after(|disk| {
+    fn new_file_is_durable_only_after_directory_fsync() {
+        let listings = listings_after_power_loss(|disk| {
             disk.create(Path::new("/data/a")).unwrap();
             sync(disk);
             disk.create(Path::new("/data/b")).unwrap();
         });
-        let of = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
-        assert_eq!(both, BTreeSet::from([of(&["a"]), of(&["a", "b"])]));
+        let listing = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
+        assert_eq!(listings, BTreeSet::from([listing(&["a"]), listing(&["a", "b"])]));
     }
 
     #[test]
-    fn an_unsynced_rename_leaves_the_old_name_or_the_new_and_each_change_stands_alone() {
-        let seen = names_after(|disk| {
+    fn unsynced_rename_is_atomic_and_changes_are_lost_independently() {
+        let listings = listings_after_power_loss(|disk| {
             disk.create(Path::new("/data/a")).unwrap();
             disk.create(Path::new("/data/b")).unwrap();
             sync(disk);
             disk.rename(Path::new("/data/a"), Path::new("/data/c")).unwrap();
             disk.remove(Path::new("/data/b")).unwrap();
         });
-        let of = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
-        assert_eq!(seen, BTreeSet::from([of(&["a"]), of(&["a", "b"]), of(&["b", "c"]), of(&["c"])]));
+        let listing = |names: &[&str]| names.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
+        assert_eq!(
+            listings,
+            BTreeSet::from([listing(&["a"]), listing(&["a", "b"]), listing(&["b", "c"]), listing(&["c"])])
+        );
     }
 
     #[test]
-    fn a_name_in_flux_is_not_surely_there() {
+    fn durable_lookup_ignores_entry_with_unsynced_change() {
         let mut disk = Disk::new();
         disk.create(Path::new("/data/a")).unwrap();
         assert!(disk.durable_lookup(Path::new("/data/a")).is_none());
@@ -570,14 +584,14 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_directory_takes_its_files_along() {
+    fn losing_directory_loses_its_files() {
         let mut lost = false;
         for seed in 0..50 {
             let mut disk = Disk::new();
             disk.create_directory(Path::new("/data/d")).unwrap();
             disk.create(Path::new("/data/d/f")).unwrap();
-            let upto = disk.seq();
-            disk.sync_directory(Path::new("/data/d"), upto).unwrap();
+            let up_to_seq = disk.seq();
+            disk.sync_directory(Path::new("/data/d"), up_to_seq).unwrap();
             disk.power_loss(&mut Random::new(seed));
             match disk.list(Path::new("/data/d")) {
                 Ok(names) => assert_eq!(names, ["f"]),
@@ -592,22 +606,22 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_file_is_kept_while_open_or_while_its_name_may_come_back() {
+    fn removed_file_is_retained_while_open_or_removal_is_unsynced() {
         let mut disk = Disk::new();
         let inode = disk.create(Path::new("/data/a")).unwrap();
         sync(&mut disk);
         disk.remove(Path::new("/data/a")).unwrap();
-        disk.collect(&BTreeSet::new());
+        disk.free_unreachable(&BTreeSet::new());
         assert!(disk.file(inode).is_some());
         sync(&mut disk);
-        disk.collect(&BTreeSet::from([inode]));
+        disk.free_unreachable(&BTreeSet::from([inode]));
         assert!(disk.file(inode).is_some());
-        disk.collect(&BTreeSet::new());
+        disk.free_unreachable(&BTreeSet::new());
         assert!(disk.file(inode).is_none());
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_operations_return_expected_errors() {
         let mut disk = Disk::new();
         let path = Path::new;
         assert_eq!(disk.create(path("/nowhere/a")), Err(DiskError::NOT_FOUND));
@@ -615,7 +629,7 @@ mod tests {
         assert_eq!(disk.create(path("/data/a")), Err(DiskError::EXISTS));
         assert_eq!(disk.create_directory(path("/data/a")), Err(DiskError::NOT_A_DIRECTORY));
         assert_eq!(disk.remove(path("/data")), Err(DiskError::IS_A_DIRECTORY));
-        assert_eq!(disk.open(path("/data/../etc")), Err(DiskError::PATH));
+        assert_eq!(disk.open(path("/data/../etc")), Err(DiskError::INVALID_PATH));
         assert_eq!(disk.create_directory(path("/data")), Ok(()));
     }
 }

@@ -1,9 +1,9 @@
-//! Operations on a node's disk: their durations, their failures, and the effects of a failure.
+//! Executes operations on a node's disk: draws their durations and faults, and applies their effects.
 
 use crate::disk::DiskError;
 use crate::fault::{self, DiskFault};
-use crate::file::{FileAccess, SyncLoss, total};
-use crate::node::{DiskOp, DiskWork, InFlight, Node, OpenFile, failed};
+use crate::file::{FileAccess, SyncFailure, total_len};
+use crate::node::{DiskOp, DiskRequest, InFlight, Node, OpenFile, failed_completion};
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
 use crate::state::WorldState;
@@ -13,48 +13,51 @@ use tidelog_types::limits::PAGE_BYTES;
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-const DEVICE: DiskError = DiskError::new(IoErrorKind::Device, "input/output error");
+const DEVICE_ERROR: DiskError = DiskError::new(IoErrorKind::Device, "input/output error");
 
-fn fits(fault: DiskFault, work: &DiskWork) -> bool {
+/// Whether `fault` can occur in an operation of this kind.
+fn applies_to(fault: DiskFault, request: &DiskRequest) -> bool {
     match fault {
         DiskFault::WriteError | DiskFault::ShortWrite | DiskFault::Misdirected => {
-            matches!(work, DiskWork::Write { .. })
+            matches!(request, DiskRequest::Write { .. })
         }
         DiskFault::NoSpace => {
             matches!(
-                work,
-                DiskWork::Write { .. }
-                    | DiskWork::Allocate { .. }
-                    | DiskWork::Open { mode: OpenMode::Create, .. }
+                request,
+                DiskRequest::Write { .. }
+                    | DiskRequest::Allocate { .. }
+                    | DiskRequest::Open { mode: OpenMode::Create, .. }
             )
         }
-        DiskFault::SyncError => matches!(work, DiskWork::Sync { .. } | DiskWork::Write { durable: true, .. }),
-        DiskFault::ReadError => matches!(work, DiskWork::Read { .. }),
+        DiskFault::SyncError => {
+            matches!(request, DiskRequest::Sync { .. } | DiskRequest::Write { durable: true, .. })
+        }
+        DiskFault::ReadError => matches!(request, DiskRequest::Read { .. }),
         DiskFault::NameError => {
-            work.changes_disk() && !matches!(work, DiskWork::Write { .. } | DiskWork::Sync { .. })
+            request.changes_disk() && !matches!(request, DiskRequest::Write { .. } | DiskRequest::Sync { .. })
         }
         DiskFault::Stall(_) => true,
     }
 }
 
 /// Returns the default fault for this kind of operation.
-const fn native(work: &DiskWork) -> DiskFault {
-    match work {
-        DiskWork::Write { .. } => DiskFault::WriteError,
-        DiskWork::Sync { .. } => DiskFault::SyncError,
-        DiskWork::Read { .. } => DiskFault::ReadError,
+const fn default_fault(request: &DiskRequest) -> DiskFault {
+    match request {
+        DiskRequest::Write { .. } => DiskFault::WriteError,
+        DiskRequest::Sync { .. } => DiskFault::SyncError,
+        DiskRequest::Read { .. } => DiskFault::ReadError,
         _ => DiskFault::NameError,
     }
 }
 
-/// Draws the fault of an operation, if any.
+/// Chooses the fault of an operation, if any. Explicitly injected faults take precedence over random ones.
 fn draw_fault(node: &mut Node, op: &DiskOp, random: &mut Random) -> Option<DiskFault> {
     if let Some(fault) = op.number.and_then(|n| node.faults_at.remove(&n)) {
-        return Some(if fits(fault, &op.work) { fault } else { native(&op.work) });
+        return Some(if applies_to(fault, &op.request) { fault } else { default_fault(&op.request) });
     }
-    let ordered = |f: &DiskFault| !matches!(f, DiskFault::Stall(_)) && fits(*f, &op.work);
-    if let Some(at) = node.next_faults.iter().position(ordered) {
-        return Some(node.next_faults.remove(at));
+    let is_applicable = |f: &DiskFault| !matches!(f, DiskFault::Stall(_)) && applies_to(*f, &op.request);
+    if let Some(i) = node.next_faults.iter().position(is_applicable) {
+        return Some(node.next_faults.remove(i));
     }
     let rates = [
         (DiskFault::WriteError, node.faults.write_error),
@@ -66,17 +69,17 @@ fn draw_fault(node: &mut Node, op: &DiskOp, random: &mut Random) -> Option<DiskF
     ];
     rates
         .into_iter()
-        .find(|(fault, rate)| fits(*fault, &op.work) && random.chance(*rate))
+        .find(|(fault, rate)| applies_to(*fault, &op.request) && random.chance(*rate))
         .map(|(fault, _)| fault)
 }
 
 /// The first `bytes` bytes of `data`.
 fn prefix(data: &[Bytes], mut bytes: usize) -> Vec<Bytes> {
     let mut out = Vec::new();
-    for piece in data {
-        let take = piece.len().min(bytes);
+    for buffer in data {
+        let take = buffer.len().min(bytes);
         if take > 0 {
-            out.push(piece.slice(..take));
+            out.push(buffer.slice(..take));
         }
         bytes -= take;
     }
@@ -84,119 +87,120 @@ fn prefix(data: &[Bytes], mut bytes: usize) -> Vec<Bytes> {
 }
 
 impl WorldState {
-    /// Draws the duration of an operation.
-    pub(crate) fn disk_time(&mut self, id: u64, work: &DiskWork) -> u64 {
-        let WorldState { config, nodes, random, counts, .. } = self;
+    /// Draws the duration of an operation, in nanoseconds.
+    pub(crate) fn draw_disk_latency(&mut self, id: u64, request: &DiskRequest) -> u64 {
+        let WorldState { config, nodes, random, fault_counts, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return 0 };
-        let base = match work {
-            DiskWork::Read { .. } => random.between(config.read_ns),
-            DiskWork::Write { durable: false, .. } => random.between(config.write_ns),
-            DiskWork::Write { durable: true, .. } => {
+        let base_ns = match request {
+            DiskRequest::Read { .. } => random.between(config.read_ns),
+            DiskRequest::Write { durable: false, .. } => random.between(config.write_ns),
+            DiskRequest::Write { durable: true, .. } => {
                 random.between(config.write_ns) + random.between(config.sync_ns)
             }
-            DiskWork::Sync { .. } | DiskWork::SyncDir { .. } => random.between(config.sync_ns),
-            _ => random.between(config.name_ns),
+            DiskRequest::Sync { .. } | DiskRequest::SyncDir { .. } => random.between(config.sync_ns),
+            _ => random.between(config.metadata_ns),
         };
-        let mut took =
-            (base + work.bytes() / config.disk_bytes_per_us * 1_000) * node.faults.slow_factor.max(1);
+        let mut latency_ns =
+            (base_ns + request.bytes() / config.disk_bytes_per_us * 1_000) * node.faults.slow_factor.max(1);
         if node.faults.slow_factor > 1 {
-            counts.add(fault::SLOW_DISK, 1);
+            fault_counts.add(fault::SLOW_DISK, 1);
         }
         if random.chance(node.faults.stall) {
-            took += random.between(node.faults.stall_ns);
-            counts.add(fault::STALL, 1);
+            latency_ns += random.between(node.faults.stall_ns);
+            fault_counts.add(fault::STALL, 1);
         }
-        if let Some(at) = node.next_faults.iter().position(|f| matches!(f, DiskFault::Stall(_)))
-            && let DiskFault::Stall(ns) = node.next_faults.remove(at)
+        if let Some(i) = node.next_faults.iter().position(|f| matches!(f, DiskFault::Stall(_)))
+            && let DiskFault::Stall(ns) = node.next_faults.remove(i)
         {
-            took += ns;
-            counts.add(fault::STALL, 1);
+            latency_ns += ns;
+            fault_counts.add(fault::STALL, 1);
         }
-        took
+        latency_ns
     }
 
     /// Applies the effect of an operation and queues its completion.
-    pub(crate) fn finish_disk(&mut self, at: u64, id: u64, op: DiskOp) {
+    pub(crate) fn complete_disk_op(&mut self, at: u64, id: u64, op: DiskOp) {
         let WorldState { nodes, random, .. } = self;
         let Some(node) = nodes.get_mut(&id) else { return };
         let fault = draw_fault(node, &op, random);
-        let DiskOp { tag, number, subject, work } = op;
-        let operation = work.name();
+        let DiskOp { tag, number, subject, request } = op;
+        let operation = request.name();
+        // The `Debug` name of the fault is part of the trace hash.
         if let Some(fault) = fault {
             let code = crc32c::crc32c(format!("{fault:?}").as_bytes());
             self.trace.note(at, id, "disk fault", &[number.unwrap_or(u64::MAX), u64::from(code)]);
         }
-        let result = self.effect(id, fault, &subject, work);
+        let result = self.apply_disk_op(id, fault, &subject, request);
         let completion = match result {
             Ok(output) => Completion { tag, result: Ok(output) },
-            Err(refusal) => failed(tag, refusal.kind, operation, &subject, refusal.message),
+            Err(error) => failed_completion(tag, error.kind, operation, &subject, error.message),
         };
-        if let Some(run) = self.nodes.get_mut(&id).and_then(|node| node.run.as_mut()) {
-            run.ready.push_back(completion);
+        if let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) {
+            process.ready.push_back(completion);
         }
     }
 
-    fn effect(
+    fn apply_disk_op(
         &mut self,
         id: u64,
         fault: Option<DiskFault>,
         subject: &str,
-        work: DiskWork,
+        request: DiskRequest,
     ) -> Result<Output, DiskError> {
         if fault == Some(DiskFault::NameError) {
-            self.counts.add(fault::NAME_ERROR, 1);
+            self.fault_counts.add(fault::NAME_ERROR, 1);
             // The operation may have taken effect. The caller cannot know.
-            if self.random.coin() && !matches!(work, DiskWork::SyncDir { .. }) {
-                let _ = self.effect(id, None, subject, work);
+            if self.random.coin() && !matches!(request, DiskRequest::SyncDir { .. }) {
+                let _ = self.apply_disk_op(id, None, subject, request);
             }
-            return Err(DEVICE);
+            return Err(DEVICE_ERROR);
         }
-        let WorldState { nodes, random, counts, .. } = self;
-        let node = nodes.get_mut(&id).ok_or(DEVICE)?;
-        if is_denied(node, &work) {
+        let WorldState { nodes, random, fault_counts, .. } = self;
+        let node = nodes.get_mut(&id).ok_or(DEVICE_ERROR)?;
+        if is_denied(node, &request) {
             return Err(DiskError::new(IoErrorKind::Denied, "permission denied"));
         }
-        match work {
-            DiskWork::Write { inode, offset, data, durable } => {
-                self.write_effect(id, fault, inode, offset, &data, durable)
+        match request {
+            DiskRequest::Write { inode, offset, data, durable } => {
+                self.apply_write(id, fault, inode, offset, &data, durable)
             }
-            DiskWork::Sync { inode, upto } => {
+            DiskRequest::Sync { inode, up_to_seq } => {
                 if fault == Some(DiskFault::SyncError) {
-                    fail_sync(node, inode, upto, random, counts);
-                    return Err(DEVICE);
+                    fail_sync(node, inode, up_to_seq, random, fault_counts);
+                    return Err(DEVICE_ERROR);
                 }
-                let runs = node.disk.file_mut(inode).map(|file| file.sync(upto)).unwrap_or_default();
-                node.note_durable(inode, runs);
+                let ranges = node.disk.file_mut(inode).map(|file| file.sync(up_to_seq)).unwrap_or_default();
+                node.record_durable(inode, ranges);
                 Ok(Output::Done)
             }
-            DiskWork::Allocate { inode, bytes } => {
+            DiskRequest::Allocate { inode, bytes } => {
                 if fault != Some(DiskFault::NoSpace) && node.disk.allocate(inode, bytes).is_ok() {
                     return Ok(Output::Done);
                 }
-                // A failed allocation may keep a part of the space.
+                // A failed allocation may still have reserved a part of the space.
                 let _ = node.disk.allocate(inode, self.random.below(bytes / PAGE + 1) / 2 * PAGE);
-                self.counts.add(fault::NO_SPACE, 1);
+                self.fault_counts.add(fault::NO_SPACE, 1);
                 Err(DiskError::NO_SPACE)
             }
-            DiskWork::Read { inode, offset, mut buffer } => {
+            DiskRequest::Read { inode, offset, mut buffer } => {
                 let bytes = node.disk.file(inode).and_then(|file| file.read(offset, &mut buffer));
                 let Some(bytes) = bytes.filter(|_| fault != Some(DiskFault::ReadError)) else {
-                    counts.add(fault::READ_ERROR, 1);
-                    return Err(DEVICE);
+                    fault_counts.add(fault::READ_ERROR, 1);
+                    return Err(DEVICE_ERROR);
                 };
                 race_with_writes(node, inode, offset, &mut buffer[..bytes], random);
                 Ok(Output::Read { buffer, bytes })
             }
-            DiskWork::Locate { inode } => {
-                node.disk.check_named(inode)?;
-                Ok(Output::Located(node.disk.place(inode)))
+            DiskRequest::Locate { inode } => {
+                node.disk.check_linked(inode)?;
+                Ok(Output::Identity(node.disk.identity(inode)))
             }
-            DiskWork::Open { path, mode } => {
+            DiskRequest::Open { path, mode } => {
                 self.next_handle += 1;
                 let file = FileId(self.next_handle);
                 let (inode, bytes) = if mode == OpenMode::Create {
                     if fault == Some(DiskFault::NoSpace) {
-                        self.counts.add(fault::NO_SPACE, 1);
+                        self.fault_counts.add(fault::NO_SPACE, 1);
                         return Err(DiskError::NO_SPACE);
                     }
                     (node.disk.create(&path)?, 0)
@@ -205,40 +209,40 @@ impl WorldState {
                 };
                 let writable = mode != OpenMode::Read;
                 let path = subject.to_owned();
-                if let Some(run) = &mut node.run {
-                    run.files.insert(file, OpenFile { inode, path, writable });
+                if let Some(process) = &mut node.process {
+                    process.files.insert(file, OpenFile { inode, path, writable });
                 }
                 Ok(Output::Opened { file, bytes })
             }
-            name_work => {
-                match name_work {
-                    DiskWork::Rename { from, to } => {
+            metadata_request => {
+                match metadata_request {
+                    DiskRequest::Rename { from, to } => {
                         node.disk.rename(&from, &to)?;
                         let (from, to) = (from.display().to_string(), to.display().to_string());
-                        let open = node.run.iter_mut().flat_map(|run| run.files.values_mut());
+                        let open = node.process.iter_mut().flat_map(|process| process.files.values_mut());
                         open.filter(|file| file.path == from).for_each(|file| file.path.clone_from(&to));
                     }
-                    DiskWork::Remove { path } => node.disk.remove(&path)?,
-                    DiskWork::CreateDir { path } => node.disk.create_directory(&path)?,
-                    DiskWork::SyncDir { path, upto } => {
-                        node.disk.sync_directory(&path, upto)?;
+                    DiskRequest::Remove { path } => node.disk.remove(&path)?,
+                    DiskRequest::CreateDir { path } => node.disk.create_directory(&path)?,
+                    DiskRequest::SyncDir { path, up_to_seq } => {
+                        node.disk.sync_directory(&path, up_to_seq)?;
                     }
-                    DiskWork::Space { path } => {
+                    DiskRequest::Space { path } => {
                         node.disk.lookup(&path)?;
                         return Ok(Output::Space(node.disk.space()));
                     }
-                    DiskWork::List { path } => return Ok(Output::Names(node.disk.list(&path)?)),
+                    DiskRequest::List { path } => return Ok(Output::Names(node.disk.list(&path)?)),
                     _ => {}
                 }
-                if let Some(run) = &node.run {
-                    node.disk.collect(&run.open_inodes());
+                if let Some(process) = &node.process {
+                    node.disk.free_unreachable(&process.open_inodes());
                 }
                 Ok(Output::Done)
             }
         }
     }
 
-    fn write_effect(
+    fn apply_write(
         &mut self,
         id: u64,
         fault: Option<DiskFault>,
@@ -247,28 +251,28 @@ impl WorldState {
         data: &[Bytes],
         durable: bool,
     ) -> Result<Output, DiskError> {
-        let WorldState { nodes, random, counts, .. } = self;
-        let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE) };
-        let bytes = total(data);
+        let WorldState { nodes, random, fault_counts, .. } = self;
+        let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE_ERROR) };
+        let bytes = total_len(data);
         match fault {
             Some(DiskFault::WriteError) => {
-                counts.add(fault::WRITE_ERROR, 1);
-                let doomed = random.coin();
-                node.disk.write(inode, offset, data, doomed, |_| random.bits() as u8);
-                return Err(DEVICE);
+                fault_counts.add(fault::WRITE_ERROR, 1);
+                let unsyncable = random.coin();
+                node.disk.write(inode, offset, data, unsyncable, |_| random.bits() as u8);
+                return Err(DEVICE_ERROR);
             }
             Some(DiskFault::ShortWrite) => {
-                counts.add(fault::SHORT_WRITE, 1);
+                fault_counts.add(fault::SHORT_WRITE, 1);
                 let pages = random.below(bytes / PAGE);
-                let some = prefix(data, usize::try_from(pages * PAGE).unwrap_or(0));
-                node.disk.write(inode, offset, &some, false, |_| 0xFF);
+                let written = prefix(data, usize::try_from(pages * PAGE).unwrap_or(0));
+                node.disk.write(inode, offset, &written, false, |_| 0xFF);
                 return Err(DiskError::new(IoErrorKind::ShortWrite, "fewer bytes written than asked"));
             }
             Some(DiskFault::SyncError) => {
                 node.disk.write(inode, offset, data, false, |_| 0xFF);
-                let upto = node.disk.seq();
-                fail_sync(node, inode, upto, random, counts);
-                return Err(DEVICE);
+                let up_to_seq = node.disk.seq();
+                fail_sync(node, inode, up_to_seq, random, fault_counts);
+                return Err(DEVICE_ERROR);
             }
             _ => {}
         }
@@ -277,18 +281,18 @@ impl WorldState {
             node.disk.write(inode, offset, data, false, |_| random.bits() as u8);
         }
         if fault == Some(DiskFault::NoSpace) || !node.disk.has_room(inode, offset + bytes) {
-            counts.add(fault::NO_SPACE, 1);
+            fault_counts.add(fault::NO_SPACE, 1);
             return Err(DiskError::NO_SPACE);
         }
         let mut offset = offset;
         if fault == Some(DiskFault::Misdirected) {
-            counts.add(fault::MISDIRECTED, 1);
+            fault_counts.add(fault::MISDIRECTED, 1);
             let pages = node.disk.file(inode).map_or(0, |file| file.size() / PAGE);
             offset = random.below(pages.saturating_sub(bytes / PAGE) + 1) * PAGE;
         }
         if durable {
-            let runs = node.disk.write_durable(inode, offset, data);
-            node.note_durable(inode, runs);
+            let ranges = node.disk.write_durable(inode, offset, data);
+            node.record_durable(inode, ranges);
         } else {
             node.disk.write(inode, offset, data, false, |_| 0xFF);
         }
@@ -297,38 +301,50 @@ impl WorldState {
 }
 
 /// Whether the [`FileAccess`] of a file forbids the operation.
-fn is_denied(node: &Node, work: &DiskWork) -> bool {
-    let has = |path: &std::path::Path, access| {
+fn is_denied(node: &Node, request: &DiskRequest) -> bool {
+    let has_access = |path: &std::path::Path, access| {
         node.disk.lookup(path).is_ok_and(|inode| node.disk.file(inode).is_some_and(|it| it.access == access))
     };
-    match work {
-        DiskWork::Open { path, mode } => {
-            has(path, FileAccess::NoOpen) || *mode != OpenMode::Read && has(path, FileAccess::Immutable)
+    match request {
+        DiskRequest::Open { path, mode } => {
+            has_access(path, FileAccess::NoOpen)
+                || *mode != OpenMode::Read && has_access(path, FileAccess::Immutable)
         }
-        DiskWork::Rename { from, to } => has(from, FileAccess::Immutable) || has(to, FileAccess::Immutable),
-        DiskWork::Remove { path } => has(path, FileAccess::Immutable),
+        DiskRequest::Rename { from, to } => {
+            has_access(from, FileAccess::Immutable) || has_access(to, FileAccess::Immutable)
+        }
+        DiskRequest::Remove { path } => has_access(path, FileAccess::Immutable),
         _ => false,
     }
 }
 
-fn fail_sync(node: &mut Node, inode: u64, upto: u64, random: &mut Random, counts: &mut fault::FaultCounts) {
+/// Applies one of the three possible outcomes of a failed fsync, chosen at random.
+fn fail_sync(
+    node: &mut Node,
+    inode: u64,
+    up_to_seq: u64,
+    random: &mut Random,
+    fault_counts: &mut fault::FaultCounts,
+) {
     let choices = [
-        (SyncLoss::Kept, fault::SYNC_KEPT),
-        (SyncLoss::Doomed, fault::SYNC_DOOMED),
-        (SyncLoss::Dropped, fault::SYNC_DROPPED),
+        (SyncFailure::Retryable, fault::SYNC_RETRYABLE),
+        (SyncFailure::Unsyncable, fault::SYNC_UNSYNCABLE),
+        (SyncFailure::Dropped, fault::SYNC_DROPPED),
     ];
-    let (loss, name) = *random.pick(&choices).unwrap_or(&choices[0]);
-    counts.add(name, 1);
+    let (failure, name) = *random.pick(&choices).unwrap_or(&choices[0]);
+    fault_counts.add(name, 1);
     if let Some(file) = node.disk.file_mut(inode) {
-        file.sync_failed(upto, loss, random);
+        file.on_sync_failure(up_to_seq, failure, random);
     }
 }
 
 /// Gives a read that races with writes in flight either the old or the new content of each sector.
 fn race_with_writes(node: &Node, inode: u64, offset: u64, out: &mut [u8], random: &mut Random) {
-    let Some(run) = &node.run else { return };
-    for slot in run.slots.values() {
-        let InFlight::Disk(DiskOp { work: DiskWork::Write { inode: i, offset: start, data, .. }, .. }) = slot
+    let Some(process) = &node.process else { return };
+    for slot in process.slots.values() {
+        let InFlight::Disk(DiskOp {
+            request: DiskRequest::Write { inode: i, offset: start, data, .. }, ..
+        }) = slot
         else {
             continue;
         };
@@ -336,7 +352,7 @@ fn race_with_writes(node: &Node, inode: u64, offset: u64, out: &mut [u8], random
             continue;
         }
         let mut at = *start;
-        for sector in data.iter().flat_map(|piece| piece.chunks(SECTOR_BYTES)) {
+        for sector in data.iter().flat_map(|buffer| buffer.chunks(SECTOR_BYTES)) {
             let target = at
                 .checked_sub(offset)
                 .and_then(|from| usize::try_from(from).ok())

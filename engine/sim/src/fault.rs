@@ -1,4 +1,4 @@
-//! The faults of a run, their rates, and how often each one happened.
+//! The faults that a simulation can inject, their rates, and counters of how often each one occurred.
 
 use crate::random::{Random, Rate};
 use std::collections::BTreeMap;
@@ -10,28 +10,28 @@ pub enum DiskFault {
     WriteError,
     /// A write stops early.
     ShortWrite,
-    /// A write finds no space, at its beginning or in its middle.
+    /// A write fails with ENOSPC, either at its start or partway through.
     NoSpace,
-    /// A write lands, whole and without an error, at another page of its file.
+    /// A write succeeds, but all of its data lands at a different page of the file.
     Misdirected,
-    /// A sync fails with EIO; the data that it was to save may be lost without any other sign.
+    /// An fsync fails with EIO. The data that it should have made durable may be lost without any other sign.
     SyncError,
-    /// A read fails with EIO; the next may succeed.
+    /// A read fails with EIO. The next read may succeed.
     ReadError,
-    /// Creating, renaming or removing a name, or syncing a directory, fails. It may have taken effect.
+    /// A directory operation (create, rename, remove or directory fsync) fails. It may still have taken effect.
     NameError,
     /// An operation takes this many nanoseconds longer.
     Stall(u64),
 }
 
-/// How often the disk of one node fails.
+/// The fault rates of one node's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskFaults {
     /// See [`DiskFault::WriteError`].
     pub write_error: Rate,
     /// See [`DiskFault::ShortWrite`].
     pub short_write: Rate,
-    /// See [`DiskFault::SyncError`]; the sync of a durable write counts, too.
+    /// See [`DiskFault::SyncError`]. This also applies to the fsync that is part of a durable write.
     pub sync_error: Rate,
     /// See [`DiskFault::ReadError`].
     pub read_error: Rate,
@@ -62,18 +62,18 @@ impl DiskFaults {
     };
 }
 
-/// How often the network between nodes fails. Loopback never fails.
+/// The fault rates of the network between nodes. Loopback connections never fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NetFaults {
-    /// A whole frame vanishes from a connection (only with [`crate::World::frames`]).
+    /// An entire frame is dropped from a connection (only with [`crate::World::set_framing`]).
     pub drop: Rate,
-    /// A whole frame arrives twice (only with [`crate::World::frames`]).
+    /// An entire frame is delivered twice (only with [`crate::World::set_framing`]).
     pub duplicate: Rate,
-    /// A frame or a piece of an unframed stream, and all data behind it, arrives `delay_ns` later.
+    /// A frame, or a chunk of an unframed stream, arrives `delay_ns` later, and so does all data after it.
     pub delay: Rate,
     /// The range of a delay's duration.
     pub delay_ns: (u64, u64),
-    /// A connection breaks before a frame or piece. Data in transit may be lost with it.
+    /// A connection breaks before a frame or chunk. Data in transit may be lost with it.
     pub break_connection: Rate,
 }
 
@@ -88,18 +88,20 @@ impl NetFaults {
     };
 }
 
-/// The rates of faults that affect whole nodes. Each rate is the mean time in nanoseconds between two such faults over
-/// all nodes; 0 means never. The world injects them by itself. It reports a crash with [`crate::SimEvent::Down`], and the
-/// driver decides when to boot the node again.
+/// The rates of faults that affect entire nodes (a *nemesis*, in Jepsen's terms). Each rate is the mean time in
+/// nanoseconds between two faults of that kind, across all nodes; 0 means never. The world injects these faults by
+/// itself. It reports a crash with [`crate::SimEvent::Down`], and the driver (the test that steps the world) decides
+/// when to boot the node again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Nemesis {
-    /// Power loss.
+    /// A node loses power.
     pub crash_every_ns: u64,
-    /// Death of the process.
+    /// A process is killed, but its machine keeps running.
     pub kill_every_ns: u64,
-    /// The maximum number of nodes that crashes and kills keep down at once.
+    /// The maximum number of nodes that are down at once. While this many are down, crashes and kills are skipped.
     pub down_max: usize,
-    /// A partition begins: uniform, of one node, a bridge, or one-way.
+    /// A network partition begins. It splits the nodes into two random groups, isolates one node, cuts the link between
+    /// two nodes so that the others form a bridge, or blocks one direction of a link.
     pub partition_every_ns: u64,
     /// The range of a partition's duration.
     pub partition_for_ns: (u64, u64),
@@ -107,7 +109,7 @@ pub struct Nemesis {
     pub pause_every_ns: u64,
     /// The range of a pause's duration.
     pub pause_for_ns: (u64, u64),
-    /// A wall clock jumps. Every third time, all wall clocks are a year ahead for a few seconds instead.
+    /// A wall clock jumps. In one of three cases, all wall clocks are instead set a year ahead for a few seconds.
     pub jump_every_ns: u64,
     /// The largest jump in milliseconds, forward or back.
     pub jump_ms_max: u64,
@@ -140,7 +142,7 @@ impl Nemesis {
     };
 }
 
-/// All faults of a run.
+/// The configuration of all random faults in a simulation run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FaultPlan {
     /// The disk faults of every node in `nodes`.
@@ -167,58 +169,58 @@ impl FaultPlan {
         }
     }
 
-    /// A random subset of all faults at random rates, for a cluster of `nodes` (swarm testing: a fault that
-    /// is absent lets others go further).
-    pub fn draw(seed: u64, nodes: &[u64]) -> FaultPlan {
+    /// Returns a random subset of all faults, at random rates, for a cluster of `nodes`. This is swarm testing: leaving
+    /// some faults out lets the others reach states that they otherwise would not.
+    pub fn from_seed(seed: u64, nodes: &[u64]) -> FaultPlan {
         const SECOND: u64 = 1_000_000_000;
         let r = &mut Random::new(seed ^ 0xFA17_91A4_5EED_0001);
-        fn rate(r: &mut Random, per_million_max: u64) -> Rate {
+        fn random_rate(r: &mut Random, per_million_max: u64) -> Rate {
             if r.coin() {
                 Rate(u32::try_from(r.between((1, per_million_max))).unwrap_or(1))
             } else {
                 Rate::NEVER
             }
         }
-        fn every(r: &mut Random, seconds: (u64, u64)) -> u64 {
+        fn random_interval(r: &mut Random, seconds: (u64, u64)) -> u64 {
             if r.coin() { r.between((seconds.0 * SECOND, seconds.1 * SECOND)) } else { 0 }
         }
-        // Errors that take a node out of service are rare among many thousand operations. The other faults may be
-        // frequent.
+        // Errors that take a node out of service must be rare among the many thousands of operations in a run. The
+        // other faults may be frequent.
         let mut disk = DiskFaults {
             no_space: Rate::NEVER,
-            write_error: rate(r, 100),
-            short_write: rate(r, 100),
-            sync_error: rate(r, 100),
-            read_error: rate(r, 1_000),
-            name_error: rate(r, 20_000),
-            stall: rate(r, 500),
+            write_error: random_rate(r, 100),
+            short_write: random_rate(r, 100),
+            sync_error: random_rate(r, 100),
+            read_error: random_rate(r, 1_000),
+            name_error: random_rate(r, 20_000),
+            stall: random_rate(r, 500),
             stall_ns: (10_000_000, r.between((20_000_000, 10 * SECOND))),
             slow_factor: 1,
         };
         let net = NetFaults {
-            drop: rate(r, 20_000),
-            duplicate: rate(r, 20_000),
-            delay: rate(r, 20_000),
+            drop: random_rate(r, 20_000),
+            duplicate: random_rate(r, 20_000),
+            delay: random_rate(r, 20_000),
             delay_ns: (1_000_000, r.between((2_000_000, SECOND / 2))),
-            break_connection: rate(r, 500),
+            break_connection: random_rate(r, 500),
         };
         let nemesis = Nemesis {
-            crash_every_ns: every(r, (3, 12)),
-            kill_every_ns: every(r, (3, 12)),
+            crash_every_ns: random_interval(r, (3, 12)),
+            kill_every_ns: random_interval(r, (3, 12)),
             down_max: if r.below(4) == 0 { nodes.len() } else { nodes.len().saturating_sub(1) / 2 },
-            partition_every_ns: every(r, (4, 15)),
+            partition_every_ns: random_interval(r, (4, 15)),
             partition_for_ns: (100_000_000, r.between((SECOND, 6 * SECOND))),
-            pause_every_ns: every(r, (4, 15)),
+            pause_every_ns: random_interval(r, (4, 15)),
             pause_for_ns: (10_000_000, r.between((SECOND, 4 * SECOND))),
-            jump_every_ns: every(r, (4, 15)),
+            jump_every_ns: random_interval(r, (4, 15)),
             jump_ms_max: r.between((10, 3_600_000)),
-            slow_every_ns: every(r, (8, 25)),
+            slow_every_ns: random_interval(r, (8, 25)),
             slow_factor: (2, r.between((5, 100))),
-            full_every_ns: every(r, (10, 30)),
+            full_every_ns: random_interval(r, (10, 30)),
             full_for_ns: (200_000_000, r.between((SECOND, 4 * SECOND))),
         };
         let drift_ppm_max = if r.coin() { r.between((1, 500)) } else { 0 };
-        disk.no_space = rate(r, 200);
+        disk.no_space = random_rate(r, 200);
         FaultPlan { disk, net, drift_ppm_max, nemesis, nodes: nodes.to_vec() }
     }
 }
@@ -226,7 +228,7 @@ impl FaultPlan {
 macro_rules! faults {
     ($($name:ident = $text:literal),* $(,)?) => {
         $(pub(crate) const $name: &str = $text;)*
-        /// Every fault that [`crate::World::fault_counts`] counts, fired or not.
+        /// The names of all faults that [`crate::World::fault_counts`] counts, whether or not they occurred.
         pub const FAULT_NAMES: &[&str] = &[$($text),*];
     };
 }
@@ -235,13 +237,13 @@ faults!(
     CRASH = "crash",
     KILL = "kill",
     LOST_SECTORS = "unsynced sectors lost",
-    LOST_NAME = "unsynced name lost",
+    LOST_DIRECTORY_CHANGE = "unsynced name lost",
     WRITE_ERROR = "write error",
     SHORT_WRITE = "short write",
     NO_SPACE = "no space",
     MISDIRECTED = "misdirected write",
-    SYNC_KEPT = "sync error, data kept",
-    SYNC_DOOMED = "sync error, data doomed",
+    SYNC_RETRYABLE = "sync error, data kept",
+    SYNC_UNSYNCABLE = "sync error, data doomed",
     SYNC_DROPPED = "sync error, data dropped",
     READ_ERROR = "read error",
     NAME_ERROR = "name error",
@@ -249,7 +251,7 @@ faults!(
     SLOW_DISK = "slow disk",
     HANG = "disk hang",
     FULL_DISK = "full disk",
-    DAMAGE = "damage",
+    CORRUPTION = "damage",
     FRAME_DROP = "frame dropped",
     FRAME_DUPLICATE = "frame duplicated",
     DELAY = "network delay",
@@ -257,15 +259,15 @@ faults!(
     HALF_OPEN = "half-open connection",
     PARTITION = "partition",
     ONE_WAY = "one-way partition",
-    HEAL_RESET = "connection lost to a partition",
+    BROKEN_BY_PARTITION = "connection lost to a partition",
     CONNECT_TIMEOUT = "connect timed out",
     PAUSE = "pause",
     JUMP = "wall clock jump",
-    LEAP = "all wall clocks a year ahead",
+    YEAR_JUMP = "all wall clocks a year ahead",
     DRIFT = "clock drift",
 );
 
-/// How often each fault fired.
+/// How often each fault occurred, by name.
 #[derive(Clone, Debug)]
 pub(crate) struct FaultCounts(BTreeMap<&'static str, u64>);
 
@@ -286,12 +288,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_differ_by_seed_and_each_fault_is_on_in_some_and_off_in_others() {
-        let plans: Vec<FaultPlan> = (0..64).map(|seed| FaultPlan::draw(seed, &[1, 2, 3])).collect();
-        assert_eq!(plans[5], FaultPlan::draw(5, &[1, 2, 3]));
+    fn seeds_enable_different_subsets_of_faults() {
+        let plans: Vec<FaultPlan> = (0..64).map(|seed| FaultPlan::from_seed(seed, &[1, 2, 3])).collect();
+        assert_eq!(plans[5], FaultPlan::from_seed(5, &[1, 2, 3]));
         assert_ne!(plans[5], plans[6]);
-        type Knob = fn(&FaultPlan) -> bool;
-        let knobs: [Knob; 10] = [
+        type IsEnabled = fn(&FaultPlan) -> bool;
+        let faults: [IsEnabled; 10] = [
             |p| p.disk.write_error != Rate::NEVER,
             |p| p.disk.short_write != Rate::NEVER,
             |p| p.disk.sync_error != Rate::NEVER,
@@ -303,9 +305,9 @@ mod tests {
             |p| p.nemesis.jump_every_ns != 0,
             |p| p.drift_ppm_max != 0,
         ];
-        for (i, knob) in knobs.iter().enumerate() {
-            let on = plans.iter().filter(|p| knob(p)).count();
-            assert!((10..54).contains(&on), "knob {i} is on in {on} of 64");
+        for (i, is_enabled) in faults.iter().enumerate() {
+            let enabled_count = plans.iter().filter(|p| is_enabled(p)).count();
+            assert!((10..54).contains(&enabled_count), "fault {i} is enabled in {enabled_count} of 64 plans");
         }
     }
 }

@@ -1,9 +1,10 @@
-//! A simulated file: the bytes that are safe, and the writes that are still at risk.
+//! A simulated file, which consists of durable bytes and of the unsynced writes that a power loss can still discard.
 //!
-//! Each page (`page`) has a base, which survives a power loss, and the later writes, oldest first. A reader
-//! sees the newest write of each 512-byte sector. A sync moves writes into the base. A power loss draws for
-//! each sector which of base and writes remains. A failed sync may make a write *doomed*: readers see it, no
-//! later sync saves it, and a power loss removes it.
+//! Each page (see the module `page`) has durable content, which survives a power loss, and a list of later writes,
+//! oldest first. A reader sees the newest write of each 512-byte sector. An fsync merges writes into the durable
+//! content. A power loss chooses at random, for each sector, whether the durable content or one of the writes remains.
+//! A failed fsync may make a write *unsyncable*: readers still see it, but no later fsync makes it durable, and a power
+//! loss removes it.
 
 use crate::page::{Page, SECTORS};
 use crate::random::Random;
@@ -12,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::PAGE_BYTES;
 
 /// The maximum number of unsynced file sizes that are remembered.
-const GROWTH_MAX: usize = 64;
+const UNSYNCED_SIZES_MAX: usize = 64;
 const PAGE: u64 = PAGE_BYTES as u64;
 
 /// The granularity at which a power loss tears writes.
@@ -23,30 +24,31 @@ enum TearGranularity {
     Write,
 }
 
-/// The effect of a failed sync on the writes that it should have saved.
+/// The effect of a failed fsync on the writes that it should have made durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum SyncLoss {
-    /// The writes are unchanged. A later sync may still save them.
-    Kept,
-    /// The writes remain readable, but no sync will ever save them.
-    Doomed,
-    /// The writes are doomed, and some sectors have already reverted.
+pub(crate) enum SyncFailure {
+    /// The writes are unchanged, so a later fsync may still make them durable.
+    Retryable,
+    /// The writes remain readable, but no fsync will ever make them durable.
+    Unsyncable,
+    /// The writes are unsyncable, and some of their sectors have already reverted to the old content.
     Dropped,
 }
 
-/// Pages [first, first + count) became durable.
+/// A range of pages, `first..first + count`, that became durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PageRun {
+pub(crate) struct PageRange {
     pub(crate) first: u64,
     pub(crate) count: u64,
 }
 
-fn runs(pages: impl Iterator<Item = u64>) -> Vec<PageRun> {
-    let mut out: Vec<PageRun> = Vec::new();
+/// Merges consecutive page numbers into ranges.
+fn coalesce(pages: impl Iterator<Item = u64>) -> Vec<PageRange> {
+    let mut out: Vec<PageRange> = Vec::new();
     for page in pages {
         match out.last_mut() {
-            Some(run) if run.first + run.count == page => run.count += 1,
-            _ => out.push(PageRun { first: page, count: 1 }),
+            Some(range) if range.first + range.count == page => range.count += 1,
+            _ => out.push(PageRange { first: page, count: 1 }),
         }
     }
     out
@@ -55,14 +57,14 @@ fn runs(pages: impl Iterator<Item = u64>) -> Vec<PageRun> {
 /// A file's contents and their durability.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct File {
-    /// All pages except those that are zero and synced.
+    /// All pages, except those that are all zero and have no unsynced writes.
     pages: BTreeMap<u64, Page>,
-    /// The pages with unsynced versions.
+    /// The numbers of the pages that have unsynced writes.
     dirty: BTreeSet<u64>,
     size: u64,
     durable_size: u64,
-    /// Sizes since the last sync, by write.
-    growth: Vec<(u64, u64)>,
+    /// The sizes that the file has had since the last fsync, each as (sequence number of the write, size).
+    unsynced_sizes: Vec<(u64, u64)>,
     /// Pages that cannot be read.
     unreadable: BTreeSet<u64>,
     pub(crate) access: FileAccess,
@@ -71,20 +73,20 @@ pub(crate) struct File {
 /// The operations that the file system permits on a file. A file that is already open stays usable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum FileAccess {
-    /// All of them.
+    /// All operations are permitted.
     #[default]
     Full,
-    /// It cannot be opened, like a file of another user. It can be renamed and deleted.
+    /// The file cannot be opened, like a file of another user. It can be renamed and deleted.
     NoOpen,
-    /// It cannot be opened for writing, renamed, replaced or deleted, as after `chattr +i`.
+    /// The file cannot be opened for writing, renamed, replaced or deleted, as after `chattr +i`.
     Immutable,
 }
 
-/// Calls `f` with every page of `data`: its number, its bytes.
-fn each_page(offset: u64, data: &[Bytes], mut f: impl FnMut(u64, &[u8; PAGE_BYTES])) {
+/// Calls `f` with the page number and the bytes of every page in `data`, which starts at `offset` in the file.
+fn for_each_page(offset: u64, data: &[Bytes], mut f: impl FnMut(u64, &[u8; PAGE_BYTES])) {
     let mut page = offset / PAGE;
-    for piece in data {
-        for chunk in piece.chunks_exact(PAGE_BYTES) {
+    for buffer in data {
+        for chunk in buffer.chunks_exact(PAGE_BYTES) {
             if let Some(bytes) = chunk.first_chunk() {
                 f(page, bytes);
             }
@@ -94,13 +96,13 @@ fn each_page(offset: u64, data: &[Bytes], mut f: impl FnMut(u64, &[u8; PAGE_BYTE
 }
 
 /// Returns the bits of a write's sector mask for its `page`-th page.
-fn sectors_of(mask: u64, page: u64) -> u8 {
-    let at = u32::try_from(page * SECTORS as u64).ok();
-    at.and_then(|at| mask.checked_shr(at)).map_or(0, |mask| (mask & 0xFF) as u8)
+fn page_mask(mask: u64, page: u64) -> u8 {
+    let shift = u32::try_from(page * SECTORS as u64).ok();
+    shift.and_then(|shift| mask.checked_shr(shift)).map_or(0, |mask| (mask & 0xFF) as u8)
 }
 
-pub(crate) fn total(data: &[Bytes]) -> u64 {
-    data.iter().map(|piece| piece.len() as u64).sum()
+pub(crate) fn total_len(data: &[Bytes]) -> u64 {
+    data.iter().map(|buffer| buffer.len() as u64).sum()
 }
 
 impl File {
@@ -108,63 +110,64 @@ impl File {
         self.size
     }
 
-    /// Applies a completed write that is not durable. `mask` says which sectors of each page arrived.
+    /// Applies a completed write that is not durable. `mask` returns, for each page, the sectors that reached the disk.
+    /// If `unsyncable` is set, no later fsync makes the write durable.
     pub(crate) fn write(
         &mut self,
         seq: u64,
         offset: u64,
         data: &[Bytes],
-        doomed: bool,
+        unsyncable: bool,
         mut mask: impl FnMut(u64) -> u8,
     ) {
         let mut end = 0;
-        each_page(offset, data, |number, bytes| {
+        for_each_page(offset, data, |number, bytes| {
             let mask = mask(number);
             if mask == 0 {
                 return;
             }
             end = (number + 1) * PAGE;
-            self.pages.entry(number).or_insert_with(Page::new).write(seq, bytes, mask, doomed);
+            self.pages.entry(number).or_insert_with(Page::new).write(seq, bytes, mask, unsyncable);
             self.dirty.insert(number);
             self.unreadable.remove(&number);
         });
         self.grow(seq, end);
     }
 
-    /// Extends the file with zeros to at least `end`. A power loss before the next sync may undo that.
+    /// Extends the file with zeros to at least `end`. A power loss before the next fsync may undo that.
     pub(crate) fn grow(&mut self, seq: u64, end: u64) {
         if end > self.size {
             self.size = end;
-            self.growth.push((seq, end));
-            if self.growth.len() > GROWTH_MAX {
-                self.growth.remove(0);
+            self.unsynced_sizes.push((seq, end));
+            if self.unsynced_sizes.len() > UNSYNCED_SIZES_MAX {
+                self.unsynced_sizes.remove(0);
             }
         }
     }
 
     /// Applies a completed durable write.
-    pub(crate) fn write_durable(&mut self, offset: u64, data: &[Bytes]) -> Vec<PageRun> {
-        let end = offset + total(data);
-        each_page(offset, data, |number, bytes| {
+    pub(crate) fn write_durable(&mut self, offset: u64, data: &[Bytes]) -> Vec<PageRange> {
+        let end = offset + total_len(data);
+        for_each_page(offset, data, |number, bytes| {
             let page = self.pages.entry(number).or_insert_with(Page::new);
             page.write_durable(bytes, 0xFF);
             self.dirty.remove(&number);
             self.unreadable.remove(&number);
-            if page.is_nothing() {
+            if page.is_hole() {
                 self.pages.remove(&number);
             }
         });
         self.size = self.size.max(end);
         self.durable_size = self.durable_size.max(end);
-        self.growth.retain(|(_, bytes)| *bytes > end);
-        vec![PageRun { first: offset / PAGE, count: total(data) / PAGE }]
+        self.unsynced_sizes.retain(|(_, bytes)| *bytes > end);
+        vec![PageRange { first: offset / PAGE, count: total_len(data) / PAGE }]
     }
 
     /// Durably writes exactly the sectors in `mask`. Bit n stands for the write's n-th sector.
     pub(crate) fn write_sectors(&mut self, offset: u64, data: &[Bytes], mask: u64) {
         let (first, mut end) = (offset / PAGE, 0);
-        each_page(offset, data, |number, bytes| {
-            let mask = sectors_of(mask, number - first);
+        for_each_page(offset, data, |number, bytes| {
+            let mask = page_mask(mask, number - first);
             if mask == 0 {
                 return;
             }
@@ -177,96 +180,98 @@ impl File {
     }
 
     /// Returns the sectors of a write that may differ from the disk, as a mask for [`File::write_sectors`].
-    pub(crate) fn changed(&self, offset: u64, data: &[Bytes]) -> u64 {
+    pub(crate) fn changed_sectors(&self, offset: u64, data: &[Bytes]) -> u64 {
         let (first, mut changed) = (offset / PAGE, 0u64);
-        each_page(offset, data, |number, bytes| {
+        for_each_page(offset, data, |number, bytes| {
             let bits = self
                 .pages
                 .get(&number)
-                .map_or_else(|| Page::new().changed(bytes), |page| page.changed(bytes));
+                .map_or_else(|| Page::new().changed_sectors(bytes), |page| page.changed_sectors(bytes));
             changed |= u32::try_from((number - first) * SECTORS as u64)
                 .ok()
-                .and_then(|at| u64::from(bits).checked_shl(at))
+                .and_then(|shift| u64::from(bits).checked_shl(shift))
                 .unwrap_or(0);
         });
         changed
     }
 
-    /// Makes the writes up to `upto` durable.
-    pub(crate) fn sync(&mut self, upto: u64) -> Vec<PageRun> {
+    /// Makes the writes with sequence numbers up to `up_to_seq` durable, and returns the pages that they cover.
+    pub(crate) fn sync(&mut self, up_to_seq: u64) -> Vec<PageRange> {
         let mut promoted = Vec::new();
         let numbers: Vec<u64> = self.dirty.iter().copied().collect();
         for number in numbers {
             let Some(page) = self.pages.get_mut(&number) else { continue };
-            if page.promote(upto) {
+            if page.promote(up_to_seq) {
                 promoted.push(number);
             }
-            self.settle(number);
+            self.prune_page(number);
         }
-        for (_, end) in self.growth.iter().filter(|(seq, _)| *seq <= upto) {
+        for (_, end) in self.unsynced_sizes.iter().filter(|(seq, _)| *seq <= up_to_seq) {
             self.durable_size = self.durable_size.max(*end);
         }
-        self.growth.retain(|(seq, _)| *seq > upto);
-        runs(promoted.into_iter())
+        self.unsynced_sizes.retain(|(seq, _)| *seq > up_to_seq);
+        coalesce(promoted.into_iter())
     }
 
-    /// Removes a page from `dirty` if it is synced, and from `pages` if it is also all zero.
-    fn settle(&mut self, number: u64) {
+    /// Removes a page from `dirty` if it has no unsynced writes, and from `pages` if it is also all zero.
+    fn prune_page(&mut self, number: u64) {
         if let Some(page) = self.pages.get(&number) {
-            if page.is_safe() {
+            if page.is_clean() {
                 self.dirty.remove(&number);
             }
-            if page.is_nothing() {
+            if page.is_hole() {
                 self.pages.remove(&number);
             }
         }
     }
 
-    pub(crate) fn sync_failed(&mut self, upto: u64, loss: SyncLoss, random: &mut Random) {
-        if loss == SyncLoss::Kept {
+    pub(crate) fn on_sync_failure(&mut self, up_to_seq: u64, failure: SyncFailure, random: &mut Random) {
+        if failure == SyncFailure::Retryable {
             return;
         }
         let numbers: Vec<u64> = self.dirty.iter().copied().collect();
         for number in numbers {
             let Some(page) = self.pages.get_mut(&number) else { continue };
-            page.change_versions(|version| {
-                if version.seq <= upto {
-                    version.doomed = true;
-                    if loss == SyncLoss::Dropped {
+            page.update_versions(|version| {
+                if version.seq <= up_to_seq {
+                    version.unsyncable = true;
+                    if failure == SyncFailure::Dropped {
                         version.mask &= random.bits() as u8;
                     }
                 }
             });
-            self.settle(number);
+            self.prune_page(number);
         }
     }
 
     /// Draws which unsynced writes survive a power loss. Returns how many sectors lost a write.
     pub(crate) fn power_loss(&mut self, random: &mut Random) -> u64 {
-        // Even odds for every sector would make "all but one" and "none" next to impossible for larger
-        // writes.
-        let odds = *random.pick(&[0, 1, 4, 7, 8]).unwrap_or(&4);
-        let grain = *random
+        // With a survival probability of one half for every sector, it would be nearly impossible for a large write to
+        // lose only one sector or to lose all of them, so the probability itself is random.
+        let survival_eighths = *random.pick(&[0, 1, 4, 7, 8]).unwrap_or(&4);
+        let granularity = *random
             .pick(&[TearGranularity::Sector, TearGranularity::Page, TearGranularity::Write])
             .unwrap_or(&TearGranularity::Sector);
-        let mut writes: BTreeMap<u64, bool> = BTreeMap::new();
+        let mut surviving_writes: BTreeMap<u64, bool> = BTreeMap::new();
         let mut lost = 0;
         for number in std::mem::take(&mut self.dirty) {
             let Some(page) = self.pages.get_mut(&number) else { continue };
             lost += page.power_loss(|version| {
-                let mut draw = || random.below(8) < odds;
-                match grain {
-                    TearGranularity::Sector => (0..SECTORS).fold(0, |mask, s| mask | (u8::from(draw()) << s)),
-                    TearGranularity::Page => u8::from(draw()) * 0xFF,
+                let mut survives = || random.below(8) < survival_eighths;
+                match granularity {
+                    TearGranularity::Sector => {
+                        (0..SECTORS).fold(0, |mask, s| mask | (u8::from(survives()) << s))
+                    }
+                    TearGranularity::Page => u8::from(survives()) * 0xFF,
                     TearGranularity::Write => {
-                        u8::from(*writes.entry(version.seq).or_insert_with(draw)) * 0xFF
+                        u8::from(*surviving_writes.entry(version.seq).or_insert_with(survives)) * 0xFF
                     }
                 }
             });
-            self.settle(number);
+            self.prune_page(number);
         }
-        let grown: Vec<u64> = self.growth.drain(..).map(|(_, end)| end).collect();
-        let size = if random.coin() { self.durable_size } else { random.pick(&grown).copied().unwrap_or(0) };
+        let sizes: Vec<u64> = self.unsynced_sizes.drain(..).map(|(_, end)| end).collect();
+        let size = if random.coin() { self.durable_size } else { random.pick(&sizes).copied().unwrap_or(0) };
         self.size = size.max(self.durable_size);
         self.durable_size = self.size;
         self.pages.split_off(&(self.size / PAGE));
@@ -280,15 +285,15 @@ impl File {
         while at < bytes {
             let position = offset + at as u64;
             let number = position / PAGE;
-            let within = (position % PAGE) as usize;
-            let count = (PAGE_BYTES - within).min(bytes - at);
+            let page_offset = (position % PAGE) as usize;
+            let count = (PAGE_BYTES - page_offset).min(bytes - at);
             if self.unreadable.contains(&number) {
                 return None;
             }
             let target = &mut out[at..at + count];
             match self.pages.get(&number) {
                 None => target.fill(0),
-                Some(page) => page.read(within, target),
+                Some(page) => page.read(page_offset, target),
             }
             at += count;
         }
@@ -296,16 +301,16 @@ impl File {
     }
 
     /// Returns the bytes of a range that are certain to survive a power loss, and [`UNCERTAIN`] for the others.
-    pub(crate) fn durable(&self, offset: u64, len: usize) -> Vec<u8> {
+    pub(crate) fn durable_bytes(&self, offset: u64, len: usize) -> Vec<u8> {
         let end = offset.saturating_add(len as u64).min(self.durable_size);
         let mut out = Vec::with_capacity(usize::try_from(end.saturating_sub(offset)).unwrap_or(0));
         let mut at = offset;
         while at < end {
-            let within = (at % PAGE) as usize;
-            let count = (PAGE_BYTES - within).min(usize::try_from(end - at).unwrap_or(usize::MAX));
+            let page_offset = (at % PAGE) as usize;
+            let count = (PAGE_BYTES - page_offset).min(usize::try_from(end - at).unwrap_or(usize::MAX));
             match self.pages.get(&(at / PAGE)) {
                 None => out.resize(out.len() + count, 0),
-                Some(page) => page.append_durable(within..within + count, &mut out),
+                Some(page) => page.append_durable(page_offset..page_offset + count, &mut out),
             }
             at += count as u64;
         }
@@ -319,7 +324,7 @@ impl File {
     /// Overwrites both the durable and the visible bytes, at any offset within the file or at its end.
     pub(crate) fn write_raw(&mut self, offset: u64, data: &[u8]) {
         for (i, byte) in data.iter().enumerate() {
-            self.change(offset + i as u64, |b| *b = *byte);
+            self.modify_byte(offset + i as u64, |b| *b = *byte);
         }
         let end = (offset + data.len() as u64).next_multiple_of(PAGE);
         self.size = self.size.max(end);
@@ -327,14 +332,14 @@ impl File {
     }
 
     /// Flips the lowest bit of a byte, in both the durable and the visible contents.
-    pub(crate) fn flip(&mut self, offset: u64) {
-        self.change(offset, |b| *b ^= 1);
+    pub(crate) fn flip_bit(&mut self, offset: u64) {
+        self.modify_byte(offset, |b| *b ^= 1);
     }
 
-    fn change(&mut self, offset: u64, f: impl Fn(&mut u8)) {
+    fn modify_byte(&mut self, offset: u64, f: impl Fn(&mut u8)) {
         let page = self.pages.entry(offset / PAGE).or_insert_with(Page::new);
-        page.change((offset % PAGE) as usize, f);
-        self.settle(offset / PAGE);
+        page.modify_byte((offset % PAGE) as usize, f);
+        self.prune_page(offset / PAGE);
     }
 
     /// Truncates the file to `bytes`, rounded down to whole pages.
@@ -345,7 +350,7 @@ impl File {
         self.pages.retain(|page, _| *page < bytes / PAGE);
     }
 
-    /// Reads of these bytes fail until they are written again.
+    /// Makes reads of the pages that contain these bytes fail, until the pages are written again.
     pub(crate) fn make_unreadable(&mut self, offset: u64, len: u64) {
         self.unreadable.extend(offset / PAGE..(offset + len).div_ceil(PAGE));
     }
@@ -383,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn unsynced_bytes_are_lost_kept_and_torn_by_sector() {
+    fn unsynced_write_may_survive_vanish_or_tear_between_sectors() {
         let (mut all, mut none, mut torn) = (0, 0, 0);
         for seed in 0..300 {
             let mut file = File::default();
@@ -392,7 +397,7 @@ mod tests {
             file.power_loss(&mut Random::new(seed));
             let bytes = read(&file, 0);
             for sector in bytes.chunks(SECTOR_BYTES) {
-                assert!(sector.iter().all(|b| *b == sector[0]), "a sector is written whole");
+                assert!(sector.iter().all(|b| *b == sector[0]), "a sector is written atomically");
             }
             match bytes.iter().filter(|b| **b == 2).count() {
                 0 => none += 1,
@@ -404,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_saves_only_what_was_written_before_it_began() {
+    fn fsync_covers_only_earlier_writes() {
         let mut lost = false;
         for seed in 0..50 {
             let mut file = File::default();
@@ -421,44 +426,44 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failed_sync_doomed_is_read_back_and_never_saved() {
+    fn unsyncable_write_is_readable_but_never_durable() {
         let mut file = File::default();
         file.write_durable(0, &page(1));
         file.write(1, 0, &page(2), false, |_| 0xFF);
-        file.sync_failed(1, SyncLoss::Doomed, &mut Random::new(1));
+        file.on_sync_failure(1, SyncFailure::Unsyncable, &mut Random::new(1));
         file.sync(9);
         assert_eq!(read(&file, 0), vec![2; PAGE_BYTES]);
-        assert_eq!(file.durable(0, PAGE_BYTES), vec![1; PAGE_BYTES]);
+        assert_eq!(file.durable_bytes(0, PAGE_BYTES), vec![1; PAGE_BYTES]);
         file.power_loss(&mut Random::new(1));
         assert_eq!(read(&file, 0), vec![1; PAGE_BYTES]);
     }
 
     #[test]
-    fn a_doomed_write_is_healed_by_writing_again() {
+    fn overwriting_unsyncable_write_allows_fsync_again() {
         let mut file = File::default();
         file.write(1, 0, &page(2), false, |_| 0xFF);
-        file.sync_failed(1, SyncLoss::Doomed, &mut Random::new(1));
+        file.on_sync_failure(1, SyncFailure::Unsyncable, &mut Random::new(1));
         file.write(2, 0, &page(3), false, |_| 0xFF);
         file.sync(2);
         assert_eq!(read(&file, 0), vec![3; PAGE_BYTES]);
-        assert_eq!(file.durable(0, PAGE_BYTES), vec![3; PAGE_BYTES]);
+        assert_eq!(file.durable_bytes(0, PAGE_BYTES), vec![3; PAGE_BYTES]);
     }
 
     #[test]
-    fn the_durable_view_marks_what_is_open() {
+    fn durable_bytes_mark_unsynced_sectors_uncertain() {
         let mut file = File::default();
         file.write_durable(0, &page(1));
         file.write(1, 0, &page(2), false, |_| 0b10);
-        let durable = file.durable(0, PAGE_BYTES);
+        let durable = file.durable_bytes(0, PAGE_BYTES);
         assert_eq!(&durable[..512], &[1; 512]);
         assert_eq!(&durable[512..1024], &[UNCERTAIN; 512]);
         assert_eq!(&durable[1024..], &[1; 3072]);
         file.sync(1);
-        assert_eq!(&file.durable(512, 512), &[2; 512]);
+        assert_eq!(&file.durable_bytes(512, 512), &[2; 512]);
     }
 
     #[test]
-    fn growth_without_a_sync_may_be_lost() {
+    fn unsynced_file_growth_may_be_lost() {
         let mut sizes = BTreeSet::new();
         for seed in 0..100 {
             let mut file = File::default();
@@ -472,10 +477,10 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_raw_writes_show() {
+    fn injected_corruption_is_visible_to_reads() {
         let mut file = File::default();
         file.write_durable(0, &page(4));
-        file.flip(5);
+        file.flip_bit(5);
         assert_eq!(read(&file, 0)[5], 5);
         file.write_raw(PAGE, b"abc");
         assert_eq!(&read(&file, PAGE)[..4], b"abc\0");
@@ -493,10 +498,10 @@ mod tests {
     }
 
     proptest! {
-        /// After any script, a power loss leaves every sector at its base or at a later write. Bytes that the durable
-        /// view calls certain survive.
+        /// After any sequence of operations, a power loss leaves every sector with its durable content or with a later
+        /// write. Bytes that `durable_bytes` reports as certain survive.
         #[test]
-        fn power_loss_keeps_what_was_promised(
+        fn power_loss_preserves_bytes_reported_durable(
             script in proptest::collection::vec(prop_oneof![
                 (0u64..4, 1u8..250).prop_map(|(page, fill)| FileOp::Write { page, fill }),
                 (0u64..4, 1u8..250).prop_map(|(page, fill)| FileOp::Durable { page, fill }),
@@ -526,14 +531,14 @@ mod tests {
                     prop_assert_eq!(read(&file, at * PAGE), vec![newest[at as usize]; PAGE_BYTES]);
                 }
             }
-            let sure = file.durable(0, 4 * PAGE_BYTES);
-            let before = file.durable_size();
+            let certain = file.durable_bytes(0, 4 * PAGE_BYTES);
+            let durable_size = file.durable_size();
             file.power_loss(&mut Random::new(seed));
-            prop_assert!(file.size() >= before);
-            let mut after = vec![0; sure.len()];
-            prop_assert_eq!(file.read(0, &mut after), Some(sure.len()));
-            for (sure, after) in sure.iter().zip(&after) {
-                prop_assert!(*sure == UNCERTAIN || sure == after);
+            prop_assert!(file.size() >= durable_size);
+            let mut after = vec![0; certain.len()];
+            prop_assert_eq!(file.read(0, &mut after), Some(certain.len()));
+            for (certain, after) in certain.iter().zip(&after) {
+                prop_assert!(*certain == UNCERTAIN || certain == after);
             }
         }
     }

@@ -1,50 +1,51 @@
-//! A simulated world behind the I/O interface: disks, network, clocks, faults.
+//! A deterministic simulation of disks, network, clocks and their faults, which implements Tidelog's I/O interface.
 //!
-//! The production code of WAL, shard, replicas and network runs on [`SimIo`] as it runs on io_uring, in one thread. The
-//! seed of a [`World`] decides everything that a real world leaves open. The same seed and the same code give the same
-//! [`World::trace_hash`]. Of the product's crates, only tests depend on this one.
+//! The production code of the WAL, shards, replicas and network runs on [`SimIo`] just as it runs on io_uring, but in a
+//! single thread. The seed of a [`World`] determines everything that is nondeterministic in reality, so the same seed
+//! and the same code give the same [`World::trace_hash`]. The product's crates depend on this crate only for their
+//! tests.
 //!
 //! # What a disk may do
-//! - **Power loss** ([`World::crash`]). Writes that completed but were not synced, and writes in progress,
-//!   leave any subset of their 512-byte sectors. Each sector is entirely old or entirely new. Of several
-//!   unsynced writes to one sector, any or none remains. How finely writes tear is drawn at random, from
-//!   all-or-nothing for a write to each sector alone. A file that grew has its last synced size or one of the
-//!   later ones.
-//! - **A completed `Sync`** saves the writes that had completed when it was *submitted*, and the size. Later
-//!   writes are still at risk. **A completed `WriteDurable`** is safe, and saves no other write.
-//! - **Names.** A created, renamed or removed name is safe after a `SyncDir` of its directory that was
-//!   submitted later. Until then each change can be lost by itself. A rename happens completely or not at
-//!   all. A file whose name is lost is lost. Syncing a file does not save its name.
-//! - **End of a process** ([`World::kill`]). Completed writes stay readable, and are as much at risk as
-//!   before. Of operations in progress, any part happens.
-//! - **A failed write** leaves any subset of its sectors, which may be impossible to save. **A short write**
-//!   leaves a prefix of pages.
-//! - **A failed sync**, alone or as the second half of a durable write, has one of three results, drawn at
-//!   random. The data is still only at risk. Or it is *doomed*: still readable, saved by no later sync, and
-//!   gone at the next power loss. Or it is doomed and a part of it is gone at once.
-//! - **A failed name operation** was done or was not done. **A lack of space** changes nothing, except that an injected
-//!   one may leave a part of the write.
-//! - A read beside a write in progress sees any mixture of sectors. Operations in flight complete in any
-//!   order.
-//! - Damage happens only on request ([`World::flip`], [`World::write_raw`], [`World::make_unreadable`],
-//!   [`DiskFault::Misdirected`]).
+//! - **Power loss** ([`World::crash`]). Of writes that completed but were not fsynced, and of writes in progress, any
+//!   subset of their 512-byte sectors survives. Each sector is entirely old or entirely new. Of several unsynced writes
+//!   to one sector, any one or none survives. The granularity at which writes tear is random, from all-or-nothing for
+//!   each write down to single sectors. A file that grew has its last fsynced size or one of its later sizes.
+//! - **A completed `Sync`** makes durable the file size and the writes that had completed when it was *submitted*.
+//!   Later writes are still at risk. **A completed `WriteDurable`** is durable, but makes no other write durable.
+//! - **Directory entries.** A creation, rename or removal is durable after a `SyncDir` of its directory that was
+//!   submitted later. Until then, each change can be lost independently. A rename is atomic. A file whose directory
+//!   entry is lost is lost too, and an fsync of the file does not make its entry durable.
+//! - **Process exit** ([`World::kill`]). Completed writes stay readable, and are as much at risk as before. Operations
+//!   in progress may take effect in any part.
+//! - **A failed write** leaves any subset of its sectors, which may be impossible to make durable. **A short write**
+//!   leaves a prefix of its pages.
+//! - **A failed fsync**, alone or as the second half of a durable write, has one of three outcomes, chosen at random.
+//!   The data may simply remain unsynced. It may become *unsyncable*: it is still readable, but no later fsync makes it
+//!   durable, and the next power loss removes it. Or it may become unsyncable, with a part of it lost immediately.
+//! - **A failed directory operation** may or may not have taken effect. **An out-of-space error** changes nothing,
+//!   except that an injected one may leave a part of the write.
+//! - A read that is concurrent with a write sees any mixture of old and new sectors. Operations in flight complete in
+//!   any order.
+//! - Corruption happens only when it is injected ([`World::flip_bit`], [`World::write_raw`],
+//!   [`World::make_unreadable`], [`DiskFault::Misdirected`]).
 //!
 //! # What a disk may not do
-//! A disk does not lose or change safe data, except on request. It does not tear within a sector, or hold a
-//! write that was never submitted. Changes that completed before a sync are not lost after it.
+//! A disk does not lose or change durable data, except by injected corruption. It does not tear a write within a
+//! sector, and never contains a write that was not submitted. Changes that completed before an fsync are not lost after
+//! it.
 //!
 //! # What the network may do
-//! Connections are ordered byte streams that can be cut anywhere. Each direction holds up to
-//! [`WorldConfig::window_bytes`], so a receiver that does not read stalls its sender. A connection breaks at
-//! a crash, at random with the loss of everything in transit, and after a partition. After a crash the other
-//! side may learn of it only by its next packet, when the machine is back. A partition, in one or both
-//! directions, stalls streams and acknowledgements, and attempts to connect time out. Between nodes named to
-//! [`World::frames`], whole frames are lost or arrive twice. The network does not change bytes and does not
-//! reorder them within a connection.
+//! Connections are ordered byte streams that can be split into packets at any byte. Each direction buffers up to
+//! [`WorldConfig::window_bytes`], so a receiver that does not read stalls its sender. A connection can break at a
+//! crash, after a partition, or at random, with the loss of everything in transit. After a crash, the peer may find out
+//! only when it sends its next packet and the machine is back. A partition, in one or both directions, stalls streams
+//! and acknowledgements, and makes connection attempts time out. Between the nodes that were passed to
+//! [`World::set_framing`], entire frames can be dropped or duplicated. The network neither changes bytes nor reorders
+//! them within a connection.
 //!
 //! # What clocks may do
-//! A node's monotonic clock starts anywhere and drifts. It never goes back until the next power loss, also
-//! across processes. Wall clocks jump. A pause stops a process, but not its disk, kernel or clocks.
+//! A node's monotonic clock starts at an arbitrary value and drifts. It never goes backwards until the next power loss,
+//! even across process restarts. Wall clocks can jump. A pause stops a process, but not its disk, kernel or clocks.
 
 mod clock;
 mod config;

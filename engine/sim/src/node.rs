@@ -1,9 +1,9 @@
-//! A node: a machine with a disk and a clock, and at most one process at a time, its *run*.
+//! A simulated node: a machine with a disk and a clock, which runs at most one process at a time.
 
 use crate::clock::NodeClock;
 use crate::disk::{Disk, Inode};
 use crate::fault::{DiskFault, DiskFaults};
-use crate::file::PageRun;
+use crate::file::PageRange;
 use crate::network::{Endpoint, Listener, Packet};
 use crate::random::Random;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use tidelog_io::{
     AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, IoTag, ListenerId, OpenMode, QuietSends,
 };
 
-/// The point of a crash relative to an operation's effect.
+/// When a crash happens, relative to the effect of a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum CrashPoint {
     /// The operation has not reached the disk at all.
@@ -31,21 +31,21 @@ pub enum CrashPoint {
 /// The properties of a write that determine how it can tear.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WriteShape {
-    /// The write's number, as [`crate::World::crash_at`] counts.
+    /// The write's number among the disk-changing operations, as [`crate::World::crash_at`] counts them.
     pub number: u64,
     /// The number of sectors in the write.
     pub sectors: u64,
-    /// The sectors that may differ from the disk's earlier contents, as a mask for [`CrashPoint::Sectors`]. The other
-    /// sectors make no difference.
+    /// The sectors that may differ from the disk's earlier contents, as a mask for [`CrashPoint::Sectors`]. Whether the
+    /// other sectors are written makes no difference.
     pub changed: u64,
 }
 
 /// A scheduled event of a node.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
-    /// An operation of a process completes.
-    Slot {
-        run: u64,
+    /// The operation in `slot` completes, unless its process has ended in the meantime.
+    OpComplete {
+        process_id: u64,
         slot: u64,
     },
     Packet(Packet),
@@ -54,7 +54,7 @@ pub(crate) enum NodeEvent {
     },
 }
 
-/// An operation that the process waits for.
+/// An operation that a process has submitted and that has not completed yet.
 #[derive(Debug)]
 pub(crate) enum InFlight {
     /// An operation that takes effect when it completes.
@@ -67,55 +67,58 @@ pub(crate) enum InFlight {
 #[derive(Debug)]
 pub(crate) struct DiskOp {
     pub(crate) tag: IoTag,
-    /// The operation's number among those of its process that change the disk.
+    /// The operation's number among the disk-changing operations of its process, or `None` if it changes nothing.
     pub(crate) number: Option<u64>,
+    /// The path that error messages name.
     pub(crate) subject: String,
-    pub(crate) work: DiskWork,
+    pub(crate) request: DiskRequest,
 }
 
+/// The kind and arguments of a disk operation, with file handles resolved to inodes. An fsync covers the changes up to
+/// `up_to_seq`, which was the disk's sequence number at submission.
 #[derive(Debug)]
-pub(crate) enum DiskWork {
+pub(crate) enum DiskRequest {
     Open { path: PathBuf, mode: OpenMode },
     Write { inode: Inode, offset: u64, data: Vec<Bytes>, durable: bool },
-    Sync { inode: Inode, upto: u64 },
+    Sync { inode: Inode, up_to_seq: u64 },
     Allocate { inode: Inode, bytes: u64 },
     Read { inode: Inode, offset: u64, buffer: AlignedBuf },
     Locate { inode: Inode },
     Rename { from: PathBuf, to: PathBuf },
     Remove { path: PathBuf },
     CreateDir { path: PathBuf },
-    SyncDir { path: PathBuf, upto: u64 },
+    SyncDir { path: PathBuf, up_to_seq: u64 },
     List { path: PathBuf },
     Space { path: PathBuf },
 }
 
-impl DiskWork {
+impl DiskRequest {
     pub(crate) const fn name(&self) -> &'static str {
         match self {
-            DiskWork::Open { .. } => "open",
-            DiskWork::Write { durable: false, .. } => "write",
-            DiskWork::Write { durable: true, .. } => "write durable",
-            DiskWork::Sync { .. } => "sync",
-            DiskWork::Allocate { .. } => "allocate",
-            DiskWork::Read { .. } => "read",
-            DiskWork::Locate { .. } => "locate",
-            DiskWork::Rename { .. } => "rename",
-            DiskWork::Remove { .. } => "remove",
-            DiskWork::CreateDir { .. } => "create directory",
-            DiskWork::SyncDir { .. } => "sync directory",
-            DiskWork::List { .. } => "list",
-            DiskWork::Space { .. } => "ask for space of",
+            DiskRequest::Open { .. } => "open",
+            DiskRequest::Write { durable: false, .. } => "write",
+            DiskRequest::Write { durable: true, .. } => "write durable",
+            DiskRequest::Sync { .. } => "sync",
+            DiskRequest::Allocate { .. } => "allocate",
+            DiskRequest::Read { .. } => "read",
+            DiskRequest::Locate { .. } => "locate",
+            DiskRequest::Rename { .. } => "rename",
+            DiskRequest::Remove { .. } => "remove",
+            DiskRequest::CreateDir { .. } => "create directory",
+            DiskRequest::SyncDir { .. } => "sync directory",
+            DiskRequest::List { .. } => "list",
+            DiskRequest::Space { .. } => "ask for space of",
         }
     }
 
     /// Whether the operation can change the disk's state after a power loss.
     pub(crate) const fn changes_disk(&self) -> bool {
         match self {
-            DiskWork::Open { mode, .. } => matches!(mode, OpenMode::Create),
-            DiskWork::Read { .. }
-            | DiskWork::Locate { .. }
-            | DiskWork::List { .. }
-            | DiskWork::Space { .. } => false,
+            DiskRequest::Open { mode, .. } => matches!(mode, OpenMode::Create),
+            DiskRequest::Read { .. }
+            | DiskRequest::Locate { .. }
+            | DiskRequest::List { .. }
+            | DiskRequest::Space { .. } => false,
             _ => true,
         }
     }
@@ -123,8 +126,8 @@ impl DiskWork {
     /// Returns the number of bytes transferred.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
-            DiskWork::Write { data, .. } => crate::file::total(data),
-            DiskWork::Read { buffer, .. } => buffer.len() as u64,
+            DiskRequest::Write { data, .. } => crate::file::total_len(data),
+            DiskRequest::Read { buffer, .. } => buffer.len() as u64,
             _ => 0,
         }
     }
@@ -137,24 +140,27 @@ pub(crate) struct OpenFile {
     pub(crate) writable: bool,
 }
 
-/// A process.
+/// The process that runs on a node, with its open files, sockets and operations in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Process {
-    pub(crate) number: u64,
+    /// Distinguishes the successive processes of a node. It equals the node's boot count.
+    pub(crate) id: u64,
     /// Completions for the next poll.
     pub(crate) ready: VecDeque<Completion>,
-    pub(crate) quiet: QuietSends,
+    /// Tracks the completions of `SendQuietly`, which do not wake the process.
+    pub(crate) quiet_sends: QuietSends,
+    /// Operations in flight, by a unique slot number.
     pub(crate) slots: BTreeMap<u64, InFlight>,
     pub(crate) files: BTreeMap<FileId, OpenFile>,
     pub(crate) conns: BTreeMap<ConnId, Endpoint>,
     pub(crate) connecting: BTreeMap<ConnId, (IoTag, SocketAddr)>,
     pub(crate) listeners: BTreeMap<ListenerId, Listener>,
-    /// The number of operations so far that change the disk.
+    /// The number of disk-changing operations so far.
     pub(crate) disk_ops: u64,
 }
 
 impl Process {
-    /// Returns the tokens of all operations that the process still waits for.
+    /// Returns the tags of all operations that the process still waits for.
     fn tags(&self) -> Vec<IoTag> {
         let mut out: Vec<IoTag> = self.ready.iter().map(|c| c.tag).collect();
         out.extend(self.slots.values().map(|slot| match slot {
@@ -174,58 +180,60 @@ impl Process {
     }
 
     pub(crate) fn open_inodes(&self) -> BTreeSet<Inode> {
-        let writing = self.slots.values().filter_map(|slot| match slot {
-            InFlight::Disk(DiskOp { work, .. }) => match work {
-                DiskWork::Write { inode, .. }
-                | DiskWork::Sync { inode, .. }
-                | DiskWork::Allocate { inode, .. }
-                | DiskWork::Read { inode, .. }
-                | DiskWork::Locate { inode } => Some(*inode),
+        let in_use = self.slots.values().filter_map(|slot| match slot {
+            InFlight::Disk(DiskOp { request, .. }) => match request {
+                DiskRequest::Write { inode, .. }
+                | DiskRequest::Sync { inode, .. }
+                | DiskRequest::Allocate { inode, .. }
+                | DiskRequest::Read { inode, .. }
+                | DiskRequest::Locate { inode } => Some(*inode),
                 _ => None,
             },
             InFlight::Done(_) => None,
         });
-        self.files.values().map(|f| f.inode).chain(writing).collect()
+        self.files.values().map(|f| f.inode).chain(in_use).collect()
     }
 }
 
-/// A machine.
+/// A simulated machine.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) id: u64,
     pub(crate) disk: Disk,
     pub(crate) faults: DiskFaults,
-    /// Injected faults. Each hits the next operation that it fits.
+    /// Injected faults. Each one hits the next operation to which it applies.
     pub(crate) next_faults: Vec<DiskFault>,
     /// Injected faults by operation number.
     pub(crate) faults_at: BTreeMap<u64, DiskFault>,
+    /// A scheduled power loss: the number of the operation, and the point within it.
     pub(crate) crash_at: Option<(u64, CrashPoint)>,
     pub(crate) clock: NodeClock,
-    pub(crate) lives: u64,
-    pub(crate) run: Option<Process>,
-    /// The last process's count of disk-changing operations. Used while the node is down.
+    pub(crate) boot_count: u64,
+    pub(crate) process: Option<Process>,
+    /// The number of disk-changing operations of the last process, which is reported while the node is down.
     pub(crate) disk_ops_last: u64,
-    /// Whether the machine answers packets. False from a power loss until the next boot.
+    /// Whether the machine responds to packets. It is false from a power loss until the next boot.
     pub(crate) powered: bool,
+    /// Scheduled events, by true time and sequence number.
     pub(crate) queue: BTreeMap<(u64, u64), NodeEvent>,
-    /// The true time until which the node is busy.
+    /// The true time up to which the node has already run. It can be ahead of the world's time.
     pub(crate) busy_until: u64,
     pub(crate) paused_until: u64,
-    /// The disk hangs until this time: no operation completes or fails.
+    /// The disk hangs until this time, so that no operation completes or fails.
     pub(crate) hung_until: u64,
-    /// The time at which the node wants a turn.
+    /// The true time at which the node wants its next tick (iteration of its event loop).
     pub(crate) deadline: Option<u64>,
-    /// Whether the node was given a turn and has not polled yet.
-    pub(crate) offered: bool,
+    /// Whether the driver was told to tick the node, and the node has not polled yet.
+    pub(crate) tick_pending: bool,
     pub(crate) random: Random,
-    /// Undelivered completions of processes that have ended.
-    pub(crate) graves: BTreeMap<u64, VecDeque<Completion>>,
+    /// Undelivered completions of processes that have ended, by process ID.
+    pub(crate) orphaned_completions: BTreeMap<u64, VecDeque<Completion>>,
     /// Packets that wait for a blocked link to heal, by sender.
     pub(crate) stalled: BTreeMap<u64, VecDeque<Packet>>,
     pub(crate) next_port: u16,
-    /// The ranges that became durable, if they are watched.
-    pub(crate) durable_log: Option<Vec<(Inode, PageRun)>>,
-    /// The completed writes, if they are watched.
+    /// The ranges that became durable, if `World::watch_durable` was called.
+    pub(crate) durable_log: Option<Vec<(Inode, PageRange)>>,
+    /// The completed writes, if `World::watch_writes` was called.
     pub(crate) write_log: Option<Vec<WriteShape>>,
 }
 
@@ -239,8 +247,8 @@ impl Node {
             faults_at: BTreeMap::new(),
             crash_at: None,
             clock: NodeClock::new(now, boot_clock),
-            lives: 0,
-            run: None,
+            boot_count: 0,
+            process: None,
             disk_ops_last: 0,
             powered: false,
             queue: BTreeMap::new(),
@@ -248,9 +256,9 @@ impl Node {
             paused_until: 0,
             hung_until: 0,
             deadline: None,
-            offered: false,
+            tick_pending: false,
             random,
-            graves: BTreeMap::new(),
+            orphaned_completions: BTreeMap::new(),
             stalled: BTreeMap::new(),
             next_port: 40_000,
             durable_log: None,
@@ -258,60 +266,62 @@ impl Node {
         }
     }
 
-    pub(crate) fn is_current_run(&self, number: u64) -> bool {
-        self.run.as_ref().is_some_and(|run| run.number == number)
+    pub(crate) fn is_current_process(&self, process_id: u64) -> bool {
+        self.process.as_ref().is_some_and(|process| process.id == process_id)
     }
 
-    /// Returns the true time of this node's next turn, if it wants one.
-    pub(crate) fn wants_turn_at(&self) -> Option<u64> {
-        let run = self.run.as_ref()?;
-        if self.offered {
+    /// Returns the true time of this node's next tick, if it needs one.
+    pub(crate) fn next_tick_at(&self) -> Option<u64> {
+        let process = self.process.as_ref()?;
+        if self.tick_pending {
             return None;
         }
-        let wanted = if run.quiet.ends_wait(run.ready.len()) { 0 } else { self.deadline? };
-        Some(wanted.max(self.busy_until).max(self.paused_until))
+        let earliest = if process.quiet_sends.ends_wait(process.ready.len()) { 0 } else { self.deadline? };
+        Some(earliest.max(self.busy_until).max(self.paused_until))
     }
 
     /// Records that these pages became durable.
-    pub(crate) fn note_durable(&mut self, inode: Inode, runs: Vec<PageRun>) {
+    pub(crate) fn record_durable(&mut self, inode: Inode, ranges: Vec<PageRange>) {
         if let Some(log) = &mut self.durable_log {
-            log.extend(runs.into_iter().map(|run| (inode, run)));
+            log.extend(ranges.into_iter().map(|range| (inode, range)));
         }
     }
 
-    /// Removes the pages of a starting write from the log of durable ranges. Otherwise a reader of that log would find
-    /// the new bytes there, whole or torn, and take them for durable.
-    pub(crate) fn note_overwritten(&mut self, inode: Inode, offset: u64, bytes: u64) {
+    /// Removes the pages of a write that is starting from the log of durable ranges. Otherwise a reader of that log
+    /// would find the new bytes there, complete or torn, and mistake them for durable.
+    pub(crate) fn record_overwrite(&mut self, inode: Inode, offset: u64, bytes: u64) {
         let Some(log) = &mut self.durable_log else { return };
         let page = tidelog_types::limits::PAGE_BYTES as u64;
         let (from, to) = (offset / page, (offset + bytes).div_ceil(page));
-        for (of, run) in std::mem::take(log) {
-            let end = run.first + run.count;
-            let left = match of == inode {
-                true => [run.first..end.min(from), run.first.max(to)..end],
-                false => [run.first..end, 0..0],
+        for (file, range) in std::mem::take(log) {
+            let end = range.first + range.count;
+            let remaining = match file == inode {
+                true => [range.first..end.min(from), range.first.max(to)..end],
+                false => [range.first..end, 0..0],
             };
-            let left = left.into_iter().filter(|pages| !pages.is_empty());
+            let remaining = remaining.into_iter().filter(|pages| !pages.is_empty());
             log.extend(
-                left.map(|pages| (of, PageRun { first: pages.start, count: pages.end - pages.start })),
+                remaining
+                    .map(|pages| (file, PageRange { first: pages.start, count: pages.end - pages.start })),
             );
         }
     }
 
     /// Ends a process and cancels all its pending operations.
-    pub(crate) fn reap_process(&mut self, run: &Process) {
-        let grave = self.graves.entry(run.number).or_default();
-        grave.extend(run.tags().into_iter().map(|tag| cancelled(tag, "the process is gone")));
-        self.disk_ops_last = run.disk_ops;
+    pub(crate) fn reap_process(&mut self, process: &Process) {
+        let orphaned = self.orphaned_completions.entry(process.id).or_default();
+        orphaned
+            .extend(process.tags().into_iter().map(|tag| cancelled_completion(tag, "the process is gone")));
+        self.disk_ops_last = process.disk_ops;
         self.deadline = None;
-        self.offered = false;
+        self.tick_pending = false;
         self.crash_at = None;
         self.faults_at.clear();
         self.next_faults.clear();
     }
 }
 
-pub(crate) fn failed(
+pub(crate) fn failed_completion(
     tag: IoTag,
     kind: IoErrorKind,
     operation: &'static str,
@@ -324,6 +334,6 @@ pub(crate) fn failed(
     }
 }
 
-pub(crate) fn cancelled(tag: IoTag, why: &str) -> Completion {
-    failed(tag, IoErrorKind::Cancelled, "wait", "", why)
+pub(crate) fn cancelled_completion(tag: IoTag, reason: &str) -> Completion {
+    failed_completion(tag, IoErrorKind::Cancelled, "wait", "", reason)
 }

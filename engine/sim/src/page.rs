@@ -1,24 +1,27 @@
-//! One page of a simulated file: its safe bytes, and the later writes to it.
+//! One page of a simulated file: its durable content, and the unsynced writes that came after it.
 
 use std::rc::Rc;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// The unit that a device writes whole.
+/// The size of a sector, which is the unit that a device writes atomically.
 pub const SECTOR_BYTES: usize = 512;
 pub(crate) const SECTORS: usize = PAGE_BYTES / SECTOR_BYTES;
-const _: () = assert!(SECTORS == 8, "a page's sectors fit the bits of a mask");
-/// The fill byte that [`crate::World::durable_contents`] shows for a sector whose state after a power loss is open.
+const _: () = assert!(SECTORS == 8, "a sector mask has one bit for each sector of a page");
+/// The fill byte that [`crate::World::durable_contents`] shows for a sector whose content after a power loss is not
+/// certain.
 pub const UNCERTAIN: u8 = 0xDB;
-/// The maximum number of unsynced writes kept for a page. Beyond it, the oldest is no longer a possible survivor.
+/// The maximum number of unsynced writes that are tracked for a page. Beyond it, the oldest write is no longer tracked
+/// as a separate outcome of a power loss.
 const VERSIONS_MAX: usize = 8;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-/// A hash of written bytes, for the trace. Most are the zeros of new segments, and valgrind is slow at checksums.
+/// Hashes written bytes for the trace. All-zero buffers are hashed by their length alone, because most written bytes
+/// are the zeros of new segments and checksums are slow under valgrind.
 pub(crate) fn trace_hash(data: &[bytes::Bytes]) -> u32 {
-    data.iter().fold(0, |crc, piece| match piece.chunks(PAGE_BYTES).all(|page| page == ZEROS) {
-        true => crc32c::crc32c_append(crc, &piece.len().to_le_bytes()),
-        false => crc32c::crc32c_append(crc, piece),
+    data.iter().fold(0, |crc, buffer| match buffer.chunks(PAGE_BYTES).all(|page| page == ZEROS) {
+        true => crc32c::crc32c_append(crc, &buffer.len().to_le_bytes()),
+        false => crc32c::crc32c_append(crc, buffer),
     })
 }
 
@@ -29,7 +32,7 @@ enum PageContent {
 }
 
 impl PageContent {
-    fn of(bytes: &[u8; PAGE_BYTES]) -> PageContent {
+    fn from_bytes(bytes: &[u8; PAGE_BYTES]) -> PageContent {
         if *bytes == ZEROS { PageContent::Zero } else { PageContent::Data(Rc::new(*bytes)) }
     }
     fn bytes(&self) -> &[u8; PAGE_BYTES] {
@@ -51,46 +54,46 @@ impl PageContent {
                 bytes[sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES]
                     .copy_from_slice(newer.sector(sector));
             }
-            *self = PageContent::of(&bytes);
+            *self = PageContent::from_bytes(&bytes);
         }
     }
 }
 
-/// A write that a power loss may take away.
+/// An unsynced write to a page, which a power loss may discard.
 #[derive(Clone, Debug)]
 pub(crate) struct Version {
     pub(crate) seq: u64,
     content: PageContent,
     /// The written sectors, one bit for each.
     pub(crate) mask: u8,
-    /// Whether no sync can save this write any more.
-    pub(crate) doomed: bool,
+    /// Whether a failure has made it impossible for any fsync to make this write durable.
+    pub(crate) unsyncable: bool,
 }
 
-/// A page's durable base and its unsynced writes.
+/// A page's durable content and its unsynced writes, oldest first.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
-    base: PageContent,
+    synced: PageContent,
     versions: Vec<Version>,
 }
 
 impl Page {
     pub(crate) const fn new() -> Page {
-        Page { base: PageContent::Zero, versions: Vec::new() }
+        Page { synced: PageContent::Zero, versions: Vec::new() }
     }
 
-    /// Copies the bytes that a reader sees, from the byte `within` on.
-    pub(crate) fn read(&self, within: usize, out: &mut [u8]) {
-        let range = within..within + out.len();
+    /// Copies the bytes that a reader sees, starting at `page_offset`.
+    pub(crate) fn read(&self, page_offset: usize, out: &mut [u8]) {
+        let range = page_offset..page_offset + out.len();
         match self.versions.is_empty() {
-            true => out.copy_from_slice(&self.base.bytes()[range]),
+            true => out.copy_from_slice(&self.synced.bytes()[range]),
             false => out.copy_from_slice(&self.current()[range]),
         }
     }
 
     /// Returns the bytes that a reader sees.
     pub(crate) fn current(&self) -> [u8; PAGE_BYTES] {
-        let mut content = self.base.clone();
+        let mut content = self.synced.clone();
         for version in &self.versions {
             content.overlay(&version.content, version.mask);
         }
@@ -100,17 +103,17 @@ impl Page {
     /// Appends the bytes in `range` that are certain to survive a power loss.
     pub(crate) fn append_durable(&self, range: std::ops::Range<usize>, out: &mut Vec<u8>) {
         match self.versions.is_empty() {
-            true => out.extend_from_slice(&self.base.bytes()[range]),
+            true => out.extend_from_slice(&self.synced.bytes()[range]),
             false => out.extend_from_slice(&self.durable()[range]),
         }
     }
 
     /// Returns the bytes that are certain to survive a power loss, and [`UNCERTAIN`] in the other sectors.
     fn durable(&self) -> [u8; PAGE_BYTES] {
-        let mut bytes = *self.base.bytes();
-        for version in self.versions.iter().filter(|v| !v.doomed) {
+        let mut bytes = *self.synced.bytes();
+        for version in self.versions.iter().filter(|v| !v.unsyncable) {
             for sector in (0..SECTORS).filter(|s| version.mask & (1 << s) != 0) {
-                if version.content.sector(sector) != self.base.sector(sector) {
+                if version.content.sector(sector) != self.synced.sector(sector) {
                     bytes[sector * SECTOR_BYTES..(sector + 1) * SECTOR_BYTES].fill(UNCERTAIN);
                 }
             }
@@ -119,90 +122,93 @@ impl Page {
     }
 
     /// Returns the mask of the sectors that may differ from `new`.
-    pub(crate) fn changed(&self, new: &[u8; PAGE_BYTES]) -> u8 {
-        let new = PageContent::of(new);
+    pub(crate) fn changed_sectors(&self, new: &[u8; PAGE_BYTES]) -> u8 {
+        let new = PageContent::from_bytes(new);
         let differs = |sector: usize| {
-            let open = self.versions.iter().any(|version| version.mask & (1 << sector) != 0);
-            open || self.base.sector(sector) != new.sector(sector)
+            let has_unsynced_write = self.versions.iter().any(|version| version.mask & (1 << sector) != 0);
+            has_unsynced_write || self.synced.sector(sector) != new.sector(sector)
         };
         (0..SECTORS).fold(0, |bits, sector| bits | (u8::from(differs(sector)) << sector))
     }
 
     /// Applies a write that is not durable.
-    pub(crate) fn write(&mut self, seq: u64, bytes: &[u8; PAGE_BYTES], mask: u8, doomed: bool) {
-        self.versions.push(Version { seq, content: PageContent::of(bytes), mask, doomed });
+    pub(crate) fn write(&mut self, seq: u64, bytes: &[u8; PAGE_BYTES], mask: u8, unsyncable: bool) {
+        self.versions.push(Version { seq, content: PageContent::from_bytes(bytes), mask, unsyncable });
         if self.versions.len() > VERSIONS_MAX {
             let oldest = self.versions.remove(0);
-            // Otherwise a reader would see old bytes in the sectors that only this write covered.
-            if !oldest.doomed {
+            // Merge the sectors that only the evicted write covers into the durable content, because otherwise a reader
+            // would see old bytes there.
+            if !oldest.unsyncable {
                 let covered = self.versions.iter().fold(0, |m, v| m | v.mask);
-                self.base.overlay(&oldest.content, oldest.mask & !covered);
+                self.synced.overlay(&oldest.content, oldest.mask & !covered);
             }
         }
     }
 
     /// Durably writes the sectors in `mask`.
     pub(crate) fn write_durable(&mut self, bytes: &[u8; PAGE_BYTES], mask: u8) {
-        self.base.overlay(&PageContent::of(bytes), mask);
-        self.change_versions(|version| version.mask &= !mask);
+        self.synced.overlay(&PageContent::from_bytes(bytes), mask);
+        self.update_versions(|version| version.mask &= !mask);
     }
 
-    /// Changes the unsynced writes, and drops those that have no sector left.
-    pub(crate) fn change_versions(&mut self, change: impl FnMut(&mut Version)) {
-        self.versions.iter_mut().for_each(change);
+    /// Applies `update` to every unsynced write, and drops the writes that have no sector left.
+    pub(crate) fn update_versions(&mut self, update: impl FnMut(&mut Version)) {
+        self.versions.iter_mut().for_each(update);
         self.versions.retain(|version| version.mask != 0);
     }
 
-    /// Applies a power loss. `kept` says which sectors of each write survive. Returns the number of lost sectors.
-    pub(crate) fn power_loss(&mut self, mut kept: impl FnMut(&Version) -> u8) -> u64 {
+    /// Applies a power loss. `surviving` returns the sectors of each write that survive. Returns the number of lost
+    /// sectors.
+    pub(crate) fn power_loss(&mut self, mut surviving: impl FnMut(&Version) -> u8) -> u64 {
         let mut lost = 0;
         for version in std::mem::take(&mut self.versions) {
-            let kept = if version.doomed { 0 } else { kept(&version) };
-            lost += u64::from((version.mask & !kept).count_ones());
-            self.base.overlay(&version.content, version.mask & kept);
+            let surviving = if version.unsyncable { 0 } else { surviving(&version) };
+            lost += u64::from((version.mask & !surviving).count_ones());
+            self.synced.overlay(&version.content, version.mask & surviving);
         }
         lost
     }
 
-    /// Changes a byte in the base and in every write.
-    pub(crate) fn change(&mut self, at: usize, f: impl Fn(&mut u8)) {
+    /// Modifies a byte in the durable content and in every unsynced write.
+    pub(crate) fn modify_byte(&mut self, page_offset: usize, f: impl Fn(&mut u8)) {
         let writes = self.versions.iter_mut().map(|version| &mut version.content);
-        for content in std::iter::once(&mut self.base).chain(writes) {
+        for content in std::iter::once(&mut self.synced).chain(writes) {
             let mut bytes = *content.bytes();
-            f(&mut bytes[at]);
-            *content = PageContent::of(&bytes);
+            f(&mut bytes[page_offset]);
+            *content = PageContent::from_bytes(&bytes);
         }
     }
 
-    /// Whether a power loss changes nothing.
-    pub(crate) fn is_safe(&self) -> bool {
+    /// Whether the page has no unsynced writes, so that a power loss would not change it.
+    pub(crate) fn is_clean(&self) -> bool {
         self.versions.is_empty()
     }
 
-    /// Moves writes up to `upto` that are not doomed into the base. True if there were any.
-    pub(crate) fn promote(&mut self, upto: u64) -> bool {
-        let mut any = false;
-        let mut at = 0;
-        while at < self.versions.len() {
-            if self.versions[at].doomed || self.versions[at].seq > upto {
-                at += 1;
+    /// Merges the writes with sequence numbers up to `up_to_seq` into the durable content, except for unsyncable
+    /// writes. Returns whether there were any.
+    pub(crate) fn promote(&mut self, up_to_seq: u64) -> bool {
+        let mut promoted = false;
+        let mut i = 0;
+        while i < self.versions.len() {
+            if self.versions[i].unsyncable || self.versions[i].seq > up_to_seq {
+                i += 1;
                 continue;
             }
-            let version = self.versions.remove(at);
-            any = true;
-            self.base.overlay(&version.content, version.mask);
-            // The promoted write replaces these sectors of older writes, including doomed ones.
-            for older in &mut self.versions[..at] {
+            let version = self.versions.remove(i);
+            promoted = true;
+            self.synced.overlay(&version.content, version.mask);
+            // The promoted write replaces these sectors of older writes, including unsyncable ones.
+            for older in &mut self.versions[..i] {
                 older.mask &= !version.mask;
             }
             self.versions.retain(|v| v.mask != 0);
-            at = 0;
+            i = 0;
         }
-        any
+        promoted
     }
 
     /// Whether the page is all zero and has no unsynced writes.
-    pub(crate) fn is_nothing(&self) -> bool {
-        self.versions.is_empty() && matches!(self.base, PageContent::Zero)
+    pub(crate) fn is_hole(&self) -> bool {
+        self.versions.is_empty() && matches!(self.synced, PageContent::Zero)
     }
 }

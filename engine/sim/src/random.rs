@@ -1,5 +1,5 @@
-//! The random numbers of the world: xoshiro256++, seeded by SplitMix64. All numbers of a run are drawn here,
-//! in one order, so a seed determines a run.
+//! The random number generator of the simulation: xoshiro256++, seeded by SplitMix64. All random numbers of a run are
+//! drawn from it in a fixed order, so the seed determines the run.
 
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -28,38 +28,39 @@ impl Rate {
 pub struct Random(Xoshiro256PlusPlus);
 
 impl Random {
-    /// The stream of `seed`.
+    /// Creates the stream for `seed`.
     pub fn new(seed: u64) -> Random {
         Random(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn bits(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// A number below `bound`; 0 if that is 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         // The bias of a 64-bit multiply is far below what a simulation could notice.
         ((u128::from(self.bits()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, (low, high): (u64, u64)) -> u64 {
         low + self.below(high.saturating_sub(low).saturating_add(1))
     }
 
-    /// Heads or tails.
+    /// Returns true with a probability of one half.
     pub fn coin(&mut self) -> bool {
         self.bits() >> 63 == 1
     }
 
-    /// True at `rate`. Draws nothing if the rate is zero, so a fault that is off leaves the run as it is.
+    /// Returns true with probability `rate`. A rate of zero consumes no random number, so a disabled fault does not
+    /// alter the run.
     pub fn chance(&mut self, rate: Rate) -> bool {
         rate != Rate::NEVER && self.below(1_000_000) < u64::from(rate.0)
     }
 
-    /// One of `items`.
+    /// Returns a random element of `items`, or `None` if there is none.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         items.get(usize::try_from(self.below(items.len() as u64)).unwrap_or(0))
     }
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_stream() {
+    fn seed_determines_stream() {
         let draw = |seed| {
             let mut r = Random::new(seed);
             (0..10).map(|_| r.bits()).collect::<Vec<_>>()
@@ -79,9 +80,9 @@ mod tests {
         assert_ne!(draw(7), draw(8));
     }
 
-    /// An update of the library must not change the run that a seed stands for.
+    /// An update of the library must not change the run that a seed produces.
     #[test]
-    fn the_stream_is_pinned() {
+    fn stream_matches_pinned_values() {
         let mut r = Random::new(7);
         assert_eq!(
             [r.bits(), r.bits(), r.bits()],
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_about_met() {
+    fn chance_approximates_its_rate() {
         let mut r = Random::new(2);
         let hits = (0..100_000).filter(|_| r.chance(Rate::percent(10))).count();
         assert!((9_000..11_000).contains(&hits), "{hits}");

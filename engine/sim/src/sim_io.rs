@@ -1,26 +1,26 @@
-//! The I/O interface as a simulated process sees it.
+//! The implementation of the I/O interface for a simulated process.
 
 use crate::world::World;
 use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Wait, Waker};
 use tidelog_types::Clock;
 
-/// One process of a node, behind [`tidelog_io::Io`].
+/// The [`tidelog_io::Io`] backend of one process on a simulated node.
 ///
-/// After a crash of its node, all pending and later operations complete with `Cancelled` and change nothing. Dropping
-/// it ends the process, as [`World::kill`] does.
+/// After a crash of its node, all pending and later operations complete with `Cancelled` and change nothing. Dropping a
+/// `SimIo` ends the process, as [`World::kill`] does.
 #[derive(Debug)]
 pub struct SimIo {
     world: World,
     node: u64,
-    run: u64,
+    process_id: u64,
     clock: Clock,
     pool: BufferPool,
 }
 
 impl SimIo {
-    pub(crate) fn new(world: World, node: u64, run: u64, pool_idle_bytes: usize) -> SimIo {
+    pub(crate) fn new(world: World, node: u64, process_id: u64, pool_idle_bytes: usize) -> SimIo {
         let clock = world.clock(node);
-        SimIo { world, node, run, clock, pool: BufferPool::new(pool_idle_bytes) }
+        SimIo { world, node, process_id, clock, pool: BufferPool::new(pool_idle_bytes) }
     }
 
     /// Returns the id of the node.
@@ -33,19 +33,19 @@ impl SimIo {
         &self.world
     }
 
-    /// Whether this process still runs.
+    /// Whether this process is still running.
     pub fn is_alive(&self) -> bool {
-        self.world.state.borrow().nodes.get(&self.node).is_some_and(|n| n.is_current_run(self.run))
+        self.world.state.borrow().nodes.get(&self.node).is_some_and(|n| n.is_current_process(self.process_id))
     }
 }
 
 impl Io for SimIo {
     fn submit(&mut self, tag: IoTag, op: Op) {
-        self.world.state.borrow_mut().submit(self.node, self.run, tag, op);
+        self.world.state.borrow_mut().submit(self.node, self.process_id, tag, op);
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        let count = self.world.state.borrow_mut().poll(self.node, self.run, wait, out);
+        let count = self.world.state.borrow_mut().poll(self.node, self.process_id, wait, out);
         if self.is_alive() {
             self.clock = self.world.clock(self.node);
         } else if let Wait::Until(deadline) | Wait::Briefly(deadline) = wait {
@@ -59,8 +59,8 @@ impl Io for SimIo {
         self.clock
     }
 
-    fn is_abandoned(&self, conn: ConnId) -> bool {
-        self.world.state.borrow().is_abandoned(self.node, conn)
+    fn is_peer_closed(&self, conn: ConnId) -> bool {
+        self.world.state.borrow().is_peer_closed(self.node, conn)
     }
 
     fn random(&mut self) -> u64 {
@@ -81,7 +81,7 @@ impl Drop for SimIo {
     fn drop(&mut self) {
         // A failing test may drop this while the world is borrowed. The world's state no longer matters then.
         if let Ok(mut state) = self.world.state.try_borrow_mut() {
-            state.exit(self.node, self.run);
+            state.exit(self.node, self.process_id);
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The trace: a hash over every operation, completion, time, random number and payload checksum.
+//! The trace of a run: a hash over every operation, completion, time, random number and payload checksum. Equal hashes
+//! show that two runs behaved identically.
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::VecDeque;
 
-/// A rolling hash of a run and, on request, its last events as text.
+/// A rolling hash of a run and, if enabled, its most recent events as text.
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: u64,
@@ -22,20 +23,20 @@ impl Trace {
         Trace { hash: seed, events: 0, lines: VecDeque::new(), lines_max: 0 }
     }
 
-    /// Records an event at `now` on `node`.
-    pub(crate) fn note(&mut self, now: u64, node: u64, what: &str, words: &[u64]) {
+    /// Records an event that happened at `now` on `node`. Both `label` and `values` go into the hash.
+    pub(crate) fn note(&mut self, now: u64, node: u64, label: &str, values: &[u64]) {
         self.events += 1;
         let mut hash = mix(mix(self.hash, now), node);
-        hash = mix(hash, u64::from(crc32c::crc32c(what.as_bytes())));
-        for word in words {
-            hash = mix(hash, *word);
+        hash = mix(hash, u64::from(crc32c::crc32c(label.as_bytes())));
+        for value in values {
+            hash = mix(hash, *value);
         }
         self.hash = hash;
         if self.lines_max > 0 {
             if self.lines.len() == self.lines_max {
                 self.lines.pop_front();
             }
-            self.lines.push_back(format!("{:>14.6} ms  node {node}  {what} {words:?}", now as f64 / 1e6));
+            self.lines.push_back(format!("{:>14.6} ms  node {node}  {label} {values:?}", now as f64 / 1e6));
         }
     }
 
@@ -45,7 +46,7 @@ impl Trace {
     pub(crate) const fn events(&self) -> u64 {
         self.events
     }
-    pub(crate) fn keep_lines(&mut self, lines_max: usize) {
+    pub(crate) fn retain_lines(&mut self, lines_max: usize) {
         self.lines_max = lines_max;
         self.lines.truncate(lines_max);
     }

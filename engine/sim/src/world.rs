@@ -1,9 +1,9 @@
-//! The interface of the world for tests and the simulator.
+//! The public interface of the simulated world, for tests and the simulator.
 
 use crate::config::WorldConfig;
 use crate::disk::Inode;
 use crate::fault::{self, DiskFault, DiskFaults, FaultPlan, NetFaults};
-use crate::file::PageRun;
+use crate::file::PageRange;
 use crate::nemesis::WorldEvent;
 use crate::network::ip;
 use crate::node::{CrashPoint, WriteShape};
@@ -18,16 +18,17 @@ use std::time::Duration;
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Clock, Monotonic};
 
-/// The next event for the driver to handle.
+/// The next event for the driver to handle. The driver is the test code that steps the world and runs the nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum SimEvent {
-    /// This node has a turn, because it has completions or its deadline came. Its code polls and acts, and sets its
-    /// next deadline with [`World::sleep_until`].
-    Node(u64),
-    /// This node's process was ended by [`World::crash_at`] or the plan's nemesis. Drop its state, and boot it again
-    /// with [`World::node`] at any time.
+    /// This node is due for a tick (one iteration of its event loop), because it has completions or its deadline has
+    /// passed. The driver runs the node's code, which polls and acts, and then sets the next deadline with
+    /// [`World::sleep_until`].
+    Tick(u64),
+    /// This node's process was ended by [`World::crash_at`] or by the nemesis of the fault plan. The driver should drop
+    /// the node's state, and may restart it with [`World::boot`] at any time.
     Down(u64),
-    /// An alarm set with [`World::alarm`].
+    /// An alarm that was set with [`World::set_alarm`] has fired.
     Alarm(u64),
 }
 
@@ -46,7 +47,8 @@ pub struct DurableRange {
     pub len: usize,
 }
 
-/// A simulated world: nodes, their disks and clocks, the network between them. Clones are the same world.
+/// A simulated world of nodes, their disks and clocks, and the network between them. Clones are handles to the same
+/// world.
 ///
 /// # How a driver uses it
 /// ```
@@ -54,12 +56,12 @@ pub struct DurableRange {
 /// use tidelog_io::{Io, Op, IoTag, Wait};
 ///
 /// let world = World::new(7);
-/// let mut io = world.node(1);
+/// let mut io = world.boot(1);
 /// io.submit(IoTag::wal(1), Op::List { path: "/data".into() });
 /// let mut out = Vec::new();
-/// while let Some(step) = world.step() {
-///     if step == SimEvent::Node(1) {
-///         io.poll(Wait::No, &mut out); // the node's turn: poll without waiting, act, return
+/// while let Some(event) = world.step() {
+///     if event == SimEvent::Tick(1) {
+///         io.poll(Wait::No, &mut out); // the node's tick: poll without waiting, act, return
 ///         if !out.is_empty() {
 ///             break;
 ///         }
@@ -67,14 +69,15 @@ pub struct DurableRange {
 /// }
 /// assert_eq!(out[0].tag, IoTag::wal(1));
 /// ```
-/// - [`World::step`] moves true time on to the next thing that concerns a node's process, and says whose turn
-///   it is. The turn polls with [`tidelog_io::Wait::No`], submits, and returns; before it returns to `step`,
-///   the driver passes the node's next deadline to [`World::sleep_until`] (it is forgotten at every turn).
-/// - A poll with `Until` or `Forever` *blocks*, and runs only the polling node forward: its own disk, its
-///   timers and what is already on its way to it. The node is ahead of the world afterwards and gets its next
-///   turn when the world has caught up, so recovery may block without stopping the other nodes. Waiting for
-///   ever for what another node would have to do panics.
-/// - A world of one node needs no driver: blocking polls and [`tidelog_io::Foreground`] are enough.
+/// - [`World::step`] advances true time (the global simulation time) to the next event that concerns a process, and
+///   says which node ticks next. In a tick, the node polls with [`tidelog_io::Wait::No`], submits operations, and
+///   returns. Before the driver calls `step` again, it passes the node's next deadline to [`World::sleep_until`],
+///   because every tick clears the deadline.
+/// - A poll with `Until` or `Forever` *blocks*, and advances only the polling node: its own disk, its timers, and the
+///   packets that are already on their way to it. Afterwards the node is ahead of the world, and gets its next tick
+///   when the world has caught up, so recovery may block without stopping the other nodes. A poll panics if it would
+///   wait forever for an action of another node.
+/// - A world with a single node needs no driver, because blocking polls and [`tidelog_io::Foreground`] are enough.
 #[derive(Clone, Debug)]
 pub struct World {
     pub(crate) state: Rc<RefCell<WorldState>>,
@@ -83,11 +86,11 @@ pub struct World {
 impl World {
     /// Creates a world without faults, with the default timing.
     pub fn new(seed: u64) -> World {
-        World::with(seed, WorldConfig::default())
+        World::with_config(seed, WorldConfig::default())
     }
 
-    /// A world without faults.
-    pub fn with(seed: u64, config: WorldConfig) -> World {
+    /// Creates a world without faults, with the timing and sizes of `config`.
+    pub fn with_config(seed: u64, config: WorldConfig) -> World {
         World { state: Rc::new(RefCell::new(WorldState::new(seed, config))) }
     }
 
@@ -100,69 +103,73 @@ impl World {
         self.with_state(|s| s.seed)
     }
 
-    /// True time in nanoseconds.
+    /// Returns the true time, which is the global simulation time, in nanoseconds.
     pub fn now(&self) -> u64 {
         self.with_state(|s| s.now)
     }
 
     // Nodes.
 
-    /// Boots a node: starts a new process on the disk that the previous one left. Node ids are 1 to 2^24 - 1.
+    /// Boots a node, which starts a new process on the disk that the previous process left behind. Node IDs range from
+    /// 1 to 2^24 - 1.
     ///
     /// # Panics
-    /// If its process still runs.
-    pub fn node(&self, id: u64) -> SimIo {
-        let (run, pool_bytes) = self.with_state(|s| (s.boot(id), s.config.pool_idle_bytes));
-        SimIo::new(self.clone(), id, run, pool_bytes)
+    /// If the node's previous process is still running.
+    pub fn boot(&self, id: u64) -> SimIo {
+        let (process_id, pool_bytes) = self.with_state(|s| (s.boot(id), s.config.pool_idle_bytes));
+        SimIo::new(self.clone(), id, process_id, pool_bytes)
     }
 
-    /// Whether the node's process runs.
+    /// Whether the node's process is running.
     pub fn is_up(&self, id: u64) -> bool {
-        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.run.is_some()))
+        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.process.is_some()))
     }
 
-    /// How often the node was started.
-    pub fn lives(&self, id: u64) -> u64 {
-        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.lives))
+    /// Returns how often the node was booted.
+    pub fn boot_count(&self, id: u64) -> u64 {
+        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.boot_count))
     }
 
-    /// Whether the node ran once and does not now.
+    /// Whether the node was booted before and is down now.
     pub fn is_crashed(&self, id: u64) -> bool {
-        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.run.is_none() && n.lives > 0))
+        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.process.is_none() && n.boot_count > 0))
     }
 
-    /// Cuts the machine's power. Any part of the unsynced data survives. After a [`World::kill`], this affects the
-    /// unsynced data that the killed process left.
+    /// Simulates a power loss of the node's machine. An arbitrary part of the unsynced data survives. After a
+    /// [`World::kill`], this affects the unsynced data that the killed process left behind.
     pub fn crash(&self, id: u64) {
         self.with_state(|s| s.end_process(id, true));
     }
 
-    /// Kills the process; the machine keeps running. Completed writes stay, and any part of those in progress. A later
-    /// power loss can still lose unsynced data.
+    /// Kills the process, while the machine keeps running. Completed writes remain, and so does an arbitrary part of
+    /// the writes in progress. A later power loss can still lose unsynced data.
     pub fn kill(&self, id: u64) {
         self.with_state(|s| {
-            if s.nodes.get(&id).is_some_and(|n| n.run.is_some()) {
+            if s.nodes.get(&id).is_some_and(|n| n.process.is_some()) {
                 s.end_process(id, false);
             }
         });
     }
 
-    /// Schedules a power loss at the `boundary`-th (from 0) disk-changing operation of the node's current process, or
-    /// of its next one if the node is down. Writes, syncs, creations, renames, removals, directory creations and
-    /// directory syncs count, in order of submission. [`SimEvent::Down`] reports the crash.
-    pub fn crash_at(&self, id: u64, boundary: u64, moment: CrashPoint) {
-        self.with_state(|s| s.node_mut(id).crash_at = Some((boundary, moment)));
+    /// Schedules a power loss at the disk-changing operation `op_number` (counted from 0) of the node's current
+    /// process, or of its next process if the node is down. Writes, fsyncs, file creations, renames, removals,
+    /// directory creations and directory fsyncs are counted, in order of submission. [`SimEvent::Down`] reports the
+    /// crash.
+    pub fn crash_at(&self, id: u64, op_number: u64, crash_point: CrashPoint) {
+        self.with_state(|s| s.node_mut(id).crash_at = Some((op_number, crash_point)));
     }
 
-    /// Returns the number of disk-changing operations of the node's current process, or of its last one if the node is
-    /// down. These are the boundaries of [`World::crash_at`] and [`World::fail_at`].
+    /// Returns the number of disk-changing operations of the node's current process, or of its last process if the node
+    /// is down. These are the operations that [`World::crash_at`] and [`World::fail_at`] can target.
     pub fn disk_ops(&self, id: u64) -> u64 {
         self.with_state(|s| {
-            s.nodes.get(&id).map_or(0, |n| n.run.as_ref().map_or(n.disk_ops_last, |l| l.disk_ops))
+            s.nodes
+                .get(&id)
+                .map_or(0, |n| n.process.as_ref().map_or(n.disk_ops_last, |process| process.disk_ops))
         })
     }
 
-    // Turns and time.
+    // Ticks and time.
 
     /// Runs the world up to the next event for the driver. Returns `None` if nothing will ever happen again.
     pub fn step(&self) -> Option<SimEvent> {
@@ -174,7 +181,8 @@ impl World {
         self.with_state(|s| s.step(limit_ns))
     }
 
-    /// Sets the node's next turn, by its own clock, unless something completes earlier. Each turn clears the deadline.
+    /// Schedules the node's next tick for `deadline` on its own clock. The node ticks earlier if an operation
+    /// completes. Each tick clears the deadline.
     pub fn sleep_until(&self, id: u64, deadline: Option<Monotonic>) {
         self.with_state(|s| {
             if let Some(node) = s.nodes.get_mut(&id) {
@@ -183,20 +191,20 @@ impl World {
         });
     }
 
-    /// Gives the node a turn now, as a wake-up by another thread would.
+    /// Schedules a tick of the node immediately, as a wake-up by another thread would.
     pub fn wake(&self, id: u64) {
         self.with_state(|s| {
             let now = s.now;
             if let Some(node) = s.nodes.get_mut(&id) {
                 node.deadline = Some(now);
-                node.offered = false;
+                node.tick_pending = false;
             }
         });
     }
 
-    /// Schedules [`SimEvent::Alarm`] for true time `at_ns`, or at once if that is past.
-    pub fn alarm(&self, at_ns: u64, tag: u64) {
-        self.with_state(|s| s.schedule_world(at_ns, WorldEvent::Alarm { tag }));
+    /// Schedules [`SimEvent::Alarm`] for true time `at_ns`, or immediately if that time has passed.
+    pub fn set_alarm(&self, at_ns: u64, tag: u64) {
+        self.with_state(|s| s.schedule_world_event(at_ns, WorldEvent::Alarm { tag }));
     }
 
     /// Reads the node's clocks.
@@ -204,7 +212,7 @@ impl World {
         self.with_state(|s| s.clock(id))
     }
 
-    /// The node gets no turn for `duration`; its disk, its clock and its kernel go on.
+    /// Pauses the node's process, so that it gets no tick for `duration`. Its disk, clock and kernel keep running.
     pub fn pause(&self, id: u64, duration: Duration) {
         self.with_state(|s| s.pause(id, duration));
     }
@@ -217,59 +225,61 @@ impl World {
     /// Makes the node's clocks gain `ppm` parts per million from now on.
     pub fn set_drift(&self, id: u64, ppm: i64) {
         self.with_state(|s| {
-            let now = s.local(id);
+            let now = s.node_now(id);
             s.node_mut(id).clock.set_drift(now, ppm);
-            s.counts.add(fault::DRIFT, 1);
+            s.fault_counts.add(fault::DRIFT, 1);
         });
     }
 
     /// Moves the node's wall clock by `ms` milliseconds.
-    pub fn jump_wall(&self, id: u64, ms: i64) {
-        self.with_state(|s| s.jump_wall(id, ms));
+    pub fn jump_wall_clock(&self, id: u64, ms: i64) {
+        self.with_state(|s| s.jump_wall_clock(id, ms));
     }
 
     // Network.
 
-    /// Returns the address at which other nodes reach this one. 127.0.0.1 leads each node to itself.
+    /// Returns the address at which other nodes reach this node. On every node, 127.0.0.1 refers to that node itself.
     pub fn address(&self, id: u64, port: u16) -> SocketAddr {
         SocketAddr::new(ip(id), port)
     }
 
     /// Makes a host name resolve to this node. With `None`, lookups of the name fail.
-    pub fn name(&self, name: &str, node: Option<u64>) {
+    pub fn set_host_name(&self, host_name: &str, node: Option<u64>) {
         self.with_state(|s| match node {
-            Some(node) => _ = s.names.insert(name.to_owned(), node),
-            None => _ = s.names.remove(name),
+            Some(node) => _ = s.host_names.insert(host_name.to_owned(), node),
+            None => _ = s.host_names.remove(host_name),
         });
     }
 
-    /// Declares that connections among `nodes` carry frames. Whole frames are dropped and duplicated as the plan says.
-    pub fn frames(&self, nodes: &[u64], length: FrameLength) {
+    /// Declares that connections among `nodes` carry frames, whose boundaries `frame_length` finds. Entire frames are
+    /// then dropped and duplicated at the rates of the fault plan.
+    pub fn set_framing(&self, nodes: &[u64], frame_length: FrameLength) {
         self.with_state(|s| {
-            s.frame_length = Some(length);
+            s.frame_length = Some(frame_length);
             s.framed_nodes = nodes.iter().copied().collect();
         });
     }
 
-    /// Exempts the frames that `keeps` selects from being dropped. They are still lost with their connection.
-    pub fn keep_frames(&self, keeps: fn(&[u8]) -> bool) {
-        self.with_state(|s| s.keeps_frame = keeps);
+    /// Exempts the frames that `is_protected` selects from being dropped. They are still lost if their connection
+    /// breaks.
+    pub fn protect_frames(&self, is_protected: fn(&[u8]) -> bool) {
+        self.with_state(|s| s.is_frame_protected = is_protected);
     }
 
     /// Blocks the link from `from` to `to`. Streams stall, and attempts to connect time out.
     pub fn partition_one_way(&self, from: u64, to: u64) {
         self.with_state(|s| {
             s.block(from, to);
-            s.counts.add(fault::ONE_WAY, 1);
+            s.fault_counts.add(fault::ONE_WAY, 1);
         });
     }
 
     /// Blocks both directions between two nodes.
-    pub fn partition(&self, a: u64, b: u64) {
+    pub fn partition(&self, a: u64, h: u64) {
         self.with_state(|s| {
-            s.block(a, b);
-            s.block(b, a);
-            s.counts.add(fault::PARTITION, 1);
+            s.block(a, h);
+            s.block(h, a);
+            s.fault_counts.add(fault::PARTITION, 1);
         });
     }
 
@@ -281,15 +291,16 @@ impl World {
                 s.block(id, other);
                 s.block(other, id);
             }
-            s.counts.add(fault::PARTITION, 1);
+            s.fault_counts.add(fault::PARTITION, 1);
         });
     }
 
-    /// Restores both directions between two nodes. At random, each connection delivers its stalled data or is lost.
-    pub fn heal(&self, a: u64, b: u64) {
+    /// Restores both directions between two nodes. Each connection, at random, either delivers its stalled data or
+    /// breaks.
+    pub fn heal(&self, a: u64, h: u64) {
         self.with_state(|s| {
-            s.unblock(a, b);
-            s.unblock(b, a);
+            s.unblock(a, h);
+            s.unblock(h, a);
         });
     }
 
@@ -299,13 +310,13 @@ impl World {
     }
 
     /// Breaks every connection between two nodes. Data in transit is lost.
-    pub fn break_connections(&self, a: u64, b: u64) {
-        self.with_state(|s| s.break_between(a, b));
+    pub fn break_connections(&self, a: u64, h: u64) {
+        self.with_state(|s| s.break_between(a, h));
     }
 
     // Faults.
 
-    /// Sets all faults.
+    /// Replaces the fault plan, which configures all random faults.
     pub fn set_plan(&self, plan: FaultPlan) {
         self.with_state(|s| {
             s.plan = plan;
@@ -319,9 +330,9 @@ impl World {
         });
     }
 
-    /// Ends all faults: random and injected ones, partitions, pauses, and full, slow and hung disks. Nodes that are
-    /// down stay down, and clocks keep their errors.
-    pub fn calm(&self) {
+    /// Ends all faults: random and injected faults, partitions, pauses, and full, slow and hung disks. Nodes that are
+    /// down stay down, and clocks keep their drift and offset.
+    pub fn clear_faults(&self) {
         self.with_state(|s| {
             s.plan = FaultPlan::none();
             s.start_plan();
@@ -335,7 +346,7 @@ impl World {
             }
             s.heal_all();
             let ids: Vec<u64> = s.nodes.keys().copied().collect();
-            ids.into_iter().for_each(|id| s.thaw(id));
+            ids.into_iter().for_each(|id| s.resume_disk(id));
         });
     }
 
@@ -355,8 +366,8 @@ impl World {
         self.with_state(|s| s.node_mut(id).next_faults.push(fault));
     }
 
-    /// Injects `fault` into the node's `number`-th operation (from 0, as [`World::crash_at`] counts). An operation that
-    /// cannot fail in this way gets its default fault.
+    /// Injects `fault` into the node's disk-changing operation `number` (counted from 0, as in [`World::crash_at`]). If
+    /// that operation cannot fail in this way, it gets the default fault for its kind.
     pub fn fail_at(&self, id: u64, number: u64, fault: DiskFault) {
         self.with_state(|s| s.node_mut(id).faults_at.insert(number, fault));
     }
@@ -371,20 +382,21 @@ impl World {
         self.with_state(|s| s.nodes.get(&id).map(|n| n.disk.space()))
     }
 
-    /// Bytes that the node's files take.
+    /// Returns the bytes that the node's files occupy.
     pub fn disk_used(&self, id: u64) -> u64 {
         self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.disk.used()))
     }
 
-    /// Bytes that were ever written to the node's disk.
+    /// Returns the total bytes that were ever written to the node's disk.
     pub fn disk_written(&self, id: u64) -> u64 {
-        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.disk.written))
+        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.disk.written_bytes))
     }
 
     /// Returns the number of files that the node's process has open.
     pub fn open_files(&self, id: u64) -> usize {
-        let run = |s: &mut crate::state::WorldState| Some(s.nodes.get(&id)?.run.as_ref()?.files.len());
-        self.with_state(|s| run(s).unwrap_or(0))
+        let count_open =
+            |s: &mut crate::state::WorldState| Some(s.nodes.get(&id)?.process.as_ref()?.files.len());
+        self.with_state(|s| count_open(s).unwrap_or(0))
     }
 
     /// Slows every operation of the node's disk by `factor`.
@@ -396,31 +408,31 @@ impl World {
     pub fn hang_disk(&self, id: u64, duration: Duration) {
         self.with_state(|s| {
             let until = s.now.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
-            s.thaw(id);
+            s.resume_disk(id);
             s.node_mut(id).hung_until = until;
-            s.counts.add(fault::HANG, 1);
+            s.fault_counts.add(fault::HANG, 1);
             s.trace.note(s.now, id, "hang", &[until]);
         });
     }
 
     /// Ends the hang of the node's disk early.
-    pub fn thaw_disk(&self, id: u64) {
-        self.with_state(|s| s.thaw(id));
+    pub fn resume_disk(&self, id: u64) {
+        self.with_state(|s| s.resume_disk(id));
     }
 
-    /// Returns how often each fault fired, including faults that never did.
+    /// Returns how often each fault has occurred, including faults with a count of zero.
     pub fn fault_counts(&self) -> BTreeMap<&'static str, u64> {
-        self.with_state(|s| s.counts.all())
+        self.with_state(|s| s.fault_counts.all())
     }
 
-    // Disks, from outside.
+    // Direct access to disks, bypassing the node's process.
 
     /// Creates a directory and its ancestors durably, as if they existed before the simulation. `/data` always exists.
     pub fn make_directory(&self, id: u64, path: impl AsRef<Path>) {
         self.with_state(|s| s.node_mut(id).disk.make_durable_directory(path.as_ref()));
     }
 
-    /// Takes a snapshot of the node's disk, to be put back later.
+    /// Takes a snapshot of the node's disk, which can be restored later.
     pub fn disk_image(&self, id: u64) -> DiskImage {
         self.with_state(|s| DiskImage(s.node_mut(id).disk.clone()))
     }
@@ -429,8 +441,8 @@ impl World {
     /// their identity, and the disk keeps its capacity.
     ///
     /// # Panics
-    /// If the node's process runs.
-    pub fn put_back(&self, id: u64, image: &DiskImage) {
+    /// If the node's process is running.
+    pub fn restore_image(&self, id: u64, image: &DiskImage) {
         self.replace_disk(id, |disk| image.0.clone().with_capacity_of(disk));
     }
 
@@ -438,33 +450,33 @@ impl World {
     /// new inodes.
     ///
     /// # Panics
-    /// If the node's process runs.
-    pub fn put_copy(&self, id: u64, image: &DiskImage) {
+    /// If the node's process is running.
+    pub fn restore_image_as_copy(&self, id: u64, image: &DiskImage) {
         self.replace_disk(id, |disk| image.0.copied().with_capacity_of(disk));
     }
 
     /// Empties the disk of a machine that is down.
     ///
     /// # Panics
-    /// If the node's process runs.
+    /// If the node's process is running.
     pub fn wipe(&self, id: u64) {
         self.replace_disk(id, |disk| disk.wiped());
     }
 
-    fn replace_disk(&self, id: u64, with: impl FnOnce(&crate::disk::Disk) -> crate::disk::Disk) {
+    fn replace_disk(&self, id: u64, replacement: impl FnOnce(&crate::disk::Disk) -> crate::disk::Disk) {
         self.with_state(|s| {
             let node = s.node_mut(id);
-            assert!(node.run.is_none(), "node {id} has its disk in use");
-            node.disk = with(&node.disk);
+            assert!(node.process.is_none(), "node {id} is running, so its disk cannot be replaced");
+            node.disk = replacement(&node.disk);
         });
     }
 
     /// Sets whether the node's file system records birth times of files.
-    pub fn set_birth_times(&self, id: u64, keep: bool) {
-        self.with_state(|s| s.node_mut(id).disk.keeps_births = keep);
+    pub fn set_birth_times(&self, id: u64, enabled: bool) {
+        self.with_state(|s| s.node_mut(id).disk.has_birth_times = enabled);
     }
 
-    /// All files of a node: path and size.
+    /// Returns the path and size of every file of a node.
     pub fn files(&self, id: u64) -> Vec<(String, u64)> {
         self.with_state(|s| {
             let disk = &s.node_mut(id).disk;
@@ -486,9 +498,10 @@ impl World {
         })
     }
 
-    fn damage(&self, id: u64, path: &Path, f: impl FnOnce(&mut crate::file::File)) -> bool {
+    /// Applies `f` to a file and counts that as injected corruption. Returns false if the file does not exist.
+    fn tamper_with_file(&self, id: u64, path: &Path, f: impl FnOnce(&mut crate::file::File)) -> bool {
         self.with_state(|s| {
-            s.counts.add(fault::DAMAGE, 1);
+            s.fault_counts.add(fault::CORRUPTION, 1);
             let node = s.node_mut(id);
             let Ok((inode, _)) = node.disk.open(path) else { return false };
             node.disk.file_mut(inode).map(f).is_some()
@@ -497,30 +510,31 @@ impl World {
 
     /// Overwrites bytes durably, without the process noticing. Returns false if the file does not exist.
     pub fn write_raw(&self, id: u64, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) -> bool {
-        self.damage(id, path.as_ref(), |file| file.write_raw(offset, bytes))
+        self.tamper_with_file(id, path.as_ref(), |file| file.write_raw(offset, bytes))
     }
 
-    /// Flips a bit of a byte, durably. Returns false if the file does not exist.
-    pub fn flip(&self, id: u64, path: impl AsRef<Path>, offset: u64) -> bool {
-        self.damage(id, path.as_ref(), |file| file.flip(offset))
+    /// Durably flips one bit of the byte at `offset`. Returns false if the file does not exist.
+    pub fn flip_bit(&self, id: u64, path: impl AsRef<Path>, offset: u64) -> bool {
+        self.tamper_with_file(id, path.as_ref(), |file| file.flip_bit(offset))
     }
 
-    /// Makes reads of these bytes' pages fail until they are written again. Returns false if the file does not exist.
+    /// Makes reads of the pages that contain these bytes fail, until the pages are written again. Returns false if the
+    /// file does not exist.
     pub fn make_unreadable(&self, id: u64, path: impl AsRef<Path>, offset: u64, len: u64) -> bool {
-        self.damage(id, path.as_ref(), |file| file.make_unreadable(offset, len))
+        self.tamper_with_file(id, path.as_ref(), |file| file.make_unreadable(offset, len))
     }
 
     /// Sets the operations that are permitted on a file. Returns false if the file does not exist.
     pub fn set_access(&self, id: u64, path: impl AsRef<Path>, access: crate::FileAccess) -> bool {
-        self.damage(id, path.as_ref(), |file| file.access = access)
+        self.tamper_with_file(id, path.as_ref(), |file| file.access = access)
     }
 
-    /// Durably removes a file of a machine that is down. Returns false if the file does not exist.
-    /// A process that has the file open can still use it.
+    /// Durably removes a file. Returns false if the file does not exist. A process that has the file open can still use
+    /// it.
     pub fn remove(&self, id: u64, path: impl AsRef<Path>) -> bool {
         let path = path.as_ref();
         self.with_state(|s| {
-            s.counts.add(fault::DAMAGE, 1);
+            s.fault_counts.add(fault::CORRUPTION, 1);
             let node = s.node_mut(id);
             let parent = path.parent().unwrap_or(path);
             node.disk.remove(path).and_then(|()| node.disk.sync_directory(parent, u64::MAX)).is_ok()
@@ -529,11 +543,11 @@ impl World {
 
     /// Truncates a file durably. Returns false if the file does not exist.
     pub fn truncate(&self, id: u64, path: impl AsRef<Path>, bytes: u64) -> bool {
-        self.damage(id, path.as_ref(), |file| file.truncate(bytes))
+        self.tamper_with_file(id, path.as_ref(), |file| file.truncate(bytes))
     }
 
-    /// Returns the contents of a file that are certain to survive a power loss now, with [`crate::UNCERTAIN`] in each
-    /// other sector. Returns `None` if the name does not exist or may be lost.
+    /// Returns the contents of a file that would be certain to survive a power loss now, with [`crate::UNCERTAIN`] in
+    /// all other sectors. Returns `None` if the file does not exist, or if its directory entry may be lost.
     pub fn durable_contents(&self, id: u64, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         self.durable_range(id, path, 0, usize::MAX)
     }
@@ -542,20 +556,20 @@ impl World {
     pub fn durable_range(&self, id: u64, path: impl AsRef<Path>, offset: u64, len: usize) -> Option<Vec<u8>> {
         self.with_state(|s| {
             let file = s.node_mut(id).disk.durable_lookup(path.as_ref())?;
-            let left = usize::try_from(file.durable_size().saturating_sub(offset)).ok()?;
-            Some(file.durable(offset, len.min(left)))
+            let remaining = usize::try_from(file.durable_size().saturating_sub(offset)).ok()?;
+            Some(file.durable_bytes(offset, len.min(remaining)))
         })
     }
 
-    /// From now on, ranges that become durable are collected for [`World::take_durable`].
+    /// Starts collecting the ranges that become durable, for [`World::take_durable`].
     pub fn watch_durable(&self, id: u64) {
         self.with_state(|s| {
             s.node_mut(id).durable_log.get_or_insert_default();
         });
     }
 
-    /// Returns the ranges that became durable since the last call, in order. Files without a name are left out. So are
-    /// pages that a later write has begun to change; they are reported when that write is durable.
+    /// Returns the ranges that became durable since the last call, in order. Unlinked files are left out. So are pages
+    /// that a later write has begun to change; those pages are reported when that write is durable.
     pub fn take_durable(&self, id: u64) -> Vec<DurableRange> {
         self.with_state(|s| {
             let node = s.node_mut(id);
@@ -563,51 +577,51 @@ impl World {
             if log.is_empty() {
                 return Vec::new();
             }
-            let range = |(inode, run): (Inode, PageRun)| {
+            let to_durable_range = |(inode, pages): (Inode, PageRange)| {
                 let path = node.disk.path_of(inode)?;
-                let len = usize::try_from(run.count).ok()? * PAGE_BYTES;
-                Some(DurableRange { path, offset: run.first * PAGE_BYTES as u64, len })
+                let len = usize::try_from(pages.count).ok()? * PAGE_BYTES;
+                Some(DurableRange { path, offset: pages.first * PAGE_BYTES as u64, len })
             };
-            log.into_iter().filter_map(range).collect()
+            log.into_iter().filter_map(to_durable_range).collect()
         })
     }
 
-    /// From now on, the shapes of completed writes are collected for [`World::take_writes`].
+    /// Starts collecting the shapes of completed writes, for [`World::take_writes`].
     pub fn watch_writes(&self, id: u64) {
         self.with_state(|s| {
             s.node_mut(id).write_log.get_or_insert_default();
         });
     }
 
-    /// The writes since the last call, in the order of their completion.
+    /// Returns the writes that completed since the last call, in order of completion.
     pub fn take_writes(&self, id: u64) -> Vec<WriteShape> {
         self.with_state(|s| s.node_mut(id).write_log.as_mut().map(std::mem::take).unwrap_or_default())
     }
 
     // The trace.
 
-    /// A hash of everything that happened so far.
+    /// Returns a hash of everything that has happened so far. Two runs with the same hash behaved identically.
     pub fn trace_hash(&self) -> u64 {
         self.with_state(|s| s.trace.hash())
     }
 
     /// Returns the number of events so far.
-    pub fn events(&self) -> u64 {
+    pub fn event_count(&self) -> u64 {
         self.with_state(|s| s.trace.events())
     }
 
-    /// Adds an event of the driver to the trace.
-    pub fn note(&self, node: u64, what: &str, words: &[u64]) {
-        self.with_state(|s| s.trace.note(s.now, node, what, words));
+    /// Adds an event of the driver to the trace. Both `label` and `values` go into the trace hash.
+    pub fn note(&self, node: u64, label: &str, values: &[u64]) {
+        self.with_state(|s| s.trace.note(s.now, node, label, values));
     }
 
-    /// Keeps the last `lines` events of the trace as text. The default is 0.
-    pub fn keep_log(&self, lines: usize) {
-        self.with_state(|s| s.trace.keep_lines(lines));
+    /// Retains the last `lines` events of the trace as text. The default is 0.
+    pub fn retain_trace_lines(&self, lines: usize) {
+        self.with_state(|s| s.trace.retain_lines(lines));
     }
 
-    /// Returns the events kept as text.
-    pub fn log(&self) -> Vec<String> {
+    /// Returns the events that were retained as text.
+    pub fn trace_lines(&self) -> Vec<String> {
         self.with_state(|s| s.trace.lines())
     }
 }

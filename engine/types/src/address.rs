@@ -6,10 +6,11 @@ use core::str::FromStr;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Most bytes of a host name (RFC 1035).
+/// Maximum length of a host name in bytes (RFC 1035).
 const NAME_BYTES_MAX: usize = 253;
 
-/// An IP address or a host name, and a port. A name is kept as it is written, and is resolved at each connect.
+/// An IP address or a host name, and a port. A host name is stored unresolved and is looked up again for each
+/// connection attempt.
 ///
 /// # Examples
 /// ```
@@ -29,16 +30,16 @@ enum AddressForm {
     Name(Arc<str>, u16),
 }
 
-/// The error for a text that is not an [`Address`].
+/// The error returned when a string cannot be parsed as an [`Address`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("write IP:port or host:port, as in 10.0.0.1:7101, [::1]:7101 or db1.example.org:7101")]
 pub struct InvalidAddress;
 
 impl Address {
-    /// Most bytes of its text.
+    /// Maximum length of the string form in bytes.
     pub const TEXT_BYTES_MAX: usize = NAME_BYTES_MAX + ":65535".len();
 
-    /// The IP address with the port; none for a host name.
+    /// Returns the socket address, or `None` if this address is a host name.
     pub fn socket(&self) -> Option<SocketAddr> {
         match &self.0 {
             AddressForm::Socket(socket) => Some(*socket),
@@ -46,7 +47,7 @@ impl Address {
         }
     }
 
-    /// The host name; none for an IP address.
+    /// Returns the host name, or `None` if this is an IP address.
     pub fn name(&self) -> Option<&str> {
         match &self.0 {
             AddressForm::Socket(_) => None,
@@ -54,7 +55,7 @@ impl Address {
         }
     }
 
-    /// The port. For listening, 0 stands for any free port.
+    /// Returns the port. In a listen address, 0 means any free port.
     pub fn port(&self) -> u16 {
         match &self.0 {
             AddressForm::Socket(socket) => socket.port(),
@@ -62,24 +63,24 @@ impl Address {
         }
     }
 
-    /// The same host with another port.
+    /// Returns the same host with a different port.
     #[must_use]
     pub fn with_port(&self, port: u16) -> Address {
-        let mut other = self.clone();
-        match &mut other.0 {
+        let mut address = self.clone();
+        match &mut address.0 {
             AddressForm::Socket(socket) => socket.set_port(port),
-            AddressForm::Name(_, own) => *own = port,
+            AddressForm::Name(_, current_port) => *current_port = port,
         }
-        other
+        address
     }
 
-    /// Whether it is an address of loopback, or the name `localhost`. Other names are not resolved.
+    /// Whether this is a loopback address or the name `localhost`. Other names are not resolved.
     pub fn is_loopback(&self) -> bool {
         self.socket().is_some_and(|socket| socket.ip().to_canonical().is_loopback())
             || self.name() == Some("localhost")
     }
 
-    /// Whether it stands for all addresses of a host, as `0.0.0.0` does. Nobody can connect to it from elsewhere.
+    /// Whether this is a wildcard address such as `0.0.0.0`, which other hosts cannot connect to.
     pub fn is_wildcard(&self) -> bool {
         self.socket().is_some_and(|socket| socket.ip().is_unspecified())
     }
@@ -105,7 +106,8 @@ impl FromStr for Address {
                 && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
         let mut labels = name.strip_suffix('.').unwrap_or(name).rsplit('.');
-        // A name that ends in a number is a mistyped IP address. The system's resolver would complete it.
+        // Reject a name that ends in a number, because it is a mistyped IP address that the system's resolver would
+        // expand to a different one.
         let is_name = labels.clone().all(is_label) && labels.next().is_some_and(|last| !is_number(last));
         match port.parse() {
             Ok(number) if is_name && is_number(port) && name.len() <= NAME_BYTES_MAX => {
@@ -150,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_comes_back_from_its_text() {
+    fn address_round_trips_through_string() {
         let longest = format!("{}:65535", "a".repeat(NAME_BYTES_MAX));
         for text in ["10.0.0.1:7101", "[::1]:0", "localhost:1", "db-0.db_a.svc.:7101", "1a:2", &longest] {
             assert_eq!(text.parse::<Address>().map(|address| address.to_string()).as_deref(), Ok(text));
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn malformed_addresses_are_rejected() {
         let long = format!("{}:1", "a".repeat(NAME_BYTES_MAX + 1));
         for text in
             ["", "db", "db:", ":1", "db:+1", "db:65536", "a..b:1", "10.0.1:7", "::1:7", "d b:1", &long]

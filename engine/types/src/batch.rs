@@ -1,27 +1,27 @@
-//! The payload of a data entry: a batch of records. `docs/formats/record.md` has the encoding.
+//! The payload of a data entry: a batch of user records. `docs/formats/record.md` describes the encoding.
 
 use crate::limits::{KAFKA_RECORDS_MAX, RECORDS_MAX};
 
-/// The format of a batch and the number of its records. Both travel beside the payload, so a single record needs no
+/// The format and the record count of a batch. Both are stored outside the payload, so a single record needs no
 /// framing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct BatchHead {
     /// [`Self::SINGLE`], [`Self::FRAMED`] or [`Self::KAFKA`].
     pub format: u8,
-    /// The number of records, and so of offsets that the entry takes.
+    /// The number of records, which is also the number of offsets that the entry occupies.
     pub count: u32,
 }
 
-/// The reason why a payload is not the batch that its head describes.
+/// The reason why a payload does not match its `BatchHead`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BatchError {
     /// The batch has no record, or more than [`RECORDS_MAX`].
     #[error("a batch has 1 to {RECORDS_MAX} records, and this one has {0}")]
     Count(u32),
-    /// The format is not known to this version, or is not for appends.
+    /// The format is unknown to this version, or is not allowed in an append.
     #[error("batch format {0} cannot be used here")]
     Format(u8),
-    /// The lengths of the records do not add up to the payload.
+    /// The record lengths do not add up to the length of the payload.
     #[error("the payload of the batch does not consist of {0} records")]
     Framing(u32),
 }
@@ -29,24 +29,25 @@ pub enum BatchError {
 impl BatchHead {
     /// Format: the payload is one record.
     pub const SINGLE: u8 = 0;
-    /// Format: each record has its length in front, as an unsigned LEB128 number.
+    /// Format: each record is prefixed with its length, as an unsigned LEB128 number.
     pub const FRAMED: u8 = 1;
-    /// Format: a record batch of Kafka from its byte 21 on. Only the gateway appends it, and [`Self::records`] does not read it.
+    /// Format: a Kafka record batch without its first 21 bytes. Only the Kafka gateway appends this format, and
+    /// [`Self::records`] does not decode it.
     pub const KAFKA: u8 = 2;
-    /// The head of an entry that is not data.
+    /// The `BatchHead` of an entry that is not a data entry.
     pub const NONE: BatchHead = BatchHead { format: Self::SINGLE, count: 0 };
-    /// The head of a payload that is one record.
+    /// The `BatchHead` of a payload that is a single record.
     pub const ONE: BatchHead = BatchHead { format: Self::SINGLE, count: 1 };
 
-    /// The head of `count` records that were written by [`frame_record`].
+    /// Returns the `BatchHead` for `count` records written by [`frame_record`].
     pub const fn framed(count: u32) -> BatchHead {
         BatchHead { format: Self::FRAMED, count }
     }
 
-    /// Checks that `payload` is such a batch, and returns the length of its largest record in bytes.
+    /// Checks that `payload` has this format and record count, and returns the length of its largest record in bytes.
     ///
     /// # Errors
-    /// If it is not.
+    /// If the format or the count is invalid, or the payload does not match them.
     #[inline]
     pub fn check(self, payload: &[u8]) -> Result<usize, BatchError> {
         if self == BatchHead::ONE {
@@ -61,14 +62,15 @@ impl BatchHead {
         let mut records = self.records(payload);
         let largest = records.by_ref().map(<[u8]>::len).max();
         largest
-            .filter(|_| records.left == 0 && records.rest.is_empty())
+            .filter(|_| records.remaining == 0 && records.rest.is_empty())
             .ok_or(BatchError::Framing(self.count))
     }
 
-    /// Like [`Self::check`], for a batch that a leader may have stored. Of Kafka's format, it checks only the count.
+    /// Like [`Self::check`], but also accepts the Kafka format, which a leader may have stored. For that format, only
+    /// the record count is checked.
     ///
     /// # Errors
-    /// If the payload is no such batch.
+    /// If the payload does not match the format and the record count.
     #[inline]
     pub fn check_stored(self, payload: &[u8]) -> Result<(), BatchError> {
         match self.check(payload) {
@@ -81,7 +83,7 @@ impl BatchHead {
         }
     }
 
-    /// Whether a batch of this format can have so many records.
+    /// Whether the record count is within the limits of the format.
     #[inline]
     pub fn has_valid_count(self) -> bool {
         (1..=RECORDS_MAX).contains(&self.count)
@@ -90,15 +92,15 @@ impl BatchHead {
 
     /// Returns the records of `payload`. The iterator ends early if the payload does not pass [`Self::check`].
     pub fn records(self, payload: &[u8]) -> BatchRecords<'_> {
-        BatchRecords { head: self, left: self.count, rest: payload }
+        BatchRecords { head: self, remaining: self.count, rest: payload }
     }
 }
 
-/// The records of a batch, in their order.
+/// An iterator over the records of a batch, in order.
 #[derive(Clone, Debug)]
 pub struct BatchRecords<'a> {
     head: BatchHead,
-    left: u32,
+    remaining: u32,
     rest: &'a [u8],
 }
 
@@ -107,65 +109,66 @@ impl<'a> Iterator for BatchRecords<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
-        let left = self.left.checked_sub(1)?;
+        let remaining = self.remaining.checked_sub(1)?;
         let (record, rest) = match self.head {
             BatchHead::ONE => (self.rest, &[][..]),
             BatchHead { format: BatchHead::FRAMED, .. } => {
-                let (len, rest) = take_length(self.rest)?;
+                let (len, rest) = read_length(self.rest)?;
                 rest.split_at_checked(len)?
             }
             _ => return None,
         };
-        (self.left, self.rest) = (left, rest);
+        (self.remaining, self.rest) = (remaining, rest);
         Some(record)
     }
 }
 
-/// Reads a length of at most four bytes, which is enough for any payload.
-fn take_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
+/// Reads a LEB128 length and returns it with the remaining bytes. The length has at most four bytes, which is enough
+/// for any payload.
+fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut len = 0;
-    for (at, byte) in bytes.iter().take(4).enumerate() {
-        len |= usize::from(byte & 0x7f) << (7 * at);
+    for (i, byte) in bytes.iter().take(4).enumerate() {
+        len |= usize::from(byte & 0x7f) << (7 * i);
         if *byte < 0x80 {
-            return Some((len, bytes.get(at + 1..)?));
+            return Some((len, bytes.get(i + 1..)?));
         }
     }
     None
 }
 
-/// Appends a record with its length to the payload of a [framed](BatchHead::FRAMED) batch.
+/// Appends a length-prefixed record to the payload of a [framed](BatchHead::FRAMED) batch.
 pub fn frame_record(payload: &mut Vec<u8>, record: &[u8]) {
-    put_length(record.len(), |byte| payload.push(byte));
+    write_length(record.len(), |byte| payload.push(byte));
     payload.extend_from_slice(record);
 }
 
 /// Fills `payload` with the [framed](BatchHead::FRAMED) batch of these records.
 ///
 /// # Panics
-/// If its length is not the sum of their [`framed_bytes`].
+/// If the length of `payload` is not the sum of the records' [`framed_bytes`].
 pub fn frame_records<'r>(payload: &mut [u8], records: impl Iterator<Item = &'r [u8]>) {
-    let mut at = 0;
+    let mut offset = 0;
     for record in records {
-        put_length(record.len(), |byte| {
-            payload[at] = byte;
-            at += 1;
+        write_length(record.len(), |byte| {
+            payload[offset] = byte;
+            offset += 1;
         });
-        payload[at..][..record.len()].copy_from_slice(record);
-        at += record.len();
+        payload[offset..][..record.len()].copy_from_slice(record);
+        offset += record.len();
     }
-    assert_eq!(at, payload.len(), "the records fill the payload");
+    assert_eq!(offset, payload.len(), "the records fill the payload");
 }
 
 #[inline]
-fn put_length(mut len: usize, mut put: impl FnMut(u8)) {
+fn write_length(mut len: usize, mut write_byte: impl FnMut(u8)) {
     while len >= 0x80 {
-        put(len as u8 | 0x80);
+        write_byte(len as u8 | 0x80);
         len >>= 7;
     }
-    put(len as u8);
+    write_byte(len as u8);
 }
 
-/// The bytes that [`frame_record`] appends for a record of `len` bytes.
+/// Returns the number of bytes that [`frame_record`] appends for a record of `len` bytes.
 #[inline]
 pub const fn framed_bytes(len: usize) -> usize {
     len + (len | 1).ilog2() as usize / 7 + 1
@@ -177,7 +180,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn records_come_back_and_cost_a_few_bytes() {
+    fn framed_records_round_trip_with_small_overhead() {
         let records = [0, 1, 127, 128, 16_383, 16_384].map(|len| vec![7; len]);
         let mut payload = Vec::new();
         records.iter().for_each(|record| frame_record(&mut payload, record));
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_that_does_not_describe_its_payload_is_refused() {
+    fn check_rejects_head_that_mismatches_payload() {
         let two = [1, b'a', 1, b'b'];
         for count in [1, 3] {
             assert_eq!(BatchHead::framed(count).check(&two), Err(BatchError::Framing(count)));
@@ -203,7 +206,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_batch_that_passes_the_check_has_its_count(
+        fn valid_batch_yields_its_record_count(
             payload in proptest::collection::vec(prop_oneof![0u8..3, any::<u8>()], 0..8), format in 0u8..3, count in 0u32..5,
         ) {
             let head = BatchHead { format, count };

@@ -1,27 +1,28 @@
-//! The checksum of records and frames: CRC-32C, computed in the fastest way that the processor offers.
+//! The checksum of records and frames: CRC-32C, computed with the fastest implementation for this CPU.
 //!
-//! Two crates compute it. On x86 without 512-bit carry-less multiplication, `crc-fast` derives constants in each call for
-//! more than 256 bytes. `crc32c` has tables for them, and is faster there up to a page. It can also continue a checksum.
+//! Two crates provide implementations. On x86 without 512-bit carry-less multiplication, `crc-fast` derives its
+//! constants on every call with more than 256 bytes. `crc32c` has precomputed tables, so it is faster on those CPUs for
+//! inputs up to a page. It can also extend an existing checksum.
 
-/// The lengths at which the constants of `crc-fast` cost more than its loop saves.
-const MIDDLE_BYTES: core::ops::Range<usize> = 257..4096;
+/// The input lengths at which deriving the constants costs `crc-fast` more time than its faster loop saves.
+const MEDIUM_LENGTHS: core::ops::Range<usize> = 257..4096;
 
-/// Four bytes that leave the checksum in its initial state. With them in place of a leading checksum field, a header is
-/// summed in whole, aligned words.
+/// Four bytes that leave the CRC in its initial state. Substituting them for a leading checksum field lets a header be
+/// checksummed in complete, aligned words.
 pub const CHECKSUM_NEUTRAL: [u8; 4] = [0xab, 0x9b, 0xe0, 0x9b];
 
-/// The CRC-32C of these bytes.
+/// Returns the CRC-32C of `bytes`.
 #[must_use]
 #[inline]
 pub fn checksum(bytes: &[u8]) -> u32 {
-    if MIDDLE_BYTES.contains(&bytes.len()) && derives_constants() {
+    if MEDIUM_LENGTHS.contains(&bytes.len()) && crc_fast_derives_constants() {
         crc32c::crc32c(bytes)
     } else {
         crc_fast::crc32_iscsi(bytes)
     }
 }
 
-fn derives_constants() -> bool {
+fn crc_fast_derives_constants() -> bool {
     #[cfg(target_arch = "x86_64")]
     return !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"));
     #[cfg(not(target_arch = "x86_64"))]
@@ -34,7 +35,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn it_is_the_formats_checksum_at_every_length() {
+    fn checksum_matches_crc32c_at_every_length() {
         assert_eq!(checksum(b"123456789"), 0xE306_9283, "the check value of CRC-32C");
         let bytes: Vec<u8> =
             (0..24_653u64).map(|i| (i.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect();
@@ -46,7 +47,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_the_formats_checksum_at_every_alignment(
+        fn checksum_matches_crc32c_at_every_alignment(
             bytes in proptest::collection::vec(any::<u8>(), 0..6000),
             start in 0usize..96,
         ) {

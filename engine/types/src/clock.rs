@@ -1,34 +1,38 @@
-//! The three clocks, each with a type of its own, because their values cannot be compared with each other.
+//! The three clocks: monotonic, wall and replicated time. Each has its own type, because readings of different clocks
+//! cannot be compared.
 
 use crate::ids::id;
 use core::time::Duration;
 
-/// Replicated time runs faster or slower than monotonic time by at most one part in this many.
-pub const SLEW_PART: u32 = 20;
+/// Bounds the slew rate: replicated time runs faster or slower than monotonic time by at most `1 / SLEW_DIVISOR`.
+pub const SLEW_DIVISOR: u32 = 20;
 
-/// Nanoseconds on this machine's boot clock (it goes on during suspend). Orders events within one boot.
+/// Nanoseconds on this machine's boot clock, which keeps running during suspend. It orders events within one boot.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, serde::Serialize, serde::Deserialize,
 )]
 pub struct Monotonic(pub u64);
 
 impl Monotonic {
-    /// Returns this moment plus `d`, saturating.
+    /// Returns this instant plus `duration`, saturating on overflow.
     #[must_use]
-    pub fn after(self, d: Duration) -> Monotonic {
-        Monotonic(self.0.saturating_add(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX)))
+    pub fn after(self, duration: Duration) -> Monotonic {
+        Monotonic(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
-    /// Time from `earlier` to this moment; zero if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is after this instant.
     #[must_use]
     pub fn since(self, earlier: Monotonic) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
-    /// Returns the earliest of these deadlines. The end of time counts as no deadline.
+    /// Returns the earliest of these deadlines. A deadline of `u64::MAX` counts as no deadline.
     #[inline]
     pub fn earliest<const N: usize>(deadlines: [Option<Monotonic>; N]) -> Option<Monotonic> {
-        // A turn compares dozens of deadlines, and `flatten().min()` takes several times as long.
-        let first = deadlines.iter().fold(u64::MAX, |first, at| at.map_or(first, |at| first.min(at.0)));
-        (first < u64::MAX).then_some(Monotonic(first))
+        // Each event-loop iteration compares dozens of deadlines, and `flatten().min()` takes several times as long as
+        // this fold.
+        let min = deadlines
+            .iter()
+            .fold(u64::MAX, |min, deadline| deadline.map_or(min, |deadline| min.min(deadline.0)));
+        (min < u64::MAX).then_some(Monotonic(min))
     }
 }
 
@@ -37,17 +41,18 @@ id!(
     WallMs(u64)
 );
 id!(
-    /// Milliseconds since 1970 in a partition's log. Leaders assign this time. It is the same on every replica, and
-    /// never goes back.
+    /// Milliseconds since 1970 as recorded in a partition's log. The leader assigns this time to each entry, so it is
+    /// the same on every replica, and it never goes backwards.
     ReplicatedMs(u64)
 );
 
-/// The readings of the I/O interface's clocks at the start of a turn. They are passed to code that cannot read a clock.
+/// The clock readings taken at the start of an event-loop iteration. They are passed to code that must not read a clock
+/// itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Clock {
     /// The monotonic clock.
     pub now: Monotonic,
-    /// The wall clock. A shard smooths it before it gives the readings to its replicas.
+    /// The wall clock. A shard smooths out its jumps before passing the reading to its replicas.
     pub wall: WallMs,
 }
 
@@ -56,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_earliest_deadline_is_the_lowest_one_that_comes() {
+    fn earliest_ignores_missing_and_infinite_deadlines() {
         let at = |ns| Some(Monotonic(ns));
         assert_eq!(Monotonic::earliest([None, at(7), at(0), None, at(3)]), at(0));
         assert_eq!(Monotonic::earliest([None, at(u64::MAX)]), None);

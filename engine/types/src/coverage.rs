@@ -1,11 +1,13 @@
-//! Coverage marks: counters on the rare branches of the protocol.
+//! Coverage marks: counters on the rarely taken branches of the protocol.
 //!
-//! A simulated run proves nothing about a branch that it never took. So each rare branch has one line that counts it,
-//! and the simulator reports the branches that a campaign never reached. This module lists all of them.
+//! A simulation proves nothing about a branch that it never took. Each rare branch therefore has one line that counts
+//! it, and the simulator reports the branches that a campaign (a series of seeds) never reached. This module lists all
+//! of them.
 //!
-//! - **Guarantees.** A mark changes no behaviour: the product never reads a counter. It costs one addition in
-//!   thread-local memory, and is placed only off the path of an ordinary append or read.
-//! - **Not known here.** Nodes and partitions. A thread has one counter for each branch, and a seed runs on one thread.
+//! - **Guarantees.** A mark does not change behaviour, because production code never reads a counter. It costs one
+//!   thread-local increment, and is never placed on the path of an ordinary append or read.
+//! - **Out of scope.** Counts per node or partition. Each thread has one counter per branch, and a seed runs on one
+//!   thread.
 //!
 //! ```
 //! use tidelog_types::Branch;
@@ -19,7 +21,7 @@ use core::cell::Cell;
 
 macro_rules! branches {
     ($($branch:ident: $name:literal,)*) => {
-        /// A rare branch of the protocol. Each has at least one mark in the product; a test checks that.
+        /// A rarely taken branch of the protocol. A test checks that production code marks each branch at least once.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Branch {
             $(#[doc = $name] $branch,)*
@@ -29,7 +31,7 @@ macro_rules! branches {
             /// All branches.
             pub const ALL: &'static [Branch] = &[$(Branch::$branch,)*];
 
-            /// Its name in reports.
+            /// The branch's name in simulator reports.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Branch::$branch => $name,)*
@@ -42,44 +44,44 @@ macro_rules! branches {
 branches! {
     JointElection: "election: won in a joint configuration",
     ElectedWithoutVote: "election: won by a replica that is losing its vote",
-    CampaignAwaitsLeasePromise: "election: put off by a lease promise",
-    QuorumUnheard: "leader: steps down without a quorum",
+    CampaignAwaitsLeasePromise: "election: postponed by a lease promise",
+    QuorumUnreachable: "leader: steps down without a quorum",
     StalledTransfer: "leader: transfers leadership from a stalled disk",
     TransferAborted: "transfer: aborted",
-    TransferRefused: "transfer: refused by its target",
-    JointInherited: "members: a later leader ends a joint configuration",
+    TransferRejected: "transfer: rejected by its target",
+    JointInherited: "members: a later leader completes a joint configuration",
     ConfigurationTruncated: "members: a configuration is truncated",
     LeaderRetires: "members: a leader loses its vote",
-    ReplicaDismissed: "members: a replica is told to leave",
+    ReplicaRemoved: "members: a replica is notified of its removal",
     LogTruncated: "log: uncommitted entries are truncated",
-    CandidateDecides: "damage: an elected candidate has to decide",
-    TruncatedByDenials: "damage: a log is truncated by denials",
-    EntriesRepaired: "damage: entries come back from a peer",
-    AppendBehindDamage: "damage: an append is refused behind it",
-    LeaderDamaged: "damage: a leader finds it in its log",
-    BaseInstalled: "catching up: a log begins behind a base",
-    SnapshotInstalled: "catching up: a log begins behind a snapshot",
-    LogKeptBehindBase: "catching up: a log keeps its entries behind a base or snapshot",
+    CandidateDecides: "corruption: an elected candidate must decide whether to keep a corrupt entry",
+    TruncatedByDenials: "corruption: a log is truncated because voters deny having the entry",
+    EntriesRepaired: "corruption: entries are repaired from a peer",
+    AppendAfterCorruption: "corruption: an append after a corrupt entry is rejected",
+    LeaderLogCorrupt: "corruption: a leader finds a corrupt entry in its log",
+    SnapshotPointInstalled: "catch-up: a log restarts after a snapshot point",
+    SnapshotInstalled: "catch-up: a log restarts after a snapshot",
+    LogRetainedAfterSnapshotPoint: "catch-up: a log retains its entries after a snapshot point or snapshot",
     PeerLostEntries: "identity: a leader finds that a peer lost entries",
     ReplicaExcluded: "identity: a leader excludes a replica",
-    GenerationJump: "identity: a jump of the generation is refused",
-    MajorityRecovered: "recovery: a replica goes on without its majority",
-    VersionsRise: "recovery: versions of keys rise above the lost ones",
-    LeaseOver: "recovery: a lease from before it is not kept",
+    GenerationJump: "identity: a generation jump is rejected",
+    MajorityRecovered: "recovery: a replica continues without its majority",
+    KeyVersionsRaised: "recovery: key versions are raised above the lost ones",
+    LeaseInvalidated: "recovery: a lease from before the recovery is not renewed",
     SessionExpired: "session: expired",
-    ExpiryProven: "session: an entry is made to prove the expiry",
-    WaitingReadsRefused: "read: the leadership ends while it waits",
+    ExpiryRecorded: "session: an entry is appended to record the expiry",
+    WaitingReadsRejected: "read: the leadership ends while it waits",
     LeaseExpired: "lease: expires",
-    LateExpiry: "lease: kept after the leader decided to end it",
-    LeaseTimesRenewed: "lease: is measured anew after an election or a pause of the leader",
+    LateExpiry: "lease: renewed after the leader decided to end it",
+    LeaseTimersRestarted: "lease: its timer restarts after an election or a pause of the leader",
     CoreStalled: "core: the state machine fails at an entry",
     LeaseEndsWithKeys: "lease: ends with several keys",
-    AttachRefused: "lease: a key is refused after its end",
-    TaskAskedBack: "task: asked back",
+    AttachRejected: "lease: attaching a key to an ended lease is rejected",
+    TaskRevocationRequested: "task: revocation requested",
     LateAssignment: "task: a decision comes too late",
-    TaskGivenBack: "task: given back",
-    WatchAnswerFull: "watch: an answer has no room for all changes",
-    WatchCompacted: "watch: its changes are gone",
+    TaskReleased: "task: released",
+    WatchResponseFull: "watch: a response has no room for all changes",
+    WatchCompacted: "watch: the requested changes were compacted",
     HistoryTrimmed: "watch: the oldest changes are dropped",
 }
 
@@ -88,7 +90,7 @@ thread_local! {
 }
 
 impl Branch {
-    /// Counts that this thread has taken the branch.
+    /// Records that this thread has taken the branch.
     #[cold]
     pub fn mark(self) {
         COUNTS.with(|counts| counts[self as usize].update(|count| count.wrapping_add(1)));
@@ -102,7 +104,7 @@ impl Branch {
         }
     }
 
-    /// How often this thread has taken the branch since the last call.
+    /// Returns how often this thread has taken the branch since the last call, and resets the counter.
     pub fn take(self) -> u64 {
         COUNTS.with(|counts| counts[self as usize].take())
     }
@@ -113,22 +115,24 @@ mod tests {
     use super::*;
     use std::path::Path;
 
-    /// Adds the text of all Rust files in a folder, without their tests.
+    /// Appends the source of all Rust files under `folder` to `text`, without their tests.
     fn read_sources(folder: &Path, text: &mut String) {
         for entry in std::fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
                 read_sources(&path, text);
-            } else if path.extension().is_some_and(|end| end == "rs") && !path.ends_with("tests.rs") {
+            } else if path.extension().is_some_and(|extension| extension == "rs")
+                && !path.ends_with("tests.rs")
+            {
                 let source = std::fs::read_to_string(&path).unwrap();
                 text.extend(source.split("#[cfg(test)]\nmod tests {").next());
             }
         }
     }
 
-    /// A branch without a mark would be reported as never reached, whatever the seeds do.
+    /// A branch without a mark would always be reported as never reached, whichever seeds are run.
     #[test]
-    fn every_branch_has_a_mark_in_the_product() {
+    fn every_branch_is_marked_in_production_code() {
         let (engine, mut text) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), String::new());
         for folder in ["node/src", "consensus/src", "metadata/src"] {
             read_sources(&engine.join(folder), &mut text);

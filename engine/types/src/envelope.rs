@@ -1,7 +1,7 @@
-//! The envelope of the derived formats: a checksum, a version and a length before a value in postcard.
+//! The envelope around serde-derived formats: a checksum, a version and a length, followed by a postcard-encoded value.
 //!
-//! `docs/formats/envelope.md` has the layout, and the rules by which a message grows. Decoders accept any bytes. They
-//! check the encoding only: the owner of a format bounds the input, and validates the value.
+//! `docs/formats/envelope.md` describes the layout and the rules for adding fields to a message. Decoders accept
+//! arbitrary bytes and check only the encoding, so the caller must bound the input size and validate the value.
 //!
 //! # Examples
 //! ```
@@ -15,24 +15,24 @@ use crate::limits::PAGE_BYTES;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The reason why bytes are not an envelope with the expected value.
+/// The reason why an envelope could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum EnvelopeError {
-    /// The bytes end within the head.
+    /// The input ends within the envelope's header.
     #[error("it is cut short")]
     Short,
-    /// The bytes are those of another kind of file.
+    /// The magic number belongs to a different kind of file.
     #[error("it does not begin with the file's magic")]
     Magic,
-    /// The bytes differ from what was written.
+    /// The checksum does not match, so the bytes are corrupt.
     #[error("its checksum is {found:#010x}, computed {computed:#010x}: it is damaged")]
     Checksum {
         /// The stored checksum.
         found: u32,
-        /// The checksum of the bytes.
+        /// The checksum computed from the bytes.
         computed: u32,
     },
-    /// The envelope is intact, and has another version.
+    /// The envelope is intact, but has a different version.
     #[error("it has version {0}, which this program does not know")]
     Version(u32),
     /// The envelope is intact, but its length, its padding or its value is wrong.
@@ -40,28 +40,28 @@ pub enum EnvelopeError {
     Content,
 }
 
-/// Returns the envelope of `value`.
+/// Encodes `value` in an envelope.
 ///
 /// # Panics
-/// If the value has 4 GiB, or a list of unknown length.
+/// If the encoded value is 4 GiB or larger, or contains a sequence of unknown length.
 pub fn encode(version: u32, value: &impl Serialize) -> Vec<u8> {
-    wrap(&[], version, &body_of(value), 1)
+    wrap(&[], version, &encode_body(value), 1)
 }
 
-/// Returns the value of an envelope, and its *tail*: the fields that a later release has added.
+/// Decodes an envelope. Returns its value and its *tail*: the undecoded bytes of fields that a later release has added.
 ///
 /// # Errors
-/// If the bytes are damaged, or have another version or type.
+/// If the bytes are corrupt, or have a different version or type.
 pub fn decode<T: DeserializeOwned>(version: u32, bytes: &[u8]) -> Result<(T, &[u8]), EnvelopeError> {
     postcard::take_from_bytes(checked_body(version, bytes)?).map_err(|_| EnvelopeError::Content)
 }
 
-/// The format of a small file: a magic and an envelope, padded to whole pages.
+/// The format of a small file: a magic number and an envelope, padded to a multiple of the page size.
 #[derive(Clone, Copy, Debug)]
 pub struct FileFormat {
     /// The first bytes of the file.
     pub magic: [u8; 8],
-    /// The version of its value.
+    /// The format version of the file's value.
     pub version: u32,
 }
 
@@ -71,10 +71,10 @@ impl FileFormat {
     /// # Panics
     /// As [`encode`].
     pub fn encode(&self, value: &impl Serialize) -> Vec<u8> {
-        wrap(&self.magic, self.version, &body_of(value), PAGE_BYTES)
+        wrap(&self.magic, self.version, &encode_body(value), PAGE_BYTES)
     }
 
-    /// Returns the value of a file, and ignores its tail.
+    /// Decodes the file's value, ignoring any fields that a later release has added.
     ///
     /// # Errors
     /// As [`decode`], or if the magic differs.
@@ -84,29 +84,29 @@ impl FileFormat {
     }
 }
 
-fn body_of(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("a format has only numbers, texts and lists of known length")
+fn encode_body(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("formats contain only numbers, strings and sequences of known length")
 }
 
-fn wrap(magic: &[u8], version: u32, body: &[u8], unit: usize) -> Vec<u8> {
+fn wrap(magic: &[u8], version: u32, body: &[u8], pad_to: usize) -> Vec<u8> {
     let length = u32::try_from(body.len()).expect("every format is bounded");
     let mut out = [magic, [0, version, length].map(u32::to_le_bytes).as_flattened(), body].concat();
-    out.resize(out.len().next_multiple_of(unit), 0);
+    out.resize(out.len().next_multiple_of(pad_to), 0);
     let (crc, covered) = out[magic.len()..].split_at_mut(4);
     crc.copy_from_slice(&checksum(covered).to_le_bytes());
     out
 }
 
 fn checked_body(version: u32, bytes: &[u8]) -> Result<&[u8], EnvelopeError> {
-    let (found, covered) = take_u32(bytes)?;
+    let (stored, covered) = take_u32(bytes)?;
     let computed = checksum(covered);
-    if found != computed {
-        return Err(EnvelopeError::Checksum { found, computed });
+    if stored != computed {
+        return Err(EnvelopeError::Checksum { found: stored, computed });
     }
-    // The version comes before the length, which the files of 0.1 do not have.
-    let (stated, rest) = take_u32(covered)?;
-    if stated != version {
-        return Err(EnvelopeError::Version(stated));
+    // Check the version before reading the length, because files written by release 0.1 have no length field.
+    let (stored_version, rest) = take_u32(covered)?;
+    if stored_version != version {
+        return Err(EnvelopeError::Version(stored_version));
     }
     let (length, rest) = take_u32(rest)?;
     match usize::try_from(length).ok().and_then(|length| rest.split_at_checked(length)) {
@@ -128,7 +128,7 @@ mod tests {
     const FILE: FileFormat = FileFormat { magic: *b"TIDELOGX", version: 3 };
 
     #[test]
-    fn an_envelope_has_the_documented_bytes() {
+    fn envelope_matches_documented_bytes() {
         assert_eq!(
             encode(3, &(300u64, "ab")),
             [0x72, 0x3, 0x3f, 0x74, 0x3, 0x0, 0x0, 0x0, 0x5, 0x0, 0x0, 0x0, 0xac, 0x2, 0x2, 0x61, 0x62]
@@ -136,20 +136,20 @@ mod tests {
     }
 
     #[test]
-    fn every_change_of_a_file_is_noticed() {
+    fn decode_detects_bit_flips_and_truncation() {
         let file = FILE.encode(&300u64);
         assert_eq!((file.len(), FILE.decode(&file)), (PAGE_BYTES, Ok(300u64)));
-        for at in 0..file.len() {
-            let mut bad = file.clone();
-            bad[at] ^= 1 << (at % 8);
-            let found = FILE.decode::<u64>(&bad);
-            assert!(matches!(found, Err(EnvelopeError::Magic | EnvelopeError::Checksum { .. })), "{at}");
-            assert!(FILE.decode::<u64>(&file[..at]).is_err(), "{at} bytes");
+        for offset in 0..file.len() {
+            let mut corrupt = file.clone();
+            corrupt[offset] ^= 1 << (offset % 8);
+            let result = FILE.decode::<u64>(&corrupt);
+            assert!(matches!(result, Err(EnvelopeError::Magic | EnvelopeError::Checksum { .. })), "{offset}");
+            assert!(FILE.decode::<u64>(&file[..offset]).is_err(), "{offset} bytes");
         }
     }
 
     #[test]
-    fn false_lengths_under_a_right_checksum_are_refused() {
+    fn wrong_length_with_valid_checksum_is_rejected() {
         for length in [0, 1, 3, u32::MAX] {
             let covered = [&[3, 0, 0, 0], &length.to_le_bytes()[..], &[7, 7]].concat();
             let bytes = [&checksum(&covered).to_le_bytes()[..], &covered].concat();
@@ -160,17 +160,21 @@ mod tests {
     }
 
     #[test]
-    fn a_message_grows_at_its_tail() {
-        type Released = (Vec<LogSettings>, u64);
-        let value: Released = (vec![LogSettings::default(); 2], 9);
+    fn appended_fields_are_compatible_in_both_directions() {
+        type OldFormat = (Vec<LogSettings>, u64);
+        let value: OldFormat = (vec![LogSettings::default(); 2], 9);
         // A later release has one more setting for each log.
-        let grown = (&value, vec![5u32, 6]);
-        assert_eq!(FILE.decode(&FILE.encode(&grown)), Ok(value.clone()), "the earlier reader");
-        let later_reader = |file: Vec<u8>| {
-            let (value, tail) = decode::<Released>(3, &file[8..]).unwrap();
+        let extended = (&value, vec![5u32, 6]);
+        assert_eq!(
+            FILE.decode(&FILE.encode(&extended)),
+            Ok(value.clone()),
+            "the old reader ignores the tail"
+        );
+        let new_reader = |file: Vec<u8>| {
+            let (value, tail) = decode::<OldFormat>(3, &file[8..]).unwrap();
             (value, (!tail.is_empty()).then(|| postcard::from_bytes::<Vec<u32>>(tail).unwrap()))
         };
-        assert_eq!(later_reader(FILE.encode(&grown)), (value.clone(), Some(vec![5, 6])));
-        assert_eq!(later_reader(FILE.encode(&value)), (value, None), "padding is no tail");
+        assert_eq!(new_reader(FILE.encode(&extended)), (value.clone(), Some(vec![5, 6])));
+        assert_eq!(new_reader(FILE.encode(&value)), (value, None), "padding is not part of the tail");
     }
 }

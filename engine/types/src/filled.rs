@@ -1,7 +1,7 @@
-//! [`filled!`](crate::filled): literals for `#[non_exhaustive]` structs.
+//! [`filled!`](crate::filled): struct literal syntax for `#[non_exhaustive]` structs.
 
-/// A value of a `#[non_exhaustive]` struct, written like a literal. Fields that are not named have the values
-/// of the base, or else of [`Default`].
+/// Builds a `#[non_exhaustive]` struct with struct literal syntax. Omitted fields come from the `..` expression if
+/// there is one, and otherwise from [`Default`].
 ///
 /// # Examples
 /// ```

@@ -1,13 +1,13 @@
-//! Hash maps with a fixed order. The default hasher draws random keys for each process, so that a simulated
-//! run could not be repeated.
+//! Hash maps with a deterministic iteration order. The default hasher uses random keys in each process, which would
+//! make simulations irreproducible.
 
 use rustc_hash::FxBuildHasher;
 
-/// A hash map with a fixed hasher. Keys from outside the process go into a `BTreeMap` instead: this hasher
-/// does not defend against chosen keys.
+/// A hash map with a deterministic hasher. Use a `BTreeMap` for keys that come from outside the process, because this
+/// hasher does not resist hash flooding.
 #[allow(clippy::disallowed_types)]
 pub type FixedMap<K, V> = std::collections::HashMap<K, V, FxBuildHasher>;
-/// A hash set with the same fixed hasher as `FixedMap`.
+/// A hash set with the same deterministic hasher as `FixedMap`.
 #[allow(clippy::disallowed_types)]
 pub type FixedSet<K> = std::collections::HashSet<K, FxBuildHasher>;
 
@@ -16,11 +16,11 @@ mod tests {
     use super::*;
     use core::hash::BuildHasher;
 
-    /// No hash reaches a disk or a peer. But the order of a map may decide the course of a simulated run, so an
-    /// update of the library that changes the hashes must not pass unnoticed.
+    /// Hashes are never persisted or sent to a peer. But a map's iteration order can change the course of a simulation,
+    /// so a dependency update that changes the hashes must not go unnoticed.
     #[test]
     #[cfg(target_pointer_width = "64")]
-    fn the_hashes_are_pinned() {
+    fn hash_values_are_pinned() {
         let hasher = *FixedSet::<u64>::default().hasher();
         assert_eq!(
             [hasher.hash_one(1u64), hasher.hash_one((1u64, 2u64, 3u64))],

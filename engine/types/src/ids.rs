@@ -1,4 +1,4 @@
-//! Ids. Each is a plain number with a type of its own.
+//! Identifiers. Each is a newtype around an integer.
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($raw:ty) $(, $special:ident as $word:literal)?) => {
@@ -8,7 +8,7 @@ macro_rules! id {
         #[serde(transparent)]
         pub struct $name(pub $raw);
         impl $name {
-            /// The bare number, for encoding and for people.
+            /// Returns the raw value, for encoding and display.
             pub const fn get(self) -> $raw {
                 self.0
             }
@@ -31,91 +31,99 @@ macro_rules! id {
 pub(crate) use id;
 
 id!(
-    /// A process of the cluster. Given by configuration, never 0, and at most [`NodeId::MAX`].
+    /// Identifies a node (a process) of the cluster. It comes from the configuration, is never 0, and is at most
+    /// [`NodeId::MAX`].
     NodeId(u64)
 );
 
 impl NodeId {
-    /// The highest id of a node. The next number is [`NodeId::NOBODY`], and a batch's footer cannot name the last one.
+    /// The highest valid node id. The next value is [`NodeId::NOBODY`], and `u64::MAX` cannot be represented in the
+    /// footer of a WAL batch.
     pub const MAX: NodeId = NodeId(u64::MAX - 2);
-    /// The vote of a replica that waits for a recovery. As a vote, it is durable with the replica's hard state.
+    /// The placeholder vote of a replica that is waiting for recovery from a lost quorum. Because it is stored as a
+    /// vote, it is durable with the replica's hard state.
     pub const NOBODY: NodeId = NodeId(u64::MAX - 1);
 }
 
 id!(
-    /// One core of a node: a thread, a ring, a WAL. Dense from 0.
+    /// Identifies a shard: one CPU core of a node, with its own thread, io_uring and WAL. Shard ids are consecutive
+    /// from 0.
     ShardId(u32)
 );
 id!(
-    /// The internal id of a partition, the unit of placement and replication. It is never used twice. The partitions
-    /// that the bootstrap creates have the ids from 0 on; users name a partition by its log and its number there.
+    /// The internal id of a partition, the unit of placement and replication. Ids are never reused, and the partitions
+    /// created at bootstrap are numbered from 0. Users refer to a partition by its log and its number within that log
+    /// instead.
     PartitionId(u64), CORE as "core"
 );
 id!(
-    /// The random id of a data directory, drawn when the directory is created. A wiped directory gets a new one, which
-    /// distinguishes a wiped node from its former self.
+    /// The random id of a data directory, generated when the directory is created. A wiped directory gets a new id, so
+    /// peers can detect that the node has lost its data.
     Incarnation(u64)
 );
 id!(
-    /// The random id of a cluster, drawn once at bootstrap.
+    /// The random id of a cluster, generated once at bootstrap.
     ClusterId(u64)
 );
 id!(
-    /// A client's identity in one partition for exactly-once appends: the index of the committed entry that
-    /// opened it. The id that a client is given also says in which [era](SessionId::of) that was.
+    /// Identifies a client's session for exactly-once appends in one partition. It is the index of the committed entry
+    /// that opened the session. The id returned to the client also includes that entry's [recovery
+    /// epoch](SessionId::of).
     SessionId(u64)
 );
 
 impl SessionId {
-    /// Bits of an id that hold the index.
+    /// The number of low bits that hold the entry's index.
     const INDEX_BITS: u32 = 48;
 
-    /// The id for clients of the session that the entry at `opening` has opened.
+    /// Returns the client-visible id of the session opened by the entry at `open_entry`.
     ///
-    /// After a lost majority, other entries get the indexes of the lost ones. The highest 16 bits, the *era*, keep a lost
-    /// session apart from a later one at its index. They are 0 until the first such loss.
+    /// After recovery from a lost quorum, new entries reuse the indexes of the lost ones. The high 16 bits hold the
+    /// *recovery epoch*, which distinguishes a lost session from a later session at the same index. They are 0 until
+    /// the first such recovery.
     ///
     /// # Examples
     /// ```
     /// use tidelog_types::{Generation, Index, Position, SessionId};
     /// let [lost, later] = [2, 65_538].map(|at| SessionId::of(Position::new(Index(7), Generation(at))));
-    /// assert!(lost == SessionId(7) && lost < later && later.in_log() == SessionId(7));
+    /// assert!(lost == SessionId(7) && lost < later && later.without_recovery_epoch() == SessionId(7));
     /// ```
-    pub fn of(opening: crate::Position) -> SessionId {
-        let era = (opening.generation.0 / crate::Generation::ERA).min(u16::MAX.into());
-        SessionId(opening.index.0 | era << SessionId::INDEX_BITS)
+    pub fn of(open_entry: crate::Position) -> SessionId {
+        let recovery_epoch =
+            (open_entry.generation.0 / crate::Generation::PER_RECOVERY_EPOCH).min(u16::MAX.into());
+        SessionId(open_entry.index.0 | recovery_epoch << SessionId::INDEX_BITS)
     }
 
-    /// The id as entries have it, and as state machines see it: without the era.
+    /// Returns the id without its recovery epoch, which is the form that log entries store and state machines see.
     #[must_use]
-    pub const fn in_log(self) -> SessionId {
+    pub const fn without_recovery_epoch(self) -> SessionId {
         SessionId(self.0 & ((1 << SessionId::INDEX_BITS) - 1))
     }
 }
 id!(
-    /// Position of a request within its session: dense, from 1.
+    /// The sequence number of a request within its session. Sequence numbers are consecutive from 1.
     Sequence(u64)
 );
 id!(
-    /// A client's name for its session, which has no id yet: 128 bits, random or a hash of a name. Opening a
-    /// session again under the same key returns the session that the first opening made.
+    /// The client-chosen key of a session, used before the session has an id: 128 bits, either random or the hash of a
+    /// name. Opening a session again with the same key returns the existing session.
     SessionKey(u128)
 );
 id!(
-    /// The number of one durable step of one replica (an append, a truncation, a hard state). It strictly increases
-    /// while the process runs. Durability is reported by ticket, because an index can be truncated and reused while its
-    /// first write is still in flight.
+    /// The sequence number of a replica's storage write (an append, a truncation or a hard state). Tickets strictly
+    /// increase while the process runs. Durability is reported by ticket rather than by index, because an index can be
+    /// truncated and reused while its first write is still in flight.
     Ticket(u64)
 );
 
 impl PartitionId {
-    /// The consistent core. It has this id in every cluster: on disk, on the wire and in the status. It takes
-    /// commands, and refuses appends and sessions.
+    /// The partition of the consistent core, the cluster's metadata store. It has this id in every cluster: on disk, on
+    /// the wire and in status reports. It accepts commands, and rejects appends and sessions.
     pub const CORE: PartitionId = PartitionId(u64::MAX);
 }
 
 impl ClusterId {
-    /// The 32 bits of the cluster's id that every record carries.
+    /// Returns the 32-bit digest of the cluster id that every WAL record carries.
     pub const fn tag(self) -> u32 {
         (self.0 ^ (self.0 >> 32)) as u32
     }

@@ -1,41 +1,45 @@
-//! The entries that only a restore writes. `docs/design/backup.md` has their rules.
+//! Import entries, which are written only while restoring a backup. `docs/design/backup.md` describes their rules.
 
 use crate::record::Extension;
-use crate::{Era, Fence, Offset, ResourceId};
+use crate::{Fence, Offset, RecoveryEpoch, ResourceId};
 
 /// The content of an entry of the kind [`Import`](crate::RecordKind::Import).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Import {
-    /// Takes the offsets of records that the original log had removed. The entry counts them, and has no payload.
+    /// Skips the offsets of records that had been removed from the original log. The entry's record count covers these
+    /// offsets, but it has no payload.
     Gap {
         /// The offset after the entry, at which the log now starts.
         end: Offset,
     },
-    /// Raises the token of a resource, or that of the writer. The writer's token admits nobody until a take-over.
+    /// Raises the fencing token of a resource or of the writer. An imported writer token does not allow any appends
+    /// until a client acquires the writer again.
     Token(Fence),
-    /// Announces the snapshot of a state machine. Its pieces follow the records that it holds.
-    State {
-        /// The offset after these records.
+    /// Announces a state machine snapshot. Its chunks come after the records that the snapshot covers.
+    SnapshotStart {
+        /// The offset after the last record that the snapshot covers.
         end: Offset,
-        /// The number of pieces.
-        pieces: u64,
+        /// The number of chunks.
+        chunks: u64,
     },
-    /// The payload is a piece of that snapshot.
-    Piece {
-        /// Its number, from 0.
+    /// The payload is one chunk of the announced snapshot.
+    SnapshotChunk {
+        /// The chunk's number, starting at 0.
         number: u64,
     },
 }
 
 impl Import {
-    /// The bytes of each piece of a snapshot. The last one has fewer.
-    pub const PIECE_BYTES: usize = 1 << 20;
-    /// The most that an imported record may be ahead of the leader's clock. Its timestamp becomes the partition's time.
+    /// The size of a snapshot chunk in bytes. The last chunk is shorter.
+    pub const CHUNK_BYTES: usize = 1 << 20;
+    /// How far an imported record's timestamp may be ahead of the leader's clock, in milliseconds. It is limited
+    /// because the timestamp becomes the partition's replicated time.
     pub const AHEAD_MS_MAX: u64 = 60_000;
-    /// The highest era that a restore can ask for. Tokens have 16 bits for it, and recoveries need the upper half.
-    pub const ERA_MAX: Era = Era(1 << 15);
+    /// The highest recovery epoch that a restore may request. Fencing tokens have 16 bits for the epoch, and the upper
+    /// half of that range is reserved for recoveries.
+    pub const RECOVERY_EPOCH_MAX: RecoveryEpoch = RecoveryEpoch(1 << 15);
 
-    /// A token has the same place as in a data entry.
+    /// Encodes the import as a header extension. A fence occupies the same words as in a data entry.
     pub(crate) fn extension(self) -> Extension {
         Extension(match self {
             Import::Gap { end } => [1, end.0, 0, 0, 0, 0, 0],
@@ -43,8 +47,8 @@ impl Import {
                 let [low, high] = resource.halves();
                 [2, 0, low, high, token, 0, 0]
             }
-            Import::State { end, pieces } => [3, end.0, 0, 0, 0, pieces, 0],
-            Import::Piece { number } => [4, number, 0, 0, 0, 0, 0],
+            Import::SnapshotStart { end, chunks } => [3, end.0, 0, 0, 0, chunks, 0],
+            Import::SnapshotChunk { number } => [4, number, 0, 0, 0, 0, 0],
         })
     }
 
@@ -54,8 +58,10 @@ impl Import {
             [2, 0, low, high, token @ (1..), 0, 0] => {
                 Import::Token(Fence { resource: ResourceId::from_halves([low, high])?, token })
             }
-            [3, end @ (1..), 0, 0, 0, pieces @ (1..), 0] => Import::State { end: Offset(end), pieces },
-            [4, number, 0, 0, 0, 0, 0] => Import::Piece { number },
+            [3, end @ (1..), 0, 0, 0, chunks @ (1..), 0] => {
+                Import::SnapshotStart { end: Offset(end), chunks }
+            }
+            [4, number, 0, 0, 0, 0, 0] => Import::SnapshotChunk { number },
             _ => return None,
         })
     }

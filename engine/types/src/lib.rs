@@ -1,9 +1,9 @@
-//! The basic types of Tidelog: ids, positions, clocks, records, limits.
+//! The basic types of Tidelog: ids, log positions, clocks, the WAL record format and size limits.
 //!
 //! All other crates depend on this one, and it depends on none of them. It does no I/O.
 //!
-//! - **Guarantees.** Numbers with different meanings have different types. A record has exactly one encoding. Decoders
-//!   accept any bytes and return a typed error.
+//! - **Guarantees.** Numbers with different meanings have different types, so they cannot be mixed up. A record has
+//!   exactly one encoding. Decoders accept arbitrary bytes and return a typed error for invalid input.
 
 mod address;
 mod batch;
@@ -30,7 +30,7 @@ mod slots;
 pub use address::{Address, InvalidAddress};
 pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, frame_records, framed_bytes};
 pub use checksum::{CHECKSUM_NEUTRAL, checksum};
-pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
+pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_DIVISOR, WallMs};
 pub use conditions::{AppendOptions, Authority, Fence, ResourceId};
 pub use coverage::Branch;
 pub use hash::{FixedMap, FixedSet};
@@ -40,7 +40,7 @@ pub use ids::{
 pub use import::Import;
 pub use little_endian::{u32_at, u64_at};
 pub use log::{CursorName, InvalidName, LogId, LogName, LogSettings, PackedName, Suspended};
-pub use offset::{At, Era, Offset, Offsets};
+pub use offset::{Offset, OffsetAndEpoch, Offsets, RecoveryEpoch};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use principal::{DirectoryKey, Principal, PrincipalId};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};

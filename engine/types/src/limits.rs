@@ -1,46 +1,48 @@
-//! Sizes on which formats and buffers agree. The compiler checks the relations between them.
+//! Size limits shared by formats and buffers. The relations between them are asserted at compile time.
 
-/// Direct I/O's unit here: buffers, offsets and lengths of WAL writes are multiples of it.
+/// The alignment for direct I/O: the buffers, offsets and lengths of WAL writes are multiples of it.
 pub const PAGE_BYTES: usize = 4096;
-/// Records start at multiples of this within a batch, and their headers are this long.
+/// The alignment of WAL records within a WAL batch, and the size of a record header.
 pub const RECORD_ALIGN: usize = 64;
-/// Largest payload of one entry: one record, or a batch of records with their lengths.
+/// Maximum payload size of one entry: a single record, or a batch of records including their length prefixes.
 pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
-/// Most records of one batch.
+/// Maximum number of records in one batch.
 pub const RECORDS_MAX: u32 = 1 << 16;
-/// Most records of a batch from a Kafka producer.
+/// Maximum number of records in a batch from a Kafka producer.
 pub const KAFKA_RECORDS_MAX: u32 = 1 << 20;
-/// Most cursors of one partition.
+/// Maximum number of cursors per partition.
 pub const CURSORS_MAX: usize = 64;
-/// Most [holds](crate::CursorName::is_hold) of a partition. They do not count as its cursors.
+/// Maximum number of backup [holds](crate::CursorName::is_hold) per partition. They do not count towards the cursor
+/// limit.
 pub const HOLDS_MAX: usize = 16;
-/// Most fenced resources of a partition that programs number themselves.
-pub const OWN_FENCES_MAX: usize = 8 << 10;
-/// Largest result of a state machine that is sent to the client that appended the entry.
+/// Maximum number of application-numbered resources whose fencing tokens a partition tracks.
+pub const NUMBERED_FENCES_MAX: usize = 8 << 10;
+/// Maximum size of a state machine result that is returned to the client that appended the entry.
 pub const RESULT_BYTES_MAX: usize = 32 << 10;
-/// Largest batch, header and footer included. One sync makes at most this much durable.
+/// Maximum size of a WAL batch, including its header and footer. One fsync makes at most this many bytes durable.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
-/// Payloads of this size and more are received into aligned buffers of their own, and are written from there.
+/// Payloads of at least this size are received into dedicated aligned buffers, and written to disk from there without a
+/// copy.
 pub const LARGE_PAYLOAD_BYTES: usize = 16 << 10;
-/// Smallest segment.
+/// Minimum size of a WAL segment.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
-/// Largest segment.
+/// Maximum size of a WAL segment.
 pub const SEGMENT_BYTES_MAX: u64 = 4 << 30;
-/// Most record bytes that one append message carries: the rest goes into the next message.
+/// Maximum record bytes in one append message between replicas. Further records go into the next message.
 pub const APPEND_BYTES_MAX: usize = 3 << 20;
-/// Most voters of a partition.
+/// Maximum number of voters per partition.
 pub const VOTERS_MAX: usize = 9;
-/// Most nodes of a cluster. Each is a member of the consistent core.
+/// Maximum number of nodes in a cluster. Every node is a member of the consistent core.
 pub const NODES_MAX: usize = 120;
-/// Most channels of one shard to the shards of other nodes.
+/// Maximum number of channels (TCP connections) from one shard to the shards of other nodes.
 pub const CHANNELS_MAX: usize = 512;
-/// Most shards of a node.
+/// Maximum number of shards per node.
 pub const SHARDS_MAX: u32 = 64;
-/// Most members of a partition that get its log and have no vote.
+/// Maximum number of learners (non-voting members) per partition.
 pub const LEARNERS_MAX: usize = NODES_MAX;
-/// Most bytes of the name of a zone, or of a host.
+/// Maximum length of a zone name or host name in bytes.
 pub const ZONE_BYTES_MAX: usize = 64;
-/// Most partitions that the logs of a cluster have together.
+/// Maximum number of partitions across all logs of a cluster.
 pub const PARTITIONS_MAX: u64 = 1 << 16;
 
 const _: () = assert!(PAYLOAD_BYTES_MAX + 64 * 1024 <= APPEND_BYTES_MAX, "any record fits an append message");

@@ -23,29 +23,29 @@ impl fmt::Debug for LogId {
     }
 }
 
-/// A text that is not a valid name.
+/// The error returned for an invalid log or cursor name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "{shown:?} is not a valid name for a {noun}: use 1 to {bytes_max} characters from A-Z, a-z, 0-9, '.', '_' and '-', and begin with a letter, a digit or '_'"
+    "{excerpt:?} is not a valid name for a {kind}: use 1 to {bytes_max} characters from A-Z, a-z, 0-9, '.', '_' and '-', and begin with a letter, a digit or '_'"
 )]
 pub struct InvalidName {
-    /// The beginning of the text.
-    shown: String,
-    noun: &'static str,
+    /// The invalid name, shortened for display.
+    excerpt: String,
+    kind: &'static str,
     bytes_max: usize,
 }
 
-/// Names are safe in paths, URLs, shells and the labels of metrics.
-fn check_name(name: &str, noun: &'static str, bytes_max: usize) -> Result<(), InvalidName> {
+/// Validates a name. The allowed characters are safe in paths, URLs, shells and metric labels.
+fn check_name(name: &str, kind: &'static str, bytes_max: usize) -> Result<(), InvalidName> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=bytes_max).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-']) {
         return Ok(());
     }
-    let mut shown: String = name.chars().take(48).collect();
-    if shown.len() < name.len() {
-        shown.push_str("...");
+    let mut excerpt: String = name.chars().take(48).collect();
+    if excerpt.len() < name.len() {
+        excerpt.push_str("...");
     }
-    Err(InvalidName { shown, noun, bytes_max })
+    Err(InvalidName { excerpt, kind, bytes_max })
 }
 
 macro_rules! name {
@@ -94,14 +94,14 @@ pub struct LogName(Box<str>);
 name!(LogName);
 
 impl LogName {
-    /// Most bytes of a name.
+    /// Maximum length of a name in bytes.
     pub const BYTES_MAX: usize = 128;
-    /// The name of the log that the bootstrap creates.
+    /// The name of the log created at bootstrap.
     pub const DEFAULT: &'static str = "default";
-    /// The log with the consumer groups of Kafka clients. Only admins have rights on it.
+    /// The log that stores the consumer groups of Kafka clients. Only admins have permissions on it.
     pub const GROUPS: &'static str = "__consumer_offsets";
 
-    /// The name as text.
+    /// Returns the name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -121,19 +121,20 @@ impl FromStr for LogName {
     }
 }
 
-/// The name of a cursor. It is short enough for the extension of an entry's header, and long enough for a UUID.
+/// The name of a cursor, a named offset that protects records from removal. The name is short enough to fit in an
+/// entry's header extension, and long enough for a UUID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct CursorName([u8; CursorName::BYTES_MAX]);
 name!(CursorName);
 
 impl CursorName {
-    /// Most bytes of a name.
+    /// Maximum length of a name in bytes.
     pub const BYTES_MAX: usize = 40;
-    /// The cursor by which a partition asks that trims and retention wait for the next backup. Each backup moves it to the end
-    /// of the saved records.
+    /// The cursor that makes trims and retention wait for the next backup. Each backup advances it past the records
+    /// that it saved.
     pub const NEXT_BACKUP: &'static str = "tidelog-next-backup";
-    /// The beginning of the name of a [hold](Self::is_hold).
+    /// The name prefix of a [hold](Self::is_hold).
     pub const HOLD_PREFIX: &'static str = "tidelog-backup-";
 
     /// Whether this is a *hold*: the cursor of a running backup. Only admins set and delete holds.
@@ -141,29 +142,31 @@ impl CursorName {
         self.0.starts_with(CursorName::HOLD_PREFIX.as_bytes())
     }
 
-    /// Whether this cursor keeps records for a backup. [`Authority::Admin`](crate::Authority::Admin) passes it.
+    /// Whether this cursor retains records for a backup. [`Authority::Admin`](crate::Authority::Admin) can trim past
+    /// such a cursor.
     pub fn is_for_backup(&self) -> bool {
         self.is_hold() || self.as_str() == CursorName::NEXT_BACKUP
     }
 
-    /// The name as text.
+    /// Returns the name as a string.
     pub fn as_str(&self) -> &str {
         core::str::from_utf8(&self.0).unwrap_or_default().trim_end_matches('\0')
     }
 
-    /// The name as entries have it.
+    /// Returns the compact form that log entries store.
     pub fn pack(&self) -> PackedName {
         let digit = |byte: &u8| DIGITS.partition_point(|digit| digit < byte) as u64;
-        let number = |part: &[u8]| part.iter().rev().fold(0, |number, byte| number * BASE + digit(byte));
-        PackedName(core::array::from_fn(|at| number(&self.0[10 * at..][..10])))
+        let word = |part: &[u8]| part.iter().rev().fold(0, |word, byte| word * RADIX + digit(byte));
+        PackedName(core::array::from_fn(|i| word(&self.0[10 * i..][..10])))
     }
 }
 
-/// The filler and the characters of names, ascending.
+/// The digits of a packed name in ascending order: the NUL padding, then the characters allowed in names.
 const DIGITS: &[u8] = b"\0-.0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ_abcdefghijklmnopqrstuvwxyz";
-const BASE: u64 = DIGITS.len() as u64;
+const RADIX: u64 = DIGITS.len() as u64;
 
-/// A valid [`CursorName`] in four numbers of ten characters each. The extension of an entry thus has room for a token.
+/// A valid [`CursorName`] packed into four 64-bit words of ten characters each, which leaves room for a fencing token
+/// in an entry's header extension.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(from = "CursorName", into = "CursorName")]
 pub struct PackedName([u64; 4]);
@@ -181,21 +184,21 @@ impl From<PackedName> for CursorName {
 }
 
 impl PackedName {
-    /// The name.
+    /// Returns the cursor name.
     pub fn unpack(self) -> CursorName {
-        let digit = |at: usize| self.0[at / 10] / BASE.pow(at as u32 % 10) % BASE;
-        CursorName(core::array::from_fn(|at| DIGITS[digit(at) as usize]))
+        let digit = |i: usize| self.0[i / 10] / RADIX.pow(i as u32 % 10) % RADIX;
+        CursorName(core::array::from_fn(|i| DIGITS[digit(i) as usize]))
     }
 
-    /// The numbers, as formats have them.
-    pub fn to_numbers(self) -> [u64; 4] {
+    /// Returns the four words, as the disk and wire formats store them.
+    pub fn to_words(self) -> [u64; 4] {
         self.0
     }
 
-    /// Reads the result of [`Self::to_numbers`]. Returns `None` if the numbers are not a valid name.
-    pub fn from_numbers(numbers: [u64; 4]) -> Option<PackedName> {
-        let name: CursorName = PackedName(numbers).unpack().as_str().parse().ok()?;
-        Some(name.pack()).filter(|packed| packed.0 == numbers)
+    /// The inverse of [`Self::to_words`]. Returns `None` if the words do not encode a valid name.
+    pub fn from_words(words: [u64; 4]) -> Option<PackedName> {
+        let name: CursorName = PackedName(words).unpack().as_str().parse().ok()?;
+        Some(name.pack()).filter(|packed| packed.0 == words)
     }
 }
 
@@ -209,38 +212,40 @@ impl FromStr for CursorName {
     }
 }
 
-/// The settings of a log that its partitions enforce. Sizes count the records of one partition as they are stored. The
-/// default removes nothing and refuses nothing.
+/// The settings of a log, which each of its partitions enforces. Sizes refer to the stored bytes of one partition's
+/// records. The default settings neither remove records nor reject appends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct LogSettings {
     /// Records that are older than this many milliseconds of replicated time are removed.
     pub retention_age_ms: Option<NonZeroU64>,
-    /// The oldest records are removed while the partition has more bytes than this.
+    /// The oldest records are removed while the partition is larger than this many bytes.
     pub retention_bytes: Option<NonZeroU64>,
-    /// Appends are refused while the partition has this many bytes.
+    /// Appends are rejected once the partition has reached this many bytes.
     pub quota_bytes: Option<NonZeroU64>,
-    /// The largest record in bytes, at most [`PAYLOAD_BYTES_MAX`].
+    /// The maximum size of a record in bytes, at most [`PAYLOAD_BYTES_MAX`].
     pub record_bytes_max: u32,
-    /// Whether appends, trims and seals without a fence are refused.
+    /// Whether appends, trims and seals without a fence are rejected.
     pub require_fence: bool,
-    /// The work of the log that a restore has suspended.
+    /// Which functions of the log a restore has suspended.
     pub suspended: Suspended,
 }
 
-/// The work of a log that a restore has suspended. An alteration can only lessen it.
+/// Which functions of a log a restore has suspended. Altering the log's settings can only lift a suspension, never
+/// extend it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Suspended {
-    /// The log works as its other settings say.
+    /// The log operates normally.
     Nothing,
-    /// Retention removes nothing. The restored records are old, and could expire before anybody has read them.
+    /// Retention is suspended, because the restored records are old and could otherwise expire before anyone has read
+    /// them.
     Retention,
-    /// The log is being restored. It takes only the entries of a backup, and serves no read.
+    /// The log is being restored. It accepts only entries imported from a backup, and serves no reads.
     Everything,
 }
 
 impl LogSettings {
-    /// The default: records stay until they are trimmed.
+    /// The default settings: records are retained until they are trimmed.
     pub const UNTIL_TRIMMED: LogSettings = LogSettings {
         retention_age_ms: None,
         retention_bytes: None,
@@ -256,13 +261,13 @@ impl LogSettings {
         self.suspended == Suspended::Everything
     }
 
-    /// Whether the age or the size of the log is limited, even if that is suspended.
+    /// Whether retention by age or size is configured, even if it is currently suspended.
     pub fn has_retention(&self) -> bool {
         self.retention_age_ms.or(self.retention_bytes).is_some()
     }
 
-    /// The settings as formats have them.
-    pub fn to_numbers(&self) -> [u64; 5] {
+    /// Encodes the settings as five words, as the disk and wire formats store them.
+    pub fn to_words(&self) -> [u64; 5] {
         let limits = [self.retention_age_ms, self.retention_bytes, self.quota_bytes];
         let [age, bytes, quota] = limits.map(|limit| limit.map_or(0, NonZeroU64::get));
         [
@@ -274,8 +279,8 @@ impl LogSettings {
         ]
     }
 
-    /// Reads the result of [`Self::to_numbers`]. Returns `None` if a number is out of its bounds.
-    pub fn from_numbers([age, bytes, quota, record, flags]: [u64; 5]) -> Option<LogSettings> {
+    /// The inverse of [`Self::to_words`]. Returns `None` if a value is out of range.
+    pub fn from_words([age, bytes, quota, record, flags]: [u64; 5]) -> Option<LogSettings> {
         let suspended = match flags >> 1 {
             0 => Suspended::Nothing,
             1 => Suspended::Retention,
@@ -304,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_could_mislead_a_path_or_a_terminal_are_refused() {
+    fn names_unsafe_in_paths_or_terminals_are_rejected() {
         for name in ["", "a/b", "..", "-x", "a b", "a\n", "a\0", "\u{1b}[0m", "grün", &"x".repeat(129)] {
             let error = name.parse::<LogName>().unwrap_err().to_string();
             assert!(error.len() < 250 && !error.contains(char::is_control), "{error}");
@@ -314,19 +319,16 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_name_has_one_encoding() {
+    fn cursor_name_has_exactly_one_encoding() {
         for name in ["a", "_backup.1", "09-AZ", &"z".repeat(40)] {
             let cursor: CursorName = name.parse().unwrap();
             assert_eq!(
-                (
-                    cursor.as_str(),
-                    PackedName::from_numbers(cursor.pack().to_numbers()).map(PackedName::unpack)
-                ),
+                (cursor.as_str(), PackedName::from_words(cursor.pack().to_words()).map(PackedName::unpack)),
                 (name, Some(cursor))
             );
         }
-        for numbers in [[0; 4], [40, 40, 0, 0], [1, 0, 0, 0], [40 + BASE.pow(10), 0, 0, 0]] {
-            assert_eq!(PackedName::from_numbers(numbers), None);
+        for words in [[0; 4], [40, 40, 0, 0], [1, 0, 0, 0], [40 + RADIX.pow(10), 0, 0, 0]] {
+            assert_eq!(PackedName::from_words(words), None);
         }
     }
 }

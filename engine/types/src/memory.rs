@@ -1,65 +1,67 @@
-//! Tools for state of which a shard has thousands of copies: parts that take no memory until they are used, and parts
-//! that are fetched into the processor's caches before they are needed.
+//! Memory helpers for per-partition state, of which a shard holds thousands of instances: fields that are allocated
+//! only on first use, and prefetching into the CPU caches.
 
 use core::ops::{Deref, DerefMut};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The capacity that a shard's queue keeps when it frees memory. Elections in thousands of partitions make it far
-/// longer.
-pub const QUEUE_KEPT: usize = 256;
+/// The capacity to which a shard shrinks a queue when it releases memory. Simultaneous elections in thousands of
+/// partitions make the queues far longer.
+pub const RETAINED_QUEUE_CAPACITY: usize = 256;
 
-/// A type with a constant that stands for every value of it that was never changed.
+/// A type whose default value is available as a static reference, so that reading it needs no allocation.
 pub trait ConstDefault: Default + 'static {
-    /// The same value as the default one.
-    const UNUSED: &'static Self;
+    /// A value equal to `Default::default()`.
+    const DEFAULT: &'static Self;
 }
 
 impl<T: 'static> ConstDefault for Vec<T> {
-    const UNUSED: &'static Self = &Vec::new();
+    const DEFAULT: &'static Self = &Vec::new();
 }
 
 impl<T: 'static> ConstDefault for VecDeque<T> {
-    const UNUSED: &'static Self = &VecDeque::new();
+    const DEFAULT: &'static Self = &VecDeque::new();
 }
 
 impl<K: 'static, V: 'static> ConstDefault for BTreeMap<K, V> {
-    const UNUSED: &'static Self = &BTreeMap::new();
+    const DEFAULT: &'static Self = &BTreeMap::new();
 }
 
-/// A part that few of its owners ever change. It takes one word until it is first borrowed mutably.
+/// A lazily allocated box for a field that is rarely modified. It occupies one word and reads as the default value
+/// until it is first borrowed mutably.
 #[derive(Clone, Default)]
 pub struct LazyBox<T>(Option<Box<T>>);
 
 impl<T> LazyBox<T> {
-    /// An unused part, for constants.
+    /// An unallocated box, for use in constants.
     pub const NONE: LazyBox<T> = LazyBox(None);
 
-    /// Returns the part if it is allocated. A question about an unused part then costs one comparison.
+    /// Returns the value if it is allocated. Querying an unallocated box this way costs a single comparison.
     pub fn allocated(&self) -> Option<&T> {
         self.0.as_deref()
     }
 
-    /// Returns the part if it is allocated. Meant for changes that would leave an unused part as it is.
-    pub fn used(&mut self) -> Option<&mut T> {
+    /// Returns the value mutably if it is allocated. Use this for updates that would leave a default value unchanged,
+    /// to avoid allocating it.
+    pub fn allocated_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
-    /// Frees the part if `is_unused` says that it equals an unused one again.
-    pub fn shrink_if(&mut self, is_unused: impl FnOnce(&T) -> bool) {
-        self.0.take_if(|part| is_unused(part));
+    /// Frees the value if `is_default` reports that it equals the default again.
+    pub fn shrink_if(&mut self, is_default: impl FnOnce(&T) -> bool) {
+        self.0.take_if(|value| is_default(value));
     }
 }
 
 impl<T> From<T> for LazyBox<T> {
-    fn from(part: T) -> LazyBox<T> {
-        LazyBox(Some(Box::new(part)))
+    fn from(value: T) -> LazyBox<T> {
+        LazyBox(Some(Box::new(value)))
     }
 }
 
 impl<T: ConstDefault> Deref for LazyBox<T> {
     type Target = T;
     fn deref(&self) -> &T {
-        self.0.as_deref().unwrap_or(T::UNUSED)
+        self.0.as_deref().unwrap_or(T::DEFAULT)
     }
 }
 
@@ -83,26 +85,27 @@ impl<T: ConstDefault + core::fmt::Debug> core::fmt::Debug for LazyBox<T> {
     }
 }
 
-/// The purpose of a visit to a replica, which decides what is worth prefetching.
+/// Why the shard is about to poll a replica. It determines which fields are worth prefetching.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum VisitPurpose {
-    /// Entries are appended to its log.
+pub enum PollPurpose {
+    /// Entries are about to be appended to the replica's log.
     Append,
-    /// Entries have become durable or committed, or the turn ends.
+    /// Entries have become durable or committed, or the event-loop iteration is ending.
     Other,
 }
 
-/// A way to ask the processor for memory that is needed soon. It does not wait, so many cache misses overlap.
+/// Prefetches memory that will be needed soon into the CPU caches. Prefetching does not block, so many cache misses can
+/// overlap.
 pub trait Prefetch {
-    /// Prefetches the bytes of `part`, but not memory that it points to.
-    fn part<T: ?Sized>(part: &T);
+    /// Prefetches the bytes of the referenced value, but not the memory that it points to.
+    fn prefetch<T: ?Sized>(value: &T);
 
     /// Prefetches the first and the last element of a queue, or the next slot of an empty one.
     #[inline]
-    fn ends<T>(queue: &VecDeque<T>) {
+    fn prefetch_ends<T>(queue: &VecDeque<T>) {
         match queue.front().zip(queue.back()) {
-            Some((first, last)) => [first, last].into_iter().for_each(Self::part),
-            None if queue.capacity() > 0 => Self::part(queue.as_slices().0),
+            Some((first, last)) => [first, last].into_iter().for_each(Self::prefetch),
+            None if queue.capacity() > 0 => Self::prefetch(queue.as_slices().0),
             None => {}
         }
     }

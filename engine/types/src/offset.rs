@@ -1,4 +1,4 @@
-//! Offsets: the numbers of a partition's records, as users see them.
+//! Offsets: the user-visible numbers of a partition's records.
 
 use crate::Generation;
 use crate::ids::id;
@@ -6,13 +6,14 @@ use core::ops::{Bound, RangeBounds};
 use serde::{Deserialize, Serialize};
 
 id!(
-    /// The number of a record in its partition: from 0, without gaps, and equal on all replicas.
+    /// The number of a record in its partition. Offsets start at 0, have no gaps, and are the same on all replicas.
     Offset(u64)
 );
 id!(
-    /// A period of a partition in which no acknowledged record was lost. A recovery begins a later era, and the log may
-    /// then give the lost offsets to other records.
-    Era(u64)
+    /// A numbered period of a partition's history during which no acknowledged record was lost. A recovery that may
+    /// lose records (for example from a lost quorum) starts a higher epoch, in which the log may assign the lost
+    /// offsets to different records.
+    RecoveryEpoch(u64)
 );
 
 impl Offset {
@@ -23,7 +24,7 @@ impl Offset {
     pub const fn next(self) -> Offset {
         self.plus(1)
     }
-    /// This offset and `count` more. It saturates, because offsets also come from clients.
+    /// Returns this offset plus `count`. The addition saturates, because offsets also come from clients.
     #[must_use]
     pub const fn plus(self, count: u64) -> Offset {
         Offset(self.0.saturating_add(count))
@@ -31,13 +32,13 @@ impl Offset {
 }
 
 impl Generation {
-    /// The era to which this generation belongs.
-    pub const fn era(self) -> Era {
-        Era(self.0 / Generation::ERA)
+    /// Returns the recovery epoch to which this generation belongs.
+    pub const fn recovery_epoch(self) -> RecoveryEpoch {
+        RecoveryEpoch(self.0 / Generation::PER_RECOVERY_EPOCH)
     }
 }
 
-/// The offsets from `start` up to, but without, `end`.
+/// The half-open range of offsets `start..end`.
 ///
 /// # Examples
 /// ```
@@ -55,7 +56,7 @@ pub struct Offsets {
 }
 
 impl Offsets {
-    /// Returns `count` offsets from `start` on.
+    /// Returns the range of `count` offsets that begins at `start`.
     pub const fn new(start: Offset, count: u32) -> Offsets {
         Offsets { start, end: start.plus(count as u64) }
     }
@@ -65,7 +66,7 @@ impl Offsets {
         self.end.0.saturating_sub(self.start.0)
     }
 
-    /// Whether there is no offset.
+    /// Whether the range is empty.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -95,27 +96,28 @@ impl core::fmt::Display for Offsets {
     }
 }
 
-/// A place between two records of a partition: behind all records below `offset`.
+/// A position between two records of a partition: after all records below `offset`.
 ///
-/// With an era, it means the records that the log had in that era. The place has *diverged* if a later era began at a
-/// lower offset: the log has then lost some of these records.
+/// With a recovery epoch, it refers to the records that the log had in that epoch. The position has *diverged* if a
+/// later epoch began at a lower offset, because the log has then lost some of these records.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-pub struct At {
+pub struct OffsetAndEpoch {
     /// The offset of the next record.
     pub offset: Offset,
-    /// The era in which the caller saw the records below `offset`, or `None` if any records will do.
-    pub era: Option<Era>,
+    /// The recovery epoch in which the caller saw the records below `offset`, or `None` to skip the divergence check.
+    #[serde(rename = "era")]
+    pub recovery_epoch: Option<RecoveryEpoch>,
 }
 
-impl At {
-    /// Returns the place before `offset`, as the log was in `era`.
-    pub const fn new(offset: Offset, era: Era) -> At {
-        At { offset, era: Some(era) }
+impl OffsetAndEpoch {
+    /// Returns the position just before `offset`, as the log was in `recovery_epoch`.
+    pub const fn new(offset: Offset, recovery_epoch: RecoveryEpoch) -> OffsetAndEpoch {
+        OffsetAndEpoch { offset, recovery_epoch: Some(recovery_epoch) }
     }
 }
 
-impl From<Offset> for At {
-    fn from(offset: Offset) -> At {
-        At { offset, era: None }
+impl From<Offset> for OffsetAndEpoch {
+    fn from(offset: Offset) -> OffsetAndEpoch {
+        OffsetAndEpoch { offset, recovery_epoch: None }
     }
 }

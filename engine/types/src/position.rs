@@ -3,15 +3,16 @@
 use crate::ids::id;
 
 id!(
-    /// Position in a partition's log: dense, agreed by all replicas, from 1. 0 is "before the first entry".
+    /// The index of an entry in a partition's Raft log. Indexes are consecutive from 1 and the same on all replicas; 0
+    /// means "before the first entry".
     Index(u64)
 );
 id!(
-    /// Monotonic leadership number of a partition (Raft: term). 0 is "before any leader".
+    /// The monotonically increasing leadership number of a partition (Raft's term). 0 means "before any leader".
     Generation(u64)
 );
 id!(
-    /// Byte position in one shard's WAL. Never leaves the node.
+    /// A log sequence number: a byte position in one shard's WAL. It is local to the node and never sent to peers.
     Lsn(u64)
 );
 
@@ -28,30 +29,32 @@ impl Index {
     pub const fn prev(self) -> Index {
         Index(self.0.saturating_sub(1))
     }
-    /// This index and `count` more.
+    /// Returns this index plus `count`.
     #[must_use]
     pub const fn plus(self, count: u64) -> Index {
         Index(self.0 + count)
     }
 }
 
-/// Whether a recovery lies between two generations. A recovery skips an [era](Generation::ERA). The lost replicas may have held
-/// elections since, so half of that distance counts.
+/// Whether a recovery took place between `generation` and `later`. A recovery skips a whole [recovery
+/// epoch](Generation::PER_RECOVERY_EPOCH) of generations. The lost replicas may have held elections since then, so a
+/// gap of half that size already counts.
 #[inline]
 pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
-    later.0.saturating_sub(generation.0) >= Generation::ERA / 2
+    later.0.saturating_sub(generation.0) >= Generation::PER_RECOVERY_EPOCH / 2
 }
 
 impl Generation {
     /// Before any leader.
     pub const ZERO: Generation = Generation(0);
-    /// The number of generations in one *era*. A log that may have lost its end skips this many. Session ids, fencing
-    /// tokens and versions of keys have the era in their highest bits, so they are never issued twice.
-    pub const ERA: u64 = 1 << 16;
-    /// Returns this generation plus `eras` eras.
+    /// The number of generations in one *recovery epoch*. A log that may have lost its tail skips this many
+    /// generations. Session ids, fencing tokens and key versions carry the epoch in their high bits, so they are never
+    /// issued twice even though indexes are reused.
+    pub const PER_RECOVERY_EPOCH: u64 = 1 << 16;
+    /// Returns this generation advanced by the given number of recovery epochs.
     #[must_use]
-    pub const fn plus_eras(self, eras: u64) -> Generation {
-        Generation(self.0.saturating_add(eras.saturating_mul(Generation::ERA)))
+    pub const fn plus_recovery_epochs(self, recovery_epochs: u64) -> Generation {
+        Generation(self.0.saturating_add(recovery_epochs.saturating_mul(Generation::PER_RECOVERY_EPOCH)))
     }
     /// The generation after this one.
     #[must_use]
@@ -61,16 +64,17 @@ impl Generation {
 }
 
 impl Lsn {
-    /// The position `bytes` further on.
+    /// Returns the LSN that is `bytes` bytes after this one.
     #[must_use]
     pub const fn plus(self, bytes: u64) -> Lsn {
         Lsn(self.0 + bytes)
     }
 }
 
-/// The identity of an entry. By invariant 3, it determines the entry's bytes and everything before it.
+/// The index and generation that identify an entry. By invariant 3 (Raft's log matching property), they determine the
+/// entry's bytes and all entries before it.
 ///
-/// Ordered as votes compare logs: by generation, then by index.
+/// Positions are ordered the way elections compare logs: by generation, then by index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Position {
     /// The entry's index.
@@ -82,7 +86,7 @@ pub struct Position {
 impl Position {
     /// Before the first entry.
     pub const ZERO: Position = Position { index: Index::ZERO, generation: Generation::ZERO };
-    /// Names the entry at `index` of `generation`.
+    /// Returns the position of the entry at `index` that was created in `generation`.
     pub const fn new(index: Index, generation: Generation) -> Position {
         Position { index, generation }
     }

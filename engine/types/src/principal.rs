@@ -1,26 +1,26 @@
-//! Principals: the parties that certificates name.
+//! Principals: the identities that TLS certificates authenticate.
 
 use crate::ids::id;
 use crate::{NodeId, SessionKey};
 use serde::{Deserialize, Serialize};
 
-/// The party that a certificate names.
+/// The identity in a TLS certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Principal {
-    /// A node, together with the program that embeds it.
+    /// A node, including the application that embeds it.
     Node(NodeId),
-    /// A person or a program.
+    /// A user or an application.
     Client(String),
 }
 
 impl Principal {
-    /// The most bytes of a client's name.
+    /// Maximum length of a client's name in bytes.
     pub const NAME_BYTES_MAX: usize = 64;
 
-    /// Checks the name of a client, or of the cluster in a certificate.
+    /// Validates a client name, or the cluster name in a certificate.
     ///
     /// # Errors
-    /// A description of valid names.
+    /// If the name is invalid. The message describes the valid names.
     pub fn check_name(name: &str) -> Result<(), String> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if (1..=Principal::NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
@@ -40,35 +40,36 @@ impl core::fmt::Display for Principal {
 }
 
 id!(
-    /// A client as the owner of sessions, leases, keys and logs. The consistent core gives no rights to a name whose id
-    /// another name has.
+    /// Identifies a client as the owner of sessions, leases, keys and logs. The id is a hash of the name, so the
+    /// consistent core grants no permissions to a name whose id collides with that of another name.
     PrincipalId(u32)
 );
 
 impl PrincipalId {
-    /// No particular client: a node, or anybody without TLS. No ownership and no quota restricts it.
+    /// No particular client: a node, or any client without TLS. Ownership checks and quotas do not apply to it.
     pub const NONE: PrincipalId = PrincipalId(0);
-    /// The bits of a session's key below its owner.
+    /// The number of low bits in a session key, below the owner's id.
     const KEY_BITS: u32 = 96;
 
-    /// The id of the client with this name: its CRC32C, and at least 1.
+    /// Returns the id of the client with this name: the CRC-32C of the name, but at least 1.
     pub fn of(name: &str) -> PrincipalId {
         PrincipalId(crate::checksum(name.as_bytes()).max(1))
     }
 
-    /// Returns the key under which a partition keeps this client's session. It begins with the client's id.
-    pub fn session_key(self, chosen: SessionKey) -> SessionKey {
-        const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c061;
-        let folded = chosen.0 ^ ((chosen.0 >> Self::KEY_BITS) * SPREAD);
+    /// Returns the key under which a partition stores this client's session. The high bits are the client's id, so
+    /// different clients cannot collide.
+    pub fn session_key(self, client_key: SessionKey) -> SessionKey {
+        const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c061;
+        let folded = client_key.0 ^ ((client_key.0 >> Self::KEY_BITS) * HASH_MULTIPLIER);
         SessionKey(u128::from(self.0) << Self::KEY_BITS | folded & ((1 << Self::KEY_BITS) - 1))
     }
 
-    /// The client that a key of [`Self::session_key`] belongs to.
+    /// Returns the client that owns a key produced by [`Self::session_key`].
     pub fn of_session(key: SessionKey) -> PrincipalId {
         PrincipalId((key.0 >> Self::KEY_BITS) as u32)
     }
 }
 
-/// The public half of the Ed25519 key that a data directory creates at its first start with a certificate.
+/// The public key of the Ed25519 key pair that a data directory generates the first time it starts with a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DirectoryKey(pub [u8; 32]);

@@ -1,14 +1,14 @@
-//! The WAL record: the unit that is written to disk and sent to followers. It has exactly one encoding. It is an entry of
-//! a partition, or a control record of one WAL. The records of users lie in the payloads of data entries
-//! ([`BatchHead`]).
+//! The WAL record: the unit that is written to disk and sent to followers. A WAL record is either an entry of a
+//! partition's log or a control record local to one WAL, and it has exactly one encoding. User records are stored in
+//! the payloads of data entries ([`BatchHead`]).
 //!
-//! A WAL record begins at a multiple of 64 bytes within its batch. It has a 64-byte header, a 64-byte extension
-//! if a flag is set, the payload, and zeros up to the next multiple of 64. Numbers are
-//! little-endian. `docs/formats/record.md` has the table and a worked example.
+//! A WAL record starts at a multiple of 64 bytes within its batch. It consists of a 64-byte header, a 64-byte extension
+//! if a flag is set, the payload, and zero padding up to the next multiple of 64. Integers are little-endian.
+//! `docs/formats/record.md` has the field table and a worked example.
 //!
-//! Nothing in a record depends on its place, so the followers write the same bytes that the leader encoded. A
-//! header is valid if and only if its CRC-32C fits, its version and flags are known, and all reserved bytes
-//! are zero. The payload is valid if and only if its own CRC-32C fits.
+//! Nothing in a record depends on its location, so followers write exactly the bytes that the leader encoded. A header
+//! is valid if and only if its CRC-32C matches, its version and flags are known, and all reserved bytes are zero. The
+//! payload is valid if and only if its own CRC-32C matches.
 
 use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
@@ -19,36 +19,39 @@ use crate::{
 
 /// Length of the header, and of the extension.
 pub const HEADER_BYTES: usize = 64;
-/// The record format written now.
+/// The record format version that this release writes.
 pub const RECORD_VERSION: u8 = 2;
-/// Flag: the extension follows the header, and has the numbers of [`Extension`].
+/// Flag: an extension follows the header and contains the words of [`Extension`].
 const FLAG_EXTENDED: u8 = 1;
-/// Flag: the extension follows the header, and has the generation of the entry before.
-const FLAG_PREVIOUS: u8 = 2;
-/// The offset of a cursor entry that deletes its cursor.
+/// Flag: an extension follows the header and contains the generation of the previous entry.
+const FLAG_PREV_GENERATION: u8 = 2;
+/// The sentinel offset in a cursor entry that deletes its cursor.
 const NO_OFFSET: u64 = u64::MAX;
 
-/// The kind of a record. Kinds below 64 are log entries: they have an index and are replicated. The others are
-/// local to one shard's WAL. An unknown kind stops the reader; it is never skipped.
+/// The kind of a WAL record. Kinds below 64 are log entries, which have an index and are replicated. The others are
+/// control records, which are local to one shard's WAL; their docs say what the header's `index` and `generation`
+/// fields hold. A reader stops at an unknown kind and never skips it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum RecordKind {
-    /// Entry that opens a generation; no payload. If it is extended, it is a [`Control::SessionClose`].
+    /// The empty entry that a leader appends at the start of its generation. With an extension, it is a
+    /// [`Control::SessionClose`] instead.
     Noop = 1,
-    /// Entry with a batch of records. Extended with (session, sequence) if it belongs to a session.
+    /// Entry with a batch of user records. If it belongs to a session, its extension holds the session id and the
+    /// sequence number.
     Data = 2,
-    /// Entry that opens a session: its index becomes the session's id. Extended with the session's key.
+    /// Entry that opens a session. Its index becomes the session id, and its extension holds the session key.
     SessionOpen = 3,
-    /// Entry that moves the log start: readers no longer see the entries below it, on any replica. Extended with the
-    /// first index and the first offset kept.
+    /// Entry that advances the log start, so that readers on all replicas no longer see the entries before it. Its
+    /// extension holds the first retained index and offset.
     LogStart = 4,
-    /// Entry that changes the members of the partition. Its payload names them.
+    /// Entry that changes the partition's membership. Its payload lists the members.
     Configuration = 5,
-    /// Entry that opens a session and makes its client the only writer: [`Control::TakeOver`].
-    TakeOver = 6,
-    /// Entry after which the partition takes no record.
+    /// Entry that opens a session and makes its client the only writer: [`Control::AcquireWriter`].
+    AcquireWriter = 6,
+    /// Entry that seals the partition, which then accepts no more records.
     Seal = 7,
-    /// Entry after which the partition serves nothing, because its log is deleted.
+    /// Entry after which the partition serves no requests, because its log has been deleted.
     Delete = 8,
     /// Entry with the settings of the log: [`Control::Settings`].
     Settings = 9,
@@ -56,57 +59,62 @@ pub enum RecordKind {
     Cursor = 10,
     /// Entry that only a restore writes: [`Control::Import`].
     Import = 11,
-    /// The hard state: generation and vote, durable before anything asserts them. `index` holds the voted node (0:
-    /// none).
+    /// The hard state: the generation and the vote, which must be durable before any message relies on them. `index`
+    /// holds the node voted for, or 0 for none.
     HardState = 64,
-    /// A truncation, which removes all larger indexes at smaller LSNs. `index`, `generation`: the last entry kept.
+    /// A truncation, which removes all entries with a higher index that were written at lower LSNs. `index` and
+    /// `generation` identify the last retained entry.
     Truncate = 65,
-    /// High-water hint. `index`: the mark.
+    /// A hint of the high-water mark (commit index), which is stored in `index`.
     HighWater = 66,
-    /// First index still kept. `index`: that index.
+    /// The low-water mark. `index` is the first retained index.
     LowWater = 67,
-    /// A snapshot's commit point. `index`, `generation`: the last entry that it covers.
+    /// The commit point of a snapshot. `index` and `generation` identify the last entry that it covers.
     SnapshotMark = 68,
-    /// Part of a base checkpoint.
+    /// One chunk of a WAL checkpoint.
     CheckpointChunk = 69,
-    /// End of a base checkpoint.
+    /// The end of a WAL checkpoint.
     CheckpointEnd = 70,
-    /// The next `index` records are live records moved here from older segments.
+    /// Announces that the next `index` records are live records relocated from older segments.
     Moved = 71,
     /// A segment's summary.
     Summary = 72,
-    /// Filler in front of a record whose payload starts on a page of its own.
+    /// Padding before a record, so that the record's payload starts on a page boundary.
     Pad = 73,
-    /// The log continues with entries whose bytes are lost, up to `index`, all of `generation`.
+    /// The log continues with entries of `generation` whose bytes are lost. `index` is the first of them, and
+    /// `timestamp` holds their number.
     Lost = 74,
-    /// The newest copies of entries that the log has are lost, and so are the older ones.
+    /// No intact copy remains of some entries that are in the log: both the newest and all older copies are lost.
     LostCopies = 75,
     /// The log continues with a configuration entry whose bytes are lost.
     LostConfiguration = 76,
-    /// A new replica of the partition begins. All earlier state but the hard state is dropped. `index`, `generation`:
-    /// the entry that added the replica.
+    /// A new replica of the partition starts. All earlier state except the hard state is dropped. `index` and
+    /// `generation` identify the entry that added the replica.
     Joined = 77,
-    /// The replica was removed from the partition. All its state but the hard state is dropped. `index`, `generation`:
-    /// the entry that added the replica.
+    /// The replica has left the partition. All its state except the hard state is dropped. `index` and `generation`
+    /// identify the entry that added the replica.
     Left = 78,
-    /// The log restarts after the entry `index`, `generation`. All earlier state but the hard state is dropped. The
-    /// payload is the base.
-    Base = 79,
-    /// The log begins after this entry, which it contains. Later entries are kept. The payload is the base.
-    KnownBase = 80,
-    /// The partition does not have this replica any more. Its entries stay, unused, until [`RecordKind::Left`]
-    /// or [`RecordKind::Joined`] follows. `index`, `generation`: the entry that added it.
+    /// The log restarts after the entry identified by `index` and `generation`. All earlier state except the hard state
+    /// is dropped. The payload is the snapshot point: the last entry before the retained log, with the partition's
+    /// state at that entry.
+    SnapshotPoint = 79,
+    /// Like `SnapshotPoint`, but the log already contains the identified entry, so the entries after it are retained.
+    KnownSnapshotPoint = 80,
+    /// The replica is no longer a member of the partition. Its entries are retained, unused, until [`RecordKind::Left`]
+    /// or [`RecordKind::Joined`] follows. `index` and `generation` identify the entry that added the replica.
     Removed = 81,
     /// The partition was deleted. All its state is dropped, including the hard state.
     Forget = 82,
-    /// How far the shard has followed the catalog, in `index` and `generation`. It belongs to no partition.
+    /// Records in `index` and `generation` how far the shard has applied the catalog of logs. It belongs to no
+    /// partition.
     CatalogMark = 83,
-    /// An initial replica of a created partition begins. The payload is its origin, which the WAL does not interpret.
+    /// An initial replica of a newly created partition starts. The payload describes how the partition was created (its
+    /// *origin*), and is opaque to the WAL.
     Created = 84,
 }
 
 impl RecordKind {
-    /// The kind of a code; none if this version does not know it.
+    /// Returns the kind with this on-disk code, or `None` if this version does not know the code.
     #[inline]
     pub const fn from_code(code: u8) -> Option<RecordKind> {
         use RecordKind as K;
@@ -116,7 +124,7 @@ impl RecordKind {
             3 => K::SessionOpen,
             4 => K::LogStart,
             5 => K::Configuration,
-            6 => K::TakeOver,
+            6 => K::AcquireWriter,
             7 => K::Seal,
             8 => K::Delete,
             9 => K::Settings,
@@ -137,8 +145,8 @@ impl RecordKind {
             76 => K::LostConfiguration,
             77 => K::Joined,
             78 => K::Left,
-            79 => K::Base,
-            80 => K::KnownBase,
+            79 => K::SnapshotPoint,
+            80 => K::KnownSnapshotPoint,
             81 => K::Removed,
             82 => K::Forget,
             83 => K::CatalogMark,
@@ -150,45 +158,45 @@ impl RecordKind {
     pub const fn code(self) -> u8 {
         self as u8
     }
-    /// Whether the WAL accepts this kind of entry even when its disk is full. Without these entries, no leader could
-    /// answer a read, the log could not shrink, and no partition could move off a full node. They have no payload, or a
-    /// small one.
+    /// Whether the WAL accepts this kind of entry even when its disk is full. Without these entries, a leader could not
+    /// serve reads, the log could not shrink, and no partition could move off a full node. Their payloads are empty or
+    /// small.
     pub const fn has_reserved_space(self) -> bool {
         self.is_entry() && !matches!(self, RecordKind::Data | RecordKind::SessionOpen | RecordKind::Import)
     }
-    /// Whether it is a log entry: has an index of the partition's log and is replicated.
+    /// Whether this is a log entry, which has an index in the partition's log and is replicated.
     pub const fn is_entry(self) -> bool {
         self.code() < 64
     }
 }
 
-/// A session and a sequence number. At most one entry of a log carries the pair.
+/// A session id and a sequence number. At most one entry in a log carries a given pair.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionRef {
     /// The session.
     pub session: SessionId,
-    /// The request's position in it, from 1.
+    /// The request's sequence number within the session, starting at 1.
     pub sequence: Sequence,
 }
 
 /// The decoded header of a record, extension included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecordHeader {
-    /// Its kind.
+    /// The kind of the record.
     pub kind: RecordKind,
     /// The partition that the record belongs to.
     pub partition: PartitionId,
-    /// Entry: its index. Control record: see [`RecordKind`].
+    /// For an entry, its index. For a control record, see [`RecordKind`].
     pub index: Index,
     /// The generation under which the record was written.
     pub generation: Generation,
-    /// Entry: the generation of the entry before it.
+    /// For an entry, the generation of the previous entry.
     pub prev_generation: Generation,
-    /// Entry: the offset of its first record. An entry without records has the offset of the next record.
+    /// For an entry, the offset of its first user record. An entry without user records has the offset of the next one.
     pub offset: Offset,
-    /// Data entry: the format and the number of its records.
+    /// For a data entry, the format and the number of its user records.
     pub batch: BatchHead,
-    /// Entry: replicated time at the leader.
+    /// For an entry, the replicated time that the leader assigned to it.
     pub timestamp: ReplicatedMs,
     /// [`crate::ClusterId::tag`] of the cluster.
     pub cluster: u32,
@@ -200,8 +208,9 @@ pub struct RecordHeader {
     pub extension: Option<Extension>,
 }
 
-/// The numbers after an extended record's header. A data entry has its session, its sequence, the low and the high half
-/// of its fence's resource, the fence's token, and [`EntryMeta::producer_sequence`]. Other entries have their [`Control`].
+/// The seven words that follow the header of an extended record. For a data entry they are the session id, the sequence
+/// number, the low and high half of the fence's resource, the fencing token, and [`EntryMeta::producer_sequence`]. For
+/// other entries they encode the [`Control`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extension(pub [u64; 7]);
 
@@ -215,8 +224,8 @@ impl Extension {
     }
 }
 
-/// The content of an entry that changes the state of its partition. It fits into the extension, so the replication
-/// protocol needs no payload.
+/// The content of a control entry, which changes the state of its partition. It fits in the header extension, so the
+/// replication protocol never has to read a payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Control {
     /// The entry is data, a no-op or a configuration.
@@ -224,59 +233,60 @@ pub enum Control {
     None,
     /// Opens a session.
     Session {
-        /// The client's name for the session.
+        /// The client-chosen session key.
         key: SessionKey,
-        /// The idle time-out in ms of replicated time, or 0 if the session never expires.
+        /// The idle timeout in milliseconds of replicated time, or 0 if the session never expires.
         expiry_ms: u64,
-        /// The client's promises.
+        /// The client's guarantees about how it will use the session.
         terms: SessionTerms,
-        /// The session that ends to make room for this one.
+        /// The session that is evicted to make room for this one.
         evicts: Option<SessionId>,
     },
-    /// Ends a session at its client's request. It has no kind of its own: reads carry whole entries, and an earlier
-    /// client stops at a kind that it does not know.
+    /// Closes a session at its client's request. It is encoded as a no-op rather than as a new record kind, because
+    /// reads return raw entries and an older client stops at a kind that it does not know.
     SessionClose(SessionId),
-    /// Opens a session, and raises the token of [`ResourceId::WRITER`].
-    TakeOver {
-        /// The client's name for the session.
+    /// Acquires the writer: opens a session and raises the token of [`ResourceId::WRITER`], which fences all earlier
+    /// writers.
+    AcquireWriter {
+        /// The client-chosen session key.
         key: SessionKey,
-        /// The idle time-out in ms of replicated time, or 0 if the session never expires.
+        /// The idle timeout in milliseconds of replicated time, or 0 if the session never expires.
         expiry_ms: u64,
-        /// The token that every later append must have.
+        /// The fencing token that every later append must carry.
         token: u64,
         /// See [`SessionTerms::window`].
         window: u16,
     },
-    /// Moves the start of the log.
+    /// Advances the start of the log.
     LogStart {
-        /// The first entry kept. No earlier entry has a record from `offset` on.
+        /// The first retained entry. No earlier entry contains a record at or after `offset`.
         index: Index,
-        /// The first record that readers see.
+        /// The offset of the first record that readers see.
         offset: Offset,
     },
-    /// Ends the log.
+    /// Seals the log, so that it accepts no more records.
     Seal,
     /// Deletes the partition.
     Delete,
     /// Replaces the settings.
     Settings {
-        /// The version that the consistent core gave them. Later settings have higher versions.
+        /// The version that the consistent core assigned to the settings. Later settings have higher versions.
         version: u64,
         /// The settings.
         settings: LogSettings,
     },
     /// Sets or deletes a cursor.
     Cursor {
-        /// The cursor.
+        /// The name of the cursor.
         name: PackedName,
-        /// The first record that it holds, or `None` to delete it.
+        /// The first record that the cursor retains, or `None` to delete the cursor.
         offset: Option<Offset>,
-        /// The ms of replicated time after this entry at which the cursor expires, or 0 if it never does.
+        /// The cursor's lifetime in milliseconds of replicated time from this entry, or 0 if it never expires.
         expiry_ms: u64,
-        /// The lowest token that may change the cursor, or 0 if it needs none.
+        /// The lowest fencing token that may change the cursor, or 0 if no token is required.
         token: u64,
     },
-    /// Brings back a part of a backup that is no record.
+    /// Restores a part of a backup other than a user record.
     Import(Import),
 }
 
@@ -287,7 +297,7 @@ impl Control {
             Control::None => return None,
             Control::Session { .. } => RecordKind::SessionOpen,
             Control::SessionClose(_) => RecordKind::Noop,
-            Control::TakeOver { .. } => RecordKind::TakeOver,
+            Control::AcquireWriter { .. } => RecordKind::AcquireWriter,
             Control::LogStart { .. } => RecordKind::LogStart,
             Control::Seal => RecordKind::Seal,
             Control::Delete => RecordKind::Delete,
@@ -297,11 +307,11 @@ impl Control {
         })
     }
 
-    /// The key and the idle time-out in ms of the session that the entry opens.
+    /// Returns the key and the idle timeout in milliseconds of the session that the entry opens, if any.
     #[inline]
     pub const fn session(&self) -> Option<(SessionKey, u64)> {
         match *self {
-            Control::Session { key, expiry_ms, .. } | Control::TakeOver { key, expiry_ms, .. } => {
+            Control::Session { key, expiry_ms, .. } | Control::AcquireWriter { key, expiry_ms, .. } => {
                 Some((key, expiry_ms))
             }
             _ => None,
@@ -317,35 +327,36 @@ impl Control {
         }
     }
 
-    /// The extension of an entry with this content. Every content but [`Control::None`] has one.
+    /// Encodes the content as a header extension. Returns `None` only for [`Control::None`].
     pub fn extension(&self) -> Option<Extension> {
-        // The truncation is intended: these are the two halves.
-        let opening =
+        // The truncating casts are intended: they split the key into its two halves.
+        let session_words =
             |key: SessionKey, [c, d, e]: [u64; 3]| [key.0 as u64, (key.0 >> 64) as u64, c, d, e, 0, 0];
         Some(Extension(match *self {
             Control::None => return None,
             Control::Session { key, expiry_ms, terms, evicts } => {
-                opening(key, [expiry_ms, evicts.map_or(0, SessionId::get), terms.to_number()])
+                session_words(key, [expiry_ms, evicts.map_or(0, SessionId::get), terms.to_word()])
             }
             Control::SessionClose(session) => [session.0, 0, 0, 0, 0, 0, 0],
-            Control::TakeOver { key, expiry_ms, token, window } => {
-                opening(key, [expiry_ms, token, window.into()])
+            Control::AcquireWriter { key, expiry_ms, token, window } => {
+                session_words(key, [expiry_ms, token, window.into()])
             }
             Control::LogStart { index, offset } => [index.0, offset.0, 0, 0, 0, 0, 0],
             Control::Seal | Control::Delete => [0; 7],
             Control::Import(import) => import.extension().0,
             Control::Settings { version, settings } => {
-                let [a, b, c, d, e] = settings.to_numbers();
+                let [a, b, c, d, e] = settings.to_words();
                 [version, a, b, c, d, e, 0]
             }
             Control::Cursor { name, offset, expiry_ms, token } => {
-                let [a, b, c, d] = name.to_numbers();
+                let [a, b, c, d] = name.to_words();
                 [offset.map_or(NO_OFFSET, Offset::get), expiry_ms, a, b, c, d, token]
             }
         }))
     }
 
-    /// Reads the result of [`Self::extension`]. Returns `None` if the kind has no content, or the numbers are invalid.
+    /// The inverse of [`Self::extension`]. Returns `None` if `kind` is not a control entry, or if the words are
+    /// invalid.
     pub fn decode(kind: RecordKind, extension: &Extension) -> Option<Control> {
         let [a, b, c, d, e, f, g] = extension.0;
         let key = SessionKey(u128::from(b) << 64 | u128::from(a));
@@ -353,22 +364,22 @@ impl Control {
             RecordKind::SessionOpen => Control::Session {
                 key,
                 expiry_ms: c,
-                terms: SessionTerms::from_number(e)?,
+                terms: SessionTerms::from_word(e)?,
                 evicts: (d > 0).then_some(SessionId(d)),
             },
             RecordKind::Noop if a > 0 => Control::SessionClose(SessionId(a)),
-            RecordKind::TakeOver => {
-                Control::TakeOver { key, expiry_ms: c, token: d, window: e.try_into().ok()? }
+            RecordKind::AcquireWriter => {
+                Control::AcquireWriter { key, expiry_ms: c, token: d, window: e.try_into().ok()? }
             }
             RecordKind::LogStart => Control::LogStart { index: Index(a), offset: Offset(b) },
             RecordKind::Seal => Control::Seal,
             RecordKind::Delete => Control::Delete,
             RecordKind::Import => Control::Import(Import::decode(extension)?),
             RecordKind::Settings => {
-                Control::Settings { version: a, settings: LogSettings::from_numbers([b, c, d, e, f])? }
+                Control::Settings { version: a, settings: LogSettings::from_words([b, c, d, e, f])? }
             }
             RecordKind::Cursor => Control::Cursor {
-                name: PackedName::from_numbers([c, d, e, f])?,
+                name: PackedName::from_words([c, d, e, f])?,
                 offset: (a != NO_OFFSET).then_some(Offset(a)),
                 expiry_ms: b,
                 token: g,
@@ -378,10 +389,10 @@ impl Control {
     }
 }
 
-/// Why bytes are not a record.
+/// The reason why a record could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
-    /// Fewer bytes than the record has.
+    /// The input is shorter than the record.
     #[error("record is cut short: {have} bytes of {need}")]
     Short {
         /// The available bytes.
@@ -405,13 +416,13 @@ pub enum RecordError {
         /// The checksum of the bytes that were read.
         computed: u32,
     },
-    /// Written by a version that this one does not know.
+    /// The record has a format version that this release does not know.
     #[error("record version {0} is not known to this version")]
     Version(u8),
-    /// A kind that this version does not know: the reader stops.
+    /// The record has a kind that this release does not know, so the reader must stop.
     #[error("record kind {0} is not known to this version")]
     Kind(u8),
-    /// Unknown flags, or bytes that must be zero and are not.
+    /// The record has unknown flags, or reserved bytes that are not zero.
     #[error("record has unknown flags or non-zero reserved bytes")]
     Reserved,
     /// The payload is larger than the limit.
@@ -419,87 +430,90 @@ pub enum RecordError {
     TooLarge(u32),
 }
 
-/// The head of an entry, as the consensus core needs it: all but the payload.
+/// The metadata of an entry: everything that the consensus code needs, without the payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EntryMeta {
     /// Index and generation.
     pub position: Position,
-    /// Generation of the entry before it.
+    /// The generation of the previous entry.
     pub prev_generation: Generation,
-    /// Its kind, which is always that of an entry.
+    /// The record kind, which is always an entry kind.
     pub kind: RecordKind,
-    /// (session, sequence) of a `Data` entry that belongs to a session.
+    /// The session id and sequence number of a `Data` entry that belongs to a session.
     pub session: Option<SessionRef>,
-    /// A Kafka producer's number of the first record, and otherwise 0.
+    /// The Kafka producer's sequence number of the first record, or 0 for other entries.
     pub producer_sequence: u32,
-    /// Fence of a `Data` entry, or an imported token.
+    /// The fence of a `Data` entry, or an imported fencing token.
     pub fence: Option<Fence>,
-    /// The offset of its first record. An entry without records has the offset of the next record.
+    /// The offset of the entry's first record. An entry without records has the offset of the next record.
     pub offset: Offset,
-    /// The format and the number of its records; [`BatchHead::NONE`] unless it is `Data` or an imported gap.
+    /// The format and the number of the entry's records. It is [`BatchHead::NONE`] except for `Data` entries and
+    /// imported gaps.
     pub batch: BatchHead,
-    /// The content of an entry that changes the state of the partition. An entry from a peer or a disk may have
-    /// [`Control::None`] although its kind needs a content.
+    /// The content of a control entry. A malformed entry from a peer or a disk may have [`Control::None`] even though
+    /// its kind requires content.
     pub control: Control,
     /// Replicated time.
     pub timestamp: ReplicatedMs,
-    /// Bytes of the whole record, padding included.
+    /// The size of the encoded WAL record in bytes, including padding.
     pub record_bytes: u32,
     /// CRC32C of the payload.
     pub payload_crc: u32,
 }
 
 impl EntryMeta {
-    /// The offsets of its records.
+    /// The offsets of the entry's records.
     pub const fn offsets(&self) -> Offsets {
         Offsets::new(self.offset, self.batch.count)
     }
 }
 
-/// Bytes that a record takes in a batch or a message: header, extension, payload, zeros. The first entry of a
-/// generation is always `extended`.
+/// Returns the number of bytes that a record occupies in a batch or a message: header, extension, payload and padding.
+/// The first entry of a generation is always `extended`.
 #[inline]
 pub const fn record_bytes(payload_len: usize, extended: bool) -> usize {
-    let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
-    (head + payload_len + (RECORD_ALIGN - 1)) & !(RECORD_ALIGN - 1)
+    let header_bytes = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
+    (header_bytes + payload_len + (RECORD_ALIGN - 1)) & !(RECORD_ALIGN - 1)
 }
 
 #[inline]
-fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
-    out[at..at + bytes.len()].copy_from_slice(bytes);
+fn put(out: &mut [u8], offset: usize, bytes: &[u8]) {
+    out[offset..offset + bytes.len()].copy_from_slice(bytes);
 }
 
 #[inline]
-fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
-    let mut b = [0; 4];
-    b.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(b)
+fn u32_at(bytes: &[u8; HEADER_BYTES], offset: usize) -> u32 {
+    let mut word = [0; 4];
+    word.copy_from_slice(&bytes[offset..offset + 4]);
+    u32::from_le_bytes(word)
 }
 
 #[inline]
-fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
-    let mut b = [0; 8];
-    b.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(b)
+fn u64_at(bytes: &[u8; HEADER_BYTES], offset: usize) -> u64 {
+    let mut word = [0; 8];
+    word.copy_from_slice(&bytes[offset..offset + 8]);
+    u64::from_le_bytes(word)
 }
 
-/// The first eight bytes of a header while its checksum is computed.
+/// Returns the first eight bytes of a header as they are while its checksum is computed: `CHECKSUM_NEUTRAL` in place of
+/// the header checksum, followed by the payload checksum.
 #[inline]
 fn neutral_word(payload_crc: u32) -> [u8; 8] {
     (u64::from(payload_crc) << 32 | u64::from(u32::from_le_bytes(CHECKSUM_NEUTRAL))).to_le_bytes()
 }
 
-/// The checksum of `head[4..]`, which begins with `payload_crc`.
+/// Computes the checksum of `header[4..]`, which begins with `payload_crc`. The header includes its extension, if any.
 #[inline(always)]
-fn head_checksum<const N: usize>(head: &[u8; N], payload_crc: u32) -> u32 {
+fn header_checksum<const N: usize>(header: &[u8; N], payload_crc: u32) -> u32 {
     #[repr(align(8))]
     struct Aligned<T>(T);
-    let mut copy = Aligned(*head);
+    let mut copy = Aligned(*header);
     put(&mut copy.0, 0, &neutral_word(payload_crc));
     crate::checksum(&copy.0)
 }
 
-/// The encoded header of a record that this process has encoded or verified. Its fields are read without a check.
+/// A view of the encoded header of a record that this process has already encoded or verified. Its fields are read
+/// without validation.
 #[derive(Clone, Copy, Debug)]
 pub struct TrustedHeader<'a> {
     header: &'a [u8; HEADER_BYTES],
@@ -507,7 +521,7 @@ pub struct TrustedHeader<'a> {
 }
 
 impl<'a> TrustedHeader<'a> {
-    /// The header at the start of `bytes`, or `None` if they are too short.
+    /// Returns the header at the start of `bytes`, or `None` if `bytes` is too short.
     #[inline]
     pub fn at(bytes: &'a [u8]) -> Option<TrustedHeader<'a>> {
         bytes.split_first_chunk().map(|(header, rest)| TrustedHeader { header, rest })
@@ -525,20 +539,20 @@ impl<'a> TrustedHeader<'a> {
     /// The range of the payload within the record.
     #[inline]
     pub fn payload(self) -> core::ops::Range<usize> {
-        let head = record_bytes(0, self.header[14] != 0);
-        head..head + u32_at(self.header, 8) as usize
+        let start = record_bytes(0, self.header[14] != 0);
+        start..start + u32_at(self.header, 8) as usize
     }
 
-    /// Bytes of the whole record, padding included.
+    /// The size of the encoded record in bytes, including padding.
     #[inline]
     pub fn record_bytes(self) -> usize {
         record_bytes(u32_at(self.header, 8) as usize, self.header[14] != 0)
     }
 
-    /// The generation of the entry before this entry, or `None` if the extension is missing.
+    /// The generation of the previous entry, or `None` if the extension that holds it is missing.
     #[inline]
     pub fn prev_generation(self) -> Option<Generation> {
-        Some(Generation(match self.header[14] & FLAG_PREVIOUS {
+        Some(Generation(match self.header[14] & FLAG_PREV_GENERATION {
             0 => u64_at(self.header, 32),
             _ => u64_at(self.rest.first_chunk()?, 56),
         }))
@@ -546,7 +560,7 @@ impl<'a> TrustedHeader<'a> {
 }
 
 impl RecordHeader {
-    /// A header for `kind` in `partition` with everything else zero. A data entry has one record.
+    /// Returns a header for `kind` in `partition` with all other fields zero, except that a data entry has one record.
     pub const fn new(kind: RecordKind, partition: PartitionId) -> RecordHeader {
         RecordHeader {
             kind,
@@ -573,40 +587,42 @@ impl RecordHeader {
         }
     }
 
-    /// Returns the header of an entry with this content that belongs to no log yet.
+    /// Returns the header of a control entry that has not been assigned to a log yet.
     pub fn of_control(control: Control, offset: Offset) -> RecordHeader {
         let kind = control.kind().unwrap_or(RecordKind::Noop);
         RecordHeader { offset, extension: control.extension(), ..RecordHeader::new(kind, PartitionId(0)) }
     }
 
-    /// Encodes a whole record with this header, and with the length and the checksum of `payload`.
+    /// Encodes a complete record from this header and `payload`, filling in the payload's length and checksum.
     pub fn with_payload(self, payload: &[u8]) -> Vec<u8> {
         let payload_len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
         let header = RecordHeader { payload_len, payload_crc: crate::checksum(payload), ..self };
         let mut record = vec![0; header.record_bytes()];
         header.encode(&mut record);
-        put(&mut record, header.head_bytes(), payload);
+        put(&mut record, header.header_bytes(), payload);
         record
     }
 
-    /// The value of `prev_generation` that needs no room. Only the first entry of a generation has another one.
-    const fn usual_previous(kind: RecordKind, generation: Generation) -> Generation {
+    /// The value of `prev_generation` that is implied when the header does not store one. Only the first entry of a
+    /// generation has a different value.
+    const fn implicit_prev_generation(kind: RecordKind, generation: Generation) -> Generation {
         if kind.is_entry() { generation } else { Generation::ZERO }
     }
 
     #[inline]
     const fn flags(&self) -> u8 {
-        let differs = self.prev_generation.0 != Self::usual_previous(self.kind, self.generation).0;
-        (if self.extension.is_some() { FLAG_EXTENDED } else { 0 }) | if differs { FLAG_PREVIOUS } else { 0 }
+        let differs = self.prev_generation.0 != Self::implicit_prev_generation(self.kind, self.generation).0;
+        (if self.extension.is_some() { FLAG_EXTENDED } else { 0 })
+            | if differs { FLAG_PREV_GENERATION } else { 0 }
     }
 
-    /// Length of header and extension.
+    /// The length of the header in bytes, including the extension if there is one.
     #[inline]
-    pub const fn head_bytes(&self) -> usize {
+    pub const fn header_bytes(&self) -> usize {
         if self.flags() != 0 { 2 * HEADER_BYTES } else { HEADER_BYTES }
     }
 
-    /// Bytes of the whole record, padding included.
+    /// The size of the encoded record in bytes, including padding.
     #[inline]
     pub const fn record_bytes(&self) -> usize {
         record_bytes(self.payload_len as usize, self.flags() != 0)
@@ -615,10 +631,10 @@ impl RecordHeader {
     /// Writes header and extension to the start of `out`.
     ///
     /// # Panics
-    /// If `out` is shorter than [`Self::head_bytes`].
+    /// If `out` is shorter than [`Self::header_bytes`].
     pub fn encode(&self, out: &mut [u8]) {
-        let head = self.head_bytes();
-        let out = &mut out[..head];
+        let header_bytes = self.header_bytes();
+        let out = &mut out[..header_bytes];
         put(out, 0, &neutral_word(self.payload_crc));
         put(out, 8, &self.payload_len.to_le_bytes());
         out[12] = self.kind.code();
@@ -632,13 +648,13 @@ impl RecordHeader {
         put(out, 48, &self.timestamp.0.to_le_bytes());
         put(out, 56, &self.cluster.to_le_bytes());
         put(out, 60, &self.batch.count.to_le_bytes());
-        if head > HEADER_BYTES {
+        if header_bytes > HEADER_BYTES {
             put(out, HEADER_BYTES, &[0; HEADER_BYTES]);
         }
         if let Some(extension) = &self.extension {
             put(out, 64, extension.0.map(u64::to_le_bytes).as_flattened());
         }
-        if self.flags() & FLAG_PREVIOUS != 0 {
+        if self.flags() & FLAG_PREV_GENERATION != 0 {
             put(out, 120, &self.prev_generation.0.to_le_bytes());
         }
         let crc = crate::checksum(out);
@@ -651,86 +667,87 @@ impl RecordHeader {
     /// # Errors
     /// If the bytes are not a valid header.
     pub fn decode(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
-        RecordHeader::read(bytes)
+        RecordHeader::decode_inlined(bytes)
     }
 
-    /// The body of [`Self::decode`]. Inlined, it builds the header where the caller needs it.
+    /// The body of [`Self::decode`]. It is always inlined, so that the header is built directly in the caller's frame.
     #[inline(always)]
-    fn read(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
+    fn decode_inlined(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
         let short = |need| RecordError::Short { have: bytes.len(), need };
-        let h: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(short(HEADER_BYTES))?;
-        let flags = h[14];
-        let extended = flags & (FLAG_EXTENDED | FLAG_PREVIOUS) != 0;
-        let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
+        let header: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(short(HEADER_BYTES))?;
+        let flags = header[14];
+        let extended = flags & (FLAG_EXTENDED | FLAG_PREV_GENERATION) != 0;
+        let header_bytes = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
         let computed = match extended {
-            true => {
-                head_checksum::<{ 2 * HEADER_BYTES }>(bytes.first_chunk().ok_or(short(head))?, u32_at(h, 4))
-            }
-            false => head_checksum(h, u32_at(h, 4)),
+            true => header_checksum::<{ 2 * HEADER_BYTES }>(
+                bytes.first_chunk().ok_or(short(header_bytes))?,
+                u32_at(header, 4),
+            ),
+            false => header_checksum(header, u32_at(header, 4)),
         };
-        let found = u32_at(h, 0);
-        if found != computed {
-            return Err(RecordError::HeaderChecksum { found, computed });
+        let stored = u32_at(header, 0);
+        if stored != computed {
+            return Err(RecordError::HeaderChecksum { found: stored, computed });
         }
-        if h[13] != RECORD_VERSION {
-            return Err(RecordError::Version(h[13]));
+        if header[13] != RECORD_VERSION {
+            return Err(RecordError::Version(header[13]));
         }
-        let kind = RecordKind::from_code(h[12]).ok_or(RecordError::Kind(h[12]))?;
-        let payload_len = u32_at(h, 8);
+        let kind = RecordKind::from_code(header[12]).ok_or(RecordError::Kind(header[12]))?;
+        let payload_len = u32_at(header, 8);
         if payload_len as usize > PAYLOAD_BYTES_MAX {
             return Err(RecordError::TooLarge(payload_len));
         }
-        if flags & !(FLAG_EXTENDED | FLAG_PREVIOUS) != 0 {
+        if flags & !(FLAG_EXTENDED | FLAG_PREV_GENERATION) != 0 {
             return Err(RecordError::Reserved);
         }
-        let generation = Generation(u64_at(h, 32));
-        let (mut extension, mut prev_generation) = (None, Self::usual_previous(kind, generation));
+        let generation = Generation(u64_at(header, 32));
+        let (mut extension, mut prev_generation) = (None, Self::implicit_prev_generation(kind, generation));
         if extended {
-            let x: &[u8; HEADER_BYTES] =
-                bytes.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).ok_or(short(head))?;
-            let numbers = Extension(core::array::from_fn(|at| u64_at(x, 8 * at)));
+            let extension_bytes: &[u8; HEADER_BYTES] =
+                bytes.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).ok_or(short(header_bytes))?;
+            let words = Extension(core::array::from_fn(|i| u64_at(extension_bytes, 8 * i)));
             match flags & FLAG_EXTENDED {
-                0 if numbers != Extension::default() => return Err(RecordError::Reserved),
+                0 if words != Extension::default() => return Err(RecordError::Reserved),
                 0 => {}
-                _ => extension = Some(numbers),
+                _ => extension = Some(words),
             }
-            match (flags & FLAG_PREVIOUS, Generation(u64_at(x, 56))) {
+            match (flags & FLAG_PREV_GENERATION, Generation(u64_at(extension_bytes, 56))) {
                 (0, Generation::ZERO) => {}
-                (FLAG_PREVIOUS, previous) if previous != prev_generation => prev_generation = previous,
+                (FLAG_PREV_GENERATION, previous) if previous != prev_generation => prev_generation = previous,
                 _ => return Err(RecordError::Reserved),
             }
         }
         Ok(RecordHeader {
             kind,
-            partition: PartitionId(u64_at(h, 16)),
-            index: Index(u64_at(h, 24)),
+            partition: PartitionId(u64_at(header, 16)),
+            index: Index(u64_at(header, 24)),
             generation,
             prev_generation,
-            offset: Offset(u64_at(h, 40)),
-            batch: BatchHead { format: h[15], count: u32_at(h, 60) },
-            timestamp: ReplicatedMs(u64_at(h, 48)),
-            cluster: u32_at(h, 56),
+            offset: Offset(u64_at(header, 40)),
+            batch: BatchHead { format: header[15], count: u32_at(header, 60) },
+            timestamp: ReplicatedMs(u64_at(header, 48)),
+            cluster: u32_at(header, 56),
             payload_len,
-            payload_crc: u32_at(h, 4),
+            payload_crc: u32_at(header, 4),
             extension,
         })
     }
 
-    /// Reads and verifies a whole record, payload included, from the start of `bytes`.
+    /// Decodes and verifies a complete record, including its payload, from the start of `bytes`.
     ///
     /// # Errors
     /// If the bytes are not a valid record.
     pub fn decode_record(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
-        RecordHeader::read_record(bytes)
+        RecordHeader::decode_record_inlined(bytes)
     }
 
     #[inline(always)]
-    fn read_record(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
-        let header = RecordHeader::read(bytes)?;
+    fn decode_record_inlined(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
+        let header = RecordHeader::decode_inlined(bytes)?;
         let need = header.record_bytes();
         let record = bytes.get(..need).ok_or(RecordError::Short { have: bytes.len(), need })?;
-        let (payload, padding) = record[header.head_bytes()..].split_at(header.payload_len as usize);
-        header.check(payload)?;
+        let (payload, padding) = record[header.header_bytes()..].split_at(header.payload_len as usize);
+        header.verify_payload(payload)?;
         check_padding(padding)?;
         Ok((header, payload))
     }
@@ -740,9 +757,13 @@ impl RecordHeader {
     /// # Errors
     /// If its checksum does not match.
     #[inline]
-    pub fn check(&self, payload: &[u8]) -> Result<(), RecordError> {
-        let (found, computed) = (self.payload_crc, crate::checksum(payload));
-        if found == computed { Ok(()) } else { Err(RecordError::PayloadChecksum { found, computed }) }
+    pub fn verify_payload(&self, payload: &[u8]) -> Result<(), RecordError> {
+        let (stored, computed) = (self.payload_crc, crate::checksum(payload));
+        if stored == computed {
+            Ok(())
+        } else {
+            Err(RecordError::PayloadChecksum { found: stored, computed })
+        }
     }
 
     /// Position of an entry.
@@ -755,7 +776,7 @@ impl RecordHeader {
         Offsets::new(self.offset, self.batch.count)
     }
 
-    /// (session, sequence), if it is an entry of a session.
+    /// The session id and sequence number, if the entry belongs to a session.
     #[inline]
     pub fn session(&self) -> Option<SessionRef> {
         match (self.kind, &self.extension) {
@@ -777,7 +798,7 @@ impl RecordHeader {
         }
     }
 
-    /// The content of an entry that changes the state of its partition.
+    /// The content of a control entry, or `Control::None` for any other record.
     #[inline]
     pub fn control(&self) -> Control {
         match &self.extension {
@@ -788,7 +809,7 @@ impl RecordHeader {
         }
     }
 
-    /// The part of an entry's header that the consensus core needs.
+    /// Returns the entry's metadata, which is the part of the header that the consensus code needs.
     #[inline]
     pub fn meta(&self) -> EntryMeta {
         EntryMeta {
@@ -797,7 +818,7 @@ impl RecordHeader {
             kind: self.kind,
             session: self.session(),
             producer_sequence: match &self.extension {
-                Some(Extension(numbers)) if self.batch.format == BatchHead::KAFKA => numbers[5] as u32,
+                Some(Extension(words)) if self.batch.format == BatchHead::KAFKA => words[5] as u32,
                 _ => 0,
             },
             fence: self.fence(),
@@ -810,7 +831,7 @@ impl RecordHeader {
         }
     }
 
-    /// The header of the entry that `meta` describes; the payload's length is still to be set.
+    /// Returns the header of the entry that `meta` describes. The caller must still set `payload_len`.
     #[inline]
     pub fn of_meta(meta: &EntryMeta, partition: PartitionId, cluster: u32) -> RecordHeader {
         let extension = match &meta.control {
@@ -835,7 +856,7 @@ impl RecordHeader {
     }
 }
 
-/// Verifies the zeros behind a payload, which are fewer than [`RECORD_ALIGN`].
+/// Verifies that the padding after a payload, which is shorter than [`RECORD_ALIGN`], is all zeros.
 #[inline]
 fn check_padding(padding: &[u8]) -> Result<(), RecordError> {
     if padding.is_empty() || [0; RECORD_ALIGN].starts_with(padding) {
@@ -845,41 +866,45 @@ fn check_padding(padding: &[u8]) -> Result<(), RecordError> {
     }
 }
 
-/// Walks the records that lie back to back in `pieces`, and yields each header, the piece with its payload, and the
-/// payload. A piece may end between two records, and before and after a payload. The walk ends after the first error.
+/// Iterates over the consecutive records in `buffers`, yielding each header, the buffer that contains its payload, and
+/// the payload. A buffer may end between two records, or directly before or after a payload. Iteration stops after the
+/// first error.
 ///
-/// Payloads are not verified: [`RecordHeader::check`] does that.
-pub fn in_pieces<P: AsRef<[u8]>>(
-    pieces: &[P],
+/// Payloads are not verified; use [`RecordHeader::verify_payload`] for that.
+pub fn records_in_buffers<P: AsRef<[u8]>>(
+    buffers: &[P],
 ) -> impl Iterator<Item = Result<(RecordHeader, &P, &[u8]), RecordError>> {
-    let mut cursor =
-        pieces.split_first().map(|(piece, later)| PieceCursor { piece, rest: piece.as_ref(), later });
+    let mut cursor = buffers.split_first().map(|(buffer, remaining_buffers)| BufferCursor {
+        buffer,
+        rest: buffer.as_ref(),
+        remaining_buffers,
+    });
     core::iter::from_fn(move || {
         let record = cursor.as_mut().and_then(|cursor| cursor.has_more().then(|| cursor.record()))?;
         Some(record.inspect_err(|_| cursor = None))
     })
 }
 
-/// A place in a list of pieces.
-struct PieceCursor<'a, P> {
-    piece: &'a P,
-    /// The bytes of `piece` that were not taken yet.
+/// A read position in a list of buffers.
+struct BufferCursor<'a, P> {
+    buffer: &'a P,
+    /// The bytes of `buffer` that have not been consumed yet.
     rest: &'a [u8],
-    later: &'a [P],
+    remaining_buffers: &'a [P],
 }
 
-impl<'a, P: AsRef<[u8]>> PieceCursor<'a, P> {
-    /// Moves to a piece that has bytes left. Returns whether there is one.
+impl<'a, P: AsRef<[u8]>> BufferCursor<'a, P> {
+    /// Advances to the next buffer with unconsumed bytes, and returns whether there is one.
     fn has_more(&mut self) -> bool {
         while self.rest.is_empty()
-            && let Some((piece, later)) = self.later.split_first()
+            && let Some((buffer, remaining_buffers)) = self.remaining_buffers.split_first()
         {
-            *self = PieceCursor { piece, rest: piece.as_ref(), later };
+            *self = BufferCursor { buffer, rest: buffer.as_ref(), remaining_buffers };
         }
         !self.rest.is_empty()
     }
 
-    /// Takes bytes that lie in one piece.
+    /// Consumes `need` bytes, which must be contiguous in one buffer.
     fn take(&mut self, need: usize) -> Result<&'a [u8], RecordError> {
         self.has_more();
         let short = RecordError::Short { have: self.rest.len(), need };
@@ -888,23 +913,24 @@ impl<'a, P: AsRef<[u8]>> PieceCursor<'a, P> {
 
     fn record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
         let header = RecordHeader::decode(self.rest)?;
-        self.take(header.head_bytes())?;
-        let (payload, piece) = (self.take(header.payload_len as usize)?, self.piece);
-        check_padding(self.take(header.record_bytes() - header.head_bytes() - payload.len())?)?;
-        Ok((header, piece, payload))
+        self.take(header.header_bytes())?;
+        let (payload, buffer) = (self.take(header.payload_len as usize)?, self.buffer);
+        check_padding(self.take(header.record_bytes() - header.header_bytes() - payload.len())?)?;
+        Ok((header, buffer, payload))
     }
 }
 
-/// Walks the records that lie back to back in `bytes`, verifying each whole.
+/// Iterates over the consecutive records in `bytes`, verifying the header and payload of each.
 pub fn records(bytes: &[u8]) -> Records<'_> {
-    Records { rest: bytes, at: 0 }
+    Records { rest: bytes, offset: 0 }
 }
 
-/// Iterator of [`records`]: (offset, header, payload); ends after the first error.
+/// The iterator returned by [`records`]. It yields the byte offset, header and payload of each record, and stops after
+/// the first error.
 #[derive(Debug)]
 pub struct Records<'a> {
     rest: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Iterator for Records<'a> {
@@ -914,12 +940,12 @@ impl<'a> Iterator for Records<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        match RecordHeader::read_record(self.rest) {
+        match RecordHeader::decode_record_inlined(self.rest) {
             Ok((header, payload)) => {
-                let at = self.at;
-                self.at += header.record_bytes();
+                let offset = self.offset;
+                self.offset += header.record_bytes();
                 self.rest = &self.rest[header.record_bytes()..];
-                Some(Ok((at, header, payload)))
+                Some(Ok((offset, header, payload)))
             }
             Err(e) => {
                 self.rest = &[];

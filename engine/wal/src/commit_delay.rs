@@ -1,95 +1,102 @@
-//! Delaying a batch for a moment, for writers that were just answered and are about to return with their next record.
+//! An adaptive group-commit delay: holds a batch back briefly for writers that were just acknowledged and are about to
+//! submit their next record.
 //!
-//! Writers that wait for each record return one after the other: each is woken, runs, and submits. If a batch
-//! left with the first of them, the others would wait for that write and then for their own. So while nothing
-//! is in flight, a batch may wait for the writers that were just answered.
+//! Closed-loop writers, which wait for each record, return one after the other, because each must be woken, run and
+//! submit. If a batch were written as soon as the first writer returned, the others would wait for that write and then
+//! for their own. So while no write is in flight, a batch may wait for the writers that were just acknowledged.
 //!
-//! No batch waits longer than a write takes, and none waits if writers do not return at once, as with an open
-//! loop. The module counts writers and does not know them.
+//! No batch waits longer than a write takes, and no batch waits at all if writers do not return promptly, as under an
+//! open-loop load. The module only counts writers and does not identify them.
 
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// The confidence at which batches wait. It rises by one when all writers return in time and falls by two when they do
-/// not, so that useless delays stay rare.
-const CONFIDENT: u8 = 4;
+/// The confidence at or above which batches are delayed. Confidence rises by one when all writers return in time and
+/// falls by two when they do not, so that useless delays stay rare.
+const CONFIDENCE_THRESHOLD: u8 = 4;
 const CONFIDENCE_MAX: u8 = 8;
 
-/// Counts the writers that were just answered and are expected to return.
+/// Decides whether to delay a batch, by counting the writers that were just acknowledged and are expected to return.
 #[derive(Debug)]
 pub struct CommitDelay {
-    /// The longest delay. A delay is also limited to the duration of the last write, because it saves at most one write.
-    longest: Duration,
-    /// A batch of this size is not delayed. A larger write takes longer, and it is then better to encode one half of the
-    /// records while the other half is being written.
-    enough_bytes: usize,
-    /// The number of writers that were answered and have not returned yet.
-    away: u64,
-    /// The time at which the last writer was answered.
-    since: Monotonic,
-    bound: Duration,
+    /// The maximum delay. A delay is also limited to the duration of the last write, because it saves at most one
+    /// write.
+    delay_max: Duration,
+    /// A batch of at least this size is not delayed. A larger write takes longer, so it is then better to encode one
+    /// half of the records while the other half is being written.
+    no_delay_bytes: usize,
+    /// The number of writers that were acknowledged and have not returned yet.
+    expected_writers: u64,
+    /// The time at which the last writer was acknowledged.
+    acked_at: Monotonic,
+    /// How long after `acked_at` a batch may wait.
+    delay: Duration,
     confidence: u8,
 }
 
 impl CommitDelay {
-    /// Lets batches below `enough_bytes` wait for at most `longest`.
-    pub fn new(longest: Duration, enough_bytes: usize) -> CommitDelay {
+    /// Creates a policy that delays batches smaller than `no_delay_bytes` by at most `delay_max`.
+    pub fn new(delay_max: Duration, no_delay_bytes: usize) -> CommitDelay {
         CommitDelay {
-            longest,
-            enough_bytes,
-            away: 0,
-            since: Monotonic::default(),
-            bound: Duration::ZERO,
+            delay_max,
+            no_delay_bytes,
+            expected_writers: 0,
+            acked_at: Monotonic::default(),
+            delay: Duration::ZERO,
             confidence: 0,
         }
     }
 
-    /// Records that writers were answered. `write` is the duration of the write that made their records durable.
+    /// Records that `writers` writers were acknowledged. `write_time` is the duration of the write that made their
+    /// records durable.
     #[inline]
-    pub fn answered(&mut self, now: Monotonic, write: Duration, writers: u64) {
-        if now > self.since {
-            if self.away > 0 {
-                self.gave_up();
+    pub fn record_acks(&mut self, now: Monotonic, write_time: Duration, writers: u64) {
+        if now > self.acked_at {
+            if self.expected_writers > 0 {
+                self.record_miss();
             }
-            self.since = now;
-            self.bound = write.min(self.longest);
+            self.acked_at = now;
+            self.delay = write_time.min(self.delay_max);
         }
-        self.away += writers;
+        self.expected_writers += writers;
     }
 
-    /// Records that the records of writers have arrived.
+    /// Records that `writers` writers have submitted their next records.
     #[inline]
-    pub fn note_arrival(&mut self, now: Monotonic, writers: u64) {
-        if self.away == 0 {
+    pub fn record_arrival(&mut self, now: Monotonic, writers: u64) {
+        if self.expected_writers == 0 {
             return;
         }
-        self.away = self.away.saturating_sub(writers);
-        if self.away == 0 {
-            if now <= self.since.after(self.bound) {
+        self.expected_writers = self.expected_writers.saturating_sub(writers);
+        if self.expected_writers == 0 {
+            if now <= self.acked_at.after(self.delay) {
                 self.confidence = (self.confidence + 1).min(CONFIDENCE_MAX);
             } else {
-                self.gave_up();
+                self.record_miss();
             }
         }
     }
 
-    /// The number of writers that were answered and have not returned yet.
+    /// The number of writers that were acknowledged and have not returned yet.
     #[inline]
-    pub fn away(&self) -> u64 {
-        self.away
+    pub fn expected_writers(&self) -> u64 {
+        self.expected_writers
     }
 
     /// Returns the time until which a batch of `bytes` that is ready now should wait, if at all.
     #[inline]
-    pub fn wait(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {
-        let until = self.since.after(self.bound);
-        (bytes < self.enough_bytes && self.away > 0 && self.confidence >= CONFIDENT && now < until)
+    pub fn delay_until(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {
+        let until = self.acked_at.after(self.delay);
+        (bytes < self.no_delay_bytes
+            && self.expected_writers > 0
+            && self.confidence >= CONFIDENCE_THRESHOLD
+            && now < until)
             .then_some(until)
     }
 
     #[inline]
-    fn gave_up(&mut self) {
-        self.away = 0;
+    fn record_miss(&mut self) {
+        self.expected_writers = 0;
         self.confidence = self.confidence.saturating_sub(2);
     }
 }
@@ -98,75 +105,76 @@ impl CommitDelay {
 mod tests {
     use super::*;
 
-    const LONGEST: Duration = Duration::from_micros(100);
-    const ENOUGH_BYTES: usize = 64 << 10;
-    const WRITE: Duration = Duration::from_micros(60);
+    const DELAY_MAX: Duration = Duration::from_micros(100);
+    const NO_DELAY_BYTES: usize = 64 << 10;
+    const WRITE_TIME: Duration = Duration::from_micros(60);
 
     fn at(micros: u64) -> Monotonic {
         Monotonic(1_000_000 + micros * 1000)
     }
 
-    /// Runs rounds of three writers that are answered together. The last one returns after `last`.
-    fn rounds(returning: &mut CommitDelay, from: u64, count: u64, last: u64) -> u64 {
+    /// Runs `count` rounds of three writers that are acknowledged together. The slowest returns after `slowest_us`
+    /// microseconds.
+    fn run_rounds(delay: &mut CommitDelay, from: u64, count: u64, slowest_us: u64) -> u64 {
         for round in 0..count {
             let start = from + round * 1000;
-            returning.answered(at(start), WRITE, 3);
-            [1, 2, last].into_iter().for_each(|after| returning.note_arrival(at(start + after), 1));
+            delay.record_acks(at(start), WRITE_TIME, 3);
+            [1, 2, slowest_us].into_iter().for_each(|after| delay.record_arrival(at(start + after), 1));
         }
         from + count * 1000
     }
 
     #[test]
-    fn a_batch_waits_for_writers_that_come_back_at_once() {
-        let mut returning = CommitDelay::new(LONGEST, ENOUGH_BYTES);
-        let next = rounds(&mut returning, 0, u64::from(CONFIDENT) - 1, 20);
-        returning.answered(at(next), WRITE, 1);
-        assert_eq!(returning.wait(at(next), 1000), None, "not before they have shown it");
-        returning.note_arrival(at(next + 1), 1);
+    fn batch_waits_for_writers_that_return_promptly() {
+        let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
+        let next = run_rounds(&mut delay, 0, u64::from(CONFIDENCE_THRESHOLD) - 1, 20);
+        delay.record_acks(at(next), WRITE_TIME, 1);
+        assert_eq!(delay.delay_until(at(next), 1000), None, "confidence is still too low");
+        delay.record_arrival(at(next + 1), 1);
         let next = next + 1000;
-        returning.answered(at(next), WRITE, 2);
-        assert_eq!(returning.wait(at(next + 1), 1000), Some(at(next + 60)));
-        returning.note_arrival(at(next + 2), 1);
-        assert_eq!(returning.wait(at(next + 59), 1000), Some(at(next + 60)), "one is still away");
-        assert_eq!(returning.wait(at(next + 59), ENOUGH_BYTES), None, "a large batch waits for nobody");
-        assert_eq!(returning.wait(at(next + 60), 1000), None, "but not for ever");
-        returning.note_arrival(at(next + 59), 1);
-        assert_eq!(returning.wait(at(next + 59), 1000), None, "all are back");
+        delay.record_acks(at(next), WRITE_TIME, 2);
+        assert_eq!(delay.delay_until(at(next + 1), 1000), Some(at(next + 60)));
+        delay.record_arrival(at(next + 2), 1);
+        assert_eq!(delay.delay_until(at(next + 59), 1000), Some(at(next + 60)), "one writer is missing");
+        assert_eq!(delay.delay_until(at(next + 59), NO_DELAY_BYTES), None, "a large batch is not delayed");
+        assert_eq!(delay.delay_until(at(next + 60), 1000), None, "the delay has elapsed");
+        delay.record_arrival(at(next + 59), 1);
+        assert_eq!(delay.delay_until(at(next + 59), 1000), None, "all writers have returned");
     }
 
     #[test]
-    fn a_batch_does_not_wait_for_writers_that_stay_away() {
-        let mut returning = CommitDelay::new(LONGEST, ENOUGH_BYTES);
-        let next = rounds(&mut returning, 0, 100, 5);
+    fn batch_does_not_wait_for_late_or_absent_writers() {
+        let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
+        let next = run_rounds(&mut delay, 0, 100, 5);
         // Each writer returns, but late.
-        let next = rounds(&mut returning, next, 3, 61);
-        returning.answered(at(next), WRITE, 1);
-        assert_eq!(returning.wait(at(next), 1000), None);
+        let next = run_rounds(&mut delay, next, 3, 61);
+        delay.record_acks(at(next), WRITE_TIME, 1);
+        assert_eq!(delay.delay_until(at(next), 1000), None);
         // The writers do not return at all.
-        let next = rounds(&mut returning, next + 1000, 100, 5);
-        (0..4).for_each(|round| returning.answered(at(next + round * 1000), WRITE, 1));
-        assert_eq!(returning.wait(at(next + 3000), 1000), None);
+        let next = run_rounds(&mut delay, next + 1000, 100, 5);
+        (0..4).for_each(|round| delay.record_acks(at(next + round * 1000), WRITE_TIME, 1));
+        assert_eq!(delay.delay_until(at(next + 3000), 1000), None);
     }
 
     #[test]
-    fn writers_return_together_and_with_new_ones() {
-        let mut returning = CommitDelay::new(LONGEST, ENOUGH_BYTES);
-        let next = rounds(&mut returning, 0, 10, 5);
-        returning.answered(at(next), WRITE, 3);
+    fn arrivals_may_be_grouped_and_exceed_expected_writers() {
+        let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
+        let next = run_rounds(&mut delay, 0, 10, 5);
+        delay.record_acks(at(next), WRITE_TIME, 3);
         for (writers, waits) in [(0, true), (2, true), (5, false)] {
-            returning.note_arrival(at(next + 1), writers);
-            assert_eq!(returning.wait(at(next + 1), 1000).is_some(), waits);
+            delay.record_arrival(at(next + 1), writers);
+            assert_eq!(delay.delay_until(at(next + 1), 1000).is_some(), waits);
         }
     }
 
     #[test]
-    fn the_bound_is_a_part_of_a_write_and_never_long() {
-        let mut returning = CommitDelay::new(LONGEST, ENOUGH_BYTES);
-        let next = rounds(&mut returning, 0, 10, 5);
-        returning.answered(at(next), Duration::from_millis(20), 1);
-        assert_eq!(returning.wait(at(next), 1000), Some(at(next).after(LONGEST)));
-        returning.note_arrival(at(next + 1), 1);
-        returning.answered(at(next + 1000), Duration::from_micros(8), 1);
-        assert_eq!(returning.wait(at(next + 1000), 1000), Some(at(next + 1008)));
+    fn delay_is_bounded_by_write_time_and_maximum() {
+        let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
+        let next = run_rounds(&mut delay, 0, 10, 5);
+        delay.record_acks(at(next), Duration::from_millis(20), 1);
+        assert_eq!(delay.delay_until(at(next), 1000), Some(at(next).after(DELAY_MAX)));
+        delay.record_arrival(at(next + 1), 1);
+        delay.record_acks(at(next + 1000), Duration::from_micros(8), 1);
+        assert_eq!(delay.delay_until(at(next + 1000), 1000), Some(at(next + 1008)));
     }
 }

@@ -1,69 +1,71 @@
-//! Errors, told apart by what the caller does next.
+//! The WAL's errors, distinguished by what the caller should do next.
 
 use crate::format::{FormatError, Span};
 use std::path::PathBuf;
 use tidelog_io::IoError;
 use tidelog_types::{Index, Lsn, PartitionId, Position, RecordError};
 
-/// The WAL refused an append and wrote nothing. Retry when the cause in `why` has ended.
+/// The WAL rejected an append and wrote nothing. `reason` says when, and whether, to retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the WAL takes no more now: {why:?}, room for {room} bytes")]
+#[error("the WAL takes no more now: {reason:?}, room for {room} bytes")]
 pub struct Busy {
-    /// The cause of the refusal.
-    pub why: WalBusyReason,
-    /// Payload bytes that the growing batch still takes.
+    /// The cause of the rejection.
+    pub reason: WalBusyReason,
+    /// The number of payload bytes that still fit into the current batch.
     pub room: usize,
 }
 
-/// The reason why the WAL refuses an append.
+/// The reason why the WAL rejects an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WalBusyReason {
-    /// The growing batch is full. Retry after the next flush. The caller must split records that do not even fit an
-    /// empty batch (more than [`crate::Wal::message_bytes_max`], or of thousands of generations).
-    Batch,
-    /// The next segment is not prepared yet. Retry after a few completions.
-    Segment,
-    /// A pass is far behind the appends. Retry after a few completions.
-    Sorting,
-    /// The disk is full. Retry after `SpaceBack`. Control records are still accepted.
-    Space,
-    /// A write or a sync failed. Do not retry; reopen the WAL.
+    /// The current batch is full. Retry after the next flush. The caller must split a group of records that does not
+    /// even fit into an empty batch, because it exceeds [`crate::Wal::message_bytes_max`] or spans thousands of
+    /// generations.
+    BatchFull,
+    /// The next segment is not prepared yet. Retry after a few I/O completions.
+    SegmentNotReady,
+    /// Backpressure: the segment rewrite lags far behind the appends. Retry after a few I/O completions.
+    RewriteLagging,
+    /// The disk is full. Retry after `WalEvent::SpaceAvailable`. Control records, such as hard state and truncations,
+    /// are still accepted.
+    DiskFull,
+    /// A write or an fsync failed. Do not retry; reopen the WAL.
     Failed,
     /// The payload exceeds [`tidelog_types::limits::PAYLOAD_BYTES_MAX`], so no reader would accept the record. Do not
     /// retry; split the payload.
     TooLarge,
 }
 
-/// The operation that failed the WAL, and its file.
+/// The I/O operation that caused the WAL to fail, and its file.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{}: {what} failed at byte {offset}: {error}", file.display())]
+#[error("{}: {operation} failed at byte {offset}: {error}", file.display())]
 pub struct WalError {
     /// The file.
     pub file: PathBuf,
     /// The byte offset in the file.
     pub offset: u64,
     /// The name of the operation.
-    pub what: &'static str,
-    /// The back-end's error.
+    pub operation: &'static str,
+    /// The error from the I/O backend.
     pub error: IoError,
 }
 
 impl WalError {
-    pub(crate) const CHECK: &str = "the check that the file was not deleted";
+    pub(crate) const DELETION_CHECK: &str = "the check that the file was not deleted";
 
-    /// Whether somebody has deleted the segment that was being written.
+    /// Whether the segment that was being written has been deleted externally.
     pub fn is_deletion(&self) -> bool {
-        self.what == WalError::CHECK
+        self.operation == WalError::DELETION_CHECK
     }
 }
 
 /// The reason why a read failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The first index asked for is not in the log (not yet, or not any more).
+    /// The first requested index is not in the log, either not yet or no longer.
     #[error("index {first} is not in the log, which ends at {}", last.index)]
-    NotHere {
-        /// The first index asked for.
+    NotInLog {
+        /// The first requested index.
         first: Index,
         /// The partition's last entry.
         last: Position,
@@ -75,8 +77,8 @@ pub enum ReadError {
     #[error("not to be read at this moment")]
     Busy,
     /// The bytes on disk differ from those that were written.
-    #[error("{}: damaged at byte {offset}: partition {partition} index {index}: {why}", file.display())]
-    Damaged {
+    #[error("{}: damaged at byte {offset}: partition {partition} index {index}: {reason}", file.display())]
+    Corrupt {
         /// The file.
         file: PathBuf,
         /// The byte offset in the file.
@@ -85,12 +87,12 @@ pub enum ReadError {
         partition: PartitionId,
         /// The first requested entry that is unreadable.
         index: Index,
-        /// The last entry that is unreadable for the same reason. A damaged header also hides the records after it.
+        /// The last entry that is unreadable for the same reason. A corrupt header also hides the records after it.
         through: Index,
-        /// A description of the damage.
-        why: String,
+        /// A description of the corruption.
+        reason: String,
     },
-    /// The back-end failed.
+    /// The I/O backend failed.
     #[error("read failed: {0}")]
     Io(#[from] IoError),
     /// The WAL has failed or is closed.
@@ -98,41 +100,42 @@ pub enum ReadError {
     Closed,
 }
 
-/// Recovery's verdict on a bad batch.
+/// How recovery classifies an invalid batch. A batch is *known durable* if a later batch records that it was fsynced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Verdict {
+pub enum Classification {
     /// The write never completed, so nothing in it was acknowledged. The batch is truncated.
     Torn,
-    /// The batch is not proven durable, but its contents are known. This disk alone cannot tell whether it is torn or
-    /// damaged. It is quarantined, and then truncated with a single voter, or treated as damaged otherwise.
+    /// The batch is not known durable, but its contents are known. This disk alone cannot show whether it is torn or
+    /// corrupt. It is quarantined, and then truncated if the partition has a single voter, or treated as corrupt
+    /// otherwise.
     Suspect,
-    /// The batch is proven durable and damaged, but a later truncation or the end of its epoch made it obsolete.
+    /// The batch is known durable and corrupt, but a later truncation or the end of its WAL epoch made it obsolete.
     Superseded,
-    /// The batch is proven durable and damaged, and its contents are known.
-    Damaged,
-    /// The batch is proven durable and damaged (or unreadable), and its contents are unknown.
+    /// The batch is known durable and corrupt, and its contents are known.
+    Corrupt,
+    /// The batch is known durable and corrupt (or unreadable), and its contents are unknown.
     Unknown,
 }
 
-impl core::fmt::Display for Verdict {
+impl core::fmt::Display for Classification {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str(match self {
-            Verdict::Torn => "torn",
-            Verdict::Suspect => "suspect",
-            Verdict::Superseded => "superseded",
-            Verdict::Damaged => "damaged",
-            Verdict::Unknown => "unknown",
+            Classification::Torn => "torn",
+            Classification::Suspect => "suspect",
+            Classification::Superseded => "superseded",
+            Classification::Corrupt => "damaged",
+            Classification::Unknown => "unknown",
         })
     }
 }
 
-/// The defect of a bad batch.
+/// What is wrong with an invalid batch.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BatchDefect {
-    /// Its header is not valid.
+    /// The batch header is not valid.
     #[error("batch header: {0}")]
     Header(FormatError),
-    /// The header is valid, but belongs to another position, incarnation, segment or epoch.
+    /// The header is valid, but belongs to another position, incarnation, segment or WAL epoch.
     #[error("a batch of another place or life lies there ({field} is {found}, expected {expected})")]
     Misplaced {
         /// The field that does not match.
@@ -159,75 +162,82 @@ pub enum BatchDefect {
     /// The batch runs past the end of its segment.
     #[error("it runs past the end of its segment")]
     Length,
-    /// A record of a sorted file or of a summary is not whole.
+    /// A record in a sorted segment or in a summary is not intact. These files hold records without batches.
     #[error("{0}")]
-    Plain(String),
-    /// The checkpoint lists the file, and it does not exist.
+    UnbatchedRecord(String),
+    /// The checkpoint lists the file, but it does not exist.
     #[error("the file is missing")]
     Missing,
-    /// The checkpoint lists the file, and a file of another WAL has taken its place.
+    /// The checkpoint lists the file, but a file of another WAL has replaced it.
     #[error("{}", crate::segment::owner::FOREIGN_FILE)]
     Foreign,
-    /// The file is shorter than its segment.
+    /// The file is shorter than the segment's recorded length.
     #[error("the file is cut short: its segment has {expected} bytes")]
     Short {
-        /// Length of the segment.
+        /// The recorded length of the segment.
         expected: u64,
     },
 }
 
 impl BatchDefect {
-    /// Whether a file that the checkpoint lists is not there at all.
+    /// Whether a file that the checkpoint lists is missing or was replaced.
     pub(crate) const fn is_file_lost(&self) -> bool {
         matches!(self, BatchDefect::Missing | BatchDefect::Foreign)
     }
 }
 
-/// A bad batch, with its location, its contents and its verdict.
+/// An invalid batch, with its location, its contents and its classification.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// Recovery's verdict.
-    pub verdict: Verdict,
+    /// How recovery classified the batch.
+    pub classification: Classification,
     /// The file.
     pub file: PathBuf,
-    /// The batch's offset in it.
+    /// The batch's offset in the file.
     pub offset: u64,
-    /// The batch's position.
+    /// The batch's LSN.
     pub lsn: Lsn,
-    /// Its epoch.
+    /// The WAL epoch that wrote the batch.
     pub epoch: u64,
-    /// Bytes up to the next good batch, or the length that the batch states.
+    /// The number of bytes up to the next valid batch, or the length that the batch declares.
     pub bytes: u64,
     /// The defect.
-    pub why: BatchDefect,
+    pub reason: BatchDefect,
     /// The batch's contents, if they are known.
     pub spans: Vec<Span>,
-    /// The quarantine file that holds a copy of its bytes.
+    /// The quarantine file that holds a copy of the batch's bytes.
     pub quarantined: Option<PathBuf>,
 }
 
 impl core::fmt::Display for Finding {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        let what = match self.why {
-            _ if self.why.is_file_lost() => "file",
-            BatchDefect::Plain(_) => "record",
+        let subject = match self.reason {
+            _ if self.reason.is_file_lost() => "file",
+            BatchDefect::UnbatchedRecord(_) => "record",
             _ => "batch",
         };
-        write!(f, "{}: {} {what} at byte {}: {}", self.file.display(), self.verdict, self.offset, self.why)?;
-        for (at, span) in self.spans.iter().enumerate() {
-            if at == 8 {
-                return write!(f, "; and {} more", self.spans.len() - at);
+        write!(
+            f,
+            "{}: {} {subject} at byte {}: {}",
+            self.file.display(),
+            self.classification,
+            self.offset,
+            self.reason
+        )?;
+        for (i, span) in self.spans.iter().enumerate() {
+            if i == 8 {
+                return write!(f, "; and {} more", self.spans.len() - i);
             }
             match span.kind {
                 kind if kind.is_entry() => {
-                    write!(f, "; partition {} index {}..={}", span.partition, span.a, span.last())?;
+                    write!(f, "; partition {} index {}..={}", span.partition, span.index, span.last())?;
                 }
                 kind => write!(f, "; partition {} {kind:?}", span.partition)?,
             }
         }
         if self.spans.is_empty()
-            && what == "batch"
-            && matches!(self.verdict, Verdict::Damaged | Verdict::Unknown)
+            && subject == "batch"
+            && matches!(self.classification, Classification::Corrupt | Classification::Unknown)
         {
             write!(f, "; what it held is not known: any partition of this shard")?;
         }
@@ -239,25 +249,25 @@ impl core::fmt::Display for Finding {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// A setting is out of its range.
-    #[error("wrong setting: {what}")]
+    #[error("wrong setting: {description}")]
     Options {
         /// The setting and its range.
-        what: &'static str,
+        description: &'static str,
     },
-    /// The back-end failed. Nothing is known about the WAL, and opening may be retried.
+    /// The I/O backend failed. Nothing is known about the state of the WAL, and the caller may try to open it again.
     #[error("{0}")]
     Io(#[from] IoError),
-    /// There is no space for a segment, and no spare.
+    /// There is no disk space for a new segment, and no spare segment.
     #[error("no space for a segment of {segment_bytes} bytes in {}: {error}. Make room on that disk; the WAL is left as it is", dir.display())]
     NoSpace {
         /// The directory.
         dir: PathBuf,
         /// The bytes that a segment needs.
         segment_bytes: u64,
-        /// The back-end's error.
+        /// The error from the I/O backend.
         error: IoError,
     },
-    /// A file of another node, shard or data directory.
+    /// A file belongs to another node, shard or data directory.
     #[error("{}: belongs to another {field}: it says {found}, expected {expected}", file.display())]
     Foreign {
         /// The file.
@@ -271,24 +281,24 @@ pub enum OpenError {
     },
     /// The WAL existed before, but is missing now.
     #[error("the WAL is gone from {}: a node without its WAL must not vote. Restore the directory", dir.display())]
-    Gone {
+    WalMissing {
         /// The directory.
         dir: PathBuf,
     },
-    /// The caller does not [accept](crate::Replay::accepts) what was replayed.
+    /// The caller does not [accept](crate::Replay::allows_recovery) what was replayed.
     #[error("the WAL in {} lacks data that its owner needs", dir.display())]
-    Refused {
+    Rejected {
         /// The directory.
         dir: PathBuf,
     },
     /// The WAL was rolled back to an older state.
     #[error("the WAL in {} is an older state of itself: it ends with epoch {found}, and the directory's identity knows of epoch {known}. Its newest segments were removed, or an older copy was put in its place. It lacks what the node has confirmed since, so it must not vote. Bring the newest state back", dir.display())]
-    Older {
+    RolledBack {
         /// The directory.
         dir: PathBuf,
-        /// The newest epoch in it.
+        /// The newest WAL epoch in the directory.
         found: u64,
-        /// The newest epoch that the WAL is known to have had.
+        /// The newest WAL epoch that is known to have existed.
         known: u64,
     },
     /// Neither copy of a segment's header is valid.
@@ -296,60 +306,60 @@ pub enum OpenError {
     SegmentHeader {
         /// The file.
         file: PathBuf,
-        /// The first copy's fault.
+        /// The error of the first copy.
         error: FormatError,
     },
     /// A segment that other segments refer to is missing or too short.
     #[error("a segment that held LSN {lsn} is missing or cut short in {}", dir.display())]
-    Missing {
+    SegmentMissing {
         /// The directory.
         dir: PathBuf,
-        /// A position that it held.
+        /// An LSN that the segment held.
         lsn: Lsn,
     },
     /// The older part of the WAL was reclaimed, and no checkpoint that replaces it is intact.
-    #[error("the checkpoint that ends at LSN {lsn} in {} is damaged ({why}), and so is the one before it; what they held is not known: any partition of this shard", dir.display())]
+    #[error("the checkpoint that ends at LSN {lsn} in {} is damaged ({reason}), and so is the one before it; what they held is not known: any partition of this shard", dir.display())]
     Checkpoint {
         /// The directory.
         dir: PathBuf,
-        /// The position of the newest checkpoint's last batch.
+        /// The LSN of the newest checkpoint's last batch.
         lsn: Lsn,
-        /// A description of the damage.
-        why: String,
+        /// A description of the corruption.
+        reason: String,
     },
-    /// A newer program wrote the file, which is left untouched.
-    #[error("{}: byte {offset}: {what}: written by a newer version of this program", file.display())]
-    Newer {
+    /// A newer version of Tidelog wrote the file, which is left untouched.
+    #[error("{}: byte {offset}: {description}: written by a newer version of this program", file.display())]
+    NewerVersion {
         /// The file.
         file: PathBuf,
         /// The byte offset in the file.
         offset: u64,
         /// The part that this version does not understand.
-        what: String,
+        description: String,
     },
-    /// Data that may have been acknowledged is damaged, or possibly damaged. The node stays down.
+    /// Data that may have been acknowledged is corrupt, or possibly corrupt. The node stays down.
     #[error("{0}")]
-    Damaged(Box<Finding>),
-    /// A valid batch does not follow the previous one, so batches between them are lost.
+    Corrupt(Box<Finding>),
+    /// A valid batch does not follow the previous one, so the batches between them are lost.
     #[error("{}: batches are lost before byte {offset}; what they held is not known: any partition of this shard", file.display())]
-    Lost {
+    BatchesLost {
         /// The file.
         file: PathBuf,
         /// The offset of the batch after the gap.
         offset: u64,
     },
     /// A valid record contradicts the records before it. Either a record is lost, or there is a bug.
-    #[error("{}: byte {offset}: partition {partition} index {index}: {what}", file.display())]
+    #[error("{}: byte {offset}: partition {partition} index {index}: {description}", file.display())]
     Inconsistent {
         /// The file.
         file: PathBuf,
-        /// The record's offset in it.
+        /// The record's offset in the file.
         offset: u64,
         /// The partition.
         partition: PartitionId,
         /// The record's index.
         index: Index,
         /// A description of the contradiction.
-        what: &'static str,
+        description: &'static str,
     },
 }

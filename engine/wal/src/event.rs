@@ -1,57 +1,60 @@
-//! The WAL's reports to its shard: events, read results, counters, and the result of closing.
+//! What the WAL reports to its shard: events, read results, statistics, and the result of closing.
 
 use crate::error::{ReadError, WalError};
 use bytes::Bytes;
-use tidelog_io::{Completion, Pieces};
+use tidelog_io::{BufferList, Completion};
 use tidelog_types::{Generation, Index, PartitionId, RecordHeader, Ticket, record};
 
 /// The caller's id for a read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReadId(pub u64);
 
-/// Consecutive records of one partition, as they lie on the disk and travel to peers.
+/// Consecutive records of one partition, in the encoding in which they are stored and sent to peers.
 #[derive(Clone, Debug)]
-pub struct RecordRun {
+pub struct RecordRange {
     /// First index.
     pub first: Index,
     /// Last index.
     pub last: Index,
     /// Generation of the entry before the first.
     pub prev_generation: Generation,
-    /// The records back to back. A payload may be a piece of its own, so walk over them with [`record::in_pieces`].
-    pub pieces: Pieces,
-    /// Total length of the pieces.
+    /// The records, back to back. A payload may be in a buffer of its own, so iterate over the records with
+    /// [`record::records_in_buffers`].
+    pub buffers: BufferList,
+    /// The total length of the buffers.
     pub bytes: usize,
-    /// Bytes read from the disk for this run, or 0 if it was in memory. They are whole pages, including other
-    /// partitions' records and the ends of batches.
+    /// The bytes read from disk for this range, or 0 if it was in memory. Reads fetch whole pages, so this includes
+    /// other partitions' records and the ends of batches.
     pub read_bytes: usize,
 }
 
-impl RecordRun {
-    /// The records with their bytes, each in one piece.
-    pub(crate) fn whole_records(&self) -> Vec<(RecordHeader, Bytes)> {
-        let bytes = Bytes::from(self.pieces.concat());
+impl RecordRange {
+    /// Returns each record's header with its bytes in one contiguous buffer.
+    pub(crate) fn contiguous_records(&self) -> Vec<(RecordHeader, Bytes)> {
+        let bytes = Bytes::from(self.buffers.concat());
         let records = record::records(&bytes).map_while(Result::ok);
-        records.map(|(at, header, _)| (header, bytes.slice(at..at + header.record_bytes()))).collect()
+        records
+            .map(|(offset, header, _)| (header, bytes.slice(offset..offset + header.record_bytes())))
+            .collect()
     }
 }
 
 /// An event that the WAL reports.
 #[derive(Clone, Debug)]
 pub enum WalEvent {
-    /// Everything of this partition up to this ticket is on stable storage.
+    /// All of this partition's writes up to this ticket are on stable storage.
     Durable {
         /// The partition.
         partition: PartitionId,
-        /// Its highest ticket that is durable.
+        /// The partition's highest durable ticket.
         ticket: Ticket,
     },
-    /// A read's result.
+    /// A read has completed.
     Read {
         /// The caller's id for the read.
         read: ReadId,
         /// The records, including at least the first one requested, or the error.
-        result: Result<RecordRun, ReadError>,
+        result: Result<RecordRange, ReadError>,
     },
     /// The WAL has failed, and nothing more will be reported durable. Call [`crate::Wal::close`], which waits for the
     /// operations in flight, then drop the WAL and reopen it.
@@ -59,21 +62,21 @@ pub enum WalEvent {
         /// The failed operation and its file.
         error: WalError,
     },
-    /// The disk is full. Entries are refused from now on; hard state and truncations are still accepted.
+    /// The disk is full. Entries are rejected from now on, but hard state and truncations are still accepted.
     Full,
-    /// There is space again.
-    SpaceBack,
-    /// Scrubbing or a pass found entries whose bytes are damaged: they are in the log, and cannot be read.
-    Damaged {
+    /// The disk has free space again.
+    SpaceAvailable,
+    /// Scrubbing or a segment rewrite found corrupt entries, which are in the log but cannot be read.
+    Corrupt {
         /// The partition.
         partition: PartitionId,
         /// First index.
         first: Index,
         /// Last index.
         last: Index,
-        /// Their generation.
+        /// The generation of the entries.
         generation: Generation,
-        /// The location and kind of the damage.
+        /// The location and kind of the corruption.
         error: ReadError,
     },
 }
@@ -83,34 +86,34 @@ pub enum WalEvent {
 pub struct CloseOutcome {
     /// The events reported while closing.
     pub events: Vec<WalEvent>,
-    /// Completions of other submitters that arrived meanwhile.
-    pub others: Vec<Completion>,
-    /// Operations that may still change the disk and had not ended in time. Until they end, nobody else may
-    /// use the log's directory.
+    /// The I/O completions that arrived meanwhile for other users of the same ring.
+    pub other_completions: Vec<Completion>,
+    /// The number of operations that may still change the disk and did not finish in time. Until they finish, nobody
+    /// else may use the WAL's directory.
     pub unfinished: usize,
 }
 
-/// Counters since opening, and gauges.
+/// The WAL's gauges, and its counters since it was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// Batches submitted, sync markers among them.
+    /// Batches submitted, including sync markers.
     pub batches: u64,
     /// Durable writes completed.
     pub syncs: u64,
-    /// Sync markers submitted.
+    /// Sync markers submitted. These are batches without entries, which record that earlier batches are durable.
     pub markers: u64,
-    /// Records that were written, padding included. A new data entry counts once for each record of its batch.
+    /// Records written, including padding records. A new data entry counts once for each client record that it holds.
     pub records: u64,
     /// Bytes of submitted batches.
     pub bytes: u64,
     /// Payload bytes in submitted batches.
     pub payload_bytes: u64,
-    /// Payload bytes that were copied into batches, and not borrowed.
+    /// Payload bytes that were copied into batches, rather than written from the caller's buffer.
     pub copied_bytes: u64,
     /// Segments in use.
     pub segments: usize,
-    /// Sorted files in use.
-    pub sorted_files: usize,
+    /// Sorted segments in use.
+    pub sorted_segments: usize,
     /// Segments and spares ready to be written.
     pub spares: usize,
     /// Batches in flight.
@@ -127,44 +130,46 @@ pub struct Stats {
     pub checkpoints: u64,
     /// Bytes of the newest checkpoint.
     pub checkpoint_bytes: u64,
-    /// Bytes that the last checkpoint encoded in its first turn: spans and replica states.
-    pub checkpoint_turn_bytes: u64,
+    /// Bytes that the last checkpoint encoded in its first tick: spans and replica states.
+    pub checkpoint_first_tick_bytes: u64,
     /// Bytes of all checkpoints that were put into batches.
     pub checkpoint_written_bytes: u64,
-    /// Summaries of segments that were written.
+    /// Segment summaries (on-disk indexes) written.
     pub summaries: u64,
     /// Bytes of these summaries.
     pub summary_bytes: u64,
-    /// Segments and sorted files that were recycled or removed.
+    /// Segments and sorted segments that were recycled or removed.
     pub reclaimed: u64,
-    /// Passes that have ended.
-    pub passes: u64,
-    /// Whether a pass is under way.
-    pub is_passing: bool,
-    /// Bytes that passes have read.
-    pub sort_read_bytes: u64,
-    /// Bytes of the sorted files that passes have written.
-    pub sorted_bytes: u64,
+    /// Segment rewrites that have finished.
+    pub rewrites: u64,
+    /// Whether a segment rewrite is in progress.
+    pub is_rewriting: bool,
+    /// Bytes that segment rewrites have read.
+    pub rewrite_read_bytes: u64,
+    /// Bytes of sorted segments that rewrites have written.
+    pub rewrite_written_bytes: u64,
     /// Bytes of the live entries outside the two newest segments.
     pub live_bytes: u64,
-    /// Bytes beside those entries in their files, which passes can free.
+    /// All other bytes in the files of those entries, which segment rewrites can free.
     pub garbage_bytes: u64,
-    /// Bytes of the old segments whose partitions are interleaved. Passes keep them near the budget.
+    /// Bytes of the old segments in which partitions are interleaved. Segment rewrites keep this near
+    /// `Options::interleaved_budget`.
     pub unsorted_bytes: u64,
-    /// Records that repairs and scrubbing have written again.
+    /// Records that repairs and scrubbing have moved to the end of the WAL.
     pub moved_records: u64,
     /// Bytes of the moved records.
     pub moved_bytes: u64,
 }
 
-/// A hint about the caller's other reads, by which the WAL chooses between reading whole blocks and single entries.
+/// A hint about the caller's upcoming reads, which the WAL uses to choose between reading whole blocks and single
+/// entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Sweep {
-    /// The number of other partitions that are about to be read within [`Sweep::NEAR_BYTES`] of the WAL.
-    pub others: usize,
+pub struct ReadLocality {
+    /// The number of other partitions that are about to be read within [`ReadLocality::NEAR_BYTES`] of the WAL.
+    pub nearby_partitions: usize,
 }
 
-impl Sweep {
+impl ReadLocality {
     /// The distance in the WAL, in bytes, within which entries count as near each other.
     pub const NEAR_BYTES: u64 = 1 << 20;
 }

@@ -1,78 +1,87 @@
-//! One shard's write-ahead log, for many partitions.
+//! The write-ahead log (WAL) of one shard, shared by all of the shard's partitions.
 //!
-//! **This crate is an internal part of Tidelog. Programs use `LocalLog` of the crate `tidelog-local`.** [`Wal`] trusts
-//! its caller. The caller must hold the lock of the directory ([`tidelog_io::lock_directory`]): two openings at once
-//! lose data. A call that breaks a rule of Tidelog's replication protocol is a bug of the caller, and panics.
+//! **This crate is an internal part of Tidelog. Applications use `LocalLog` of the crate `tidelog-local`.** [`Wal`]
+//! trusts its caller. The caller must hold the directory lock ([`tidelog_io::lock_directory`]), because opening a WAL
+//! twice at once loses data. A call that breaks a rule of Tidelog's replication protocol is a bug in the caller, and
+//! panics.
 //!
-//! Replicas submit entries, hard state and truncations with tickets. The WAL puts them into a growing batch, makes the
-//! batches durable in order with one aligned write each, and reports the tickets. It finds entries by partition and
-//! by index, offset or time, serves recent ones from memory and older ones from the disk, and replays itself when it is opened.
+//! Replicas submit entries, hard state and truncations, each with a *ticket* (a sequence number). The WAL collects them
+//! in a growing batch (group commit), makes the batches durable in order with one aligned write each, and then reports
+//! the tickets. It finds entries by partition and by index, offset or time, serves recent entries from memory and older
+//! ones from disk, and replays its contents when it is opened.
 //!
 //! # Guarantees
 //!
-//! - A ticket is reported durable only when its batch and all batches before it are on stable storage.
-//! - A payload is copied once, and the bytes of its record are those that travel to peers.
-//! - An opened WAL has the state after some batch that includes everything reported durable.
-//! - A damaged batch that was proven durable is never taken for a torn tail.
-//! - After a failed write or sync nothing more is reported ([`WalEvent::Failed`]).
+//! - A ticket is reported durable only when its batch and all earlier batches are on stable storage.
+//! - A payload is copied once, and the same record bytes are written to disk and sent to peers.
+//! - After recovery, the WAL has the state as of some batch, which includes everything that was reported durable.
+//! - A corrupt batch that is known to have been durable is never mistaken for a torn tail.
+//! - After a failed write or fsync, nothing more is reported ([`WalEvent::Failed`]).
 //!
-//! The WAL does not know elections, quorums, peers, clients or state machines. It does I/O only through the
-//! [`tidelog_io::Io`] that it is given. Its token class separates its operations from others on that ring.
+//! The WAL knows nothing about elections, quorums, peers, clients or state machines. It performs I/O only through the
+//! [`tidelog_io::Io`] that it is given, and marks its operations with their own token class to distinguish them from
+//! others on that ring.
 //!
 //! # Start reading here
 //!
-//! [`Wal`] (`wal/mod.rs`) has the public calls and the order of a turn. The modules, from the bottom up; each
-//! imports only those above it:
+//! [`Wal`] (`wal/mod.rs`) has the public API and the order of the steps in a tick. The table lists the modules from the
+//! lowest layer to the highest, and each module imports only those listed before it:
 //!
 //! | Module | Content |
 //! |---|---|
-//! | [`mod@format`] | the bytes on disk, as `docs/formats` describes them |
-//! | [`error`], [`event`], [`options`] | what callers see |
-//! | [`commit_delay`] | the rule by which a caller lets a batch wait for its writers |
-//! | [`index`] | where the entries of a partition lie |
-//! | [`batch`], [`segment`] | one write; the files |
-//! | [`scan`] | reading files and judging invalid batches |
-//! | [`state`] | the replayed state, and its bytes in a checkpoint |
+//! | [`mod@format`] | the on-disk format, as `docs/formats` specifies it |
+//! | [`error`], [`event`], [`options`] | the types that callers see |
+//! | [`commit_delay`] | decides whether a caller should delay a batch for more writers |
+//! | [`index`] | the location of each partition's entries |
+//! | [`batch`], [`segment`] | the contents of one write; the segment files |
+//! | [`scan`] | reading files and classifying invalid batches |
+//! | [`state`] | the replayed state, and its encoding in a checkpoint |
 //! | [`wal`] | the running WAL |
 //! | [`recovery`] | opening a WAL |
-//! | [`inspect`] | reading a WAL without changing it, for tools |
+//! | [`inspect`] | read-only access to a WAL, for tools |
 //!
-//! **An append**
-//! 1. [`wal::append`] checks that the entry follows the last one.
-//! 2. [`wal::wal_core`] finds a place, in this batch or in the next segment.
-//! 3. [`batch::builder`] copies the record; [`index::partition`] notes its place.
+//! **Appending**
+//! 1. [`wal::append`] checks that the entry follows the partition's last entry.
+//! 2. [`wal::wal_core`] finds space, in the current batch or in the next segment.
+//! 3. [`batch::builder`] copies the record, and [`index::partition`] records its location.
 //! 4. [`Wal::flush`] finishes the batch and submits one durable write.
-//! 5. [`Wal::complete`] reports the tickets, once all batches before are durable ([`wal::writes`]).
+//! 5. [`Wal::complete`] reports the tickets once all earlier batches are durable too ([`wal::writes`]).
 //!
-//! **A read**
-//! 1. [`wal::read::reader`] asks the index, and answers from the tail cache if it can.
-//! 2. For an old segment or a sorted file it looks up the spans in the file's summary ([`index::summary_cache`]).
+//! **Reading**
+//! 1. [`wal::read::reader`] consults the index, and serves the read from the tail cache if it can.
+//! 2. For an old segment or a sorted segment, it looks up the spans (ranges of entries) in the file's summary, which is
+//!    its on-disk index ([`index::summary_cache`]).
 //! 3. [`wal::read::job`] chooses the bytes to read, and verifies each record in them.
 //!
-//! **A pass**
-//! 1. [`wal::background::sort`] chooses the sources, by the live bytes that [`segment::table`] counts.
-//! 2. It copies their live entries into sorted files ([`segment::file_writer`]), and switches the refs.
-//! 3. [`wal::background::reclaim`] frees the sources after two checkpoints.
+//! **Rewriting segments** (garbage collection)
+//! 1. [`wal::background::rewrite`] chooses the source files by their live bytes, which [`segment::table`] counts.
+//! 2. It copies their live entries into *sorted segments*, which are ordered by partition ([`segment::file_writer`]),
+//!    and points the index at the copies.
+//! 3. [`wal::background::reclaim`] frees the source files after two checkpoints.
 //!
-//! **An opening**
-//! 1. [`recovery::open`] directs it. [`scan::directory`] lists the files.
-//! 2. [`recovery::find_checkpoint`] finds where to begin; [`scan::epochs`] finds which segments belong to the WAL.
-//! 3. [`scan::scanner`] walks over the batches; [`state::log_state`] replays them.
-//! 4. [`scan::verdict`] judges invalid batches; [`scan::salvage`] finds what is left of them.
-//! 5. [`recovery::new_epoch`] writes the unproven end again, through [`wal::epoch`].
+//! **Recovery**
+//! 1. [`recovery::open`] coordinates recovery, and [`scan::directory`] lists the files.
+//! 2. [`recovery::find_checkpoint`] finds where to start, and [`scan::epochs`] finds the segments that belong to the
+//!    WAL.
+//! 3. [`scan::scanner`] iterates over the batches, and [`state::log_state`] replays them.
+//! 4. [`scan::classify`] classifies invalid batches, and [`scan::salvage`] recovers what is left of them.
+//! 5. [`recovery::new_epoch`] rewrites the tail that is not known to be durable, through [`wal::epoch`]. This begins a
+//!    new *WAL epoch*, which writes to new segments only.
 //!
-//! **A repair**
-//! 1. [`wal::scrub`] reads old segments; [`wal::scrub::verifier`] finds damaged ranges.
-//! 2. [`wal::scrub::live_entries`] reads the live entries there. It writes readable ones again
-//!    and reports the others ([`WalEvent::Damaged`]).
-//! 3. The replica fetches those from its peers and hands them to [`Wal::append_repair`].
+//! **Scrubbing and repair**
+//! 1. [`wal::scrub`] reads old segments, and [`wal::scrub::verifier`] finds corrupt ranges.
+//! 2. [`wal::scrub::live_entries`] reads the live entries in those ranges. It rewrites the readable entries and reports
+//!    the others ([`WalEvent::Corrupt`]).
+//! 3. The replica fetches the reported entries from its peers and passes them to [`Wal::append_repair`].
 //!
-//! # Words
+//! # Terminology
 //!
-//! *Damaged*: bytes that were durable and are not whole any more. *Suspect*: it cannot be told
-//! whether the bytes were ever durable. *Torn*: a write that never completed. *Invalid*: a batch that
-//! fails its checks and is not judged yet. Some public names are older and say *lost* or *bad* for
-//! damaged ([`LostEntries`], [`BatchDefect`]).
+//! - *Known durable*: a later batch records that the batch was fsynced.
+//! - *Corrupt*: bytes that were durable and are no longer intact. Some public names say *lost* or *bad* instead
+//!   ([`LostEntries`], [`BatchDefect`]).
+//! - *Torn*: a write that never completed.
+//! - *Suspect*: bytes for which it is impossible to tell whether they were ever durable.
+//! - *Invalid*: a batch that fails its checks and has not been classified yet.
 //!
 //! # Example
 //!
@@ -90,13 +99,13 @@
 //!     fn truncate(&mut self, _: PartitionId, _: Position) {}
 //!     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
 //!     fn high_water(&mut self, _: PartitionId, _: Index) {}
-//!     fn damaged(&mut self, _: PartitionId, lost: LostEntries) { panic!("{lost:?}") }
+//!     fn corrupt(&mut self, _: PartitionId, lost: LostEntries) { panic!("{lost:?}") }
 //!     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
 //!     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 //! }
 //!
 //! let world = tidelog_sim::World::new(1); // or a real back-end
-//! let mut io = world.node(1);
+//! let mut io = world.boot(1);
 //! let options = Options::new("/data/wal", NodeId(1), ShardId(0), Incarnation(7));
 //! let (mut wal, report, _others) = Wal::open(&mut io, options, &mut Nothing)?;
 //! assert!(report.fresh);
@@ -125,7 +134,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-// The map above leads through the private modules, for readers of the source.
+// The overview above links to private modules, for readers of the source.
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod batch;
@@ -146,8 +155,8 @@ mod wal;
 mod worked;
 
 pub use commit_delay::CommitDelay;
-pub use error::{BatchDefect, Busy, Finding, OpenError, ReadError, Verdict, WalBusyReason, WalError};
-pub use event::{CloseOutcome, ReadId, RecordRun, Stats, Sweep, WalEvent};
+pub use error::{BatchDefect, Busy, Classification, Finding, OpenError, ReadError, WalBusyReason, WalError};
+pub use event::{CloseOutcome, ReadId, ReadLocality, RecordRange, Stats, WalEvent};
 pub use index::seek::Seek;
 pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, SPARES_LIMIT};
 pub use recovery::open::RecoveryReport;

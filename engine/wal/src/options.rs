@@ -1,4 +1,4 @@
-//! Settings of one shard's WAL.
+//! The configuration of one shard's WAL.
 
 use crate::error::OpenError;
 use crate::format::BATCHES_START;
@@ -7,82 +7,86 @@ use std::path::PathBuf;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, SEGMENT_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, ShardId};
 
-/// The newest epoch is rewritten whole if it has at most this many bytes, so that its segment is reclaimed. A start
-/// that adds little then costs no segment. On a full disk the epoch may have one batch more: it has begun with the tail
-/// of its predecessor, which can be too much for a pass.
-pub(crate) const FOLD_BYTES_MAX: u64 = 1 << 20;
-/// Maximum batches in flight at once.
+/// Each time a WAL is opened it begins a new *WAL epoch* in a new segment. If the previous epoch has at most this many
+/// bytes, recovery rewrites all of it so that its segment can be reclaimed, and a restart after few writes then uses up
+/// no segment. On a full disk the epoch may be one batch larger, because it began with the tail of its predecessor,
+/// which can be too much for a segment rewrite.
+pub(crate) const SHORT_EPOCH_BYTES_MAX: u64 = 1 << 20;
+/// The upper limit for the number of batches in flight at once.
 pub const IN_FLIGHT_LIMIT: usize = 4;
-/// The minimum of `batch_bytes_max`, which the footer and the reserve for control records need.
+/// The lower limit for `batch_bytes_max`, which leaves room for the footer and the reserve for control records.
 pub const BATCH_BYTES_MIN: usize = 64 << 10;
 /// Checkpoints make up at most one part in this many of the bytes written.
 pub const CHECKPOINT_SHARE: u64 = 16;
-/// Maximum spare segments.
+/// The upper limit for the number of spare segments.
 pub const SPARES_LIMIT: usize = 64;
 
-/// Settings of one shard's WAL.
+/// The configuration of one shard's WAL.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The directory of this shard's WAL files; created if it is not there.
+    /// The directory of this shard's WAL files. It is created if it does not exist.
     pub dir: PathBuf,
-    /// This node's id. Another node's files are refused.
+    /// This node's id. Another node's files are rejected.
     pub node: NodeId,
-    /// This shard's id. Another shard's files are refused.
+    /// This shard's id. Another shard's files are rejected.
     pub shard: ShardId,
-    /// The incarnation of the data directory. Files of another incarnation are refused.
-    pub store: Incarnation,
+    /// The incarnation of the data directory. Files of another incarnation are rejected.
+    pub incarnation: Incarnation,
     /// The [`tidelog_types::ClusterId::tag`] that control records carry.
     pub cluster_tag: u32,
-    /// Length of a new segment. Multiple of the page, at least two of the largest batches.
+    /// The length of a new segment. It must be a multiple of the page size, and hold at least two batches of the
+    /// maximum size.
     pub segment_bytes: u64,
-    /// Whether an opening makes short segments ([`Options::small_bytes`]) as long as the WAL has no longer one. The
-    /// segments that a running WAL prepares always have the full length.
+    /// Whether recovery creates short segments ([`Options::small_segment_bytes`]) as long as the WAL has no longer one.
+    /// The segments that a running WAL prepares always have the full length.
     pub starts_small: bool,
-    /// The mean bytes of a batch from which a new segment's space is only reserved, instead of being filled with zeros.
-    /// It reads as zeros either way.
+    /// The mean batch size, in bytes, from which a new segment's space is only allocated instead of being filled with
+    /// zeros. The segment reads as zeros either way.
     pub allocate_from: u64,
-    /// Maximum bytes of a batch, and so of what one sync makes durable.
+    /// The maximum size of a batch, and therefore of the data that one fsync makes durable.
     pub batch_bytes_max: usize,
-    /// Maximum batches in flight at once, 1 to [`IN_FLIGHT_LIMIT`]. With more than one, more of the tail is undecidable
-    /// after a crash.
+    /// The maximum number of batches in flight at once, from 1 to [`IN_FLIGHT_LIMIT`]. With more than one, there are
+    /// more batches at the tail that recovery cannot classify as torn or corrupt after a crash.
     pub in_flight_max: usize,
-    /// The number of prepared files kept ready beyond the next segment, at least 1.
+    /// The number of spare segments kept ready in addition to the next segment, at least 1.
     pub spares: usize,
-    /// Idle time after which a sync marker is written to prove the last batch durable.
+    /// The idle time after which the WAL writes a *sync marker*: a batch without entries, which records that the last
+    /// batch is durable.
     pub marker_after: Duration,
-    /// Maximum bytes of recent batches kept in memory for readers and peers. Batches in flight are kept even above this
-    /// limit.
+    /// The maximum bytes of recent batches that are cached in memory for readers and peers. Batches in flight are
+    /// retained even above this limit.
     pub cache_bytes_max: usize,
-    /// Minimum bytes of WAL between two base checkpoints. The distance is larger if a checkpoint is large
+    /// The minimum bytes of WAL between two checkpoints. The distance is larger if a checkpoint is large
     /// ([`CHECKPOINT_SHARE`]).
     pub checkpoint_every: u64,
-    /// Bytes of interleaved segments with live entries above which a pass sorts the oldest half. Above twice as many,
-    /// appends wait for the pass.
-    pub log_bytes_target: u64,
-    /// Whether space is reclaimed as soon as that is cheap. Otherwise a pass runs only above
-    /// `log_bytes_target`, and no checkpoint is written early to free a segment. That is for tests and measurements
-    /// that need the WAL to stay as it is.
-    pub steady: bool,
+    /// The budget for segments in which the live entries of many partitions are interleaved. Above this many bytes, a
+    /// segment rewrite sorts the oldest half by partition. Above twice as many, appends wait for the rewrite.
+    pub interleaved_budget: u64,
+    /// Whether space is reclaimed as soon as that is cheap. Otherwise a segment rewrite runs only above
+    /// `interleaved_budget`, and no checkpoint is written early to free a segment. Disable this for tests and
+    /// benchmarks that need the WAL to stay as it is.
+    pub reclaims_eagerly: bool,
     /// Bytes per second that scrubbing reads. 0 disables scrubbing.
     pub scrub_rate: u64,
     /// Minimum time between the starts of two scrubbing passes.
     pub scrub_every: Duration,
-    /// The opening raises the generation of every partition by this many [eras](tidelog_types::Generation::ERA). It is
-    /// 0 unless this WAL may be an older copy of itself.
-    pub skip_eras: u64,
-    /// An epoch that the WAL is known to have begun, or 0 if there may be none yet. A WAL without that epoch is
-    /// refused, because it has lost the epoch or was replaced by an older copy.
+    /// Recovery raises the generation of every partition by this many [recovery
+    /// epochs](tidelog_types::Generation::PER_RECOVERY_EPOCH). The value is 0 unless this WAL may be an older copy of
+    /// itself.
+    pub skip_recovery_epochs: u64,
+    /// A WAL epoch (one per open) that the WAL is known to have begun, or 0 if there may be none yet. A WAL without
+    /// that epoch is rejected, because it has lost the epoch or was replaced by an older copy.
     pub epoch_min: u64,
 }
 
 impl Options {
-    /// The defaults, for a directory.
-    pub fn new(dir: impl Into<PathBuf>, node: NodeId, shard: ShardId, store: Incarnation) -> Options {
+    /// Returns the default options for a directory.
+    pub fn new(dir: impl Into<PathBuf>, node: NodeId, shard: ShardId, incarnation: Incarnation) -> Options {
         Options {
             dir: dir.into(),
             node,
             shard,
-            store,
+            incarnation,
             cluster_tag: 0,
             segment_bytes: 64 << 20,
             starts_small: false,
@@ -93,45 +97,46 @@ impl Options {
             marker_after: Duration::from_millis(5),
             cache_bytes_max: 32 << 20,
             checkpoint_every: 64 << 20,
-            log_bytes_target: 4 << 30,
-            steady: true,
+            interleaved_budget: 4 << 30,
+            reclaims_eagerly: true,
             scrub_rate: 0,
             scrub_every: Duration::from_secs(24 * 3600),
-            skip_eras: 0,
+            skip_recovery_epochs: 0,
             epoch_min: 0,
         }
     }
 
-    /// The length of the first segments of a WAL that starts small: the headers, and one and a half of the largest batches.
-    pub const fn small_bytes(batch_bytes_max: usize) -> u64 {
+    /// The length of the first segments of a WAL that starts small: the headers, plus one and a half batches of the
+    /// maximum size.
+    pub const fn small_segment_bytes(batch_bytes_max: usize) -> u64 {
         BATCHES_START + (batch_bytes_max + batch_bytes_max / 2).next_multiple_of(PAGE_BYTES) as u64
     }
 
-    pub(crate) fn check(&self) -> Result<(), OpenError> {
-        let wrong = |what: &'static str| Err(OpenError::Options { what });
+    pub(crate) fn validate(&self) -> Result<(), OpenError> {
+        let invalid = |description: &'static str| Err(OpenError::Options { description });
         let page = PAGE_BYTES as u64;
         if !self.batch_bytes_max.is_multiple_of(PAGE_BYTES)
             || !(BATCH_BYTES_MIN..=BATCH_BYTES_MAX).contains(&self.batch_bytes_max)
         {
-            return wrong("batch_bytes_max: whole pages, 64 KiB to 4 MiB");
+            return invalid("batch_bytes_max: whole pages, 64 KiB to 4 MiB");
         }
         if !self.segment_bytes.is_multiple_of(page)
             || self.segment_bytes > SEGMENT_BYTES_MAX
             || self.segment_bytes < BATCHES_START + 2 * self.batch_bytes_max as u64
         {
-            return wrong("segment_bytes: whole pages, at least two of the largest batches, at most 4 GiB");
+            return invalid("segment_bytes: whole pages, at least two of the largest batches, at most 4 GiB");
         }
         if !(1..=IN_FLIGHT_LIMIT).contains(&self.in_flight_max) {
-            return wrong("in_flight_max: 1 to 4");
+            return invalid("in_flight_max: 1 to 4");
         }
         if !(1..=SPARES_LIMIT).contains(&self.spares) {
-            return wrong("spares: 1 to 64");
+            return invalid("spares: 1 to 64");
         }
         if self.checkpoint_every == 0 {
-            return wrong("checkpoint_every: not 0");
+            return invalid("checkpoint_every: not 0");
         }
         if self.node.0 == 0 {
-            return wrong("node: not 0");
+            return invalid("node: not 0");
         }
         Ok(())
     }

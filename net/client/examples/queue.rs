@@ -1,12 +1,12 @@
-//! A queue whose consumer keeps its place in a cursor.
+//! A work queue whose consumer stores its position in a cursor.
 //!
 //! ```text
 //! seq 10 | cargo run -p tidelog-client --example queue -- 127.0.0.1:7101 produce
 //! cargo run -p tidelog-client --example queue -- 127.0.0.1:7101 consume
 //! ```
 //!
-//! The consumer handles each job at least once: it moves its cursor after the job. No trim and no retention removes a job
-//! at or behind the cursor. The consumer ends when the log is sealed (`tidelog log seal jobs`).
+//! The consumer handles each job at least once, because it advances its cursor only after the job. Jobs at or after the
+//! cursor are never trimmed or expired. The consumer exits when the log is sealed (`tidelog log seal jobs`).
 
 use std::error::Error;
 use tidelog_client::{

@@ -1,8 +1,8 @@
-//! A key-value store whose write-ahead logs lie in a Tidelog cluster, one log for each table.
+//! A key-value store whose write-ahead logs are stored in a Tidelog cluster, with one log for each table.
 //!
 //! `cargo run -p tidelog-client --example remote_wal -- 127.0.0.1:7101,127.0.0.1:7102 DIR`
 //!
-//! The store reads commands from standard input, and answers each with one line:
+//! The store reads commands from standard input, and responds to each with one line:
 //!
 //! | Command | Answer |
 //! |---|---|
@@ -10,9 +10,9 @@
 //! | `get TABLE KEY` | the value, or an empty line |
 //! | `scan TABLE` | all pairs |
 //!
-//! A table is a memory table and flushed files in DIR, which stands for shared storage. After a flush the store trims the
-//! table's log. A second process with the same DIR takes a table over with its first command for it. The first process
-//! then fails at its next `put`, even if it was only paused.
+//! A table consists of a memtable and flushed files in DIR, which stands for shared storage. After a flush, the store
+//! trims the table's log. A second process with the same DIR acquires a table's writer with its first command for that
+//! table. This fences the first process, which then fails at its next `put`, even if it was only paused.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -25,7 +25,7 @@ use tidelog_client::{Batch, Cluster, LogOptions, Partition, Token, Writer, reads
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 type Pairs = BTreeMap<String, String>;
 
-/// The memory table is flushed when it has this many bytes.
+/// The memtable is flushed when it has this many bytes.
 const FLUSH_BYTES: usize = 64 << 10;
 /// With this many files, the next flush merges them.
 const FILES_MAX: usize = 4;
@@ -37,23 +37,25 @@ struct Table {
     /// The pairs of the flushed files. A real store would read them when they are needed.
     flushed: Pairs,
     files: Vec<PathBuf>,
-    /// The pairs that only the log has.
-    memory: Pairs,
-    memory_bytes: usize,
+    /// The pairs that are not flushed yet, and so are durable only in the log.
+    memtable: Pairs,
+    memtable_bytes: usize,
 }
 
 impl Table {
     fn open(cluster: &Cluster, dir: &Path, name: &str) -> Result<Table> {
         let wal =
             cluster.create_log(&format!("table-{name}"), LogOptions::until_trimmed()).wait()?.partition(0);
-        // The take-over comes first. From then on no earlier process appends or trims, so the files and the log fit.
-        let writer = wal.take_over().wait()?;
+        // Acquire the writer first. From then on no earlier process can append or trim, so the files and the log are
+        // consistent.
+        let writer = wal.acquire_writer().wait()?;
         let dir = dir.join(name);
         fs::create_dir_all(&dir)?;
         File::open(dir.join(".."))?.sync_all()?;
-        let (flushed, memory) = (Pairs::new(), Pairs::new());
-        let mut table = Table { dir, wal, writer, flushed, files: Vec::new(), memory, memory_bytes: 0 };
-        // A position names the log and the era. If the log has lost records since the flush, the replay fails.
+        let (flushed, memtable) = (Pairs::new(), Pairs::new());
+        let mut table = Table { dir, wal, writer, flushed, files: Vec::new(), memtable, memtable_bytes: 0 };
+        // A position identifies the log and its recovery epoch, so the replay fails if the log has lost records since
+        // the flush.
         let from = table.load_files()?.map(|checkpoint| table.wal.resolve(checkpoint)).transpose()?;
         for record in table.wal.read_from(from.map_or(Start::First, Start::At)).until(table.writer.end()) {
             table.insert(std::str::from_utf8(&record?.payload)?);
@@ -61,7 +63,7 @@ impl Table {
         Ok(table)
     }
 
-    /// Reads the flushed files, oldest first. Returns the position in the log up to which they have all pairs.
+    /// Reads the flushed files, oldest first. Returns the log position up to which they contain all pairs.
     fn load_files(&mut self) -> Result<Option<Token>> {
         self.files = fs::read_dir(&self.dir)?.map(|file| Ok(file?.path())).collect::<io::Result<_>>()?;
         self.files.retain(|file| file.extension().is_some_and(|extension| extension == "table"));
@@ -71,29 +73,30 @@ impl Table {
             let text = fs::read_to_string(file)?;
             let mut lines = text.lines();
             checkpoint = Some(lines.next().unwrap_or_default().parse()?);
-            self.flushed.extend(lines.map(split));
+            self.flushed.extend(lines.map(parse_pair));
         }
         Ok(checkpoint)
     }
 
     fn insert(&mut self, pair: &str) {
-        self.memory_bytes += pair.len();
-        self.memory.extend([split(pair)]);
+        self.memtable_bytes += pair.len();
+        self.memtable.extend([parse_pair(pair)]);
     }
 
     fn put(&mut self, pairs: &[&str]) -> Result<()> {
-        // The writer retries through a fail-over. The first wait is for room, and the second for a majority.
+        // The writer retries across a failover. The first wait is for backpressure, and the second for durability on a
+        // quorum.
         self.writer.send(Batch::from_iter(pairs)).wait()?.wait()?;
         pairs.iter().for_each(|pair| self.insert(pair));
-        if self.memory_bytes >= FLUSH_BYTES { self.flush() } else { Ok(()) }
+        if self.memtable_bytes >= FLUSH_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// Writes the memory table to a file, and then removes its records from the log.
+    /// Writes the memtable to a file, and then trims its records from the log.
     fn flush(&mut self) -> Result<()> {
         let end = self.writer.end_at();
         let merged = if self.files.len() >= FILES_MAX { std::mem::take(&mut self.files) } else { Vec::new() };
-        self.flushed.extend(self.memory.clone());
-        let pairs = if merged.is_empty() { &self.memory } else { &self.flushed };
+        self.flushed.extend(self.memtable.clone());
+        let pairs = if merged.is_empty() { &self.memtable } else { &self.flushed };
         let lines = pairs.iter().map(|(key, value)| format!("{key}={value}\n"));
         let text = format!("{}\n{}", self.wal.token(end), lines.collect::<String>());
 
@@ -105,29 +108,29 @@ impl Table {
         fs::rename(temporary, &path)?;
         File::open(&self.dir)?.sync_all()?;
 
-        // The trim carries the writer's fence. A process that was taken over ends here, and removes no file.
+        // The trim carries the writer's fencing token, so a fenced process fails here and removes no file.
         self.writer.trim(end).wait()?;
         for file in merged {
-            // An earlier process may have been paused just here, and may remove its merged files late.
+            // An earlier process may have been paused exactly here, and may remove its merged files late.
             fs::remove_file(file)
                 .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
         }
         self.files.push(path);
-        (self.memory, self.memory_bytes) = (Pairs::new(), 0);
+        (self.memtable, self.memtable_bytes) = (Pairs::new(), 0);
         Ok(())
     }
 
     fn get(&self, key: &str) -> Option<&String> {
-        self.memory.get(key).or(self.flushed.get(key))
+        self.memtable.get(key).or(self.flushed.get(key))
     }
 
     fn scan(&self) -> Vec<String> {
-        let pairs: BTreeMap<_, _> = self.flushed.iter().chain(&self.memory).collect();
+        let pairs: BTreeMap<_, _> = self.flushed.iter().chain(&self.memtable).collect();
         pairs.iter().map(|(key, value)| format!("{key}={value}")).collect()
     }
 }
 
-fn split(pair: &str) -> (String, String) {
+fn parse_pair(pair: &str) -> (String, String) {
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     (key.into(), value.into())
 }
@@ -143,10 +146,11 @@ fn main() -> Result<()> {
         let [command, name, rest @ ..] = &line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
         let table = match tables.entry(name.to_string()) {
             Entry::Occupied(open) => open.into_mut(),
-            Entry::Vacant(closed) => closed.insert(Table::open(&cluster, Path::new(dir), name)?),
+            Entry::Vacant(vacant) => vacant.insert(Table::open(&cluster, Path::new(dir), name)?),
         };
         match (*command, rest) {
-            // After an error the store does not know what its log has. It ends, and the next start replays the log.
+            // After an error, the store does not know what its log contains. It exits, and the next start replays the
+            // log.
             ("put", [_, ..]) => table.put(rest).map(|()| println!("ok"))?,
             ("get", [key]) => println!("{}", table.get(key).map_or("", String::as_str)),
             ("scan", []) => println!("{}", table.scan().join(" ")),

@@ -1,9 +1,9 @@
-//! [`Admin`]: nodes that join, leave and are replaced, the operator's view of a cluster, and the recovery of partitions
-//! that cannot recover by themselves.
+//! [`Admin`] is the operator's API: it adds, removes and replaces nodes, inspects the cluster, and recovers partitions
+//! that cannot recover by themselves, for example after a permanent loss of quorum.
 //!
-//! The decisions of a recovery are made without I/O, so the command `tidelog recover` and the simulator share them. [`RecoveryPlan`]
-//! compares the replicas in a [`Survey`]. [`Recovery`] yields the next requests of a plan that the operator has
-//! accepted. [`Admin`] talks to the nodes.
+//! The recovery logic does no I/O, so that the command `tidelog recover` and the simulator can share it.
+//! [`RecoveryPlan`] compares the replicas that a [`Survey`] of the nodes has found. Once the operator has accepted the
+//! plan, [`Recovery`] yields the requests for each step, and [`Admin`] sends them to the nodes.
 //!
 //! # Examples
 //! ```no_run
@@ -27,8 +27,10 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
-pub use members::{ChangeProgress, DrainProgress, Removal};
-pub use plan::{Consent, DamagedEntry, GivenUpEntries, Orphan, PartitionPlan, RecoveryOutlook, RecoveryPlan};
+pub use members::{ChangeProgress, DrainProgress, RemovalCheck};
+pub use plan::{
+    Consent, CorruptEntry, DiscardedEntries, Orphan, PartitionPlan, RecoveryOutlook, RecoveryPlan,
+};
 pub use recovery::{Recovery, RecoveryStep};
 pub use survey::Survey;
 
@@ -38,183 +40,194 @@ use crate::{Client, ClientRequest, NodeId, PartitionId, Pending, Reply};
 use core::time::Duration;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidelog_metadata::{Command, ITEMS_MAX, LogInfo, LogRefusal, OrphanPartition};
+use tidelog_metadata::{Command, ITEMS_MAX, LogInfo, LogRejection, OrphanPartition};
 use tidelog_types::LogId;
 
-/// Time that a node has for one answer.
-const ANSWER: Duration = Duration::from_secs(5);
+/// The timeout of a single request to a node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The orphans of one command, which has to fit a frame.
-const NAMED_AT_ONCE: usize = 128;
+/// The maximum number of orphan partitions in one command, which has to fit into a frame.
+const ORPHANS_PER_COMMAND_MAX: usize = 128;
 
-/// Nodes, by their ids.
+/// A set of node IDs.
 pub type Nodes = BTreeSet<u64>;
 
-/// The ids, with commas between them.
-pub fn names(nodes: &Nodes) -> String {
+/// Formats node IDs as a comma-separated list.
+pub fn format_nodes(nodes: &Nodes) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn numbers<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Nodes {
+fn node_set<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Nodes {
     nodes.into_iter().map(|node| node.get()).collect()
 }
 
 /// The reason why a recovery cannot start or continue.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{why}: {advice}")]
+#[error("{reason}: {advice}")]
 #[non_exhaustive]
 pub struct RecoveryError {
-    /// The reason, in words.
-    pub why: String,
-    /// The operator's next step.
+    /// A description of the cause.
+    pub reason: String,
+    /// What the operator should do next.
     pub advice: String,
 }
 
 impl RecoveryError {
-    fn new(why: String, advice: impl Into<String>) -> RecoveryError {
-        RecoveryError { why, advice: advice.into() }
+    fn new(reason: String, advice: impl Into<String>) -> RecoveryError {
+        RecoveryError { reason, advice: advice.into() }
     }
 }
 
-/// The requests of an operator. The commands `tidelog member`, `tidelog node` and `tidelog recover` call it.
+/// The administrative API of a cluster. The commands `tidelog member`, `tidelog node` and `tidelog recover` are built
+/// on it.
 ///
 /// # Examples
 /// ```no_run
 /// use tidelog_client::{Admin, Client, ClientOptions, NodeId};
 /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
-/// let admin = Admin::new(client).reporting(|waiting| println!("waiting: {}", waiting.why));
+/// let admin = Admin::new(client).on_progress(|progress| println!("waiting: {}", progress.reason));
 /// admin.replace(NodeId(3), "127.0.0.1:7301".parse()?).wait()?; // a task: .await
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
 pub struct Admin {
     client: Client,
-    time_max: Duration,
-    /// The nodes that leave or are drained together.
+    timeout: Duration,
+    /// The nodes that are removed or drained together.
     group: Vec<NodeId>,
-    report: Arc<dyn Fn(&ChangeProgress) + Send + Sync>,
+    on_progress: Arc<dyn Fn(&ChangeProgress) + Send + Sync>,
 }
 
 impl core::fmt::Debug for Admin {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.debug_struct("Admin").field("time_max", &self.time_max).finish_non_exhaustive()
+        f.debug_struct("Admin").field("timeout", &self.timeout).finish_non_exhaustive()
     }
 }
 
 impl Admin {
     /// Creates an `Admin` that sends its requests through `client`.
     pub fn new(client: Client) -> Admin {
-        Admin { client, time_max: Duration::from_secs(3600), group: Vec::new(), report: Arc::new(|_| {}) }
+        Admin { client, timeout: Duration::from_secs(3600), group: Vec::new(), on_progress: Arc::new(|_| {}) }
     }
 
-    /// Sets the time after which a change of the nodes ends with [`Error::Unknown`](crate::Error::Unknown). The default
-    /// is an hour. The cluster goes on with an order that it has accepted, and the call can be repeated.
+    /// Sets the timeout after which a change to the nodes fails with [`Error::Unknown`](crate::Error::Unknown). The
+    /// default is one hour. The cluster continues with a request that it has already accepted, and the call can be
+    /// repeated.
     #[must_use]
-    pub fn within(self, time_max: Duration) -> Admin {
-        Admin { time_max, ..self }
+    pub fn with_timeout(self, timeout: Duration) -> Admin {
+        Admin { timeout, ..self }
     }
 
-    /// Makes [`Admin::remove`] and [`Admin::drain`] give their order for all these nodes at once, such as those of one host.
-    /// No replica then moves from one of them to another. Each call still waits only for its own node.
+    /// Makes [`Admin::remove`] and [`Admin::drain`] submit their request for all of these nodes at once, for example
+    /// for all nodes on one host. No replica then moves from one of them to another. Each call still waits only for its
+    /// own node.
     #[must_use]
-    pub fn together(self, group: Vec<NodeId>) -> Admin {
+    pub fn with_group(self, group: Vec<NodeId>) -> Admin {
         Admin { group, ..self }
     }
 
-    /// Sets the function that hears, about ten times a second, what a change of the nodes waits for.
+    /// Sets a callback that reports, about ten times a second, what a change to the nodes is waiting for.
     #[must_use]
-    pub fn reporting(self, report: impl Fn(&ChangeProgress) + Send + Sync + 'static) -> Admin {
-        Admin { report: Arc::new(report), ..self }
+    pub fn on_progress(self, on_progress: impl Fn(&ChangeProgress) + Send + Sync + 'static) -> Admin {
+        Admin { on_progress: Arc::new(on_progress), ..self }
     }
 
-    /// The whole status of each of these nodes that answers.
+    /// Returns the complete status of each of these nodes. Nodes that do not respond are omitted.
     pub fn statuses(&self, nodes: impl IntoIterator<Item = u64>) -> Pending<Vec<NodeStatus>> {
         let admin = self.clone();
         let targets = Vec::from_iter(nodes.into_iter().map(|node| Target::Node(NodeId(node))));
         Pending::from_future(async move {
-            let ask = |target| admin.client.request(ClientRequest::status(target).within(ANSWER));
-            let answers = Vec::from_iter(targets.iter().cloned().map(ask));
-            let mut all = Vec::new();
-            for (target, answer) in targets.into_iter().zip(answers) {
-                let Ok(Reply::Status(mut status)) = answer.await else { continue };
+            let request_status =
+                |target| admin.client.request(ClientRequest::status(target).within(REQUEST_TIMEOUT));
+            let responses = Vec::from_iter(targets.iter().cloned().map(request_status));
+            let mut statuses = Vec::new();
+            for (target, response) in targets.into_iter().zip(responses) {
+                let Ok(Reply::Status(mut status)) = response.await else { continue };
                 if admin.complete_status(target, &mut status).await.is_ok() {
-                    all.push(*status);
+                    statuses.push(*status);
                 }
             }
-            Ok(all)
+            Ok(statuses)
         })
     }
 
-    /// Adds the further pieces to the first piece of a node's status. After an error, `status` has those that came.
+    /// Fetches the remaining pages of a node's status, and adds them to its first page, `status`. After an error,
+    /// `status` contains the pages that have arrived.
     #[doc(hidden)]
     pub async fn complete_status(&self, target: Target, status: &mut NodeStatus) -> Result<(), crate::Error> {
         while let Some(first) = status.next_partition.take() {
-            let request = ClientRequest::status_from(target.clone(), first).within(ANSWER);
-            let Reply::Status(piece) = self.client.request(request).await? else {
-                return Err(crate::Error::mismatched());
+            let request = ClientRequest::status_from(target.clone(), first).within(REQUEST_TIMEOUT);
+            let Reply::Status(page) = self.client.request(request).await? else {
+                return Err(crate::Error::unexpected_reply());
             };
-            status.next_partition = piece.next_partition.filter(|next| *next > first);
-            status.partitions.extend(piece.partitions);
-            status.waits.extend(piece.waits);
+            status.next_partition = page.next_partition.filter(|next| *next > first);
+            status.partitions.extend(page.partitions);
+            status.waits.extend(page.waits);
         }
         Ok(())
     }
 
-    /// Asks these nodes for their replicas and for their copies of the partition map. Name every node that may have
+    /// Queries these nodes for their replicas and their copies of the partition map. Pass every node that may have
     /// survived.
     pub fn survey(&self, nodes: impl IntoIterator<Item = u64>) -> Pending<Survey> {
-        let (admin, mut silent) = (self.clone(), Nodes::from_iter(nodes));
+        let (admin, mut unreachable) = (self.clone(), Nodes::from_iter(nodes));
         Pending::from_future(async move {
-            let answered = admin.statuses(silent.clone()).await?;
+            let statuses = admin.statuses(unreachable.clone()).await?;
             let (mut survey, core) = (Survey::default(), admin.client.consistent_core());
-            for node in &answered {
-                silent.remove(&node.node.get());
+            for node in &statuses {
+                unreachable.remove(&node.node.get());
                 if node.partitions.iter().any(|p| Some(p.partition) == node.core_partition) {
                     survey.add_map(core.partitions_known_by(node.node).await?);
                 }
             }
-            let mut survey = Survey { answered, silent, ..survey };
-            if let Some((node, doubtful)) = survey.question() {
-                for ids in doubtful.chunks(ITEMS_MAX) {
-                    let fates = core.lifecycles_known_by(node, ids.to_vec()).await?;
-                    survey.fates.extend(ids.iter().map(|id| id.get()).zip(fates));
+            let mut survey = Survey { statuses, unreachable, ..survey };
+            if let Some((node, partitions)) = survey.lifecycle_query() {
+                for ids in partitions.chunks(ITEMS_MAX) {
+                    let lifecycles = core.lifecycles_known_by(node, ids.to_vec()).await?;
+                    survey.lifecycles.extend(ids.iter().map(|id| id.get()).zip(lifecycles));
                 }
             }
             Ok(survey)
         })
     }
 
-    /// Makes [orphans](RecoveryPlan::orphans) the partitions of the log `name`, from the number `first` on. With 0 the
-    /// log is new, and has the settings that the orphans have. The call can be repeated.
+    /// Attaches [orphans](RecoveryPlan::orphans) to the log `name` as its partitions, numbered from `first`. If `first`
+    /// is 0, the log is created with the orphans' settings. The call is idempotent.
     ///
     /// Fails with [`Error::Log`](crate::Error::Log) unless the log has exactly `first` partitions so far.
     pub fn name_orphans(&self, name: &str, first: u32, orphans: &[Orphan]) -> Pending<LogInfo> {
-        let listed =
-            |it: &Orphan| OrphanPartition { id: PartitionId(it.partition), initial: it.initial.clone() };
+        let to_partition = |it: &Orphan| OrphanPartition {
+            id: PartitionId(it.partition),
+            initial_replicas: it.initial_replicas.clone(),
+        };
         let (cluster, name, orphans) =
-            (self.client.cluster(), name.to_owned(), Vec::from_iter(orphans.iter().map(listed)));
+            (self.client.cluster(), name.to_owned(), Vec::from_iter(orphans.iter().map(to_partition)));
         Pending::from_future(async move {
-            let (log, mut named) = (LogId(cluster.backend().clock().unique()), None);
-            for (some, first) in orphans.chunks(NAMED_AT_ONCE).zip((first..=u32::MAX).step_by(NAMED_AT_ONCE))
+            let (log, mut log_info) = (LogId(cluster.backend().clock().unique_id()), None);
+            for (chunk, first) in orphans
+                .chunks(ORPHANS_PER_COMMAND_MAX)
+                .zip((first..=u32::MAX).step_by(ORPHANS_PER_COMMAND_MAX))
             {
-                let command = Command::NameOrphans { log, name: name.clone(), first, orphans: some.to_vec() };
-                named = cluster.command_log(command).await?;
+                let command =
+                    Command::NameOrphans { log, name: name.clone(), first, orphans: chunk.to_vec() };
+                log_info = cluster.execute_log_command(command).await?;
             }
-            named.ok_or(LogRefusal::NotFound.into())
+            log_info.ok_or(LogRejection::NotFound.into())
         })
     }
 
-    /// Sends the requests of a step, and waits for their answers. Returns what the recovery waits for, with the reason of a refusal.
+    /// Sends the requests of a recovery step, and waits for their responses. Returns a description of what the recovery
+    /// is waiting for, including the reason if a request was rejected.
     pub fn perform(&self, step: RecoveryStep) -> Pending<String> {
         let client = self.client.clone();
         Pending::from_future(async move {
-            let send = |request: ClientRequest| client.request(request.within(ANSWER));
-            let asked: Vec<_> = step.requests.into_iter().map(send).collect();
-            let mut refusal = None;
-            for answer in asked {
-                refusal = refusal.or(answer.await.err());
+            let send = |request: ClientRequest| client.request(request.within(REQUEST_TIMEOUT));
+            let responses: Vec<_> = step.requests.into_iter().map(send).collect();
+            let mut rejection = None;
+            for response in responses {
+                rejection = rejection.or(response.await.err());
             }
-            Ok(match refusal {
+            Ok(match rejection {
                 Some(error) if error.is_denied() => return Err(error),
                 Some(error) => format!("{} ({error})", step.waits_for),
                 None => step.waits_for,

@@ -1,38 +1,41 @@
-//! [`Commands`]: the queue from the handles to the client's turns. A turn takes all commands by swapping two buffers.
+//! [`CommandQueue`] is the queue from the client's handles to its worker. Each tick of the worker takes all commands at
+//! once by swapping two buffers.
 
 use crate::ClientRequest;
-use crate::placement::Routing;
+use crate::placement::RoutingStats;
 use crossbeam_channel::Sender;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tidelog_api::backend::Responder;
 use tidelog_types::{Address, NodeId};
 
-/// The most commands for which a buffer keeps its room after a burst.
-const KEPT_MAX: usize = 4096;
+/// The maximum capacity, in commands, that a buffer retains after a burst.
+const RETAINED_CAPACITY_MAX: usize = 4096;
 
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant)] // nearly every command is a request, and a box would cost each an allocation
 pub(crate) enum WorkerCommand {
     Request(ClientRequest, Responder),
-    /// A caller has dropped a read.
-    Dropped,
+    /// A caller has dropped a read, so the worker should cancel it.
+    ReadDropped,
     /// All handles were dropped.
     Close,
+    /// Requests the known nodes and their addresses.
     Nodes(Sender<BTreeMap<NodeId, Address>>),
-    Routing(Sender<Routing>),
+    /// Requests the routing statistics.
+    Routing(Sender<RoutingStats>),
 }
 
-/// The queued commands, or `None` once the worker has ended.
+/// The queued commands, or `None` once the worker has stopped.
 #[derive(Debug)]
-pub(crate) struct Commands(Mutex<Option<Vec<WorkerCommand>>>);
+pub(crate) struct CommandQueue(Mutex<Option<Vec<WorkerCommand>>>);
 
-impl Commands {
-    pub(crate) fn new() -> Commands {
-        Commands(Mutex::new(Some(Vec::new())))
+impl CommandQueue {
+    pub(crate) fn new() -> CommandQueue {
+        CommandQueue(Mutex::new(Some(Vec::new())))
     }
 
-    /// Queues a command. If the worker has ended, the command is dropped, and its waiter sees that.
+    /// Queues a command. If the worker has stopped, the command is dropped, which its waiting caller notices.
     #[inline]
     pub(crate) fn push(&self, command: WorkerCommand) {
         if let Some(queued) = &mut *self.lock() {
@@ -46,15 +49,15 @@ impl Commands {
 
     /// Exchanges an empty buffer for the queued commands.
     pub(crate) fn swap(&self, empty: &mut Vec<WorkerCommand>) {
-        empty.shrink_to(KEPT_MAX);
+        empty.shrink_to(RETAINED_CAPACITY_MAX);
         if let Some(queued) = &mut *self.lock() {
             std::mem::swap(queued, empty);
         }
     }
 
-    /// Drops the queued commands and all later ones.
-    pub(crate) fn end(&self) {
-        // The drop wakes tasks, so the lock is released first.
+    /// Closes the queue, which drops the queued commands and all later ones.
+    pub(crate) fn close(&self) {
+        // Dropping a command wakes its task, so the lock is released first.
         let queued = self.lock().take();
         drop(queued);
     }
@@ -70,11 +73,11 @@ mod tests {
     use crossbeam_channel::{TryRecvError, bounded};
 
     #[test]
-    fn nobody_waits_for_a_worker_that_has_ended() {
-        let (commands, (reply, answer)) = (Commands::new(), bounded(1));
+    fn closed_queue_disconnects_waiting_callers() {
+        let (commands, (reply, response)) = (CommandQueue::new(), bounded(1));
         commands.push(WorkerCommand::Routing(reply.clone()));
-        commands.end();
+        commands.close();
         commands.push(WorkerCommand::Routing(reply));
-        assert_eq!(answer.try_recv(), Err(TryRecvError::Disconnected));
+        assert_eq!(response.try_recv(), Err(TryRecvError::Disconnected));
     }
 }

@@ -1,118 +1,139 @@
-//! [`ConsistentCore`]: the nodes of a cluster, and where its partitions are.
+//! [`ConsistentCore`] is the client API of the consistent core, the replicated metadata partition that records the
+//! nodes of a cluster and the placement of its partitions.
 
 use crate::reads::Target;
 use crate::{Client, ClientRequest, Error, Pending};
 use core::time::Duration;
 use tidelog_metadata::{
-    Account, AccountChange, Answer, ClusterSettings, Command, NodeProgress, NodeView, Outcome, PartitionView,
-    Query,
+    Account, AccountChange, ClusterSettings, Command, NodeProgress, NodeView, Outcome, PartitionView, Query,
+    QueryResponse,
 };
-use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
+use tidelog_protocol::{
+    ConsistencyLevel, InvalidReason, Outcome as Effect, Reply, RequestError, UnavailableReason,
+};
 use tidelog_types::{Index, NodeId, PartitionId, PrincipalId};
 
-/// The most attempts for a [repeatable](Command::is_repeatable) command whose outcome is unknown.
-const TRIES: usize = 4;
-/// The longest wait of one query at a node. The node must reach the leader for each query, so the client leaves an
-/// isolated node after twice this time.
-const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// The maximum number of attempts for a [retryable](Command::is_retryable) command whose outcome is unknown.
+const ATTEMPTS_MAX: usize = 4;
+/// The longest time that one long-poll query waits at a node. The node must reach the leader for each query, so the
+/// client moves away from an isolated node after twice this time.
+const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
 
-/// The consistent core of a cluster: see [`Client::consistent_core`].
+/// A handle to the consistent core, the cluster's replicated metadata store. See [`Client::consistent_core`].
 ///
-/// A change of a key, an account, a node or a move is made at most once. After [`Error::Unknown`], look at the state.
+/// A change to a key, an account, a node or a move is applied at most once. After [`Error::Unknown`], read the state to
+/// find out whether it took effect.
 #[derive(Clone, Debug)]
 pub struct ConsistentCore {
     pub(crate) client: Client,
 }
 
 impl ConsistentCore {
-    /// Returns every partition, with the nodes that hold it and any move in progress.
+    /// Returns every partition, with the nodes that host its replicas and any move in progress.
     pub fn partitions(&self) -> Pending<Vec<PartitionView>> {
-        self.partitions_at(Level::Linearizable, Target::Leader)
+        self.partitions_at(ConsistencyLevel::Linearizable, Target::Leader)
     }
 
-    /// Returns all partitions from one node's copy of the map, which may be stale. Works while the core has no
-    /// majority.
-    pub fn partitions_known(&self) -> Pending<Vec<PartitionView>> {
-        self.partitions_at(Level::Local, Target::Leader)
+    /// Returns all partitions from any one node's copy of the partition map, which may be stale. This works even while
+    /// the core has no quorum.
+    pub fn partitions_stale(&self) -> Pending<Vec<PartitionView>> {
+        self.partitions_at(ConsistencyLevel::Local, Target::Leader)
     }
 
-    /// All partitions, from this node's copy of the map. The copy may be old.
+    /// Returns all partitions from the given node's copy of the partition map, which may be stale.
     pub fn partitions_known_by(&self, node: NodeId) -> Pending<Vec<PartitionView>> {
-        self.partitions_at(Level::Local, Target::Node(node))
+        self.partitions_at(ConsistencyLevel::Local, Target::Node(node))
     }
 
-    /// The fates of up to 1,024 partitions in this node's copy of the catalog.
+    /// Returns the lifecycle state of up to 1,024 partitions, according to the given node's copy of the catalog.
     pub(crate) fn lifecycles_known_by(
         &self,
         node: NodeId,
         ids: Vec<PartitionId>,
     ) -> Pending<Vec<tidelog_metadata::PartitionLifecycle>> {
-        self.all_at((Level::Local, Target::Node(node)), Query::Fates(ids), |answer| match answer {
-            Answer::Fates(fates) => Some((fates, None)),
-            _ => None,
+        self.query_all_at((ConsistencyLevel::Local, Target::Node(node)), Query::Lifecycles(ids), |response| {
+            match response {
+                QueryResponse::Lifecycles(lifecycles) => Some((lifecycles, None)),
+                _ => None,
+            }
         })
     }
 
-    /// The rights and quotas of all clients, in no particular order. This needs the right `admin`.
+    /// Returns the permissions and quotas of all clients, in no particular order. This requires the `admin` permission.
     pub fn accounts(&self) -> Pending<Vec<Account>> {
-        self.all(Query::Accounts(PrincipalId::NONE), |answer| match answer {
-            Answer::Accounts { accounts, next } => Some((accounts, next.map(Query::Accounts))),
+        self.query_all(Query::Accounts(PrincipalId::NONE), |response| match response {
+            QueryResponse::Accounts { accounts, next } => Some((accounts, next.map(Query::Accounts))),
             _ => None,
         })
     }
 
-    /// Changes the rights or the quotas of a client. A node enforces the change once the `map_version` of its status has
-    /// reached the returned version.
+    /// Changes the permissions or quotas of a client. A node enforces the change once the `map_version` in its status
+    /// has reached the returned version.
     pub fn change_account(&self, name: &str, change: AccountChange) -> Pending<u64> {
         self.command(Command::Account { name: name.into(), change })
     }
 
-    fn partitions_at(&self, level: Level, target: Target) -> Pending<Vec<PartitionView>> {
-        self.all_at((level, target), Query::Partitions(PartitionId(0)), |answer| match answer {
-            Answer::Partitions { partitions, next, .. } => Some((partitions, next.map(Query::Partitions))),
+    fn partitions_at(&self, consistency: ConsistencyLevel, target: Target) -> Pending<Vec<PartitionView>> {
+        self.query_all_at((consistency, target), Query::Partitions(PartitionId(0)), |response| match response
+        {
+            QueryResponse::Partitions { partitions, next, .. } => {
+                Some((partitions, next.map(Query::Partitions)))
+            }
             _ => None,
         })
     }
 
     /// Returns whether partitions move to balance the load: see [`ConsistentCore::set_balancing`].
     pub fn is_balancing(&self) -> Pending<bool> {
-        self.query(Query::Partitions(PartitionId(0)), Level::Linearizable, |answer| match answer {
-            Answer::Partitions { frozen, .. } => Some(!frozen),
-            _ => None,
+        self.query(Query::Partitions(PartitionId(0)), ConsistencyLevel::Linearizable, |response| {
+            match response {
+                QueryResponse::Partitions { frozen, .. } => Some(!frozen),
+                _ => None,
+            }
         })
     }
 
     /// Returns the settings of the cluster.
     pub fn settings(&self) -> Pending<ClusterSettings> {
-        self.query(Query::Nodes(NodeId::MAX), Level::Linearizable, |answer| match answer {
-            Answer::Nodes { settings, .. } => Some(settings),
+        self.query(Query::Nodes(NodeId::MAX), ConsistencyLevel::Linearizable, |response| match response {
+            QueryResponse::Nodes { settings, .. } => Some(settings),
             _ => None,
         })
     }
 
-    /// Sets the absence after which a node's replicas move to other nodes (15 s to 7 days, or zero for never), and the usage
-    /// above which replicas leave a disk (30 to 100 percent). `None` keeps a setting.
-    pub fn set(&self, heal_after: Option<Duration>, disk_high_percent: Option<u8>) -> Pending<u64> {
-        self.command(Command::Set { heal_after_ms: heal_after.map(millis), disk_high_percent })
+    /// Sets how long a node may be offline before its replicas are re-replicated to other nodes (15 s to 7 days, or
+    /// zero for never), and the disk usage above which replicas are moved off a disk (30 to 100 percent). `None` leaves
+    /// a setting unchanged.
+    pub fn update_settings(
+        &self,
+        rereplicate_after: Option<Duration>,
+        disk_high_percent: Option<u8>,
+    ) -> Pending<u64> {
+        self.command(Command::SetClusterSettings {
+            heal_after_ms: rereplicate_after.map(millis),
+            disk_high_percent,
+        })
     }
 
-    /// Announces that nodes may be away for this time, so that their replicas stay. Zero ends a maintenance.
-    pub fn maintain(&self, nodes: Vec<NodeId>, time: Duration) -> Pending<u64> {
-        self.command(Command::Maintain { nodes, time_ms: millis(time) })
+    /// Starts a maintenance window in which these nodes may be offline without their replicas being moved. A duration
+    /// of zero ends the window.
+    pub fn set_maintenance(&self, nodes: Vec<NodeId>, duration: Duration) -> Pending<u64> {
+        self.command(Command::SetMaintenance { nodes, duration_ms: millis(duration) })
     }
 
-    /// Returns the nodes with their sites, disks and marks. A single node that nobody has marked is not listed.
+    /// Returns the nodes with their topology, disks and flags, such as drained or leaving. A single node on which no
+    /// flag was ever set is not listed.
     pub fn nodes(&self) -> Pending<Vec<NodeView>> {
-        self.all(Query::Nodes(NodeId(0)), |answer| match answer {
-            Answer::Nodes { nodes, next, .. } => Some((nodes, next.map(Query::Nodes))),
+        self.query_all(Query::Nodes(NodeId(0)), |response| match response {
+            QueryResponse::Nodes { nodes, next, .. } => Some((nodes, next.map(Query::Nodes))),
             _ => None,
         })
     }
 
-    /// Returns the nodes whose disks are full, from one node's local state. They get no new replicas.
+    /// Returns the nodes whose disks are full, according to one node's local state. These nodes get no new replicas.
     pub fn full_nodes(&self) -> Pending<Vec<NodeId>> {
-        self.query(Query::FullNodes, Level::Local, |answer| match answer {
-            Answer::FullNodes(nodes) => Some(nodes),
+        self.query(Query::FullNodes, ConsistencyLevel::Local, |response| match response {
+            QueryResponse::FullNodes(nodes) => Some(nodes),
             _ => None,
         })
     }
@@ -133,10 +154,10 @@ impl ConsistentCore {
         self.command(Command::Remove { node, force: true })
     }
 
-    /// Returns how many replicas a node holds, and how many of them must still be replaced.
+    /// Returns how many replicas a node hosts, and how many of them must still be replaced.
     pub fn progress(&self, node: NodeId) -> Pending<NodeProgress> {
-        self.query(Query::Progress(node), Level::Linearizable, |answer| match answer {
-            Answer::Progress(progress) => Some(progress),
+        self.query(Query::Progress(node), ConsistencyLevel::Linearizable, |response| match response {
+            QueryResponse::Progress(progress) => Some(progress),
             _ => None,
         })
     }
@@ -147,153 +168,158 @@ impl ConsistentCore {
         self.command(Command::Move { partition, from, to })
     }
 
-    /// Declares that a partition no longer feeds a state machine, so that moves, trims and backups stop protecting its state.
-    /// A replica that still runs a state machine reports it again.
+    /// Declares that a partition no longer feeds a state machine, so that moves, trims and backups stop protecting its
+    /// state. A replica that still runs a state machine registers it again.
     pub fn forget_state(&self, partition: PartitionId) -> Pending<u64> {
-        self.command(Command::ForgetState(partition))
+        self.command(Command::ForgetStateMachine(partition))
     }
 
     /// Cancels the move of a partition.
     pub fn cancel_move(&self, partition: PartitionId) -> Pending<u64> {
-        self.command(Command::Cancel(partition))
+        self.command(Command::CancelMove(partition))
     }
 
-    /// Sets whether partitions get missing replicas and move to balance the load. With balancing off, they only leave
-    /// drained nodes.
-    pub fn set_balancing(&self, balances: bool) -> Pending<u64> {
-        self.command(Command::Freeze(!balances))
+    /// Sets whether missing replicas are replaced and whether replicas move to balance the load. With balancing off,
+    /// replicas only move off drained nodes.
+    pub fn set_balancing(&self, enabled: bool) -> Pending<u64> {
+        self.command(Command::Freeze(!enabled))
     }
 
-    /// Makes the core skip an entry that its state machine fails to apply, and all commands appended after it so far.
-    /// The [waits](crate::status::NodeStatus::waits) of the nodes name the entry. The command is refused unless the leader has
-    /// failed at that entry.
+    /// Makes the core skip an entry that its state machine fails to apply, together with all commands appended after it
+    /// so far. The [waits](crate::status::NodeStatus::waits) in the nodes' statuses identify the entry. The command is
+    /// rejected unless the leader has failed at that entry.
     ///
-    /// Use it only if no node has applied the entry. A node that has applied it replaces its state with that of the
-    /// others.
+    /// Use this only if no node has applied the entry. A node that has applied it replaces its state with that of the
+    /// other nodes.
     pub fn skip_entry(&self, entry: Index) -> Pending<u64> {
         self.command(Command::Skip(entry))
     }
 
-    /// Sends one query. `part` returns the result, or `None` for an answer of the wrong kind.
+    /// Sends one query. `extract` returns the result, or `None` for a response of the wrong kind.
     pub(crate) fn query<T: 'static>(
         &self,
         query: Query,
-        level: Level,
-        part: fn(Answer) -> Option<T>,
+        consistency: ConsistencyLevel,
+        extract: fn(QueryResponse) -> Option<T>,
     ) -> Pending<T> {
         let client = self.client.clone();
         Pending::from_future(async move {
-            part(ask(&client, &query, level, Target::Leader).await?).ok_or_else(Error::mismatched)
+            extract(send_query(&client, &query, consistency, Target::Leader).await?)
+                .ok_or_else(Error::unexpected_reply)
         })
     }
 
-    /// Fetches all pages of a list. `part` returns the items of an answer and the query for the next page, or `None`
-    /// for an answer of the wrong kind.
-    pub(crate) fn all<T: Send + 'static>(
+    /// Fetches all pages of a list. `extract` returns the items in a response and the query for the next page, or
+    /// `None` for a response of the wrong kind.
+    pub(crate) fn query_all<T: Send + 'static>(
         &self,
         first: Query,
-        part: impl Fn(Answer) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
+        extract: impl Fn(QueryResponse) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
     ) -> Pending<Vec<T>> {
-        self.all_at((Level::Linearizable, Target::Leader), first, part)
+        self.query_all_at((ConsistencyLevel::Linearizable, Target::Leader), first, extract)
     }
 
-    fn all_at<T: Send + 'static>(
+    fn query_all_at<T: Send + 'static>(
         &self,
-        (level, target): (Level, Target),
+        (consistency, target): (ConsistencyLevel, Target),
         first: Query,
-        part: impl Fn(Answer) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
+        extract: impl Fn(QueryResponse) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
     ) -> Pending<Vec<T>> {
         let client = self.client.clone();
         Pending::from_future(async move {
-            let (mut all, mut next) = (Vec::new(), Some(first));
+            let (mut items, mut next) = (Vec::new(), Some(first));
             while let Some(query) = next {
-                let answer = ask(&client, &query, level, target.clone()).await?;
-                let (found, rest) = part(answer).ok_or_else(Error::mismatched)?;
-                all.extend(found);
-                next = rest;
+                let response = send_query(&client, &query, consistency, target.clone()).await?;
+                let (page, next_query) = extract(response).ok_or_else(Error::unexpected_reply)?;
+                items.extend(page);
+                next = next_query;
             }
-            Ok(all)
+            Ok(items)
         })
     }
 
-    /// Runs a command, and returns the version after it.
+    /// Executes a command, and returns the resulting version.
     pub(crate) fn command(&self, command: Command) -> Pending<u64> {
         let core = self.clone();
         Pending::from_future(async move {
-            match core.outcome(command).await? {
+            match core.execute(command).await? {
                 Outcome::Done { version } => Ok(version),
-                _ => Err(Error::mismatched()),
+                _ => Err(Error::unexpected_reply()),
             }
         })
     }
 
-    /// Runs a command, and returns its outcome. A refusal is an error, and `NotYet` becomes
+    /// Executes a command, and returns its outcome. A rejection becomes an error, and `NotYet` becomes
     /// [`RequestError::Unavailable`].
     #[doc(hidden)]
-    pub async fn outcome(&self, command: Command) -> Result<Outcome, Error> {
-        let mut earlier = None;
-        for _ in 0..TRIES {
-            let error = match self.once(command.clone()).await {
-                Ok(None) => unknown(),
-                Ok(Some(Outcome::Refused(why))) => refused(why),
-                Ok(Some(Outcome::NotYet(why))) => {
-                    Error::Refused(RequestError::unavailable(UnavailableReason::Other, why))
+    pub async fn execute(&self, command: Command) -> Result<Outcome, Error> {
+        let mut earlier_error = None;
+        for _ in 0..ATTEMPTS_MAX {
+            let error = match self.execute_once(command.clone()).await {
+                Ok(None) => unknown_outcome_error(),
+                Ok(Some(Outcome::Rejected(reason))) => rejection_error(reason),
+                Ok(Some(Outcome::NotYet(reason))) => {
+                    Error::Rejected(RequestError::unavailable(UnavailableReason::Other, reason))
                 }
                 Ok(Some(outcome)) => return Ok(outcome),
                 Err(error) => error,
             };
-            if error.outcome() != Effect::Unknown || !command.is_repeatable() {
-                // This try does not undo what an earlier one may have done.
-                return Err(earlier.unwrap_or(error));
+            if error.outcome() != Effect::Unknown || !command.is_retryable() {
+                // An earlier attempt may still have taken effect, so its unknown outcome takes precedence.
+                return Err(earlier_error.unwrap_or(error));
             }
-            earlier = Some(error);
+            earlier_error = Some(error);
         }
-        let why = "the consistent core has not answered, and may still carry the command out. Check with `tidelog status` that a majority of its voters runs and has disk space. The command can be given again";
-        Err(Error::Unknown { why: why.into() })
+        let reason = "the consistent core has not answered, and may still carry the command out. Check with `tidelog status` that a majority of its voters runs and has disk space. The command can be given again";
+        Err(Error::Unknown { reason: reason.into() })
     }
 
     /// Sends a command once. Returns `None` if the command is in the log but the node does not know its outcome.
-    pub(crate) fn once(&self, command: Command) -> Pending<Option<Outcome>> {
+    pub(crate) fn execute_once(&self, command: Command) -> Pending<Option<Outcome>> {
         let client = self.client.clone();
         Pending::from_future(async move {
             let reply = client.request(ClientRequest::command(&command)).await?;
-            let Reply::Appended { result, .. } = reply else { return Err(Error::mismatched()) };
-            result.ok().map(|result| Outcome::decode(&result).ok_or_else(Error::mismatched)).transpose()
+            let Reply::Appended { result, .. } = reply else { return Err(Error::unexpected_reply()) };
+            result.ok().map(|result| Outcome::decode(&result).ok_or_else(Error::unexpected_reply)).transpose()
         })
     }
 }
 
-pub(crate) async fn ask(
+pub(crate) async fn send_query(
     client: &Client,
     query: &Query,
-    level: Level,
+    consistency: ConsistencyLevel,
     target: Target,
-) -> Result<Answer, Error> {
-    let request = ClientRequest::query(PartitionId::CORE, query.encode(), level).at(target);
+) -> Result<QueryResponse, Error> {
+    let request = ClientRequest::query(PartitionId::CORE, query.encode(), consistency).at(target);
     match client.request(request).await? {
-        Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(Error::mismatched),
-        _ => Err(Error::mismatched()),
+        Reply::QueryResult { result: response } => {
+            QueryResponse::decode(&response).ok_or_else(Error::unexpected_reply)
+        }
+        _ => Err(Error::unexpected_reply()),
     }
 }
 
-/// Waits up to [`ASKED_AGAIN_AFTER`] for an answer. Returns `None` if there is none yet.
-pub(crate) async fn await_answer(client: &Client, query: Query) -> Result<Option<Answer>, Error> {
-    let request = ClientRequest::query(PartitionId::CORE, query.encode(), Level::Linearizable);
-    match client.request(request.wait_for_answer(ASKED_AGAIN_AFTER)).await? {
-        Reply::Answer { answer } if answer.is_empty() => Ok(None),
-        Reply::Answer { answer } => Answer::decode(&answer).ok_or_else(Error::mismatched).map(Some),
-        _ => Err(Error::mismatched()),
+/// Sends a long-poll query that waits up to [`LONG_POLL_WAIT`] for a result. Returns `None` if there is no result yet.
+pub(crate) async fn long_poll(client: &Client, query: Query) -> Result<Option<QueryResponse>, Error> {
+    let request = ClientRequest::query(PartitionId::CORE, query.encode(), ConsistencyLevel::Linearizable);
+    match client.request(request.wait_for_result(LONG_POLL_WAIT)).await? {
+        Reply::QueryResult { result: response } if response.is_empty() => Ok(None),
+        Reply::QueryResult { result: response } => {
+            QueryResponse::decode(&response).ok_or_else(Error::unexpected_reply).map(Some)
+        }
+        _ => Err(Error::unexpected_reply()),
     }
 }
 
-pub(crate) fn refused(why: String) -> Error {
-    Error::Refused(RequestError::invalid(InvalidReason::NotPermitted, why))
+pub(crate) fn rejection_error(reason: String) -> Error {
+    Error::Rejected(RequestError::invalid(InvalidReason::NotPermitted, reason))
 }
 
 /// Returns the error for a command that is in the log with an unknown outcome.
-pub(crate) fn unknown() -> Error {
+pub(crate) fn unknown_outcome_error() -> Error {
     Error::Unknown {
-        why: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),
+        reason: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),
     }
 }
 

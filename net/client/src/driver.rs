@@ -1,6 +1,7 @@
-//! [`Driver`]: a [`Client`] whose threads are replaced by calls, so that the simulator can run the handles.
+//! [`Driver`] runs a [`Client`] through explicit calls instead of threads, so that the deterministic simulator can use
+//! the client's API.
 
-use crate::commands::Commands;
+use crate::commands::CommandQueue;
 use crate::leases::{LeaseRenewer, PendingRenewal};
 use crate::worker::{Worker, WorkerHandle};
 use crate::{Client, ClientOptions};
@@ -10,37 +11,37 @@ use tidelog_api::backend::Clock;
 use tidelog_io::{Io, Wait};
 use tidelog_types::Monotonic;
 
-/// Does the work of the client's thread, and of the thread that keeps leases, one turn at a time.
+/// Does the work of the client's thread and of the lease renewal thread, one tick at a time.
 ///
-/// The caller polls the futures of the handles. It must not block on them, because no other thread makes progress.
-/// [`Client::nodes`] and [`Client::routing`] would block, and return nothing instead.
+/// The caller polls the futures that the client's handles return. It must not block on them, because no other thread
+/// makes progress. [`Client::nodes`] and [`Client::routing`] would have to block, so they return empty results instead.
 pub struct Driver {
     io: Box<dyn Io>,
     worker: Worker,
     client: Client,
-    keeper: Arc<LeaseRenewer>,
-    said: Vec<PendingRenewal>,
-    /// The result of the last turn.
-    next_turn: Option<Monotonic>,
+    renewer: Arc<LeaseRenewer>,
+    pending_renewals: Vec<PendingRenewal>,
+    /// The time at which the next tick is due, as returned by the last tick.
+    next_tick: Option<Monotonic>,
 }
 
 impl Driver {
-    /// A client that takes its connections, its time and its random numbers from `io`.
+    /// Creates a client that takes its connections, its time and its random numbers from `io`.
     pub fn new(mut io: Box<dyn Io>, options: ClientOptions) -> Driver {
-        let clock = Clock::driven(io.clock().now, io.random());
-        let inbox = Arc::new(Commands::new());
+        let clock = Clock::manual(io.clock().now, io.random());
+        let inbox = Arc::new(CommandQueue::new());
         let handle = WorkerHandle {
             commands: Arc::clone(&inbox),
             waker: io.waker(),
-            sender: io.waker(),
+            send_waker: io.waker(),
             thread: None,
         };
         let client = Client::new(vec![handle], Arc::default(), clock.clone(), &options);
-        let worker = Worker::new(options, inbox, Arc::clone(&client.shared.cluster));
-        // With a keeper already set, the client starts no keeper thread.
-        let keeper = Arc::new(LeaseRenewer::new(clock));
-        *client.keeper() = Arc::downgrade(&keeper);
-        Driver { io, worker, client, keeper, said: Vec::new(), next_turn: None }
+        let worker = Worker::new(options, inbox, Arc::clone(&client.shared.cluster_tag));
+        // The client starts no renewal thread if a renewer is already set.
+        let renewer = Arc::new(LeaseRenewer::new(clock));
+        *client.lock_renewer() = Arc::downgrade(&renewer);
+        Driver { io, worker, client, renewer, pending_renewals: Vec::new(), next_tick: None }
     }
 
     /// Returns the client's handle.
@@ -48,34 +49,35 @@ impl Driver {
         &self.client
     }
 
-    /// Sets the time that the handles see between two turns, and runs their timers.
+    /// Sets the time that the handles see between two ticks, and fires their timers.
     pub fn set_time(&self, now: Monotonic) {
         self.client.shared.clock.advance(now);
     }
 
-    /// Whether a handle has asked for something that needs a turn now.
+    /// Whether a handle has submitted work that needs a tick now.
     pub fn has_work(&self) -> bool {
         let timer = self.client.shared.clock.next_timer();
-        let has_new_timer = timer.is_some_and(|timer| self.next_turn.is_none_or(|turn| timer < turn));
-        self.worker.has_commands() || self.keeper.has_changed() || has_new_timer
+        let has_new_timer =
+            timer.is_some_and(|timer| self.next_tick.is_none_or(|next_tick| timer < next_tick));
+        self.worker.has_commands() || self.renewer.has_changed() || has_new_timer
     }
 
-    /// Receives and sends without waiting. Returns the time of the next turn, if nothing arrives before.
-    pub fn turn(&mut self) -> Option<Monotonic> {
+    /// Receives and sends without blocking. Returns the time at which the next tick is due if nothing arrives earlier.
+    pub fn tick(&mut self) -> Option<Monotonic> {
         self.worker.receive(self.io.as_mut(), Wait::No);
         let now = self.io.clock().now;
         self.set_time(now);
         self.worker.send(self.io.as_mut());
         self.worker.wake();
-        self.keeper.poll_answers(&mut self.said, &mut Context::from_waker(Waker::noop()));
-        let keep_after = self.keeper.turn(&self.client.consistent_core(), &mut self.said);
+        self.renewer.poll_responses(&mut self.pending_renewals, &mut Context::from_waker(Waker::noop()));
+        let renew_after = self.renewer.tick(&self.client.consistent_core(), &mut self.pending_renewals);
         let due = [
             self.worker.deadline(),
-            keep_after.map(|time| now.after(time)),
+            renew_after.map(|delay| now.after(delay)),
             self.client.shared.clock.next_timer(),
         ];
-        self.next_turn = due.into_iter().flatten().min();
-        self.next_turn
+        self.next_tick = due.into_iter().flatten().min();
+        self.next_tick
     }
 }
 
@@ -83,10 +85,10 @@ impl Driver {
 mod tests {
     use super::*;
 
-    /// Regression: one in 1,800 random holders of `tidelog lease grant` was refused.
+    /// Regression test: one in 1,800 random holder names of `tidelog lease grant` was rejected.
     #[test]
-    fn a_random_name_is_never_a_number() {
-        let name = crate::worker::random_name(&Clock::driven(Monotonic(0), 0x1234));
+    fn random_name_is_never_numeric() {
+        let name = crate::worker::random_name(&Clock::manual(Monotonic(0), 0x1234));
         assert_eq!(tidelog_metadata::check_name(&name), Ok(()));
     }
 }

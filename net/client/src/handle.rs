@@ -1,16 +1,16 @@
-//! [`Client`]: a client on a thread of its own.
+//! [`Client`] is the handle to a client that runs on its own thread.
 //!
-//! Handles are cheap to clone and can be sent to any thread. Requests travel to the client's thread through a
-//! queue, with one wake-up for each batch. Results come back as futures, or in batches for callers with
-//! many requests in flight. A lone caller that blocks does the work of that thread itself.
+//! Handles are cheap to clone and can be sent to any thread. Requests reach the client's thread through a queue, with
+//! one wake-up per batch. Results come back as futures, or in batches for callers with many requests in flight. A
+//! single caller that blocks on its result runs the client's event loop itself, which saves the handoff to that thread.
 
-use crate::commands::{Commands, WorkerCommand};
+use crate::commands::{CommandQueue, WorkerCommand};
 use crate::consistent_core::ConsistentCore;
+use crate::event_loop::SharedEventLoop;
 use crate::leases::LeaseRenewer;
-use crate::placement::Routing;
+use crate::placement::RoutingStats;
 use crate::reads::Target;
-use crate::route::ABANDONED_ALL_MAX;
-use crate::turns::SharedTurns;
+use crate::route::ABANDONED_TOTAL_MAX;
 use crate::worker::{ClientShared, Worker, WorkerHandle};
 use crate::writes::RequestQueue;
 use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending};
@@ -18,21 +18,22 @@ use core::time::Duration;
 use crossbeam_channel::bounded;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, OnceLock, PoisonError, Weak};
-use tidelog_api::backend::{Clock, Turns, Via, send};
+use tidelog_api::backend::{Clock, EventLoop, SendOptions, send};
 use tidelog_io::{BackEnd, BackEndError, BlockingIo, IoOptions, Waker, open_back_end};
 use tidelog_protocol::{InvalidReason, NodeStatus, Reply, RequestError};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
 
-/// The most threads of a client.
+/// The maximum number of threads in a client.
 const THREADS_MAX: usize = 256;
-/// The connections for which a thread on a ring has room in any case.
-const RING_CONNECTIONS: usize = 1024;
+/// The minimum connection capacity of a client thread that uses io_uring.
+const RING_CONNECTIONS_MIN: usize = 1024;
 
-/// Returns the cluster that has nodes at these addresses, each as `host:port`. One is enough: the nodes name each
-/// other. The client connects on the first request. [`Client::connect`] takes more options.
+/// Returns a handle to the cluster that has nodes at these addresses, each given as `host:port`. One address is enough,
+/// because the client discovers the other nodes from it. The client connects on the first request. Use
+/// [`Client::connect`] for more options.
 ///
 /// # Errors
-/// If there is no address, if one is not valid, or if the client's thread cannot be started.
+/// If no address is given, if an address is invalid, or if the client's thread cannot be started.
 ///
 /// # Examples
 /// ```
@@ -47,7 +48,7 @@ const RING_CONNECTIONS: usize = 1024;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Cluster, Error> {
-    let invalid = |why: String| RequestError::invalid(InvalidReason::Other, why);
+    let invalid = |reason: String| RequestError::invalid(InvalidReason::Other, reason);
     let parsed: Result<Vec<Address>, _> =
         addresses.into_iter().map(|address| address.as_ref().parse()).collect();
     let addresses = parsed.map_err(|error| invalid(error.to_string()))?;
@@ -55,14 +56,14 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
         return Err(invalid("there is no address: name at least one node of the cluster".into()).into());
     }
     let client = Client::connect(ClientOptions::at(addresses));
-    Ok(client.map_err(|error| Error::Unavailable { why: error.to_string() })?.cluster())
+    Ok(client.map_err(|error| Error::Unavailable { reason: error.to_string() })?.cluster())
 }
 
 /// A handle to a client. Clones share the client.
 ///
-/// A request waits for the partition to have a leader, up to its time-out, so callers need not wait for one first.
-/// The client lives until the last of its handles, logs, partitions and streams is dropped. No drop waits: the client's
-/// thread finishes the requests in flight, and then ends. [`Client::close`] waits for that.
+/// A request waits up to its timeout for the partition to have a leader, so callers need not wait for one first. The
+/// client lives until the last of its handles, logs, partitions and streams is dropped. Dropping never blocks: the
+/// client's thread finishes the requests in flight and then exits. Use [`Client::close`] to wait for that.
 ///
 /// # Examples
 /// ```
@@ -78,10 +79,10 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<ClientShared>,
-    /// The addresses that the options name.
-    pub(crate) contacts: Arc<[Address]>,
+    /// The seed addresses from the options.
+    pub(crate) seeds: Arc<[Address]>,
     in_flight_max: usize,
-    /// The time-out of the requests that name none.
+    /// The timeout of requests that do not set their own.
     timeout: Duration,
 }
 
@@ -92,19 +93,19 @@ impl core::fmt::Debug for Client {
 }
 
 impl Client {
-    /// Creates a client with the blocking I/O back-end, which suits a client's thread. It connects on the first
-    /// request.
+    /// Creates a client with the blocking I/O backend, which is well suited to a client thread. It connects on the
+    /// first request.
     ///
     /// # Errors
-    /// If the back-end cannot be opened.
+    /// If the backend cannot be opened.
     pub fn connect(options: ClientOptions) -> Result<Client, BackEndError> {
         Client::connect_over(BackEnd::Blocking, options)
     }
 
-    /// A client over the given back-end. `BackEnd::Uring` needs the feature `uring` of `tidelog-io`.
+    /// Creates a client that uses the given I/O backend. `BackEnd::Uring` needs the `uring` feature of `tidelog-io`.
     ///
     /// # Errors
-    /// If the back-end cannot be opened.
+    /// If the backend cannot be opened.
     pub fn connect_over(back_end: BackEnd, options: ClientOptions) -> Result<Client, BackEndError> {
         let cluster = Arc::default();
         let start = |_| start_worker(back_end, options.clone(), Arc::clone(&cluster));
@@ -118,34 +119,34 @@ impl Client {
         clock: Clock,
         options: &ClientOptions,
     ) -> Client {
-        let (keeper, open_logs) = Default::default();
-        let shared = Arc::new(ClientShared { workers, cluster, keeper, clock, open_logs });
+        let (renewer, open_logs) = Default::default();
+        let shared = Arc::new(ClientShared { workers, cluster_tag: cluster, renewer, clock, open_logs });
         Client {
             shared,
-            contacts: options.addresses[..].into(),
+            seeds: options.addresses[..].into(),
             in_flight_max: options.in_flight_max,
             timeout: options.timeout,
         }
     }
 
-    /// Drops this handle. If it is the last one, blocks until the requests in flight have ended, each within its time-out.
-    /// Long polls, and reads that nobody waits for, end at once.
+    /// Drops this handle. If it is the last one, blocks until the requests in flight have finished or timed out. Long
+    /// polls, and reads that no caller waits for, end immediately.
     pub fn close(mut self) {
         Arc::get_mut(&mut self.shared).into_iter().for_each(ClientShared::join);
     }
 
-    /// Returns a handle whose requests have another time-out.
+    /// Returns a handle to the same client whose requests use a different timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { timeout, ..self.clone() }
     }
 
-    /// Locks the reference to this client's lease keeper.
-    pub(crate) fn keeper(&self) -> MutexGuard<'_, Weak<LeaseRenewer>> {
-        self.shared.keeper.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the reference to this client's lease renewer.
+    pub(crate) fn lock_renewer(&self) -> MutexGuard<'_, Weak<LeaseRenewer>> {
+        self.shared.renewer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The logs of the cluster.
+    /// Returns the handle through which the cluster's logs are created and opened.
     pub fn cluster(&self) -> Cluster {
         Cluster::new(self.shared.clone(), self.timeout)
     }
@@ -162,15 +163,16 @@ impl Client {
 
     /// Sends any request of the [protocol](crate::wire).
     pub fn request(&self, request: ClientRequest) -> Pending<Reply> {
-        self.pending(request, Ok)
+        self.submit(request, Ok)
     }
 
-    /// A queue for any requests of the [protocol](crate::wire), as many at a time as the client's options allow.
+    /// Returns a queue for arbitrary requests of the [protocol](crate::wire), with as many in flight as the client's
+    /// options allow.
     pub fn raw_queue(&self) -> RequestQueue<Reply> {
         RequestQueue::new(self.shared.clone(), self.in_flight_max, Ok)
     }
 
-    /// The state of a node and of its first partitions: see [`ClientRequest::status`].
+    /// Returns the status of a node and of its first partitions. See [`ClientRequest::status`].
     ///
     /// # Examples
     /// ```
@@ -188,37 +190,38 @@ impl Client {
         self.status_from(target, PartitionId(0))
     }
 
-    /// The state of a node and of its partitions from `first` on.
+    /// Returns the status of a node and of its partitions, starting at `first`.
     #[doc(hidden)]
     pub fn status_from(&self, target: Target, first: PartitionId) -> Pending<NodeStatus> {
-        self.pending(ClientRequest::status_from(target, first), |reply| match reply {
+        self.submit(ClientRequest::status_from(target, first), |reply| match reply {
             Reply::Status(status) => Ok(*status),
-            _ => Err(Error::mismatched()),
+            _ => Err(Error::unexpected_reply()),
         })
-        .without_effect()
+        .read_only()
     }
 
-    fn pending<T>(&self, request: ClientRequest, map: fn(Reply) -> Result<T, Error>) -> Pending<T> {
-        let (request, mut via): (_, Via) = request.into();
-        via.timeout.get_or_insert(self.timeout);
-        send(&*self.shared, request, &via, map)
+    fn submit<T>(&self, request: ClientRequest, map: fn(Reply) -> Result<T, Error>) -> Pending<T> {
+        let (request, mut send_options): (_, SendOptions) = request.into();
+        send_options.timeout.get_or_insert(self.timeout);
+        send(&*self.shared, request, &send_options, map)
     }
 
     /// Returns the routing statistics so far.
-    pub fn routing(&self) -> Routing {
-        let add = |all: Routing, one: Routing| Routing {
-            map_version: all.map_version.max(one.map_version),
-            redirects: all.redirects + one.redirects,
+    pub fn routing(&self) -> RoutingStats {
+        let add = |total: RoutingStats, worker: RoutingStats| RoutingStats {
+            map_version: total.map_version.max(worker.map_version),
+            redirects: total.redirects + worker.redirects,
         };
-        self.shared.ask(WorkerCommand::Routing).into_iter().fold(Routing::default(), add)
+        self.shared.query_workers(WorkerCommand::Routing).into_iter().fold(RoutingStats::default(), add)
     }
 
-    /// The nodes of the cluster and their addresses, as far as the client has learned them.
+    /// Returns the nodes of the cluster and their addresses, as far as the client has discovered them.
     pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
-        self.shared.ask(WorkerCommand::Nodes).into_iter().flatten().collect()
+        self.shared.query_workers(WorkerCommand::Nodes).into_iter().flatten().collect()
     }
 
-    /// The consistent core of the cluster: its nodes, and where its partitions are.
+    /// Returns a handle to the consistent core, the metadata store that records the cluster's nodes and the placement
+    /// of its partitions.
     ///
     /// # Examples
     /// ```no_run
@@ -242,45 +245,48 @@ fn start_worker(
     options: ClientOptions,
     cluster: Arc<OnceLock<u32>>,
 ) -> Result<WorkerHandle, BackEndError> {
-    // The table of the blocking back-end grows on demand, but a ring is allocated whole.
-    let on_ring = RING_CONNECTIONS.max(options.connections_per_node as usize * 8) + ABANDONED_ALL_MAX;
+    // The connection table of the blocking backend grows on demand, but that of an io_uring is allocated up front.
+    let ring_connections =
+        RING_CONNECTIONS_MIN.max(options.connections_per_node as usize * 8) + ABANDONED_TOTAL_MAX;
     let connections_max =
-        u16::try_from(on_ring).ok().filter(|_| back_end != BackEnd::Blocking).unwrap_or(u16::MAX);
+        u16::try_from(ring_connections).ok().filter(|_| back_end != BackEnd::Blocking).unwrap_or(u16::MAX);
     let io_options = filled!(IoOptions { connections_max, ..IoOptions::small() });
-    let commands = Arc::new(Commands::new());
+    let commands = Arc::new(CommandQueue::new());
     let inbox = Arc::clone(&commands);
-    let (opened, ready) = bounded(1);
-    let failed = |message: String| BackEndError::System { what: "starting the client's thread", message };
+    let (started_tx, started_rx) = bounded(1);
+    let start_error =
+        |message: String| BackEndError::System { operation: "starting the client's thread", message };
     let thread = std::thread::Builder::new()
         .name("tidelog-client".into())
         .spawn(move || {
-            let started = |wakers| drop(opened.send(Ok(wakers)));
+            let on_started = |wakers| drop(started_tx.send(Ok(wakers)));
             if let Err(error) =
-                run_thread(back_end, &io_options, Worker::new(options, inbox, cluster), started)
+                run_thread(back_end, &io_options, Worker::new(options, inbox, cluster), on_started)
             {
-                drop(opened.send(Err(error)));
+                drop(started_tx.send(Err(error)));
             }
         })
-        .map_err(|e| failed(e.to_string()))?;
-    let (waker, sender) = ready.recv().unwrap_or_else(|e| Err(failed(e.to_string())))?;
-    Ok(WorkerHandle { commands, waker, sender, thread: Some(thread) })
+        .map_err(|e| start_error(e.to_string()))?;
+    let (waker, send_waker) = started_rx.recv().unwrap_or_else(|e| Err(start_error(e.to_string())))?;
+    Ok(WorkerHandle { commands, waker, send_waker, thread: Some(thread) })
 }
 
-/// Runs the client's thread. `started` gets [`WorkerHandle::waker`] and [`WorkerHandle::sender`].
+/// Runs the client's thread. Once the backend is open, `on_started` gets [`WorkerHandle::waker`] and
+/// [`WorkerHandle::send_waker`].
 fn run_thread(
     back_end: BackEnd,
     options: &IoOptions,
     mut worker: Worker,
-    started: impl FnOnce((Waker, Waker)),
+    on_started: impl FnOnce((Waker, Waker)),
 ) -> Result<(), BackEndError> {
     if back_end == BackEnd::Blocking {
-        let turns = SharedTurns::new(BlockingIo::open(options)?, worker)?;
-        started((turns.interrupter(), turns.sender()));
-        turns.serve();
+        let event_loop = SharedEventLoop::new(BlockingIo::open(options)?, worker)?;
+        on_started((event_loop.interrupt_waker(), event_loop.send_waker()));
+        event_loop.serve();
     } else {
-        // A ring has one issuer, so no caller can run its turns.
+        // Only one thread may submit to the ring, so callers cannot run the event loop themselves.
         let mut io = open_back_end(back_end, options)?;
-        started((io.waker(), io.waker()));
+        on_started((io.waker(), io.waker()));
         while worker.serve(io.as_mut()) {}
     }
     Ok(())

@@ -1,8 +1,8 @@
-//! The key space of the consistent core: small values that the programs of a cluster agree on.
+//! The key-value store of the consistent core, for small values that the applications of a cluster must agree on.
 
-use crate::consistent_core::{ConsistentCore, unknown};
-use crate::{Error, Level, Pending};
-use tidelog_metadata::{Answer, Command, KeyView, Outcome, Query};
+use crate::consistent_core::{ConsistentCore, unknown_outcome_error};
+use crate::{ConsistencyLevel, Error, Pending};
+use tidelog_metadata::{Command, KeyView, Outcome, Query, QueryResponse};
 
 /// A conditional change failed, because the key does not have the expected version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -14,11 +14,11 @@ pub struct Conflict {
 }
 
 impl ConsistentCore {
-    /// Returns a key with its value and version, or `None` if it does not exist. The answer reflects every change that
-    /// was acknowledged before.
+    /// Returns a key with its value and version, or `None` if it does not exist. The read is linearizable: it reflects
+    /// every change that was acknowledged before the call.
     pub fn get(&self, key: impl Into<Vec<u8>>) -> Pending<Option<KeyView>> {
-        self.query(Query::Get(key.into()), Level::Linearizable, |answer| match answer {
-            Answer::Keys { keys, .. } => Some(keys.into_iter().next()),
+        self.query(Query::Get(key.into()), ConsistencyLevel::Linearizable, |response| match response {
+            QueryResponse::Keys { keys, .. } => Some(keys.into_iter().next()),
             _ => None,
         })
     }
@@ -27,29 +27,29 @@ impl ConsistentCore {
     /// meanwhile may appear in its old or its new state.
     pub fn list(&self, prefix: impl Into<Vec<u8>>) -> Pending<Vec<KeyView>> {
         let prefix = prefix.into();
-        self.all(Query::List { prefix: prefix.clone(), behind: None }, move |answer| match answer {
-            Answer::Keys { keys, more, .. } => {
+        self.query_all(Query::List { prefix: prefix.clone(), after: None }, move |response| match response {
+            QueryResponse::Keys { keys, more, .. } => {
                 let last = keys.last().filter(|_| more).map(|last| last.key.clone());
-                let rest = last.map(|last| Query::List { prefix: prefix.clone(), behind: Some(last) });
-                Some((keys, rest))
+                let next_query = last.map(|last| Query::List { prefix: prefix.clone(), after: Some(last) });
+                Some((keys, next_query))
             }
             _ => None,
         })
     }
 
-    /// Returns the version of the last change of any key. The answer reflects every change that was acknowledged
-    /// before.
+    /// Returns the version of the latest change to any key. The read is linearizable: it reflects every change that was
+    /// acknowledged before the call.
     pub fn version(&self) -> Pending<u64> {
-        self.query(Query::Get(Vec::new()), Level::Linearizable, |answer| match answer {
-            Answer::Keys { version, .. } => Some(version),
+        self.query(Query::Get(Vec::new()), ConsistencyLevel::Linearizable, |response| match response {
+            QueryResponse::Keys { version, .. } => Some(version),
             _ => None,
         })
     }
 
     /// Sets a key unconditionally. Returns its new version, which is higher than that of every earlier change.
     ///
-    /// The change is made at most once. After [`Error::Unknown`] it may have been made, or may still be. Use
-    /// [`ConsistentCore::put_if`] for keys that several programs change.
+    /// The change is applied at most once. After [`Error::Unknown`], it may already have been applied, or may still be
+    /// applied later. Use [`ConsistentCore::put_if`] for keys that several applications change.
     pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Pending<u64> {
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease: 0 })
     }
@@ -61,7 +61,8 @@ impl ConsistentCore {
 
     /// Sets a key if it has the `expected` version, where 0 means that it must not exist. Returns its new version.
     ///
-    /// It is sent only once. After [`Error::Unknown`], a [`ConsistentCore::get`] says whether it took effect.
+    /// The command is sent only once. After [`Error::Unknown`], use [`ConsistentCore::get`] to find out whether it took
+    /// effect.
     ///
     /// # Examples
     /// ```no_run
@@ -85,7 +86,7 @@ impl ConsistentCore {
         value: impl Into<Vec<u8>>,
         expected: u64,
     ) -> Pending<Result<u64, Conflict>> {
-        self.change_if(Command::Put {
+        self.conditional_change(Command::Put {
             key: key.into(),
             value: value.into(),
             expected: Some(expected),
@@ -100,18 +101,18 @@ impl ConsistentCore {
 
     /// Deletes a key if it has the `expected` version. See [`ConsistentCore::put_if`].
     pub fn delete_if(&self, key: impl Into<Vec<u8>>, expected: u64) -> Pending<Result<u64, Conflict>> {
-        self.change_if(Command::Delete { key: key.into(), expected: Some(expected) })
+        self.conditional_change(Command::Delete { key: key.into(), expected: Some(expected) })
     }
 
-    fn change_if(&self, command: Command) -> Pending<Result<u64, Conflict>> {
-        let once = self.once(command);
+    fn conditional_change(&self, command: Command) -> Pending<Result<u64, Conflict>> {
+        let outcome = self.execute_once(command);
         Pending::from_future(async move {
-            match once.await? {
+            match outcome.await? {
                 Some(Outcome::Done { version }) => Ok(Ok(version)),
                 Some(Outcome::Conflict { version }) => Ok(Err(Conflict { version })),
-                Some(Outcome::Refused(why)) => Err(crate::consistent_core::refused(why)),
-                Some(_) => Err(Error::mismatched()),
-                None => Err(unknown()),
+                Some(Outcome::Rejected(reason)) => Err(crate::consistent_core::rejection_error(reason)),
+                Some(_) => Err(Error::unexpected_reply()),
+                None => Err(unknown_outcome_error()),
             }
         })
     }

@@ -1,9 +1,10 @@
-//! [`Lease`]: a resource that a program holds for as long as it stays alive and reachable.
+//! [`Lease`] is an application's claim on a named resource, which lasts as long as the application stays alive and
+//! reachable.
 //!
-//! One thread renews all leases of a program. It renews a lease after a third of its time, and includes the other
-//! leases that are due soon in the same request.
+//! One background thread renews all leases of a client. It renews a lease after a third of its time to live (TTL), and
+//! includes other leases that are due soon in the same request.
 
-use crate::consistent_core::{ConsistentCore, ask, await_answer};
+use crate::consistent_core::{ConsistentCore, long_poll, send_query};
 use crate::reads::Target;
 use crate::{ClientRequest, Error, Pending};
 use core::future::{Future, poll_fn};
@@ -16,52 +17,53 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::Thread;
 use tidelog_api::backend::Clock;
 use tidelog_io::wait_on_this_thread;
-use tidelog_metadata::{Answer, Command, ITEMS_MAX, LeaseView, Outcome, Query};
-use tidelog_protocol::{Level, Reply};
+use tidelog_metadata::{Command, ITEMS_MAX, LeaseView, Outcome, Query, QueryResponse};
+use tidelog_protocol::{ConsistencyLevel, Reply};
 use tidelog_types::{Fence, Monotonic, ResourceId};
 
-/// A holder treats its lease as expired `1 / DRIFT` of the lease's time early, because the clocks of two hosts run at
+/// A holder treats its lease as expired `1 / DRIFT_DIVISOR` of the TTL early, because the clocks of two hosts run at
 /// different rates.
-const DRIFT: u32 = 100;
-/// A lease is renewed after `1 / KEPT_AFTER` of its time.
-const KEPT_AFTER: u32 = 3;
+const DRIFT_DIVISOR: u32 = 100;
+/// A lease is renewed after `1 / RENEWALS_PER_TTL` of its TTL.
+const RENEWALS_PER_TTL: u32 = 3;
 /// The interval at which the revocation of a released lease is retried until it is acknowledged.
-const REVOKED_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest interval between two attempts to renew a lease.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RENEW_RETRY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Another program holds the resource.
+/// Another application holds the resource.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{holder:?} holds the resource")]
 pub struct ResourceHeld {
-    /// The name of that program.
+    /// The name of the current holder.
     pub holder: String,
 }
 
-/// The keeper's state of one lease.
+/// The renewer's state of one lease.
 #[derive(Debug)]
 struct LeaseState {
-    time: Duration,
+    ttl: Duration,
     /// The expiry time, by this host's clock.
-    until: Monotonic,
-    /// The time of the next renewal.
-    next: Monotonic,
-    ended: Vec<futures_channel::oneshot::Sender<()>>,
-    /// Whether the program has dropped the lease.
+    expires_at: Monotonic,
+    /// The time of the next renewal, or of the next attempt to revoke a released lease.
+    renew_at: Monotonic,
+    /// The senders are dropped together with this state, which resolves the futures that wait for the lease to end.
+    end_waiters: Vec<futures_channel::oneshot::Sender<()>>,
+    /// Whether the application has dropped the lease.
     released: bool,
 }
 
-/// Returns the expiry time and the next renewal time of a lease, whose grant or renewal was requested at `sent`.
-fn expiry_and_renewal(sent: Monotonic, time: Duration) -> (Monotonic, Monotonic) {
-    (sent.after(time - time / DRIFT), sent.after(time / KEPT_AFTER))
+/// Returns the expiry time and the next renewal time of a lease whose grant or renewal was requested at `sent_at`.
+fn expiry_and_renewal(sent_at: Monotonic, ttl: Duration) -> (Monotonic, Monotonic) {
+    (sent_at.after(ttl - ttl / DRIFT_DIVISOR), sent_at.after(ttl / RENEWALS_PER_TTL))
 }
 
-/// Renews leases on its own thread, until there are none.
+/// Renews leases on its own thread, which exits when no leases are left.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseRenewer {
     leases: Mutex<BTreeMap<u64, LeaseState>>,
     thread: OnceLock<Thread>,
-    /// Tells the thread to check the leases again.
+    /// Set when the leases have changed, so the thread must check them again.
     changed: AtomicBool,
     clock: Clock,
 }
@@ -69,8 +71,8 @@ pub(crate) struct LeaseRenewer {
 /// A renewal or revocation in flight.
 pub(crate) struct PendingRenewal {
     leases: Vec<u64>,
-    sent: Monotonic,
-    answer: Pending<Reply>,
+    sent_at: Monotonic,
+    response: Pending<Reply>,
 }
 
 impl LeaseRenewer {
@@ -87,8 +89,8 @@ impl LeaseRenewer {
     }
 
     /// Returns the minimum time for which a lease is still held, or zero if it has ended.
-    fn left(&self, token: u64) -> Duration {
-        self.lock().get(&token).map_or(Duration::ZERO, |lease| lease.until.since(self.clock.now()))
+    fn remaining(&self, token: u64) -> Duration {
+        self.lock().get(&token).map_or(Duration::ZERO, |lease| lease.expires_at.since(self.clock.now()))
     }
 
     fn wake(&self) {
@@ -96,109 +98,117 @@ impl LeaseRenewer {
         self.thread.get().into_iter().for_each(Thread::unpark);
     }
 
-    /// Runs the keeper's thread. It ends when there is no lease and no handle that could add one.
-    fn run(keeper: Arc<LeaseRenewer>, core: &ConsistentCore) {
-        let mut said: Vec<PendingRenewal> = Vec::new();
-        keeper.thread.get_or_init(std::thread::current);
+    /// Runs the renewer's thread, which exits when there is no lease and no handle that could add one.
+    fn run(renewer: Arc<LeaseRenewer>, core: &ConsistentCore) {
+        let mut pending: Vec<PendingRenewal> = Vec::new();
+        renewer.thread.get_or_init(std::thread::current);
         loop {
-            let wait = match keeper.turn(core, &mut said) {
+            let wait = match renewer.tick(core, &mut pending) {
                 Some(wait) => wait,
                 None => {
-                    let _known = core.client.keeper();
-                    if keeper.is_finished() {
-                        drop(keeper);
+                    let _guard = core.client.lock_renewer();
+                    if renewer.is_finished() {
+                        drop(renewer);
                         return;
                     }
                     Duration::from_secs(1)
                 }
             };
             wait_on_this_thread(Some(wait), |cx| {
-                if keeper.poll_answers(&mut said, cx) { Poll::Ready(()) } else { Poll::Pending }
+                if renewer.poll_responses(&mut pending, cx) { Poll::Ready(()) } else { Poll::Pending }
             });
         }
     }
 
-    /// Whether the thread may end. The caller holds the client's lock on the keeper, so no new handle can appear.
+    /// Whether the thread may exit. The caller holds the client's lock on the renewer, so no new handle can appear.
     ///
-    /// A lease may have been granted and dropped since the last turn. It has no handle, and must still be revoked.
+    /// A lease may have been granted and dropped since the last tick. Such a lease has no handle, but must still be
+    /// revoked.
     fn is_finished(self: &Arc<LeaseRenewer>) -> bool {
         Arc::strong_count(self) == 1 && self.lock().is_empty()
     }
 
-    /// Handles the answers that have arrived. Returns whether there were any, or the leases have changed.
-    pub(crate) fn poll_answers(&self, said: &mut Vec<PendingRenewal>, cx: &mut Context<'_>) -> bool {
-        let before = said.len();
-        said.retain_mut(|said| {
-            let answer = Pin::new(&mut said.answer).poll(cx);
-            answer.map(|answer| self.hear(said, answer.ok())).is_pending()
+    /// Handles the responses that have arrived. Returns `true` if there were any, or if the leases have changed.
+    pub(crate) fn poll_responses(&self, pending: &mut Vec<PendingRenewal>, cx: &mut Context<'_>) -> bool {
+        let pending_before = pending.len();
+        pending.retain_mut(|pending| {
+            let response = Pin::new(&mut pending.response).poll(cx);
+            response.map(|response| self.on_response(pending, response.ok())).is_pending()
         });
-        self.changed.swap(false, Ordering::Acquire) || said.len() < before
+        self.changed.swap(false, Ordering::Acquire) || pending.len() < pending_before
     }
 
-    /// Sends the renewals and revocations that are due. Returns the time until the next turn, or `None` if there are no
+    /// Sends the renewals and revocations that are due. Returns the time until the next tick, or `None` if there are no
     /// leases.
-    pub(crate) fn turn(&self, core: &ConsistentCore, said: &mut Vec<PendingRenewal>) -> Option<Duration> {
+    pub(crate) fn tick(&self, core: &ConsistentCore, pending: &mut Vec<PendingRenewal>) -> Option<Duration> {
         let mut leases = self.lock();
         let now = self.clock.now();
-        // The holder learns of the expiry before another program can get the lease.
-        leases.retain(|_, lease| lease.until > now);
-        for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.next <= now) {
-            lease.next = now.after(REVOKED_AGAIN_AFTER);
-            let answer = core.client.request(ClientRequest::command(&Command::Revoke(*id)));
-            said.push(PendingRenewal { leases: vec![*id], sent: now, answer });
+        // Remove expired leases first, so that the holder learns of the expiry before another application can get the
+        // lease.
+        leases.retain(|_, lease| lease.expires_at > now);
+        for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.renew_at <= now) {
+            lease.renew_at = now.after(REVOKE_RETRY_INTERVAL);
+            let response = core.client.request(ClientRequest::command(&Command::Revoke(*id)));
+            pending.push(PendingRenewal { leases: vec![*id], sent_at: now, response });
         }
-        if leases.values().any(|lease| !lease.released && lease.next <= now) {
+        if leases.values().any(|lease| !lease.released && lease.renew_at <= now) {
             let mut due = Vec::new();
-            let ends = leases.values().map(|lease| lease.until).min().unwrap_or(now);
+            let first_expiry = leases.values().map(|lease| lease.expires_at).min().unwrap_or(now);
             // Leases that are due soon join the same request.
-            let soon = |lease: &LeaseState| {
-                !lease.released && lease.next <= now.after(lease.time / (2 * KEPT_AFTER))
+            let is_due_soon = |lease: &LeaseState| {
+                !lease.released && lease.renew_at <= now.after(lease.ttl / (2 * RENEWALS_PER_TTL))
             };
-            for (id, lease) in leases.iter_mut().filter(|(_, lease)| soon(lease)).take(ITEMS_MAX) {
+            for (id, lease) in leases.iter_mut().filter(|(_, lease)| is_due_soon(lease)).take(ITEMS_MAX) {
                 due.push(*id);
-                lease.next = now.after(AGAIN_AFTER.max(lease.time / 10));
+                lease.renew_at = now.after(RENEW_RETRY_INTERVAL_MIN.max(lease.ttl / 10));
             }
-            let mut keep =
-                ClientRequest::command(&Command::Keep(due.clone())).within(ends.since(now).max(AGAIN_AFTER));
-            // A lease is renewed after a third of its time, so an earlier attempt has failed or still waits.
-            let is_late = due.iter().any(|id| leases[id].until.since(now) < leases[id].time * 3 / 5);
-            keep.lane = is_late.then_some(crate::request::URGENT_LANE);
-            said.push(PendingRenewal { leases: due, sent: now, answer: core.client.request(keep) });
+            let mut renewal = ClientRequest::command(&Command::Renew(due.clone()))
+                .within(first_expiry.since(now).max(RENEW_RETRY_INTERVAL_MIN));
+            // The first renewal is sent after a third of the TTL, so with less than 60% left an earlier attempt has
+            // failed or is still pending.
+            let is_late = due.iter().any(|id| leases[id].expires_at.since(now) < leases[id].ttl * 3 / 5);
+            renewal.lane = is_late.then_some(crate::request::URGENT_LANE);
+            pending.push(PendingRenewal {
+                leases: due,
+                sent_at: now,
+                response: core.client.request(renewal),
+            });
         }
-        let next = leases.values().map(|lease| lease.next.min(lease.until)).min();
+        let next = leases.values().map(|lease| lease.renew_at.min(lease.expires_at)).min();
         next.map(|next| next.since(now).max(Duration::from_millis(1)))
     }
 
-    /// Handles the answer to a renewal or revocation. With `None` the outcome is unknown, and the request is repeated
+    /// Handles the response to a renewal or revocation. With `None` the outcome is unknown, and the request is retried
     /// later.
-    fn hear(&self, said: &PendingRenewal, answer: Option<Reply>) {
-        let result = match answer {
+    fn on_response(&self, renewal: &PendingRenewal, response: Option<Reply>) {
+        let result = match response {
             Some(Reply::Appended { result, .. }) => result.ok(),
             _ => None,
         };
         let mut leases = self.lock();
         let lost = match result.as_deref().and_then(Outcome::decode) {
-            Some(Outcome::Lost(lost)) => lost,
-            Some(Outcome::Done { .. }) => said.leases.clone(), // they were revoked
+            Some(Outcome::LostLeases(lost)) => lost,
+            Some(Outcome::Done { .. }) => renewal.leases.clone(), // they were revoked
             _ => return,
         };
-        for id in &said.leases {
+        for id in &renewal.leases {
             if lost.contains(id) {
                 leases.remove(id);
             } else if let Some(lease) = leases.get_mut(id) {
-                let (until, next) = expiry_and_renewal(said.sent, lease.time);
-                (lease.until, lease.next) = (lease.until.max(until), lease.next.max(next));
+                let (expires_at, renew_at) = expiry_and_renewal(renewal.sent_at, lease.ttl);
+                (lease.expires_at, lease.renew_at) =
+                    (lease.expires_at.max(expires_at), lease.renew_at.max(renew_at));
             }
         }
     }
 }
 
-/// A lease that is renewed until it is dropped, or until no node of the cluster has answered for its whole time.
+/// A lease that is renewed until it is dropped, or until no node of the cluster has responded for its entire TTL.
 ///
-/// A lease alone is not mutual exclusion: a program can be paused, and resume after another one has got the resource.
-/// So every append that relies on the lease carries [`Lease::fence`]. A partition refuses it once an append of a later
-/// holder is in its log. A new holder therefore appends a record to each partition that it will rely on, before it
-/// reads there.
+/// A lease alone does not provide mutual exclusion, because an application can be paused and resume after another one
+/// has acquired the resource. So every append that relies on the lease carries the fencing token from [`Lease::fence`].
+/// A partition rejects such an append once its log contains an append of a later holder. A new holder therefore appends
+/// a record to each partition that it will rely on before it reads from that partition.
 ///
 /// # Examples
 /// ```no_run
@@ -213,28 +223,29 @@ impl LeaseRenewer {
 #[derive(Debug)]
 pub struct Lease {
     core: ConsistentCore,
-    keeper: Arc<LeaseRenewer>,
+    renewer: Arc<LeaseRenewer>,
     fence: Fence,
 }
 
 impl ConsistentCore {
-    /// Acquires a lease on a resource, unless another program holds it. The lease expires when this program has been
-    /// silent for `time`, which is 1 second to 1 hour.
-    pub fn lease(&self, resource: impl Into<String>, time: Duration) -> Pending<Result<Lease, ResourceHeld>> {
+    /// Acquires a lease on a resource, unless another application holds it. The lease expires when this application has
+    /// not renewed it for `ttl`, which must be between 1 second and 1 hour.
+    pub fn lease(&self, resource: impl Into<String>, ttl: Duration) -> Pending<Result<Lease, ResourceHeld>> {
         let (core, resource) = (self.clone(), resource.into());
         Pending::from_future(async move {
-            let (holder, time_ms) = (core.client.shared.random_name(), milliseconds(time));
-            core.hold(Command::Grant { resource, holder, time_ms }, time).await
+            let (holder, ttl_ms) = (core.client.shared.random_name(), milliseconds(ttl));
+            core.acquire_and_renew(Command::Grant { resource, holder, ttl_ms }, ttl).await
         })
     }
 
-    /// Acquires a lease as soon as the resource is free. Keeps waiting while others hold it, and while no node answers.
-    pub fn lease_when_free(&self, resource: impl Into<String>, time: Duration) -> Pending<Lease> {
+    /// Acquires a lease as soon as the resource is free. Keeps waiting while others hold it, and while no node
+    /// responds.
+    pub fn lease_when_free(&self, resource: impl Into<String>, ttl: Duration) -> Pending<Lease> {
         let (core, resource) = (self.clone(), resource.into());
         Pending::from_future(async move {
             let mut has_waited = false;
             loop {
-                match core.lease(resource.clone(), time).await {
+                match core.lease(resource.clone(), ttl).await {
                     Ok(Ok(lease)) => return Ok(lease),
                     Ok(Err(_)) => {}
                     Err(error) if error.is_transient() && has_waited => {}
@@ -246,12 +257,12 @@ impl ConsistentCore {
         })
     }
 
-    /// Waits until a resource is free, even while no node answers. Another program may still acquire it first.
+    /// Waits until a resource is free, even while no node responds. Another application may still acquire it first.
     pub fn wait_until_free(&self, resource: impl Into<String>) -> Pending<()> {
         let (core, resource) = (self.clone(), resource.into());
         Pending::from_future(async move {
             loop {
-                match await_answer(&core.client, Query::Free(resource.clone())).await {
+                match long_poll(&core.client, Query::WaitUntilFree(resource.clone())).await {
                     Ok(Some(_)) => return Ok(()),
                     Ok(None) => {}
                     Err(error) if error.is_transient() => {}
@@ -262,62 +273,66 @@ impl ConsistentCore {
     }
 
     /// Sends a command that grants a lease, and renews the lease from then on.
-    pub(crate) async fn hold(
+    pub(crate) async fn acquire_and_renew(
         &self,
         command: Command,
-        time: Duration,
+        ttl: Duration,
     ) -> Result<Result<Lease, ResourceHeld>, Error> {
-        let sent = self.client.shared.clock.now();
-        let fence = match self.granted(command).await? {
+        let sent_at = self.client.shared.clock.now();
+        let fence = match self.request_grant(command).await? {
             Ok((resource, token)) => Fence { resource, token },
-            Err(held) => return Ok(Err(held)),
+            Err(conflict) => return Ok(Err(conflict)),
         };
-        let (until, next) = expiry_and_renewal(sent, time);
-        let keeper = self.keeper()?;
-        keeper
-            .lock()
-            .insert(fence.token, LeaseState { time, until, next, ended: Vec::new(), released: false });
-        keeper.wake();
-        Ok(Ok(Lease { core: self.clone(), keeper, fence }))
+        let (expires_at, renew_at) = expiry_and_renewal(sent_at, ttl);
+        let renewer = self.renewer()?;
+        renewer.lock().insert(
+            fence.token,
+            LeaseState { ttl, expires_at, renew_at, end_waiters: Vec::new(), released: false },
+        );
+        renewer.wake();
+        Ok(Ok(Lease { core: self.clone(), renewer, fence }))
     }
 
-    /// Sends a command that grants a lease, without starting renewals. Returns the resource's number and the lease's
-    /// token.
+    /// Sends a command that grants a lease, without starting renewals. Returns the resource's ID and the lease's token.
     ///
-    /// The same command gets the same lease, so it is sent again if its outcome is unknown.
-    async fn granted(&self, command: Command) -> Result<Result<(ResourceId, u64), ResourceHeld>, Error> {
-        match self.outcome(command).await? {
+    /// Repeating the command yields the same lease, so it is retried if its outcome is unknown.
+    async fn request_grant(
+        &self,
+        command: Command,
+    ) -> Result<Result<(ResourceId, u64), ResourceHeld>, Error> {
+        match self.execute(command).await? {
             Outcome::Granted { lease, resource } => Ok(Ok((resource, lease))),
-            Outcome::Held { holder } => Ok(Err(ResourceHeld { holder })),
-            _ => Err(Error::mismatched()),
+            Outcome::AlreadyHeld { holder } => Ok(Err(ResourceHeld { holder })),
+            _ => Err(Error::unexpected_reply()),
         }
     }
 
-    /// Acquires a lease that the caller renews itself, with [`ConsistentCore::keep`]. Returns its fence. `holder` must
-    /// be unique to this program: another request under the same name gets the same lease.
+    /// Acquires a lease that the caller renews itself, with [`ConsistentCore::renew`]. Returns its fence. `holder` must
+    /// be unique to this application, because another request with the same name gets the same lease.
     pub fn grant(
         &self,
         resource: impl Into<String>,
         holder: impl Into<String>,
-        time: Duration,
+        ttl: Duration,
     ) -> Pending<Result<Fence, ResourceHeld>> {
-        let (resource, holder, time_ms) = (resource.into(), holder.into(), milliseconds(time));
+        let (resource, holder, ttl_ms) = (resource.into(), holder.into(), milliseconds(ttl));
         let core = self.clone();
         Pending::from_future(async move {
-            let granted = core.granted(Command::Grant { resource, holder, time_ms }).await?;
+            let granted = core.request_grant(Command::Grant { resource, holder, ttl_ms }).await?;
             Ok(granted.map(|(resource, token)| Fence { resource, token }))
         })
     }
 
-    /// Renews the leases with these tokens for their full time. Returns the tokens of those that have ended.
-    pub fn keep(&self, tokens: impl Into<Vec<u64>>) -> Pending<Vec<u64>> {
+    /// Renews the leases with these tokens for their full TTL. Returns the tokens of the leases that have already
+    /// ended.
+    pub fn renew(&self, tokens: impl Into<Vec<u64>>) -> Pending<Vec<u64>> {
         let (core, tokens) = (self.clone(), tokens.into());
         Pending::from_future(async move {
             let mut ended = Vec::new();
             for tokens in tokens.chunks(ITEMS_MAX) {
-                match core.outcome(Command::Keep(tokens.to_vec())).await? {
-                    Outcome::Lost(lost) => ended.extend(lost),
-                    _ => return Err(Error::mismatched()),
+                match core.execute(Command::Renew(tokens.to_vec())).await? {
+                    Outcome::LostLeases(lost) => ended.extend(lost),
+                    _ => return Err(Error::unexpected_reply()),
                 }
             }
             Ok(ended)
@@ -329,10 +344,10 @@ impl ConsistentCore {
         self.command(Command::Revoke(token))
     }
 
-    /// Every lease that has not ended.
+    /// Returns every lease that has not ended.
     pub fn leases(&self) -> Pending<Vec<LeaseView>> {
-        self.all(Query::Leases(0), |answer| match answer {
-            Answer::Leases { leases, more } => {
+        self.query_all(Query::Leases(0), |response| match response {
+            QueryResponse::Leases { leases, more } => {
                 let last = leases.last().filter(|_| more).map(|last| Query::Leases(last.lease));
                 Some((leases, last))
             }
@@ -340,45 +355,46 @@ impl ConsistentCore {
         })
     }
 
-    /// Returns the number that fences use for the named resource, or `None` if the core does not know it. `jobs#3` is
-    /// task 3 of the group `jobs`.
+    /// Returns the ID that fences use for the named resource, or `None` if the core does not know the name. The name
+    /// `jobs#3` means task 3 of the group `jobs`.
     ///
-    /// Numbers never change, so a node that knows the name answers locally, even while the core has no leader.
+    /// IDs never change, so a node that knows the name responds from its local state, even while the core has no
+    /// leader.
     pub fn resource(&self, name: impl Into<String>) -> Pending<Option<ResourceId>> {
         let (client, query) = (self.client.clone(), Query::Resource(name.into()));
         Pending::from_future(async move {
-            for level in [Level::Local, Level::Linearizable] {
-                match ask(&client, &query, level, Target::Leader).await? {
-                    Answer::Resource { number: None, .. } => {}
-                    Answer::Resource { number, .. } => return Ok(number),
-                    _ => return Err(Error::mismatched()),
+            for consistency in [ConsistencyLevel::Local, ConsistencyLevel::Linearizable] {
+                match send_query(&client, &query, consistency, Target::Leader).await? {
+                    QueryResponse::Resource { id: None, .. } => {}
+                    QueryResponse::Resource { id, .. } => return Ok(id),
+                    _ => return Err(Error::unexpected_reply()),
                 }
             }
             Ok(None)
         })
     }
 
-    /// Returns this client's lease keeper, and starts its thread if there is none.
-    fn keeper(&self) -> Result<Arc<LeaseRenewer>, Error> {
-        let mut known = self.client.keeper();
-        if let Some(keeper) = known.upgrade() {
-            return Ok(keeper);
+    /// Returns this client's lease renewer, and starts its thread if none is running.
+    fn renewer(&self) -> Result<Arc<LeaseRenewer>, Error> {
+        let mut shared_renewer = self.client.lock_renewer();
+        if let Some(renewer) = shared_renewer.upgrade() {
+            return Ok(renewer);
         }
-        let keeper = Arc::new(LeaseRenewer::new(self.client.shared.clock.clone()));
-        let (own, core) = (Arc::clone(&keeper), self.clone());
-        *known = Arc::downgrade(&keeper);
+        let renewer = Arc::new(LeaseRenewer::new(self.client.shared.clock.clone()));
+        let (thread_renewer, core) = (Arc::clone(&renewer), self.clone());
+        *shared_renewer = Arc::downgrade(&renewer);
         std::thread::Builder::new()
             .name("tidelog-leases".into())
-            .spawn(move || LeaseRenewer::run(own, &core))
+            .spawn(move || LeaseRenewer::run(thread_renewer, &core))
             .map_err(|error| Error::Unavailable {
-                why: format!("starting the thread that keeps leases: {error}"),
+                reason: format!("starting the thread that keeps leases: {error}"),
             })?;
-        Ok(keeper)
+        Ok(renewer)
     }
 }
 
-pub(crate) fn milliseconds(time: Duration) -> u32 {
-    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+pub(crate) fn milliseconds(duration: Duration) -> u32 {
+    u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
 
 impl Lease {
@@ -394,43 +410,43 @@ impl Lease {
 
     /// Returns the minimum time for which the lease is still held, by this host's clock, or zero if it has ended. Each
     /// renewal extends it.
-    pub fn left(&self) -> Duration {
-        self.keeper.left(self.fence.token)
+    pub fn remaining(&self) -> Duration {
+        self.renewer.remaining(self.fence.token)
     }
 
-    /// Returns a function that works like `left` and may outlive the lease.
-    pub(crate) fn watch_left(&self) -> impl Fn() -> Duration + Send + use<> {
-        let (keeper, token) = (Arc::downgrade(&self.keeper), self.fence.token);
-        move || keeper.upgrade().map_or(Duration::ZERO, |keeper| keeper.left(token))
+    /// Returns a function that works like `remaining` and may outlive the lease.
+    pub(crate) fn remaining_fn(&self) -> impl Fn() -> Duration + Send + use<> {
+        let (renewer, token) = (Arc::downgrade(&self.renewer), self.fence.token);
+        move || renewer.upgrade().map_or(Duration::ZERO, |renewer| renewer.remaining(token))
     }
 
-    /// Ends the lease now. Without this it ends when it is dropped, in the background.
+    /// Revokes the lease now. Otherwise it is revoked in the background when it is dropped.
     pub fn release(self) -> Pending<()> {
         let (core, token) = (self.core.clone(), self.token());
-        self.keeper.lock().remove(&token);
+        self.renewer.lock().remove(&token);
         Pending::from_future(async move { core.revoke(token).await.map(|_| ()) })
     }
 
-    /// Awaits `what`. Returns `None` if the lease ends first.
-    pub(crate) async fn while_held<T>(&self, what: impl Future<Output = T>) -> Option<T> {
-        let (mut what, mut ended) = (pin!(what), self.ended());
-        poll_fn(|cx| match what.as_mut().poll(cx) {
-            Poll::Ready(came) => Poll::Ready(Some(came)),
+    /// Awaits `future`. Returns `None` if the lease ends first.
+    pub(crate) async fn while_held<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let (mut future, mut ended) = (pin!(future), self.ended());
+        poll_fn(|cx| match future.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
             Poll::Pending => Pin::new(&mut ended).poll(cx).map(|_| None),
         })
         .await
     }
 
-    /// Resolves when the lease is over, before another program can have the resource.
+    /// Resolves when the lease has ended, which is before another application can acquire the resource.
     pub fn ended(&self) -> Pending<()> {
-        let (sender, over) = futures_channel::oneshot::channel();
-        if let Some(lease) = self.keeper.lock().get_mut(&self.fence.token) {
-            lease.ended.retain(|sender| !sender.is_canceled());
-            lease.ended.push(sender);
+        let (sender, receiver) = futures_channel::oneshot::channel();
+        if let Some(lease) = self.renewer.lock().get_mut(&self.fence.token) {
+            lease.end_waiters.retain(|sender| !sender.is_canceled());
+            lease.end_waiters.push(sender);
         }
         // The sender is dropped when the lease ends.
         Pending::from_future(async move {
-            _ = over.await;
+            _ = receiver.await;
             Ok(())
         })
     }
@@ -439,9 +455,9 @@ impl Lease {
 impl Drop for Lease {
     /// Revokes the lease in the background.
     fn drop(&mut self) {
-        if let Some(lease) = self.keeper.lock().get_mut(&self.fence.token) {
-            (lease.released, lease.next) = (true, Monotonic(0));
-            self.keeper.wake();
+        if let Some(lease) = self.renewer.lock().get_mut(&self.fence.token) {
+            (lease.released, lease.renew_at) = (true, Monotonic(0));
+            self.renewer.wake();
         }
     }
 }
@@ -450,13 +466,16 @@ impl Drop for Lease {
 mod tests {
     use super::*;
 
-    /// The thread ended after a turn without leases, although a lease had been granted and dropped since that turn.
+    /// Regression test: the thread exited after a tick without leases, although a lease had been granted and dropped
+    /// since that tick.
     #[test]
-    fn the_thread_stays_for_a_lease_that_was_dropped_before_its_first_turn() {
-        let keeper = Arc::new(LeaseRenewer::default());
-        assert!(keeper.is_finished());
-        let (time, until, next) = (Duration::from_secs(3600), Monotonic(u64::MAX), Monotonic(0));
-        keeper.lock().insert(7, LeaseState { time, until, next, ended: Vec::new(), released: true });
-        assert!(!keeper.is_finished());
+    fn renewer_keeps_running_until_dropped_lease_is_revoked() {
+        let renewer = Arc::new(LeaseRenewer::default());
+        assert!(renewer.is_finished());
+        let (ttl, expires_at, renew_at) = (Duration::from_secs(3600), Monotonic(u64::MAX), Monotonic(0));
+        renewer
+            .lock()
+            .insert(7, LeaseState { ttl, expires_at, renew_at, end_waiters: Vec::new(), released: true });
+        assert!(!renewer.is_finished());
     }
 }

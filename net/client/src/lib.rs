@@ -1,9 +1,9 @@
-//! The client of a Tidelog cluster. It finds leaders, keeps many requests in flight, and never reports an
-//! append as failed that may be in the log.
+//! The client library for a Tidelog cluster. It finds partition leaders, keeps many requests in flight, and never
+//! reports an append as failed if it may be in the log.
 //!
-//! [`connect`] returns a [`Cluster`], with the same handles as an embedded node has. The [`Client`] behind it runs on
-//! a thread of its own and works over blocking calls: a program that depends on this crate links neither the engine
-//! nor io_uring. [`wire`] has the same client without a thread.
+//! [`connect`] returns a [`Cluster`], which has the same API as that of an embedded node. The underlying [`Client`]
+//! runs on its own thread and uses blocking system calls, so an application that depends on this crate links neither
+//! the storage engine nor io_uring. [`wire`] provides the same client without a thread.
 //!
 //! # Examples
 //! ```no_run
@@ -23,23 +23,24 @@
 //! ```
 //!
 //! # Guarantees (R4)
-//! - A plain append is sent again only if the node said that nothing was appended. If its connection breaks
-//!   or its time is up after it was sent, the result is [`Error::Unknown`].
-//! - An append within a session is sent again under the same session and sequence until its time is up. It is
-//!   in the log at most once.
-//! - Requests of one partition on one lane are sent in the order in which they were submitted, and repeated
-//!   in that order, also after a redirect. If a node refuses some of them for a time and accepts others, or
-//!   falls silent, only a session keeps the order in the log.
-//! - Retries end with the request's time. The time between them grows and is partly random.
-//! - A node that is silent for longer than its share of a request's time is in doubt: the client asks other
-//!   nodes as well, but never for an append that the silent node may have taken. When another node turns out
-//!   to lead, those appends end as unknown.
+//! - A non-idempotent append is resent only if the node responded that nothing was appended. If its connection breaks
+//!   or it times out after it was sent, the result is [`Error::Unknown`].
+//! - An append within a session is resent with the same session and sequence number until it times out. It is in the
+//!   log at most once.
+//! - Requests for the same partition on the same lane (one of the connections to a node) are sent in submission order,
+//!   and are retried in that order, even after a redirect. If a node temporarily rejects some of them and accepts
+//!   others, or stops responding, only a session preserves their order in the log.
+//! - Retries stop at the request's timeout, and use exponential backoff with jitter.
+//! - A node that does not respond for longer than its share of a request's timeout becomes *suspected*. The client then
+//!   tries other nodes as well, but never resends a non-idempotent append that the suspected node may have accepted.
+//!   When another node turns out to be the leader, those appends end with an unknown outcome.
 
 pub mod admin;
 mod commands;
 mod consistent_core;
 mod core;
 mod driver;
+mod event_loop;
 mod groups;
 mod handle;
 mod key_space;
@@ -48,7 +49,6 @@ mod link;
 mod options;
 mod request;
 mod route;
-mod turns;
 mod watch;
 mod worker;
 
@@ -58,13 +58,13 @@ pub mod internal {
     pub use crate::driver::Driver;
 }
 
-/// The low level: the requests and replies of the protocol, and a client without a thread. It is for tools, and for
-/// programs that drive a back-end of `tidelog-io` themselves.
+/// The low-level API: the requests and replies of the protocol, and a client without a thread. It is meant for tools,
+/// and for applications that drive a `tidelog-io` backend themselves.
 pub mod wire {
     pub use crate::core::{ClientCore, FinishedRequest};
     pub use crate::request::ClientRequest;
     pub use tidelog_protocol::{
-        Admin, AdminReply, Operation, Read, Records, Reply, Request, TakenOver, Until, WaitPolicy, Write,
+        Admin, AdminReply, Operation, Read, Records, Reply, Request, Until, WaitPolicy, Write, WriterAcquired,
     };
 }
 
@@ -80,7 +80,7 @@ pub use tidelog_io::{BackEnd, BackEndError};
 #[cfg(feature = "tls")]
 pub use tidelog_tls as tls;
 
-/// The keys, watches, leases and groups of tasks of the [`ConsistentCore`].
+/// The keys, watches, leases and task groups of the [`ConsistentCore`].
 pub mod coordination {
     pub use crate::groups::{HeldTask, Membership, TaskEvent};
     pub use crate::key_space::Conflict;
@@ -89,16 +89,16 @@ pub mod coordination {
     pub use tidelog_metadata::{Change, Claim, GroupView, KeyView, LeaseView, Task};
 }
 
-/// The rights and quotas of clients.
-pub mod rights {
-    pub use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
+/// The permissions and quotas of clients.
+pub mod permissions {
+    pub use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, PermissionKind, Quota};
 }
 
-/// The nodes of a cluster, and the places of its partitions.
+/// The nodes of a cluster, and the placement of its partitions on them.
 pub mod placement {
-    pub use crate::core::Routing;
+    pub use crate::core::RoutingStats;
     pub use tidelog_metadata::{
-        Brake, ClusterSettings, Disk, DiskReport, DiskUsage, HealingState, Members, NodeProgress, NodeView,
-        Order, PartitionView, Reason, Site,
+        ClusterSettings, Disk, DiskReport, DiskUsage, Members, MoveReason, MoveRequest, NodeProgress,
+        NodeView, PartitionView, RereplicationHold, RereplicationState, Topology,
     };
 }

@@ -1,4 +1,5 @@
-//! A client's connection to one node.
+//! A link is one of the client's connections to a node, with the requests that are queued for it. The client may have
+//! several links to an address, one for each *lane*.
 
 use crate::route::AddressId;
 use core::time::Duration;
@@ -9,12 +10,12 @@ use tidelog_types::Monotonic;
 /// The state of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LinkState {
-    /// The connection waits for its turn to connect.
+    /// The connection waits until fewer connects are in flight.
     Idle,
     /// The connect is in flight.
-    Dialling,
+    Connecting,
     /// The client's hello was sent. Requests wait for the node's hello.
-    Greeting,
+    AwaitingHello,
     Up,
     /// The connection is closed, and waits for its last completions.
     Closed,
@@ -25,28 +26,29 @@ pub(super) struct Link {
     pub(super) address: AddressId,
     pub(super) lane: u32,
     pub(super) state: LinkState,
-    pub(super) since: Monotonic,
+    pub(super) state_since: Monotonic,
     pub(super) pipe: Option<Pipe>,
-    pub(super) gather: SendBuffer,
+    pub(super) send_buffer: SendBuffer,
     /// Requests that wait to be sent.
     pub(super) queue: VecDeque<SlabKey>,
     /// Reads that were sent, and whose cancellation waits to be sent.
     pub(super) cancelled: Vec<SlabKey>,
-    /// Number of requests that were sent and not answered.
+    /// The number of requests that were sent and have no response yet.
     pub(super) in_flight: usize,
-    /// A lower bound of the send time of the oldest unanswered request. Earlier silence does not count against the
-    /// node.
-    pub(super) asked_since: Monotonic,
-    /// The most requests in flight that the node accepts.
+    /// A lower bound on the send time of the oldest request in flight. Silence before this time does not count against
+    /// the node.
+    pub(super) in_flight_since: Monotonic,
+    /// The maximum number of requests in flight that the node accepts.
     pub(super) in_flight_max: usize,
     /// Whether the node's hello named a cluster. A node without one may join any cluster while the connection lasts.
     pub(super) is_bootstrapped: bool,
+    /// Whether the connection is in the client's list of connections to flush.
     pub(super) dirty: bool,
-    /// Whether the node has refused the principal.
+    /// Whether the node has rejected this client's principal.
     pub(super) is_denied: bool,
-    /// The time since which an answer or a hello is awaited, and the silence after which the node is in
-    /// doubt.
-    pub(super) watched: Option<(Monotonic, Duration)>,
+    /// The time since which a response or a hello has been awaited, and the period of silence after which the node
+    /// becomes suspected.
+    pub(super) suspicion_timer: Option<(Monotonic, Duration)>,
 }
 
 impl Link {
@@ -55,22 +57,22 @@ impl Link {
             address,
             lane,
             state: LinkState::Idle,
-            since: now,
+            state_since: now,
             pipe: None,
-            gather: SendBuffer::new(),
+            send_buffer: SendBuffer::new(),
             queue: VecDeque::new(),
             cancelled: Vec::new(),
             in_flight: 0,
-            asked_since: now,
+            in_flight_since: now,
             in_flight_max: usize::MAX,
             is_bootstrapped: false,
             dirty: false,
             is_denied: false,
-            watched: None,
+            suspicion_timer: None,
         }
     }
 
-    /// Whether a request waits and can be sent.
+    /// Whether a request or cancellation is queued and can be sent now.
     pub(super) fn is_ready(&self) -> bool {
         self.state == LinkState::Up
             && (!self.queue.is_empty() && self.in_flight < self.in_flight_max || !self.cancelled.is_empty())

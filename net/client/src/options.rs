@@ -21,22 +21,25 @@ use tidelog_types::Address;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientOptions {
-    /// Addresses of nodes of the cluster. One is enough: the nodes name each other. If they belong to different
-    /// clusters when the client meets the first one, it refuses all requests.
+    /// The seed addresses of the cluster. One is enough, because the client discovers the other nodes from it. If the
+    /// seeds turn out to belong to different clusters when the client first connects, it rejects all requests.
     pub addresses: Vec<Address>,
-    /// The cluster's name; a node of another cluster is refused. Empty: the first cluster that the client meets.
+    /// The cluster's name. Nodes of other clusters are rejected. If it is empty, the client uses the first cluster that
+    /// it reaches.
     pub cluster: String,
-    /// Connections to each node in use. The lanes of requests are spread over them. Tails and watches use the same
-    /// number of additional connections.
+    /// The number of connections to each node in use. Each request has a lane, by default chosen by its partition, that
+    /// selects one of them. Tails and watches use the same number of additional connections.
     pub connections_per_node: u32,
-    /// The threads that send and receive, 1 to 256. A partition's id modulo this number selects its thread, so the
-    /// appends to a partition stay in order. Each thread connects on demand, and has the limits below to itself.
+    /// The number of threads that send and receive, from 1 to 256. A partition's ID modulo this number selects its
+    /// thread, so the appends to a partition stay in order. Each thread connects on demand, and the limits below apply
+    /// to each thread separately.
     pub threads: usize,
-    /// The default time-out of a request, including retries.
+    /// The default timeout of a request, including retries.
     pub timeout: Duration,
-    /// The most requests in flight. The long polls of tails and watches have a separate limit of the same size.
+    /// The maximum number of requests in flight. The long polls of tails and watches have a separate limit of the same
+    /// size.
     pub in_flight_max: usize,
-    /// Most bytes of payload in flight.
+    /// The maximum payload bytes in flight.
     pub in_flight_bytes_max: usize,
     /// The initial and the longest delay before a retry. Jitter shortens each delay by up to half.
     pub back_off: (Duration, Duration),
@@ -45,17 +48,17 @@ pub struct ClientOptions {
     pub link_timeout: Duration,
     /// The idle time after which a connection sends a keepalive.
     pub keepalive: Duration,
-    /// The credentials with which every connection uses TLS. See [`Self::tls`].
+    /// The TLS credentials for all connections, or `None` for plaintext. See [`Self::tls`].
     pub tls: Option<Arc<dyn LayerFactory>>,
 }
 
 impl ClientOptions {
-    /// The defaults, for the nodes at these IP addresses. [`Self::at`] takes host names as well.
+    /// Returns the default options for the nodes at these IP addresses. [`Self::at`] also accepts host names.
     pub fn new(addresses: Vec<SocketAddr>) -> ClientOptions {
         ClientOptions::at(addresses.into_iter().map(Address::from).collect())
     }
 
-    /// The defaults, for the nodes at `addresses`. Host names are resolved at each connect.
+    /// Returns the default options for the nodes at `addresses`. Host names are resolved at each connect.
     ///
     /// # Examples
     /// ```
@@ -79,7 +82,8 @@ impl ClientOptions {
         }
     }
 
-    /// Uses TLS on every connection, without a fall-back. Each node must prove its id with a certificate of the cluster.
+    /// Uses TLS on every connection, with no fallback to plaintext. Each node must prove its ID with a certificate of
+    /// the cluster.
     ///
     /// # Examples
     /// ```no_run
@@ -95,37 +99,38 @@ impl ClientOptions {
         ClientOptions { tls: Some(credentials), ..self }
     }
 
-    /// The name of the cluster: nodes of another one are refused.
+    /// Sets the name of the cluster. Nodes of other clusters are rejected.
     #[must_use]
     pub fn cluster(self, cluster: impl Into<String>) -> ClientOptions {
         ClientOptions { cluster: cluster.into(), ..self }
     }
 
-    /// Connections to each node that is used.
+    /// Sets the number of connections to each node in use.
     #[must_use]
     pub fn connections_per_node(self, connections_per_node: u32) -> ClientOptions {
         ClientOptions { connections_per_node, ..self }
     }
 
-    /// The threads that send and receive. More than one help only a load on several partitions.
+    /// Sets the number of threads that send and receive. More than one only helps if the load is spread over several
+    /// partitions.
     #[must_use]
     pub fn threads(self, threads: usize) -> ClientOptions {
         ClientOptions { threads, ..self }
     }
 
-    /// Sets the default time-out of a request.
+    /// Sets the default timeout of a request.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> ClientOptions {
         ClientOptions { timeout, ..self }
     }
 
-    /// Most requests in flight.
+    /// Sets the maximum number of requests in flight.
     #[must_use]
     pub fn in_flight_max(self, in_flight_max: usize) -> ClientOptions {
         ClientOptions { in_flight_max, ..self }
     }
 
-    /// Most bytes of payload in flight.
+    /// Sets the maximum payload bytes in flight.
     #[must_use]
     pub fn in_flight_bytes_max(self, in_flight_bytes_max: usize) -> ClientOptions {
         ClientOptions { in_flight_bytes_max, ..self }
@@ -137,7 +142,7 @@ impl ClientOptions {
         ClientOptions { back_off, ..self }
     }
 
-    /// Silence after which a connection with requests in flight is given up.
+    /// Sets how long a connection with requests in flight may receive nothing before it is closed.
     #[must_use]
     pub fn link_timeout(self, link_timeout: Duration) -> ClientOptions {
         ClientOptions { link_timeout, ..self }

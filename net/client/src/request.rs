@@ -1,28 +1,31 @@
-//! Requests, each with its target, lane and time-out.
+//! Constructors for protocol requests, each with its target node, lane (connection) and timeout.
 
 use crate::reads::Target;
 use bytes::Bytes;
 use core::ops::RangeBounds;
 use core::time::Duration;
-use tidelog_api::backend::Via;
+use tidelog_api::backend::SendOptions;
 use tidelog_metadata::Command;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
-use tidelog_protocol::{Admin, Batch, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
+use tidelog_protocol::{
+    Admin, Batch, ConsistencyLevel, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
+};
 use tidelog_types::{
     Address, AppendOptions, Generation, Index, NodeId, Offset, PartitionId, Position, SessionKey, SessionRef,
     SessionTerms,
 };
 
-/// Most bytes of records in the answer to [`ClientRequest::read`].
+/// The maximum bytes of records in the response to [`ClientRequest::read`].
 const READ_BYTES_MAX: u32 = 1 << 20;
 
-/// The time-out of a waiting query, in addition to its wait at the node.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
+/// The timeout of a long-poll query, in addition to the time that it waits at the node.
+const LONG_POLL_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-/// The lane of a renewal that is late. It has a connection of its own, because a node reads that of a throttled client slowly.
+/// The lane for overdue lease renewals. It has its own connection, because a node reads the regular connections of a
+/// throttled client slowly.
 pub(crate) const URGENT_LANE: u32 = u32::MAX;
 
-/// A request with its target, lane and time-out.
+/// A request with its target, lane and timeout.
 ///
 /// # Examples
 /// ```
@@ -44,15 +47,17 @@ pub struct ClientRequest {
     /// The lane, which selects one of the connections to the node. With `None` the partition selects it, so that the
     /// requests of a partition stay in order.
     pub lane: Option<u32>,
-    /// The time-out, including retries. `None` uses the one in the client's options.
+    /// The timeout, including retries. `None` uses the default from the client's options.
     pub timeout: Option<Duration>,
-    /// Whether an append is not repeated after an unknown outcome, even if that would be safe.
-    pub once: bool,
+    /// If set, an append is not retried after an unknown outcome, even if a retry would be safe.
+    pub no_retry: bool,
 }
 
-impl From<ClientRequest> for (Request, Via) {
-    fn from(ClientRequest { request, target, lane, timeout, once }: ClientRequest) -> (Request, Via) {
-        (request, Via { target, lane, timeout, once })
+impl From<ClientRequest> for (Request, SendOptions) {
+    fn from(
+        ClientRequest { request, target, lane, timeout, no_retry }: ClientRequest,
+    ) -> (Request, SendOptions) {
+        (request, SendOptions { target, lane, timeout, no_retry })
     }
 }
 
@@ -60,29 +65,29 @@ impl From<ClientRequest> for (Request, Via) {
 pub(crate) fn is_long_poll(request: &Request) -> bool {
     match request {
         Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) => {
-            matches!(wait_policy.until, Until::FirstRecord | Until::Answered)
+            matches!(wait_policy.until, Until::FirstRecord | Until::NonEmptyResult)
         }
         _ => false,
     }
 }
 
 impl ClientRequest {
-    /// A request to the partition's leader.
+    /// Creates a request to the partition's leader.
     pub fn new(request: Request) -> ClientRequest {
-        ClientRequest { request, target: Target::Leader, lane: None, timeout: None, once: false }
+        ClientRequest { request, target: Target::Leader, lane: None, timeout: None, no_retry: false }
     }
 
-    pub(crate) fn via(request: Request, via: &Via) -> ClientRequest {
-        let Via { target, lane, timeout, once } = via.clone();
-        ClientRequest { request, target, lane, timeout, once }
+    pub(crate) fn with_send_options(request: Request, send_options: &SendOptions) -> ClientRequest {
+        let SendOptions { target, lane, timeout, no_retry } = send_options.clone();
+        ClientRequest { request, target, lane, timeout, no_retry }
     }
 
-    /// A plain append.
+    /// Creates a non-idempotent append, which is not retried after an unknown outcome.
     pub fn append(partition: PartitionId, batch: impl Into<Batch>) -> ClientRequest {
         ClientRequest::append_with(partition, AppendOptions::new(), batch)
     }
 
-    /// An append that enters the log at most once.
+    /// Creates an idempotent append within a session, which enters the log at most once.
     pub fn append_once(
         partition: PartitionId,
         session: SessionRef,
@@ -91,7 +96,7 @@ impl ClientRequest {
         ClientRequest::append_with(partition, AppendOptions::new().session(session), batch)
     }
 
-    /// An append under conditions.
+    /// Creates an append with options, such as a session, a fence or an expected end offset.
     pub fn append_with(
         partition: PartitionId,
         options: AppendOptions,
@@ -100,7 +105,8 @@ impl ClientRequest {
         ClientRequest::new(Request::append(partition, options, batch.into()))
     }
 
-    /// A command for the consistent core. [`ConsistentCore`](crate::ConsistentCore) has a method for each of them.
+    /// Creates a command for the consistent core. [`ConsistentCore`](crate::ConsistentCore) has a method for each
+    /// command.
     pub fn command(command: &Command) -> ClientRequest {
         ClientRequest::new(Request::Write(Write::Command { command: command.encode().into() }))
     }
@@ -110,65 +116,83 @@ impl ClientRequest {
         ClientRequest::new(Request::Write(Write::OpenSession { partition, key, terms: SessionTerms::NAMED }))
     }
 
-    /// Reads the records in a range of offsets. A range without a lower bound begins at the first record that is kept.
+    /// Reads the records in a range of offsets. A range without a lower bound begins at the first retained record.
     ///
-    /// An explicitly targeted node ([`Self::at`]) serves every [`Level`], whether or not it leads. It may wait for that
-    /// level until the request times out.
-    pub fn read(partition: PartitionId, range: impl RangeBounds<Offset>, level: Level) -> ClientRequest {
+    /// An explicitly targeted node ([`Self::at`]) serves every [`ConsistencyLevel`], whether or not it is the leader.
+    /// It may wait to reach that level until the request times out.
+    pub fn read(
+        partition: PartitionId,
+        range: impl RangeBounds<Offset>,
+        consistency: ConsistencyLevel,
+    ) -> ClientRequest {
         let (from, to) = read_bounds(&range);
-        ClientRequest::read_from(partition, from, to, level)
+        ClientRequest::read_from(partition, from, to, consistency)
     }
 
-    /// Reads the records from `from` on and before `to`, as [`Self::read`] does.
-    pub fn read_from(partition: PartitionId, from: Start, to: Option<Offset>, level: Level) -> ClientRequest {
+    /// Reads the records from `from` (inclusive) to `to` (exclusive), as [`Self::read`] does.
+    pub fn read_from(
+        partition: PartitionId,
+        from: Start,
+        to: Option<Offset>,
+        consistency: ConsistencyLevel,
+    ) -> ClientRequest {
         let (bytes_max, wait_policy) = (READ_BYTES_MAX, WaitPolicy::default());
         ClientRequest::new(Request::Read(Read::Records {
             partition,
             from,
             to,
             bytes_max,
-            level,
+            consistency,
             wait_policy,
         }))
     }
 
-    /// Limits the answer of a read to `bytes` of records, or one larger record. The default is 1 MiB.
+    /// Limits the response to a read to `bytes` of records, or to one larger record. The default is 1 MiB.
     ///
     /// A node reserves that much memory for each read in progress, and serves few large reads of a connection at a
     /// time. Many concurrent small reads are faster with a small limit.
     #[must_use]
-    pub fn at_most(mut self, bytes: u32) -> ClientRequest {
+    pub fn with_bytes_max(mut self, bytes: u32) -> ClientRequest {
         if let Request::Read(Read::Records { bytes_max, .. }) = &mut self.request {
             *bytes_max = bytes;
         }
         self
     }
 
-    /// The state of a node and of its first partitions. The answer's `next_partition` says whether there are
-    /// more.
+    /// Requests the status of a node and of its first partitions. The response's `next_partition` says whether there
+    /// are more.
     pub fn status(target: Target) -> ClientRequest {
         ClientRequest::status_from(target, PartitionId(0))
     }
 
-    /// The state of a node and of its partitions from `first` on.
+    /// Requests the status of a node and of its partitions, starting at `first`.
     pub fn status_from(target: Target, first: PartitionId) -> ClientRequest {
         let partitions_max = STATUS_PARTITIONS_MAX;
         ClientRequest::new(Request::Read(Read::Status { first, partitions_max })).at(target)
     }
 
-    /// Sends a query of at most 32 KiB to the state machine of a partition, in that machine's own format. Any replica
-    /// can answer, from a state that is as fresh as `level` requires.
-    pub fn query(partition: PartitionId, query: impl Into<Bytes>, level: Level) -> ClientRequest {
+    /// Sends a query of at most 32 KiB to the state machine of a partition, in the state machine's own format. Any
+    /// replica can respond, from a state that is as fresh as `consistency` requires.
+    pub fn query(
+        partition: PartitionId,
+        query: impl Into<Bytes>,
+        consistency: ConsistencyLevel,
+    ) -> ClientRequest {
         let wait_policy = WaitPolicy { until: Until::Applied, ..WaitPolicy::default() };
-        ClientRequest::new(Request::Read(Read::Query { partition, level, wait_policy, query: query.into() }))
+        ClientRequest::new(Request::Read(Read::Query {
+            partition,
+            consistency,
+            wait_policy,
+            query: query.into(),
+        }))
     }
 
-    /// Makes a query wait up to `time` for a non-empty answer.
+    /// Turns a query into a long poll that waits up to `time` for a non-empty result.
     #[must_use]
-    pub fn wait_for_answer(mut self, time: Duration) -> ClientRequest {
+    pub fn wait_for_result(mut self, time: Duration) -> ClientRequest {
         if let Request::Read(Read::Query { wait_policy, .. }) = &mut self.request {
-            *wait_policy = WaitPolicy { time, until: Until::Answered };
-            self.timeout = Some(time + ANSWERED_WITHIN);
+            *wait_policy = WaitPolicy { time, until: Until::NonEmptyResult };
+            self.timeout = Some(time + LONG_POLL_TIMEOUT_MARGIN);
         }
         self
     }
@@ -178,8 +202,8 @@ impl ClientRequest {
         ClientRequest::new(Request::Admin(Admin::Snapshot { partition })).at(target)
     }
 
-    /// Changes the members of a partition: `voters` and `learners` follow the configuration whose id is
-    /// `expect` ([`PartitionStatus::configuration`](crate::status::PartitionStatus)).
+    /// Changes the members of a partition to `voters` and `learners`, provided that the current configuration has the
+    /// ID `expect` ([`PartitionStatus::configuration`](crate::status::PartitionStatus)).
     pub fn change_members(
         partition: PartitionId,
         expect: Index,
@@ -189,14 +213,14 @@ impl ClientRequest {
         let (voters, learners) = (voters.into(), learners.into());
         ClientRequest::new(Request::Admin(Admin::Reconfigure {
             partition,
-            expect,
+            expected_configuration: expect,
             voters,
             learners,
             force: false,
         }))
     }
 
-    /// Forces a change of members, even if it leaves fewer voters than the cluster's replication factor.
+    /// Forces a membership change, even if it leaves fewer voters than the cluster's replication factor.
     #[must_use]
     pub fn forced(mut self) -> ClientRequest {
         if let Request::Admin(Admin::Reconfigure { force, .. }) = &mut self.request {
@@ -205,36 +229,37 @@ impl ClientRequest {
         self
     }
 
-    /// Asks the consistent core to admit the node that waits at `address`. With `replace`, the node replaces a member
-    /// whose data directory is lost. The core does the rest by itself: see
-    /// [`ConsistentCore::progress`](crate::ConsistentCore::progress). Until the node is a member, the answer is
-    /// `MembersUnchanged`, which says whether to ask again.
+    /// Requests that the consistent core admit the node that is waiting to join at `address`. With `replace`, the node
+    /// replaces a member whose data directory is lost. The core then does the rest by itself (see
+    /// [`ConsistentCore::progress`](crate::ConsistentCore::progress)). Until the node is a member, the response is
+    /// `MembersUnchanged`, which says whether to retry.
     pub fn admit(node: NodeId, address: impl Into<Address>, replace: bool) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::Admit { node, address: address.into(), replace }))
     }
 
-    /// Transfers the partition's leadership to `to`, or to the best-placed voter if `to` is `None`. The answer comes
-    /// when another node leads, or says why the transfer failed.
+    /// Transfers the partition's leadership to `to`, or to the most suitable voter if `to` is `None`. The response
+    /// arrives once another node is the leader, or says why the transfer failed.
     pub fn transfer_leadership(partition: PartitionId, to: Option<NodeId>) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::Transfer { partition, to }))
     }
 
-    /// Tells a node to drop its replica of a partition, provided that another node confirms its removal.
-    pub fn forget(partition: PartitionId, node: NodeId) -> ClientRequest {
+    /// Requests that a node drop its replica of a partition, provided that another node confirms the replica's removal.
+    pub fn forget_replica(partition: PartitionId, node: NodeId) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::Forget { partition })).at(Target::Node(node))
     }
 
     /// Raises a node to the highest feature level that its binary supports, if every member of its partitions supports
     /// that level too.
-    pub fn raise(node: NodeId) -> ClientRequest {
-        ClientRequest::new(Request::Admin(Admin::Raise)).at(Target::Node(node))
+    pub fn raise_feature_level(node: NodeId) -> ClientRequest {
+        ClientRequest::new(Request::Admin(Admin::RaiseFeatureLevel)).at(Target::Node(node))
     }
 
-    /// Tells a node to persist a generation before [`ClientRequest::recover`]. All surviving replicas must get the same
-    /// one: 131,072 above the highest that any of them has. A later recovery then cannot be mistaken for this one.
+    /// Requests that a node persist a generation in preparation for [`ClientRequest::recover`]. All surviving replicas
+    /// must get the same generation, which is 131,072 above the highest that any of them has, so that a later recovery
+    /// cannot be mistaken for this one.
     ///
-    /// `chosen` is the node that will continue the partition, and is asked first. The others wait for it from then on.
-    /// A node stops waiting when it is itself named as `chosen`, with a higher generation.
+    /// `chosen` is the node that will continue the partition, and it must be prepared first. The other nodes wait for
+    /// it from then on. A node stops waiting when it is itself named as `chosen`, with a higher generation.
     pub fn prepare_recovery(
         partition: PartitionId,
         node: NodeId,
@@ -245,30 +270,31 @@ impl ClientRequest {
             .at(Target::Node(node))
     }
 
-    /// Tells a node to continue alone with a partition that has permanently lost its quorum. `end` is the end of that
-    /// node's log, or the entry before its first damaged one. [`crate::admin::Recovery`] makes these requests. Entries
-    /// that only the lost nodes had are lost.
+    /// Requests that a node continue as the only voter of a partition that has permanently lost its quorum. `end` is
+    /// the end of that node's log, or the entry before its first corrupt entry. [`crate::admin::Recovery`] generates
+    /// these requests. Entries that only the lost nodes had are lost.
     ///
-    /// `prepared` is the generation of [`ClientRequest::prepare_recovery`]. The members among `kept` keep their replicas, as
-    /// learners; their logs must not be newer than `end`.
+    /// `prepared` is the generation that was passed to [`ClientRequest::prepare_recovery`]. The members in `retained`
+    /// keep their replicas and become learners. Their logs must not be newer than `end`.
     pub fn recover(
         partition: PartitionId,
         node: NodeId,
         end: Position,
         prepared: Generation,
-        kept: Vec<NodeId>,
+        retained: Vec<NodeId>,
     ) -> ClientRequest {
-        ClientRequest::new(Request::Admin(Admin::Recover { partition, end, prepared, kept }))
+        ClientRequest::new(Request::Admin(Admin::Recover { partition, end, prepared, retained }))
             .at(Target::Node(node))
     }
 
-    /// Tells a node to give up every leadership that another node can take, or lets it lead again. The setting is not
-    /// durable: a restarted node leads again.
+    /// Requests that a node give up every leadership that another node can take, or allows it to lead again. The
+    /// setting is not durable, so a restarted node may lead again.
     pub fn drain(node: NodeId, drained: bool) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::Drain { drained })).at(Target::Node(node))
     }
 
-    /// Confirms that a node's wall clock is right. The node's time steps to it, also by more than `replication.time_step`.
+    /// Confirms that a node's wall clock is correct. The node's time then jumps to the wall clock, even by more than
+    /// `replication.time_step`.
     pub fn accept_time(node: NodeId) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::AcceptTime)).at(Target::Node(node))
     }
@@ -279,19 +305,20 @@ impl ClientRequest {
         ClientRequest { target, ..self }
     }
 
-    /// Sets the lane. `u32::MAX` is kept for the client's own renewals of leases.
+    /// Sets the lane. `u32::MAX` is reserved for the client's own lease renewals.
     #[must_use]
     pub fn on_lane(self, lane: u32) -> ClientRequest {
         ClientRequest { lane: Some(lane), ..self }
     }
 
-    /// Sets the time-out of the request, including retries.
+    /// Sets the timeout of the request, including retries.
     #[must_use]
     pub fn within(self, timeout: Duration) -> ClientRequest {
         ClientRequest { timeout: Some(timeout), ..self }
     }
 
-    /// The partition that the request concerns. A status is placed by the first one that it asks for.
+    /// Returns the partition that the request concerns. For a status request, this is the first partition that it
+    /// covers.
     pub(crate) fn partition(&self) -> PartitionId {
         match &self.request {
             Request::Read(Read::Status { first, .. }) => *first,
@@ -305,7 +332,7 @@ impl ClientRequest {
     }
 
     /// Returns the size of the payload in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn payload_bytes(&self) -> usize {
         self.request.written_bytes()
     }
 }

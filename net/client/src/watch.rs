@@ -1,20 +1,20 @@
-//! [`Watch`]: the changes of the key space, one after the other.
+//! [`Watch`] streams the changes to the consistent core's key-value store, in order.
 
-use crate::consistent_core::{ConsistentCore, await_answer};
+use crate::consistent_core::{ConsistentCore, long_poll};
 use crate::reads::{Blocking, Stream};
 use crate::{Error, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use std::collections::VecDeque;
-use tidelog_metadata::{Answer, Change, Query};
+use tidelog_metadata::{Change, Query, QueryResponse};
 
 /// The reason why a watch cannot continue from its position.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// The next changes were discarded; only about 16,000 are kept. Get the version, read the keys, and watch from
-    /// after that version.
+    /// The next changes were discarded, because only about 16,000 changes are retained. Get the current version, read
+    /// the keys, and watch from after that version.
     #[error(
         "changes before version {first} are not kept any more: read the keys again, and watch on from then"
     )]
@@ -22,7 +22,7 @@ pub enum WatchError {
         /// The first version from which a watch can continue.
         first: u64,
     },
-    /// No node has answered. The watch can be asked again, and has missed nothing.
+    /// No node has responded. The watch can be polled again, and has missed nothing.
     #[error(transparent)]
     Failed(#[from] Error),
 }
@@ -34,8 +34,8 @@ pub struct Watch {
     core: ConsistentCore,
     prefix: Vec<u8>,
     from: u64,
-    came: VecDeque<Change>,
-    asked: Option<Pending<Option<Answer>>>,
+    buffered: VecDeque<Change>,
+    pending_poll: Option<Pending<Option<QueryResponse>>>,
 }
 
 impl ConsistentCore {
@@ -63,8 +63,8 @@ impl ConsistentCore {
             core: self.clone(),
             prefix: prefix.into(),
             from: from.max(1),
-            came: VecDeque::new(),
-            asked: None,
+            buffered: VecDeque::new(),
+            pending_poll: None,
         }
     }
 }
@@ -88,23 +88,23 @@ impl Watch {
 
     fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<Result<Change, WatchError>> {
         loop {
-            if let Some(change) = self.came.pop_front() {
+            if let Some(change) = self.buffered.pop_front() {
                 return Poll::Ready(Ok(change));
             }
-            let asked = self.asked.get_or_insert_with(|| {
+            let pending_poll = self.pending_poll.get_or_insert_with(|| {
                 let (client, prefix, from) = (self.core.client.clone(), self.prefix.clone(), self.from);
-                Pending::from_future(
-                    async move { await_answer(&client, Query::Changes { prefix, from }).await },
-                )
+                Pending::from_future(async move { long_poll(&client, Query::Changes { prefix, from }).await })
             });
-            let answer = ready!(Pin::new(asked).poll(cx));
-            self.asked = None;
-            match answer? {
-                Some(Answer::Changes { changes, next }) => (self.came, self.from) = (changes.into(), next),
-                Some(Answer::Compacted { first }) => {
+            let response = ready!(Pin::new(pending_poll).poll(cx));
+            self.pending_poll = None;
+            match response? {
+                Some(QueryResponse::Changes { changes, next }) => {
+                    (self.buffered, self.from) = (changes.into(), next)
+                }
+                Some(QueryResponse::Compacted { first }) => {
                     return Poll::Ready(Err(WatchError::Compacted { first }));
                 }
-                Some(_) => return Poll::Ready(Err(Error::mismatched().into())),
+                Some(_) => return Poll::Ready(Err(Error::unexpected_reply().into())),
                 None => {}
             }
         }

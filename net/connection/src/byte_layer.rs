@@ -1,4 +1,4 @@
-//! The layer between the bytes of a socket and the bytes of frames. `tidelog-tls` implements it.
+//! The layer that transforms a socket's bytes into frame bytes and back. `tidelog-tls` implements it.
 
 use bytes::Bytes;
 use core::fmt::Debug;
@@ -10,66 +10,69 @@ use tidelog_types::{DirectoryKey, NodeId, Principal, WallMs};
 pub const NODE_PROTOCOL: &[u8] = b"tidelog-node/1";
 
 /// Whether the first bytes of a connection are those of a TLS handshake.
-pub fn begins_handshake(bytes: &[u8]) -> bool {
+pub fn is_tls_handshake(bytes: &[u8]) -> bool {
     bytes.starts_with(&[0x16, 0x03])
 }
 
-/// The identity that the other end of a connection has proven.
+/// The authenticated identity of the remote end of a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ProvenIdentity {
-    /// The name in its certificate.
+pub struct VerifiedIdentity {
+    /// The name in the remote end's certificate.
     pub principal: Principal,
-    /// The key of its data directory, if both ends are running nodes.
+    /// The key of the remote end's data directory, if both ends are running nodes.
     pub key: Option<DirectoryKey>,
 }
 
-impl ProvenIdentity {
+impl VerifiedIdentity {
     /// The node that the certificate names, if it names one.
     pub fn node(&self) -> Option<NodeId> {
         if let Principal::Node(node) = self.principal { Some(node) } else { None }
     }
 }
 
-/// A transformation of one connection's byte stream. It does no I/O: its [`Pipe`](crate::Pipe) drives it.
+/// A transformation of one connection's byte stream. It does no I/O itself, and is driven by its [`Pipe`](crate::Pipe).
 ///
-/// The pipe holds frames back until the other end is proven, and sends the layer's own bytes without help from its
-/// owner. A pipe without a layer copies nothing. A pipe with a layer copies each received byte into its frame buffer,
-/// and holds a second buffer of that size for the socket.
+/// The pipe holds frames back until the remote end is authenticated, and sends the layer's own bytes without involving
+/// the pipe's owner. A pipe without a layer copies nothing. A pipe with a layer copies each received byte into its
+/// frame buffer, and needs a second buffer of the same size for the socket.
 pub trait ByteLayer: Debug + Send {
-    /// Takes bytes from the socket, which may be cut anywhere, and passes the bytes of frames in them to `frames`. None
-    /// are passed before the other end is proven. The layer keeps an incomplete rest for the next call, and bounds it.
+    /// Decodes bytes from the socket, which may be split at any point, and passes the resulting frame bytes to
+    /// `frames`. No frame bytes are passed before the remote end is authenticated. The layer buffers a bounded amount
+    /// of incomplete input for the next call.
     ///
     /// # Errors
-    /// If the handshake fails or the bytes are invalid. The error is the reason, and the connection is then broken.
+    /// If the handshake fails or the bytes are invalid. The error describes the reason, and the connection is then
+    /// unusable.
     fn decode(&mut self, received: &[u8], frames: &mut dyn FnMut(&[u8])) -> Result<(), String>;
 
-    /// Returns the next bytes for the socket: the layer's own, such as those of its handshake, and then all of
-    /// `frames`. The pipe also asks without frames: at the start, and after receives and sends.
+    /// Returns the next bytes for the socket: first the layer's own, such as handshake messages, and then all of
+    /// `frames`, encoded. The pipe also calls this without frames, at the start and after receives and sends.
     fn encode(&mut self, frames: &[Bytes]) -> Vec<u8>;
 
-    /// The other end, once the handshake is complete.
-    fn proven(&self) -> Option<&ProvenIdentity>;
+    /// The identity of the remote end, once the handshake is complete.
+    fn verified_identity(&self) -> Option<&VerifiedIdentity>;
 
-    /// Whether the other end has announced the end of its stream.
-    fn has_ended(&self) -> bool {
+    /// Whether the remote end has announced the end of its stream.
+    fn is_remote_closed(&self) -> bool {
         false
     }
 }
 
-/// A source of one [`ByteLayer`] for each connection: the credentials of a node or of a client.
+/// Creates a [`ByteLayer`] for each connection, from the credentials of a node or a client.
 pub trait LayerFactory: Debug + Send + Sync {
-    /// The layer of an accepted connection, which may come from a peer or from a client.
-    fn accepted(&self) -> Box<dyn ByteLayer>;
+    /// Creates the layer for an accepted connection, which may come from a peer or from a client.
+    fn server_layer(&self) -> Box<dyn ByteLayer>;
 
-    /// The layer of a connection to a node.
-    fn dialled(&self) -> Box<dyn ByteLayer>;
+    /// Creates the layer for an outgoing connection to a node.
+    fn client_layer(&self) -> Box<dyn ByteLayer>;
 
-    /// Reads or creates the key of a node's data directory, which later connections prove. Only the first call blocks.
+    /// Reads or creates the key of a node's data directory, possession of which later connections prove. Only the first
+    /// call blocks.
     ///
     /// # Errors
-    /// The reason why the key cannot be used.
+    /// If the key cannot be used. The error describes the reason.
     fn open_directory(&self, dir: &Path) -> Result<DirectoryKey, String>;
 
-    /// The time for which the certificate in use and its chain are valid, if that is known.
+    /// The validity period of the certificate in use and its chain, if it is known.
     fn validity(&self) -> Option<Range<WallMs>>;
 }

@@ -1,17 +1,17 @@
-//! A framed connection over the I/O interface of `tidelog-io`. Nodes and clients both use it.
+//! A framed connection on top of the I/O interface of `tidelog-io`, used by both nodes and clients.
 //!
-//! A [`Pipe`] receives into the buffers of its [`Inbound`], which cuts frames out of them without copying
-//! payloads. [`SendBuffer`] puts many frames into one send. An optional [`ByteLayer`] stands between the socket's bytes and
-//! the frames.
+//! A [`Pipe`] receives into the buffers of its [`Inbound`], which splits them into frames without copying payloads.
+//! [`SendBuffer`] batches many frames into one send. An optional [`ByteLayer`], such as TLS, sits between the socket's
+//! bytes and the frames.
 //!
 //! - **Guarantees.** At most one receive and one send are in flight on a connection. Bytes from the network never cause
-//!   a panic. A frame that is announced and does not arrive costs no memory.
-//! - **Not known here.** The meaning of frames, the identity of the other end, time-outs, and retries.
+//!   a panic. A frame whose length is announced but whose bytes do not arrive uses no memory.
+//! - **Out of scope.** The meaning of frames, the identity of the remote end, timeouts, and retries.
 //!
-//! This crate serves `tidelog-net` and `tidelog-client`. Programs use those.
+//! This crate is internal to `tidelog-net` and `tidelog-client`. Applications should use those crates instead.
 //!
 //! # Examples
-//! One send of two frames, and the frames as the other end receives them:
+//! Sending two frames at once, and receiving them at the other end:
 //! ```
 //! use tidelog_connection::{SendBuffer, Inbound};
 //! use tidelog_io::BufferPool;
@@ -22,9 +22,9 @@
 //! let sent = gather.finish().concat();
 //!
 //! let mut inbound = Inbound::new(BufferPool::new(0), 4096, 4096);
-//! let mut buffer = inbound.lend();
+//! let mut buffer = inbound.lend_buffer();
 //! let bytes = buffer.put(&sent);
-//! inbound.give_back(buffer, bytes);
+//! inbound.return_buffer(buffer, bytes);
 //! assert_eq!(inbound.frame()?.map(|header| header.kind), Some(FrameKind::Keepalive));
 //! inbound.advance();
 //! assert_eq!(inbound.frame()?.map(|header| header.kind), Some(FrameKind::ClientHello));
@@ -32,16 +32,16 @@
 //! # Ok::<(), tidelog_protocol::frame::WireError>(())
 //! ```
 
-mod back_off;
+mod backoff;
 mod byte_layer;
-mod gather;
 mod inbound;
 mod pipe;
+mod send_buffer;
 mod slab;
 
-pub use back_off::jittered;
-pub use byte_layer::{ByteLayer, LayerFactory, NODE_PROTOCOL, ProvenIdentity, begins_handshake};
-pub use gather::SendBuffer;
-pub use inbound::{GROWTH, Inbound};
-pub use pipe::{NetOp, Pipe, SEND_BYTES_MAX, SEND_PIECES_MAX, close_stray, io_tag, of_tag};
+pub use backoff::jittered;
+pub use byte_layer::{ByteLayer, LayerFactory, NODE_PROTOCOL, VerifiedIdentity, is_tls_handshake};
+pub use inbound::{BUFFER_GROWTH_FACTOR, Inbound};
+pub use pipe::{NetOp, Pipe, SEND_BUFFERS_MAX, SEND_BYTES_MAX, close_stray, io_tag, parse_io_tag};
+pub use send_buffer::SendBuffer;
 pub use slab::{KEY_BITS, KeyMap, Slab, SlabKey};

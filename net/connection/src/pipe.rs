@@ -1,21 +1,23 @@
-//! The operations of one TCP connection: receive, send, close.
+//! A `Pipe` submits the I/O operations of one TCP connection (receive, send and close) and handles their completions.
 //!
-//! At most one receive and one send are in flight. A pipe is gone ([`Pipe::is_gone`]) only when none of its
-//! operations is in flight, so its key is not used again too early.
+//! At most one receive and one send are in flight. Completions find their pipe by its slab key, so a closed pipe may
+//! only be removed once none of its operations is in flight ([`Pipe::is_finished`]). Otherwise its key would be reused
+//! too early.
 
-use crate::{ByteLayer, Inbound, KEY_BITS, ProvenIdentity, SlabKey};
+use crate::{ByteLayer, Inbound, KEY_BITS, SlabKey, VerifiedIdentity};
 use bytes::{Bytes, BytesMut};
-use tidelog_io::{Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, Pieces, RecvBuffer};
+use tidelog_io::{BufferList, Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, RecvBuffer};
 use tidelog_types::Monotonic;
 
-/// Most bytes of one send, unless a single frame is larger. An urgent message waits for no more than this.
+/// The maximum bytes in one send, unless a single frame is larger. This bounds how much data an urgent message waits
+/// behind.
 pub const SEND_BYTES_MAX: usize = 512 << 10;
-/// Most pieces of one send.
-pub const SEND_PIECES_MAX: usize = 512;
-/// Most bytes that a layer gets from one receive.
+/// The maximum number of buffers in one vectored send.
+pub const SEND_BUFFERS_MAX: usize = 512;
+/// The maximum bytes that one receive passes to a byte layer.
 const LAYER_BUFFER_MAX: usize = 256 << 10;
 
-/// The kind of a network operation. It is part of the token.
+/// The kind of a network operation. It is encoded in the operation's I/O tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum NetOp {
@@ -29,26 +31,26 @@ pub enum NetOp {
     Accept = 4,
     /// Connect to an address.
     Connect = 5,
-    /// An operation whose completion nothing waits for.
-    Forget = 6,
+    /// An operation whose completion is ignored.
+    Detached = 6,
 }
 
-/// Returns the I/O token for operation `op` on the slab entry `key`.
+/// Returns the I/O tag for operation `op` on the slab entry `key`.
 #[inline]
 pub fn io_tag(op: NetOp, key: SlabKey) -> IoTag {
     IoTag::net((op as u64) << KEY_BITS | key.0)
 }
 
-/// Splits a token into its operation and key. Returns `None` if it is not a network operation.
+/// Splits an I/O tag into its operation and key. Returns `None` if the tag is not that of a network operation.
 #[inline]
-pub fn of_tag(tag: IoTag) -> Option<(NetOp, SlabKey)> {
+pub fn parse_io_tag(tag: IoTag) -> Option<(NetOp, SlabKey)> {
     let op = match tag.value >> KEY_BITS {
         1 => NetOp::Recv,
         2 => NetOp::Send,
         3 => NetOp::Close,
         4 => NetOp::Accept,
         5 => NetOp::Connect,
-        6 => NetOp::Forget,
+        6 => NetOp::Detached,
         _ => return None,
     };
     Some((op, SlabKey(tag.value & ((1 << KEY_BITS) - 1))))
@@ -56,26 +58,26 @@ pub fn of_tag(tag: IoTag) -> Option<(NetOp, SlabKey)> {
 
 /// Closes a connection that has no pipe.
 pub fn close_stray(io: &mut dyn Io, conn: ConnId) {
-    io.submit(io_tag(NetOp::Forget, SlabKey(0)), Op::Close { conn });
+    io.submit(io_tag(NetOp::Detached, SlabKey(0)), Op::Close { conn });
 }
 
-/// A connection.
+/// A framed TCP connection, optionally with a byte layer (TLS) between the socket and the frames.
 #[derive(Debug)]
 pub struct Pipe {
     /// The frames that have arrived.
     pub inbound: Inbound,
-    layered: Option<Box<LayerState>>,
+    layer_state: Option<Box<LayerState>>,
     conn: ConnId,
     key: SlabKey,
     receiving: bool,
-    /// Whether the owner's last frames have not left yet.
+    /// Whether the frames of the last `send` call have not been completely sent yet.
     sending: bool,
     closing: bool,
     closed: bool,
-    /// The time at which the last bytes arrived, or the connection was made.
+    /// The time at which bytes last arrived, or at which the connection was established.
     pub last_received: Monotonic,
-    /// The time at which the incomplete frame began to arrive, and its number.
-    partial: Option<(Monotonic, u64)>,
+    /// The time at which the incomplete frame began to arrive, and the number of frames before it.
+    partial_frame: Option<(Monotonic, u64)>,
     /// The time at which the last send began.
     pub last_sent: Monotonic,
 }
@@ -84,22 +86,22 @@ pub struct Pipe {
 #[derive(Debug)]
 struct LayerState {
     layer: Box<dyn ByteLayer>,
-    /// The owner's frames, while they wait for the handshake or for a send of the layer's own bytes.
-    waiting: Pieces,
+    /// Outgoing frames that wait for the handshake, or for a send of the layer's own bytes to complete.
+    pending_frames: BufferList,
     /// Whether a send is in flight on the socket.
     writing: bool,
-    /// The buffer of the socket, between two receives.
-    spare: BytesMut,
-    /// Whether the layer has failed. It gets no more bytes then, but may still tell the other end the reason.
+    /// The socket's receive buffer, which is stored here between receives.
+    recv_buffer: BytesMut,
+    /// Whether the layer has failed. It then gets no more input, but may still send the reason to the other end.
     failed: bool,
 }
 
 impl Pipe {
-    /// A pipe for the connection `conn`. Completions of its operations carry `key`.
+    /// Creates a pipe for the connection `conn`. The completions of its operations carry `key`.
     pub fn new(conn: ConnId, key: SlabKey, inbound: Inbound, now: Monotonic) -> Pipe {
         Pipe {
             inbound,
-            layered: None,
+            layer_state: None,
             conn,
             key,
             receiving: false,
@@ -107,22 +109,23 @@ impl Pipe {
             closing: false,
             closed: false,
             last_received: now,
-            partial: None,
+            partial_frame: None,
             last_sent: now,
         }
     }
 
-    /// Sets the key that its completions carry. Call it before the first operation.
-    pub fn name(&mut self, key: SlabKey) {
+    /// Sets the key that the pipe's completions carry. Call this before the first operation.
+    pub fn set_key(&mut self, key: SlabKey) {
         self.key = key;
     }
 
-    /// Passes all bytes of a dialled connection through `layer`, and starts its handshake. Call it after [`Self::name`],
-    /// before the first receive or send.
+    /// Passes all bytes of an outgoing connection through `layer`, and starts the layer's handshake. Call this after
+    /// [`Self::set_key`] and before the first receive or send.
     pub fn set_layer(&mut self, io: &mut dyn Io, layer: Box<dyn ByteLayer>) {
-        let (waiting, spare) = Default::default();
-        self.layered = Some(Box::new(LayerState { layer, waiting, writing: false, spare, failed: false }));
-        self.send_layered(io, false);
+        let (pending_frames, recv_buffer) = Default::default();
+        self.layer_state =
+            Some(Box::new(LayerState { layer, pending_frames, writing: false, recv_buffer, failed: false }));
+        self.send_through_layer(io, false);
     }
 
     /// Passes all bytes of an accepted connection through `layer`, beginning with [`Inbound::first_bytes`]. No receive
@@ -131,28 +134,28 @@ impl Pipe {
     /// # Errors
     /// If the layer fails.
     pub fn accept_layer(&mut self, io: &mut dyn Io, layer: Box<dyn ByteLayer>) -> Result<(), IoError> {
-        let first = BytesMut::from(self.inbound.first_bytes());
+        let first_bytes = BytesMut::from(self.inbound.first_bytes());
         self.inbound.discard();
         self.set_layer(io, layer);
-        self.received_layered(io, first)
+        self.receive_through_layer(io, first_bytes)
     }
 
-    /// Whether the connection has a layer.
-    pub fn is_layered(&self) -> bool {
-        self.layered.is_some()
+    /// Whether the connection has a byte layer.
+    pub fn has_layer(&self) -> bool {
+        self.layer_state.is_some()
     }
 
-    /// Whether its layer has failed.
-    pub fn has_failed(&self) -> bool {
-        self.layered.as_ref().is_some_and(|layered| layered.failed)
+    /// Whether the byte layer has failed, for example in the TLS handshake.
+    pub fn has_layer_failed(&self) -> bool {
+        self.layer_state.as_ref().is_some_and(|layered| layered.failed)
     }
 
-    /// The identity that the other end has proven. A pipe with a layer has one before its first frame.
-    pub fn proven(&self) -> Option<&ProvenIdentity> {
-        self.layered.as_ref()?.layer.proven()
+    /// Returns the authenticated identity of the other end. A pipe with a layer knows it before its first frame.
+    pub fn peer_identity(&self) -> Option<&VerifiedIdentity> {
+        self.layer_state.as_ref()?.layer.verified_identity()
     }
 
-    /// Whether the frames of the last [`Self::send`] have not left yet.
+    /// Whether the frames of the last [`Self::send`] have not been completely sent yet.
     pub fn is_sending(&self) -> bool {
         self.sending
     }
@@ -162,9 +165,10 @@ impl Pipe {
         self.receiving
     }
 
-    /// Whether the other end has gone. Ask this while nothing is received; otherwise the receive tells it.
-    pub fn is_abandoned(&self, io: &dyn Io) -> bool {
-        !self.closing && io.is_abandoned(self.conn)
+    /// Whether the other end has closed the connection. Use this while no receive is in flight, because otherwise the
+    /// receive reports the close.
+    pub fn is_peer_closed(&self, io: &dyn Io) -> bool {
+        !self.closing && io.is_peer_closed(self.conn)
     }
 
     /// See [`Io::limit_unsent`].
@@ -177,17 +181,19 @@ impl Pipe {
         self.closing
     }
 
-    /// Starts a receive, unless one is in flight. All complete frames must have been taken.
+    /// Starts a receive, unless one is in flight. All complete frames must have been consumed.
     pub fn receive(&mut self, io: &mut dyn Io) {
         if self.receiving || self.closing {
             return;
         }
-        let buffer = match &mut self.layered {
-            None => self.inbound.lend(),
+        let buffer = match &mut self.layer_state {
+            None => self.inbound.lend_buffer(),
             Some(layered) => {
-                self.inbound.prepare();
-                let (bytes, room) =
-                    (std::mem::take(&mut layered.spare), self.inbound.holds().min(LAYER_BUFFER_MAX));
+                self.inbound.prepare_push();
+                let (bytes, room) = (
+                    std::mem::take(&mut layered.recv_buffer),
+                    self.inbound.lent_bytes().min(LAYER_BUFFER_MAX),
+                );
                 let fits = (room..=2 * room).contains(&bytes.capacity());
                 if fits { RecvBuffer { aligned: None, bytes, room } } else { RecvBuffer::new(room) }
             }
@@ -200,47 +206,51 @@ impl Pipe {
     ///
     /// # Panics
     /// If a send is in flight.
-    pub fn send(&mut self, io: &mut dyn Io, data: Pieces) {
-        self.send_as(io, data, false);
+    pub fn send(&mut self, io: &mut dyn Io, data: BufferList) {
+        self.send_with(io, data, false);
     }
 
-    /// Like [`Self::send`]. With `is_quiet`, it uses [`Op::SendQuietly`].
+    /// Like [`Self::send`], but with `is_quiet` it uses [`Op::SendQuietly`], whose immediate success does not wake the
+    /// event loop.
     ///
     /// # Panics
     /// If a send is in flight.
     #[inline]
-    pub fn send_as(&mut self, io: &mut dyn Io, data: Pieces, is_quiet: bool) {
+    pub fn send_with(&mut self, io: &mut dyn Io, data: BufferList, is_quiet: bool) {
         assert!(!self.sending, "one send in flight on a connection");
         if self.closing || data.is_empty() {
             return;
         }
         self.sending = true;
         self.last_sent = io.clock().now;
-        match &mut self.layered {
+        match &mut self.layer_state {
             None => self.submit_send(io, data, is_quiet),
             Some(layered) => {
-                layered.waiting = data;
-                self.send_layered(io, is_quiet);
+                layered.pending_frames = data;
+                self.send_through_layer(io, is_quiet);
             }
         }
     }
 
-    /// Sends the layer's own bytes, and the waiting frames if the other end is proven, unless the socket is busy.
-    fn send_layered(&mut self, io: &mut dyn Io, is_quiet: bool) {
-        let Some(layered) = self.layered.as_mut().filter(|layered| !layered.writing && !self.closing) else {
+    /// Sends the layer's own bytes, followed by the pending frames if the other end is authenticated. Does nothing
+    /// while a send is in flight on the socket.
+    fn send_through_layer(&mut self, io: &mut dyn Io, is_quiet: bool) {
+        let Some(layered) = self.layer_state.as_mut().filter(|layered| !layered.writing && !self.closing)
+        else {
             return;
         };
-        let takes_frames = layered.layer.proven().is_some() && !layered.failed;
-        let frames = if takes_frames { std::mem::take(&mut layered.waiting) } else { Pieces::new() };
+        let accepts_frames = layered.layer.verified_identity().is_some() && !layered.failed;
+        let frames =
+            if accepts_frames { std::mem::take(&mut layered.pending_frames) } else { BufferList::new() };
         let data = layered.layer.encode(&frames);
         if !data.is_empty() {
             layered.writing = true;
-            self.submit_send(io, [Bytes::from(data)].into(), is_quiet && takes_frames);
+            self.submit_send(io, [Bytes::from(data)].into(), is_quiet && accepts_frames);
         }
     }
 
     #[inline]
-    fn submit_send(&self, io: &mut dyn Io, data: Pieces, is_quiet: bool) {
+    fn submit_send(&self, io: &mut dyn Io, data: BufferList, is_quiet: bool) {
         let conn = self.conn;
         io.submit(
             io_tag(NetOp::Send, self.key),
@@ -262,19 +272,19 @@ impl Pipe {
     /// # Errors
     /// If the connection is broken, or its layer has failed.
     #[inline(always)]
-    pub fn received(&mut self, io: &mut dyn Io, completion: Completion) -> Result<usize, IoError> {
+    pub fn complete_receive(&mut self, io: &mut dyn Io, completion: Completion) -> Result<usize, IoError> {
         self.receiving = false;
         match completion.result? {
             Output::Received { buffer, bytes } => {
                 if bytes > 0 {
                     self.last_received = io.clock().now;
                 }
-                if self.layered.is_none() {
-                    self.inbound.give_back(buffer, bytes);
+                if self.layer_state.is_none() {
+                    self.inbound.return_buffer(buffer, bytes);
                 } else {
-                    self.inbound.adapt(bytes, buffer.free() == 0);
-                    self.received_layered(io, buffer.bytes)?;
-                    if self.layered.as_ref().is_some_and(|layered| layered.layer.has_ended()) {
+                    self.inbound.adapt_size(bytes, buffer.free() == 0);
+                    self.receive_through_layer(io, buffer.bytes)?;
+                    if self.layer_state.as_ref().is_some_and(|layered| layered.layer.is_remote_closed()) {
                         return Ok(0);
                     }
                 }
@@ -287,16 +297,16 @@ impl Pipe {
         }
     }
 
-    /// Decodes received bytes into the frame buffer, and sends the layer's answer.
-    #[inline(never)] // the plain path does not pay for its stack frame
-    fn received_layered(&mut self, io: &mut dyn Io, mut bytes: BytesMut) -> Result<(), IoError> {
-        let Some(layered) = self.layered.as_mut().filter(|it| !it.failed && !self.closing) else {
+    /// Decodes received bytes into the frame buffer, and sends any response of the layer.
+    #[inline(never)] // keeps this stack frame out of the plaintext path
+    fn receive_through_layer(&mut self, io: &mut dyn Io, mut bytes: BytesMut) -> Result<(), IoError> {
+        let Some(layered) = self.layer_state.as_mut().filter(|it| !it.failed && !self.closing) else {
             return Ok(());
         };
         let decoded = layered.layer.decode(&bytes, &mut |frames| self.inbound.push(frames));
         bytes.clear();
-        (layered.spare, layered.failed) = (bytes, decoded.is_err());
-        self.send_layered(io, false);
+        (layered.recv_buffer, layered.failed) = (bytes, decoded.is_err());
+        self.send_through_layer(io, false);
         decoded.map_err(|message| IoError {
             kind: IoErrorKind::Other,
             operation: "decode",
@@ -305,59 +315,59 @@ impl Pipe {
         })
     }
 
-    /// Notes since when a frame has been incomplete. Call it after the complete frames were taken.
+    /// Records when the current incomplete frame began to arrive. Call this after consuming the complete frames.
     #[inline]
-    pub fn note_partial(&mut self, now: Monotonic) {
-        let frame = self.inbound.frames();
-        self.partial = match self.partial {
+    pub fn track_partial_frame(&mut self, now: Monotonic) {
+        let frame_number = self.inbound.frames_consumed();
+        self.partial_frame = match self.partial_frame {
             _ if !self.inbound.is_partial() => None,
-            Some((since, same)) if same == frame => Some((since, same)),
-            _ => Some((now, frame)),
+            Some((since, tracked)) if tracked == frame_number => Some((since, tracked)),
+            _ => Some((now, frame_number)),
         };
     }
 
-    /// The time at which the incomplete frame began to arrive; none if there is no incomplete frame.
+    /// Returns the time at which the incomplete frame began to arrive, or `None` if there is no such frame.
     pub fn partial_since(&self) -> Option<Monotonic> {
-        self.partial.map(|(since, _)| since)
+        self.partial_frame.map(|(since, _)| since)
     }
 
-    /// Restarts the silence timers after this process was suspended, since the other end did not cause that silence.
+    /// Restarts the receive timeouts after this process was suspended, because the other end did not cause that delay.
     pub fn reset_timeouts(&mut self, now: Monotonic) {
         self.last_received = now;
-        if let Some((since, _)) = &mut self.partial {
+        if let Some((since, _)) = &mut self.partial_frame {
             *since = now;
         }
     }
 
-    /// Handles a completed send. Returns whether the frames of [`Self::send`] have left, rather than only bytes of the
-    /// layer.
+    /// Handles a completed send. Returns `true` if it carried the frames of [`Self::send`], and `false` if it carried
+    /// only the layer's own bytes.
     ///
     /// # Errors
     /// If the connection is broken.
     #[inline(always)]
-    pub fn sent(&mut self, io: &mut dyn Io, completion: Completion) -> Result<bool, IoError> {
-        let Some(layered) = &mut self.layered else {
+    pub fn complete_send(&mut self, io: &mut dyn Io, completion: Completion) -> Result<bool, IoError> {
+        let Some(layered) = &mut self.layer_state else {
             self.sending = false;
             return completion.result.map(|_| true);
         };
         layered.writing = false;
-        let have_left = self.sending && layered.waiting.is_empty();
-        self.sending &= !have_left;
+        let frames_sent = self.sending && layered.pending_frames.is_empty();
+        self.sending &= !frames_sent;
         completion.result?;
-        self.send_layered(io, false);
-        Ok(have_left)
+        self.send_through_layer(io, false);
+        Ok(frames_sent)
     }
 
     /// Handles the completed close.
-    pub fn closed(&mut self) {
+    pub fn complete_close(&mut self) {
         self.closed = true;
     }
 
-    /// Whether it is closed and none of its operations is in flight.
+    /// Whether the pipe is closed and none of its operations is in flight, so that it can be removed.
     #[inline]
-    pub fn is_gone(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.closed
             && !self.receiving
-            && !self.layered.as_ref().map_or(self.sending, |layered| layered.writing)
+            && !self.layer_state.as_ref().map_or(self.sending, |layered| layered.writing)
     }
 }

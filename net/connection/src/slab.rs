@@ -1,30 +1,30 @@
 //! A slab with short generational keys, which are not reused soon.
 
 /// The key of an entry: its slot (the low 24 bits) and the number of earlier uses of that slot (the next 24 bits). It
-/// fits into an I/O token together with the kind of an operation.
+/// fits into an I/O tag together with the kind of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SlabKey(pub u64);
 
 const SLOT_BITS: u32 = 24;
 const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
-/// Bits of a [`SlabKey`].
+/// The number of significant bits in a [`SlabKey`].
 pub const KEY_BITS: u32 = 2 * SLOT_BITS;
 
 impl SlabKey {
     fn slot(self) -> usize {
-        // The mask makes it fit.
+        // The masked value always fits into a `usize`.
         (self.0 & SLOT_MASK) as usize
     }
 }
 
 #[derive(Debug)]
 struct SlabSlot<T> {
-    /// The key of the present entry, or of the next one.
+    /// The key of the current entry, or of the next entry if the slot is free.
     key: SlabKey,
     value: Option<T>,
 }
 
-/// Entries by [`SlabKey`]. Freed slots are used again, last freed first, under another key.
+/// A collection of entries addressed by [`SlabKey`]. Freed slots are reused in LIFO order, under a new key.
 ///
 /// # Examples
 /// ```
@@ -48,25 +48,25 @@ impl<T> Default for Slab<T> {
 }
 
 impl<T> Slab<T> {
-    /// A slab without entries.
+    /// Creates an empty slab.
     pub fn new() -> Slab<T> {
         Slab { slots: Vec::new(), free: Vec::new() }
     }
 
-    /// Number of entries.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Whether there is no entry.
+    /// Whether the slab is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds an entry.
+    /// Adds an entry and returns its key.
     ///
     /// # Panics
-    /// If there are 2^24 entries. The bounds on connections and requests keep the number far below.
+    /// If the slab already has 2^24 entries. The limits on connections and requests keep it far below that.
     #[inline]
     pub fn insert(&mut self, value: T) -> SlabKey {
         let slot = self.free.pop().unwrap_or_else(|| self.grow());
@@ -105,7 +105,7 @@ impl<T> Slab<T> {
         entry.value.take()
     }
 
-    /// All entries in the order of their slots.
+    /// Iterates over all entries in slot order.
     pub fn iter(&self) -> impl Iterator<Item = (SlabKey, &T)> {
         self.slots.iter().filter_map(|entry| entry.value.as_ref().map(|value| (entry.key, value)))
     }
@@ -116,10 +116,10 @@ impl<T> Slab<T> {
     }
 }
 
-/// Further state for some entries of a [`Slab`], found by their keys in constant time.
+/// A side table with additional state for some entries of a [`Slab`]. Lookup by key takes constant time.
 #[derive(Debug)]
 pub struct KeyMap<T> {
-    /// The values are boxed, because the slots of the slab's other entries stay empty.
+    /// The values are boxed to save memory, because the slots of the slab's other entries stay empty.
     slots: Vec<Option<(SlabKey, Box<T>)>>,
     len: usize,
 }
@@ -131,56 +131,56 @@ impl<T> Default for KeyMap<T> {
 }
 
 impl<T> KeyMap<T> {
-    /// Number of values.
+    /// Returns the number of values.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no value.
+    /// Whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Adds the value of a key.
+    /// Inserts the value for a key.
     ///
     /// # Panics
-    /// If the key's slot has a value.
+    /// If the key's slot already has a value.
     #[inline]
     pub fn insert(&mut self, key: SlabKey, value: T) {
         if self.slots.len() <= key.slot() {
             self.slots.resize_with(key.slot() + 1, || None);
         }
-        let before = self.slots[key.slot()].replace((key, Box::new(value)));
-        assert!(before.is_none(), "a value is removed before its slab reuses the slot");
+        let previous = self.slots[key.slot()].replace((key, Box::new(value)));
+        assert!(previous.is_none(), "a value is removed before its slab reuses the slot");
         self.len += 1;
     }
 
     /// Returns the value of a key.
     pub fn get(&self, key: SlabKey) -> Option<&T> {
-        let (own, value) = self.slots.get(key.slot())?.as_ref()?;
-        (*own == key).then_some(&**value)
+        let (stored_key, value) = self.slots.get(key.slot())?.as_ref()?;
+        (*stored_key == key).then_some(&**value)
     }
 
     /// Returns the value of a key mutably.
     pub fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
-        let (own, value) = self.slots.get_mut(key.slot())?.as_mut()?;
-        (*own == key).then_some(&mut **value)
+        let (stored_key, value) = self.slots.get_mut(key.slot())?.as_mut()?;
+        (*stored_key == key).then_some(&mut **value)
     }
 
     /// Removes the value of a key.
     #[inline]
     pub fn remove(&mut self, key: SlabKey) -> Option<T> {
-        let (_, value) = self.slots.get_mut(key.slot())?.take_if(|(own, _)| *own == key)?;
+        let (_, value) = self.slots.get_mut(key.slot())?.take_if(|(stored_key, _)| *stored_key == key)?;
         self.len -= 1;
         Some(*value)
     }
 
-    /// All keys and values in the order of their slots.
+    /// Iterates over all keys and values in slot order.
     pub fn iter(&self) -> impl Iterator<Item = (SlabKey, &T)> {
         self.slots.iter().flatten().map(|(key, value)| (*key, &**value))
     }
 
-    /// All values mutably, in the order of their slots.
+    /// Iterates mutably over all values in slot order.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.slots.iter_mut().flatten().map(|(_, value)| &mut **value)
     }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_names_one_entry_only() {
+    fn stale_key_does_not_match_reused_slot() {
         let mut slab = Slab::new();
         let a = slab.insert('a');
         let b = slab.insert('b');
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_map_does_not_confuse_two_uses_of_a_slot() {
+    fn key_map_distinguishes_reuses_of_a_slot() {
         let (mut slab, mut map) = (Slab::new(), KeyMap::default());
         let (other, old) = (slab.insert(()), slab.insert(()));
         map.insert(old, 'a');

@@ -1,6 +1,7 @@
-//! A node inside another program, with the Kafka gateway, and with a state machine for the log `digest`.
+//! A node embedded in an application, with the Kafka gateway and a state machine for the log `digest`.
 //!
-//! `embedded_broker NODE.toml [SEED...]` runs it; with seeds, it joins their cluster. The chaos scenario `together` runs five of them.
+//! Run it as `embedded_broker NODE.toml [SEED...]`. If seeds are given, the node joins their cluster. The chaos
+//! scenario `together` runs five of these nodes.
 
 use std::io::{self, Read};
 use tidelog::config::Config;
@@ -25,8 +26,8 @@ impl StateMachine for Digest {
         Ok(snapshot.read_exact(&mut self.0)?)
     }
 
-    fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
-        answer.extend(self.0);
+    fn query(&self, _: &[u8], response: &mut Vec<u8>) -> bool {
+        response.extend(self.0);
         true
     }
 }
@@ -42,7 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         config,
         tidelog::machines(|it| (it.log.as_str() == "digest").then_some(Digest([0; 4]))),
     )?;
-    engine.wait_serving(|why| tracing::info!("{why}")).wait()?;
+    engine.wait_serving(|reason| tracing::info!("{reason}")).wait()?;
     println!(r#"{{"event":"ready","kafka":"{}"}}"#, port.start(&engine)?);
     Ok(engine.join()?)
 }

@@ -1,15 +1,15 @@
-"""Apache Kafka, and the other programs that `fetch` brings. tools/test/chaos and bench/competitors use this module."""
+"""Runs Apache Kafka and the other programs that `fetch` downloads. tools/test/chaos and bench/competitors use this module."""
 
 import os
 from pathlib import Path
 
 SOURCES = Path(__file__).resolve().parent
 JUDGES = Path(os.environ.get('JUDGES', SOURCES.parents[2] / 'target/judges')).resolve()
-# For a program whose speed is not measured. It starts with half of the processor time.
-MODEST = '-Xmx512m', '-XX:TieredStopAtLevel=1', '-XX:+UseSerialGC'
+# JVM options for a program whose speed is not measured. They halve the CPU time of its startup.
+SMALL_JVM = '-Xmx512m', '-XX:TieredStopAtLevel=1', '-XX:+UseSerialGC'
 
 
-def java(*words, jars='kafka', options=MODEST):
+def java(*words, jars='kafka', options=SMALL_JVM):
     return 'java', *options, '-cp', f'{JUDGES}/{jars}/*', *map(str, words)
 
 
@@ -18,7 +18,7 @@ def properties(path, settings):
     return path
 
 
-def broker(folder, id, addresses, controllers, settings={}, options=MODEST):
+def broker(folder, id, addresses, controllers, settings={}, options=SMALL_JVM):
     """Returns the commands that format and run one of three brokers, each of which is also a controller. Ids begin at 1."""
     file = properties(f'{folder}/kafka-{id}.properties', {
         'process.roles': 'broker,controller',

@@ -1,105 +1,113 @@
-//! Record batches between Kafka's framing and the entries of a log.
+//! Converts between Kafka record batches and log entries.
+//!
+//! An entry stores a Kafka batch from its attributes onwards (the *payload*). The framing before it is stripped on
+//! produce and rebuilt on fetch.
 
 use crate::wire::messages::produce::RecordError;
-use crate::wire::{Code, Refusal, put_varint};
+use crate::wire::{Code, Rejection, put_varint};
 use bytes::{Buf, BufMut, Bytes};
 use tidelog::Batch;
 use tidelog_protocol::Records;
 use tidelog_protocol::kafka::{KafkaBatch, KafkaBatchError};
-use tidelog_types::record::in_pieces;
+use tidelog_types::record::records_in_buffers;
 use tidelog_types::{BatchHead, RecordHeader, RecordKind, checksum};
 
-/// The bytes before the payload: offset, length, leader's epoch, magic and checksum.
+/// The size of the batch fields before the payload: base offset, length, partition leader epoch, magic and CRC.
 pub(crate) const FRAMING_BYTES: usize = 21;
-/// The place of the newest timestamp in a payload.
-const NEWEST_TIME: std::ops::Range<usize> = 14..22;
+/// The position of the max timestamp field in a payload.
+const MAX_TIMESTAMP_RANGE: std::ops::Range<usize> = 14..22;
 const ZSTD: u8 = 4;
 
 pub(crate) fn is_zstd(payload: &[u8]) -> bool {
     payload.get(1).is_some_and(|attributes| attributes & 7 == ZSTD)
 }
 
-/// Checks the records of a Produce request for one partition. With `append_ms`, they all get that time.
-/// If records need keys, `keyless` gets those that have none, in no more memory than the batch has.
-pub(crate) fn admit(
+/// Validates one partition's records in a Produce request, and returns them as a batch to append. If `append_ms` is
+/// set, the batch is stamped with that log append time.
+///
+/// Pass `keyless_records` if the topic requires keys. It collects the records without a key, using no more memory than
+/// the batch itself.
+pub(crate) fn validate(
     mut bytes: Bytes,
-    limit: usize,
-    mut keyless: Option<&mut Vec<RecordError>>,
+    bytes_max: usize,
+    mut keyless_records: Option<&mut Vec<RecordError>>,
     append_ms: Option<i64>,
-) -> Result<Batch, Refusal> {
-    let (all, invalid) = (bytes.len(), |why: &str| Code::INVALID_RECORD.because(why));
+) -> Result<Batch, Rejection> {
+    let (total_bytes, invalid) = (bytes.len(), |reason: &str| Code::INVALID_RECORD.with_message(reason));
     let too_large = || {
         Code::MESSAGE_TOO_LARGE
-            .because(format!("a batch and a record of this topic have at most {limit} bytes"))
+            .with_message(format!("a batch and a record of this topic have at most {bytes_max} bytes"))
     };
-    if all < FRAMING_BYTES {
+    if total_bytes < FRAMING_BYTES {
         return Err(invalid("the request has no batch"));
     }
     let (_offset, length, _epoch, magic, crc) =
         (bytes.get_i64(), bytes.get_u32(), bytes.get_i32(), bytes.get_u8(), bytes.get_u32());
-    if magic != 2 || length as usize != all - 12 {
+    if magic != 2 || length as usize != total_bytes - 12 {
         return Err(invalid("a partition takes exactly one batch of version 2"));
-    } else if all > limit {
+    } else if total_bytes > bytes_max {
         return Err(too_large());
     } else if checksum(&bytes) != crc {
         return Err(Code::CORRUPT_MESSAGE.into());
     }
-    let refusal = |error| {
+    let to_rejection = |error| {
         if error == KafkaBatchError::TooLarge { Code::MESSAGE_TOO_LARGE } else { Code::INVALID_RECORD }
-            .because(error)
+            .with_message(error)
     };
-    let head = KafkaBatch::parse(bytes.clone()).map_err(refusal)?;
-    if head.attributes >= KafkaBatch::APPEND_TIME {
+    let batch = KafkaBatch::parse(bytes.clone()).map_err(to_rejection)?;
+    if batch.attributes >= KafkaBatch::APPEND_TIME {
         return Err(invalid(
             "transactional and control batches are not supported, and only a broker sets the append time",
         ));
-    } else if head.producer_id >= 0 && (head.producer_epoch < 0 || head.first_sequence < 0) {
+    } else if batch.producer_id >= 0 && (batch.producer_epoch < 0 || batch.first_sequence < 0) {
         return Err(invalid("the batch of a producer needs an epoch and a sequence"));
     }
-    let mut largest = 0;
-    head.visit(|number, record| {
-        largest = largest.max(record.value.map_or(0, <[u8]>::len));
-        if let (None, Some(found)) = (record.key, &mut keyless)
-            && found.len() < all / size_of::<RecordError>()
-        {
-            found.push(RecordError { number: number.cast_signed(), message: None });
-        }
-    })
-    .map_err(refusal)?;
-    if largest > limit {
+    let mut largest_value_bytes = 0;
+    batch
+        .visit(|index, record| {
+            largest_value_bytes = largest_value_bytes.max(record.value.map_or(0, <[u8]>::len));
+            if let (None, Some(errors)) = (record.key, &mut keyless_records)
+                && errors.len() < total_bytes / size_of::<RecordError>()
+            {
+                errors.push(RecordError { batch_index: index.cast_signed(), message: None });
+            }
+        })
+        .map_err(to_rejection)?;
+    if largest_value_bytes > bytes_max {
         return Err(too_large());
-    } else if keyless.is_some_and(|found| !found.is_empty()) {
+    } else if keyless_records.is_some_and(|errors| !errors.is_empty()) {
         return Err(invalid("each record of a compacted topic needs a key"));
     }
     if let Some(now) = append_ms {
         let mut stamped = bytes.to_vec();
         stamped[1] |= KafkaBatch::APPEND_TIME as u8;
-        stamped[NEWEST_TIME].copy_from_slice(&now.to_be_bytes());
+        stamped[MAX_TIMESTAMP_RANGE].copy_from_slice(&now.to_be_bytes());
         bytes = stamped.into();
     }
-    Ok(Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: head.count }, bytes))
+    Ok(Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: batch.count }, bytes))
 }
 
-/// The entries with the records of an answer.
-pub(crate) fn entries(answer: &Records) -> Result<Vec<(RecordHeader, Bytes)>, Code> {
+/// Returns the header and payload of each data entry in a read response.
+pub(crate) fn data_entries(response: &Records) -> Result<Vec<(RecordHeader, Bytes)>, Code> {
     let mut entries = Vec::new();
-    for entry in in_pieces(&answer.records) {
-        let (header, piece, payload) = entry.or(Err(Code::STORAGE_ERROR))?;
-        if header.kind == RecordKind::Data && header.offsets().end > answer.offsets.start {
-            entries.push((header, piece.slice_ref(payload)));
+    for entry in records_in_buffers(&response.records) {
+        let (header, buffer, payload) = entry.or(Err(Code::STORAGE_ERROR))?;
+        if header.kind == RecordKind::Data && header.offsets().end > response.offsets.start {
+            entries.push((header, buffer.slice_ref(payload)));
         }
     }
     Ok(entries)
 }
 
-/// Appends an entry as one batch. The consumer checks a Kafka batch against the checksum of its producer.
-pub(crate) fn put(out: &mut Vec<u8>, header: &RecordHeader, payload: &[u8]) -> Result<(), Code> {
+/// Appends an entry to `out` as one Kafka record batch. An entry in Kafka's format keeps its producer's CRC, which the
+/// consumer verifies.
+pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[u8]) -> Result<(), Code> {
     let converted;
     let (payload, crc) = if header.batch.format == BatchHead::KAFKA {
         (payload, header.payload_crc)
     } else {
-        header.check(payload).or(Err(Code::STORAGE_ERROR))?;
-        converted = convert(header, payload);
+        header.verify_payload(payload).or(Err(Code::STORAGE_ERROR))?;
+        converted = convert_native(header, payload);
         (&converted[..], checksum(&converted))
     };
     out.put_u64(header.offset.0);
@@ -111,18 +119,18 @@ pub(crate) fn put(out: &mut Vec<u8>, header: &RecordHeader, payload: &[u8]) -> R
     Ok(())
 }
 
-/// Returns native records as a payload of Kafka's format, without keys, and with their append time.
-fn convert(header: &RecordHeader, payload: &[u8]) -> Vec<u8> {
+/// Converts native records to a payload in Kafka's format, with null keys and the log append time as their timestamp.
+fn convert_native(header: &RecordHeader, payload: &[u8]) -> Vec<u8> {
     let (mut out, mut fields) = (Vec::with_capacity(payload.len() + 64), Vec::new());
     out.put_u16(KafkaBatch::APPEND_TIME);
     out.put_u32(header.batch.count - 1);
     (0..2).for_each(|_| out.put_u64(header.timestamp.0));
     out.put_bytes(0xff, 8 + 2 + 4); // no producer, epoch or sequence
     out.put_u32(header.batch.count);
-    // Numbers are in zigzag form: doubled, and 1 for null.
-    for (number, value) in (0..).zip(header.batch.records(payload)) {
+    // Varints are zigzag encoded: a non-negative value is multiplied by two, and 1 stands for -1 (null).
+    for (offset_delta, value) in (0..).zip(header.batch.records(payload)) {
         fields.clear();
-        [0, 0, 2 * number, 1, 2 * value.len() as u64]
+        [0, 0, 2 * offset_delta, 1, 2 * value.len() as u64]
             .into_iter()
             .for_each(|field| put_varint(&mut fields, field));
         put_varint(&mut out, 2 * (fields.len() + value.len() + 1) as u64);

@@ -1,4 +1,6 @@
-//! [`Brokers`]: the nodes that answer, and the leaders of the partitions. All of it is a hint: a wrong broker refuses.
+//! [`Brokers`] tracks which nodes are reachable and which node leads each partition, by polling the other nodes' shards
+//! for their routes. All of this is only a hint for clients, because a broker that is not the leader rejects their
+//! requests.
 
 use crate::gateway::Gateway;
 use crate::lock;
@@ -14,11 +16,12 @@ use tidelog::{Error, NodeId, Partition, PartitionId, Pending};
 use tidelog_metadata::PartitionMap;
 use tidelog_protocol::{Host, PartitionRoute, Read, Reply, Request, Routes};
 
-/// A round of questions takes this time, and that for each question. Without a client it takes four times as long.
-const ROUND: Duration = Duration::from_millis(200);
-const PER_QUESTION: Duration = Duration::from_millis(5);
-/// A node that is silent for this time is not listed.
-const ANSWER_TIME: Duration = Duration::from_secs(3);
+/// A polling round lasts this long, plus `INTERVAL_PER_PROBE` for each probe. It lasts four times as long while no
+/// client is connected.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const INTERVAL_PER_PROBE: Duration = Duration::from_millis(5);
+/// A node that does not respond within this time is not listed as a broker.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct Brokers(Mutex<Observations>);
@@ -26,27 +29,30 @@ pub(crate) struct Brokers(Mutex<Observations>);
 #[derive(Default)]
 struct Observations {
     hosts: Vec<Host>,
-    silent: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
     leaders: BTreeMap<PartitionId, NodeId>,
 }
 
-/// Kafka's ids have 31 bits. A node with a larger one has no gateway.
+/// Returns the broker ID of a node, or -1 if the node ID does not fit into Kafka's 31 bits. Such a node has no gateway.
 pub(crate) fn broker_id(node: NodeId) -> i32 {
     node.0.try_into().unwrap_or(-1)
 }
 
 impl Brokers {
-    /// The nodes of the cluster, whether they answer or not.
+    /// Returns the number of nodes in the cluster, including unreachable ones.
     pub(crate) fn count(&self) -> usize {
         lock(&self.0).hosts.len()
     }
 
-    /// The nodes that answer, with the addresses of their gateways.
+    /// Returns the reachable nodes, with the advertised addresses of their gateways.
     pub(crate) fn list(&self, gateway: &Gateway, map: &PartitionMap) -> BTreeMap<NodeId, Broker> {
-        let seen = lock(&self.0);
-        let brokers = seen.hosts.iter().filter(|host| !seen.silent.contains(&host.node)).filter_map(
-            |Host { node, address, .. }| {
-                let address = gateway.options.advertised(*node, address)?;
+        let observations = lock(&self.0);
+        let brokers = observations
+            .hosts
+            .iter()
+            .filter(|host| !observations.unreachable.contains(&host.node))
+            .filter_map(|Host { node, address, .. }| {
+                let address = gateway.options.advertised_address(*node, address)?;
                 let host =
                     address.name().map(String::from).or(address.socket().map(|it| it.ip().to_string()))?;
                 Some((
@@ -58,66 +64,77 @@ impl Brokers {
                         rack: map.nodes().zone(*node).map(String::from),
                     },
                 ))
-            },
-        );
+            });
         brokers.collect()
     }
 
+    /// Returns the best guess for a partition's leader: the local replica's view, else the last polled leader, else the
+    /// preferred leader.
     pub(crate) fn leader(
         &self,
         gateway: &Gateway,
         map: &PartitionMap,
         partition: PartitionId,
     ) -> Option<NodeId> {
-        let held = map.held(partition)?;
-        let local =
-            held.members.has(gateway.node).then(|| gateway.handles.replica(partition).leadership()?.leader);
-        local.flatten().or_else(|| lock(&self.0).leaders.get(&partition).copied()).or(Some(held.preferred))
+        let entry = map.entry(partition)?;
+        let local = entry
+            .members
+            .contains(gateway.node)
+            .then(|| gateway.handles.replica(partition).leadership()?.leader);
+        local
+            .flatten()
+            .or_else(|| lock(&self.0).leaders.get(&partition).copied())
+            .or(Some(entry.preferred_leader))
     }
 
-    /// Asks each shard that has partitions which this node lacks, and at least one of each node.
-    pub(crate) async fn follow(&self, gateway: &Gateway) {
-        let (mut asked, mut answers) = (BTreeSet::new(), FuturesUnordered::new());
-        let (mut version, mut questions) = (None, BTreeMap::new());
+    /// Polls the other nodes forever. Each round probes every shard that hosts a partition without a replica on this
+    /// node, and at least one shard of each node.
+    pub(crate) async fn run(&self, gateway: &Gateway) {
+        let (mut in_flight, mut responses) = (BTreeSet::new(), FuturesUnordered::new());
+        let (mut version, mut probes) = (None, BTreeMap::new());
         loop {
-            let (map, own) =
-                (gateway.catalog().map, routes(&gateway.handles.replica(PartitionId::CORE)).await);
-            let hosts = own.map_or(Vec::new(), |own| own.hosts.clone());
+            let (map, local_routes) =
+                (gateway.catalog().map, request_routes(&gateway.handles.replica(PartitionId::CORE)).await);
+            let hosts = local_routes.map_or(Vec::new(), |local_routes| local_routes.hosts.clone());
             if version.replace(map.version()) != Some(map.version()) || hosts != lock(&self.0).hosts {
-                questions = questions_for(gateway.node, &hosts, &map);
-                let mut seen = lock(&self.0);
-                seen.leaders.retain(|partition, _| map.held(*partition).is_some());
-                seen.hosts = hosts;
+                probes = plan_probes(gateway.node, &hosts, &map);
+                let mut observations = lock(&self.0);
+                observations.leaders.retain(|partition, _| map.entry(*partition).is_some());
+                observations.hosts = hosts;
             }
-            for (&key, (target, around)) in questions.iter().filter(|(key, _)| asked.insert(**key)) {
-                let answer =
-                    routes(&gateway.cluster.partition_by_id(*around).at(target.clone()).within(ANSWER_TIME));
-                answers.push(async move { (key, answer.await) });
+            for (&key, (target, partition)) in probes.iter().filter(|(key, _)| in_flight.insert(**key)) {
+                let response = request_routes(
+                    &gateway.cluster.partition_by_id(*partition).at(target.clone()).within(PROBE_TIMEOUT),
+                );
+                responses.push(async move { (key, response.await) });
             }
-            let listen = async {
-                while let Some((key, answer)) = answers.next().await {
-                    asked.remove(&key);
-                    lock(&self.0).note(key.0, answer.ok().as_deref());
+            let receive_responses = async {
+                while let Some((key, response)) = responses.next().await {
+                    in_flight.remove(&key);
+                    lock(&self.0).record(key.0, response.ok().as_deref());
                 }
                 std::future::pending::<()>().await;
             };
             let is_idle = map.is_bootstrapped() && gateway.connections.load(Ordering::Relaxed) == 0;
             gateway
-                .within((ROUND + PER_QUESTION * questions.len() as u32) * if is_idle { 4 } else { 1 }, listen)
+                .with_timeout(
+                    (POLL_INTERVAL + INTERVAL_PER_PROBE * probes.len() as u32) * if is_idle { 4 } else { 1 },
+                    receive_responses,
+                )
                 .await;
         }
     }
 }
 
 impl Observations {
-    fn note(&mut self, node: NodeId, routes: Option<&Routes>) {
+    fn record(&mut self, node: NodeId, routes: Option<&Routes>) {
         let Some(routes) = routes else {
-            self.silent.insert(node);
+            self.unreachable.insert(node);
             return;
         };
-        self.silent.remove(&node);
-        for (partition, way) in (routes.first.0..).map(PartitionId).zip(&routes.ways) {
-            if let PartitionRoute::Leader(host) = way
+        self.unreachable.remove(&node);
+        for (partition, route) in (routes.first.0..).map(PartitionId).zip(&routes.partitions) {
+            if let PartitionRoute::Leader(host) = route
                 && routes.hosts.get(usize::from(*host)).is_some_and(|host| host.node == node)
             {
                 self.leaders.insert(partition, node);
@@ -126,28 +143,30 @@ impl Observations {
     }
 }
 
-/// A question for each node, shard and page of partitions.
-fn questions_for(
-    own: NodeId,
+/// Returns the routes requests to send: one for each node, shard and page of partitions.
+fn plan_probes(
+    local_node: NodeId,
     hosts: &[Host],
     map: &PartitionMap,
 ) -> BTreeMap<(NodeId, u64, u64), (Target, PartitionId)> {
-    let others =
-        BTreeMap::from_iter(hosts.iter().filter(|host| host.node != own).map(|host| (host.node, host)));
-    let foreign = map.all().filter(|(id, held)| *id != PartitionId::CORE && !held.members.has(own));
-    let replicas = foreign.flat_map(|(id, held)| held.members.all().map(move |node| (node, id)));
-    let mut questions = BTreeMap::new();
+    let others = BTreeMap::from_iter(
+        hosts.iter().filter(|host| host.node != local_node).map(|host| (host.node, host)),
+    );
+    let remote_partitions =
+        map.entries().filter(|(id, entry)| *id != PartitionId::CORE && !entry.members.contains(local_node));
+    let replicas = remote_partitions.flat_map(|(id, entry)| entry.members.all().map(move |node| (node, id)));
+    let mut probes = BTreeMap::new();
     for (node, id) in others.keys().map(|node| (*node, PartitionId(0))).chain(replicas) {
         let Some(host) = others.get(&node) else { continue };
-        let key = (node, id.0 % (1 + host.ports.len() as u64), id.0 / Routes::WAYS_MAX as u64);
-        questions.entry(key).or_insert_with(|| (Target::Address(host.address(id)), id));
+        let key = (node, id.0 % (1 + host.ports.len() as u64), id.0 / Routes::PARTITIONS_MAX as u64);
+        probes.entry(key).or_insert_with(|| (Target::Address(host.address(id)), id));
     }
-    questions
+    probes
 }
 
-fn routes(partition: &Partition) -> Pending<Arc<Routes>> {
+fn request_routes(partition: &Partition) -> Pending<Arc<Routes>> {
     partition.request(Request::Read(Read::Routes { around: partition.id() }), |reply| match reply {
         Reply::Routes(routes) => Ok(routes),
-        _ => Err(Error::mismatched()),
+        _ => Err(Error::unexpected_reply()),
     })
 }

@@ -1,180 +1,190 @@
-//! [`Client`]: the rights and the account of one connection.
+//! [`Client`] holds the permissions and the resource account of one connection. The account tracks the memory, CPU time
+//! and bytes that the client uses, so that one client cannot starve the others.
 
 use crate::gateway::{Catalog, Gateway};
-use crate::wire::{Code, Refusal};
+use crate::wire::{Code, Rejection};
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidelog::{Error, PartitionId, RequestError};
-use tidelog_connection::ProvenIdentity;
-use tidelog_metadata::{LogInfo, Right};
+use tidelog_connection::VerifiedIdentity;
+use tidelog_metadata::{LogInfo, PermissionKind};
 use tidelog_net::internal::{Pool, PortClient};
 use tidelog_protocol::Request;
 use tidelog_types::{Monotonic, PrincipalId};
 
-/// The first and the longest pause of a client that waits for its account.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
-/// The work after which the other connections of the thread have their turn.
-const SLICE: Duration = Duration::from_millis(1);
+/// The initial and the maximum backoff while a client waits for capacity in its account.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
+/// The CPU time after which a connection yields to the other connections on its thread.
+const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// The rights of which each lets a client see a topic.
-pub(crate) const SEE_TOPIC: &[Right] = &[Right::ReadLogs, Right::AppendLogs, Right::OwnLogs, Right::Observe];
+/// Any one of these permissions lets a client see a topic.
+pub(crate) const DESCRIBE_TOPIC: &[PermissionKind] =
+    &[PermissionKind::ReadLogs, PermissionKind::AppendLogs, PermissionKind::OwnLogs, PermissionKind::Observe];
 
 pub(crate) struct Client<'a> {
     pub(crate) gateway: &'a Gateway,
     pub(crate) remote: SocketAddr,
-    entry: RefCell<PortClient>,
-    /// The work that is not charged yet.
-    worked: Cell<Duration>,
+    port_client: RefCell<PortClient>,
+    /// CPU time that has been used but not yet charged to the account.
+    uncharged_time: Cell<Duration>,
 }
 
 impl<'a> Client<'a> {
-    pub(crate) fn enter(
+    /// Admits a new connection. Returns the reason if it is rejected.
+    pub(crate) fn connect(
         gateway: &'a Gateway,
-        proven: Option<ProvenIdentity>,
+        identity: Option<VerifiedIdentity>,
         remote: SocketAddr,
     ) -> Result<Client<'a>, String> {
         let mut gate = gateway.gate();
         let free = gateway.options.connections.saturating_sub(gateway.connections.load(Ordering::Relaxed));
-        let left =
+        let remaining =
             free.checked_sub(1).ok_or("the Kafka port has all its connections: raise kafka.connections")?;
-        let entry = RefCell::new(gate.enter(proven, remote, left as u64)?);
+        let port_client = RefCell::new(gate.connect(identity, remote, remaining as u64)?);
         gateway.connections.fetch_add(1, Ordering::Relaxed);
-        Ok(Client { gateway, remote, entry, worked: Cell::default() })
+        Ok(Client { gateway, remote, port_client, uncharged_time: Cell::default() })
     }
 
     pub(crate) fn id(&self) -> PrincipalId {
-        self.entry.borrow().id()
+        self.port_client.borrow().id()
     }
 
-    /// Brings the rights up to date, and charges bytes on the wire. An error ends the connection.
-    pub(crate) fn transfer(&self, bytes: usize) -> Result<(), String> {
-        let (mut gate, entry) = (self.gateway.gate(), &mut *self.entry.borrow_mut());
-        gate.review(entry).map(|()| gate.spend(entry, 0, bytes))
+    /// Refreshes the client's permissions, and charges `bytes` of network traffic. An error means that the connection
+    /// must be closed.
+    pub(crate) fn charge_traffic(&self, bytes: usize) -> Result<(), String> {
+        let (mut gate, port_client) = (self.gateway.gate(), &mut *self.port_client.borrow_mut());
+        gate.refresh(port_client).map(|()| gate.charge(port_client, 0, bytes))
     }
 
-    /// Whether the client has one of these rights on a name, or on any.
-    pub(crate) fn has(&self, rights: &[Right], name: Option<&str>) -> bool {
+    /// Whether the client has one of `permissions` on `name`, or on any name if `name` is `None`.
+    pub(crate) fn has_permission(&self, permissions: &[PermissionKind], name: Option<&str>) -> bool {
         self.id() == PrincipalId::NONE
-            || rights.iter().any(|right| self.gateway.gate().has(&self.entry.borrow(), *right, name))
+            || permissions.iter().any(|permission| {
+                self.gateway.gate().has_permission(&self.port_client.borrow(), *permission, name)
+            })
     }
 
-    /// Like [`Self::has`], and a refusal is audited.
-    pub(crate) fn require(&self, rights: &[Right], name: &str) -> Result<(), Code> {
-        if self.has(rights, Some(name)) {
+    /// Like [`Self::has_permission`], but audits a denial and returns its error code.
+    pub(crate) fn require(&self, permissions: &[PermissionKind], name: &str) -> Result<(), Code> {
+        if self.has_permission(permissions, Some(name)) {
             return Ok(());
         }
-        self.gateway.gate().denied(&self.entry.borrow(), rights[0], name);
-        Err(if rights.contains(&Right::WriteResources) {
+        self.gateway.gate().audit_denial(&self.port_client.borrow(), permissions[0], name);
+        Err(if permissions.contains(&PermissionKind::WriteResources) {
             Code::GROUP_AUTHORIZATION_FAILED
         } else {
             Code::TOPIC_AUTHORIZATION_FAILED
         })
     }
 
-    /// Finds a partition. A client without the right does not learn whether it exists.
+    /// Looks up a partition. Permissions are checked first, so that an unauthorized client does not learn whether the
+    /// partition exists.
     pub(crate) fn partition<'c>(
         &self,
         catalog: &'c Catalog,
-        rights: &[Right],
+        permissions: &[PermissionKind],
         name: &str,
         index: i32,
     ) -> Result<(&'c LogInfo, PartitionId), Code> {
-        self.require(rights, name)?;
+        self.require(permissions, name)?;
         catalog.partition(name, index).ok_or(catalog.code_for_missing(Code::UNKNOWN_TOPIC_OR_PARTITION))
     }
 
-    /// Returns a request as the native port would pass it on: judged, audited, charged, and with its principal.
-    pub(crate) async fn pass(&self, mut request: Request) -> Result<Request, Refusal> {
+    /// Authorizes, audits and charges a request as the native protocol's port would, and returns it with the client's
+    /// principal filled in.
+    pub(crate) async fn authorize(&self, mut request: Request) -> Result<Request, Rejection> {
         loop {
-            self.pay_debts().await;
-            let passed = self.gateway.gate().pass(&mut self.entry.borrow_mut(), &mut request);
-            match passed {
+            self.wait_while_throttled().await;
+            let result = self.gateway.gate().authorize(&mut self.port_client.borrow_mut(), &mut request);
+            match result {
                 Err(RequestError::Busy { retry_after, .. }) => self.gateway.time.sleep(retry_after).await,
-                passed => return Ok(passed.map(|()| request).map_err(Error::from)?),
+                result => return Ok(result.map(|()| request).map_err(Error::from)?),
             }
         }
     }
 
-    /// Charges work that a shard or the gateway is going to do.
-    pub(crate) fn spend(&self, work: Duration) {
-        self.gateway.gate().spend(&self.entry.borrow(), work.as_nanos() as u64, 0);
+    /// Charges CPU time that a shard or the gateway is about to spend.
+    pub(crate) fn charge_cpu(&self, cpu_time: Duration) {
+        self.gateway.gate().charge(&self.port_client.borrow(), cpu_time.as_nanos() as u64, 0);
     }
 
-    /// Charges the time since `began`. After a slice, other connections run first.
-    pub(crate) async fn worked(&self, began: Monotonic) {
-        self.worked.update(|worked| worked + self.gateway.now().since(began));
-        if self.worked.get() >= SLICE {
-            self.spend(self.worked.take());
+    /// Charges the CPU time used since `started_at`. Once a time slice is used up, yields to the other connections.
+    pub(crate) async fn charge_and_yield(&self, started_at: Monotonic) {
+        self.uncharged_time.update(|total| total + self.gateway.now().since(started_at));
+        if self.uncharged_time.get() >= TIME_SLICE {
+            self.charge_cpu(self.uncharged_time.take());
             self.gateway.time.sleep(Duration::ZERO).await;
-            self.pay_debts().await;
+            self.wait_while_throttled().await;
         }
     }
 
-    async fn pay_debts(&self) {
-        self.until(&mut || !self.gateway.gate().owes(&self.entry.borrow())).await;
+    async fn wait_while_throttled(&self) {
+        self.wait_until(&mut || !self.gateway.gate().is_throttled(&self.port_client.borrow())).await;
     }
 
-    /// Waits until the account allows a further request. The client must hold nothing that only its own progress frees.
+    /// Waits until the account admits another request. The client must not hold resources that only its own progress
+    /// would free, or it would wait forever.
     pub(crate) async fn await_admission(&self) {
-        self.until(&mut || self.gateway.gate().admits(&self.entry.borrow())).await;
+        self.wait_until(&mut || self.gateway.gate().admits_request(&self.port_client.borrow())).await;
     }
 
-    async fn until(&self, is_over: &mut dyn FnMut() -> bool) {
-        let mut pause = PAUSES.0;
-        while !is_over() {
-            self.gateway.time.sleep(pause).await;
-            pause = (2 * pause).min(PAUSES.1);
+    async fn wait_until(&self, condition: &mut dyn FnMut() -> bool) {
+        let mut backoff = BACKOFF_RANGE.0;
+        while !condition() {
+            self.gateway.time.sleep(backoff).await;
+            backoff = (2 * backoff).min(BACKOFF_RANGE.1);
         }
     }
 
-    /// Returns an empty share of a pool.
-    pub(crate) fn memory(&self, pool: Pool) -> Memory<'_> {
-        Memory { client: self, pool, bytes: 0 }
+    /// Returns an empty reservation in a memory pool.
+    pub(crate) fn new_reservation(&self, pool: Pool) -> Reservation<'_> {
+        Reservation { client: self, pool, bytes: 0 }
     }
 }
 
 impl Drop for Client<'_> {
     fn drop(&mut self) {
-        self.gateway.gate().leave(self.entry.get_mut());
+        self.gateway.gate().disconnect(self.port_client.get_mut());
         self.gateway.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Bytes that count against a client's account until they are dropped.
-pub(crate) struct Memory<'a> {
+/// Memory that counts against a client's account until this value is dropped.
+pub(crate) struct Reservation<'a> {
     client: &'a Client<'a>,
     pool: Pool,
     bytes: usize,
 }
 
-impl Memory<'_> {
-    pub(crate) fn try_grow(&mut self, more: usize) -> bool {
-        let (mut gate, entry) = (self.client.gateway.gate(), &*self.client.entry.borrow());
-        let has_room = gate.has_room(entry, self.pool, more);
+impl Reservation<'_> {
+    pub(crate) fn try_grow(&mut self, additional: usize) -> bool {
+        let (mut gate, port_client) = (self.client.gateway.gate(), &*self.client.port_client.borrow());
+        let has_room = gate.has_room(port_client, self.pool, additional);
         if has_room {
-            gate.hold(entry, self.pool, [0, more]);
-            self.bytes += more;
+            gate.update_usage(port_client, self.pool, [0, additional]);
+            self.bytes += additional;
         }
         has_room
     }
 
-    /// Waits for room. An empty pool takes any amount, and every holder has a deadline.
-    pub(crate) async fn grow(&mut self, more: usize) {
-        self.client.until(&mut || self.try_grow(more)).await;
+    /// Waits until the pool has room, and then grows. The wait ends eventually, because an empty pool admits any amount
+    /// and every other reservation has a deadline.
+    pub(crate) async fn grow(&mut self, additional: usize) {
+        self.client.wait_until(&mut || self.try_grow(additional)).await;
     }
 
-    /// Records the size of what exists already.
+    /// Sets the size without checking for room, to account for memory that is already allocated.
     pub(crate) fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
             let sizes = [std::mem::replace(&mut self.bytes, bytes), bytes];
-            self.client.gateway.gate().hold(&self.client.entry.borrow(), self.pool, sizes);
+            self.client.gateway.gate().update_usage(&self.client.port_client.borrow(), self.pool, sizes);
         }
     }
 }
 
-impl Drop for Memory<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.set(0);
     }

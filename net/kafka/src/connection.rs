@@ -1,13 +1,14 @@
-//! One connection: its frames, and the order of its requests.
+//! Serves one connection: the TLS handshake, request framing, dispatch, and request ordering.
 //!
-//! Consecutive Produce requests overlap. Every other request runs alone, as in Kafka. Answers leave in the order of the requests.
+//! Consecutive Produce requests are pipelined. Every other request runs alone, as in Kafka. Responses are sent in
+//! request order.
 
-use crate::client::{Client, Memory};
+use crate::client::{Client, Reservation};
 use crate::fetch::Fetcher;
 use crate::gateway::Gateway;
 use crate::produce::Producer;
 use crate::wire::messages::{self as m, APIS};
-use crate::wire::{Api, Call, Code, Decoder, Encoder, Wire};
+use crate::wire::{Api, ApiRequest, Code, Decoder, Encoder, Wire};
 use crate::{configs, groups, lock, offsets, produce, topics};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_channel::oneshot;
@@ -21,44 +22,45 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tidelog::config::KafkaSection;
-use tidelog_connection::{ByteLayer, ProvenIdentity, begins_handshake};
+use tidelog_connection::{ByteLayer, VerifiedIdentity, is_tls_handshake};
 use tidelog_net::internal::Pool;
 
-/// The largest Produce request, as in Kafka, and the largest other one.
+/// The maximum size of a Produce request (the same as in Kafka), and of any other request.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;
 const REQUEST_BYTES_MAX: usize = 16 << 20;
-/// The bytes that a connection has without its account.
+/// The buffer size that a connection may use without charging its account.
 const BUFFER_BYTES: usize = 32 << 10;
-/// An estimate of the memory and the work for one element of a request, with its answer.
+/// Estimates of the memory and CPU time for one element of a request, including its response.
 const ELEMENT_BYTES: usize = 512;
-const ELEMENT_WORK: Duration = Duration::from_micros(2);
+const ELEMENT_CPU_TIME: Duration = Duration::from_micros(2);
 const IN_FLIGHT_MAX: usize = 16;
-/// The time for a handshake, for the rest of a frame, and between requests.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
-const FRAME_TIME: Duration = Duration::from_secs(60);
-const IDLE_TIME: Duration = Duration::from_secs(600);
+/// The timeouts for a handshake, for transferring the rest of a frame, and for the wait between requests.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A stream of bytes.
+/// A bidirectional byte stream, such as a TCP connection.
 pub trait Socket {
-    /// Appends at most the spare capacity of `buffer`. Returns 0 at the end of the stream.
+    /// Reads into the spare capacity of `buffer`, and returns the number of bytes read. Returns 0 at the end of the
+    /// stream.
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>>;
-    /// Sends the first of these bytes, and returns their number.
-    fn poll_write(&self, cx: &mut Context<'_>, pieces: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
+    /// Writes a prefix of `buffers`, and returns the number of bytes written.
+    fn poll_write(&self, cx: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
 }
 
 /// The reason why a connection ends.
 enum CloseReason {
     Closed,
-    Refused(String),
+    Rejected(String),
 }
 
 impl From<String> for CloseReason {
-    fn from(why: String) -> CloseReason {
-        CloseReason::Refused(why)
+    fn from(reason: String) -> CloseReason {
+        CloseReason::Rejected(reason)
     }
 }
 
-/// A socket with its TLS.
+/// A socket with its optional TLS session.
 struct Channel<'a> {
     gateway: &'a Gateway,
     socket: &'a dyn Socket,
@@ -66,68 +68,72 @@ struct Channel<'a> {
 }
 
 impl Channel<'_> {
-    /// The first bytes say whether the client speaks TLS.
-    async fn handshake(&mut self, buffer: &mut BytesMut) -> Result<Option<ProvenIdentity>, CloseReason> {
+    /// Runs the TLS handshake if the first bytes show that the client speaks TLS. Returns the client's identity, or
+    /// `None` for a plaintext connection.
+    async fn handshake(&mut self, buffer: &mut BytesMut) -> Result<Option<VerifiedIdentity>, CloseReason> {
         let Some(credentials) = &self.gateway.tls else { return Ok(None) };
         self.fill(buffer, 2).await?;
-        if !begins_handshake(buffer) {
-            let why = || CloseReason::Refused("the Kafka port needs TLS: set security.protocol=SSL".into());
-            return self.gateway.accepts_plain.then_some(None).ok_or_else(why);
+        if !is_tls_handshake(buffer) {
+            let reason =
+                || CloseReason::Rejected("the Kafka port needs TLS: set security.protocol=SSL".into());
+            return self.gateway.accepts_plaintext.then_some(None).ok_or_else(reason);
         }
-        let (mut tls, mut raw) = (credentials.accepted(), buffer.split());
+        let (mut tls, mut raw) = (credentials.server_layer(), buffer.split());
         loop {
-            let decoded = tls.decode(&raw.split(), &mut |plain| buffer.extend_from_slice(plain));
+            let decoded = tls.decode(&raw.split(), &mut |plaintext| buffer.extend_from_slice(plaintext));
             self.send(&[tls.encode(&[]).into()]).await?;
             decoded?;
-            if let Some(proven) = tls.proven().cloned() {
+            if let Some(identity) = tls.verified_identity().cloned() {
                 self.tls = Some(RefCell::new(tls));
-                return Ok(Some(proven));
+                return Ok(Some(identity));
             }
             self.fill(&mut raw, 1).await?;
         }
     }
 
-    /// Reads until the buffer has so many bytes.
+    /// Reads until `buffer` holds at least `bytes` bytes.
     async fn fill(&self, buffer: &mut BytesMut, bytes: usize) -> Result<(), CloseReason> {
         if buffer.capacity() < bytes {
-            // A frame keeps all of its buffer, so the next frames get none that is much larger.
-            let before = std::mem::replace(buffer, BytesMut::with_capacity(bytes + BUFFER_BYTES));
-            buffer.extend_from_slice(&before);
+            // A frame keeps its entire buffer alive, so allocate little more than is needed.
+            let old_buffer = std::mem::replace(buffer, BytesMut::with_capacity(bytes + BUFFER_BYTES));
+            buffer.extend_from_slice(&old_buffer);
         }
         let mut raw = BytesMut::with_capacity(if self.tls.is_some() { BUFFER_BYTES / 2 } else { 0 });
         while buffer.len() < bytes {
-            let into = if self.tls.is_some() { &mut raw } else { &mut *buffer };
-            let Ok(1..) = std::future::poll_fn(|cx| self.socket.poll_read(cx, into)).await else {
+            let target = if self.tls.is_some() { &mut raw } else { &mut *buffer };
+            let Ok(1..) = std::future::poll_fn(|cx| self.socket.poll_read(cx, target)).await else {
                 return Err(CloseReason::Closed);
             };
             if let Some(tls) = &self.tls {
-                tls.borrow_mut().decode(&raw, &mut |plain| buffer.extend_from_slice(plain))?;
+                tls.borrow_mut().decode(&raw, &mut |plaintext| buffer.extend_from_slice(plaintext))?;
                 raw.clear();
             }
         }
         Ok(())
     }
 
-    async fn send(&self, pieces: &[Bytes]) -> Result<(), CloseReason> {
-        let mut slices = Vec::from_iter(pieces.iter().filter(|it| !it.is_empty()).map(|it| IoSlice::new(it)));
-        let mut rest = &mut slices[..];
-        while !rest.is_empty() {
-            let Ok(sent @ 1..) = std::future::poll_fn(|cx| self.socket.poll_write(cx, rest)).await else {
+    async fn send(&self, buffers: &[Bytes]) -> Result<(), CloseReason> {
+        let mut slices =
+            Vec::from_iter(buffers.iter().filter(|it| !it.is_empty()).map(|it| IoSlice::new(it)));
+        let mut unsent = &mut slices[..];
+        while !unsent.is_empty() {
+            let Ok(sent @ 1..) = std::future::poll_fn(|cx| self.socket.poll_write(cx, unsent)).await else {
                 return Err(CloseReason::Closed);
             };
-            IoSlice::advance_slices(&mut rest, sent);
+            IoSlice::advance_slices(&mut unsent, sent);
         }
         Ok(())
     }
 
-    async fn answer(&self, client: &Client<'_>, mut frame: Vec<Bytes>) -> Result<(), CloseReason> {
-        let (bytes, mut memory) = (frame.iter().map(Bytes::len).sum(), client.memory(Pool::Answers));
+    async fn send_response(&self, client: &Client<'_>, mut frame: Vec<Bytes>) -> Result<(), CloseReason> {
+        let (bytes, mut memory) =
+            (frame.iter().map(Bytes::len).sum(), client.new_reservation(Pool::Responses));
         memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
-        client.transfer(bytes)?;
+        client.charge_traffic(bytes)?;
         if let Some(tls) = &self.tls {
             frame = vec![tls.borrow_mut().encode(&frame).into()];
         }
-        self.gateway.within(FRAME_TIME, self.send(&frame)).await.ok_or(CloseReason::Closed)?
+        self.gateway.with_timeout(FRAME_TIMEOUT, self.send(&frame)).await.ok_or(CloseReason::Closed)?
     }
 
     async fn receive<'c>(
@@ -135,32 +141,35 @@ impl Channel<'_> {
         client: &'c Client<'c>,
         buffer: &mut BytesMut,
     ) -> Result<Frame<'c>, CloseReason> {
-        self.gateway.within(IDLE_TIME, self.fill(buffer, 12)).await.ok_or(CloseReason::Closed)??;
-        let (length, key, version, number) =
+        self.gateway.with_timeout(IDLE_TIMEOUT, self.fill(buffer, 12)).await.ok_or(CloseReason::Closed)??;
+        let (length, key, version, correlation_id) =
             (buffer.get_u32() as usize, buffer.get_i16(), buffer.get_i16(), buffer.get_i32());
         let api = APIS
             .iter()
             .find(|api| api.key == key && (api.versions.contains(&version) || key == m::api_versions::KEY));
         let api = api
             .ok_or_else(|| format!("the Kafka port does not serve the request {key} in version {version}"))?;
-        let most = if key == m::produce::KEY { PRODUCE_BYTES_MAX } else { REQUEST_BYTES_MAX };
+        let bytes_max = if key == m::produce::KEY { PRODUCE_BYTES_MAX } else { REQUEST_BYTES_MAX };
         let length = length
             .checked_sub(8)
-            .filter(|it| *it <= most)
-            .ok_or_else(|| format!("a Kafka request has {length} bytes, and the limit is {most}"))?;
+            .filter(|it| *it <= bytes_max)
+            .ok_or_else(|| format!("a Kafka request has {length} bytes, and the limit is {bytes_max}"))?;
         client.await_admission().await;
-        let mut memory = [Pool::Uploads, Pool::Requests].map(|pool| client.memory(pool));
+        let mut memory = [Pool::Uploads, Pool::Requests].map(|pool| client.new_reservation(pool));
         if length > BUFFER_BYTES {
             memory[0].grow(length).await;
         }
-        self.gateway.within(FRAME_TIME, self.fill(buffer, length)).await.ok_or(CloseReason::Closed)??;
-        client.transfer(length)?;
+        self.gateway
+            .with_timeout(FRAME_TIMEOUT, self.fill(buffer, length))
+            .await
+            .ok_or(CloseReason::Closed)??;
+        client.charge_traffic(length)?;
         let mut body = Decoder::new(buffer.split_to(length).freeze());
         if length > BUFFER_BYTES {
             *buffer = BytesMut::from(&buffer[..]);
         }
         let client_id = Option::<String>::read(&mut body).ok_or_else(|| malformed(api))?.unwrap_or_default();
-        Ok(Frame { client, api, version, number, client_id, body, memory })
+        Ok(Frame { client, api, version, correlation_id, client_id, body, memory })
     }
 }
 
@@ -173,25 +182,27 @@ struct Frame<'a> {
     client: &'a Client<'a>,
     api: &'static Api,
     version: i16,
-    number: i32,
+    correlation_id: i32,
     client_id: String,
     body: Decoder,
-    /// That of its bytes, and that of its elements.
-    memory: [Memory<'a>; 2],
+    /// The reservations for the frame's bytes and for its decoded elements.
+    memory: [Reservation<'a>; 2],
 }
 
 impl Frame<'_> {
-    /// The elements are charged at once. The client's next request waits if they exceed its share.
-    fn decode<C: Call>(&mut self) -> Result<C, CloseReason> {
+    /// Decodes the body. Its elements are charged without waiting; if they exceed the client's share, its next request
+    /// waits.
+    fn decode<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
         let request = self.body.body(self.api, self.version);
-        self.client.spend(ELEMENT_WORK * (4 + self.body.elements.min(1 << 18) as u32));
+        self.client.charge_cpu(ELEMENT_CPU_TIME * (4 + self.body.elements.min(1 << 18) as u32));
         let request = request.ok_or_else(|| malformed(self.api))?;
         self.memory[1].set(self.body.elements * ELEMENT_BYTES);
         Ok(request)
     }
 
-    /// For a request that may wait for a whole rebalance. Its group takes over what it keeps of it.
-    fn decode_and_release<C: Call>(&mut self) -> Result<C, CloseReason> {
+    /// Decodes the body and releases the frame's memory, for a request that may wait for an entire rebalance. The group
+    /// accounts for whatever it retains of the request.
+    fn decode_and_release<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
         let request = self.decode();
         self.body = Decoder::new(Bytes::new());
         self.memory.iter_mut().for_each(|memory| memory.set(0));
@@ -200,12 +211,12 @@ impl Frame<'_> {
 
     fn encode(&self, response: &impl Wire) -> Vec<Bytes> {
         let mut out = Encoder::default();
-        self.number.write(&mut out);
+        self.correlation_id.write(&mut out);
         out.frame(self.api, self.version, response)
     }
 
-    /// Carries out any request but Produce.
-    async fn answer(mut self, fetcher: &mut Fetcher) -> Result<Vec<Bytes>, CloseReason> {
+    /// Handles any request except Produce, and returns the encoded response.
+    async fn handle(mut self, fetcher: &mut Fetcher) -> Result<Vec<Bytes>, CloseReason> {
         let (client, version) = (self.client, self.version);
         macro_rules! call {
             ($handler:path $(, $more:expr)*) => {{
@@ -225,7 +236,7 @@ impl Frame<'_> {
             m::describe_cluster::KEY => call!(topics::describe_cluster),
             m::create_topics::KEY => call!(topics::create),
             m::delete_topics::KEY => call!(topics::delete),
-            m::create_partitions::KEY => call!(topics::grow),
+            m::create_partitions::KEY => call!(topics::create_partitions),
             m::describe_configs::KEY => call!(configs::describe),
             m::incremental_alter_configs::KEY => call!(configs::alter),
             m::find_coordinator::KEY => call!(groups::find_coordinator),
@@ -250,7 +261,7 @@ impl Frame<'_> {
     }
 
     fn api_versions(mut self) -> Vec<Bytes> {
-        // Older versions of librdkafka compress only if Produce is offered from version 0.
+        // Older versions of librdkafka compress only if Produce is advertised from version 0.
         let min = |api: &Api| if api.key == m::produce::KEY { 0 } else { *api.versions.start() };
         let apis = APIS.iter().map(|api| m::api_versions::Versions {
             key: api.key,
@@ -265,67 +276,74 @@ impl Frame<'_> {
     }
 }
 
-/// The Produce requests that have begun.
-type Running<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Vec<Bytes>, CloseReason>>>;
+/// The in-flight Produce requests, in request order.
+type InFlightProduces<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Vec<Bytes>, CloseReason>>>;
 
 impl Gateway {
     /// Serves a connection until it ends.
     pub fn serve<'a>(&'a self, socket: &'a dyn Socket, remote: SocketAddr) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let ended = converse(Channel { gateway: self, socket, tls: None }, remote).await;
-            if let Err(CloseReason::Refused(why)) = ended {
-                self.gate().refused(None, remote, &why);
+            let result = run_connection(Channel { gateway: self, socket, tls: None }, remote).await;
+            if let Err(CloseReason::Rejected(reason)) = result {
+                self.gate().audit_rejection(None, remote, &reason);
             }
         })
     }
 }
 
-/// The result ends when too many later handshakes have begun. Strangers thus take no place of a client.
+/// Registers a pending handshake. The returned receiver completes when too many newer handshakes have started, which
+/// evicts this one, so unauthenticated connections cannot use up the slots of real clients.
 fn begin_handshake(gateway: &Gateway) -> oneshot::Receiver<()> {
-    let ((place, displaced), mut places) = (oneshot::channel(), lock(&gateway.handshakes));
-    places.retain(|place| !place.is_canceled());
-    places.insert(0, place);
-    places.truncate(KafkaSection::HANDSHAKES_MAX);
-    displaced
+    let ((slot, evicted), mut slots) = (oneshot::channel(), lock(&gateway.handshakes));
+    slots.retain(|slot| !slot.is_canceled());
+    slots.insert(0, slot);
+    slots.truncate(KafkaSection::HANDSHAKES_MAX);
+    evicted
 }
 
-async fn converse(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), CloseReason> {
+async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), CloseReason> {
     let (gateway, buffer) = (channel.gateway, &mut BytesMut::new());
-    let time = if gateway.accepts_plain { IDLE_TIME } else { HANDSHAKE_TIME };
-    let proven =
-        match select(pin!(gateway.within(time, channel.handshake(buffer))), begin_handshake(gateway)).await {
-            Either::Left((Some(proven), _)) => proven?,
-            _ => return Err(CloseReason::Closed),
-        };
-    let client = &Client::enter(gateway, proven, remote)?;
-    let (mut producer, mut fetcher, mut running) = (Producer::default(), Fetcher::default(), Running::new());
+    let timeout = if gateway.accepts_plaintext { IDLE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+    let identity = match select(
+        pin!(gateway.with_timeout(timeout, channel.handshake(buffer))),
+        begin_handshake(gateway),
+    )
+    .await
+    {
+        Either::Left((Some(identity), _)) => identity?,
+        _ => return Err(CloseReason::Closed),
+    };
+    let client = &Client::connect(gateway, identity, remote)?;
+    let (mut producer, mut fetcher, mut in_flight) =
+        (Producer::default(), Fetcher::default(), InFlightProduces::new());
     loop {
         let mut receiving = pin!(async {
             let frame = channel.receive(client, buffer).await?;
-            // Many connections may have been admitted together, and have finished their frames only now.
+            // Check admission again, because many connections may have been admitted together and only now have
+            // received their frames.
             client.await_admission().await;
             Ok::<_, CloseReason>(frame)
         });
         let frame = loop {
-            match select(running.next(), &mut receiving).await {
-                Either::Left((Some(answer), _)) => channel.answer(client, answer?).await?,
+            match select(in_flight.next(), &mut receiving).await {
+                Either::Left((Some(response), _)) => channel.send_response(client, response?).await?,
                 Either::Left((None, _)) => break receiving.await,
                 Either::Right((frame, _)) => break frame,
             }
         };
-        // A producer that wants no answers may close at once, and its batches are still stored.
+        // A producer with `acks=0` may close the connection immediately, and its batches must still be stored.
         let is_produce = frame.as_ref().is_ok_and(|frame| frame.api.key == m::produce::KEY);
-        while (!is_produce || running.len() >= IN_FLIGHT_MAX)
-            && let Some(answer) = running.next().await
+        while (!is_produce || in_flight.len() >= IN_FLIGHT_MAX)
+            && let Some(response) = in_flight.next().await
         {
-            channel.answer(client, answer?).await?;
+            channel.send_response(client, response?).await?;
         }
         let mut frame = frame?;
         if is_produce {
             let request: m::produce::Request = frame.decode()?;
-            let wants_answer = request.acks != 0;
-            let storing = producer.begin(client, request, frame.version).await;
-            running.push_back(Box::pin(storing.map(move |response| match wants_answer {
+            let expects_response = request.acks != 0;
+            let append_future = producer.begin(client, request, frame.version).await;
+            in_flight.push_back(Box::pin(append_future.map(move |response| match expects_response {
                 true => Ok(frame.encode(&response)),
                 false if crate::wire::flatten(&response.topics).all(|(_, it)| it.code == Code::NONE) => {
                     drop(frame);
@@ -334,7 +352,7 @@ async fn converse(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), Cl
                 false => Err(CloseReason::Closed),
             })));
         } else {
-            channel.answer(client, frame.answer(&mut fetcher).await?).await?;
+            channel.send_response(client, frame.handle(&mut fetcher).await?).await?;
         }
     }
 }

@@ -1,45 +1,45 @@
-//! Fetch. Only the leader answers, with whole batches.
+//! The Fetch API. Only a partition's leader serves fetches, and it returns only complete batches.
 //!
-//! A consumer skips records after error 1, and trusts the end that it is told. So the first read of each leadership is
-//! linearizable, and so is the one that confirms that error.
+//! A consumer skips records after `OFFSET_OUT_OF_RANGE`, and trusts the end offset that it receives. Therefore the
+//! first read under each leadership is linearizable, and so is the read that confirms that error.
 
-use crate::client::{Client, Memory};
-use crate::gateway::leadership;
+use crate::client::{Client, Reservation};
+use crate::gateway::leader_generation;
 use crate::wire::messages::fetch;
 use crate::wire::{Code, flatten, regroup};
 use crate::{batches, millis};
 use futures_util::future::select_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog::{Error, Level, LocalReplica, Offset, Partition, PartitionId, Pending};
-use tidelog_metadata::Right;
+use tidelog::{ConsistencyLevel, Error, LocalReplica, Offset, Partition, PartitionId, Pending};
+use tidelog_metadata::PermissionKind;
 use tidelog_net::internal::Pool;
 use tidelog_protocol::{Bounds, Read, Records, Reply, Request, Start, Until, WaitPolicy};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Generation, Index};
 
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// The time for a read that waits for no record.
-const READ_TIME: Duration = Duration::from_secs(5);
-/// The pause of a request that cannot wait at its partition.
-const PAUSE: Duration = Duration::from_millis(10);
-const READS_AT_ONCE: usize = 16;
+/// The timeout of a read that does not wait for new records.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The backoff of a request whose long poll has failed, or has no memory for its result.
+const BACKOFF: Duration = Duration::from_millis(10);
+const CONCURRENT_READS_MAX: usize = 16;
 
 pub(crate) fn read(
     partition: &Partition,
     from: Start,
     bytes_max: usize,
-    level: Level,
+    consistency: ConsistencyLevel,
 ) -> Pending<Box<Records>> {
-    read_with(partition, from, bytes_max, level, WaitPolicy::of(READ_TIME))
+    read_with(partition, from, bytes_max, consistency, WaitPolicy::of(READ_TIMEOUT))
 }
 
 fn read_with(
     partition: &Partition,
     from: Start,
     bytes_max: usize,
-    level: Level,
+    consistency: ConsistencyLevel,
     wait_policy: WaitPolicy,
 ) -> Pending<Box<Records>> {
     let bytes_max = bytes_max.clamp(1, APPEND_BYTES_MAX) as u32;
@@ -48,52 +48,54 @@ fn read_with(
         from,
         to: None,
         bytes_max,
-        level,
+        consistency,
         wait_policy,
     });
     partition.request(request, |reply| match reply {
         Reply::Records(records) => Ok(records),
-        _ => Err(Error::mismatched()),
+        _ => Err(Error::unexpected_reply()),
     })
 }
 
-/// The code for a failed read. Consumers end at a code that Kafka would not send.
-pub(crate) fn code_of_read(error: Error) -> Code {
+/// Returns the error code for a failed read. Only codes that Kafka itself would send are used, because consumers treat
+/// any other as fatal.
+pub(crate) fn read_error_code(error: Error) -> Code {
     let known = [Code::OFFSET_OUT_OF_RANGE, Code::STORAGE_ERROR];
     Some(error.into()).filter(|code| known.contains(code)).unwrap_or(Code::NOT_LEADER)
 }
 
-/// The extent of a partition at a high-water mark, under a confirmed leadership.
+/// A partition's start and end offsets at some high-water mark, read under a confirmed leadership.
 #[derive(Clone, Copy)]
-struct Extent {
+struct CachedBounds {
     generation: Generation,
     high_water: Index,
     bounds: Bounds,
 }
 
-/// The extents from the last request of a connection, so that an idle partition costs no read.
+/// The fetch state of one connection. It caches the bounds from the previous request, so that an idle partition costs
+/// no read.
 #[derive(Default)]
 pub(crate) struct Fetcher {
-    extents: BTreeMap<PartitionId, Extent>,
-    requests: usize,
+    bounds_cache: BTreeMap<PartitionId, CachedBounds>,
+    request_count: usize,
 }
 
-/// The part of a request for one partition.
-struct Part {
+/// The state of one partition within a Fetch request.
+struct PartitionFetch {
     replica: LocalReplica,
     generation: Generation,
-    extent: Option<Extent>,
-    next: Offset,
+    cached_bounds: Option<CachedBounds>,
+    next_offset: Offset,
     bytes_max: usize,
     records: Vec<u8>,
     code: Code,
 }
 
-/// The bytes of an answer.
+/// The size of a response so far, its limit, and the memory reserved for it.
 struct Budget<'a> {
     used: usize,
-    most: usize,
-    memory: Memory<'a>,
+    max: usize,
+    memory: Reservation<'a>,
 }
 
 impl Fetcher {
@@ -104,175 +106,198 @@ impl Fetcher {
         let (gateway, size, mut seen) =
             (client.gateway, |bytes: i32| usize::try_from(bytes).unwrap_or(0), BTreeSet::new());
         let catalog = gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
-        let mut parts = Vec::from_iter(flatten(&request.topics).map(|(name, wanted)| {
-            let (_, id) = client.partition(&catalog, &[Right::ReadLogs], name, wanted.index)?;
+        let mut fetches = Vec::from_iter(flatten(&request.topics).map(|(name, requested)| {
+            let (_, id) = client.partition(&catalog, &[PermissionKind::ReadLogs], name, requested.index)?;
             let replica =
                 seen.insert(id).then(|| gateway.handles.replica(id)).ok_or(Code::INVALID_REQUEST)?;
-            let generation = leadership(&replica).ok_or(Code::NOT_LEADER)?;
-            let next = Offset(wanted.offset.try_into().or(Err(Code::OFFSET_OUT_OF_RANGE))?);
-            let extent = self.extents.get(&id).filter(|it| it.generation == generation).copied();
-            Ok(Part {
+            let generation = leader_generation(&replica).ok_or(Code::NOT_LEADER)?;
+            let next_offset = Offset(requested.offset.try_into().or(Err(Code::OFFSET_OUT_OF_RANGE))?);
+            let cached_bounds = self.bounds_cache.get(&id).filter(|it| it.generation == generation).copied();
+            Ok(PartitionFetch {
                 replica,
                 generation,
-                extent,
-                next,
-                bytes_max: size(wanted.max_bytes),
+                cached_bounds,
+                next_offset,
+                bytes_max: size(requested.max_bytes),
                 records: Vec::new(),
                 code: Code::NONE,
             })
         }));
-        let wait = if parts.iter().all(Result::is_ok) {
+        let wait = if fetches.iter().all(Result::is_ok) {
             millis(request.max_wait_ms).min(WAIT_MAX)
         } else {
             Duration::ZERO
         };
-        let (deadline, mut open) = (gateway.now().after(wait), Vec::from_iter(parts.iter_mut().flatten()));
-        // Each partition is the first in its turn, so that none starves.
-        let first = self.requests.checked_rem(open.len()).unwrap_or(0);
-        open.rotate_left(first);
+        let (deadline, mut active) =
+            (gateway.now().after(wait), Vec::from_iter(fetches.iter_mut().flatten()));
+        // Rotate the partitions round-robin, so that each gets to go first and none starves.
+        let first = self.request_count.checked_rem(active.len()).unwrap_or(0);
+        active.rotate_left(first);
         let budget = &mut Budget {
             used: 0,
-            most: size(request.max_bytes).min(ANSWER_BYTES_MAX),
-            memory: client.memory(Pool::Answers),
+            max: size(request.max_bytes).min(RESPONSE_BYTES_MAX),
+            memory: client.new_reservation(Pool::Responses),
         };
         loop {
-            fill(&mut open, budget).await;
-            let left = deadline.since(gateway.now());
+            read_partitions(&mut active, budget).await;
+            let remaining = deadline.since(gateway.now());
             if budget.used >= size(request.min_bytes)
-                || left.is_zero()
-                || open.iter().any(|it| it.code != Code::NONE || !it.is_at_end())
+                || remaining.is_zero()
+                || active.iter().any(|it| it.code != Code::NONE || !it.is_at_end())
             {
                 break;
             }
-            await_records(client, &mut open, budget, left).await;
+            await_records(client, &mut active, budget, remaining).await;
         }
-        (self.extents, self.requests) =
-            (open.iter().filter_map(|it| Some((it.replica.id(), it.extent?))).collect(), self.requests + 1);
-        let answers = flatten(&request.topics).zip(parts).map(|((_, wanted), part)| {
-            let answer = part
-                .and_then(Part::into_answer)
-                .unwrap_or_else(|code| fetch::Answer { code, ..Default::default() });
-            fetch::Answer { index: wanted.index, ..answer }
+        (self.bounds_cache, self.request_count) = (
+            active.iter().filter_map(|it| Some((it.replica.id(), it.cached_bounds?))).collect(),
+            self.request_count + 1,
+        );
+        let responses = flatten(&request.topics).zip(fetches).map(|((_, requested), fetch_state)| {
+            let response = fetch_state
+                .and_then(PartitionFetch::into_response)
+                .unwrap_or_else(|code| fetch::PartitionData { code, ..Default::default() });
+            fetch::PartitionData { index: requested.index, ..response }
         });
-        fetch::Response { topics: regroup(&request.topics, answers), ..Default::default() }
+        fetch::Response { topics: regroup(&request.topics, responses), ..Default::default() }
     }
 }
 
-/// Reads the partitions that have changed. Memory is reserved before each read, and a partition without any gets only its extent.
-async fn fill(parts: &mut [&mut Part], budget: &mut Budget<'_>) {
-    let mut due = parts
+/// Reads the partitions that have new records or outdated bounds. Memory is reserved before each read. If there is none
+/// for a partition, only its bounds are read.
+async fn read_partitions(fetches: &mut [&mut PartitionFetch], budget: &mut Budget<'_>) {
+    let mut to_read = fetches
         .iter_mut()
         .filter(|it| it.code == Code::NONE && !(it.is_at_end() && it.is_current()))
         .peekable();
-    while due.peek().is_some() {
-        let (mut reads, mut expected) = (Vec::new(), budget.used);
-        while reads.len() < READS_AT_ONCE
-            && let Some(part) = due.peek()
+    while to_read.peek().is_some() {
+        let (mut reads, mut expected_bytes) = (Vec::new(), budget.used);
+        while reads.len() < CONCURRENT_READS_MAX
+            && let Some(fetch_state) = to_read.peek()
         {
-            let bytes = part
+            let bytes = fetch_state
                 .bytes_max
-                .saturating_sub(part.records.len())
-                .min(budget.most.saturating_sub(expected))
+                .saturating_sub(fetch_state.records.len())
+                .min(budget.max.saturating_sub(expected_bytes))
                 .min(APPEND_BYTES_MAX);
-            if expected == 0 {
+            if expected_bytes == 0 {
                 budget.memory.grow(APPEND_BYTES_MAX).await;
             }
-            let has_room = expected == 0 || bytes > 0 && budget.memory.try_grow(APPEND_BYTES_MAX);
-            // The reads that have begun may leave room.
-            if !has_room && expected > budget.used {
+            let has_room = expected_bytes == 0 || bytes > 0 && budget.memory.try_grow(APPEND_BYTES_MAX);
+            // The reads already started may return less than expected, so finish them first.
+            if !has_room && expected_bytes > budget.used {
                 break;
             }
-            expected += if has_room { bytes.max(1) } else { 0 };
+            expected_bytes += if has_room { bytes.max(1) } else { 0 };
             reads.extend(
-                due.next()
-                    .filter(|part| has_room || !part.is_current())
-                    .map(|part| (part.read(has_room.then_some(bytes)), part)),
+                to_read
+                    .next()
+                    .filter(|fetch_state| has_room || !fetch_state.is_current())
+                    .map(|fetch_state| (fetch_state.read(has_room.then_some(bytes)), fetch_state)),
             );
         }
-        for (reading, part) in reads {
-            let mut answer = reading.await.map_err(code_of_read);
-            if answer == Err(Code::OFFSET_OUT_OF_RANGE) && part.extent.take().is_some() {
-                answer = part.read(Some(1)).await.map_err(code_of_read);
+        for (pending_read, fetch_state) in reads {
+            let mut result = pending_read.await.map_err(read_error_code);
+            if result == Err(Code::OFFSET_OUT_OF_RANGE) && fetch_state.cached_bounds.take().is_some() {
+                result = fetch_state.read(Some(1)).await.map_err(read_error_code);
             }
-            part.code = answer.and_then(|answer| part.take(&answer, budget)).err().unwrap_or_default();
+            fetch_state.code =
+                result.and_then(|result| fetch_state.add_batches(&result, budget)).err().unwrap_or_default();
         }
         budget.memory.set(budget.used);
     }
 }
 
-/// Waits until a partition has a further record, or the time is up.
+/// Waits until one of the partitions has a new record, or `timeout` has passed.
 async fn await_records(
     client: &Client<'_>,
-    parts: &mut [&mut Part],
+    fetches: &mut [&mut PartitionFetch],
     budget: &mut Budget<'_>,
-    time: Duration,
+    timeout: Duration,
 ) {
-    let mut growing =
-        Vec::from_iter(parts.iter_mut().filter(|it| it.extent.is_some_and(|it| !it.bounds.sealed)));
-    if growing.is_empty() {
-        return client.gateway.time.sleep(time).await;
+    let mut unsealed =
+        Vec::from_iter(fetches.iter_mut().filter(|it| it.cached_bounds.is_some_and(|it| !it.bounds.sealed)));
+    if unsealed.is_empty() {
+        return client.gateway.time.sleep(timeout).await;
     }
-    let policy = WaitPolicy { time, until: Until::FirstRecord };
-    let (answer, at, _) =
-        select_all(growing.iter().map(|it| read_with(&it.replica, it.next.into(), 1, Level::Local, policy)))
-            .await;
-    match answer {
-        // The answer shares the shard's cache, so memory is needed only for its copy.
-        Ok(answer) if budget.memory.try_grow(answer.records.iter().map(|it| it.len()).sum()) => {
-            growing[at].code = growing[at].take(&answer, budget).err().unwrap_or_default();
+    let policy = WaitPolicy { time: timeout, until: Until::FirstRecord };
+    let (result, i, _) = select_all(
+        unsealed
+            .iter()
+            .map(|it| read_with(&it.replica, it.next_offset.into(), 1, ConsistencyLevel::Local, policy)),
+    )
+    .await;
+    match result {
+        // The records share their buffers with the shard's cache, so memory is needed only for the copy.
+        Ok(result) if budget.memory.try_grow(result.records.iter().map(|it| it.len()).sum()) => {
+            unsealed[i].code = unsealed[i].add_batches(&result, budget).err().unwrap_or_default();
             budget.memory.set(budget.used);
         }
-        _ => client.gateway.time.sleep(PAUSE.min(time)).await,
+        _ => client.gateway.time.sleep(BACKOFF.min(timeout)).await,
     }
 }
 
-impl Part {
+impl PartitionFetch {
     fn is_at_end(&self) -> bool {
-        self.extent.is_some_and(|it| it.bounds.end == self.next)
+        self.cached_bounds.is_some_and(|it| it.bounds.end == self.next_offset)
     }
 
     fn is_current(&self) -> bool {
-        self.extent.is_some_and(|it| it.high_water >= self.replica.marks().high_water)
+        self.cached_bounds.is_some_and(|it| it.high_water >= self.replica.watermarks().high_water)
     }
 
-    /// Reads so many bytes, or only the extent.
+    /// Reads up to `bytes` bytes of records, or only the bounds if `bytes` is `None`.
     fn read(&self, bytes: Option<usize>) -> Pending<Box<Records>> {
-        let level = if self.extent.is_some() { Level::Local } else { Level::Linearizable };
-        read(&self.replica, bytes.map_or(Start::End, |_| self.next.into()), bytes.unwrap_or(0), level)
+        let consistency = if self.cached_bounds.is_some() {
+            ConsistencyLevel::Local
+        } else {
+            ConsistencyLevel::Linearizable
+        };
+        read(
+            &self.replica,
+            bytes.map_or(Start::End, |_| self.next_offset.into()),
+            bytes.unwrap_or(0),
+            consistency,
+        )
     }
 
-    /// Takes the batches that fit. The first one of an answer always does.
-    fn take(&mut self, answer: &Records, budget: &mut Budget<'_>) -> Result<(), Code> {
-        self.extent = Some(Extent {
+    /// Adds the batches that fit to the response. The first batch of a response is always added, even if it exceeds the
+    /// limits.
+    fn add_batches(&mut self, page: &Records, budget: &mut Budget<'_>) -> Result<(), Code> {
+        self.cached_bounds = Some(CachedBounds {
             generation: self.generation,
-            high_water: answer.high_water,
-            bounds: answer.bounds,
+            high_water: page.high_water,
+            bounds: page.bounds,
         });
-        self.records.reserve(answer.records.iter().map(|it| it.len()).sum());
-        for (header, payload) in batches::entries(answer)? {
-            let before = self.records.len();
-            batches::put(&mut self.records, &header, &payload)?;
-            let used = budget.used + self.records.len() - before;
-            if budget.used > 0 && (used > budget.most || self.records.len() > self.bytes_max) {
-                self.records.truncate(before);
+        self.records.reserve(page.records.iter().map(|it| it.len()).sum());
+        for (header, payload) in batches::data_entries(page)? {
+            let old_len = self.records.len();
+            batches::encode_entry(&mut self.records, &header, &payload)?;
+            let used = budget.used + self.records.len() - old_len;
+            if budget.used > 0 && (used > budget.max || self.records.len() > self.bytes_max) {
+                self.records.truncate(old_len);
                 break;
             }
-            (self.next, budget.used) = (header.offsets().end, used);
+            (self.next_offset, budget.used) = (header.offsets().end, used);
         }
         self.records.shrink_to(self.records.len() * 5 / 4);
         Ok(())
     }
 
-    /// An error behind some records is left to the next request, whose offset it concerns.
-    fn into_answer(self) -> Result<fetch::Answer, Code> {
+    /// Builds the partition's response. An error that occurred after some records is not reported, because it concerns
+    /// the offset of the next request.
+    fn into_response(self) -> Result<fetch::PartitionData, Code> {
         let code = if self.records.is_empty() { self.code } else { Code::NOT_LEADER };
-        let bounds =
-            self.extent.filter(|_| self.code == Code::NONE || !self.records.is_empty()).ok_or(code)?.bounds;
+        let bounds = self
+            .cached_bounds
+            .filter(|_| self.code == Code::NONE || !self.records.is_empty())
+            .ok_or(code)?
+            .bounds;
         let (start_offset, end_offset) = (bounds.start.0.cast_signed(), bounds.end.0.cast_signed());
-        Ok(fetch::Answer {
+        Ok(fetch::PartitionData {
             start_offset,
-            end_offset,
-            stable_offset: end_offset,
+            high_watermark: end_offset,
+            last_stable_offset: end_offset,
             records: self.records.into(),
             ..Default::default()
         })

@@ -1,4 +1,5 @@
-//! [`Gateway`]: the state that all connections of a node share.
+//! [`Gateway`] holds the state that all Kafka connections of a node share. This includes the catalog of topics, which
+//! is a local copy of the metadata in the consistent core (the cluster's metadata Raft group).
 
 use crate::brokers::Brokers;
 use crate::groups::Coordinators;
@@ -15,33 +16,33 @@ use tidelog::embedded::Role;
 use tidelog::internal::engine::Handles;
 use tidelog::{Cluster, LocalReplica, NodeId, PartitionId};
 use tidelog_connection::LayerFactory;
-use tidelog_metadata::{Answer, LogInfo, LogState, PartitionMap, Query};
+use tidelog_metadata::{LogInfo, LogState, PartitionMap, Query, QueryResponse};
 use tidelog_net::internal::PortGate;
 use tidelog_types::{Generation, Monotonic};
 
-/// The time for which a request waits for the consistent core before it uses an older catalog.
-const CORE_TIME: Duration = Duration::from_secs(2);
+/// How long a request waits for the consistent core before it falls back to a possibly stale catalog.
+const CORE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timers and the calendar of the executor.
+/// The executor's timers and wall clock.
 pub trait Time: Send + Sync {
-    /// Waits. A wait of no time lets other tasks run.
-    fn sleep(&self, time: Duration) -> LocalBoxFuture<'_, ()>;
-    /// The ms since 1970.
+    /// Sleeps for `duration`. A zero duration yields to other tasks.
+    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()>;
+    /// Returns the milliseconds since the Unix epoch.
     fn wall_ms(&self) -> u64;
 }
 
-/// The broker of one node. It needs [`Self::run`] once, and [`Self::serve`] for each connection, on any threads.
+/// The Kafka broker of one node. Call [`Self::run`] once, and [`Self::serve`] for each connection, on any threads.
 pub struct Gateway {
     pub(crate) node: NodeId,
     pub(crate) handles: Handles,
-    /// It reaches the other nodes too.
+    /// A handle that, unlike `handles`, also reaches the other nodes.
     pub(crate) cluster: Cluster,
     pub(crate) time: Box<dyn Time>,
     pub(crate) options: KafkaSection,
     pub(crate) tls: Option<Arc<dyn LayerFactory>>,
-    pub(crate) accepts_plain: bool,
+    pub(crate) accepts_plaintext: bool,
     pub(crate) connections: AtomicUsize,
-    /// The connections that have proven nothing yet, the newest first.
+    /// The connections that are not yet authenticated, newest first. Dropping a sender evicts its connection.
     pub(crate) handshakes: Mutex<Vec<futures_channel::oneshot::Sender<()>>>,
     pub(crate) brokers: Brokers,
     pub(crate) failed_batches: Mutex<FailedBatches>,
@@ -49,15 +50,17 @@ pub struct Gateway {
     gate: Mutex<PortGate>,
 }
 
-/// The node's copy of the catalog.
+/// The node's copy of the cluster's logs and their partitions.
 pub(crate) struct Catalog {
     pub(crate) map: Arc<PartitionMap>,
-    /// Whether the consistent core has confirmed it during this request. Only then does a topic that it lacks not exist.
+    /// Whether the consistent core has confirmed this copy during the current request. Only then does a missing topic
+    /// mean that the topic does not exist.
     pub(crate) is_fresh: bool,
 }
 
 impl Catalog {
-    /// Returns the code for something that is not in this catalog: `definite` only if the catalog is fresh.
+    /// Returns the error code for something that is missing from this catalog: `definite` if the catalog is fresh, and
+    /// a retriable code otherwise.
     pub(crate) fn code_for_missing(&self, definite: Code) -> Code {
         if self.is_fresh { definite } else { Code::NOT_LEADER }
     }
@@ -72,7 +75,7 @@ impl Catalog {
 }
 
 impl Gateway {
-    /// `handles` are those of the node that has this configuration, and `tls` its credentials.
+    /// Creates the gateway of a node, from that node's configuration, handles and TLS credentials.
     pub fn new(
         config: &Config,
         handles: Handles,
@@ -87,7 +90,7 @@ impl Gateway {
             time,
             options: config.kafka.clone(),
             tls,
-            accepts_plain: config.security.accepts_plain(),
+            accepts_plaintext: config.security.accepts_plaintext(),
             connections: AtomicUsize::new(0),
             handshakes: Mutex::default(),
             brokers: Brokers::default(),
@@ -97,9 +100,9 @@ impl Gateway {
         }
     }
 
-    /// Follows the brokers, and coordinates the groups of this node. It never ends.
+    /// Tracks the other brokers, and runs this node's group coordinators. The future never completes.
     pub fn run(&self) -> LocalBoxFuture<'_, ()> {
-        Box::pin(async { _ = join(self.brokers.follow(self), self.coordinators.run(self)).await })
+        Box::pin(async { _ = join(self.brokers.run(self), self.coordinators.run(self)).await })
     }
 
     pub(crate) fn now(&self) -> Monotonic {
@@ -107,19 +110,24 @@ impl Gateway {
     }
 
     pub(crate) fn random(&self) -> u128 {
-        self.cluster.backend().clock().unique()
+        self.cluster.backend().clock().unique_id()
     }
 
+    /// Locks the gate, which authorizes and throttles clients, and updates it with the current time and metadata.
     pub(crate) fn gate(&self) -> MutexGuard<'_, PortGate> {
         let mut gate = lock(&self.gate);
-        gate.follow(self.now(), self.handles.catalog());
+        gate.update(self.now(), self.handles.catalog());
         gate
     }
 
-    /// Returns `None` if the time is up first.
-    pub(crate) async fn within<T>(&self, time: Duration, work: impl Future<Output = T>) -> Option<T> {
-        match select(pin!(work), pin!(async { self.time.sleep(time).await })).await {
-            Either::Left((done, _)) => Some(done),
+    /// Runs `future` with a timeout. Returns `None` if the timeout expires first.
+    pub(crate) async fn with_timeout<T>(
+        &self,
+        timeout: Duration,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        match select(pin!(future), pin!(async { self.time.sleep(timeout).await })).await {
+            Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,
         }
     }
@@ -128,25 +136,33 @@ impl Gateway {
         Catalog { map: self.handles.catalog().map.unwrap_or_default(), is_fresh: false }
     }
 
-    /// Returns a catalog with all changes that were acknowledged before the call, if the consistent core answers.
+    /// Returns a catalog with all changes that were acknowledged before the call. If the consistent core does not
+    /// respond in time, returns the local copy, marked as not fresh.
     pub(crate) fn fresh_catalog(&self) -> LocalBoxFuture<'_, Catalog> {
         let catch_up = async {
-            let asked = self.cluster.clone().within(CORE_TIME).ask(Query::Partitions(PartitionId(u64::MAX)));
-            let Ok(Answer::Partitions { version, .. }) = asked.await else { return false };
+            let query = self
+                .cluster
+                .clone()
+                .within(CORE_TIMEOUT)
+                .query_core(Query::Partitions(PartitionId(u64::MAX)));
+            let Ok(QueryResponse::Partitions { version, .. }) = query.await else { return false };
             while self.catalog().map.version() < version {
                 self.time.sleep(Duration::from_millis(1)).await;
             }
             self.catalog().map.is_bootstrapped()
         };
         Box::pin(async {
-            Catalog { is_fresh: self.within(CORE_TIME, catch_up).await == Some(true), ..self.catalog() }
+            Catalog {
+                is_fresh: self.with_timeout(CORE_TIMEOUT, catch_up).await == Some(true),
+                ..self.catalog()
+            }
         })
     }
 
-    /// Returns the node's catalog if it has these partitions, and otherwise a fresh one.
-    pub(crate) async fn catalog_with(&self, mut wanted: impl Iterator<Item = (&str, i32)>) -> Catalog {
+    /// Returns the local catalog if it contains all of these partitions, and otherwise a fresh one.
+    pub(crate) async fn catalog_with(&self, mut partitions: impl Iterator<Item = (&str, i32)>) -> Catalog {
         let catalog = self.catalog();
-        if wanted.all(|(name, index)| catalog.partition(name, index).is_some()) {
+        if partitions.all(|(name, index)| catalog.partition(name, index).is_some()) {
             catalog
         } else {
             self.fresh_catalog().await
@@ -154,7 +170,7 @@ impl Gateway {
     }
 }
 
-/// The generation in which a replica leads.
-pub(crate) fn leadership(replica: &LocalReplica) -> Option<Generation> {
+/// Returns the replica's generation (Raft term) if it is the leader.
+pub(crate) fn leader_generation(replica: &LocalReplica) -> Option<Generation> {
     replica.leadership().filter(|it| it.role == Role::Leader).map(|it| it.generation)
 }

@@ -1,11 +1,12 @@
-//! The gateway for Kafka's protocol. A node is a broker, a log is a topic, and offsets are the same.
+//! The Kafka protocol gateway. A node acts as a broker and a log as a topic, with the same offsets in both protocols.
 //!
-//! - **Guarantees.** An acknowledged batch or committed offset is durable on a majority. Every request is checked against its
-//!   client's rights, and its memory is charged to its client's account. Bytes that are no request close their connection.
-//! - **Not known here.** Shards and disks: the gateway uses the node's handles. Only [`Port`] knows threads and sockets, so tests
-//!   run all the rest in simulated time.
+//! - **Guarantees.** An acknowledged batch or committed offset is durable on a quorum. Every request is checked against
+//!   its client's permissions, and its memory is charged to the client's account. A malformed request closes its
+//!   connection.
+//! - **Scope.** The gateway knows nothing about shards and disks, because it uses the node's client handles. Only
+//!   [`Port`] uses threads and sockets, so tests run everything else in simulated time.
 //!
-//! `docs/kafka.md` is the page for users, and `docs/design/kafka.md` gives the reasons.
+//! See `docs/kafka.md` for the user documentation, and `docs/design/kafka.md` for the design rationale.
 
 mod batches;
 mod brokers;
@@ -23,15 +24,16 @@ pub mod wire;
 
 pub use connection::Socket;
 pub use gateway::{Gateway, Time};
-pub use groups::rows::{Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups};
+pub use groups::records::{Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups};
 pub use port::Port;
 
-/// A panic ends only its own connection, so the others go on with the state.
-fn lock<T>(shared: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+/// Locks `mutex`, ignoring poisoning: a panic ends only its own connection, and the other connections keep using the
+/// shared state.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// A time of the protocol. A negative one counts as 0.
+/// Converts a protocol duration in milliseconds. A negative value counts as 0.
 fn millis(ms: i32) -> std::time::Duration {
     std::time::Duration::from_millis(ms.try_into().unwrap_or(0))
 }

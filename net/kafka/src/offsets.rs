@@ -1,15 +1,15 @@
-//! ListOffsets and DeleteRecords: the two ends of a partition.
+//! The ListOffsets and DeleteRecords APIs, which look up offsets in a partition and advance its start.
 
 use crate::batches;
-use crate::client::{Client, SEE_TOPIC};
-use crate::fetch::{code_of_read, read};
-use crate::gateway::{Catalog, leadership};
+use crate::client::{Client, DESCRIBE_TOPIC};
+use crate::fetch::{read, read_error_code};
+use crate::gateway::{Catalog, leader_generation};
 use crate::wire::messages::{delete_records, list_offsets};
 use crate::wire::{Code, flatten, regroup};
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeSet;
-use tidelog::{Level, LocalReplica, Offset};
-use tidelog_metadata::Right;
+use tidelog::{ConsistencyLevel, LocalReplica, Offset};
+use tidelog_metadata::PermissionKind;
 use tidelog_net::internal::Pool;
 use tidelog_protocol::kafka::KafkaBatch;
 use tidelog_protocol::{Operation, Request, Start};
@@ -18,92 +18,102 @@ use tidelog_types::{Authority, BatchHead, ReplicatedMs};
 
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-/// The most that a producer's clock may be ahead of the leader's for its records to be found by time.
-const CLOCK_LEAD_MS: u64 = 10_000;
+/// How far a producer's clock may be ahead of the leader's for its records to still be found by timestamp.
+const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 const SCAN_BYTES_MAX: usize = 64 << 20;
-const PARTITIONS_AT_ONCE: usize = 64;
+const CONCURRENT_PARTITIONS_MAX: usize = 64;
 
-fn led_replica(
+fn leader_replica(
     client: &Client<'_>,
     catalog: &Catalog,
-    rights: &[Right],
+    permissions: &[PermissionKind],
     name: &str,
     index: i32,
 ) -> Result<LocalReplica, Code> {
-    let replica = client.gateway.handles.replica(client.partition(catalog, rights, name, index)?.1);
-    leadership(&replica).and(Some(replica)).ok_or(Code::NOT_LEADER)
+    let replica = client.gateway.handles.replica(client.partition(catalog, permissions, name, index)?.1);
+    leader_generation(&replica).and(Some(replica)).ok_or(Code::NOT_LEADER)
 }
 
 pub(crate) async fn list(client: &Client<'_>, request: list_offsets::Request) -> list_offsets::Response {
     let catalog =
         client.gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
     let mut seen = BTreeSet::new();
-    let answers = stream::iter(flatten(&request.topics)).map(
+    let responses = stream::iter(flatten(&request.topics)).map(
         |(name, &list_offsets::Partition { index, timestamp, .. })| {
             let replica = if seen.insert((name, index)) {
-                led_replica(client, &catalog, SEE_TOPIC, name, index)
+                leader_replica(client, &catalog, DESCRIBE_TOPIC, name, index)
             } else {
                 Err(Code::INVALID_REQUEST)
             };
             async move {
-                match async { find(client, &replica?, timestamp).await }.await {
-                    Ok(Some((offset, timestamp))) => list_offsets::Answer {
+                match async { find_offset(client, &replica?, timestamp).await }.await {
+                    Ok(Some((offset, timestamp))) => list_offsets::PartitionOffset {
                         index,
                         offset: offset.0.cast_signed(),
                         timestamp,
                         ..Default::default()
                     },
-                    none => list_offsets::Answer {
+                    not_found => list_offsets::PartitionOffset {
                         index,
-                        code: none.err().unwrap_or_default(),
+                        code: not_found.err().unwrap_or_default(),
                         ..Default::default()
                     },
                 }
             }
         },
     );
-    let answers: Vec<_> = answers.buffered(PARTITIONS_AT_ONCE).collect().await;
-    list_offsets::Response { topics: regroup(&request.topics, answers), throttle_ms: 0 }
+    let responses: Vec<_> = responses.buffered(CONCURRENT_PARTITIONS_MAX).collect().await;
+    list_offsets::Response { topics: regroup(&request.topics, responses), throttle_ms: 0 }
 }
 
-/// Returns an end, or the first record whose timestamp is at least `time`. A long search returns the place that it has reached.
-async fn find(client: &Client<'_>, replica: &LocalReplica, time: i64) -> Result<Option<(Offset, i64)>, Code> {
-    let bounds = read(replica, Start::End, 0, Level::Linearizable).await.map_err(code_of_read)?.bounds;
-    let mut from = match time {
+/// Returns the latest or earliest offset, or the offset and timestamp of the first record whose timestamp is at least
+/// `timestamp`. After scanning `SCAN_BYTES_MAX`, the search returns the position that it has reached.
+async fn find_offset(
+    client: &Client<'_>,
+    replica: &LocalReplica,
+    timestamp: i64,
+) -> Result<Option<(Offset, i64)>, Code> {
+    let bounds =
+        read(replica, Start::End, 0, ConsistencyLevel::Linearizable).await.map_err(read_error_code)?.bounds;
+    let mut from = match timestamp {
         LATEST => return Ok(Some((bounds.end, -1))),
         EARLIEST => return Ok(Some((bounds.start, -1))),
-        0.. => Start::Time(ReplicatedMs(time.cast_unsigned().saturating_sub(CLOCK_LEAD_MS))),
+        0.. => Start::Time(ReplicatedMs(timestamp.cast_unsigned().saturating_sub(CLOCK_SKEW_MAX_MS))),
         _ => return Err(Code::UNSUPPORTED_VERSION),
     };
-    let (mut memory, mut scanned) = (client.memory(Pool::Answers), 0);
+    let (mut memory, mut scanned) = (client.new_reservation(Pool::Responses), 0);
     memory.grow(APPEND_BYTES_MAX).await;
     loop {
-        // A trim may overtake the search.
-        let answer = read(replica, from, 1 << 20, Level::Local).await.or(Err(Code::NOT_LEADER))?;
-        for (header, payload) in batches::entries(&answer)? {
-            let (began, mut found) = (client.gateway.now(), None);
-            let time = if scanned > SCAN_BYTES_MAX { i64::MIN } else { time };
-            let mut see = |offset, ms| {
-                found = found.or((offset >= answer.offsets.start && ms >= time).then_some((offset, ms)))
+        // This read can fail because a trim has overtaken the search, so the error is retriable.
+        let page = read(replica, from, 1 << 20, ConsistencyLevel::Local).await.or(Err(Code::NOT_LEADER))?;
+        for (header, payload) in batches::data_entries(&page)? {
+            let (started_at, mut found) = (client.gateway.now(), None);
+            let timestamp = if scanned > SCAN_BYTES_MAX { i64::MIN } else { timestamp };
+            let mut check_record = |offset, record_ms| {
+                found = found
+                    .or((offset >= page.offsets.start && record_ms >= timestamp)
+                        .then_some((offset, record_ms)))
             };
             scanned += header.record_bytes();
             if header.batch.format == BatchHead::KAFKA {
-                let visited = KafkaBatch::parse(payload).and_then(|it| {
-                    it.visit(|number, record| see(header.offset.plus(number.into()), record.timestamp_ms))
+                let decoded_bytes = KafkaBatch::parse(payload).and_then(|it| {
+                    it.visit(|offset_delta, record| {
+                        check_record(header.offset.plus(offset_delta.into()), record.timestamp_ms)
+                    })
                 });
-                scanned += visited.or(Err(Code::STORAGE_ERROR))?.saturating_sub(header.record_bytes());
+                scanned += decoded_bytes.or(Err(Code::STORAGE_ERROR))?.saturating_sub(header.record_bytes());
             } else {
-                see(header.offset.max(answer.offsets.start), header.timestamp.0.cast_signed());
+                check_record(header.offset.max(page.offsets.start), header.timestamp.0.cast_signed());
             }
-            client.worked(began).await;
+            client.charge_and_yield(started_at).await;
             if found.is_some() {
                 return Ok(found);
             }
         }
-        if answer.offsets.end >= bounds.end {
+        if page.offsets.end >= bounds.end {
             return Ok(None);
         }
-        from = answer.offsets.end.into();
+        from = page.offsets.end.into();
     }
 }
 
@@ -111,7 +121,7 @@ pub(crate) async fn trim(client: &Client<'_>, request: delete_records::Request) 
     let catalog =
         client.gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
     let trim = async |name, index, offset| {
-        let replica = led_replica(client, &catalog, &[Right::OwnLogs], name, index)?;
+        let replica = leader_replica(client, &catalog, &[PermissionKind::OwnLogs], name, index)?;
         let before = match offset {
             _ if catalog.topic(name).is_some_and(|log| log.is_compact()) => {
                 return Err(Code::POLICY_VIOLATION);
@@ -120,21 +130,21 @@ pub(crate) async fn trim(client: &Client<'_>, request: delete_records::Request) 
             offset => Offset(offset.try_into().or(Err(Code::OFFSET_OUT_OF_RANGE))?),
         };
         let operation = Operation::Trim { before: before.into(), by: Authority::None };
-        client.pass(Request::operate(replica.id(), operation)).await.map_err(|it| it.code)?;
+        client.authorize(Request::operate(replica.id(), operation)).await.map_err(|it| it.code)?;
         Ok(replica.trim(before).await?.start.0.cast_signed())
     };
-    let (mut answers, time) = (Vec::new(), crate::topics::admin_time(request.timeout_ms));
+    let (mut responses, timeout) = (Vec::new(), crate::topics::admin_timeout(request.timeout_ms));
     for (name, &delete_records::Partition { index, offset }) in flatten(&request.topics) {
         let start = client
             .gateway
-            .within(time, trim(name, index, offset))
+            .with_timeout(timeout, trim(name, index, offset))
             .await
             .unwrap_or(Err(Code::REQUEST_TIMED_OUT));
-        answers.push(delete_records::Answer {
+        responses.push(delete_records::PartitionResult {
             index,
             start_offset: start.unwrap_or(-1),
             code: start.err().unwrap_or_default(),
         });
     }
-    delete_records::Response { topics: regroup(&request.topics, answers), throttle_ms: 0 }
+    delete_records::Response { topics: regroup(&request.topics, responses), throttle_ms: 0 }
 }

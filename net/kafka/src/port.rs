@@ -1,4 +1,4 @@
-//! [`Port`]: the threads and sockets of a gateway.
+//! [`Port`] runs a gateway on real threads and TCP sockets.
 
 use crate::{Gateway, Socket, Time};
 use bytes::BytesMut;
@@ -13,46 +13,46 @@ use tidelog::Engine;
 use tidelog::config::{Config, SecurityMode};
 use tokio::net::TcpStream;
 
-/// The pause after a connection could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The backoff after a failed `accept`.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The socket of `kafka.listen`.
+/// The listening socket for `kafka.listen`.
 pub struct Port {
     listener: TcpListener,
     config: Config,
 }
 
-fn refusal_of(config: &Config, address: SocketAddr) -> Option<&'static str> {
-    let may_expose = config.security.certificate.is_some() || config.security.mode == SecurityMode::Open;
+fn bind_rejection(config: &Config, address: SocketAddr) -> Option<&'static str> {
+    let may_expose = config.security.certificate.is_some() || config.security.mode == SecurityMode::Plaintext;
     (!may_expose && !address.ip().to_canonical().is_loopback())
         .then_some("without TLS, only loopback is allowed. Set up TLS, or set security.mode = \"open\"")
 }
 
 impl Port {
-    /// The reason why [`Port::bind`] would refuse these settings. It binds nothing.
-    pub fn refusal(config: &Config) -> Option<&'static str> {
-        refusal_of(config, config.kafka.listen.as_ref()?.to_string().to_socket_addrs().ok()?.next()?)
+    /// Returns the reason why [`Port::bind`] would reject this configuration, if any, without binding a socket.
+    pub fn rejection(config: &Config) -> Option<&'static str> {
+        bind_rejection(config, config.kafka.listen.as_ref()?.to_string().to_socket_addrs().ok()?.next()?)
     }
 
-    /// Listens, if the configuration has a gateway.
+    /// Binds the listening socket. Returns `None` if `kafka.listen` is not set.
     ///
     /// # Errors
-    /// If the address is taken, or would give all rights to other hosts.
+    /// Fails if the address is in use, or if it would give other hosts full access without authentication.
     pub fn bind(config: &Config) -> io::Result<Option<Port>> {
         let Some(address) = &config.kafka.listen else { return Ok(None) };
-        let failed = |why: &dyn std::fmt::Display| {
-            io::Error::other(format!("cannot listen on {address} (kafka.listen): {why}"))
+        let to_error = |reason: &dyn std::fmt::Display| {
+            io::Error::other(format!("cannot listen on {address} (kafka.listen): {reason}"))
         };
-        let listener = TcpListener::bind(address.to_string()).map_err(|error| failed(&error))?;
+        let listener = TcpListener::bind(address.to_string()).map_err(|error| to_error(&error))?;
         let (bound, mut config) = (listener.local_addr()?, config.clone());
-        if let Some(why) = refusal_of(&config, bound) {
-            return Err(failed(&why));
+        if let Some(reason) = bind_rejection(&config, bound) {
+            return Err(to_error(&reason));
         }
         config.kafka.listen = Some(bound.into());
         Ok(Some(Port { listener, config }))
     }
 
-    /// Serves the clients of a node until the process ends. Returns the address.
+    /// Starts the threads that serve the node's Kafka clients until the process exits. Returns the listening address.
     ///
     /// # Errors
     /// If the certificates cannot be read, or a thread cannot be started.
@@ -78,11 +78,11 @@ impl Port {
         spawn("kafka-groups", Box::new(move || Box::pin(async move { gateway.run().await })))?;
         let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
         std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
-            for turn in (0..threads.len()).cycle() {
-                _ = acceptor.block_on(std::future::poll_fn(|cx| threads[turn].poll_ready(cx)));
+            for thread_index in (0..threads.len()).cycle() {
+                _ = acceptor.block_on(std::future::poll_fn(|cx| threads[thread_index].poll_ready(cx)));
                 match listener.accept() {
-                    Ok(accepted) => drop(threads[turn].try_send(accepted)),
-                    Err(_) => std::thread::park_timeout(ACCEPT_PAUSE),
+                    Ok(accepted) => drop(threads[thread_index].try_send(accepted)),
+                    Err(_) => std::thread::park_timeout(ACCEPT_BACKOFF),
                 }
             }
         })?;
@@ -117,10 +117,10 @@ impl Socket for TcpStream {
         }
     }
 
-    fn poll_write(&self, cx: &mut Context<'_>, pieces: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write(&self, cx: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.poll_write_ready(cx))?;
-            match self.try_write_vectored(pieces) {
+            match self.try_write_vectored(buffers) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 sent => return Poll::Ready(sent),
             }
@@ -131,8 +131,12 @@ impl Socket for TcpStream {
 struct SystemTime;
 
 impl Time for SystemTime {
-    fn sleep(&self, time: Duration) -> LocalBoxFuture<'_, ()> {
-        if time.is_zero() { Box::pin(tokio::task::yield_now()) } else { Box::pin(tokio::time::sleep(time)) }
+    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()> {
+        if duration.is_zero() {
+            Box::pin(tokio::task::yield_now())
+        } else {
+            Box::pin(tokio::time::sleep(duration))
+        }
     }
 
     fn wall_ms(&self) -> u64 {

@@ -1,12 +1,14 @@
-//! Produce and InitProducerId.
+//! The Produce and InitProducerId APIs. An idempotent producer maps to one engine session for each partition and
+//! producer epoch, which deduplicates its batches by sequence number.
 //!
-//! The engine may refuse one append and take the next. So a batch waits for the outcome of the one before it on its connection
-//! and partition. Only a producer with a session also tries at once, because the session refuses a batch that is out of order.
+//! The engine may reject one append and accept the next. To preserve order, a batch therefore waits for the outcome of
+//! the previous batch on its connection and partition. Only a batch with a session is also attempted immediately,
+//! because the session rejects a batch that is out of order.
 
 use crate::client::Client;
 use crate::gateway::{Catalog, Gateway};
 use crate::wire::messages::{init_producer_id, produce};
-use crate::wire::{Code, Refusal, flatten, regroup};
+use crate::wire::{Code, Rejection, flatten, regroup};
 use crate::{batches, configs, lock, millis};
 use futures_channel::oneshot;
 use futures_util::future::{LocalBoxFuture, join_all};
@@ -16,77 +18,94 @@ use std::rc::Rc;
 use std::time::Duration;
 use tidelog::errors::BusyReason;
 use tidelog::{Appended, Batch, Error, LocalReplica, Offset, PartitionId, Pending, RequestError};
-use tidelog_metadata::Right;
+use tidelog_metadata::PermissionKind;
 use tidelog_protocol::kafka::KafkaBatch;
 use tidelog_protocol::{Reply, Request, Write};
 use tidelog_types::{LogName, Monotonic, ProducerSequence, SessionId, SessionKey, SessionRef, SessionTerms};
 
-/// The bounds of a request's time-out.
-const TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
-const FAILURE_KEPT: Duration = Duration::from_secs(60);
+/// The range to which a request's timeout is clamped.
+const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+const FAILURE_RETENTION: Duration = Duration::from_secs(60);
 const FAILURES_MAX: usize = 1 << 16;
-/// The idle lanes that a connection keeps.
-const LANES_MAX: usize = 4096;
+/// The number of partition queues above which a connection drops its idle ones.
+const QUEUES_MAX: usize = 4096;
 
-/// The partition of a batch, as a hash of its names: a node may not know its id yet. A collision only delays a first batch.
-fn place_of(topic: &str, index: i32) -> u64 {
+/// Identifies a partition by a hash of its topic name and index, because the node may not know its ID yet. A collision
+/// only delays a producer's first batch.
+fn hash_partition(topic: &str, index: i32) -> u64 {
     u64::from(tidelog_types::checksum(topic.as_bytes())) << 32 | u64::from(index.cast_unsigned())
 }
 
-/// The session's key and the first sequence of a batch, if its producer is idempotent.
-fn claim_of(client: &Client<'_>, partition: &produce::Partition) -> Option<(SessionKey, u32)> {
+/// Returns the session key and base sequence of a batch, if its producer is idempotent.
+fn producer_sequence_of(client: &Client<'_>, partition: &produce::Partition) -> Option<(SessionKey, u32)> {
     let records = partition.records.as_ref().filter(|it| it.len() > batches::FRAMING_BYTES)?;
-    let head = KafkaBatch::parse(records.slice(batches::FRAMING_BYTES..)).ok()?;
-    let key = u128::try_from(head.producer_id).ok()? << 16 | u128::from(head.producer_epoch.cast_unsigned());
-    Some((client.id().session_key(SessionKey(key)), head.first_sequence.cast_unsigned()))
+    let batch = KafkaBatch::parse(records.slice(batches::FRAMING_BYTES..)).ok()?;
+    let key =
+        u128::try_from(batch.producer_id).ok()? << 16 | u128::from(batch.producer_epoch.cast_unsigned());
+    Some((client.id().session_key(SessionKey(key)), batch.first_sequence.cast_unsigned()))
 }
 
-/// The first batch of each producer and partition that has lately failed here, and will come again.
+/// For each producer and partition, the earliest batch that recently failed on this node with a retriable error, and so
+/// will be resent.
 ///
-/// A session without a batch takes any sequence. If it took a later one now, the failed batch could never enter (KAFKA-15591).
+/// A new session accepts any sequence number for its first batch. If it accepted a later batch now, the failed batch
+/// could never be appended (KAFKA-15591).
 #[derive(Default)]
 pub(crate) struct FailedBatches(BTreeMap<(u64, SessionKey), (u32, Monotonic)>);
 
 impl FailedBatches {
-    fn precedes(&self, id: u64, (key, sequence): (SessionKey, u32), now: Monotonic) -> bool {
-        // Sequences have 31 bits, and wrap.
-        self.0.get(&(id, key)).is_some_and(|(failed, until)| {
-            now < *until && (sequence.wrapping_sub(*failed) << 1).cast_signed() > 0
+    /// Whether an earlier batch of this producer has failed and is still expected to be resent.
+    fn has_earlier_failure(
+        &self,
+        partition_hash: u64,
+        (key, sequence): (SessionKey, u32),
+        now: Monotonic,
+    ) -> bool {
+        // Sequence numbers have 31 bits, and wrap around.
+        self.0.get(&(partition_hash, key)).is_some_and(|(failed, expires_at)| {
+            now < *expires_at && (sequence.wrapping_sub(*failed) << 1).cast_signed() > 0
         })
     }
 
-    fn note(&mut self, id: u64, claim @ (key, sequence): (SessionKey, u32), code: Code, now: Monotonic) {
-        if code == Code::NONE || !self.precedes(id, claim, now) {
-            self.0.remove(&(id, key));
+    fn record_outcome(
+        &mut self,
+        partition_hash: u64,
+        producer_sequence @ (key, sequence): (SessionKey, u32),
+        code: Code,
+        now: Monotonic,
+    ) {
+        if code == Code::NONE || !self.has_earlier_failure(partition_hash, producer_sequence, now) {
+            self.0.remove(&(partition_hash, key));
             if code.is_retriable() {
-                self.0.insert((id, key), (sequence, now.after(FAILURE_KEPT)));
+                self.0.insert((partition_hash, key), (sequence, now.after(FAILURE_RETENTION)));
             }
         }
         if self.0.len() > FAILURES_MAX {
-            let mut ends = Vec::from_iter(self.0.values().map(|(_, until)| *until));
-            let median = *ends.select_nth_unstable(FAILURES_MAX / 2).1;
-            self.0.retain(|_, (_, until)| *until > median);
+            let mut expiry_times = Vec::from_iter(self.0.values().map(|(_, expires_at)| *expires_at));
+            let median = *expiry_times.select_nth_unstable(FAILURES_MAX / 2).1;
+            self.0.retain(|_, (_, expires_at)| *expires_at > median);
         }
     }
 }
 
-/// The batches of one connection for one partition.
-struct PartitionLane {
+/// Orders the batches of one connection for one partition.
+struct PartitionQueue {
     replica: LocalReplica,
-    /// The session of the producer that has used it last.
+    /// The session of the producer that used this queue last.
     session: Cell<Option<(SessionKey, SessionId)>>,
-    /// It ends when the newest batch has its outcome.
-    last: Cell<Option<oneshot::Receiver<()>>>,
+    /// Completes when the most recently queued batch has its outcome.
+    last_batch_done: Cell<Option<oneshot::Receiver<()>>>,
 }
 
-/// The lanes of a connection.
+/// The produce state of one connection.
 #[derive(Default)]
 pub(crate) struct Producer {
-    lanes: BTreeMap<PartitionId, Rc<PartitionLane>>,
+    queues: BTreeMap<PartitionId, Rc<PartitionQueue>>,
 }
 
 impl Producer {
-    /// Checks the batches, and gives them their places behind those of earlier requests. The returned future stores them.
+    /// Validates the request's batches, and queues them after those of earlier requests. The returned future appends
+    /// them and yields the response.
     pub(crate) async fn begin<'a>(
         &mut self,
         client: &'a Client<'a>,
@@ -95,45 +114,53 @@ impl Producer {
     ) -> LocalBoxFuture<'a, produce::Response> {
         let catalog =
             client.gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
-        let deadline = client.gateway.now().after(millis(request.timeout_ms).clamp(TIME.0, TIME.1));
-        if self.lanes.len() > LANES_MAX {
-            self.lanes.retain(|_, lane| Rc::strong_count(lane) > 1);
+        let deadline =
+            client.gateway.now().after(millis(request.timeout_ms).clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1));
+        if self.queues.len() > QUEUES_MAX {
+            self.queues.retain(|_, queue| Rc::strong_count(queue) > 1);
         }
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for (name, partition @ &produce::Partition { index, .. }) in flatten(&request.topics) {
-            let (began, mut record_errors) = (client.gateway.now(), Vec::new());
+            let (started_at, mut record_errors) = (client.gateway.now(), Vec::new());
             let queued = match request.acks {
                 _ if request.transactional_id.is_some() => {
                     Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED.into())
                 }
-                _ if began > deadline => Err(Code::REQUEST_TIMED_OUT.into()),
-                -1..=1 => self.queue(client, &catalog, name, partition, version, &mut record_errors),
+                _ if started_at > deadline => Err(Code::REQUEST_TIMED_OUT.into()),
+                -1..=1 => self.enqueue(client, &catalog, name, partition, version, &mut record_errors),
                 _ => Err(Code::INVALID_REQUIRED_ACKS.into()),
             };
-            if let Err(Refusal { code, .. }) = queued
-                && let Some(claim) = claim_of(client, partition)
+            if let Err(Rejection { code, .. }) = queued
+                && let Some(producer_sequence) = producer_sequence_of(client, partition)
             {
-                lock(&client.gateway.failed_batches).note(place_of(name, index), claim, code, began);
+                lock(&client.gateway.failed_batches).record_outcome(
+                    hash_partition(name, index),
+                    producer_sequence,
+                    code,
+                    started_at,
+                );
             }
-            answers.push(Box::pin(async move {
-                let answer = produce::Answer { index, ..Default::default() };
+            responses.push(Box::pin(async move {
+                let response = produce::PartitionResponse { index, ..Default::default() };
                 match async { queued?.store(client, deadline).await }.await {
-                    Ok((offset, append_time_ms)) => {
-                        produce::Answer { base_offset: offset.0.cast_signed(), append_time_ms, ..answer }
-                    }
-                    Err(Refusal { code, message }) => {
-                        produce::Answer { code, message, record_errors, ..answer }
+                    Ok((offset, append_time_ms)) => produce::PartitionResponse {
+                        base_offset: offset.0.cast_signed(),
+                        append_time_ms,
+                        ..response
+                    },
+                    Err(Rejection { code, message }) => {
+                        produce::PartitionResponse { code, message, record_errors, ..response }
                     }
                 }
             }));
-            client.worked(began).await;
+            client.charge_and_yield(started_at).await;
         }
         Box::pin(async move {
-            produce::Response { topics: regroup(&request.topics, join_all(answers).await), throttle_ms: 0 }
+            produce::Response { topics: regroup(&request.topics, join_all(responses).await), throttle_ms: 0 }
         })
     }
 
-    fn queue(
+    fn enqueue(
         &mut self,
         client: &Client<'_>,
         catalog: &Catalog,
@@ -141,95 +168,109 @@ impl Producer {
         partition: &produce::Partition,
         version: i16,
         record_errors: &mut Vec<produce::RecordError>,
-    ) -> Result<QueuedBatch, Refusal> {
-        let (gateway, (log, id)) =
-            (client.gateway, client.partition(catalog, &[Right::AppendLogs], name, partition.index)?);
+    ) -> Result<QueuedBatch, Rejection> {
+        let (gateway, (log, id)) = (
+            client.gateway,
+            client.partition(catalog, &[PermissionKind::AppendLogs], name, partition.index)?,
+        );
         if name == LogName::GROUPS {
-            return Err(Code::INVALID_TOPIC.because("only coordinators write this topic"));
+            return Err(Code::INVALID_TOPIC.with_message("only coordinators write this topic"));
         }
         let append_ms = configs::has_append_time(log).then(|| gateway.time.wall_ms().cast_signed());
         let (records, limit) =
             (partition.records.clone().unwrap_or_default(), log.settings.record_bytes_max as usize);
         let batch =
-            batches::admit(records, limit, configs::needs_keys(log).then_some(record_errors), append_ms)?;
+            batches::validate(records, limit, configs::needs_keys(log).then_some(record_errors), append_ms)?;
         if version < 7 && batches::is_zstd(batch.payload()) {
             return Err(Code::UNSUPPORTED_COMPRESSION_TYPE.into());
         }
-        let (place, claim) = (place_of(name, partition.index), claim_of(client, partition));
-        let new = || {
-            Rc::new(PartitionLane {
+        let (partition_hash, producer_sequence) =
+            (hash_partition(name, partition.index), producer_sequence_of(client, partition));
+        let new_queue = || {
+            Rc::new(PartitionQueue {
                 replica: gateway.handles.replica(id),
                 session: Cell::default(),
-                last: Cell::default(),
+                last_batch_done: Cell::default(),
             })
         };
-        let (lane, (_turn, next)) = (Rc::clone(self.lanes.entry(id).or_insert_with(new)), oneshot::channel());
+        let (queue, (_done_sender, done_receiver)) =
+            (Rc::clone(self.queues.entry(id).or_insert_with(new_queue)), oneshot::channel());
         let mut queued = QueuedBatch {
-            before: lane.last.replace(Some(next)),
-            lane,
+            previous_done: queue.last_batch_done.replace(Some(done_receiver)),
+            queue,
             batch,
-            place,
-            claim,
+            partition_hash,
+            producer_sequence,
             append_ms,
-            early: None,
-            _turn,
+            early_attempt: None,
+            _done_sender,
         };
-        queued.early = queued.session().map(|session| queued.append_in(session, false));
+        queued.early_attempt = queued.session().map(|session| queued.append_in_session(session, false));
         Ok(queued)
     }
 }
 
 struct QueuedBatch {
-    lane: Rc<PartitionLane>,
+    queue: Rc<PartitionQueue>,
     batch: Batch,
-    place: u64,
-    claim: Option<(SessionKey, u32)>,
+    partition_hash: u64,
+    producer_sequence: Option<(SessionKey, u32)>,
     append_ms: Option<i64>,
-    /// The attempt that has not waited for the batch before it.
-    early: Option<Pending<Appended>>,
-    before: Option<oneshot::Receiver<()>>,
-    _turn: oneshot::Sender<()>,
+    /// An optimistic append that was started without waiting for the previous batch.
+    early_attempt: Option<Pending<Appended>>,
+    /// Completes when the previous batch has its outcome.
+    previous_done: Option<oneshot::Receiver<()>>,
+    /// Dropping this sender lets the next batch proceed.
+    _done_sender: oneshot::Sender<()>,
 }
 
 impl QueuedBatch {
-    /// Returns the offset and the append time.
-    async fn store(mut self, client: &Client<'_>, deadline: Monotonic) -> Result<(Offset, i64), Refusal> {
+    /// Waits for the previous batch, and then appends this one. Returns its base offset and log append time, which is
+    /// -1 unless the topic uses `LogAppendTime`.
+    async fn store(mut self, client: &Client<'_>, deadline: Monotonic) -> Result<(Offset, i64), Rejection> {
         let gateway = client.gateway;
-        if let Some(before) = self.before.take() {
-            _ = before.await;
+        if let Some(previous_done) = self.previous_done.take() {
+            _ = previous_done.await;
         }
         let stored = gateway
-            .within(deadline.since(gateway.now()), self.append(client))
+            .with_timeout(deadline.since(gateway.now()), self.append(client))
             .await
             .unwrap_or(Err(Code::REQUEST_TIMED_OUT.into()));
-        if let Some(claim) = self.claim {
-            let code = stored.as_ref().map_or_else(|refusal| refusal.code, |_| Code::NONE);
-            lock(&gateway.failed_batches).note(self.place, claim, code, gateway.now());
+        if let Some(producer_sequence) = self.producer_sequence {
+            let code = stored.as_ref().map_or_else(|rejection| rejection.code, |_| Code::NONE);
+            lock(&gateway.failed_batches).record_outcome(
+                self.partition_hash,
+                producer_sequence,
+                code,
+                gateway.now(),
+            );
         }
         Ok((stored?, self.append_ms.unwrap_or(-1)))
     }
 
-    async fn append(&mut self, client: &Client<'_>) -> Result<Offset, Refusal> {
+    async fn append(&mut self, client: &Client<'_>) -> Result<Offset, Rejection> {
         loop {
-            let (is_early, is_behind) = (self.early.is_some(), self.is_behind_failure(client.gateway));
-            let answer = match (self.early.take(), self.claim, self.session()) {
-                (Some(early), ..) => early.await.map(Some),
-                (_, None, _) => self.lane.replica.append(self.batch.clone()).await.map(Some),
-                (.., Some(session)) => self.append_in(session, !is_behind).await.map(Some),
+            let (is_early, follows_failure) =
+                (self.early_attempt.is_some(), self.follows_failed_batch(client.gateway));
+            let result = match (self.early_attempt.take(), self.producer_sequence, self.session()) {
+                (Some(attempt), ..) => attempt.await.map(Some),
+                (_, None, _) => self.queue.replica.append(self.batch.clone()).await.map(Some),
+                (.., Some(session)) => self.append_in_session(session, !follows_failure).await.map(Some),
                 (_, Some((key, _)), None) => self.open_session(client, key).await.map(|()| None),
             };
-            match answer {
-                Ok(Some(done)) => return Ok(done.offsets.start),
+            match result {
+                Ok(Some(appended)) => return Ok(appended.offsets.start),
                 Ok(None) => {}
-                Err(Error::Refused(RequestError::Busy { retry_after, reason }))
+                Err(Error::Rejected(RequestError::Busy { retry_after, reason }))
                     if reason != BusyReason::DiskFull =>
                 {
                     client.gateway.time.sleep(retry_after).await
                 }
-                Err(Error::Refused(RequestError::SessionExpired)) => self.lane.session.set(None),
-                Err(Error::Refused(RequestError::SequenceGap { .. })) if is_early => {}
-                // Error 45 would make the producer raise its epoch, and store the failed batch twice.
-                Err(Error::Refused(RequestError::SequenceGap { .. })) if is_behind => {
+                Err(Error::Rejected(RequestError::SessionExpired)) => self.queue.session.set(None),
+                Err(Error::Rejected(RequestError::SequenceGap { .. })) if is_early => {}
+                // `OUT_OF_ORDER_SEQUENCE` would make the producer bump its epoch, so that the failed batch could be
+                // stored twice.
+                Err(Error::Rejected(RequestError::SequenceGap { .. })) if follows_failure => {
                     return Err(Code::NOT_LEADER.into());
                 }
                 Err(error) => return Err(error.into()),
@@ -237,55 +278,67 @@ impl QueuedBatch {
         }
     }
 
-    fn is_behind_failure(&self, gateway: &Gateway) -> bool {
-        self.claim
-            .is_some_and(|claim| lock(&gateway.failed_batches).precedes(self.place, claim, gateway.now()))
+    fn follows_failed_batch(&self, gateway: &Gateway) -> bool {
+        self.producer_sequence.is_some_and(|producer_sequence| {
+            lock(&gateway.failed_batches).has_earlier_failure(
+                self.partition_hash,
+                producer_sequence,
+                gateway.now(),
+            )
+        })
     }
 
     fn session(&self) -> Option<SessionId> {
-        self.lane
+        self.queue
             .session
             .get()
-            .zip(self.claim)
+            .zip(self.producer_sequence)
             .filter(|((known, _), (key, _))| known == key)
             .map(|((_, session), _)| session)
     }
 
-    fn append_in(&self, session: SessionId, may_begin: bool) -> Pending<Appended> {
-        let sequence = ProducerSequence { first: self.claim.map_or(0, |(_, first)| first), may_begin }.into();
-        self.lane.replica.append_once(SessionRef { session, sequence }, self.batch.clone())
+    fn append_in_session(&self, session: SessionId, may_start_session: bool) -> Pending<Appended> {
+        let sequence = ProducerSequence {
+            first: self.producer_sequence.map_or(0, |(_, first)| first),
+            may_start_session,
+        }
+        .into();
+        self.queue.replica.append_once(SessionRef { session, sequence }, self.batch.clone())
     }
 
     async fn open_session(&self, client: &Client<'_>, key: SessionKey) -> Result<(), Error> {
         let request = Request::Write(Write::OpenSession {
-            partition: self.lane.replica.id(),
+            partition: self.queue.replica.id(),
             key,
             terms: SessionTerms::PRODUCER,
         });
-        client.spend(Duration::from_nanos(request.profile().cost.work_ns));
-        let opened = self.lane.replica.request(request, |reply| match reply {
+        client.charge_cpu(Duration::from_nanos(request.profile().cost.work_ns));
+        let opened = self.queue.replica.request(request, |reply| match reply {
             Reply::SessionOpened { session, .. } => Ok(session),
-            _ => Err(Error::mismatched()),
+            _ => Err(Error::unexpected_reply()),
         });
-        opened.await.map(|session| self.lane.session.set(Some((key, session))))
+        opened.await.map(|session| self.queue.session.set(Some((key, session))))
     }
 }
 
-/// An id is 63 random bits, so it needs no coordinator.
+/// Handles InitProducerId. A producer ID is 63 random bits, so allocating one needs no coordinator.
 pub(crate) async fn init_producer(
     client: &Client<'_>,
     request: init_producer_id::Request,
 ) -> init_producer_id::Response {
-    let (random, none) = (client.gateway.random(), init_producer_id::Response::default());
+    let (random, default_response) = (client.gateway.random(), init_producer_id::Response::default());
     match request.transactional_id {
-        Some(_) => init_producer_id::Response { code: Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, ..none },
-        None if !client.has(&[Right::AppendLogs], None) => {
-            init_producer_id::Response { code: Code::CLUSTER_AUTHORIZATION_FAILED, ..none }
+        Some(_) => init_producer_id::Response {
+            code: Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+            ..default_response
+        },
+        None if !client.has_permission(&[PermissionKind::AppendLogs], None) => {
+            init_producer_id::Response { code: Code::CLUSTER_AUTHORIZATION_FAILED, ..default_response }
         }
         None => init_producer_id::Response {
             producer: (random ^ random >> 64) as i64 & i64::MAX,
             epoch: 0,
-            ..none
+            ..default_response
         },
     }
 }

@@ -1,7 +1,9 @@
-//! The audit lines of a shard: who did or tried what, and from where. They are events of `tracing` with the target `audit`.
+//! The audit log of a shard, which records who did or attempted what, and from where. Its lines are `tracing` events
+//! with the target `audit`.
 //!
-//! Every act of an admin has a line. The lines of each other party are bounded, and no act of theirs goes without one: repeated
-//! acts are counted, and too many different ones have to wait.
+//! Every action of an admin is logged. The lines of every other principal are rate-limited, yet none of its actions
+//! goes unrecorded: repeated actions are counted, and if there are too many distinct actions, further ones have to wait
+//! for the next period.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,84 +11,85 @@ use std::net::SocketAddr;
 use tidelog_types::{Monotonic, Principal};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// The most refusals, and the most repeated acts, of one party that are logged in a period. All that have no certificate are
-/// one party, so that strangers cannot hide the refusals of others.
+/// The maximum number of rejections, and of repeated actions, that are logged for one principal in a period. All
+/// unauthenticated clients count as one principal, so that they cannot crowd out the rejections of others.
 const LINES_MAX: u32 = 20;
-/// The most different acts of one client in a period.
-const ACTS_MAX: usize = 512;
+/// The maximum number of distinct actions of one client in a period.
+const ACTIONS_MAX: usize = 512;
 
-/// The name of the events that others than admins can cause. A subscriber that has to drop lines should drop these first.
+/// The name of the events that non-admins can cause. A subscriber that has to drop lines should drop these first.
 pub const CLIENT_LINE: &str = "client";
 
-/// The deeds of one party in the current period.
+/// The activity of one principal in the current period.
 #[derive(Debug, Default)]
-struct PartyCounts {
-    refusals: u32,
-    acts: BTreeSet<String>,
+struct PrincipalActivity {
+    rejections: u32,
+    actions: BTreeSet<String>,
     repetitions: u32,
 }
 
-/// The audit of one port.
+/// The rate-limited audit log of one port.
 #[derive(Debug, Default)]
 pub struct Audit {
-    period_ends: Monotonic,
-    in_period: BTreeMap<String, PartyCounts>,
-    pub(crate) refusals: u64,
+    period_end: Monotonic,
+    by_principal: BTreeMap<String, PrincipalActivity>,
+    pub(crate) rejections: u64,
 }
 
-fn name(who: Option<&Principal>) -> String {
+fn principal_name(who: Option<&Principal>) -> String {
     who.map_or("anonymous".into(), Principal::to_string)
 }
 
-/// Logs a request of an admin, before it is carried out.
+/// Logs a request of an admin before it is carried out.
 pub fn allowed(who: Option<&Principal>, from: SocketAddr, what: &str) {
-    tracing::info!(target: "audit", who = name(who), %from, what, "allowed");
+    tracing::info!(target: "audit", who = principal_name(who), %from, what, "allowed");
 }
 
 impl Audit {
-    /// Logs a refusal, or counts it.
-    pub fn refused(&mut self, who: Option<&Principal>, from: SocketAddr, what: &str) {
-        self.refusals += 1;
-        let count = &mut self.in_period.entry(name(who)).or_default().refusals;
+    /// Logs a rejection, or only counts it if the principal is over its limit.
+    pub fn log_rejection(&mut self, who: Option<&Principal>, from: SocketAddr, what: &str) {
+        self.rejections += 1;
+        let count = &mut self.by_principal.entry(principal_name(who)).or_default().rejections;
         *count = count.saturating_add(1);
         if *count <= LINES_MAX {
-            tracing::warn!(name: CLIENT_LINE, target: "audit", who = name(who), %from, what, "refused");
+            tracing::warn!(name: CLIENT_LINE, target: "audit", who = principal_name(who), %from, what, "refused");
         }
     }
 
-    /// Logs an act of a client that is no admin, or counts its repetition. Returns `false` if it has to wait for the next period.
+    /// Logs an action of a non-admin client, or counts it as a repetition. Returns `false` if the action has to wait
+    /// for the next period.
     pub(crate) fn admit(
         &mut self,
         who: Option<&Principal>,
         from: SocketAddr,
-        act: &str,
+        action: &str,
         details: impl FnOnce() -> String,
     ) -> bool {
-        let party = self.in_period.entry(name(who)).or_default();
-        let is_new = !party.acts.contains(act);
+        let activity = self.by_principal.entry(principal_name(who)).or_default();
+        let is_new = !activity.actions.contains(action);
         if !is_new {
-            party.repetitions = party.repetitions.saturating_add(1);
-        } else if party.acts.len() < ACTS_MAX {
-            party.acts.insert(act.into());
+            activity.repetitions = activity.repetitions.saturating_add(1);
+        } else if activity.actions.len() < ACTIONS_MAX {
+            activity.actions.insert(action.into());
         } else {
             return false;
         }
-        if is_new || party.repetitions <= LINES_MAX {
-            let what = format!("{act}: {}", details());
-            tracing::info!(name: CLIENT_LINE, target: "audit", who = name(who), %from, what, "allowed");
+        if is_new || activity.repetitions <= LINES_MAX {
+            let what = format!("{action}: {}", details());
+            tracing::info!(name: CLIENT_LINE, target: "audit", who = principal_name(who), %from, what, "allowed");
         }
         true
     }
 
-    /// Begins a new period if it is due, and logs how many lines the last one has left out.
+    /// Begins a new period if one is due, and logs how many lines were suppressed in the previous period.
     pub fn tick(&mut self, now: Monotonic) {
-        if now < self.period_ends {
+        if now < self.period_end {
             return;
         }
-        self.period_ends = now.after(PERIOD);
-        for (who, party) in std::mem::take(&mut self.in_period) {
+        self.period_end = now.after(PERIOD);
+        for (who, activity) in std::mem::take(&mut self.by_principal) {
             for (count, what) in
-                [(party.refusals, "refusals"), (party.repetitions, "repetitions of its acts")]
+                [(activity.rejections, "refusals"), (activity.repetitions, "repetitions of its acts")]
             {
                 if let Some(count @ 1..) = count.checked_sub(LINES_MAX) {
                     tracing::warn!(name: CLIENT_LINE, target: "audit", who, count, "further {what} are not listed");
@@ -101,21 +104,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_acts_has_few_lines_and_hides_none() {
+    fn action_flood_is_rate_limited_without_hiding_distinct_actions() {
         let (mut audit, mut lines) = (Audit::default(), 0);
-        let mut act = |audit: &mut Audit, act: &str| {
-            audit.admit(None, SocketAddr::from(([10, 0, 0, 9], 9)), act, || {
+        let mut action = |audit: &mut Audit, action: &str| {
+            audit.admit(None, SocketAddr::from(([10, 0, 0, 9], 9)), action, || {
                 lines += 1;
                 String::new()
             })
         };
-        assert!((0..1000).all(|_| act(&mut audit, "trim (a)")));
+        assert!((0..1000).all(|_| action(&mut audit, "trim (a)")));
         assert_eq!(
-            (0..1000).filter(|n| act(&mut audit, &format!("delete a log ({n})"))).count(),
-            ACTS_MAX - 1
+            (0..1000).filter(|n| action(&mut audit, &format!("delete a log ({n})"))).count(),
+            ACTIONS_MAX - 1
         );
         audit.tick(Monotonic(0).after(PERIOD));
-        assert!(act(&mut audit, "delete a log (999)"));
-        assert_eq!(lines, LINES_MAX as usize + ACTS_MAX + 1);
+        assert!(action(&mut audit, "delete a log (999)"));
+        assert_eq!(lines, LINES_MAX as usize + ACTIONS_MAX + 1);
     }
 }

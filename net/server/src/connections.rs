@@ -1,38 +1,39 @@
-//! The table of a shard's connections, which the listener, the peer network and the client server share.
+//! The connection table of a shard, shared by the listener, the peer network and the client server.
 //!
-//! A connection keeps its key, and so its I/O tags, when it passes from the listener to its owner. The table does the
-//! work that is the same for every owner: the sends at the end of a turn, and the delivery of a refusal before a close.
-//! It does not know the meaning of frames. Only the owner of a connection may end it.
+//! One of these three owns each connection, and only the owner may close it. A connection keeps its key, and therefore
+//! its I/O tags, when the listener hands it to its next owner. The table does the work that is common to all owners: it
+//! flushes queued frames at the end of each event-loop iteration, and it delivers a rejection before it closes a
+//! connection. It does not interpret frames.
 
 use crate::audit::Audit;
 use crate::options::Tls;
-use crate::wire::{self, FrameKind, RefusalCode, WireError};
+use crate::wire::{self, FrameKind, RejectionCode, WireError};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use tidelog::internal::transport::TransportEvent;
-use tidelog_connection::{Inbound, Pipe, ProvenIdentity, Slab, SlabKey};
-use tidelog_io::{ConnId, Io, Pieces};
+use tidelog_connection::{Inbound, Pipe, Slab, SlabKey, VerifiedIdentity};
+use tidelog_io::{BufferList, ConnId, Io};
 use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Smallest and largest receive buffer of a client, and of a connection that has not identified itself.
+/// Minimum and maximum receive buffer size, in bytes, for a client or a connection that has not identified itself.
 pub(crate) const CLIENT_BUFFER: (usize, usize) = (PAGE_BYTES, 64 << 10);
-/// Smallest and largest receive buffer of a peer.
+/// Minimum and maximum receive buffer size, in bytes, for a peer.
 const PEER_BUFFER: (usize, usize) = (16 << 10, 1 << 20);
-/// A refused connection stays open for this time, so that the refusal arrives.
+/// How long a rejected connection stays open, so that the other end can read the rejection.
 const LINGER: Duration = Duration::from_millis(500);
-/// The most receives of such a connection, of a page each. They notice its end.
+/// The maximum number of one-page receives on a lingering connection. They detect that the other end has closed.
 const LINGER_RECEIVES: u8 = 16;
-/// The most warnings that are remembered.
+/// The maximum number of warnings that are remembered for deduplication.
 const WARNINGS_MAX: usize = 256;
 
-/// The surroundings of a call into an owner of connections.
+/// The shared state that is passed to the listener, the peer network and the client server.
 pub(crate) struct NetContext<'a> {
     pub(crate) io: &'a mut dyn Io,
     pub(crate) connections: &'a mut Connections,
-    /// The events for the shard.
+    /// Collects the events to report to the shard.
     pub(crate) events: &'a mut Vec<TransportEvent>,
 }
 
@@ -45,17 +46,18 @@ pub(crate) enum ConnectionRole {
     Peer,
     /// The client server owns the connection.
     Client,
-    /// A refused or replaced connection without an owner. It stays open so that the other end can read the reason.
+    /// A rejected or replaced connection without an owner. It stays open so that the other end can read the reason.
     Lingering { until: Monotonic },
-    /// A closed connection that waits for its last completions.
+    /// A closed connection that still has I/O operations in flight.
     Closed,
 }
 
 /// The frames of a connection's next send.
 #[derive(Default)]
 pub(crate) struct Outgoing {
-    pub(crate) frames: Pieces,
-    /// Whether nothing waits for the end of the send, so that its success need not start a turn.
+    pub(crate) frames: BufferList,
+    /// Whether nothing is waiting for this send to complete. The success of such a *quiet* send need not wake the event
+    /// loop.
     pub(crate) is_quiet: bool,
 }
 
@@ -63,19 +65,19 @@ pub(crate) struct Outgoing {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) pipe: Pipe,
-    /// Whether its TLS handshake has begun as that of a node does.
+    /// Whether the TLS handshake offered the node protocol (ALPN). This claim is not authenticated.
     pub(crate) claims_node: bool,
     remote: SocketAddr,
     role: ConnectionRole,
-    since: Monotonic,
+    opened_at: Monotonic,
     /// Whether the connection is in the list for the next flush.
     dirty: bool,
-    /// Whether the last flush began a quiet send, and nothing was queued behind it.
+    /// Whether the last flush started a quiet send, and nothing has been queued after it.
     is_quiet: bool,
-    /// The last frames of a lingering connection, while they wait for an earlier send.
-    farewell: Option<Vec<u8>>,
-    /// The receives since it began to linger.
-    discards: u8,
+    /// The final frames of a lingering connection, kept here until the send in flight completes.
+    final_frames: Option<Vec<u8>>,
+    /// The number of receives since the connection started to linger.
+    linger_receives: u8,
 }
 
 impl Connection {
@@ -87,45 +89,47 @@ impl Connection {
         self.remote
     }
 
-    /// Whether this is an accepted connection whose TLS handshake has begun and not ended.
+    /// Whether this is an accepted connection whose TLS handshake is in progress.
     pub(crate) fn is_in_handshake(&self) -> bool {
-        self.role == ConnectionRole::Unidentified && self.pipe.is_layered() && self.pipe.proven().is_none()
+        self.role == ConnectionRole::Unidentified
+            && self.pipe.has_layer()
+            && self.pipe.peer_identity().is_none()
     }
 
-    /// The time since the connection was made, or since the last pause of this process.
+    /// The time since the connection was opened, or since this process was last suspended.
     pub(crate) fn age(&self, now: Monotonic) -> Duration {
-        now.since(self.since)
+        now.since(self.opened_at)
     }
 
-    /// Restarts the time-outs after this process was suspended.
+    /// Restarts the timeouts after this process was suspended.
     pub(crate) fn reset_timeouts(&mut self, now: Monotonic) {
         self.pipe.reset_timeouts(now);
-        self.since = now;
+        self.opened_at = now;
     }
 
-    /// Passes an unidentified connection to the peer network.
+    /// Hands an unidentified connection to the peer network.
     pub(crate) fn become_peer(&mut self) {
         self.role = ConnectionRole::Peer;
         self.pipe.inbound.resize(PEER_BUFFER.0, PEER_BUFFER.1);
     }
 
-    /// Passes an unidentified connection to the client server.
+    /// Hands an unidentified connection to the client server.
     pub(crate) fn become_client(&mut self) {
         self.role = ConnectionRole::Client;
     }
 
-    /// Sends the last frames of a lingering connection, unless they were sent or must wait for an earlier send.
-    pub(crate) fn send_last_frames(&mut self, io: &mut dyn Io) {
-        if let Some(farewell) = self.farewell.take_if(|_| !self.pipe.is_sending()) {
-            self.pipe.send(io, [Bytes::from(farewell)].into());
+    /// Sends the final frames of a lingering connection, unless they were already sent or another send is in flight.
+    pub(crate) fn send_final_frames(&mut self, io: &mut dyn Io) {
+        if let Some(final_frames) = self.final_frames.take_if(|_| !self.pipe.is_sending()) {
+            self.pipe.send(io, [Bytes::from(final_frames)].into());
         }
     }
 
-    /// Drops the bytes that a lingering connection has received, and receives a little more.
+    /// Discards the bytes that a lingering connection has received, and starts another small receive.
     pub(crate) fn discard_input(&mut self, io: &mut dyn Io) {
         self.pipe.inbound.discard();
-        if self.discards < LINGER_RECEIVES {
-            self.discards += 1;
+        if self.linger_receives < LINGER_RECEIVES {
+            self.linger_receives += 1;
             self.pipe.inbound.resize(PAGE_BYTES, PAGE_BYTES);
             self.pipe.receive(io);
         }
@@ -138,14 +142,15 @@ pub(crate) struct Connections {
     table: Slab<Connection>,
     pub(crate) tls: Option<Tls>,
     pub(crate) audit: Audit,
-    /// Connections that have something to send, in the order in which they got it.
+    /// Connections that have something to send, in the order in which they became dirty.
     dirty: Vec<SlabKey>,
-    /// Whether frames were queued behind a quiet send. Its success ends a wait only after a further poll.
+    /// Whether frames were queued after a quiet send. That send's success may not wake the event loop, so the shard
+    /// must poll again.
     pub(crate) needs_poll: bool,
-    /// Lingering connections, oldest first. Those that are closed already are skipped.
+    /// Lingering connections, oldest first. Entries that are already closed are skipped.
     lingering: VecDeque<SlabKey>,
     lingering_max: usize,
-    /// The number of this shard, which every refusal names.
+    /// The number of this shard, which is included in every rejection.
     shard: u32,
     keepalive: Bytes,
     /// The subjects and reasons of the warnings that were logged, so that each is logged once.
@@ -195,7 +200,8 @@ impl Connections {
         self.get(key).map(Connection::role)
     }
 
-    /// Adds a connection and starts its first receive. A dialled one begins as a peer, an accepted one as unidentified.
+    /// Adds a connection and starts its first receive. A dialled connection starts as a peer, and an accepted
+    /// connection as unidentified.
     pub(crate) fn open(
         &mut self,
         io: &mut dyn Io,
@@ -211,25 +217,27 @@ impl Connections {
             claims_node: false,
             remote,
             role,
-            since: now,
+            opened_at: now,
             dirty: false,
             is_quiet: false,
-            farewell: None,
-            discards: 0,
+            final_frames: None,
+            linger_receives: 0,
         });
         if let Some(connection) = self.table.get_mut(key) {
-            connection.pipe.name(key);
-            if let Some(tls) = self.tls.as_ref().filter(|tls| tls.dials && role == ConnectionRole::Peer) {
-                connection.pipe.set_layer(io, tls.layers.dialled());
+            connection.pipe.set_key(key);
+            if let Some(tls) =
+                self.tls.as_ref().filter(|tls| tls.dials_with_tls && role == ConnectionRole::Peer)
+            {
+                connection.pipe.set_layer(io, tls.layer_factory.client_layer());
             }
             connection.pipe.receive(io);
         }
         key
     }
 
-    /// Notes that the owner of a connection has something to send at the next flush.
+    /// Records that the owner of a connection has something to send at the next flush.
     #[inline]
-    pub(crate) fn mark(&mut self, key: SlabKey) {
+    pub(crate) fn mark_dirty(&mut self, key: SlabKey) {
         if let Some(connection) = self.table.get_mut(key)
             && !std::mem::replace(&mut connection.dirty, true)
         {
@@ -237,29 +245,29 @@ impl Connections {
         }
     }
 
-    /// Starts one send on each marked connection. `outgoing` takes the frames from the owner.
+    /// Starts one send on each dirty connection. `take_outgoing` takes the frames from the connection's owner.
     pub(crate) fn flush(
         &mut self,
         io: &mut dyn Io,
-        mut outgoing: impl FnMut(SlabKey, ConnectionRole) -> Outgoing,
+        mut take_outgoing: impl FnMut(SlabKey, ConnectionRole) -> Outgoing,
     ) {
         for &key in &self.dirty {
             let Some(connection) = self.table.get_mut(key) else { continue };
             connection.dirty = false;
-            // The completion of a send in flight marks the connection again.
+            // The connection is marked dirty again when the send in flight completes.
             if connection.pipe.is_sending() {
                 self.needs_poll |= std::mem::take(&mut connection.is_quiet);
             } else if !connection.pipe.is_closing() {
-                let Outgoing { frames, is_quiet } = outgoing(key, connection.role);
+                let Outgoing { frames, is_quiet } = take_outgoing(key, connection.role);
                 connection.is_quiet = is_quiet;
-                connection.pipe.send_as(io, frames, is_quiet);
+                connection.pipe.send_with(io, frames, is_quiet);
             }
         }
         self.dirty.clear();
     }
 
-    /// Whether a connection is marked.
-    pub(crate) fn has_marked(&self) -> bool {
+    /// Whether any connection has something to send.
+    pub(crate) fn has_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }
 
@@ -270,29 +278,30 @@ impl Connections {
         }
     }
 
-    /// Ends a connection at once. Returns random bits for the back-off of an owner that connects again, or `None` if
-    /// there is no such connection.
+    /// Closes a connection immediately. Returns random bits that the owner can use as jitter for its reconnect backoff,
+    /// or `None` if there is no such connection.
     pub(crate) fn close(&mut self, io: &mut dyn Io, key: SlabKey) -> Option<u64> {
         let connection = self.table.get_mut(key)?;
         let jitter = io.random();
-        (connection.role, connection.farewell) = (ConnectionRole::Closed, None);
+        (connection.role, connection.final_frames) = (ConnectionRole::Closed, None);
         connection.pipe.close(io);
         Some(jitter)
     }
 
-    /// Sends `farewell` as the last frames of a connection, which then lingers. Returns as [`Self::close`] does.
-    pub(crate) fn linger(&mut self, io: &mut dyn Io, key: SlabKey, farewell: Vec<u8>) -> Option<u64> {
+    /// Sends `final_frames` on a connection, which then lingers briefly before it is closed. Returns jitter like
+    /// [`Self::close`].
+    pub(crate) fn linger(&mut self, io: &mut dyn Io, key: SlabKey, final_frames: Vec<u8>) -> Option<u64> {
         let jitter = self.table.get_mut(key).map(|connection| {
             let jitter = io.random();
             connection.role = ConnectionRole::Lingering { until: io.clock().now.after(LINGER) };
-            connection.farewell = Some(farewell);
+            connection.final_frames = Some(final_frames);
             self.needs_poll |= connection.is_quiet && connection.pipe.is_sending();
-            connection.send_last_frames(io);
+            connection.send_final_frames(io);
             connection.discard_input(io);
             jitter
         });
         self.lingering.push_back(key);
-        // The number of refused connections is bounded, so that they do not take the descriptors of others.
+        // Bound the number of lingering connections, so that they cannot use up the file descriptors.
         while self.lingering.len() > self.lingering_max {
             let Some(oldest) = self.lingering.pop_front() else { break };
             if self.is_lingering(oldest) {
@@ -302,39 +311,44 @@ impl Connections {
         jitter
     }
 
-    /// Ends a connection with a refusal. Returns as [`Self::close`] does.
-    pub(crate) fn refuse(
+    /// Sends a rejection and lets the connection linger. Returns jitter like [`Self::close`].
+    pub(crate) fn reject(
         &mut self,
         io: &mut dyn Io,
         key: SlabKey,
-        code: RefusalCode,
+        code: RejectionCode,
         reason: &str,
     ) -> Option<u64> {
-        let mut farewell = Vec::new();
-        wire::put_refusal(&mut farewell, code, u64::from(self.shard), reason);
-        self.linger(io, key, farewell)
+        let mut final_frames = Vec::new();
+        wire::put_rejection(&mut final_frames, code, u64::from(self.shard), reason);
+        self.linger(io, key, final_frames)
     }
 
-    /// The identity that the other end has proven, or `None` without TLS.
-    pub(crate) fn proven(&self, key: SlabKey) -> Option<&ProvenIdentity> {
-        self.get(key)?.pipe.proven()
+    /// The authenticated identity of the other end, or `None` without TLS.
+    pub(crate) fn identity(&self, key: SlabKey) -> Option<&VerifiedIdentity> {
+        self.get(key)?.pipe.peer_identity()
     }
 
-    /// Writes the audit line for a refusal of the other end.
-    pub(crate) fn audit(&mut self, key: SlabKey, why: &str) {
+    /// Writes an audit log line that records a rejection of the other end.
+    pub(crate) fn audit_rejection(&mut self, key: SlabKey, reason: &str) {
         if let Some(connection) = self.table.get(key) {
-            self.audit.refused(connection.pipe.proven().map(|it| &it.principal), connection.remote, why);
+            self.audit.log_rejection(
+                connection.pipe.peer_identity().map(|it| &it.principal),
+                connection.remote,
+                reason,
+            );
         }
     }
 
-    /// Ends a connection whose other end may not connect. Returns as [`Self::close`] does.
-    pub(crate) fn deny(&mut self, io: &mut dyn Io, key: SlabKey, why: &str) -> Option<u64> {
-        self.audit(key, why);
-        self.refuse(io, key, RefusalCode::Denied, why)
+    /// Audits and rejects a connection whose other end is not authorized to connect. Returns jitter like
+    /// [`Self::close`].
+    pub(crate) fn deny(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) -> Option<u64> {
+        self.audit_rejection(key, reason);
+        self.reject(io, key, RejectionCode::Denied, reason)
     }
 
-    /// Ends a connection on which `sender` has violated the format. Returns as [`Self::close`] does.
-    pub(crate) fn refuse_invalid(
+    /// Rejects a connection on which `sender` has violated the wire format. Returns jitter like [`Self::close`].
+    pub(crate) fn reject_invalid(
         &mut self,
         io: &mut dyn Io,
         key: SlabKey,
@@ -343,12 +357,12 @@ impl Connections {
     ) -> Option<u64> {
         let remote = self.get(key)?.remote;
         if self.tls.is_some() {
-            self.audit(key, &format!("the {sender} does not speak this protocol: {error}"));
+            self.audit_rejection(key, &format!("the {sender} does not speak this protocol: {error}"));
         } else if self.is_new_warning(remote.ip().to_string(), &error.to_string()) {
             tracing::warn!(%remote, %error, "{sender} closed: it does not speak this protocol");
         }
         let reason = format!("{error}; this node speaks version {}", wire::VERSION);
-        self.refuse(io, key, RefusalCode::Protocol, &reason)
+        self.reject(io, key, RejectionCode::Protocol, &reason)
     }
 
     fn is_lingering(&self, key: SlabKey) -> bool {
@@ -357,8 +371,8 @@ impl Connections {
 
     /// Removes a connection if it is closed and none of its operations is in flight.
     #[inline]
-    pub(crate) fn remove_if_gone(&mut self, key: SlabKey) {
-        if self.table.get(key).is_some_and(|connection| connection.pipe.is_gone()) {
+    pub(crate) fn remove_if_closed(&mut self, key: SlabKey) {
+        if self.table.get(key).is_some_and(|connection| connection.pipe.is_finished()) {
             self.remove(key);
         }
     }
@@ -369,7 +383,7 @@ impl Connections {
         self.table.remove(key);
     }
 
-    /// Drops the closed connections from the front of the list of lingering ones.
+    /// Removes closed connections from the front of the lingering queue.
     pub(crate) fn tick(&mut self) {
         while self.lingering.front().is_some_and(|key| !self.is_lingering(*key)) {
             self.lingering.pop_front();
@@ -377,60 +391,61 @@ impl Connections {
     }
 
     /// Records a warning, and returns whether it is new.
-    pub(crate) fn is_new_warning(&mut self, about: String, reason: &str) -> bool {
+    pub(crate) fn is_new_warning(&mut self, subject: String, reason: &str) -> bool {
         if self.warnings.len() >= WARNINGS_MAX {
             self.warnings.clear();
         }
-        self.warnings.insert((about, reason.to_owned()))
+        self.warnings.insert((subject, reason.to_owned()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rig::Rig;
+    use crate::harness::Harness;
     use tidelog_connection::NetOp;
     use tidelog_io::Op;
 
     #[test]
-    fn a_connection_without_a_layer_copies_no_payload() {
-        let mut rig = Rig::new();
-        let key = rig.open();
+    fn plaintext_connection_does_not_copy_payloads() {
+        let mut harness = Harness::new();
+        let key = harness.open();
         let mut frame = Vec::new();
         wire::put_frame_head(&mut frame, FrameKind::AppendRequest, [0; 5], &[], 64);
         frame.extend([7; 64]);
         let frame = Bytes::from(frame);
 
-        let Some((_, Op::Recv { buffer, .. })) = rig.io.submitted.last() else { panic!("no receive") };
+        let Some((_, Op::Recv { buffer, .. })) = harness.io.submitted.last() else { panic!("no receive") };
         let received_at = buffer.bytes.as_ptr().wrapping_add(wire::HEADER_BYTES);
-        rig.receive(key, &frame);
-        let pipe = &mut rig.connections.get_mut(key).unwrap().pipe;
+        harness.receive(key, &frame);
+        let pipe = &mut harness.connections.get_mut(key).unwrap().pipe;
         assert!(pipe.inbound.frame().unwrap().is_some());
         assert_eq!(pipe.inbound.payload().as_ptr(), received_at);
 
-        pipe.send(&mut rig.io, [frame.clone()].into());
-        let Some(Op::Send { data, .. }) = rig.take(NetOp::Send, key) else { panic!("no send") };
+        pipe.send(&mut harness.io, [frame.clone()].into());
+        let Some(Op::Send { data, .. }) = harness.take_op(NetOp::Send, key) else { panic!("no send") };
         assert_eq!(data[0].as_ptr(), frame.as_ptr());
     }
 
     #[test]
-    fn frames_and_refusals_behind_a_quiet_send_ask_for_a_poll() {
-        for (is_quiet, refuses) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut rig = Rig::new();
-            let key = rig.open();
-            let flush = |rig: &mut Rig| {
-                rig.connections.mark(key);
-                rig.connections
-                    .flush(&mut rig.io, |_, _| Outgoing { frames: [Bytes::from("x")].into(), is_quiet });
+    fn output_queued_after_quiet_send_requests_poll() {
+        for (is_quiet, rejects) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut harness = Harness::new();
+            let key = harness.open();
+            let flush = |harness: &mut Harness| {
+                harness.connections.mark_dirty(key);
+                harness
+                    .connections
+                    .flush(&mut harness.io, |_, _| Outgoing { frames: [Bytes::from("x")].into(), is_quiet });
             };
-            flush(&mut rig);
-            assert!(!rig.connections.needs_poll);
-            if refuses {
-                rig.connections.refuse(&mut rig.io, key, RefusalCode::TooMany, "");
+            flush(&mut harness);
+            assert!(!harness.connections.needs_poll);
+            if rejects {
+                harness.connections.reject(&mut harness.io, key, RejectionCode::TooManyConnections, "");
             } else {
-                flush(&mut rig);
+                flush(&mut harness);
             }
-            assert_eq!(rig.connections.needs_poll, is_quiet);
+            assert_eq!(harness.connections.needs_poll, is_quiet);
         }
     }
 }

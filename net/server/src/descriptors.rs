@@ -1,8 +1,8 @@
 //! Checks the file descriptors that a node needs for clients, WALs and peers against the limit of the process.
 //!
-//! A WAL that cannot open its next file stops the node. A configuration with more connections than fit beside the WAL
-//! is therefore refused before anything is opened. The check leaves room for the process's other descriptors, which it
-//! does not know.
+//! The node stops if its WAL cannot open the next file. A configuration whose connections would not leave enough
+//! descriptors for the WAL is therefore rejected before anything is opened. The check also leaves headroom for the
+//! process's other descriptors, which it cannot count.
 
 use crate::options::Limits;
 use tidelog::EngineError;
@@ -10,42 +10,42 @@ use tidelog::config::{Config, KafkaSection, Origin};
 use tidelog::internal::Options;
 use tidelog_io::Limit;
 
-/// Descriptors for ring, listener, lock, snapshots and standard streams, and for the embedding program.
-const OTHERS: u64 = 96;
-/// The most segments that a WAL keeps open, not counting spare ones.
+/// Descriptors for the io_uring instance, listener, lock file, snapshots and standard streams, and for the application.
+const OTHER_DESCRIPTORS: u64 = 96;
+/// The maximum number of segments that a WAL keeps open, not counting spare segments.
 const SEGMENTS_MAX: u64 = 512;
 /// The connections of a shard to its peers: two for each node of the largest cluster.
-const PEERS: u64 = 2 * tidelog_types::limits::NODES_MAX as u64;
-/// The fewest clients for each shard to which the default is lowered.
+const PEER_CONNECTIONS: u64 = 2 * tidelog_types::limits::NODES_MAX as u64;
+/// The default number of clients per shard is never lowered below this value.
 const CLIENTS_MIN: u64 = 128;
 
 /// The descriptors that all shards of a node may need.
 #[derive(Clone, Copy)]
-struct DescriptorNeed {
+struct DescriptorBudget {
     shards: u64,
     clients: u64,
-    unspoken: u64,
-    /// For peers and refusals.
+    unidentified: u64,
+    /// For peer connections, and for rejected connections that are lingering.
     peers: u64,
-    log: u64,
+    wal: u64,
     others: u64,
 }
 
-impl DescriptorNeed {
-    fn of(config: &Config) -> DescriptorNeed {
-        let count = Options::from(config).shards_of_new();
+impl DescriptorBudget {
+    fn from_config(config: &Config) -> DescriptorBudget {
+        let shard_count = Options::from(config).shard_count_for_new_dir();
         let limits =
-            Limits { fresh_connections_max: config.limits.unspoken_connections, ..Limits::default() };
-        let (limits, shards) = (limits.of_shard(count), u64::from(count));
+            Limits { unidentified_connections_max: config.limits.unspoken_connections, ..Limits::default() };
+        let (limits, shards) = (limits.per_shard(shard_count), u64::from(shard_count));
         let segments = config.wal.budget.div_ceil(config.wal.segment_size.max(1)).min(SEGMENTS_MAX);
-        DescriptorNeed {
+        DescriptorBudget {
             shards,
             clients: config.limits.client_connections as u64 * shards,
-            unspoken: limits.fresh_connections_max as u64 * shards,
-            peers: (PEERS + limits.refused_connections_max as u64) * shards,
-            log: (segments + config.wal.spare_segments as u64) * shards,
-            // A thread of the gateway has its own descriptors, and a queue of accepted connections.
-            others: OTHERS
+            unidentified: limits.unidentified_connections_max as u64 * shards,
+            peers: (PEER_CONNECTIONS + limits.rejected_connections_max as u64) * shards,
+            wal: (segments + config.wal.spare_segments as u64) * shards,
+            // Each thread of the Kafka gateway has its own descriptors, and a queue of accepted connections.
+            others: OTHER_DESCRIPTORS
                 + config.kafka.listen.as_ref().map_or(0, |_| {
                     config.kafka.connections + KafkaSection::HANDSHAKES_MAX + 24 * config.kafka.threads
                 }) as u64,
@@ -53,57 +53,60 @@ impl DescriptorNeed {
     }
 
     fn total(&self) -> u64 {
-        self.clients + self.unspoken + self.peers + self.log + self.others
+        self.clients + self.unidentified + self.peers + self.wal + self.others
     }
 }
 
-/// Returns the most descriptors that a node with this configuration keeps open.
-pub fn descriptors(config: &Config) -> u64 {
-    DescriptorNeed::of(config).total()
+/// Returns the maximum number of descriptors that a node with this configuration keeps open.
+pub fn descriptors_max(config: &Config) -> u64 {
+    DescriptorBudget::from_config(config).total()
 }
 
-/// Checks that the configuration fits the process's limit. Returns the number of clients for each shard, which is lower
-/// than the default if only that fits.
+/// Checks that the configuration fits within the process's descriptor limit. Returns the number of clients per shard,
+/// which is lower than the default if the default does not fit.
 ///
 /// # Errors
-/// If it does not fit. The error says what to change.
+/// If the configuration does not fit. The error says what to change.
 pub(crate) fn check(config: &Config, limit: Limit) -> Result<usize, EngineError> {
-    let (need @ DescriptorNeed { shards, clients, unspoken, peers, log, others }, most) =
-        (DescriptorNeed::of(config), limit.now.max(limit.most));
-    let total = need.total();
-    let fitting = most.saturating_sub(total - clients) / shards;
-    if total <= most {
+    let (budget @ DescriptorBudget { shards, clients, unidentified, peers, wal, others }, available) =
+        (DescriptorBudget::from_config(config), limit.soft.max(limit.hard));
+    let total = budget.total();
+    let suggestion = available.saturating_sub(total - clients) / shards;
+    if total <= available {
         return Ok(config.limits.client_connections);
-    } else if fitting >= CLIENTS_MIN && *config.origin("limits.client_connections") == Origin::Default {
-        return Ok(fitting as usize); // below the default
+    } else if suggestion >= CLIENTS_MIN && *config.origin("limits.client_connections") == Origin::Default {
+        return Ok(suggestion as usize); // below the default
     }
-    let left = most.saturating_sub(total - clients - unspoken);
-    let fitting = match left / shards {
+    let remaining = available.saturating_sub(total - clients - unidentified);
+    let suggestion = match remaining / shards {
         // Clients get three quarters, as with the defaults.
         64.. => format!(
             "set [limits] client_connections = {} and unspoken_connections = {}, or",
-            (left - left / 4) / shards,
-            left / 4
+            (remaining - remaining / 4) / shards,
+            remaining / 4
         ),
         _ => "no number of clients fits beside the WAL:".to_owned(),
     };
-    let why = format!(
-        "this configuration needs {total} file descriptors, and this process may have {most}: {fitting} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unspoken} for connections that have not identified themselves, {peers} for refusals and peers, {log} for the WAL, {others} for others"
+    let reason = format!(
+        "this configuration needs {total} file descriptors, and this process may have {available}: {suggestion} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unidentified} for connections that have not identified themselves, {peers} for refusals and peers, {wal} for the WAL, {others} for others"
     );
-    Err(EngineError::Host { why })
+    Err(EngineError::Host { reason })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn refused(config: &Config, most: u64) -> Option<String> {
-        check(config, Limit { now: 256.min(most), most }).err().map(|error| error.to_string())
+    fn rejection_reason(config: &Config, hard_limit: u64) -> Option<String> {
+        check(config, Limit { soft: 256.min(hard_limit), hard: hard_limit })
+            .err()
+            .map(|error| error.to_string())
     }
 
     #[test]
-    fn the_default_number_of_clients_gives_way_to_the_limit_and_a_set_one_does_not() {
-        let (mut config, limit) = (Config::single("data"), |most| Limit { now: 256, most });
+    fn descriptor_limit_lowers_default_client_count_but_not_explicit_one() {
+        let (mut config, limit) =
+            (Config::single("data"), |hard_limit| Limit { soft: 256, hard: hard_limit });
         config.node.shards = 32;
         assert_eq!(check(&config, limit(524_288)).ok(), Some(1024));
         assert_eq!(check(&config, limit(20_000)).ok(), Some(284));
@@ -112,19 +115,19 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_that_does_not_fit_is_refused_with_one_that_does() {
+    fn rejection_suggests_configuration_that_fits() {
         let mut config = Config::single("data");
         (config.limits.client_connections, config.limits.unspoken_connections) = (1024, 512);
-        assert_eq!(refused(&config, 4096), None);
-        let why = refused(&config, 1024).expect("1024 clients do not fit 1024 descriptors");
+        assert_eq!(rejection_reason(&config, 4096), None);
+        let reason = rejection_reason(&config, 1024).expect("1024 clients do not fit 1024 descriptors");
         let number = |key: &str| -> usize {
-            let rest = why.split(key).nth(1).unwrap_or_else(|| panic!("{key} in {why}"));
+            let rest = reason.split(key).nth(1).unwrap_or_else(|| panic!("{key} in {reason}"));
             rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
         };
         config.limits.client_connections = number("client_connections = ");
         config.limits.unspoken_connections = number("unspoken_connections = ");
         assert!(config.limits.client_connections > 100);
-        assert_eq!(refused(&config, 1024), None, "what it says fits");
-        assert!(refused(&config, 256).is_some_and(|why| why.contains("no number of clients")));
+        assert_eq!(rejection_reason(&config, 1024), None, "the suggested values fit");
+        assert!(rejection_reason(&config, 256).is_some_and(|reason| reason.contains("no number of clients")));
     }
 }

@@ -1,9 +1,10 @@
-//! A node of a Tidelog cluster inside a program. [`open`] and [`open_with`] return its [`Engine`].
+//! Runs a node of a Tidelog cluster inside an application. [`open`] and [`open_with`] return its [`Engine`].
 //!
-//! This crate exports all of [`tidelog`], whose front page teaches the handles, and the [`client`]. So it is the program's only dependency.
+//! This crate re-exports all of [`tidelog`], whose front page introduces the API, as well as the [`client`]. So it is
+//! the only dependency that the application needs.
 //!
 //! # Examples
-//! Three nodes, here in one process. Each takes appends and reads, whichever leads.
+//! This example runs three nodes in one process. Each node accepts appends and reads, whichever of them is the leader.
 //! ```
 //! use tidelog_net::{Config, LogOptions};
 //! # let dir = tempfile::tempdir()?;
@@ -25,17 +26,17 @@
 //! ```
 //!
 //! # The network
-//! A node has one long-lived connection to each peer shard, shared by all partitions (R6). It accepts clients
-//! on the same port. `NetTransport` implements the engine's transport trait on the ring of the shard. Its `Listener`
-//! tells the two apart, and passes each connection to the `PeerNetwork` or to the `ClientServer`.
-//! `docs/formats/wire.md` describes the format.
+//! A node has one long-lived connection to each peer shard, which all partitions share (R6). It accepts clients on the
+//! same port. `NetTransport` implements the engine's transport trait on the shard's io_uring. Its `Listener`
+//! distinguishes peers from clients, and passes each connection to the `PeerNetwork` or to the `ClientServer`.
+//! `docs/formats/wire.md` describes the wire format.
 //!
-//! - **Guarantees.** Bytes from the network never cause a panic. Memory is bounded, for each connection and in total.
+//! - **Guarantees.** Bytes from the network never cause a panic. Memory is bounded, both per connection and in total.
 //!   Urgent messages do not wait behind bulk data.
-//! - **Not done here.** The transport does not repeat, order or acknowledge messages, and does not elect
-//!   leaders. The replicas do this.
-//! - **Failures.** A peer or client that violates the format loses its connection and nothing else. The
-//!   replicas notice a lost channel and send again.
+//! - **Out of scope.** The transport does not retry, order or acknowledge messages, and does not elect leaders. The
+//!   replicas do that.
+//! - **Failures.** A peer or client that violates the wire format only loses its connection. The replicas notice a lost
+//!   channel and resend.
 
 mod access;
 mod accounts;
@@ -44,12 +45,12 @@ mod clients;
 mod connections;
 mod descriptors;
 mod handshakes;
+#[cfg(test)]
+mod harness;
 mod listener;
 mod open;
 mod options;
 mod peers;
-#[cfg(test)]
-mod rig;
 mod transport;
 mod wire;
 
@@ -60,12 +61,12 @@ pub mod internal {
     pub use crate::access::gateway::{PortClient, PortGate};
     pub use crate::accounts::Pool;
     pub use crate::audit::{Audit, CLIENT_LINE, allowed as audit_allowed};
-    pub use crate::descriptors::descriptors;
-    pub use crate::open::{credentials, refusals, setting_refusals};
+    pub use crate::descriptors::descriptors_max;
+    pub use crate::open::{config_errors, credentials, preflight_errors};
     pub use crate::options::{Limits, NetOptions, Security, Tls};
     pub use crate::transport::NetTransport;
 
-    /// The format of the connections between nodes, and of those to clients.
+    /// The wire format of the connections between nodes, and of those to clients.
     pub mod wire {
         pub use crate::wire::*;
     }

@@ -1,25 +1,26 @@
 //! The listening socket of a shard, and the accepted connections that have not identified themselves yet.
 //!
-//! Peers and clients use the same port. The listener tells them apart by the first frame, and gives the connection up.
-//! If the first bytes begin a TLS handshake instead, that comes before.
-//! It does not judge the content of a hello. The number of unidentified connections, their bytes and their age are bounded.
+//! Peers and clients use the same port. The listener distinguishes them by the first frame, a *hello*, and then hands
+//! the connection to the peer network or the client server. If the first bytes start a TLS handshake, the handshake
+//! completes before that frame is read. The listener does not check whether a hello is acceptable. It bounds the number
+//! of unidentified connections, their buffered bytes and their age.
 
 use crate::connections::{Connection, ConnectionRole, Connections, NetContext};
 use crate::handshakes::{HandshakeStep, Handshakes};
 use crate::options::Limits;
-use crate::wire::{self, FrameKind, PeerHello, RefusalCode, WireError};
+use crate::wire::{self, FrameKind, PeerHello, RejectionCode, WireError};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use tidelog::EngineError;
 use tidelog::internal::transport::QueueLevel;
-use tidelog_connection::{Inbound, NODE_PROTOCOL, NetOp, SlabKey, begins_handshake, io_tag};
+use tidelog_connection::{Inbound, NODE_PROTOCOL, NetOp, SlabKey, io_tag, is_tls_handshake};
 use tidelog_io::{Foreground, Io, IoError, IoErrorKind, ListenerId, Op, Output};
 use tidelog_types::{Address, Monotonic};
 
-/// Attempts to listen on an address in use, and the time between two of them.
+/// The maximum number of attempts to listen on an address that is in use, and the interval between attempts.
 const LISTEN_ATTEMPTS_MAX: u32 = 60;
-const LISTEN_STEP: Duration = Duration::from_millis(50);
+const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The first frame of an accepted connection.
 #[derive(Debug)]
@@ -35,7 +36,7 @@ pub(crate) struct Listener {
     socket: Option<ListenerId>,
     /// Whether an accept is in flight.
     accepting: bool,
-    /// The unidentified connections of each host, oldest first, and their number.
+    /// The unidentified connections of each remote host, oldest first. `unidentified` is their total number.
     by_host: BTreeMap<IpAddr, VecDeque<SlabKey>>,
     unidentified: usize,
     unidentified_max: usize,
@@ -50,7 +51,7 @@ impl Listener {
             accepting: false,
             by_host: BTreeMap::new(),
             unidentified: 0,
-            unidentified_max: limits.fresh_connections_max,
+            unidentified_max: limits.unidentified_connections_max,
             first_frame_timeout: limits.first_frame_timeout,
             handshakes: Handshakes::default(),
         }
@@ -62,11 +63,11 @@ impl Listener {
         self.accept(io);
     }
 
-    pub(crate) fn queue(&self) -> QueueLevel {
+    pub(crate) fn queue_level(&self) -> QueueLevel {
         QueueLevel::new("unspoken_connections", self.unidentified, self.unidentified_max)
     }
 
-    /// Begins an accept, unless one is in flight.
+    /// Submits an accept, unless one is already in flight.
     pub(crate) fn accept(&mut self, io: &mut dyn Io) {
         if let Some(listener) = self.socket
             && !std::mem::replace(&mut self.accepting, true)
@@ -78,12 +79,12 @@ impl Listener {
     /// Handles a completed accept.
     #[cold]
     #[inline(never)]
-    pub(crate) fn accepted(&mut self, cx: &mut NetContext<'_>, result: Result<Output, IoError>) {
+    pub(crate) fn on_accept(&mut self, cx: &mut NetContext<'_>, result: Result<Output, IoError>) {
         self.accepting = false;
         match result {
             Ok(Output::Connected { conn, peer }) => {
                 if self.unidentified >= self.unidentified_max {
-                    self.refuse_oldest(cx);
+                    self.evict_oldest(cx);
                 }
                 let key = cx.connections.open(cx.io, conn, peer, ConnectionRole::Unidentified);
                 self.by_host.entry(peer.ip()).or_default().push_back(key);
@@ -101,8 +102,8 @@ impl Listener {
         }
     }
 
-    /// Ends the oldest connection of the host that has most.
-    fn refuse_oldest(&mut self, cx: &mut NetContext<'_>) {
+    /// Evicts the oldest unidentified connection of the host that has the most of them.
+    fn evict_oldest(&mut self, cx: &mut NetContext<'_>) {
         let now = cx.io.clock().now;
         let oldest = self
             .by_host
@@ -113,15 +114,15 @@ impl Listener {
         let reason = format!(
             "{max} connections have not identified themselves yet, which is the limit (limits.unspoken_connections)"
         );
-        self.forget(cx.connections, key);
+        self.untrack(cx.connections, key);
         match cx.connections.tls {
-            // A refusal without TLS would mislead the other end, and one with TLS needs the handshake.
+            // A plaintext rejection would confuse a TLS client, and an encrypted one would need a handshake first.
             Some(_) => cx.connections.close(cx.io, key),
-            None => cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason),
+            None => cx.connections.reject(cx.io, key, RejectionCode::TooManyConnections, &reason),
         };
     }
 
-    fn forget(&mut self, connections: &Connections, key: SlabKey) {
+    fn untrack(&mut self, connections: &Connections, key: SlabKey) {
         self.unidentified -= 1;
         let Some(host) = connections.get(key).map(|connection| connection.remote().ip()) else { return };
         let keys = self.by_host.entry(host).or_default();
@@ -131,23 +132,23 @@ impl Listener {
         }
     }
 
-    /// Takes the first frame of a connection if it is complete, and otherwise receives more. With the frame, the caller
-    /// takes over the connection, and must pass it to an owner.
+    /// Returns the first frame of a connection if it is complete, and otherwise receives more. If a frame is returned,
+    /// the listener no longer owns the connection, and the caller must hand it to a new owner.
     #[cold]
     #[inline(never)]
     pub(crate) fn identify(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Option<FirstFrame> {
         let requires_tls = cx.connections.tls.as_ref().map(|tls| tls.is_required);
         let connection = cx.connections.get_mut(key)?;
         let pipe = &mut connection.pipe;
-        let takes_frames = pipe.is_layered() || requires_tls != Some(true);
-        let Some(first) = take_first_frame(&mut pipe.inbound, takes_frames).transpose() else {
+        let accepts_frames = pipe.has_layer() || requires_tls != Some(true);
+        let Some(first) = take_first_frame(&mut pipe.inbound, accepts_frames).transpose() else {
             pipe.receive(cx.io);
             return None;
         };
         let bytes = pipe.inbound.first_bytes();
-        let is_handshake = matches!(first, Err(WireError::Magic)) && begins_handshake(bytes);
+        let is_handshake = matches!(first, Err(WireError::Magic)) && is_tls_handshake(bytes);
         let denial = match (is_handshake, requires_tls) {
-            _ if pipe.is_layered() => None,
+            _ if pipe.has_layer() => None,
             (true, Some(_)) => {
                 connection.claims_node = bytes.windows(NODE_PROTOCOL.len()).any(|it| it == NODE_PROTOCOL);
                 self.handshakes.push(HandshakeStep { key, received: None }, connection.claims_node);
@@ -159,18 +160,19 @@ impl Listener {
             ),
             (false, _) => None,
         };
-        if let Some(why) = denial {
-            self.deny(cx, key, why);
+        if let Some(reason) = denial {
+            self.deny(cx, key, reason);
             return None;
         }
-        self.forget(cx.connections, key);
-        first.inspect_err(|error| _ = cx.connections.refuse_invalid(cx.io, key, "connection", error)).ok()
+        self.untrack(cx.connections, key);
+        first.inspect_err(|error| _ = cx.connections.reject_invalid(cx.io, key, "connection", error)).ok()
     }
 
     /// Runs the first step of a handshake.
     pub(crate) fn begin_handshake(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let tls = cx.connections.tls.as_ref().filter(|_| is_unidentified(cx.connections, key));
-        let Some((layer, connection)) = tls.map(|tls| tls.layers.accepted()).zip(cx.connections.get_mut(key))
+        let Some((layer, connection)) =
+            tls.map(|tls| tls.layer_factory.server_layer()).zip(cx.connections.get_mut(key))
         else {
             return;
         };
@@ -180,20 +182,21 @@ impl Listener {
         }
     }
 
-    /// Refuses an unidentified connection. After a failed handshake, the other end gets only the alert of TLS.
-    pub(crate) fn deny(&mut self, cx: &mut NetContext<'_>, key: SlabKey, why: &str) {
-        self.forget(cx.connections, key);
-        cx.connections.deny(cx.io, key, why);
+    /// Audits and rejects an unidentified connection. After a failed handshake, the other end receives only the TLS
+    /// alert.
+    pub(crate) fn deny(&mut self, cx: &mut NetContext<'_>, key: SlabKey, reason: &str) {
+        self.untrack(cx.connections, key);
+        cx.connections.deny(cx.io, key, reason);
     }
 
-    /// Returns the reason if an unidentified connection has to end.
-    pub(crate) fn overdue(&self, connection: &Connection, now: Monotonic) -> Option<&'static str> {
-        (connection.age(now) >= self.first_frame_timeout).then_some("it did not say who it is")
+    /// Returns the reason for closing an unidentified connection if it has timed out.
+    pub(crate) fn check_timeout(&self, connection: &Connection, now: Monotonic) -> Option<&'static str> {
+        (connection.age(now) >= self.first_frame_timeout).then_some("no hello was received in time")
     }
 
-    /// Ends an unidentified connection at once.
+    /// Closes an unidentified connection immediately.
     pub(crate) fn close(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
-        self.forget(cx.connections, key);
+        self.untrack(cx.connections, key);
         cx.connections.close(cx.io, key);
     }
 }
@@ -202,14 +205,15 @@ fn is_unidentified(connections: &Connections, key: SlabKey) -> bool {
     connections.role(key) == Some(ConnectionRole::Unidentified)
 }
 
-/// The header is judged before the rest of its frame is received.
-fn take_first_frame(inbound: &mut Inbound, takes_frames: bool) -> Result<Option<FirstFrame>, WireError> {
+/// Takes the hello frame if it is complete. A frame of another kind is rejected by its header, without waiting for the
+/// rest of it.
+fn take_first_frame(inbound: &mut Inbound, accepts_frames: bool) -> Result<Option<FirstFrame>, WireError> {
     let Some(header) = inbound.frame()? else {
-        let is_welcome =
-            |kind: &FrameKind| takes_frames && matches!(kind, FrameKind::Hello | FrameKind::ClientHello);
+        let is_expected =
+            |kind: &FrameKind| accepts_frames && matches!(kind, FrameKind::Hello | FrameKind::ClientHello);
         return inbound
-            .arriving()
-            .filter(|kind| !is_welcome(kind))
+            .arriving_kind()
+            .filter(|kind| !is_expected(kind))
             .map_or(Ok(None), |kind| Err(WireError::Unexpected(kind)));
     };
     let first = match header.kind {
@@ -229,87 +233,90 @@ pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, 
         let mut foreground = Foreground::new(io);
         let listening = foreground.run(Op::Listen { address: address.clone() });
         attempts += 1;
-        let again = attempts < LISTEN_ATTEMPTS_MAX
+        let should_retry = attempts < LISTEN_ATTEMPTS_MAX
             && matches!(&listening, Err(e) if e.kind == IoErrorKind::AddressInUse);
-        if again {
-            let until = foreground.io().clock().now.after(LISTEN_STEP);
-            foreground.wait(until);
+        if should_retry {
+            let until = foreground.io().clock().now.after(LISTEN_RETRY_INTERVAL);
+            foreground.sleep_until(until);
         }
-        let others = foreground.finish();
-        assert!(others.is_empty(), "the transport is started before anything else is in flight on its ring");
-        if again {
+        let other_completions = foreground.finish();
+        assert!(
+            other_completions.is_empty(),
+            "the transport is started before anything else is in flight on its ring"
+        );
+        if should_retry {
             continue;
         }
-        let why = match listening {
+        let reason = match listening {
             Ok(Output::Listening { listener, address }) => return Ok((listener, address)),
-            Ok(_) => unreachable!("listening gives a listener or an error"),
+            Ok(_) => unreachable!("a listen returns a listener or an error"),
             Err(error) if error.kind == IoErrorKind::AddressInUse => {
                 "the address is in use by another process, perhaps by this node itself. Stop that process, or use another address".into()
             }
             Err(error) => error.message,
         };
-        return Err(EngineError::Listen { address: address.to_string(), why });
+        return Err(EngineError::Listen { address: address.to_string(), reason });
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rig::{Rig, connected};
+    use crate::harness::{Harness, connected_output};
 
-    fn accept(rig: &mut Rig, listener: &mut Listener) -> SlabKey {
-        listener.accepted(&mut rig.cx(), Ok(connected()));
-        *rig.connections.keys().last().unwrap()
+    fn accept(harness: &mut Harness, listener: &mut Listener) -> SlabKey {
+        listener.on_accept(&mut harness.cx(), Ok(connected_output()));
+        *harness.connections.keys().last().unwrap()
     }
 
     #[test]
-    fn only_a_complete_hello_identifies_a_connection() {
-        let (mut rig, mut listener) = (Rig::new(), Listener::new(&Limits::default()));
-        let (client, stranger) = (accept(&mut rig, &mut listener), accept(&mut rig, &mut listener));
+    fn only_complete_hello_identifies_connection() {
+        let (mut harness, mut listener) = (Harness::new(), Listener::new(&Limits::default()));
+        let (client, unknown) = (accept(&mut harness, &mut listener), accept(&mut harness, &mut listener));
         let (mut hello, mut keepalive) = (Vec::new(), Vec::new());
         wire::put_client_hello(&mut hello, "orders");
         wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
 
-        rig.receive(client, &hello[..70]);
-        assert!(listener.identify(&mut rig.cx(), client).is_none());
-        rig.receive(client, &hello[70..]);
-        let first = listener.identify(&mut rig.cx(), client);
+        harness.receive(client, &hello[..70]);
+        assert!(listener.identify(&mut harness.cx(), client).is_none());
+        harness.receive(client, &hello[70..]);
+        let first = listener.identify(&mut harness.cx(), client);
         assert!(matches!(first, Some(FirstFrame::Client(name)) if name == "orders"));
 
-        rig.receive(stranger, &keepalive);
-        assert!(listener.identify(&mut rig.cx(), stranger).is_none());
-        assert_eq!((rig.complete_send(stranger), listener.queue().used), (FrameKind::Refused, 0));
+        harness.receive(unknown, &keepalive);
+        assert!(listener.identify(&mut harness.cx(), unknown).is_none());
+        assert_eq!((harness.complete_send(unknown), listener.queue_level().used), (FrameKind::Rejected, 0));
     }
 
     #[test]
-    fn a_first_frame_is_judged_by_its_header() {
-        let (mut rig, mut listener) = (Rig::new(), Listener::new(&Limits::default()));
-        let key = accept(&mut rig, &mut listener);
+    fn unexpected_first_frame_is_rejected_by_its_header() {
+        let (mut harness, mut listener) = (Harness::new(), Listener::new(&Limits::default()));
+        let key = accept(&mut harness, &mut listener);
         let header = wire::FrameHeader {
             meta_len: 4 << 20,
-            ..wire::FrameHeader::new(FrameKind::StatusAnswer, [0; 5])
+            ..wire::FrameHeader::new(FrameKind::StatusResponse, [0; 5])
         };
-        rig.receive(key, &header.encode());
-        assert!(listener.identify(&mut rig.cx(), key).is_none());
-        assert_eq!((rig.complete_send(key), listener.queue().used), (FrameKind::Refused, 0));
+        harness.receive(key, &header.encode());
+        assert!(listener.identify(&mut harness.cx(), key).is_none());
+        assert_eq!((harness.complete_send(key), listener.queue_level().used), (FrameKind::Rejected, 0));
     }
 
     #[test]
-    fn a_storm_from_one_host_ends_only_its_own_connections() {
-        let limits = Limits { fresh_connections_max: 4, ..Limits::default() };
-        let (mut rig, mut listener) = (Rig::new(), Listener::new(&limits));
-        let honest = accept(&mut rig, &mut listener);
+    fn connection_flood_evicts_only_connections_of_flooding_host() {
+        let limits = Limits { unidentified_connections_max: 4, ..Limits::default() };
+        let (mut harness, mut listener) = (Harness::new(), Listener::new(&limits));
+        let honest = accept(&mut harness, &mut listener);
         let (conn, peer) = (tidelog_io::ConnId(2), SocketAddr::from(([10, 6, 6, 6], 6)));
-        (0..20).for_each(|_| listener.accepted(&mut rig.cx(), Ok(Output::Connected { conn, peer })));
-        assert!(is_unidentified(&rig.connections, honest) && listener.queue().used == 4);
+        (0..20).for_each(|_| listener.on_accept(&mut harness.cx(), Ok(Output::Connected { conn, peer })));
+        assert!(is_unidentified(&harness.connections, honest) && listener.queue_level().used == 4);
     }
 
     #[test]
-    fn the_oldest_unidentified_connection_makes_room() {
-        let limits = Limits { fresh_connections_max: 2, ..Limits::default() };
-        let (mut rig, mut listener) = (Rig::new(), Listener::new(&limits));
-        let keys = [(); 3].map(|()| accept(&mut rig, &mut listener));
-        assert_eq!(keys.map(|key| is_unidentified(&rig.connections, key)), [false, true, true]);
-        assert_eq!((rig.complete_send(keys[0]), listener.queue().used), (FrameKind::Refused, 2));
+    fn oldest_unidentified_connection_is_evicted_at_limit() {
+        let limits = Limits { unidentified_connections_max: 2, ..Limits::default() };
+        let (mut harness, mut listener) = (Harness::new(), Listener::new(&limits));
+        let keys = [(); 3].map(|()| accept(&mut harness, &mut listener));
+        assert_eq!(keys.map(|key| is_unidentified(&harness.connections, key)), [false, true, true]);
+        assert_eq!((harness.complete_send(keys[0]), listener.queue_level().used), (FrameKind::Rejected, 2));
     }
 }

@@ -1,8 +1,8 @@
-//! Opening a node of a cluster: the engine over this crate's transport.
+//! Opens a cluster node: the engine, connected to this crate's network transport.
 
 use crate::descriptors;
 use crate::options::{Limits, NetOptions, Security, Tls};
-use crate::transport::{NetTransport, unprotected};
+use crate::transport::{NetTransport, insecure_address_error};
 use std::sync::Arc;
 use tidelog::config::{Config, SecurityMode};
 use tidelog::embedded::MachineFactory;
@@ -14,9 +14,10 @@ use tidelog_client::{Client, ClientOptions};
 use tidelog_connection::LayerFactory;
 use tidelog_io::descriptor_limit;
 
-/// The urgent messages of one partition that may be queued to one peer. The queue must have room for as many as can exist:
-/// one whose messages were always dropped would never keep a leader.
-const MESSAGES_OF_A_PARTITION: usize = 4;
+/// The number of urgent (record-free) messages per partition that may be queued to one peer. The queue must have room
+/// for as many partitions as can exist, because a partition whose messages were always dropped could never keep a
+/// leader.
+const URGENT_MESSAGES_PER_PARTITION: usize = 4;
 
 /// Opens a node of the configured cluster and listens. The call does not wait for other nodes. The cluster is
 /// bootstrapped when all initial members are connected, and a partition accepts appends when it has a leader.
@@ -27,9 +28,9 @@ const MESSAGES_OF_A_PARTITION: usize = 4;
 /// The data directory must exist ([`tidelog::init`]), unless `node.create` is set or the node joins a running cluster.
 ///
 /// # Errors
-/// If the directory or the certificates cannot be used, the WAL cannot be recovered, the address is not free or not
-/// allowed by `security.mode`, or the process may not have as many
-/// descriptors as the WAL, the peers and the configured connections need.
+/// If the data directory or the certificates cannot be used, the WAL cannot be recovered, the address is in use or not
+/// allowed by `security.mode`, or the process's file descriptor limit is too low for the WAL, the peers and the
+/// configured connections.
 ///
 /// # Examples
 /// ```no_run
@@ -43,7 +44,7 @@ pub fn open(config: Config) -> Result<Engine, EngineError> {
     open_with(config, no_machines())
 }
 
-/// Opens a node as [`open`] does, with a state machine for each partition for which `machines` makes one.
+/// Opens a node like [`open`], and runs a state machine for each partition for which `machines` returns one.
 ///
 /// # Errors
 /// As [`open`].
@@ -59,14 +60,15 @@ pub fn open(config: Config) -> Result<Engine, EngineError> {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, EngineError> {
-    Engine::on_threads(hosted(config, machines)?)
+    Engine::run_on_threads(hosted(config, machines)?)
 }
 
-/// Prepares a node, as [`open_with`] does, whose shards the program runs on its own threads. See [`Engine::hosted`] and
-/// [`tidelog::hosting::Shard`]. Each shard serves its peers and clients in its turns.
+/// Prepares a node like [`open_with`], but lets the application run the shards on its own threads. See
+/// [`Engine::hosted`] and [`tidelog::hosting::Shard`]. Each shard serves its peers and clients whenever the application
+/// ticks it.
 ///
 /// # Errors
-/// As [`open`]. The [`Opening`] has the errors of the recovery.
+/// As [`open`]. Errors during recovery are reported through the [`Opening`].
 ///
 /// # Examples
 /// ```
@@ -88,73 +90,77 @@ pub fn hosted(
             "each shard admits fewer clients than usual. Raise the limit on descriptors (ulimit -Hn)"
         );
     }
-    let began_alone = config.cluster.nodes.len() == 1 && !config.joins;
-    let security = security(&config)?;
-    let tls = security.tls.clone().filter(|tls| tls.dials);
+    let started_as_single_node = config.cluster.nodes.len() == 1 && !config.joins;
+    let security = load_security(&config)?;
+    let tls = security.tls.clone().filter(|tls| tls.dials_with_tls);
     if security.loopback_only {
         tracing::info!(
-            "the node is open, without TLS, so it listens only on loopback. Every user of this host has all rights"
+            "the node runs in plaintext mode, without TLS, so it listens only on loopback. Every user of this host has all permissions"
         );
-    } else if config.security.accepts_plain() {
+    } else if config.security.accepts_plaintext() {
         tracing::warn!(
-            "the node is open: it accepts connections without TLS, and anybody who reaches its ports has all rights"
+            "the node runs in plaintext mode: it accepts connections without TLS, and anybody who can reach its ports has all permissions"
         );
     }
     Engine::prepare(
         &config,
-        transport(&config, security),
+        transport_factory(&config, security),
         machines,
-        Box::new(move |engine| forward(engine, tls.as_ref(), began_alone)),
+        Box::new(move |engine| enable_forwarding(engine, tls.as_ref(), started_as_single_node)),
     )
 }
 
-/// Makes the handles of a node forward the requests that it cannot serve. They travel under the certificate of the node.
-fn forward(engine: &Engine, tls: Option<&Tls>, began_alone: bool) {
-    let Some(own) = engine.ready().address else { return };
-    // The node's own hello names the other nodes.
-    let mut options = ClientOptions::new(vec![own]);
-    options.tls = tls.map(|tls| Arc::clone(&tls.layers));
+/// Makes the node's handles forward the requests that it cannot serve itself. The forwarding client authenticates with
+/// the node's certificate.
+fn enable_forwarding(engine: &Engine, tls: Option<&Tls>, started_as_single_node: bool) {
+    let Some(local_address) = engine.ready().address else { return };
+    // The local address is enough as a seed, because the node's hello lists the other nodes.
+    let mut options = ClientOptions::new(vec![local_address]);
+    options.tls = tls.map(|tls| Arc::clone(&tls.layer_factory));
     let connect = move || match Client::connect(options.clone()) {
         Ok(client) => Ok(client.cluster()),
         Err(error) => {
-            Err(Error::Unavailable { why: format!("this node cannot forward the request: {error}") })
+            Err(Error::Unavailable { reason: format!("this node cannot forward the request: {error}") })
         }
     };
-    engine.forward_through(Box::new(connect), began_alone);
+    engine.forward_through(Box::new(connect), started_as_single_node);
 }
 
-/// Returns every reason for which [`open`] would refuse this configuration now. Nothing on the disk changes, and the
-/// WAL is not read.
-pub fn refusals(config: &Config) -> Vec<EngineError> {
-    let security = security(config);
-    let of_engine =
-        tidelog::internal::engine::refusals(config, &transport(config, security.clone().unwrap_or_default()));
+/// Returns every reason why [`open`] would reject this configuration right now. The check changes nothing on disk and
+/// does not read the WAL.
+pub fn preflight_errors(config: &Config) -> Vec<EngineError> {
+    let security = load_security(config);
+    let engine_errors = tidelog::internal::engine::startup_errors(
+        config,
+        &transport_factory(config, security.clone().unwrap_or_default()),
+    );
     descriptors::check(config, descriptor_limit())
         .err()
         .into_iter()
         .chain(security.err())
-        .chain(of_engine)
+        .chain(engine_errors)
         .collect()
 }
 
-/// Returns the refusals that do not depend on the data directory or on other processes, so a node may be running.
-pub fn setting_refusals(config: &Config) -> Vec<EngineError> {
+/// Returns the startup errors that do not depend on the data directory or on other processes, so it can be called while
+/// the node is running.
+pub fn config_errors(config: &Config) -> Vec<EngineError> {
     let is_exposed = |address: &tidelog_types::Address| {
         let resolved = std::net::ToSocketAddrs::to_socket_addrs(&address.to_string());
         !resolved.into_iter().flatten().next().is_some_and(|socket| socket.ip().to_canonical().is_loopback())
     };
     let exposed = config.listen_address(tidelog_types::ShardId(0)).filter(is_exposed);
-    let of_security = match security(config) {
-        Ok(security) => exposed.filter(|_| security.loopback_only).as_ref().map(unprotected),
+    let security_error = match load_security(config) {
+        Ok(security) => exposed.filter(|_| security.loopback_only).as_ref().map(insecure_address_error),
         Err(error) => Some(error),
     };
-    descriptors::check(config, descriptor_limit()).err().into_iter().chain(of_security).collect()
+    descriptors::check(config, descriptor_limit()).err().into_iter().chain(security_error).collect()
 }
 
 /// Reads the node's certificates, if it has any.
 ///
 /// # Errors
-/// If they cannot be used.
+/// If the certificates cannot be used.
 pub fn credentials(config: &Config) -> Result<Option<Arc<dyn LayerFactory>>, EngineError> {
     let section = config.security.clone();
     let loaded = match (section.ca, section.certificate, section.key) {
@@ -167,47 +173,47 @@ pub fn credentials(config: &Config) -> Result<Option<Arc<dyn LayerFactory>>, Eng
         }
         _ => Err("TLS needs security.ca, security.certificate and security.key, and the feature `tls` of tidelog-net".into()),
     };
-    loaded.map_err(|why| EngineError::Host { why })
+    loaded.map_err(|reason| EngineError::Host { reason })
 }
 
-fn security(config: &Config) -> Result<Security, EngineError> {
+fn load_security(config: &Config) -> Result<Security, EngineError> {
     let tls = credentials(config)?.map(|layers| Tls {
-        layers,
+        layer_factory: layers,
         data_dir: config.node.data_dir.clone(),
-        dials: config.security.dials_tls(),
-        is_required: !config.security.accepts_plain(),
+        dials_with_tls: config.security.dials_tls(),
+        is_required: !config.security.accepts_plaintext(),
         admins: config.security.admins.clone(),
         vouch_for: Some(config.security.vouch_for).filter(|id| *id != 0).map(tidelog_types::NodeId),
     });
-    Ok(Security { loopback_only: tls.is_none() && config.security.mode != SecurityMode::Open, tls })
+    Ok(Security { loopback_only: tls.is_none() && config.security.mode != SecurityMode::Plaintext, tls })
 }
 
-fn transport(config: &Config, security: Security) -> MakeTransport {
+fn transport_factory(config: &Config, security: Security) -> MakeTransport {
     let defaults = Limits::default();
     let partitions = usize::try_from(tidelog_types::limits::PARTITIONS_MAX).unwrap_or(usize::MAX);
     let limits = Limits {
-        peer_messages_max: partitions.saturating_mul(MESSAGES_OF_A_PARTITION),
+        peer_messages_max: partitions.saturating_mul(URGENT_MESSAGES_PER_PARTITION),
         client_connections_max: config.limits.client_connections,
         requests_in_flight_max: config.limits.requests_in_flight,
         request_bytes_in_flight_max: config.limits.request_bytes_in_flight,
         client_bytes_max: config.limits.client_bytes,
-        fresh_connections_max: config.limits.unspoken_connections,
+        unidentified_connections_max: config.limits.unspoken_connections,
         sessions_per_connection_max: config.limits.sessions_per_connection,
         session_expiry: config.limits.session_expiry,
         ..defaults
     };
     let channel_timeout = config.replication.channel_timeout;
-    let own = config.clone();
+    let node_config = config.clone();
     Box::new(move |options| {
         let net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
-        let listen = own.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
+        let listen = node_config.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
         Ok(Box::new(NetTransport::new(NetOptions {
             listen,
             security: security.clone(),
             seeds: options.seeds.clone(),
             channel_timeout,
             election_timeout: options.replication.election_timeout,
-            limits: limits.clone().of_shard(options.shards),
+            limits: limits.clone().per_shard(options.shards),
             ..net
         })))
     })

@@ -1,64 +1,65 @@
-//! The settings of a node's network.
+//! The network settings of a node.
 
 use core::time::Duration;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tidelog::internal::Options;
-use tidelog::internal::transport::REFUSED_CONNECTIONS_MAX;
+use tidelog::internal::transport::REJECTED_CONNECTIONS_MAX;
 use tidelog_connection::LayerFactory;
 use tidelog_types::{Address, NodeId};
 
-/// Bounds of one shard's network.
+/// The network limits of one shard.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Most client connections.
+    /// Maximum number of client connections.
     pub client_connections_max: usize,
-    /// Most requests in flight on one client connection, unsent answers included.
+    /// Maximum number of requests in flight on one client connection, including those whose responses are unsent.
     pub requests_in_flight_max: usize,
-    /// Most bytes of requests and unsent answers on one client connection.
+    /// Maximum bytes of requests and unsent responses on one client connection.
     pub request_bytes_in_flight_max: usize,
-    /// Most bytes in flight of all clients together.
+    /// Maximum bytes in flight across all clients.
     pub client_bytes_max: usize,
-    /// Most bytes queued to one peer before bulk data is refused.
+    /// Maximum bytes queued to one peer before further bulk data is rejected.
     pub peer_bytes_max: usize,
-    /// Most messages of each lane queued to one peer.
+    /// Maximum number of messages queued to one peer in each of its two lanes, urgent and bulk.
     pub peer_messages_max: usize,
-    /// Most connections that have not identified themselves.
-    pub fresh_connections_max: usize,
-    /// Most connections that stay open only to deliver a refusal.
-    pub refused_connections_max: usize,
-    /// Most sessions that a connection opens in one partition within [`Limits::session_expiry`].
+    /// Maximum number of connections that have not identified themselves.
+    pub unidentified_connections_max: usize,
+    /// Maximum number of connections that stay open only to deliver a rejection.
+    pub rejected_connections_max: usize,
+    /// Maximum number of sessions that a connection may open in one partition within [`Limits::session_expiry`].
     pub sessions_per_connection_max: usize,
     /// Time after which an unused session expires.
     pub session_expiry: Duration,
-    /// A client without requests in flight can be closed to make room for another one after this idle time.
-    pub idle_min: Duration,
-    /// While clients wait for memory, a client that does not read its answers for this time is closed.
-    pub pressed_send_timeout: Duration,
+    /// After this idle time, a client without requests in flight may be evicted to make room for a new client.
+    pub idle_eviction_after: Duration,
+    /// While other clients are waiting for memory, a client that does not read its responses for this long is
+    /// disconnected.
+    pub memory_pressure_send_timeout: Duration,
     /// A connection must identify itself within this time.
     pub first_frame_timeout: Duration,
-    /// A client's frame must arrive whole within this time of its first byte.
+    /// A client's frame must arrive completely within this time of its first byte.
     pub frame_timeout: Duration,
-    /// A client that sends nothing for this time, not even a keepalive, is closed.
+    /// A client that sends nothing for this long, not even a keepalive, is disconnected.
     pub idle_timeout: Duration,
-    /// A client that does not read its answers for this time is closed.
+    /// A client that does not read its responses for this long is disconnected.
     pub send_timeout: Duration,
-    /// The interval between keepalives to a client that waits for an answer.
+    /// The interval between keepalives to a client that is waiting for a response.
     pub client_keepalive: Duration,
 }
 
-/// The lower bound of each shard's limits on refused and on unidentified connections.
+/// The lower bound of each shard's limits on rejected and on unidentified connections.
 const CONNECTIONS_MIN: usize = 16;
 /// The lower bound of each shard's memory for clients. The largest request fits into it.
 const CLIENT_BYTES_MIN: usize = 16 << 20;
 
 impl Limits {
-    /// Returns the limits for one of `shards` shards.
-    pub(crate) fn of_shard(self, shards: u32) -> Limits {
-        let share = |of: usize, least: usize| Options::share(shards, of, least.min(of));
+    /// Divides the node-wide limits among `shards` shards, and returns the limits for one shard.
+    pub(crate) fn per_shard(self, shards: u32) -> Limits {
+        let share = |total: usize, min: usize| Options::per_shard_limit(shards, total, min.min(total));
         Limits {
-            refused_connections_max: share(self.refused_connections_max, CONNECTIONS_MIN),
-            fresh_connections_max: share(self.fresh_connections_max, CONNECTIONS_MIN),
+            rejected_connections_max: share(self.rejected_connections_max, CONNECTIONS_MIN),
+            unidentified_connections_max: share(self.unidentified_connections_max, CONNECTIONS_MIN),
             client_bytes_max: share(self.client_bytes_max, CLIENT_BYTES_MIN),
             ..self
         }
@@ -74,12 +75,12 @@ impl Default for Limits {
             client_bytes_max: 256 << 20,
             peer_bytes_max: 16 << 20,
             peer_messages_max: 16 << 10,
-            fresh_connections_max: 512,
-            refused_connections_max: REFUSED_CONNECTIONS_MAX,
+            unidentified_connections_max: 512,
+            rejected_connections_max: REJECTED_CONNECTIONS_MAX,
             sessions_per_connection_max: 256,
             session_expiry: Duration::from_secs(3600),
-            idle_min: Duration::from_secs(1),
-            pressed_send_timeout: Duration::from_secs(2),
+            idle_eviction_after: Duration::from_secs(1),
+            memory_pressure_send_timeout: Duration::from_secs(2),
             first_frame_timeout: Duration::from_secs(5),
             frame_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(60),
@@ -89,29 +90,29 @@ impl Default for Limits {
     }
 }
 
-/// The connections that a node makes and accepts.
+/// The security settings for the connections that a node dials and accepts.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
-    /// With `None`, frames travel as they are.
+    /// The TLS settings, or `None` to send frames in plaintext.
     pub tls: Option<Tls>,
-    /// Whether the node refuses to listen on other addresses than those of loopback.
+    /// Whether the node may listen only on loopback addresses.
     pub loopback_only: bool,
 }
 
 /// The settings of a node that accepts TLS.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// The node's credentials.
-    pub layers: Arc<dyn LayerFactory>,
-    /// The data directory, which has the key of the node.
+    /// Creates the TLS layer of each connection from the node's credentials.
+    pub layer_factory: Arc<dyn LayerFactory>,
+    /// The data directory, which contains the key that identifies this node's directory to its peers.
     pub data_dir: PathBuf,
     /// Whether the node dials with TLS.
-    pub dials: bool,
-    /// Whether it refuses connections without TLS.
+    pub dials_with_tls: bool,
+    /// Whether the node rejects connections without TLS.
     pub is_required: bool,
-    /// The clients that have all rights without a grant.
+    /// The clients that have all permissions without a grant.
     pub admins: Vec<String>,
-    /// A node that is believed by its certificate alone.
+    /// A node that is trusted on its certificate alone, even if it does not match the peer allowlist.
     pub vouch_for: Option<NodeId>,
 }
 
@@ -126,27 +127,28 @@ pub struct NetOptions {
     pub seeds: Vec<Address>,
     /// The address on which this node listens. Port 0: any free port.
     pub listen: Address,
-    /// The idle time after which a channel sends a keepalive.
+    /// The idle time after which a channel (a connection to a peer) sends a keepalive.
     pub heartbeat: Duration,
-    /// A channel that received nothing for this time is down. The default is ten heartbeats. If the peer's
-    /// hello names a longer heartbeat, ten of those count.
+    /// A channel that has received nothing for this long is considered down. The default is ten heartbeat intervals. If
+    /// the peer's hello announces a longer interval, ten of the peer's intervals apply instead.
     pub channel_timeout: Duration,
-    /// A second process of a node is accepted when the first one's channel was silent for this time.
+    /// A connection from a second process of a node is accepted once the first process's channel has been silent for
+    /// this long.
     pub election_timeout: Duration,
-    /// Bounds of its queues and connections.
+    /// The limits on queues and connections.
     pub limits: Limits,
-    /// The use of TLS.
+    /// The TLS settings.
     pub security: Security,
 }
 
 impl NetOptions {
-    /// Settings for `node`, which is one of `nodes` and listens on its own address there. Limits are the
-    /// defaults.
+    /// Returns the settings for `node`, with default limits. The node listens on the address that `nodes` lists for it.
     ///
     /// # Panics
-    /// If `node` is not one of `nodes`. The configuration was checked for that.
+    /// If `node` is not in `nodes`. Configuration validation rules that out.
     pub fn new(node: NodeId, nodes: Vec<(NodeId, impl Into<Address>)>, heartbeat: Duration) -> NetOptions {
-        let nodes: Vec<(NodeId, Address)> = nodes.into_iter().map(|(node, at)| (node, at.into())).collect();
+        let nodes: Vec<(NodeId, Address)> =
+            nodes.into_iter().map(|(node, address)| (node, address.into())).collect();
         let listen = nodes.iter().find(|(n, _)| *n == node).map(|(_, address)| address.clone());
         NetOptions {
             node,
@@ -162,5 +164,5 @@ impl NetOptions {
     }
 }
 
-/// Heartbeats of silence after which a channel is down (R7).
+/// The number of heartbeat intervals without any received bytes after which a channel is down (R7).
 pub(crate) const CHANNEL_TIMEOUT_HEARTBEATS: u32 = 10;

@@ -1,7 +1,9 @@
-//! The transport of a shard, on the shard's own ring. It passes each completion to the owner of its connection.
+//! The network transport of a shard. It runs on the shard's own io_uring and dispatches each completion to the owner of
+//! the connection.
 //!
 //! The [`Listener`] accepts a connection and reads its first frame. The connection then belongs to the [`PeerNetwork`]
-//! or to the [`ClientServer`]. The three do not know each other. They share the table of [`Connections`].
+//! or to the [`ClientServer`]. These three components are independent of each other, and share only the table of
+//! [`Connections`].
 
 use crate::access::AccessGate;
 use crate::clients::ClientServer;
@@ -16,22 +18,23 @@ use std::sync::Arc;
 use tidelog::EngineError;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
     ClientRef, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent, Work,
 };
-use tidelog_connection::{NetOp, SlabKey, of_tag};
+use tidelog::internal::wal_epochs::PeerEpochs;
+use tidelog_connection::{NetOp, SlabKey, parse_io_tag};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op};
 use tidelog_metadata::PartitionMap;
 use tidelog_protocol::{Response, Traffic};
 use tidelog_types::{Address, DirectoryKey, Monotonic, NodeId, PartitionId, filled};
 
-/// Bounds of the tick interval. The upper one also bounds the delay of a keepalive to a client.
-const TICK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
-/// A tick that is this many intervals late means that the process was suspended.
+/// Minimum and maximum interval between runs of the periodic work. The maximum also bounds how late a keepalive to a
+/// client can be.
+const TICK_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
+/// A gap of more than this many intervals between two ticks means that the process was suspended.
 const PAUSE_TICKS: u32 = 6;
 
-/// The transport of a shard, over the shard's own ring.
+/// The network transport of a shard, which runs on the shard's own io_uring.
 pub struct NetTransport {
     /// The address on which the shard listens.
     address: Address,
@@ -45,14 +48,14 @@ pub struct NetTransport {
     peer_received_bytes: u64,
 }
 
-/// The refusal to listen at an address without TLS.
-pub(crate) fn unprotected(address: &Address) -> EngineError {
-    let why = "the node has no certificate, so anybody who reaches this address would own the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
-    EngineError::Listen { address: address.to_string(), why: why.into() }
+/// Returns the error for a non-loopback listen address on a node without TLS.
+pub(crate) fn insecure_address_error(address: &Address) -> EngineError {
+    let reason = "the node has no certificate, so anybody who reaches this address would own the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
+    EngineError::Listen { address: address.to_string(), reason: reason.into() }
 }
 
 impl NetTransport {
-    /// A transport that is not listening yet.
+    /// Creates a transport that is not listening yet.
     pub fn new(options: NetOptions) -> NetTransport {
         let admins = options.security.tls.iter().flat_map(|tls| tls.admins.clone()).collect();
         NetTransport {
@@ -60,7 +63,7 @@ impl NetTransport {
             loopback_only: options.security.loopback_only,
             connections: Connections::new(
                 options.security.tls.clone(),
-                options.limits.refused_connections_max,
+                options.limits.rejected_connections_max,
             ),
             listener: Listener::new(&options.limits),
             clients: ClientServer::new(options.limits.clone(), AccessGate::new(admins)),
@@ -76,14 +79,14 @@ impl NetTransport {
         self.connections.count()
     }
 
-    /// Bytes of the requests and answers of all clients.
+    /// The memory held by the requests and responses of all clients, in bytes.
     pub fn client_bytes(&self) -> usize {
         self.clients.bytes()
     }
 
-    /// Whether work may be due before the next tick.
+    /// Whether work may be due before the next periodic tick.
     #[inline]
-    fn has_irregular_work(&self) -> bool {
+    fn has_pending_work(&self) -> bool {
         self.peers.has_deferred()
             || self.connections.needs_poll
             || self.clients.has_waiting()
@@ -92,11 +95,12 @@ impl NetTransport {
 
     #[cold]
     #[inline(never)]
-    fn irregular_deadline(&self) -> Option<Monotonic> {
-        let at_once = (self.peers.has_deferred() || self.connections.needs_poll).then(|| self.ticker.last());
+    fn pending_work_deadline(&self) -> Option<Monotonic> {
+        let immediately =
+            (self.peers.has_deferred() || self.connections.needs_poll).then(|| self.ticker.last_tick());
         Monotonic::earliest([
             Some(self.ticker.deadline()?),
-            at_once,
+            immediately,
             self.listener.handshakes.deadline(),
             self.clients.deadline(),
         ])
@@ -122,23 +126,24 @@ impl NetTransport {
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
         cx.connections.tick();
         cx.connections.audit.tick(now);
-        self.clients.accounts.forget_unused();
+        self.clients.accounts.remove_unused();
         self.listener.accept(cx.io);
         self.peers.tick(cx);
-        self.ticker.set_relaxed(self.peers.is_fully_connected());
+        self.ticker.schedule_wakeup(self.peers.is_fully_connected());
     }
 
     #[inline(never)]
     fn start_sends(&mut self, io: &mut dyn Io) {
-        self.clients.tally.end_turn(io);
-        // The end of any send resumes the clients that wait for their accounts.
+        self.clients.counters.record_latencies(io);
+        // Any completed send can free memory and so resume a throttled client. While a client is waiting, every
+        // completion must therefore wake the event loop, and no send may be quiet.
         let may_be_quiet = !self.clients.has_waiting();
         self.connections.flush(io, |key, role| {
             let mut outgoing = match role {
                 ConnectionRole::Peer => {
                     let outgoing = self.peers.take_outgoing(key);
                     self.peer_sent_bytes +=
-                        outgoing.frames.iter().map(|piece| piece.len() as u64).sum::<u64>();
+                        outgoing.frames.iter().map(|buffer| buffer.len() as u64).sum::<u64>();
                     outgoing
                 }
                 ConnectionRole::Client => self.clients.take_outgoing(key),
@@ -151,31 +156,31 @@ impl NetTransport {
         });
     }
 
-    /// Runs the handshakes' share of a turn.
+    /// Runs at most one TLS handshake step, and drains the queued steps of closed connections.
     #[cold]
     fn run_handshakes(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
-        let mut may_work = true;
+        let mut may_run_step = true;
         loop {
             let handshakes = &mut self.listener.handshakes;
-            let ended =
-                handshakes.pop_ended(|key| self.connections.role(key) != Some(ConnectionRole::Unidentified));
-            let step =
-                ended.or_else(|| std::mem::take(&mut may_work).then(|| handshakes.pop(io.clock().now))?);
+            let closed_step =
+                handshakes.pop_closed(|key| self.connections.role(key) != Some(ConnectionRole::Unidentified));
+            let step = closed_step
+                .or_else(|| std::mem::take(&mut may_run_step).then(|| handshakes.pop(io.clock().now))?);
             let Some(HandshakeStep { key, received }) = step else { return };
-            let began = io.moment();
+            let started_at = io.precise_now();
             match received {
-                Some(completion) => self.received(io, key, completion, events),
+                Some(completion) => self.on_received(io, key, completion, events),
                 None => self
                     .listener
                     .begin_handshake(&mut NetContext { io, connections: &mut self.connections, events }, key),
             }
-            self.listener.handshakes.took(io.moment().since(began));
-            self.connections.remove_if_gone(key);
+            self.listener.handshakes.record_duration(io.precise_now().since(started_at));
+            self.connections.remove_if_closed(key);
         }
     }
 
     #[inline(always)]
-    fn received(
+    fn on_received(
         &mut self,
         io: &mut dyn Io,
         key: SlabKey,
@@ -183,10 +188,10 @@ impl NetTransport {
         events: &mut Vec<TransportEvent>,
     ) {
         let Some(connection) = self.connections.get_mut(key) else { return };
-        let bytes = match connection.pipe.received(io, completion) {
-            Ok(0) => return self.lost(io, key, None, events),
+        let bytes = match connection.pipe.complete_receive(io, completion) {
+            Ok(0) => return self.on_disconnect(io, key, None, events),
             Ok(bytes) => bytes,
-            Err(error) => return self.lost(io, key, Some(&error), events),
+            Err(error) => return self.on_disconnect(io, key, Some(&error), events),
         };
         let role = connection.role();
         if let ConnectionRole::Lingering { .. } = role {
@@ -201,9 +206,10 @@ impl NetTransport {
             ConnectionRole::Client => self.clients.read(cx, key),
             ConnectionRole::Unidentified => match self.listener.identify(cx, key) {
                 Some(FirstFrame::Peer(hello)) => self.peers.adopt(cx, key, *hello),
-                Some(FirstFrame::Client(expects)) => {
-                    let own = self.peers.hello().expect("the listener starts together with the peer network");
-                    self.clients.adopt(cx, key, &expects, own, self.peers.book());
+                Some(FirstFrame::Client(expected_cluster)) => {
+                    let local_hello =
+                        self.peers.hello().expect("the listener starts together with the peer network");
+                    self.clients.adopt(cx, key, &expected_cluster, local_hello, self.peers.addresses());
                 }
                 None => {}
             },
@@ -211,7 +217,7 @@ impl NetTransport {
         }
     }
 
-    fn sent(
+    fn on_sent(
         &mut self,
         io: &mut dyn Io,
         key: SlabKey,
@@ -219,26 +225,26 @@ impl NetTransport {
         events: &mut Vec<TransportEvent>,
     ) {
         let Some(connection) = self.connections.get_mut(key) else { return };
-        match connection.pipe.sent(io, completion) {
+        match connection.pipe.complete_send(io, completion) {
             Ok(true) => {}
             Ok(false) => return,
-            Err(error) => return self.lost(io, key, Some(&error), events),
+            Err(error) => return self.on_disconnect(io, key, Some(&error), events),
         }
         let role = connection.role();
         if let ConnectionRole::Lingering { .. } = role {
-            connection.send_last_frames(io);
+            connection.send_final_frames(io);
         }
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
         match role {
-            ConnectionRole::Peer => self.peers.sent(cx, key),
-            ConnectionRole::Client => self.clients.sent(cx, key),
+            ConnectionRole::Peer => self.peers.on_sent(cx, key),
+            ConnectionRole::Client => self.clients.on_sent(cx, key),
             ConnectionRole::Unidentified | ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {}
         }
     }
 
     /// Handles a connection that the other end closed, or that broke.
     #[cold]
-    fn lost(
+    fn on_disconnect(
         &mut self,
         io: &mut dyn Io,
         key: SlabKey,
@@ -248,15 +254,15 @@ impl NetTransport {
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
         let Some(connection) = cx.connections.get(key) else { return };
         match (connection.role(), error) {
-            (ConnectionRole::Peer, _) => self.peers.lost(cx, key, error),
-            (ConnectionRole::Unidentified, Some(error)) if connection.pipe.has_failed() => {
+            (ConnectionRole::Peer, _) => self.peers.on_disconnect(cx, key, error),
+            (ConnectionRole::Unidentified, Some(error)) if connection.pipe.has_layer_failed() => {
                 self.listener.deny(cx, key, &error.message)
             }
             _ => self.close(io, key, events),
         }
     }
 
-    /// Has the owner of a connection end it at once.
+    /// Tells the owner of a connection to close it immediately.
     fn close(&mut self, io: &mut dyn Io, key: SlabKey, events: &mut Vec<TransportEvent>) {
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
         match cx.connections.role(key) {
@@ -269,30 +275,30 @@ impl NetTransport {
         }
     }
 
-    /// Runs the time-outs of all connections. All are judged before the first one is closed.
+    /// Checks the timeouts of all connections. Every connection is checked before any is closed.
     fn check_timeouts(&mut self, io: &mut dyn Io, paused: bool, events: &mut Vec<TransportEvent>) {
         let now = io.clock().now;
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
-        let mut overdue = Vec::new();
+        let mut timed_out = Vec::new();
         for key in cx.connections.keys() {
             let Some(connection) = cx.connections.get_mut(key) else { continue };
             if paused {
                 connection.reset_timeouts(now);
             }
             let remote = connection.remote();
-            let why = match connection.role() {
+            let reason = match connection.role() {
                 ConnectionRole::Peer => self.peers.check_timeouts(cx, key, now),
                 ConnectionRole::Client => self.clients.check_timeouts(cx, key, now),
-                ConnectionRole::Unidentified => self.listener.overdue(connection, now),
+                ConnectionRole::Unidentified => self.listener.check_timeout(connection, now),
                 ConnectionRole::Lingering { until } => (now >= until).then_some("refused"),
                 ConnectionRole::Closed => None,
             };
-            overdue.extend(why.map(|why| (key, remote, why)));
+            timed_out.extend(reason.map(|reason| (key, remote, reason)));
         }
-        for (key, remote, why) in overdue {
+        for (key, remote, reason) in timed_out {
             match self.peers.node_of(key) {
-                Some(node) => tracing::info!(%node, %remote, why, "channel down"),
-                None => tracing::debug!(%remote, why, "connection closed"),
+                Some(node) => tracing::info!(%node, %remote, reason, "channel down"),
+                None => tracing::debug!(%remote, reason, "connection closed"),
             }
             self.close(io, key, events);
         }
@@ -300,22 +306,22 @@ impl NetTransport {
 }
 
 impl Transport for NetTransport {
-    /// Listens briefly, then closes the socket, so that connects during the opening of the WAL are refused at once
-    /// instead of waiting.
+    /// Listens briefly and then closes the socket, so that connection attempts during WAL recovery are refused
+    /// immediately instead of waiting.
     fn check_address(&mut self, io: &mut dyn Io) -> Result<(), EngineError> {
         let (listener, bound) = listen(io, &self.address)?;
         let mut foreground = Foreground::new(io);
         foreground.run(Op::CloseListener { listener })?;
         drop(foreground.finish());
         if self.loopback_only && !bound.ip().to_canonical().is_loopback() {
-            return Err(unprotected(&self.address));
+            return Err(insecure_address_error(&self.address));
         }
         Ok(())
     }
 
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, EngineError> {
-        let key = self.connections.tls.as_ref().map(|tls| tls.layers.open_directory(&tls.data_dir));
-        self.clients.gate.own_key = key.transpose().map_err(|why| EngineError::Host { why })?;
+        let key = self.connections.tls.as_ref().map(|tls| tls.layer_factory.open_directory(&tls.data_dir));
+        self.clients.gate.local_key = key.transpose().map_err(|reason| EngineError::Host { reason })?;
         let (socket, address) = listen(io, &self.address)?;
         self.ticker.start(io.clock().now);
         self.connections.set_shard(hello.shard);
@@ -325,68 +331,68 @@ impl Transport for NetTransport {
         Ok(Some(address))
     }
 
-    fn remember(&mut self, known: PeerOpenings) {
-        self.peers.remember(known);
+    fn restore_peer_epochs(&mut self, epochs: PeerEpochs) {
+        self.peers.restore_peer_epochs(epochs);
     }
 
-    fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
-        self.peers.introduce(io, &mut self.connections, hello);
+    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello) {
+        self.peers.update_hello(io, &mut self.connections, hello);
     }
 
     fn queues(&self) -> Vec<QueueLevel> {
         let ([clients, client_bytes], [peers, peer_bytes]) = (self.clients.queues(), self.peers.queues());
-        vec![clients, self.listener.queue(), client_bytes, peers, peer_bytes]
+        vec![clients, self.listener.queue_level(), client_bytes, peers, peer_bytes]
     }
 
     fn traffic(&self) -> Traffic {
         let NetTransport { peer_sent_bytes, peer_received_bytes, .. } = *self;
         let tls = self.connections.tls.as_ref();
-        let validity = tls.and_then(|tls| tls.layers.validity());
+        let validity = tls.and_then(|tls| tls.layer_factory.validity());
         filled!(Traffic {
             peer_sent_bytes,
             peer_received_bytes,
-            denials: self.connections.audit.refusals,
+            denials: self.connections.audit.rejections,
             certificate_start_ms: validity.as_ref().map_or(0, |it| it.start.get()),
             certificate_expiry_ms: validity.map(|it| it.end.get()),
-            accepts_plain: tls.is_some_and(|tls| tls.dials && !tls.is_required),
-            throttles: self.clients.accounts.throttles(),
-            throttled: self.clients.accounts.throttled(),
-            ..self.clients.tally.traffic()
+            accepts_plaintext: tls.is_some_and(|tls| tls.dials_with_tls && !tls.is_required),
+            throttles: self.clients.accounts.throttle_counts(),
+            top_throttled: self.clients.accounts.top_throttled(),
+            ..self.clients.counters.traffic()
         })
     }
 
-    fn note_durable(&mut self, epoch: u64, batch: u64) {
-        self.peers.note_durable(epoch, batch);
+    fn record_durable(&mut self, epoch: u64, batch: u64) {
+        self.peers.set_durable_position(epoch, batch);
     }
 
-    fn excluded(&mut self, io: &mut dyn Io) {
+    fn on_excluded(&mut self, io: &mut dyn Io) {
         self.peers.exclude_self(io, &mut self.connections);
     }
 
-    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
-        self.peers.report_violation(io, &mut self.connections, peer, partition, why);
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
+        self.peers.report_violation(io, &mut self.connections, peer, partition, reason);
     }
 
-    fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
-        self.peers.follow(io, &mut self.connections, book);
-        self.clients.gate.follow_roster(book.roster());
+    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook) {
+        self.peers.set_addresses(io, &mut self.connections, addresses);
+        self.clients.gate.set_allowlist(addresses.allowlist());
     }
 
-    fn follow_map(&mut self, map: &Arc<PartitionMap>) {
-        self.clients.gate.follow_map(map);
+    fn set_map(&mut self, map: &Arc<PartitionMap>) {
+        self.clients.gate.set_map(map);
     }
 
     fn directory_key(&self) -> Option<DirectoryKey> {
-        self.clients.gate.own_key
+        self.clients.gate.local_key
     }
 
-    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
-        self.peers.seek(io, node, address, false);
+    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
+        self.peers.probe_for_admission(io, node, address, false);
     }
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>) {
         self.peers.take_deferred(events);
-        let Some((op, key)) = of_tag(completion.tag) else { return };
+        let Some((op, key)) = parse_io_tag(completion.tag) else { return };
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
         match op {
             NetOp::Recv
@@ -397,29 +403,29 @@ impl Transport for NetTransport {
                     .handshakes
                     .push(HandshakeStep { key, received: Some(completion) }, connection.claims_node);
             }
-            NetOp::Recv => self.received(io, key, completion, events),
-            NetOp::Send => self.sent(io, key, completion, events),
+            NetOp::Recv => self.on_received(io, key, completion, events),
+            NetOp::Send => self.on_sent(io, key, completion, events),
             NetOp::Close => {
                 if let Some(connection) = cx.connections.get_mut(key) {
-                    connection.pipe.closed();
+                    connection.pipe.complete_close();
                 }
             }
-            NetOp::Accept => self.listener.accepted(cx, completion.result),
-            NetOp::Connect => self.peers.connected(cx, key.0, completion.result),
-            NetOp::Forget => {}
+            NetOp::Accept => self.listener.on_accept(cx, completion.result),
+            NetOp::Connect => self.peers.on_connect(cx, key.0, completion.result),
+            NetOp::Detached => {}
         }
-        self.connections.remove_if_gone(key);
+        self.connections.remove_if_closed(key);
     }
 
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         self.clients.accounts.now = io.clock().now;
-        if self.ticker.is_due(self.clients.accounts.now) || self.has_irregular_work() {
+        if self.ticker.is_due(self.clients.accounts.now) || self.has_pending_work() {
             self.run_timers(io, events);
         }
     }
 
     fn deadline(&self) -> Option<Monotonic> {
-        if self.has_irregular_work() { self.irregular_deadline() } else { self.ticker.deadline() }
+        if self.has_pending_work() { self.pending_work_deadline() } else { self.ticker.deadline() }
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
@@ -430,8 +436,8 @@ impl Transport for NetTransport {
         self.peers.send_heartbeat(&mut self.connections, to, heartbeat);
     }
 
-    fn room(&self, to: NodeId, partition: PartitionId) -> usize {
-        self.peers.room(to, partition)
+    fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        self.peers.send_capacity(to, partition)
     }
 
     fn throttled_for(&self, connection: u64) -> core::time::Duration {
@@ -447,7 +453,7 @@ impl Transport for NetTransport {
     }
 
     fn flush(&mut self, io: &mut dyn Io) {
-        if self.connections.has_marked() {
+        if self.connections.has_dirty() {
             self.start_sends(io);
         }
     }
@@ -456,32 +462,32 @@ impl Transport for NetTransport {
 /// The schedule of the transport's periodic work.
 #[derive(Debug)]
 struct Ticker {
-    /// The time after which any turn of the shard runs the next tick.
+    /// The minimum time between ticks. After it has passed, the next event-loop iteration runs a tick.
     interval: Duration,
     due_at: Monotonic,
-    /// The time at which the shard is woken for the next tick, from the start on.
+    /// The time at which the shard is woken for the next tick, or `None` until the transport has started.
     wakes_at: Option<Monotonic>,
-    last: Monotonic,
-    /// The time of the last pause that was reported, and the least time between two of them.
+    last_tick: Monotonic,
+    /// The time of the last reported pause, and the minimum time between two reported pauses.
     last_pause: Monotonic,
-    pauses_apart: Duration,
+    pause_interval_min: Duration,
 }
 
 impl Ticker {
-    fn new(heartbeat: Duration, pauses_apart: Duration) -> Ticker {
-        let interval = (heartbeat / 2).clamp(TICK.0, TICK.1);
+    fn new(heartbeat: Duration, pause_interval_min: Duration) -> Ticker {
+        let interval = (heartbeat / 2).clamp(TICK_INTERVAL_BOUNDS.0, TICK_INTERVAL_BOUNDS.1);
         Ticker {
             interval,
             due_at: Monotonic(0).after(interval),
             wakes_at: None,
-            last: Monotonic(0),
+            last_tick: Monotonic(0),
             last_pause: Monotonic(0),
-            pauses_apart,
+            pause_interval_min,
         }
     }
 
     fn start(&mut self, now: Monotonic) {
-        (self.last, self.due_at) = (now, now.after(self.interval));
+        (self.last_tick, self.due_at) = (now, now.after(self.interval));
         self.wakes_at = Some(self.due_at);
     }
 
@@ -489,27 +495,27 @@ impl Ticker {
         now >= self.due_at
     }
 
-    /// Records a tick, and returns whether the process was suspended since the last one. The node then skips one round
-    /// of time-outs (R7). A node that pauses all the time does not skip every round.
+    /// Records a tick, and returns whether the process was suspended since the previous tick. The node then skips one
+    /// round of timeouts (R7). Reports are rate-limited, so a node that pauses constantly does not skip every round.
     fn tick(&mut self, now: Monotonic) -> bool {
-        let paused = now.since(self.last) > self.interval * PAUSE_TICKS
-            && now.since(self.last_pause) >= self.pauses_apart;
-        (self.last, self.due_at) = (now, now.after(self.interval));
+        let paused = now.since(self.last_tick) > self.interval * PAUSE_TICKS
+            && now.since(self.last_pause) >= self.pause_interval_min;
+        (self.last_tick, self.due_at) = (now, now.after(self.interval));
         if paused {
             self.last_pause = now;
         }
         paused
     }
 
-    /// With all peers connected, the next tick can wait for the turn of the next shard heartbeat, two intervals from
-    /// now.
-    fn set_relaxed(&mut self, relaxed: bool) {
-        let after = if relaxed { (self.interval * 5 / 2).min(TICK.1) } else { self.interval };
-        self.wakes_at = self.wakes_at.and(Some(self.last.after(after)));
+    /// Schedules the next wakeup. When all peers are connected (`relaxed`), the tick can piggyback on the wakeup for
+    /// the next shard heartbeat, two intervals from now.
+    fn schedule_wakeup(&mut self, relaxed: bool) {
+        let delay = if relaxed { (self.interval * 5 / 2).min(TICK_INTERVAL_BOUNDS.1) } else { self.interval };
+        self.wakes_at = self.wakes_at.and(Some(self.last_tick.after(delay)));
     }
 
-    fn last(&self) -> Monotonic {
-        self.last
+    fn last_tick(&self) -> Monotonic {
+        self.last_tick
     }
 
     fn deadline(&self) -> Option<Monotonic> {
@@ -522,7 +528,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_pauses_all_the_time_does_not_skip_every_round() {
+    fn constantly_pausing_node_does_not_skip_every_timeout_round() {
         let mut ticker = Ticker::new(Duration::from_millis(50), Duration::from_millis(500));
         let paused = [1000, 1025, 1200, 1400, 1600].map(|ms| ticker.tick(Monotonic(ms * 1_000_000)));
         assert_eq!(paused, [true, false, false, false, true]);

@@ -1,4 +1,5 @@
-//! A small certificate authority in one directory. Its keys are ECDSA on P-256: a handshake with P-384 takes many times as long.
+//! A minimal certificate authority (CA) that is stored in one directory. Its keys are ECDSA on P-256, because a
+//! handshake with P-384 takes many times as long.
 
 use crate::credentials::{Files, TlsError, read, read_secret, replace_file};
 use crate::name::CertificateName;
@@ -12,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tidelog_types::Principal;
 
-/// A directory with `ca.pem`, `ca.key`, the cluster's name in `cluster`, and the certificates that were issued.
+/// A certificate authority. Its directory contains `ca.pem`, `ca.key`, the cluster's name in the file `cluster`, and
+/// the issued certificates.
 pub struct Authority {
     dir: PathBuf,
     cluster: String,
@@ -20,45 +22,50 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Creates an authority, whose own certificate does not expire.
+    /// Creates a CA in `dir`. The CA's own certificate does not expire.
     ///
     /// # Errors
-    /// If the directory has one already or cannot be written, or if the name is not valid.
+    /// If the directory already contains a CA or cannot be written, or if the cluster name is invalid.
     pub fn create(dir: &Path, cluster: &str) -> Result<Authority, TlsError> {
-        Principal::check_name(cluster).map_err(TlsError::at(dir))?;
+        Principal::check_name(cluster).map_err(TlsError::for_file(dir))?;
         if ["ca.key", "ca.pem"].iter().any(|name| dir.join(name).exists()) {
-            return Err(TlsError::at(dir)("it has a CA already: name another directory"));
+            return Err(TlsError::for_file(dir)("it has a CA already: name another directory"));
         }
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(TlsError::at(dir))?;
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(TlsError::at(dir))?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .map_err(TlsError::for_file(dir))?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(TlsError::for_file(dir))?;
         let authority = Authority { dir: dir.to_owned(), cluster: cluster.into(), key };
-        let certificate = authority.own().self_signed(&authority.key).map_err(TlsError::at(dir))?;
+        let certificate =
+            authority.ca_params().self_signed(&authority.key).map_err(TlsError::for_file(dir))?;
         replace_file(&dir.join("cluster"), format!("{cluster}\n").as_bytes(), 0o644)?;
         replace_file(&dir.join("ca.key"), authority.key.serialize_pem().as_bytes(), 0o600)?;
         replace_file(&dir.join("ca.pem"), certificate.pem().as_bytes(), 0o644)?;
         Ok(authority)
     }
 
-    /// Opens the authority that [`Self::create`] has made.
+    /// Opens a CA that was created by [`Self::create`].
     ///
     /// # Errors
     /// If its files cannot be read.
     pub fn open(dir: &Path) -> Result<Authority, TlsError> {
         let path = dir.join("ca.key");
-        let key =
-            KeyPair::from_pem(&String::from_utf8_lossy(&read_secret(&path)?)).map_err(TlsError::at(&path))?;
+        let key = KeyPair::from_pem(&String::from_utf8_lossy(&read_secret(&path)?))
+            .map_err(TlsError::for_file(&path))?;
         let cluster = String::from_utf8_lossy(&read(&dir.join("cluster"))?).trim().into();
         Ok(Authority { dir: dir.to_owned(), cluster, key })
     }
 
-    /// The files of a principal in an authority's directory.
+    /// Returns the paths of a principal's files in the CA directory `dir`.
     pub fn files(dir: &Path, principal: &Principal) -> Files {
         let file = |extension| dir.join(format!("{principal}.{extension}").replace(' ', "-"));
         Files { ca: dir.join("ca.pem"), certificate: file("pem"), key: file("key") }
     }
 
-    /// Writes a new key and its certificate, in place of the principal's earlier ones. `valid` counts from 1970. `hosts`
-    /// are names and addresses for programs that compare them, such as curl.
+    /// Writes a new key and certificate for `principal`, replacing any earlier ones. `valid` is the validity period,
+    /// measured from the Unix epoch. `hosts` are host names and addresses for tools that verify them, such as curl.
     ///
     /// # Errors
     /// If a name is not valid, or a file cannot be written.
@@ -78,8 +85,8 @@ impl Authority {
         }
         .to_string();
         let files = Authority::files(&self.dir, principal);
-        CertificateName::among([&*uri].into_iter())
-            .map_err(|why| TlsError::at(&files.certificate)(format!("it {why}")))?;
+        CertificateName::from_uris([&*uri].into_iter())
+            .map_err(|reason| TlsError::for_file(&files.certificate)(format!("it {reason}")))?;
         let sign = || {
             let (key, mut params) =
                 (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, CertificateParams::new(hosts)?);
@@ -93,16 +100,19 @@ impl Authority {
             if let Principal::Node(_) = principal {
                 params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             }
-            params.signed_by(&key, &Issuer::new(self.own(), &self.key)).map(|certificate| (certificate, key))
+            params
+                .signed_by(&key, &Issuer::new(self.ca_params(), &self.key))
+                .map(|certificate| (certificate, key))
         };
-        let (certificate, key) = sign().map_err(TlsError::at(&files.certificate))?;
+        let (certificate, key) = sign().map_err(TlsError::for_file(&files.certificate))?;
         replace_file(&files.key, key.serialize_pem().as_bytes(), 0o600)?;
         replace_file(&files.certificate, certificate.pem().as_bytes(), 0o644)?;
         Ok(files)
     }
 
-    /// The content of the authority's certificate. Its name follows from its key, so that two authorities differ.
-    fn own(&self) -> CertificateParams {
+    /// Returns the parameters of the CA's own certificate. Its name is derived from its key, so that different CAs have
+    /// different names.
+    fn ca_params(&self) -> CertificateParams {
         let mut params = CertificateParams::default();
         params.distinguished_name =
             common_name(format!("Tidelog CA {:08x}", tidelog_types::checksum(self.key.public_key_raw())));

@@ -1,13 +1,14 @@
-//! TLS 1.3 for Tidelog, with certificates on both sides. [`Credentials`] give each connection its layer.
+//! Mutual TLS 1.3 (mTLS) for Tidelog. [`Credentials`] create the TLS layer of each connection.
 //!
-//! A certificate names its holder in one URI among its alternative names: `tidelog://CLUSTER/node/ID` or
-//! `tidelog://CLUSTER/client/NAME`, or a SPIFFE ID. Each end accepts only the cluster of its own certificate. Host names are not
-//! compared, because a node may change its address.
+//! A certificate identifies its holder by one URI among its subject alternative names: `tidelog://CLUSTER/node/ID`,
+//! `tidelog://CLUSTER/client/NAME`, or a SPIFFE ID. Each end accepts only certificates for the same cluster as its own.
+//! Host names are not verified, because a node may change its address.
 //!
-//! - **Guarantees.** No byte of a frame is sent or passed on before the other end is proven. Sessions are never resumed.
-//! - **Not known here.** Sockets, the members of the cluster, and rights.
+//! - **Guarantees.** No byte of a frame is sent or delivered before the other end is authenticated. TLS sessions are
+//!   never resumed.
+//! - **Out of scope.** Sockets, cluster membership, and permissions.
 //!
-//! `docs/security.md` describes the set-up.
+//! `docs/security.md` describes the setup.
 
 #[cfg(feature = "authority")]
 mod authority;

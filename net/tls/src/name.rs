@@ -1,4 +1,4 @@
-//! The name in a certificate.
+//! The identity (cluster and principal) in a certificate's subject alternative name.
 
 use tidelog_types::{NodeId, Principal};
 
@@ -11,19 +11,20 @@ pub(crate) struct CertificateName {
     /// In a SPIFFE ID, this is the trust domain and the path before the principal.
     pub(crate) cluster: String,
     pub(crate) principal: Principal,
-    /// Whether this is a SPIFFE ID that names no cluster. It is a client of all clusters in its trust domain.
+    /// Whether this is a SPIFFE ID that names no cluster. Such a workload is a client of all clusters in its trust
+    /// domain.
     pub(crate) is_workload: bool,
 }
 
 impl CertificateName {
-    /// Finds the one name among the URIs of a certificate. A SPIFFE ID counts only as the sole URI, as its standard says.
-    pub(crate) fn among<'a>(uris: impl Iterator<Item = &'a str>) -> Result<CertificateName, String> {
+    /// Extracts the single identity from the URIs of a certificate. A SPIFFE ID is accepted only if it is the sole URI,
+    /// as the SPIFFE standard requires.
+    pub(crate) fn from_uris<'a>(uris: impl Iterator<Item = &'a str>) -> Result<CertificateName, String> {
         let uris = Vec::from_iter(uris);
         let name =
             match (&Vec::from_iter(uris.iter().filter_map(|uri| uri.strip_prefix(SCHEME)))[..], &uris[..]) {
-                ([ours], _) => {
-                    CertificateName::parse(ours).filter(|it| !it.is_workload && !it.cluster.contains('/'))
-                }
+                ([tidelog_uri], _) => CertificateName::parse(tidelog_uri)
+                    .filter(|it| !it.is_workload && !it.cluster.contains('/')),
                 (_, [only]) => only.strip_prefix(SPIFFE).and_then(CertificateName::parse),
                 _ => None,
             };
@@ -42,7 +43,7 @@ impl CertificateName {
             [cluster @ .., "client", name] if !cluster.is_empty() => {
                 (cluster, Principal::Client((*name).into()), false)
             }
-            // A dot in the path would give two workloads one name.
+            // The path segments are joined with dots, so a dot within a segment could give two workloads the same name.
             [_, path @ ..] if !path.is_empty() && !path.iter().any(|part| part.contains('.')) => {
                 let name = format!("spiffe.{}", path.join("."));
                 Principal::check_name(&name).ok()?;
@@ -53,7 +54,7 @@ impl CertificateName {
         Some(CertificateName { cluster: cluster.join("/"), principal, is_workload })
     }
 
-    /// Whether the holders of the two names may talk to each other.
+    /// Whether the holders of the two names may connect to each other.
     pub(crate) fn shares_cluster(&self, other: &CertificateName) -> bool {
         let same_domain = self.cluster.split('/').next() == other.cluster.split('/').next();
         self.cluster == other.cluster || same_domain && (self.is_workload || other.is_workload)
@@ -74,11 +75,11 @@ mod tests {
     use super::*;
 
     fn name(uris: &str) -> Option<CertificateName> {
-        CertificateName::among(uris.split(' ')).ok()
+        CertificateName::from_uris(uris.split(' ')).ok()
     }
 
     #[test]
-    fn a_spiffe_id_names_one_principal_of_its_cluster_or_trust_domain() {
+    fn spiffe_id_maps_to_principal_in_cluster_or_trust_domain() {
         let node = name("spiffe://example.org/tidelog/orders/node/1").unwrap();
         for (uris, expected) in [
             ("spiffe://example.org/tidelog/orders/node/2", Some("node 2")),

@@ -1,8 +1,10 @@
-//! [`TrustedRoots`]: the validation of a certificate chain, by webpki and by the [`UriConstraints`] that webpki lacks.
+//! [`TrustedRoots`] validates a certificate chain with webpki, and enforces the [`UriConstraints`] that webpki does not
+//! support.
 //!
-//! webpki gets the intermediate certificates with their URI constraints masked, but each signature is verified over the
-//! original bytes. The constraints of *every* intermediate that was presented must hold, also of one that is not on the
-//! path. So a copy of a certificate without its constraints gains nothing: its signature is valid only beside the original.
+//! webpki gets the intermediate certificates with their URI constraints masked (retagged so that it ignores them), but
+//! each signature is verified over the original bytes. The constraints of *every* presented intermediate must hold,
+//! even if it is not on the path to the root. So an attacker gains nothing from a copy of a certificate without its
+//! constraints, because the copy's signature is only valid if the original is presented as well.
 
 use crate::uri_constraints::UriConstraints;
 use rustls::pki_types::{
@@ -11,7 +13,7 @@ use rustls::pki_types::{
 };
 use webpki::{EndEntityCert, Error, KeyUsage};
 
-/// The certificates of the CA file.
+/// The trusted root certificates from the CA file, each with its URI constraints.
 #[derive(Debug)]
 pub(crate) struct TrustedRoots {
     roots: Vec<(TrustAnchor<'static>, UriConstraints)>,
@@ -25,46 +27,48 @@ impl TrustedRoots {
     ) -> TrustedRoots {
         let mask = |anchor: TrustAnchor<'static>| {
             let mut der = anchor.name_constraints.as_deref().map(<[u8]>::to_vec);
-            let constraints = der.as_deref_mut().map(UriConstraints::take).unwrap_or_default();
+            let constraints = der.as_deref_mut().map(UriConstraints::extract).unwrap_or_default();
             (TrustAnchor { name_constraints: der.map(Into::into), ..anchor }, constraints)
         };
         TrustedRoots { roots: anchors.into_iter().map(mask).collect(), algorithms }
     }
 
-    /// Checks that a certificate leads to a root, and is valid at this time for this use.
+    /// Checks that the `leaf` certificate chains to a trusted root, and is valid at `now` for `usage`.
     pub(crate) fn verify(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         usage: KeyUsage,
     ) -> Result<(), Error> {
-        let own = EndEntityCert::try_from(own)?;
-        let allows = |constraints: &UriConstraints| own.valid_uri_names().all(|uri| constraints.allow(uri));
+        let leaf = EndEntityCert::try_from(leaf)?;
+        let allows = |constraints: &UriConstraints| leaf.valid_uri_names().all(|uri| constraints.allows(uri));
         let mut masked = Vec::from_iter(intermediates.iter().map(|der| der.to_vec()));
         let mut originals = Vec::new();
         for (der, original) in masked.iter_mut().zip(intermediates) {
-            let Some((constraints, signed)) = UriConstraints::take_from_certificate(der) else { continue };
+            let Some((constraints, signed_range)) = UriConstraints::extract_from_certificate(der) else {
+                continue;
+            };
             if !allows(&constraints) {
                 return Err(Error::NameConstraintViolation);
             }
-            originals.push((der[signed.clone()].to_vec(), &original[signed]));
+            originals.push((der[signed_range.clone()].to_vec(), &original[signed_range]));
         }
         let masked = Vec::from_iter(masked.into_iter().map(CertificateDer::from));
         let algorithms = Vec::from_iter(
-            self.algorithms.iter().map(|&algorithm| OverOriginal { algorithm, originals: &originals }),
+            self.algorithms.iter().map(|&algorithm| UnmaskingAlgorithm { algorithm, originals: &originals }),
         );
         let algorithms =
             Vec::from_iter(algorithms.iter().map(|it| it as &dyn SignatureVerificationAlgorithm));
         let (allowed, excluded): (Vec<_>, Vec<_>) =
             self.roots.iter().partition(|(_, constraints)| allows(constraints));
-        let leads_to = |roots: &[&(TrustAnchor<'static>, UriConstraints)]| {
+        let verify_against = |roots: &[&(TrustAnchor<'static>, UriConstraints)]| {
             let anchors = Vec::from_iter(roots.iter().map(|(anchor, _)| anchor.clone()));
-            own.verify_for_usage(&algorithms, &anchors, &masked, now, usage, None, None).map(drop)
+            leaf.verify_for_usage(&algorithms, &anchors, &masked, now, usage, None, None).map(drop)
         };
-        // The excluded roots only serve to name the cause of a failure.
-        match leads_to(&allowed) {
-            Err(Error::UnknownIssuer) if !excluded.is_empty() && leads_to(&excluded).is_ok() => {
+        // The excluded roots are only tried in order to report the real cause of a failure.
+        match verify_against(&allowed) {
+            Err(Error::UnknownIssuer) if !excluded.is_empty() && verify_against(&excluded).is_ok() => {
                 Err(Error::NameConstraintViolation)
             }
             result => result,
@@ -72,15 +76,15 @@ impl TrustedRoots {
     }
 }
 
-/// A signature algorithm that verifies the original bytes of a masked certificate.
+/// A signature algorithm wrapper that verifies the signature of a masked certificate over its original bytes.
 #[derive(Debug)]
-struct OverOriginal<'a> {
+struct UnmaskingAlgorithm<'a> {
     algorithm: &'static dyn SignatureVerificationAlgorithm,
     /// The masked and the original signed part of each certificate with name constraints.
     originals: &'a [(Vec<u8>, &'a [u8])],
 }
 
-impl SignatureVerificationAlgorithm for OverOriginal<'_> {
+impl SignatureVerificationAlgorithm for UnmaskingAlgorithm<'_> {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
         let original = self.originals.iter().find(|(masked, _)| masked == message);
         self.algorithm.verify_signature(key, original.map_or(message, |(_, original)| original), signature)
@@ -103,8 +107,8 @@ mod tests {
     };
 
     type Ca = CertifiedIssuer<'static, KeyPair>;
-    const PERMITS: u8 = 0xa0;
-    const EXCLUDES: u8 = 0xa1;
+    const PERMITTED: u8 = 0xa0;
+    const EXCLUDED: u8 = 0xa1;
 
     /// Returns a CA with at most one URI constraint.
     fn ca(name: &str, issuer: Option<&Ca>, constraint: Option<(u8, &str)>) -> Ca {
@@ -127,13 +131,13 @@ mod tests {
     fn verify(root: &Ca, chain: &[CertificateDer<'_>], issuer: &Ca, host: &str) -> Result<(), Error> {
         let mut params = CertificateParams::default();
         params.subject_alt_names.push(SanType::URI(format!("tidelog://{host}/node/1").try_into().unwrap()));
-        let own = params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap();
+        let leaf = params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap();
         let mut store = rustls::RootCertStore::empty();
         store.add(root.der().clone()).unwrap();
         let roots =
             TrustedRoots::new(store.roots, crate::session::provider().signature_verification_algorithms.all);
         roots.verify(
-            own.der(),
+            leaf.der(),
             chain,
             UnixTime::since_unix_epoch(std::time::Duration::from_secs(1 << 31)),
             KeyUsage::client_auth(),
@@ -143,53 +147,55 @@ mod tests {
     #[test]
     fn uri_constraints_of_roots_and_intermediates_are_enforced() {
         for (constraint, host, is_allowed) in [
-            ((PERMITS, "c.example"), "c.example", true),
-            ((PERMITS, "C.example"), "c.EXAMPLE", true),
-            ((PERMITS, "c.example"), "d.example", false),
-            ((PERMITS, "c.example"), "a.c.example", false),
-            ((PERMITS, "c.example"), "c.example:1@d.example", false),
-            ((PERMITS, ".example"), "c.example", true),
-            ((PERMITS, ".example"), "example", false),
-            ((PERMITS, ".example"), "badexample", false),
-            ((EXCLUDES, "c.example"), "d.example", true),
-            ((EXCLUDES, "c.example"), "c.example", false),
-            ((EXCLUDES, "c.example"), "c.example.", false),
+            ((PERMITTED, "c.example"), "c.example", true),
+            ((PERMITTED, "C.example"), "c.EXAMPLE", true),
+            ((PERMITTED, "c.example"), "d.example", false),
+            ((PERMITTED, "c.example"), "a.c.example", false),
+            ((PERMITTED, "c.example"), "c.example:1@d.example", false),
+            ((PERMITTED, ".example"), "c.example", true),
+            ((PERMITTED, ".example"), "example", false),
+            ((PERMITTED, ".example"), "badexample", false),
+            ((EXCLUDED, "c.example"), "d.example", true),
+            ((EXCLUDED, "c.example"), "c.example", false),
+            ((EXCLUDED, "c.example"), "c.example.", false),
         ] {
-            for [of_root, of_middle] in [[Some(constraint), None], [None, Some(constraint)]] {
-                let root = ca("root", None, of_root);
-                let middle = ca("middle", Some(&root), of_middle);
+            for [root_constraint, intermediate_constraint] in
+                [[Some(constraint), None], [None, Some(constraint)]]
+            {
+                let root = ca("root", None, root_constraint);
+                let intermediate = ca("middle", Some(&root), intermediate_constraint);
                 let expected = if is_allowed { Ok(()) } else { Err(Error::NameConstraintViolation) };
                 assert_eq!(
-                    verify(&root, &[middle.der().clone()], &middle, host),
+                    verify(&root, &[intermediate.der().clone()], &intermediate, host),
                     expected,
-                    "{of_root:?} {of_middle:?} {host}"
+                    "{root_constraint:?} {intermediate_constraint:?} {host}"
                 );
             }
         }
     }
 
     #[test]
-    fn an_intermediate_cannot_shed_its_constraint_by_masking_it() {
+    fn intermediate_cannot_bypass_constraint_by_masking_it() {
         let root = ca("root", None, None);
-        let middle = ca("middle", Some(&root), Some((PERMITS, "c.example")));
-        let (real, mut forged) = (middle.der().clone(), middle.der().to_vec());
-        UriConstraints::take_from_certificate(&mut forged).unwrap();
+        let intermediate = ca("middle", Some(&root), Some((PERMITTED, "c.example")));
+        let (real, mut forged) = (intermediate.der().clone(), intermediate.der().to_vec());
+        UriConstraints::extract_from_certificate(&mut forged).unwrap();
         let forged = CertificateDer::from(forged);
         for chain in [vec![forged.clone()], vec![forged.clone(), real.clone()], vec![real, forged]] {
-            verify(&root, &chain, &middle, "d.example").unwrap_err();
+            verify(&root, &chain, &intermediate, "d.example").unwrap_err();
         }
     }
 
     #[test]
     fn corrupt_certificates_do_not_panic_the_parser() {
-        let der = ca("root", None, Some((PERMITS, "c.example"))).der().to_vec();
-        for at in 0..der.len() {
-            assert!(UriConstraints::take_from_certificate(&mut der[..at].to_vec()).is_none());
+        let der = ca("root", None, Some((PERMITTED, "c.example"))).der().to_vec();
+        for offset in 0..der.len() {
+            assert!(UriConstraints::extract_from_certificate(&mut der[..offset].to_vec()).is_none());
             for byte in [0, 0x7f, 0x81, 0x82, 0xff] {
                 let mut corrupt = der.clone();
-                corrupt[at] = byte;
-                let taken = UriConstraints::take_from_certificate(&mut corrupt);
-                assert!(taken.is_none_or(|(_, signed)| signed.end <= der.len()));
+                corrupt[offset] = byte;
+                let parsed = UriConstraints::extract_from_certificate(&mut corrupt);
+                assert!(parsed.is_none_or(|(_, signed)| signed.end <= der.len()));
             }
         }
     }

@@ -1,7 +1,7 @@
-//! All use of rustls: its settings, the judgement of certificates, and one session as a [`ByteLayer`].
+//! All use of rustls: its configuration, certificate verification, and the TLS session that implements [`ByteLayer`].
 //!
-//! The session uses the buffered interface. It copies a payload twice on the way out (into a record, and into the buffer
-//! of the send), and at least three times on the way in (into the record, out of it, and into the frame buffer).
+//! The session uses the buffered API of rustls. It copies a payload twice on the way out (into a TLS record, and into
+//! the send buffer), and at least three times on the way in (into the record, out of it, and into the frame buffer).
 
 use crate::credentials::{Files, TlsError};
 use crate::directory_secret::{self, DirectorySecret, PROOF_BYTES};
@@ -24,16 +24,17 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_connection::{ByteLayer, NODE_PROTOCOL, ProvenIdentity};
+use tidelog_connection::{ByteLayer, NODE_PROTOCOL, VerifiedIdentity};
 use tidelog_types::{NodeId, Principal, WallMs};
 use webpki::KeyUsage;
 
-/// The most bytes that the other end may send before it is proven. A chain of five certificates with RSA 4096 has 10 KiB.
+/// The maximum bytes that the other end may send before it is authenticated. A chain of five RSA 4096 certificates
+/// takes 10 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 24 << 10;
-/// The most certificates that follow its own.
+/// The maximum number of intermediate certificates after the leaf certificate.
 const INTERMEDIATES_MAX: usize = 4;
 
-/// The kinds of keys that ring implements.
+/// Advice for error messages, which lists the key types that ring implements.
 const SUPPORTED_KEYS: &str =
     "use ECDSA on P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits (P-521 is not supported)";
 
@@ -41,12 +42,12 @@ pub(crate) fn provider() -> CryptoProvider {
     #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without further tools")]
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-    // rustls would prefer this group, which costs more than all the rest of a handshake.
+    // Otherwise rustls would prefer this key exchange group, which costs more than all the rest of a handshake.
     provider.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);
     provider
 }
 
-/// The settings that follow from one state of the files.
+/// The client and server TLS configurations that were built from one version of the certificate files.
 pub(crate) struct TlsEndpoint {
     pub(crate) name: CertificateName,
     pub(crate) validity: Option<Range<WallMs>>,
@@ -55,51 +56,57 @@ pub(crate) struct TlsEndpoint {
 }
 
 impl TlsEndpoint {
-    /// With `node`, the certificate must be valid now for both ends of that node's connections.
+    /// Builds the configurations from the contents of `files`. If `node` is given, the certificate must identify that
+    /// node, and must currently be valid for both client and server authentication.
     pub(crate) fn new(
         files: &Files,
         [ca, chain, key]: &[Vec<u8>; 3],
         node: Option<NodeId>,
     ) -> Result<TlsEndpoint, TlsError> {
         let provider = Arc::new(provider());
-        let chain = certificates(&files.certificate, chain)?;
-        let own_is = |what: String| TlsError::at(&files.certificate)(format!("the certificate {what}"));
-        let name = name_in(&chain[0]).map_err(own_is)?;
-        let judge = Arc::new(CertificateVerifier::new(&files.ca, ca, &name, &provider)?);
-        let (own, rest, now) = (&chain[0], &chain[1..], UnixTime::now());
+        let chain = parse_certificates(&files.certificate, chain)?;
+        let certificate_error =
+            |problem: String| TlsError::for_file(&files.certificate)(format!("the certificate {problem}"));
+        let name = certificate_name(&chain[0]).map_err(certificate_error)?;
+        let verifier = Arc::new(CertificateVerifier::new(&files.ca, ca, &name, &provider)?);
+        let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
         if let Some(node) = node {
             if name.principal != Principal::Node(node) {
-                return Err(own_is(format!("names {}, and this is node {node}", name.principal)));
+                return Err(certificate_error(format!("names {}, and this is node {node}", name.principal)));
             }
-            let valid = judge.check_node(own, rest, now).and(judge.verify_client_cert(own, rest, now));
-            valid.map_err(|error| own_is(fault(&error)))?;
+            let valid = verifier.verify_node_cert(leaf, intermediates, now).and(verifier.verify_client_cert(
+                leaf,
+                intermediates,
+                now,
+            ));
+            valid.map_err(|error| certificate_error(describe_rejection(&error)))?;
         }
-        let validity = judge.validity(own, rest);
+        let validity = verifier.validity(leaf, intermediates);
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|_| "it has no unencrypted private key in the PEM format");
-        let key = key.map_err(TlsError::at(&files.key))?;
+        let key = key.map_err(TlsError::for_file(&files.key))?;
         if provider.key_provider.load_private_key(key.clone_key()).is_err() {
-            return Err(TlsError::at(&files.key)(format!(
+            return Err(TlsError::for_file(&files.key)(format!(
                 "the type of this key is not supported: {SUPPORTED_KEYS}"
             )));
         }
         let build = || {
             let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&[&rustls::version::TLS13])?
-                .with_client_cert_verifier(judge.clone())
+                .with_client_cert_verifier(verifier.clone())
                 .with_single_cert(chain.clone(), key.clone_key())?;
             server.send_tls13_tickets = 0;
             server.alpn_protocols = vec![NODE_PROTOCOL.to_vec(), b"http/1.1".to_vec()];
             let mut client = ClientConfig::builder_with_provider(provider)
                 .with_protocol_versions(&[&rustls::version::TLS13])?
-                .dangerous() // the judge compares the name in the URI instead of the host's
-                .with_custom_certificate_verifier(judge)
+                .dangerous() // the verifier checks the identity in the URI instead of the host name
+                .with_custom_certificate_verifier(verifier)
                 .with_client_auth_cert(chain, key)?;
             client.resumption = rustls::client::Resumption::disabled();
             Ok(TlsEndpoint { name, validity, server: Arc::new(server), client: Arc::new(client) })
         };
         build().map_err(|error: Error| {
-            TlsError::at(&files.key)(format!(
+            TlsError::for_file(&files.key)(format!(
                 "it is not the key of {} ({error})",
                 files.certificate.display()
             ))
@@ -125,27 +132,28 @@ impl TlsEndpoint {
     }
 }
 
-/// Returns at least one certificate.
-fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().unwrap_or_default();
-    if all.is_empty() {
-        Err(TlsError::at(path)("it is not a list of certificates in the PEM format"))
+/// Parses a PEM file that must contain at least one certificate.
+fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let certificates: Vec<_> =
+        CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().unwrap_or_default();
+    if certificates.is_empty() {
+        Err(TlsError::for_file(path)("it is not a list of certificates in the PEM format"))
     } else {
-        Ok(all)
+        Ok(certificates)
     }
 }
 
-fn name_in(certificate: &CertificateDer<'_>) -> Result<CertificateName, String> {
+fn certificate_name(certificate: &CertificateDer<'_>) -> Result<CertificateName, String> {
     let parsed = webpki::EndEntityCert::try_from(certificate);
-    CertificateName::among(
+    CertificateName::from_uris(
         parsed.map_err(|error| format!("is not valid X.509 version 3 ({error})"))?.valid_uri_names(),
     )
 }
 
-/// The judge of the other end's certificate: its chain, its time, its purpose and its name.
+/// Verifies the other end's certificate: its chain, validity period, key usage and identity.
 #[derive(Debug)]
 struct CertificateVerifier {
-    own: CertificateName,
+    local_name: CertificateName,
     roots: TrustedRoots,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -154,83 +162,91 @@ impl CertificateVerifier {
     fn new(
         path: &Path,
         ca: &[u8],
-        own: &CertificateName,
+        local_name: &CertificateName,
         provider: &Arc<CryptoProvider>,
     ) -> Result<CertificateVerifier, TlsError> {
         let mut roots = RootCertStore::empty();
-        certificates(path, ca)?
+        parse_certificates(path, ca)?
             .into_iter()
             .try_for_each(|root| roots.add(root))
-            .map_err(TlsError::at(path))?;
+            .map_err(TlsError::for_file(path))?;
         let algorithms = provider.signature_verification_algorithms;
         Ok(CertificateVerifier {
-            own: own.clone(),
+            local_name: local_name.clone(),
             roots: TrustedRoots::new(roots.roots, algorithms.all),
             algorithms,
         })
     }
 
     fn check_name(&self, certificate: &CertificateDer<'_>, must_be_node: bool) -> Result<(), Error> {
-        let why = match name_in(certificate) {
-            Ok(other) if !other.shares_cluster(&self.own) => {
+        let reason = match certificate_name(certificate) {
+            Ok(peer_name) if !peer_name.shares_cluster(&self.local_name) => {
                 format!(
                     "is for the cluster {:?}, and this end's is for {:?}",
-                    other.cluster, self.own.cluster
+                    peer_name.cluster, self.local_name.cluster
                 )
             }
             Ok(CertificateName { principal: client @ Principal::Client(_), .. }) if must_be_node => {
                 format!("names {client}, not a node")
             }
             Ok(_) => return Ok(()),
-            Err(why) => why,
+            Err(reason) => reason,
         };
-        Err(UnfitCertificate(why).into())
+        Err(RejectedCertificate(reason).into())
     }
 
-    fn check_node(
+    fn verify_node_cert(
         &self,
-        own: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        check_length(rest)?;
-        self.roots.verify(own, rest, now, KeyUsage::server_auth()).map_err(chain_error)?;
-        self.check_name(own, true)
+        check_chain_length(intermediates)?;
+        self.roots.verify(leaf, intermediates, now, KeyUsage::server_auth()).map_err(chain_error)?;
+        self.check_name(leaf, true)
     }
 
-    /// The start of a certificate, and the first expiry in its chain. webpki tells them only in the errors for other times.
-    fn validity(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Option<Range<WallMs>> {
-        let verify = |at| self.roots.verify(own, rest, at, KeyUsage::client_auth());
-        let earlier = |at: &UnixTime| match verify(*at) {
+    /// Returns the period from the start of the leaf's validity to the earliest expiry in its chain. webpki reveals
+    /// these times only in its errors, so this verifies the chain at times outside the period.
+    fn validity(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Option<Range<WallMs>> {
+        let verify = |at| self.roots.verify(leaf, intermediates, at, KeyUsage::client_auth());
+        let earlier_expiry = |at: &UnixTime| match verify(*at) {
             Err(webpki::Error::CertExpired { not_after, .. }) => Some(not_after),
             _ => None,
         };
-        let first =
-            std::iter::successors(earlier(&UnixTime::since_unix_epoch(Duration::MAX)), earlier).last();
+        let first_expiry =
+            std::iter::successors(earlier_expiry(&UnixTime::since_unix_epoch(Duration::MAX)), earlier_expiry)
+                .last();
         let epoch = UnixTime::since_unix_epoch(Duration::ZERO);
         let start = match verify(epoch) {
             Err(webpki::Error::CertNotValidYet { not_before, .. }) => not_before,
             _ => epoch,
         };
-        let [start, end] = [start, first?].map(|at| WallMs(at.as_secs().saturating_mul(1000)));
+        let [start, end] = [start, first_expiry?].map(|at| WallMs(at.as_secs().saturating_mul(1000)));
         Some(start..end)
     }
 }
 
+/// The reason why a certificate is rejected, worded to follow "the certificate".
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct UnfitCertificate(String);
+struct RejectedCertificate(String);
 
-impl From<UnfitCertificate> for Error {
-    fn from(why: UnfitCertificate) -> Error {
-        CertificateError::Other(OtherError(Arc::new(why))).into()
+impl From<RejectedCertificate> for Error {
+    fn from(reason: RejectedCertificate) -> Error {
+        CertificateError::Other(OtherError(Arc::new(reason))).into()
     }
 }
 
-/// Translates the reason why a chain is not valid. The kind of the error selects the alert that the other end gets.
+/// Converts a webpki chain error into a rustls error. The kind of the error selects the TLS alert that the other end
+/// gets.
 fn chain_error(error: webpki::Error) -> Error {
     use webpki::Error as E;
-    let why = match error {
+    let reason = match error {
         E::CertExpired { .. } | E::InvalidCertValidity => return CertificateError::Expired.into(),
         E::CertNotValidYet { .. } => return CertificateError::NotValidYet.into(),
         E::UnknownIssuer => return CertificateError::UnknownIssuer.into(),
@@ -244,21 +260,21 @@ fn chain_error(error: webpki::Error) -> Error {
         }
         other => format!("is not valid: {other}"),
     };
-    UnfitCertificate(why).into()
+    RejectedCertificate(reason).into()
 }
 
-/// Bounds the search for a path to a root, which tries every order of the certificates.
-fn check_length(rest: &[CertificateDer<'_>]) -> Result<(), UnfitCertificate> {
-    if rest.len() <= INTERMEDIATES_MAX {
+/// Limits the number of intermediates, because the search for a path to a root tries every order of the certificates.
+fn check_chain_length(intermediates: &[CertificateDer<'_>]) -> Result<(), RejectedCertificate> {
+    if intermediates.len() <= INTERMEDIATES_MAX {
         return Ok(());
     }
-    Err(UnfitCertificate(format!(
+    Err(RejectedCertificate(format!(
         "comes with {} further certificates, and may have {INTERMEDIATES_MAX}",
-        rest.len()
+        intermediates.len()
     )))
 }
 
-/// The methods that both kinds of verifier have.
+/// Defines the methods that the client and server verifier traits have in common.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(
@@ -288,13 +304,13 @@ macro_rules! signatures {
 impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.check_node(own, rest, now).map(|()| ServerCertVerified::assertion())
+        self.verify_node_cert(leaf, intermediates, now).map(|()| ServerCertVerified::assertion())
     }
 
     signatures!();
@@ -303,13 +319,13 @@ impl ServerCertVerifier for CertificateVerifier {
 impl ClientCertVerifier for CertificateVerifier {
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        check_length(rest)?;
-        self.roots.verify(own, rest, now, KeyUsage::client_auth()).map_err(chain_error)?;
-        self.check_name(own, false).map(|()| ClientCertVerified::assertion())
+        check_chain_length(intermediates)?;
+        self.roots.verify(leaf, intermediates, now, KeyUsage::client_auth()).map_err(chain_error)?;
+        self.check_name(leaf, false).map(|()| ClientCertVerified::assertion())
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -319,74 +335,87 @@ impl ClientCertVerifier for CertificateVerifier {
     signatures!();
 }
 
-/// One end of a connection.
+/// The TLS state of one end of a connection.
 #[derive(Debug)]
 struct TlsSession {
     tls: Connection,
     secret: Option<Arc<DirectorySecret>>,
     stage: TlsStage,
     has_ended: bool,
-    /// The bytes that have arrived before the other end was proven.
-    unproven_bytes: usize,
+    /// The number of bytes that arrived before the other end was authenticated.
+    unauthenticated_bytes: usize,
 }
 
 #[derive(Debug)]
 enum TlsStage {
     Handshake,
-    /// Both ends are nodes. These bytes of the other one's proof of its data directory have arrived.
-    Proof(Principal, Vec<u8>),
-    Proven(ProvenIdentity),
+    /// Both ends are nodes, so each must also prove possession of its data directory's key. Contains the bytes of the
+    /// other end's proof that have arrived so far.
+    AwaitingProof(Principal, Vec<u8>),
+    Authenticated(VerifiedIdentity),
 }
 
 impl TlsSession {
     fn boxed(mut tls: Connection, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
-        tls.set_buffer_limit(None); // the pipe has one bounded send at a time
-        Box::new(TlsSession { tls, secret, stage: TlsStage::Handshake, has_ended: false, unproven_bytes: 0 })
+        tls.set_buffer_limit(None); // the pipe already limits itself to one bounded send at a time
+        Box::new(TlsSession {
+            tls,
+            secret,
+            stage: TlsStage::Handshake,
+            has_ended: false,
+            unauthenticated_bytes: 0,
+        })
     }
 
-    /// The value that this end, or the other one, signs with the key of its data directory.
-    fn challenge(&self, own: bool) -> Result<[u8; 32], String> {
-        let dials = own == matches!(self.tls, Connection::Client(_));
-        let value =
-            self.tls.export_keying_material([0; 32], b"EXPORTER-tidelog-directory", Some(&[dials.into()]));
-        value.map_err(|error| explain(&error))
+    /// Returns the value that this end (if `is_local`) or the other end signs with the key of its data
+    /// directory.
+    fn challenge(&self, is_local: bool) -> Result<[u8; 32], String> {
+        let signer_is_client = is_local == matches!(self.tls, Connection::Client(_));
+        let value = self.tls.export_keying_material(
+            [0; 32],
+            b"EXPORTER-tidelog-directory",
+            Some(&[signer_is_client.into()]),
+        );
+        value.map_err(|error| describe_error(&error))
     }
 
-    fn end_handshake(&mut self) -> Result<TlsStage, String> {
+    fn finish_handshake(&mut self) -> Result<TlsStage, String> {
         let certificate = self.tls.peer_certificates().and_then(<[_]>::first);
         let CertificateName { principal, .. } =
-            name_in(certificate.ok_or_else(|| explain(&Error::NoCertificatesPresented))?)?;
+            certificate_name(certificate.ok_or_else(|| describe_error(&Error::NoCertificatesPresented))?)?;
         if self.tls.alpn_protocol() != Some(NODE_PROTOCOL) {
-            return Ok(TlsStage::Proven(ProvenIdentity { principal, key: None }));
+            return Ok(TlsStage::Authenticated(VerifiedIdentity { principal, key: None }));
         }
         let proof =
             self.secret.as_ref().ok_or("this port is not one for nodes")?.prove(&self.challenge(true)?);
         self.tls.writer().write_all(&proof).map_err(|error| error.to_string())?;
-        Ok(TlsStage::Proof(principal, Vec::new()))
+        Ok(TlsStage::AwaitingProof(principal, Vec::new()))
     }
 
-    /// Takes the decrypted bytes.
-    fn drain(&mut self, frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+    /// Consumes the decrypted bytes: first the other end's proof, if one is awaited, and then frames.
+    fn drain_plaintext(&mut self, frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
         loop {
             let mut reader = self.tls.reader();
             let Ok(mut bytes @ [_, ..]) = reader.fill_buf() else { return Ok(()) };
             match &mut self.stage {
                 TlsStage::Handshake => return Ok(()),
-                TlsStage::Proof(_, proof) => {
+                TlsStage::AwaitingProof(_, proof) => {
                     bytes = &bytes[..bytes.len().min(PROOF_BYTES - proof.len())];
                     proof.extend_from_slice(bytes);
                 }
-                TlsStage::Proven(_) => frames(bytes),
+                TlsStage::Authenticated(_) => frames(bytes),
             }
-            let taken = bytes.len();
-            reader.consume(taken);
-            if let TlsStage::Proof(principal, proof) = &self.stage
+            let consumed = bytes.len();
+            reader.consume(consumed);
+            if let TlsStage::AwaitingProof(principal, proof) = &self.stage
                 && proof.len() == PROOF_BYTES
             {
                 let key = directory_secret::verify(proof, &self.challenge(false)?);
                 let key = key.ok_or_else(|| format!("{principal} has not proven its data directory"))?;
-                self.stage =
-                    TlsStage::Proven(ProvenIdentity { principal: principal.clone(), key: Some(key) });
+                self.stage = TlsStage::Authenticated(VerifiedIdentity {
+                    principal: principal.clone(),
+                    key: Some(key),
+                });
             }
         }
     }
@@ -394,19 +423,19 @@ impl TlsSession {
 
 impl ByteLayer for TlsSession {
     fn decode(&mut self, mut received: &[u8], frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
-        // rustls takes nothing after the other end's notice of a close.
+        // rustls accepts no more input after the other end's `close_notify`.
         while !received.is_empty()
             && let bytes @ 1.. = self.tls.read_tls(&mut received).map_err(|error| format!("TLS: {error}"))?
         {
             self.has_ended =
-                self.tls.process_new_packets().map_err(|error| explain(&error))?.peer_has_closed();
+                self.tls.process_new_packets().map_err(|error| describe_error(&error))?.peer_has_closed();
             if matches!(self.stage, TlsStage::Handshake) && !self.tls.is_handshaking() {
-                self.stage = self.end_handshake()?;
+                self.stage = self.finish_handshake()?;
             }
-            self.drain(frames)?;
-            if self.proven().is_none() {
-                self.unproven_bytes += bytes;
-                if self.unproven_bytes > HANDSHAKE_BYTES_MAX {
+            self.drain_plaintext(frames)?;
+            if self.verified_identity().is_none() {
+                self.unauthenticated_bytes += bytes;
+                if self.unauthenticated_bytes > HANDSHAKE_BYTES_MAX {
                     return Err(format!(
                         "TLS: the other end's handshake has more than {HANDSHAKE_BYTES_MAX} bytes"
                     ));
@@ -417,34 +446,34 @@ impl ByteLayer for TlsSession {
     }
 
     fn encode(&mut self, frames: &[Bytes]) -> Vec<u8> {
-        /// A record adds 22 bytes to at most 16 KiB.
-        const fn with_records(bytes: usize) -> usize {
+        /// A TLS record adds 22 bytes of overhead to at most 16 KiB of plaintext.
+        const fn encrypted_len(bytes: usize) -> usize {
             bytes + 22 * bytes.div_ceil(16 << 10)
         }
-        let mut out = Vec::with_capacity(with_records(frames.iter().map(Bytes::len).sum()));
+        let mut out = Vec::with_capacity(encrypted_len(frames.iter().map(Bytes::len).sum()));
         if !frames.is_empty() {
-            assert!(self.proven().is_some(), "frames wait until the other end is proven");
-            let pieces: Vec<_> = frames.iter().map(|piece| IoSlice::new(piece)).collect();
-            let taken = self.tls.writer().write_vectored(&pieces).ok();
-            assert_eq!(taken, Some(frames.iter().map(Bytes::len).sum()), "the buffer has no limit");
+            assert!(self.verified_identity().is_some(), "frames wait until the other end is authenticated");
+            let slices: Vec<_> = frames.iter().map(|buffer| IoSlice::new(buffer)).collect();
+            let written = self.tls.writer().write_vectored(&slices).ok();
+            assert_eq!(written, Some(frames.iter().map(Bytes::len).sum()), "the buffer has no limit");
         }
         while self.tls.wants_write() {
-            self.tls.write_tls(&mut out).expect("a vector takes any bytes");
+            self.tls.write_tls(&mut out).expect("writing to a vector cannot fail");
         }
         out
     }
 
-    fn has_ended(&self) -> bool {
+    fn is_remote_closed(&self) -> bool {
         self.has_ended
     }
 
-    fn proven(&self) -> Option<&ProvenIdentity> {
-        if let TlsStage::Proven(proven) = &self.stage { Some(proven) } else { None }
+    fn verified_identity(&self) -> Option<&VerifiedIdentity> {
+        if let TlsStage::Authenticated(identity) = &self.stage { Some(identity) } else { None }
     }
 }
 
-/// The words after "the certificate" that say why it is refused.
-fn fault(error: &Error) -> String {
+/// Describes why a certificate is rejected, worded to follow "the certificate".
+fn describe_rejection(error: &Error) -> String {
     use CertificateError as C;
     match error {
         Error::InvalidCertificate(C::Expired) => "has expired: issue a new one".into(),
@@ -456,38 +485,40 @@ fn fault(error: &Error) -> String {
             "is not meant for this use: its extendedKeyUsage needs clientAuth, and for a node also serverAuth"
                 .into()
         }
-        Error::InvalidCertificate(C::Other(OtherError(why))) if why.is::<UnfitCertificate>() => {
-            why.to_string()
+        Error::InvalidCertificate(C::Other(OtherError(reason))) if reason.is::<RejectedCertificate>() => {
+            reason.to_string()
         }
         Error::InvalidCertificate(other) => format!("is not valid: {other}"),
         other => format!("is not valid: {other}"),
     }
 }
 
-/// The reason of a failed connection, for either end.
-fn explain(error: &Error) -> String {
+/// Describes why a connection failed, whichever end detected the failure.
+fn describe_error(error: &Error) -> String {
     use AlertDescription as A;
-    let refused = |why| format!("TLS: the other end refuses this end's certificate, which {why}");
+    let rejected = |reason| format!("TLS: the other end refuses this end's certificate, which {reason}");
     match error {
-        Error::InvalidCertificate(_) => format!("TLS: the other end's certificate {}", fault(error)),
+        Error::InvalidCertificate(_) => {
+            format!("TLS: the other end's certificate {}", describe_rejection(error))
+        }
         Error::NoCertificatesPresented => {
             "TLS: the other end has no certificate, or one with an unsupported type of key".into()
         }
-        Error::AlertReceived(A::CertificateExpired) => refused("has expired or is not valid yet"),
+        Error::AlertReceived(A::CertificateExpired) => rejected("has expired or is not valid yet"),
         Error::AlertReceived(A::UnknownCA | A::DecryptError) => {
-            refused("is not signed by a CA that it trusts")
+            rejected("is not signed by a CA that it trusts")
         }
-        Error::AlertReceived(A::CertificateUnknown | A::BadCertificate) => refused(
+        Error::AlertReceived(A::CertificateUnknown | A::BadCertificate) => rejected(
             "has the wrong name, is for another cluster, or has a chain that is too long or not supported",
         ),
         Error::AlertReceived(A::UnsupportedCertificate) => {
-            refused("is not meant for this use (extendedKeyUsage)")
+            rejected("is not meant for this use (extendedKeyUsage)")
         }
         Error::InvalidMessage(
             InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
         ) => "the other end does not speak TLS: check its [security] section".into(),
-        Error::PeerIncompatible(why) => {
-            format!("TLS: the other end needs TLS 1.3 with a common cipher ({why:?})")
+        Error::PeerIncompatible(reason) => {
+            format!("TLS: the other end needs TLS 1.3 with a common cipher ({reason:?})")
         }
         other => format!("TLS: {other}"),
     }

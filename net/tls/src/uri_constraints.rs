@@ -1,8 +1,9 @@
 //! [`UriConstraints`]: the name constraints of a CA on URIs (RFC 5280, section 4.2.1.10).
 //!
-//! A CA that may sign only for one cluster has such a constraint. webpki does not implement it, and rejects every
-//! certificate with a URI below that CA. So this module takes these constraints over: it returns them, and *masks* them in the
-//! bytes that webpki gets. Whatever it cannot parse stays unmasked, so webpki still rejects it.
+//! A CA that may sign only for one cluster has such a constraint. webpki does not implement URI constraints, and
+//! rejects every certificate with a URI below such a CA. So this module enforces them instead: it extracts the
+//! constraints, and *masks* them in the bytes that webpki gets by changing their tag. Anything that this module cannot
+//! parse stays unmasked, so webpki still rejects it.
 
 use std::ops::Range;
 
@@ -24,20 +25,21 @@ pub(crate) struct UriConstraints {
 }
 
 impl UriConstraints {
-    /// Masks the URI constraints of a certificate, and returns them with the range of its signed part.
-    pub(crate) fn take_from_certificate(der: &mut [u8]) -> Option<(UriConstraints, Range<usize>)> {
+    /// Masks the URI constraints in a certificate, and returns them together with the byte range of its signed part
+    /// (`tbsCertificate`).
+    pub(crate) fn extract_from_certificate(der: &mut [u8]) -> Option<(UriConstraints, Range<usize>)> {
         let certificate = elements(der, 0..der.len()).next()?;
         let signed = certificate.children(der).next()?;
         let extensions = signed.children(der).find(|it| it.tag == EXTENSIONS)?.children(der).next()?;
         let extension =
             extensions.children(der).find(|it| der[it.content.clone()].starts_with(NAME_CONSTRAINTS))?;
         let subtrees = extension.children(der).last()?.children(der).next()?.content;
-        Some((UriConstraints::take(&mut der[subtrees]), signed.start..signed.content.end))
+        Some((UriConstraints::extract(&mut der[subtrees]), signed.start..signed.content.end))
     }
 
     /// Masks the URI constraints in the content of a `NameConstraints` sequence, and returns them.
-    pub(crate) fn take(der: &mut [u8]) -> UriConstraints {
-        let (mut constraints, mut tags) = (UriConstraints::default(), Vec::new());
+    pub(crate) fn extract(der: &mut [u8]) -> UriConstraints {
+        let (mut constraints, mut tag_offsets) = (UriConstraints::default(), Vec::new());
         for list in elements(der, 0..der.len()) {
             let hosts = match list.tag {
                 PERMITTED => &mut constraints.permitted,
@@ -48,17 +50,18 @@ impl UriConstraints {
                 list.children(der).filter(|it| it.tag == SEQUENCE).filter_map(|it| it.children(der).next());
             for name in names.filter(|it| it.tag == URI) {
                 hosts.push(der[name.content].to_ascii_lowercase());
-                tags.push(name.start);
+                tag_offsets.push(name.start);
             }
         }
-        for at in tags {
-            der[at] = MASKED;
+        for offset in tag_offsets {
+            der[offset] = MASKED;
         }
         constraints
     }
 
-    /// Whether the CA may sign for this URI. A constraint names one host, or with a leading dot all hosts in a domain.
-    pub(crate) fn allow(&self, uri: &str) -> bool {
+    /// Whether the CA may sign for this URI. A constraint matches one host, or all hosts in a domain if it has a
+    /// leading dot.
+    pub(crate) fn allows(&self, uri: &str) -> bool {
         if self.permitted.is_empty() && self.excluded.is_empty() {
             return true;
         }
@@ -72,7 +75,7 @@ impl UriConstraints {
     }
 }
 
-/// Returns the host of a URI in lower case, or `None` unless it is a plain name.
+/// Returns the host of a URI in lower case, or `None` unless the authority is a DNS name with an optional port.
 fn host_of(uri: &str) -> Option<Vec<u8>> {
     let authority = uri.split_once(':')?.1.strip_prefix("//")?.split(['/', '?', '#']).next()?;
     let (host, port) = authority.split_once(':').unwrap_or((authority, ""));
@@ -83,7 +86,7 @@ fn host_of(uri: &str) -> Option<Vec<u8>> {
         .then(|| host.to_ascii_lowercase().into())
 }
 
-/// A DER element. Its positions lie within the bytes that it was read from.
+/// A DER element. Its offsets are within the bytes that it was parsed from.
 struct Element {
     tag: u8,
     start: usize,
@@ -99,13 +102,13 @@ impl Element {
 /// Returns the elements in a range of `der`, up to the first malformed one.
 fn elements(der: &[u8], mut range: Range<usize>) -> impl Iterator<Item = Element> {
     std::iter::from_fn(move || {
-        let (tag, head, length) = match *der.get(range.clone())? {
+        let (tag, header_len, length) = match *der.get(range.clone())? {
             [tag, length @ ..=0x7f, ..] => (tag, 2, usize::from(length)),
             [tag, 0x81, length, ..] => (tag, 3, usize::from(length)),
             [tag, 0x82, high, low, ..] => (tag, 4, usize::from(u16::from_be_bytes([high, low]))),
             _ => return None,
         };
-        let (start, content) = (range.start, range.start + head..range.start + head + length);
+        let (start, content) = (range.start, range.start + header_len..range.start + header_len + length);
         range.start = content.end;
         (content.end <= range.end).then_some(Element { tag, start, content })
     })

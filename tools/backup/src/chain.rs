@@ -1,47 +1,52 @@
-//! The chunks of one partition, linked by their names.
+//! The backup chunks of one partition, which form chains through their file names. A chunk is a file that holds a range
+//! of log entries.
 //!
-//! A manifest names only its last entry. The chunk that ends with that entry names the entry before its first one, and so on.
-//! Chunks that end with the same entry can replace each other. Those of another history are never reached.
+//! A manifest identifies only the partition's last entry. The name of the chunk that ends with this entry identifies
+//! the entry before the chunk's first one, which leads to the previous chunk, and so on. Chunks that end with the same
+//! entry are interchangeable, and chunks from a divergent history are never reached.
 
 use crate::file::{BackupFile, Chunk, Link};
 use std::collections::BTreeMap;
 use tidelog_types::Offset;
 
-/// An entry, with the offset after it.
+/// The end of a chain: the offset after its last entry, and the hash that identifies this entry.
 pub(crate) type Tip = (Offset, Link);
 
-/// For each entry, the lowest offset to which a chain leads back from it, and the last chunk of that chain.
+/// Maps each tip to the lowest offset that a chain from this tip reaches, and to the last chunk of that chain.
 pub(crate) struct Chains(BTreeMap<Tip, (Offset, Chunk)>);
 
 impl Chains {
     pub(crate) fn new<'a>(files: impl IntoIterator<Item = &'a BackupFile>) -> Chains {
-        let mut chunks = Vec::from_iter(files.into_iter().filter_map(Chunk::of));
+        let mut chunks = Vec::from_iter(files.into_iter().filter_map(Chunk::parse));
         chunks.sort_by_key(|chunk| chunk.offsets.end);
         let mut chains = Chains(BTreeMap::new());
         for chunk in chunks {
-            let (tip, reach) =
-                ((chunk.offsets.end, chunk.last), chains.reach((chunk.offsets.start, chunk.previous)));
-            if reach < chains.reach(tip) {
-                chains.0.insert(tip, (reach, chunk));
+            let (tip, chain_start) =
+                ((chunk.offsets.end, chunk.last), chains.chain_start((chunk.offsets.start, chunk.previous)));
+            if chain_start < chains.chain_start(tip) {
+                chains.0.insert(tip, (chain_start, chunk));
             }
         }
         chains
     }
 
-    /// The offset from which all records up to an entry are stored.
-    pub(crate) fn reach(&self, tip: Tip) -> Offset {
-        self.0.get(&tip).map_or(tip.0, |(reach, _)| *reach)
+    /// Returns the lowest offset from which all records up to `tip` are stored.
+    pub(crate) fn chain_start(&self, tip: Tip) -> Offset {
+        self.0.get(&tip).map_or(tip.0, |(chain_start, _)| *chain_start)
     }
 
-    /// The entries with which chunks end, the latest first.
+    /// Returns the tips of all chains, latest first.
     pub(crate) fn tips(&self) -> impl Iterator<Item = Tip> {
         self.0.keys().rev().copied()
     }
 
-    /// The chunks from an entry back to the offset `floor`, or to the first missing one.
-    pub(crate) fn back_from(&self, tip: Tip, floor: Offset) -> impl Iterator<Item = &Chunk> {
-        let ending = move |tip: Tip| self.0.get(&tip).filter(|_| tip.0 > floor).map(|(_, chunk)| chunk);
-        std::iter::successors(ending(tip), move |chunk| ending((chunk.offsets.start, chunk.previous)))
+    /// Returns the chunks from `tip` back to `min_offset`, or up to the first missing chunk.
+    pub(crate) fn walk_back(&self, tip: Tip, min_offset: Offset) -> impl Iterator<Item = &Chunk> {
+        let chunk_ending_at =
+            move |tip: Tip| self.0.get(&tip).filter(|_| tip.0 > min_offset).map(|(_, chunk)| chunk);
+        std::iter::successors(chunk_ending_at(tip), move |chunk| {
+            chunk_ending_at((chunk.offsets.start, chunk.previous))
+        })
     }
 }
 
@@ -50,15 +55,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_avoids_dead_ends_and_other_histories() {
-        // The chunk from 7 is of a killed run, and the one with the link 99 of a lost history.
+    fn chain_skips_dead_ends_and_divergent_histories() {
+        // The chunk that starts at 7 is from a killed backup, and the chunk with link 99 is from a lost history.
         let names = ["7-9-0-0-17-19", "0-5-0-0-0-99", "5-9-0-0-15-19", "2-5-0-0-12-15"];
         let files = names.map(|name| BackupFile(format!("dir/records-{name}")));
         let (chains, tip) = (Chains::new(&files), (Offset(9), Link(19)));
-        let starts =
-            |floor| Vec::from_iter(chains.back_from(tip, Offset(floor)).map(|it| it.offsets.start.0));
+        let starts = |min_offset| {
+            Vec::from_iter(chains.walk_back(tip, Offset(min_offset)).map(|it| it.offsets.start.0))
+        };
         assert_eq!(
-            (starts(0), starts(5), starts(9), chains.reach(tip)),
+            (starts(0), starts(5), starts(9), chains.chain_start(tip)),
             (vec![5, 2], vec![5], vec![], Offset(2))
         );
     }

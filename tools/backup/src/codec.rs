@@ -1,13 +1,14 @@
-//! Compression and encryption. A file is an LZ4 frame, inside a file of [age](https://age-encryption.org/v1) if the backup has
-//! recipients. So `age --decrypt | lz4 --decompress` gives its content.
+//! Compression and encryption of backup files. Each file is an LZ4 frame, which is wrapped in an
+//! [age](https://age-encryption.org/v1) file if the backup has recipients (public keys).
+//! `age --decrypt | lz4 --decompress` therefore yields its content.
 
 use crate::encryption;
-use crate::file::{BackupFile, Encoded};
+use crate::file::{BackupFile, EncodedFile};
 use bytes::Bytes;
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use std::io::{self, Read, Write};
 
-/// A public key of age: `age1…`, or `age1pq1…`.
+/// An age public key: `age1…`, or `age1pq1…`.
 #[derive(Clone)]
 pub struct Recipient {
     pub(crate) text: String,
@@ -28,8 +29,8 @@ impl std::fmt::Debug for Recipient {
     }
 }
 
-/// Fails only if the recipients cannot be used together.
-pub(crate) fn encode(content: &[u8], recipients: &[Recipient]) -> io::Result<Encoded> {
+/// Compresses `content`, and encrypts it if there are recipients. This fails only if the recipients cannot be combined.
+pub(crate) fn encode(content: &[u8], recipients: &[Recipient]) -> io::Result<EncodedFile> {
     let frame = FrameInfo::new().block_size(BlockSize::Max256KB);
     let mut compressor = FrameEncoder::with_frame_info(frame, Vec::with_capacity(content.len()));
     compressor.write_all(content)?;
@@ -37,24 +38,28 @@ pub(crate) fn encode(content: &[u8], recipients: &[Recipient]) -> io::Result<Enc
     if !recipients.is_empty() {
         bytes = encryption::encrypt(&bytes, recipients.iter().map(|it| &it.key))?;
     }
-    Ok(Encoded { bytes: bytes.into(), content_bytes: content.len(), is_encrypted: !recipients.is_empty() })
+    Ok(EncodedFile {
+        bytes: bytes.into(),
+        content_bytes: content.len(),
+        is_encrypted: !recipients.is_empty(),
+    })
 }
 
-/// Secret keys of age.
+/// A set of age secret keys.
 #[derive(Default)]
 pub struct Identities(Vec<encryption::SecretKey>);
 
-/// The reason why a file with the right checksum has no content.
-pub(crate) enum Undecodable {
+/// The reason why a file with a valid checksum cannot be decoded.
+pub(crate) enum DecodeError {
     NoKey,
     Malformed,
 }
 
 impl Identities {
-    /// Reads a file that `age-keygen` has written, or several of them that were joined.
+    /// Parses a key file written by `age-keygen`, or a concatenation of several such files.
     ///
     /// # Errors
-    /// If a line is no key, or there is none.
+    /// If a line is not a valid key, or the file has no key.
     pub fn parse(file: &[u8]) -> io::Result<Identities> {
         let keys = encryption::secret_keys(file)?;
         if keys.is_empty() { Err(io::Error::other("it has no secret key")) } else { Ok(Identities(keys)) }
@@ -64,21 +69,21 @@ impl Identities {
         self.0.is_empty()
     }
 
-    pub(crate) fn decode(&self, file: &BackupFile, bytes: Bytes) -> Result<Bytes, Undecodable> {
+    pub(crate) fn decode(&self, file: &BackupFile, bytes: Bytes) -> Result<Bytes, DecodeError> {
         if !file.is_compressed() {
             return Ok(bytes);
         }
         let mut frame: Box<dyn Read> = Box::new(&bytes[..]);
         if file.is_encrypted() {
             frame = match encryption::decrypt(&bytes, &self.0) {
-                Ok(decrypted) => decrypted.ok_or(Undecodable::NoKey)?,
-                Err(_) => return Err(Undecodable::Malformed),
+                Ok(decrypted) => decrypted.ok_or(DecodeError::NoKey)?,
+                Err(_) => return Err(DecodeError::Malformed),
             };
         }
         let (mut content, length) = (Vec::new(), file.content_bytes());
         match FrameDecoder::new(frame).take(length + 1).read_to_end(&mut content) {
             Ok(read) if read as u64 == length => Ok(content.into()),
-            _ => Err(Undecodable::Malformed),
+            _ => Err(DecodeError::Malformed),
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The copy of one partition, in the steps that [`crate::create`] orders.
+//! Copies one partition into a backup. [`crate::create`] calls the steps in order.
 
 use crate::chain::{Chains, Tip};
 use crate::codec::{self, Recipient};
-use crate::file::{BackupFile, Chunk, Encoded, Link};
+use crate::file::{BackupFile, Chunk, EncodedFile, Link};
 use crate::holds::Holds;
 use crate::manifest::{SavedPartition, SavedState};
 use crate::remote::{RemotePartition, VerifiedEntry, random, sleep};
@@ -15,78 +15,83 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 use tidelog_client::Client;
 use tidelog_protocol::{Bounds, BusyReason, Export, InvalidReason, RequestError};
-use tidelog_types::{Control, Era, Monotonic, Offset, Offsets, RecordHeader, RecordKind};
+use tidelog_types::{Control, Monotonic, Offset, Offsets, RecordHeader, RecordKind, RecoveryEpoch};
 
-/// A chunk ends with the read that brings it to this size.
+/// The target size of a chunk, which is a backup file that holds a range of entries. A chunk ends with the read that
+/// brings it to this size.
 const CHUNK_BYTES: usize = 8 << 20;
-/// The bytes of one read. The node's appends wait while it verifies them.
+/// The size of one read. It is limited because the node's appends wait while the node verifies the bytes.
 const READ_BYTES: u32 = 512 << 10;
-/// The most files of a partition that are being made or written.
+/// The maximum number of files of one partition that are being built or uploaded concurrently.
 const WRITES_MAX: usize = 3;
 
-/// The writer of a backup's files.
+/// Encodes and uploads the files of a backup, and enforces the rate limit.
 pub(crate) struct Uploader<'a> {
     pub(crate) client: &'a Client,
     pub(crate) store: &'a Store,
     pub(crate) progress: &'a dyn Progress,
     pub(crate) recipients: &'a [Recipient],
-    pub(crate) rate: Option<NonZeroU64>,
-    /// The number that the backup hopes for.
-    pub(crate) run: Cell<u64>,
+    pub(crate) rate_limit: Option<NonZeroU64>,
+    /// The number that the backup will get, unless a concurrent backup or prune takes it first.
+    pub(crate) tentative_number: Cell<u64>,
     pub(crate) new_bytes: Cell<u64>,
-    /// The time from which the rate allows the next read.
-    pub(crate) read_at: Cell<Monotonic>,
+    /// The earliest time at which the rate limit allows the next read.
+    pub(crate) next_read_at: Cell<Monotonic>,
 }
 
 impl Uploader<'_> {
-    /// The recipients as a manifest has them.
+    /// Returns the recipients in the form that a manifest stores: sorted and deduplicated.
     pub(crate) fn public_keys(&self) -> Vec<String> {
         Vec::from_iter(BTreeSet::from_iter(self.recipients.iter().map(|it| it.text.clone())))
     }
 
-    pub(crate) fn encode(&self, content: &[u8]) -> Result<Encoded> {
+    pub(crate) fn encode(&self, content: &[u8]) -> Result<EncodedFile> {
         codec::encode(content, self.recipients)
-            .map_err(|error| Error::Refused(format!("cannot encrypt: {error}")))
+            .map_err(|error| Error::Rejected(format!("cannot encrypt: {error}")))
     }
 
-    pub(crate) async fn write(&self, stem: &str, encoded: Encoded) -> Result<BackupFile> {
-        let name = || BackupFile::new(stem, self.run.get(), random(self.client), &encoded);
+    pub(crate) async fn write(&self, stem: &str, encoded: EncodedFile) -> Result<BackupFile> {
+        let name = || BackupFile::new(stem, self.tentative_number.get(), random(self.client), &encoded);
         let file = self.store.put(stem, &name, &encoded.bytes).await?;
         self.new_bytes.update(|bytes| bytes + file.bytes());
-        self.progress.moved(file.content_bytes());
+        self.progress.on_transferred(file.content_bytes());
         Ok(file)
     }
 
-    /// Waits until the rate allows for the bytes that were just read.
-    async fn pace(&self, bytes: usize) {
-        let (Some(rate), now) = (self.rate, self.client.cluster().backend().clock().now()) else { return };
-        self.read_at
+    /// Sleeps as long as the rate limit requires for the `bytes` that were just read.
+    async fn throttle(&self, bytes: usize) {
+        let (Some(rate), now) = (self.rate_limit, self.client.cluster().backend().clock().now()) else {
+            return;
+        };
+        self.next_read_at
             .update(|at| at.after(Duration::from_secs_f64(bytes as f64 / rate.get() as f64)).max(now));
-        sleep(self.client, self.read_at.get().since(now)).await;
+        sleep(self.client, self.next_read_at.get().since(now)).await;
     }
 }
 
+/// The state of copying one partition.
 pub(crate) struct PartitionCopy<'a> {
     pub(crate) remote: RemotePartition,
     uploader: &'a Uploader<'a>,
-    /// Each step fills its part in.
+    /// The partition's manifest entry. Each step fills in its part.
     pub(crate) saved: SavedPartition,
-    /// The records that the destination has, the latest first.
-    stored: Vec<Offsets>,
-    /// The entries before the offsets at which a chunk may have to begin.
+    /// The offset ranges that the destination already has, latest first.
+    stored_ranges: Vec<Offsets>,
+    /// For each offset at which a new chunk may have to begin, the hash that identifies the entry before it.
     links: RefCell<BTreeMap<Offset, Link>>,
     /// An estimate of the bytes to copy.
     pub(crate) missing_bytes: u64,
 }
 
 impl<'a> PartitionCopy<'a> {
-    /// Compares a partition with the `files` in its directory. `before` is its last backup for the same recipients.
+    /// Starts the copy by comparing the partition with the `files` in its backup directory. `last_backup` is the
+    /// partition's most recent backup for the same recipients.
     pub(crate) async fn begin(
         uploader: &'a Uploader<'a>,
         remote: RemotePartition,
         dir: String,
         files: &BTreeSet<BackupFile>,
-        before: Option<&SavedPartition>,
+        last_backup: Option<&SavedPartition>,
     ) -> Result<PartitionCopy<'a>> {
         let (chains, bounds) = (Chains::new(files), remote.bounds().await?);
         let saved = SavedPartition { dir, bounds, ..SavedPartition::default() };
@@ -94,52 +99,61 @@ impl<'a> PartitionCopy<'a> {
             remote,
             uploader,
             saved,
-            stored: Vec::new(),
+            stored_ranges: Vec::new(),
             links: RefCell::default(),
             missing_bytes: 0,
         };
         for tip @ (end, link) in chains.tips().take_while(|(end, _)| *end > bounds.start) {
-            if end > copy.stored.last().map_or(bounds.end, |above| above.start) || !copy.has(tip).await? {
+            if end > copy.stored_ranges.last().map_or(bounds.end, |next_range| next_range.start)
+                || !copy.contains_entry(tip).await?
+            {
                 continue;
             }
-            let chunks = Vec::from_iter(chains.back_from(tip, bounds.start));
+            let chunks = Vec::from_iter(chains.walk_back(tip, bounds.start));
             let (start, previous) = chunks.last().map_or(tip, |first| (first.offsets.start, first.previous));
-            // A new chunk below them must end with the entry that they name.
-            if start <= bounds.start || copy.has((start, previous)).await? {
-                copy.stored.push(Offsets { start, end });
+            // A new chunk before this chain must end with the entry that the chain's first chunk links to.
+            if start <= bounds.start || copy.contains_entry((start, previous)).await? {
+                copy.stored_ranges.push(Offsets { start, end });
                 copy.links.get_mut().insert(end, link);
                 copy.saved.chain_bytes += chunks.iter().map(|chunk| chunk.file.bytes()).sum::<u64>();
             }
         }
-        if let Some(before) = before.filter(|it| it.bounds.era == bounds.era) {
-            if copy.link(before.bounds.end) == before.last && before.last != Link::default() {
-                copy.saved.state =
-                    before.state.clone().filter(|it| it.pieces.iter().all(|piece| files.contains(piece)));
+        if let Some(last_backup) = last_backup.filter(|it| it.bounds.recovery_epoch == bounds.recovery_epoch)
+        {
+            if copy.link_before(last_backup.bounds.end) == last_backup.last
+                && last_backup.last != Link::default()
+            {
+                copy.saved.state = last_backup
+                    .state
+                    .clone()
+                    .filter(|it| it.chunk_files.iter().all(|file| files.contains(file)));
             }
-            // Its last entry may be trimmed by now. Only a restore up to a time follows this link.
-            copy.links.get_mut().entry(before.bounds.end).or_insert(before.last);
+            // The previous backup's last entry may have been trimmed by now. Only a point-in-time restore follows this
+            // link.
+            copy.links.get_mut().entry(last_backup.bounds.end).or_insert(last_backup.last);
         }
         Ok(copy)
     }
 
-    /// Whether the partition has an entry, and so the history that leads to it. A recovery or an older copy of a data directory
-    /// may have given its offsets to new records, the latter even within one era.
-    async fn has(&self, (end, link): Tip) -> Result<bool> {
-        let answer = match self.remote.read(Offset(end.0 - 1).into(), Some(end), 1).await {
+    /// Whether the partition contains the given entry, and therefore the history that leads to it. After a recovery or
+    /// a restart from an older copy of a data directory, the entry's offsets may belong to different records, in the
+    /// latter case even within one recovery epoch.
+    async fn contains_entry(&self, (end, link): Tip) -> Result<bool> {
+        let response = match self.remote.read(Offset(end.0 - 1).into(), Some(end), 1).await {
             Err(error) if error.is_trimmed() => return Ok(false),
-            answer => answer?,
+            response => response?,
         };
-        let entry = self.remote.entries(answer).next().transpose()?;
-        Ok(entry.is_some_and(|entry| Link::of(&entry.header, &self.uploader.public_keys()) == link))
+        let entry = self.remote.entries(response).next().transpose()?;
+        Ok(entry.is_some_and(|entry| Link::from_entry(&entry.header, &self.uploader.public_keys()) == link))
     }
 
-    fn link(&self, end: Offset) -> Link {
+    fn link_before(&self, end: Offset) -> Link {
         self.links.borrow().get(&end).copied().unwrap_or_default()
     }
 
-    /// The first records from `from` on that the destination lacks.
+    /// Returns the first range of offsets at or after `from` that is missing from the destination.
     fn missing_from(&self, from: Offset) -> Offsets {
-        let stored = self.stored.iter().rev();
+        let stored = self.stored_ranges.iter().rev();
         let start =
             stored.clone().fold(from, |next, it| if it.start <= next { next.max(it.end) } else { next });
         Offsets {
@@ -148,18 +162,24 @@ impl<'a> PartitionCopy<'a> {
         }
     }
 
-    /// Fails if the partition has gone on in another era, because it may then have lost records that are copied.
-    fn check_era(&self, era: Era) -> Result<()> {
-        let why = || format!("{} was recovered during the backup: run it again", self.remote.subject);
-        if era == self.saved.bounds.era { Ok(()) } else { Err(Error::Refused(why())) }
+    /// Fails if the partition has moved to another recovery epoch, because it may then have lost records that were
+    /// already copied.
+    fn check_recovery_epoch(&self, recovery_epoch: RecoveryEpoch) -> Result<()> {
+        let reason = || format!("{} was recovered during the backup: run it again", self.remote.subject);
+        if recovery_epoch == self.saved.bounds.recovery_epoch {
+            Ok(())
+        } else {
+            Err(Error::Rejected(reason()))
+        }
     }
 
-    /// Holds the missing records, and so fixes the start. Without room for a hold, a trim makes the backup begin again.
-    pub(crate) async fn hold(&mut self, holds: &Holds) -> Result<()> {
-        use tidelog_client::Error::{Busy, Refused};
+    /// Sets a hold (an expiring cursor) that protects the missing records from trimming, which fixes the backup's start
+    /// offset. If there is no room for a hold, the copy continues without one, and a trim then restarts the backup.
+    pub(crate) async fn acquire_hold(&mut self, holds: &Holds) -> Result<()> {
+        use tidelog_client::Error::{Busy, Rejected};
         match holds.hold(&self.remote, self.missing_from(self.saved.bounds.start).start).await {
             Err(Error::Cluster {
-                error: Refused(RequestError::CursorsFull { .. }) | Busy { reason: BusyReason::DiskFull, .. },
+                error: Rejected(RequestError::CursorsFull { .. }) | Busy { reason: BusyReason::DiskFull, .. },
                 ..
             }) => {}
             bounds => self.saved.bounds.start = bounds?.start.max(self.saved.bounds.start),
@@ -175,15 +195,15 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
-    /// Copies the state, unless no record has followed that of the last backup. `fed` says that the partition feeds a state
-    /// machine. Its leader may not know that yet.
-    pub(crate) async fn copy_state(&mut self, fed: bool) -> Result<()> {
+    /// Copies the state machine's snapshot, unless no record was appended after the last backup's snapshot.
+    /// `has_state_machine` is set if the partition is known to feed a state machine, which its leader may not know yet.
+    pub(crate) async fn copy_state(&mut self, has_state_machine: bool) -> Result<()> {
         let (remote, uploader, end) = (&self.remote, self.uploader, self.remote.bounds().await?.end);
         if end == self.saved.state.as_ref().map_or(Offset::ZERO, |state| state.end) {
             return Ok(());
         }
         let write = async |(number, VerifiedEntry { header, bytes })| {
-            uploader.pace(bytes.len()).await;
+            uploader.throttle(bytes.len()).await;
             let stem = format!("{}/state-{}-{number}", self.saved.dir, header.offset);
             uploader.write(&stem, uploader.encode(&bytes)?).await.map(|file| (header.offset, file))
         };
@@ -194,22 +214,23 @@ impl<'a> PartitionCopy<'a> {
                 .try_buffered(WRITES_MAX)
                 .try_collect::<(Vec<Offset>, Vec<_>)>()
         };
-        self.saved.state = match remote.patiently(copy).await {
-            Ok((ends, pieces)) => Some(SavedState { end: ends[0], pieces }),
+        self.saved.state = match remote.retry_snapshot(copy).await {
+            Ok((ends, files)) => Some(SavedState { end: ends[0], chunk_files: files }),
             Err(error) if !error.is_invalid(InvalidReason::NoStateMachine) => return Err(error),
-            Err(_) if fed => {
-                let why = "feeds a state machine, and its leader runs none: run the backup again";
-                return Err(Error::Refused(format!("{} {why}", remote.subject)));
+            Err(_) if has_state_machine => {
+                let reason = "feeds a state machine, and its leader runs none: run the backup again";
+                return Err(Error::Rejected(format!("{} {reason}", remote.subject)));
             }
             Err(_) => None,
         };
         Ok(())
     }
 
-    /// Reads the end, and then the tokens, so that no saved record has a higher one.
+    /// Reads the end offset first and the fencing tokens afterwards, so that no saved record has a higher token than
+    /// the saved ones.
     pub(crate) async fn read_end(&mut self) -> Result<()> {
         let bounds = self.remote.bounds().await?;
-        self.check_era(bounds.era)?;
+        self.check_recovery_epoch(bounds.recovery_epoch)?;
         self.saved.bounds = Bounds { start: self.saved.bounds.start, ..bounds };
         for VerifiedEntry { header, .. } in self.remote.export(bounds.end, Export::Tokens).await? {
             match header.control() {
@@ -223,61 +244,72 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
-    pub(crate) fn lacks_records(&self) -> bool {
+    pub(crate) fn has_missing_records(&self) -> bool {
         self.missing_from(self.saved.bounds.start).start < self.saved.bounds.end
     }
 
     pub(crate) async fn copy_records(&mut self, holds: &Holds) -> Result<()> {
         let chunks = stream::try_unfold(self.saved.bounds.start, async |next| {
-            let wanted = self.missing_from(next);
-            holds.advance(self.remote.id, wanted.start);
-            if wanted.start >= self.saved.bounds.end {
+            let missing = self.missing_from(next);
+            holds.advance(self.remote.id, missing.start);
+            if missing.start >= self.saved.bounds.end {
                 return Ok(None);
             }
-            let (start, last, content) = self.read_chunk(wanted).await?;
-            let (end, link) = (last.offsets().end, Link::of(&last, &self.uploader.public_keys()));
+            let (start, last, content) = self.read_chunk(missing).await?;
+            let (end, link) = (last.offsets().end, Link::from_entry(&last, &self.uploader.public_keys()));
             self.links.borrow_mut().insert(end, link);
-            let stem = Chunk::stem(&self.saved.dir, start, &last, [self.link(start), link]);
+            let stem = Chunk::stem(&self.saved.dir, start, &last, [self.link_before(start), link]);
             Ok(Some(((stem, self.uploader.encode(&content)?), end)))
         });
         let written = chunks
             .map_ok(async |(stem, file): (String, _)| Ok(self.uploader.write(&stem, file).await?.bytes()));
         let sizes: Result<Vec<u64>> = written.try_buffered(WRITES_MAX).try_collect().await;
         self.saved.chain_bytes += sizes?.iter().sum::<u64>();
-        self.saved.last = self.link(self.saved.bounds.end);
+        self.saved.last = self.link_before(self.saved.bounds.end);
         drop(holds.release(self.remote.id).await);
         Ok(())
     }
 
-    /// Reads the data entries that have the first of the `wanted` records. Also returns their first offset and last header.
-    async fn read_chunk(&self, wanted: Offsets) -> Result<(Offset, RecordHeader, Vec<u8>)> {
+    /// Reads one chunk of data entries, starting with the entry that contains the first `requested` record. Returns the
+    /// first offset, the last header and the bytes.
+    async fn read_chunk(&self, requested: Offsets) -> Result<(Offset, RecordHeader, Vec<u8>)> {
         let remote = &self.remote;
-        let read = |from: Offset| remote.read(from.into(), Some(wanted.end), READ_BYTES);
+        let read = |from: Offset| remote.read(from.into(), Some(requested.end), READ_BYTES);
         let mut content = Vec::with_capacity(CHUNK_BYTES + READ_BYTES as usize);
-        let (mut ends, mut sent) = (None::<(Offset, RecordHeader)>, Some(read(wanted.start)));
-        'chunk: while let Some(answer) = sent {
-            let answer = answer.await?;
-            self.check_era(answer.bounds.era)?;
-            let (bytes, next) = (answer.records.iter().map(Bytes::len).sum::<usize>(), answer.offsets.end);
-            self.uploader.pace(bytes).await;
-            let goes_on =
-                next < wanted.end && content.len() + bytes < CHUNK_BYTES && !answer.offsets.is_empty();
-            sent = goes_on.then(|| read(next));
-            for entry in remote.entries(answer) {
+        let (mut extent, mut pending_read) = (None::<(Offset, RecordHeader)>, Some(read(requested.start)));
+        'chunk: while let Some(response) = pending_read {
+            let response = response.await?;
+            self.check_recovery_epoch(response.bounds.recovery_epoch)?;
+            let (bytes, next) =
+                (response.records.iter().map(Bytes::len).sum::<usize>(), response.offsets.end);
+            self.uploader.throttle(bytes).await;
+            let should_continue =
+                next < requested.end && content.len() + bytes < CHUNK_BYTES && !response.offsets.is_empty();
+            pending_read = should_continue.then(|| read(next));
+            for entry in remote.entries(response) {
                 let VerifiedEntry { header, bytes } = entry?;
-                match ends {
+                match extent {
                     _ if header.kind != RecordKind::Data => continue,
-                    Some((_, last)) if last.generation.era() != header.generation.era() => break 'chunk,
-                    Some((_, last)) if last.offsets().end != header.offset => return Err(remote.bad_answer()),
-                    _ => ends.get_or_insert((header.offset, header)).1 = header,
+                    Some((_, last))
+                        if last.generation.recovery_epoch() != header.generation.recovery_epoch() =>
+                    {
+                        break 'chunk;
+                    }
+                    Some((_, last)) if last.offsets().end != header.offset => {
+                        return Err(remote.bad_response());
+                    }
+                    _ => extent.get_or_insert((header.offset, header)).1 = header,
                 }
                 content.extend_from_slice(&bytes);
             }
         }
-        let fits = |(start, last): &(Offset, RecordHeader)| {
-            [*start, wanted.start].is_sorted()
-                && [wanted.start.next(), last.offsets().end, wanted.end].is_sorted()
+        let is_valid_range = |(start, last): &(Offset, RecordHeader)| {
+            [*start, requested.start].is_sorted()
+                && [requested.start.next(), last.offsets().end, requested.end].is_sorted()
         };
-        ends.filter(fits).map(|(start, last)| (start, last, content)).ok_or_else(|| remote.bad_answer())
+        extent
+            .filter(is_valid_range)
+            .map(|(start, last)| (start, last, content))
+            .ok_or_else(|| remote.bad_response())
     }
 }

@@ -1,25 +1,28 @@
-//! Taking a backup. Each step ends for all partitions before the next one begins:
+//! Creates a backup. Each of the following steps completes for all partitions before the next step begins:
 //!
-//! 1. the starts, with a hold on the records that the destination lacks
-//! 2. the cursors
-//! 3. the keys, the accounts and the settings of the logs, as of one entry of the consistent core
-//! 4. the states of the state machines
-//! 5. the ends and the tokens
+//! 1. Read the start offsets, and place a *hold* (an expiring cursor that blocks trims) on the records that the
+//!    destination does not have yet.
+//! 2. Read the cursors.
+//! 3. Read the metadata keys, the accounts and the log settings, all as of one entry of the consistent core.
+//! 4. Copy the snapshots of the state machines.
+//! 5. Read the end offsets and the fencing tokens.
 //!
-//! So whatever describes a log is newer than its saved start, and older than its saved end. Then the records are copied, and
-//! the manifest is written.
+//! Because of this order, any cursor, key or snapshot that refers to a log is newer than the log's saved start and
+//! older than its saved end. After these steps, the records are copied and the manifest is written.
 
 use crate::codec::Recipient;
 use crate::copy::{PartitionCopy, Uploader};
 use crate::file::BackupFile;
+use crate::history::BackupHistory;
 use crate::holds::Holds;
 use crate::inventory::{Coverage, Gap};
 use crate::manifest::{BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, Summary};
-use crate::needs::{Directory, Needs};
-use crate::nodes::Nodes;
-use crate::remote::{CORE, RemotePartition};
-use crate::sequence::Sequence;
-use crate::{COPIES_MAX, Error, LISTINGS_MAX, Progress, REQUESTS_MAX, RUNS_MAX, Result, Store, each};
+use crate::nodes::ReachableNodes;
+use crate::remote::{CORE_SUBJECT, RemotePartition};
+use crate::requirements::{DirectoryListing, Requirements};
+use crate::{
+    ATTEMPTS_MAX, COPIES_MAX, Error, LISTINGS_MAX, Progress, REQUESTS_MAX, Result, Store, run_concurrently,
+};
 use futures_util::future::{Either, select};
 use serde::Serialize;
 use std::cell::Cell;
@@ -29,48 +32,50 @@ use std::pin::{Pin, pin};
 use tidelog_client::Client;
 use tidelog_client::logs::{LogInfo, LogState};
 use tidelog_metadata::{Command, Core};
-use tidelog_types::{At, CursorName, Offset, PartitionId};
+use tidelog_types::{CursorName, Offset, OffsetAndEpoch, PartitionId};
 
-/// The most rounds of the first three steps. Each takes in the partitions that were created during the one before.
+/// The maximum number of rounds of the first three steps. Each round adds the partitions that were created during the
+/// previous round.
 const ROUNDS_MAX: u32 = 4;
-/// The most earlier manifests that are searched for a complete one.
-const EARLIER_MAX: usize = 8;
+/// The maximum number of earlier manifests that are read in search of a complete backup.
+const EARLIER_MANIFESTS_MAX: usize = 8;
 
-/// The options of a backup. The default takes a complete one that is not encrypted.
+/// The options of a backup. By default, a backup is complete and not encrypted.
 #[derive(Clone, Debug, Default)]
 pub struct BackupOptions {
-    /// The most bytes to read in a second.
+    /// The maximum read rate, in bytes per second.
     pub rate: Option<NonZeroU64>,
     /// The names of the logs to leave out. The backup is then [partial](BackupKind::Partial).
     pub skip: Vec<String>,
     /// The public keys for which the files are encrypted.
     pub recipients: Vec<Recipient>,
-    /// Whether the backup is [stale](BackupKind::Stale). It writes nothing to the cluster.
+    /// Whether to take a [stale](BackupKind::Stale) backup, which needs no quorum and writes nothing to the cluster.
     pub stale: bool,
-    /// Whether the cluster does not count it: trims go on waiting, and the age of its last backup stays.
+    /// Whether to skip recording the backup in the cluster. If set, trims that wait for the next backup keep waiting,
+    /// and the age of the cluster's last backup is not reset.
     pub copy_only: bool,
 }
 
 /// The result of a backup.
 #[derive(Clone, Debug, Serialize)]
 pub struct BackupOutcome {
-    /// The new backup.
+    /// The summary of the new backup.
     #[serde(flatten)]
     pub summary: Summary,
-    /// The bytes of the files that this call has written, without the manifest.
+    /// The total size of the files that this call wrote, excluding the manifest.
     pub new_bytes: u64,
-    /// The logs that were skipped, or were being created, deleted or restored, and are not in the backup.
+    /// The logs that are not in the backup, because they were skipped or were being created, deleted or restored.
     pub left_out: Vec<String>,
-    /// The records that were removed since the last backup, and are in none.
+    /// The ranges of records that were removed since the last backup, and are therefore in no backup.
     pub gaps: Vec<Gap>,
-    /// Sentences for the operator.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// Takes a backup. When `interrupted` ends, the call releases its holds and fails.
+/// Takes a backup. If the `interrupted` future completes first, the call releases its holds and fails.
 ///
 /// # Errors
-/// If a partition or the store fails. The next call uses the files of this one.
+/// Fails if a request to a partition or to the store fails. The next call reuses the files that this call wrote.
 pub async fn create(
     client: &Client,
     store: &Store,
@@ -79,44 +84,53 @@ pub async fn create(
     interrupted: Pin<&mut dyn Future<Output = ()>>,
 ) -> Result<BackupOutcome> {
     let (recipients, rate, holds) = (&options.recipients, options.rate, &Holds::new(client));
-    let (run, new_bytes) = (Cell::default(), Cell::default());
+    let (tentative_number, new_bytes) = (Cell::default(), Cell::default());
     let read_at = Cell::new(client.cluster().backend().clock().now());
-    let uploader = &Uploader { client, store, progress, recipients, rate, run, new_bytes, read_at };
-    let runs = async {
-        let (mut failure, starts) = (Error::overtaken(store), &mut BTreeMap::new());
-        for _ in 0..RUNS_MAX {
-            let (nodes, sequence) = (Nodes::ask(client).await?, Sequence::read(store).await?);
-            uploader.run.set(sequence.next());
-            let (earlier, copies, lost, warnings) = Default::default();
+    let uploader = &Uploader {
+        client,
+        store,
+        progress,
+        recipients,
+        rate_limit: rate,
+        tentative_number,
+        new_bytes,
+        next_read_at: read_at,
+    };
+    let attempts = async {
+        let (mut last_error, first_starts) = (Error::too_many_conflicts(store), &mut BTreeMap::new());
+        for _ in 0..ATTEMPTS_MAX {
+            let (nodes, history) = (ReachableNodes::query(client).await?, BackupHistory::read(store).await?);
+            uploader.tentative_number.set(history.next_number());
+            let (earlier_manifests, copies, lost_partitions, warnings) = Default::default();
             match (BackupAttempt {
                 options,
                 uploader,
                 holds,
                 nodes,
-                sequence,
-                earlier,
+                history,
+                earlier_manifests,
                 copies,
-                lost,
+                lost_partitions,
                 warnings,
             })
-            .run(starts)
+            .run(first_starts)
             .await
             {
                 Ok(Some(outcome)) => return Ok(outcome),
                 Ok(None) => {}
-                // An admin has passed a hold.
-                Err(error) if error.is_trimmed() => failure = error,
+                // An admin has trimmed past a hold, so the backup must start again.
+                Err(error) if error.is_trimmed() => last_error = error,
                 Err(error) => return Err(error),
             }
         }
-        Err(failure)
+        Err(last_error)
     };
-    let created = match select(pin!(runs), select(pin!(holds.renew(client)), interrupted)).await {
-        Either::Left((created, _)) => created,
-        Either::Right(_) => Err(Error::Refused("the backup was interrupted".into())),
+    let result = match select(pin!(attempts), select(pin!(holds.renew(client)), interrupted)).await {
+        Either::Left((result, _)) => result,
+        Either::Right(_) => Err(Error::Rejected("the backup was interrupted".into())),
     };
     holds.release_all().await;
-    created
+    result
 }
 
 /// One attempt at a backup.
@@ -124,51 +138,59 @@ struct BackupAttempt<'a> {
     options: &'a BackupOptions,
     uploader: &'a Uploader<'a>,
     holds: &'a Holds,
-    nodes: Nodes,
-    sequence: Sequence<'a>,
-    /// The manifests from the last complete one on.
-    earlier: Vec<Manifest>,
-    copies: Copies<'a>,
-    /// The partitions of a stale backup that have no replica.
-    lost: BTreeSet<PartitionId>,
+    nodes: ReachableNodes,
+    history: BackupHistory<'a>,
+    /// The earlier manifests, oldest first, starting at the last complete backup.
+    earlier_manifests: Vec<Manifest>,
+    copies: PartitionCopies<'a>,
+    /// The partitions for which a stale backup found no reachable replica.
+    lost_partitions: BTreeSet<PartitionId>,
     warnings: Vec<String>,
 }
 
-/// The partitions that were begun. That of a deleted log is `None`.
+/// The partitions whose copy has begun. The value is `None` if the partition's log was deleted or the partition is
+/// lost.
 #[derive(Default)]
-struct Copies<'a>(BTreeMap<PartitionId, Option<PartitionCopy<'a>>>);
+struct PartitionCopies<'a>(BTreeMap<PartitionId, Option<PartitionCopy<'a>>>);
 
-impl<'a> Copies<'a> {
-    async fn step(
+impl<'a> PartitionCopies<'a> {
+    /// Runs `step` on every remaining copy, up to `concurrency` at a time, and drops the copies whose log was deleted.
+    async fn run_step(
         &mut self,
-        at_once: usize,
+        concurrency: usize,
         step: impl AsyncFn(&mut PartitionCopy<'a>) -> Result<()>,
     ) -> Result<()> {
         let steps = self.0.values_mut().map(async |slot| {
             if let Some(copy) = slot
-                && Error::unless_deleted(step(copy).await)?.is_none()
+                && Error::none_if_deleted(step(copy).await)?.is_none()
             {
                 *slot = None;
             }
             Ok(())
         });
-        each(at_once, steps).await.map(drop)
+        run_concurrently(concurrency, steps).await.map(drop)
     }
 }
 
 impl BackupAttempt<'_> {
-    /// Returns `None` if the run was overtaken. `starts` has the first start that any run has fixed for each directory.
-    async fn run(mut self, starts: &mut BTreeMap<String, Offset>) -> Result<Option<BackupOutcome>> {
-        let (began_ms, holds, mut source) =
+    /// Runs the attempt. Returns `None` if it lost a race with another backup or a prune and must be retried.
+    ///
+    /// `first_starts` maps each partition's directory to the start offset that the earliest attempt recorded for it.
+    async fn run(mut self, first_starts: &mut BTreeMap<String, Offset>) -> Result<Option<BackupOutcome>> {
+        let (began_ms, holds, mut core_source) =
             (self.nodes.now_ms(), self.holds, RemotePartition::core(self.uploader.client));
         if self.options.stale {
-            source = self.nodes.best_replica(&source, self.nodes.up.keys().copied()).await?.unwrap_or(source);
+            core_source = self
+                .nodes
+                .best_replica(&core_source, self.nodes.statuses.keys().copied())
+                .await?
+                .unwrap_or(core_source);
         }
-        let (mut core, mut taken) = source.read_core().await?;
-        let cluster = format!("{:08x}", taken.cluster);
+        let (mut core, mut snapshot_header) = core_source.read_core().await?;
+        let cluster = format!("{:08x}", snapshot_header.cluster);
         self.read_destination(&cluster).await?;
         if core.map().logs().count() > 0 && core.map().logs().all(|log| log.settings.is_restoring()) {
-            return Err(Error::Refused(
+            return Err(Error::Rejected(
                 "the cluster is being restored: let `tidelog restore` end first".into(),
             ));
         }
@@ -176,27 +198,30 @@ impl BackupAttempt<'_> {
             if !self.begin_partitions(&core, &cluster).await? {
                 break;
             }
-            self.copies.step(REQUESTS_MAX, async |copy| copy.read_cursors(holds).await).await?;
-            (core, taken) = source.read_core().await?;
+            self.copies.run_step(REQUESTS_MAX, async |copy| copy.read_cursors(holds).await).await?;
+            (core, snapshot_header) = core_source.read_core().await?;
         }
         for PartitionCopy { saved, .. } in self.copies.0.values().flatten() {
-            starts.entry(saved.dir.clone()).or_insert(saved.bounds.start);
+            first_starts.entry(saved.dir.clone()).or_insert(saved.bounds.start);
         }
         self.uploader
             .progress
-            .stage("copying", self.copies.0.values().flatten().map(|it| it.missing_bytes).sum());
-        let is_fed = |partition| core.map().held(partition).is_some_and(|it| it.machines.fed);
-        self.copies.step(COPIES_MAX, async |copy| copy.copy_state(is_fed(copy.remote.id)).await).await?;
+            .begin_stage("copying", self.copies.0.values().flatten().map(|it| it.missing_bytes).sum());
+        let has_state_machine =
+            |partition| core.map().entry(partition).is_some_and(|it| it.state_machines.has_state_machine);
+        self.copies
+            .run_step(COPIES_MAX, async |copy| copy.copy_state(has_state_machine(copy.remote.id)).await)
+            .await?;
         let fixed_ms = self.nodes.now_ms();
         let read_end = async |copy: &mut PartitionCopy<'_>| {
             copy.read_end().await?;
-            if !copy.lacks_records() {
+            if !copy.has_missing_records() {
                 drop(holds.release(copy.remote.id).await);
             }
             Ok(())
         };
-        self.copies.step(REQUESTS_MAX, read_end).await?;
-        self.copies.step(COPIES_MAX, async |copy| copy.copy_records(holds).await).await?;
+        self.copies.run_step(REQUESTS_MAX, read_end).await?;
+        self.copies.run_step(COPIES_MAX, async |copy| copy.copy_records(holds).await).await?;
 
         let (logs, left_out) = self.saved_logs(&core, &cluster);
         let kind = match left_out.iter().any(|name| self.options.skip.contains(name)) {
@@ -214,32 +239,32 @@ impl BackupAttempt<'_> {
             began_ms,
             fixed_ms,
             recipients: self.uploader.public_keys(),
-            era: taken.generation.era(),
+            recovery_epoch: snapshot_header.generation.recovery_epoch(),
             logs,
         };
-        if !publish(&mut self.sequence, &mut manifest).await? {
+        if !publish(&mut self.history, &mut manifest).await? {
             return Ok(None);
         }
-        if let Err(error) = self.tell_cluster(&manifest).await {
+        if let Err(error) = self.notify_cluster(&manifest).await {
             self.warnings.push(format!("the backup is whole, but the cluster has not noted it: {error}"));
         }
         let mut coverage = Coverage::default();
-        self.earlier.iter().for_each(|earlier| _ = coverage.add(earlier));
-        self.warnings.extend(manifest.losses());
+        self.earlier_manifests.iter().for_each(|earlier_manifest| _ = coverage.add(earlier_manifest));
+        self.warnings.extend(manifest.lost_partition_warnings());
         let (summary, mut gaps, new_bytes) =
             (manifest.summary(), coverage.add(&manifest), self.uploader.new_bytes.get());
-        let before = BTreeMap::from_iter(
-            self.earlier
+        let previous_bounds = BTreeMap::from_iter(
+            self.earlier_manifests
                 .iter()
                 .flat_map(|it| it.partitions().map(|saved| (&saved.dir, (it.number, saved.bounds)))),
         );
-        let is_first = self.earlier.iter().all(|it| it.kind != BackupKind::Complete);
+        let is_first_complete = self.earlier_manifests.iter().all(|it| it.kind != BackupKind::Complete);
         for (log, partition, SavedPartition { dir, bounds, .. }) in
             manifest.named_partitions().filter(|_| !self.options.stale)
         {
-            match (before.get(dir), starts.get(dir)) {
-  (None, Some(&start)) if is_first && start < bounds.start => gaps.push(Gap { log: log.into(), partition, start, end: bounds.start }),
-  (Some((backup, then)), _) if then.end > Offset::ZERO && then.era != bounds.era || then.end > bounds.end => self.warnings.push(format!(
+            match (previous_bounds.get(dir), first_starts.get(dir)) {
+  (None, Some(&start)) if is_first_complete && start < bounds.start => gaps.push(Gap { log: log.into(), partition, start, end: bounds.start }),
+  (Some((backup, old_bounds)), _) if old_bounds.end > Offset::ZERO && old_bounds.recovery_epoch != bounds.recovery_epoch || old_bounds.end > bounds.end => self.warnings.push(format!(
    "partition {partition} of the log {log} was recovered or set back: backup {backup} may have the only copy of its lost records")),
   _ => {}
  }
@@ -247,92 +272,110 @@ impl BackupAttempt<'_> {
         Ok(Some(BackupOutcome { summary, new_bytes, left_out, gaps, warnings: self.warnings }))
     }
 
-    /// Checks that this backup belongs into the destination, and reads the earlier manifests.
+    /// Checks that the destination can accept this backup, and reads the earlier manifests.
     async fn read_destination(&mut self, cluster: &str) -> Result<()> {
-        let store = self.sequence.store;
-        let refuse = |why: String| Err(Error::Refused(format!("{} has {why}", store.destination())));
-        // The newest backup of a destination is the one that is restored, so a new, empty cluster must not add one.
-        let owners = match self.sequence.cluster.clone() {
+        let store = self.history.store;
+        let reject = |reason: String| Err(Error::Rejected(format!("{} has {reason}", store.destination())));
+        // A restore uses the newest backup in the destination, so a new, empty cluster must not be able to add a backup
+        // there.
+        let owners = match self.history.cluster.clone() {
             Some(owner) => [owner].into(),
             None => store.clusters().await?,
         };
         if let Some(other) = owners.iter().find(|owner| *owner != cluster) {
-            return refuse(format!(
+            return reject(format!(
                 "the backups of another cluster ({other}): give this one a destination of its own"
             ));
         }
-        for &number in self.sequence.backups.iter().rev().take(EARLIER_MAX) {
-            match self.sequence.manifest(number).await? {
-                Ok(manifest) => self.earlier.insert(0, manifest),
-                Err(damage) => self.warnings.push(damage.to_string()),
+        for &number in self.history.backups.iter().rev().take(EARLIER_MANIFESTS_MAX) {
+            match self.history.manifest(number).await? {
+                Ok(manifest) => self.earlier_manifests.insert(0, manifest),
+                Err(corruption) => self.warnings.push(corruption.to_string()),
             }
-            if self.earlier.first().is_some_and(|it| it.kind == BackupKind::Complete) {
+            if self.earlier_manifests.first().is_some_and(|it| it.kind == BackupKind::Complete) {
                 break;
             }
         }
-        match self.earlier.last().filter(|it| !it.recipients.is_empty() && self.options.recipients.is_empty())
+        match self
+            .earlier_manifests
+            .last()
+            .filter(|it| !it.recipients.is_empty() && self.options.recipients.is_empty())
         {
             Some(last) => {
-                refuse(format!("encrypted backups: add --encrypt-to {}", last.recipients.join(",")))
+                reject(format!("encrypted backups: add --encrypt-to {}", last.recipients.join(",")))
             }
             None => self.uploader.encode(&[]).map(drop),
         }
     }
 
-    fn is_wanted(&self, log: &LogInfo) -> bool {
+    fn should_back_up(&self, log: &LogInfo) -> bool {
         !self.options.skip.contains(&log.name)
             && log.state != LogState::Deleting
             && !log.settings.is_restoring()
     }
 
-    /// Fixes the starts of the partitions that were not begun yet. Returns whether there were any.
+    /// Starts a copy of each partition that has none yet, which fixes its start offset. Returns whether there were any
+    /// such partitions.
     async fn begin_partitions(&mut self, core: &Core, cluster: &str) -> Result<bool> {
         let (map, recipients) = (core.map(), self.uploader.public_keys());
-        let earlier =
-            self.earlier.iter().filter(|it| it.recipients == recipients).flat_map(Manifest::partitions);
-        let before = BTreeMap::from_iter(earlier.filter(|it| !it.lost).map(|it| (&it.dir, it)));
-        let full = BTreeSet::from_iter(map.nodes().full());
-        let begin = async |mut remote: RemotePartition, dir: String| {
-            let members = Vec::from_iter(map.held(remote.id).into_iter().flat_map(|it| it.members.all()));
+        let earlier_partitions = self
+            .earlier_manifests
+            .iter()
+            .filter(|it| it.recipients == recipients)
+            .flat_map(Manifest::partitions);
+        let previous = BTreeMap::from_iter(earlier_partitions.filter(|it| !it.lost).map(|it| (&it.dir, it)));
+        let full_nodes = BTreeSet::from_iter(map.nodes().full_nodes());
+        let begin_copy = async |mut remote: RemotePartition, dir: String| {
+            let members = Vec::from_iter(map.entry(remote.id).into_iter().flat_map(|it| it.members.all()));
             if self.options.stale {
                 let Some(replica) = self.nodes.best_replica(&remote, members.iter().copied()).await? else {
                     return Ok(None);
                 };
                 remote = replica;
             }
-            let (files, before) = (self.sequence.files(&dir).await?.0, before.get(&dir).copied());
-            let mut copy = PartitionCopy::begin(self.uploader, remote, dir, &files, before).await?;
-            // A full disk needs its reserve, and its trims.
-            if !self.options.stale && !members.iter().any(|node| full.contains(node)) {
-                copy.hold(self.holds).await?;
+            let (files, previous) = (self.history.list_files(&dir).await?.0, previous.get(&dir).copied());
+            let mut copy = PartitionCopy::begin(self.uploader, remote, dir, &files, previous).await?;
+            // Skip the hold if a replica's disk is full, because that node needs its reserved space, and needs trims to
+            // go through.
+            if !self.options.stale && !members.iter().any(|node| full_nodes.contains(node)) {
+                copy.acquire_hold(self.holds).await?;
             }
             Ok(Some(copy))
         };
-        let all = map.logs().filter(|log| self.is_wanted(log));
-        let all =
-            all.flat_map(|log| RemotePartition::all_of(self.uploader.client, log).zip(dirs(cluster, log)));
-        let new = all.filter(|(remote, _)| !self.copies.0.contains_key(&remote.id));
-        let begun =
-            new.map(async |(remote, dir)| Ok((remote.id, Error::unless_deleted(begin(remote, dir).await)?)));
-        let begun = each(LISTINGS_MAX, begun).await?;
-        let has_new = !begun.is_empty();
-        for (partition, copy) in begun {
-            self.lost.extend(matches!(copy, Some(None)).then_some(partition));
+        let partitions = map.logs().filter(|log| self.should_back_up(log));
+        let partitions = partitions.flat_map(|log| {
+            RemotePartition::for_log(self.uploader.client, log).zip(partition_dirs(cluster, log))
+        });
+        let new_partitions = partitions.filter(|(remote, _)| !self.copies.0.contains_key(&remote.id));
+        let started = new_partitions.map(async |(remote, dir)| {
+            Ok((remote.id, Error::none_if_deleted(begin_copy(remote, dir).await)?))
+        });
+        let started = run_concurrently(LISTINGS_MAX, started).await?;
+        let has_new = !started.is_empty();
+        for (partition, copy) in started {
+            self.lost_partitions.extend(matches!(copy, Some(None)).then_some(partition));
             self.copies.0.insert(partition, copy.flatten());
         }
         Ok(has_new)
     }
 
-    /// Returns the logs that were copied, and the names of the others.
+    /// Returns the logs that were copied, and the names of the logs that were left out.
     fn saved_logs(&self, core: &Core, cluster: &str) -> (Vec<SavedLog>, Vec<String>) {
         let (mut logs, mut left_out) = (Vec::new(), Vec::new());
         for log @ &LogInfo { owner, replicas, settings, .. } in core.map().logs() {
-            let begun = log.partitions.iter().zip(dirs(cluster, log)).map_while(|(id, dir)| {
-                let lost =
-                    self.lost.contains(&id).then(|| SavedPartition { dir, lost: true, ..Default::default() });
-                Some(self.copies.0.get(&id)?.as_ref().map(|copy| copy.saved.clone()).or(lost))
-            });
-            match begun.collect::<Option<Vec<_>>>().filter(|begun| self.is_wanted(log) && !begun.is_empty()) {
+            let saved_partitions =
+                log.partitions.iter().zip(partition_dirs(cluster, log)).map_while(|(id, dir)| {
+                    let lost = self.lost_partitions.contains(&id).then(|| SavedPartition {
+                        dir,
+                        lost: true,
+                        ..Default::default()
+                    });
+                    Some(self.copies.0.get(&id)?.as_ref().map(|copy| copy.saved.clone()).or(lost))
+                });
+            match saved_partitions
+                .collect::<Option<Vec<_>>>()
+                .filter(|saved_partitions| self.should_back_up(log) && !saved_partitions.is_empty())
+            {
                 Some(partitions) => logs.push(SavedLog {
                     name: log.name.clone(),
                     owner,
@@ -347,15 +390,18 @@ impl BackupAttempt<'_> {
         (logs, left_out)
     }
 
+    /// Writes the file with the unleased metadata keys and the accounts. If the previous backup's file is identical and
+    /// intact, it is reused.
     async fn save_core(&self, core: &Core, cluster: &str) -> Result<BackupFile> {
         let keys =
             core.unleased_keys().map(|(key, value, owner)| (key.into(), (value.into(), owner))).collect();
         let saved = SavedCore { keys, accounts: core.map().access().accounts().cloned().collect() };
         let encoded =
             self.uploader.encode(&postcard::to_allocvec(&saved).expect("keys are lists of bytes"))?;
-        if let Some(Manifest { keys, .. }) = self.earlier.last().filter(|last| last.keys.has(&encoded.bytes))
+        if let Some(Manifest { keys, .. }) =
+            self.earlier_manifests.last().filter(|last| last.keys.matches(&encoded.bytes))
             && self
-                .sequence
+                .history
                 .store
                 .read(&keys.0, keys.bytes())
                 .await
@@ -366,55 +412,67 @@ impl BackupAttempt<'_> {
         self.uploader.write(&format!("{cluster}/core/keys"), encoded).await
     }
 
-    /// Releases the records that have waited for this backup, and notes its time.
-    async fn tell_cluster(&mut self, manifest: &Manifest) -> Result<()> {
+    /// Reports the finished backup to the cluster: advances the `NEXT_BACKUP` cursors, which releases the records that
+    /// were retained for this backup, and records the backup's time if it is complete.
+    async fn notify_cluster(&mut self, manifest: &Manifest) -> Result<()> {
         if self.options.stale || self.options.copy_only {
             return Ok(());
         }
         let name: CursorName = CursorName::NEXT_BACKUP.parse().expect("the name is valid");
         let release = async |PartitionCopy { remote, saved, .. }: &mut PartitionCopy<'_>| {
-            let waits = |it: &tidelog_protocol::Cursor| it.name == name && it.offset < saved.bounds.end;
+            let is_waiting = |it: &tidelog_protocol::Cursor| it.name == name && it.offset < saved.bounds.end;
             // The cursor may have been deleted or moved since it was saved.
-            if saved.cursors.iter().any(waits) && remote.cursors().await?.iter().any(waits) {
-                remote.set_cursor(name, At::new(saved.bounds.end, saved.bounds.era), None).await?;
+            if saved.cursors.iter().any(is_waiting) && remote.cursors().await?.iter().any(is_waiting) {
+                remote
+                    .set_cursor(
+                        name,
+                        OffsetAndEpoch::new(saved.bounds.end, saved.bounds.recovery_epoch),
+                        None,
+                    )
+                    .await?;
             }
             Ok(())
         };
-        self.copies.step(REQUESTS_MAX, release).await?;
+        self.copies.run_step(REQUESTS_MAX, release).await?;
         if manifest.kind == BackupKind::Complete {
             let core = self.uploader.client.consistent_core();
-            core.outcome(Command::BackedUp { began_ms: manifest.began_ms }).await.map_err(Error::of(CORE))?;
+            core.execute(Command::RecordBackup { began_ms: manifest.began_ms })
+                .await
+                .map_err(Error::with_subject(CORE_SUBJECT))?;
         }
         Ok(())
     }
 }
 
-/// The directories of a log's partitions.
-fn dirs(cluster: &str, log: &LogInfo) -> impl Iterator<Item = String> {
+/// Returns the directory paths for a log's partitions, in partition order. The iterator does not end.
+fn partition_dirs(cluster: &str, log: &LogInfo) -> impl Iterator<Item = String> {
     (0u32..).map(move |number| format!("{cluster}/{}/{number}", log.id))
 }
 
-/// Gives the manifest the next number, and writes it. Returns false if the backup must be taken again: another one has ended
-/// first, and may be newer, or a prune has condemned one of its files.
-async fn publish(sequence: &mut Sequence<'_>, manifest: &mut Manifest) -> Result<bool> {
-    let (first, mut needs) = (sequence.next(), Needs::default());
-    needs.add(manifest);
-    for _ in 0..RUNS_MAX {
-        (manifest.number, manifest.after_prune) = (sequence.next(), sequence.prune.number);
-        if !manifest.is_possible() {
-            return Err(Error::Refused(
+/// Assigns the next backup number to the manifest and writes it. Returns false if the backup must be taken again,
+/// either because another backup finished first and may be newer, or because a prune has marked one of its files for
+/// deletion.
+async fn publish(history: &mut BackupHistory<'_>, manifest: &mut Manifest) -> Result<bool> {
+    let (first_number, mut requirements) = (history.next_number(), Requirements::default());
+    requirements.add(manifest);
+    for _ in 0..ATTEMPTS_MAX {
+        (manifest.number, manifest.after_prune) = (history.next_number(), history.last_prune.number);
+        if !manifest.is_valid() {
+            return Err(Error::Rejected(
                 "the answers of the nodes contradict each other: run the backup again".into(),
             ));
-        } else if sequence.append(manifest).await? {
+        } else if history.append(manifest).await? {
             return Ok(true);
         }
-        let lacks_files = needs.0.iter().map(async |(dir, needs)| {
-            Ok(Directory::new(dir, needs, &sequence.files(dir).await?.0)
-                .missing(sequence.store)
+        let has_missing_files = requirements.0.iter().map(async |(dir, requirements)| {
+            Ok(DirectoryListing::new(dir, requirements, &history.list_files(dir).await?.0)
+                .missing_files(history.store)
                 .next()
                 .is_some())
         });
-        if sequence.backups.last() >= Some(&first) || each(LISTINGS_MAX, lacks_files).await?.contains(&true) {
+        if history.backups.last() >= Some(&first_number)
+            || run_concurrently(LISTINGS_MAX, has_missing_files).await?.contains(&true)
+        {
             break;
         }
     }

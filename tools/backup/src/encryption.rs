@@ -1,5 +1,5 @@
-//! Encryption with [age](https://age-encryption.org/v1). The module `no_encryption` takes its place in a build without the
-//! feature `encryption`.
+//! Encryption with [age](https://age-encryption.org/v1). In a build without the `encryption` feature, the
+//! `no_encryption` module replaces this one.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(crate) fn encrypt<'a>(bytes: &[u8], keys: impl Iterator<Item = &'a PublicKey
     encryptor.finish()
 }
 
-/// Returns the plaintext, or `None` if no key fits.
+/// Returns a reader for the plaintext, or `None` if none of the keys matches.
 pub(crate) fn decrypt<'a>(bytes: &'a [u8], keys: &[SecretKey]) -> io::Result<Option<Box<dyn Read + 'a>>> {
     match age::Decryptor::new_buffered(bytes).and_then(|it| it.decrypt(keys.iter().map(|key| &**key as _))) {
         Ok(plaintext) => Ok(Some(Box::new(plaintext))),

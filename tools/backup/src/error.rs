@@ -3,74 +3,76 @@
 use crate::{Result, Store};
 use tidelog_protocol::{InvalidReason, RequestError};
 
-/// The reason why a backup or a restore has not ended.
+/// The reason why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The directory or the bucket cannot be used.
-    #[error("{destination}: {why}")]
+    /// The directory or the bucket cannot be accessed.
+    #[error("{destination}: {reason}")]
     Store {
         /// The destination, or a file in it.
         destination: String,
         /// The store's error.
-        why: String,
+        reason: String,
     },
-    /// A file of a backup is missing, or does not have its bytes.
+    /// A backup file is missing or corrupt.
     #[error("{file} {fault}")]
-    Damaged {
+    Corrupt {
         /// The file.
         file: String,
-        /// The rest of the sentence.
+        /// What is wrong with the file, phrased to follow its name, such as "is missing".
         fault: String,
     },
-    /// A request to the cluster has failed.
+    /// A request to the cluster failed.
     #[error("{subject}: {error}")]
     Cluster {
-        /// The log or partition.
+        /// The log or partition that the request was for.
         subject: String,
         /// The client's error.
         error: tidelog_client::Error,
     },
-    /// The call cannot be carried out as it is. The text says what to do.
+    /// The operation cannot proceed as requested. The message tells the operator what to do.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl Error {
-    /// Returns a function that adds its subject to an error of the client.
-    pub(crate) fn of(subject: &str) -> impl Fn(tidelog_client::Error) -> Error {
+    /// Returns a function that wraps a client error together with `subject`, the log or partition that it concerns.
+    pub(crate) fn with_subject(subject: &str) -> impl Fn(tidelog_client::Error) -> Error {
         |error| Error::Cluster { subject: subject.to_owned(), error }
     }
 
-    pub(crate) fn overtaken(store: &Store) -> Error {
-        Error::Refused(format!(
+    /// Returns the error for a call that has repeatedly lost races with other backups or prunes.
+    pub(crate) fn too_many_conflicts(store: &Store) -> Error {
+        Error::Rejected(format!(
             "other backups or prunes of {} have ended first, again and again: repeat the command",
             store.destination()
         ))
     }
 
-    /// Makes the damage of a file the inner error.
-    pub(crate) fn unless_damaged<T>(result: Result<T>) -> Result<Result<T>> {
-        if let Err(Error::Damaged { .. }) = result { Ok(result) } else { result.map(Ok) }
+    /// Moves a corruption error into the inner result, so that the caller can handle it while `?` propagates all other
+    /// errors.
+    pub(crate) fn catch_corruption<T>(result: Result<T>) -> Result<Result<T>> {
+        if let Err(Error::Corrupt { .. }) = result { Ok(result) } else { result.map(Ok) }
     }
 
-    /// Returns `None` if the log was deleted.
-    pub(crate) fn unless_deleted<T>(result: Result<T>) -> Result<Option<T>> {
+    /// Converts the error for a deleted log into `Ok(None)`.
+    pub(crate) fn none_if_deleted<T>(result: Result<T>) -> Result<Option<T>> {
         match result {
-            Err(error) if error.refusal() == Some(&RequestError::LogDeleted) => Ok(None),
+            Err(error) if error.rejection() == Some(&RequestError::LogDeleted) => Ok(None),
             result => result.map(Some),
         }
     }
 
     pub(crate) fn is_invalid(&self, expected: InvalidReason) -> bool {
-        matches!(self.refusal(), Some(RequestError::Invalid { reason, .. }) if *reason == expected)
+        matches!(self.rejection(), Some(RequestError::Invalid { reason, .. }) if *reason == expected)
     }
 
     pub(crate) fn is_trimmed(&self) -> bool {
-        matches!(self.refusal(), Some(RequestError::Truncated { .. }))
+        matches!(self.rejection(), Some(RequestError::Truncated { .. }))
     }
 
-    /// The answer of a node, if it has refused the request.
-    pub fn refusal(&self) -> Option<&RequestError> {
-        if let Error::Cluster { error, .. } = self { error.refusal() } else { None }
+    /// Returns the node's error response, if a node rejected the request.
+    pub fn rejection(&self) -> Option<&RequestError> {
+        if let Error::Cluster { error, .. } = self { error.rejection() } else { None }
     }
 }

@@ -1,33 +1,37 @@
-//! The names of a backup's files. A name describes its content, so a listing needs no index.
+//! The names of backup files. Each name describes the file's content, so a directory listing is enough and no index is
+//! needed.
 
 use serde::{Deserialize, Serialize};
-use tidelog_types::{Era, Offset, Offsets, RecordHeader, checksum};
+use tidelog_types::{Offset, Offsets, RecordHeader, RecoveryEpoch, checksum};
 use twox_hash::XxHash64;
 
-/// The most bytes of a file, and of its content. The keys are the largest.
+/// The maximum size of a file, and of its decoded content. The file with the metadata keys is the largest.
 pub(crate) const FILE_BYTES_MAX: u64 = 128 << 20;
 
-/// The path of a file. It ends with the file's length and checksum, and is written at most once.
+/// The path of a backup file. The name ends with the file's length and checksum, and each path is written at most once.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub(crate) struct BackupFile(pub(crate) String);
 
-/// The bytes of a file.
-pub(crate) struct Encoded {
+/// The bytes of a file, after compression and optional encryption.
+pub(crate) struct EncodedFile {
     pub(crate) bytes: bytes::Bytes,
     pub(crate) content_bytes: usize,
     pub(crate) is_encrypted: bool,
 }
 
 impl BackupFile {
-    /// `run` is the number that the writing backup hopes for, and `salt` is random.
-    pub(crate) fn new(stem: &str, run: u64, salt: u64, file: &Encoded) -> BackupFile {
-        let (content, bytes, crc) = (file.content_bytes, file.bytes.len(), checksum(&file.bytes));
-        let age = if file.is_encrypted { ".age" } else { "" };
-        BackupFile(format!("{stem}-{run}-{salt:016x}-{content}-{bytes}-{crc:08x}.lz4{age}"))
+    /// Builds the name for `file`. `tentative_number` is the backup number that the writing run expects to get, and
+    /// `salt` is random.
+    pub(crate) fn new(stem: &str, tentative_number: u64, salt: u64, file: &EncodedFile) -> BackupFile {
+        let (content_bytes, bytes, crc) = (file.content_bytes, file.bytes.len(), checksum(&file.bytes));
+        let age_suffix = if file.is_encrypted { ".age" } else { "" };
+        BackupFile(format!(
+            "{stem}-{tentative_number}-{salt:016x}-{content_bytes}-{bytes}-{crc:08x}.lz4{age_suffix}"
+        ))
     }
 
-    /// A number of the name, counted from its end.
-    fn field(&self, from_end: usize, radix: u32) -> Option<u64> {
+    /// Parses the dash-separated numeric field of the name that is `from_end` positions before the last one.
+    fn name_field(&self, from_end: usize, radix: u32) -> Option<u64> {
         u64::from_str_radix(self.0.rsplit('-').nth(from_end)?.split('.').next()?, radix).ok()
     }
 
@@ -39,84 +43,94 @@ impl BackupFile {
         self.0.ends_with(".lz4.age")
     }
 
-    /// The files of version 0.1 are not.
+    /// Whether the file is compressed. Files written by version 0.1 are not.
     pub(crate) fn is_compressed(&self) -> bool {
         self.is_encrypted() || self.0.ends_with(".lz4")
     }
 
+    /// The size of the file according to its name.
     pub(crate) fn bytes(&self) -> u64 {
-        self.field(1, 10).unwrap_or(0).min(FILE_BYTES_MAX)
+        self.name_field(1, 10).unwrap_or(0).min(FILE_BYTES_MAX)
     }
 
+    /// The size of the decoded content according to the file's name.
     pub(crate) fn content_bytes(&self) -> u64 {
-        self.field(1 + usize::from(self.is_compressed()), 10).unwrap_or(0).min(FILE_BYTES_MAX)
+        self.name_field(1 + usize::from(self.is_compressed()), 10).unwrap_or(0).min(FILE_BYTES_MAX)
     }
 
-    /// See [`Self::new`]. It is `None` if this version has not written the file.
-    pub(crate) fn run(&self) -> Option<u64> {
-        self.field(4, 10).filter(|_| self.is_compressed())
+    /// The backup number that the writing run expected to get; see [`Self::new`]. Returns `None` if the name is not in
+    /// this version's format.
+    pub(crate) fn tentative_number(&self) -> Option<u64> {
+        self.name_field(4, 10).filter(|_| self.is_compressed())
     }
 
-    pub(crate) fn has(&self, bytes: &[u8]) -> bool {
-        self.bytes() == bytes.len() as u64 && self.field(0, 16) == Some(checksum(bytes).into())
+    /// Whether `bytes` has the length and checksum that the name records.
+    pub(crate) fn matches(&self, bytes: &[u8]) -> bool {
+        self.bytes() == bytes.len() as u64 && self.name_field(0, 16) == Some(checksum(bytes).into())
     }
 
-    /// The file in a list of condemned ones.
+    /// A hash of the path, which identifies the file in a prune's list of files that are marked for deletion.
     pub(crate) fn id(&self) -> u64 {
         XxHash64::oneshot(0, self.0.as_bytes())
     }
 }
 
-/// The identity of an entry, and so of the history that leads to it. The default stands for an unknown entry.
+/// A fingerprint of a log entry, which also identifies the history that leads to the entry. Chunk names contain links,
+/// so that chunks can be chained. The default value stands for an unknown entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Link(pub(crate) u64);
 
 impl Link {
-    /// Files for other `recipients` get other links. Names are not encrypted, so the payload's checksum has no part in it.
-    pub(crate) fn of(entry: &RecordHeader, recipients: &[String]) -> Link {
-        let (end, bytes) = (entry.offsets().end.0, entry.payload_len.into());
-        let numbers =
-            [end, entry.index.0, entry.generation.0, entry.timestamp.0, bytes].map(u64::to_le_bytes);
+    /// Computes the link of `entry`. The hash is seeded with `recipients`, so files that are encrypted for other keys
+    /// get different links. It does not cover the payload's checksum, because file names are not encrypted.
+    pub(crate) fn from_entry(entry: &RecordHeader, recipients: &[String]) -> Link {
+        let (end, payload_len) = (entry.offsets().end.0, entry.payload_len.into());
+        let fields =
+            [end, entry.index.0, entry.generation.0, entry.timestamp.0, payload_len].map(u64::to_le_bytes);
         let seed = XxHash64::oneshot(0, recipients.concat().as_bytes());
-        // Programs that read JSON keep 53 bits of a number.
-        Link((XxHash64::oneshot(seed, numbers.as_flattened()) >> 11).max(1))
+        // Many JSON parsers preserve only 53 bits of a number.
+        Link((XxHash64::oneshot(seed, fields.as_flattened()) >> 11).max(1))
     }
 }
 
-/// A file with consecutive data entries of one era.
+/// A backup file that contains consecutive data entries of one recovery epoch.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) offsets: Offsets,
-    pub(crate) era: Era,
+    pub(crate) recovery_epoch: RecoveryEpoch,
     /// The timestamp of the last entry.
     pub(crate) time_ms: u64,
-    /// The data entry before the first one.
+    /// The link of the data entry that precedes the first one.
     pub(crate) previous: Link,
+    /// The link of the last entry.
     pub(crate) last: Link,
     pub(crate) file: BackupFile,
 }
 
 impl Chunk {
-    /// The beginning of the path of a chunk that ends with `entry`.
+    /// Returns the path prefix for a chunk that starts at `start` and ends with `entry`.
     pub(crate) fn stem(
         dir: &str,
         start: Offset,
         entry: &RecordHeader,
         [previous, last]: [Link; 2],
     ) -> String {
-        let (end, era, time) = (entry.offsets().end, entry.generation.era(), entry.timestamp.0);
-        format!("{dir}/records-{start}-{end}-{era}-{time}-{}-{}", previous.0, last.0)
+        let (end, recovery_epoch, time) =
+            (entry.offsets().end, entry.generation.recovery_epoch(), entry.timestamp.0);
+        format!("{dir}/records-{start}-{end}-{recovery_epoch}-{time}-{}-{}", previous.0, last.0)
     }
 
-    /// Reads the name of a file. Returns `None` if it is no chunk's. The links of version 0.1 mean nothing.
-    pub(crate) fn of(file: &BackupFile) -> Option<Chunk> {
-        let mut numbers = file.0.rsplit_once("/records-")?.1.split('-');
-        let mut next = || numbers.next()?.parse().ok();
-        let offsets = Offsets { start: Offset(next()?), end: Offset(next()?) };
-        let (era, time_ms, previous, last) = (Era(next()?), next()?, Link(next()?), Link(next()?));
+    /// Parses a file's name. Returns `None` if the file is not a chunk. In files written by version 0.1, the links are
+    /// meaningless.
+    pub(crate) fn parse(file: &BackupFile) -> Option<Chunk> {
+        let mut fields = file.0.rsplit_once("/records-")?.1.split('-');
+        let mut next_field = || fields.next()?.parse().ok();
+        let offsets = Offsets { start: Offset(next_field()?), end: Offset(next_field()?) };
+        let (recovery_epoch, time_ms, previous, last) =
+            (RecoveryEpoch(next_field()?), next_field()?, Link(next_field()?), Link(next_field()?));
         (offsets.start < offsets.end).then(|| Chunk {
             offsets,
-            era,
+            recovery_epoch,
             time_ms,
             previous,
             last,
@@ -124,16 +138,17 @@ impl Chunk {
         })
     }
 
-    /// Whether these are the entries that the name describes.
-    pub(crate) fn describes(&self, entries: &[RecordHeader]) -> bool {
-        let is_ours = |it: &RecordHeader| {
+    /// Whether `entries` are the entries that the chunk's name describes.
+    pub(crate) fn matches_entries(&self, entries: &[RecordHeader]) -> bool {
+        let belongs_to_chunk = |it: &RecordHeader| {
             it.kind == tidelog_types::RecordKind::Data
-                && it.generation.era() == self.era
+                && it.generation.recovery_epoch() == self.recovery_epoch
                 && it.offset < self.offsets.end
         };
-        entries.iter().all(is_ours)
-            && entries
-                .is_sorted_by(|one, next| one.offsets().end == next.offset && one.timestamp <= next.timestamp)
+        entries.iter().all(belongs_to_chunk)
+            && entries.is_sorted_by(|entry, next| {
+                entry.offsets().end == next.offset && entry.timestamp <= next.timestamp
+            })
             && entries.first().is_some_and(|first| first.offset == self.offsets.start)
             && entries.last().map(|last| (last.offsets().end, last.timestamp.0))
                 == Some((self.offsets.end, self.time_ms))

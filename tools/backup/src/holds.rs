@@ -1,7 +1,8 @@
-//! The cursors that keep records until one run of a backup has copied them. They expire, so a run that is killed fills no disk.
+//! Holds: cursors that keep records from being trimmed until the current backup run has copied them. The cursors
+//! expire, so a run that is killed cannot fill up a disk.
 
 use crate::remote::{RemotePartition, random, sleep};
-use crate::{REQUESTS_MAX, Result, each};
+use crate::{REQUESTS_MAX, Result, run_concurrently};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -10,27 +11,30 @@ use tidelog_client::Client;
 use tidelog_protocol::{Bounds, Operation};
 use tidelog_types::{Authority, CursorName, Offset, PartitionId};
 
-const EXPIRY: Duration = Duration::from_secs(120);
-const RENEW_EVERY: Duration = Duration::from_secs(20);
+const HOLD_EXPIRY: Duration = Duration::from_secs(120);
+const RENEW_INTERVAL: Duration = Duration::from_secs(20);
 
+/// The holds of one backup run, which all use the same random cursor name.
 pub(crate) struct Holds {
     name: CursorName,
-    held: RefCell<BTreeMap<PartitionId, (RemotePartition, Offset)>>,
+    /// The partitions that have a hold, each with the first offset to retain.
+    active: RefCell<BTreeMap<PartitionId, (RemotePartition, Offset)>>,
 }
 
 impl Holds {
     pub(crate) fn new(client: &Client) -> Holds {
         let name = format!("{}{:016x}", CursorName::HOLD_PREFIX, random(client));
-        Holds { name: name.parse().expect("the name is valid"), held: RefCell::default() }
+        Holds { name: name.parse().expect("the name is valid"), active: RefCell::default() }
     }
 
     async fn set(&self, remote: &RemotePartition, from: Offset) -> Result<Bounds> {
-        remote.set_cursor(self.name, from.into(), Some(EXPIRY)).await
+        remote.set_cursor(self.name, from.into(), Some(HOLD_EXPIRY)).await
     }
 
-    /// Keeps the records from `from` on, as far as the partition still has them. Returns its bounds at that moment.
+    /// Retains the records from offset `from` onward, to the extent that the partition still has them. Returns the
+    /// partition's bounds at that moment.
     pub(crate) async fn hold(&self, remote: &RemotePartition, from: Offset) -> Result<Bounds> {
-        self.held.borrow_mut().insert(remote.id, (remote.clone(), from));
+        self.active.borrow_mut().insert(remote.id, (remote.clone(), from));
         self.set(remote, from).await
     }
 
@@ -38,33 +42,41 @@ impl Holds {
         self.name
     }
 
-    /// Lets the next renewal release the records below `to`.
+    /// Moves the hold forward, so that the next renewal releases the records below `to`.
     pub(crate) fn advance(&self, partition: PartitionId, to: Offset) {
-        self.held.borrow_mut().entry(partition).and_modify(|(_, from)| *from = to);
+        self.active.borrow_mut().entry(partition).and_modify(|(_, from)| *from = to);
     }
 
-    /// Renews the cursors for ever. A failure is noticed only if a record is then gone when it is read.
+    /// Renews the cursors forever. Errors are ignored here, so a failed renewal surfaces only if a record has been
+    /// trimmed by the time it is read.
     pub(crate) async fn renew(&self, client: &Client) -> Infallible {
         loop {
-            sleep(client, RENEW_EVERY).await;
-            let partitions = Vec::from_iter(self.held.borrow().keys().copied());
-            let held = partitions.iter().filter_map(|id| self.held.borrow().get(id).cloned());
+            sleep(client, RENEW_INTERVAL).await;
+            let partitions = Vec::from_iter(self.active.borrow().keys().copied());
+            let holds = partitions.iter().filter_map(|id| self.active.borrow().get(id).cloned());
             drop(
-                each(REQUESTS_MAX, held.map(async |(remote, from)| Ok(self.set(&remote, from).await))).await,
+                run_concurrently(
+                    REQUESTS_MAX,
+                    holds.map(async |(remote, from)| Ok(self.set(&remote, from).await)),
+                )
+                .await,
             );
         }
     }
 
-    /// Deletes the cursor of a partition. After a failure it expires.
+    /// Deletes the partition's cursor. If the request fails, the cursor expires on its own.
     pub(crate) async fn release(&self, partition: PartitionId) -> Result<()> {
-        let Some((remote, _)) = self.held.borrow_mut().remove(&partition) else { return Ok(()) };
-        let deleted = remote.operate(Operation::DeleteCursor { name: self.name, by: Authority::None }).await;
-        crate::Error::unless_deleted(deleted).map(drop)
+        let Some((remote, _)) = self.active.borrow_mut().remove(&partition) else { return Ok(()) };
+        let deleted = remote.execute(Operation::DeleteCursor { name: self.name, by: Authority::None }).await;
+        crate::Error::none_if_deleted(deleted).map(drop)
     }
 
-    /// Deletes the remaining cursors, as long as the cluster answers.
+    /// Deletes the remaining cursors, and gives up at the first error.
     pub(crate) async fn release_all(&self) {
-        let partitions = Vec::from_iter(self.held.borrow().keys().copied());
-        drop(each(REQUESTS_MAX, partitions.into_iter().map(|partition| self.release(partition))).await);
+        let partitions = Vec::from_iter(self.active.borrow().keys().copied());
+        drop(
+            run_concurrently(REQUESTS_MAX, partitions.into_iter().map(|partition| self.release(partition)))
+                .await,
+        );
     }
 }

@@ -1,28 +1,28 @@
-//! Listing and checking backups, without a cluster.
+//! Lists and verifies backups. Neither needs a cluster.
 
+use crate::history::BackupHistory;
 use crate::manifest::{BackupKind, Manifest, Summary};
-use crate::needs::{Directory, Needs};
-use crate::sequence::Sequence;
-use crate::{COPIES_MAX, Error, LISTINGS_MAX, Progress, Result, Store, each};
+use crate::requirements::{DirectoryListing, Requirements};
+use crate::{COPIES_MAX, Error, LISTINGS_MAX, Progress, Result, Store, run_concurrently};
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tidelog_types::{Era, LogName, Offset};
+use tidelog_types::{LogName, Offset, RecoveryEpoch};
 
-/// The most faults that are kept for one backup.
+/// The maximum number of faults that are reported for one backup.
 const FAULTS_MAX: usize = 1000;
 
-/// One backup of a destination.
+/// One backup in a destination.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ListedBackup {
-    /// It has only the number if the manifest cannot be read.
+    /// The backup's summary. If the manifest cannot be read, only the backup number is set.
     #[serde(flatten)]
     pub summary: Summary,
-    /// One sentence for each file that was found missing or damaged.
+    /// One message for each file that was found to be missing or corrupt.
     pub faults: Vec<String>,
-    /// The records between the backups before it and this one.
+    /// The records that are missing between the earlier backups and this one.
     pub gaps: Vec<Gap>,
-    /// The spans that end with it. A backup with faults counts for none.
+    /// The restorable spans that end with this backup. A backup with faults is not part of any span.
     pub restorable: Vec<Span>,
 }
 
@@ -49,7 +49,7 @@ impl std::fmt::Display for Gap {
     }
 }
 
-/// Records of a partition that consecutive backups have without a gap.
+/// A range of a partition's records that consecutive backups cover without a gap.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Span {
     /// The name of the log.
@@ -62,18 +62,19 @@ pub struct Span {
     pub end: Offset,
     /// The numbers of the first and the last of these backups.
     pub backups: [u64; 2],
-    /// The first and the last time to which the partition can be restored, in ms since 1970. That takes two complete backups,
-    /// or one that has the partition from its first record on. The first time is then 0.
+    /// The earliest and the latest time to which the partition can be restored, in milliseconds since the Unix epoch. A
+    /// point-in-time restore needs two complete backups, or one that contains the partition from its first record
+    /// onward, in which case the earliest time is 0.
     pub until_ms: Option<[u64; 2]>,
 }
 
-/// The spans of backups that are added in their order.
+/// Accumulates the spans that a series of backups covers. The backups must be added oldest first.
 #[derive(Default)]
 pub(crate) struct Coverage {
-    /// The last span of each partition by its directory, with its era.
-    open: BTreeMap<String, (Span, Era)>,
+    /// The latest span of each partition, with its recovery epoch, keyed by the partition's directory.
+    open: BTreeMap<String, (Span, RecoveryEpoch)>,
     closed: Vec<Span>,
-    /// Whether a complete backup was added. A partition that it lacks was created later.
+    /// Whether a complete backup has been added. Any partition that is missing from that backup was created later.
     has_complete: bool,
 }
 
@@ -82,17 +83,21 @@ impl Coverage {
     pub(crate) fn add(&mut self, manifest: &Manifest) -> Vec<Gap> {
         let (mut gaps, is_complete) = (Vec::new(), manifest.kind == BackupKind::Complete);
         for (log, partition, saved) in manifest.named_partitions().filter(|(.., it)| !it.lost) {
-            let (mut before, start, end) =
+            let (mut previous, start, end) =
                 (self.open.remove(&saved.dir), saved.bounds.start, saved.bounds.end);
-            let reached =
-                before.as_ref().map(|(span, _)| span.end).or(self.has_complete.then_some(Offset::ZERO));
-            if let Some(reached) = reached.filter(|reached| *reached < start && log != LogName::GROUPS) {
-                gaps.push(Gap { log: log.into(), partition, start: reached, end: start });
+            let covered_end =
+                previous.as_ref().map(|(span, _)| span.end).or(self.has_complete.then_some(Offset::ZERO));
+            if let Some(covered_end) =
+                covered_end.filter(|covered_end| *covered_end < start && log != LogName::GROUPS)
+            {
+                gaps.push(Gap { log: log.into(), partition, start: covered_end, end: start });
             }
-            let is_all = before.is_none() && start == Offset::ZERO;
-            let ended = before.take_if(|(span, era)| span.end < start || *era != saved.bounds.era);
+            let covers_from_zero = previous.is_none() && start == Offset::ZERO;
+            let ended = previous.take_if(|(span, recovery_epoch)| {
+                span.end < start || *recovery_epoch != saved.bounds.recovery_epoch
+            });
             self.closed.extend(ended.map(|(span, _)| span));
-            let new = || Span {
+            let new_span = || Span {
                 log: log.into(),
                 partition,
                 start,
@@ -100,84 +105,88 @@ impl Coverage {
                 backups: [manifest.number; 2],
                 until_ms: None,
             };
-            let mut span = before.map_or_else(new, |(span, _)| span);
+            let mut span = previous.map_or_else(new_span, |(span, _)| span);
             (span.end, span.backups[1]) = (span.end.max(end), manifest.number);
             if is_complete {
-                let first = if is_all { 0 } else { manifest.ended_ms() };
-                span.until_ms.get_or_insert([first; 2])[1] = manifest.began_ms;
+                let earliest_ms = if covers_from_zero { 0 } else { manifest.ended_ms() };
+                span.until_ms.get_or_insert([earliest_ms; 2])[1] = manifest.began_ms;
             }
-            self.open.insert(saved.dir.clone(), (span, saved.bounds.era));
+            self.open.insert(saved.dir.clone(), (span, saved.bounds.recovery_epoch));
         }
         self.has_complete |= is_complete;
         gaps
     }
 
-    fn spans(self) -> Vec<Span> {
+    fn into_spans(self) -> Vec<Span> {
         let mut spans = self.closed;
         spans.extend(self.open.into_values().map(|(span, _)| span));
         spans.iter_mut().for_each(|span| _ = span.until_ms.take_if(|[first, last]| first >= last));
-        spans.sort_by(|one, other| (&one.log, one.partition).cmp(&(&other.log, other.partition)));
+        spans.sort_by(|a, b| (&a.log, a.partition).cmp(&(&b.log, b.partition)));
         spans
     }
 }
 
-/// Returns the backups of a destination, the oldest first. It reads only their manifests.
+/// Returns the backups in a destination, oldest first. Only their manifests are read.
 ///
 /// # Errors
 /// If the store fails.
 pub async fn list(store: &Store) -> Result<Vec<ListedBackup>> {
-    let sequence = Sequence::read(store).await?;
-    describe(&sequence, &Vec::from_iter(sequence.backups.clone()), BTreeMap::new()).await
+    let history = BackupHistory::read(store).await?;
+    describe_backups(&history, &Vec::from_iter(history.backups.clone()), BTreeMap::new()).await
 }
 
-/// Reads every byte of one backup, or of all. A file that several backups share is read once.
+/// Verifies one backup, or all of them, by reading every byte. A file that several backups share is read only once.
 ///
 /// # Errors
-/// If there is no such backup, the store fails, or its secret keys are not those of a backup.
+/// Fails if there is no such backup, if the store fails, or if the store's secret keys cannot decrypt a backup.
 pub async fn verify(
     store: &Store,
     backup: Option<u64>,
     progress: &dyn Progress,
 ) -> Result<Vec<ListedBackup>> {
-    let (sequence, mut needs) = (Sequence::read(store).await?, Needs::default());
-    let numbers = sequence.select(backup)?;
+    let (history, mut requirements) = (BackupHistory::read(store).await?, Requirements::default());
+    let numbers = history.select(backup)?;
     for number in &numbers {
-        sequence.manifest(*number).await?.iter().for_each(|manifest| needs.add(manifest));
+        history.manifest(*number).await?.iter().for_each(|manifest| requirements.add(manifest));
     }
-    let sizes = needs.0.iter().map(async |(dir, needs)| {
-        let files = sequence.files(dir).await?.0;
-        Ok(Directory::new(dir, needs, &files).needed().into_iter().map(|file| file.bytes()).sum::<u64>())
+    let sizes = requirements.0.iter().map(async |(dir, requirements)| {
+        let files = history.list_files(dir).await?.0;
+        Ok(DirectoryListing::new(dir, requirements, &files)
+            .required_files()
+            .into_iter()
+            .map(|file| file.bytes())
+            .sum::<u64>())
     });
-    progress.stage("verifying", each(LISTINGS_MAX, sizes).await?.into_iter().sum());
+    progress.begin_stage("verifying", run_concurrently(LISTINGS_MAX, sizes).await?.into_iter().sum());
 
     let mut faults = BTreeMap::<u64, Vec<String>>::new();
-    let mut note = |backup, fault: &Error| {
+    let mut record_fault = |backup, fault: &Error| {
         let faults = faults.entry(backup).or_default();
         faults.extend((faults.len() < FAULTS_MAX).then(|| fault.to_string()));
     };
-    for (dir, needs) in &needs.0 {
-        let files = sequence.files(dir).await?.0;
-        let dir = Directory::new(dir, needs, &files);
-        dir.missing(store).for_each(|(backup, fault)| note(backup, &fault));
-        let checks = dir.needed().into_iter().map(async |file| {
-            let checked = Error::unless_damaged(store.check(file).await)?;
-            progress.moved(file.bytes());
-            Ok(checked.err().map(|fault| (file, fault)))
+    for (dir, requirements) in &requirements.0 {
+        let files = history.list_files(dir).await?.0;
+        let dir = DirectoryListing::new(dir, requirements, &files);
+        dir.missing_files(store).for_each(|(backup, fault)| record_fault(backup, &fault));
+        let checks = dir.required_files().into_iter().map(async |file| {
+            let result = Error::catch_corruption(store.check(file).await)?;
+            progress.on_transferred(file.bytes());
+            Ok(result.err().map(|fault| (file, fault)))
         });
-        for (file, fault) in each(COPIES_MAX, checks).await?.into_iter().flatten() {
-            dir.users(file).for_each(|backup| note(backup, &fault));
+        for (file, fault) in run_concurrently(COPIES_MAX, checks).await?.into_iter().flatten() {
+            dir.backups_requiring(file).for_each(|backup| record_fault(backup, &fault));
         }
     }
-    describe(&sequence, &numbers, faults).await
+    describe_backups(&history, &numbers, faults).await
 }
 
-async fn describe(
-    sequence: &Sequence<'_>,
+async fn describe_backups(
+    history: &BackupHistory<'_>,
     numbers: &[u64],
     mut faults: BTreeMap<u64, Vec<String>>,
 ) -> Result<Vec<ListedBackup>> {
     let (mut listed, mut coverage) = (BTreeMap::<u64, ListedBackup>::new(), Coverage::default());
-    let read = async |number: &u64| (*number, sequence.manifest(*number).await);
+    let read = async |number: &u64| (*number, history.manifest(*number).await);
     let mut manifests = stream::iter(numbers).map(read).buffered(COPIES_MAX);
     while let Some((number, manifest)) = manifests.next().await {
         let backup = listed.entry(number).or_default();
@@ -187,15 +196,17 @@ async fn describe(
                 (backup.summary, backup.gaps) = (manifest.summary(), coverage.add(&manifest))
             }
             Ok(manifest) => backup.summary = manifest.summary(),
-            Err(damage) => backup.faults.push(damage.to_string()),
+            Err(corruption) => backup.faults.push(corruption.to_string()),
         }
     }
     coverage
-        .spans()
+        .into_spans()
         .into_iter()
         .for_each(|span| listed.entry(span.backups[1]).or_default().restorable.push(span));
-    // A backup that was pruned meanwhile is not damaged.
-    let kept = Sequence::read(sequence.store).await?.backups;
-    listed.retain(|number, backup| backup.faults.is_empty() || kept.contains(number) || numbers.len() == 1);
+    // A backup that was pruned in the meantime must not be reported as corrupt.
+    let remaining = BackupHistory::read(history.store).await?.backups;
+    listed.retain(|number, backup| {
+        backup.faults.is_empty() || remaining.contains(number) || numbers.len() == 1
+    });
     Ok(listed.into_values().collect())
 }

@@ -1,5 +1,6 @@
-//! The manifest: the description of one backup. Its size does not depend on the number of chunks or of earlier backups.
-//! `docs/formats/backup.md` describes it. Fields with a default are those that version 0.1 lacks.
+//! The manifest, which describes one backup. Its size does not depend on the number of chunks or of earlier backups.
+//! `docs/formats/backup.md` specifies the format. Fields with a serde default are absent from manifests written by
+//! version 0.1.
 
 use crate::chain::Tip;
 use crate::file::{BackupFile, Chunk, Link};
@@ -8,32 +9,35 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{Account, Properties};
 use tidelog_protocol::{Bounds, Cursor};
-use tidelog_types::limits::{CURSORS_MAX, OWN_FENCES_MAX, PARTITIONS_MAX};
-use tidelog_types::{CursorName, Era, Fence, Import, LogName, LogSettings, Offset, PrincipalId, ResourceId};
+use tidelog_types::limits::{CURSORS_MAX, NUMBERED_FENCES_MAX, PARTITIONS_MAX};
+use tidelog_types::{
+    CursorName, Fence, Import, LogName, LogSettings, Offset, PrincipalId, RecoveryEpoch, ResourceId,
+};
 
-/// The eras between a backup and its restoration. The original cluster may have gone through two recoveries since.
-pub(crate) const ERAS_SKIPPED: u64 = 8;
-/// The highest offset. Ten million records a second reach it after fourteen years. A restore writes an entry for every
-/// 2³² records that were trimmed.
+/// The number of recovery epochs that a restore skips beyond the epoch in the backup, because the original cluster may
+/// have gone through two recoveries since.
+pub(crate) const RECOVERY_EPOCHS_SKIPPED: u64 = 8;
+/// The highest offset that a manifest may contain. At ten million records per second, a partition reaches it after
+/// fourteen years. A restore writes one entry for every 2³² trimmed records.
 const OFFSET_MAX: Offset = Offset(1 << 52);
 
-/// The promise of a backup. Only a complete one is restored without its number.
+/// What a backup is guaranteed to contain. Only a complete backup can be restored without specifying its number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupKind {
-    /// It has every record that was acknowledged before it began, and was not removed by then.
+    /// Contains every record that was acknowledged before the backup began and had not been removed by then.
     #[default]
     Complete,
-    /// It is complete but for the logs that were skipped.
+    /// Complete, except for the logs that were skipped.
     Partial,
-    /// It has what surviving nodes knew to be committed. No majority was asked.
+    /// Contains what the surviving nodes knew to be committed. No quorum was consulted.
     Stale,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) number: u64,
-    /// The number of the last prune before it, or 0.
+    /// The number of the last prune before this backup, or 0 if there was none.
     #[serde(default)]
     pub(crate) after_prune: u64,
     #[serde(default)]
@@ -42,19 +46,21 @@ pub(crate) struct Manifest {
     pub(crate) cluster: String,
     pub(crate) cluster_name: String,
     pub(crate) began_ms: u64,
-    /// The time by which everything but the ends of the partitions was read.
+    /// The time by which everything except the partitions' end offsets had been read.
     #[serde(default)]
     pub(crate) fixed_ms: u64,
     #[serde(default)]
     pub(crate) recipients: Vec<String>,
-    /// The era of the consistent core.
-    pub(crate) era: Era,
-    /// It has a [`SavedCore`].
+    /// The recovery epoch of the consistent core.
+    #[serde(rename = "era")]
+    pub(crate) recovery_epoch: RecoveryEpoch,
+    /// The file that contains the [`SavedCore`].
     pub(crate) keys: BackupFile,
     pub(crate) logs: Vec<SavedLog>,
 }
 
-/// The keys without a lease, each with its value and owner, and the accounts.
+/// The saved state of the consistent core: the metadata keys that are not attached to a lease, each with its value and
+/// owner, and the accounts.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct SavedCore {
     pub(crate) keys: BTreeMap<Vec<u8>, (Vec<u8>, PrincipalId)>,
@@ -75,26 +81,26 @@ pub(crate) struct SavedLog {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SavedPartition {
-    /// The directory of its files. It names cluster, log and partition.
+    /// The directory that contains the partition's files. Its path identifies the cluster, the log and the partition.
     pub(crate) dir: String,
     pub(crate) bounds: Bounds,
-    /// The last data entry.
+    /// The link (fingerprint) of the last data entry.
     #[serde(default)]
     pub(crate) last: Link,
-    /// The bytes of the chunks that lead to it.
+    /// The total size of the chain of chunks that leads to the last entry.
     #[serde(default)]
     pub(crate) chain_bytes: u64,
-    /// The writer's token is among them.
+    /// The fencing tokens, including the writer's.
     pub(crate) tokens: Vec<Fence>,
     pub(crate) cursors: Vec<Cursor>,
-    /// The tokens of the cursors that have one.
+    /// The fencing token of each cursor that has one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) cursor_tokens: BTreeMap<CursorName, u64>,
-    /// Version 0.1 lists the chunks instead of linking them.
+    /// Only in manifests of version 0.1, which list the chunks instead of chaining them by name.
     #[serde(default, skip_serializing)]
     pub(crate) chunks: Vec<ListedChunk>,
     pub(crate) state: Option<SavedState>,
-    /// Whether a stale backup has found no replica, and has the partition as empty.
+    /// Whether a stale backup found no replica, and therefore saved the partition as empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lost: bool,
 }
@@ -107,36 +113,38 @@ pub(crate) struct ListedChunk {
 /// The snapshot of a state machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedState {
-    /// The offset after the records that it holds.
+    /// The offset after the last record that the snapshot covers.
     pub(crate) end: Offset,
-    pub(crate) pieces: Vec<BackupFile>,
+    /// The files that contain the snapshot's chunks, in order.
+    #[serde(rename = "pieces")]
+    pub(crate) chunk_files: Vec<BackupFile>,
 }
 
-/// The totals of a backup.
+/// The summary of a backup.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Summary {
-    /// Its number in its destination. Prunes take numbers too.
+    /// The backup's number within its destination. Prunes also consume numbers, so backup numbers are not consecutive.
     pub backup: u64,
-    /// Its promise.
+    /// What the backup is guaranteed to contain.
     pub kind: BackupKind,
     /// The id of the cluster, as `tidelog status` shows it.
     pub cluster: String,
     /// The name of the cluster.
     pub cluster_name: String,
-    /// The cluster's time at which it began, in ms since 1970.
+    /// The cluster time at which the backup began, in milliseconds since the Unix epoch.
     pub began_ms: u64,
-    /// The public keys for which it is encrypted.
+    /// The public keys for which the backup is encrypted.
     pub recipients: Vec<String>,
-    /// The names of its logs.
+    /// The names of the logs in the backup.
     pub logs: Vec<String>,
-    /// The number of its records.
+    /// The number of records in the backup.
     pub records: u64,
-    /// The bytes of its files, including those that it shares with other backups.
+    /// The total size of the backup's files, including those that it shares with other backups.
     pub bytes: u64,
 }
 
 impl Manifest {
-    /// The time from which it can be the base of a restore up to a time.
+    /// The earliest time for which this backup can serve as the base of a point-in-time restore.
     pub(crate) fn ended_ms(&self) -> u64 {
         self.fixed_ms.max(self.began_ms)
     }
@@ -152,7 +160,7 @@ impl Manifest {
             .flat_map(|log| (0..).zip(&log.partitions).map(|(number, it)| (&*log.name, number, it)))
     }
 
-    pub(crate) fn is_of_0_1(&self) -> bool {
+    pub(crate) fn is_version_0_1(&self) -> bool {
         !self.keys.is_compressed()
     }
 
@@ -175,41 +183,44 @@ impl Manifest {
         }
     }
 
-    /// One sentence for each partition that a stale backup lacks.
-    pub(crate) fn losses(&self) -> impl Iterator<Item = String> {
+    /// Returns a warning for each partition that is missing from a stale backup.
+    pub(crate) fn lost_partition_warnings(&self) -> impl Iterator<Item = String> {
         self.named_partitions().filter(|(.., it)| it.lost).map(|(log, number, _)| {
             format!("partition {number} of the log {log} is empty in this backup, because no node with a replica answered")
         })
     }
 
-    /// Whether a cluster can have had this content. The settings of logs are judged by the cluster that gets them.
-    pub(crate) fn is_possible(&self) -> bool {
+    /// Whether a real cluster could have had this content. Log settings are not checked here, because the target
+    /// cluster validates them.
+    pub(crate) fn is_valid(&self) -> bool {
         let (mut names, mut dirs) = (BTreeSet::new(), BTreeSet::new());
-        let is_log = |log: &SavedLog| log.name.parse::<LogName>().is_ok() && !log.partitions.is_empty();
+        let is_valid_log = |log: &SavedLog| log.name.parse::<LogName>().is_ok() && !log.partitions.is_empty();
         self.after_prune < self.number
-            && can_follow(self.era)
-            && self.logs.iter().all(|log| is_log(log) && names.insert(&log.name))
-            && self.partitions().all(|it| it.is_possible() && dirs.insert(&it.dir))
+            && is_restorable_epoch(self.recovery_epoch)
+            && self.logs.iter().all(|log| is_valid_log(log) && names.insert(&log.name))
+            && self.partitions().all(|it| it.is_valid() && dirs.insert(&it.dir))
             && dirs.len() as u64 <= PARTITIONS_MAX
     }
 
-    pub(crate) async fn core(&self, store: &Store) -> Result<SavedCore> {
-        let content = store.content(&self.keys).await?;
-        let unowned = |keys: Vec<_>| SavedCore {
+    /// Reads and decodes the file with the metadata keys and accounts.
+    pub(crate) async fn read_core(&self, store: &Store) -> Result<SavedCore> {
+        let content = store.read_content(&self.keys).await?;
+        let without_owners = |keys: Vec<_>| SavedCore {
             keys: keys.into_iter().map(|(key, value)| (key, (value, PrincipalId::NONE))).collect(),
             accounts: Vec::new(),
         };
-        let core = if self.is_of_0_1() {
-            postcard::from_bytes(&content).map(unowned)
+        let core = if self.is_version_0_1() {
+            postcard::from_bytes(&content).map(without_owners)
         } else {
             postcard::from_bytes(&content)
         };
-        core.map_err(|_| store.damaged(&self.keys.0, "is no list of keys"))
+        core.map_err(|_| store.corruption_error(&self.keys.0, "is no list of keys"))
     }
 }
 
-fn can_follow(era: Era) -> bool {
-    era.0 <= Import::ERA_MAX.0 - ERAS_SKIPPED
+/// Whether `recovery_epoch` is low enough for a restore to skip `RECOVERY_EPOCHS_SKIPPED` epochs beyond it.
+fn is_restorable_epoch(recovery_epoch: RecoveryEpoch) -> bool {
+    recovery_epoch.0 <= Import::RECOVERY_EPOCH_MAX.0 - RECOVERY_EPOCHS_SKIPPED
 }
 
 impl SavedPartition {
@@ -217,31 +228,32 @@ impl SavedPartition {
         (self.bounds.end, self.last)
     }
 
-    /// The chunks, if the manifest lists them.
+    /// The chunks that the manifest lists explicitly, which only manifests of version 0.1 do.
     pub(crate) fn listed_chunks(&self) -> Vec<Chunk> {
-        self.chunks.iter().filter_map(|it| Chunk::of(&it.file)).collect()
+        self.chunks.iter().filter_map(|it| Chunk::parse(&it.file)).collect()
     }
 
-    /// The files whose paths the manifest has.
+    /// The files whose paths appear in the manifest.
     pub(crate) fn listed_files(&self) -> impl Iterator<Item = &BackupFile> {
-        self.chunks.iter().map(|it| &it.file).chain(self.state.iter().flat_map(|it| &it.pieces))
+        self.chunks.iter().map(|it| &it.file).chain(self.state.iter().flat_map(|it| &it.chunk_files))
     }
 
-    fn is_possible(&self) -> bool {
-        let (Bounds { start, end, era, .. }, chunks) = (self.bounds, self.listed_chunks());
+    fn is_valid(&self) -> bool {
+        let (Bounds { start, end, recovery_epoch, .. }, chunks) = (self.bounds, self.listed_chunks());
         let first = chunks.first().map_or(start, |chunk| chunk.offsets.start);
-        let has_state =
-            |it: &SavedState| (first.max(Offset(1))..=end).contains(&it.end) && !it.pieces.is_empty();
+        let is_valid_state =
+            |it: &SavedState| (first.max(Offset(1))..=end).contains(&it.end) && !it.chunk_files.is_empty();
         [first, start, end, OFFSET_MAX].is_sorted()
-            && can_follow(era)
+            && is_restorable_epoch(recovery_epoch)
             && chunks.len() == self.chunks.len()
-            && chunks.is_sorted_by(|one, next| one.offsets.end == next.offsets.start)
+            && chunks.is_sorted_by(|chunk, next| chunk.offsets.end == next.offsets.start)
             && chunks.last().is_none_or(|last| last.offsets.end == end)
-            && self.state.iter().all(has_state)
+            && self.state.iter().all(is_valid_state)
             && self.listed_files().all(|file| file.dir() == self.dir)
             && self.cursors.len() <= CURSORS_MAX
             && self.cursors.iter().all(|cursor| !cursor.name.is_hold())
-            && self.tokens.iter().filter(|it| it.resource != ResourceId::WRITER).count() <= OWN_FENCES_MAX
+            && self.tokens.iter().filter(|it| it.resource != ResourceId::WRITER).count()
+                <= NUMBERED_FENCES_MAX
             && self.tokens.iter().all(|it| it.token > 0 && !it.resource.is_named())
     }
 }

@@ -1,4 +1,5 @@
-//! The interface of the module `encryption` in a build without that feature. It rejects every key, and names the feature.
+//! Replaces the `encryption` module in a build without that feature. It rejects every key with an error that names the
+//! feature.
 
 use std::io::{self, Read};
 

@@ -1,7 +1,8 @@
-//! The nodes that answer, and the time of their cluster. The clock of the host that runs a backup counts for nothing.
+//! The reachable nodes of a cluster, and the cluster's time. The wall clock of the host that runs the backup is never
+//! used.
 
 use crate::remote::RemotePartition;
-use crate::{Error, REQUESTS_MAX, Result, each};
+use crate::{Error, REQUESTS_MAX, Result, run_concurrently};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_client::Client;
@@ -10,87 +11,92 @@ use tidelog_client::wire::ClientRequest;
 use tidelog_protocol::{NodeStatus, Read, Reply, Request};
 use tidelog_types::{NodeId, PartitionId};
 
-/// The time that a node has to answer, if another one does.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long to wait for a node's status, provided that some other node responds in that time.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(crate) struct Nodes {
+pub(crate) struct ReachableNodes {
     client: Client,
-    pub(crate) up: BTreeMap<NodeId, NodeStatus>,
-    /// The median lead of their clocks over the client's monotonic one.
-    lead_ms: i64,
+    /// The status of each node that responded.
+    pub(crate) statuses: BTreeMap<NodeId, NodeStatus>,
+    /// The median offset of the nodes' wall clocks from the client's monotonic clock.
+    clock_offset_ms: i64,
 }
 
-impl Nodes {
-    pub(crate) async fn ask(client: &Client) -> Result<Nodes> {
+impl ReachableNodes {
+    /// Requests the status of every node. If none responds within `STATUS_TIMEOUT`, tries again with the client's own
+    /// timeout.
+    pub(crate) async fn query(client: &Client) -> Result<ReachableNodes> {
         let routes =
             client.request(ClientRequest::new(Request::Read(Read::Routes { around: PartitionId::CORE })));
-        let Reply::Routes(routes) = routes.await.map_err(Error::of("the cluster"))? else {
-            return Err(RemotePartition::core(client).bad_answer());
+        let Reply::Routes(routes) = routes.await.map_err(Error::with_subject("the cluster"))? else {
+            return Err(RemotePartition::core(client).bad_response());
         };
-        let mut failure = RemotePartition::core(client).bad_answer();
-        for asking in [&client.with_timeout(PATIENCE), client] {
-            let asked = routes
-                .hosts
-                .iter()
-                .map(async |host| Ok((asking.status(Target::Node(host.node)).await, monotonic_ms(client))));
-            let (mut up, mut leads) = (BTreeMap::new(), Vec::new());
-            for (status, at) in each(REQUESTS_MAX, asked).await? {
+        let mut last_error = RemotePartition::core(client).bad_response();
+        for status_client in [&client.with_timeout(STATUS_TIMEOUT), client] {
+            let requests = routes.hosts.iter().map(async |host| {
+                Ok((status_client.status(Target::Node(host.node)).await, monotonic_ms(client)))
+            });
+            let (mut statuses, mut clock_offsets) = (BTreeMap::new(), Vec::new());
+            for (status, received_ms) in run_concurrently(REQUESTS_MAX, requests).await? {
                 match status {
                     Ok(status) => {
-                        leads.push(
+                        clock_offsets.push(
                             status
                                 .wall_ms
                                 .cast_signed()
                                 .saturating_sub(status.time_step_ms)
-                                .saturating_sub(at),
+                                .saturating_sub(received_ms),
                         );
-                        up.insert(status.node, status);
+                        statuses.insert(status.node, status);
                     }
-                    Err(error) => failure = Error::of("the cluster")(error),
+                    Err(error) => last_error = Error::with_subject("the cluster")(error),
                 }
             }
-            leads.sort_unstable();
-            if let Some(&lead_ms) = leads.get(leads.len().saturating_sub(1) / 2) {
-                return Ok(Nodes { client: client.clone(), up, lead_ms });
+            clock_offsets.sort_unstable();
+            if let Some(&clock_offset_ms) = clock_offsets.get(clock_offsets.len().saturating_sub(1) / 2) {
+                return Ok(ReachableNodes { client: client.clone(), statuses, clock_offset_ms });
             }
         }
-        Err(failure)
+        Err(last_error)
     }
 
-    /// The cluster's time, in ms since 1970.
+    /// The cluster's current time, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
-        monotonic_ms(&self.client).saturating_add(self.lead_ms).max(0).cast_unsigned()
+        monotonic_ms(&self.client).saturating_add(self.clock_offset_ms).max(0).cast_unsigned()
     }
 
-    /// Returns the members of the consistent core, by its newest replica.
-    pub(crate) async fn members(&self) -> Result<Vec<NodeId>> {
-        let asked = self.up.keys().map(async |node| {
+    /// Returns the members of the consistent core, according to its most up-to-date replica.
+    pub(crate) async fn core_members(&self) -> Result<Vec<NodeId>> {
+        let requests = self.statuses.keys().map(async |node| {
             self.client
                 .status_from(Target::Node(*node), PartitionId::CORE)
                 .await
-                .map_err(Error::of("the cluster"))
+                .map_err(Error::with_subject("the cluster"))
         });
-        let cores = each(REQUESTS_MAX, asked).await?.into_iter().flat_map(|status| status.partitions);
-        let core = cores.max_by_key(|core| (core.generation, core.high_water));
-        Ok(core.map(|core| [core.voters, core.outgoing, core.learners].concat()).unwrap_or_default())
+        let replicas =
+            run_concurrently(REQUESTS_MAX, requests).await?.into_iter().flat_map(|status| status.partitions);
+        let replica = replicas.max_by_key(|replica| (replica.generation, replica.high_water));
+        Ok(replica
+            .map(|replica| [replica.voters, replica.outgoing, replica.learners].concat())
+            .unwrap_or_default())
     }
 
     pub(crate) fn cluster_name(&self) -> String {
-        self.up.values().map(|status| status.cluster_name.clone()).max().unwrap_or_default()
+        self.statuses.values().map(|status| status.cluster_name.clone()).max().unwrap_or_default()
     }
 
-    /// Returns the replica that knows the most records to be committed, among those on `members` that answer. It fails only if
-    /// all of them do.
+    /// Among the replicas on the reachable nodes in `members`, returns the one that knows the most records to be
+    /// committed. Fails only if the requests to all of them fail.
     pub(crate) async fn best_replica(
         &self,
         partition: &RemotePartition,
         members: impl Iterator<Item = NodeId>,
     ) -> Result<Option<RemotePartition>> {
-        let asked = members.filter(|node| self.up.contains_key(node)).map(async |node| {
+        let requests = members.filter(|node| self.statuses.contains_key(node)).map(async |node| {
             let replica = partition.replica_on(node);
-            Ok(replica.bounds().await.map(|bounds| ((bounds.era, bounds.end), replica)))
+            Ok(replica.bounds().await.map(|bounds| ((bounds.recovery_epoch, bounds.end), replica)))
         });
-        let best = each(REQUESTS_MAX, asked)
+        let best = run_concurrently(REQUESTS_MAX, requests)
             .await?
             .into_iter()
             .max_by_key(|it| it.as_ref().ok().map(|(end, _)| *end));

@@ -1,65 +1,73 @@
-//! The records that a restore imports, and the entries that do it. Nothing here reaches a cluster.
+//! Plans a restore: selects the records to import, and builds the entries that import them. Nothing in this module
+//! contacts a cluster.
 //!
-//! A restore up to a time takes two backups. The *base* is the last one before that time, and gives starts, cursors, keys and
-//! states. The first one after it gives the records since then, and the tokens and accounts.
+//! A point-in-time restore combines two backups. The *base* is the last backup before the target time, and provides the
+//! start offsets, cursors, metadata keys and state machine snapshots. The first backup after that time provides the
+//! records since the base, the fencing tokens and the accounts.
 
 use crate::chain::Chains;
 use crate::file::{BackupFile, Chunk, Link};
-use crate::manifest::{BackupKind, ERAS_SKIPPED, Manifest, SavedCore, SavedLog, SavedPartition, SavedState};
-use crate::sequence::Sequence;
-use crate::{COPIES_MAX, Error, Result, Store, each, needs};
+use crate::history::BackupHistory;
+use crate::manifest::{
+    BackupKind, Manifest, RECOVERY_EPOCHS_SKIPPED, SavedCore, SavedLog, SavedPartition, SavedState,
+};
+use crate::{COPIES_MAX, Error, Result, Store, requirements, run_concurrently};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_metadata::{Command, LogInfo, LogSpec, Properties};
-use tidelog_types::record::in_pieces;
+use tidelog_types::record::records_in_buffers;
 use tidelog_types::{
-    Control, Era, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, PrincipalId, RecordHeader,
-    ReplicatedMs, Suspended,
+    Control, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, PrincipalId, RecordHeader,
+    RecoveryEpoch, ReplicatedMs, Suspended,
 };
 
-/// The most bytes and entries of one request, unless its only entry is larger.
-const RUN_BYTES_MAX: usize = 512 << 10;
-const RUN_ENTRIES_MAX: usize = 1024;
-/// The most trimmed records that one entry stands for, and its bytes.
-const GAP_RECORDS: u64 = u32::MAX as u64;
-const GAP_BYTES: u64 = 128;
+/// The maximum number of bytes and of entries in one import request. A single larger entry is sent in a request of its
+/// own.
+const BATCH_BYTES_MAX: usize = 512 << 10;
+const BATCH_ENTRIES_MAX: usize = 1024;
+/// The maximum number of trimmed records that one gap entry stands for, and the size of such an entry.
+const GAP_RECORDS_MAX: u64 = u32::MAX as u64;
+const GAP_ENTRY_BYTES: u64 = 128;
 
-/// The options of a restore. The default restores all of the newest complete backup.
+/// The options of a restore. By default, everything in the newest complete backup is restored.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     /// The number of the backup.
     pub backup: Option<u64>,
-    /// The name of one log in the backup, and the name that it is to get.
+    /// Restores only one log: its name in the backup, and the name to restore it under.
     pub log: Option<(String, String)>,
-    /// The time of the newest record to restore.
+    /// For a point-in-time restore, the timestamp of the newest record to restore.
     pub until: Option<ReplicatedMs>,
-    /// Whether records may be missing, because no backup has them or their files are gone. Each affected partition gets a warning.
+    /// Whether records may be missing, because no backup contains them or their files are lost. Each affected partition
+    /// gets a warning.
     pub allow_gaps: bool,
-    /// Whether a log that needs a state machine is opened although none of its replicas runs one. Later backups and trims
-    /// then treat it as a log without a state.
+    /// Whether to open a log that needs a state machine even if none of its replicas runs one. Later backups and trims
+    /// then treat it as a log without state.
     pub allow_missing_state: bool,
-    /// Whether records from the future get the present time.
+    /// Whether timestamps that lie in the future are clamped to the current time.
     pub clamp_times: bool,
-    /// Whether the restore begins although the disks seem too small.
+    /// Whether to proceed even if the disks appear to be too small.
     pub ignore_space: bool,
-    /// The name in the caller's certificate. The backup must not revoke it.
+    /// The name in the caller's certificate. The restore is rejected if the backup revokes this client.
     pub caller: Option<String>,
-    /// Whether the restore ends after its checks.
+    /// Whether to stop after the checks, without changing anything.
     pub dry_run: bool,
 }
 
 impl RestoreOptions {
-    fn wants(&self, log: &SavedLog) -> bool {
+    fn includes(&self, log: &SavedLog) -> bool {
         self.log.as_ref().is_none_or(|(name, _)| *name == log.name)
     }
 }
 
+/// Everything that a restore will write to the cluster.
 pub(crate) struct Plan {
     pub(crate) backup: u64,
-    pub(crate) base: Option<u64>,
-    /// The era of the original core.
-    pub(crate) era: Era,
-    /// `None` for the restore of one log.
+    /// For a point-in-time restore, the number of the base backup.
+    pub(crate) base_backup: Option<u64>,
+    /// The recovery epoch of the original cluster's consistent core.
+    pub(crate) recovery_epoch: RecoveryEpoch,
+    /// The metadata keys and accounts, or `None` if only one log is restored.
     pub(crate) core: Option<SavedCore>,
     pub(crate) logs: Vec<LogPlan>,
     pub(crate) warnings: Vec<String>,
@@ -68,30 +76,31 @@ pub(crate) struct Plan {
 pub(crate) struct LogPlan {
     pub(crate) name: String,
     pub(crate) owner: PrincipalId,
-    /// Its shape during the restore.
+    /// The log's partition count, replica count and settings during the restore.
     pub(crate) spec: LogSpec,
     properties: Properties,
     pub(crate) partitions: Vec<PartitionPlan>,
-    /// The upper half of the new log's id. A repeated restore knows its own log by it.
-    mark: u64,
+    /// The upper half of the new log's id, by which a repeated restore recognizes the log that it created earlier.
+    id_prefix: u64,
 }
 
 pub(crate) struct PartitionPlan {
-    /// The partition as it is to be.
+    /// The partition as it should be after the restore.
     pub(crate) saved: SavedPartition,
-    /// They follow each other without a gap, from the start or an earlier offset to the end or a later one.
+    /// The chunks to import. They are contiguous, and cover at least the range from the partition's start to its end.
     pub(crate) chunks: Vec<Chunk>,
     /// Whether the original partition fed a state machine. A point-in-time restore may replay it without a snapshot.
     pub(crate) needs_state_machine: bool,
-    /// The reason why it may lack records that it had at the wanted time.
-    gap: Option<String>,
+    /// The reason why the partition may be missing records that it had at the target time.
+    gap_reason: Option<String>,
 }
 
-/// The import of those entries of a file that lie within `offsets`, in `era` or a later one.
+/// One step of an import: the entries of `file` that lie within `offsets`, imported in `recovery_epoch` or a later
+/// epoch.
 pub(crate) struct ImportStep<'a> {
     pub(crate) file: &'a BackupFile,
     pub(crate) offsets: Offsets,
-    pub(crate) era: Era,
+    pub(crate) recovery_epoch: RecoveryEpoch,
 }
 
 pub(crate) fn iso_time(ms: u64) -> String {
@@ -101,53 +110,57 @@ pub(crate) fn iso_time(ms: u64) -> String {
 
 impl Plan {
     pub(crate) async fn new(store: &Store, options: &RestoreOptions) -> Result<Plan> {
-        let sequence = Sequence::read(store).await?;
-        let (manifest, base, mut gaps) = choose_backups(&sequence, options).await?;
-        let has_groups = manifest.logs.iter().any(|log| log.name == LogName::GROUPS);
-        let planner = Planner { sequence, has_groups, options, manifest: &manifest, base: base.as_ref() };
-        let (backup, logs) = (manifest.number, planner.logs(&mut gaps).await?);
+        let history = BackupHistory::read(store).await?;
+        let (manifest, base, mut gaps) = choose_backups(&history, options).await?;
+        let has_consumer_groups = manifest.logs.iter().any(|log| log.name == LogName::GROUPS);
+        let planner =
+            Planner { history, has_consumer_groups, options, manifest: &manifest, base: base.as_ref() };
+        let (backup, logs) = (manifest.number, planner.plan_logs(&mut gaps).await?);
         if let Some(gap) = gaps.first().filter(|_| !options.allow_gaps) {
-            let more = if gaps.len() > 1 {
+            let suffix = if gaps.len() > 1 {
                 format!(", and there are {} more gaps", gaps.len() - 1)
             } else {
                 String::new()
             };
-            let whole = base.as_ref().map_or(backup, |base| base.number);
-            return Err(Error::Refused(format!(
-                "{gap}{more}. Nothing was changed. Use --backup {whole} without --until, or accept the loss with --allow-gaps"
+            let intact_backup = base.as_ref().map_or(backup, |base| base.number);
+            return Err(Error::Rejected(format!(
+                "{gap}{suffix}. Nothing was changed. Use --backup {intact_backup} without --until, or accept the loss with --allow-gaps"
             )));
         } else if let Some((name, _)) = options.log.as_ref().filter(|_| logs.is_empty()) {
-            return Err(Error::Refused(format!(
+            return Err(Error::Rejected(format!(
                 "backup {backup} has no log {name}: `tidelog backup list` shows its logs"
             )));
         }
         let mut core = None;
         if options.log.is_none() {
-            let core = core.insert(manifest.core(store).await?);
-            if let Some(own) =
+            let core = core.insert(manifest.read_core(store).await?);
+            if let Some(caller_account) =
                 core.accounts.iter().find(|it| it.revoked && options.caller.as_ref() == Some(&it.name))
             {
-                return Err(Error::Refused(format!(
+                return Err(Error::Rejected(format!(
                     "backup {backup} revokes the client {}. Nothing was changed. Restore with the certificate of another admin",
-                    own.name
+                    caller_account.name
                 )));
             }
             if let Some(base) = &base {
-                core.keys = base.core(store).await?.keys;
+                core.keys = base.read_core(store).await?.keys;
             }
         }
-        let is_skipped = options.backup.is_none()
+        let has_newer_backups = options.backup.is_none()
             && options.until.is_none()
-            && planner.sequence.backups.last() > Some(&backup);
-        let remarks = [
+            && planner.history.backups.last() > Some(&backup);
+        let notices = [
             (
                 manifest.kind == BackupKind::Partial && core.is_some(),
                 "is partial: it lacks the logs that were skipped",
             ),
             (manifest.kind == BackupKind::Stale, "is stale: it may lack acknowledged records"),
-            (is_skipped, "is the newest complete one. Later ones are partial or stale, and need --backup"),
             (
-                manifest.is_of_0_1() && core.is_some(),
+                has_newer_backups,
+                "is the newest complete one. Later ones are partial or stale, and need --backup",
+            ),
+            (
+                manifest.is_version_0_1() && core.is_some(),
                 "is of version 0.1, which saved no rights, quotas or revocations",
             ),
             (
@@ -155,12 +168,19 @@ impl Plan {
                 "has no backup before that time, so the keys, cursors, trims and deleted logs are those of its own, later time",
             ),
         ];
-        let remarks = remarks
+        let notices = notices
             .into_iter()
             .filter(|(applies, _)| *applies)
             .map(|(_, it)| format!("backup {backup} {it}"));
-        let warnings = remarks.chain(manifest.losses()).chain(gaps).collect();
-        Ok(Plan { backup, base: base.map(|base| base.number), era: manifest.era, core, logs, warnings })
+        let warnings = notices.chain(manifest.lost_partition_warnings()).chain(gaps).collect();
+        Ok(Plan {
+            backup,
+            base_backup: base.map(|base| base.number),
+            recovery_epoch: manifest.recovery_epoch,
+            core,
+            logs,
+            warnings,
+        })
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &PartitionPlan> {
@@ -168,19 +188,20 @@ impl Plan {
     }
 }
 
-/// Returns the backup with the last records, the base, and a sentence for each gap that the backups between them show.
+/// Returns the backup that provides the newest records, the base backup, and a message for each gap that the backups
+/// between them reveal.
 async fn choose_backups(
-    sequence: &Sequence<'_>,
+    history: &BackupHistory<'_>,
     options: &RestoreOptions,
 ) -> Result<(Manifest, Option<Manifest>, Vec<String>)> {
     let mut newest = None;
-    for number in sequence.select(options.backup)?.into_iter().rev() {
-        let manifest = match sequence.manifest(number).await? {
-            // An earlier backup may reach that time.
+    for number in history.select(options.backup)?.into_iter().rev() {
+        let manifest = match history.manifest(number).await? {
+            // Skip the corrupt manifest, because an earlier backup may cover the target time.
             Err(_)
                 if options.until.is_some()
                     && options.backup.is_none()
-                    && sequence.backups.first() < Some(&number) =>
+                    && history.backups.first() < Some(&number) =>
             {
                 continue;
             }
@@ -191,95 +212,106 @@ async fn choose_backups(
             break;
         }
     }
-    let none = "has only partial or stale backups: name one with --backup";
-    let mut chosen =
-        newest.ok_or_else(|| Error::Refused(format!("{} {none}", sequence.store.destination())))?;
+    let no_complete_backup = "has only partial or stale backups: name one with --backup";
+    let mut chosen = newest
+        .ok_or_else(|| Error::Rejected(format!("{} {no_complete_backup}", history.store.destination())))?;
     let Some(ReplicatedMs(until)) = options.until else { return Ok((chosen, None, Vec::new())) };
     if chosen.began_ms < until {
         let (number, time) = (chosen.number, iso_time(chosen.began_ms));
-        return Err(Error::Refused(format!(
+        return Err(Error::Rejected(format!(
             "backup {number} has all records only up to {time}. Choose an earlier time, leave --until out, or take a backup first"
         )));
     }
-    let (mut base, mut gaps, mut passing) = (None, Vec::new(), std::collections::BTreeMap::new());
-    for &number in sequence.backups.range(..chosen.number).rev() {
-        match sequence.manifest(number).await?.map(|it| (it.kind == BackupKind::Complete, it)) {
+    let (mut base, mut gaps, mut intermediate_logs) = (None, Vec::new(), std::collections::BTreeMap::new());
+    for &number in history.backups.range(..chosen.number).rev() {
+        match history.manifest(number).await?.map(|it| (it.kind == BackupKind::Complete, it)) {
             Ok((true, earlier)) if earlier.began_ms >= until && options.backup.is_none() => {
-                (chosen, gaps, passing) = (earlier, Vec::new(), Default::default());
+                (chosen, gaps, intermediate_logs) = (earlier, Vec::new(), Default::default());
             }
             Ok((true, earlier)) if earlier.ended_ms() <= until => {
                 base = Some(earlier);
                 break;
             }
-            Ok((_, between)) => {
-                let logs = between.logs.into_iter().filter(|log| options.wants(log));
-                passing.extend(logs.map(|log| (log.partitions[0].dir.clone(), (log.name, number))));
+            Ok((_, intermediate)) => {
+                let logs = intermediate.logs.into_iter().filter(|log| options.includes(log));
+                intermediate_logs.extend(logs.map(|log| (log.partitions[0].dir.clone(), (log.name, number))));
             }
-            Err(damage) => {
-                gaps.push(format!("backup {number} may have the logs and keys of that time, and {damage}"))
-            }
+            Err(corruption) => gaps
+                .push(format!("backup {number} may have the logs and keys of that time, and {corruption}")),
         }
     }
-    base.iter().chain([&chosen]).flat_map(Manifest::partitions).for_each(|it| _ = passing.remove(&it.dir));
-    gaps.extend(passing.into_values().map(|(log, number)| {
+    base.iter()
+        .chain([&chosen])
+        .flat_map(Manifest::partitions)
+        .for_each(|it| _ = intermediate_logs.remove(&it.dir));
+    gaps.extend(intermediate_logs.into_values().map(|(log, number)| {
         format!("the log {log} may have existed at that time, and only backup {number} has it")
     }));
     Ok((chosen, base, gaps))
 }
 
 struct Planner<'a> {
-    sequence: Sequence<'a>,
+    history: BackupHistory<'a>,
     options: &'a RestoreOptions,
     manifest: &'a Manifest,
     base: Option<&'a Manifest>,
-    has_groups: bool,
+    has_consumer_groups: bool,
 }
 
 impl Planner<'_> {
-    /// Returns the logs, and adds a sentence for each gap.
-    async fn logs(&self, gaps: &mut Vec<String>) -> Result<Vec<LogPlan>> {
-        let is_wanted = |log: &&SavedLog| self.options.wants(log);
-        let earlier = self.base.into_iter().flat_map(|base| &base.logs).filter(is_wanted);
-        let mut earlier =
-            std::collections::BTreeMap::from_iter(earlier.map(|log| (&log.partitions[0].dir, log)));
+    /// Plans all selected logs, and adds a message to `gaps` for each gap.
+    async fn plan_logs(&self, gaps: &mut Vec<String>) -> Result<Vec<LogPlan>> {
+        let is_selected = |log: &&SavedLog| self.options.includes(log);
+        let base_logs = self.base.into_iter().flat_map(|base| &base.logs).filter(is_selected);
+        let mut base_logs =
+            std::collections::BTreeMap::from_iter(base_logs.map(|log| (&log.partitions[0].dir, log)));
         let mut logs = Vec::new();
-        for log in self.manifest.logs.iter().filter(is_wanted) {
-            let before = earlier.remove(&log.partitions[0].dir);
+        for log in self.manifest.logs.iter().filter(is_selected) {
+            let base_log = base_logs.remove(&log.partitions[0].dir);
             let plans =
                 log.partitions.iter().enumerate().map(async |(number, saved)| match self.options.until {
-                    // Its older rows may have been written again after that time.
+                    // The consumer groups log is always restored in full, because its older rows may have been
+                    // rewritten after the target time.
                     Some(until) if log.name != LogName::GROUPS => {
-                        self.up_to(until, &log.name, saved, before.and_then(|it| it.partitions.get(number)))
-                            .await
+                        self.plan_until(
+                            until,
+                            &log.name,
+                            saved,
+                            base_log.and_then(|it| it.partitions.get(number)),
+                        )
+                        .await
                     }
-                    _ => self.whole(saved, saved.bounds.start).await,
+                    _ => self.plan_as_saved(saved, saved.bounds.start).await,
                 });
-            let plans = each(COPIES_MAX, plans).await?;
-            let found = plans.iter().enumerate().filter_map(|(number, it)| Some((number, it.gap.as_ref()?)));
+            let plans = run_concurrently(COPIES_MAX, plans).await?;
+            let partition_gaps =
+                plans.iter().enumerate().filter_map(|(number, it)| Some((number, it.gap_reason.as_ref()?)));
             gaps.extend(
-                found.map(|(number, gap)| format!("partition {number} of the log {} {gap}", log.name)),
+                partition_gaps
+                    .map(|(number, gap)| format!("partition {number} of the log {} {gap}", log.name)),
             );
             let is_pruned =
-                self.options.until.is_some() && self.base.is_none() && self.sequence.prune.number > 0;
+                self.options.until.is_some() && self.base.is_none() && self.history.last_prune.number > 0;
             if is_pruned
                 && self.options.log.is_some()
                 && plans.iter().all(|it| it.saved.bounds.end == Offset::ZERO)
             {
                 gaps.push(format!("the log {} has no record of that time, and a pruned backup may have had an earlier log of its name", log.name));
             }
-            logs.push(self.log(log, plans));
+            logs.push(self.plan_log(log, plans));
         }
-        for log in earlier.into_values() {
-            let plans = log.partitions.iter().map(|saved| self.whole(saved, saved.bounds.start));
-            let plan = self.log(log, each(COPIES_MAX, plans).await?);
-            // A successor that was appended to shows that the log was deleted before that time.
+        for log in base_logs.into_values() {
+            let plans = log.partitions.iter().map(|saved| self.plan_as_saved(saved, saved.bounds.start));
+            let plan = self.plan_log(log, run_concurrently(COPIES_MAX, plans).await?);
+            // If a later log of the same name had been appended to by the target time, then this log had already been
+            // deleted.
             logs.retain(|it: &LogPlan| {
-                it.name != plan.name || it.partitions.iter().any(PartitionPlan::has_own_record)
+                it.name != plan.name || it.partitions.iter().any(PartitionPlan::has_appended_record)
             });
             if logs.iter().all(|it| it.name != plan.name) {
-                let (name, later) = (&log.name, self.manifest.number);
+                let (name, later_backup) = (&log.name, self.manifest.number);
                 gaps.push(format!(
-                    "the log {name} was deleted before backup {later}, so its last records are in no backup"
+                    "the log {name} was deleted before backup {later_backup}, so its last records are in no backup"
                 ));
                 logs.push(plan);
             }
@@ -287,187 +319,208 @@ impl Planner<'_> {
         Ok(logs)
     }
 
-    fn log(&self, saved: &SavedLog, partitions: Vec<PartitionPlan>) -> LogPlan {
+    fn plan_log(&self, saved: &SavedLog, partitions: Vec<PartitionPlan>) -> LogPlan {
         let name = self.options.log.as_ref().map_or(&saved.name, |(_, name)| name).clone();
-        let parts = Vec::from_iter(partitions.iter().map(|it| &it.saved));
-        let all = serde_json::to_vec(&(self.manifest.began_ms, self.options.log.is_some(), parts));
-        let mark = twox_hash::XxHash64::oneshot(0, &all.expect("these are numbers and texts"));
+        let saved_partitions = Vec::from_iter(partitions.iter().map(|it| &it.saved));
+        let identity =
+            serde_json::to_vec(&(self.manifest.began_ms, self.options.log.is_some(), saved_partitions));
+        let id_prefix = twox_hash::XxHash64::oneshot(0, &identity.expect("these are numbers and texts"));
         let settings = LogSettings { suspended: Suspended::Everything, ..saved.settings };
         let spec = LogSpec { partitions: partitions.len() as u32, replicas: Some(saved.replicas), settings };
-        // An operator's copy does not count for the owner's quota.
+        // A copy that an operator restores under another name does not count against the owner's quota.
         let owner = if name == saved.name { saved.owner } else { PrincipalId::NONE };
         let mut properties = saved.properties.clone();
         if self.options.log.is_some() {
             properties.remove(LogInfo::TOPIC_ID);
-        } else if self.has_groups {
-            // The offsets of consumer groups name their topics by id.
+        } else if self.has_consumer_groups {
+            // The committed offsets of consumer groups refer to topics by id, so the original id must be preserved.
             properties
                 .entry(LogInfo::TOPIC_ID.into())
                 .or_insert(saved.partitions[0].dir.split('/').nth(1).unwrap_or_default().into());
         }
-        LogPlan { name, owner, spec, properties, partitions, mark }
+        LogPlan { name, owner, spec, properties, partitions, id_prefix }
     }
 
-    /// Plans a partition as it was saved. Its chunks lead back towards `floor`.
-    async fn whole(&self, saved: &SavedPartition, floor: Offset) -> Result<PartitionPlan> {
+    /// Plans a partition exactly as it was saved. Its chain of chunks is followed back towards `min_offset`.
+    async fn plan_as_saved(&self, saved: &SavedPartition, min_offset: Offset) -> Result<PartitionPlan> {
         let mut plan = PartitionPlan {
             saved: saved.clone(),
             chunks: saved.listed_chunks(),
             needs_state_machine: saved.state.is_some(),
-            gap: None,
+            gap_reason: None,
         };
         let mut chains = Chains::new([]);
-        if plan.chunks.is_empty() && !self.manifest.is_of_0_1() {
-            chains = Chains::new(&self.sequence.files(&saved.dir).await?.0);
-            plan.follow(&chains, floor);
+        if plan.chunks.is_empty() && !self.manifest.is_version_0_1() {
+            chains = Chains::new(&self.history.list_files(&saved.dir).await?.0);
+            plan.follow_chain(&chains, min_offset);
         }
-        let hole = plan.first();
-        if hole <= saved.bounds.start {
+        let chain_start = plan.first_offset();
+        if chain_start <= saved.bounds.start {
             return Ok(plan);
-        } else if !self.options.allow_gaps || saved.state.as_ref().is_some_and(|state| state.end < hole) {
-            return Err(needs::broken(self.sequence.store, &saved.dir, hole));
+        } else if !self.options.allow_gaps
+            || saved.state.as_ref().is_some_and(|state| state.end < chain_start)
+        {
+            return Err(requirements::broken_chain_error(self.history.store, &saved.dir, chain_start));
         }
-        // A partition has no holes, so it gets the records on one side: the last run of chunks that begins before the time.
+        // A partition cannot have holes, so it gets only the records on one side of the missing file: the last
+        // contiguous range of chunks that begins before the target time.
         while let Some(until) = self.options.until
             && plan.chunks.first().is_none_or(|chunk| chunk.time_ms > until.0)
-            && let Some(tip) = chains.tips().find(|(end, _)| (saved.bounds.start..plan.first()).contains(end))
+            && let Some(tip) =
+                chains.tips().find(|(end, _)| (saved.bounds.start..plan.first_offset()).contains(end))
         {
             (plan.saved.bounds.end, plan.saved.last) = tip;
-            plan.follow(&chains, floor);
+            plan.follow_chain(&chains, min_offset);
         }
-        plan.saved.bounds.start = saved.bounds.start.max(plan.first());
+        plan.saved.bounds.start = saved.bounds.start.max(plan.first_offset());
         Ok(PartitionPlan {
-            gap: Some(format!("lacks the file with its records below the offset {hole}")),
+            gap_reason: Some(format!("lacks the file with its records below the offset {chain_start}")),
             ..plan
         })
     }
 
-    /// Plans a partition as it was at a time. `before` is its part of the base.
-    async fn up_to(
+    /// Plans a partition as it was at the time `until`. `base_partition` is the same partition in the base backup.
+    async fn plan_until(
         &self,
         until: ReplicatedMs,
         log: &str,
         saved: &SavedPartition,
-        before: Option<&SavedPartition>,
+        base_partition: Option<&SavedPartition>,
     ) -> Result<PartitionPlan> {
-        let created = SavedPartition::default();
-        let then = before.or(self.base.map(|_| &created)).unwrap_or(saved);
-        let start = then.bounds.start.min(saved.bounds.start);
-        let mut plan = self.whole(saved, start).await?;
-        let is_rotated = self.base.is_some_and(|base| base.recipients != self.manifest.recipients);
-        if let Some(before) =
-            before.filter(|it| is_rotated && it.bounds.era == plan.era() && it.bounds.end >= plan.first())
-        {
-            // Chunks for other keys have no link to each other.
-            let (joint, mut below) = (plan.first(), self.whole(before, start).await?.chunks);
-            below.retain(|chunk| chunk.offsets.start < joint);
-            if let Some(last) = below.last_mut().filter(|last| last.offsets.end >= joint) {
-                (last.offsets.end, last.time_ms) = (joint, 0);
-                plan.chunks.splice(..0, below);
+        let empty = SavedPartition::default();
+        let earlier = base_partition.or(self.base.map(|_| &empty)).unwrap_or(saved);
+        let start = earlier.bounds.start.min(saved.bounds.start);
+        let mut plan = self.plan_as_saved(saved, start).await?;
+        let keys_rotated = self.base.is_some_and(|base| base.recipients != self.manifest.recipients);
+        if let Some(base_partition) = base_partition.filter(|it| {
+            keys_rotated
+                && it.bounds.recovery_epoch == plan.recovery_epoch()
+                && it.bounds.end >= plan.first_offset()
+        }) {
+            // Chunks that are encrypted for different keys are not linked to each other, so join the two chains here.
+            let (boundary, mut older_chunks) =
+                (plan.first_offset(), self.plan_as_saved(base_partition, start).await?.chunks);
+            older_chunks.retain(|chunk| chunk.offsets.start < boundary);
+            if let Some(last) = older_chunks.last_mut().filter(|last| last.offsets.end >= boundary) {
+                (last.offsets.end, last.time_ms) = (boundary, 0);
+                plan.chunks.splice(..0, older_chunks);
             }
         }
-        let (first, mut end) = (plan.first(), plan.saved.bounds.end);
+        let (first, mut end) = (plan.first_offset(), plan.saved.bounds.end);
         if let Some(chunk) = plan.chunks.iter().find(|chunk| chunk.time_ms > until.0) {
-            let headers = self.sequence.store.headers(&chunk.file).await?;
+            let headers = self.history.store.read_headers(&chunk.file).await?;
             end = headers.iter().find(|it| it.timestamp > until).map_or(end, |later| later.offset);
         }
-        let gap = match before {
-            _ if plan.gap.is_some() => plan.gap.take(),
+        let gap = match base_partition {
+            _ if plan.gap_reason.is_some() => plan.gap_reason.take(),
             _ if first > start => {
-                let reached = before.map(|it| it.bounds.end).filter(|end| *end < first).unwrap_or(start);
-                Some(format!("has no backup that leads from the offset {reached} to {first}"))
+                let covered_end =
+                    base_partition.map(|it| it.bounds.end).filter(|end| *end < first).unwrap_or(start);
+                Some(format!("has no backup that leads from the offset {covered_end} to {first}"))
             }
             _ if end < start || end == start && start > Offset::ZERO && self.base.is_none() => {
                 Some(format!("has no backup of its records of that time, which lie below the offset {start}"))
             }
-            Some(before) if !self.continues(before, &plan).await? => {
+            Some(base_partition) if !self.continues_base(base_partition, &plan).await? => {
                 Some("has lost records between the backups before and after that time".into())
             }
             _ => None,
         };
-        let states =
-            [saved.state.as_ref().filter(|_| first < end), then.state.as_ref().filter(|_| gap.is_none())];
-        let state = states.into_iter().flatten().find(|state| (first..=end).contains(&state.end)).cloned();
-        let lacks_state = saved.state.is_some() && state.is_none() && first > Offset::ZERO;
-        if let Some(before) =
-            before.filter(|it| gap.is_some() && (lacks_state || end <= first.max(it.bounds.end)))
+        let candidate_states =
+            [saved.state.as_ref().filter(|_| first < end), earlier.state.as_ref().filter(|_| gap.is_none())];
+        let state =
+            candidate_states.into_iter().flatten().find(|state| (first..=end).contains(&state.end)).cloned();
+        let is_state_missing = saved.state.is_some() && state.is_none() && first > Offset::ZERO;
+        if let Some(base_partition) =
+            base_partition.filter(|it| gap.is_some() && (is_state_missing || end <= first.max(it.bounds.end)))
         {
-            plan = self.whole(before, before.bounds.start).await?;
+            plan = self.plan_as_saved(base_partition, base_partition.bounds.start).await?;
             plan.saved.tokens.clone_from(&saved.tokens);
-        } else if lacks_state {
-            return Err(Error::Refused(format!(
+        } else if is_state_missing {
+            return Err(Error::Rejected(format!(
                 "the log {log} has a state machine, and no snapshot from before that time leads to its records. Nothing was changed. Choose a later time, or leave --until out"
             )));
         } else {
             let SavedPartition { bounds, cursors, .. } = &mut plan.saved;
-            bounds.sealed = then.bounds.sealed && end == bounds.end;
+            bounds.sealed = earlier.bounds.sealed && end == bounds.end;
             (bounds.start, bounds.end) = (start.clamp(first, end), end);
-            // A cursor that was made after the base may have been anywhere.
-            cursors.retain(|later| then.cursors.iter().all(|it| it.name != later.name));
+            // A cursor that was created after the base backup could have been at any offset, so it is restored at the
+            // start.
+            cursors.retain(|later| earlier.cursors.iter().all(|it| it.name != later.name));
             cursors.iter_mut().for_each(|later| later.offset = start);
-            cursors.splice(..0, then.cursors.iter().copied());
+            cursors.splice(..0, earlier.cursors.iter().copied());
             cursors.truncate(tidelog_types::limits::CURSORS_MAX);
             plan.saved.state = state;
         }
         plan.needs_state_machine = saved.state.is_some() || plan.saved.state.is_some();
-        // Records that were appended after the base, and lost before the next backup, leave no trace but a new era. A
-        // partition that a restore has created since the base has skipped more of them.
-        let eras = saved.bounds.era.0.saturating_sub(then.bounds.era.0);
-        let is_recovered = eras > 0 && (before.is_some() || eras < ERAS_SKIPPED);
-        let doubt = "was recovered between the backups before and after that time, and may have lost records";
-        Ok(PartitionPlan { gap: gap.or(is_recovered.then(|| doubt.into())), ..plan })
+        // If records were appended after the base backup and lost before the next backup, the only trace is a new
+        // recovery epoch. A partition that a restore created since the base has also advanced its epoch, but by more
+        // than a recovery does.
+        let epoch_delta = saved.bounds.recovery_epoch.0.saturating_sub(earlier.bounds.recovery_epoch.0);
+        let was_recovered =
+            epoch_delta > 0 && (base_partition.is_some() || epoch_delta < RECOVERY_EPOCHS_SKIPPED);
+        let recovery_warning =
+            "was recovered between the backups before and after that time, and may have lost records";
+        Ok(PartitionPlan { gap_reason: gap.or(was_recovered.then(|| recovery_warning.into())), ..plan })
     }
 
-    /// Whether the chunks of a plan continue the history of the base.
-    async fn continues(&self, before: &SavedPartition, plan: &PartitionPlan) -> Result<bool> {
-        let (end, recipients) = (before.bounds.end, self.base.map_or(&[][..], |base| &base.recipients));
+    /// Whether the chunks in `plan` continue the history that the base backup saved for this partition.
+    async fn continues_base(&self, base_partition: &SavedPartition, plan: &PartitionPlan) -> Result<bool> {
+        let (end, recipients) =
+            (base_partition.bounds.end, self.base.map_or(&[][..], |base| &base.recipients));
         Ok(match plan.chunks.iter().find(|chunk| chunk.offsets.end >= end) {
-            _ if end <= plan.first() => end == Offset::ZERO || before.bounds.era == plan.era(),
-            Some(chunk) if self.manifest.is_of_0_1() => before.listed_files().any(|file| *file == chunk.file),
-            Some(chunk) if chunk.last == before.last => true,
+            _ if end <= plan.first_offset() => {
+                end == Offset::ZERO || base_partition.bounds.recovery_epoch == plan.recovery_epoch()
+            }
+            Some(chunk) if self.manifest.is_version_0_1() => {
+                base_partition.listed_files().any(|file| *file == chunk.file)
+            }
+            Some(chunk) if chunk.last == base_partition.last => true,
             Some(chunk) => self
-                .sequence
+                .history
                 .store
-                .headers(&chunk.file)
+                .read_headers(&chunk.file)
                 .await?
                 .iter()
-                .any(|it| Link::of(it, recipients) == before.last),
+                .any(|it| Link::from_entry(it, recipients) == base_partition.last),
             None => false,
         })
     }
 }
 
 impl LogPlan {
-    /// An id for the new log. The core refuses that of a deleted log, so a part of it is random.
+    /// Returns an id for the new log. Half of it is random, because the consistent core rejects the id of a deleted
+    /// log.
     pub(crate) fn id(&self, random: u64) -> LogId {
-        LogId(u128::from(self.mark) << 64 | u128::from(random))
+        LogId(u128::from(self.id_prefix) << 64 | u128::from(random))
     }
 
-    pub(crate) fn creation(&self, random: u64) -> Command {
+    pub(crate) fn create_command(&self, random: u64) -> Command {
         let (name, properties) = (self.name.clone(), self.properties.clone());
         Command::CreateTopic {
             log: self.id(random),
             name,
             spec: self.spec,
-            sites: Default::default(),
+            placement_nodes: Default::default(),
             properties,
         }
     }
 
-    pub(crate) fn has_made(&self, log: LogId) -> bool {
-        log.0 >> 64 == u128::from(self.mark)
+    /// Whether the log with this id was created from this plan, possibly by an earlier call.
+    pub(crate) fn has_created(&self, log: LogId) -> bool {
+        log.0 >> 64 == u128::from(self.id_prefix)
     }
 }
 
 impl PartitionPlan {
-    /// Takes the chunks that lead from the end back towards `floor`.
-    fn follow(&mut self, chains: &Chains, floor: Offset) {
-        self.chunks = chains.back_from(self.saved.tip(), floor).cloned().collect();
+    /// Replaces the chunks with the chain that leads from the partition's end back towards `min_offset`.
+    fn follow_chain(&mut self, chains: &Chains, min_offset: Offset) {
+        self.chunks = chains.walk_back(self.saved.tip(), min_offset).cloned().collect();
         self.chunks.reverse();
     }
 
     /// The offset of the first imported record.
-    fn first(&self) -> Offset {
+    fn first_offset(&self) -> Offset {
         self.chunks.first().map_or(self.saved.bounds.end, |chunk| chunk.offsets.start)
     }
 
@@ -476,37 +529,46 @@ impl PartitionPlan {
         Offsets { start: self.saved.bounds.start, end: self.saved.bounds.end }
     }
 
-    /// Whether it has a record that no restore has brought. Restored records are older than their log, and of earlier eras.
-    fn has_own_record(&self) -> bool {
-        self.chunks.iter().any(|chunk| chunk.era == self.era() && chunk.offsets.start < self.saved.bounds.end)
+    /// Whether the partition has a record that was appended to it rather than imported by a restore. Imported records
+    /// are older than their log, and belong to earlier recovery epochs.
+    fn has_appended_record(&self) -> bool {
+        self.chunks.iter().any(|chunk| {
+            chunk.recovery_epoch == self.recovery_epoch() && chunk.offsets.start < self.saved.bounds.end
+        })
     }
 
-    /// The era of the original partition at the backup.
-    pub(crate) fn era(&self) -> Era {
-        self.saved.bounds.era
+    /// The recovery epoch of the original partition at the time of the backup.
+    pub(crate) fn recovery_epoch(&self) -> RecoveryEpoch {
+        self.saved.bounds.recovery_epoch
     }
 
-    /// The era in which the import begins. Places of earlier eras cannot be judged, and count as diverged.
-    pub(crate) fn first_era(&self) -> Era {
-        self.chunks.first().map_or(self.era(), |chunk| chunk.era)
+    /// The recovery epoch in which the import begins. Positions from earlier epochs cannot be validated, and count as
+    /// diverged.
+    pub(crate) fn first_recovery_epoch(&self) -> RecoveryEpoch {
+        self.chunks.first().map_or(self.recovery_epoch(), |chunk| chunk.recovery_epoch)
     }
 
-    /// The bytes that a replica still needs if it has the records below `had`. A state lies in the log and in a file.
-    pub(crate) fn disk_bytes(&self, had: Offset) -> u64 {
+    /// The disk space that a replica still needs if it already has the records below `imported_end`. A snapshot counts
+    /// twice, because it is stored both in the log and in a file.
+    pub(crate) fn disk_bytes(&self, imported_end: Offset) -> u64 {
         let bytes = |step: ImportStep<'_>| step.file.content_bytes() << u8::from(step.offsets.is_empty());
-        self.steps(had).map(bytes).sum::<u64>()
-            + self.first().0.saturating_sub(had.0) / GAP_RECORDS * GAP_BYTES
+        self.steps(imported_end).map(bytes).sum::<u64>()
+            + self.first_offset().0.saturating_sub(imported_end.0) / GAP_RECORDS_MAX * GAP_ENTRY_BYTES
     }
 
-    /// The entries before the first record, as the payloads of requests.
-    pub(crate) fn opening(&self) -> impl Iterator<Item = Bytes> {
-        let announce = |state: &SavedState| {
-            Control::Import(Import::State { end: state.end, pieces: state.pieces.len() as u64 })
+    /// Returns the control entries that precede the first record, batched into request payloads. They announce the
+    /// snapshot, and cover the trimmed offsets with gap entries.
+    pub(crate) fn leading_entries(&self) -> impl Iterator<Item = Bytes> {
+        let snapshot_start = |state: &SavedState| {
+            Control::Import(Import::SnapshotStart { end: state.end, chunks: state.chunk_files.len() as u64 })
         };
-        let announced =
-            self.saved.state.iter().map(move |state| RecordHeader::of_control(announce(state), Offset::ZERO));
-        let first = self.first().0;
-        let gaps = (0..first).step_by(GAP_RECORDS as usize).map(Offset).map(move |start| {
+        let announcements = self
+            .saved
+            .state
+            .iter()
+            .map(move |state| RecordHeader::of_control(snapshot_start(state), Offset::ZERO));
+        let first = self.first_offset().0;
+        let gaps = (0..first).step_by(GAP_RECORDS_MAX as usize).map(Offset).map(move |start| {
             let count = u32::try_from(first - start.0).unwrap_or(u32::MAX);
             let mut gap = RecordHeader::of_control(
                 Control::Import(Import::Gap { end: start.plus(count.into()) }),
@@ -515,60 +577,71 @@ impl PartitionPlan {
             gap.batch.count = count;
             gap
         });
-        let mut all = announced.chain(gaps).map(|header| header.with_payload(&[]));
-        std::iter::repeat_with(move || Bytes::from_iter(all.by_ref().take(RUN_ENTRIES_MAX).flatten()))
-            .take_while(|run| !run.is_empty())
+        let mut entries = announcements.chain(gaps).map(|header| header.with_payload(&[]));
+        std::iter::repeat_with(move || Bytes::from_iter(entries.by_ref().take(BATCH_ENTRIES_MAX).flatten()))
+            .take_while(|batch| !batch.is_empty())
     }
 
-    /// The steps that a partition with the records below `had` may still need. The pieces of the snapshot follow the records
-    /// that it holds.
-    pub(crate) fn steps(&self, had: Offset) -> impl Iterator<Item = ImportStep<'_>> {
+    /// Returns the steps that may remain if the partition already has the records below `imported_end`. The snapshot's
+    /// chunks are imported after the records that the snapshot covers.
+    pub(crate) fn steps(&self, imported_end: Offset) -> impl Iterator<Item = ImportStep<'_>> {
         let records = |start: Offset, end: Offset| {
             self.chunks.iter().filter_map(move |chunk| {
                 let offsets =
                     Offsets { start: start.max(chunk.offsets.start), end: end.min(chunk.offsets.end) };
-                (!offsets.is_empty()).then_some(ImportStep { file: &chunk.file, offsets, era: chunk.era })
+                (!offsets.is_empty()).then_some(ImportStep {
+                    file: &chunk.file,
+                    offsets,
+                    recovery_epoch: chunk.recovery_epoch,
+                })
             })
         };
-        let covered = self.saved.state.as_ref().map_or(Offset::ZERO, |state| state.end);
-        let pieces = self.saved.state.iter().flat_map(|state| &state.pieces);
-        let pieces =
-            pieces.map(move |file| ImportStep { file, offsets: Offsets::new(covered, 0), era: Era(0) });
-        let all = records(Offset::ZERO, covered).chain(pieces).chain(records(covered, self.saved.bounds.end));
-        all.filter(move |step| step.offsets.end > had || step.offsets.start == had)
+        let snapshot_end = self.saved.state.as_ref().map_or(Offset::ZERO, |state| state.end);
+        let snapshot_chunks = self.saved.state.iter().flat_map(|state| &state.chunk_files);
+        let snapshot_chunks = snapshot_chunks.map(move |file| ImportStep {
+            file,
+            offsets: Offsets::new(snapshot_end, 0),
+            recovery_epoch: RecoveryEpoch(0),
+        });
+        let all_steps = records(Offset::ZERO, snapshot_end)
+            .chain(snapshot_chunks)
+            .chain(records(snapshot_end, self.saved.bounds.end));
+        all_steps.filter(move |step| step.offsets.end > imported_end || step.offsets.start == imported_end)
     }
 
-    /// The entries after the last record.
-    pub(crate) fn closing(&self) -> Bytes {
+    /// Returns the control entries that follow the last record: the fencing tokens, the start offset, the seal and the
+    /// cursors.
+    pub(crate) fn trailing_entries(&self) -> Bytes {
         let Offsets { start, end } = self.offsets();
         let tokens = self.saved.tokens.iter().map(|fence| Control::Import(Import::Token(*fence)));
         let trim = Control::LogStart { index: Index::ZERO, offset: start };
         let seal = self.saved.bounds.sealed.then_some(Control::Seal);
-        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
+        let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         let cursors = self.saved.cursors.iter().map(|cursor| Control::Cursor {
             name: cursor.name.pack(),
             offset: Some(cursor.offset.clamp(start, end)),
-            expiry_ms: cursor.expires_in.map_or(0, ms),
+            expiry_ms: cursor.expires_in.map_or(0, to_ms),
             token: self.saved.cursor_tokens.get(&cursor.name).copied().unwrap_or(0),
         });
-        let all = tokens.chain([trim]).chain(seal).chain(cursors);
-        all.flat_map(|control| RecordHeader::of_control(control, end).with_payload(&[])).collect()
+        let controls = tokens.chain([trim]).chain(seal).chain(cursors);
+        controls.flat_map(|control| RecordHeader::of_control(control, end).with_payload(&[])).collect()
     }
 }
 
-/// Divides the entries that lie within `offsets` into the payloads of requests. It ends at bytes that are no entry.
-pub(crate) fn runs(entries: &Bytes, offsets: Offsets) -> Vec<Bytes> {
-    let (mut runs, mut at) = (Vec::<(std::ops::Range<usize>, usize)>::new(), 0);
-    for (header, ..) in in_pieces(std::slice::from_ref(entries)).flatten() {
-        let end = at + header.record_bytes();
-        match runs.last_mut() {
+/// Splits the entries that lie within `offsets` into request payloads. Stops at the first bytes that are not a valid
+/// entry.
+pub(crate) fn split_into_batches(entries: &Bytes, offsets: Offsets) -> Vec<Bytes> {
+    let (mut batches, mut position) = (Vec::<(std::ops::Range<usize>, usize)>::new(), 0);
+    for (header, ..) in records_in_buffers(std::slice::from_ref(entries)).flatten() {
+        let end = position + header.record_bytes();
+        match batches.last_mut() {
             _ if header.offset < offsets.start || header.offsets().end > offsets.end => {}
-            Some((run, count)) if end - run.start <= RUN_BYTES_MAX && *count < RUN_ENTRIES_MAX => {
-                (run.end, *count) = (end, *count + 1);
+            Some((range, count)) if end - range.start <= BATCH_BYTES_MAX && *count < BATCH_ENTRIES_MAX => {
+                (range.end, *count) = (end, *count + 1);
             }
-            _ => runs.push((at..end, 1)),
+            _ => batches.push((position..end, 1)),
         }
-        at = end;
+        position = end;
     }
-    runs.into_iter().map(|(run, _)| entries.slice(run)).collect()
+    batches.into_iter().map(|(range, _)| entries.slice(range)).collect()
 }

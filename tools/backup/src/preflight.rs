@@ -1,104 +1,113 @@
-//! The checks of a restore before it changes anything.
+//! The checks that a restore runs before it changes anything.
 //!
-//! The restore's commands are rehearsed on a copy of the consistent core. So the core's own rules judge every name, setting, key
-//! and account, and its own placement says which disk gets how much.
+//! The restore's commands are first applied to a local copy of the consistent core. That way, the core's own rules
+//! validate every name, setting, key and account, and its own placement logic determines how much data each disk will
+//! receive.
 
 use crate::manifest::SavedCore;
-use crate::nodes::Nodes;
+use crate::nodes::ReachableNodes;
 use crate::plan::{LogPlan, PartitionPlan, Plan, RestoreOptions, iso_time};
 use crate::remote::RemotePartition;
-use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each};
+use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, run_concurrently};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog_client::Client;
-use tidelog_client::errors::LogRefusal;
+use tidelog_client::errors::LogRejection;
 use tidelog_metadata::{AccountChange, Command, Core, Outcome, PlacementNode};
-use tidelog_types::{Control, Era, Import, Index, NodeId, Offset, Position};
+use tidelog_types::{Control, Import, Index, NodeId, Offset, Position, RecoveryEpoch};
 
-/// The space of a node for a restore.
+/// The disk space that a restore needs on one node, and the space that is available.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct NodeSpace {
     /// The node.
     pub node: NodeId,
-    /// An estimate of the bytes that it gets.
+    /// An estimate of the bytes that the node will receive.
     pub needed_bytes: u64,
-    /// The bytes that it can take up to the mark `disk-high`, or `None` if it has not said so.
+    /// The bytes that the node can take before it reaches the `disk-high` watermark, or `None` if it has not reported
+    /// its disk usage.
     pub room_bytes: Option<u64>,
 }
 
-fn refuse<T>(why: String, advice: &str) -> Result<T> {
-    Err(Error::Refused(format!("{why}. Nothing was changed. {advice}")))
+fn reject<T>(reason: String, advice: &str) -> Result<T> {
+    Err(Error::Rejected(format!("{reason}. Nothing was changed. {advice}")))
 }
 
-/// The core as it will be after the restore.
-pub(crate) struct Rehearsal {
+/// A local copy of the consistent core, in the state that the core will have after the restore.
+pub(crate) struct CorePreview {
     core: Core,
-    at: Position,
+    position: Position,
 }
 
-impl Rehearsal {
-    /// Lowers the plan's replicas to the number of hosts. A client that the cluster has revoked loses its grants in the plan.
-    pub(crate) async fn run(client: &Client, nodes: &Nodes, plan: &mut Plan) -> Result<Rehearsal> {
-        let (core, taken) = RemotePartition::core(client).read_core().await?;
-        let all = match taken.generation.era() {
-            Era(0) => {
-                core.map().nodes().iter().map(|(node, _)| node).chain(nodes.up.keys().copied()).collect()
-            }
-            // A recovered core still has the lost nodes in its map, but places nothing there.
-            _ => nodes.members().await?,
+impl CorePreview {
+    /// Applies the plan's commands to a copy of the core. This also adjusts the plan: replica counts are lowered to the
+    /// number of nodes, and a client that the cluster has revoked loses its grants.
+    pub(crate) async fn run(client: &Client, nodes: &ReachableNodes, plan: &mut Plan) -> Result<CorePreview> {
+        let (core, snapshot_header) = RemotePartition::core(client).read_core().await?;
+        let all_nodes = match snapshot_header.generation.recovery_epoch() {
+            RecoveryEpoch(0) => core
+                .map()
+                .nodes()
+                .iter()
+                .map(|(node, _)| node)
+                .chain(nodes.statuses.keys().copied())
+                .collect(),
+            // After a recovery, the core's map still contains the lost nodes, but nothing is placed on them.
+            _ => nodes.core_members().await?,
         };
-        let sites = BTreeMap::from_iter(
-            all.into_iter().map(|node| (node, PlacementNode { is_up: nodes.up.contains_key(&node) })),
+        let placement_nodes = BTreeMap::from_iter(
+            all_nodes
+                .into_iter()
+                .map(|node| (node, PlacementNode { is_up: nodes.statuses.contains_key(&node) })),
         );
-        let mut rehearsal = Rehearsal { core, at: Position::new(Index(1), taken.generation) };
-        rehearsal.apply(&Command::Draw(1))?;
+        let mut preview = CorePreview { core, position: Position::new(Index(1), snapshot_header.generation) };
+        preview.apply(&Command::SeedPartitionIds(1))?;
         for log in &mut plan.logs {
-            match rehearsal.core.map().log_named(&log.name).map(|it| it.id) {
-                Some(id) if log.has_made(id) => continue,
-                Some(log) => _ = rehearsal.apply(&Command::DeleteLog { log, force: true })?,
+            match preview.core.map().log_named(&log.name).map(|it| it.id) {
+                Some(id) if log.has_created(id) => continue,
+                Some(log) => _ = preview.apply(&Command::DeleteLog { log, force: true })?,
                 None => {}
             }
             let name = &log.name.clone();
             let create = |log: &LogPlan| {
-                let mut command = log.creation(0);
-                command.sites_mut().into_iter().for_each(|it| it.clone_from(&sites));
+                let mut command = log.create_command(0);
+                command.placement_nodes_mut().into_iter().for_each(|it| it.clone_from(&placement_nodes));
                 command
             };
-            let mut created = rehearsal.apply(&create(log))?;
-            if let Outcome::LogRefused(LogRefusal::TooFewNodes { nodes, .. }) = created {
+            let mut outcome = preview.apply(&create(log))?;
+            if let Outcome::LogRejected(LogRejection::TooFewNodes { nodes, .. }) = outcome {
                 log.spec.replicas = Some(nodes);
-                created = rehearsal.apply(&create(log))?;
+                outcome = preview.apply(&create(log))?;
             }
-            if let Outcome::LogRefused(why) = created {
-                return refuse(
-                    format!("the log {name} cannot be created: {why}"),
+            if let Outcome::LogRejected(reason) = outcome {
+                return reject(
+                    format!("the log {name} cannot be created: {reason}"),
                     "--log restores the others",
                 );
             }
         }
         if let Some(saved) = &mut plan.core {
             let is_revoked =
-                |name: &str| rehearsal.core.map().access().account(name).is_some_and(|it| it.revoked);
+                |name: &str| preview.core.map().access().account(name).is_some_and(|it| it.revoked);
             saved.accounts.iter_mut().filter(|it| is_revoked(&it.name)).for_each(|it| it.grants.clear());
-            saved.revocations().chain(saved.commands()).try_for_each(|it| rehearsal.apply(&it).map(drop))?;
+            saved.revocations().chain(saved.commands()).try_for_each(|it| preview.apply(&it).map(drop))?;
         }
-        Ok(rehearsal)
+        Ok(preview)
     }
 
     fn apply(&mut self, command: &Command) -> Result<Outcome> {
-        match self.core.apply(self.at, &command.encode()) {
-            Outcome::Refused(why) | Outcome::NotYet(why) => {
-                refuse(format!("the cluster would refuse the backup: {why}"), "--log restores a log alone")
+        match self.core.apply(self.position, &command.encode()) {
+            Outcome::Rejected(reason) | Outcome::NotYet(reason) => {
+                reject(format!("the cluster would refuse the backup: {reason}"), "--log restores a log alone")
             }
             outcome => Ok(outcome),
         }
     }
 
-    /// Compares the bytes that each node will get with its disk.
+    /// Checks that each node has enough disk space for the data that it will receive.
     pub(crate) async fn check_space(
         &self,
         client: &Client,
-        nodes: &Nodes,
+        nodes: &ReachableNodes,
         plan: &Plan,
         options: &RestoreOptions,
     ) -> Result<Vec<NodeSpace>> {
@@ -107,40 +116,40 @@ impl Rehearsal {
         let partitions = logs.filter(|(_, log)| log.settings.is_restoring()).flat_map(|(plan, log)| {
             plan.partitions
                 .iter()
-                .zip(RemotePartition::all_of(client, log))
+                .zip(RemotePartition::for_log(client, log))
                 .map(|it| (it, log.id != plan.id(0)))
         });
         let sizes = partitions.map(async |((plan, remote), exists)| {
-            let had = if exists { remote.describe().await?.bounds.end } else { Offset::ZERO };
-            Ok((remote.id, plan.disk_bytes(had)))
+            let imported_end = if exists { remote.describe().await?.bounds.end } else { Offset::ZERO };
+            Ok((remote.id, plan.disk_bytes(imported_end)))
         });
-        let mut needs = BTreeMap::<NodeId, u64>::new();
-        for (partition, bytes) in each(REQUESTS_MAX, sizes).await? {
-            let members = map.held(partition).into_iter().flat_map(|it| it.members.all());
-            members.for_each(|node| *needs.entry(node).or_default() += bytes);
+        let mut bytes_per_node = BTreeMap::<NodeId, u64>::new();
+        for (partition, bytes) in run_concurrently(REQUESTS_MAX, sizes).await? {
+            let members = map.entry(partition).into_iter().flat_map(|it| it.members.all());
+            members.for_each(|node| *bytes_per_node.entry(node).or_default() += bytes);
         }
-        let room = |node| {
-            let status = nodes.up.get(&node)?;
-            // The free and the used space are seconds old, and only the length of the WALs is of this moment.
+        let available = |node| {
+            let status = nodes.statuses.get(&node)?;
+            // The figures for free and used space are several seconds old. Only the size of the WALs is current.
             let total = map.nodes().disk(node).map_or(u64::MAX, |disk| disk.report.usage.total_bytes);
-            let percent = status.disk_free_bytes?.saturating_add(status.disk_log_bytes).min(total) / 100;
+            let one_percent = status.disk_free_bytes?.saturating_add(status.disk_log_bytes).min(total) / 100;
             let garbage = status.reports.iter().map(|report| report.storage.garbage_bytes).sum();
-            let counted = percent * u64::from(status.disk_used_percent.unwrap_or(0));
-            let used = status.disk_log_bytes.saturating_sub(garbage).max(counted);
-            Some((percent * u64::from(map.settings().disk_high_percent)).saturating_sub(used))
+            let reported_used = one_percent * u64::from(status.disk_used_percent.unwrap_or(0));
+            let used = status.disk_log_bytes.saturating_sub(garbage).max(reported_used);
+            Some((one_percent * u64::from(map.settings().disk_high_percent)).saturating_sub(used))
         };
-        let spaces = needs.into_iter().map(|(node, needed_bytes)| NodeSpace {
+        let spaces = bytes_per_node.into_iter().map(|(node, needed_bytes)| NodeSpace {
             node,
             needed_bytes,
-            room_bytes: room(node),
+            room_bytes: available(node),
         });
         let spaces = Vec::from_iter(spaces);
         for &NodeSpace { node, needed_bytes, room_bytes } in spaces.iter().filter(|_| !options.ignore_space) {
-            if let Some(room) = room_bytes.filter(|room| *room < needed_bytes) {
-                let (needed, room) = (needed_bytes.div_ceil(1 << 20), room >> 20);
-                return refuse(
+            if let Some(available) = room_bytes.filter(|available| *available < needed_bytes) {
+                let (needed, available) = (needed_bytes.div_ceil(1 << 20), available >> 20);
+                return reject(
                     format!(
-                        "node {node} would get {needed} MiB, and its disk has space for {room} MiB below disk-high"
+                        "node {node} would get {needed} MiB, and its disk has space for {available} MiB below disk-high"
                     ),
                     "Free space, add nodes, or take the risk of a full disk with --ignore-space",
                 );
@@ -151,13 +160,14 @@ impl Rehearsal {
 }
 
 impl SavedCore {
-    /// The commands that shut revoked clients out. They come first, so that such a client reads no restored key or record.
+    /// Returns the commands that revoke clients. They are executed first, so that a revoked client cannot read any
+    /// restored key or record.
     pub(crate) fn revocations(&self) -> impl Iterator<Item = Command> {
         let revoked = self.accounts.iter().filter(|account| account.revoked);
         revoked.map(|account| Command::Account { name: account.name.clone(), change: AccountChange::Revoke })
     }
 
-    /// The commands for the keys, quotas and grants.
+    /// Returns the commands that restore the metadata keys, quotas and grants.
     pub(crate) fn commands(&self) -> impl Iterator<Item = Command> {
         let keys = self.keys.iter().map(|(key, (value, owner))| Command::RestoreKey {
             key: key.clone(),
@@ -175,16 +185,17 @@ impl SavedCore {
     }
 }
 
-/// Checks that no record is from the cluster's future. Its timestamp would become its partition's time. Half of the leaders'
-/// tolerance is left for their own clocks.
-pub(crate) fn check_clocks(nodes: &Nodes, plan: &Plan, options: &RestoreOptions) -> Result<()> {
+/// Checks that no record has a timestamp in the cluster's future, because that timestamp would become its partition's
+/// time. Only half of the leaders' tolerance is used here, which leaves the other half for the skew of their own
+/// clocks.
+pub(crate) fn check_clocks(nodes: &ReachableNodes, plan: &Plan, options: &RestoreOptions) -> Result<()> {
     let (now, until) = (nodes.now_ms(), options.until.map_or(u64::MAX, |until| until.0));
     for log in plan.logs.iter().filter(|_| !options.clamp_times) {
         let newest =
             log.partitions.iter().filter_map(|it| it.chunks.last()).map(|it| it.time_ms.min(until)).max();
         if let Some(newest) = newest.filter(|newest| *newest > now + Import::AHEAD_MS_MAX / 2) {
             let (name, newest, now) = (&log.name, iso_time(newest), iso_time(now));
-            return refuse(
+            return reject(
                 format!("the log {name} has records of {newest}, and the cluster's clocks show {now}"),
                 "Correct the clocks, or give these records the present time with --clamp-times",
             );
@@ -193,33 +204,39 @@ pub(crate) fn check_clocks(nodes: &Nodes, plan: &Plan, options: &RestoreOptions)
     Ok(())
 }
 
-/// Reads every file, and checks that a partition will take its entries.
+/// Reads every file, and checks that the partition will accept its entries.
 pub(crate) async fn check_files(store: &Store, plan: &Plan, progress: &dyn Progress) -> Result<()> {
     let steps = || plan.partitions().flat_map(|it| it.steps(Offset::ZERO).map(move |step| (it, step)));
-    progress.stage(
+    progress.begin_stage(
         &format!("verifying backup {}", plan.backup),
         steps().map(|(_, step)| step.file.bytes()).sum(),
     );
     let checks = steps().map(async |(PartitionPlan { saved, chunks, .. }, step)| {
-        let headers = store.headers(step.file).await?;
-        progress.moved(step.file.bytes());
-        let fits = match (headers[0].control(), &saved.state) {
-            (Control::Import(Import::Piece { number }), Some(state)) => {
-                let is_last = state.pieces.last() == Some(step.file);
-                state.pieces.get(number as usize) == Some(step.file)
+        let headers = store.read_headers(step.file).await?;
+        progress.on_transferred(step.file.bytes());
+        let is_consistent = match (headers[0].control(), &saved.state) {
+            (Control::Import(Import::SnapshotChunk { number }), Some(state)) => {
+                let is_last = state.chunk_files.last() == Some(step.file);
+                state.chunk_files.get(number as usize) == Some(step.file)
                     && headers[0].offset == state.end
-                    && is_last == ((headers[0].payload_len as usize) < Import::PIECE_BYTES)
+                    && is_last == ((headers[0].payload_len as usize) < Import::CHUNK_BYTES)
             }
             _ => {
-                let before =
+                let previous_chunk =
                     chunks[..chunks.partition_point(|it| it.offsets.end <= headers[0].offset)].last();
                 !step.offsets.is_empty()
                     && headers.iter().any(|it| it.offsets().end == step.offsets.end)
-                    && step.era <= saved.bounds.era
-                    && before.is_none_or(|it| it.time_ms <= headers[0].timestamp.0 && it.era <= step.era)
+                    && step.recovery_epoch <= saved.bounds.recovery_epoch
+                    && previous_chunk.is_none_or(|it| {
+                        it.time_ms <= headers[0].timestamp.0 && it.recovery_epoch <= step.recovery_epoch
+                    })
             }
         };
-        if fits { Ok(()) } else { Err(store.damaged(&step.file.0, "does not fit its manifest")) }
+        if is_consistent {
+            Ok(())
+        } else {
+            Err(store.corruption_error(&step.file.0, "does not fit its manifest"))
+        }
     });
-    each(COPIES_MAX, checks).await.map(drop)
+    run_concurrently(COPIES_MAX, checks).await.map(drop)
 }

@@ -1,73 +1,83 @@
-//! Removing old backups, and the files that no other backup needs. [`crate::sequence`] says why that is safe.
+//! Removes old backups, and the files that no remaining backup needs. [`crate::history`] explains why this is safe
+//! while other backups and prunes are running.
 
 use crate::file::BackupFile;
+use crate::history::{BackupHistory, PruneEntry};
 use crate::manifest::BackupKind;
-use crate::needs::{Directory, Needs};
-use crate::sequence::{Prune, Sequence};
-use crate::{Error, LISTINGS_MAX, Progress, RUNS_MAX, Result, Store, each};
+use crate::requirements::{DirectoryListing, Requirements};
+use crate::{ATTEMPTS_MAX, Error, LISTINGS_MAX, Progress, Result, Store, run_concurrently};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// The backups that a prune removes. The newest complete one always stays, and so does the newest of all.
+/// Selects the backups that a prune removes. The newest backup and the newest complete backup are always retained.
 #[derive(Clone, Debug, Default)]
 pub struct PruneOptions {
-    /// The time that stays restorable. It counts back from `now_ms` or from the newest backup, whichever is earlier, so one wrong
-    /// clock removes nothing.
+    /// How far back a restore must remain possible. The period counts back from `now_ms` or from the newest backup,
+    /// whichever is earlier, so a single wrong clock cannot cause backups to be removed.
     pub keep: std::time::Duration,
-    /// The caller's time, in ms since 1970.
+    /// The caller's current time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// Backups that are given up if their manifests cannot be read.
+    /// The numbers of the backups to discard if their manifests cannot be read.
     pub forget: Vec<u64>,
-    /// Whether nothing is changed.
+    /// Whether to only report what would be removed.
     pub dry_run: bool,
 }
 
 /// The result of a prune, or the plan of a dry run.
 #[derive(Clone, Debug, Serialize)]
 pub struct PruneOutcome {
-    /// The backups that stay.
+    /// The backups that are retained.
     pub kept: BTreeSet<u64>,
     /// The backups that are removed.
     pub removed: BTreeSet<u64>,
-    /// The number of deleted files, without the manifests.
+    /// The number of deleted files, excluding manifests.
     pub files: u64,
-    /// Their bytes.
+    /// The total size of the deleted files.
     pub bytes: u64,
-    /// Whether nothing was changed.
+    /// Whether this was a dry run, which changed nothing.
     pub dry_run: bool,
 }
 
-/// Frees what no kept backup needs. It may run beside backups and other prunes.
+/// Removes old backups and deletes the files that no retained backup needs. It is safe to run concurrently with backups
+/// and other prunes.
 ///
 /// # Errors
-/// If a manifest cannot be read, the newest complete backup lacks a file, or another cluster has files here; nothing was
-/// changed then. After an error of the store, the next call goes on.
+/// Fails without changing anything if a manifest cannot be read, if the newest complete backup is missing a file, or if
+/// the destination contains files of another cluster. After an error from the store, the next call continues the work.
 pub async fn prune(store: &Store, options: &PruneOptions, progress: &dyn Progress) -> Result<PruneOutcome> {
-    let mut sequence = Sequence::read(store).await?;
-    for _ in 0..RUNS_MAX {
-        let (entry, files) = match choose(&sequence, options).await {
-            Ok(chosen) => chosen,
-            // Another prune may have removed what is missed.
-            Err(error @ Error::Refused(_)) => {
-                if std::mem::replace(&mut sequence, Sequence::read(store).await?).next() == sequence.next() {
+    let mut history = BackupHistory::read(store).await?;
+    for _ in 0..ATTEMPTS_MAX {
+        let (entry, files) = match plan_prune(&history, options).await {
+            Ok(plan) => plan,
+            // Another prune may have removed the missing file, so retry if the history has changed.
+            Err(error @ Error::Rejected(_)) => {
+                if std::mem::replace(&mut history, BackupHistory::read(store).await?).next_number()
+                    == history.next_number()
+                {
                     return Err(error);
                 }
                 continue;
             }
             Err(error) => return Err(error),
         };
-        let (removed, bytes) = (&sequence.backups - &entry.kept, files.iter().map(BackupFile::bytes).sum());
+        let (removed, bytes) = (&history.backups - &entry.kept, files.iter().map(BackupFile::bytes).sum());
         if !options.dry_run {
-            let is_new = !removed.is_empty() || !entry.condemned.is_subset(&sequence.prune.condemned);
-            if is_new && !sequence.append(&entry).await? {
+            let has_changes =
+                !removed.is_empty() || !entry.condemned.is_subset(&history.last_prune.condemned);
+            if has_changes && !history.append(&entry).await? {
                 continue;
             }
-            progress.stage("deleting", bytes);
-            each(LISTINGS_MAX, sequence.obsolete().map(async |path| store.delete(&path).await)).await?;
-            let delete =
-                async |file: &BackupFile| store.delete(&file.0).await.map(|()| progress.moved(file.bytes()));
-            each(LISTINGS_MAX, files.iter().map(delete)).await?;
-            store.remove_drafts(&entry.cluster, entry.kept.last().copied().unwrap_or(0))?;
+            progress.begin_stage("deleting", bytes);
+            run_concurrently(
+                LISTINGS_MAX,
+                history.obsolete_paths().map(async |path| store.delete(&path).await),
+            )
+            .await?;
+            let delete = async |file: &BackupFile| {
+                store.delete(&file.0).await.map(|()| progress.on_transferred(file.bytes()))
+            };
+            run_concurrently(LISTINGS_MAX, files.iter().map(delete)).await?;
+            store.remove_temp_files(&entry.cluster, entry.kept.last().copied().unwrap_or(0))?;
         }
         return Ok(PruneOutcome {
             kept: entry.kept,
@@ -77,87 +87,99 @@ pub async fn prune(store: &Store, options: &PruneOptions, progress: &dyn Progres
             dry_run: options.dry_run,
         });
     }
-    Err(Error::overtaken(store))
+    Err(Error::too_many_conflicts(store))
 }
 
-/// Returns the next entry, and its condemned files.
-async fn choose(sequence: &Sequence<'_>, options: &PruneOptions) -> Result<(Prune, Vec<BackupFile>)> {
-    let (store, mut needs, mut kept, mut complete) =
-        (sequence.store, Needs::default(), BTreeSet::new(), None);
-    let stop = |why: String, advice: &str| Error::Refused(format!("{why}, so nothing was removed. {advice}"));
-    let (mut unreadable, mut window, mut has_base, mut is_past) = (Vec::new(), None, false, false);
+/// Returns the history entry for this prune, and the files that it marks for deletion.
+async fn plan_prune(
+    history: &BackupHistory<'_>,
+    options: &PruneOptions,
+) -> Result<(PruneEntry, Vec<BackupFile>)> {
+    let (store, mut requirements, mut retained, mut newest_complete) =
+        (history.store, Requirements::default(), BTreeSet::new(), None);
+    let reject =
+        |reason: String, advice: &str| Error::Rejected(format!("{reason}, so nothing was removed. {advice}"));
+    let (mut unreadable, mut window_start_ms, mut has_base_backup, mut is_past_window) =
+        (Vec::new(), None, false, false);
     let keep_ms = u64::try_from(options.keep.as_millis()).unwrap_or(u64::MAX);
-    for number in sequence.select(None)?.into_iter().rev() {
-        match sequence.manifest(number).await? {
+    for number in history.select(None)?.into_iter().rev() {
+        match history.manifest(number).await? {
             Err(_) if options.forget.contains(&number) => {}
-            Err(damage) => unreadable.push((number, damage)),
-            Ok(manifest) if manifest.is_of_0_1() => {
-                return Err(stop(
+            Err(corruption) => unreadable.push((number, corruption)),
+            Ok(manifest) if manifest.is_version_0_1() => {
+                return Err(reject(
                     "version 0.1 has written these backups".into(),
                     "Delete the destination as a whole",
                 ));
             }
             Ok(manifest) => {
-                let from_ms =
-                    *window.get_or_insert(options.now_ms.min(manifest.ended_ms()).saturating_sub(keep_ms));
+                let from_ms = *window_start_ms
+                    .get_or_insert(options.now_ms.min(manifest.ended_ms()).saturating_sub(keep_ms));
                 let is_complete = manifest.kind == BackupKind::Complete;
-                complete = complete.or(is_complete.then_some(number));
-                // The last backup before the window may be a partial one, and alone have a log that was deleted within it.
+                newest_complete = newest_complete.or(is_complete.then_some(number));
+                // The last backup before the window may be a partial one, and may be the only backup of a log that was
+                // deleted within the window.
                 let has_last_copy =
-                    !is_past && manifest.partitions().any(|it| !needs.0.contains_key(&it.dir));
-                is_past |= manifest.ended_ms() <= from_ms;
-                if manifest.began_ms > from_ms || is_complete && !has_base || has_last_copy || kept.is_empty()
+                    !is_past_window && manifest.partitions().any(|it| !requirements.0.contains_key(&it.dir));
+                is_past_window |= manifest.ended_ms() <= from_ms;
+                if manifest.began_ms > from_ms
+                    || is_complete && !has_base_backup
+                    || has_last_copy
+                    || retained.is_empty()
                 {
-                    has_base |= is_complete && manifest.ended_ms() <= from_ms;
-                    kept.insert(number);
-                    needs.add(&manifest);
+                    has_base_backup |= is_complete && manifest.ended_ms() <= from_ms;
+                    retained.insert(number);
+                    requirements.add(&manifest);
                 }
             }
         }
     }
-    if let Some((_, damage)) = unreadable.first() {
+    if let Some((_, corruption)) = unreadable.first() {
         let numbers = Vec::from_iter(unreadable.iter().map(|(number, _)| number.to_string())).join(",");
-        return Err(stop(
-            damage.to_string(),
+        return Err(reject(
+            corruption.to_string(),
             &format!("Put the file back, or give it up with --forget {numbers}"),
         ));
     }
-    let (Some(cluster), Some(&newest)) = (sequence.cluster.clone(), kept.last()) else {
-        return Err(stop("no manifest can be read".into(), "Take a backup first"));
+    let (Some(cluster), Some(&newest)) = (history.cluster.clone(), retained.last()) else {
+        return Err(reject("no manifest can be read".into(), "Take a backup first"));
     };
     if let Some(other) = store.clusters().await?.iter().find(|other| **other != cluster) {
-        let why = format!("{}/{other} has the files of another cluster", store.destination());
-        return Err(stop(why, "Move that directory away"));
+        let reason = format!("{}/{other} has the files of another cluster", store.destination());
+        return Err(reject(reason, "Move that directory away"));
     }
 
     let mut dirs = store.dirs(&cluster).await?;
-    dirs.extend(needs.0.keys().cloned());
-    let needless = dirs.iter().map(async |path| {
-        let (files, unusable) = sequence.files(path).await?;
-        let dir = Directory::new(path, needs.0.get(path).map_or(&[], Vec::as_slice), &files);
-        let (needed, missing) = (dir.needed(), Vec::from_iter(dir.missing(store)));
-        if let Some((_, damage)) = missing.iter().find(|(backup, _)| complete == Some(*backup)) {
-            return Err(stop(
-                format!("the newest complete backup is damaged: {damage}"),
+    dirs.extend(requirements.0.keys().cloned());
+    let deletable = dirs.iter().map(async |path| {
+        let (files, unusable) = history.list_files(path).await?;
+        let dir = DirectoryListing::new(path, requirements.0.get(path).map_or(&[], Vec::as_slice), &files);
+        let (required, missing) = (dir.required_files(), Vec::from_iter(dir.missing_files(store)));
+        if let Some((_, corruption)) = missing.iter().find(|(backup, _)| newest_complete == Some(*backup)) {
+            return Err(reject(
+                format!("the newest complete backup is damaged: {corruption}"),
                 "Take a backup first",
             ));
         }
-        // The chunks below a missing one may still be rescued, and a later run than the newest backup may still go on.
-        let is_needless = |file: &&BackupFile| {
-            sequence.prune.condemned.contains(&file.id())
-                || missing.is_empty() && !needed.contains(file) && file.run().is_some_and(|run| run <= newest)
+        // Keep the chunks below a missing chunk, because they may still be salvaged. Also keep the files of any run
+        // that began after the newest backup, because that run may still be in progress.
+        let is_deletable = |file: &&BackupFile| {
+            history.last_prune.condemned.contains(&file.id())
+                || missing.is_empty()
+                    && !required.contains(file)
+                    && file.tentative_number().is_some_and(|run| run <= newest)
         };
-        // A listing includes subdirectories, which have needs of their own.
+        // A listing includes subdirectories, which have their own requirements.
         Ok(Vec::from_iter(
-            files.iter().chain(&unusable).filter(|file| file.dir() == path).filter(is_needless).cloned(),
+            files.iter().chain(&unusable).filter(|file| file.dir() == path).filter(is_deletable).cloned(),
         ))
     });
-    let files = each(LISTINGS_MAX, needless).await?.concat();
+    let files = run_concurrently(LISTINGS_MAX, deletable).await?.concat();
     Ok((
-        Prune {
-            number: sequence.next(),
+        PruneEntry {
+            number: history.next_number(),
             cluster,
-            kept,
+            kept: retained,
             condemned: files.iter().map(BackupFile::id).collect(),
         },
         files,

@@ -1,6 +1,6 @@
-//! The requests of a backup or a restore to one partition. The client finds the leader and repeats them.
+//! The requests that a backup or a restore sends to one partition. The client finds the leader and handles retries.
 
-use crate::{Error, Result, pauses};
+use crate::{Error, Result, retry_delays};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use std::time::Duration;
@@ -10,58 +10,68 @@ use tidelog_client::reads::Target;
 use tidelog_client::wire::ClientRequest;
 use tidelog_metadata::Core;
 use tidelog_protocol::{
-    Bounds, Cursor, Description, Expiry, Export, InvalidReason, Level, Operation, Read, Records, Reply,
-    Request, RequestError, Start, Write,
+    Bounds, ConsistencyLevel, Cursor, Description, Expiry, Export, InvalidReason, Operation, Read, Records,
+    Reply, Request, RequestError, Start, Write,
 };
-use tidelog_types::{At, Authority, Control, CursorName, Import, NodeId, Offset, PartitionId, RecordHeader};
+use tidelog_types::{
+    Authority, Control, CursorName, Import, NodeId, Offset, OffsetAndEpoch, PartitionId, RecordHeader,
+};
 
-/// The time after which a snapshot that fails again and again is given up.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(120);
-/// The most imports of a partition that are in flight.
-const WINDOW: usize = 4;
-/// The most attempts at one import. An earlier import that a node has put off makes the later ones fail.
+/// How long to keep retrying a snapshot that fails repeatedly.
+const SNAPSHOT_RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum number of in-flight import requests per partition.
+const IMPORTS_IN_FLIGHT_MAX: usize = 4;
+/// The maximum number of attempts at one import. Retries are needed because later imports fail if a node has deferred
+/// an earlier one.
 const ATTEMPTS_MAX: u32 = 3;
 
-pub(crate) const CORE: &str = "the consistent core";
+/// How error messages refer to the consistent core.
+pub(crate) const CORE_SUBJECT: &str = "the consistent core";
 
 pub(crate) fn random(client: &Client) -> u64 {
-    client.cluster().backend().clock().unique() as u64
+    client.cluster().backend().clock().unique_id() as u64
 }
 
 pub(crate) async fn sleep(client: &Client, time: Duration) {
     client.cluster().backend().clock().sleep(time).await;
 }
 
+/// A handle for sending requests to one partition.
 #[derive(Clone)]
 pub(crate) struct RemotePartition {
     client: Client,
     pub(crate) id: PartitionId,
-    /// The partition in messages.
+    /// How error messages refer to the partition.
     pub(crate) subject: String,
-    /// The node whose replica answers by itself, instead of the leader.
+    /// If set, requests go to the replica on this node, which responds from its local state, instead of to the leader.
     replica: Option<NodeId>,
 }
 
-/// A verified entry.
+/// A log entry whose checksum has been verified.
 pub(crate) struct VerifiedEntry {
     pub(crate) header: RecordHeader,
-    /// Its encoding, with the header.
+    /// The encoded entry, including its header.
     pub(crate) bytes: Bytes,
 }
 
 impl VerifiedEntry {
     pub(crate) fn payload(&self) -> &[u8] {
-        &self.bytes[self.header.head_bytes()..][..self.header.payload_len as usize]
+        &self.bytes[self.header.header_bytes()..][..self.header.payload_len as usize]
     }
 }
 
 impl RemotePartition {
     pub(crate) fn core(client: &Client) -> RemotePartition {
-        RemotePartition { client: client.clone(), id: PartitionId::CORE, subject: CORE.into(), replica: None }
+        RemotePartition {
+            client: client.clone(),
+            id: PartitionId::CORE,
+            subject: CORE_SUBJECT.into(),
+            replica: None,
+        }
     }
 
-    /// The partitions of a log, in the order of their numbers.
-    pub(crate) fn all_of(client: &Client, log: &LogInfo) -> impl Iterator<Item = RemotePartition> {
+    /// Returns the partitions of a log, in partition order.
+    pub(crate) fn for_log(client: &Client, log: &LogInfo) -> impl Iterator<Item = RemotePartition> {
         let subject = |number| format!("partition {number} of the log {}", log.name);
         (0u32..).zip(log.partitions.iter()).map(move |(number, id)| RemotePartition {
             client: client.clone(),
@@ -79,37 +89,45 @@ impl RemotePartition {
         }
     }
 
-    /// Sends a request at once.
-    fn ask(&self, mut request: ClientRequest) -> impl Future<Output = Result<Reply>> {
+    /// Sends a request immediately, without waiting for the returned future to be polled.
+    fn send(&self, mut request: ClientRequest) -> impl Future<Output = Result<Reply>> {
         request.target = self.replica.map_or(Target::Leader, Target::Node);
-        let sent = self.client.request(request);
-        async { sent.await.map_err(Error::of(&self.subject)) }
+        let response = self.client.request(request);
+        async { response.await.map_err(Error::with_subject(&self.subject)) }
     }
 
-    fn ask_records(&self, request: ClientRequest) -> impl Future<Output = Result<Records>> {
-        let sent = self.ask(request);
+    fn request_records(&self, request: ClientRequest) -> impl Future<Output = Result<Records>> {
+        let response = self.send(request);
         async {
-            if let Reply::Records(records) = sent.await? { Ok(*records) } else { Err(self.bad_answer()) }
+            if let Reply::Records(records) = response.await? {
+                Ok(*records)
+            } else {
+                Err(self.bad_response())
+            }
         }
     }
 
-    /// The error for an answer that is damaged, or is not the one to its request.
-    pub(crate) fn bad_answer(&self) -> Error {
-        Error::Refused(format!("{}: a node's answer is damaged. Run the command again", self.subject))
+    /// Returns the error for a response that is corrupt or does not match its request.
+    pub(crate) fn bad_response(&self) -> Error {
+        Error::Rejected(format!("{}: a node's answer is damaged. Run the command again", self.subject))
     }
 
-    pub(crate) async fn operate(&self, operation: Operation) -> Result<Bounds> {
+    pub(crate) async fn execute(&self, operation: Operation) -> Result<Bounds> {
         let request = ClientRequest::new(Request::operate(self.id, operation));
-        if let Reply::Bounds(bounds) = self.ask(request).await? { Ok(bounds) } else { Err(self.bad_answer()) }
+        if let Reply::Bounds(bounds) = self.send(request).await? {
+            Ok(bounds)
+        } else {
+            Err(self.bad_response())
+        }
     }
 
     pub(crate) async fn set_cursor(
         &self,
         name: CursorName,
-        at: At,
+        at: OffsetAndEpoch,
         expiry: Option<Duration>,
     ) -> Result<Bounds> {
-        self.operate(Operation::SetCursor {
+        self.execute(Operation::SetCursor {
             name: name.pack(),
             at,
             expiry: expiry.into(),
@@ -119,7 +137,7 @@ impl RemotePartition {
     }
 
     pub(crate) async fn describe(&self) -> Result<Description> {
-        self.client.partition_by_id(self.id).describe().await.map_err(Error::of(&self.subject))
+        self.client.partition_by_id(self.id).describe().await.map_err(Error::with_subject(&self.subject))
     }
 
     pub(crate) async fn bounds(&self) -> Result<Bounds> {
@@ -142,42 +160,50 @@ impl RemotePartition {
         Ok(self.export(Offset::ZERO, Export::Tokens).await?.iter().filter_map(cursor).collect())
     }
 
-    /// Sends a read at once.
+    /// Sends a read request immediately, without waiting for the returned future to be polled.
     pub(crate) fn read(
         &self,
         from: Start,
         to: Option<Offset>,
         bytes_max: u32,
     ) -> impl Future<Output = Result<Records>> {
-        let level = self.replica.map_or(Level::Linearizable, |_| Level::Local);
-        self.ask_records(ClientRequest::read_from(self.id, from, to, level).at_most(bytes_max))
+        let consistency = self.replica.map_or(ConsistencyLevel::Linearizable, |_| ConsistencyLevel::Local);
+        self.request_records(
+            ClientRequest::read_from(self.id, from, to, consistency).with_bytes_max(bytes_max),
+        )
     }
 
-    /// The entries of an answer. Over the network they come in one piece.
-    pub(crate) fn entries(&self, answer: Records) -> impl Iterator<Item = Result<VerifiedEntry>> {
-        let mut rest = answer.records.into_iter().next().unwrap_or_default();
+    /// Decodes and verifies the entries in a response. A response that arrived over the network has them all in one
+    /// buffer.
+    pub(crate) fn entries(&self, response: Records) -> impl Iterator<Item = Result<VerifiedEntry>> {
+        let mut remaining = response.records.into_iter().next().unwrap_or_default();
         std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| {
-                let (header, _) = RecordHeader::decode_record(&rest).map_err(|_| self.bad_answer())?;
-                Ok(VerifiedEntry { header, bytes: rest.split_to(header.record_bytes()) })
+            (!remaining.is_empty()).then(|| {
+                let (header, _) = RecordHeader::decode_record(&remaining).map_err(|_| self.bad_response())?;
+                Ok(VerifiedEntry { header, bytes: remaining.split_to(header.record_bytes()) })
             })
         })
     }
 
-    async fn ask_export(&self, end: Offset, part: Export) -> Result<Records> {
+    async fn request_export(&self, end: Offset, part: Export) -> Result<Records> {
         let end = self.replica.is_none().then_some(end);
-        self.ask_records(ClientRequest::new(Request::Read(Read::Export { partition: self.id, end, part })))
-            .await
+        self.request_records(ClientRequest::new(Request::Read(Read::Export {
+            partition: self.id,
+            end,
+            part,
+        })))
+        .await
     }
 
     pub(crate) async fn export(&self, end: Offset, part: Export) -> Result<Vec<VerifiedEntry>> {
-        self.entries(self.ask_export(end, part).await?).collect()
+        self.entries(self.request_export(end, part).await?).collect()
     }
 
-    /// Waits until the leader's state machine holds the records below `end`. Returns false if there is none.
+    /// Waits until the leader's state machine has applied the records below `end`. Returns false if the leader has no
+    /// state machine.
     pub(crate) async fn await_state(&self, end: Offset) -> Result<bool> {
         loop {
-            match self.ask_export(end, Export::Applied).await {
+            match self.request_export(end, Export::Applied).await {
                 Ok(applied) if applied.offsets.end < end => {
                     sleep(&self.client, Duration::from_millis(100)).await
                 }
@@ -187,78 +213,82 @@ impl RemotePartition {
         }
     }
 
-    /// Repeats the copy of a snapshot whose leader is lost, or whose state machine gives none for a while.
-    pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(
+    /// Runs `copy`, which copies a snapshot, and retries it if the leader is lost or the state machine is temporarily
+    /// unable to provide a snapshot.
+    pub(crate) async fn retry_snapshot<T, F: Future<Output = Result<T>>>(
         &self,
         copy: impl Fn() -> F,
     ) -> Result<T> {
-        let (now, mut first) = (|| self.client.cluster().backend().clock().now(), None);
-        for (failures, pause) in (1..).zip(pauses()) {
+        let (now, mut first_failure_at) = (|| self.client.cluster().backend().clock().now(), None);
+        for (failures, delay) in (1..).zip(retry_delays()) {
             let error = match copy().await {
                 Ok(copied) => return Ok(copied),
                 Err(error) => error,
             };
-            let may_pass = error.is_invalid(InvalidReason::Other)
-                || matches!(&error, Error::Cluster { error, .. } if error.is_worth_a_retry());
-            if !may_pass
-                || now().since(*first.get_or_insert_with(now)) > SNAPSHOT_PATIENCE && failures > ATTEMPTS_MAX
+            let is_transient = error.is_invalid(InvalidReason::Other)
+                || matches!(&error, Error::Cluster { error, .. } if error.is_retryable());
+            if !is_transient
+                || now().since(*first_failure_at.get_or_insert_with(now)) > SNAPSHOT_RETRY_TIMEOUT
+                    && failures > ATTEMPTS_MAX
             {
                 return Err(error);
             }
-            sleep(&self.client, pause).await;
+            sleep(&self.client, delay).await;
         }
         copy().await
     }
 
-    /// Returns a state of the consistent core that has every acknowledged command, and the header of its pieces.
+    /// Returns a copy of the consistent core that reflects every acknowledged command, and the header of its snapshot's
+    /// first chunk.
     pub(crate) async fn read_core(&self) -> Result<(Core, RecordHeader)> {
         let end = self.bounds().await?.end;
-        let pieces: Vec<_> = self.patiently(|| self.snapshot(end).try_collect()).await?;
-        let bytes = Vec::from_iter(pieces.iter().map(|(_, piece)| piece.payload())).concat();
+        let chunks: Vec<_> = self.retry_snapshot(|| self.snapshot(end).try_collect()).await?;
+        let bytes = Vec::from_iter(chunks.iter().map(|(_, chunk)| chunk.payload())).concat();
         let mut core = Core::default();
-        let other = |error| Error::Refused(format!("{error}: use the version that the nodes run"));
-        core.restore(&mut &bytes[..]).map_err(other)?;
-        Ok((core, pieces[0].1.header))
+        let version_error = |error| Error::Rejected(format!("{error}: use the version that the nodes run"));
+        core.restore(&mut &bytes[..]).map_err(version_error)?;
+        Ok((core, chunks[0].1.header))
     }
 
-    /// The numbered pieces of a new snapshot that holds at least the records below `end`.
+    /// Streams the numbered chunks of a new snapshot that covers at least the records below `end`.
     pub(crate) fn snapshot(&self, end: Offset) -> impl Stream<Item = Result<(u64, VerifiedEntry)>> {
-        let name = random(&self.client);
+        let snapshot_id = random(&self.client);
         stream::try_unfold(Some((0, None)), move |next| async move {
-            let Some((piece, first)) = next else { return Ok(None) };
+            let Some((chunk, first_index)) = next else { return Ok(None) };
             let entry = self
-                .export(end, Export::State { name, piece })
+                .export(end, Export::State { snapshot_id, chunk })
                 .await?
                 .pop()
-                .ok_or_else(|| self.bad_answer())?;
-            // A repeated first request can begin a snapshot of this name on two nodes.
-            let taken = entry.header.index;
-            if first.is_some_and(|first| first != taken) {
-                return Err(self.bad_answer());
+                .ok_or_else(|| self.bad_response())?;
+            // If the first request was retried, two nodes may each have started a snapshot with this id.
+            let snapshot_index = entry.header.index;
+            if first_index.is_some_and(|first_index| first_index != snapshot_index) {
+                return Err(self.bad_response());
             }
-            let next = (entry.payload().len() == Import::PIECE_BYTES).then_some((piece + 1, Some(taken)));
-            Ok(Some(((piece, entry), next)))
+            let next =
+                (entry.payload().len() == Import::CHUNK_BYTES).then_some((chunk + 1, Some(snapshot_index)));
+            Ok(Some(((chunk, entry), next)))
         })
     }
 
-    /// Imports runs of entries in their order.
-    pub(crate) async fn import(&self, mut runs: &[Bytes]) -> Result<()> {
-        let send = |run: &Bytes| {
-            self.ask(ClientRequest::new(Request::Write(Write::Import {
+    /// Imports batches of entries, in order.
+    pub(crate) async fn import(&self, mut batches: &[Bytes]) -> Result<()> {
+        let send = |batch: &Bytes| {
+            self.send(ClientRequest::new(Request::Write(Write::Import {
                 partition: self.id,
-                entries: run.clone(),
+                entries: batch.clone(),
             })))
         };
         let mut attempts = 0;
-        while !runs.is_empty() {
-            let mut answers = stream::iter(runs).map(send).buffered(WINDOW);
+        while !batches.is_empty() {
+            let mut responses = stream::iter(batches).map(send).buffered(IMPORTS_IN_FLIGHT_MAX);
             attempts += 1;
-            while let Some(answer) = answers.next().await {
-                use tidelog_client::Error::{Full, Refused, Unknown};
-                match answer {
-                    Ok(_) => (runs, attempts) = (&runs[1..], 0),
+            while let Some(response) = responses.next().await {
+                use tidelog_client::Error::{Full, Rejected, Unknown};
+                match response {
+                    Ok(_) => (batches, attempts) = (&batches[1..], 0),
                     Err(Error::Cluster {
-                        error: Full | Unknown { .. } | Refused(RequestError::Mismatch { .. }),
+                        error: Full | Unknown { .. } | Rejected(RequestError::Mismatch { .. }),
                         ..
                     }) if attempts < ATTEMPTS_MAX => break,
                     Err(error) => return Err(error),

@@ -1,13 +1,14 @@
-//! The admin port of `tidelog serve`: metrics, probes, and the facts for a debug bundle. It also feeds systemd's watchdog.
+//! The admin HTTP port of `tidelog serve`, which serves metrics, health probes and the data for a debug bundle. This
+//! module also pings systemd's watchdog.
 //!
-//! It runs on threads of its own and reads the reports that the shards publish, so it answers while a shard hangs or the WAL is
-//! being recovered. It changes nothing.
+//! It runs on its own threads and reads the reports that the shards publish, so it responds even while a shard hangs or
+//! the WAL is being recovered. All endpoints are read-only.
 
 pub(crate) mod http;
 mod metrics;
 mod probes;
 mod process;
-mod secured;
+mod tls_stream;
 
 use crate::clock;
 use crate::failure::Failure;
@@ -20,78 +21,86 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::{Engine, Level};
+use tidelog::{ConsistencyLevel, Engine};
 use tidelog_io::{Machine, Storage};
-use tidelog_metadata::{Answer, Query, Right};
+use tidelog_metadata::{PermissionKind, Query, QueryResponse};
 use tidelog_net::internal::{Audit, audit_allowed};
 use tidelog_types::{Monotonic, PartitionId, Principal, PrincipalId};
 
-/// The longest wait for the status, which the metrics of logs need.
+/// How long to wait for the node's status, which the per-log metrics need.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-const PAGES: &str =
+const ENDPOINTS: &str =
     "/metrics\n/metrics/logs\n/metrics/clients\n/livez\n/readyz\n/debug/config\n/debug/host\n/debug/log\n";
 
-/// The node as the admin port sees it.
+/// The state from which the admin port serves its endpoints.
 pub(crate) struct AdminPort {
     config: Config,
-    /// Empty while the node is being opened.
+    /// Unset while the node is being opened.
     engine: OnceLock<Engine>,
-    pulse: Mutex<ShardLiveness>,
-    started: Monotonic,
+    liveness: Mutex<ShardLiveness>,
+    started_at: Monotonic,
     audit: Mutex<Audit>,
-    /// The last page of the logs, and the time until which it is served again.
-    logs: Mutex<Option<(Monotonic, Response)>>,
+    /// The cached response for `/metrics/logs`, and the time at which it expires.
+    log_metrics_cache: Mutex<Option<(Monotonic, Response)>>,
 }
 
 impl AdminPort {
-    /// Begins to listen, if the configuration has `admin.listen`. Also returns the address.
+    /// Starts listening if `admin.listen` is configured, and in that case also returns the bound address.
     pub(crate) fn start(config: &Config) -> Result<(Arc<AdminPort>, Option<SocketAddr>), Failure> {
-        let (engine, pulse, audit, logs) = Default::default();
-        let port =
-            Arc::new(AdminPort { config: config.clone(), engine, pulse, started: clock::now(), audit, logs });
+        let (engine, liveness, audit, log_metrics_cache) = Default::default();
+        let port = Arc::new(AdminPort {
+            config: config.clone(),
+            engine,
+            liveness,
+            started_at: clock::now(),
+            audit,
+            log_metrics_cache,
+        });
         let Some(listener) = listen(config).map_err(Failure::failed)? else { return Ok((port, None)) };
-        let (address, served) = (listener.local_addr().ok(), Arc::clone(&port));
+        let (address, handler) = (listener.local_addr().ok(), Arc::clone(&port));
         let tls = tidelog_net::internal::credentials(config).map_err(Failure::failed)?;
-        spawn("admin", move || http::serve(&listener, tls.as_deref(), &*served))?;
+        spawn("admin", move || http::serve(&listener, tls.as_deref(), &*handler))?;
         Ok((port, address))
     }
 
-    /// Begins to watch the node, whose WALs are recovered. systemd does not wait for the cluster, which needs other nodes.
-    pub(crate) fn opened(self: Arc<AdminPort>, engine: &Engine) -> Result<(), Failure> {
+    /// Notifies systemd and starts monitoring the node, once its WALs have been recovered. systemd is not made to wait
+    /// until the cluster is available, because that depends on other nodes.
+    pub(crate) fn on_node_opened(self: Arc<AdminPort>, engine: &Engine) -> Result<(), Failure> {
         let engine = self.engine.get_or_init(|| engine.clone()).clone();
-        notify(NotifyState::Ready);
+        notify_systemd(NotifyState::Ready);
         spawn("pulse", move || {
-            while engine.ended().wait_timeout(probes::BEAT).is_none() {
-                drop(self.audit()); // it logs the count of the refusals without a line
-                self.pulse().beat(&engine.reports());
-                if self.pulse().check().is_ok() {
-                    notify(NotifyState::Watchdog);
+            while engine.ended().wait_timeout(probes::SAMPLE_INTERVAL).is_none() {
+                drop(self.audit()); // ticks the audit log, which reports how many rejections were suppressed
+                self.liveness().sample(&engine.reports());
+                if self.liveness().check().is_ok() {
+                    notify_systemd(NotifyState::Watchdog);
                 }
             }
         })
     }
 
-    fn pulse(&self) -> std::sync::MutexGuard<'_, ShardLiveness> {
-        self.pulse.lock().unwrap_or_else(PoisonError::into_inner)
+    fn liveness(&self) -> std::sync::MutexGuard<'_, ShardLiveness> {
+        self.liveness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The audit, in its current period.
+    /// Locks the audit log, after advancing it to the current rate-limiting period.
     fn audit(&self) -> std::sync::MutexGuard<'_, Audit> {
         let mut audit = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
-        audit.tick(Monotonic(0).after(clock::now().since(self.started)));
+        audit.tick(Monotonic(0).after(clock::now().since(self.started_at)));
         audit
     }
 
-    /// The reason why a caller may not see a page. Only the pages with names need the consistent core.
-    fn denial(&self, path: &str, who: Option<&Principal>) -> Option<&'static str> {
+    /// Returns the reason why a caller may not access `path`, or `None` if access is allowed. Only the endpoints that
+    /// expose the names of logs or clients need to consult the consistent core.
+    fn denial_reason(&self, path: &str, principal: Option<&Principal>) -> Option<&'static str> {
         let Config { security, admin, .. } = &self.config;
-        match (path, who) {
+        match (path, principal) {
             ("/" | "/livez" | "/readyz", _) | ("/metrics", Some(_)) => None,
             (_, None) if admin.tls => Some("This page needs HTTPS and a certificate of the cluster.\n"),
             ("/metrics", None) => None,
             (_, Some(Principal::Client(name))) if security.admins.contains(name) => None,
-            _ if security.accepts_plain() => None,
-            ("/metrics/logs" | "/metrics/clients", _) => match who {
+            _ if security.accepts_plaintext() => None,
+            ("/metrics/logs" | "/metrics/clients", _) => match principal {
                 Some(Principal::Client(name)) if self.may_observe(name) => None,
                 _ => Some("This page needs HTTPS and the certificate of a client with the right observe.\n"),
             },
@@ -99,90 +108,95 @@ impl AdminPort {
         }
     }
 
-    /// Whether the node's copy of the core gives a client the right `observe`.
+    /// Whether the node's local replica of the consistent core grants a client the `observe` permission.
     fn may_observe(&self, name: &str) -> bool {
         let Some(engine) = self.engine.get() else { return false };
-        let asked = engine
+        let request = engine
             .partition_by_id(PartitionId::CORE)
-            .query(Query::Accounts(PrincipalId::of(name)).encode(), Level::Local);
-        let answer = asked.wait_timeout(STATUS_TIMEOUT).ok().and_then(|bytes| Answer::decode(&bytes));
-        let Some(Answer::Accounts { accounts, .. }) = answer else { return false };
-        accounts
-            .iter()
-            .any(|it| it.name == name && (it.has(Right::Observe, None) || it.has(Right::Admin, None)))
+            .query(Query::Accounts(PrincipalId::of(name)).encode(), ConsistencyLevel::Local);
+        let response =
+            request.wait_timeout(STATUS_TIMEOUT).ok().and_then(|bytes| QueryResponse::decode(&bytes));
+        let Some(QueryResponse::Accounts { accounts, .. }) = response else { return false };
+        accounts.iter().any(|it| {
+            it.name == name
+                && (it.has_permission(PermissionKind::Observe, None)
+                    || it.has_permission(PermissionKind::Admin, None))
+        })
     }
 
-    /// The page that visits every replica. Callers that come while it is made share it, and it takes a fifth of the time at most.
-    fn logs(&self, engine: &Engine) -> Response {
-        let (asked, mut last) = (clock::now(), self.logs.lock().unwrap_or_else(PoisonError::into_inner));
-        if let Some((_, page)) = last.as_ref().filter(|(until, _)| asked < *until) {
-            return page.clone();
+    /// Serves `/metrics/logs`, which has to inspect every replica. Callers that arrive while the response is being
+    /// built share it, and it is cached long enough that building it takes at most a fifth of the time.
+    fn log_metrics(&self, engine: &Engine) -> Response {
+        let (requested_at, mut cache) =
+            (clock::now(), self.log_metrics_cache.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some((_, response)) = cache.as_ref().filter(|(expires_at, _)| requested_at < *expires_at) {
+            return response.clone();
         }
-        let page = match engine.status().wait_timeout(STATUS_TIMEOUT) {
-            Ok(status) => metrics::page(&self.config, metrics::LogMetrics::of(&status)),
+        let response = match engine.status().wait_timeout(STATUS_TIMEOUT) {
+            Ok(status) => metrics::render(&self.config, metrics::LogMetrics::of(&status)),
             Err(error) => Response::text(503, format!("the node gives no status: {error}\n")),
         };
-        *last = Some((asked.after(5 * clock::now().since(asked)), page.clone()));
-        page
+        *cache = Some((requested_at.after(5 * clock::now().since(requested_at)), response.clone()));
+        response
     }
 }
 
-impl http::Site for AdminPort {
-    fn refused(&self, who: Option<&Principal>, from: SocketAddr, why: &str) {
-        self.audit().refused(who, from, &format!("the admin port: {why}"));
+impl http::Handler for AdminPort {
+    fn on_rejected(&self, principal: Option<&Principal>, from: SocketAddr, reason: &str) {
+        self.audit().log_rejection(principal, from, &format!("the admin port: {reason}"));
     }
 
-    fn page(&self, path: &str, who: Option<&Principal>, from: SocketAddr) -> Response {
-        if let Some(why) = self.denial(path, who) {
-            self.refused(who, from, &format!("{path:.64}: {}", why.trim_end()));
-            return Response::text(403, why);
+    fn handle(&self, path: &str, principal: Option<&Principal>, from: SocketAddr) -> Response {
+        if let Some(reason) = self.denial_reason(path, principal) {
+            self.on_rejected(principal, from, &format!("{path:.64}: {}", reason.trim_end()));
+            return Response::text(403, reason);
         }
-        // These pages show the configuration and the log, including the audit. Probes and metrics are polled, and get no line.
+        // These endpoints expose the configuration and the node's log, including its audit entries, so access is
+        // audited. Probes and metrics are not, because they are polled.
         if path.starts_with("/debug/") {
-            audit_allowed(who, from, &format!("the admin port: {path:.64}"));
+            audit_allowed(principal, from, &format!("the admin port: {path:.64}"));
         }
         let engine = self.engine.get();
-        let (reports, live) = (engine.map(Engine::reports).unwrap_or_default(), self.pulse().check());
-        let ready = probes::readiness(&reports, live.clone(), engine.and_then(why_waiting));
+        let (reports, live) = (engine.map(Engine::reports).unwrap_or_default(), self.liveness().check());
+        let ready = probes::readiness(&reports, live.clone(), engine.and_then(waiting_reason));
         match path {
-            "/" => Response::text(200, PAGES),
-            "/livez" => probes::page(&[("shards", live)]),
-            "/readyz" => probes::page(&ready),
+            "/" => Response::text(200, ENDPOINTS),
+            "/livez" => probes::render(&[("shards", live)]),
+            "/readyz" => probes::render(&ready),
             "/metrics" => {
                 let is_ready = ready.iter().all(|(_, check)| check.is_ok());
                 let process = process::ProcessUsage::read(&self.config.node.data_dir);
-                metrics::page(
+                metrics::render(
                     &self.config,
                     metrics::NodeMetrics { reports, is_live: live.is_ok(), is_ready, process },
                 )
             }
-            "/metrics/logs" => {
-                engine.map_or(Response::text(503, "the node is being opened\n"), |engine| self.logs(engine))
-            }
-            "/metrics/clients" => metrics::page(&self.config, metrics::ClientMetrics(reports)),
+            "/metrics/logs" => engine
+                .map_or(Response::text(503, "the node is being opened\n"), |engine| self.log_metrics(engine)),
+            "/metrics/clients" => metrics::render(&self.config, metrics::ClientMetrics(reports)),
             "/debug/config" => Response::text(200, self.config.to_toml()),
-            "/debug/host" => Response::text(200, format!("{:#}\n", host(&self.config.node.data_dir))),
-            "/debug/log" => Response::text(200, logging::recent()),
-            _ => Response::text(404, format!("This port has no such page. It has:\n{PAGES}")),
+            "/debug/host" => Response::text(200, format!("{:#}\n", host_info(&self.config.node.data_dir))),
+            "/debug/log" => Response::text(200, logging::recent_lines()),
+            _ => Response::text(404, format!("This port has no such page. It has:\n{ENDPOINTS}")),
         }
     }
 }
 
-/// Describes the machine and the device that holds `dir`, with the same fields as a benchmark's report.
-fn host(dir: &Path) -> serde_json::Value {
-    let (mut host, Storage { device, mount, .. }) = (serde_json::json!(Machine::read()), &Storage::of(dir));
+/// Describes the host and the device that `dir` is on, with the same fields as a benchmark report.
+fn host_info(dir: &Path) -> serde_json::Value {
+    let (mut info, Storage { device, mount, .. }) = (serde_json::json!(Machine::read()), &Storage::of(dir));
     let (device, mount) = (device.as_ref(), mount.as_ref());
     let cache = device.and_then(|device| device.volatile_cache);
-    host["device"] = device.map(|device| device.name.as_str()).into();
-    host["device_model"] = device.and_then(|device| device.model.as_deref()).into();
-    host["write_cache"] = cache.map(|volatile| if volatile { "write back" } else { "write through" }).into();
-    host["fua"] = device.and_then(|device| device.fua).into();
-    host["filesystem"] = mount.map(|mount| mount.file_system.as_str()).into();
-    host["mount_options"] = mount.map(|mount| mount.options.as_str()).into();
-    host
+    info["device"] = device.map(|device| device.name.as_str()).into();
+    info["device_model"] = device.and_then(|device| device.model.as_deref()).into();
+    info["write_cache"] = cache.map(|volatile| if volatile { "write back" } else { "write through" }).into();
+    info["fua"] = device.and_then(|device| device.fua).into();
+    info["filesystem"] = mount.map(|mount| mount.file_system.as_str()).into();
+    info["mount_options"] = mount.map(|mount| mount.options.as_str()).into();
+    info
 }
 
-/// Opens the socket of `admin.listen`. Returns `None` if the key is not set.
+/// Binds the socket for `admin.listen`. Returns `None` if the key is not set.
 pub(crate) fn listen(config: &Config) -> Result<Option<TcpListener>, String> {
     let Some(address) = &config.admin.listen else { return Ok(None) };
     TcpListener::bind(address.to_string()).map(Some).map_err(|error| {
@@ -190,11 +204,11 @@ pub(crate) fn listen(config: &Config) -> Result<Option<TcpListener>, String> {
     })
 }
 
-/// The reason why the node does not serve its log now.
-pub(crate) fn why_waiting(engine: &Engine) -> Option<String> {
-    let mut why = None;
-    let _ = engine.wait_serving(|now| why = Some(now.to_owned())).wait_timeout(Duration::ZERO);
-    why
+/// Returns the reason why the node is not serving its log at the moment, if there is one.
+pub(crate) fn waiting_reason(engine: &Engine) -> Option<String> {
+    let mut reason = None;
+    let _ = engine.wait_serving(|current| reason = Some(current.to_owned())).wait_timeout(Duration::ZERO);
+    reason
 }
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
@@ -202,9 +216,9 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), Failure>
     spawned.map(drop).map_err(|error| Failure::failed(format!("cannot start the thread `{name}`: {error}")))
 }
 
-/// Tells systemd, if it has started this process.
-fn notify(state: NotifyState<'_>) {
+/// Notifies systemd, if it started this process.
+fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::debug!(%error, "systemd was not notified");
+        tracing::debug!(%error, "failed to notify systemd");
     }
 }

@@ -1,58 +1,59 @@
-//! Conclusions from the facts of a host: warnings, and the built-in profile that suits its device.
+//! Derives advice from a host's hardware and settings: warnings, and the built-in profile that suits its storage
+//! device.
 
 use serde::Serialize;
 use std::time::Duration;
 use tidelog_io::{Device, DeviceKind, Machine, Storage};
 
-/// A disk at 15,000 revolutions a minute needs this long on average until a sector is under its head.
-const PLATTER_MIN: Duration = Duration::from_millis(2);
-/// The fastest flash memory needs this long to program a page, which the flush of a volatile cache must do.
-const FLASH_MIN: Duration = Duration::from_micros(100);
-/// The fastest block devices need about twice as long for any write.
-const DEVICE_MIN: Duration = Duration::from_micros(5);
-/// From this duration of a durable write on, a device needs the patience of the profile `hdd`.
-const SLOW: Duration = Duration::from_millis(8);
+/// The average rotational latency of a disk that spins at 15,000 RPM.
+const HDD_SYNC_MIN: Duration = Duration::from_millis(2);
+/// The time that the fastest flash memory needs to program a page, which flushing a volatile cache requires.
+const FLASH_SYNC_MIN: Duration = Duration::from_micros(100);
+/// About half of the time that the fastest block devices need for any write.
+const ANY_DEVICE_SYNC_MIN: Duration = Duration::from_micros(5);
+/// A device whose durable writes take at least this long needs the longer timeouts of the `hdd` profile.
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(8);
 
-/// The conclusions, as they are shown and reported.
+/// The advice for a host, as it is printed and serialized.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Advice {
-    /// Reasons to doubt the durability or the speed of this host.
+    /// Reasons to doubt the durability or the performance of this host.
     pub(crate) warnings: Vec<String>,
     /// The built-in profile for the device, or null if the defaults suit it.
     pub(crate) recommended_profile: Option<&'static str>,
 }
 
 impl Advice {
-    /// Judges a host on which the median durable write takes `sync`.
-    pub(crate) fn of(machine: &Machine, storage: &Storage, sync: Duration) -> Advice {
+    /// Assesses a host on which the median durable write takes `sync_latency`.
+    pub(crate) fn for_host(machine: &Machine, storage: &Storage, sync_latency: Duration) -> Advice {
         let leaves = storage.device.as_ref().map(Device::leaves).unwrap_or_default();
-        let has = |kind: DeviceKind| leaves.iter().any(|device| device.kind == kind);
-        let is_in_memory = has(DeviceKind::Memory)
+        let has_device = |kind: DeviceKind| leaves.iter().any(|device| device.kind == kind);
+        let is_in_memory = has_device(DeviceKind::Memory)
             || storage.mount.as_ref().is_some_and(|mount| matches!(&*mount.file_system, "tmpfs" | "ramfs"));
         let mut warnings = Vec::new();
         if is_in_memory {
             warnings
                 .push("this directory is in memory and not durable: a restart of the host loses it".into());
         } else {
-            warnings.extend(without_flushes(storage));
-            warnings.extend(too_fast(&leaves, sync));
+            warnings.extend(unsafe_mount_warning(storage));
+            warnings.extend(too_fast_warning(&leaves, sync_latency));
         }
         if let Some(governor) = machine.cpu_governor.as_ref().filter(|governor| *governor != "performance") {
             warnings.push(format!("the CPU governor is {governor}; `performance` gives steadier latencies"));
         }
-        // The slowest member of a stack decides.
+        // For stacked devices such as RAID, the slowest member determines the profile.
         let recommended_profile = match () {
-            () if has(DeviceKind::Hdd) || sync >= SLOW => Some("hdd"),
-            () if has(DeviceKind::Virtual) || has(DeviceKind::Network) => Some("cloud-ssd"),
-            () if has(DeviceKind::Nvme) && !has(DeviceKind::Ssd) => Some("nvme"),
+            () if has_device(DeviceKind::Hdd) || sync_latency >= SLOW_SYNC_THRESHOLD => Some("hdd"),
+            () if has_device(DeviceKind::Virtual) || has_device(DeviceKind::Network) => Some("cloud-ssd"),
+            () if has_device(DeviceKind::Nvme) && !has_device(DeviceKind::Ssd) => Some("nvme"),
             () => None,
         };
         Advice { warnings, recommended_profile }
     }
 }
 
-/// Warns of mount options with which a sync does not reach the medium.
-fn without_flushes(storage: &Storage) -> Option<String> {
+/// Warns about mount options that keep an fsync from reaching stable storage.
+fn unsafe_mount_warning(storage: &Storage) -> Option<String> {
     let is_unsafe = |option: &&str| {
         ["nobarrier", "barrier=0", "volatile", "fsync=volatile", "fsync_mode=nobarrier"].contains(option)
     };
@@ -62,19 +63,20 @@ fn without_flushes(storage: &Storage) -> Option<String> {
     ))
 }
 
-/// Warns of a durable write that is faster than the medium can be.
-fn too_fast(leaves: &[&Device], sync: Duration) -> Option<String> {
-    let least = |device: &&Device| match device.kind {
-        DeviceKind::Hdd => (PLATTER_MIN, "a rotating disk"),
-        _ if device.volatile_cache == Some(true) => (FLASH_MIN, "a disk that must flush its cache"),
-        _ => (DEVICE_MIN, "any disk"),
+/// Warns if durable writes complete faster than the medium physically allows.
+fn too_fast_warning(leaves: &[&Device], sync_latency: Duration) -> Option<String> {
+    let min_latency = |device: &&Device| match device.kind {
+        DeviceKind::Hdd => (HDD_SYNC_MIN, "a rotating disk"),
+        _ if device.volatile_cache == Some(true) => (FLASH_SYNC_MIN, "a disk that must flush its cache"),
+        _ => (ANY_DEVICE_SYNC_MIN, "any disk"),
     };
-    // The fastest member of a stack may be the only one that a write reaches.
-    let (least, medium) = leaves.iter().map(least).min().unwrap_or((DEVICE_MIN, "any disk"));
-    (sync < least).then(|| {
+    // Use the fastest member of a stacked device, because it may be the only one that a write reaches.
+    let (min_latency, medium) =
+        leaves.iter().map(min_latency).min().unwrap_or((ANY_DEVICE_SYNC_MIN, "any disk"));
+    (sync_latency < min_latency).then(|| {
         format!(
             "a durable write takes {} us, which is too fast for {medium}. A cache answers in place of the medium. Unless that cache has power-loss protection, a power loss can lose acknowledged records: check the disk, its controller and the hypervisor's cache mode",
-            sync.as_micros()
+            sync_latency.as_micros()
         )
     })
 }
@@ -90,7 +92,7 @@ mod tests {
 
     fn advice(file_system: &str, options: &str, device: Option<Device>, micros: u64) -> Advice {
         let mount = Mount { file_system: file_system.into(), options: options.into(), ..Mount::default() };
-        Advice::of(
+        Advice::for_host(
             &Machine::default(),
             &Storage { mount: Some(mount), device },
             Duration::from_micros(micros),
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_is_too_fast_for_its_medium() {
+    fn fsync_faster_than_medium_allows_causes_warning() {
         for (kind, volatile_cache, micros, warns) in [
             (DeviceKind::Hdd, true, 300, true),
             (DeviceKind::Hdd, true, 8_300, false),
@@ -114,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn file_systems_that_are_not_durable_are_named() {
+    fn non_durable_file_systems_cause_warnings() {
         assert!(advice("tmpfs", "rw", None, 1).warnings.concat().contains("not durable"));
         assert!(advice("ext4", "rw,nobarrier", None, 900).warnings.concat().contains("`nobarrier`"));
         assert!(advice("ext4", "rw,barrier", None, 900).warnings.is_empty());
     }
 
     #[test]
-    fn the_slowest_member_decides_the_profile() {
+    fn slowest_raid_member_determines_profile() {
         let profile = |kinds: &[DeviceKind], micros| {
             let below = kinds.iter().map(|kind| disk(*kind, true)).collect();
             let stack = Device { kind: DeviceKind::Raid, below, ..Device::default() };

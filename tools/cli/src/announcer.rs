@@ -1,53 +1,53 @@
 //! Non-blocking output to stdout.
 //!
-//! A node announces on stdout that it waits or serves. Stdout may be a file on a full disk, a pipe that nobody reads,
-//! or closed. So a separate thread writes the lines, and the node never waits for it.
+//! A node announces on stdout whether it is waiting or serving. Stdout may be a file on a full disk, a pipe that nobody
+//! reads, or closed, so a separate thread writes the lines and the node never blocks on it.
 
 use serde::Serialize;
 use std::io::Write;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-/// The most lines that may be queued. Further ones are dropped.
-const LINES_MAX: usize = 64;
-/// Longest wait for the last lines when the program ends.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// The maximum number of queued lines. Further lines are dropped.
+const QUEUED_LINES_MAX: usize = 64;
+/// How long to wait for the remaining lines to be written when the process exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The handle of the thread that writes to stdout.
+/// A handle to the thread that writes to stdout.
 pub(crate) struct Announcer {
     lines: SyncSender<Vec<u8>>,
-    ended: Receiver<()>,
+    finished: Receiver<()>,
 }
 
 impl Announcer {
     pub(crate) fn new() -> Announcer {
-        let (lines, written) = sync_channel::<Vec<u8>>(LINES_MAX);
-        let (end, ended) = sync_channel(1);
+        let (lines, receiver) = sync_channel::<Vec<u8>>(QUEUED_LINES_MAX);
+        let (finished_sender, finished) = sync_channel(1);
         std::thread::spawn(move || {
-            let mut told = false;
-            for line in written {
+            let mut has_warned = false;
+            for line in receiver {
                 let mut stdout = std::io::stdout().lock();
                 if let Err(error) = stdout.write_all(&line).and_then(|()| stdout.flush())
-                    && !std::mem::replace(&mut told, true)
+                    && !std::mem::replace(&mut has_warned, true)
                 {
-                    tracing::warn!("stdout cannot be written to: {error}. The node runs all the same");
+                    tracing::warn!("cannot write to stdout: {error}. The node keeps running");
                 }
             }
-            let _ = end.send(());
+            let _ = finished_sender.send(());
         });
-        Announcer { lines, ended }
+        Announcer { lines, finished }
     }
 
     /// Queues an object as one line of JSON.
-    pub(crate) fn say(&self, object: &impl Serialize) {
+    pub(crate) fn announce(&self, object: &impl Serialize) {
         let mut line = serde_json::to_vec(object).expect("numbers and text are valid JSON");
         line.push(b'\n');
         let _ = self.lines.try_send(line);
     }
 
-    /// Waits briefly for the last lines to be written.
-    pub(crate) fn end(self) {
+    /// Waits briefly for the remaining lines to be written.
+    pub(crate) fn finish(self) {
         drop(self.lines);
-        let _ = self.ended.recv_timeout(PATIENCE);
+        let _ = self.finished.recv_timeout(FLUSH_TIMEOUT);
     }
 }

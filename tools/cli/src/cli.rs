@@ -1,4 +1,4 @@
-//! The command line: names, flags and examples. Scripts rely on them.
+//! The command-line interface: commands, flags and examples. Scripts rely on them, so they must stay stable.
 
 use crate::commands::{
     access, append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, group, init, keys,
@@ -21,7 +21,8 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The end of the program's help. It names the optional features that this build does not have.
+/// Returns the text at the end of the top-level help, which lists the optional features that are missing from this
+/// build.
 fn after_help() -> String {
     let features = [
         ("encryption", cfg!(feature = "encryption")),
@@ -45,22 +46,23 @@ fn after_help() -> String {
 }
 
 impl Cli {
-    /// Parses the arguments of this process. Exits after printing a help or an error.
-    pub(crate) fn of_process() -> Cli {
-        let matches = with_whole_examples(Cli::command()).get_matches();
+    /// Parses this process's arguments. If that prints help or an error, the process exits.
+    pub(crate) fn from_process_args() -> Cli {
+        let matches = with_unwrapped_examples(Cli::command()).get_matches();
         Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 }
 
-/// Moves the examples of each help into its template, where lines are not wrapped. A wrapped one fails when pasted.
-fn with_whole_examples(command: clap::Command) -> clap::Command {
+/// Moves the examples of each command into its help template, where lines are not wrapped. A wrapped example would fail
+/// when pasted into a shell.
+fn with_unwrapped_examples(command: clap::Command) -> clap::Command {
     let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let (examples, notes) = help.split_once("\n\n").unwrap_or((&help, ""));
     let head = "{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}";
     command
         .help_template(format!("{head}\n\n{examples}{{after-help}}"))
         .after_help(notes.to_owned())
-        .mut_subcommands(with_whole_examples)
+        .mut_subcommands(with_unwrapped_examples)
 }
 
 #[derive(Subcommand, Debug)]
@@ -69,7 +71,7 @@ pub(crate) enum Command {
     /// check that no record was lost
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::Args),
-    /// Run a cluster on this machine until Ctrl-C, to try commands and programs against it
+    /// Run a cluster on this machine until Ctrl-C, to try commands and applications against it
     #[command(after_help = dev::EXAMPLES)]
     Dev(dev::Args),
     /// Create the data directory of a node of a new cluster
@@ -90,10 +92,10 @@ pub(crate) enum Command {
     /// Follow a partition: print committed records, and each new one when it is committed
     #[command(after_help = tail::EXAMPLES)]
     Tail(tail::Args),
-    /// Set, list and delete cursors: named offsets that hold records back
+    /// Set, list and delete cursors: named offsets that keep records from being removed
     #[command(subcommand, after_help = cursor::EXAMPLES)]
     Cursor(cursor::Command),
-    /// Show the consumer groups of Kafka's clients, with their members and lag
+    /// Show the consumer groups of Kafka clients, with their members and lag
     #[command(subcommand, after_help = group::EXAMPLES)]
     Group(group::Command),
     /// Show a summary of the cluster, or every replica in detail
@@ -117,7 +119,7 @@ pub(crate) enum Command {
     /// Grant, renew, revoke and list leases on resources; run a command under a lease
     #[command(subcommand, after_help = leases::LEASE_EXAMPLES)]
     Lease(leases::LeaseCommand),
-    /// Distribute tasks over a group of running programs
+    /// Distribute tasks over a group of running applications
     #[command(subcommand, after_help = leases::TASK_EXAMPLES)]
     Task(leases::TaskCommand),
     /// Check the health of a cluster, raise its feature level, or confirm a step of its clocks
@@ -150,7 +152,7 @@ pub(crate) enum Command {
     /// Create a certificate authority, and certificates for nodes and clients
     #[command(subcommand, after_help = pki::EXAMPLES)]
     Pki(pki::Command),
-    /// Grant, revoke and list the rights of clients
+    /// Grant, revoke and list the permissions of clients
     #[command(subcommand, after_help = access::ACL_EXAMPLES)]
     Acl(access::AclCommand),
     /// Limit the connections, the traffic and the durable state of clients
@@ -175,8 +177,8 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns the default log level, which `TIDELOG_LOG` overrides. A node logs its normal events, and other commands
-    /// only problems.
+    /// Returns the default log level, which `TIDELOG_LOG` overrides. A node also logs normal events, while other
+    /// commands log only problems.
     pub(crate) fn log_level(&self) -> tracing::Level {
         match self {
             Command::Serve(_) => tracing::Level::INFO,
@@ -230,13 +232,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definitions_are_consistent() {
         Cli::command().debug_assert();
     }
 
-    /// These pages' commands take minutes, so no test runs them.
+    /// The commands on these pages take minutes, so no test runs them, and this test only parses them.
     #[test]
-    fn the_commands_of_the_pages_about_measuring_are_valid() {
+    fn commands_in_tuning_and_benchmark_docs_parse() {
         let pages =
             [include_str!("../../../docs/tuning.md"), include_str!("../../../docs/benchmarks.md")].concat();
         let commands: Vec<&str> =
@@ -254,12 +256,15 @@ mod tests {
     /// Every command and subcommand has an example in its help. `.ci/long 1 examples` also runs them.
     #[test]
     fn every_command_has_an_example_and_every_example_parses() {
-        fn look(command: &clap::Command, path: &str) {
+        fn check_examples(command: &clap::Command, path: &str) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(help.contains("Example") && help.contains(path), "{path}: {help:?}");
-            let narrow = with_whole_examples(command.clone()).term_width(40).render_help().to_string();
+            let narrow = with_unwrapped_examples(command.clone()).term_width(40).render_help().to_string();
             for line in help.lines().filter(|line| line.starts_with("  ")) {
-                assert!(narrow.contains(line), "it is wrapped, or not in the first paragraph: {line}");
+                assert!(
+                    narrow.contains(line),
+                    "the example is wrapped, or is not in the first paragraph: {line}"
+                );
                 let words = shlex::split(&line.replace("$(", " ")).unwrap_or_else(|| panic!("{line}"));
                 for words in words.split(|word| word.starts_with(['|', '&', '<', '>'])) {
                     let Some(first) = words.iter().position(|word| word == "tidelog") else { continue };
@@ -269,21 +274,21 @@ mod tests {
                 }
             }
             for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-                look(sub, &format!("{path} {}", sub.get_name()));
+                check_examples(sub, &format!("{path} {}", sub.get_name()));
             }
         }
-        look(&Cli::command(), "tidelog");
+        check_examples(&Cli::command(), "tidelog");
     }
 
-    /// Regression: a message advised a flag that its command lacked.
+    /// Regression test: a message recommended a flag that its command did not have.
     #[test]
-    fn messages_and_pages_name_only_commands_and_flags_that_exist() {
+    fn messages_and_docs_mention_only_existing_commands_and_flags() {
         let mut program = Cli::command();
         program.build();
-        let unknown = |quote: &str| {
+        let is_unknown = |invocation: &str| {
             let mut command = &program;
             for word in
-                quote.split_whitespace().take_while(|word| !["--", "|", "…", "COMMAND"].contains(word))
+                invocation.split_whitespace().take_while(|word| !["--", "|", "…", "COMMAND"].contains(word))
             {
                 if let Some(flag) = word.strip_prefix("--").and_then(|flag| flag.split(['=', '{']).next()) {
                     if command.get_arguments().all(|arg| arg.get_long() != Some(flag)) {
@@ -299,25 +304,29 @@ mod tests {
             false
         };
         assert!(
-            unknown("member add --partition 0") && unknown("member promote") && !unknown("serve --join A")
+            is_unknown("member add --partition 0")
+                && is_unknown("member promote")
+                && !is_unknown("serve --join A")
         );
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut paths = Vec::from(
             ["README.md", "docs", "engine", "net", "bench/runner/src", "bench/devbench/src", "tools/cli/src"]
                 .map(|path| root.join(path)),
         );
-        let mut wrong = Vec::new();
+        let mut invalid = Vec::new();
         while let Some(path) = paths.pop() {
             if path.is_dir() && !path.ends_with("target") {
                 paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
-            } else if path.extension().is_some_and(|kind| kind == "rs" || kind == "md") {
+            } else if path.extension().is_some_and(|extension| extension == "rs" || extension == "md") {
                 let text = std::fs::read_to_string(&path).unwrap();
-                let quotes = text.split("`tidelog ").skip(1).filter_map(|rest| rest.split('`').next());
-                wrong.extend(
-                    quotes.filter(|quote| unknown(quote)).map(|quote| format!("{}: {quote}", path.display())),
+                let invocations = text.split("`tidelog ").skip(1).filter_map(|rest| rest.split('`').next());
+                invalid.extend(
+                    invocations
+                        .filter(|invocation| is_unknown(invocation))
+                        .map(|invocation| format!("{}: {invocation}", path.display())),
                 );
             }
         }
-        assert!(wrong.is_empty(), "{wrong:#?}");
+        assert!(invalid.is_empty(), "{invalid:#?}");
     }
 }

@@ -6,11 +6,11 @@ use tidelog_types::Monotonic;
 
 /// Returns the current time on the monotonic clock.
 pub(crate) fn now() -> Monotonic {
-    let time = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("every Linux has this clock");
+    let time = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("Linux always provides this clock");
     Monotonic(0).after(time.into())
 }
 
-/// Returns the time since 1970 on the wall clock.
+/// Returns the wall-clock time, as a duration since the Unix epoch.
 pub(crate) fn wall() -> Duration {
-    clock_gettime(ClockId::CLOCK_REALTIME).expect("every Linux has this clock").into()
+    clock_gettime(ClockId::CLOCK_REALTIME).expect("Linux always provides this clock").into()
 }

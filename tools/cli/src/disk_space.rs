@@ -1,30 +1,32 @@
-//! The disk space that a configuration needs, compared with the file system, before the node runs.
+//! Compares the disk space that a configuration needs with the space on the file system, before the node starts.
 
 use nix::sys::resource::{Resource, getrlimit};
 use serde::Serialize;
 use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
 use tidelog::config::Config;
-use tidelog::config::unit::size_text;
+use tidelog::config::unit::format_size;
 use tidelog::internal::Options;
-use tidelog::internal::space::{SpaceRequirement, about};
+use tidelog::internal::space::{SpaceRequirement, format_rounded_size};
 use tidelog_io::{IoError, Space};
 
-/// The findings, as they are shown and reported.
+/// The result of the disk space check, as it is printed and serialized.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DiskSpace {
     /// The directory that was measured: the data directory, or its nearest existing ancestor.
     directory: PathBuf,
     disk_free_bytes: u64,
     disk_total_bytes: u64,
-    /// The bytes that the data directory uses already.
+    /// The bytes that the data directory already uses.
     disk_taken_bytes: u64,
     disk_needed_bytes: u64,
+    /// The minimum number of bytes that the WALs need.
     disk_least_bytes: u64,
-    /// A description of the shortage, or null if there is none.
-    pub(crate) trouble: Option<String>,
+    /// A description of the shortfall, or null if there is enough space.
+    #[serde(rename = "trouble")]
+    pub(crate) shortfall: Option<String>,
     #[serde(skip)]
-    text: String,
+    summary: String,
 }
 
 impl DiskSpace {
@@ -32,85 +34,87 @@ impl DiskSpace {
     ///
     /// # Errors
     /// If the file system does not report its space.
-    pub(crate) fn of(config: &Config) -> Result<DiskSpace, IoError> {
+    pub(crate) fn measure(config: &Config) -> Result<DiskSpace, IoError> {
         let dir = &config.node.data_dir;
-        let directory = nearest(dir);
+        let directory = nearest_existing(dir);
         let space: Space = tidelog_io::space(directory)?;
-        let need = SpaceRequirement::of_node(&Options::from(config));
-        let taken = bytes_of(wal_files(dir));
+        let requirement = SpaceRequirement::for_node(&Options::from(config));
+        let used_bytes = total_bytes(wal_files(dir));
         Ok(DiskSpace {
             directory: directory.to_owned(),
             disk_free_bytes: space.free_bytes,
             disk_total_bytes: space.total_bytes,
-            disk_taken_bytes: taken,
-            disk_needed_bytes: need.bytes(),
-            disk_least_bytes: need.least_bytes,
-            trouble: need.lacks(space, taken),
-            text: need.beside(space),
+            disk_taken_bytes: used_bytes,
+            disk_needed_bytes: requirement.bytes(),
+            disk_least_bytes: requirement.min_bytes,
+            shortfall: requirement.describe_shortfall(space, used_bytes),
+            summary: requirement.summary(space),
         })
     }
 
-    /// Whether the whole file system is smaller than the least that the WALs need.
+    /// Whether the entire file system is smaller than the minimum that the WALs need.
     pub(crate) fn is_too_small(&self) -> bool {
         self.disk_total_bytes < self.disk_least_bytes
     }
 
-    /// Returns the reason why the WALs of `config` could not begin their first segments, if there is one.
-    pub(crate) fn refusal(&self, config: &Config) -> Option<String> {
-        let (segment, size) = (config.wal.segment_size, size_text(config.wal.segment_size));
-        if let Ok((most, _)) = getrlimit(Resource::RLIMIT_FSIZE)
-            && most < segment
+    /// Returns the reason why the WALs for `config` would be unable to create their first segments, if there is one.
+    pub(crate) fn rejection_reason(&self, config: &Config) -> Option<String> {
+        let (segment_bytes, segment_size) = (config.wal.segment_size, format_size(config.wal.segment_size));
+        if let Ok((file_bytes_max, _)) = getrlimit(Resource::RLIMIT_FSIZE)
+            && file_bytes_max < segment_bytes
         {
             return Some(format!(
-                "a segment has {size}, and files of this process may have {}: raise the limit (`ulimit -f`, LimitFSIZE=)",
-                about(most)
+                "a segment has {segment_size}, and files of this process may have {}: raise the limit (`ulimit -f`, LimitFSIZE=)",
+                format_rounded_size(file_bytes_max)
             ));
         }
-        // An opening takes a spare segment. It removes spares of another size, which frees their space.
+        // Opening a WAL reuses a spare segment. It deletes spares of a different size, which frees their space.
         let is_spare = |file: &DirEntry| file.file_name().to_string_lossy().starts_with("free-");
-        let spare_bytes = bytes_of(wal_files(&config.node.data_dir).filter(is_spare));
-        let shards = u64::from(Options::from(config).shards_of_new());
-        (self.disk_free_bytes.saturating_add(spare_bytes) < segment * shards).then(|| {
+        let spare_bytes = total_bytes(wal_files(&config.node.data_dir).filter(is_spare));
+        let shards = u64::from(Options::from(config).shard_count_for_new_dir());
+        (self.disk_free_bytes.saturating_add(spare_bytes) < segment_bytes * shards).then(|| {
             format!(
-                "no space for a segment of {size} for each shard: {} are free. Make room on that disk, or use a smaller wal.segment_size",
-                about(self.disk_free_bytes)
+                "no space for a segment of {segment_size} for each shard: {} are free. Make room on that disk, or use a smaller wal.segment_size",
+                format_rounded_size(self.disk_free_bytes)
             )
         })
     }
 
-    /// Returns the reason why `count` new nodes like this one do not fit on the disk, if there is one.
-    pub(crate) fn refusal_of_several(&self, count: u64) -> Option<String> {
+    /// Returns the reason why `count` new nodes with this configuration would not fit on the disk, if there is one.
+    pub(crate) fn rejection_reason_for_nodes(&self, count: u64) -> Option<String> {
         let (free, needed) = (self.disk_free_bytes, self.disk_least_bytes.saturating_mul(count));
         (free < needed).then(|| {
             format!(
                 "{} has {} free, and the nodes need {}",
                 self.directory.display(),
-                about(free),
-                about(needed)
+                format_rounded_size(free),
+                format_rounded_size(needed)
             )
         })
     }
 
-    /// Returns the human-readable line.
-    pub(crate) fn line(&self) -> String {
-        format!("{} on the file system of {}", self.text, self.directory.display())
+    /// Returns a human-readable one-line summary.
+    pub(crate) fn summary_line(&self) -> String {
+        format!("{} on the file system of {}", self.summary, self.directory.display())
     }
 }
 
 /// Returns `dir` if it exists, or else its nearest existing ancestor.
-pub(crate) fn nearest(dir: &Path) -> &Path {
-    let here = Path::new(".");
-    let mut named = dir.ancestors().map(|path| if path.as_os_str().is_empty() { here } else { path });
-    named.find(|path| path.exists()).unwrap_or(here)
+pub(crate) fn nearest_existing(dir: &Path) -> &Path {
+    let current_dir = Path::new(".");
+    let mut ancestors =
+        dir.ancestors().map(|path| if path.as_os_str().is_empty() { current_dir } else { path });
+    ancestors.find(|path| path.exists()).unwrap_or(current_dir)
 }
 
 /// Returns the entries of the WAL directories in a data directory.
 fn wal_files(dir: &Path) -> impl Iterator<Item = DirEntry> {
-    let names = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
-    let logs = names(dir.into()).filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"));
-    logs.flat_map(move |log| names(log.path()))
+    let entries = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
+    let shard_dirs =
+        entries(dir.into()).filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"));
+    shard_dirs.flat_map(move |shard_dir| entries(shard_dir.path()))
 }
 
-fn bytes_of(files: impl Iterator<Item = DirEntry>) -> u64 {
+fn total_bytes(files: impl Iterator<Item = DirEntry>) -> u64 {
     files.filter_map(|file| file.metadata().ok()).filter(|file| file.is_file()).map(|file| file.len()).sum()
 }

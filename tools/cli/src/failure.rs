@@ -1,29 +1,29 @@
-//! The results of a command: exit codes, error messages, and advice.
+//! The outcome of a command: exit codes, error messages and advice.
 
 use crate::logging;
 use std::fmt;
 use std::process::ExitCode;
 
-/// How a command ended, for scripts.
+/// How a command ended, which determines the exit code that scripts see.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Exit {
     /// The command succeeded.
-    Done,
-    /// The command ran and failed, or found a fault.
+    Success,
+    /// The command ran and failed, or found a problem.
     Failed,
-    /// The flags or the configuration are wrong.
+    /// The flags or the configuration are invalid.
     Usage,
-    /// Another program was run, and ended with this code.
-    Passed(u8),
+    /// The command ran another program, and passes on its exit code.
+    ChildCode(u8),
 }
 
 impl Exit {
     pub(crate) fn number(self) -> u8 {
         match self {
-            Exit::Done => 0,
+            Exit::Success => 0,
             Exit::Failed => 1,
             Exit::Usage => 2,
-            Exit::Passed(code) => code,
+            Exit::ChildCode(code) => code,
         }
     }
 
@@ -32,41 +32,42 @@ impl Exit {
     }
 }
 
-/// Why a command did not do what it was asked.
+/// The reason why a command failed.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
-    /// The error message, or `None` if the reader of stdout is gone.
+    /// The error message, or `None` if the reader has closed stdout.
     message: Option<String>,
     /// The suggested next step.
     advice: Option<String>,
 }
 
 impl Failure {
-    /// A failure at run time: exit code 1.
+    /// Creates a runtime failure, which has exit code 1.
     pub(crate) fn failed(message: impl fmt::Display) -> Failure {
         Failure { exit: Exit::Failed, message: Some(message.to_string()), advice: None }
     }
 
-    /// Flags or configuration are wrong: exit code 2.
+    /// Creates a failure for invalid flags or configuration, which has exit code 2.
     pub(crate) fn usage(message: impl fmt::Display) -> Failure {
         Failure { exit: Exit::Usage, message: Some(message.to_string()), advice: None }
     }
 
-    /// Says what to do next.
+    /// Adds a suggestion for what to do next.
     #[must_use]
     pub(crate) fn advise(mut self, advice: impl Into<String>) -> Failure {
         self.advice = Some(advice.into());
         self
     }
 
-    /// Prints the failure on stderr, after the lines logged so far. It is lost if stderr is closed.
+    /// Prints the failure to stderr, after the lines that have been logged so far. The message is lost if stderr is
+    /// closed.
     pub(crate) fn report(&self) {
         if let Some(message) = &self.message {
-            logging::say(&format!("error: {message}"));
+            logging::eprint_line(&format!("error: {message}"));
         }
         if let Some(advice) = &self.advice {
-            logging::say(&format!("  next: {advice}"));
+            logging::eprint_line(&format!("  next: {advice}"));
         }
     }
 }
@@ -81,15 +82,15 @@ impl From<tidelog::config::ConfigError> for Failure {
     }
 }
 
-/// Turns a broken stdout pipe into success, for commands whose reader may leave early (`| head`).
-pub(crate) fn allow_closed_stdout(ended: Result<Exit, Failure>) -> Result<Exit, Failure> {
-    match ended {
-        Err(failure) if failure.message.is_none() => Ok(Exit::Done),
-        ended => ended,
+/// Treats a broken stdout pipe as success, for commands whose reader may exit early (`| head`).
+pub(crate) fn allow_closed_stdout(result: Result<Exit, Failure>) -> Result<Exit, Failure> {
+    match result {
+        Err(failure) if failure.message.is_none() => Ok(Exit::Success),
+        result => result,
     }
 }
 
-/// Converts an error of stdout. A broken pipe (`| head`) gets no message.
+/// Converts an error from writing to stdout. A broken pipe (`| head`) gets no message.
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Failure {
         if error.kind() == std::io::ErrorKind::BrokenPipe {

@@ -1,8 +1,8 @@
-//! The program `tidelog`: it runs a node, talks to a cluster, reads data directories and measures.
+//! The `tidelog` binary, which runs a node, talks to a cluster, inspects data directories and runs benchmarks.
 //!
-//! - **Guarantees.** Results go to stdout and nothing else does. Logs and errors go to stderr. The exit code is 0 for
-//!   success, 1 for a failure, and 2 for wrong usage or configuration.
-//! - **Not done here.** The work itself: each command calls the crate that does it.
+//! - **Guarantees.** Results go to stdout, and nothing else does. Logs and errors go to stderr. The exit code is 0 for
+//!   success, 1 for a failure, and 2 for incorrect usage or configuration.
+//! - **Out of scope.** The actual work, which each command delegates to the crate that implements it.
 
 mod admin_port;
 mod advice;
@@ -15,27 +15,27 @@ mod failure;
 mod flag;
 mod framing;
 mod health;
-mod interrupted;
+mod local_nodes;
 mod logging;
+mod node_survey;
 mod output;
-mod own_nodes;
 mod owner;
 mod preflight;
 mod progress;
-mod roll_call;
+mod signals;
 
 use std::process::ExitCode;
 
-/// Runs the command that the arguments of this process name, and returns its exit code.
+/// Runs the command given by this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {
-    if let Some(exit) = interrupted::sweep_if_asked() {
+    if let Some(exit) = signals::sweep_if_requested() {
         return exit.code();
     }
-    let cli = cli::Cli::of_process();
-    let _logging = logging::Logging::begin(cli.command.log_level());
+    let cli = cli::Cli::from_process_args();
+    let _logging = logging::Logging::init(cli.command.log_level());
     let result = cli.command.run();
-    // Hold the lock until the process exits, so that an interruption cannot end it in the middle of the report.
-    std::mem::forget(interrupted::begin_end());
+    // Hold the lock until the process exits, so that a signal cannot terminate it in the middle of the error report.
+    std::mem::forget(signals::lock_exit());
     match result {
         Ok(exit) => exit.code(),
         Err(failure) => {

@@ -1,13 +1,13 @@
-//! The log of the program: lines on stderr. No thread of a node ever waits for stderr.
+//! Diagnostic logging to stderr, arranged so that no thread of a node ever blocks on stderr.
 //!
-//! A thread puts its line into a bounded queue, and a separate thread writes the queue to stderr. A full
-//! pipe, a full disk or a reader that ended stops only that thread. Lines that find no room, or that stderr
-//! refuses, are counted, and the next line that gets through reports their number. The queue holds at most
-//! [`LINES_MAX`] lines of at most [`LINE_BYTES_MAX`] bytes. The audit lines that clients and strangers cause get half of it, so
-//! that they push out no other line.
+//! Threads push their lines into a bounded queue, and a dedicated writer thread drains the queue to stderr, so a full
+//! pipe, a full disk or a closed reader stalls only that thread. Lines that do not fit into the queue, or whose write
+//! fails, are dropped and counted, and the count is reported as soon as a write succeeds. The queue holds at most
+//! [`LINES_MAX`] lines of at most [`LINE_BYTES_MAX`] bytes. Audit lines caused by clients, whether authenticated or
+//! not, may fill only half of it, so that they cannot crowd out other lines.
 //!
-//! [`Logging`] is created once, at the beginning of `main`. Dropping it, and [`flush`], wait at most
-//! [`FLUSH_MAX`] for the queued lines.
+//! [`Logging`] is created once, at the start of `main`. Dropping it, or calling [`flush`], waits at most
+//! [`FLUSH_TIMEOUT`] for the queued lines to be written.
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use std::collections::VecDeque;
@@ -21,35 +21,36 @@ use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-/// Most lines that wait for stderr.
+/// The maximum number of lines queued for stderr.
 const LINES_MAX: usize = 4096;
-/// Longest line; a longer one is cut there.
+/// The maximum length of a line. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 4096;
-/// How long the end of the program waits for stderr.
-const FLUSH_MAX: Duration = Duration::from_secs(1);
-/// How often lost lines are reported again while stderr refuses even that.
-const RETRY: Duration = Duration::from_secs(1);
-/// The number of lines that are kept for a debug bundle, and how many of them clients and strangers may have caused.
-const RECENT_MAX: usize = 1000;
-const RECENT_OF_CLIENTS_MAX: usize = 200;
+/// How long an exiting process waits for the queue to be written to stderr.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval between attempts to report dropped lines while writes to stderr keep failing.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of recent lines retained for a debug bundle, and the share of client-caused lines above which those are
+/// evicted first.
+const RECENT_LINES_MAX: usize = 1000;
+const RECENT_CLIENT_LINES_MAX: usize = 200;
 
 static QUEUE: OnceLock<LineQueue> = OnceLock::new();
-/// The last lines. Only the thread that writes to stderr adds to them.
-static RECENT: Mutex<VecDeque<(Vec<u8>, Cause)>> = Mutex::new(VecDeque::new());
+/// The most recent lines. Only the writer thread appends to them.
+static RECENT_LINES: Mutex<VecDeque<(Vec<u8>, LineSource)>> = Mutex::new(VecDeque::new());
 /// Whether each line is a JSON object.
 static IS_JSON: LazyLock<bool> =
     LazyLock::new(|| std::env::var("TIDELOG_LOG_FORMAT").is_ok_and(|format| format == "json"));
 
-/// The party that has caused a line.
+/// Who caused a log line. Lines caused by clients are limited, because a client could flood the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Cause {
+enum LineSource {
     Node,
     Client,
 }
 
 enum Message {
-    Line(Vec<u8>, Cause),
-    /// A flush request. The writer drops the sender once it has tried all earlier lines.
+    Line(Vec<u8>, LineSource),
+    /// A flush request. The writer thread drops the sender once it has attempted to write all earlier lines.
     Flush(Sender<()>),
 }
 
@@ -57,40 +58,40 @@ enum Message {
 pub(crate) struct Logging(());
 
 impl Logging {
-    /// Begins to log at this level, or as `TIDELOG_LOG` says (`warn`, `info`, `debug`, or per crate:
+    /// Starts logging at level `default`, unless `TIDELOG_LOG` sets another (`warn`, `info`, `debug`, or per crate:
     /// `tidelog_net=debug`).
-    pub(crate) fn begin(default: Level) -> Logging {
-        let wanted = std::env::var("TIDELOG_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
-        let mut filter = wanted.unwrap_or_else(|| Targets::new().with_default(default));
-        // A node keeps its audit lines at every level.
+    pub(crate) fn init(default: Level) -> Logging {
+        let env_filter = std::env::var("TIDELOG_LOG").ok().and_then(|text| text.parse::<Targets>().ok());
+        let mut filter = env_filter.unwrap_or_else(|| Targets::new().with_default(default));
+        // A node (which defaults to `INFO`) always logs its audit lines, whatever the filter.
         if default == Level::INFO {
             filter = filter.with_target("audit", Level::INFO);
         }
         let stderr = std::io::stderr();
-        let terminal = std::io::IsTerminal::is_terminal(&stderr);
+        let is_terminal = std::io::IsTerminal::is_terminal(&stderr);
         // Duplicate the descriptor, because the lock of std's stderr must stay free for a panic while a write is stuck.
         let stderr = stderr.as_fd().try_clone_to_owned().map(File::from).ok();
-        let (queue, drain) = LineQueue::new(LINES_MAX);
+        let (queue, writer) = LineQueue::new(LINES_MAX);
         let thread = std::thread::Builder::new().name("log".to_owned());
         if let Some(stderr) = stderr
-            && thread.spawn(move || drain.run(stderr)).is_ok()
+            && thread.spawn(move || writer.run(stderr)).is_ok()
         {
             let _ = QUEUE.set(queue);
         }
-        // A line that cannot be written is counted here, not complained about on the stderr that just failed.
-        let lines = tracing_subscriber::fmt::layer()
-            .with_writer(EventWriter(Cause::Node))
-            .with_ansi(terminal)
+        // Failed writes are counted by this module, so `tracing` must not report them on the stderr that just failed.
+        let layer = tracing_subscriber::fmt::layer()
+            .with_writer(EventWriter(LineSource::Node))
+            .with_ansi(is_terminal)
             .log_internal_errors(false);
         let subscriber = tracing_subscriber::registry().with(filter);
         if *IS_JSON {
-            subscriber.with(lines.json().flatten_event(true)).init()
+            subscriber.with(layer.json().flatten_event(true)).init()
         } else {
-            subscriber.with(lines).init()
+            subscriber.with(layer).init()
         }
         std::panic::set_hook(Box::new(|panic| {
             let thread = std::thread::current();
-            say(&format!("thread '{}' {panic}", thread.name().unwrap_or("without a name")));
+            eprint_line(&format!("thread '{}' {panic}", thread.name().unwrap_or("without a name")));
         }));
         Logging(())
     }
@@ -102,22 +103,22 @@ impl Drop for Logging {
     }
 }
 
-/// Queues a line as it stands, without level and time.
-pub(crate) fn say(line: &str) {
+/// Queues a line for stderr verbatim, without level or timestamp.
+pub(crate) fn eprint_line(line: &str) {
     if let Some(queue) = QUEUE.get() {
-        queue.put(bare(line), Cause::Node);
+        queue.push(message_line(line), LineSource::Node);
     }
 }
 
-/// A line that has only a message, in the format of the log.
-fn bare(message: &str) -> Vec<u8> {
+/// Formats a line that consists only of a message, as text or JSON according to the log format.
+fn message_line(message: &str) -> Vec<u8> {
     if *IS_JSON { format!("{}\n", serde_json::json!({ "message": message })) } else { format!("{message}\n") }
         .into_bytes()
 }
 
-/// The last lines of the log.
-pub(crate) fn recent() -> String {
-    RECENT
+/// Returns the most recent log lines, for a debug bundle.
+pub(crate) fn recent_lines() -> String {
+    RECENT_LINES
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .iter()
@@ -125,18 +126,19 @@ pub(crate) fn recent() -> String {
         .collect()
 }
 
-fn remember(line: Vec<u8>, cause: Cause) {
-    let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    if recent.len() == RECENT_MAX {
-        let mut of_clients = (0..RECENT_MAX).filter(|at| recent[*at].1 == Cause::Client);
-        let oldest = of_clients.next().filter(|_| of_clients.count() + 1 >= RECENT_OF_CLIENTS_MAX);
-        recent.remove(oldest.unwrap_or(0));
+fn record_recent(line: Vec<u8>, source: LineSource) {
+    let mut recent = RECENT_LINES.lock().unwrap_or_else(PoisonError::into_inner);
+    if recent.len() == RECENT_LINES_MAX {
+        let mut client_indexes = (0..RECENT_LINES_MAX).filter(|i| recent[*i].1 == LineSource::Client);
+        let oldest_client_line =
+            client_indexes.next().filter(|_| client_indexes.count() + 1 >= RECENT_CLIENT_LINES_MAX);
+        recent.remove(oldest_client_line.unwrap_or(0));
     }
-    recent.push_back((line, cause));
+    recent.push_back((line, source));
 }
 
-/// Waits until everything queued so far was tried, at most [`FLUSH_MAX`]. For a
-/// process that is about to exit.
+/// Waits, for at most [`FLUSH_TIMEOUT`], until the writer thread has attempted every line queued so far. Call this
+/// before the process exits.
 pub(crate) fn flush() {
     if let Some(queue) = QUEUE.get() {
         queue.flush();
@@ -144,7 +146,7 @@ pub(crate) fn flush() {
 }
 
 /// The writer that `tracing` uses for one event.
-struct EventWriter(Cause);
+struct EventWriter(LineSource);
 
 impl tracing_subscriber::fmt::MakeWriter<'_> for EventWriter {
     type Writer = EventWriter;
@@ -154,12 +156,16 @@ impl tracing_subscriber::fmt::MakeWriter<'_> for EventWriter {
     }
 
     fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> EventWriter {
-        EventWriter(if event.name() == tidelog_net::internal::CLIENT_LINE { Cause::Client } else { self.0 })
+        EventWriter(if event.name() == tidelog_net::internal::CLIENT_LINE {
+            LineSource::Client
+        } else {
+            self.0
+        })
     }
 }
 
-/// Keeps an event on one line, so that no text in it can forge another.
-fn one_line(event: &[u8]) -> Vec<u8> {
+/// Replaces line breaks with spaces, so that text inside an event cannot forge another log line.
+fn to_single_line(event: &[u8]) -> Vec<u8> {
     let text =
         event.trim_ascii_end().iter().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte });
     text.chain([b'\n']).collect()
@@ -168,7 +174,7 @@ fn one_line(event: &[u8]) -> Vec<u8> {
 impl Write for EventWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
         if let Some(queue) = QUEUE.get() {
-            queue.put(one_line(line), self.0);
+            queue.push(to_single_line(line), self.0);
         }
         Ok(line.len())
     }
@@ -181,65 +187,67 @@ impl Write for EventWriter {
 /// The sending side of the queue of lines. Adding a line never blocks.
 struct LineQueue {
     sender: Sender<Message>,
-    /// Lines that found no room and were not reported yet.
-    lost: Arc<AtomicU64>,
+    /// The number of lines that were dropped because the queue was full, and have not been reported yet.
+    dropped: Arc<AtomicU64>,
 }
 
 impl LineQueue {
-    fn new(lines_max: usize) -> (LineQueue, Drain) {
+    fn new(lines_max: usize) -> (LineQueue, LineWriter) {
         let (sender, receiver) = bounded(lines_max);
-        let lost = Arc::<AtomicU64>::default();
-        (LineQueue { sender, lost: lost.clone() }, Drain { receiver, lost })
+        let dropped = Arc::<AtomicU64>::default();
+        (LineQueue { sender, dropped: dropped.clone() }, LineWriter { receiver, dropped })
     }
 
-    fn put(&self, mut line: Vec<u8>, cause: Cause) {
+    fn push(&self, mut line: Vec<u8>, source: LineSource) {
         if line.len() > LINE_BYTES_MAX {
-            line = bare(&String::from_utf8_lossy(&line[..LINE_BYTES_MAX - 1]));
+            line = message_line(&String::from_utf8_lossy(&line[..LINE_BYTES_MAX - 1]));
         }
-        let is_crowded = cause == Cause::Client && Some(2 * self.sender.len()) >= self.sender.capacity();
-        if is_crowded || self.sender.try_send(Message::Line(line, cause)).is_err() {
-            self.lost.fetch_add(1, Ordering::Relaxed);
+        let exceeds_client_share =
+            source == LineSource::Client && Some(2 * self.sender.len()) >= self.sender.capacity();
+        if exceeds_client_share || self.sender.try_send(Message::Line(line, source)).is_err() {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     fn flush(&self) {
-        let (done, waiting) = bounded(0);
-        if self.sender.send_timeout(Message::Flush(done), FLUSH_MAX).is_ok() {
-            // The wait ends when the writer drops its half.
-            let _ = waiting.recv_timeout(FLUSH_MAX);
+        let (done, flushed) = bounded(0);
+        if self.sender.send_timeout(Message::Flush(done), FLUSH_TIMEOUT).is_ok() {
+            // The wait ends when the writer thread drops the sender.
+            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
-/// The writer's side of the queue; it may be stuck in a write for as long as stderr is.
-struct Drain {
+/// The receiving side of the queue, run by the writer thread. It may block in a write for as long as stderr does.
+struct LineWriter {
     receiver: Receiver<Message>,
-    lost: Arc<AtomicU64>,
+    dropped: Arc<AtomicU64>,
 }
 
-impl Drain {
-    /// Writes until the queue's other side is gone.
+impl LineWriter {
+    /// Writes queued lines until the sending side is dropped.
     fn run(self, mut stderr: impl Write) {
-        // Lines that stderr refused and that were not reported yet.
-        let mut refused = 0;
+        // The number of lines whose write failed and that have not been reported yet.
+        let mut failed = 0;
         loop {
-            let message = match self.receiver.recv_timeout(RETRY) {
+            let message = match self.receiver.recv_timeout(RETRY_INTERVAL) {
                 Ok(message) => Some(message),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             match message {
-                Some(Message::Line(line, cause)) => {
-                    refused += u64::from(stderr.write_all(&line).is_err());
-                    remember(line, cause);
+                Some(Message::Line(line, source)) => {
+                    failed += u64::from(stderr.write_all(&line).is_err());
+                    record_recent(line, source);
                 }
                 Some(Message::Flush(done)) => drop(done),
                 None => {}
             }
-            let lost = refused + self.lost.swap(0, Ordering::Relaxed);
-            let notice = || bare(&format!("log: {lost} lines are missing here, stderr did not take them"));
-            let reported = lost == 0 || stderr.write_all(&notice()).is_ok();
-            refused = if reported { 0 } else { lost };
+            let dropped = failed + self.dropped.swap(0, Ordering::Relaxed);
+            let notice =
+                || message_line(&format!("log: {dropped} lines are missing here, stderr did not take them"));
+            let reported = dropped == 0 || stderr.write_all(&notice()).is_ok();
+            failed = if reported { 0 } else { dropped };
         }
     }
 }
@@ -249,10 +257,10 @@ mod tests {
     use super::*;
     use std::io::{Error, ErrorKind};
 
-    /// Stderr that refuses its first writes, and keeps the others.
-    struct Refusing(usize, Arc<Mutex<String>>);
+    /// A fake stderr that fails the given number of writes, and records all later ones.
+    struct FailingStderr(usize, Arc<Mutex<String>>);
 
-    impl Write for Refusing {
+    impl Write for FailingStderr {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             if self.0 > 0 {
                 self.0 -= 1;
@@ -267,57 +275,60 @@ mod tests {
         }
     }
 
-    /// Returns the output on stderr after these lines were put into a queue of `room` lines, and then drained.
-    fn drained(lines: &[&str], room: usize, refusals: usize) -> String {
-        let (queue, drain) = LineQueue::new(room);
-        lines.iter().for_each(|line| queue.put(line.as_bytes().to_vec(), Cause::Node));
+    /// Pushes `lines` into a queue of the given capacity, drains it to a stderr whose first `failures` writes fail, and
+    /// returns the output.
+    fn output_of(lines: &[&str], capacity: usize, failures: usize) -> String {
+        let (queue, writer) = LineQueue::new(capacity);
+        lines.iter().for_each(|line| queue.push(line.as_bytes().to_vec(), LineSource::Node));
         drop(queue);
-        let seen = Arc::<Mutex<String>>::default();
-        drain.run(Refusing(refusals, seen.clone()));
-        let seen = seen.lock().unwrap();
-        seen.clone()
+        let output = Arc::<Mutex<String>>::default();
+        writer.run(FailingStderr(failures, output.clone()));
+        let output = output.lock().unwrap();
+        output.clone()
     }
 
     #[test]
-    fn lines_that_find_no_room_are_counted_and_said() {
+    fn lines_dropped_by_full_queue_are_reported() {
         assert_eq!(
-            drained(&["a\n", "b\n", "c\n", "d\n"], 2, 0),
+            output_of(&["a\n", "b\n", "c\n", "d\n"], 2, 0),
             "a\nlog: 2 lines are missing here, stderr did not take them\nb\n"
         );
     }
 
     #[test]
-    fn lines_that_stderr_refuses_are_counted_and_said_when_it_takes_lines_again() {
-        // The first line, its notice and the second line are refused. The second notice gets through.
+    fn failed_writes_are_reported_once_stderr_recovers() {
+        // The writes of the first line, its notice and the second line fail. The second notice succeeds.
         assert_eq!(
-            drained(&["a\n", "b\n", "c\n"], 9, 3),
+            output_of(&["a\n", "b\n", "c\n"], 9, 3),
             "log: 2 lines are missing here, stderr did not take them\nc\n"
         );
     }
 
     #[test]
-    fn lines_of_clients_push_out_no_other_and_forge_none() {
-        let (queue, drain) = LineQueue::new(4 * RECENT_MAX);
+    fn client_lines_cannot_evict_or_forge_node_lines() {
+        let (queue, writer) = LineQueue::new(4 * RECENT_LINES_MAX);
         for line in ["first of the node", "second\nof the node\n"] {
-            queue.put(one_line(line.as_bytes()), Cause::Node);
-            (0..4 * RECENT_MAX).for_each(|_| queue.put(b"flood\n".to_vec(), Cause::Client));
+            queue.push(to_single_line(line.as_bytes()), LineSource::Node);
+            (0..4 * RECENT_LINES_MAX).for_each(|_| queue.push(b"flood\n".to_vec(), LineSource::Client));
         }
         drop(queue);
-        drain.run(std::io::sink());
-        assert!(recent().contains("first of the node\n") && recent().contains("second of the node\n"));
+        writer.run(std::io::sink());
+        assert!(
+            recent_lines().contains("first of the node\n") && recent_lines().contains("second of the node\n")
+        );
     }
 
     #[test]
-    fn a_line_without_end_is_cut() {
+    fn overlong_line_is_truncated() {
         let long = "x".repeat(LINE_BYTES_MAX + 1);
-        let seen = drained(&[&long], 9, 0);
-        assert_eq!((seen.len(), seen.ends_with("x\n")), (LINE_BYTES_MAX, true));
+        let output = output_of(&[&long], 9, 0);
+        assert_eq!((output.len(), output.ends_with("x\n")), (LINE_BYTES_MAX, true));
     }
 
     #[test]
-    fn a_flush_ends_though_nobody_drains() {
-        let (queue, _drain) = LineQueue::new(1);
-        queue.put(b"stuck\n".to_vec(), Cause::Node);
+    fn flush_times_out_when_queue_is_not_drained() {
+        let (queue, _writer) = LineQueue::new(1);
+        queue.push(b"stuck\n".to_vec(), LineSource::Node);
         queue.flush();
         assert_eq!(queue.sender.len(), 1);
     }

@@ -1,4 +1,5 @@
-//! The program `tidelog`. Its code is a library, which Cargo can compile while the engine is still being optimised.
+//! The `tidelog` binary. Its code lives in a library, so that Cargo can compile it while the engine is still being
+//! optimised.
 
 fn main() -> std::process::ExitCode {
     tidelog_cli::main()

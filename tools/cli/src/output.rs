@@ -1,4 +1,4 @@
-//! Output on stdout: lines for people, or one JSON object on each line for programs.
+//! Output on stdout: human-readable text, or one JSON object per line for scripts.
 
 use serde::Serialize;
 use std::io::{BufWriter, IsTerminal, StdoutLock, Write};
@@ -9,7 +9,7 @@ pub(crate) enum Output {
     /// Readable lines.
     #[default]
     Text,
-    /// One JSON object on each line, for programs. Names of fields contain the unit.
+    /// One JSON object per line, for scripts. Field names include the unit.
     Json,
 }
 
@@ -22,7 +22,7 @@ pub(crate) struct OutputArgs {
 }
 
 impl OutputArgs {
-    /// Prints a single answer, as JSON or as text.
+    /// Prints a single result, as JSON or as text.
     pub(crate) fn print(self, json: &impl Serialize, text: impl std::fmt::Display) -> std::io::Result<()> {
         let mut out = Printer::new();
         match self.output {
@@ -32,13 +32,14 @@ impl OutputArgs {
         out.flush()
     }
 
-    /// Prints the line that sums up the earlier ones. JSON has none, because programs count for themselves.
-    pub(crate) fn sum_up(self, text: impl std::fmt::Display) -> std::io::Result<()> {
+    /// Prints a summary of the preceding lines. JSON output has no summary, because scripts can count the objects
+    /// themselves.
+    pub(crate) fn print_summary(self, text: impl std::fmt::Display) -> std::io::Result<()> {
         if self.output == Output::Text { self.print(&(), text) } else { Ok(()) }
     }
 }
 
-/// Buffered stdout. Call [`Printer::flush`] after output that a reader waits for.
+/// Buffered stdout. Call [`Printer::flush`] after any output that a reader may be waiting for.
 pub(crate) struct Printer {
     stdout: BufWriter<StdoutLock<'static>>,
     is_terminal: bool,
@@ -57,18 +58,18 @@ impl Printer {
         writeln!(self.stdout, "{line}")
     }
 
-    /// Writes a table, each column as wide as its widest cell. A row may end early.
+    /// Writes a table in which each column is as wide as its widest cell. Rows may have fewer cells than the header.
     pub(crate) fn table(
         &mut self,
-        head: &[&str],
+        header: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> std::io::Result<()> {
         let rows =
-            Vec::from_iter([head.iter().map(|title| title.to_string()).collect()].into_iter().chain(rows));
+            Vec::from_iter([header.iter().map(|title| title.to_string()).collect()].into_iter().chain(rows));
         let width = |column: usize| {
             rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
         };
-        let widths = Vec::from_iter((0..head.len()).filter_map(width));
+        let widths = Vec::from_iter((0..header.len()).filter_map(width));
         rows.iter().try_for_each(|row| {
             let cells = Vec::from_iter(row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")));
             self.line(cells.join("  ").trim_end())
@@ -81,12 +82,13 @@ impl Printer {
         self.stdout.write_all(b"\n")
     }
 
-    /// Stdout itself, for bytes.
+    /// Returns the underlying writer, for raw bytes.
     pub(crate) fn writer(&mut self) -> &mut impl Write {
         &mut self.stdout
     }
 
-    /// Whether the bytes of records and values must be [`escaped`], because a terminal would obey them.
+    /// Whether stdout is a terminal. If so, the bytes of records and values must be [`escaped`], because the terminal
+    /// would interpret control sequences.
     pub(crate) fn is_terminal(&self) -> bool {
         self.is_terminal
     }
@@ -96,38 +98,46 @@ impl Printer {
     }
 }
 
-/// Shortens a run of items that fail for the same reason to two lines.
+/// Collapses consecutive items that fail for the same reason into two lines of output.
 #[derive(Default)]
-pub(crate) struct Failures {
-    /// The last item, if it has failed, and the reason.
+pub(crate) struct FailureCollapser {
+    /// The name of the previous item and the reason for its failure, or `None` if it succeeded.
     last: Option<(String, String)>,
-    /// The items of the run that have no line yet.
+    /// The number of repeats of the current reason that have not been printed yet.
     repeats: u64,
 }
 
-impl Failures {
-    /// Takes the name of the next item and the reason of its failure, or `None` for a success and at the end. Returns
-    /// the lines to print.
-    pub(crate) fn next(&mut self, failed: Option<(String, String)>) -> Vec<String> {
-        let before = std::mem::replace(&mut self.last, failed);
-        if before.as_ref().zip(self.last.as_ref()).is_some_and(|(before, now)| before.1 == now.1) {
+impl FailureCollapser {
+    /// Records the outcome of the next item and returns the lines to print. `failure` is the item's name and the reason
+    /// for its failure. Pass `None` for a success, and once more after the last item.
+    pub(crate) fn record(&mut self, failure: Option<(String, String)>) -> Vec<String> {
+        let previous = std::mem::replace(&mut self.last, failure);
+        if previous
+            .as_ref()
+            .zip(self.last.as_ref())
+            .is_some_and(|(previous, current)| previous.1 == current.1)
+        {
             self.repeats += 1;
             return Vec::new();
         }
         let repeats = std::mem::take(&mut self.repeats);
-        let run = before
+        let repeat_line = previous
             .filter(|_| repeats > 0)
             .map(|(item, _)| format!("  the same for {repeats} more, up to {item}"));
-        run.into_iter().chain(self.last.iter().map(|(item, why)| format!("{item}: {why}"))).collect()
+        repeat_line
+            .into_iter()
+            .chain(self.last.iter().map(|(item, reason)| format!("{item}: {reason}")))
+            .collect()
     }
 }
 
-/// Ignores a broken pipe, because a reader that has left (`| head`) is no failure.
-pub(crate) fn ignore_broken_pipe(written: std::io::Result<()>) -> std::io::Result<()> {
-    written.or_else(|error| if error.kind() == std::io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+/// Ignores a broken pipe, because a reader that exits early (`| head`) is not a failure.
+pub(crate) fn ignore_broken_pipe(result: std::io::Result<()>) -> std::io::Result<()> {
+    result.or_else(|error| if error.kind() == std::io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
 }
 
-/// Any bytes as one line of text. Control characters other than tabs, and bytes that are not UTF-8, become `\n` or `\xff`.
+/// Renders arbitrary bytes as one line of text. Control characters other than tabs, and invalid UTF-8, are escaped as
+/// in `\n` or `\xff`.
 pub(crate) fn escaped(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -142,7 +152,7 @@ pub(crate) fn escaped(bytes: &[u8]) -> String {
     text
 }
 
-/// Milliseconds since 1970 as a time that [`crate::flag::time`] reads: `2026-03-01T12:00:00.000Z`.
+/// Formats milliseconds since the Unix epoch in a form that [`crate::flag::time`] parses: `2026-03-01T12:00:00.000Z`.
 pub(crate) fn iso_time(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(chrono::DateTime::from_timestamp_millis);
     time.map_or_else(|| format!("@{ms}"), |time| time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true))
@@ -153,13 +163,13 @@ pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A size for people, with one decimal at most: `131.9MiB`.
-pub(crate) fn about(bytes: u64) -> String {
+/// Formats a human-readable size with at most one decimal: `131.9MiB`.
+pub(crate) fn human_size(bytes: u64) -> String {
     let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
     let Some((unit, shift)) = units.into_iter().find(|(_, shift)| bytes >> shift > 0) else {
         return format!("{bytes}B");
     };
-    // Round down, so that a size just below the next unit stays in its own.
+    // Round down, so that a size just below the next unit is not shown as 1024 of the smaller unit.
     let tenths = (u128::from(bytes) * 10) >> shift;
     match tenths % 10 {
         0 => format!("{}{unit}", tenths / 10),
@@ -178,13 +188,13 @@ mod tests {
     }
 
     #[test]
-    fn numbers_read_well() {
+    fn counts_and_sizes_are_human_readable() {
         assert_eq!((count(1, "record"), count(0, "record")), ("1 record".into(), "0 records".into()));
         let sizes =
             [(0, "0B"), (1023, "1023B"), (4096, "4KiB"), (135_152 << 10, "131.9MiB"), (3 << 29, "1.5GiB")];
         for (bytes, text) in sizes {
-            assert_eq!(about(bytes), text);
+            assert_eq!(human_size(bytes), text);
         }
-        assert_eq!(about(u64::MAX), "17179869183.9GiB");
+        assert_eq!(human_size(u64::MAX), "17179869183.9GiB");
     }
 }

@@ -1,4 +1,5 @@
-//! A report on the host: machine, device, io_uring, direct I/O, limits, and the latency of durable writes.
+//! The preflight report on a host: machine, device, io_uring, direct I/O, resource limits, and the latency of durable
+//! writes.
 
 use crate::advice::Advice;
 use crate::disk_space::DiskSpace;
@@ -8,28 +9,28 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::config::unit::size_text;
-use tidelog::internal::space::about;
+use tidelog::config::unit::format_size;
+use tidelog::internal::space::format_rounded_size;
 use tidelog_io::{
     BackEndError, Capabilities, Device, IoError, IoPlan, Latency, Limit, Machine, Storage, SyncMode,
     TaskWork, measure_sync, probe,
 };
 
-/// The size of a measured write, which is that of the smallest batch.
+/// The size of each measured write, which equals the size of the smallest WAL batch.
 const WRITE_BYTES: usize = 4096;
 /// The number of measured writes for each sync method.
 const WRITES: usize = 200;
 
-/// The findings, as they are shown and reported.
+/// The results of the preflight checks, for text and JSON output.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Preflight {
     machine: Machine,
     storage: Storage,
     io: AutoSettings,
-    io_uring: Ring,
+    io_uring: IoUringSupport,
     file_system: FileSystem,
-    locked_memory: Bound,
-    descriptors: Bound,
+    locked_memory: ResourceLimit,
+    descriptors: ResourceLimit,
     space: Option<DiskSpace>,
     sync: SyncTiming,
     #[serde(flatten)]
@@ -46,27 +47,31 @@ struct AutoSettings {
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct Ring {
+struct IoUringSupport {
     usable: bool,
     features: Vec<&'static str>,
     registered_bytes: usize,
-    /// The missing features, with reasons. For an unusable ring, the setting to change.
-    without: Vec<String>,
+    /// The missing features, each with its reason. If io_uring is unusable, the error that names the setting to change.
+    #[serde(rename = "without")]
+    missing: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize)]
 struct FileSystem {
     name: String,
     direct: bool,
-    suits: bool,
+    #[serde(rename = "suits")]
+    supports_page_direct_io: bool,
     alignment_bytes: Option<u32>,
 }
 
 /// A soft and a hard resource limit. Null means unlimited.
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Bound {
-    now: Option<u64>,
-    most: Option<u64>,
+struct ResourceLimit {
+    #[serde(rename = "now")]
+    soft: Option<u64>,
+    #[serde(rename = "most")]
+    hard: Option<u64>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -85,37 +90,39 @@ pub(crate) struct Percentiles {
 }
 
 impl Preflight {
-    /// Looks at the host, at the space that `config` needs in `dir`, and measures the disk that it lies on:
-    /// 400 small durable writes, in a file that is removed again.
+    /// Inspects the host, checks the space that `config` needs in `dir`, and measures the disk under `dir` with 400
+    /// small durable writes to a temporary file.
     ///
     /// # Errors
-    /// If `dir` is not there or cannot be written to.
+    /// If `dir` does not exist or is not writable.
     pub(crate) fn measure(dir: &Path, config: &Config) -> Result<Preflight, IoError> {
         let plan = tidelog::hosting::io_plan(config);
-        let found = probe(dir, &plan.options)?;
+        let probed = probe(dir, &plan.options)?;
         let sync = measure_sync(dir, WRITE_BYTES, WRITES)?;
-        let (machine, storage, space) = (Machine::read(), Storage::of(dir), DiskSpace::of(config).ok());
-        let used = if plan.options.sync == SyncMode::Fdatasync { sync.fdatasync } else { sync.dsync };
-        let mut advice = Advice::of(&machine, &storage, used.p50);
-        let trouble = space.as_ref().and_then(|space| space.trouble.as_ref());
-        advice.warnings.extend(trouble.map(|text| format!("the disk is {text}")));
-        let missing = plan.switched_off.iter();
-        advice.warnings.extend(missing.map(|off| format!("the node runs without {}: {}", off.what, off.why)));
+        let (machine, storage, space) = (Machine::read(), Storage::of(dir), DiskSpace::measure(config).ok());
+        let latency = if plan.options.sync == SyncMode::Fdatasync { sync.fdatasync } else { sync.dsync };
+        let mut advice = Advice::for_host(&machine, &storage, latency.p50);
+        let space_problem = space.as_ref().and_then(|space| space.shortfall.as_ref());
+        advice.warnings.extend(space_problem.map(|text| format!("the disk is {text}")));
+        let missing = plan.disabled_features.iter();
+        advice.warnings.extend(
+            missing.map(|feature| format!("the node runs without {}: {}", feature.name, feature.reason)),
+        );
         advice.warnings.extend(config.warnings.iter().map(|warning| format!("configuration:{warning}")));
         Ok(Preflight {
             machine,
             storage,
             io: AutoSettings::from(&plan),
             advice,
-            io_uring: Ring::from(&found.io_uring),
+            io_uring: IoUringSupport::from(&probed.io_uring),
             file_system: FileSystem {
-                suits: found.file_system.suits(),
-                name: found.file_system.name,
-                direct: found.file_system.direct,
-                alignment_bytes: found.file_system.alignment.map(|(memory, offset)| memory.max(offset)),
+                supports_page_direct_io: probed.file_system.supports_page_direct_io(),
+                name: probed.file_system.name,
+                direct: probed.file_system.direct,
+                alignment_bytes: probed.file_system.alignment.map(|(memory, offset)| memory.max(offset)),
             },
-            locked_memory: found.locked_bytes.into(),
-            descriptors: found.descriptors.into(),
+            locked_memory: probed.locked_bytes.into(),
+            descriptors: probed.descriptors.into(),
             space,
             sync: SyncTiming {
                 bytes: WRITE_BYTES,
@@ -144,42 +151,47 @@ impl Preflight {
                 format!(
                     "{cpu}, {}{governor}, {} of memory",
                     count(*cores as u64, "core"),
-                    about(*memory_bytes)
+                    format_rounded_size(*memory_bytes)
                 ),
             ),
             row("kernel", kernel),
         ];
-        let ring = if !self.io_uring.usable {
+        let io_uring = if !self.io_uring.usable {
             "no".into()
         } else if self.io_uring.registered_bytes == 0 {
             format!("yes ({})", self.io_uring.features.join(", "))
         } else {
-            let registered = size_text(self.io_uring.registered_bytes as u64);
+            let registered = format_size(self.io_uring.registered_bytes as u64);
             format!("yes ({}, {registered} registered)", self.io_uring.features.join(", "))
         };
-        lines.push(row("io_uring", ring));
-        lines.extend(self.io_uring.without.iter().map(|text| row("", text)));
-        let system = &self.file_system;
-        let direct = match (system.direct, system.alignment_bytes) {
+        lines.push(row("io_uring", io_uring));
+        lines.extend(self.io_uring.missing.iter().map(|text| row("", text)));
+        let file_system = &self.file_system;
+        let direct = match (file_system.direct, file_system.alignment_bytes) {
             (false, _) => "no: writes go through the page cache and are synced".into(),
-            (true, Some(bytes)) if system.suits => format!("yes, in units of {bytes} bytes"),
+            (true, Some(bytes)) if file_system.supports_page_direct_io => {
+                format!("yes, in units of {bytes} bytes")
+            }
             (true, Some(bytes)) => format!("no: it wants units of {bytes} bytes, larger than 4096"),
             (true, None) => "yes".into(),
         };
-        lines.push(row("file system", format!("{}; direct I/O: {direct}", system.name)));
+        lines.push(row("file system", format!("{}; direct I/O: {direct}", file_system.name)));
         lines.extend(
             self.storage.mount.iter().map(|it| row("", format!("{} with {}", it.source, it.options))),
         );
         lines
             .push(row("device", self.storage.device.as_ref().map_or("none found".into(), Device::to_string)));
-        lines.extend(self.storage.device.iter().flat_map(Device::leaves).map(|leaf| row("", facts(leaf))));
-        lines.extend(self.space.iter().map(|space| row("disk space", space.line())));
-        lines.push(row("locked memory", self.locked_memory.text(size_text)));
-        lines.push(row("descriptors", self.descriptors.text(|n| n.to_string())));
-        let took = |p: &Percentiles| format!("p50 {} us, p99 {} us, max {} us", p.p50_us, p.p99_us, p.max_us);
-        let bytes = size_text(self.sync.bytes as u64);
-        lines.push(row("durable write", format!("{bytes}, RWF_DSYNC: {}", took(&self.sync.dsync))));
-        lines.push(row("", format!("{bytes}, write + fdatasync: {}", took(&self.sync.fdatasync))));
+        lines.extend(
+            self.storage.device.iter().flat_map(Device::leaves).map(|leaf| row("", describe_device(leaf))),
+        );
+        lines.extend(self.space.iter().map(|space| row("disk space", space.summary_line())));
+        lines.push(row("locked memory", self.locked_memory.describe(format_size)));
+        lines.push(row("descriptors", self.descriptors.describe(|n| n.to_string())));
+        let format_latency =
+            |p: &Percentiles| format!("p50 {} us, p99 {} us, max {} us", p.p50_us, p.p99_us, p.max_us);
+        let bytes = format_size(self.sync.bytes as u64);
+        lines.push(row("durable write", format!("{bytes}, RWF_DSYNC: {}", format_latency(&self.sync.dsync))));
+        lines.push(row("", format!("{bytes}, write + fdatasync: {}", format_latency(&self.sync.fdatasync))));
         let AutoSettings { backend, sync, sync_reason, polled } = &self.io;
         let polled = if *polled { ", polled" } else { "" };
         lines.push(row("the node uses", format!("{backend}{polled}, and {sync}: {sync_reason}")));
@@ -188,26 +200,26 @@ impl Preflight {
     }
 }
 
-/// Returns a line with a name and a text, in two columns.
+/// Formats a label and its text as two aligned columns.
 pub(crate) fn row(name: &str, text: impl Display) -> String {
     format!("{name:<15} {text}")
 }
 
-/// Lists the attributes that the kernel reports of a device.
-fn facts(device: &Device) -> String {
-    let either =
-        |flag: Option<bool>, yes: &str, no: &str| flag.map(|is| if is { yes } else { no }.to_owned());
-    let facts = [
-        either(device.volatile_cache, "volatile write cache", "no volatile write cache"),
-        either(device.fua, "FUA", "no FUA"),
+/// Lists the attributes that the kernel reports for a device.
+fn describe_device(device: &Device) -> String {
+    let describe_flag =
+        |flag: Option<bool>, yes: &str, no: &str| flag.map(|is_set| if is_set { yes } else { no }.to_owned());
+    let attributes = [
+        describe_flag(device.volatile_cache, "volatile write cache", "no volatile write cache"),
+        describe_flag(device.fua, "FUA", "no FUA"),
         device.logical_block_bytes.map(|bytes| format!("logical blocks of {bytes} bytes")),
         device.physical_block_bytes.map(|bytes| format!("physical blocks of {bytes} bytes")),
         device.queue_depth.map(|depth| format!("queue depth {depth}")),
         device.scheduler.as_ref().map(|name| format!("scheduler {name}")),
-        either(device.poll_queues, "poll queues", "no poll queues"),
+        describe_flag(device.poll_queues, "poll queues", "no poll queues"),
         device.numa_node.map(|node| format!("NUMA node {node}")),
     ];
-    format!("{}: {}", device.name, facts.into_iter().flatten().collect::<Vec<_>>().join(", "))
+    format!("{}: {}", device.name, attributes.into_iter().flatten().collect::<Vec<_>>().join(", "))
 }
 
 impl From<&IoPlan> for AutoSettings {
@@ -221,35 +233,35 @@ impl From<&IoPlan> for AutoSettings {
     }
 }
 
-impl From<&Result<Capabilities, BackEndError>> for Ring {
-    fn from(found: &Result<Capabilities, BackEndError>) -> Ring {
-        match found {
-            Err(error) => Ring {
+impl From<&Result<Capabilities, BackEndError>> for IoUringSupport {
+    fn from(capabilities: &Result<Capabilities, BackEndError>) -> IoUringSupport {
+        match capabilities {
+            Err(error) => IoUringSupport {
                 usable: false,
                 features: Vec::new(),
                 registered_bytes: 0,
-                without: vec![error.to_string()],
+                missing: vec![error.to_string()],
             },
-            Ok(found) => {
-                let task_work = found.ring.map(|ring| match ring.task_work {
+            Ok(capabilities) => {
+                let task_work = capabilities.ring.map(|ring| match ring.task_work {
                     TaskWork::Deferred => "deferred completions",
                     TaskWork::Cooperative => "cooperative completions",
                     TaskWork::Interrupting => "interrupting completions",
                 });
-                let registered_files = found.ring.is_some_and(|ring| ring.registered_files);
-                let zero_copy_sends = found.ring.is_some_and(|ring| ring.zero_copy_sends);
-                Ring {
+                let registered_files = capabilities.ring.is_some_and(|ring| ring.registered_files);
+                let zero_copy_sends = capabilities.ring.is_some_and(|ring| ring.zero_copy_sends);
+                IoUringSupport {
                     usable: true,
                     features: task_work
                         .into_iter()
                         .chain(registered_files.then_some("registered files"))
                         .chain(zero_copy_sends.then_some("zero-copy sends"))
                         .collect(),
-                    registered_bytes: found.ring.map_or(0, |ring| ring.registered_bytes),
-                    without: found
-                        .switched_off
+                    registered_bytes: capabilities.ring.map_or(0, |ring| ring.registered_bytes),
+                    missing: capabilities
+                        .disabled_features
                         .iter()
-                        .map(|off| format!("without {}: {}", off.what, off.why))
+                        .map(|feature| format!("without {}: {}", feature.name, feature.reason))
                         .collect(),
                 }
             }
@@ -257,20 +269,20 @@ impl From<&Result<Capabilities, BackEndError>> for Ring {
     }
 }
 
-impl From<Limit> for Bound {
-    fn from(limit: Limit) -> Bound {
+impl From<Limit> for ResourceLimit {
+    fn from(limit: Limit) -> ResourceLimit {
         let finite = |n: u64| (n != u64::MAX).then_some(n);
-        Bound { now: finite(limit.now), most: finite(limit.most) }
+        ResourceLimit { soft: finite(limit.soft), hard: finite(limit.hard) }
     }
 }
 
-impl Bound {
-    fn text(self, number: impl Fn(u64) -> String) -> String {
-        let text = |n: Option<u64>| n.map_or("no limit".into(), &number);
-        if self.now == self.most {
-            text(self.now)
+impl ResourceLimit {
+    fn describe(self, format_number: impl Fn(u64) -> String) -> String {
+        let format_limit = |n: Option<u64>| n.map_or("no limit".into(), &format_number);
+        if self.soft == self.hard {
+            format_limit(self.soft)
         } else {
-            format!("{} (may be raised to {})", text(self.now), text(self.most))
+            format!("{} (may be raised to {})", format_limit(self.soft), format_limit(self.hard))
         }
     }
 }
@@ -292,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_said() {
+    fn report_lists_missing_features_and_warnings() {
         let preflight = Preflight {
             machine: Machine::default(),
             storage: Storage {
@@ -311,15 +323,15 @@ mod tests {
                 polled: false,
             },
             advice: Advice { warnings: vec!["doubt".into()], recommended_profile: None },
-            io_uring: Ring::from(&Err(BackEndError::Forbidden { reason: "seccomp" })),
+            io_uring: IoUringSupport::from(&Err(BackEndError::Forbidden { reason: "seccomp" })),
             file_system: FileSystem {
                 name: "tmpfs".into(),
                 direct: false,
-                suits: false,
+                supports_page_direct_io: false,
                 alignment_bytes: None,
             },
-            locked_memory: Limit { now: 8 << 20, most: u64::MAX }.into(),
-            descriptors: Limit { now: 1024, most: 1024 }.into(),
+            locked_memory: Limit { soft: 8 << 20, hard: u64::MAX }.into(),
+            descriptors: Limit { soft: 1024, hard: 1024 }.into(),
             space: None,
             sync: SyncTiming {
                 bytes: 4096,

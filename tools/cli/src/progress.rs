@@ -1,4 +1,4 @@
-//! The progress of a long command, on stderr: a bar on a terminal, and plain lines elsewhere.
+//! Progress of long-running commands, on stderr: a progress bar on a terminal, and plain lines otherwise.
 
 use crate::clock;
 use crate::logging;
@@ -8,12 +8,12 @@ use std::io::IsTerminal;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// Shows progress. It draws only when it is called, so it takes no processor time from a measurement. Dropping it
-/// removes the bar.
+/// A progress display. It redraws only when one of its methods is called, so it takes no CPU time from a running
+/// benchmark. Dropping it clears the bar.
 pub(crate) struct Bar {
-    /// `None` if stderr is not a terminal that can show one.
+    /// `None` if stderr is not a terminal that can display a bar.
     bar: Option<ProgressBar>,
-    /// The finished and the planned steps of the stage.
+    /// The numbers of completed and planned steps in the current stage.
     steps: Cell<(u64, u64)>,
 }
 
@@ -31,7 +31,7 @@ impl Bar {
     /// Begins a stage of `steps` steps.
     pub(crate) fn stage(&self, title: &str, steps: u64) {
         self.steps.set((0, steps));
-        self.say(title);
+        self.println(title);
         if let Some(bar) = &self.bar {
             bar.reset();
             bar.set_length(steps);
@@ -50,20 +50,20 @@ impl Bar {
                 bar.set_position(done);
                 bar.set_message(result.to_owned());
             }
-            None => logging::say(&format!("  {done}/{planned} {result}")),
+            None => logging::eprint_line(&format!("  {done}/{planned} {result}")),
         }
     }
 
-    /// Prints a line that stays.
-    pub(crate) fn say(&self, line: &str) {
+    /// Prints a permanent line above the bar.
+    pub(crate) fn println(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.println(line),
-            None => logging::say(line),
+            None => logging::eprint_line(line),
         }
     }
 }
 
-/// Shows bytes that are copied. The bar counts MiB. Without a terminal, each tenth of a stage gets a line.
+/// Shows the progress of a copy, in MiB. Without a terminal, it prints a line for every 10% of a stage.
 pub(crate) struct CopyProgress(Bar);
 
 impl CopyProgress {
@@ -73,12 +73,12 @@ impl CopyProgress {
 }
 
 impl tidelog_backup::Progress for CopyProgress {
-    fn stage(&self, title: &str, bytes: u64) {
+    fn begin_stage(&self, title: &str, bytes: u64) {
         self.0.stage(title, bytes >> 20);
         self.0.steps.set((0, bytes));
     }
 
-    fn moved(&self, bytes: u64) {
+    fn on_transferred(&self, bytes: u64) {
         let (before, planned) = self.0.steps.get();
         let (done, planned) = (before + bytes, planned.max(before + bytes).max(1));
         self.0.steps.set((done, planned));
@@ -87,7 +87,7 @@ impl tidelog_backup::Progress for CopyProgress {
             bar.set_position(done >> 20);
             bar.set_message("MiB");
         } else if done >> 20 > before >> 20 && before * 10 / planned < (done * 10 / planned).min(9) {
-            logging::say(&format!("  {}/{} MiB", done >> 20, planned >> 20));
+            logging::eprint_line(&format!("  {}/{} MiB", done >> 20, planned >> 20));
         }
     }
 }
@@ -99,50 +99,58 @@ impl Drop for Bar {
     }
 }
 
-/// Least time between two plain lines of a [`WaitIndicator`].
-const TOLD_EVERY: Duration = Duration::from_secs(1);
+/// The minimum time between two lines of a [`WaitIndicator`] when there is no terminal.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows what a command waits for while the cluster does the work. Drop it before the result is printed.
+/// Shows what a command is waiting for while the cluster does the work. Drop it before printing the result.
 pub(crate) struct WaitIndicator {
     bar: Bar,
-    /// The most work that was left at any time.
+    /// The largest amount of remaining work seen so far.
     total: u64,
-    /// The time at which that much was first left.
-    began: Monotonic,
-    /// The last plain line, and its time.
-    told: (String, Monotonic),
+    /// When `total` was first seen.
+    started_at: Monotonic,
+    /// The reason that was last printed without a terminal, and when it was printed.
+    last_report: (String, Monotonic),
 }
 
 impl WaitIndicator {
     pub(crate) fn new() -> WaitIndicator {
-        WaitIndicator { bar: Bar::new(), total: 1, began: clock::now(), told: (String::new(), clock::now()) }
+        WaitIndicator {
+            bar: Bar::new(),
+            total: 1,
+            started_at: clock::now(),
+            last_report: (String::new(), clock::now()),
+        }
     }
 
-    /// Shows the obstacle. `left` counts the remaining work, if that is known.
-    pub(crate) fn tell(&mut self, why: &str, left: Option<u64>) {
-        if let Some(left) = left.filter(|left| *left >= self.total) {
-            if left > self.total {
-                self.began = clock::now();
+    /// Shows the reason for the wait. `remaining` is the amount of work left, if known.
+    pub(crate) fn report(&mut self, reason: &str, remaining: Option<u64>) {
+        if let Some(remaining) = remaining.filter(|remaining| *remaining >= self.total) {
+            if remaining > self.total {
+                self.started_at = clock::now();
             }
-            self.total = left;
+            self.total = remaining;
         }
-        let time = left.and_then(|left| time_left(self.total, left, clock::now().since(self.began)));
-        let time =
-            time.filter(|time| *time >= TOLD_EVERY).map(|time| crate::health::age(time.as_millis() as u64));
-        let time = time.map_or(String::new(), |time| format!("; about {time} left"));
+        let eta = remaining.and_then(|remaining| {
+            estimate_time_left(self.total, remaining, clock::now().since(self.started_at))
+        });
+        let eta = eta
+            .filter(|eta| *eta >= REPORT_INTERVAL)
+            .map(|eta| crate::health::format_age(eta.as_millis() as u64));
+        let eta = eta.map_or(String::new(), |eta| format!("; about {eta} left"));
         if let Some(bar) = &self.bar.bar {
             bar.set_length(self.total);
-            bar.set_position(left.map_or(bar.position(), |left| self.total - left));
-            bar.set_message(format!("{why}{time}"));
-        } else if self.told.0 != why && clock::now().since(self.told.1) >= TOLD_EVERY {
-            logging::say(&format!("waiting: {why}{time}"));
-            self.told = (why.to_owned(), clock::now());
+            bar.set_position(remaining.map_or(bar.position(), |remaining| self.total - remaining));
+            bar.set_message(format!("{reason}{eta}"));
+        } else if self.last_report.0 != reason && clock::now().since(self.last_report.1) >= REPORT_INTERVAL {
+            logging::eprint_line(&format!("waiting: {reason}{eta}"));
+            self.last_report = (reason.to_owned(), clock::now());
         }
     }
 }
 
-/// The time that the work `left` will take, if it has shrunk from `before` within `elapsed`.
-pub(crate) fn time_left(before: u64, left: u64, elapsed: Duration) -> Option<Duration> {
-    let done = before.checked_sub(left).filter(|done| *done > 0)?;
-    Duration::try_from_secs_f64(elapsed.as_secs_f64() * left as f64 / done as f64).ok()
+/// Estimates how long the `remaining` work will take, given that it shrank from `initial` within `elapsed`.
+pub(crate) fn estimate_time_left(initial: u64, remaining: u64, elapsed: Duration) -> Option<Duration> {
+    let done = initial.checked_sub(remaining).filter(|done| *done > 0)?;
+    Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining as f64 / done as f64).ok()
 }

@@ -1,6 +1,7 @@
-//! Node processes on this host, with real data directories. `demo`, `dev`, `bench` and the tests start them here.
+//! Launches node processes on this host, with real data directories. It is used by the `demo`, `dev` and `bench`
+//! commands and by the tests.
 //!
-//! This crate knows a node only from outside: its configuration file, its command line and its stdout.
+//! This crate treats a node as a black box, and uses only its configuration file, its command line and its stdout.
 
 mod process;
 
@@ -17,64 +18,64 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-/// How long a node may take to say that it is ready, recovery included.
-const READY_MAX: Duration = Duration::from_secs(120);
+/// How long a node may take to report that it is ready, including recovery.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The settings of a local cluster.
 #[derive(Debug)]
-pub struct Shape {
-    /// The program `tidelog`.
+pub struct ClusterSpec {
+    /// The path of the `tidelog` binary.
     pub program: PathBuf,
-    /// Changes the command of each node before it runs.
-    pub adjust: fn(&mut Command),
+    /// A hook that can modify each node's command before it is spawned.
+    pub customize_command: fn(&mut Command),
     /// The name of the cluster.
     pub name: String,
     /// The address of shard 0 of each initial member.
     pub addresses: Vec<SocketAddr>,
-    /// The profiles, by name or file.
+    /// The configuration profiles, each given by name or as a file path.
     pub profiles: Vec<String>,
-    /// More lines of the section `[node]`.
+    /// Extra lines for the `[node]` section of the configuration.
     pub node_lines: String,
-    /// More lines of the section `[cluster]`, and further sections.
+    /// Extra lines for the `[cluster]` section, which may be followed by further sections.
     pub cluster_lines: String,
 }
 
-/// Node processes, numbered from 1. Dropping it kills those that still run.
+/// A cluster of local node processes, numbered from 1. Dropping it kills the processes that are still running.
 #[derive(Debug)]
 pub struct LocalCluster {
     dir: PathBuf,
-    shape: Shape,
+    spec: ClusterSpec,
     addresses: Vec<SocketAddr>,
     running: BTreeMap<u64, Process>,
 }
 
-/// Why a node did not start or stop as it should.
+/// The reason why a node did not start or stop as expected.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say it")]
+#[allow(missing_docs, reason = "the error messages document the variants")]
 pub enum ClusterError {
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
-    #[error("node {node} did not become ready: {why}; its log is {}", .log.display())]
-    NotReady { node: u64, why: String, log: PathBuf },
+    #[error("node {node} did not become ready: {reason}; its log is {}", .log.display())]
+    NotReady { node: u64, reason: String, log: PathBuf },
     #[error("node {node} ended with {status}; its log is {}", .log.display())]
-    Ended { node: u64, status: String, log: PathBuf },
+    Exited { node: u64, status: String, log: PathBuf },
 }
 
 impl LocalCluster {
-    /// Writes the configurations into `dir`, and starts nothing.
-    pub fn prepare(dir: &Path, shape: Shape) -> Result<LocalCluster, ClusterError> {
+    /// Writes the nodes' configuration files into `dir`, without starting any node.
+    pub fn prepare(dir: &Path, spec: ClusterSpec) -> Result<LocalCluster, ClusterError> {
         fs::create_dir_all(dir).map_err(io_error(dir))?;
-        let addresses = shape.addresses.clone();
-        let cluster = LocalCluster { dir: dir.into(), shape, addresses, running: BTreeMap::new() };
-        cluster.nodes().try_for_each(|node| cluster.configure(node))?;
+        let addresses = spec.addresses.clone();
+        let cluster = LocalCluster { dir: dir.into(), spec, addresses, running: BTreeMap::new() };
+        cluster.nodes().try_for_each(|node| cluster.write_config(node))?;
         Ok(cluster)
     }
 
-    /// Writes the configuration of one more node, which is not an initial member. Returns its id.
+    /// Writes the configuration for an additional node that is not an initial member. Returns its id.
     pub fn add_node(&mut self, address: SocketAddr) -> Result<u64, ClusterError> {
         self.addresses.push(address);
         let node = self.addresses.len() as u64;
-        self.configure(node).map(|()| node)
+        self.write_config(node).map(|()| node)
     }
 
     /// Adds a section to the configuration of one node.
@@ -83,82 +84,85 @@ impl LocalCluster {
         write!(append_to(&path)?, "\n{text}").map_err(io_error(&path))
     }
 
-    /// Starts all nodes that do not run, and waits until they are ready.
+    /// Starts all nodes that are not running, and waits until they are ready.
     pub fn start_stopped(&mut self) -> Result<(), ClusterError> {
         let stopped: Vec<u64> = self.nodes().filter(|node| !self.running.contains_key(node)).collect();
         // All initial members must be up before any can be ready, so all are spawned before the first wait.
         stopped.iter().try_for_each(|node| self.spawn(*node))?;
         for node in stopped {
-            if !self.is_ready(node, READY_MAX)? {
-                return Err(self.not_ready(node, format!("it was still starting after {READY_MAX:?}")));
+            if !self.is_ready(node, READY_TIMEOUT)? {
+                return Err(self.not_ready(node, format!("it was still starting after {READY_TIMEOUT:?}")));
             }
         }
         Ok(())
     }
 
-    /// Starts a node that does not run, and does not wait. It logs to [`Self::log_path`].
+    /// Starts a stopped node, without waiting for it to become ready. It logs to [`Self::log_path`].
     pub fn spawn(&mut self, node: u64) -> Result<(), ClusterError> {
         self.spawn_with(node, false, None)
     }
 
-    /// Like [`Self::spawn`], perhaps with another stderr. A node that `joins` waits until the cluster admits it.
+    /// Like [`Self::spawn`], but can redirect stderr. If `joins` is set, the node waits until the cluster admits it.
     pub fn spawn_with(&mut self, node: u64, joins: bool, stderr: Option<Stdio>) -> Result<(), ClusterError> {
-        assert!(!self.running.contains_key(&node), "node {node} runs already");
+        assert!(!self.running.contains_key(&node), "node {node} is already running");
         let stderr = stderr.map_or_else(|| append_to(&self.log_path(node)).map(Stdio::from), Ok)?;
-        let mut command = Command::new(&self.shape.program);
+        let mut command = Command::new(&self.spec.program);
         command.args(["serve", "--config"]).arg(self.config_path(node)).stdin(Stdio::null()).stderr(stderr);
         if joins {
-            command.arg("--join").arg(self.list(self.nodes().filter(|other| *other != node)));
+            command.arg("--join").arg(self.join_addresses(self.nodes().filter(|other| *other != node)));
         }
-        (self.shape.adjust)(&mut command);
-        self.running.insert(node, Process::spawn(&mut command).map_err(io_error(&self.shape.program))?);
+        (self.spec.customize_command)(&mut command);
+        self.running.insert(node, Process::spawn(&mut command).map_err(io_error(&self.spec.program))?);
         Ok(())
     }
 
-    /// Whether a running node says within this time that it is ready.
-    pub fn is_ready(&self, node: u64, patience: Duration) -> Result<bool, ClusterError> {
-        match self.running[&node].stdout.readiness(patience) {
+    /// Whether a running node reports that it is ready within `timeout`.
+    pub fn is_ready(&self, node: u64, timeout: Duration) -> Result<bool, ClusterError> {
+        match self.running[&node].stdout.readiness(timeout) {
             Readiness::Ready(_) => Ok(true),
             Readiness::Starting => Ok(false),
             Readiness::Unexpected(line) => Err(self.not_ready(node, format!("it printed {line:?}"))),
-            Readiness::Ended => {
+            Readiness::Exited => {
                 let log = fs::read_to_string(self.log_path(node)).unwrap_or_default();
-                let last = log.lines().rfind(|line| line.contains("error:")).or_else(|| log.lines().last());
-                Err(self.not_ready(node, format!("it ended; its last words: {}", last.unwrap_or("none"))))
+                let last_line =
+                    log.lines().rfind(|line| line.contains("error:")).or_else(|| log.lines().last());
+                Err(self
+                    .not_ready(node, format!("it ended; its last words: {}", last_line.unwrap_or("none"))))
             }
         }
     }
 
-    /// Returns the process of a node. Panics unless the node runs.
+    /// Returns the process of a node. Panics if the node is not running.
     pub fn node(&mut self, node: u64) -> &mut Process {
-        self.running.get_mut(&node).expect("the node runs")
+        self.running.get_mut(&node).expect("the node is running")
     }
 
-    /// Takes ownership of a node's process. Panics unless the node runs.
+    /// Takes ownership of a node's process. Panics if the node is not running.
     pub fn take(&mut self, node: u64) -> Process {
-        self.running.remove(&node).expect("the node runs")
+        self.running.remove(&node).expect("the node is running")
     }
 
-    /// Returns a node whose process has ended by itself. Each is returned once.
-    pub fn take_ended(&mut self) -> Option<(u64, ClusterError)> {
-        let (node, status) = self.running.iter_mut().find_map(|(node, it)| Some((*node, it.ended()?)))?;
+    /// Returns a node whose process has exited on its own. Each such node is returned only once.
+    pub fn take_exited(&mut self) -> Option<(u64, ClusterError)> {
+        let (node, status) =
+            self.running.iter_mut().find_map(|(node, it)| Some((*node, it.exit_status()?)))?;
         self.running.remove(&node);
-        Some((node, ClusterError::Ended { node, status: status.to_string(), log: self.log_path(node) }))
+        Some((node, ClusterError::Exited { node, status: status.to_string(), log: self.log_path(node) }))
     }
 
     /// Sends a signal to all running nodes, and takes ownership of their processes.
-    pub fn end_all(&mut self, signal: Signal) -> BTreeMap<u64, Process> {
+    pub fn signal_and_take_all(&mut self, signal: Signal) -> BTreeMap<u64, Process> {
         self.running.values().for_each(|process| process.signal(signal));
         std::mem::take(&mut self.running)
     }
 
     /// Sends SIGTERM to all running nodes, and waits. Each must exit with code 0.
     pub fn stop(&mut self) -> Result<(), ClusterError> {
-        for (node, mut process) in self.end_all(Signal::SIGTERM) {
-            let status = process.wait().map_err(io_error(&self.shape.program))?;
+        for (node, mut process) in self.signal_and_take_all(Signal::SIGTERM) {
+            let status = process.wait().map_err(io_error(&self.spec.program))?;
             if !status.success() {
                 let (status, log) = (status.to_string(), self.log_path(node));
-                return Err(ClusterError::Ended { node, status, log });
+                return Err(ClusterError::Exited { node, status, log });
             }
         }
         Ok(())
@@ -184,9 +188,9 @@ impl LocalCluster {
         self.addresses[node as usize - 1]
     }
 
-    /// Returns all addresses, as `--cluster` takes them.
-    pub fn contact(&self) -> String {
-        self.list(self.nodes())
+    /// Returns the addresses of all nodes, in the format that `--cluster` accepts.
+    pub fn cluster_addresses(&self) -> String {
+        self.join_addresses(self.nodes())
     }
 
     /// Returns a node's data directory.
@@ -199,35 +203,35 @@ impl LocalCluster {
         self.dir.join(format!("n{node}.toml"))
     }
 
-    /// Returns the file with the stderr of all starts of a node.
+    /// Returns the file that collects a node's stderr across all of its runs.
     pub fn log_path(&self, node: u64) -> PathBuf {
         self.dir.join(format!("n{node}.log"))
     }
 
-    fn list(&self, nodes: impl Iterator<Item = u64>) -> String {
+    fn join_addresses(&self, nodes: impl Iterator<Item = u64>) -> String {
         Vec::from_iter(nodes.map(|node| self.address(node).to_string())).join(",")
     }
 
-    fn configure(&self, node: u64) -> Result<(), ClusterError> {
-        let Shape { name, addresses, profiles, node_lines, cluster_lines, .. } = &self.shape;
-        let listed = self.nodes().filter(|id| *id <= addresses.len() as u64 || *id == node);
+    fn write_config(&self, node: u64) -> Result<(), ClusterError> {
+        let ClusterSpec { name, addresses, profiles, node_lines, cluster_lines, .. } = &self.spec;
+        let members = self.nodes().filter(|id| *id <= addresses.len() as u64 || *id == node);
         let nodes: String =
-            listed.map(|id| format!("  {{ id = {id}, address = \"{}\" }},\n", self.address(id))).collect();
-        let (path, data) = (self.config_path(node), self.data_dir(node));
+            members.map(|id| format!("  {{ id = {id}, address = \"{}\" }},\n", self.address(id))).collect();
+        let (path, data_dir) = (self.config_path(node), self.data_dir(node));
         let text = format!(
-            "profile = {profiles:?}\n\n[node]\nid = {node}\ndata_dir = {data:?}\n{node_lines}\n\
+            "profile = {profiles:?}\n\n[node]\nid = {node}\ndata_dir = {data_dir:?}\n{node_lines}\n\
              [cluster]\nname = {name:?}\nnodes = [\n{nodes}]\n{cluster_lines}"
         );
         fs::write(&path, text).map_err(io_error(&path))
     }
 
-    fn not_ready(&self, node: u64, why: String) -> ClusterError {
-        ClusterError::NotReady { node, why, log: self.log_path(node) }
+    fn not_ready(&self, node: u64, reason: String) -> ClusterError {
+        ClusterError::NotReady { node, reason, log: self.log_path(node) }
     }
 }
 
-/// Returns an address that no other test and no outgoing connection uses: each process has a loopback address of its
-/// own. The next port is free too, for a second shard.
+/// Returns an address that no other test and no outgoing connection uses, because each process gets its own loopback
+/// address. The next port is free too, for a second shard.
 pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(7101);
     let [_, high, middle, low] = std::process::id().to_be_bytes();

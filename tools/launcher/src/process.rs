@@ -1,4 +1,4 @@
-//! One child process, and its output.
+//! A child process and its captured output.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -8,34 +8,36 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The ids of the processes that are not reaped yet, and so cannot have been reused. `None` after [`kill_all`].
+/// The ids of the processes that have not been reaped yet, so the kernel cannot have reused them. `None` after
+/// [`kill_all`].
 static UNREAPED: Mutex<Option<BTreeSet<u32>>> = Mutex::new(Some(BTreeSet::new()));
 
-/// Sends SIGKILL to every [`Process`], and refuses to start any more. A program calls this when it is interrupted.
+/// Sends SIGKILL to every [`Process`], and prevents new ones from starting. A program calls this when it is
+/// interrupted.
 pub fn kill_all() {
     let mut unreaped = lock(&UNREAPED);
-    unreaped.take().into_iter().flatten().for_each(|id| send(id, Signal::SIGKILL));
+    unreaped.take().into_iter().flatten().for_each(|id| send_signal(id, Signal::SIGKILL));
 }
 
-/// A child process. Dropping it kills it, and waits for its end.
+/// A child process. Dropping it kills the process and waits for it to exit.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
     is_reaped: bool,
-    /// Its standard output.
+    /// The process's standard output.
     pub stdout: Output,
-    /// Its standard error, if the command has asked for a pipe.
+    /// The process's standard error, if the command was configured to pipe it.
     pub stderr: Output,
 }
 
 impl Process {
-    /// Starts a command with a pipe as its stdout.
+    /// Spawns a command with its stdout piped.
     pub fn spawn(command: &mut Command) -> io::Result<Process> {
         let mut unreaped = lock(&UNREAPED);
         let ids = unreaped.as_mut().ok_or_else(|| io::Error::other("interrupted"))?;
         let mut child = command.stdout(Stdio::piped()).spawn()?;
         ids.insert(child.id());
-        let (stdout, stderr) = (Output::follow(child.stdout.take()), Output::follow(child.stderr.take()));
+        let (stdout, stderr) = (Output::capture(child.stdout.take()), Output::capture(child.stderr.take()));
         Ok(Process { child, is_reaped: false, stdout, stderr })
     }
 
@@ -43,21 +45,21 @@ impl Process {
         self.child.id()
     }
 
-    /// Sends a signal, and does not wait. Panics after [`Self::ended`] has returned a status.
+    /// Sends a signal without waiting. Panics if [`Self::exit_status`] has already returned a status.
     pub fn signal(&self, signal: Signal) {
-        assert!(!self.is_reaped, "the process has ended");
-        send(self.id(), signal);
+        assert!(!self.is_reaped, "the process has already exited");
+        send_signal(self.id(), signal);
     }
 
-    /// Returns the exit status if the process has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    /// Returns the exit status if the process has exited.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         let mut unreaped = lock(&UNREAPED);
         let status = self.child.try_wait().ok()??;
         self.unregister(&mut unreaped);
         Some(status)
     }
 
-    /// Sends SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL, and waits for the process to exit.
     pub fn kill(self) {
         drop(self);
     }
@@ -84,19 +86,20 @@ impl Drop for Process {
     }
 }
 
-/// The lines of a pipe. A thread reads them as they come, so the process never waits for its reader.
+/// The lines read from a pipe. A background thread reads them as they arrive, so the process never blocks on a full
+/// pipe.
 #[derive(Debug)]
 pub struct Output(Arc<(Mutex<Lines>, Condvar)>);
 
 #[derive(Debug)]
 struct Lines {
     text: String,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Output {
-    fn follow(pipe: Option<impl Read + Send + 'static>) -> Output {
-        let lines = Lines { text: String::new(), is_whole: pipe.is_none() };
+    fn capture(pipe: Option<impl Read + Send + 'static>) -> Output {
+        let lines = Lines { text: String::new(), is_complete: pipe.is_none() };
         let shared = Arc::new((Mutex::new(lines), Condvar::new()));
         let output = Output(Arc::clone(&shared));
         let Some(pipe) = pipe else { return output };
@@ -106,56 +109,57 @@ impl Output {
                 lock(lines).text.extend([&line, "\n"]);
                 changed.notify_all();
             }
-            lock(lines).is_whole = true;
+            lock(lines).is_complete = true;
             changed.notify_all();
         });
         output
     }
 
-    /// Returns the lines so far.
+    /// Returns the lines that have been read so far.
     pub fn text(&self) -> String {
         lock(&self.0.0).text.clone()
     }
 
-    /// Whether the pipe has ended, and all of it is read.
-    pub fn is_whole(&self) -> bool {
-        lock(&self.0.0).is_whole
+    /// Whether the pipe has been closed and all of its content has been read.
+    pub fn is_complete(&self) -> bool {
+        lock(&self.0.0).is_complete
     }
 
-    /// Waits for a node's first line that is no `waiting` event.
-    pub fn readiness(&self, patience: Duration) -> Readiness {
-        let says = |line: &str, event| line.contains(&format!("\"event\":\"{event}\""));
-        let judge = |lines: &Lines| match lines.text.lines().find(|line| !says(line, "waiting")) {
-            Some(line) if says(line, "ready") => Readiness::Ready(line.into()),
+    /// Waits up to `timeout` for the first line of a node's stdout that is not a `waiting` event, and classifies it.
+    pub fn readiness(&self, timeout: Duration) -> Readiness {
+        let is_event = |line: &str, event| line.contains(&format!("\"event\":\"{event}\""));
+        let classify = |lines: &Lines| match lines.text.lines().find(|line| !is_event(line, "waiting")) {
+            Some(line) if is_event(line, "ready") => Readiness::Ready(line.into()),
             Some(line) => Readiness::Unexpected(line.into()),
-            None if lines.is_whole => Readiness::Ended,
+            None if lines.is_complete => Readiness::Exited,
             None => Readiness::Starting,
         };
         let (lines, changed) = &*self.0;
-        let waited = changed.wait_timeout_while(lock(lines), patience, |it| judge(it) == Readiness::Starting);
-        judge(&waited.unwrap_or_else(PoisonError::into_inner).0)
+        let result =
+            changed.wait_timeout_while(lock(lines), timeout, |it| classify(it) == Readiness::Starting);
+        classify(&result.unwrap_or_else(PoisonError::into_inner).0)
     }
 }
 
-/// The progress of a node's start, by its stdout.
+/// The progress of a node's startup, according to its stdout.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Readiness {
-    /// The node has printed only reasons to wait.
+    /// The node has printed only `waiting` events so far.
     Starting,
     /// The node has printed this `ready` event.
     Ready(String),
-    /// The node has printed this other line.
+    /// The node has printed this unexpected line.
     Unexpected(String),
-    /// The node has ended before it was ready.
-    Ended,
+    /// The node exited before it was ready.
+    Exited,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn send(id: u32, signal: Signal) {
-    // A child that is not reaped takes every signal, also after its end.
+fn send_signal(id: u32, signal: Signal) {
+    // Until a child is reaped, it can be sent any signal, even after it has exited.
     let _ = kill(Pid::from_raw(id.cast_signed()), signal);
 }
 
@@ -166,15 +170,15 @@ mod tests {
 
     /// Regression: the demo failed because a restarted node printed a `waiting` event before it was ready.
     #[test]
-    fn a_node_that_says_why_it_waits_is_not_ready_yet_and_has_not_failed() {
+    fn waiting_event_means_still_starting() {
         let (waiting, ready) = (r#"{"event":"waiting","node":3}"#, r#"{"event":"ready","node":3}"#);
         for (last, expected) in [
             (ready, Readiness::Ready(ready.into())),
             ("something else", Readiness::Unexpected("something else".into())),
-            (waiting, Readiness::Ended),
+            (waiting, Readiness::Exited),
         ] {
             let (pipe, mut node) = io::pipe().unwrap();
-            let stdout = Output::follow(Some(pipe));
+            let stdout = Output::capture(Some(pipe));
             writeln!(node, "{waiting}\n{waiting}").unwrap();
             assert_eq!(stdout.readiness(Duration::from_millis(10)), Readiness::Starting);
             writeln!(node, "{last}").unwrap();

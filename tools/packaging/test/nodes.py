@@ -57,11 +57,11 @@ def stop(node):
     assert node.wait() == 0
 
 
-def calls(group):
+def syscalls(group):
     """The system calls of one of systemd's groups."""
     for name in map(str.strip, sh(f'systemd-analyze syscall-filter {group}').splitlines()[1:]):
         if name.startswith('@'):
-            yield from calls(name)
+            yield from syscalls(name)
         elif seccomp.resolve_syscall(seccomp.Arch.NATIVE, name) >= 0:
             yield name
 
@@ -72,7 +72,7 @@ def service():
     unit.read('/lib/systemd/system/tidelog.service')
     unit = unit['Service']
     user = pwd.getpwnam(unit['User'])
-    profile = {'defaultErrnoRet': errno.EPERM, 'syscalls': [{'names': set(calls(unit['SystemCallFilter']))}]}
+    profile = {'defaultErrnoRet': errno.EPERM, 'syscalls': [{'names': set(syscalls(unit['SystemCallFilter']))}]}
     manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     manager.bind('/run/notify')
     manager.settimeout(60)
@@ -113,7 +113,7 @@ def environment(container):
 
 
 def start(number, **env):
-    """Starts a pod with its own network and volume. The pods use both back-ends."""
+    """Starts a pod with its own network and volume. The pods alternate between the two I/O backends."""
     env |= {'POD': f'tidelog-{number}', 'NAMESPACE': 'test', 'TIDELOG_LOG': 'error',
             'TIDELOG_IO_BACKEND': ['uring', 'blocking'][number % 2]}
     sh(f'install -d -o {USER} volume{number}')
@@ -164,11 +164,11 @@ def pods():
     wait_for(probe(0, 'readiness'))
     stop(nodes.pop())
     shutil.rmtree('volume2')
-    for n, order in (2, 'replace 3'), (3, 'add 4 --address tidelog-3.tidelog:7101'):
+    for n, member_command in (2, 'replace 3'), (3, 'add 4 --address tidelog-3.tidelog:7101'):
         nodes.append(start(n))
         wait_for(probe(n, 'startup'))
         assert (status(probe(n, 'liveness')), status(probe(n, 'readiness'))) == (200, 503)
-        sh(f'tidelog member {order} --timeout 2min >&2')
+        sh(f'tidelog member {member_command} --timeout 2min >&2')
         wait_for(probe(n, 'readiness'))
     assert sh('tidelog read --node 3 --level linearizable') == sh('seq 1000')
     job = yaml.safe_load((PACKAGING / 'kubernetes-backup.yaml').read_text())['spec']['jobTemplate']['spec']['template']['spec']['containers'][0]

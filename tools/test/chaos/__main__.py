@@ -1,4 +1,4 @@
-"""Chaos tests with real nodes. TIDELOG names the program, and CHAOS_DIR the folder for work files. See tools/test/chaos/README.md."""
+"""Chaos tests with real nodes. TIDELOG names the binary, and CHAOS_DIR the directory for work files. See tools/test/chaos/README.md."""
 
 import sys
 

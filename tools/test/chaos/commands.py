@@ -4,7 +4,7 @@ import asyncio, contextlib, functools, itertools, signal
 from typing import Literal
 import tidelog
 from clients import Clients
-from rig import PORT, require, say, until
+from rig import PORT, require, info, until
 from tidelog import Record, now
 
 GAP_MAX, PROXY_PORT = 2, 7900
@@ -18,10 +18,10 @@ async def replace(rig, rounds=1, rate=1000):
     async def interrupted(node):
         for kills in itertools.count():
             victim = rig.random.choice(['command', 'node', 'nobody']) if kills < 8 else 'nobody'
-            order = rig.spawn(rig.commands.order('replace in place', node=node.id, seconds=40))
-            await asyncio.wait([order], timeout=None if victim == 'nobody' else rig.random.choice([0.02, 0.1, 0.3, 1, 2]))
-            if order.done():
-                code, _, err = order.result()
+            request = rig.spawn(rig.commands.run_admin('replace in place', node=node.id, seconds=40))
+            await asyncio.wait([request], timeout=None if victim == 'nobody' else rig.random.choice([0.02, 0.1, 0.3, 1, 2]))
+            if request.done():
+                code, _, err = request.result()
                 if code == 0:
                     return
                 require(tidelog.REPEAT in err, 'a replacement has failed', node.id, err)
@@ -30,7 +30,7 @@ async def replace(rig, rounds=1, rate=1000):
             if victim == 'node':
                 await node.end()
                 node.start()
-            order.cancel()
+            request.cancel()
 
     await rig.start()
     clients, stopped = Clients(rig, sizes=(240,)), asyncio.Event()
@@ -54,17 +54,17 @@ async def replace(rig, rounds=1, rate=1000):
     for id in rig.nodes:
         read = await rig.commands.read(node=id)
         require(read and [record[:3] for record in read[0]] == clients.ledger.records(0), '`read` does not print the log', id)
-    say(f'longest gap {gap:.2f} s')
+    info(f'longest gap {gap:.2f} s')
     require(gap <= GAP_MAX, 'too long without an acknowledgement')
 
 
 async def tails(rig, failovers=4):
-    """Two writers count up with --expect, and five tails follow, while leaders are killed, stopped and replaced.
+    """Two writers increment a counter with --expect, and five tails follow, while leaders are killed, paused and replaced.
 
-    No update may be lost. Each tail must print exactly the log, and say once that it has caught up."""
+    No update may be lost. Each tail must print exactly the log, and report once that it has caught up."""
     await rig.start()
     await rig.leader()
-    answers, acked, stopped = {}, [], False
+    responses, acked, stopped = {}, [], False
 
     async def writer(name):
         end = newest = 0
@@ -74,19 +74,19 @@ async def tails(rig, failovers=4):
             if read := await rig.commands.read(end + 1):
                 records, end = read
                 newest = int(records[-1].payload.split()[0]) if records else newest
-                payload = f'{newest + 1} by {name} after {len(answers)} attempts'.encode()
-                (answers[payload],) = await rig.commands.append([payload], expect=end) or [tidelog.UNKNOWN]
-                acked.extend([name] * (answers[payload].code == 'acked'))
+                payload = f'{newest + 1} by {name} after {len(responses)} attempts'.encode()
+                (responses[payload],) = await rig.commands.append([payload], expect=end) or [tidelog.UNKNOWN]
+                acked.extend([name] * (responses[payload].code == 'acked'))
 
     async def follow(node, lines):
         async for line in (await rig.commands.tail(node=node)).stdout:
-            lines.append(tidelog.printed(line))
+            lines.append(tidelog.parse_line(line))
         require(False, 'a tail has ended', node)
 
     async def progress():
-        """More acknowledgements than can have been under way prove that another node leads."""
-        goal = len(acked) + 2
-        await until('acknowledgements', lambda: len(acked) > goal)
+        """Waits for more acknowledgements than can have been in flight, which proves that another node leads."""
+        target = len(acked) + 2
+        await until('acknowledgements', lambda: len(acked) > target)
 
     outputs = [(node, []) for node in (*rig.nodes, None, None)]
     for output in outputs:
@@ -112,13 +112,13 @@ async def tails(rig, failovers=4):
     stopped = True
     await asyncio.gather(*writers)
     require(read := await rig.commands.read(), 'the log cannot be read')
-    log, places = read[0], {record.payload: record.ordinal for record in read[0]}
-    rig.counts.update(f'append {said.code}' for said in answers.values())
+    log, ordinals = read[0], {record.payload: record.ordinal for record in read[0]}
+    rig.counts.update(f'append {outcome.code}' for outcome in responses.values())
     for count, record in enumerate(log, 1):
         require(int(record.payload.split()[0]) == count, 'an update was lost', count, record)
-    for payload, said in answers.items():
-        require(said.code == 'unknown' or places.get(payload) == said.ordinal, 'a writer was misinformed', payload, places.get(payload), said)
-    conflicts = [said for said in answers.values() if said.code != 'unknown' and said.conflict]
+    for payload, outcome in responses.items():
+        require(outcome.code == 'unknown' or ordinals.get(payload) == outcome.ordinal, 'a writer was misinformed', payload, ordinals.get(payload), outcome)
+    conflicts = [outcome for outcome in responses.values() if outcome.code != 'unknown' and outcome.conflict]
     require(conflicts and len(set(acked)) == 2, 'the writers did not compete, so the run proves nothing')
     for node, lines in outputs:
         await until(f'the tail on node {node} to reach the end', lambda: log[-1] in lines)
@@ -128,17 +128,17 @@ async def tails(rig, failovers=4):
 
 
 async def proxy(rig, mode: Literal['drop', 'reset', 'delay', 'mix'] = 'mix', records=100, session=False):
-    """A proxy between `append` and the nodes drops every third answer, resets connections or delays frames.
+    """A proxy between `append` and the nodes drops every third response, resets connections or delays frames.
 
-    With --session, the command is repeated from the first record that was not acknowledged."""
+    With --session, the command is retried from the first record that was not acknowledged."""
     await rig.start()
     await rig.leader()
-    clients, answers = Clients(rig), itertools.count(1)
+    clients, responses = Clients(rig), itertools.count(1)
 
     def rename(data):
         return data.replace(b':%d' % PORT, b':%d' % PROXY_PORT)
 
-    def happens(fault, condition):
+    def inject(fault, condition):
         rig.counts[fault] += (happened := mode in (fault, 'mix') and condition)
         return happened
 
@@ -146,7 +146,7 @@ async def proxy(rig, mode: Literal['drop', 'reset', 'delay', 'mix'] = 'mix', rec
         from_node, to_node = await asyncio.open_connection(*address.split(':'))
 
         def write(target, data, risk):
-            reset = happens('reset', rig.random.random() < risk)
+            reset = inject('reset', rig.random.random() < risk)
             target.write(data[: rig.random.randrange(len(data))] if reset else data)
             if reset:
                 to_client.transport.abort()
@@ -160,22 +160,22 @@ async def proxy(rig, mode: Literal['drop', 'reset', 'delay', 'mix'] = 'mix', rec
         rig.spawn(requests())
         with contextlib.closing(to_client), contextlib.suppress(OSError, EOFError):
             while not to_client.is_closing():
-                data, has_answers = tidelog.relayed(*await tidelog.read_frame(from_node), rename, lambda: not happens('drop', next(answers) % 3 == 0))
-                if data and happens('delay', mode == 'delay' or rig.random.random() < 0.02):
+                data, has_responses = tidelog.relay_frame(*await tidelog.read_frame(from_node), rename, lambda: not inject('drop', next(responses) % 3 == 0))
+                if data and inject('delay', mode == 'delay' or rig.random.random() < 0.02):
                     await asyncio.sleep(2)
-                write(to_client, data, 0.05 * has_answers)
+                write(to_client, data, 0.05 * has_responses)
 
     proxies = [rename(address.encode()).decode() for address in rig.addresses()]
-    for address, own in zip(rig.addresses(), proxies):
-        await asyncio.start_server(functools.partial(relay, address), *own.split(':'))
+    for address, proxy_address in zip(rig.addresses(), proxies):
+        await asyncio.start_server(functools.partial(relay, address), *proxy_address.split(':'))
     payloads, outcomes, first = [clients.payload() for _ in range(records)], {}, 1
     for _ in range(13):
         async with asyncio.timeout(240):
-            said = await tidelog.Commands(lambda: proxies).append(payloads[first - 1 :], 3, 32, sequence=first if session else None)
-        outcomes |= {each.sequence: each for each in said}
+            outcome = await tidelog.Commands(lambda: proxies).append(payloads[first - 1 :], 3, 32, sequence=first if session else None)
+        outcomes |= {each.sequence: each for each in outcome}
         first = next((number for number in range(1, records + 1) if outcomes.get(number, tidelog.UNKNOWN).code != 'acked'), None)
         if not session or not first:
             break
-    for number, said in outcomes.items():
-        clients.told(0, payloads[number - 1], said)
+    for number, outcome in outcomes.items():
+        clients.record_outcome(0, payloads[number - 1], outcome)
     await clients.finish()

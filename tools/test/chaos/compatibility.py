@@ -1,17 +1,17 @@
-"""This build and an earlier release, on the same directories and in one cluster. docs/stability.md has the promises."""
+"""Runs this build and an earlier release on the same directories and in one cluster. docs/stability.md lists the guarantees."""
 
 import asyncio, glob, itertools, json, os, re, signal, tarfile
 from pathlib import Path
 import tidelog
 from clients import Clients
-from rig import PROJECT, require, say, until
+from rig import PROJECT, require, info, until
 from tidelog import BIN, now
 
 # The smallest WAL, so that little data causes checkpoints and segment rewrites. The timeouts suit a busy host.
 SETTINGS = {'wal.budget': '64MiB', 'wal.checkpoint_every': '1MiB', 'replication.balance_after': '0ms', 'io.spin': '0us',
             'replication.heartbeat': '100ms', 'replication.election_timeout': '1s', 'replication.stall_timeout': '20s'}
 SORTED_SEGMENTS, SUMMARIES, SNAPSHOTS = 'shard-*/*.sorted', 'shard-*/*.summary', 'snap/*/*.snap'
-PATIENCE = 120
+TIMEOUT_SECONDS = 120
 
 
 def files(node, pattern):
@@ -21,18 +21,18 @@ def files(node, pattern):
 class Cli(tidelog.Commands):
     """The commands of one version, which must succeed."""
 
-    async def done(self, *words, input=b'', **values):
-        return await succeeds(*self.line(*words, **values, output='json'), input=input)
+    async def run_json(self, *words, input=b'', **values):
+        return await run_json(*self.line(*words, **values, output='json'), input=input)
 
     async def append_all(self, log, payloads, partition=0):
-        lines = await self.done('append', log=log, partition=partition, timeout=f'{PATIENCE}s', input=b''.join(it + b'\n' for it in payloads))
+        lines = await self.run_json('append', log=log, partition=partition, timeout=f'{TIMEOUT_SECONDS}s', input=b''.join(it + b'\n' for it in payloads))
         require([line['outcome'] for line in lines] == ['acked'] * len(payloads), 'an append has failed', lines)
 
     async def payloads(self, log, **values):
-        return [tidelog.printed(json.dumps(line)).payload for line in await self.done('read', log=log, **values) if 'payload' in line]
+        return [tidelog.parse_line(json.dumps(line)).payload for line in await self.run_json('read', log=log, **values) if 'payload' in line]
 
 
-async def succeeds(*command, input=b''):
+async def run_json(*command, input=b''):
     code, out, err = await tidelog.run(*command, input=input)
     require(code == 0, 'a command has failed', command, code, out[-2000:], err)
     return [json.loads(line) for line in out.splitlines()]
@@ -58,14 +58,14 @@ class Filler:
         await cli.append_all(self.NAME, [self.record(it) for it in offsets])
         await cli.append_all(self.NAME, [b'.' * (256 << 10)] * 4 * len(offsets), self.GARBAGE)
         self.end = offsets.stop
-        await cli.done('log', 'trim', self.NAME, partition=self.GARBAGE, before=4 * self.end)
+        await cli.run_json('log', 'trim', self.NAME, partition=self.GARBAGE, before=4 * self.end)
 
     async def trim(self, cli, offset):
-        await cli.done('log', 'trim', self.NAME, partition=0, before=offset)
+        await cli.run_json('log', 'trim', self.NAME, partition=0, before=offset)
         self.start = offset
 
     async def check(self, cli, node):
-        found = await cli.payloads(self.NAME, node=node.id, level='local', timeout=f'{PATIENCE}s')
+        found = await cli.payloads(self.NAME, node=node.id, level='local', timeout=f'{TIMEOUT_SECONDS}s')
         require(found == [self.record(it) for it in range(self.start, self.end)], 'a node returns wrong records', node.id)
 
     def corrupt(self, node):
@@ -100,11 +100,11 @@ class MixedCluster:
             health = await self.rig.commands.health()
             return health['nodes_up'] == len(self.nodes) and health['served'] == health['partitions'] and not health['under_replicated']
 
-        await until('all replicas to be in sync', is_in_sync, PATIENCE)
+        await until('all replicas to be in sync', is_in_sync, TIMEOUT_SECONDS)
         await self.clients.progress(5)
         for node, p in itertools.product(self.nodes, self.rig.partitions):
             begun = now()
-            await until(f'partition {p} to catch up on node {node.id}', lambda: self.clients.audit(p, node.address, begun), PATIENCE)
+            await until(f'partition {p} to catch up on node {node.id}', lambda: self.clients.audit(p, node.address, begun), TIMEOUT_SECONDS)
 
     async def age(self, program):
         """Makes each node rewrite segments and take a snapshot, and trims a part of its sorted segments."""
@@ -114,63 +114,63 @@ class MixedCluster:
             require(self.filler.end < first + 512, 'eight times the budget of the WAL has caused no segment rewrite')
             await self.filler.grow(cli)
         await self.filler.trim(cli, self.filler.start + 4)
-        await cli.done('snapshot', 'take', partition='core')
+        await cli.run_json('snapshot', 'take', partition='core')
         require(all(files(node, SNAPSHOTS) for node in self.nodes), 'a node has no snapshot')
-        say(f'{self.name(program)} has rewritten segments, after {self.filler.end - first} MiB')
+        info(f'{self.name(program)} has rewritten segments, after {self.filler.end - first} MiB')
 
-    async def stop(self, node, how):
-        code = await node.end(how)
-        require(how == signal.SIGKILL or code == 0, 'a node has not stopped cleanly', node.id, code)
+    async def stop(self, node, stop_signal):
+        code = await node.end(stop_signal)
+        require(stop_signal == signal.SIGKILL or code == 0, 'a node has not stopped cleanly', node.id, code)
 
     async def verify(self, node):
-        await asyncio.gather(*(succeeds(*tidelog.verify(node.data, program), '--output', 'json') for program in (BIN, self.release)))
+        await asyncio.gather(*(run_json(*tidelog.verify(node.data, program), '--output', 'json') for program in (BIN, self.release)))
         self.rig.counts['directory verified by both'] += 1
 
     async def switch(self, program, stops):
-        """Ends some nodes at once, each with its signal, and starts them with `program`."""
-        await asyncio.gather(*(self.stop(node, how) for node, how in stops.items()))
-        for node, how in stops.items():
+        """Stops some nodes at once, each with its own signal, and restarts them with `program`."""
+        await asyncio.gather(*(self.stop(node, stop_signal) for node, stop_signal in stops.items()))
+        for node, stop_signal in stops.items():
             await self.verify(node)
-            self.rig.counts[f'opened by {self.name(program)} after {how.name}'] += 1
+            self.rig.counts[f'opened by {self.name(program)} after {stop_signal.name}'] += 1
             node.program = program
             node.start()
         await self.settle()
-        for node, how in stops.items():
+        for node, stop_signal in stops.items():
             require('from the checkpoint' in node.output(node.started_at), 'a node has used no checkpoint', node.id)
             await self.filler.check(self.cli(program), node)
-            say(f'node {node.id} runs {self.name(program)} after {how.name}')
+            info(f'node {node.id} runs {self.name(program)} after {stop_signal.name}')
 
     async def use_cli(self, program, leader):
-        """Gives the commands of `program` to a cluster in which a node of the other version leads everything."""
+        """Runs the CLI of `program` against a cluster in which a node of the other version leads all partitions."""
         cli, other, log = self.cli(program, leader), self.cli(leader.program), f'log-{next(self.numbers)}'
         destination, payloads = f'{self.rig.root}/backups', [b'%s %d' % (log.encode(), n) for n in range(10)]
 
         async def leads_all():
             await tidelog.run(*cli.line('leader', 'transfer', '--all', to=leader.id))
-            own = next((it['partitions'] for it in await cli.status() if it['node'] == leader.id), [])
-            return own and all(replica['leader'] == leader.id for replica in own)
+            replicas = next((it['partitions'] for it in await cli.status() if it['node'] == leader.id), [])
+            return replicas and all(replica['leader'] == leader.id for replica in replicas)
 
-        await cli.done('log', 'create', log)
-        await until(f'node {leader.id} to lead all partitions', leads_all, PATIENCE)
+        await cli.run_json('log', 'create', log)
+        await until(f'node {leader.id} to lead all partitions', leads_all, TIMEOUT_SECONDS)
         await self.settle()
-        require(len(await cli.done('status')) == len(self.nodes), 'the status lacks a node')
+        require(len(await cli.run_json('status')) == len(self.nodes), 'the status lacks a node')
         errors = [it for it in (await cli.health())['findings'] if it['severity'] == 'error']
         require(not errors, 'the health has errors', errors)
-        await cli.done('recover', 'plan')
+        await cli.run_json('recover', 'plan')
         await cli.append_all(log, payloads)
-        await cli.done('log', 'alter', log, quota='1GiB')
-        await cli.done('cursor', 'set', 'reader', log=log, partition=0, offset=5)
-        await cli.done('log', 'trim', log, partition=0, before=3)
-        await cli.done('log', 'seal', log)
+        await cli.run_json('log', 'alter', log, quota='1GiB')
+        await cli.run_json('cursor', 'set', 'reader', log=log, partition=0, offset=5)
+        await cli.run_json('log', 'trim', log, partition=0, before=3)
+        await cli.run_json('log', 'seal', log)
         require(await cli.payloads(log) == payloads[3:], 'a read returns wrong records', log)
         # Both versions add to one destination, and each restores the other's backup.
-        (backup,) = await cli.done('backup', 'create', to=destination, skip=Filler.NAME)
-        await succeeds(other.program, 'backup', 'verify', '--from', destination, '--output', 'json')
-        await other.done('restore', backup=backup['backup'], log=log, **{'from': destination, 'as': f'{log}-copy'})
+        (backup,) = await cli.run_json('backup', 'create', to=destination, skip=Filler.NAME)
+        await run_json(other.program, 'backup', 'verify', '--from', destination, '--output', 'json')
+        await other.run_json('restore', backup=backup['backup'], log=log, **{'from': destination, 'as': f'{log}-copy'})
         require(await cli.payloads(f'{log}-copy') == payloads[3:], 'a restored log has wrong records', log)
-        await cli.done('log', 'delete', f'{log}-copy')
-        require(f'{log}-copy' not in [it['name'] for it in await other.done('log', 'list')], 'a deleted log is listed', log)
-        say(f'the commands of {self.name(program)} work with the leaders on {self.name(leader.program)}')
+        await cli.run_json('log', 'delete', f'{log}-copy')
+        require(f'{log}-copy' not in [it['name'] for it in await other.run_json('log', 'list')], 'a deleted log is listed', log)
+        info(f'the commands of {self.name(program)} work with the leaders on {self.name(leader.program)}')
 
     async def repair(self, node):
         """Corrupts a record on a node, which fetches it from its peers."""
@@ -186,9 +186,9 @@ class MixedCluster:
             require(code == 1, f'{self.name(program)} does not find the corruption', out)
         node.start()
         await node.ready()
-        await until('the repair', is_intact, PATIENCE)
+        await until('the repair', is_intact, TIMEOUT_SECONDS)
         await self.settle()
-        say(f'node {node.id} has repaired a record')
+        info(f'node {node.id} has repaired a record')
 
 
 async def local_logs(root, release):
@@ -198,7 +198,7 @@ async def local_logs(root, release):
     source, groups = f'{root}/local', []
     for number, program in enumerate((BIN, release, BIN)):
         copy = f'{root}/local-{number}'
-        (report,) = await succeeds(program, 'wal', 'repair', source, '--apply', '--into', copy, '--output', 'json')
+        (report,) = await run_json(program, 'wal', 'repair', source, '--apply', '--into', copy, '--output', 'json')
         require(report['lossless'] and not report['refusal'], 'a LocalLog of the other version does not open', program, report)
         source, groups = copy, [*groups, {it['group']: it['kept'] for it in report['groups']}]
     require(groups[0] and groups == groups[:1] * 3, 'the versions find different entries in a LocalLog', groups)
@@ -214,7 +214,7 @@ async def compatibility(rig, release='target/release-53ea3c73/tidelog'):
     await rig.start(2, (2, 1, 1), SETTINGS)
     cluster, (clean, kill) = MixedCluster(rig, release), (signal.SIGTERM, signal.SIGKILL)
     first, second, third = rig.random.sample(cluster.nodes, 3)
-    await cluster.cli(release).done('log', 'create', Filler.NAME, partitions=Filler.GARBAGE + 1)
+    await cluster.cli(release).run_json('log', 'create', Filler.NAME, partitions=Filler.GARBAGE + 1)
     await cluster.settle()
     await cluster.age(release)
 
@@ -231,7 +231,7 @@ async def compatibility(rig, release='target/release-53ea3c73/tidelog'):
     await cluster.switch(BIN, {first: clean, second: kill, third: clean})
 
     before = (await rig.commands.status())[0]['feature_level']
-    if max(it['level'] for it in await cluster.cli(BIN).done('cluster', 'raise')) == before:
+    if max(it['level'] for it in await cluster.cli(BIN).run_json('cluster', 'raise')) == before:
         await cluster.switch(release, {first: clean})
     else:
         await cluster.stop(first, clean)

@@ -5,13 +5,13 @@ from typing import Literal
 import tidelog
 from clients import Clients
 from ledger import falsify
-from rig import CLIENTS, Disk, must, require, say, until
+from rig import CLIENTS, Disk, run_checked, require, info, until
 from tidelog import now
 
 GAP_MAX = 5
-# `limits.client_bytes` and `limits.peer_bytes` of the profile, the WAL's batches and cache, two peers' lanes, and the program itself.
+# The sum of the profile's `limits.client_bytes` and `limits.peer_bytes`, the WAL's batches and cache, two peers' lanes, and the binary.
 RESIDENT_MIB_MAX = 420
-# The directions that each cut drops. L is the leader, and a and b are the followers.
+# The directions in which each network partition (cut) drops packets. L is the leader, and a and b are the followers.
 CUTS = {'deaf leader': 'aL bL', 'mute leader': 'La Lb', 'isolated leader': 'aL bL La Lb', 'bridge': 'La aL'}
 FOLLOWER_CUTS = {'deaf follower': 'La', 'mute follower': 'aL ab', 'isolated follower': 'La ba aL ab'}
 FLAPS = {'flapping leader': 'aL bL', 'flapping follower': 'La ab', 'flapping links': None}
@@ -34,7 +34,7 @@ async def stop(nodes, seconds):
         node.send(signal.SIGCONT)
 
 
-async def loaded(rig, shards, partitions=1, pinned=True, **cluster):
+async def start_under_load(rig, shards, partitions=1, pinned=True, **cluster):
     await rig.start(partitions, numbers(shards), **cluster)
     clients = Clients(rig).load(pinned)
     await clients.progress()
@@ -43,88 +43,88 @@ async def loaded(rig, shards, partitions=1, pinned=True, **cluster):
 
 @contextlib.asynccontextmanager
 async def episode(clients, name):
-    """Appends must go on after the fault in this context. Prints the longest time without an acknowledgement."""
+    """Appends must resume after the fault injected in this context. Prints the longest time without an acknowledgement."""
     begun = now()
     yield
     await asyncio.sleep(2)
     await clients.progress()
-    say(f'{name}: longest gap {clients.longest_gap(begun, now()):.2f} s')
+    info(f'{name}: longest gap {clients.longest_gap(begun, now()):.2f} s')
 
 
 async def selftest(rig):
-    """Falsifies a true history in several ways. The ledger must notice each."""
-    clients = await loaded(rig, '1,1,1')
+    """Falsifies a valid history in several ways. The ledger must detect each of them."""
+    clients = await start_under_load(rig, '1,1,1')
     await asyncio.sleep(3)
     await clients.finish()
-    rig.counts['falsified history noticed'] = ways = falsify(clients.ledger.history)
-    require(ways >= 8, 'the history is too short to be falsified', ways)
+    rig.counts['falsified history noticed'] = falsified = falsify(clients.ledger.history)
+    require(falsified >= 8, 'the history is too short to be falsified', falsified)
 
 
 class Health:
-    """Notes the spans in which a majority is well: two nodes that run, whose disks take writes, linked to each other and to the clients."""
+    """Records the intervals with a healthy majority: two running nodes with writable disks, connected to each other and to the clients."""
 
     def __init__(self, ids):
-        self.ids, self.troubles, self.spans, self.since = ids, [], [], now()
+        self.ids, self.faults, self.spans, self.since = ids, [], [], now()
 
     @contextlib.contextmanager
-    def trouble(self, *troubles):
-        """Each is the id of a node, or a direction that is cut."""
-        self.troubles += troubles
-        self.look()
+    def fault(self, *faults):
+        """Each fault is the id of a node, or a (source, target) pair whose link is cut."""
+        self.faults += faults
+        self.update()
         yield
-        for each in troubles:
-            self.troubles.remove(each)
-        self.look()
+        for each in faults:
+            self.faults.remove(each)
+        self.update()
 
-    def look(self):
+    def update(self):
         if self.since:
             self.spans.append((self.since, now()))
         needs = ({a, b, (a, b), (b, a), (CLIENTS, a), (CLIENTS, b)} for a, b in itertools.combinations(self.ids, 2))
-        well = any(each.isdisjoint(self.troubles) for each in needs)
-        self.since = well and (self.spans.pop()[0] if self.since else now())
+        is_healthy = any(each.isdisjoint(self.faults) for each in needs)
+        self.since = is_healthy and (self.spans.pop()[0] if self.since else now())
 
 
 async def mix(rig, seconds=60, shards='1,1,1'):
-    """Kills, stops, cuts and frozen disks, at random. Needs root.
+    """Random kills, pauses, network partitions and frozen disks. Needs root.
 
-    Also checks resident memory, `wal verify`, and that no gap between acknowledgements exceeds 5 s while a majority is well."""
-    clients = await loaded(rig, shards, 2, disk=Disk, cuts=True, settings={'wal.segment_size': '16MiB', 'retention.bytes': '256MiB'})
-    draw, health, begun = rig.random, Health(list(rig.nodes)), now()
+    Also checks resident memory, `wal verify`, and that no gap between acknowledgements exceeds 5 s while a majority is healthy."""
+    clients = await start_under_load(rig, shards, 2, disk=Disk, cuts=True, settings={'wal.segment_size': '16MiB', 'retention.bytes': '256MiB'})
+    rng, health, begun = rig.random, Health(list(rig.nodes)), now()
 
     async def kill(node):
         async def until_ready(down, process):
             with down:
                 await until(f'node {node.id} to be ready', lambda: node.process is not process or node.is_ready(), seconds + 60)
 
-        # A process with writes in a frozen file system does not end before the thaw.
+        # A process with pending writes to a frozen file system cannot exit before the thaw.
         if node.disk not in Disk.frozen:
             down = contextlib.ExitStack()
-            down.enter_context(health.trouble(node.id))
+            down.enter_context(health.fault(node.id))
             await node.end()
-            await asyncio.sleep(draw.choice([0, 0.1, 1, 3]))
+            await asyncio.sleep(rng.choice([0, 0.1, 1, 3]))
             node.start()
             rig.spawn(until_ready(down, node.process))
 
     async def pause(node):
-        with health.trouble(node.id):
-            await stop([node], draw.choice([0.2, 0.6, 1.5, 5]))
+        with health.fault(node.id):
+            await stop([node], rng.choice([0.2, 0.6, 1.5, 5]))
 
     async def freeze(node):
-        with health.trouble(node.id):
+        with health.fault(node.id):
             await node.disk.freeze()
-            await asyncio.sleep(draw.choice([0.5, 2, 6, 15]))
+            await asyncio.sleep(rng.choice([0.5, 2, 6, 15]))
             node.disk.thaw()
 
     async def cut(node):
-        (pairs,) = draw.choices([links(rig, node, 'La'), links(rig, node, CUTS['isolated leader']), [(CLIENTS, node.id)]], [5, 3, 2])
-        with health.trouble(*pairs), rig.network.cut(pairs):
-            await asyncio.sleep(draw.uniform(0.1, 5))
+        (pairs,) = rng.choices([links(rig, node, 'La'), links(rig, node, CUTS['isolated leader']), [(CLIENTS, node.id)]], [5, 3, 2])
+        with health.fault(*pairs), rig.network.cut(pairs):
+            await asyncio.sleep(rng.uniform(0.1, 5))
 
     async def repeat(fault, *pauses):
         while now() < begun + seconds:
-            await asyncio.sleep(draw.uniform(*pauses))
+            await asyncio.sleep(rng.uniform(*pauses))
             rig.counts[fault.__name__] += 1
-            await fault(draw.choice(list(rig.nodes.values())))
+            await fault(rng.choice(list(rig.nodes.values())))
 
     async def watch_memory():
         while True:
@@ -138,18 +138,18 @@ async def mix(rig, seconds=60, shards='1,1,1'):
     spans = health.spans + [(health.since, now())] * bool(health.since)
     await clients.finish()
     gaps = [(b - a, p, a - begun) for p in rig.partitions for span in spans for a, b in clients.gaps(*span, p)]
-    say(f'a majority was well for {sum(b - a for a, b in spans):.0f} s; its longest gap was {max(gaps)[0]:.2f} s')
+    info(f'a majority was well for {sum(b - a for a, b in spans):.0f} s; its longest gap was {max(gaps)[0]:.2f} s')
     require(max(gaps)[0] <= GAP_MAX, 'a gap while a majority was well (length, partition, time)', [gap for gap in gaps if gap[0] > GAP_MAX])
     require(rig.counts['resident MiB'] <= RESIDENT_MIB_MAX, 'a node exceeds its budget of memory')
     for node in rig.nodes.values():
         await node.end()
     for node in rig.nodes.values():
-        await must(*tidelog.verify(node.data))
+        await run_checked(*tidelog.verify(node.data))
 
 
 async def cuts(rig, rounds=1, seconds=6, shards='1,1,1'):
-    """One-way cuts, a bridge and isolation for some seconds each, then links that come and go. Needs root."""
-    clients = await loaded(rig, shards, cuts=True)
+    """One-way network partitions, a bridge and isolation for some seconds each, then flapping links. Needs root."""
+    clients = await start_under_load(rig, shards, cuts=True)
     for name, directions in [*(CUTS | FOLLOWER_CUTS).items()] * rounds:
         pairs = links(rig, await rig.leader(), directions)
         async with episode(clients, name):
@@ -167,7 +167,7 @@ async def cuts(rig, rounds=1, seconds=6, shards='1,1,1'):
 
 async def stops(rig, rounds=6, seconds=30, shards='1,1,1'):
     """SIGSTOP of the leader and of two nodes in each round, then of all nodes for some seconds."""
-    clients = await loaded(rig, shards)
+    clients = await start_under_load(rig, shards)
     for length in itertools.islice(itertools.cycle([5, 1.5]), rounds):
         async with episode(clients, f'the leader for {length} s'):
             await stop([await rig.leader()], length)
@@ -181,7 +181,7 @@ async def stops(rig, rounds=6, seconds=30, shards='1,1,1'):
 
 async def restarts(rig, seconds=60, shards='1,1,1'):
     """SIGKILL of a random node every two seconds."""
-    clients = await loaded(rig, shards, 4, pinned=False)
+    clients = await start_under_load(rig, shards, 4, pinned=False)
     async with episode(clients, 'restarts'):
         for node in rig.random.choices(list(rig.nodes.values()), k=seconds // 2):
             await node.end()
@@ -191,10 +191,10 @@ async def restarts(rig, seconds=60, shards='1,1,1'):
 
 
 async def upgrade(rig, shards='2,1,1'):
-    """The nodes are upgraded in turn, rolled back and upgraded again. Then the feature level is raised, and a roll-back is refused.
+    """A rolling upgrade, a rollback and a second upgrade. Then the feature level is raised, and a rollback is rejected.
 
-    The later version is this program with a level that only tests know. No gap between acknowledgements may exceed 5 s."""
-    clients = await loaded(rig, shards, 2, pinned=False)
+    The later version is this binary with a test-only feature level. No gap between acknowledgements may exceed 5 s."""
+    clients = await start_under_load(rig, shards, 2, pinned=False)
     nodes, begun, first = list(rig.nodes.values()), now(), (await rig.commands.status())[0]['feature_level']
 
     async def end(node):
@@ -216,9 +216,9 @@ async def upgrade(rig, shards='2,1,1'):
             await start(node, first)
             rig.counts['upgrade' if later else 'roll-back'] += 1
             if any(other.later != later for other in nodes):
-                code, _, err = await rig.commands.order('raise')
+                code, _, err = await rig.commands.run_admin('raise')
                 require(code == 1 and tidelog.NOT_UPGRADED in err, 'a raise with two versions was not refused', code, err)
-    code, _, err = await rig.commands.order('raise')
+    code, _, err = await rig.commands.run_admin('raise')
     require(code == 0, 'the raise has failed', err)
     for node in nodes:
         await end(node)
@@ -228,15 +228,15 @@ async def upgrade(rig, shards='2,1,1'):
         await start(node, first + 1)
     gap = max(clients.longest_gap(begun, now(), p) for p in rig.partitions)
     await clients.finish()
-    say(f'longest gap {gap:.2f} s')
+    info(f'longest gap {gap:.2f} s')
     require(gap <= GAP_MAX, 'too long without an acknowledgement')
 
 
 async def hang(rig, who: Literal['leader', 'follower', 'two'] = 'leader', seconds=20, backend='uring', bulk=0, shards='1,1,1'):
     """The disks of one or two nodes hang. Needs root.
 
-    --bulk adds so many records of 32 KiB a second."""
-    clients = await loaded(rig, shards, disk=Disk, settings={'io.backend': backend})
+    --bulk adds this many records of 32 KiB per second."""
+    clients = await start_under_load(rig, shards, disk=Disk, settings={'io.backend': backend})
     if bulk:
         clients.start(clients.pipeline(1 / bulk, clients.append, 0, None, 32768))
     leader = await rig.leader()
@@ -245,48 +245,48 @@ async def hang(rig, who: Literal['leader', 'follower', 'two'] = 'leader', second
     async with episode(clients, who):
         await asyncio.gather(*(disk.freeze() for disk in disks))
         await asyncio.sleep(seconds)
-        say('resident MiB:', [node.usage()[1] for node in rig.nodes.values()])
+        info('resident MiB:', [node.usage()[1] for node in rig.nodes.values()])
         for disk in disks:
             disk.thaw()
     await clients.finish()
 
 
 async def levels(rig, reads=1000, rounds=5, seconds=3600, shards='1,1,1'):
-    """Reads of every level while leaders are stopped, killed, cut off and replaced. None may be stale. Needs root.
+    """Reads at every consistency level while leaders are paused, killed, partitioned and replaced. None may be stale. Needs root.
 
-    Within the seconds, so many reads of each level must be answered, and each fault must occur in so many rounds. Local reads
-    promise nothing: some of them must be seen to be old, or the check would prove nothing."""
+    Within --seconds, --reads reads must complete at each level, and each fault must occur --rounds times. Local reads
+    guarantee no freshness, so some of them must be observed to be stale; otherwise the check would prove nothing."""
     await rig.start(1, numbers(shards), {'replication.lease_reads': 'on'}, cuts=True)
     clients, counts, faults, stale, end = Clients(rig, pace=0.01), rig.counts, ['stop', 'kill', 'replace', *CUTS], [], now() + seconds
 
-    def judge(level, node, floor, future):
-        answer = future.result()
-        counts[level] += answer.code == 'records'
-        old = answer.code in ('records', 'beyond') and answer.newest < floor
+    def check_read(level, node, min_ordinal, future):
+        response = future.result()
+        counts[level] += response.code == 'records'
+        is_stale = response.code in ('records', 'beyond') and response.newest < min_ordinal
         if level == 'local':
-            counts['old local read'] += old
-        elif old:
-            stale.append((level, node.id, floor, answer))
+            counts['old local read'] += is_stale
+        elif is_stale:
+            stale.append((level, node.id, min_ordinal, response))
 
     async def reader(level, node):
-        """Asks for the record after the newest one that the read must reflect, and does not wait for the answers."""
+        """Requests the record after the newest one that the read must reflect, without waiting for the responses."""
         connection, bound = None, 0.2 if level == 'stale' else 0
         while True:
             await asyncio.sleep(0.025)
             if not connection or connection.dead:
                 connection = await tidelog.Connection.open(node.address, tls=rig.tls)
-            floor = clients.ledger.highest[0].before(now() - bound)
-            if connection and floor and len(connection.pending) < 2048:
-                token = [connection.token(0, *clients.entries[0, floor])] * (level == 'session')
-                # Only leaders answer a lease read that does not wait.
-                request = tidelog.read(0, floor + 1, level, 64, b'' if level in ('lease', 'local') else tidelog.patience(bound, *token))
+            min_ordinal = clients.ledger.highest[0].before(now() - bound)
+            if connection and min_ordinal and len(connection.pending) < 2048:
+                token = [connection.token(0, *clients.entries[0, min_ordinal])] * (level == 'session')
+                # Only leaders serve a lease read that does not wait.
+                request = tidelog.read(0, min_ordinal + 1, level, 64, b'' if level in ('lease', 'local') else tidelog.wait_options(bound, *token))
                 for _ in range(1 if level == 'local' else 16):
-                    connection.send(request).add_done_callback(functools.partial(judge, level, node, floor))
+                    connection.send(request).add_done_callback(functools.partial(check_read, level, node, min_ordinal))
 
     clients.start(clients.writer(0), clients.writer(0), *(reader(level, node) for level in tidelog.LEVELS for node in rig.nodes.values()))
     while any(counts[level] < reads for level in tidelog.LEVELS if level != 'local') or any(counts[fault] < rounds for fault in faults):
         require(now() < end, 'too few reads or faults in the time')
-        leader, fault, length = await rig.leader(), rig.rarest(faults), rig.random.uniform(0.3, 2.5)
+        leader, fault, length = await rig.leader(), rig.least_frequent(faults), rig.random.uniform(0.3, 2.5)
         if fault == 'stop':
             await stop([leader], length)
         elif fault == 'kill':
@@ -309,22 +309,22 @@ async def levels(rig, reads=1000, rounds=5, seconds=3600, shards='1,1,1'):
 async def shards(rig, rounds=1, partitions=10000):
     """Nodes of 2, 1 and 4 shards with many partitions are killed in turn."""
     await rig.start(partitions, (2, 1, 4))
-    clients, turns = Clients(rig, silence=2), itertools.cycle(rig.partitions)
+    clients, round_robin = Clients(rig, silence=2), itertools.cycle(rig.partitions)
 
     async def writer():
-        for p in turns:
+        for p in round_robin:
             while not await clients.append(p):
                 await clients.pause(0.2)
 
-    async def more():
-        goal = rig.counts['append'] + partitions // 2
-        await until('acknowledgements', lambda: rig.counts['append'] >= goal, 120)
+    async def wait_for_appends():
+        target = rig.counts['append'] + partitions // 2
+        await until('acknowledgements', lambda: rig.counts['append'] >= target, 120)
 
     clients.start(*(writer() for _ in range(32)))
     for node in [*rig.nodes.values()] * rounds:
-        await more()
+        await wait_for_appends()
         await node.end()
-        await more()
+        await wait_for_appends()
         node.start()
         await node.ready()
     await clients.finish(120)

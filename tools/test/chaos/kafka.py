@@ -1,10 +1,10 @@
-"""Kafka's clients against real nodes. net/kafka/judges/fetch brings all but kcat."""
+"""Kafka clients against real nodes. net/kafka/judges/fetch downloads all of them except kcat."""
 
 import asyncio, collections, functools, glob, json, os, re, subprocess, sys
 from datetime import datetime, timezone
 import tidelog
-from backups import succeed
-from rig import PROJECT, CachedDisk, host, must, require, say, until
+from backups import run_json
+from rig import PROJECT, CachedDisk, host, run_checked, require, info, until
 
 sys.path.append(str(PROJECT / 'net/kafka/judges'))
 import apache
@@ -20,11 +20,11 @@ def brokers(rig):
 
 
 async def kcat(rig):
-    """kcat produces with each codec and consumes in a group, over TLS. Rights, quotas and revocations hold, and the group outlives a restore."""
-    done = functools.partial(succeed, rig)
+    """kcat produces with each codec and consumes in a group, over TLS. ACLs, quotas and revocations are enforced, and the group survives a restore."""
+    cli = functools.partial(run_json, rig)
     for id in 1, 2, 3:
-        rig.certify().issue(id, host=host(id))
-    rig.secure()
+        rig.enable_certificates().issue(id, host=host(id))
+    rig.enable_tls()
 
     async def run(client, *words, input=b'', fails=None):
         tls = [f'-Xssl.{name}.location={path}' for name, path in rig.authority.issue(client)._asdict().items()] + ['-Xsecurity.protocol=ssl'] if client else []
@@ -36,9 +36,9 @@ async def kcat(rig):
         return (await run('shop', '-G', 'shop-billing', '-e', '-Xauto.offset.reset=earliest', 'shop-orders')).split()
 
     await rig.start(environment=gateway)
-    await done('acl', 'grant', 'shop', 'read,append,own', logs='shop-')
-    await done('acl', 'grant', 'shop', 'write', resources='shop-')
-    await done('quota', 'set', 'shop', logs=1)
+    await cli('acl', 'grant', 'shop', 'read,append,own', logs='shop-')
+    await cli('acl', 'grant', 'shop', 'write', resources='shop-')
+    await cli('quota', 'set', 'shop', logs=1)
     values = {codec: codec * 100 for codec in ('none', 'gzip', 'snappy', 'lz4', 'zstd')}
     for codec, value in values.items():
         await run('shop', '-Pt', 'shop-orders', '-z', codec, '-Xenable.idempotence=true', input=f'{value}\n'.encode())
@@ -52,28 +52,28 @@ async def kcat(rig):
         await run('shop', '-Lb', f'{host(id)}:9092', '-t', 'shop-more', fails='Unknown topic')
     require([topic['topic'] for topic in json.loads(await run('shop', '-LJ'))['topics']] == ['shop-orders'], 'a client sees other topics')
 
-    await done('append', log='shop-orders', input=b'lost\n')
-    require((await done('group', 'describe', 'shop-billing'))[0]['lag'] == 1 and await consume() == ['lost'], 'the group has another offset')
-    lost_ms = (await done('read', log='shop-orders'))[5]['timestamp_ms']
-    await done('backup', 'create', to=f'{rig.root}/backups')
+    await cli('append', log='shop-orders', input=b'lost\n')
+    require((await cli('group', 'describe', 'shop-billing'))[0]['lag'] == 1 and await consume() == ['lost'], 'the group has another offset')
+    lost_ms = (await cli('read', log='shop-orders'))[5]['timestamp_ms']
+    await cli('backup', 'create', to=f'{rig.root}/backups')
     await rig.start(shards=(1,), environment=gateway)
-    await done('restore', until=datetime.fromtimestamp((lost_ms - 2) / 1000, timezone.utc).isoformat(), **{'from': f'{rig.root}/backups'})
+    await cli('restore', until=datetime.fromtimestamp((lost_ms - 2) / 1000, timezone.utc).isoformat(), **{'from': f'{rig.root}/backups'})
     await run('shop', '-Pt', 'shop-orders', input=b'new\n')
-    require((await done('group', 'describe', 'shop-billing'))[0]['lag'] == 1, 'the restored group has another lag')
+    require((await cli('group', 'describe', 'shop-billing'))[0]['lag'] == 1, 'the restored group has another lag')
     require(await consume() == ['new'], 'the restored group does not go on at the restored end')
-    await done('acl', 'revoke', 'shop')
+    await cli('acl', 'revoke', 'shop')
     await run('shop', '-Lm', 1, fails='Failed to acquire metadata')
 
 
 async def kafka(rig, faults=12):
-    """Kafka's verifiable producer and two consumers run during kills and power cuts of one or all of five nodes.
+    """Kafka's verifiable producer and two consumers run while one or all of five nodes are killed or lose power.
 
-    Every acknowledged record must be there once, in order and at its offset, and no committed offset may go back."""
+    Every acknowledged record must appear once, in order and at its offset, and no committed offset may regress."""
     await rig.start(1, (2,) * 5, disk=CachedDisk, environment=gateway)
-    await succeed(rig, 'log', 'create', 'judged', partitions=6, timeout='60s')
+    await run_json(rig, 'log', 'create', 'judged', partitions=6, timeout='60s')
     acked, consumed, committed, stored = {}, {}, collections.Counter(), collections.Counter()
 
-    async def judge(lines):
+    async def check_events(lines):
         async for line in lines:
             event = json.loads(line) if line.startswith(b'{') else {'name': 'other line'}
             rig.counts[name := event['name']] += 1
@@ -86,15 +86,15 @@ async def kafka(rig, faults=12):
 
     async def start(tool, *words):
         process = await asyncio.create_subprocess_exec(*java(f'org.apache.kafka.tools.Verifiable{tool}', '--bootstrap-server', brokers(rig), '--topic', 'judged', *words), stdout=subprocess.PIPE)
-        return process, rig.spawn(judge(process.stdout))
+        return process, rig.spawn(check_events(process.stdout))
 
     async def progress():
         before = committed.total()
         await until('a commit', lambda: committed.total() > before + 300, 180)
-        least = committed | stored
-        (group,) = await succeed(rig, 'group', 'describe', 'judges', timeout='60s')
+        min_offsets = committed | stored
+        (group,) = await run_json(rig, 'group', 'describe', 'judges', timeout='60s')
         dict.update(stored, {it['partition']: it['offset'] or 0 for it in group['partitions']})
-        require(stored >= least, 'a committed offset has gone back', least, stored)
+        require(stored >= min_offsets, 'a committed offset has gone back', min_offsets, stored)
 
     with open(settings := f'{rig.root}/producer.properties', 'w') as file:
         file.write('retries=2147483647\nenable.idempotence=true\n')  # The tool turns both defaults off.
@@ -103,8 +103,8 @@ async def kafka(rig, faults=12):
         await start('Consumer', '--group-id', 'judges', '--verbose')
     for _ in range(faults):
         await progress()
-        rig.counts[kind := rig.rarest(['kill of one', 'kill of all', 'power cut of one', 'power cut of all'])] += 1
-        say(kind)
+        rig.counts[kind := rig.least_frequent(['kill of one', 'kill of all', 'power cut of one', 'power cut of all'])] += 1
+        info(kind)
         await rig.crash(rig.others(None)[:1] if 'one' in kind else list(rig.nodes.values()), 'power' in kind)
     await progress()
     producer.terminate()
@@ -118,7 +118,7 @@ async def clients(rig):
     """Short programs produce and consume in a group after `tidelog dev --kafka`: the README's in Python, Java, franz-go, sarama and Flink."""
     subprocess.Popen([tidelog.BIN, 'dev', '--kafka', '--dir', f'{rig.root}/dev'], stdout=subprocess.DEVNULL)
     os.environ['TIDELOG_CLUSTER'] = '127.0.0.1:7101'
-    await must(tidelog.BIN, 'log', 'create', 'franz-go', patience=60)
+    await run_checked(tidelog.BIN, 'log', 'create', 'franz-go', retry_seconds=60)
     python = re.search('```python(.*?)```', (PROJECT / 'README.md').read_text(), re.S)[1]
     programs = dict(billing=(sys.executable, '-c', python), java=java(SOURCES / 'Hello.java'))
     for group, command in (programs | {name: [JUDGES / name / 'hello'] for name in ('franz-go', 'sarama')}).items():
@@ -127,23 +127,23 @@ async def clients(rig):
         described = json.loads((await tidelog.run(tidelog.BIN, 'group', 'describe', group, '--output', 'json'))[1])
         require([it['offset'] for it in described['partitions']] == [1], 'a client has not committed its offset', described)
         rig.counts['client'] += 1
-    await must('timeout', 300, *java(SOURCES / 'FlinkCopy.java', jars='flink'))
+    await run_checked('timeout', 300, *java(SOURCES / 'FlinkCopy.java', jars='flink'))
     require((await tidelog.run(tidelog.BIN, 'read', '--log', 'flink'))[1] == 'two apples\n', 'Flink has not copied the record')
 
 
 async def pipelines(rig):
     """Two workers of Connect copy a table of PostgreSQL with Debezium, and Streams counts words, while each node is killed in turn.
 
-    Then Streams and the workers start anew, with only the state that their topics have. Needs root."""
+    Then Streams and the workers restart with only the state in their topics. Needs root."""
     await rig.start(environment=gateway)
     for topic in 'words', 'counts':
-        await succeed(rig, 'log', 'create', topic, partitions=3, timeout='60s')
-    # PostgreSQL refuses root, and its user may not enter the work folder.
-    await must('mount', '-t', 'tmpfs', 'database', '/mnt')
+        await run_json(rig, 'log', 'create', topic, partitions=3, timeout='60s')
+    # PostgreSQL does not run as root, and its user cannot access the work directory.
+    await run_checked('mount', '-t', 'tmpfs', 'database', '/mnt')
     control = 'runuser', '-u', 'postgres', '--', max(glob.glob('/usr/lib/postgresql/*/bin/pg_ctl')), '-D', '/mnt/data'
-    await must(*control, 'init', '-o', '--no-sync --auth=trust')
-    await must(*control, 'start', '-l', '/mnt/log', '-o', '-c wal_level=logical -k /mnt')
-    sql = functools.partial(must, 'psql', '-h', '/mnt', '-U', 'postgres', '-c')
+    await run_checked(*control, 'init', '-o', '--no-sync --auth=trust')
+    await run_checked(*control, 'start', '-l', '/mnt/log', '-o', '-c wal_level=logical -k /mnt')
+    sql = functools.partial(run_checked, 'psql', '-h', '/mnt', '-U', 'postgres', '-c')
     await sql('create table orders (id serial primary key)')
     os.mkdir(plugins := f'{rig.root}/plugins')
     os.symlink(JUDGES / 'debezium', f'{plugins}/debezium')
@@ -165,8 +165,8 @@ async def pipelines(rig):
     async def read(topic, format):
         return (await tidelog.run('timeout', 20, 'kcat', '-Ceqb', brokers(rig), '-t', topic, '-f', format + '\n'))[1].splitlines()
 
-    async def have_all():
-        """Without transactions, both promise each record at least once."""
+    async def has_all_records():
+        """Without transactions, both guarantee at-least-once delivery."""
         await asyncio.sleep(1)
         changes = [json.loads(line)['payload'] for line in await read('shop.public.orders', '%s')]
         counts = dict(map(str.split, await read('counts', '%k %s')))
@@ -179,17 +179,17 @@ async def pipelines(rig):
         words = b''.join(b'%d:%d\n' % (number, number % 10) for number in range(100))
         await tidelog.run('timeout', 120, 'kcat', '-PK:', '-Xenable.idempotence=true', '-b', brokers(rig), '-t', 'words', input=words)
         rig.counts['sent'] += 100
-        await until('all rows and counts', have_all, 300)
-        say(dict(rig.counts))
+        await until('all rows and counts', has_all_records, 300)
+        info(dict(rig.counts))
 
     programs = start_all('state')
     connector = {'connector.class': 'io.debezium.connector.postgresql.PostgresConnector', 'plugin.name': 'pgoutput', 'topic.prefix': 'shop'}
     connector |= {'database.hostname': '127.0.0.1', 'database.user': 'postgres', 'database.dbname': 'postgres'}
-    await must('curl', '--fail-with-body', '--noproxy', '*', '--retry', 60, '--retry-delay', 3, '--retry-all-errors', '-sXPUT',
+    await run_checked('curl', '--fail-with-body', '--noproxy', '*', '--retry', 60, '--retry-delay', 3, '--retry-all-errors', '-sXPUT',
                '--json', json.dumps(connector), '127.0.0.1:8083/connectors/orders/config')
     await progress()
     for node in rig.nodes.values():
-        await must(*rig.commands.line('leader', 'transfer', '--all', to=node.id), patience=60)
+        await run_checked(*rig.commands.line('leader', 'transfer', '--all', to=node.id), retry_seconds=60)
         await progress()
         await node.end()
         await progress()

@@ -1,18 +1,18 @@
-"""A real Prometheus watches a cluster. Each alert has a fault here, and its runbook must end that fault.
+"""A real Prometheus monitors a cluster. Each alert has a fault here, and its runbook must resolve that fault.
 
-A fault is a generator with the name of its runbook. It begins the fault and yields the `Signs`. It is resumed at each step of the
-runbook that has no commands, and does there what the page asks of the operator."""
+A fault is a generator named after its runbook. It injects the fault and yields what is `Expected`. It is resumed at each step of the
+runbook that has no commands, and then performs the operator's manual action."""
 
 import asyncio, contextlib, ctypes, dataclasses, glob, json, math, os, re, signal, subprocess, urllib.error, urllib.parse, urllib.request
 from pathlib import Path
 import tidelog
 from clients import Clients
 from faults import stop
-from rig import PROJECT, CachedDisk, host, must, require, say, until
+from rig import PROJECT, CachedDisk, host, run_checked, require, info, until
 from tidelog import now, run
 
 SHIPPED = PROJECT / 'tools/monitoring'
-PROMETHEUS, NAMED_WITHIN, MIB = '127.0.0.1:9090', 30, 1 << 20
+PROMETHEUS, DETECTION_TIMEOUT, MIB = '127.0.0.1:9090', 30, 1 << 20
 PTRACE_SEIZE, PTRACE_INTERRUPT, WAIT_ALL = 0x4206, 0x4207, 0x40000000
 FAULTS = {}
 
@@ -22,33 +22,33 @@ def admin(node):
 
 
 async def get(address, path):
-    """The status code and the page. The code is None if nothing answers."""
+    """The status code and the body. The code is None if there is no response."""
 
-    def ask():
+    def call():
         try:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f'http://{address}{path}', timeout=10) as answer:
-                return answer.status, answer.read().decode()
-        except urllib.error.HTTPError as answer:
-            return answer.code, answer.read().decode()
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f'http://{address}{path}', timeout=10) as response:
+                return response.status, response.read().decode()
+        except urllib.error.HTTPError as response:
+            return response.code, response.read().decode()
         except OSError as error:
             return None, str(error)
 
-    return await asyncio.to_thread(ask)
+    return await asyncio.to_thread(call)
 
 
-async def watch(what, look, holds, seconds=60):
-    """Waits until `holds` accepts the result of `look`. A failure shows the last result."""
+async def watch(description, poll, predicate, seconds=60):
+    """Waits until `predicate` accepts the result of `poll`. A failure shows the last result."""
     end = now() + seconds
     while True:
-        seen = await look()
-        require(now() < end, f'waited {seconds} s in vain for {what}', seen)
-        if holds(seen):
-            return seen
+        observed = await poll()
+        require(now() < end, f'waited {seconds} s in vain for {description}', observed)
+        if predicate(observed):
+            return observed
         await asyncio.sleep(0.5)
 
 
 class Prometheus:
-    """Runs the shipped files, but a minute of the rules lasts a second. `promtool test rules` checks their true times."""
+    """Runs the shipped configuration, with each minute in the rules shortened to a second. `promtool test rules` checks the real durations."""
 
     def __init__(self, rig):
         self.ids = {admin(node): id for id, node in rig.nodes.items()}
@@ -60,7 +60,7 @@ class Prometheus:
             options = '--config.file=prometheus.yml', '--storage.tsdb.path=memory/series', f'--web.listen-address={PROMETHEUS}'
             subprocess.Popen(['prometheus', *options], cwd=rig.root, stdin=subprocess.DEVNULL, stderr=log)
 
-    async def ask(self, path, **values):
+    async def call(self, path, **values):
         code, page = await get(PROMETHEUS, f'/api/v1/{path}?{urllib.parse.urlencode(values)}')
         require(code == 200, 'Prometheus refuses a request', path, values, page)
         return json.loads(page)['data']
@@ -68,17 +68,17 @@ class Prometheus:
     async def firing(self):
         """The nodes of each alert that fires, by the name of its runbook."""
         nodes = {}
-        for alert in (await self.ask('alerts'))['alerts']:
+        for alert in (await self.call('alerts'))['alerts']:
             if alert['state'] == 'firing':
                 id = int(alert['labels'].get('node') or self.ids[alert['labels']['instance']])
                 nodes.setdefault(Path(alert['annotations']['runbook']).stem, set()).add(id)
         return nodes
 
     async def check_files(self):
-        await must('promtool', 'check', 'config', SHIPPED / 'prometheus.yml')
-        await must('promtool', 'test', 'rules', SHIPPED / 'alerts.test.yml')
-        await watch('Prometheus', lambda: get(PROMETHEUS, '/-/ready'), lambda answer: answer[0] == 200)
-        rules = [rule for group in (await self.ask('rules'))['groups'] for rule in group['rules']]
+        await run_checked('promtool', 'check', 'config', SHIPPED / 'prometheus.yml')
+        await run_checked('promtool', 'test', 'rules', SHIPPED / 'alerts.test.yml')
+        await watch('Prometheus', lambda: get(PROMETHEUS, '/-/ready'), lambda response: response[0] == 200)
+        rules = [rule for group in (await self.call('rules'))['groups'] for rule in group['rules']]
         pages = sorted(PROJECT / rule['annotations'].get('runbook', rule['name']) for rule in rules)
         for kind, others in ('runbook', PROJECT.glob('docs/runbooks/*')), ('fault', map(runbook, FAULTS)):
             require(pages == (others := sorted(others)), f'each alert needs one {kind} of its own', set(pages) ^ set(others))
@@ -91,7 +91,7 @@ class Prometheus:
                 query = target['expr'].replace('$cluster', 'chaos').replace('$__rate_interval', '1m')
                 # A query with `or` has a result even if its metric is missing.
                 for each in query, *re.findall(r'tidelog_\w+', query):
-                    await watch(each, lambda: self.ask('query', query=each), has_numbers)
+                    await watch(each, lambda: self.call('query', query=each), has_numbers)
 
 
 def has_numbers(data):
@@ -103,8 +103,8 @@ def runbook(name):
 
 
 @dataclasses.dataclass
-class Signs:
-    """The way in which a fault must show."""
+class Expected:
+    """The findings, alerts and probe failures that a fault must cause."""
 
     finding: str | None  # its kind in `cluster health`
     nodes: list  # the nodes that these findings name, and no others
@@ -134,14 +134,14 @@ class Drill:
             await self.clients.pause()
 
     async def append(self, p, size):
-        return await self.clients.ask_leader(p, tidelog.append(p, [b'x' * size]))
+        return await self.clients.call_leader(p, tidelog.append(p, [b'x' * size]))
 
-    async def order(self, kind, **values):
-        code, _, err = await self.rig.commands.order(kind, **values)
+    async def run_admin(self, kind, **values):
+        code, _, err = await self.rig.commands.run_admin(kind, **values)
         require(code == 0, 'a command has failed', kind, err)
 
-    async def calm(self):
-        await watch('the end of all moves', lambda: self.rig.commands.places(moving=True), lambda moves: not moves, 180)
+    async def wait_until_healthy(self):
+        await watch('the end of all moves', lambda: self.rig.commands.placements(moving=True), lambda moves: not moves, 180)
         await watch('the end of all alerts', self.prometheus.firing, lambda alerts: not alerts)
         await watch('a healthy cluster', self.rig.commands.health, lambda health: health['healthy'])
         await self.probe({})
@@ -157,31 +157,31 @@ class Drill:
         replicas = [it for node in await self.rig.commands.status() for it in node['partitions'] if it['partition'] == partition]
         return [self.rig.nodes[id] for id in max(replicas, key=lambda it: it['last'])['voters']]
 
-    async def named(self, kind, holds):
-        """Waits until `holds` accepts the nodes that `cluster health` names in its findings of this kind."""
+    async def wait_for_finding(self, kind, predicate):
+        """Waits until `predicate` accepts the nodes that `cluster health` names in its findings of this kind."""
 
-        def is_named(health):
-            return holds({id for finding in health['findings'] if finding['kind'] == kind for id in finding['nodes']})
+        def is_reported(health):
+            return predicate({id for finding in health['findings'] if finding['kind'] == kind for id in finding['nodes']})
 
-        begun, health = now(), await watch(f'{kind} on the right nodes', self.rig.commands.health, is_named, NAMED_WITHIN)
-        say(f'named after {now() - begun:.0f} s:', next(it['text'] for it in health['findings'] if it['kind'] == kind))
+        begun, health = now(), await watch(f'{kind} on the right nodes', self.rig.commands.health, is_reported, DETECTION_TIMEOUT)
+        info(f'named after {now() - begun:.0f} s:', next(it['text'] for it in health['findings'] if it['kind'] == kind))
 
     async def run(self, name):
         self.node = await self.rig.leader()
         self.followers = [node for node in await self.voters(0) if node is not self.node]
-        say(f'{name}: node {self.node.id} leads, and {ids(self.followers)} follow')
-        signs = await anext(operator := FAULTS[name](self, self.node))
+        info(f'{name}: node {self.node.id} leads, and {ids(self.followers)} follow')
+        expected = await anext(operator := FAULTS[name](self, self.node))
         begun = now()
-        if signs.finding:
-            await self.named(signs.finding, lambda nodes: nodes == ids(signs.nodes))
-        alerting = ids(signs.alerting or signs.nodes)
+        if expected.finding:
+            await self.wait_for_finding(expected.finding, lambda nodes: nodes == ids(expected.nodes))
+        alerting = ids(expected.alerting or expected.nodes)
         alerts = await watch(f'{name} to fire on {alerting}', self.prometheus.firing, lambda it: name in it and it[name] <= alerting)
-        say(f'fires after {now() - begun:.0f} s: {alerts}')
-        await self.probe(signs.unready)
-        await self.follow(name, operator, {'NODE': self.node.id, 'ADMIN': admin(self.node), **signs.variables})
-        say(f'the runbook is done after {now() - begun:.0f} s')
-        await self.calm()
-        say(f'healthy after {now() - begun:.0f} s')
+        info(f'fires after {now() - begun:.0f} s: {alerts}')
+        await self.probe(expected.unready)
+        await self.follow(name, operator, {'NODE': self.node.id, 'ADMIN': admin(self.node), **expected.variables})
+        info(f'the runbook is done after {now() - begun:.0f} s')
+        await self.wait_until_healthy()
+        info(f'healthy after {now() - begun:.0f} s')
 
     async def follow(self, name, operator, variables):
         variables |= {'TIDELOG_CLUSTER': ','.join(self.rig.addresses()), 'PATH': f'{self.rig.root}:{os.environ["PATH"]}'}
@@ -198,35 +198,35 @@ class Drill:
 
 @contextlib.asynccontextmanager
 async def repeating(rig, work):
-    """The last round of `work` is not interrupted."""
+    """Repeats `work` while the context is active. The last iteration is not interrupted."""
 
     async def repeat():
-        while goes_on:
+        while is_running:
             await work()
 
-    goes_on, task = True, rig.spawn(repeat())
+    is_running, task = True, rig.spawn(repeat())
     yield
-    goes_on = False
+    is_running = False
     await task
 
 
-def take_space(node, most=math.inf):
-    """Lets a file beside the data directory grow, and returns it."""
-    with open(path := Path(node.disk.at, 'ballast'), 'ab') as file, contextlib.suppress(OSError):
-        os.posix_fallocate(file.fileno(), file.tell(), min(most, 1 << 30))
+def fill_disk(node, max_bytes=math.inf):
+    """Grows a ballast file next to the data directory, and returns its path."""
+    with open(path := Path(node.disk.path, 'ballast'), 'ab') as file, contextlib.suppress(OSError):
+        os.posix_fallocate(file.fileno(), file.tell(), min(max_bytes, 1 << 30))
     return path
 
 
-def set_clock(node, lead):
-    """Returns the file from which libfaketime takes the lead of the node's wall clock."""
-    (new := Path(node.config).with_suffix('.new')).write_text(lead)
+def set_clock(node, offset):
+    """Sets the offset of the node's wall clock, and returns the file from which libfaketime reads it."""
+    (new := Path(node.config).with_suffix('.new')).write_text(offset)
     return str(new.replace(new.with_suffix('.clock')))
 
 
 @fault
 async def node_down(drill, node):
     await node.end()
-    yield Signs('node_down', [node])
+    yield Expected('node_down', [node])
     node.start()
 
 
@@ -238,7 +238,7 @@ async def node_hangs(drill, node):
     for request in PTRACE_SEIZE, PTRACE_INTERRUPT:
         require(ctypes.CDLL(None).ptrace(request, shard, None, None) == 0, 'ptrace is refused')
     os.waitpid(shard, WAIT_ALL)
-    yield Signs('shard_silent', [node], unready={node: 'shards'})
+    yield Expected('shard_silent', [node], unready={node: 'shards'})
     await asyncio.gather(node.end(), asyncio.to_thread(os.waitpid, shard, WAIT_ALL))
     node.start()
 
@@ -250,7 +250,7 @@ async def node_slow(drill, node):
         await asyncio.sleep(0.03)
 
     async with repeating(drill.rig, run_a_tenth):
-        yield Signs('node_slow', [node])
+        yield Expected('node_slow', [node])
 
 
 @fault
@@ -262,15 +262,15 @@ async def disk_slow(drill, node):
         await asyncio.sleep(0.02)
 
     async with repeating(drill.rig, hold_writes):
-        yield Signs('disk_slow', [node])
+        yield Expected('disk_slow', [node])
 
 
 @fault
 async def partition_stuck(drill, node):
     for follower in drill.followers:
         await follower.disk.freeze()
-    named = drill.rig.spawn(drill.named('partition_stuck', lambda nodes: node.id in nodes))
-    yield Signs('disk_slow', drill.followers, drill.rig.nodes.values(), dict.fromkeys(drill.followers, 'disk'))
+    named = drill.rig.spawn(drill.wait_for_finding('partition_stuck', lambda nodes: node.id in nodes))
+    yield Expected('disk_slow', drill.followers, drill.rig.nodes.values(), dict.fromkeys(drill.followers, 'disk'))
     await named
     for follower in drill.followers:
         follower.disk.thaw()
@@ -279,13 +279,13 @@ async def partition_stuck(drill, node):
 @fault
 async def bad_link(drill, node):
     with drill.rig.network.cut([(node.id, drill.followers[0].id)]):
-        yield Signs('peer_unreachable', [node, drill.followers[0]])
+        yield Expected('peer_unreachable', [node, drill.followers[0]])
 
 
 @fault
 async def clock_skew(drill, node):
     set_clock(node, '+300')
-    yield Signs('clock_skew', [node])
+    yield Expected('clock_skew', [node])
     set_clock(node, '+0')
 
 
@@ -299,7 +299,7 @@ async def damage(drill, node):
             with open(path, 'r+b') as segment:
                 os.pwrite(segment.fileno(), b'T', at)
                 os.fsync(segment)
-    yield Signs('damage', [node])
+    yield Expected('damage', [node])
     await node.wipe()
     node.start()
 
@@ -309,35 +309,35 @@ async def under_replicated(drill, node):
     """A node comes back without its data."""
     await node.wipe()
     node.start()
-    yield Signs('under_replicated', [node], drill.rig.others(node), {node: 'admitted'})
+    yield Expected('under_replicated', [node], drill.rig.others(node), {node: 'admitted'})
 
 
 @fault
 async def move_stuck(drill, node):
-    """The leader cannot reach the new replica. The core's leader can, or it would take the move back."""
+    """The leader cannot reach the new replica. The core's leader can, because it would otherwise cancel the move."""
     target = next(other for other in drill.rig.others(node) if other not in drill.followers)
-    await drill.order('transfer', partition='core', node=min(ids(await drill.voters(tidelog.CORE)) - {node.id, target.id}))
+    await drill.run_admin('transfer', partition='core', node=min(ids(await drill.voters(tidelog.CORE)) - {node.id, target.id}))
     with drill.rig.network.cut([(node.id, target.id)]):
-        await drill.order('move', partition=0, source=drill.followers[0].id, node=target.id)
-        yield Signs('move_stuck', [node], variables={'PARTITION': 0})
+        await drill.run_admin('move', partition=0, source=drill.followers[0].id, node=target.id)
+        yield Expected('move_stuck', [node], variables={'PARTITION': 0})
         await watch('the cancelled move to end', drill.prometheus.firing, lambda alerts: 'move-stuck' not in alerts)
 
 
 @fault
 async def cursor_behind(drill, node):
-    await drill.order('set cursor', name='reader', offset=(await drill.rig.commands.describe('default'))['end'])
+    await drill.run_admin('set cursor', name='reader', offset=(await drill.rig.commands.describe('default'))['end'])
     await drill.rig.commands.append([b'x' * (MIB // 16)] * 17, in_flight=1)
-    yield Signs('cursor_behind', [node], variables={'CURSOR': 'reader', 'LOG': 'default', 'PARTITION': 0})
+    yield Expected('cursor_behind', [node], variables={'CURSOR': 'reader', 'LOG': 'default', 'PARTITION': 0})
 
 
 @fault
 async def certificate_expires(drill, node):
     """The node reads its files in the directory of the CA, so the operator has nothing to copy."""
-    # A certificate begins an hour before it is issued, so this one is in the last tenth of its life.
+    # A certificate is backdated by an hour, so this one is in the last tenth of its validity period.
     drill.rig.authority.issue(node.id, again=True, valid='6min')
     minutes = f'ceil((tidelog_certificate_expiry_timestamp_seconds{{node="{node.id}"}} - time()) / 60) == 6'
-    await watch(minutes, lambda: drill.prometheus.ask('query', query=minutes), has_numbers)
-    yield Signs('certificate_expires', [node], variables={'PKI': drill.rig.authority.directory})
+    await watch(minutes, lambda: drill.prometheus.call('query', query=minutes), has_numbers)
+    yield Expected('certificate_expires', [node], variables={'PKI': drill.rig.authority.directory})
 
 
 @fault
@@ -345,25 +345,25 @@ async def disk_filling(drill, node):
     """Only Prometheus knows the trend."""
 
     async def grow():
-        take_space(node, 5 * MIB)
+        fill_disk(node, 5 * MIB)
         await asyncio.sleep(1)
 
     async with repeating(drill.rig, grow):
-        yield Signs(None, [node], variables={'LOG': 'default', 'SIZE': '128MiB'})
-    take_space(node, 0).unlink()
+        yield Expected(None, [node], variables={'LOG': 'default', 'SIZE': '128MiB'})
+    fill_disk(node, 0).unlink()
 
 
 @fault
 async def disk_full(drill, node):
-    """The WAL lacks space when it has used up its prepared segments."""
+    """The WAL runs out of space once it has used up its spare segments."""
 
     async def is_full():
         await drill.append(0, MIB // 2)
         return 'disk is full' in (await get(admin(node), '/readyz'))[1]
 
-    ballast = take_space(node)
+    ballast = fill_disk(node)
     await until('the end of the prepared segments', is_full)
-    yield Signs('disk_full', [node], unready={node: 'disk'})
+    yield Expected('disk_full', [node], unready={node: 'disk'})
     ballast.unlink()
 
 
@@ -372,7 +372,7 @@ async def leaderless(drill, node):
     """Two replicas of partition 0 are lost for good."""
     lost = [node, drill.followers[0]]
     await asyncio.gather(*(each.wipe() for each in lost))
-    yield Signs('unavailable', lost, set(drill.rig.nodes.values()) - set(lost), variables={'LOST': ' '.join(map(str, ids(lost)))})
+    yield Expected('unavailable', lost, set(drill.rig.nodes.values()) - set(lost), variables={'LOST': ' '.join(map(str, ids(lost)))})
     yield  # Neither node can run again.
     for each in lost:
         each.start()
@@ -380,10 +380,10 @@ async def leaderless(drill, node):
 
 @fault
 async def backup_old(drill, node):
-    """This fault is the last, because it comes back by itself."""
-    await must(*drill.rig.commands.line('backup', 'create', to=f'{drill.rig.root}/backups'))
-    await watch('the age', lambda: drill.prometheus.ask('query', query='tidelog_backup_age_seconds > 10'), has_numbers)
-    yield Signs('backup_old', [await drill.rig.leader(tidelog.CORE)], variables={'DESTINATION': 'backups'})
+    """This fault runs last, because it recurs by itself."""
+    await run_checked(*drill.rig.commands.line('backup', 'create', to=f'{drill.rig.root}/backups'))
+    await watch('the age', lambda: drill.prometheus.call('query', query='tidelog_backup_age_seconds > 10'), has_numbers)
+    yield Expected('backup_old', [await drill.rig.leader(tidelog.CORE)], variables={'DESTINATION': 'backups'})
 
 
 async def monitoring(rig, faults=','.join(FAULTS)):
@@ -397,21 +397,21 @@ async def monitoring(rig, faults=','.join(FAULTS)):
         clock = {'FAKETIME_TIMESTAMP_FILE': set_clock(node, '+0'), 'FAKETIME_CACHE_DURATION': '1', 'FAKETIME_DONT_FAKE_MONOTONIC': '1'}
         return {'TIDELOG_ADMIN_LISTEN': admin(node), 'LD_PRELOAD': faketime[0], **clock}
 
-    # On a busy host the nodes would rightly call themselves slow. So they get priority, and disks in memory.
+    # On a busy host the nodes would correctly report themselves as slow, so they get a higher priority and RAM disks.
     os.nice(-15)
     os.symlink(os.path.abspath(tidelog.BIN), f'{rig.root}/tidelog')
     timing = {'replication.heartbeat': '100ms', 'replication.election_timeout': '1s', 'replication.balance_after': '0s'}
     settings = {**timing, 'admin.cursor_bytes': '1MiB', 'admin.backup_age': '25s', 'scrub.every': '10s', 'security.mode': 'open'}
-    rig.certify()
+    rig.enable_certificates()
     await rig.start(6, [2] * 5, settings, CachedDisk, cuts=True, environment=environment)
     drill = Drill(rig)
     await drill.prometheus.check_files()
     await drill.prometheus.check_dashboard()
-    await drill.calm()
+    await drill.wait_until_healthy()
     for name in names:
         await drill.run(name)
         rig.counts[name] += 1
     for path in '/metrics', '/metrics/logs':
         _, page = await get(admin(drill.node), path)
-        code, *said = await run('promtool', 'check', 'metrics', input=page.encode())
-        require(code == 0 and '\ntidelog_' in page, 'promtool refuses a page, or it is empty', path, *said)
+        code, *output = await run('promtool', 'check', 'metrics', input=page.encode())
+        require(code == 0 and '\ntidelog_' in page, 'promtool refuses a page, or it is empty', path, *output)

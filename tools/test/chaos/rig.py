@@ -1,6 +1,6 @@
-"""The rig: nodes on one machine that fail like hosts. Each has its own loopback address and its own disk.
+"""The test harness: nodes on one machine that fail like separate hosts. Each has its own loopback address and its own disk.
 
-A run has network, mount and PID namespaces of its own. The kernel ends its processes, mounts and loop devices with them."""
+A run has private network, mount and PID namespaces, so the kernel cleans up its processes, mounts and loop devices at exit."""
 
 import argparse, asyncio, collections, contextlib, ctypes, datetime, fcntl, glob, inspect, json, os, pathlib, random, select, shutil, signal, socket
 import struct, subprocess, sys, threading, time, traceback, typing
@@ -17,30 +17,30 @@ PAGE, WRITE, WAIT = 4096, 2, 4
 
 
 class Failure(Exception):
-    """Its first argument is the rule that is broken. The others are facts."""
+    """The first argument is the violated rule. The others are details for debugging."""
 
 
-def require(holds, rule, *facts):
-    if not holds:
+def require(condition, rule, *facts):
+    if not condition:
         raise Failure(rule, *facts)
 
 
-def say(*words):
-    """With the time of the nodes' logs."""
+def info(*words):
+    """Prints a line with a timestamp in the time zone of the nodes' logs."""
     print(datetime.datetime.now(datetime.timezone.utc).strftime('%H:%M:%S.%f')[:-3], *words)
 
 
-async def until(what, condition, seconds=60):
+async def until(description, condition, seconds=60):
     """Waits for a true value of `condition`, which may be asynchronous, and returns it."""
     end = now() + seconds
-    while not (value := await asked if inspect.isawaitable(asked := condition()) else asked):
-        require(now() < end, f'waited {seconds} s in vain for {what}')
+    while not (value := await result if inspect.isawaitable(result := condition()) else result):
+        require(now() < end, f'waited {seconds} s in vain for {description}')
         await asyncio.sleep(0.05)
     return value
 
 
-async def must(*command, patience=0):
-    end = now() + patience
+async def run_checked(*command, retry_seconds=0):
+    end = now() + retry_seconds
     while (done := await run(*command))[0]:
         require(now() < end, 'a command has failed', command, *done)
         await asyncio.sleep(0.1)
@@ -50,38 +50,38 @@ class Folder:
     """A disk without faults. It needs no root."""
 
     def __init__(self, root, name):
-        self.at = f'{root}/{name}'
+        self.path = f'{root}/{name}'
 
     async def create(self):
-        os.makedirs(self.at)
+        os.makedirs(self.path)
 
     async def destroy(self):
-        await asyncio.to_thread(shutil.rmtree, self.at)
+        await asyncio.to_thread(shutil.rmtree, self.path)
 
 
 class Disk:
-    """An ext4 on a loop device. A freeze holds its writes without an error."""
+    """An ext4 file system on a loop device. Freezing it blocks writes without an error."""
 
     frozen = set()
 
     def __init__(self, root, name):
-        self.at = f'{root}/{name}'
-        self.layers = [(f'{self.at}.img', self.at, '2G')]
+        self.path = f'{root}/{name}'
+        self.layers = [(f'{self.path}.img', self.path, '2G')]
 
     async def create(self):
         for image, at, size in self.layers:
             os.makedirs(at, exist_ok=True)
-            await must('mkfs.ext4', '-q', '-b', '4096', '-O', 'has_journal', '-E', 'lazy_journal_init', image, size)
+            await run_checked('mkfs.ext4', '-q', '-b', '4096', '-O', 'has_journal', '-E', 'lazy_journal_init', image, size)
             await self.mount(image, at)
-        await must('sync', '-f', self.layers[0][1])
+        await run_checked('sync', '-f', self.layers[0][1])
 
     async def mount(self, image, at):
-        await must('mount', '-o', 'loop,noinit_itable', image, at)
+        await run_checked('mount', '-o', 'loop,noinit_itable', image, at)
 
     async def unmount(self):
-        # The kernel closes the files of a ring some time after the process has ended.
+        # The kernel closes the files of an io_uring some time after the process has exited.
         for _, at, _ in reversed(self.layers):
-            await must('umount', at, patience=60)
+            await run_checked('umount', at, retry_seconds=60)
 
     async def destroy(self):
         await self.unmount()
@@ -102,13 +102,13 @@ class Disk:
 
 
 class CachedDisk(Disk):
-    """A disk in memory whose power can be cut. Its image is on a second ext4, whose page cache is the disk's write cache."""
+    """A RAM disk that can simulate power loss. Its image is on a second ext4, whose page cache acts as the disk's write cache."""
 
     def __init__(self, root, name):
         if not os.path.ismount(memory := f'{root}/memory'):
             subprocess.run(f'mkdir {memory} && mount -t tmpfs -o size=8g disks {memory}', shell=True, check=True)
-        self.at = f'{memory}/{name}'
-        self.layers = [(f'{self.at}.img', f'{self.at}-outer', '640M'), (f'{self.at}-outer/img', self.at, '512M')]
+        self.path = f'{memory}/{name}'
+        self.layers = [(f'{self.path}.img', f'{self.path}-outer', '640M'), (f'{self.path}-outer/img', self.path, '512M')]
 
     def cut_power(self):
         """Everything that was not flushed is lost."""
@@ -139,11 +139,11 @@ def host(node, network=1):
 
 
 class Node:
-    """`seeds` are the addresses by which it joins. `process` is None while the rig keeps it down. With `later` it plays a later version."""
+    """`seeds` are the addresses through which it joins. `process` is None while it is kept down. With `later` it emulates a later version."""
 
     def __init__(self, rig, id, shards, zone, disk):
         self.rig, self.id, self.shards, self.zone, self.disk, self.network, self.seeds = rig, id, shards, zone, disk, 1, []
-        self.config, self.log, self.data = f'{rig.root}/n{id}.toml', f'{rig.root}/n{id}.log', f'{disk.at}/data'
+        self.config, self.log, self.data = f'{rig.root}/n{id}.toml', f'{rig.root}/n{id}.log', f'{disk.path}/data'
         self.process, self.lock, self.later, self.program = None, asyncio.Lock(), False, rig.program
 
     @property
@@ -153,7 +153,7 @@ class Node:
     def configure(self):
         files = self.rig.authority.issue(self.id).settings() if self.rig.authority else {}
         with open(self.config, 'w') as config:
-            config.write(tidelog.configuration(self, self.rig.founders, files | self.rig.settings))
+            config.write(tidelog.configuration(self, self.rig.initial_members, files | self.rig.settings))
 
     def start(self):
         self.configure()
@@ -199,14 +199,14 @@ class Node:
         self.seeds = self.rig.addresses(but=self)
 
     def usage(self):
-        """Seconds of the processor, and resident MiB."""
+        """CPU time in seconds, and resident memory in MiB."""
         with open(f'/proc/{self.process.pid}/stat') as stat:
             fields = stat.read().rsplit(')', 1)[1].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf('SC_CLK_TCK'), int(fields[21]) * os.sysconf('SC_PAGE_SIZE') >> 20
 
 
 class Network:
-    """The mark of a connection is the id of the node that dialled it."""
+    """Injects network partitions with nftables. The conntrack mark of a connection is the id of the node that dialled it."""
 
     def __init__(self):
         self.cuts = []
@@ -259,7 +259,7 @@ class Network:
 
 
 class Rig:
-    """One cluster at a time. A task from `spawn` that fails ends the run, and so does a node that ends by itself."""
+    """Runs one cluster at a time. The run fails if a task from `spawn` fails, or if a node exits unexpectedly."""
 
     def __init__(self, root, seed):
         self.root, self.random, self.counts, self.nodes, self.network = root, random.Random(seed), collections.Counter(), {}, None
@@ -267,17 +267,17 @@ class Rig:
         self.serve = lambda node: tidelog.serve(node.config, node.seeds, node.later, node.program)
         # The binary that new nodes run.
         self.program = tidelog.BIN
-        # The CA of the nodes, and the context of `ssl` for the clients.
+        # The CA of the nodes, and the `ssl` context for the clients.
         self.authority = self.tls = None
 
-    def certify(self):
+    def enable_certificates(self):
         """Gives each node a certificate from its next start on. A replacement gets that of its predecessor."""
-        self.authority = self.authority or tidelog.Authority(f'{self.root}/pki')
+        self.authority = self.authority or tidelog.CertificateAuthority(f'{self.root}/pki')
         return self.authority
 
-    def secure(self):
-        """Makes nodes, commands and clients use TLS. The last two are the client `admin`."""
-        admin = self.certify().issue('admin')
+    def enable_tls(self):
+        """Makes nodes, commands and clients use TLS. Commands and clients authenticate as `admin`."""
+        admin = self.enable_certificates().issue('admin')
         os.environ.update(admin.environment())
         self.tls = admin.context()
 
@@ -285,10 +285,10 @@ class Rig:
         return [node.address for node in self.nodes.values() if node is not but]
 
     def others(self, node):
-        """In random order."""
+        """Returns the other nodes in random order."""
         return self.random.sample([other for other in self.nodes.values() if other is not node], len(self.nodes) - 1)
 
-    def rarest(self, kinds, spread=1):
+    def least_frequent(self, kinds, spread=1):
         return min(kinds, key=lambda kind: self.counts[kind] + spread * self.random.random())
 
     def spawn(self, work):
@@ -321,16 +321,16 @@ class Rig:
             self.network.verify()
         for id, count in enumerate(shards, 1):
             self.nodes[id] = await self.new_node(id, count)
-        self.founders = {id: node.address for id, node in self.nodes.items()}
+        self.initial_members = {id: node.address for id, node in self.nodes.items()}
         for node in self.nodes.values():
             node.configure()
-            await must(*tidelog.init(node.config, node.program))
+            await run_checked(*tidelog.init(node.config, node.program))
             node.start()
         for node in self.nodes.values():
             await node.ready()
 
     async def leader(self, partition=0):
-        """The leader of a partition, when all nodes answer and agree."""
+        """Returns the leader of a partition, once all nodes respond and agree."""
 
         async def agreed():
             status = await self.commands.status()
@@ -342,13 +342,13 @@ class Rig:
     async def replace(self, node):
         await node.wipe()
         node.start()
-        code, _, err = await self.commands.order('replace in place', node=node.id, seconds=60)
+        code, _, err = await self.commands.run_admin('replace in place', node=node.id, seconds=60)
         require(code == 0, 'a replacement has failed', node.id, err)
         await node.ready()
         node.seeds = []
 
     async def crash(self, nodes, cuts_power):
-        """Ends the nodes at one moment, and starts them again within some seconds."""
+        """Kills the nodes simultaneously, and restarts them within a few seconds."""
         for node in nodes:
             node.send(signal.SIGSTOP)
         for node in nodes * cuts_power:
@@ -375,57 +375,57 @@ class Rig:
         require(not (panics := [line for line in self.lines() if tidelog.PANICKED in line]), 'a process has panicked', *panics)
 
     def keep_data(self):
-        """The nodes' disks end with the namespace."""
+        """Copies the data directories, because the nodes' disks disappear with the namespace."""
         for node in self.nodes.values():
             node.send(signal.SIGSTOP)
         for node in self.nodes.values():
             subprocess.run(['cp', '-a', '--sparse=always', node.data, f'{self.root}/data-{node.id}'])
 
 
-def leave(code):
-    """Ends the namespaces. A process that writes to a frozen disk would outlive them."""
+def exit_namespaces(code):
+    """Exits, which destroys the namespaces. Thaws the disks first, because a process that writes to a frozen disk cannot be killed."""
     for disk in list(Disk.frozen):
         with contextlib.suppress(OSError):
             disk.thaw()
     os._exit(code)
 
 
-async def inside(root, scenario, seed, keep, tls=False, **options):
-    # The outer process holds the other end of stdin, however it ends.
-    threading.Thread(target=lambda: (os.read(0, 1), leave(1)), daemon=True).start()
+async def run_in_namespaces(root, scenario, seed, keep, tls=False, **options):
+    # The outer process holds the other end of stdin, so the read returns however that process exits.
+    threading.Thread(target=lambda: (os.read(0, 1), exit_namespaces(1)), daemon=True).start()
     rig, failed = Rig(root, seed), False
-    say(scenario.__name__, f'seed {seed}', *['with TLS'] * tls, options)
+    info(scenario.__name__, f'seed {seed}', *['with TLS'] * tls, options)
     try:
-        await must('ip', 'link', 'set', 'lo', 'up')
+        await run_checked('ip', 'link', 'set', 'lo', 'up')
         if tls:
-            rig.secure()
+            rig.enable_tls()
         await rig.supervise(scenario(rig, **options))
     except Exception:
         failed = True
-        say(traceback.format_exc())
+        info(traceback.format_exc())
         if keep:
             rig.keep_data()
-    say('FAILED' if failed else 'passed', ', '.join(f'{kind}: {count}' for kind, count in sorted(rig.counts.items())))
-    leave(int(failed))
+    info('FAILED' if failed else 'passed', ', '.join(f'{kind}: {count}' for kind, count in sorted(rig.counts.items())))
+    exit_namespaces(int(failed))
 
 
 def main(about, scenarios, with_tls=()):
-    """The command line. A scenario is an asynchronous function of the rig, and its further parameters are its options."""
+    """The command line. A scenario is an async function that takes the `Rig`; its other parameters become its options."""
     parser = argparse.ArgumentParser(description=about)
     choice = parser.add_subparsers(required=True, metavar='SCENARIO')
     for scenario in scenarios:
-        own = choice.add_parser(scenario.__name__.replace('_', '-'), help=scenario.__doc__.splitlines()[0], description=scenario.__doc__)
-        own.set_defaults(scenario=scenario)
-        own.add_argument('--seed', type=int, default=1, help='draws the faults; default: 1')
-        own.add_argument('--keep', action='store_true', help='keep the work folder, with the data directories after a failure')
+        subparser = choice.add_parser(scenario.__name__.replace('_', '-'), help=scenario.__doc__.splitlines()[0], description=scenario.__doc__)
+        subparser.set_defaults(scenario=scenario)
+        subparser.add_argument('--seed', type=int, default=1, help='draws the faults; default: 1')
+        subparser.add_argument('--keep', action='store_true', help='keep the work folder, with the data directories after a failure')
         if scenario in with_tls:
-            own.add_argument('--tls', action='store_true', help='nodes, commands and clients use TLS')
+            subparser.add_argument('--tls', action='store_true', help='nodes, commands and clients use TLS')
         for name, option in list(inspect.signature(scenario).parameters.items())[1:]:
             how = dict(type=type(option.default), choices=typing.get_args(option.annotation) or None, help='default: %(default)s')
-            own.add_argument(f'--{name}', default=option.default, **(dict(action='store_true') if option.default is False else how))
+            subparser.add_argument(f'--{name}', default=option.default, **(dict(action='store_true') if option.default is False else how))
     options = parser.parse_args()
     if root := os.environ.get('CHAOS_INSIDE'):
-        return asyncio.run(inside(root, **vars(options)))
+        return asyncio.run(run_in_namespaces(root, **vars(options)))
     root = os.environ.get('CHAOS_DIR', '/tmp/tidelog-chaos') + f'/{options.scenario.__name__}-{os.getpid()}'
     os.makedirs(root)
     unshare = 'unshare --net --mount --pid --mount-proc --kill-child'.split() + ['--map-root-user'] * (os.geteuid() != 0)

@@ -1,4 +1,4 @@
-"""A loaded cluster with much data in many partitions, whose WALs sort it all the time."""
+"""A cluster under load with a lot of data in many partitions, so that its WALs rewrite segments continuously."""
 
 import asyncio
 import glob
@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 import tidelog
-from rig import now, require, say, until
+from rig import now, require, info, until
 
 MIB = 1 << 20
 
@@ -23,7 +23,7 @@ def percentile(values, share):
 
 
 async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
-    """Three nodes with many partitions keep `retention` MiB under steady appends. One is wiped, and a cold reader replays a partition.
+    """Three nodes with many partitions retain `retention` MiB under steady appends. One is wiped, and a cold reader replays a partition.
 
     `budget` is wal.budget in MiB. Without `rate`, the load is a third of the highest rate.
     """
@@ -36,18 +36,18 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
         code, out, err = await tidelog.run(*bench, '--pipelined', 4096, '--seconds', 10)
         require(code == 0, 'the highest rate is not known', err)
         rate = int(json.loads(out.splitlines()[-1])['records_per_s'] / 3)
-    say(f'{rate} records of 1 KiB a second')
+    info(f'{rate} records of 1 KiB a second')
     words = tidelog.options(rate=rate, keep=f'{retention}MiB', seconds=36_000)
     load = subprocess.Popen([*map(str, bench), *words], stdout=subprocess.DEVNULL)
 
-    async def log_of_the_load():
+    async def load_log():
         return next((log['name'] for log in await commands.json('log', 'list') if log['name'].startswith('bench-')), None)
 
     async def report(node):
         return next((it['reports'][0] for it in await commands.status() if it['node'] == node.id and it['reachable']), None)
 
     async def reads(node):
-        """The bytes that a node has read for others than its passes."""
+        """The bytes that a node has read from disk, excluding segment rewrites."""
         return io_bytes(node, 'read_bytes') - (await report(node))['storage']['pass_read_bytes']
 
     async def leads_all():
@@ -59,26 +59,26 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
         # A leader also reports its role when the members change.
         return len({re.search(r'partition=.* generation=\d+', line)[0] for line in rig.lines() if tidelog.ELECTED in line})
 
-    log = await until('the log of the load', log_of_the_load)
+    log = await until('the log of the load', load_log)
     await until('one node to lead all partitions', leads_all)
     elected, latencies = elections(), {True: [], False: []}
     connection = await tidelog.Connection.open(first.address)
 
     async def probe():
-        began, passes = now(), any(glob.glob(f'{node.data}/shard-0000/4*.tmp') for node in rig.nodes.values())
+        started_at, is_rewriting = now(), any(glob.glob(f'{node.data}/shard-0000/4*.tmp') for node in rig.nodes.values())
         await connection.send(tidelog.append(0, [b'probe']))
-        latencies[passes].append(now() - began)
+        latencies[is_rewriting].append(now() - started_at)
 
-    async def has_its_data():
+    async def has_reached_retention():
         for _ in range(200):
             rig.spawn(probe())
             await asyncio.sleep(0.01)
         return (await report(first))['metrics']['payload_bytes'] >= (retention + budget) * MIB
 
-    await until('the logs to reach their retention', has_its_data, 3600)
+    await until('the logs to reach their retention', has_reached_retention, 3600)
     require(min(map(len, latencies.values())) >= 100, 'appends were not timed with and without a pass')
-    during, without = (percentile(latencies[passes], 0.99) for passes in (True, False))
-    say(f'p99 of appends: {during:.1f} ms during a pass, {without:.1f} ms without one; ratio {during / without:.2f}')
+    during, without = (percentile(latencies[is_rewriting], 0.99) for is_rewriting in (True, False))
+    info(f'p99 of appends: {during:.1f} ms during a pass, {without:.1f} ms without one; ratio {during / without:.2f}')
 
     async def replay():
         code, out, err = await tidelog.run(*commands.line('read', log=log, partition=partitions // 2, node=first.id, output='json'))
@@ -89,24 +89,24 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
     async def has_caught_up():
         await asyncio.sleep(1)
         replicas = (await report(first))['replicas']
-        return replicas['under_replicated'] == 0 and not await commands.places(moving=True) and (await report(wiped))['replicas']['all'] > partitions
+        return replicas['under_replicated'] == 0 and not await commands.placements(moving=True) and (await report(wiped))['replicas']['all'] > partitions
 
-    before, began = await reads(first), now()
+    before, started_at = await reads(first), now()
     await wiped.wipe()
     wiped.start()
-    code, _, err = await commands.order('replace in place', node=wiped.id, seconds=3000)
+    code, _, err = await commands.run_admin('replace in place', node=wiped.id, seconds=3000)
     require(code == 0, 'the replacement has failed', err)
     await until('the wiped node to catch up', has_caught_up, 3000)
-    got = (await report(wiped))['metrics']['payload_bytes']
-    say(f'the wiped node got {got // MIB} MiB in {now() - began:.0f} s; the leader read {(await reads(first) - before) / got:.2f} bytes for each')
-    say(f'a cold reader has replayed {await replay() >> 10} KiB under load')
+    received_bytes = (await report(wiped))['metrics']['payload_bytes']
+    info(f'the wiped node got {received_bytes // MIB} MiB in {now() - started_at:.0f} s; the leader read {(await reads(first) - before) / received_bytes:.2f} bytes for each')
+    info(f'a cold reader has replayed {await replay() >> 10} KiB under load')
     require(elections() == elected, 'there were elections', elections() - elected)
     require(load.poll() is None, 'the load has ended')
-    say('resident MiB:', [node.usage()[1] for node in rig.nodes.values()])
+    info('resident MiB:', [node.usage()[1] for node in rig.nodes.values()])
 
-    # The load's log stays while it is stopped.
+    # Pause the load generator instead of ending it, so that its log is not deleted.
     load.send_signal(signal.SIGSTOP)
     await asyncio.sleep(15)
     before, served = await reads(first), await replay()
-    say(f'a replay reads {(await reads(first) - before) / served:.2f} bytes for each byte')
+    info(f'a replay reads {(await reads(first) - before) / served:.2f} bytes for each byte')
     load.kill()

@@ -1,14 +1,14 @@
-"""The scenario `remote-wal`: the example `remote_wal`, a key-value store with its write-ahead logs in the cluster, is killed and taken over."""
+"""The scenario `remote-wal`: the example `remote_wal`, a key-value store with its write-ahead logs in the cluster, is killed and fenced."""
 
 import asyncio, glob, itertools, os, signal, subprocess
 import tidelog
-from rig import require, say, until
+from rig import require, info, until
 
-# The keys of `unique` are written once, so each write can be missed. `wide` overwrites a few keys, and makes the bytes.
+# The keys of `unique` are written once, so any lost write is detected. `wide` overwrites a few keys, and provides the data volume.
 TABLES, WIDE_GROUPS, WIDE_BYTES, BATCH = ('unique', 'wide'), 16, 4000, 4
 SETTINGS = {'wal.segment_size': '16MiB', 'wal.spare_segments': 1, 'wal.checkpoint_every': '4MiB', 'retention.follower_bytes': '4MiB'}
 # Nine segments: those that two checkpoints and lagging followers need, those of recent starts, and spares.
-# A log has at most what the store writes between some flushes.
+# A log holds at most what the store writes over a few flushes.
 DISK_MIB_MAX, LOG_BYTES_MAX = 144, 1 << 20
 KILLS = ['store', 'take-over', 'node', 'store and node', 'all nodes']
 
@@ -24,17 +24,17 @@ class Store:
             self.process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=log, limit=1 << 28)
         return self
 
-    async def ask(self, *words):
-        """The answer, or None if the process ends before it."""
+    async def call(self, *words):
+        """The response, or None if the process exits first."""
         self.process.stdin.write(' '.join(words).encode() + b'\n')
         line = await self.process.stdout.readline()
         return line.decode().strip() if line.endswith(b'\n') else None
 
     async def put(self, table, pairs):
-        return await self.ask('put', table, *(f'{key}={value}' for key, value in pairs.items())) == 'ok'
+        return await self.call('put', table, *(f'{key}={value}' for key, value in pairs.items())) == 'ok'
 
     async def scan(self, table):
-        line = await self.ask('scan', table)
+        line = await self.call('scan', table)
         return None if line is None else dict(pair.split('=') for pair in line.split())
 
     def send(self, number):
@@ -43,11 +43,11 @@ class Store:
 
 
 class Run:
-    """`known` has the pairs that the store must have. `open` is the batch without an answer: the next store decides it for ever."""
+    """`expected` has the pairs that the store must have. `open` is the unacknowledged batch, whose outcome the next store decides for good."""
 
     def __init__(self, rig):
         self.rig, self.counts, self.numbers = rig, rig.counts, itertools.count(1)
-        self.known, self.open, self.store, self.writer, self.stopped, self.bytes = {table: {} for table in TABLES}, None, None, None, False, 0
+        self.expected, self.open, self.store, self.writer, self.stopped, self.bytes = {table: {} for table in TABLES}, None, None, None, False, 0
 
     def batch(self, table):
         number = next(self.numbers)
@@ -61,14 +61,14 @@ class Run:
             if not await store.put(table, pairs):
                 return False
             if self.open is batch:
-                self.known[table] |= pairs
+                self.expected[table] |= pairs
                 self.open = None
-            require(pairs.items() <= self.known[table].items(), 'the old writer has acknowledged a batch that the new one lacks', table, [*pairs])
+            require(pairs.items() <= self.expected[table].items(), 'the old writer has acknowledged a batch that the new one lacks', table, [*pairs])
             self.counts['batch acknowledged'] += 1
             self.bytes += sum(map(len, pairs.values()))
         return True
 
-    async def take_over(self):
+    async def acquire_writer(self):
         """Starts a store, and compares all that it has replayed. Returns False if it has found no cluster in time."""
         store = await Store.start(self.rig)
         for table in TABLES:
@@ -77,12 +77,12 @@ class Run:
                 return False
             if self.open and self.open[0] == table:
                 pairs, self.open = self.open[1], None
-                there = sum(found.get(key) == value for key, value in pairs.items())
-                require(there in (0, BATCH), 'a batch is there in part', table, [*pairs], there)
-                self.counts['open batch found' if there else 'open batch absent'] += 1
-                self.known[table] |= pairs if there else {}
-            differ = sorted({key for key, _ in found.items() ^ self.known[table].items()})
-            require(not differ, 'the store lacks an acknowledged write, or has one that it must not have', table, differ[:8])
+                present = sum(found.get(key) == value for key, value in pairs.items())
+                require(present in (0, BATCH), 'a batch is there in part', table, [*pairs], present)
+                self.counts['open batch found' if present else 'open batch absent'] += 1
+                self.expected[table] |= pairs if present else {}
+            differences = sorted({key for key, _ in found.items() ^ self.expected[table].items()})
+            require(not differences, 'the store lacks an acknowledged write, or has one that it must not have', table, differences[:8])
         self.store = store
         return True
 
@@ -103,12 +103,12 @@ class Run:
             require(used <= DISK_MIB_MAX, 'a disk grows', node.id, used, f'{self.bytes >> 20} MiB written')
 
     async def progress(self):
-        goal = self.counts['batch acknowledged'] + self.rig.random.randint(5, 150)
-        await until('acknowledgements', lambda: self.writer.done() or self.counts['batch acknowledged'] >= goal)
+        target = self.counts['batch acknowledged'] + self.rig.random.randint(5, 150)
+        await until('acknowledgements', lambda: self.writer.done() or self.counts['batch acknowledged'] >= target)
         return not self.writer.done()
 
     async def resume(self):
-        await until('a store that has replayed its logs', self.take_over)
+        await until('a store that has replayed its logs', self.acquire_writer)
         self.stopped, self.writer = False, self.rig.spawn(self.write(self.store))
 
     async def kill_store(self):
@@ -122,10 +122,10 @@ class Run:
             node.start()
 
     async def supersede(self):
-        """A second process takes over while the first one is stopped. The first one then goes on, and must change no log."""
+        """A second process acquires the writer while the first is paused. The first then resumes, and must not change any log."""
         old, self.stopped = self.store, True
         old.send(signal.SIGSTOP)
-        await until('a second store', self.take_over)
+        await until('a second store', self.acquire_writer)
         ends = [log['end'] for log in await self.logs()]
         old.send(signal.SIGCONT)
         require(not (await self.writer and await old.put(*self.batch(self.rig.random.choice(TABLES)))), 'the old writer has acknowledged a new batch')
@@ -152,20 +152,20 @@ class Run:
 
 
 async def remote_wal(rig, kills=100, megabytes=300):
-    """The example `remote_wal` and the nodes are killed, and a second store takes over while the first one is stopped.
+    """The example `remote_wal` and the nodes are killed, and a second store acquires the writer while the first is paused.
 
-    Every acknowledged write is there, no batch is there in part, the old writer never appends again, and the disks stay flat. The load
-    goes on after the kills until so many megabytes are written. REMOTE_WAL names the example's program."""
+    Every acknowledged write survives, batches are atomic, the fenced writer never appends again, and disk usage stays flat. The load
+    continues after the kills until --megabytes are written. REMOTE_WAL names the example's binary."""
     await rig.start(settings=SETTINGS)
     run = Run(rig)
     await run.resume()
     for _ in range(kills):
-        await run.kill(rig.rarest(KILLS, 3))
+        await run.kill(rig.least_frequent(KILLS, 3))
         await run.measure()
     while run.bytes < megabytes << 20:
         require(await run.progress(), 'the store has ended: see store.log')
         await run.measure()
     await run.kill_store()
-    await until('the last replay', run.take_over)
+    await until('the last replay', run.acquire_writer)
     require(all(log['bytes'] <= LOG_BYTES_MAX for log in await run.logs()), 'a log is not trimmed', await run.logs())
-    say(f'{run.bytes >> 20} MiB written')
+    info(f'{run.bytes >> 20} MiB written')

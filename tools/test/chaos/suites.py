@@ -1,10 +1,10 @@
-"""The test suites of three clients of Kafka, against Apache Kafka and against the gateway."""
+"""The test suites of three Kafka clients, run against Apache Kafka and against the gateway."""
 
 import asyncio, json, os, re, shlex, subprocess
 from pathlib import Path
 from typing import Literal
 from kafka import JUDGES, apache, gateway
-from rig import PROJECT, host, must, require, say, until
+from rig import PROJECT, host, run_checked, require, info, until
 from tidelog import run
 
 BROKERS = ','.join(f'{host(id)}:9092' for id in (1, 2, 3))
@@ -57,7 +57,7 @@ async def start_apache(root, settings):
     controllers, processes = [f'{host(id)}:9093' for id in (1, 2, 3)], []
     for id in 1, 2, 3:
         format, serve = apache.broker(root, id, BROKERS.split(','), controllers, settings)
-        await must(*format)
+        await run_checked(*format)
         processes.append(subprocess.Popen(serve, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
 
     async def are_up():
@@ -68,43 +68,43 @@ async def start_apache(root, settings):
 
 
 async def suite(rig, name: Literal['librdkafka', 'franz-go', 'rskafka'] = 'librdkafka', only='', parallel=10, seconds=1200):
-    """Each test of a client that passes against Apache Kafka passes here, or docs/kafka.md names it beside a limit.
+    """Each client test that passes against Apache Kafka must pass here, unless docs/kafka.md lists it as a known limitation.
 
-    `only` is a pattern of names. Apache Kafka's results are kept beside the suite, in apache.json. It fails some tests on a busy host:
+    `only` is a pattern of names. Apache Kafka's results are cached next to the suite, in apache.json. It fails some tests on a busy host:
     delete their lines there to repeat them."""
     os.environ['LD_LIBRARY_PATH'] = str(JUDGES / 'librdkafka/installed/lib')
     tests = {test: rest for test, *rest in globals()[name.replace('-', '_')](rig.root) if re.search(only, test)}
     partitions, creates, delay_ms = (4, 'true', 3000) if name == 'librdkafka' else (1, 'false', 0)
 
     async def results(system, names):
-        room = asyncio.Semaphore(parallel)
+        semaphore = asyncio.Semaphore(parallel)
 
         async def passes(test):
-            async with room:
+            async with semaphore:
                 # Hundreds of the tests' threads would starve the brokers of a small host.
                 code, out, err = await run('nice', 'timeout', '-sKILL', seconds, *tests[test][0])
             Path(rig.root, f'{system} {test.replace("/", " ")}.out').write_text(out + err)
             passed = code == 0 and bool(re.search(tests[test][1], out + err))
-            say(system, test, 'passes' if passed else 'FAILS' if code else 'is skipped')
+            info(system, test, 'passes' if passed else 'FAILS' if code else 'is skipped')
             return test, passed
 
         return dict(await asyncio.gather(*map(passes, names)))
 
-    kept = JUDGES / name / 'apache.json'
-    theirs = json.loads(kept.read_text()) if kept.exists() else {}
-    if missing := [test for test in tests if test not in theirs]:
+    cache_path = JUDGES / name / 'apache.json'
+    kafka_results = json.loads(cache_path.read_text()) if cache_path.exists() else {}
+    if missing := [test for test in tests if test not in kafka_results]:
         settings = {'num.partitions': partitions, 'auto.create.topics.enable': creates, 'group.initial.rebalance.delay.ms': delay_ms}
         processes = await start_apache(rig.root, settings | {'offsets.topic.num.partitions': 16})
-        theirs |= await results('Kafka', missing)
-        kept.write_text(json.dumps(theirs, indent=0))
+        kafka_results |= await results('Kafka', missing)
+        cache_path.write_text(json.dumps(kafka_results, indent=0))
         for process in processes:
             process.kill()
             process.wait()
     settings = dict(PARTITIONS=str(partitions), AUTO_CREATE=creates, REBALANCE_DELAY=f'{delay_ms}ms')
     await rig.start(environment=lambda node: gateway(node) | {f'TIDELOG_KAFKA_{key}': value for key, value in settings.items()})
-    ours = await results('Tidelog', tests)
-    rig.counts.update({'tests': len(tests), 'pass against Kafka': sum(map(theirs.get, tests)), 'pass here': sum(ours.values())})
-    excused = set(re.findall('`([^`]+)`', (PROJECT / 'docs/kafka.md').read_text().partition('## Test suites')[2]))
+    tidelog_results = await results('Tidelog', tests)
+    rig.counts.update({'tests': len(tests), 'pass against Kafka': sum(map(kafka_results.get, tests)), 'pass here': sum(tidelog_results.values())})
+    known_failures = set(re.findall('`([^`]+)`', (PROJECT / 'docs/kafka.md').read_text().partition('## Test suites')[2]))
     require(rig.counts['pass against Kafka'], 'no test passes against Apache Kafka')
-    wrong = [test for test in tests if (ours[test] if test in excused else theirs[test] and not ours[test])]
-    require(not wrong, 'docs/kafka.md has other results for these tests', wrong)
+    mismatches = [test for test in tests if (tidelog_results[test] if test in known_failures else kafka_results[test] and not tidelog_results[test])]
+    require(not mismatches, 'docs/kafka.md has other results for these tests', mismatches)

@@ -1,16 +1,16 @@
-"""Tidelog from outside: its command line, its configuration file and its wire format.
+"""Tidelog's external interfaces: its command line, its configuration file and its wire format.
 
 The wire client is written from docs/formats/wire.md, record.md and core.md, and shares no code with the product."""
 
 import asyncio, base64, collections, contextlib, itertools, json, os, signal, ssl, struct, subprocess
 from time import monotonic as now
-from types import SimpleNamespace as Answer
+from types import SimpleNamespace as Response
 from google_crc32c import value as crc
 
 BIN = os.environ.get('TIDELOG', 'target/release/tidelog')
 REMOTE_WAL = os.environ.get('REMOTE_WAL', os.path.join(os.path.dirname(BIN), 'examples/remote_wal'))
 CORE = NO_END = 2**64 - 1
-# The ordinal of a record is its offset plus 1. The other modules know no offsets. `rest` has the other fields that all replicas must agree on.
+# The ordinal of a record is its offset plus 1. The other modules use only ordinals. `rest` has the other fields that all replicas must agree on.
 Record = collections.namedtuple('Record', 'ordinal generation payload rest', defaults=[None])
 
 # The command line
@@ -20,9 +20,9 @@ READY, PANICKED, ELECTED = '"event":"ready"', 'panicked', 'role=Leader'
 CORE_SNAPSHOT = 'snapshot taken partition=core'
 # In the error of a command that was interrupted.
 REPEAT = 'give the command again'
-# In the errors of a raise before all nodes are upgraded, and of a roll-back after the raise.
+# In the errors for raising the feature level before all nodes are upgraded, and for a rollback after it was raised.
 NOT_UPGRADED, TOO_OLD = 'runs an earlier version', 'is too old'
-ORDERS = {
+ADMIN_COMMANDS = {
     'add': 'member add {node} --address {address} --timeout {seconds}s',
     'replace': 'member replace {node} --address {address} --timeout {seconds}s',
     'replace in place': 'member replace {node} --timeout {seconds}s',
@@ -41,11 +41,11 @@ def reports_torn_write(line):
     return 'WAL opened epoch=' in line and 'findings=0' not in line
 
 
-def configuration(node, founders, settings):
-    """The text of a node's file. `founders` maps ids to addresses, and `settings` maps dotted keys to values."""
-    own = {'id': node.id, 'shards': node.shards, 'data_dir': node.data, 'listen': node.address, 'zone': node.zone}
-    keys = {'profile': ['laptop', 'balanced'], 'cluster.name': 'chaos', **{f'node.{key}': value for key, value in own.items()}, **settings}
-    nodes = ', '.join(f'{{ id = {id}, address = "{address}" }}' for id, address in founders.items())
+def configuration(node, initial_members, settings):
+    """The text of a node's configuration file. `initial_members` maps ids to addresses, and `settings` maps dotted keys to values."""
+    node_keys = {'id': node.id, 'shards': node.shards, 'data_dir': node.data, 'listen': node.address, 'zone': node.zone}
+    keys = {'profile': ['laptop', 'balanced'], 'cluster.name': 'chaos', **{f'node.{key}': value for key, value in node_keys.items()}, **settings}
+    nodes = ', '.join(f'{{ id = {id}, address = "{address}" }}' for id, address in initial_members.items())
     return ''.join(f'{key} = {json.dumps(value)}\n' for key, value in keys.items() if value is not None) + f'cluster.nodes = [{nodes}]\n'
 
 
@@ -91,7 +91,7 @@ class Identity(collections.namedtuple('Identity', 'ca certificate key')):
         return context
 
 
-class Authority:
+class CertificateAuthority:
     """A CA of `tidelog pki`. A holder is the id of a node, or the name of a client."""
 
     def __init__(self, directory):
@@ -122,23 +122,23 @@ async def run(*command, input=b''):
     return process.returncode, out.decode(errors='replace'), err.decode(errors='replace')
 
 
-def printed(line):
-    """A line of `read`, `tail` or `core watch`: a Record, or the dict of an event. A change of a key has the key for a generation."""
-    said = json.loads(line)
-    if 'key' in said:
-        return Record(said['version'], said['key'].encode(), said['value'].encode())
-    return Record(said['offset'] + 1, said['generation'], base64.b64decode(said['payload'])) if 'payload' in said else said
+def parse_line(line):
+    """Parses a line of `read`, `tail` or `core watch` into a Record or an event dict. For a key change, `generation` holds the key."""
+    parsed = json.loads(line)
+    if 'key' in parsed:
+        return Record(parsed['version'], parsed['key'].encode(), parsed['value'].encode())
+    return Record(parsed['offset'] + 1, parsed['generation'], base64.b64decode(parsed['payload'])) if 'payload' in parsed else parsed
 
 
-def outcome(line):
-    """A line of `append`. Its `code` is acked, refused or unknown."""
-    said = json.loads(line)
-    fields = {name: said.get(name) for name in ('sequence', 'index', 'generation', 'error')}
-    return Answer(code=said['outcome'], ordinal=said['offset'] + 1 if 'offset' in said else None, conflict='end' in said, **fields)
+def parse_outcome(line):
+    """Parses a line of `append`. Its `code` is `acked`, `refused` or `unknown`."""
+    parsed = json.loads(line)
+    fields = {name: parsed.get(name) for name in ('sequence', 'index', 'generation', 'error')}
+    return Response(code=parsed['outcome'], ordinal=parsed['offset'] + 1 if 'offset' in parsed else None, conflict='end' in parsed, **fields)
 
 
 class Commands:
-    """Commands for the cluster whose present addresses `addresses` returns. Appends and reads concern partition 0."""
+    """Runs CLI commands against the cluster whose current addresses `addresses` returns. Appends and reads use partition 0."""
 
     def __init__(self, addresses, program=BIN):
         self.addresses, self.program = addresses, program
@@ -153,11 +153,11 @@ class Commands:
         line = self.line(*words, **values, output='json')
         return await asyncio.create_subprocess_exec(*line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
 
-    async def order(self, kind, **values):
-        return await run(*self.line(*ORDERS[kind].format(**values).split()))
+    async def run_admin(self, kind, **values):
+        return await run(*self.line(*ADMIN_COMMANDS[kind].format(**values).split()))
 
     async def follow(self, advice):
-        """Gives a command that `status` names. Returns its output, and the `recover apply` that it may offer, for `accept`."""
+        """Runs a command that `status` suggests. Returns its output, and the `recover apply` that it may offer, for `accept`."""
         _, out, err = await run(*self.line(*advice.split()[1:]))
         return out + err, out.partition('to accept this: tidelog ')[2].split()
 
@@ -171,28 +171,28 @@ class Commands:
         (health,) = await self.json('cluster', 'health', wait='0s')
         return health
 
-    async def places(self, moving=False):
+    async def placements(self, moving=False):
         return await self.json('partition', 'list', *['--moving'] * moving)
 
     async def describe(self, log):
-        """The first partition of a log, or None if it does not answer."""
+        """The first partition of a log, or None if it does not respond."""
         partitions = [partition for line in await self.json('log', 'describe', log) for partition in line['partitions']]
         return partitions[0] if partitions and 'end' in partitions[0] else None
 
     async def read(self, first=None, node=None):
         """The records and the ordinal of the newest one, or None after a failure. With `node`, it reads that node's own copy."""
         code, out, _ = await run(*self.line('read', **{'from': first and first - 1}, node=node, level=node and 'local', output='json'))
-        lines = [printed(line) for line in out.splitlines()]
+        lines = [parse_line(line) for line in out.splitlines()]
         return None if code else (lines[:-1], lines[-1]['end'])
 
     async def append(self, payloads, seconds=None, in_flight=None, expect=None, sequence=None):
         """The outcomes. With `sequence`, the records go into a session, from that number on."""
         values = dict(timeout=seconds and f'{seconds}s', in_flight=in_flight, expect=expect, session=sequence and 's1', first_sequence=sequence)
         _, out, _ = await run(*self.line('append', **values, output='json'), input=b''.join(payload + b'\n' for payload in payloads))
-        return [outcome(line) for line in out.splitlines()]
+        return [parse_outcome(line) for line in out.splitlines()]
 
     async def appender(self):
-        """A process that takes a record on each line, and prints an `outcome` for each."""
+        """A process that reads one record per line, and prints the outcome of each."""
         return await self.spawn('append', in_flight=16, timeout='30s')
 
     async def tail(self, partition=0, first=None, node=None, seconds=None, errors=None):
@@ -212,8 +212,8 @@ CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader
 CODES |= {21: 'expired', 22: 'gap', 23: 'old', 24: 'toolarge', 25: 'crc', 26: 'nopart', 27: 'ahead', 28: 'unavailable', 29: 'invalid'}
 CODES |= {30: 'full', 31: 'full', 32: 'reused', 40: 'mismatch', 42: 'beyond', 43: 'diverged', 44: 'sealed', 45: 'deleted', 46: 'quota', 47: 'unfenced'}
 CODES |= {50: 'denied'}
-NOT_THE_PROTOCOL = 3  # a code of Refused
-UNKNOWN, UNSENT = Answer(code='unknown'), Answer(code='unsent')
+NOT_THE_PROTOCOL = 3  # a rejection code
+UNKNOWN, UNSENT = Response(code='unknown'), Response(code='unsent')
 
 
 def padded(data, unit=64):
@@ -232,8 +232,8 @@ async def read_frame(stream):
     return kind, fields, *[(await stream.readexactly(length + -length % 64))[:length] for length in (meta, payload)]
 
 
-def answers(meta):
-    """Each answer of an Answers frame: its request, the answer, and its bytes."""
+def responses(meta):
+    """Yields each response in a frame of the kind ANSWERS: its request id, the parsed response, and its bytes."""
     at = 0
     while at < len(meta):
         request, code, length, a, b = ANSWER.unpack_from(meta, at)
@@ -242,7 +242,7 @@ def answers(meta):
         fields = {'truncated': dict(first=a + 1), 'beyond': dict(newest=b)}.get(code, {})
         if code == 'appended':
             fields, extra = dict(ordinal=int.from_bytes(extra[:8], 'little') + 1, index=a, generation=b), extra[8:]
-        yield request, Answer(code=code, extra=extra, **fields), padded(raw, 8)
+        yield request, Response(code=code, extra=extra, **fields), padded(raw, 8)
         at += len(padded(raw, 8))
 
 
@@ -266,7 +266,7 @@ def kafka_values(batch):
 
 
 def records(data):
-    """The records of whole entries."""
+    """Yields the records in a buffer of complete entries."""
     at = 0
     while at < len(data):
         length, kind, flags, framed, index, generation, offset, timestamp, count = RECORD.unpack_from(data, at)
@@ -280,20 +280,20 @@ def records(data):
         at += length + -length % 64
 
 
-def relayed(kind, fields, meta, payload, rename, keep):
-    """A node's frame as a proxy passes it on, and whether it has answers. `rename` keeps the length of each address in its bytes."""
-    if kind == ANSWERS and not (meta := b''.join(raw for _, _, raw in answers(meta) if keep())):
+def relay_frame(kind, fields, meta, payload, rename, keep):
+    """A node's frame as a proxy forwards it, and whether it has responses. `rename` must preserve the length of each address."""
+    if kind == ANSWERS and not (meta := b''.join(raw for _, _, raw in responses(meta) if keep())):
         return b'', False
     return frame(kind, fields, rename(meta), payload), kind == ANSWERS
 
 
-def checked(words):
+def with_crc(words):
     return words + struct.pack('<Q', crc(words))
 
 
-def patience(staleness=0, token=(0, 0, 0, 0), seconds=1):
-    """The payload of a read that any replica may keep waiting."""
-    return checked(struct.pack('<6Q8x', seconds * 1_000_000, int(staleness * 1e6), *token))
+def wait_options(staleness=0, token=(0, 0, 0, 0), seconds=1):
+    """The payload of a read request: how long a replica may wait, the staleness bound, and the session's read position."""
+    return with_crc(struct.pack('<6Q8x', seconds * 1_000_000, int(staleness * 1e6), *token))
 
 
 # A request is its kind, the fields f1 to f4, its payload, and perhaps its metadata.
@@ -304,16 +304,16 @@ def open_session(partition, key):
 
 
 def append(partition, batch, session=b'', sequence=0, fence=None):
-    """`batch` is a list of records. `session` is the `extra` of the answer to `open_session`. A fence is (resource, token)."""
+    """`batch` is a list of records. `session` is the `extra` of the response to `open_session`. A fence is (resource, token)."""
     framed, payload = (0, batch[0]) if len(batch) == 1 else (1, encode(*batch))
     conditions = bytes(24) + fence[0].to_bytes(16, 'little') + struct.pack('<Q', fence[1]) if fence else b''
     head = crc(payload) | len(batch) << 32 | framed << 56
     return 44 if fence else 32, partition, int.from_bytes(session, 'little'), sequence, head, payload, conditions
 
 
-def read(partition, first, level='linearizable', most=2 << 20, wait=b''):
-    """`wait` comes from `patience`."""
-    return 34, partition, first - 1, NO_END, most | LEVELS.index(level) << 32, wait or patience(seconds=0)
+def read(partition, first, level='linearizable', max_bytes=2 << 20, wait=b''):
+    """`wait` comes from `wait_options`."""
+    return 34, partition, first - 1, NO_END, max_bytes | LEVELS.index(level) << 32, wait or wait_options(seconds=0)
 
 
 def encode(*fields):
@@ -345,7 +345,7 @@ def command(*fields):
 
 
 def get(key):
-    return 45, CORE, 0, 0, crc(encode(2, key)), patience() + encode(2, key)
+    return 45, CORE, 0, 0, crc(encode(2, key)), wait_options() + encode(2, key)
 
 
 def put(key, value, expected):
@@ -356,7 +356,7 @@ def grant(resource, holder, ttl_ms):
     return command(12, resource, holder, ttl_ms)
 
 
-def keep(token):
+def renew(token):
     return command(14, 1, token)
 
 
@@ -364,30 +364,30 @@ def revoke(token):
     return command(15, token)
 
 
-def found(answer):
-    """The value and the version in the answer to `get`."""
-    return decode(answer.extra, 'nnnbbn')[-2:] if decode(answer.extra, 'nnn')[2] else (None, 0)
+def decode_get(response):
+    """The value and the version in the response to `get`."""
+    return decode(response.extra, 'nnnbbn')[-2:] if decode(response.extra, 'nnn')[2] else (None, 0)
 
 
-def result(answer):
+def result(response):
     """The result of a command of the core, as a name and numbers."""
-    if answer.code != 'appended' or not answer.extra:
-        return ('unknown',) if answer.code in ('appended', 'unknown') else ('refused',)
-    kind, a, b = decode(answer.extra, 'nnn')
+    if response.code != 'appended' or not response.extra:
+        return ('unknown',) if response.code in ('appended', 'unknown') else ('refused',)
+    kind, a, b = decode(response.extra, 'nnn')
     return {0: ('put', a), 2: ('conflict',), 3: ('granted', a, b), 5: ('refused',) if a else ('kept',)}.get(kind, ('refused',))
 
 
 class Connection:
-    """A client's connection. When it ends, each open request gets the answer UNKNOWN."""
+    """A client connection. When it closes, each pending request gets the response UNKNOWN."""
 
     # The event loop has only weak references to its tasks.
     receivers = set()
 
     @classmethod
     async def open(cls, address, seconds=1, tls=None):
-        """None if the node does not greet, or has not joined a cluster yet. `tls` is a context of `ssl`."""
+        """Returns None if the node sends no hello, or has not joined a cluster yet. `tls` is an `ssl` context."""
         self = cls()
-        self.pending, self.numbers, self.dead, self.heard, self.writer = {}, itertools.count(1), False, now(), None
+        self.pending, self.numbers, self.dead, self.last_frame_at, self.writer = {}, itertools.count(1), False, now(), None
         with contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(seconds):
                 reader, self.writer = await asyncio.open_connection(*address.split(':'), ssl=tls)
@@ -403,21 +403,21 @@ class Connection:
 
     async def receive(self, reader):
         with contextlib.closing(self), contextlib.suppress(OSError, EOFError):
-            while (got := await read_frame(reader))[0] != REFUSED:
-                (kind, fields, meta, payload), self.heard = got, now()
+            while (received := await read_frame(reader))[0] != REFUSED:
+                (kind, fields, meta, payload), self.last_frame_at = received, now()
                 if kind == RECORDS:
-                    wanted = [record for record in records(payload) if fields[1] < record.ordinal <= fields[2]]
-                    self.resolve(fields[0], Answer(code='records', end=fields[2] + 1, newest=struct.unpack_from('<8xQ', meta)[0], records=wanted))
+                    requested = [record for record in records(payload) if fields[1] < record.ordinal <= fields[2]]
+                    self.resolve(fields[0], Response(code='records', end=fields[2] + 1, newest=struct.unpack_from('<8xQ', meta)[0], records=requested))
                 elif kind == ANSWERS:
-                    for request, answer, _ in answers(meta):
-                        self.resolve(request, answer)
-            if got[1][0] == NOT_THE_PROTOCOL:
+                    for request, response, _ in responses(meta):
+                        self.resolve(request, response)
+            if received[1][0] == NOT_THE_PROTOCOL:
                 for request in list(self.pending):
-                    self.resolve(request, Answer(code='invalid', extra=got[2]))
+                    self.resolve(request, Response(code='invalid', extra=received[2]))
 
-    def resolve(self, request, answer):
+    def resolve(self, request, response):
         if future := self.pending.pop(request, None):
-            future.set_result(answer)
+            future.set_result(response)
 
     def close(self):
         if not self.dead:
@@ -430,7 +430,7 @@ class Connection:
         return self.tag, partition, generation, index
 
     def send(self, request):
-        """The future of the answer. It must not be cancelled."""
+        """Returns a future of the response, which must not be cancelled."""
         number, kind, fields, (payload, *meta) = next(self.numbers), request[0], request[1:5], request[5:]
         future = self.pending[number] = asyncio.get_running_loop().create_future()
         if self.dead or self.writer.is_closing():
@@ -439,11 +439,11 @@ class Connection:
             self.writer.write(frame(kind, (number, *fields), *meta, payload=payload))
         return future
 
-    async def ask(self, request, seconds=5, silence=5):
+    async def call(self, request, seconds=5, silence=5):
         """A node sends keep-alives to a client that waits, so the connection is closed after `silence` seconds without a frame."""
-        answer, end = self.send(request), now() + seconds
-        while not answer.done() and now() < end:
-            await asyncio.wait([answer], timeout=min(silence, end - now()))
-            if not answer.done() and now() - self.heard >= silence:
+        response, end = self.send(request), now() + seconds
+        while not response.done() and now() < end:
+            await asyncio.wait([response], timeout=min(silence, end - now()))
+            if not response.done() and now() - self.last_frame_at >= silence:
                 self.close()
-        return answer.result() if answer.done() else UNKNOWN
+        return response.result() if response.done() else UNKNOWN

@@ -1,5 +1,5 @@
-//! This crate has no code. Its manifest enables features of dependencies that the program does not need itself.
+//! This crate has no code. Its manifest enables dependency features that the `tidelog` binary does not need itself.
 //!
-//! Cargo chooses the features of each dependency anew for every command. Without this crate, `cargo test --workspace`
-//! would enable a few more than `cargo run`, and compile most of Tidelog again. `docs/design/build.md` says how to update
-//! the list.
+//! Cargo resolves the features of each dependency separately for every command. Without this crate,
+//! `cargo test --workspace` would enable a few more features than `cargo run`, and so recompile most of Tidelog.
+//! `docs/design/build.md` explains how to update the list.

@@ -1,7 +1,7 @@
 //! `cargo xtask`: one entry point for the commands that contributors run.
 //!
-//! Each task is a script in `tools/xtask/scripts` or a Cargo command. This program only lists and starts them. It has no
-//! dependencies, so it compiles in a moment.
+//! Each task is a script in `tools/xtask/scripts` or a Cargo command. This program only lists and starts the tasks. It
+//! has no dependencies, so it compiles quickly.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -97,11 +97,11 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     let mut command = task.command();
-    // Cargo describes this package in these variables. A build script that reads one would otherwise run again.
-    let is_about_this_package =
+    // Cargo sets these variables to describe the xtask package. Remove them, because a build script that reads one
+    // would otherwise be rerun.
+    let is_cargo_package_var =
         |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_about_this_package))
-    {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_cargo_package_var)) {
         command.env_remove(name);
     }
     eprintln!("error: cannot start the task {}: {}", task.name(), command.args(arguments).exec());

@@ -1,7 +1,7 @@
-//! The floods of the isolation benchmark.
+//! The request floods that the hostile client sends in the isolation benchmark.
 
 use super::{NODES, Tenant};
-use crate::Failure;
+use crate::BoxError;
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidelog::internal::request::{Operation, Read, Request, Until};
 use tidelog::writes::Authority;
-use tidelog::{Batch, Error, Level};
+use tidelog::{Batch, ConsistencyLevel, Error};
 use tidelog_metadata::{Command, LogSpec, Query};
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest};
 use tidelog_types::{LogId, NodeId, Offset, PartitionId, SessionKey};
 
-/// The name of the hostile client, of its log, and the prefix of its rights.
+/// The name of the hostile client and of its log, and the prefix for which it has permissions.
 pub(super) const NAME: &str = "hostile";
 const CONNECTIONS: u32 = 4;
 const WAIT: Duration = Duration::from_secs(2);
@@ -28,25 +28,25 @@ pub(super) enum Flood {
     LargeAppends,
     /// Reads of 1 MiB
     Reads,
-    /// Such reads, of the kind that may wait
+    /// Long-polling reads of 1 MiB
     Tails,
     /// Trims that change nothing
     Trims,
     /// New sessions
     Sessions,
-    /// Changes of keys
+    /// Writes of metadata keys
     Puts,
-    /// Watches that wait, between changes of other keys
+    /// Pending watches, mixed with writes of other keys
     Watches,
-    /// Watches from the oldest version on
+    /// Watches that start at the oldest version
     OldWatches,
-    /// Grants of leases
+    /// Lease grants
     Leases,
-    /// Requests for the status
+    /// Status requests
     Status,
-    /// Requests without their right
+    /// Requests without the required permission
     Denied,
-    /// TLS handshakes of a stranger
+    /// TLS handshakes of an unauthenticated client
     Handshakes,
     /// Logs that are created and deleted
     Logs,
@@ -55,14 +55,15 @@ pub(super) enum Flood {
 impl Flood {
     /// Writes the records or the history that the flood reads.
     pub(super) fn prepare(self, tenant: &Tenant) -> Result<(), Error> {
-        let (writes, count) = match self {
+        let (write_flood, count) = match self {
             Flood::Reads | Flood::Tails => (Flood::LargeAppends, 4 * NODES),
             Flood::OldWatches => (Flood::Puts, 16_000),
             _ => return Ok(()),
         };
-        let record = writes.record();
-        let pending =
-            Vec::from_iter((0..count).map(|n| tenant.client.request(writes.request(tenant, n, &record))));
+        let record = write_flood.record();
+        let pending = Vec::from_iter(
+            (0..count).map(|n| tenant.client.request(write_flood.request(tenant, n, &record))),
+        );
         pending.into_iter().try_for_each(|it| it.wait().map(drop))
     }
 
@@ -70,7 +71,7 @@ impl Flood {
         vec![7; if self == Flood::LargeAppends { 1 << 20 } else { 128 }].into()
     }
 
-    fn in_flight(self) -> usize {
+    fn in_flight_max(self) -> usize {
         match self {
             Flood::LargeAppends | Flood::Logs => 48,
             Flood::Reads | Flood::Tails | Flood::Status | Flood::Handshakes => 256,
@@ -83,13 +84,14 @@ impl Flood {
             (tenant.log.partition((n % NODES) as u32).id(), format!("{NAME}-{}", n % 10_000));
         let watch = |from| {
             let query = Query::Changes { prefix: format!("{NAME}/").into(), from };
-            ClientRequest::query(PartitionId::CORE, query.encode(), Level::Local).wait_for_answer(WAIT)
+            ClientRequest::query(PartitionId::CORE, query.encode(), ConsistencyLevel::Local)
+                .wait_for_result(WAIT)
         };
         let command = |command| ClientRequest::command(&command);
         let request = match self {
             Flood::Appends | Flood::LargeAppends => ClientRequest::append(partition, record.clone()),
             Flood::Reads | Flood::Tails => {
-                let mut read = ClientRequest::read(partition, .., Level::Local);
+                let mut read = ClientRequest::read(partition, .., ConsistencyLevel::Local);
                 if let (Flood::Tails, Request::Read(Read::Records { wait_policy, .. })) =
                     (self, &mut read.request)
                 {
@@ -107,7 +109,7 @@ impl Flood {
                 command(Command::Put { key: name.into(), value: vec![7; 64], expected: None, lease: 0 })
             }
             Flood::OldWatches => watch(1),
-            Flood::Leases => command(Command::Grant { resource: name, holder: NAME.into(), time_ms: 1000 }),
+            Flood::Leases => command(Command::Grant { resource: name, holder: NAME.into(), ttl_ms: 1000 }),
             Flood::Status => ClientRequest::status(Target::Node(NodeId(1 + n % NODES))),
             Flood::Denied | Flood::Handshakes => ClientRequest::append(PartitionId(0), record.clone()),
             Flood::Logs if n.is_multiple_of(2) => {
@@ -118,49 +120,50 @@ impl Flood {
         request.on_lane((n / NODES) as u32 % CONNECTIONS)
     }
 
-    /// Floods until `stop` is set, and returns the number of answers until then.
-    pub(super) fn run(self, tenant: &Tenant, stop: &AtomicBool) -> Result<u64, Failure> {
+    /// Floods until `stop` is set, and returns the number of responses received.
+    pub(super) fn run(self, tenant: &Tenant, stop: &AtomicBool) -> Result<u64, BoxError> {
         if self == Flood::Handshakes {
-            return Ok(self.storm(tenant, stop)?);
+            return Ok(self.flood_handshakes(tenant, stop)?);
         }
         let client = Client::connect(tenant.options.clone().connections_per_node(CONNECTIONS))?;
-        let (mut queue, record, mut done) = (client.raw_queue(), self.record(), Vec::new());
-        let (mut sent, mut answered) = (0, 0);
+        let (mut queue, record, mut completions) = (client.raw_queue(), self.record(), Vec::new());
+        let (mut sent, mut responses) = (0, 0);
         while !stop.load(Ordering::Relaxed) {
-            while queue.in_flight() < self.in_flight() {
+            while queue.in_flight() < self.in_flight_max() {
                 queue.request(sent, self.request(tenant, sent, &record))?;
                 sent += 1;
             }
-            queue.wait(Some(Duration::from_millis(50)), &mut done);
-            for outcome in done.drain(..).map(|it| it.outcome) {
+            queue.wait(Some(Duration::from_millis(50)), &mut completions);
+            for outcome in completions.drain(..).map(|it| it.outcome) {
                 match outcome {
-                    // A flood that is refused would measure nothing.
+                    // If the requests of a flood were rejected, the run would measure nothing.
                     Err(error) if !matches!(self, Flood::Denied | Flood::Sessions) => {
                         return Err(format!("the flood {self:?} has failed: {error}").into());
                     }
-                    _ => answered += 1,
+                    _ => responses += 1,
                 }
             }
         }
         drop(queue);
         client.close();
-        Ok(answered)
+        Ok(responses)
     }
 
-    /// Sends copies of one ClientHello, which costs the stranger no cryptography.
-    fn storm(self, Tenant { options, .. }: &Tenant, stop: &AtomicBool) -> std::io::Result<u64> {
-        let hello = options.tls.as_ref().expect("the nodes use TLS").dialled().encode(&[]);
-        let (mut open, mut answered) = (VecDeque::new(), 0);
+    /// Sends copies of one ClientHello, so that the unauthenticated client does no cryptographic work.
+    fn flood_handshakes(self, Tenant { options, .. }: &Tenant, stop: &AtomicBool) -> std::io::Result<u64> {
+        let hello = options.tls.as_ref().expect("the nodes use TLS").client_layer().encode(&[]);
+        let (mut connections, mut responses) = (VecDeque::new(), 0);
         for address in options.addresses.iter().cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
             let mut stream = TcpStream::connect(address.to_string())?;
             stream.set_read_timeout(Some(WAIT))?;
             stream.write_all(&hello)?;
-            open.push_back(stream);
-            if open.len() >= self.in_flight() {
-                answered +=
-                    open.pop_front().and_then(|mut oldest| oldest.read(&mut [0]).ok()).unwrap_or(0) as u64;
+            connections.push_back(stream);
+            if connections.len() >= self.in_flight_max() {
+                responses +=
+                    connections.pop_front().and_then(|mut oldest| oldest.read(&mut [0]).ok()).unwrap_or(0)
+                        as u64;
             }
         }
-        Ok(answered)
+        Ok(responses)
     }
 }

@@ -1,6 +1,6 @@
-//! Baseline with blocking calls: one thread, `pwrite` and `fdatasync` of the standard library.
+//! The blocking baseline, which calls the standard library's `pwrite` and `fdatasync` on one thread.
 
-use super::{FILE_BYTES, RingCursor, file_maker, write_one};
+use super::{FILE_BYTES, RingCursor, setup_io, write_next_batch};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
@@ -25,12 +25,13 @@ impl BlockingTarget {
     /// Creates the baseline, with its file in `dir`.
     ///
     /// # Errors
-    /// If the file cannot be made, or not opened for direct I/O.
+    /// If the file cannot be created, or cannot be opened for direct I/O.
     pub fn open(dir: &Path) -> Result<BlockingTarget, BenchError> {
-        let scratch = ScratchFile::create(&mut *file_maker()?, dir, FILE_BYTES)?;
+        let scratch = ScratchFile::create(&mut *setup_io()?, dir, FILE_BYTES)?;
         let path = scratch.path();
         let file = File::options().write(true).custom_flags(libc::O_DIRECT).open(path);
-        let file = file.map_err(|source| BenchError::File { what: "open", path: path.to_owned(), source })?;
+        let file =
+            file.map_err(|source| BenchError::File { operation: "open", path: path.to_owned(), source })?;
         Ok(BlockingTarget {
             file,
             batcher: Batcher::new(BufferPool::new(32 << 20)),
@@ -45,12 +46,13 @@ impl Target for BlockingTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         let (file, path) = (&self.file, self.scratch.path());
-        write_one(&mut self.batcher, &mut self.cursor, until, done, |bytes, offset| {
-            let failed = |what| move |source| BenchError::File { what, path: path.to_owned(), source };
-            file.write_all_at(&bytes, offset).map_err(failed("write"))?;
-            file.sync_data().map_err(failed("sync"))
+        write_next_batch(&mut self.batcher, &mut self.cursor, deadline, results, |bytes, offset| {
+            let map_error =
+                |operation| move |source| BenchError::File { operation, path: path.to_owned(), source };
+            file.write_all_at(&bytes, offset).map_err(map_error("write"))?;
+            file.sync_data().map_err(map_error("sync"))
         })
     }
 

@@ -1,9 +1,9 @@
-//! Baseline with the executor glommio: one direct write and one `fdatasync` for each batch.
+//! The glommio baseline, which issues one direct write and one `fdatasync` for each batch.
 //!
 //! Glommio's direct files write only from its own buffers, so each batch is copied into one. That copy is part of the
 //! cost of using it.
 
-use super::{FILE_BYTES, RingCursor, file_maker, write_one};
+use super::{FILE_BYTES, RingCursor, setup_io, write_next_batch};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
@@ -21,27 +21,27 @@ pub struct GlommioTarget {
     batcher: Batcher,
     cursor: RingCursor,
     executor: LocalExecutor,
-    /// Removed last.
+    /// Declared last, so that the file is removed after everything else is dropped.
     _scratch: ScratchFile,
 }
 
-fn failed(what: &'static str) -> impl FnOnce(GlommioError<()>) -> BenchError {
-    move |error| BenchError::Target(format!("glommio: {what}: {error}"))
+fn map_error(operation: &'static str) -> impl FnOnce(GlommioError<()>) -> BenchError {
+    move |error| BenchError::Target(format!("glommio: {operation}: {error}"))
 }
 
 impl GlommioTarget {
     /// Creates the baseline, with its file in `dir`.
     ///
     /// # Errors
-    /// If io_uring is not there, not enough memory may be locked, or the file cannot be made.
+    /// If io_uring is unavailable, the locked-memory limit is too low, or the file cannot be created.
     pub fn open(dir: &Path) -> Result<GlommioTarget, BenchError> {
-        let scratch = ScratchFile::create(&mut *file_maker()?, dir, FILE_BYTES)?;
-        let executor = LocalExecutorBuilder::new(Placement::Unbound).make().map_err(failed("executor"))?;
+        let scratch = ScratchFile::create(&mut *setup_io()?, dir, FILE_BYTES)?;
+        let executor = LocalExecutorBuilder::new(Placement::Unbound).make().map_err(map_error("executor"))?;
         let path = scratch.path().to_owned();
         let file =
             executor.run(async move { OpenOptions::new().write(true).read(true).dma_open(path).await });
         Ok(GlommioTarget {
-            file: file.map_err(failed("open"))?,
+            file: file.map_err(map_error("open"))?,
             batcher: Batcher::new(BufferPool::new(32 << 20)),
             cursor: RingCursor::new(scratch.bytes()),
             executor,
@@ -55,17 +55,17 @@ impl Target for GlommioTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         let (file, executor) = (&self.file, &self.executor);
-        write_one(&mut self.batcher, &mut self.cursor, until, done, |bytes, offset| {
+        write_next_batch(&mut self.batcher, &mut self.cursor, deadline, results, |bytes, offset| {
             executor.run(async {
                 let mut buffer = file.alloc_dma_buffer(bytes.len());
                 buffer.as_bytes_mut().copy_from_slice(&bytes);
-                let written = file.write_at(buffer, offset).await.map_err(failed("write"))?;
+                let written = file.write_at(buffer, offset).await.map_err(map_error("write"))?;
                 if written != bytes.len() {
                     return Err(BenchError::Target("a write to a file of zeros was short".into()));
                 }
-                file.fdatasync().await.map_err(failed("sync"))
+                file.fdatasync().await.map_err(map_error("sync"))
             })
         })
     }
@@ -76,6 +76,6 @@ impl Target for GlommioTarget {
 
     fn close(self: Box<Self>) -> Result<(), BenchError> {
         let GlommioTarget { file, executor, .. } = *self;
-        executor.run(file.close()).map_err(failed("close"))
+        executor.run(file.close()).map_err(map_error("close"))
     }
 }

@@ -1,9 +1,9 @@
-//! Baselines: other ways to write the same batches to the same disk.
+//! Baselines: reference implementations that write the same batches to the same disk without a log engine.
 //!
-//! Each baseline takes the same records from the same load and frames them with the same checksums into the
-//! same batches. It makes each batch durable, in a file filled with zeros, before it acknowledges. So only
-//! the way to the disk differs. The raw baseline and the blocking one are always available. The two executors
-//! need the feature `baselines`.
+//! Each baseline receives the same records from the same load generator, and frames them into the same checksummed
+//! batches. It makes each batch durable in a zero-filled file before it acknowledges the records, so only the I/O path
+//! differs. The raw and the blocking baseline are always available, whereas the two async executors need the
+//! `baselines` feature.
 
 mod blocking;
 #[cfg(feature = "baselines")]
@@ -29,13 +29,13 @@ use tidelog_io::{BackEnd, SyncMode};
 /// The kind of a baseline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Baseline {
-    /// The I/O back-end alone, without an engine. It is the lower bound of the cost.
+    /// Tidelog's I/O back-end alone, without an engine. It gives a lower bound on the cost of a durable write.
     Raw,
     /// `pwrite` and `fdatasync` of the standard library, on the load generator's thread.
     Blocking,
-    /// The executor glommio.
+    /// The glommio executor.
     Glommio,
-    /// The executor tokio-uring.
+    /// The tokio-uring executor.
     TokioUring,
 }
 
@@ -50,11 +50,11 @@ impl Baseline {
         }
     }
 
-    /// Opens the baseline in `dir`. `back_end`, `sync` and `depth` (batches in flight) apply only to the raw one. The
-    /// others write one batch at a time and sync with `fdatasync`, which is all that they offer.
+    /// Opens the baseline in `dir`. `back_end`, `sync` and `depth` (the number of batches in flight) apply only to the
+    /// raw baseline. The others write one batch at a time and use `fdatasync`, because that is all they support.
     ///
     /// # Errors
-    /// If it is not in this build, or cannot be opened here.
+    /// If the baseline is not compiled into this build, or cannot be opened on this host.
     pub fn open(
         self,
         dir: &Path,
@@ -75,7 +75,7 @@ impl Baseline {
     }
 }
 
-/// The write position in a file that is used as a ring.
+/// The write position in a file that is used as a ring buffer.
 #[derive(Debug)]
 struct RingCursor {
     offset: u64,
@@ -83,7 +83,7 @@ struct RingCursor {
     batches: u64,
 }
 
-/// Bytes of the file, after which it starts again from the beginning.
+/// The size of a baseline's file. Writes wrap around to the beginning when they reach the end.
 pub(crate) const FILE_BYTES: u64 = 256 << 20;
 
 impl RingCursor {
@@ -92,7 +92,7 @@ impl RingCursor {
     }
 
     /// Returns the offset for the next batch of `bytes`, and advances.
-    fn place(&mut self, bytes: usize) -> u64 {
+    fn allocate(&mut self, bytes: usize) -> u64 {
         let bytes = bytes as u64;
         if self.offset + bytes > self.file_bytes {
             self.offset = 0;
@@ -104,27 +104,28 @@ impl RingCursor {
     }
 }
 
-/// Takes the next batch, writes it with `write`, and reports its records as done.
-fn write_one(
+/// Writes the next batch with `write` and reports its records as acknowledged. If no batch is pending, this sleeps
+/// until `deadline`.
+fn write_next_batch(
     batcher: &mut Batcher,
     cursor: &mut RingCursor,
-    until: Moment,
-    done: &mut Vec<RecordResult>,
+    deadline: Moment,
+    results: &mut Vec<RecordResult>,
     write: impl FnOnce(bytes::Bytes, u64) -> Result<(), BenchError>,
 ) -> Result<(), BenchError> {
     match batcher.take() {
         Some(batch) => {
-            let offset = cursor.place(batch.bytes.len());
+            let offset = cursor.allocate(batch.bytes.len());
             write(batch.bytes, offset)?;
-            done.extend(batch.tags.into_iter().map(|tag| RecordResult { tag, outcome: Outcome::Acked }));
+            results.extend(batch.tags.into_iter().map(|tag| RecordResult { tag, outcome: Outcome::Acked }));
         }
-        None => std::thread::park_timeout(until.since(clock::now())),
+        None => std::thread::park_timeout(deadline.since(clock::now())),
     }
     Ok(())
 }
 
-/// A back-end just to make files with.
-fn file_maker() -> Result<Box<dyn tidelog_io::Io>, BenchError> {
+/// Opens a blocking back-end that is only used to create the scratch file.
+fn setup_io() -> Result<Box<dyn tidelog_io::Io>, BenchError> {
     Ok(tidelog_io::open_back_end(BackEnd::Blocking, &tidelog_io::IoOptions::small())?)
 }
 
@@ -136,7 +137,7 @@ mod tests {
     use core::time::Duration;
 
     #[test]
-    fn each_one_in_this_build_takes_a_load() {
+    fn every_available_baseline_handles_load() {
         for (baseline, back_end, depth) in [
             (Baseline::Raw, BackEnd::Uring, 2),
             (Baseline::Raw, BackEnd::Blocking, 1),
@@ -147,28 +148,32 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let mut target = match baseline.open(dir.path(), back_end, SyncMode::Fdatasync, depth) {
                 Ok(target) => target,
-                // Not in this build, or io_uring is forbidden here, which other tests report.
+                // The baseline is not in this build, or io_uring is not permitted on this host, which other tests
+                // report.
                 Err(BenchError::NotBuilt { .. } | BenchError::BackEnd(_)) => continue,
                 Err(error) => panic!("{baseline:?}: {error}"),
             };
             let meter = Meter::new(Some(dir.path()), Vec::new());
-            let mut measured = Measurements::new(Duration::from_secs(1));
+            let mut measurements = Measurements::new(Duration::from_secs(1));
             let mut driver = LoadDriver::new(Pace::Closed { writers: 20 }, 5000).unwrap();
-            let (warm, measure) = (Duration::from_millis(1), Duration::from_millis(20));
-            while measured.acked < 40 {
-                driver.span(&mut *target, &meter, warm, measure, &mut measured).unwrap();
+            let (warm_up, window) = (Duration::from_millis(1), Duration::from_millis(20));
+            while measurements.acked < 40 {
+                driver.run_round(&mut *target, &meter, warm_up, window, &mut measurements).unwrap();
             }
             let batches = target.batches().unwrap();
-            assert!(batches >= measured.batches.unwrap() && batches > 0, "{baseline:?}: {batches} batches");
+            assert!(
+                batches >= measurements.batches.unwrap() && batches > 0,
+                "{baseline:?}: {batches} batches"
+            );
             target.close().unwrap();
             assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "{baseline:?}");
         }
     }
 
     #[test]
-    fn places_wrap_before_the_end() {
+    fn ring_cursor_wraps_before_end_of_file() {
         let mut cursor = RingCursor::new(10_000);
-        assert_eq!([cursor.place(4096), cursor.place(4096), cursor.place(4096)], [0, 4096, 0]);
+        assert_eq!([cursor.allocate(4096), cursor.allocate(4096), cursor.allocate(4096)], [0, 4096, 0]);
         assert_eq!(cursor.batches, 3);
     }
 }

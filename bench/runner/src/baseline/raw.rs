@@ -1,8 +1,8 @@
-//! The raw baseline: batches of checksummed records with one durable write each, straight through the I/O
-//! interface.
+//! The raw baseline, which writes each batch of checksummed records with one durable write, directly through Tidelog's
+//! I/O interface.
 //!
-//! This is the least work that any engine must do on this host: no index, no elections, no segments, no
-//! recovery. The difference to Tidelog is the cost of all of these.
+//! This is the minimum work that any engine must do on this host, with no index, elections, segments or recovery. The
+//! difference from Tidelog's results is the cost of those features.
 
 use super::{FILE_BYTES, RingCursor};
 use crate::batch::Batcher;
@@ -17,7 +17,7 @@ use tidelog_io::{
 };
 use tidelog_types::filled;
 
-/// Most batches in flight.
+/// The maximum number of batches in flight.
 pub const DEPTH_MAX: usize = 8;
 
 /// The baseline that writes directly through the I/O interface.
@@ -26,10 +26,10 @@ pub struct RawTarget {
     file: FileId,
     cursor: RingCursor,
     batcher: Batcher,
-    /// The tags of the records in flight, indexed by the operation's number.
-    flying: Vec<Option<Vec<u64>>>,
+    /// The record tags of each batch in flight, indexed by the value of the write's I/O tag.
+    in_flight: Vec<Option<Vec<u64>>>,
     completions: Vec<Completion>,
-    /// Removed last.
+    /// Declared last, so that the file is removed after everything else is dropped.
     _scratch: ScratchFile,
 }
 
@@ -37,7 +37,7 @@ impl RawTarget {
     /// Creates the baseline, with its file in `dir` and up to `depth` batches in flight.
     ///
     /// # Errors
-    /// If the back-end cannot be opened or the file not made.
+    /// If the back-end cannot be opened or the file cannot be created.
     pub fn open(
         dir: &Path,
         back_end: BackEnd,
@@ -55,22 +55,22 @@ impl RawTarget {
             io,
             file,
             cursor: RingCursor::new(scratch.bytes()),
-            flying: vec![None; depth],
+            in_flight: vec![None; depth],
             completions: Vec::new(),
             _scratch: scratch,
         })
     }
 
-    fn start_batches(&mut self) {
-        for (number, place) in (0u64..).zip(&mut self.flying) {
-            if place.is_some() {
+    fn submit_batches(&mut self) {
+        for (index, slot) in (0u64..).zip(&mut self.in_flight) {
+            if slot.is_some() {
                 continue;
             }
             let Some(batch) = self.batcher.take() else { return };
-            let offset = self.cursor.place(batch.bytes.len());
+            let offset = self.cursor.allocate(batch.bytes.len());
             let op = Op::WriteDurable { file: self.file, offset, data: vec![batch.bytes] };
-            self.io.submit(IoTag { class: IoClass::Other, value: number }, op);
-            *place = Some(batch.tags);
+            self.io.submit(IoTag { class: IoClass::Other, value: index }, op);
+            *slot = Some(batch.tags);
         }
     }
 }
@@ -80,15 +80,15 @@ impl Target for RawTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
-        self.start_batches();
-        let deadline = self.io.clock().now.after(until.since(clock::now()));
-        self.io.poll(Wait::Until(deadline), &mut self.completions);
+    fn poll(&mut self, wait_until: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+        self.submit_batches();
+        let io_deadline = self.io.clock().now.after(wait_until.since(clock::now()));
+        self.io.poll(Wait::Until(io_deadline), &mut self.completions);
         for completion in self.completions.drain(..) {
             completion.result?;
-            let place = usize::try_from(completion.tag.value).ok().and_then(|n| self.flying.get_mut(n));
-            let tags = place.and_then(Option::take).unwrap_or_default();
-            done.extend(tags.into_iter().map(|tag| RecordResult { tag, outcome: Outcome::Acked }));
+            let slot = usize::try_from(completion.tag.value).ok().and_then(|n| self.in_flight.get_mut(n));
+            let tags = slot.and_then(Option::take).unwrap_or_default();
+            results.extend(tags.into_iter().map(|tag| RecordResult { tag, outcome: Outcome::Acked }));
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! Baseline with the executor tokio-uring: one write and one `fdatasync` for each batch.
+//! The tokio-uring baseline, which issues one write and one `fdatasync` for each batch.
 
-use super::{FILE_BYTES, RingCursor, file_maker, write_one};
+use super::{FILE_BYTES, RingCursor, setup_io, write_next_batch};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
@@ -27,14 +27,15 @@ impl TokioUringTarget {
     /// Creates the baseline, with its file in `dir`.
     ///
     /// # Errors
-    /// If io_uring is not there, or the file cannot be made.
+    /// If io_uring is unavailable, or the file cannot be created.
     pub fn open(dir: &Path) -> Result<TokioUringTarget, BenchError> {
-        let scratch = ScratchFile::create(&mut *file_maker()?, dir, FILE_BYTES)?;
+        let scratch = ScratchFile::create(&mut *setup_io()?, dir, FILE_BYTES)?;
         let path = scratch.path();
-        let failed = |what| move |source| BenchError::File { what, path: path.to_owned(), source };
-        let runtime = Runtime::new(&tokio_uring::builder()).map_err(failed("tokio-uring"))?;
+        let map_error =
+            |operation| move |source| BenchError::File { operation, path: path.to_owned(), source };
+        let runtime = Runtime::new(&tokio_uring::builder()).map_err(map_error("tokio-uring"))?;
         let file = std::fs::File::options().write(true).custom_flags(libc::O_DIRECT).open(path);
-        let file = file.map_err(failed("open"))?;
+        let file = file.map_err(map_error("open"))?;
         let file = runtime.block_on(async { File::from_std(file) });
         Ok(TokioUringTarget {
             file,
@@ -51,17 +52,18 @@ impl Target for TokioUringTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         let (file, path, runtime) = (&self.file, self.scratch.path(), &self.runtime);
-        write_one(&mut self.batcher, &mut self.cursor, until, done, |bytes, offset| {
-            let failed = |what| move |source| BenchError::File { what, path: path.to_owned(), source };
+        write_next_batch(&mut self.batcher, &mut self.cursor, deadline, results, |bytes, offset| {
+            let map_error =
+                |operation| move |source| BenchError::File { operation, path: path.to_owned(), source };
             let length = bytes.len();
             runtime.block_on(async {
                 let (written, _) = file.write_at(bytes, offset).submit().await;
-                if written.map_err(failed("write"))? != length {
+                if written.map_err(map_error("write"))? != length {
                     return Err(BenchError::Target("a write to a file of zeros was short".into()));
                 }
-                file.sync_data().await.map_err(failed("sync"))
+                file.sync_data().await.map_err(map_error("sync"))
             })
         })
     }
@@ -73,6 +75,6 @@ impl Target for TokioUringTarget {
     fn close(self: Box<Self>) -> Result<(), BenchError> {
         let TokioUringTarget { file, runtime, scratch, .. } = *self;
         let path = scratch.path().to_owned();
-        runtime.block_on(file.close()).map_err(|source| BenchError::File { what: "close", path, source })
+        runtime.block_on(file.close()).map_err(|source| BenchError::File { operation: "close", path, source })
     }
 }

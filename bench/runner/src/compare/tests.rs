@@ -1,72 +1,87 @@
-use super::noise::Noise;
+use super::noise::NoisyHost;
 use super::*;
 use crate::report::DeviceSample;
 
-/// Lets B, which has the given speed, take turns with A. The second round of each pair is 10 % faster.
-fn turns(seed: u64, pairs: usize, speed: f64) -> Comparison {
-    let (mut noise, mut coin, mut count) = (Noise::new(seed, 0.05), Random::new(!seed), 0);
+/// Compares A with a B of the given relative `speed` in interleaved rounds. The second round of each pair is 10 %
+/// faster.
+fn compare_interleaved(seed: u64, pairs: usize, speed: f64) -> Comparison {
+    let (mut host, mut random, mut count) = (NoisyHost::new(seed, 0.05), Random::new(!seed), 0);
     let mut round = |side: usize| {
         count += 1;
-        Ok::<_, ()>(noise.run(1, [1.0, speed][side] * [1.1, 1.0][count % 2]))
+        Ok::<_, ()>(host.run(1, [1.0, speed][side] * [1.1, 1.0][count % 2]))
     };
-    let turns: Vec<_> = (0..pairs).map(|_| pair(&mut coin, &mut round).unwrap()).collect();
-    Comparison::of_turns(&turns).unwrap()
+    let reports: Vec<_> = (0..pairs).map(|_| run_pair(&mut random, &mut round).unwrap()).collect();
+    Comparison::from_pairs(&reports).unwrap()
 }
 
-/// Compares two runs of eight rounds. The machine's speed differs between them, with a standard deviation of 7 %.
-fn runs(seed: u64, speed: f64, drift_percent: f64) -> Verdict {
-    let mut noise = Noise::new(seed, 0.03);
-    let a = noise.run(8, 1.0);
-    let drift = (0.07 * noise.normal()).exp();
-    Comparison::of_runs(&[a], &[noise.run(8, speed * drift)], drift_percent).unwrap().verdict
-}
-
-#[test]
-fn equal_subjects_in_turns_differ_in_one_comparison_of_100() {
-    let alarms = (0..500).filter(|seed| turns(*seed, 14, 1.0).verdict != Verdict::NoDifference).count();
-    assert!(alarms <= 9, "{alarms} of 500");
+/// Compares two runs of eight rounds. The host's speed differs between them, with a standard deviation of 7 %.
+fn compare_runs(seed: u64, speed: f64, drift_percent: f64) -> ComparisonOutcome {
+    let mut host = NoisyHost::new(seed, 0.03);
+    let a = host.run(8, 1.0);
+    let drift = (0.07 * host.normal()).exp();
+    Comparison::from_runs(&[a], &[host.run(8, speed * drift)], drift_percent).unwrap().outcome
 }
 
 #[test]
-fn turns_find_a_slowdown_of_a_tenth_and_its_size() {
-    let all: Vec<Comparison> = (0..20).map(|seed| turns(seed, 60, 0.9)).collect();
-    let found = all.iter().filter(|one| one.verdict == Verdict::Worse).count();
-    assert!(found >= 18, "{found} of 20");
-    for rate in all.iter().map(|one| one.loads[0].figures[0].estimate.unwrap()) {
+fn interleaved_false_positive_rate_is_about_one_percent() {
+    let false_positives = (0..500)
+        .filter(|seed| compare_interleaved(*seed, 14, 1.0).outcome != ComparisonOutcome::NoDifference)
+        .count();
+    assert!(false_positives <= 9, "{false_positives} of 500");
+}
+
+#[test]
+fn interleaving_detects_and_quantifies_ten_percent_slowdown() {
+    let comparisons: Vec<Comparison> = (0..20).map(|seed| compare_interleaved(seed, 60, 0.9)).collect();
+    let detected =
+        comparisons.iter().filter(|comparison| comparison.outcome == ComparisonOutcome::Worse).count();
+    assert!(detected >= 18, "{detected} of 20");
+    for rate in comparisons.iter().map(|comparison| comparison.loads[0].metrics[0].estimate.unwrap()) {
         assert!(rate.ratio_low < 0.9 && 0.9 < rate.ratio_high, "{rate:?}");
     }
 }
 
 #[test]
-fn a_difference_of_the_stated_resolution_is_found_in_about_four_cases_of_five() {
-    let rate = |seed, speed| turns(seed, 24, speed).loads.remove(0).figures.remove(0);
-    let stated: Vec<f64> = (0..30).map(|seed| rate(seed, 1.0).estimate.unwrap().resolution_percent).collect();
-    let speed = 1.0 + Spread::of(&stated).unwrap().median / 100.0;
-    let found = (100..200).filter(|seed| rate(*seed, speed).verdict == Verdict::Better).count();
-    assert!((60..=92).contains(&found), "{found} of 100 at {speed}");
+fn difference_at_reported_resolution_is_usually_detected() {
+    let rate = |seed, speed| compare_interleaved(seed, 24, speed).loads.remove(0).metrics.remove(0);
+    let resolutions: Vec<f64> =
+        (0..30).map(|seed| rate(seed, 1.0).estimate.unwrap().resolution_percent).collect();
+    let speed = 1.0 + Spread::of(&resolutions).unwrap().median / 100.0;
+    let detected = (100..200).filter(|seed| rate(*seed, speed).outcome == ComparisonOutcome::Better).count();
+    assert!((60..=92).contains(&detected), "{detected} of 100 at {speed}");
 }
 
 #[test]
-fn drift_between_runs_is_no_difference_but_a_large_change_is() {
-    let alarms = |drift| (0..300).filter(|seed| runs(*seed, 1.0, drift) != Verdict::NoDifference).count();
-    assert!(alarms(15.0) <= 3 && alarms(0.0) > 15, "{} and {} of 300", alarms(15.0), alarms(0.0));
-    let found = (0..100).filter(|seed| runs(*seed, 0.5, 15.0) == Verdict::Worse).count();
-    assert!(found >= 50, "{found} of 100");
+fn separate_runs_tolerate_drift_but_detect_large_change() {
+    let false_positives = |drift| {
+        (0..300).filter(|seed| compare_runs(*seed, 1.0, drift) != ComparisonOutcome::NoDifference).count()
+    };
+    assert!(
+        false_positives(15.0) <= 3 && false_positives(0.0) > 15,
+        "{} and {} of 300",
+        false_positives(15.0),
+        false_positives(0.0)
+    );
+    let detected = (0..100).filter(|seed| compare_runs(*seed, 0.5, 15.0) == ComparisonOutcome::Worse).count();
+    assert!(detected >= 50, "{detected} of 100");
 }
 
 #[test]
-fn a_change_of_the_raw_device_counts_as_drift_only_on_the_same_host() {
+fn device_speed_change_counts_as_drift_only_on_same_host() {
     let run = |speed: f64| {
-        let mut report = Noise::new(1, 0.01).run(5, speed);
+        let mut report = NoisyHost::new(1, 0.01).run(5, speed);
         let device = DeviceSample { syncs_per_s: 1000.0 * speed, ..DeviceSample::default() };
         report.rounds.iter_mut().for_each(|round| round.device = Some(device));
         [report]
     };
     let (a, mut b) = (run(1.0), run(4.0));
-    let same = Comparison::of_runs(&a, &b, 15.0).unwrap();
-    assert_eq!((same.verdict, same.loads[0].drift_percent), (Verdict::NoDifference, 300.0));
+    let same_host = Comparison::from_runs(&a, &b, 15.0).unwrap();
+    assert_eq!(
+        (same_host.outcome, same_host.loads[0].drift_percent),
+        (ComparisonOutcome::NoDifference, 300.0)
+    );
     b[0].host.cores += 1;
-    assert_eq!(Comparison::of_runs(&a, &b, 15.0).unwrap().verdict, Verdict::Better);
+    assert_eq!(Comparison::from_runs(&a, &b, 15.0).unwrap().outcome, ComparisonOutcome::Better);
 }
 
 #[test]
@@ -74,32 +89,35 @@ fn reports_are_paired_by_load_and_then_by_name() {
     let run = |name: &str, writers| Report {
         name: name.into(),
         shape: Shape { writers: Some(writers), ..Shape::default() },
-        ..Noise::new(1, 0.01).run(1, 1.0)
+        ..NoisyHost::new(1, 0.01).run(1, 1.0)
     };
     let (a, b) = ([run("x", 1), run("y", 1), run("x", 2), run("x", 3)], [run("z", 2), run("y", 1)]);
-    let both = Comparison::of_runs(&a, &b, 15.0).unwrap();
-    let names: Vec<String> = both.loads.iter().map(|load| load.names.join(" ")).collect();
+    let comparison = Comparison::from_runs(&a, &b, 15.0).unwrap();
+    let names: Vec<String> = comparison.loads.iter().map(|load| load.names.join(" ")).collect();
     assert_eq!(names, ["y y", "x z"]);
-    assert_eq!(both.notes, ["2 of the 4 reports of A have no partner"]);
-    assert_eq!(both.verdict, Verdict::TooFewRounds);
+    assert_eq!(comparison.notes, ["2 of the 4 reports of A have no partner"]);
+    assert_eq!(comparison.outcome, ComparisonOutcome::TooFewRounds);
     let other = Report { workload: Workload::Read, ..run("x", 1) };
-    let said = Comparison::of_runs(&a, &[other], 15.0).unwrap_err().to_string();
-    assert!(said.contains("append (1 in flight") && said.contains("read (1 in flight"), "{said}");
+    let message = Comparison::from_runs(&a, &[other], 15.0).unwrap_err().to_string();
+    assert!(message.contains("append (1 in flight") && message.contains("read (1 in flight"), "{message}");
 }
 
 #[test]
-fn rounds_that_stall_count_against_their_side() {
-    let mut noise = Noise::new(1, 0.01);
-    let turns: Vec<_> = (0..PAIRS_MIN).map(|_| [noise.run(1, 1.0), noise.run(1, 0.0)]).collect();
-    assert_eq!(Row::of_turns("records_per_s", &turns, FALSE_ALARMS / 5.0).verdict, Verdict::Worse);
+fn stalled_rounds_count_against_their_side() {
+    let mut host = NoisyHost::new(1, 0.01);
+    let pairs: Vec<_> = (0..PAIRS_MIN).map(|_| [host.run(1, 1.0), host.run(1, 0.0)]).collect();
+    assert_eq!(
+        ComparisonRow::from_pairs("records_per_s", &pairs, FALSE_POSITIVE_RATE / 5.0).outcome,
+        ComparisonOutcome::Worse
+    );
 }
 
 #[test]
-fn figures_that_disagree_are_mixed() {
-    let row = |verdict| Row { figure: String::new(), a: 1.0, b: 1.0, estimate: None, verdict };
-    let all = |verdicts: [Verdict; 3]| Verdict::of_all(&verdicts.map(row));
-    use Verdict::*;
-    assert_eq!(all([Better, NoDifference, Worse]), Mixed);
-    assert_eq!(all([NoDifference, Worse, TooFewRounds]), Worse);
-    assert_eq!(all([TooFewRounds, NoDifference, TooFewRounds]), NoDifference);
+fn conflicting_metrics_give_mixed_outcome() {
+    let row = |outcome| ComparisonRow { metric: String::new(), a: 1.0, b: 1.0, estimate: None, outcome };
+    let combine = |outcomes: [ComparisonOutcome; 3]| ComparisonOutcome::combine(&outcomes.map(row));
+    use ComparisonOutcome::*;
+    assert_eq!(combine([Better, NoDifference, Worse]), Mixed);
+    assert_eq!(combine([NoDifference, Worse, TooFewRounds]), Worse);
+    assert_eq!(combine([TooFewRounds, NoDifference, TooFewRounds]), NoDifference);
 }

@@ -1,4 +1,4 @@
-//! [`Html`]: a piece of a page. It is the only place that writes tags, and it escapes all text that it is given.
+//! [`Html`], a fragment of a page. This is the only place that writes tags, and it escapes all text that it is given.
 
 use crate::plot::escape;
 
@@ -9,7 +9,7 @@ pub(super) struct Cell {
     /// Small print below the text.
     pub(super) detail: String,
     /// Whether the value needs the reader's attention.
-    pub(super) odd: bool,
+    pub(super) highlighted: bool,
 }
 
 impl Cell {
@@ -18,15 +18,15 @@ impl Cell {
     }
 }
 
-/// A sequence of whole elements.
+/// A sequence of complete HTML elements.
 #[derive(Debug, Default)]
 pub(super) struct Html(String);
 
 impl Html {
-    /// Joins pieces to a document.
-    pub(super) fn document(title: &str, pieces: &[&Html]) -> String {
-        let (head, title, style) = (super::Page::HEAD, escape(title), include_str!("style.css"));
-        let body: String = pieces.iter().map(|piece| piece.0.as_str()).collect();
+    /// Joins fragments into a complete document.
+    pub(super) fn document(title: &str, fragments: &[&Html]) -> String {
+        let (head, title, style) = (super::Page::PREFIX, escape(title), include_str!("style.css"));
+        let body: String = fragments.iter().map(|fragment| fragment.0.as_str()).collect();
         format!(
             "{head}<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
              <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'\">\n\
@@ -48,8 +48,8 @@ impl Html {
         self.0 += &format!("<h2 id=\"s{number}\">{}</h2>\n", escape(title));
     }
 
-    /// Adds a link to each section, with its headline.
-    pub(super) fn contents<'a>(&mut self, sections: impl Iterator<Item = (&'a str, String)>) {
+    /// Adds a table of contents with a link to each section and the section's headline result.
+    pub(super) fn table_of_contents<'a>(&mut self, sections: impl Iterator<Item = (&'a str, String)>) {
         self.0 += "<nav>\n";
         for (number, (title, headline)) in sections.enumerate() {
             self.0 +=
@@ -58,7 +58,7 @@ impl Html {
         self.0 += "</nav>\n";
     }
 
-    /// Adds a list of names, each with a text.
+    /// Adds a definition list of names and descriptions.
     pub(super) fn definitions(&mut self, items: &[(&str, String)]) {
         let items =
             items.iter().map(|(name, text)| format!("<dt>{}</dt><dd>{}</dd>\n", escape(name), escape(text)));
@@ -70,32 +70,34 @@ impl Html {
         self.0 += &format!("<div class=\"plots\">\n{}</div>\n", documents.concat());
     }
 
-    /// Adds a table whose first row is the header. A row of one cell is a heading. A column without any value is left out.
+    /// Adds a table whose first row is the header. A row with a single cell becomes a subheading, and empty columns are
+    /// omitted.
     pub(super) fn table(&mut self, class: &'static str, rows: impl IntoIterator<Item = Vec<Cell>>) {
         let rows: Vec<Vec<Cell>> = rows.into_iter().collect();
-        let is_used =
-            |at: usize| rows.iter().skip(1).any(|row| row.get(at).is_some_and(|cell| !cell.text.is_empty()));
+        let is_used = |column: usize| {
+            rows.iter().skip(1).any(|row| row.get(column).is_some_and(|cell| !cell.text.is_empty()))
+        };
         let columns: Vec<usize> =
-            (0..rows.iter().map(Vec::len).max().unwrap_or(0)).filter(|at| is_used(*at)).collect();
+            (0..rows.iter().map(Vec::len).max().unwrap_or(0)).filter(|column| is_used(*column)).collect();
         if columns.is_empty() {
             return;
         }
         self.0 += &format!("<div class=\"table\"><table class=\"{class}\">\n");
-        for (number, row) in rows.iter().enumerate() {
+        for (row_index, row) in rows.iter().enumerate() {
             if let [heading] = &row[..] {
                 self.0 +=
                     &format!("<tr><th colspan=\"{}\">{}</th></tr>\n", columns.len(), escape(&heading.text));
                 continue;
             }
-            let tag = if number == 0 { "th" } else { "td" };
+            let tag = if row_index == 0 { "th" } else { "td" };
             self.0 += "<tr>";
-            for Cell { text, detail, odd } in columns.iter().filter_map(|at| row.get(*at)) {
+            for Cell { text, detail, highlighted } in columns.iter().filter_map(|column| row.get(*column)) {
                 let detail = if detail.is_empty() {
                     String::new()
                 } else {
                     format!("<small>{}</small>", escape(detail))
                 };
-                let class = if *odd { " class=\"odd\"" } else { "" };
+                let class = if *highlighted { " class=\"odd\"" } else { "" };
                 self.0 += &format!("<{tag}{class}>{}{detail}</{tag}>", escape(text));
             }
             self.0 += "</tr>\n";

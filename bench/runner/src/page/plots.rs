@@ -1,66 +1,70 @@
-//! The plots of a page, made from reports.
+//! Builds the plots of a page from reports.
 
-use super::figure::Figure;
+use super::metric::Metric;
 use super::section::{PlotGroup, PlottedRun};
 use crate::plot::{Axis, Bar, Bars, Chart, ChartSeries, Colour, Unit, nines, stack};
 use crate::report::{Report, Spread, Workload};
-use crate::{latency::Point, sweep};
+use crate::{latency::TimelinePoint, sweep};
 
-/// The width of a plot that fills the page, and of one beside another, in pixels.
-pub(super) const WIDE: i32 = 920;
-pub(super) const HALF: i32 = 450;
-/// The most figures that stand side by side as bars.
+/// The widths of a full-width plot and of a half-width plot, in pixels.
+pub(super) const FULL_WIDTH: i32 = 920;
+pub(super) const HALF_WIDTH: i32 = 450;
+/// The maximum number of metrics that a bar chart shows side by side.
 const COLUMNS_MAX: usize = 3;
-/// The most rounds that get a bar each.
+/// The maximum number of rounds for which one bar per round is drawn.
 const ROUNDS_MAX: usize = 20;
 
-/// Draws the figures of runs side by side.
-pub(super) fn bars(title: &str, figures: &[Figure], groups: &[PlotGroup<'_>]) -> Option<String> {
-    // The tail says more than the median, if there is no room for both.
-    let is_crowded = figures.len() > COLUMNS_MAX;
-    let figures = figures.iter().filter(|figure| !(is_crowded && figure.title.starts_with("p50")));
-    let figures: Vec<&Figure> = figures.take(COLUMNS_MAX).collect();
+/// Draws a bar chart that compares the metrics of several runs.
+pub(super) fn bars(title: &str, metrics: &[Metric], groups: &[PlotGroup<'_>]) -> Option<String> {
+    // If there is no room for both, keep the tail latency, which is more informative than the median.
+    let is_crowded = metrics.len() > COLUMNS_MAX;
+    let metrics = metrics.iter().filter(|metric| !(is_crowded && metric.title.starts_with("p50")));
+    let metrics: Vec<&Metric> = metrics.take(COLUMNS_MAX).collect();
     let bar = |run: &PlottedRun<'_>| Bar {
         label: run.label.clone(),
         colour: run.colour,
-        figures: figures.iter().map(|figure| figure.spread(run.report)).collect(),
+        metrics: metrics.iter().map(|metric| metric.spread(run.report)).collect(),
     };
     let has_grey = groups.iter().flat_map(|(_, runs)| runs).any(|run| run.colour == Colour::GREY);
-    let grey = if has_grey { " Grey: writes without an engine." } else { "" };
+    let grey_note = if has_grey { " Grey: writes without an engine." } else { "" };
     let bars = Bars {
-        caption: format!("{title}. Bar: median of the rounds. Whisker: their range.{grey}"),
-        columns: figures.iter().map(|figure| figure.column()).collect(),
+        caption: format!("{title}. Bar: median of the rounds. Whisker: their range.{grey_note}"),
+        columns: metrics.iter().map(|metric| metric.column()).collect(),
         groups: groups
             .iter()
             .map(|(heading, runs)| (heading.clone(), runs.iter().map(bar).collect()))
             .collect(),
     };
-    (!figures.is_empty()).then(|| bars.svg(WIDE))
+    (!metrics.is_empty()).then(|| bars.svg(FULL_WIDTH))
 }
 
-/// Draws the figures of one run, with a bar for each round.
-pub(super) fn rounds(title: &str, figures: &[Figure], report: &Report) -> Option<String> {
-    let figures = &figures[..figures.len().min(COLUMNS_MAX)];
+/// Draws the metrics of one run, with a bar for each round.
+pub(super) fn rounds(title: &str, metrics: &[Metric], report: &Report) -> Option<String> {
+    let metrics = &metrics[..metrics.len().min(COLUMNS_MAX)];
     let bar = |(round, number): (_, usize)| Bar {
         label: format!("round {number}"),
         colour: Colour::nth(0),
-        figures: figures.iter().map(|figure| Spread::of(figure.of(round).as_slice())).collect(),
+        metrics: metrics.iter().map(|metric| Spread::of(metric.value_in(round).as_slice())).collect(),
     };
     let bars = Bars {
         caption: title.to_owned(),
-        columns: figures.iter().map(Figure::column).collect(),
+        columns: metrics.iter().map(Metric::column).collect(),
         groups: vec![(String::new(), report.rounds.iter().zip(1..).map(bar).collect())],
     };
-    (!figures.is_empty() && report.rounds.len() <= ROUNDS_MAX).then(|| bars.svg(WIDE))
+    (!metrics.is_empty() && report.rounds.len() <= ROUNDS_MAX).then(|| bars.svg(FULL_WIDTH))
 }
 
 /// Draws the latency by percentile, if any run has latencies.
 pub(super) fn percentiles(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
     let first_grey = runs.iter().position(|run| run.colour == Colour::GREY);
-    let line = |(at, run): (usize, &PlottedRun<'_>)| ChartSeries {
+    let line = |(index, run): (usize, &PlottedRun<'_>)| ChartSeries {
         dots: run.report.percentiles.is_empty(),
-        dashed: run.colour == Colour::GREY && Some(at) != first_grey,
-        ..ChartSeries::new(if runs.len() > 1 { &run.label } else { "" }, run.colour, curve(run.report))
+        dashed: run.colour == Colour::GREY && Some(index) != first_grey,
+        ..ChartSeries::new(
+            if runs.len() > 1 { &run.label } else { "" },
+            run.colour,
+            percentile_curve(run.report),
+        )
     };
     let mut lines: Vec<ChartSeries> =
         runs.iter().enumerate().map(line).filter(|line| !line.points.is_empty()).collect();
@@ -68,17 +72,18 @@ pub(super) fn percentiles(runs: &[PlottedRun<'_>], width: i32) -> Option<String>
         return None;
     }
     let x = Axis::percentiles(lines.iter().flat_map(|line| &line.points).map(|point| point.0));
-    lines.extend(raw_device(runs.iter().map(|run| run.report)));
-    let y = Axis::logarithmic(Unit::Micros, ChartSeries::heights(&lines));
-    let height = if width == WIDE { 200 } else { 274 };
+    lines.extend(raw_device_line(runs.iter().map(|run| run.report)));
+    let y = Axis::logarithmic(Unit::Micros, ChartSeries::y_values(&lines));
+    let height = if width == FULL_WIDTH { 200 } else { 274 };
     Some(stack(
         width,
         &[Chart { title: "Latency by percentile".into(), height, x, y, lines, marks: Vec::new() }],
     ))
 }
 
-/// Returns the latency over [`nines`], without the minimum. The curve ends where less than one record is left above it.
-fn curve(report: &Report) -> Vec<(f64, f64)> {
+/// Returns the percentile curve as pairs of [`nines`] and latency, without the minimum. The curve ends at the
+/// percentile above which less than one record remains.
+fn percentile_curve(report: &Report) -> Vec<(f64, f64)> {
     let latency = &report.latency_us;
     let mut points: Vec<_> =
         report.percentiles.iter().map(|point| (point.percentile / 100.0, point.us)).collect();
@@ -93,31 +98,33 @@ fn curve(report: &Report) -> Vec<(f64, f64)> {
         .collect()
 }
 
-/// Returns the median of one durable write to the raw device, as a line to compare the latency of appends with.
-fn raw_device<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<ChartSeries> {
-    let writers = reports.filter(|report| !matches!(report.workload, Workload::Read | Workload::Recovery));
+/// Returns a reference line at the median latency of one durable write to the raw device, for comparison with append
+/// latencies.
+fn raw_device_line<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<ChartSeries> {
+    let write_reports =
+        reports.filter(|report| !matches!(report.workload, Workload::Read | Workload::Recovery));
     let medians: Vec<f64> =
-        writers.filter_map(|r| Some(r.device.as_ref()?.lone_write.as_ref()?.p50_us)).collect();
+        write_reports.filter_map(|r| Some(r.device.as_ref()?.lone_write.as_ref()?.p50_us)).collect();
     let median = Spread::of(&medians)?.median;
     (median > 0.0)
-        .then(|| ChartSeries::reference(&format!("raw 4 KiB sync, {}", Unit::Micros.text(median)), median))
+        .then(|| ChartSeries::reference(&format!("raw 4 KiB sync, {}", Unit::Micros.format(median)), median))
 }
 
-/// Draws the rate and the latency over time, with the marks, if any run has a timeline.
+/// Draws the rate and the latency over time, with event marks, if any run has a timeline.
 pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
     let runs: Vec<&PlottedRun<'_>> = runs.iter().filter(|run| run.report.timeline.len() > 1).collect();
     let reports = || runs.iter().map(|run| run.report);
-    let line = |label: &str, colour, report: &Report, of: fn(&Point) -> f64| {
+    let line = |label: &str, colour, report: &Report, value_of: fn(&TimelinePoint) -> f64| {
         ChartSeries::new(
             label,
             colour,
-            report.timeline.iter().map(|point| (point.at_s + point.seconds / 2.0, of(point))),
+            report.timeline.iter().map(|point| (point.at_s + point.seconds / 2.0, value_of(point))),
         )
     };
     // An interval without records has no latency.
-    let p50 = |point: &Point| if point.p50_us > 0.0 { point.p50_us } else { f64::NAN };
-    let p99 = |point: &Point| if point.p99_us > 0.0 { point.p99_us } else { f64::NAN };
-    let rate = |point: &Point| point.records_per_s;
+    let p50 = |point: &TimelinePoint| if point.p50_us > 0.0 { point.p50_us } else { f64::NAN };
+    let p99 = |point: &TimelinePoint| if point.p99_us > 0.0 { point.p99_us } else { f64::NAN };
+    let rate = |point: &TimelinePoint| point.records_per_s;
     let (rates, mut latencies, title): (Vec<ChartSeries>, Vec<ChartSeries>, _) = match runs[..] {
         [] => return None,
         [PlottedRun { report, colour, .. }] => (
@@ -131,22 +138,22 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
             "p99 latency",
         ),
     };
-    latencies.extend(raw_device(reports()));
+    latencies.extend(raw_device_line(reports()));
     let ends = reports().flat_map(|report| &report.timeline).map(|point| point.at_s + point.seconds);
-    let time = Axis::time(ends.fold(0.0, f64::max), if width == WIDE { 10 } else { 6 });
+    let time = Axis::time(ends.fold(0.0, f64::max), if width == FULL_WIDTH { 10 } else { 6 });
     let marks = || reports().flat_map(|report| &report.marks);
-    let height = if width == WIDE { 130 } else { 104 };
-    // On a linear axis, the rate of one writer would be a line at 0 beside that of many.
+    let height = if width == FULL_WIDTH { 130 } else { 104 };
+    // On a linear axis, the rate of a single writer would look like zero next to the rate of many writers.
     let means = Spread::of(&Vec::from_iter(reports().map(|report| report.records_per_s)));
     let rate_axis = match means.is_some_and(|means| means.max > 10.0 * means.min) {
-        true => Axis::logarithmic(Unit::Count, ChartSeries::heights(&rates)),
-        false => Axis::from_zero(Unit::Count, ChartSeries::heights(&rates)),
+        true => Axis::logarithmic(Unit::Count, ChartSeries::y_values(&rates)),
+        false => Axis::from_zero(Unit::Count, ChartSeries::y_values(&rates)),
     };
-    // The timeline of a scan counts its reads, each of many records.
-    let counted = if runs[0].report.workload == Workload::Read { "Reads" } else { "Records" };
+    // The timeline of a scan counts reads, each of which returns many records.
+    let noun = if runs[0].report.workload == Workload::Read { "Reads" } else { "Records" };
     let charts = [
         Chart {
-            title: format!("{counted} per second"),
+            title: format!("{noun} per second"),
             height,
             x: time.clone(),
             y: rate_axis,
@@ -157,7 +164,7 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
             title: title.into(),
             height,
             x: time,
-            y: Axis::logarithmic(Unit::Micros, ChartSeries::heights(&latencies)),
+            y: Axis::logarithmic(Unit::Micros, ChartSeries::y_values(&latencies)),
             lines: latencies,
             marks: marks().map(|mark| (mark.at_s, String::new())).collect(),
         },
@@ -165,16 +172,18 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
     Some(stack(width, &charts))
 }
 
-fn offered(report: &Report) -> f64 {
+fn offered_rate(report: &Report) -> f64 {
     report.shape.offered_per_s.unwrap_or(0.0)
 }
 
 /// Returns the offered rate at the knee of a sweep.
-pub(super) fn knee(runs: &[PlottedRun<'_>]) -> Option<f64> {
-    sweep::knee(&Vec::from_iter(runs.iter().map(|run| run.report))).map(|at| offered(runs[at].report))
+pub(super) fn knee_rate(runs: &[PlottedRun<'_>]) -> Option<f64> {
+    sweep::knee(&Vec::from_iter(runs.iter().map(|run| run.report)))
+        .map(|index| offered_rate(runs[index].report))
 }
 
-/// Draws the latency and the acknowledged share against the offered rate. Each sweep has its runs in rising rate.
+/// Plots the latency and the share of acknowledged records against the offered rate. The runs of each sweep are sorted
+/// by rate.
 pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
     let (mut latencies, mut shares, mut marks) = (Vec::new(), Vec::new(), Vec::new());
     for (name, runs) in sweeps {
@@ -182,35 +191,39 @@ pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
             1 => (String::new(), Colour::nth(0)),
             _ => (format!("{name} "), runs[0].colour),
         };
-        let line = |label: String, of: &dyn Fn(&Report) -> f64| ChartSeries {
+        let line = |label: String, value_of: &dyn Fn(&Report) -> f64| ChartSeries {
             dots: true,
-            ..ChartSeries::new(&label, colour, runs.iter().map(|run| (offered(run.report), of(run.report))))
+            ..ChartSeries::new(
+                &label,
+                colour,
+                runs.iter().map(|run| (offered_rate(run.report), value_of(run.report))),
+            )
         };
         let [p50, p99] = ["p50", "p99"].map(|percentile| {
-            let figure = Figure::named(&format!("{percentile}_us"));
+            let metric = Metric::named(&format!("{percentile}_us"));
             line(format!("{name}{percentile}"), &|report| {
-                figure.spread(report).map_or(f64::NAN, |s| s.median)
+                metric.spread(report).map_or(f64::NAN, |s| s.median)
             })
         });
         latencies.extend(match sweeps.len() {
             1 => [p50, ChartSeries { colour: Colour::nth(1), ..p99 }],
             _ => [p50, ChartSeries { dashed: true, ..p99 }],
         });
-        shares.push(line(String::new(), &|report| 100.0 * (1.0 - report.missed())));
+        shares.push(line(String::new(), &|report| 100.0 * (1.0 - report.missed_fraction())));
         marks.extend(
-            knee(runs).map(|rate| (rate, format!("{name}knee: {} records/s", Unit::Count.text(rate)))),
+            knee_rate(runs).map(|rate| (rate, format!("{name}knee: {} records/s", Unit::Count.format(rate)))),
         );
     }
     let reports = || sweeps.iter().flat_map(|(_, runs)| runs).map(|run| run.report);
-    latencies.extend(raw_device(reports()));
-    let x = Axis::logarithmic(Unit::Count, reports().map(offered));
+    latencies.extend(raw_device_line(reports()));
+    let x = Axis::logarithmic(Unit::Count, reports().map(offered_rate));
     let unlabelled = marks.iter().map(|(at, _)| (*at, String::new())).collect();
     let charts = [
         Chart {
             title: "Latency, by offered records/s".into(),
             height: 240,
             x: x.clone(),
-            y: Axis::logarithmic(Unit::Micros, ChartSeries::heights(&latencies)),
+            y: Axis::logarithmic(Unit::Micros, ChartSeries::y_values(&latencies)),
             lines: latencies,
             marks,
         },
@@ -223,5 +236,5 @@ pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
             marks: unlabelled,
         },
     ];
-    stack(WIDE, &charts)
+    stack(FULL_WIDTH, &charts)
 }

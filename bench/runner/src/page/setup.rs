@@ -1,9 +1,9 @@
-//! The conditions of the runs: hosts, builds, settings and the raw device.
+//! The parts of the page that describe the test environment: hosts, builds, settings and the raw device.
 
-use super::figure::spread_cell;
 use super::html::{Cell, Html};
+use super::metric::spread_cell;
 use super::table::other_cores;
-use super::{distinct, grouped};
+use super::{distinct, group_by};
 use crate::host::Host;
 use crate::plot::Unit;
 use crate::report::{Report, Spread};
@@ -12,7 +12,7 @@ use crate::rounds::OTHER_CORES_MAX;
 /// Returns one line with the time and the host.
 pub(super) fn summary(reports: &[Report]) -> String {
     let starts = reports.iter().flat_map(|report| &report.rounds).map(|round| round.started_ms);
-    let mut parts = Vec::from_iter(starts.filter(|ms| *ms > 0).min().map(date));
+    let mut parts = Vec::from_iter(starts.filter(|ms| *ms > 0).min().map(format_date));
     if let Some(host) = hosts(reports).first() {
         parts.extend([format!("{} × {}", host.cores, host.cpu), format!("Linux {}", host.kernel)]);
     }
@@ -27,7 +27,7 @@ pub(super) fn summary(reports: &[Report]) -> String {
     parts.join(" · ")
 }
 
-/// Returns the reasons to doubt the figures.
+/// Returns the reasons to distrust the results.
 pub(super) fn caveats(reports: &[Report]) -> Vec<String> {
     let mut caveats = Vec::new();
     if reports.iter().any(|report| report.build.optimised == Some(false)) {
@@ -36,10 +36,10 @@ pub(super) fn caveats(reports: &[Report]) -> Vec<String> {
     if distinct(hosts(reports).iter().map(|host| (&host.cpu, host.cores, &host.kernel))).len() > 1 {
         caveats.push("The runs come from different hosts.".to_owned());
     }
-    let disturbed = reports.iter().filter(|report| other_cores(report) > OTHER_CORES_MAX).count();
-    if disturbed > 0 {
+    let noisy_runs = reports.iter().filter(|report| other_cores(report) > OTHER_CORES_MAX).count();
+    if noisy_runs > 0 {
         caveats.push(format!(
-            "Other processes kept more than {OTHER_CORES_MAX} cores busy during {disturbed} of {} runs. Measure those \
+            "Other processes kept more than {OTHER_CORES_MAX} cores busy during {noisy_runs} of {} runs. Measure those \
              again on a quiet host.",
             reports.len()
         ));
@@ -79,21 +79,21 @@ fn write_device(html: &mut Html, reports: &[Report]) {
     html.element("p", "dim", text);
     let sizes = distinct(appends().map(|append| append.bytes));
     let titles = |size: &usize| {
-        ["writes/s", "p50"].map(|title| format!("{}\n{title}", Unit::Bytes.text(*size as f64)))
+        ["writes/s", "p50"].map(|title| format!("{}\n{title}", Unit::Bytes.format(*size as f64)))
     };
     let mut rows =
         vec![[String::new()].into_iter().chain(sizes.iter().flat_map(titles)).map(Cell::new).collect()];
-    for (way, appends) in grouped(appends(), |append| format!("{}, {}", append.back_end, append.sync)) {
+    for (variant, appends) in group_by(appends(), |append| format!("{}, {}", append.back_end, append.sync)) {
         let cells = sizes.iter().flat_map(|size| {
             let appends = || appends.iter().filter(|append| append.bytes == *size);
             let (rates, medians): (Vec<f64>, Vec<f64>) =
                 appends().map(|append| (append.per_s, append.p50_us)).unzip();
             [spread_cell(Unit::Count, Spread::of(&rates)), spread_cell(Unit::Micros, Spread::of(&medians))]
         });
-        rows.push([Cell::new(way)].into_iter().chain(cells).collect());
+        rows.push([Cell::new(variant)].into_iter().chain(cells).collect());
     }
     html.table("numbers", rows);
-    for (depth, reads) in grouped(devices().flat_map(|device| &device.read), |read| read.depth) {
+    for (depth, reads) in group_by(devices().flat_map(|device| &device.read), |read| read.depth) {
         let rate = spread_cell(
             Unit::BytesPerSecond,
             Spread::of(&Vec::from_iter(reads.iter().map(|r| r.bytes_per_s))),
@@ -107,19 +107,20 @@ fn write_device(html: &mut Html, reports: &[Report]) {
 
 fn write_hosts(html: &mut Html, reports: &[Report]) {
     let hosts = hosts(reports);
-    // A run over the network knows the machine, but not its disk.
-    let is_covered = |host: &Host| {
+    // A run over the network knows its host but not the disk, so omit that entry if another run describes the same host
+    // in full.
+    let is_redundant = |host: &Host| {
         host.filesystem.is_none()
             && hosts.iter().any(|other| other.filesystem.is_some() && other.cpu == host.cpu)
     };
     let mut rows = vec![
         ["processor", "memory", "kernel", "device", "write cache", "file system"].map(Cell::new).to_vec(),
     ];
-    for host in hosts.iter().filter(|host| !is_covered(host)) {
+    for host in hosts.iter().filter(|host| !is_redundant(host)) {
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
         rows.push(vec![
             Cell { detail: text(&host.cpu_governor), ..Cell::new(format!("{} × {}", host.cores, host.cpu)) },
-            Cell::new(Unit::Bytes.text(host.memory_bytes as f64)),
+            Cell::new(Unit::Bytes.format(host.memory_bytes as f64)),
             Cell::new(&host.kernel),
             Cell { detail: text(&host.device_model), ..Cell::new(text(&host.device)) },
             Cell::new(text(&host.write_cache)),
@@ -135,17 +136,17 @@ fn write_hosts(html: &mut Html, reports: &[Report]) {
 fn write_builds(html: &mut Html, reports: &[Report]) {
     let mut rows = vec![["subject", "workloads", "build", "profile", "settings"].map(Cell::new).to_vec()];
     for ((name, build, profile, settings), runs) in
-        grouped(reports, |r| (&r.name, &r.build, &r.profile, &r.settings))
+        group_by(reports, |r| (&r.name, &r.build, &r.profile, &r.settings))
     {
         let settings: Vec<String> = settings.iter().map(|(key, value)| format!("{key} = {value}")).collect();
-        let is_slow = build.optimised == Some(false);
+        let is_debug_build = build.optimised == Some(false);
         rows.push(vec![
             Cell::new(name),
             Cell::new(distinct(runs.iter().map(|run| run.workload.name())).join(", ")),
             Cell {
-                text: format!("{}{}", build.version, if is_slow { ", not optimised" } else { "" }),
+                text: format!("{}{}", build.version, if is_debug_build { ", not optimised" } else { "" }),
                 detail: build.id.clone(),
-                odd: is_slow,
+                highlighted: is_debug_build,
             },
             Cell::new(profile),
             Cell::new(settings.join("\n")),
@@ -154,14 +155,16 @@ fn write_builds(html: &mut Html, reports: &[Report]) {
     html.table("builds", rows);
 }
 
-/// Formats milliseconds since 1970, by Howard Hinnant's `civil_from_days`.
-pub(super) fn date(millis: u64) -> String {
+/// Formats milliseconds since the Unix epoch as a UTC date and time, using Howard Hinnant's `civil_from_days`
+/// algorithm.
+pub(super) fn format_date(millis: u64) -> String {
     let (days, minutes) = (millis / 86_400_000 + 719_468, millis / 60_000 % 1440);
     let (era, day_of_era) = (days / 146_097, days % 146_097);
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let from_march = (5 * day_of_year + 2) / 153;
-    let (day, month) = (day_of_year - (153 * from_march + 2) / 5 + 1, (from_march + 2) % 12 + 1);
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let (day, month) =
+        (day_of_year - (153 * months_since_march + 2) / 5 + 1, (months_since_march + 2) % 12 + 1);
     let year = era * 400 + year_of_era + u64::from(month <= 2);
     format!("{year}-{month:02}-{day:02} {:02}:{:02} UTC", minutes / 60, minutes % 60)
 }

@@ -1,35 +1,36 @@
-//! [`Bars`]: subjects side by side. A bar is the median of the rounds, and its whisker spans them all.
+//! [`Bars`], a horizontal bar chart that compares systems. Each bar shows the median of the rounds, and its whisker
+//! shows their range.
 
 use super::Unit;
-use super::canvas::{Canvas, Colour, DrawResult, LINE, fitted, width_of};
+use super::canvas::{Canvas, Colour, DrawResult, LINE_HEIGHT, elide_to_width, width_of};
 use crate::report::Spread;
 use plotters::prelude::*;
 use plotters::style::text_anchor::HPos;
 
 /// The height of a row, in pixels.
-const ROW: i32 = 21;
-/// The room for the value in front of a bar, and between two columns.
-const VALUE: i32 = 78;
+const ROW_HEIGHT: i32 = 21;
+/// The width of the value label in front of a bar, and the gap between two columns, in pixels.
+const VALUE_WIDTH: i32 = 78;
 const GAP: i32 = 12;
 
-/// One figure, with a bar in each row.
+/// One metric, with a bar in each row.
 pub(crate) struct Column {
     pub(crate) title: String,
-    /// A few words below the title.
+    /// A short hint that is shown below the title.
     pub(crate) hint: &'static str,
     pub(crate) unit: Unit,
 }
 
-/// One row: a subject and its figures, in the order of the columns.
+/// One row of the chart: a system and its metrics, in column order.
 pub(crate) struct Bar {
     pub(crate) label: String,
     pub(crate) colour: Colour,
-    pub(crate) figures: Vec<Option<Spread>>,
+    pub(crate) metrics: Vec<Option<Spread>>,
 }
 
 /// A table of bars. Each column of each group has its own linear scale, which starts at 0.
 pub(crate) struct Bars {
-    /// A line below the bars.
+    /// The caption below the chart.
     pub(crate) caption: String,
     pub(crate) columns: Vec<Column>,
     /// The groups of rows, each with a heading that may be empty.
@@ -39,28 +40,38 @@ pub(crate) struct Bars {
 impl Bars {
     /// Draws an SVG document that is `width` pixels wide.
     pub(crate) fn svg(&self, width: i32) -> String {
-        let texts = self.groups.iter().flat_map(|(_, bars)| bars.iter().map(|bar| &bar.label));
-        let left = texts.map(|text| width_of(text)).max().unwrap_or(0).min(width / 4) + GAP;
-        let each = (width - left) / self.columns.len().max(1) as i32;
+        let labels = self.groups.iter().flat_map(|(_, bars)| bars.iter().map(|bar| &bar.label));
+        let label_width = labels.map(|text| width_of(text)).max().unwrap_or(0).min(width / 4) + GAP;
+        let column_width = (width - label_width) / self.columns.len().max(1) as i32;
         let height_of = |(heading, bars): &(String, Vec<Bar>)| {
-            ROW * (bars.len() + usize::from(!heading.is_empty())) as i32 + 8
+            ROW_HEIGHT * (bars.len() + usize::from(!heading.is_empty())) as i32 + 8
         };
-        let height = 3 * LINE + 8 + self.groups.iter().map(height_of).sum::<i32>();
+        let height = 3 * LINE_HEIGHT + 8 + self.groups.iter().map(height_of).sum::<i32>();
         Canvas::svg(&self.caption, (width, height), |canvas| {
-            for (column, x) in self.columns.iter().zip((left + VALUE..).step_by(each as usize)) {
-                canvas.heading(&fitted(&column.title, each - VALUE), (x, LINE / 2))?;
-                canvas.text(column.hint, (x, LINE * 3 / 2 - 2), HPos::Left, Colour::GREY)?;
+            for (column, x) in
+                self.columns.iter().zip((label_width + VALUE_WIDTH..).step_by(column_width as usize))
+            {
+                canvas.heading(
+                    &elide_to_width(&column.title, column_width - VALUE_WIDTH),
+                    (x, LINE_HEIGHT / 2),
+                )?;
+                canvas.text(column.hint, (x, LINE_HEIGHT * 3 / 2 - 2), HPos::Left, Colour::GREY)?;
             }
-            let mut top = 2 * LINE + 6;
+            let mut top = 2 * LINE_HEIGHT + 6;
             for group in &self.groups {
                 let (heading, bars) = group;
                 canvas.line(&[(0, top - 4), (width, top - 4)], Colour::GREY.fill(0.25))?;
-                canvas.heading(&fitted(heading, width), (0, top + ROW / 2))?;
-                let first = top + ROW / 2 + if heading.is_empty() { 0 } else { ROW };
-                self.draw_group(canvas, bars, (left, first), each)?;
+                canvas.heading(&elide_to_width(heading, width), (0, top + ROW_HEIGHT / 2))?;
+                let first_row_y = top + ROW_HEIGHT / 2 + if heading.is_empty() { 0 } else { ROW_HEIGHT };
+                self.draw_group(canvas, bars, (label_width, first_row_y), column_width)?;
                 top += height_of(group);
             }
-            canvas.text(&fitted(&self.caption, width), (0, top + LINE / 2), HPos::Left, Colour::GREY)
+            canvas.text(
+                &elide_to_width(&self.caption, width),
+                (0, top + LINE_HEIGHT / 2),
+                HPos::Left,
+                Colour::GREY,
+            )
         })
     }
 
@@ -68,20 +79,21 @@ impl Bars {
         &self,
         canvas: &Canvas<'_>,
         bars: &[Bar],
-        (left, first): (i32, i32),
-        each: i32,
+        (label_width, first_row_y): (i32, i32),
+        column_width: i32,
     ) -> DrawResult {
-        let rows = || bars.iter().zip((first..).step_by(ROW as usize));
+        let rows = || bars.iter().zip((first_row_y..).step_by(ROW_HEIGHT as usize));
         for (bar, y) in rows() {
-            canvas.text(&fitted(&bar.label, left - GAP), (0, y), HPos::Left, Colour::GREY)?;
+            canvas.text(&elide_to_width(&bar.label, label_width - GAP), (0, y), HPos::Left, Colour::GREY)?;
         }
-        for ((number, column), x) in
-            self.columns.iter().enumerate().zip((left + VALUE..).step_by(each as usize))
+        for ((column_index, column), x) in
+            self.columns.iter().enumerate().zip((label_width + VALUE_WIDTH..).step_by(column_width as usize))
         {
-            let spreads = || rows().filter_map(|(bar, y)| Some((bar.colour, bar.figures[number]?, y)));
-            let end = scale_end(&Vec::from_iter(spreads().map(|(_, spread, _)| spread)));
+            let spreads = || rows().filter_map(|(bar, y)| Some((bar.colour, bar.metrics[column_index]?, y)));
+            let scale_max = scale_end(&Vec::from_iter(spreads().map(|(_, spread, _)| spread)));
             let pixel = |value: f64| {
-                x + ((value / end).clamp(0.0, 1.0) * f64::from(each - VALUE - GAP)).round() as i32
+                x + ((value / scale_max).clamp(0.0, 1.0) * f64::from(column_width - VALUE_WIDTH - GAP))
+                    .round() as i32
             };
             for (colour, Spread { min, median, max }, y) in spreads() {
                 canvas.0.draw(&Rectangle::new(
@@ -90,7 +102,7 @@ impl Bars {
                 ))?;
                 let (from, to) = (pixel(min), pixel(max));
                 if to > from {
-                    let cap = if max > end {
+                    let cap = if max > scale_max {
                         [(to - 4, y - 3), (to, y), (to - 4, y + 3)].to_vec()
                     } else {
                         vec![(to, y - 3), (to, y + 3)]
@@ -98,16 +110,18 @@ impl Bars {
                     let whisker = [vec![(from, y - 3), (from, y + 3), (from, y), (to, y)], cap].concat();
                     canvas.line(&whisker, colour.stroke(2, false))?;
                 }
-                canvas.text(&column.unit.text(median), (x - 7, y), HPos::Right, Colour::GREY)?;
+                canvas.text(&column.unit.format(median), (x - 7, y), HPos::Right, Colour::GREY)?;
             }
         }
         Ok(())
     }
 }
 
-/// The value at the end of a scale. One outlier must not flatten all bars, so its whisker ends in an arrow.
+/// Returns the upper end of a column's scale. It is capped so that one outlier does not flatten all bars, and the
+/// outlier's whisker then ends in an arrow.
 fn scale_end(spreads: &[Spread]) -> f64 {
-    let highest = |of: fn(&Spread) -> f64| spreads.iter().map(of).fold(f64::MIN_POSITIVE, f64::max);
+    let highest =
+        |value_of: fn(&Spread) -> f64| spreads.iter().map(value_of).fold(f64::MIN_POSITIVE, f64::max);
     highest(|spread| spread.max).min(2.0 * highest(|spread| spread.median))
 }
 
@@ -116,11 +130,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bars_start_at_zero_and_whiskers_span_the_rounds() {
+    fn bars_start_at_zero_and_whiskers_show_range() {
         let bar = |rounds: &[f64]| Bar {
             label: String::new(),
             colour: Colour::nth(0),
-            figures: vec![Spread::of(rounds)],
+            metrics: vec![Spread::of(rounds)],
         };
         let bars = Bars {
             caption: String::new(),
@@ -130,7 +144,7 @@ mod tests {
                 vec![bar(&[10.0, 20.0, 30.0]), bar(&[50.0, 50.0, 9000.0]), bar(&[])],
             )],
         };
-        let svg = bars.svg(GAP + VALUE + 300 + GAP);
+        let svg = bars.svg(GAP + VALUE_WIDTH + 300 + GAP);
         let widths: Vec<_> = svg
             .lines()
             .filter(|line| line.starts_with("<rect x=\"90\""))

@@ -1,4 +1,4 @@
-//! [`Canvas`]: the surface of one SVG document, with its colours and its text.
+//! [`Canvas`], the drawing surface of one SVG document, with helpers for colours and text.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
@@ -7,21 +7,22 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 /// The mean width of a character, in pixels. It allows for a wide font.
 const CHARACTER_WIDTH: f64 = 7.0;
 /// The height of a line of text, in pixels.
-pub(super) const LINE: i32 = 19;
-/// The font size that `plotters` is given. The root element sets the real one.
+pub(super) const LINE_HEIGHT: i32 = 19;
+/// A placeholder font size for `plotters`. The root element sets the real size.
 const FONT_SIZE: f64 = 1.24;
-/// `plotters` draws each dash as an element. A line with this opacity gets `stroke-dasharray` instead.
-const DASHED: f64 = 0.999;
+/// A sentinel opacity that marks dashed lines. `plotters` would draw each dash as a separate element, so `compact`
+/// replaces this opacity with `stroke-dasharray` instead.
+const DASHED_OPACITY: f64 = 0.999;
 
-/// The outcome of drawing.
+/// The result of a drawing operation.
 pub(super) type DrawResult = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
-/// A colour of the palette. Each has a contrast of at least 3 to white and to near-black.
+/// A colour of the palette. Each has a contrast ratio of at least 3 against both white and near-black.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Colour(RGBColor);
 
 impl Colour {
-    /// The colour of text, axes and references.
+    /// The colour of text, axes and baselines.
     pub(crate) const GREY: Colour = Colour(RGBColor(0x73, 0x7C, 0x87));
     /// The colour of events.
     pub(super) const RED: Colour = Colour(RGBColor(0xE5, 0x48, 0x4D));
@@ -35,7 +36,7 @@ impl Colour {
     }
 
     pub(super) fn stroke(self, width: u32, dashed: bool) -> ShapeStyle {
-        self.0.mix(if dashed { DASHED } else { 1.0 }).stroke_width(width)
+        self.0.mix(if dashed { DASHED_OPACITY } else { 1.0 }).stroke_width(width)
     }
 
     pub(super) fn fill(self, opacity: f64) -> ShapeStyle {
@@ -51,7 +52,7 @@ impl Colour {
 pub(super) struct Canvas<'a>(pub(super) DrawingArea<SVGBackend<'a>, Shift>);
 
 impl Canvas<'_> {
-    /// Returns the document that `draw` draws. `title` is its name for screen readers.
+    /// Returns the SVG document produced by `draw`. `title` is its accessible name for screen readers.
     pub(super) fn svg(
         title: &str,
         (width, height): (i32, i32),
@@ -65,17 +66,17 @@ impl Canvas<'_> {
         compact(svg, title)
     }
 
-    /// Writes text that is centred vertically on `at`.
-    pub(super) fn text(&self, text: &str, at: (i32, i32), side: HPos, colour: Colour) -> DrawResult {
-        self.0.draw_text(text, &colour.font(FontStyle::Normal).pos(Pos::new(side, VPos::Center)), at)
+    /// Writes text that is centred vertically on `position`.
+    pub(super) fn text(&self, text: &str, position: (i32, i32), anchor: HPos, colour: Colour) -> DrawResult {
+        self.0.draw_text(text, &colour.font(FontStyle::Normal).pos(Pos::new(anchor, VPos::Center)), position)
     }
 
-    /// Writes bold text that starts at `at`.
-    pub(super) fn heading(&self, text: &str, at: (i32, i32)) -> DrawResult {
+    /// Writes bold text that starts at `position`.
+    pub(super) fn heading(&self, text: &str, position: (i32, i32)) -> DrawResult {
         self.0.draw_text(
             text,
             &Colour::GREY.font(FontStyle::Bold).pos(Pos::new(HPos::Left, VPos::Center)),
-            at,
+            position,
         )
     }
 
@@ -89,24 +90,25 @@ pub(super) fn width_of(text: &str) -> i32 {
     (text.chars().count() as f64 * CHARACTER_WIDTH) as i32
 }
 
-/// Shortens a text in the middle, so that it fits into `width` pixels. Names often differ only at their end.
-pub(super) fn fitted(text: &str, width: i32) -> String {
-    let (all, room) = (Vec::from_iter(text.chars()), (f64::from(width) / CHARACTER_WIDTH).max(3.0) as usize);
-    if all.len() <= room {
+/// Shortens `text` to fit into `width` pixels. It elides the middle, because names often differ only at the end.
+pub(super) fn elide_to_width(text: &str, width: i32) -> String {
+    let (chars, chars_max) =
+        (Vec::from_iter(text.chars()), (f64::from(width) / CHARACTER_WIDTH).max(3.0) as usize);
+    if chars.len() <= chars_max {
         return text.to_owned();
     }
-    all[..room / 2].iter().chain(&['…']).chain(&all[all.len() - (room - 1) / 2..]).collect()
+    chars[..chars_max / 2].iter().chain(&['…']).chain(&chars[chars.len() - (chars_max - 1) / 2..]).collect()
 }
 
-/// Moves the attributes that `plotters` repeats on every element to the root, which halves the size. Each pattern has
-/// a quote or a bracket. Those are escaped in text, so no text is changed.
+/// Moves the attributes that `plotters` repeats on every element to the root, which halves the document's size. Each
+/// pattern contains a quote or an angle bracket, and those are escaped in text content, so no text is altered.
 fn compact(svg: String, title: &str) -> String {
     let root = format!(
         "/svg\" role=\"img\" aria-label=\"{}\" font-size=\"13\" font-family=\"system-ui,sans-serif\" fill='#737C87' \
          stroke-linejoin=\"round\">",
         escape(title)
     );
-    let changes = [
+    let replacements = [
         (" font-family=\"sans-serif\" font-size=\"1\"", ""),
         (" opacity=\"1\"", ""),
         (" opacity=\"0.999\"", " stroke-dasharray=\"5 4\""),
@@ -118,7 +120,7 @@ fn compact(svg: String, title: &str) -> String {
         ("/svg\">", &root),
     ];
     // XML forbids most control characters, even as references.
-    let svg = changes.iter().fold(svg, |svg, (from, to)| svg.replace(from, to));
+    let svg = replacements.iter().fold(svg, |svg, (from, to)| svg.replace(from, to));
     let svg = svg.replace(|c: char| c.is_control() || matches!(c, '\u{FFFE}' | '\u{FFFF}'), "");
     let elements = svg.replace("><", ">\n<").replace(">\n</text>", "></text>");
     elements.lines().filter(|line| !line.ends_with("></text>")).flat_map(|line| [line, "\n"]).collect()
@@ -136,9 +138,10 @@ mod tests {
 
     /// The contrast ratio of WCAG 2.
     fn contrast(a: RGBColor, b: RGBColor) -> f64 {
-        let linear = |part: u8| ((f64::from(part) / 255.0 + 0.055) / 1.055).powf(2.4);
-        let light = |c: RGBColor| 0.2126 * linear(c.0) + 0.7152 * linear(c.1) + 0.0722 * linear(c.2) + 0.05;
-        (light(a) / light(b)).max(light(b) / light(a))
+        let linear = |channel: u8| ((f64::from(channel) / 255.0 + 0.055) / 1.055).powf(2.4);
+        let luminance =
+            |c: RGBColor| 0.2126 * linear(c.0) + 0.7152 * linear(c.1) + 0.0722 * linear(c.2) + 0.05;
+        (luminance(a) / luminance(b)).max(luminance(b) / luminance(a))
     }
 
     #[test]
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_attributes_are_gone_and_text_is_kept() {
+    fn compact_removes_repeated_attributes_and_preserves_text() {
         let svg = Canvas::svg("a \"title\"", (100, 50), |canvas| {
             canvas.text("<b> opacity=\"1\"\u{7}", (1, 2), HPos::Left, Colour::GREY)?;
             canvas.text("", (1, 2), HPos::Left, Colour::GREY)?;
@@ -168,8 +171,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_keeps_both_ends() {
-        assert_eq!(fitted("tidelog (before)", 200), "tidelog (before)");
-        assert_eq!(fitted("tidelog (before)", 63), "tide…ore)");
+    fn elided_text_keeps_both_ends() {
+        assert_eq!(elide_to_width("tidelog (before)", 200), "tidelog (before)");
+        assert_eq!(elide_to_width("tidelog (before)", 63), "tide…ore)");
     }
 }

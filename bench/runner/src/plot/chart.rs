@@ -1,23 +1,23 @@
-//! [`Chart`]: lines over two axes, with a legend and marked events.
+//! [`Chart`], a line chart with a legend and marked events.
 
 use super::Axis;
-use super::canvas::{Canvas, Colour, DrawResult, LINE, fitted, width_of};
+use super::canvas::{Canvas, Colour, DrawResult, LINE_HEIGHT, elide_to_width, width_of};
 use plotters::prelude::*;
 use plotters::style::text_anchor::HPos;
 
-/// The room for the labels of the axes, and to the right of the plot, in pixels.
-const LEFT: i32 = 66;
-const BELOW: i32 = 36;
-const RIGHT: i32 = 30;
-/// The most rows of labels of marks. A mark whose label finds no room keeps its line.
+/// The margins for the axis labels and to the right of the plot, in pixels.
+const MARGIN_LEFT: i32 = 66;
+const MARGIN_BOTTOM: i32 = 36;
+const MARGIN_RIGHT: i32 = 30;
+/// The maximum number of rows for event labels. If a label does not fit, only its vertical line is drawn.
 const MARK_ROWS_MAX: usize = 3;
-/// The width of the sample of a line in the legend.
-const SAMPLE: i32 = 22;
+/// The width of a line's swatch in the legend, in pixels.
+const SWATCH_WIDTH: i32 = 22;
 
 /// One series of a chart.
 #[derive(Clone, Debug)]
 pub(crate) struct ChartSeries {
-    /// The entry in the legend. An empty label has none.
+    /// The label in the legend. A series with an empty label has no legend entry.
     pub(crate) label: String,
     pub(crate) colour: Colour,
     pub(crate) dashed: bool,
@@ -49,7 +49,7 @@ impl ChartSeries {
     }
 
     /// Returns the `y` of all points of `lines`.
-    pub(crate) fn heights(lines: &[ChartSeries]) -> impl Iterator<Item = f64> {
+    pub(crate) fn y_values(lines: &[ChartSeries]) -> impl Iterator<Item = f64> {
         lines.iter().flat_map(|line| line.points.iter().map(|point| point.1))
     }
 
@@ -58,7 +58,7 @@ impl ChartSeries {
     }
 }
 
-/// Lines over two axes.
+/// A line chart.
 #[derive(Clone, Debug)]
 pub(crate) struct Chart {
     pub(crate) title: String,
@@ -71,87 +71,99 @@ pub(crate) struct Chart {
     pub(crate) marks: Vec<(f64, String)>,
 }
 
-/// A text above the plot, and the left end of its place.
+/// A label above the plot, with the position of its left end.
 struct PlacedText<T> {
     item: T,
     text: String,
-    at: (i32, i32),
+    position: (i32, i32),
 }
 
-/// The places of everything above a plot.
-struct Head<'a> {
+/// The layout of the legend and the event labels above a plot.
+struct HeaderLayout<'a> {
     legend: Vec<PlacedText<&'a ChartSeries>>,
-    /// The labels of marks, each with the `x` of its line.
+    /// The event labels, each with the `x` coordinate of its vertical line.
     marks: Vec<PlacedText<i32>>,
     /// The upper edge of the plot.
     bottom: i32,
 }
 
-/// Draws charts below each other, as one SVG document that is `width` pixels wide.
+/// Stacks charts vertically in one SVG document that is `width` pixels wide.
 pub(crate) fn stack(width: i32, charts: &[Chart]) -> String {
-    let (mut heads, mut top) = (Vec::new(), 0);
+    let (mut headers, mut top) = (Vec::new(), 0);
     for chart in charts {
-        let head = chart.head(width, top);
-        let bottom = head.bottom + chart.height + BELOW;
-        heads.push((top, head));
+        let header = chart.layout_header(width, top);
+        let bottom = header.bottom + chart.height + MARGIN_BOTTOM;
+        headers.push((top, header));
         top = bottom;
     }
     let title = charts.iter().map(|chart| chart.title.as_str()).collect::<Vec<_>>().join("; ");
     Canvas::svg(&title, (width, top), |canvas| {
-        charts.iter().zip(&heads).try_for_each(|(chart, (top, head))| chart.draw(canvas, width, *top, head))
+        charts
+            .iter()
+            .zip(&headers)
+            .try_for_each(|(chart, (top, header))| chart.draw(canvas, width, *top, header))
     })
 }
 
 impl Chart {
-    fn head(&self, width: i32, top: i32) -> Head<'_> {
-        let (mut legend, mut x, mut y) = (Vec::new(), width_of(&self.title) * 11 / 10 + 24, top + LINE / 2);
+    fn layout_header(&self, width: i32, top: i32) -> HeaderLayout<'_> {
+        let (mut legend, mut x, mut y) =
+            (Vec::new(), width_of(&self.title) * 11 / 10 + 24, top + LINE_HEIGHT / 2);
         let labelled = || self.lines.iter().filter(|line| !line.label.is_empty());
-        let room = |text: &str| SAMPLE + width_of(text) + 14;
-        if x + labelled().map(|line| room(&line.label)).sum::<i32>() > width && labelled().next().is_some() {
-            (x, y) = (0, y + LINE);
+        let entry_width = |text: &str| SWATCH_WIDTH + width_of(text) + 14;
+        if x + labelled().map(|line| entry_width(&line.label)).sum::<i32>() > width
+            && labelled().next().is_some()
+        {
+            (x, y) = (0, y + LINE_HEIGHT);
         }
         for line in labelled() {
-            let text = fitted(&line.label, width - 2 * SAMPLE);
-            if x > 0 && x + room(&text) > width {
-                (x, y) = (0, y + LINE);
+            let text = elide_to_width(&line.label, width - 2 * SWATCH_WIDTH);
+            if x > 0 && x + entry_width(&text) > width {
+                (x, y) = (0, y + LINE_HEIGHT);
             }
-            let at = (x, y);
-            x += room(&text);
-            legend.push(PlacedText { item: line, text, at });
+            let position = (x, y);
+            x += entry_width(&text);
+            legend.push(PlacedText { item: line, text, position });
         }
 
-        // Each label takes the first row that is free at its place.
-        let (mut marks, mut ends) = (Vec::new(), Vec::new());
-        for (at, label) in self.marks.iter().filter(|(_, label)| !label.is_empty()) {
-            let (line, text) = (self.pixel(*at, width), fitted(label, width / 2 - 10));
+        // Each label takes the first row that is free at its horizontal position.
+        let (mut marks, mut row_ends) = (Vec::new(), Vec::new());
+        for (position, label) in self.marks.iter().filter(|(_, label)| !label.is_empty()) {
+            let (line, text) = (self.pixel_x(*position, width), elide_to_width(label, width / 2 - 10));
             let left =
                 if line + 5 + width_of(&text) <= width { line + 5 } else { line - 5 - width_of(&text) };
-            let row = ends.iter().position(|end| *end < left.min(line)).unwrap_or(ends.len());
+            let row = row_ends.iter().position(|end| *end < left.min(line)).unwrap_or(row_ends.len());
             if row < MARK_ROWS_MAX {
-                ends.resize(ends.len().max(row + 1), 0);
-                ends[row] = line.max(left + width_of(&text)) + 4;
-                marks.push(PlacedText { item: line, text, at: (left, y + LINE * (row as i32 + 1)) });
+                row_ends.resize(row_ends.len().max(row + 1), 0);
+                row_ends[row] = line.max(left + width_of(&text)) + 4;
+                marks.push(PlacedText {
+                    item: line,
+                    text,
+                    position: (left, y + LINE_HEIGHT * (row as i32 + 1)),
+                });
             }
         }
-        Head { legend, marks, bottom: y + LINE * (ends.len() as i32 + 1) + 2 }
+        HeaderLayout { legend, marks, bottom: y + LINE_HEIGHT * (row_ends.len() as i32 + 1) + 2 }
     }
 
     /// The horizontal position of a value in the document.
-    fn pixel(&self, x: f64, width: i32) -> i32 {
-        LEFT + (self.x.share(x) * f64::from(width - LEFT - RIGHT - 1)).round() as i32
+    fn pixel_x(&self, x: f64, width: i32) -> i32 {
+        MARGIN_LEFT
+            + (self.x.relative_position(x) * f64::from(width - MARGIN_LEFT - MARGIN_RIGHT - 1)).round() as i32
     }
 
-    fn draw(&self, canvas: &Canvas<'_>, width: i32, top: i32, head: &Head<'_>) -> DrawResult {
-        canvas.heading(&fitted(&self.title, width), (0, top + LINE / 2))?;
-        for PlacedText { item: line, text, at: (x, y) } in &head.legend {
-            canvas.line(&[(*x, *y), (x + SAMPLE - 6, *y)], line.style())?;
-            canvas.text(text, (x + SAMPLE, *y), HPos::Left, Colour::GREY)?;
+    fn draw(&self, canvas: &Canvas<'_>, width: i32, top: i32, header: &HeaderLayout<'_>) -> DrawResult {
+        canvas.heading(&elide_to_width(&self.title, width), (0, top + LINE_HEIGHT / 2))?;
+        for PlacedText { item: line, text, position: (x, y) } in &header.legend {
+            canvas.line(&[(*x, *y), (x + SWATCH_WIDTH - 6, *y)], line.style())?;
+            canvas.text(text, (x + SWATCH_WIDTH, *y), HPos::Left, Colour::GREY)?;
         }
 
-        let area = canvas.0.clone().shrink((0, head.bottom), (width - RIGHT, self.height + BELOW));
+        let area =
+            canvas.0.clone().shrink((0, header.bottom), (width - MARGIN_RIGHT, self.height + MARGIN_BOTTOM));
         let mut plot = ChartBuilder::on(&area)
-            .x_label_area_size(BELOW)
-            .y_label_area_size(LEFT)
+            .x_label_area_size(MARGIN_BOTTOM)
+            .y_label_area_size(MARGIN_LEFT)
             .build_cartesian_2d(self.x.clone(), self.y.clone())?;
         plot.configure_mesh()
             .x_labels(width as usize / 56)
@@ -162,16 +174,16 @@ impl Chart {
             .label_style(Colour::GREY.font(FontStyle::Normal))
             .draw()?;
 
-        let foot = head.bottom + self.height;
+        let plot_bottom = header.bottom + self.height;
         for (at, _) in &self.marks {
-            let x = self.pixel(*at, width);
-            let label = head.marks.iter().find(|label| label.item == x);
-            let from = label.map_or(head.bottom, |label| label.at.1 - LINE / 3);
-            canvas.line(&[(x, from), (x, foot)], Colour::RED.stroke(1, true))?;
+            let x = self.pixel_x(*at, width);
+            let label = header.marks.iter().find(|label| label.item == x);
+            let from = label.map_or(header.bottom, |label| label.position.1 - LINE_HEIGHT / 3);
+            canvas.line(&[(x, from), (x, plot_bottom)], Colour::RED.stroke(1, true))?;
         }
-        for PlacedText { item: line, text, at: (left, y) } in &head.marks {
-            let (x, side) = if left > line { (*left, HPos::Left) } else { (line - 5, HPos::Right) };
-            canvas.text(text, (x, *y), side, Colour::RED)?;
+        for PlacedText { item: line, text, position: (left, y) } in &header.marks {
+            let (x, anchor) = if left > line { (*left, HPos::Left) } else { (line - 5, HPos::Right) };
+            canvas.text(text, (x, *y), anchor, Colour::RED)?;
         }
 
         // The first line is drawn last, so that no other hides it.
@@ -184,7 +196,7 @@ impl Chart {
                         .try_for_each(|at| canvas.0.draw(&Circle::new(*at, 3, line.colour.fill(1.0))))?;
                 }
                 if pixels.len() > 1 {
-                    canvas.line(&corners(&pixels), line.style())?;
+                    canvas.line(&simplify_path(&pixels), line.style())?;
                 }
             }
         }
@@ -192,12 +204,11 @@ impl Chart {
     }
 }
 
-/// Drops the points inside horizontal stretches. They do not change the picture.
-fn corners(pixels: &[(i32, i32)]) -> Vec<(i32, i32)> {
-    let is_inside = |at: usize| {
-        at > 0 && pixels.get(at - 1..=at + 1).is_some_and(|p| p[0].1 == p[1].1 && p[1].1 == p[2].1)
-    };
-    (0..pixels.len()).filter(|at| !is_inside(*at)).map(|at| pixels[at]).collect()
+/// Drops the interior points of horizontal stretches, because they do not change the picture.
+fn simplify_path(pixels: &[(i32, i32)]) -> Vec<(i32, i32)> {
+    let is_interior =
+        |i: usize| i > 0 && pixels.get(i - 1..=i + 1).is_some_and(|p| p[0].1 == p[1].1 && p[1].1 == p[2].1);
+    (0..pixels.len()).filter(|i| !is_interior(*i)).map(|i| pixels[i]).collect()
 }
 
 #[cfg(test)]
@@ -217,21 +228,21 @@ mod tests {
     }
 
     #[test]
-    fn points_and_marks_stand_at_their_values_and_a_gap_is_not_bridged() {
+    fn points_and_marks_are_positioned_and_gaps_stay_open() {
         let points = [(0.0, 0.0), (1.0, 0.0), (2.0, 0.0), (5.0, 5.0), (6.0, f64::NAN), (10.0, 10.0)];
-        let svg = stack(LEFT + 101 + RIGHT, &[chart(&points, &[(5.0, "")])]);
+        let svg = stack(MARGIN_LEFT + 101 + MARGIN_RIGHT, &[chart(&points, &[(5.0, "")])]);
         assert!(svg.contains(r#"points="66,130 86,130 116,80""#), "{svg}");
         assert!(svg.contains(r#"<circle cx="166" cy="30""#), "{svg}");
         assert!(svg.contains(r#"points="116,30 116,131""#), "{svg}");
     }
 
     #[test]
-    fn labels_of_marks_do_not_cover_each_other() {
+    fn mark_labels_do_not_overlap() {
         let marks = [1.0, 1.1, 1.2, 1.3, 6.0, 10.0].map(|at| (at, "leader killed"));
         let chart = chart(&[], &marks);
-        let head = chart.head(900, 0);
-        let rows: Vec<i32> = head.marks.iter().map(|label| label.at.1 / LINE).collect();
-        assert_eq!(rows, [1, 2, 3, 1, 1], "the fourth has no room");
-        assert!(head.marks.iter().all(|label| label.at.0 + width_of(&label.text) <= 900));
+        let header = chart.layout_header(900, 0);
+        let rows: Vec<i32> = header.marks.iter().map(|label| label.position.1 / LINE_HEIGHT).collect();
+        assert_eq!(rows, [1, 2, 3, 1, 1], "the fourth label does not fit");
+        assert!(header.marks.iter().all(|label| label.position.0 + width_of(&label.text) <= 900));
     }
 }

@@ -1,6 +1,6 @@
-//! [`Unit`]: numbers as people read them, with three significant digits.
+//! [`Unit`] formats numbers for display, with three significant digits.
 
-/// The unit of a figure.
+/// The unit of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Unit {
     /// A count, or a count per second: `12.3k`.
@@ -9,7 +9,7 @@ pub(crate) enum Unit {
     Micros,
     /// A point in time, in seconds: `20 s`.
     Seconds,
-    /// A share of 100: `2.5 %`.
+    /// A percentage: `2.5 %`.
     Percent,
     /// Bytes per second: `310 MB/s`.
     BytesPerSecond,
@@ -19,8 +19,8 @@ pub(crate) enum Unit {
 
 impl Unit {
     /// Formats `value` with the largest prefix that keeps it at 1 or above.
-    pub(crate) fn text(self, value: f64) -> String {
-        let (step, names): (f64, &[&str]) = match self {
+    pub(crate) fn format(self, value: f64) -> String {
+        let (step, suffixes): (f64, &[&str]) = match self {
             Unit::Count => (1e3, &["", "k", "M", "G"]),
             Unit::Micros => (1e3, &[" µs", " ms", " s"]),
             Unit::Percent => (1.0, &[" %"]),
@@ -29,15 +29,16 @@ impl Unit {
             Unit::Bytes => (1024.0, &[" B", " KiB", " MiB", " GiB", " TiB"]),
         };
         let (mut value, mut prefix) = (value, 0);
-        while value.abs() >= step - 0.5 && prefix + 1 < names.len() {
+        while value.abs() >= step - 0.5 && prefix + 1 < suffixes.len() {
             (value, prefix) = (value / step, prefix + 1);
         }
-        format!("{}{}", digits(value), names[prefix])
+        format!("{}{}", format_significant(value), suffixes[prefix])
     }
 }
 
-/// Rounds to three significant digits, but keeps every digit before the point. Zeros after the point are dropped.
-fn digits(value: f64) -> String {
+/// Rounds to three significant digits, but keeps every digit before the decimal point. Trailing zeros after the point
+/// are dropped.
+fn format_significant(value: f64) -> String {
     if !value.is_finite() || value.abs() >= 1e9 {
         return format!("{value:.1e}");
     }
@@ -51,7 +52,7 @@ mod tests {
     use super::Unit::*;
 
     #[test]
-    fn numbers_have_three_digits_and_a_prefix() {
+    fn numbers_have_three_digits_and_unit_prefix() {
         let cases = [
             (Count, 0.0, "0"),
             (Count, 100.0, "100"),
@@ -67,7 +68,7 @@ mod tests {
             (Seconds, 1e300, "1.0e300 s"),
         ];
         for (unit, value, text) in cases {
-            assert_eq!(unit.text(value), text);
+            assert_eq!(unit.format(value), text);
         }
     }
 }

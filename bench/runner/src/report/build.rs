@@ -1,34 +1,36 @@
-//! The identity of the program that measures.
+//! Identifies the build of the benchmark executable.
 
 use serde::{Deserialize, Serialize};
 use std::io::Read;
 use std::sync::OnceLock;
 
-/// The program that measured.
+/// The build of the executable that took the measurements.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Build {
     /// The version of the package.
     pub version: String,
-    /// `false` for a development build, whose figures say little. `None` if it is not known.
+    /// `false` for a development build, whose results are not meaningful, and `None` if unknown.
     pub optimised: Option<bool>,
     /// The CRC-32C of the executable in hexadecimal digits, or empty if it cannot be read.
     pub id: String,
 }
 
 impl Build {
-    /// Describes the running program. The first call reads the executable.
-    pub fn this() -> Build {
+    /// Describes the running executable. The first call reads the whole file to compute its checksum.
+    pub fn current() -> Build {
         static ID: OnceLock<String> = OnceLock::new();
         Build {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             optimised: Some(!tidelog_io::IS_DEV_BUILD),
-            id: ID.get_or_init(|| checksum().map(|crc| format!("{crc:08x}")).unwrap_or_default()).clone(),
+            id: ID
+                .get_or_init(|| executable_checksum().map(|crc| format!("{crc:08x}")).unwrap_or_default())
+                .clone(),
         }
     }
 }
 
-fn checksum() -> std::io::Result<u32> {
+fn executable_checksum() -> std::io::Result<u32> {
     let mut file = std::fs::File::open("/proc/self/exe")?;
     let (mut crc, mut chunk) = (0, vec![0; 1 << 20]);
     loop {

@@ -13,7 +13,7 @@ pub enum Workload {
     Append,
     /// Reads of single records, or scans from the disk.
     Read,
-    /// Delivery of new records to tails. A latency is the time from the append to the arrival.
+    /// Delivery of new records to tailing readers. Latency is the time from the append to the delivery.
     Tail,
     /// Appends while scans read from the disk. The rate and the latencies are those of the appends.
     Mixed,
@@ -50,21 +50,22 @@ impl Display for Workload {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Shape {
-    /// `closed`: each writer has one record in flight. `open`: records are due by a schedule.
+    /// `closed` if each writer has one record in flight, or `open` if records are sent on a schedule.
     pub mode: String,
     /// The number of logical writers or readers, in a closed loop.
     pub writers: Option<u32>,
-    /// The records due per second, in an open loop.
+    /// The offered rate of an open loop, in records per second.
     pub offered_per_s: Option<f64>,
     /// The number of connections, for a load over the network.
     pub connections: Option<u32>,
     /// Length of each payload.
     pub payload_bytes: usize,
-    /// Partitions written to.
+    /// The number of partitions written to.
     pub partitions: u64,
-    /// The replicas of each partition, for a load over the network. `None` for an engine in the measuring process.
+    /// The number of replicas of each partition, for a load over the network. `None` for an engine in the benchmark
+    /// process.
     pub nodes: Option<u32>,
-    /// The workload's own parameters, such as the `level` of reads or the number of `tails`.
+    /// Workload-specific parameters, such as the consistency `level` of reads or the number of `tails`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
 }

@@ -1,11 +1,11 @@
-//! A report as a page for people.
+//! The human-readable text form of a report.
 
 use super::{Report, Spread};
-use crate::slow::{SlowBatchTotals, SlowBatches};
+use crate::slow_batches::{SlowBatchTotals, SlowBatches};
 use core::fmt::{self, Display, Formatter};
 
-/// Returns a number with the digits that its size needs.
-pub(crate) fn number(value: f64) -> String {
+/// Formats a number with up to two decimals, using fewer for larger values.
+pub(crate) fn format_number(value: f64) -> String {
     let digits = match value.abs() {
         100.0.. => 0,
         10.0.. => 1,
@@ -16,7 +16,12 @@ pub(crate) fn number(value: f64) -> String {
 
 impl Display for Spread {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{} ({} to {})", number(self.median), number(self.min), number(self.max)))
+        f.pad(&format!(
+            "{} ({} to {})",
+            format_number(self.median),
+            format_number(self.min),
+            format_number(self.max)
+        ))
     }
 }
 
@@ -25,7 +30,7 @@ impl Display for SlowBatches {
         let mut causes = Vec::from_iter(&self.0);
         causes.sort_by_key(|(_, slow)| core::cmp::Reverse(slow.lost_us));
         let text = |(cause, SlowBatchTotals { batches, lost_us }): (&String, &SlowBatchTotals)| {
-            format!("{cause} {batches} ({} ms)", number(*lost_us as f64 / 1e3))
+            format!("{cause} {batches} ({} ms)", format_number(*lost_us as f64 / 1e3))
         };
         write!(f, "batches by cause (time lost): {}", Vec::from_iter(causes.into_iter().map(text)).join(", "))
     }
@@ -34,11 +39,11 @@ impl Display for SlowBatches {
 impl Display for Report {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} {}: {}, {:.1} s", self.name, self.workload, self.shape, self.seconds)?;
-        self.write_setting(f)?;
+        self.write_environment(f)?;
         self.write_totals(f)?;
         writeln!(f, "  over {} rounds: median (lowest to highest)", self.rounds.len())?;
-        for figure in self.figures() {
-            self.spread(&figure).map_or(Ok(()), |spread| writeln!(f, "    {figure:<22} {spread}"))?;
+        for metric in self.metric_names() {
+            self.spread(&metric).map_or(Ok(()), |spread| writeln!(f, "    {metric:<22} {spread}"))?;
         }
         if let Some(device) = &self.device {
             write!(f, "{device}")?;
@@ -48,7 +53,7 @@ impl Display for Report {
 }
 
 impl Report {
-    fn write_setting(&self, f: &mut Formatter<'_>) -> fmt::Result {
+    fn write_environment(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let host = &self.host;
         writeln!(f, "  host       {} × {}, Linux {}", host.cores, host.cpu, host.kernel)?;
         if let Some(filesystem) = &host.filesystem {
@@ -70,18 +75,18 @@ impl Report {
 
     fn write_totals(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "  throughput {:.0} records/s, {:.1} MB/s", self.records_per_s, self.bytes_per_s / 1e6)?;
-        let l = &self.latency_us;
-        if l.max > 0.0 {
+        let latency = &self.latency_us;
+        if latency.max > 0.0 {
             writeln!(
                 f,
                 "  latency µs p50 {:.0}  p90 {:.0}  p99 {:.0}  p99.9 {:.0}  max {:.0}",
-                l.p50, l.p90, l.p99, l.p999, l.max
+                latency.p50, latency.p90, latency.p99, latency.p999, latency.max
             )?;
         }
         if let Some(gb) = self.written_gb_per_day {
-            writeln!(f, "  writes     {} GB a day at this load", number(gb))?;
+            writeln!(f, "  writes     {} GB a day at this load", format_number(gb))?;
         }
-        // The sum of several generators has no processor times.
+        // A report merged from several load generators has no CPU times.
         if self.cpu_us_per_record > 0.0 {
             writeln!(
                 f,
@@ -114,11 +119,11 @@ impl Report {
             )?;
         }
         if self.errors > 0 {
-            let e = &self.error_kinds;
+            let errors = &self.error_kinds;
             writeln!(
                 f,
                 "  not acked  {} (busy {}, refused {}, unknown {}, unanswered {}, unsent {})",
-                self.errors, e.busy, e.refused, e.unknown, e.unanswered, e.unsent
+                self.errors, errors.busy, errors.rejected, errors.unknown, errors.unanswered, errors.unsent
             )?;
         }
         Ok(())

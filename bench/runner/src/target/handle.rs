@@ -1,10 +1,11 @@
-//! Target: partitions or their writers, used through futures. The shard or the client has a thread of its own.
+//! A target that appends through `Partition` or `Writer` handles and polls the resulting futures. The shard or the
+//! client runs on its own thread.
 //!
-//! All records in flight are futures of one thread. A completed future adds its slot to a list, and the first entry of
-//! a list wakes the thread. The figures therefore include the costs of the handle: a queue, a wake-up of the shard, and
-//! a wake-up of the caller.
+//! One thread polls the futures of all records in flight. A completed future adds its slot to a list, and the first
+//! entry in the list unparks that thread. The results therefore include the overhead of the handle: a queue, a wake-up
+//! of the shard, and a wake-up of the caller.
 
-use super::{Rotation, outcome_of};
+use super::{RoundRobin, outcome_of};
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::load::{Outcome, RecordResult, Target};
@@ -16,27 +17,28 @@ use std::task::Wake;
 use std::thread::Thread;
 use tidelog::{Appended, Error, Partition, Pending, Writer};
 
-/// Starts the append of a record, which comes with its tag.
-type Start = Box<dyn FnMut(u64, Bytes) -> Result<Pending<Appended>, Error>>;
+/// Starts an append, given the record's tag and payload.
+type StartAppend = Box<dyn FnMut(u64, Bytes) -> Result<Pending<Appended>, Error>>;
 
-/// Appends whose answers are futures.
+/// A target whose appends complete through futures.
 pub struct HandleTarget {
-    start: Start,
+    start_append: StartAppend,
     woken: Arc<WokenSlots>,
-    batch: Vec<usize>,
+    /// A spare buffer that is swapped with the list of woken slots.
+    woken_buffer: Vec<usize>,
     slots: Vec<Slot>,
-    free: Vec<usize>,
-    done: Vec<RecordResult>,
+    free_slots: Vec<usize>,
+    results: Vec<RecordResult>,
 }
 
-/// Room for one record in flight.
+/// The state of one record in flight.
 struct Slot {
     tag: u64,
-    answer: Option<Pending<Appended>>,
+    response: Option<Pending<Appended>>,
     waker: Waker,
 }
 
-/// The slots whose answers have arrived.
+/// The slots whose responses have arrived.
 #[derive(Debug)]
 struct WokenSlots {
     slots: Mutex<Vec<usize>>,
@@ -55,98 +57,99 @@ impl Wake for SlotWaker {
     fn wake_by_ref(self: &Arc<Self>) {
         let mut slots = self.woken.slots.lock().unwrap_or_else(PoisonError::into_inner);
         slots.push(self.slot);
-        let first = slots.len() == 1;
+        let is_first = slots.len() == 1;
         drop(slots);
-        if first {
+        if is_first {
             self.woken.thread.unpark();
         }
     }
 }
 
 impl HandleTarget {
-    /// Appends to `partitions` in turn. The writers are spread over `lanes` connections to each node. The thread that
-    /// calls this is the one that drives the load.
-    pub fn of_partitions(partitions: Vec<Partition>, lanes: u32) -> Self {
-        let mut partitions = Rotation::new(partitions);
+    /// Creates a target that appends to `partitions` round-robin. The logical writers are spread over `lanes`
+    /// connections to each node. The calling thread must be the one that drives the load.
+    pub fn from_partitions(partitions: Vec<Partition>, lanes: u32) -> Self {
+        let mut partitions = RoundRobin::new(partitions);
         HandleTarget::new(Box::new(move |tag, payload| {
             Ok(match lanes {
                 0 | 1 => partitions.next().append(payload),
-                // The low half of a tag is the writer.
+                // The low 32 bits of a tag identify the logical writer.
                 _ => partitions.next().on_lane(tag as u32 % lanes).append(payload),
             })
         }))
     }
 
-    /// Sends through `writers` in turn. The thread that calls this is the one that drives the load.
-    pub fn of_writers(writers: Vec<Writer>) -> Self {
-        let mut writers = Rotation::new(writers);
+    /// Creates a target that sends through `writers` round-robin. The calling thread must be the one that drives the
+    /// load.
+    pub fn from_writers(writers: Vec<Writer>) -> Self {
+        let mut writers = RoundRobin::new(writers);
         HandleTarget::new(Box::new(move |_, payload| writers.next().try_send(payload)))
     }
 
-    fn new(start: Start) -> Self {
+    fn new(start_append: StartAppend) -> Self {
         HandleTarget {
-            start,
+            start_append,
             woken: Arc::new(WokenSlots { slots: Mutex::new(Vec::new()), thread: std::thread::current() }),
-            batch: Vec::new(),
+            woken_buffer: Vec::new(),
             slots: Vec::new(),
-            free: Vec::new(),
-            done: Vec::new(),
+            free_slots: Vec::new(),
+            results: Vec::new(),
         }
     }
 
-    fn slot(&mut self) -> usize {
-        self.free.pop().unwrap_or_else(|| {
+    fn allocate_slot(&mut self) -> usize {
+        self.free_slots.pop().unwrap_or_else(|| {
             let slot = self.slots.len();
             let waker = Waker::from(Arc::new(SlotWaker { slot, woken: Arc::clone(&self.woken) }));
-            self.slots.push(Slot { tag: 0, answer: None, waker });
+            self.slots.push(Slot { tag: 0, response: None, waker });
             slot
         })
     }
 
-    /// Polls a slot's answer. The first poll registers the slot's waker.
-    fn look(&mut self, slot: usize) {
-        let Slot { tag, answer, waker } = &mut self.slots[slot];
-        let Some(future) = answer else { return };
+    /// Polls a slot's response future. The first poll registers the slot's waker.
+    fn poll_slot(&mut self, slot: usize) {
+        let Slot { tag, response, waker } = &mut self.slots[slot];
+        let Some(future) = response else { return };
         let outcome = match Pin::new(future).poll(&mut Context::from_waker(waker)) {
             Poll::Pending => return,
             Poll::Ready(Ok(_)) => Outcome::Acked,
             Poll::Ready(Err(error)) => outcome_of(&error),
         };
-        self.done.push(RecordResult { tag: *tag, outcome });
-        *answer = None;
-        self.free.push(slot);
+        self.results.push(RecordResult { tag: *tag, outcome });
+        *response = None;
+        self.free_slots.push(slot);
     }
 }
 
 impl Target for HandleTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
-        let answer = match (self.start)(tag, payload) {
-            Ok(answer) => answer,
-            Err(error) => return self.done.push(RecordResult { tag, outcome: outcome_of(&error) }),
+        let response = match (self.start_append)(tag, payload) {
+            Ok(response) => response,
+            Err(error) => return self.results.push(RecordResult { tag, outcome: outcome_of(&error) }),
         };
-        let slot = self.slot();
+        let slot = self.allocate_slot();
         self.slots[slot].tag = tag;
-        self.slots[slot].answer = Some(answer);
-        self.look(slot);
+        self.slots[slot].response = Some(response);
+        self.poll_slot(slot);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         loop {
-            let mut batch = core::mem::take(&mut self.batch);
+            let mut woken_slots = core::mem::take(&mut self.woken_buffer);
             core::mem::swap(
-                &mut batch,
+                &mut woken_slots,
                 &mut *self.woken.slots.lock().unwrap_or_else(PoisonError::into_inner),
             );
-            for slot in batch.drain(..) {
-                self.look(slot);
+            for slot in woken_slots.drain(..) {
+                self.poll_slot(slot);
             }
-            self.batch = batch;
-            done.append(&mut self.done);
-            let left = until.since(clock::now());
-            if !done.is_empty() || left.is_zero() {
+            self.woken_buffer = woken_slots;
+            results.append(&mut self.results);
+            let remaining = deadline.since(clock::now());
+            if !results.is_empty() || remaining.is_zero() {
                 return Ok(());
             }
-            std::thread::park_timeout(left);
+            std::thread::park_timeout(remaining);
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Target: an engine whose shard runs on the thread of the load generator.
+//! A target that runs an engine's shard on the load generator's own thread.
 //!
-//! Requests and answers pass through a transport, within the turns of the shard. There is no queue between
-//! threads and no wake-up, so the figures show the cost of the engine alone. They can be compared with the
-//! raw baseline, whose writers also run on its own thread.
+//! Requests and responses pass through an in-memory transport during the shard's ticks. There is no cross-thread queue
+//! and no wake-up, so the results show the cost of the engine alone. They are comparable with the raw baseline, which
+//! also does its I/O on the load generator's thread.
 
-use super::{Rotation, outcome_of};
+use super::{RoundRobin, outcome_of};
 use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::load::{Outcome, RecordResult, Target};
@@ -17,21 +17,21 @@ use tidelog::config::Config;
 use tidelog::embedded::no_machines;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{Request, Response, Write};
 use tidelog::internal::transport::{ClientRef, PeerMessage, PeerShard, Transport, TransportEvent};
-use tidelog::internal::{Commands, Node, Options, Turn};
+use tidelog::internal::wal_epochs::PeerEpochs;
+use tidelog::internal::{InboxReceiver, Node, Options, TickOutcome};
 use tidelog_io::{Completion, DirectoryLock, Io, Wait, lock_directory};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
-/// The time-out of a stop.
-const STOP_MAX: Duration = Duration::from_secs(30);
+/// The timeout for stopping the node.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The requests and results that pass between the load and the shard.
 #[derive(Debug, Default)]
 struct Mailbox {
     requests: Vec<(u64, Request)>,
-    done: Vec<RecordResult>,
+    results: Vec<RecordResult>,
 }
 
 /// The shard's end of the mailbox.
@@ -41,13 +41,13 @@ impl Transport for MailboxTransport {
     fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
         Ok(None)
     }
-    fn remember(&mut self, _: PeerOpenings) {}
-    fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
-    fn note_durable(&mut self, _: u64, _: u64) {}
-    fn excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
+    fn restore_peer_epochs(&mut self, _: PeerEpochs) {}
+    fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
+    fn record_durable(&mut self, _: u64, _: u64) {}
+    fn on_excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
     fn report_violation(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
-    fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::reads::Address) {}
+    fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
+    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::reads::Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
     fn tick(&mut self, _: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         let requests = &mut self.0.borrow_mut().requests;
@@ -63,7 +63,7 @@ impl Transport for MailboxTransport {
         false
     }
     fn send_heartbeat(&mut self, _: PeerShard, _: tidelog::internal::transport::ShardHeartbeat) {}
-    fn room(&self, _: NodeId, _: PartitionId) -> usize {
+    fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }
     fn respond(&mut self, client: ClientRef, response: Response) {
@@ -71,7 +71,7 @@ impl Transport for MailboxTransport {
             Ok(_) => Outcome::Acked,
             Err(error) => outcome_of(&error.into()),
         };
-        self.0.borrow_mut().done.push(RecordResult { tag: client.request, outcome });
+        self.0.borrow_mut().results.push(RecordResult { tag: client.request, outcome });
     }
     fn flush(&mut self, _: &mut dyn Io) {}
 }
@@ -81,9 +81,10 @@ pub struct InlineTarget {
     node: Node,
     io: Box<dyn Io>,
     mailbox: Rc<RefCell<Mailbox>>,
-    rotation: Rotation<PartitionId>,
-    wanted: Monotonic,
-    /// Released last.
+    partitions: RoundRobin<PartitionId>,
+    /// The time at which the node needs its next tick.
+    next_tick_at: Monotonic,
+    /// Declared last, so that the lock is released after everything else is dropped.
     _lock: DirectoryLock,
 }
 
@@ -96,43 +97,44 @@ impl InlineTarget {
         let lock = lock_directory(&config.node.data_dir).map_err(|e| BenchError::Target(e.to_string()))?;
         let mut io = tidelog::hosting::io_plan(config).open()?;
         let mailbox = Rc::new(RefCell::new(Mailbox::default()));
-        let desk = Box::new(MailboxTransport(Rc::clone(&mailbox)));
-        let node = Node::open(&mut *io, Options::from(config), desk, Commands::none(), no_machines())?;
-        let wanted = io.clock().now;
-        let rotation = Rotation::new((0..config.cluster.partitions).map(PartitionId));
-        Ok(InlineTarget { node, io, mailbox, rotation, wanted, _lock: lock })
+        let transport = Box::new(MailboxTransport(Rc::clone(&mailbox)));
+        let node =
+            Node::open(&mut *io, Options::from(config), transport, InboxReceiver::detached(), no_machines())?;
+        let next_tick_at = io.clock().now;
+        let partitions = RoundRobin::new((0..config.cluster.partitions).map(PartitionId));
+        Ok(InlineTarget { node, io, mailbox, partitions, next_tick_at, _lock: lock })
     }
 }
 
 impl Target for InlineTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let payload_crc = tidelog_types::checksum(&payload);
-        let partition = *self.rotation.next();
+        let partition = *self.partitions.next();
         let request = Request::Write(Write::Append {
             partition,
             session: None,
             conditions: None,
             batch: payload.into(),
             payload_crc,
-            by: tidelog_types::PrincipalId::NONE,
+            principal: tidelog_types::PrincipalId::NONE,
         });
         self.mailbox.borrow_mut().requests.push((tag, request));
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, wait_until: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         loop {
             let wait = if self.mailbox.borrow().requests.is_empty() {
-                let until = self.io.clock().now.after(until.since(clock::now()));
-                Wait::Until(self.wanted.min(until))
+                let wait_until = self.io.clock().now.after(wait_until.since(clock::now()));
+                Wait::Until(self.next_tick_at.min(wait_until))
             } else {
                 Wait::No
             };
-            match self.node.turn(&mut *self.io, wait)? {
-                Turn::Until(deadline) => self.wanted = deadline,
-                Turn::Stopped => return Err(BenchError::Target("the shard stopped by itself".into())),
+            match self.node.tick(&mut *self.io, wait)? {
+                TickOutcome::WakeAt(wake_at) => self.next_tick_at = wake_at,
+                TickOutcome::Stopped => return Err(BenchError::Target("the shard stopped by itself".into())),
             }
-            done.append(&mut self.mailbox.borrow_mut().done);
-            if !done.is_empty() || clock::now() >= until {
+            results.append(&mut self.mailbox.borrow_mut().results);
+            if !results.is_empty() || clock::now() >= wait_until {
                 return Ok(());
             }
         }
@@ -148,12 +150,12 @@ impl Target for InlineTarget {
 
     fn close(mut self: Box<Self>) -> Result<(), BenchError> {
         self.node.stop();
-        let limit = clock::now().after(STOP_MAX);
+        let deadline = clock::now().after(STOP_TIMEOUT);
         let mut wait = Wait::No;
-        while clock::now() < limit {
-            match self.node.turn(&mut *self.io, wait)? {
-                Turn::Until(deadline) => wait = Wait::Until(deadline),
-                Turn::Stopped => return Ok(()),
+        while clock::now() < deadline {
+            match self.node.tick(&mut *self.io, wait)? {
+                TickOutcome::WakeAt(wake_at) => wait = Wait::Until(wake_at),
+                TickOutcome::Stopped => return Ok(()),
             }
         }
         Err(BenchError::Target("the shard did not stop".into()))

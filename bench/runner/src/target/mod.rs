@@ -1,5 +1,5 @@
-//! The targets of a load: an engine in this process in several ways of use, a cluster over the network, and
-//! readers of either.
+//! The targets that the load generator can drive: an embedded engine through its various APIs, a cluster over the
+//! network, and readers of either.
 
 mod handle;
 mod inline;
@@ -11,7 +11,7 @@ mod threads;
 pub use handle::HandleTarget;
 pub use inline::InlineTarget;
 pub use queue::QueueTarget;
-pub use reads::{Reads, ReadsTarget};
+pub use reads::{ReadOptions, ReadsTarget};
 pub use tails::TailsTarget;
 pub use threads::{THREADS_MAX, ThreadsTarget};
 
@@ -22,30 +22,30 @@ use tidelog::{Error, RequestError};
 fn outcome_of(error: &Error) -> Outcome {
     use RequestError::{Busy, NotLeader, Unavailable};
     match error {
-        Error::Refused(Busy { .. } | NotLeader { .. } | Unavailable { .. }) => Outcome::Busy,
-        Error::Refused(_) => Outcome::Refused,
+        Error::Rejected(Busy { .. } | NotLeader { .. } | Unavailable { .. }) => Outcome::Busy,
+        Error::Rejected(_) => Outcome::Rejected,
         Error::Unknown { .. } => Outcome::Unknown,
         _ => Outcome::Busy,
     }
 }
 
-/// A round-robin over partitions, or over their writers.
+/// Iterates round-robin over partitions or their writers.
 #[derive(Debug)]
-struct Rotation<T> {
+struct RoundRobin<T> {
     next: usize,
-    all: Vec<T>,
+    items: Vec<T>,
 }
 
-impl<T> Rotation<T> {
-    fn new(all: impl IntoIterator<Item = T>) -> Rotation<T> {
-        let all = Vec::from_iter(all);
-        assert!(!all.is_empty(), "a log has a partition");
-        Rotation { next: 0, all }
+impl<T> RoundRobin<T> {
+    fn new(items: impl IntoIterator<Item = T>) -> RoundRobin<T> {
+        let items = Vec::from_iter(items);
+        assert!(!items.is_empty(), "a log has at least one partition");
+        RoundRobin { next: 0, items }
     }
 
     fn next(&mut self) -> &mut T {
-        let at = self.next;
-        self.next = (at + 1) % self.all.len();
-        &mut self.all[at]
+        let index = self.next;
+        self.next = (index + 1) % self.items.len();
+        &mut self.items[index]
     }
 }

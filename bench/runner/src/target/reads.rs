@@ -1,4 +1,5 @@
-//! Target: reads of a partition. Each submission of the load stands for one read, and its payload is not used.
+//! A target that reads from a partition. Each record that the load generator submits triggers one read, and its payload
+//! is ignored.
 
 use super::outcome_of;
 use crate::clock::{self, Moment};
@@ -8,99 +9,105 @@ use bytes::Bytes;
 use core::ops::Range;
 use tidelog::reads::Page;
 use tidelog::writes::{Completed, RequestQueue};
-use tidelog::{Cluster, Level, Offset, PartitionId};
+use tidelog::{Cluster, ConsistencyLevel, Offset, PartitionId};
 use tidelog_net::client::wire::{ClientRequest, Reply};
 
-/// The reads of a load. Each reader goes through the records in order, from its own start, and then begins again.
+/// The parameters of a read load. Each reader scans the records in order from its own starting point, and wraps around
+/// at the end.
 #[derive(Clone, Debug)]
-pub struct Reads {
+pub struct ReadOptions {
     /// The partition.
     pub partition: PartitionId,
-    /// The node that is asked.
+    /// The node that serves the reads.
     pub node: tidelog::reads::Target,
-    /// How fresh the reads are.
-    pub level: Level,
-    /// The records of one read.
-    pub records_each: u64,
-    /// The number of different reads. They cover the partition from offset 0 on.
-    pub places: u64,
-    /// The bound on the bytes of an answer.
-    pub answer_bytes: u32,
+    /// The consistency level of the reads.
+    pub consistency: ConsistencyLevel,
+    /// The number of records in one read.
+    pub records_per_read: u64,
+    /// The number of distinct offset ranges that are read. They cover the partition from offset 0.
+    pub range_count: u64,
+    /// The maximum size of a response.
+    pub response_bytes_max: u32,
 }
 
 /// Readers of one partition.
 pub struct ReadsTarget {
-    reads: Reads,
+    options: ReadOptions,
     queue: RequestQueue<Reply>,
-    /// For each reader, the offsets that its current read still lacks.
-    lacking: Vec<Range<u64>>,
-    answers: Vec<Completed<Reply>>,
-    refused: Vec<RecordResult>,
+    /// For each reader, the offsets that its current read has not received yet.
+    remaining: Vec<Range<u64>>,
+    responses: Vec<Completed<Reply>>,
+    rejected: Vec<RecordResult>,
 }
 
 impl ReadsTarget {
     /// Prepares the reads of a closed loop with `readers` readers.
-    pub fn new(cluster: &Cluster, reads: Reads, readers: u32) -> ReadsTarget {
-        let start = |reader: u32| u64::from(reader) * reads.places / u64::from(readers) * reads.records_each;
+    pub fn new(cluster: &Cluster, options: ReadOptions, readers: u32) -> ReadsTarget {
+        let start = |reader: u32| {
+            u64::from(reader) * options.range_count / u64::from(readers) * options.records_per_read
+        };
         ReadsTarget {
             queue: RequestQueue::new(cluster.backend().clone(), readers as usize, Ok),
-            lacking: (0..readers).map(start).map(|start| start..start).collect(),
-            reads,
-            answers: Vec::new(),
-            refused: Vec::new(),
+            remaining: (0..readers).map(start).map(|start| start..start).collect(),
+            options,
+            responses: Vec::new(),
+            rejected: Vec::new(),
         }
     }
 
-    /// Asks for the records that the reader of `tag` lacks. The low half of a tag is the reader.
-    fn ask(&mut self, tag: u64) {
-        let (Range { start, end }, reads) = (self.lacking[tag as u32 as usize].clone(), &self.reads);
-        let read = ClientRequest::read(reads.partition, Offset(start)..Offset(end), reads.level);
-        if let Err(error) = self.queue.request(tag, read.at_most(reads.answer_bytes).at(reads.node.clone())) {
-            self.refused.push(RecordResult { tag, outcome: outcome_of(&error) });
+    /// Requests the remaining records of the reader that `tag` identifies. The low 32 bits of a tag are the reader's
+    /// number.
+    fn request_remaining(&mut self, tag: u64) {
+        let (Range { start, end }, options) = (self.remaining[tag as u32 as usize].clone(), &self.options);
+        let read = ClientRequest::read(options.partition, Offset(start)..Offset(end), options.consistency);
+        if let Err(error) =
+            self.queue.request(tag, read.with_bytes_max(options.response_bytes_max).at(options.node.clone()))
+        {
+            self.rejected.push(RecordResult { tag, outcome: outcome_of(&error) });
         }
     }
 }
 
 impl Target for ReadsTarget {
     fn submit(&mut self, tag: u64, _: Bytes) {
-        let lacking = &mut self.lacking[tag as u32 as usize];
-        let start = lacking.end % (self.reads.places * self.reads.records_each);
-        *lacking = start..start + self.reads.records_each;
-        self.ask(tag);
+        let remaining = &mut self.remaining[tag as u32 as usize];
+        let start = remaining.end % (self.options.range_count * self.options.records_per_read);
+        *remaining = start..start + self.options.records_per_read;
+        self.request_remaining(tag);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
-        done.append(&mut self.refused);
-        let mut answers = core::mem::take(&mut self.answers);
-        self.queue.wait(Some(until.since(clock::now())), &mut answers);
-        for Completed { tag, outcome, .. } in answers.drain(..) {
-            let page = match outcome.and_then(page_of) {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+        results.append(&mut self.rejected);
+        let mut responses = core::mem::take(&mut self.responses);
+        self.queue.wait(Some(deadline.since(clock::now())), &mut responses);
+        for Completed { tag, outcome, .. } in responses.drain(..) {
+            let page = match outcome.and_then(decode_page) {
                 Ok(page) => page,
                 Err(error) if outcome_of(&error) == Outcome::Busy => {
-                    done.push(RecordResult { tag, outcome: Outcome::Busy });
+                    results.push(RecordResult { tag, outcome: Outcome::Busy });
                     continue;
                 }
                 Err(error) => return Err(cannot("read")(error)),
             };
-            let lacking = &mut self.lacking[tag as u32 as usize];
-            lacking.start += page.records.len() as u64;
-            if lacking.is_empty() {
-                done.push(RecordResult { tag, outcome: Outcome::Acked });
+            let remaining = &mut self.remaining[tag as u32 as usize];
+            remaining.start += page.records.len() as u64;
+            if remaining.is_empty() {
+                results.push(RecordResult { tag, outcome: Outcome::Acked });
             } else if page.records.is_empty() {
-                done.push(RecordResult { tag, outcome: Outcome::Refused });
+                results.push(RecordResult { tag, outcome: Outcome::Rejected });
             } else {
-                self.ask(tag);
+                self.request_remaining(tag);
             }
         }
-        self.answers = answers;
+        self.responses = responses;
         Ok(())
     }
 }
 
-/// Decodes and checks the answer to a read, as every reader does.
-pub(super) fn page_of(reply: Reply) -> Result<Page, tidelog::Error> {
+/// Decodes and verifies the response to a read, as any real reader does.
+pub(super) fn decode_page(reply: Reply) -> Result<Page, tidelog::Error> {
     match reply {
         Reply::Records(records) => Ok(Page::try_from(&*records)?),
-        _ => Err(tidelog::Error::mismatched()),
+        _ => Err(tidelog::Error::unexpected_reply()),
     }
 }

@@ -1,30 +1,30 @@
-//! Target: an engine in this process, used by one thread for each writer. Each thread waits for its record.
-//! Most programs without an executor use the engine like this, and the writers of other engines are measured
+//! A target that uses an embedded engine from one thread per writer, each of which blocks until its record is
+//! acknowledged. Most applications without an async executor use the engine this way, and other engines are benchmarked
 //! in the same way.
 //!
-//! This target generates its own load. A load generator on a thread of its own would add two hand-offs
-//! between threads to every record.
+//! This target generates its own load, because a load generator on a separate thread would add two thread hand-offs to
+//! every record.
 
 use super::outcome_of;
 use crate::clock;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::load::{Measurements, Outcome};
-use crate::payload::{Payloads, Stamp};
-use crate::unacknowledged::Errors;
+use crate::payload::{PayloadGenerator, Stamp};
+use crate::unacknowledged::ErrorCounts;
 use crate::usage::Meter;
 use core::sync::atomic::{AtomicU8, Ordering};
 use core::time::Duration;
 use tidelog::Partition;
 
-/// Most threads.
+/// The maximum number of writer threads.
 pub const THREADS_MAX: u32 = 1024;
-/// A writer's pause after an append has failed.
-const BUSY_PAUSE: Duration = Duration::from_millis(1);
+/// How long a writer backs off after a failed append.
+const BUSY_BACKOFF: Duration = Duration::from_millis(1);
 
-const WARM: u8 = 0;
-const MEASURE: u8 = 1;
-const OVER: u8 = 2;
+const PHASE_WARM_UP: u8 = 0;
+const PHASE_MEASURE: u8 = 1;
+const PHASE_DONE: u8 = 2;
 
 /// An engine in this process, used by one blocking thread per writer.
 pub struct ThreadsTarget {
@@ -36,7 +36,7 @@ pub struct ThreadsTarget {
 /// The measurements of one writer.
 struct WriterMeasurements {
     latencies: Latencies,
-    errors: Errors,
+    errors: ErrorCounts,
 }
 
 impl ThreadsTarget {
@@ -55,90 +55,93 @@ impl ThreadsTarget {
         Ok(ThreadsTarget { partitions, writers, payload_bytes })
     }
 
-    /// Runs the load unmeasured for `warm`, then measured for `measure`, and adds the results to `measured`. Each
-    /// writer appends to one partition.
+    /// Runs the load unmeasured for `warm_up` and then measured for `window`, and adds the results to `measurements`.
+    /// Each writer appends to one partition.
     ///
     /// # Errors
-    /// If the payload's length is out of bounds or a thread does not start.
-    pub fn span(
+    /// If the payload length is out of range or a thread cannot be started.
+    pub fn run_round(
         &self,
         meter: &Meter,
-        warm: Duration,
-        measure: Duration,
-        measured: &mut Measurements,
+        warm_up: Duration,
+        window: Duration,
+        measurements: &mut Measurements,
     ) -> Result<(), BenchError> {
-        let phase = AtomicU8::new(WARM);
-        let seen = std::thread::scope(|scope| {
-            let start = |writer: u32| {
+        let phase = AtomicU8::new(PHASE_WARM_UP);
+        let writer_measurements = std::thread::scope(|scope| {
+            let spawn_writer = |writer: u32| {
                 let partition = &self.partitions[writer as usize % self.partitions.len()];
-                let payloads = Payloads::new(self.payload_bytes)
-                    .ok_or_else(|| crate::load::wrong_payload(self.payload_bytes))?;
+                let payloads = PayloadGenerator::new(self.payload_bytes)
+                    .ok_or_else(|| crate::load::payload_size_error(self.payload_bytes))?;
                 let phase = &phase;
                 std::thread::Builder::new()
-                    .spawn_scoped(scope, move || write(partition, writer, payloads, phase, measure))
+                    .spawn_scoped(scope, move || run_writer(partition, writer, payloads, phase, window))
                     .map_err(|e| BenchError::Target(format!("cannot start a writer's thread: {e}")))
             };
-            let threads: Result<Vec<_>, BenchError> = (0..self.writers).map(start).collect();
+            let threads: Result<Vec<_>, BenchError> = (0..self.writers).map(spawn_writer).collect();
             if threads.is_ok() {
-                clock::pause(warm);
-                meter.slow.ask();
-                let (before, batches) = (meter.read(), meter.batches());
-                measured.latencies.begin(clock::now(), clock::wall());
-                phase.store(MEASURE, Ordering::Relaxed);
-                clock::pause(measure);
-                phase.store(OVER, Ordering::Relaxed);
-                measured.latencies.end(clock::now());
-                measured.usage.add(&meter.read().since(&before));
-                meter.slow.ask();
-                measured.batches = meter.batches().zip(batches).map(|(after, before)| after - before);
+                clock::sleep(warm_up);
+                meter.slow_batches.request_status();
+                let (before, batches) = (meter.sample(), meter.batches());
+                measurements.latencies.begin(clock::now(), clock::wall());
+                phase.store(PHASE_MEASURE, Ordering::Relaxed);
+                clock::sleep(window);
+                phase.store(PHASE_DONE, Ordering::Relaxed);
+                measurements.latencies.end(clock::now());
+                measurements.usage.add(&meter.sample().since(&before));
+                meter.slow_batches.request_status();
+                measurements.batches = meter.batches().zip(batches).map(|(after, before)| after - before);
             }
-            phase.store(OVER, Ordering::Relaxed);
-            let end = |thread: std::thread::ScopedJoinHandle<'_, WriterMeasurements>| match thread.join() {
-                Ok(seen) => seen,
+            phase.store(PHASE_DONE, Ordering::Relaxed);
+            let join = |thread: std::thread::ScopedJoinHandle<'_, WriterMeasurements>| match thread.join() {
+                Ok(writer_measurements) => writer_measurements,
                 Err(panic) => std::panic::resume_unwind(panic),
             };
-            threads.map(|threads| threads.into_iter().map(end).collect::<Vec<_>>())
+            threads.map(|threads| threads.into_iter().map(join).collect::<Vec<_>>())
         })?;
-        for WriterMeasurements { latencies, errors } in seen {
-            measured.acked += latencies.count();
-            measured.latencies.absorb(&latencies);
-            measured.errors.add(&errors);
+        for WriterMeasurements { latencies, errors } in writer_measurements {
+            measurements.acked += latencies.count();
+            measurements.latencies.add_to_total(&latencies);
+            measurements.errors.add(&errors);
         }
         Ok(())
     }
 }
 
-/// Runs one writer, which sends the next record when the previous one is answered.
-fn write(
+/// Runs one writer, which sends the next record as soon as the previous one completes.
+fn run_writer(
     partition: &Partition,
     writer: u32,
-    mut payloads: Payloads,
+    mut payloads: PayloadGenerator,
     phase: &AtomicU8,
-    run: Duration,
+    run_duration: Duration,
 ) -> WriterMeasurements {
-    let mut seen = WriterMeasurements { latencies: Latencies::new(run), errors: Errors::default() };
+    let mut measurements =
+        WriterMeasurements { latencies: Latencies::new(run_duration), errors: ErrorCounts::default() };
     for sequence in 1.. {
-        if phase.load(Ordering::Relaxed) == OVER {
+        if phase.load(Ordering::Relaxed) == PHASE_DONE {
             break;
         }
-        let sent = clock::now();
-        let result = partition.append(payloads.make(Stamp { writer, sequence })).wait();
+        let sent_at = clock::now();
+        let result = partition.append(payloads.generate(Stamp { writer, sequence })).wait();
         let now = clock::now();
-        let after = phase.load(Ordering::Relaxed);
+        let current_phase = phase.load(Ordering::Relaxed);
         match result.as_ref().map_or_else(outcome_of, |_| Outcome::Acked) {
-            Outcome::Acked if after == MEASURE => seen.latencies.record(now, now.nanos_since(sent), 1),
+            Outcome::Acked if current_phase == PHASE_MEASURE => {
+                measurements.latencies.record(now, now.nanos_since(sent_at), 1)
+            }
             Outcome::Acked => {}
             outcome => {
-                // A failure also counts after the measured time, as in the load generator.
-                let counts = after != WARM;
+                // As in `LoadDriver`, a failure counts even after the measurement window.
+                let is_counted = current_phase != PHASE_WARM_UP;
                 match outcome {
-                    Outcome::Busy => seen.errors.busy += u64::from(counts),
-                    Outcome::Refused => seen.errors.refused += u64::from(counts),
-                    _ => seen.errors.unknown += u64::from(counts),
+                    Outcome::Busy => measurements.errors.busy += u64::from(is_counted),
+                    Outcome::Rejected => measurements.errors.rejected += u64::from(is_counted),
+                    _ => measurements.errors.unknown += u64::from(is_counted),
                 }
-                std::thread::park_timeout(BUSY_PAUSE);
+                std::thread::park_timeout(BUSY_BACKOFF);
             }
         }
     }
-    seen
+    measurements
 }

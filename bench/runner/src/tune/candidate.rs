@@ -1,64 +1,69 @@
-//! The changes that are worth a try.
+//! The configuration changes that the tuner tries.
 
-use super::Loop;
+use super::LoopKind;
 use tidelog::config::{Config, ConfigError};
 use tidelog_io::SyncMode;
 
-/// Values that are tried together.
+/// A set of configuration values that are tried together.
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     pub(super) values: Vec<(&'static str, &'static str)>,
-    /// The loads that the values can help.
-    pub(super) helps: &'static [Loop],
+    /// The kinds of load under which these values can improve performance.
+    pub(super) loop_kinds: &'static [LoopKind],
 }
 
 impl Candidate {
-    /// Returns `config` with these values.
-    pub(super) fn on(&self, config: &Config) -> Result<Config, ConfigError> {
+    /// Returns a copy of `config` with these values applied.
+    pub(super) fn apply_to(&self, config: &Config) -> Result<Config, ConfigError> {
         let mut config = config.clone();
         self.values.iter().try_for_each(|(key, value)| config.set(key, value))?;
-        config.checked()?;
+        config.validated()?;
         Ok(config)
     }
 
-    pub(super) fn is_in(&self, config: &Config) -> bool {
+    pub(super) fn is_applied_in(&self, config: &Config) -> bool {
         self.values.iter().all(|(key, value)| config.get(key).as_deref() == Some(value))
     }
 
-    /// Whether the values take effect at rolls. A round that only writes into the segments that were
-    /// ready at its start does not see their cost.
-    pub(super) fn concerns_segments(&self) -> bool {
-        let of_segments = ["wal.segment_size", "wal.spare_segments"];
-        self.values.iter().any(|(key, _)| of_segments.contains(key))
+    /// Whether the values only take effect at segment rolls. A round that only writes into the segments prepared at
+    /// startup does not see their cost.
+    pub(super) fn affects_segment_rolls(&self) -> bool {
+        let segment_keys = ["wal.segment_size", "wal.spare_segments"];
+        self.values.iter().any(|(key, _)| segment_keys.contains(key))
     }
 }
 
-/// Returns all candidates. Those that gain most on some device come first, because time may run out.
+/// Returns all candidates. Those with the largest gain on some device come first, because the time budget may run out.
 ///
-/// Two keys are left out, because they could win here and lose in service. Blocking calls (`io.backend`) stop a shard
-/// from serving its peers. `wal.allocate_from` acts only until the WAL reuses its segments.
+/// Two keys are excluded, because they could win the benchmark but hurt in production. Blocking I/O (`io.backend`)
+/// prevents a shard from serving its peers, and `wal.allocate_from` only has an effect until the WAL reuses its
+/// segments.
 pub(super) fn all() -> Vec<Candidate> {
-    let of = |values: &[(&'static str, &'static str)], helps| Candidate { values: values.to_vec(), helps };
-    let (both, closed): (&[Loop], &[Loop]) = (&[Loop::Closed, Loop::Open], &[Loop::Closed]);
+    let candidate = |values: &[(&'static str, &'static str)], loop_kinds| Candidate {
+        values: values.to_vec(),
+        loop_kinds,
+    };
+    let (both, closed): (&[LoopKind], &[LoopKind]) =
+        (&[LoopKind::Closed, LoopKind::Open], &[LoopKind::Closed]);
     vec![
-        of(&[("node.shards", "2")], closed),
-        of(&[("node.shards", "4")], closed),
-        of(&[("node.shards", "8")], closed),
-        of(&[("node.shards", "16")], closed),
-        of(&[("node.shards", "32")], closed),
-        of(&[("wal.batch_delay", "2ms"), ("wal.batch_target", "2MiB")], closed),
-        of(&[("io.spin", "500us")], both),
-        of(&[("wal.in_flight", "2")], both),
-        of(&[("wal.sync", "dsync")], both),
-        of(&[("wal.sync", "fdatasync")], both),
-        of(&[("io.polled", "true")], both),
-        of(&[("wal.in_flight", "4")], both),
-        of(&[("io.spin", "0s")], both),
-        of(&[("wal.batch_delay", "0s")], closed),
-        of(&[("wal.segment_size", "16MiB")], both),
-        of(&[("io.registered_memory", "128MiB")], closed),
-        of(&[("wal.segment_size", "256MiB")], both),
-        of(&[("wal.spare_segments", "4")], both),
+        candidate(&[("node.shards", "2")], closed),
+        candidate(&[("node.shards", "4")], closed),
+        candidate(&[("node.shards", "8")], closed),
+        candidate(&[("node.shards", "16")], closed),
+        candidate(&[("node.shards", "32")], closed),
+        candidate(&[("wal.batch_delay", "2ms"), ("wal.batch_target", "2MiB")], closed),
+        candidate(&[("io.spin", "500us")], both),
+        candidate(&[("wal.in_flight", "2")], both),
+        candidate(&[("wal.sync", "dsync")], both),
+        candidate(&[("wal.sync", "fdatasync")], both),
+        candidate(&[("io.polled", "true")], both),
+        candidate(&[("wal.in_flight", "4")], both),
+        candidate(&[("io.spin", "0s")], both),
+        candidate(&[("wal.batch_delay", "0s")], closed),
+        candidate(&[("wal.segment_size", "16MiB")], both),
+        candidate(&[("io.registered_memory", "128MiB")], closed),
+        candidate(&[("wal.segment_size", "256MiB")], both),
+        candidate(&[("wal.spare_segments", "4")], both),
     ]
 }
 
@@ -66,9 +71,9 @@ pub(super) fn all() -> Vec<Candidate> {
 pub(super) fn for_host(base: &Config, cores: usize) -> Vec<Candidate> {
     let sync = tidelog::hosting::io_plan(base).options.sync;
     let has_effect = |candidate: &Candidate| {
-        let Ok(config) = candidate.on(base) else { return false };
+        let Ok(config) = candidate.apply_to(base) else { return false };
         match candidate.values[0] {
-            // The load needs a core too.
+            // Leave at least one core for the load generator.
             ("node.shards", _) => {
                 u64::from(config.node.shards) <= config.cluster.partitions
                     && (config.node.shards as usize) < cores

@@ -1,10 +1,10 @@
-//! The result of a search: as JSON, as a page for people, and as a profile file.
+//! The result of a tuning search, rendered as JSON, as human-readable text, and as a configuration profile.
 
-use super::{Loop, TuneOptions};
-use crate::compare::{Row, Table, Verdict};
+use super::{LoopKind, TuneOptions};
+use crate::compare::{ComparisonOutcome, ComparisonRow, Table};
 use crate::error::BenchError;
 use crate::host::Host;
-use crate::report::{Build, Report, number};
+use crate::report::{Build, Report, format_number};
 use core::fmt::{self, Display, Formatter};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use tidelog::config::{Config, profile_text};
 
 pub(super) const CONFIRMATION_ALPHA: f64 = 0.05;
 /// The first words of each profile that a search writes.
-pub const PROFILE_HEAD: &str = "Written by `tidelog tune`";
+pub const PROFILE_HEADER: &str = "Written by `tidelog tune`";
 
 /// The result of a search.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -20,16 +20,17 @@ pub struct TuneResult {
     /// The goal and the loads.
     #[serde(flatten)]
     pub options: TuneOptions,
-    /// Partitions written to.
+    /// The number of partitions written to.
     pub partitions: u64,
-    /// The result of the confirmation.
+    /// The result of the confirmation, which measures all winning candidates together in new rounds.
     pub conclusion: Conclusion,
-    /// The values of the profile. There are none unless the conclusion is a gain.
+    /// The values that the profile sets. This is empty unless the conclusion is a gain.
     pub values: BTreeMap<&'static str, &'static str>,
-    /// The starting configuration (A) and the winners (B) in the confirmation. Without a winner, both sides are one
-    /// round of the starting configuration.
-    pub figures: Vec<Row>,
-    /// The rounds of each side in the confirmation.
+    /// The confirmation's comparison of the starting configuration (A) with the winners (B). If there was no winner,
+    /// both sides are the same single round of the starting configuration.
+    #[serde(rename = "figures")]
+    pub metrics: Vec<ComparisonRow>,
+    /// The number of pairs of rounds in the confirmation.
     pub pairs: usize,
     /// The candidates, in the order in which they were tried.
     pub attempts: Vec<Attempt>,
@@ -37,11 +38,11 @@ pub struct TuneResult {
     pub base: BTreeMap<&'static str, String>,
     /// The time that the search took.
     pub elapsed_s: u64,
-    /// The machine.
+    /// The host on which the search ran.
     pub host: Host,
-    /// The program that measured.
+    /// The build of the benchmark executable.
     pub build: Build,
-    /// Caveats.
+    /// Caveats for interpreting the result.
     pub notes: Vec<String>,
 }
 
@@ -49,26 +50,27 @@ pub struct TuneResult {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Conclusion {
-    /// A figure of the goal is better, and none is worse.
+    /// At least one metric of the goal is better, and none is worse.
     Gain,
-    /// The winners did not win again.
+    /// The winners' gain was not reproduced.
     WithinNoise,
-    /// A figure of the goal is worse, or seems clearly worse.
+    /// A metric of the goal is significantly worse, or appears much worse despite the noise.
     Loss,
-    /// There was nothing to confirm.
+    /// No candidate won, so there was nothing to confirm.
     NoWinner,
 }
 
-/// The race of one candidate against the best configuration before it.
+/// The race of one candidate, in which it is measured against the best configuration found before it.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Attempt {
-    /// The candidate.
+    /// The candidate's configuration values.
     pub values: BTreeMap<&'static str, &'static str>,
     /// How the race ended.
     #[serde(flatten)]
-    pub fate: RaceOutcome,
-    /// The figures of the race. Those of a winner tend to overstate it.
-    pub figures: Vec<Row>,
+    pub outcome: RaceOutcome,
+    /// The metrics measured in the race. For a winner, they tend to overstate the gain.
+    #[serde(rename = "figures")]
+    pub metrics: Vec<ComparisonRow>,
 }
 
 /// How a race ended.
@@ -79,62 +81,64 @@ pub enum RaceOutcome {
     Won,
     /// The candidate was not clearly better.
     NoGain,
-    /// A figure of the goal was worse.
+    /// A metric of the goal was worse.
     Worse,
-    /// The values take effect at rolls of segments, and a round with enough of them would take too long.
+    /// The values only take effect at segment rolls, and a round with enough rolls would take too long.
     RoundsTooShort,
-    /// The race could not end in time.
+    /// The race could not finish within the time budget.
     OutOfTime,
-    /// A node with these values did not run.
+    /// A node with these values failed to run.
     Failed(String),
 }
 
 impl TuneResult {
-    /// The result without a winner. `first` has a round of `base` for each load of the goal.
-    pub(super) fn new(options: TuneOptions, base: &Config, first: &[Report]) -> TuneResult {
-        let mut figures = Vec::new();
-        for (&kind, report) in options.goal.loops().iter().zip(first) {
-            let same = [[report.clone(), report.clone()]];
-            let row = |figure: &&str| Row::of_turns(figure, &same, CONFIRMATION_ALPHA);
-            figures.extend(options.goal.figures(kind).iter().map(row).chain(kind.written(&same)));
+    /// Creates a result without a winner. `initial_reports` has one round of `base` for each load of the goal.
+    pub(super) fn new(options: TuneOptions, base: &Config, initial_reports: &[Report]) -> TuneResult {
+        let mut metrics = Vec::new();
+        for (&kind, report) in options.goal.loop_kinds().iter().zip(initial_reports) {
+            let identical_pair = [[report.clone(), report.clone()]];
+            let row = |metric: &&str| ComparisonRow::from_pairs(metric, &identical_pair, CONFIRMATION_ALPHA);
+            metrics.extend(
+                options.goal.metrics(kind).iter().map(row).chain(kind.write_volume_row(&identical_pair)),
+            );
         }
-        let Report { host, build, .. } = first[0].clone();
-        let debug = "this is a debug build: tune with `cargo build --release`";
+        let Report { host, build, .. } = initial_reports[0].clone();
+        let debug_note = "this is a debug build: tune with `cargo build --release`";
         TuneResult {
             options,
             partitions: base.cluster.partitions,
             conclusion: Conclusion::NoWinner,
             values: BTreeMap::new(),
-            figures,
+            metrics,
             pairs: 0,
             attempts: Vec::new(),
-            base: base.changed().into_iter().collect(),
+            base: base.changed_tunables().into_iter().collect(),
             elapsed_s: 0,
-            notes: Vec::from_iter((build.optimised == Some(false)).then(|| debug.to_owned())),
+            notes: Vec::from_iter((build.optimised == Some(false)).then(|| debug_note.to_owned())),
             host,
             build,
         }
     }
 
-    pub(super) fn conclude(&mut self, conclusion: Conclusion, pairs: usize, figures: Vec<Row>) {
-        (self.conclusion, self.pairs, self.figures) = (conclusion, pairs, figures);
+    pub(super) fn conclude(&mut self, conclusion: Conclusion, pairs: usize, metrics: Vec<ComparisonRow>) {
+        (self.conclusion, self.pairs, self.metrics) = (conclusion, pairs, metrics);
         if conclusion == Conclusion::Gain {
             self.values = self.winners().flat_map(|winner| winner.values.clone()).collect();
         }
     }
 
     fn winners(&self) -> impl DoubleEndedIterator<Item = &Attempt> {
-        self.attempts.iter().filter(|attempt| attempt.fate == RaceOutcome::Won)
+        self.attempts.iter().filter(|attempt| attempt.outcome == RaceOutcome::Won)
     }
 
-    /// Returns the text of the profile file. The measurements are its comments.
+    /// Returns the text of the profile file, with the measurements as comments.
     ///
     /// # Errors
-    /// If the configuration refuses a value.
+    /// If the configuration rejects a value.
     pub fn profile(&self) -> Result<String, BenchError> {
         let evidence = |key: &str| {
             let winner = self.winners().rfind(|winner| winner.values.contains_key(key));
-            let rows = winner.into_iter().flat_map(|winner| &winner.figures);
+            let rows = winner.into_iter().flat_map(|winner| &winner.metrics);
             rows.fold("In the search, against the best values before it:".to_owned(), |text, row| {
                 format!("{text}\n  {row}")
             })
@@ -144,30 +148,30 @@ impl TuneResult {
             .values
             .iter()
             .zip(&evidence)
-            .map(|((key, value), why)| (*key, *value, why.as_str()))
+            .map(|((key, value), reason)| (*key, *value, reason.as_str()))
             .collect();
-        Ok(profile_text(&format!("{PROFILE_HEAD}.\n\n{self}"), &values)?)
+        Ok(profile_text(&format!("{PROFILE_HEADER}.\n\n{self}"), &values)?)
     }
 
     /// Returns the flags of `bench append` for each load of the goal.
-    fn loads(&self) -> Vec<String> {
+    fn bench_flags(&self) -> Vec<String> {
         let TuneOptions { goal, payload_bytes, offered_per_s, writers, .. } = self.options;
-        let rest = format!("--payload {payload_bytes} --partitions {}", self.partitions);
-        let flags = |kind: &Loop| match kind {
-            Loop::Open => format!("--rate {offered_per_s} {rest}"),
-            Loop::Closed => format!("--closed {writers} {rest}"),
+        let common_flags = format!("--payload {payload_bytes} --partitions {}", self.partitions);
+        let flags = |kind: &LoopKind| match kind {
+            LoopKind::Open => format!("--rate {offered_per_s} {common_flags}"),
+            LoopKind::Closed => format!("--closed {writers} {common_flags}"),
         };
-        goal.loops().iter().map(flags).collect()
+        goal.loop_kinds().iter().map(flags).collect()
     }
 }
 
-fn assignments<V: Display>(values: &BTreeMap<&str, V>) -> String {
+fn format_assignments<V: Display>(values: &BTreeMap<&str, V>) -> String {
     values.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
 impl Display for Attempt {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let fate = match &self.fate {
+        let outcome = match &self.outcome {
             RaceOutcome::Won => "won",
             RaceOutcome::NoGain => "no gain",
             RaceOutcome::Worse => "worse",
@@ -175,21 +179,21 @@ impl Display for Attempt {
             RaceOutcome::OutOfTime => "undecided: out of time",
             RaceOutcome::Failed(error) => &format!("failed: {}", error.lines().next().unwrap_or_default()),
         };
-        write!(f, "{}: {fate}", assignments(&self.values))?;
-        let decisive = match self.fate {
-            RaceOutcome::Won => self.figures.iter().find(|row| row.verdict == Verdict::Better),
-            RaceOutcome::Worse => self.figures.iter().find(|row| row.verdict == Verdict::Worse),
-            _ => self.figures.first(),
+        write!(f, "{}: {outcome}", format_assignments(&self.values))?;
+        let decisive = match self.outcome {
+            RaceOutcome::Won => self.metrics.iter().find(|row| row.outcome == ComparisonOutcome::Better),
+            RaceOutcome::Worse => self.metrics.iter().find(|row| row.outcome == ComparisonOutcome::Worse),
+            _ => self.metrics.first(),
         };
-        let change = decisive.and_then(|row| Some((&row.figure, 100.0 * (row.estimate?.ratio - 1.0))));
-        change.map_or(Ok(()), |(figure, percent)| write!(f, " ({figure} {percent:+.0} %)"))
+        let change = decisive.and_then(|row| Some((&row.metric, 100.0 * (row.estimate?.ratio - 1.0))));
+        change.map_or(Ok(()), |(metric, percent)| write!(f, " ({metric} {percent:+.0} %)"))
     }
 }
 
 impl Display for TuneResult {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "goal   {}, searched for {} s", self.options.goal.name(), self.elapsed_s)?;
-        self.loads().iter().try_for_each(|flags| writeln!(f, "load   {flags}"))?;
+        self.bench_flags().iter().try_for_each(|flags| writeln!(f, "load   {flags}"))?;
         let Host { cores, cpu, kernel, device, device_model, write_cache, filesystem, .. } = &self.host;
         let disk: Vec<&str> = [device, device_model, write_cache, filesystem]
             .into_iter()
@@ -198,12 +202,13 @@ impl Display for TuneResult {
             .collect();
         writeln!(f, "host   {cores} × {cpu}, Linux {kernel}\ndisk   {}", disk.join(", "))?;
         writeln!(f, "build  {} {}", self.build.version, self.build.id)?;
-        let base = if self.base.is_empty() { "the defaults".to_owned() } else { assignments(&self.base) };
+        let base =
+            if self.base.is_empty() { "the defaults".to_owned() } else { format_assignments(&self.base) };
         writeln!(f, "start  {base}\n\nEach candidate against the best values before it:")?;
         self.attempts.iter().try_for_each(|attempt| writeln!(f, "  {attempt}"))?;
         writeln!(f)?;
         self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))?;
-        if self.attempts.iter().any(|attempt| attempt.fate == RaceOutcome::OutOfTime) {
+        if self.attempts.iter().any(|attempt| attempt.outcome == RaceOutcome::OutOfTime) {
             writeln!(f, "note: more --seconds would decide the remaining candidates")?;
         }
         if self.values.contains_key("node.shards") {
@@ -211,7 +216,9 @@ impl Display for TuneResult {
         }
         if self.conclusion == Conclusion::NoWinner {
             writeln!(f, "Before and after are the same:")?;
-            self.figures.iter().try_for_each(|row| writeln!(f, "  {} {}", row.figure, number(row.a)))?;
+            self.metrics
+                .iter()
+                .try_for_each(|row| writeln!(f, "  {} {}", row.metric, format_number(row.a)))?;
         } else {
             let confidence = 100.0 * (1.0 - CONFIRMATION_ALPHA);
             writeln!(
@@ -219,11 +226,11 @@ impl Display for TuneResult {
                 "The winners together, in {} new pairs of rounds, at {confidence:.0} % confidence:",
                 self.pairs
             )?;
-            write!(f, "{}", Table(["before", "after"], &self.figures))?;
+            write!(f, "{}", Table(["before", "after"], &self.metrics))?;
         }
         match self.conclusion {
             Conclusion::Gain => {
-                write!(f, "The gain is confirmed. The profile sets {}.", assignments(&self.values))
+                write!(f, "The gain is confirmed. The profile sets {}.", format_assignments(&self.values))
             }
             Conclusion::WithinNoise => {
                 write!(f, "The gain is within the noise, so the profile sets no value.")

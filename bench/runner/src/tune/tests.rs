@@ -1,23 +1,23 @@
 use super::*;
-use crate::compare::noise::Noise;
-use crate::progress::Silent;
+use crate::compare::noise::NoisyHost;
+use crate::progress::NoProgress;
 
-/// The factors by which a configuration improves the rate, the median latency and the 99th percentile.
+/// Models the factors by which a configuration improves the rate, the median latency and the 99th percentile.
 type Model = fn(&Config, &Load) -> Result<[f64; 3], BenchError>;
 
-/// A device that writes 500 MB/s with the defaults.
-struct Synthetic {
+/// A simulated harness whose device writes 500 MB/s with the default configuration.
+struct FakeHarness {
     model: Model,
-    noise: Noise,
+    host: NoisyHost,
     now: Duration,
 }
 
-impl Rig for Synthetic {
-    fn round(&mut self, config: &Config, load: &Load) -> Result<Report, BenchError> {
-        self.now += load.warm + load.measure + Duration::from_millis(200);
+impl Harness for FakeHarness {
+    fn run_round(&mut self, config: &Config, load: &Load) -> Result<Report, BenchError> {
+        self.now += load.warm_up + load.window + Duration::from_millis(200);
         let [rate, p50, p99] = (self.model)(config, load)?;
         let rate = if is_closed(load) { 5e5 * rate } else { 5000.0 };
-        let round = self.noise.round(rate, 100.0 / p50, 300.0 / p99);
+        let round = self.host.round(rate, 100.0 / p50, 300.0 / p99);
         Ok(Report { records_per_s: rate, rounds: vec![round], ..Report::default() })
     }
 
@@ -38,17 +38,17 @@ fn options(goal: Goal) -> TuneOptions {
     TuneOptions { goal, seconds: 180, payload_bytes: 1000, offered_per_s: 5000, writers: 256 }
 }
 
-/// Searches among the candidates that begin with one of `keys`.
+/// Runs a search over the candidates whose first key starts with one of `keys`.
 fn search(goal: Goal, keys: &[&str], seed: u64, sigma: f64, model: Model) -> Result<TuneResult, BenchError> {
-    let mut device = Synthetic { model, noise: Noise::new(seed, sigma), now: Duration::ZERO };
+    let mut harness = FakeHarness { model, host: NoisyHost::new(seed, sigma), now: Duration::ZERO };
     let mut candidates = candidate::all();
     candidates.retain(|candidate| keys.iter().any(|key| candidate.values[0].0.starts_with(key)));
-    Search::new(Arena::new(&mut device, options(goal), !seed), &Config::single("data"), &Silent)
+    Search::new(RoundRunner::new(&mut harness, options(goal), !seed), &Config::single("data"), &NoProgress)
         .run(candidates)
 }
 
-fn fate<'a>(tuned: &'a TuneResult, key: &str, value: &str) -> &'a RaceOutcome {
-    &tuned.attempts.iter().find(|attempt| attempt.values.get(key) == Some(&value)).unwrap().fate
+fn outcome_of<'a>(tuned: &'a TuneResult, key: &str, value: &str) -> &'a RaceOutcome {
+    &tuned.attempts.iter().find(|attempt| attempt.values.get(key) == Some(&value)).unwrap().outcome
 }
 
 /// Two batches in flight raise the rate and the latency. Spinning lowers the latency.
@@ -59,7 +59,7 @@ fn trade_off(config: &Config, _: &Load) -> Result<[f64; 3], BenchError> {
 }
 
 #[test]
-fn each_goal_gets_its_own_values_within_the_time() {
+fn each_goal_finds_its_values_within_budget() {
     let expected = [
         (Goal::Throughput, ("wal.in_flight", "2")),
         (Goal::Latency, ("io.spin", "500us")),
@@ -73,69 +73,80 @@ fn each_goal_gets_its_own_values_within_the_time() {
 }
 
 #[test]
-fn the_profile_loads_and_has_the_measurements() {
+fn profile_loads_and_includes_measurements() {
     let tuned = search(Goal::Throughput, &["wal.in_flight"], 1, 0.01, trade_off).unwrap();
     let (dir, text) = (tempfile::tempdir().unwrap(), tuned.profile().unwrap());
     let path = dir.path().join("tuned.toml");
     std::fs::write(&path, &text).unwrap();
     let mut config = Config::single("data");
     config.apply_profile(path.to_str().unwrap()).unwrap();
-    assert_eq!(config.changed(), [("wal.in_flight", "2".to_owned())]);
-    assert!(text.contains(&format!("{}\nin_flight = 2", tuned.attempts[0].figures[0])), "{text}");
-    assert!(text.starts_with(&format!("# {PROFILE_HEAD}")) && text.contains("before"), "{text}");
+    assert_eq!(config.changed_tunables(), [("wal.in_flight", "2".to_owned())]);
+    assert!(text.contains(&format!("{}\nin_flight = 2", tuned.attempts[0].metrics[0])), "{text}");
+    assert!(text.starts_with(&format!("# {PROFILE_HEADER}")) && text.contains("before"), "{text}");
 }
 
 #[test]
-fn lucky_winners_fail_the_confirmation() {
-    let same =
+fn chance_winners_fail_confirmation() {
+    let search_without_effect =
         |seed| search(Goal::Throughput, &["wal.in", "wal.sync", "io.spin"], seed, 0.15, |_, _| Ok([1.0; 3]));
-    let all: Vec<TuneResult> = (0..30).map(|seed| same(seed).unwrap()).collect();
-    let lucky = all.iter().filter(|tuned| tuned.conclusion != Conclusion::NoWinner).count();
-    let kept = all.iter().filter(|tuned| !tuned.values.is_empty()).count();
-    assert!(lucky >= 5 && kept <= 1, "{lucky} searches had winners, {kept} kept them");
-    let within = all.iter().find(|tuned| tuned.conclusion == Conclusion::WithinNoise).unwrap();
-    assert!(within.to_string().contains("within the noise"));
+    let results: Vec<TuneResult> = (0..30).map(|seed| search_without_effect(seed).unwrap()).collect();
+    let with_winners = results.iter().filter(|tuned| tuned.conclusion != Conclusion::NoWinner).count();
+    let confirmed = results.iter().filter(|tuned| !tuned.values.is_empty()).count();
+    assert!(
+        with_winners >= 5 && confirmed <= 1,
+        "{with_winners} searches had winners, {confirmed} kept them"
+    );
+    let within_noise = results.iter().find(|tuned| tuned.conclusion == Conclusion::WithinNoise).unwrap();
+    assert!(within_noise.to_string().contains("within the noise"));
 }
 
 #[test]
-fn a_real_gain_is_found_in_noise() {
-    let found = |seed: &u64| {
+fn real_gain_is_found_despite_noise() {
+    let finds_gain = |seed: &u64| {
         let tuned = search(Goal::Throughput, &["wal.in_flight"], *seed, 0.1, trade_off).unwrap();
         tuned.values.get("wal.in_flight") == Some(&"2")
     };
-    let count = (0..20).filter(found).count();
+    let count = (0..20).filter(finds_gain).count();
     assert!(count >= 17, "{count} of 20");
 }
 
 #[test]
-fn a_better_median_does_not_excuse_a_worse_tail() {
+fn worse_tail_latency_disqualifies_better_median() {
     let model: Model = |config, _| Ok(if config.wal.in_flight > 1 { [1.0, 1.3, 0.5] } else { [1.0; 3] });
     let tuned = search(Goal::Latency, &["wal.in_flight"], 1, 0.01, model).unwrap();
-    assert!(tuned.values.is_empty() && *fate(&tuned, "wal.in_flight", "2") == RaceOutcome::Worse, "{tuned}");
+    assert!(
+        tuned.values.is_empty() && *outcome_of(&tuned, "wal.in_flight", "2") == RaceOutcome::Worse,
+        "{tuned}"
+    );
 }
 
 #[test]
-fn segments_that_were_ready_at_the_start_win_nothing() {
+fn segments_prepared_at_startup_give_no_advantage() {
     let model: Model = |config, load| {
         let rate = if is_closed(load) { 5e8 } else { 5e6 };
-        let ready = (config.wal.spare_segments as u64 + 1) * config.wal.segment_size;
-        let head_start = rate * load.warm.as_secs_f64() < 0.99 * ready as f64;
-        // More ready segments hide the cost of rolls for longer.
-        let hidden = factor(head_start && (config.wal.spare_segments > 2 || ready > 192 << 20), 2.0);
-        Ok([hidden * factor(config.wal.segment_size == 16 << 20 && !head_start, 1.5), hidden, hidden])
+        let prepared_bytes = (config.wal.spare_segments as u64 + 1) * config.wal.segment_size;
+        let head_start = rate * load.warm_up.as_secs_f64() < 0.99 * prepared_bytes as f64;
+        // More prepared segments hide the cost of segment rolls for longer.
+        let apparent_gain =
+            factor(head_start && (config.wal.spare_segments > 2 || prepared_bytes > 192 << 20), 2.0);
+        Ok([
+            apparent_gain * factor(config.wal.segment_size == 16 << 20 && !head_start, 1.5),
+            apparent_gain,
+            apparent_gain,
+        ])
     };
     let keys = ["wal.segment_size", "wal.spare_segments"];
     let tuned = search(Goal::Throughput, &keys, 1, 0.01, model).unwrap();
     assert_eq!(tuned.values, [("wal.segment_size", "16MiB")].into(), "{tuned}");
-    assert_eq!(*fate(&tuned, "wal.spare_segments", "4"), RaceOutcome::NoGain);
+    assert_eq!(*outcome_of(&tuned, "wal.spare_segments", "4"), RaceOutcome::NoGain);
     let tuned = search(Goal::Latency, &keys, 1, 0.01, model).unwrap();
-    assert!(tuned.attempts.iter().all(|attempt| attempt.fate == RaceOutcome::RoundsTooShort), "{tuned}");
+    assert!(tuned.attempts.iter().all(|attempt| attempt.outcome == RaceOutcome::RoundsTooShort), "{tuned}");
 }
 
 #[test]
-fn a_value_that_wins_only_short_rounds_fails_the_confirmation() {
+fn winner_of_short_rounds_only_fails_confirmation() {
     let model: Model = |config, load| {
-        let short = load.warm < Duration::from_millis(200);
+        let short = load.warm_up < Duration::from_millis(200);
         Ok([factor(config.wal.in_flight == 2, if short { 1.5 } else { 0.7 }); 3])
     };
     let tuned = search(Goal::Throughput, &["wal.in_flight"], 1, 0.01, model).unwrap();
@@ -143,13 +154,13 @@ fn a_value_that_wins_only_short_rounds_fails_the_confirmation() {
 }
 
 #[test]
-fn a_candidate_that_fails_is_left_out_but_the_start_must_run() {
+fn failing_candidate_is_skipped_but_failing_base_is_fatal() {
     let model: Model = |config, _| match config.wal.in_flight {
         2 => Err(BenchError::Target("no".into())),
         count => Ok([count as f64; 3]),
     };
     let tuned = search(Goal::Throughput, &["wal.in_flight"], 1, 0.01, model).unwrap();
-    assert_eq!(*fate(&tuned, "wal.in_flight", "2"), RaceOutcome::Failed("no".into()));
+    assert_eq!(*outcome_of(&tuned, "wal.in_flight", "2"), RaceOutcome::Failed("no".into()));
     assert_eq!(tuned.values, [("wal.in_flight", "4")].into());
     assert!(
         search(Goal::Throughput, &["wal"], 1, 0.01, |_, _| Err(BenchError::Target("no".into()))).is_err()
@@ -160,19 +171,19 @@ fn a_candidate_that_fails_is_left_out_but_the_start_must_run() {
 fn every_candidate_is_valid_and_reads_back() {
     let base = Config::single("data");
     for candidate in candidate::all() {
-        assert!(candidate.is_in(&candidate.on(&base).unwrap()), "{candidate:?}");
+        assert!(candidate.is_applied_in(&candidate.apply_to(&base).unwrap()), "{candidate:?}");
         let values = Vec::from_iter(candidate.values.iter().map(|(key, value)| (*key, *value, "")));
         tidelog::config::profile_text("", &values).unwrap();
     }
 }
 
 #[test]
-fn shards_are_tried_only_with_partitions_and_cores_for_them() {
-    let tried = |partitions, cores| {
+fn shard_candidates_need_enough_partitions_and_cores() {
+    let shard_candidates = |partitions, cores| {
         let mut base = Config::single("data");
         base.cluster.partitions = partitions;
-        let all = candidate::for_host(&base, cores);
-        all.iter().filter(|candidate| candidate.values[0].0 == "node.shards").count()
+        let candidates = candidate::for_host(&base, cores);
+        candidates.iter().filter(|candidate| candidate.values[0].0 == "node.shards").count()
     };
-    assert_eq!([tried(1, 16), tried(8, 2), tried(4, 16)], [0, 0, 2]);
+    assert_eq!([shard_candidates(1, 16), shard_candidates(8, 2), shard_candidates(4, 16)], [0, 0, 2]);
 }

@@ -1,47 +1,48 @@
-//! Durable appends, by each way into the engine, or by a baseline.
+//! The append workload, which measures durable appends through each of the engine's APIs or through a baseline.
 
-use super::{KEEP_BYTES, check_size, writers};
+use super::{RETENTION_BYTES, check_size, writer_target};
 use crate::baseline::{self, Baseline};
+use crate::bench_log::connect;
 use crate::clock;
+use crate::deployment::{DeploymentSpec, LogRequirements, SystemUnderTest, prepare_work_dir, shard_count};
 use crate::error::BenchError;
 use crate::load::{LoadDriver, Outcome, Pace, RecordResult, Target};
-use crate::own_log::connect;
 use crate::payload::Stamp;
 use crate::report::{Report, Shape, Workload};
-use crate::rounds::{Run, shape};
-use crate::site::{LogRequirements, Site, SystemUnderTest, prepare, shards};
+use crate::rounds::{Run, load_shape};
 use crate::target::{HandleTarget, InlineTarget, QueueTarget, ThreadsTarget};
+use crate::work_dir::WorkDir;
 use crate::workers::{self, WORKERS_MAX};
-use crate::workplace::WorkDir;
 use core::time::Duration;
 use tidelog::config::Config;
 use tidelog::{Cluster, Partition};
 
-/// A record that a cluster does not answer in this time counts as unknown.
+/// If a cluster does not respond to an append within this time, the record's outcome counts as unknown.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// A new target must acknowledge a record within this time.
-const READY_WITHIN: Duration = Duration::from_secs(60);
-/// The connections of an open loop to each node.
-const CONNECTIONS: u32 = 4;
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The default number of connections to each node in an open loop.
+const OPEN_LOOP_CONNECTIONS: u32 = 4;
 
-/// The way by which records reach the disk.
+/// The API or baseline through which records reach the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendPath {
-    /// Single appends: futures of one thread, from a node in this process or from a client.
+    /// Individual appends, whose futures are polled by one thread. They go to an embedded node or through a network
+    /// client.
     Appends,
     /// A [`Writer`](tidelog::Writer) for each partition.
     Writer,
-    /// A request queue, which returns answers in bulk.
+    /// A request queue, which returns responses in bulk.
     Queue,
     /// A blocking thread for each writer of a closed loop.
     Threads,
     /// A node in this process on the load generator's own thread.
     Inline,
-    /// No engine, but another way to write the same batches.
+    /// No engine, but a baseline that writes the same batches.
     Baseline {
         /// The kind of baseline.
-        which: Baseline,
-        /// Batches in flight, for the raw one.
+        kind: Baseline,
+        /// The number of batches in flight, for the raw baseline.
         depth: usize,
     },
 }
@@ -49,210 +50,223 @@ pub enum AppendPath {
 /// The options of the workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Append {
-    /// The way by which records reach the disk.
-    pub way: AppendPath,
-    /// The rule for when records are sent.
+    /// The API or baseline through which records reach the disk.
+    pub path: AppendPath,
+    /// The load model, which determines when records are sent.
     pub pace: Pace,
     /// Length of each payload.
     pub payload_bytes: usize,
-    /// Partitions written to, one after the other.
+    /// The number of partitions, which are written round-robin.
     pub partitions: u32,
-    /// Each worker's connections to each node, for [`AppendPath::Appends`]. `None` is one for each writer of a closed loop, and 4 otherwise.
+    /// The number of connections from each worker to each node, for [`AppendPath::Appends`]. `None` means one per
+    /// writer in a closed loop, and 4 in an open loop.
     pub connections: Option<u32>,
-    /// The threads that generate the load. Each has its share of the partitions and of the load, and a thread of the client.
+    /// The number of threads that generate the load. Each has its share of the partitions and of the load, and its own
+    /// client thread.
     pub workers: u32,
-    /// The bytes that the log keeps, in all partitions together.
-    pub keep_bytes: u64,
+    /// The retention limit of the log, across all partitions.
+    pub retention_bytes: u64,
 }
 
 impl Append {
-    /// Single appends to one partition.
+    /// Returns the options for individual appends to one partition.
     pub const fn new(pace: Pace, payload_bytes: usize) -> Append {
         Append {
-            way: AppendPath::Appends,
+            path: AppendPath::Appends,
             pace,
             payload_bytes,
             partitions: 1,
             connections: None,
             workers: 1,
-            keep_bytes: KEEP_BYTES,
+            retention_bytes: RETENTION_BYTES,
         }
     }
 
-    /// Measures.
+    /// Runs the workload and returns its report.
     ///
     /// # Errors
-    /// If the options do not fit together, the directory lacks space, or the subject cannot be opened or goes away.
+    /// If the options are inconsistent, the directory has too little space, or the system under test cannot be opened
+    /// or fails.
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
-        run.check()?;
-        self.check(&run.site)?;
-        if self.way == AppendPath::Threads && run.start_at.is_some() {
+        run.validate()?;
+        self.validate(&run.deployment)?;
+        if self.path == AppendPath::Threads && run.start_at.is_some() {
             return Err(BenchError::Options("blocking writers cannot start at a given time".into()));
         }
         let mut driver = LoadDriver::new(self.pace, self.payload_bytes)?;
         let mut shape =
-            Shape { partitions: self.partitions.into(), ..shape(self.pace, self.payload_bytes, &[]) };
-        if self.keep_bytes != KEEP_BYTES {
-            shape.parameters.insert("keep".into(), tidelog::config::unit::size_text(self.keep_bytes));
+            Shape { partitions: self.partitions.into(), ..load_shape(self.pace, self.payload_bytes, &[]) };
+        if self.retention_bytes != RETENTION_BYTES {
+            shape.parameters.insert("keep".into(), tidelog::config::unit::format_size(self.retention_bytes));
         }
         if self.workers > 1 {
             shape.parameters.insert("workers".into(), self.workers.to_string());
         }
-        let needs = LogRequirements { partitions: self.partitions, bytes: self.keep_bytes, trims: true };
-        if let (AppendPath::Inline | AppendPath::Baseline { .. }, Site::Embedded(config)) =
-            (self.way, run.site)
+        let requirements = LogRequirements {
+            partitions: self.partitions,
+            bytes: self.retention_bytes,
+            uses_retention: true,
+        };
+        if let (AppendPath::Inline | AppendPath::Baseline { .. }, DeploymentSpec::Embedded(config)) =
+            (self.path, run.deployment)
         {
-            let (workplace, mut target) = self.open_alone(config, needs)?;
+            let (work_dir, mut target) = self.open_standalone(config, requirements)?;
             wait_ready(&mut *target, self.payload_bytes)?;
-            let load = (Workload::Append, self.name(), shape);
-            // A baseline has no segments.
-            let run = if self.way == AppendPath::Inline { *run } else { Run { settle_seconds: 0.0, ..*run } };
-            let report = run.measure(load, None, |span| span.drive(&mut driver, &mut *target))?;
+            let description = (Workload::Append, self.name(), shape);
+            // A baseline has no segments, so there is no segment reuse to wait for.
+            let run =
+                if self.path == AppendPath::Inline { *run } else { Run { settle_seconds: 0.0, ..*run } };
+            let report =
+                run.measure(description, None, |context| context.drive(&mut driver, &mut *target))?;
             target.close()?;
-            drop(workplace);
+            drop(work_dir);
             return Ok(report);
         }
-        let subject = run.site.open(needs)?;
+        let system = run.deployment.open(requirements)?;
         shape.connections =
-            (self.way == AppendPath::Appends && subject.engine.is_none()).then(|| self.connections());
-        let load = (Workload::Append, self.name(), shape);
-        let report = if self.way == AppendPath::Threads {
-            let threads = ThreadsTarget::new(
-                subject.partitions.clone(),
-                self.pace.in_flight_max(),
-                self.payload_bytes,
-            )?;
-            run.measure(load, Some(&subject), |s| threads.span(&s.meter, s.warm, s.measure, &mut s.measured))?
+            (self.path == AppendPath::Appends && system.engine.is_none()).then(|| self.connections());
+        let description = (Workload::Append, self.name(), shape);
+        let report = if self.path == AppendPath::Threads {
+            let threads =
+                ThreadsTarget::new(system.partitions.clone(), self.pace.in_flight_max(), self.payload_bytes)?;
+            run.measure(description, Some(&system), |cx| {
+                threads.run_round(&cx.meter, cx.warm_up, cx.window, &mut cx.measurements)
+            })?
         } else {
-            let ((cluster, partitions), is_remote) = (self.way_to(&subject)?, subject.engine.is_none());
-            // Generators that start together must not send at the same moments.
+            let ((cluster, partitions), is_remote) = (self.load_handles(&system)?, system.engine.is_none());
+            // Load generators that start together must not share an arrival schedule.
             let seed = run.start_at.map_or(0, |_| clock::wall().as_nanos() as u64);
             let open = |worker: u32| {
-                let (pace, connections) = (self.pace.share(worker, self.workers), Some(self.connections()));
-                let share = Append { pace, connections, ..*self };
-                let own = partitions.iter().skip(worker as usize).step_by(self.workers as usize).cloned();
-                let driver =
-                    LoadDriver::new(share.pace, self.payload_bytes)?.seeded(seed ^ u64::from(worker) << 32);
-                Ok((driver, share.target_of(&cluster, own.collect(), is_remote)?))
+                let (pace, connections) =
+                    (self.pace.worker_share(worker, self.workers), Some(self.connections()));
+                let worker_options = Append { pace, connections, ..*self };
+                let worker_partitions =
+                    partitions.iter().skip(worker as usize).step_by(self.workers as usize).cloned();
+                let driver = LoadDriver::new(worker_options.pace, self.payload_bytes)?
+                    .with_seed(seed ^ u64::from(worker) << 32);
+                Ok((driver, worker_options.open_target_on(&cluster, worker_partitions.collect(), is_remote)?))
             };
-            workers::with(self.workers, &open, |workers| {
-                run.measure(load, Some(&subject), |span| workers.drive(span))
+            workers::with_workers(self.workers, &open, |workers| {
+                run.measure(description, Some(&system), |context| workers.drive(context))
             })?
         };
-        subject.close().map(|()| report)
+        system.close().map(|()| report)
     }
 
-    fn check(&self, site: &Site<'_>) -> Result<(), BenchError> {
-        let wrong = |what: &str| Err(BenchError::Options(what.to_owned()));
+    fn validate(&self, deployment: &DeploymentSpec<'_>) -> Result<(), BenchError> {
+        let invalid = |message: &str| Err(BenchError::Options(message.to_owned()));
         if !(1..=tidelog_types::limits::PARTITIONS_MAX).contains(&self.partitions.into()) {
-            return wrong("a log has 1 to 65536 partitions");
+            return invalid("a log has 1 to 65536 partitions");
         }
         if self.connections == Some(0) {
-            return wrong("a client needs a connection to each node");
+            return invalid("a client needs a connection to each node");
         }
         if !(1..=WORKERS_MAX.min(self.partitions).min(self.pace.in_flight_max().max(1)))
             .contains(&self.workers)
         {
-            return wrong(
+            return invalid(
                 "a run has 1 to 256 workers, and each needs a partition and a record in flight: raise --partitions",
             );
         }
-        match (self.way, self.pace, site) {
+        match (self.path, self.pace, deployment) {
             (AppendPath::Threads | AppendPath::Inline | AppendPath::Baseline { .. }, ..)
                 if self.workers > 1 =>
             {
-                wrong("blocking writers, an inline node and a baseline have no workers")
+                invalid("blocking writers, an inline node and a baseline have no workers")
             }
             (AppendPath::Threads, Pace::Open { .. }, _) => {
-                wrong("a thread for each writer needs a closed loop")
+                invalid("a thread for each writer needs a closed loop")
             }
-            (AppendPath::Inline, _, Site::Embedded(config)) if shards(config) > 1 => {
-                wrong("a node on the load generator's thread has one shard")
+            (AppendPath::Inline, _, DeploymentSpec::Embedded(config)) if shard_count(config) > 1 => {
+                invalid("a node on the load generator's thread has one shard")
             }
             (
                 AppendPath::Inline | AppendPath::Baseline { .. },
                 _,
-                Site::Processes { .. } | Site::Cluster { .. },
-            ) => wrong("an inline node and a baseline run only in this process"),
-            // The run's other client needs a connection as well.
-            (AppendPath::Appends, _, Site::Processes { config, .. })
+                DeploymentSpec::Processes { .. } | DeploymentSpec::Cluster { .. },
+            ) => invalid("an inline node and a baseline run only in this process"),
+            // The run's administrative client needs a connection as well.
+            (AppendPath::Appends, _, DeploymentSpec::Processes { config, .. })
                 if self.connections() as usize >= config.limits.client_connections =>
             {
-                wrong(
+                invalid(
                     "the connections must be fewer than the nodes' limits.client_connections: use a pipelined load",
                 )
             }
-            _ => check_size(self.keep_bytes),
+            _ => check_size(self.retention_bytes),
         }
     }
 
     fn name(&self) -> &'static str {
-        match self.way {
+        match self.path {
             AppendPath::Appends => "tidelog",
             AppendPath::Writer => "tidelog-writer",
             AppendPath::Queue => "tidelog-queue",
             AppendPath::Threads => "tidelog-threads",
             AppendPath::Inline => "tidelog-inline",
-            AppendPath::Baseline { which, .. } => which.name(),
+            AppendPath::Baseline { kind, .. } => kind.name(),
         }
     }
 
     fn connections(&self) -> u32 {
         self.connections.unwrap_or(match self.pace {
             Pace::Closed { writers } => writers.div_ceil(self.workers),
-            Pace::Open { .. } => CONNECTIONS,
+            Pace::Open { .. } => OPEN_LOOP_CONNECTIONS,
         })
     }
 
-    /// Opens a target that writes to the disk by itself.
-    fn open_alone(
+    /// Opens a baseline or an inline node, which writes to the disk from the load generator's thread.
+    fn open_standalone(
         &self,
         config: &Config,
-        needs: LogRequirements,
+        requirements: LogRequirements,
     ) -> Result<(WorkDir, Box<dyn Target>), BenchError> {
-        if let AppendPath::Baseline { which, depth } = self.way {
-            let workplace =
+        if let AppendPath::Baseline { kind, depth } = self.path {
+            let work_dir =
                 WorkDir::new(&config.node.data_dir, baseline::FILE_BYTES + crate::device::FILE_BYTES)?;
             let plan = tidelog::hosting::io_plan(config);
-            let target = which.open(workplace.path(), plan.back_end, plan.options.sync, depth)?;
-            return Ok((workplace, target));
+            let target = kind.open(work_dir.path(), plan.back_end, plan.options.sync, depth)?;
+            return Ok((work_dir, target));
         }
-        let (workplace, config) = prepare(config, 1, needs)?;
+        let (work_dir, config) = prepare_work_dir(config, 1, requirements)?;
         let target = InlineTarget::open(&config)?;
-        Ok((workplace, Box::new(target)))
+        Ok((work_dir, Box::new(target)))
     }
 
-    /// Opens a target that appends to the log of `subject`.
-    pub(super) fn target(&self, subject: &SystemUnderTest) -> Result<Box<dyn Target>, BenchError> {
-        let (cluster, partitions) = self.way_to(subject)?;
-        self.target_of(&cluster, partitions, subject.engine.is_none())
+    /// Opens a target that appends to the log of `system`.
+    pub(super) fn open_target(&self, system: &SystemUnderTest) -> Result<Box<dyn Target>, BenchError> {
+        let (cluster, partitions) = self.load_handles(system)?;
+        self.open_target_on(&cluster, partitions, system.engine.is_none())
     }
 
-    /// Returns the handles of the load. Over the network they have a client of their own, with a thread for each worker.
-    fn way_to(&self, subject: &SystemUnderTest) -> Result<(Cluster, Vec<Partition>), BenchError> {
-        if subject.engine.is_some() {
-            return Ok((subject.cluster.clone(), subject.partitions.clone()));
+    /// Returns the cluster and partition handles for the load. Over the network, they use a dedicated client with one
+    /// thread for each worker.
+    fn load_handles(&self, system: &SystemUnderTest) -> Result<(Cluster, Vec<Partition>), BenchError> {
+        if system.engine.is_some() {
+            return Ok((system.cluster.clone(), system.partitions.clone()));
         }
-        let is_single = self.way == AppendPath::Appends;
-        let options = subject.options.clone().threads(self.workers as usize);
+        let is_individual = self.path == AppendPath::Appends;
+        let options = system.client_options.clone().threads(self.workers as usize);
         let cluster =
-            connect(&options.connections_per_node(if is_single { self.connections() } else { 1 }))?.cluster();
-        let own = subject.partitions.iter().map(|partition| cluster.partition_by_id(partition.id()));
-        let own =
-            own.map(|partition| if is_single { partition.within(TIMEOUT) } else { partition }).collect();
-        Ok((cluster, own))
+            connect(&options.connections_per_node(if is_individual { self.connections() } else { 1 }))?
+                .cluster();
+        let partitions = system.partitions.iter().map(|partition| cluster.partition_by_id(partition.id()));
+        let partitions = partitions
+            .map(|partition| if is_individual { partition.within(TIMEOUT) } else { partition })
+            .collect();
+        Ok((cluster, partitions))
     }
 
-    fn target_of(
+    fn open_target_on(
         &self,
         cluster: &Cluster,
         partitions: Vec<Partition>,
         is_remote: bool,
     ) -> Result<Box<dyn Target>, BenchError> {
-        let mut target: Box<dyn Target> = match self.way {
-            AppendPath::Writer => Box::new(writers(&partitions, self.pace, self.payload_bytes)?),
+        let mut target: Box<dyn Target> = match self.path {
+            AppendPath::Writer => Box::new(writer_target(&partitions, self.pace, self.payload_bytes)?),
             AppendPath::Queue => Box::new(QueueTarget::new(cluster, partitions, self.pace.in_flight_max())),
-            _ => Box::new(HandleTarget::of_partitions(
+            _ => Box::new(HandleTarget::from_partitions(
                 partitions,
                 if is_remote { self.connections() } else { 1 },
             )),
@@ -262,43 +276,44 @@ impl Append {
     }
 }
 
-/// Waits until the target acknowledges a record, which may take recovery, an election and a connection.
+/// Waits until the target acknowledges a record, which may first require recovery, an election and a connection.
 fn wait_ready(target: &mut dyn Target, payload_bytes: usize) -> Result<(), BenchError> {
-    let mut payloads = super::payloads(payload_bytes)?;
-    let limit = clock::now().after(READY_WITHIN);
-    let (mut done, mut sequence) = (Vec::<RecordResult>::new(), 0);
-    while clock::now() < limit {
+    let mut payloads = super::payload_generator(payload_bytes)?;
+    let deadline = clock::now().after(READY_TIMEOUT);
+    let (mut completed, mut sequence) = (Vec::<RecordResult>::new(), 0);
+    while clock::now() < deadline {
         sequence += 1;
-        // No load uses this writer, and the tag's high half differs from that of every load.
-        target.submit(u64::from(u32::MAX), payloads.make(Stamp { writer: u32::MAX - 1, sequence }));
-        while done.is_empty() && clock::now() < limit {
-            target.poll(limit, &mut done)?;
+        // No load uses this logical writer id, and the tag's high 32 bits (the round number) differ from those of any
+        // load.
+        target.submit(u64::from(u32::MAX), payloads.generate(Stamp { writer: u32::MAX - 1, sequence }));
+        while completed.is_empty() && clock::now() < deadline {
+            target.poll(deadline, &mut completed)?;
         }
-        match done.pop().map(|done| done.outcome) {
+        match completed.pop().map(|completed| completed.outcome) {
             Some(Outcome::Acked) => return Ok(()),
-            Some(Outcome::Refused) => return Err(BenchError::Target("the first record was refused".into())),
-            _ => clock::pause(Duration::from_millis(20)),
+            Some(Outcome::Rejected) => return Err(BenchError::Target("the first record was refused".into())),
+            _ => clock::sleep(Duration::from_millis(20)),
         }
     }
-    Err(BenchError::Target(format!("no record was acknowledged within {} s", READY_WITHIN.as_secs())))
+    Err(BenchError::Target(format!("no record was acknowledged within {} s", READY_TIMEOUT.as_secs())))
 }
 
-/// The load of [`one_round`].
+/// The load of [`measure_one_round`].
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// The rule for when records are sent.
+    /// The load model, which determines when records are sent.
     pub pace: Pace,
     /// Length of each payload.
     pub payload_bytes: usize,
-    /// The unmeasured time.
-    pub warm: Duration,
-    /// The measured time.
-    pub measure: Duration,
+    /// The length of the unmeasured warm-up.
+    pub warm_up: Duration,
+    /// The length of the measurement window.
+    pub window: Duration,
 }
 
-/// Measures one round of appends to all partitions of a new node with this configuration. Its data is in a new directory
-/// below `node.data_dir`, which is removed afterwards. The load has a worker for every two partitions, on up to a
-/// quarter of the cores.
+/// Measures one round of appends to all partitions of a new embedded node with this configuration. The node's data is
+/// in a new directory below `node.data_dir`, which is removed afterwards. The load uses one worker for every two
+/// partitions, on up to a quarter of the cores.
 ///
 /// # Errors
 /// As [`Append::run`].
@@ -306,16 +321,16 @@ pub struct Load {
 /// # Examples
 /// ```no_run
 /// use std::time::Duration;
-/// use tidelog_runner::{Load, Pace, one_round};
-/// let (warm, measure) = (Duration::from_millis(100), Duration::from_secs(1));
-/// let load = Load { pace: Pace::Closed { writers: 16 }, payload_bytes: 1024, warm, measure };
-/// println!("{}", one_round(&tidelog::config::Config::single("data"), &load)?.records_per_s);
+/// use tidelog_runner::{Load, Pace, measure_one_round};
+/// let (warm_up, window) = (Duration::from_millis(100), Duration::from_secs(1));
+/// let load = Load { pace: Pace::Closed { writers: 16 }, payload_bytes: 1024, warm_up, window };
+/// println!("{}", measure_one_round(&tidelog::config::Config::single("data"), &load)?.records_per_s);
 /// # Ok::<(), tidelog_runner::BenchError>(())
 /// ```
-pub fn one_round(config: &Config, load: &Load) -> Result<Report, BenchError> {
+pub fn measure_one_round(config: &Config, load: &Load) -> Result<Report, BenchError> {
     let partitions = u32::try_from(config.cluster.partitions).unwrap_or(u32::MAX);
     let cores = std::thread::available_parallelism().map_or(1, usize::from) as u32;
     let workers = (partitions / 2).min(cores / 4).min(load.pace.in_flight_max()).max(1);
     let append = Append { partitions, workers, ..Append::new(load.pace, load.payload_bytes) };
-    append.run(&Run::once(Site::Embedded(config), load.warm, load.measure))
+    append.run(&Run::once(DeploymentSpec::Embedded(config), load.warm_up, load.window))
 }

@@ -1,21 +1,22 @@
-//! Appends at a steady rate through a writer, while the leader is killed once in each round.
+//! The failover workload, which appends at a steady rate through a `Writer` and kills the leader once in each round.
 
-use super::{KEEP_BYTES, processes, writers};
+use super::{RETENTION_BYTES, processes, writer_target};
 use crate::clock::{self, Moment};
+use crate::deployment::{DeploymentSpec, LogRequirements, Processes};
 use crate::error::{BenchError, cannot};
 use crate::load::{LoadDriver, Outcome, Pace, RecordResult, Target};
 use crate::report::{Report, Workload};
-use crate::rounds::{Run, shape};
-use crate::site::{LogRequirements, Processes, Site};
+use crate::rounds::{Run, load_shape};
 use bytes::Bytes;
 use core::time::Duration;
 use nix::sys::signal::Signal;
-use tidelog::{Level, NodeId};
+use tidelog::{ConsistencyLevel, NodeId};
 
-/// The lowest rate. The gap is measured between acknowledgements, so it is only as exact as their spacing.
+/// The minimum rate, in records per second. The outage is measured between acknowledgements, so its precision depends
+/// on their spacing.
 const RATE_MIN: f64 = 100.0;
 /// A restarted node must catch up within this time.
-const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of the workload.
 #[derive(Clone, Copy, Debug)]
@@ -24,20 +25,21 @@ pub struct Failover {
     pub per_second: f64,
     /// Length of each payload.
     pub payload_bytes: usize,
-    /// Whether the leader is frozen instead of killed. The others notice a kill by its closed connections, but a
-    /// frozen leader only by their election time-out.
-    pub freezes: bool,
+    /// Whether the leader is frozen (SIGSTOP) instead of killed. The followers detect a killed leader by its closed
+    /// connections, but a frozen leader only by their election timeout.
+    pub freeze_leader: bool,
 }
 
 impl Failover {
-    /// Measures. The leader is killed after a quarter of each round, and restarted after the round. `gap_ms` is the
-    /// longest time without an acknowledgement after the kill.
+    /// Runs the workload. The leader is killed a quarter of the way into each round, and restarted after the round. The
+    /// metric `gap_ms` is the longest time without an acknowledgement after the kill.
     ///
     /// # Errors
-    /// If the site is not three or more processes of the run, no leader takes over, or a node does not come back.
+    /// If the run does not start three or more node processes itself, no new leader is elected, or a node fails to
+    /// restart.
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
-        run.check()?;
-        if !matches!(run.site, Site::Processes { nodes: 3.., .. }) {
+        run.validate()?;
+        if !matches!(run.deployment, DeploymentSpec::Processes { nodes: 3.., .. }) {
             return Err(BenchError::Options(
                 "a fail-over needs three or more nodes that the run starts".into(),
             ));
@@ -51,39 +53,46 @@ impl Failover {
         }
         let pace = Pace::open(self.per_second);
         let mut driver = LoadDriver::new(pace, self.payload_bytes)?;
-        let subject = run.site.open(LogRequirements { partitions: 1, bytes: KEEP_BYTES, trims: true })?;
-        let (partition, nodes) = (&subject.partitions[0], processes(&subject));
-        let mut writer = writers(&subject.partitions, pace, self.payload_bytes)?;
-        let fate = if self.freezes { "frozen" } else { "killed" };
-        let load =
-            (Workload::Failover, "tidelog", shape(pace, self.payload_bytes, &[("leader", fate.into())]));
-        let report = run.measure(load, Some(&subject), |span| {
-            let described = partition.describe().wait().map_err(cannot("find the leader"))?;
-            let (leader, at) = (described.leader, clock::now().after(span.warm + span.measure / 4));
+        let system = run.deployment.open(LogRequirements {
+            partitions: 1,
+            bytes: RETENTION_BYTES,
+            uses_retention: true,
+        })?;
+        let (partition, nodes) = (&system.partitions[0], processes(&system));
+        let mut writer = writer_target(&system.partitions, pace, self.payload_bytes)?;
+        let fault = if self.freeze_leader { "frozen" } else { "killed" };
+        let description = (
+            Workload::Failover,
+            "tidelog",
+            load_shape(pace, self.payload_bytes, &[("leader", fault.into())]),
+        );
+        let report = run.measure(description, Some(&system), |context| {
+            let partition_info = partition.describe().wait().map_err(cannot("find the leader"))?;
+            let (leader, kill_at) = (partition_info.leader, clock::now().after(context.warm_up + context.window / 4));
             let mut target =
-                LeaderKiller { writer: &mut writer, nodes, leader, freezes: self.freezes, at, gap: None };
-            span.drive(&mut driver, &mut target)?;
-            // A writer that has failed gets no acknowledgement that would end its gap.
-            let failed = span.measured.errors.total();
-            let gap = target.gap.filter(|_| failed == 0).ok_or_else(|| {
+                LeaderKiller { writer: &mut writer, nodes, leader, freeze_leader: self.freeze_leader, kill_at, gap: None };
+            context.drive(&mut driver, &mut target)?;
+            // The gap is meaningless if the writer has failed, because no acknowledgement would ever end it.
+            let failed_records = context.measurements.errors.total();
+            let gap = target.gap.filter(|_| failed_records == 0).ok_or_else(|| {
                 BenchError::Target(format!(
-                    "the writer did not go on after node {} was {fate}: {failed} records were not acknowledged",
+                    "the writer did not go on after node {} was {fault}: {failed_records} records were not acknowledged",
                     leader.get()
                 ))
             })?;
-            span.figure("gap_ms", gap.longest.as_secs_f64() * 1e3);
-            span.mark(at, format!("node {} {fate}", leader.get()));
+            context.record_metric("gap_ms", gap.longest.as_secs_f64() * 1e3);
+            context.add_mark(kill_at, format!("node {} {fault}", leader.get()));
             nodes.kill(leader);
             nodes.restart()?;
-            // A linearizable read at the node waits until it has caught up.
+            // A linearizable read on the restarted node waits until that node has caught up.
             let end = partition.describe().wait().map_err(cannot("find the new leader"))?.bounds.end;
-            let back = partition.at(tidelog::reads::Target::Node(leader)).within(CATCH_UP_MAX);
-            back.read_page(end.., Level::Linearizable)
+            let restarted_replica = partition.at(tidelog::reads::Target::Node(leader)).within(CATCH_UP_TIMEOUT);
+            restarted_replica.read_page(end.., ConsistencyLevel::Linearizable)
                 .wait()
                 .map(drop)
                 .map_err(cannot("read at the restarted node"))
         })?;
-        subject.close().map(|()| report)
+        system.close().map(|()| report)
     }
 }
 
@@ -92,15 +101,16 @@ struct LeaderKiller<'a> {
     writer: &'a mut dyn Target,
     nodes: &'a dyn Processes,
     leader: NodeId,
-    freezes: bool,
-    at: Moment,
+    freeze_leader: bool,
+    kill_at: Moment,
     /// `None` before the kill.
-    gap: Option<Gap>,
+    gap: Option<AckGap>,
 }
 
 #[derive(Clone, Copy)]
-struct Gap {
-    /// The last acknowledgement, or the kill.
+/// Tracks the longest time without an acknowledgement since the kill.
+struct AckGap {
+    /// The time of the last acknowledgement, or of the kill if there has been none since.
     since: Moment,
     longest: Duration,
 }
@@ -110,18 +120,21 @@ impl Target for LeaderKiller<'_> {
         self.writer.submit(tag, payload);
     }
 
-    fn poll(&mut self, until: Moment, done: &mut Vec<RecordResult>) -> Result<(), BenchError> {
-        if self.gap.is_none() && clock::now() >= self.at {
-            self.gap = Some(Gap { since: clock::now(), longest: Duration::ZERO });
-            // A wait for the end of the process would delay the old leader's last answers, and so split the gap.
-            self.nodes.signal(self.leader, if self.freezes { Signal::SIGSTOP } else { Signal::SIGKILL });
+    fn poll(&mut self, deadline: Moment, completed: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+        if self.gap.is_none() && clock::now() >= self.kill_at {
+            self.gap = Some(AckGap { since: clock::now(), longest: Duration::ZERO });
+            // Do not wait for the process to exit, because that would delay the old leader's last responses and so
+            // split the gap in two.
+            self.nodes
+                .signal(self.leader, if self.freeze_leader { Signal::SIGSTOP } else { Signal::SIGKILL });
         }
-        self.writer.poll(if self.gap.is_none() { until.min(self.at) } else { until }, done)?;
+        self.writer
+            .poll(if self.gap.is_none() { deadline.min(self.kill_at) } else { deadline }, completed)?;
         if let Some(gap) = &mut self.gap
-            && done.iter().any(|done| done.outcome == Outcome::Acked)
+            && completed.iter().any(|completed| completed.outcome == Outcome::Acked)
         {
             let now = clock::now();
-            *gap = Gap { since: now, longest: gap.longest.max(now.since(gap.since)) };
+            *gap = AckGap { since: now, longest: gap.longest.max(now.since(gap.since)) };
         }
         Ok(())
     }

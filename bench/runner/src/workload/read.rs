@@ -1,97 +1,102 @@
-//! Reads in a closed loop: of one record at a level of freshness, or scans from the disk.
+//! The read workload: a closed loop that either reads one record at a given consistency level or scans from disk.
 
-use super::{check_size, fill, payloads, record_bytes};
+use super::{check_size, fill_log, payload_generator, record_bytes};
+use crate::deployment::{LogRequirements, SystemUnderTest};
 use crate::error::{BenchError, cannot};
 use crate::load::{LoadDriver, Pace};
 use crate::payload::{STAMP_BYTES, Stamp};
 use crate::report::{Report, Workload};
-use crate::rounds::{Run, shape};
-use crate::site::{LogRequirements, SystemUnderTest};
-use crate::target::{Reads, ReadsTarget};
+use crate::rounds::{Run, load_shape};
+use crate::target::{ReadOptions, ReadsTarget};
 use core::time::Duration;
 use tidelog::config::Switch;
-use tidelog::config::unit::{duration_text, size_text};
+use tidelog::config::unit::{format_duration, format_size};
 use tidelog::reads::Target;
-use tidelog::{Level, NodeId};
+use tidelog::{ConsistencyLevel, NodeId};
 
 /// The size of one read of a scan.
-const PAGE_BYTES: u64 = 1 << 20;
+const SCAN_READ_BYTES: u64 = 1 << 20;
 
-/// How fresh the reads are.
+/// The consistency level of the reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Freshness {
-    /// Everything that was acknowledged before the read.
+pub enum ReadConsistency {
+    /// A read reflects every record that was acknowledged before it began.
     Linearizable,
     /// Like `Linearizable`, but relying on the leader's lease.
     Lease,
-    /// Everything that was acknowledged longer ago than this.
+    /// A read reflects every record that was acknowledged longer ago than this duration.
     Stale(Duration),
-    /// At least the record that is read, by its token.
+    /// A read reflects at least the record being read, whose position token it carries.
     Session,
 }
 
 /// The options of the workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Read {
-    /// How fresh the reads are.
-    pub freshness: Freshness,
-    /// The node that is asked, or `None` for the leader.
+    /// The consistency level of the reads.
+    pub consistency: ReadConsistency,
+    /// The node that serves the reads, or `None` for the leader.
     pub node: Option<NodeId>,
-    /// Reads in flight.
+    /// The number of readers, each with one read in flight.
     pub readers: u32,
     /// Length of each payload.
     pub payload_bytes: usize,
-    /// The payload bytes that each reader scans, in reads of 1 MiB. With `None` all read the same record, so the
-    /// answers come from memory and the figures show the cost of the level.
+    /// The payload bytes that each reader scans, in reads of 1 MiB. With `None`, all readers read the same record, so
+    /// the responses come from memory and the results show the cost of the consistency level.
     pub scan_bytes: Option<u64>,
 }
 
 impl Read {
-    /// Measures. A latency is that of one read, and the rate counts records.
+    /// Runs the workload. Latency is measured per read, whereas the rate counts records.
     ///
     /// # Errors
-    /// If the options are out of bounds, the directory lacks space, or the log cannot be filled or read.
+    /// If the options are out of range, the directory has too little space, or the log cannot be filled or read.
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
-        run.check()?;
+        run.validate()?;
         let mut driver = self.driver()?;
-        let subject =
-            run.site.open(LogRequirements { partitions: 1, bytes: self.log_bytes(run), trims: false })?;
-        let (mut target, records_each) = self.target(run, &subject)?;
-        let level = match self.freshness {
-            Freshness::Stale(most) => format!("stale {}", duration_text(most)),
+        let system = run.deployment.open(LogRequirements {
+            partitions: 1,
+            bytes: self.log_bytes(run),
+            uses_retention: false,
+        })?;
+        let (mut target, records_per_read) = self.open_target(run, &system)?;
+        let level = match self.consistency {
+            ReadConsistency::Stale(max_staleness) => format!("stale {}", format_duration(max_staleness)),
             other => format!("{other:?}").to_lowercase(),
         };
         let mut parameters = vec![("level", level)];
-        parameters.extend(self.scan_bytes.map(|bytes| ("scan", size_text(bytes))));
+        parameters.extend(self.scan_bytes.map(|bytes| ("scan", format_size(bytes))));
         parameters.extend(self.node.map(|node| ("node", node.get().to_string())));
-        let shape = shape(Pace::Closed { writers: self.readers }, self.payload_bytes, &parameters);
-        let mut report = run.measure((Workload::Read, "tidelog", shape), Some(&subject), |span| {
-            span.drive(&mut driver, &mut target)?;
-            span.measured.acked *= records_each;
-            // The device's writes and the batches belong to no read.
-            (span.measured.usage.disk, span.measured.batches) = (None, None);
+        let shape = load_shape(Pace::Closed { writers: self.readers }, self.payload_bytes, &parameters);
+        let mut report = run.measure((Workload::Read, "tidelog", shape), Some(&system), |context| {
+            context.drive(&mut driver, &mut target)?;
+            context.measurements.acked *= records_per_read;
+            // Device writes and WAL batches are unrelated to reads, so omit them from the report.
+            (context.measurements.usage.disk, context.measurements.batches) = (None, None);
             Ok(())
         })?;
-        // The timeline has counted reads.
-        report.timeline.iter_mut().for_each(|point| point.records_per_s *= records_each as f64);
+        // The timeline counted reads, so convert it to records.
+        report.timeline.iter_mut().for_each(|point| point.records_per_s *= records_per_read as f64);
         report.notes.extend(self.cache_note(run));
-        let has_leases = run.site.config().is_some_and(|config| config.replication.lease_reads == Switch::On);
-        if self.freshness == Freshness::Lease && !has_leases {
+        let has_leases =
+            run.deployment.config().is_some_and(|config| config.replication.lease_reads == Switch::On);
+        if self.consistency == ReadConsistency::Lease && !has_leases {
             report.notes.push("unless replication.lease_reads is on, these reads were linearizable".into());
         }
-        subject.close().map(|()| report)
+        system.close().map(|()| report)
     }
 
     /// Checks the options, and returns the driver of the readers.
     pub(super) fn driver(&self) -> Result<LoadDriver, BenchError> {
-        payloads(self.payload_bytes)?;
+        payload_generator(self.payload_bytes)?;
         self.scan_bytes.map_or(Ok(()), check_size)?;
         LoadDriver::new(Pace::Closed { writers: self.readers }, STAMP_BYTES)
     }
 
-    /// Returns the payload bytes of the log: those that are scanned, and later ones that push them out of the cache.
+    /// Returns the payload bytes with which to fill the log: the records to scan, followed by enough records to evict
+    /// them from the cache.
     fn fill_bytes(&self, run: &Run<'_>) -> u64 {
-        let cache = run.site.config().map(|config| config.wal.cache as u64);
+        let cache = run.deployment.config().map(|config| config.wal.cache as u64);
         self.scan_bytes.map_or(0, |bytes| bytes + cache.unwrap_or(bytes))
     }
 
@@ -100,42 +105,50 @@ impl Read {
         (self.fill_bytes(run) / self.payload_bytes as u64 + 1) * record_bytes(self.payload_bytes)
     }
 
+    /// Returns a caveat for scans on a running cluster, whose cache size is not known.
     pub(super) fn cache_note(&self, run: &Run<'_>) -> Option<String> {
-        let bytes = self.scan_bytes.filter(|_| run.site.config().is_none())?;
+        let bytes = self.scan_bytes.filter(|_| run.deployment.config().is_none())?;
         Some(format!(
             "the scans come from the disk only if the nodes' wal.cache is at most {}",
-            size_text(bytes)
+            format_size(bytes)
         ))
     }
 
-    /// Fills the log. Returns the readers, and the records of one read.
-    pub(super) fn target(
+    /// Fills the log. Returns the target, and the number of records in one read.
+    pub(super) fn open_target(
         &self,
         run: &Run<'_>,
-        subject: &SystemUnderTest,
+        system: &SystemUnderTest,
     ) -> Result<(ReadsTarget, u64), BenchError> {
-        let (partition, mut payloads) = (&subject.partitions[0], payloads(self.payload_bytes)?);
+        let (partition, mut payloads) = (&system.partitions[0], payload_generator(self.payload_bytes)?);
         if self.scan_bytes.is_some() {
-            fill(partition, &mut payloads, self.fill_bytes(run), run.progress)?;
+            fill_log(partition, &mut payloads, self.fill_bytes(run), run.progress)?;
         }
-        let last = partition.append(payloads.make(Stamp { writer: 0, sequence: 0 })).wait();
+        let last = partition.append(payloads.generate(Stamp { writer: 0, sequence: 0 })).wait();
         let last = last.map_err(cannot("append the record that is read"))?;
-        let level = match self.freshness {
-            Freshness::Linearizable => Level::Linearizable,
-            Freshness::Lease => Level::Lease,
-            Freshness::Stale(most) => Level::Stale(most),
-            Freshness::Session => partition.token(&last).level(),
+        let consistency = match self.consistency {
+            ReadConsistency::Linearizable => ConsistencyLevel::Linearizable,
+            ReadConsistency::Lease => ConsistencyLevel::Lease,
+            ReadConsistency::Stale(max_staleness) => ConsistencyLevel::Stale(max_staleness),
+            ReadConsistency::Session => partition.token(&last).consistency(),
         };
         let node = self.node.map_or(Target::Leader, Target::Node);
         // This read waits until the node has all records, and fails if there is no such node.
-        let read = partition.at(node.clone()).read_page(last.offsets, Level::Linearizable).wait();
+        let read = partition.at(node.clone()).read_page(last.offsets, ConsistencyLevel::Linearizable).wait();
         read.map_err(cannot("read at the chosen node"))?;
         let record_bytes = record_bytes(self.payload_bytes);
         let records = self.scan_bytes.map_or(1, |bytes| bytes.div_ceil(self.payload_bytes as u64));
-        let records_each = (PAGE_BYTES / record_bytes).clamp(1, records);
-        let answer_bytes = (2 * records_each * record_bytes).min(PAGE_BYTES) as u32;
-        let places = records / records_each;
-        let reads = Reads { partition: partition.id(), node, level, records_each, places, answer_bytes };
-        Ok((ReadsTarget::new(&subject.cluster, reads, self.readers), records_each))
+        let records_per_read = (SCAN_READ_BYTES / record_bytes).clamp(1, records);
+        let response_bytes_max = (2 * records_per_read * record_bytes).min(SCAN_READ_BYTES) as u32;
+        let range_count = records / records_per_read;
+        let options = ReadOptions {
+            partition: partition.id(),
+            node,
+            consistency,
+            records_per_read,
+            range_count,
+            response_bytes_max,
+        };
+        Ok((ReadsTarget::new(&system.cluster, options, self.readers), records_per_read))
     }
 }

@@ -1,23 +1,24 @@
-//! Appends with 1, 2, 4 and more shards on one drive. The load grows with the shards.
+//! The shard-scaling workload, which appends with 1, 2, 4 and more shards on one drive. The load grows with the number
+//! of shards.
 
-use super::KEEP_BYTES;
+use super::RETENTION_BYTES;
 use super::append::Append;
+use crate::deployment::DeploymentSpec;
 use crate::error::BenchError;
 use crate::load::Pace;
 use crate::report::Report;
 use crate::rounds::Run;
-use crate::site::Site;
 
-/// The parameter of a report's shape that has the number of shards.
-pub const SHARDS: &str = "shards";
-const PARTITIONS_OF_A_SHARD: u32 = 4;
+/// The name of the load parameter that holds the number of shards in a report.
+pub const SHARDS_PARAMETER: &str = "shards";
+const PARTITIONS_PER_SHARD: u32 = 4;
 
 /// The options of the workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Shards {
-    /// The highest number of shards. `None` is the number of `node.cores` if that is set. Otherwise it is half of the
-    /// cores, because the load needs the others, and at least 2.
-    pub to: Option<u32>,
+    /// The highest number of shards. `None` means the length of `node.cores` if that is set, and otherwise half of the
+    /// cores (at least 2), because the load generator needs the rest.
+    pub shards_max: Option<u32>,
     /// Records in flight for each shard.
     pub in_flight: u32,
     /// Length of each payload.
@@ -28,33 +29,34 @@ impl Shards {
     /// Returns one report for each number of shards.
     ///
     /// # Errors
-    /// As [`Append::run`], and if the site is a running cluster.
+    /// As [`Append::run`], and if the deployment is a running cluster.
     pub fn run(&self, run: &Run<'_>) -> Result<Vec<Report>, BenchError> {
-        let Some(base) = run.site.config() else {
+        let Some(base_config) = run.deployment.config() else {
             return Err(BenchError::Options("the shards of a running cluster are fixed: give --dir".into()));
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u32;
-        let pinned = base.node.cores.len() as u32;
-        let to = self.to.unwrap_or(if pinned > 0 { pinned } else { (cores / 2).max(2) });
+        let pinned_cores = base_config.node.cores.len() as u32;
+        let shards_max =
+            self.shards_max.unwrap_or(if pinned_cores > 0 { pinned_cores } else { (cores / 2).max(2) });
         let measure = |shards: u32| {
-            let mut config = base.clone();
+            let mut config = base_config.clone();
             config.node.cores.truncate(shards as usize);
             config.set("node.shards", &shards.to_string())?;
-            let site = match run.site {
-                Site::Processes { nodes, launcher, .. } => {
-                    Site::Processes { config: &config, nodes, launcher }
+            let deployment = match run.deployment {
+                DeploymentSpec::Processes { nodes, launcher, .. } => {
+                    DeploymentSpec::Processes { config: &config, nodes, launcher }
                 }
-                _ => Site::Embedded(&config),
+                _ => DeploymentSpec::Embedded(&config),
             };
             let append = Append {
-                partitions: shards * PARTITIONS_OF_A_SHARD,
+                partitions: shards * PARTITIONS_PER_SHARD,
                 workers: shards,
                 connections: Some(1),
-                keep_bytes: KEEP_BYTES * u64::from(shards),
+                retention_bytes: RETENTION_BYTES * u64::from(shards),
                 ..Append::new(Pace::Closed { writers: self.in_flight * shards }, self.payload_bytes)
             };
-            let mut report = append.run(&Run { site, ..*run })?;
-            report.shape.parameters.insert(SHARDS.into(), shards.to_string());
+            let mut report = append.run(&Run { deployment, ..*run })?;
+            report.shape.parameters.insert(SHARDS_PARAMETER.into(), shards.to_string());
             if 2 * shards > cores {
                 report.notes.push(format!(
                     "{shards} shards and their load share {cores} cores, which limits the rate"
@@ -63,6 +65,6 @@ impl Shards {
             Ok(report)
         };
         let doubling = std::iter::successors(Some(1), |shards| Some(2 * shards));
-        doubling.take_while(|shards| *shards < to).chain([to]).map(measure).collect()
+        doubling.take_while(|shards| *shards < shards_max).chain([shards_max]).map(measure).collect()
     }
 }

@@ -1,17 +1,17 @@
-//! Appends at a steady rate, which many tails follow.
+//! The tail workload, which appends at a steady rate while many tailing readers (*tails*) follow the log.
 
-use super::{KEEP_BYTES, payloads};
+use super::{RETENTION_BYTES, payload_generator};
+use crate::deployment::LogRequirements;
 use crate::error::{BenchError, cannot};
 use crate::load::{LoadDriver, Pace};
 use crate::payload::Stamp;
 use crate::report::{Report, Round, Workload};
-use crate::rounds::{Run, shape};
-use crate::site::LogRequirements;
+use crate::rounds::{Run, load_shape};
 use crate::target::TailsTarget;
 use tidelog::reads::Target;
-use tidelog::{Level, NodeId};
+use tidelog::{ConsistencyLevel, NodeId};
 
-/// Most tails. They share one connection, whose requests a node limits.
+/// The maximum number of tails. They share one connection, and a node limits the number of requests per connection.
 pub const TAILS_MAX: u32 = 4000;
 
 /// The options of the workload.
@@ -28,39 +28,44 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Measures. A latency is the time from a record's intended start until the last tail has it.
-    /// `cpu_us_per_delivery` is the processor time for each record and tail.
+    /// Runs the workload. Latency is the time from a record's intended send time until the last tail has received it.
+    /// `cpu_us_per_delivery` is the CPU time per record and tail.
     ///
     /// # Errors
-    /// If the options are out of bounds, the directory lacks space, or a tail fails.
+    /// If the options are out of range, the directory has too little space, or a tail fails.
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
-        run.check()?;
+        run.validate()?;
         if !(1..=TAILS_MAX).contains(&self.tails) {
             return Err(BenchError::Options(format!("{} tails: 1 to {TAILS_MAX} are possible", self.tails)));
         }
         let pace = Pace::open(self.per_second);
         let mut driver = LoadDriver::new(pace, self.payload_bytes)?;
-        let subject = run.site.open(LogRequirements { partitions: 1, bytes: KEEP_BYTES, trims: true })?;
-        let (partition, node) = (&subject.partitions[0], self.node.map_or(Target::Leader, Target::Node));
-        let first =
-            partition.append(payloads(self.payload_bytes)?.make(Stamp { writer: 0, sequence: 0 })).wait();
+        let system = run.deployment.open(LogRequirements {
+            partitions: 1,
+            bytes: RETENTION_BYTES,
+            uses_retention: true,
+        })?;
+        let (partition, node) = (&system.partitions[0], self.node.map_or(Target::Leader, Target::Node));
+        let first = partition
+            .append(payload_generator(self.payload_bytes)?.generate(Stamp { writer: 0, sequence: 0 }))
+            .wait();
         let first = first.map_err(cannot("append the first record"))?;
-        let read = partition.at(node.clone()).read_page(first.offsets, Level::Linearizable).wait();
+        let read = partition.at(node.clone()).read_page(first.offsets, ConsistencyLevel::Linearizable).wait();
         read.map_err(cannot("read at the chosen node"))?;
         let from = (partition.id(), first.end());
-        let mut target = TailsTarget::open(&subject.cluster, from, node, self.tails, pace.in_flight_max())?;
+        let mut target = TailsTarget::open(&system.cluster, from, node, self.tails, pace.in_flight_max())?;
         let mut parameters = vec![("tails", self.tails.to_string())];
         parameters.extend(self.node.map(|node| ("node", node.get().to_string())));
-        let load = (Workload::Tail, "tidelog", shape(pace, self.payload_bytes, &parameters));
-        let report = run.measure(load, Some(&subject), |span| {
-            span.drive(&mut driver, &mut target)?;
-            span.figure(
+        let description = (Workload::Tail, "tidelog", load_shape(pace, self.payload_bytes, &parameters));
+        let report = run.measure(description, Some(&system), |context| {
+            context.drive(&mut driver, &mut target)?;
+            context.record_metric(
                 "cpu_us_per_delivery",
-                Round::of(&span.measured).cpu_us_per_record / f64::from(self.tails),
+                Round::from_measurements(&context.measurements).cpu_us_per_record / f64::from(self.tails),
             );
             Ok(())
         })?;
         drop(target);
-        subject.close().map(|()| report)
+        system.close().map(|()| report)
     }
 }

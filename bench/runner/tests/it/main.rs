@@ -1,3 +1,4 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form a single binary, because each test binary is compiled and linked
+//! separately.
 
 mod workloads;

@@ -5,18 +5,23 @@ use core::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
 use tidelog_runner::workload::append::{Append, AppendPath};
-use tidelog_runner::workload::read::{Freshness, Read};
+use tidelog_runner::workload::read::{Read, ReadConsistency};
 use tidelog_runner::workload::{
     failover::Failover, mixed::Mixed, recovery::Recovery, shards::Shards, tail::Tail,
 };
-use tidelog_runner::{Baseline, BenchError, OwnLog, Pace, Report, Results, Run, Site, Spacing};
+use tidelog_runner::{Baseline, BenchError, BenchLog, DeploymentSpec, Pace, Report, Results, Run, Spacing};
 
 const CLOSED: Append = Append::new(Pace::Closed { writers: 8 }, 300);
-const READ: Read =
-    Read { freshness: Freshness::Session, node: None, readers: 3, payload_bytes: 300, scan_bytes: None };
+const READ: Read = Read {
+    consistency: ReadConsistency::Session,
+    node: None,
+    readers: 3,
+    payload_bytes: 300,
+    scan_bytes: None,
+};
 
-/// A directory, and the configuration of a node with small files in it.
-fn small() -> (TempDir, Config) {
+/// Returns a temporary directory, and the configuration of a node that keeps small files in it.
+fn small_config() -> (TempDir, Config) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = Config::single(dir.path());
     for (key, value) in [
@@ -30,14 +35,15 @@ fn small() -> (TempDir, Config) {
     (dir, config)
 }
 
-fn short(site: Site<'_>) -> Run<'_> {
-    Run::once(site, Duration::from_millis(10), Duration::from_millis(100))
+fn short_run(deployment: DeploymentSpec<'_>) -> Run<'_> {
+    Run::once(deployment, Duration::from_millis(10), Duration::from_millis(100))
 }
 
 /// Runs a workload, and checks the properties that every report must have.
 fn measure(mut run: Run<'_>, workload: impl Fn(&Run<'_>) -> Result<Report, BenchError>) -> Report {
     let mut report = workload(&run).unwrap();
-    // Only records that are acknowledged in the measured time count. One sync of a busy host can outlast it.
+    // Only records acknowledged within the measurement window count, and on a busy host a single fsync can outlast the
+    // window, so retry with a longer one.
     while report.records == 0 && report.errors == 0 && run.seconds < 10.0 {
         run.seconds *= 2.0;
         report = workload(&run).unwrap();
@@ -50,21 +56,25 @@ fn measure(mut run: Run<'_>, workload: impl Fn(&Run<'_>) -> Result<Report, Bench
     );
     assert_eq!(report.rounds.iter().map(|round| round.records).sum::<u64>(), report.records);
     assert!(report.rounds[0].started_ms > 0 && !report.percentiles.is_empty() && report.build.id.len() == 8);
-    assert!(run.site.dir().is_none_or(|dir| dir.read_dir().unwrap().count() == 0), "nothing is left behind");
+    assert!(
+        run.deployment.dir().is_none_or(|dir| dir.read_dir().unwrap().count() == 0),
+        "nothing is left behind"
+    );
     report
 }
 
 #[test]
-fn every_way_into_an_embedded_node() {
-    let (_dir, config) = small();
-    for (way, name) in [
+fn append_works_through_every_embedded_api() {
+    let (_dir, config) = small_config();
+    for (path, name) in [
         (AppendPath::Appends, "tidelog"),
         (AppendPath::Writer, "tidelog-writer"),
         (AppendPath::Queue, "tidelog-queue"),
         (AppendPath::Threads, "tidelog-threads"),
     ] {
-        let report =
-            measure(short(Site::Embedded(&config)), |run| Append { way, partitions: 2, ..CLOSED }.run(run));
+        let report = measure(short_run(DeploymentSpec::Embedded(&config)), |run| {
+            Append { path, partitions: 2, ..CLOSED }.run(run)
+        });
         assert_eq!((report.name.as_str(), report.shape.writers, report.shape.nodes), (name, Some(8), None));
         assert!(report.batches.is_some() && report.settings["wal.segment_size"] == "16MiB", "{report}");
         assert!(
@@ -75,10 +85,10 @@ fn every_way_into_an_embedded_node() {
 }
 
 #[test]
-fn an_inline_node_in_several_rounds_beside_the_device_and_through_a_file() {
-    let (dir, config) = small();
-    let run = Run { rounds: 2, device: true, ..short(Site::Embedded(&config)) };
-    let report = measure(run, |run| Append { way: AppendPath::Inline, partitions: 5, ..CLOSED }.run(run));
+fn inline_run_measures_device_and_report_round_trips() {
+    let (dir, config) = small_config();
+    let run = Run { rounds: 2, measure_device: true, ..short_run(DeploymentSpec::Embedded(&config)) };
+    let report = measure(run, |run| Append { path: AppendPath::Inline, partitions: 5, ..CLOSED }.run(run));
     assert_eq!((report.device.as_ref().unwrap().rounds, report.rounds.len()), (2, 2));
     assert!(report.rounds.iter().all(|round| round.device.is_some()) && !report.timeline.is_empty());
     let file = dir.path().join("results.json");
@@ -87,15 +97,15 @@ fn an_inline_node_in_several_rounds_beside_the_device_and_through_a_file() {
 }
 
 #[test]
-fn a_run_that_waits_for_a_roll_is_bounded_and_says_what_it_lacks() {
-    let ((_dir, config), logs) = (small(), tempfile::tempdir().unwrap());
+fn wait_for_segment_roll_is_bounded_and_noted() {
+    let ((_dir, config), logs) = (small_config(), tempfile::tempdir().unwrap());
     let log = logs.path().join("latency.hlog");
     let run = Run {
         until_roll: true,
         settle_seconds: 1.0,
         seconds: 0.04,
         latency_log: Some(&log),
-        ..short(Site::Embedded(&config))
+        ..short_run(DeploymentSpec::Embedded(&config))
     };
     let pace = Pace::Open { per_second: 500.0, spacing: Spacing::Uniform, in_flight_max: 1000 };
     let report = measure(run, |run| Append { pace, ..CLOSED }.run(run));
@@ -109,49 +119,51 @@ fn a_run_that_waits_for_a_roll_is_bounded_and_says_what_it_lacks() {
 }
 
 #[test]
-fn the_rounds_begin_when_the_wal_reuses_segments() {
-    let (_dir, config) = small();
-    let run = Run { settle_seconds: 120.0, ..short(Site::Embedded(&config)) };
+fn rounds_begin_after_wal_reuses_segments() {
+    let (_dir, config) = small_config();
+    let run = Run { settle_seconds: 120.0, ..short_run(DeploymentSpec::Embedded(&config)) };
     let report =
-        measure(run, |run| Append { payload_bytes: 64 << 10, keep_bytes: 1 << 20, ..CLOSED }.run(run));
+        measure(run, |run| Append { payload_bytes: 64 << 10, retention_bytes: 1 << 20, ..CLOSED }.run(run));
     assert!(!report.notes.iter().any(|note| note.contains("before the WAL reused")), "{report}");
 }
 
 #[test]
-fn a_baseline() {
-    let (_dir, config) = small();
-    let way = AppendPath::Baseline { which: Baseline::Blocking, depth: 1 };
-    let report = measure(short(Site::Embedded(&config)), |run| Append { way, ..CLOSED }.run(run));
+fn baseline_produces_report() {
+    let (_dir, config) = small_config();
+    let path = AppendPath::Baseline { kind: Baseline::Blocking, depth: 1 };
+    let report =
+        measure(short_run(DeploymentSpec::Embedded(&config)), |run| Append { path, ..CLOSED }.run(run));
     assert!(report.batches.unwrap() > 0 && report.name == "blocking");
 }
 
 #[test]
-fn scans_alone_and_beside_appends() {
-    let (_dir, config) = small();
-    let run = short(Site::Embedded(&config));
+fn scans_run_alone_and_concurrently_with_appends() {
+    let (_dir, config) = small_config();
+    let run = short_run(DeploymentSpec::Embedded(&config));
     let scan = Read { scan_bytes: Some(2 << 20), payload_bytes: 100 << 10, ..READ };
     let report = measure(run, |run| scan.run(run));
     assert_eq!(report.records % 10, 0, "a read of 1 MiB has ten records");
     let peak = report.timeline.iter().map(|point| point.records_per_s).fold(0.0, f64::max);
     assert!(peak > report.records_per_s / 2.0, "the timeline counts records too: {report:?}");
     let mixed = Mixed { per_second: 500.0, payload_bytes: 100 << 10, readers: 1, scan_bytes: 1 << 20 };
-    assert!(measure(run, |run| mixed.run(run)).rounds[0].figure("scan_bytes_per_s").is_some());
+    assert!(measure(run, |run| mixed.run(run)).rounds[0].metric("scan_bytes_per_s").is_some());
 }
 
 #[test]
-fn a_running_cluster_gets_a_log_of_the_run_s_own_and_loses_it_again() {
-    let (_dir, config) = small();
+fn run_on_cluster_creates_and_deletes_own_log() {
+    let (_dir, config) = small_config();
     let node = tidelog_net::open(config).unwrap();
     let logs = || Vec::from_iter(node.cluster().list_logs().wait().unwrap().into_iter().map(|log| log.name));
-    let log = OwnLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
-    let run = short(Site::Cluster { log: &log, servers: &[], dir: None });
-    for (connections, used) in [(None, 8), (Some(2), 2)] {
+    let log =
+        BenchLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
+    let run = short_run(DeploymentSpec::Cluster { log: &log, server_pids: &[], dir: None });
+    for (connections, expected_connections) in [(None, 8), (Some(2), 2)] {
         let report = measure(run, |run| Append { connections, ..CLOSED }.run(run));
-        assert_eq!((report.shape.connections, report.shape.nodes), (Some(used), Some(1)));
+        assert_eq!((report.shape.connections, report.shape.nodes), (Some(expected_connections), Some(1)));
     }
     assert_eq!(measure(run, |run| READ.run(run)).shape.parameters["level"], "session");
     let tail = Tail { per_second: 200.0, payload_bytes: 300, tails: 5, node: None };
-    assert!(measure(run, |run| tail.run(run)).figures().contains(&"cpu_us_per_delivery".to_owned()));
+    assert!(measure(run, |run| tail.run(run)).metric_names().contains(&"cpu_us_per_delivery".to_owned()));
     assert!(logs().iter().any(|name| name == log.name()));
     log.close().unwrap();
     assert!(CLOSED.run(&run).is_err(), "a closed log is not created again");
@@ -162,13 +174,13 @@ fn a_running_cluster_gets_a_log_of_the_run_s_own_and_loses_it_again() {
 }
 
 #[test]
-fn workers_share_the_partitions_and_the_load() {
-    let (_dir, config) = small();
-    let run = short(Site::Embedded(&config));
-    for way in [AppendPath::Appends, AppendPath::Writer, AppendPath::Queue] {
-        measure(run, |run| Append { way, partitions: 4, workers: 3, ..CLOSED }.run(run));
+fn workers_share_partitions_and_load() {
+    let (_dir, config) = small_config();
+    let run = short_run(DeploymentSpec::Embedded(&config));
+    for path in [AppendPath::Appends, AppendPath::Writer, AppendPath::Queue] {
+        measure(run, |run| Append { path, partitions: 4, workers: 3, ..CLOSED }.run(run));
     }
-    // Equal gaps make the number of due records exact, but for one of each worker.
+    // Uniform spacing makes the number of due records exact, give or take one per worker.
     let pace = Pace::Open { per_second: 3000.0, spacing: Spacing::Uniform, in_flight_max: 4096 };
     let report = Append { pace, partitions: 3, workers: 3, ..CLOSED }.run(&run).unwrap();
     assert!(report.due.unwrap().abs_diff(300) <= 3 && report.busiest_worker_percent.is_some(), "{report}");
@@ -176,10 +188,10 @@ fn workers_share_the_partitions_and_the_load() {
 }
 
 #[test]
-fn each_number_of_shards_has_a_run_and_all_share_a_plot() {
-    let (_dir, config) = small();
-    let reports = Shards { to: Some(3), in_flight: 4, payload_bytes: 300 }
-        .run(&short(Site::Embedded(&config)))
+fn shard_scaling_reports_each_count_in_one_plot() {
+    let (_dir, config) = small_config();
+    let reports = Shards { shards_max: Some(3), in_flight: 4, payload_bytes: 300 }
+        .run(&short_run(DeploymentSpec::Embedded(&config)))
         .unwrap();
     assert_eq!(
         Vec::from_iter(reports.iter().map(|report| &report.shape.parameters["shards"])),
@@ -191,20 +203,21 @@ fn each_number_of_shards_has_a_run_and_all_share_a_plot() {
 }
 
 #[test]
-fn a_run_at_a_given_time_counts_each_record_in_a_second() {
-    let (_dir, config) = small();
+fn scheduled_run_counts_every_record_per_second() {
+    let (_dir, config) = small_config();
     let node = tidelog_net::open(config).unwrap();
-    let log = OwnLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
-    let at = |wait| Run {
+    let log =
+        BenchLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
+    let scheduled_in = |delay| Run {
         seconds: 1.0,
-        start_at: Some(tidelog_runner::clock::wall() + wait),
-        ..short(Site::Cluster { log: &log, servers: &[], dir: None })
+        start_at: Some(tidelog_runner::clock::wall() + delay),
+        ..short_run(DeploymentSpec::Cluster { log: &log, server_pids: &[], dir: None })
     };
     let append = Append { pace: Pace::open(500.0), partitions: 2, workers: 2, ..CLOSED };
     assert!(
-        matches!(append.run(&at(Duration::ZERO)), Err(BenchError::Options(why)) if why.contains("next hour"))
+        matches!(append.run(&scheduled_in(Duration::ZERO)), Err(BenchError::Options(reason)) if reason.contains("next hour"))
     );
-    let report = append.run(&at(Duration::from_secs(1))).unwrap();
+    let report = append.run(&scheduled_in(Duration::from_secs(1))).unwrap();
     let seconds = report.generator.as_ref().unwrap().seconds.iter().map(|second| second.counts);
     let counted: u64 = seconds.map(|counts| counts.records + counts.late + counts.errors.total()).sum();
     assert!(counted > 0 && Some(counted) == report.due, "{counted}: {report}");
@@ -213,24 +226,24 @@ fn a_run_at_a_given_time_counts_each_record_in_a_second() {
 }
 
 #[test]
-fn options_that_do_not_fit_are_refused_before_anything_is_made() {
-    let (dir, config) = small();
-    let run = short(Site::Embedded(&config));
+fn invalid_options_are_rejected_before_creating_files() {
+    let (dir, config) = small_config();
+    let run = short_run(DeploymentSpec::Embedded(&config));
     let open = Pace::open(1000.0);
     for (case, result) in [
         CLOSED.run(&Run { seconds: 0.0, ..run }),
         CLOSED.run(&Run { seconds: f64::NAN, ..run }),
-        CLOSED.run(&Run { warm_seconds: -1.0, ..run }),
+        CLOSED.run(&Run { warm_up_seconds: -1.0, ..run }),
         CLOSED.run(&Run { rounds: 0, ..run }),
         Append { payload_bytes: 3, ..CLOSED }.run(&run),
         Append { partitions: 0, ..CLOSED }.run(&run),
-        Append { keep_bytes: 0, ..CLOSED }.run(&run),
+        Append { retention_bytes: 0, ..CLOSED }.run(&run),
         Append { pace: Pace::Closed { writers: 0 }, ..CLOSED }.run(&run),
-        Append { way: AppendPath::Threads, pace: open, ..CLOSED }.run(&run),
+        Append { path: AppendPath::Threads, pace: open, ..CLOSED }.run(&run),
         Read { payload_bytes: 0, ..READ }.run(&run),
         Read { scan_bytes: Some(u64::MAX), ..READ }.run(&run),
         Tail { per_second: 1.0, payload_bytes: 300, tails: 0, node: None }.run(&run),
-        Failover { per_second: 1000.0, payload_bytes: 300, freezes: false }.run(&run),
+        Failover { per_second: 1000.0, payload_bytes: 300, freeze_leader: false }.run(&run),
         Recovery { per_second: 1000.0, payload_bytes: 300, log_bytes: 1 << 20 }.run(&run),
     ]
     .into_iter()
@@ -238,7 +251,7 @@ fn options_that_do_not_fit_are_refused_before_anything_is_made() {
     {
         assert!(matches!(result, Err(BenchError::Options(_))), "case {case}: {result:?}");
     }
-    // Records of 16 bytes take several terabytes for one of payloads.
+    // With 16-byte payloads, one terabyte of payload takes several terabytes in the WAL.
     let huge = Mixed { per_second: 1e7, payload_bytes: 16, readers: 1, scan_bytes: 1 << 40 };
     assert!(matches!(huge.run(&Run { seconds: 86_400.0, ..run }), Err(BenchError::Space { .. })));
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);

@@ -1,42 +1,42 @@
-//! [`Backlog`]: the sends that wait for their turn, packed into the entries that they will travel as.
+//! [`Backlog`]: the queued sends of a writer, packed into the log entries in which they will be sent.
 
 use std::collections::VecDeque;
 use tidelog_protocol::Batch;
 use tidelog_types::limits::RECORDS_MAX;
-use tidelog_types::{At, BatchHead, frame_record, framed_bytes};
+use tidelog_types::{BatchHead, OffsetAndEpoch, frame_record, framed_bytes};
 
-/// The bytes that a send counts for beside its records: about the size of its future.
-const SEND_BYTES: usize = 64;
+/// The buffer bytes that a send is charged in addition to its records: about the size of its future.
+const SEND_OVERHEAD_BYTES: usize = 64;
 
 /// One or more sends in one entry.
 #[derive(Debug)]
 pub(super) struct PackedSends {
-    /// The first send. It is copied only when a second one joins it.
+    /// The batch of the first send. It is copied only when a second send is added.
     first: Batch,
-    /// The records of all sends, if there are several.
+    /// The framed records of all sends, if there are several sends.
     framed: Vec<u8>,
-    records: u32,
-    pub(super) expected: Option<At>,
+    record_count: u32,
+    pub(super) expected_end: Option<OffsetAndEpoch>,
     /// The number of records of each send.
-    pub(super) sends: Vec<u32>,
+    pub(super) records_per_send: Vec<u32>,
     /// The sum of the sends' [`cost`].
     pub(super) cost: usize,
 }
 
-/// The share of the writer's buffer that a send takes.
+/// The number of bytes of the writer's buffer that a send occupies.
 pub(super) fn cost(payload_bytes: usize) -> usize {
-    payload_bytes + SEND_BYTES
+    payload_bytes + SEND_OVERHEAD_BYTES
 }
 
 fn framed_len(batch: &Batch) -> usize {
     if batch.head() == BatchHead::ONE { framed_bytes(batch.payload().len()) } else { batch.payload().len() }
 }
 
-fn frame(to: &mut Vec<u8>, batch: &Batch) {
+fn append_framed(buffer: &mut Vec<u8>, batch: &Batch) {
     if batch.head() == BatchHead::ONE {
-        frame_record(to, batch.payload());
+        frame_record(buffer, batch.payload());
     } else {
-        to.extend_from_slice(batch.payload());
+        buffer.extend_from_slice(batch.payload());
     }
 }
 
@@ -47,15 +47,15 @@ impl PackedSends {
         &self.first
     }
 
-    fn takes(&self, batch: &Batch, bytes_max: usize) -> bool {
+    fn can_add(&self, batch: &Batch, bytes_max: usize) -> bool {
         let bytes = if self.framed.is_empty() { framed_len(&self.first) } else { self.framed.len() };
-        self.expected.is_none()
-            && self.records + batch.head().count <= RECORDS_MAX
+        self.expected_end.is_none()
+            && self.record_count + batch.head().count <= RECORDS_MAX
             && bytes + framed_len(batch) <= bytes_max
     }
 }
 
-/// The sends that no entry in flight holds yet, in their order.
+/// The sends that are not yet part of an entry in flight, in order.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     packs: VecDeque<PackedSends>,
@@ -70,43 +70,55 @@ impl Backlog {
         self.packs.len()
     }
 
-    /// Adds a valid batch. A send with a condition travels alone, so that its refusal concerns no other send.
-    pub(super) fn push(&mut self, batch: Batch, expected: Option<At>, entry_bytes: usize) {
-        let (records, cost) = (batch.head().count, cost(batch.payload().len()));
+    /// Adds a valid batch. A conditional send gets its own entry, so that its rejection affects no other send.
+    pub(super) fn push(
+        &mut self,
+        batch: Batch,
+        expected_end: Option<OffsetAndEpoch>,
+        entry_bytes_max: usize,
+    ) {
+        let (record_count, cost) = (batch.head().count, cost(batch.payload().len()));
         match self.packs.back_mut() {
-            Some(last) if expected.is_none() && last.takes(&batch, entry_bytes) => {
+            Some(last) if expected_end.is_none() && last.can_add(&batch, entry_bytes_max) => {
                 if last.framed.is_empty() {
-                    frame(&mut last.framed, &last.first);
+                    append_framed(&mut last.framed, &last.first);
                 }
-                frame(&mut last.framed, &batch);
-                last.records += records;
+                append_framed(&mut last.framed, &batch);
+                last.record_count += record_count;
                 last.cost += cost;
-                last.sends.push(records);
+                last.records_per_send.push(record_count);
             }
             _ => {
-                let (framed, sends) = (Vec::new(), vec![records]);
-                self.packs.push_back(PackedSends { first: batch, framed, records, expected, sends, cost });
+                let (framed, records_per_send) = (Vec::new(), vec![record_count]);
+                self.packs.push_back(PackedSends {
+                    first: batch,
+                    framed,
+                    record_count,
+                    expected_end,
+                    records_per_send,
+                    cost,
+                });
             }
         }
     }
 
-    /// Packs the sends that were added one by one.
-    pub(super) fn pack(&mut self, entry_bytes: usize) {
+    /// Packs the sends that were queued as separate entries.
+    pub(super) fn repack(&mut self, entry_bytes_max: usize) {
         for pack in std::mem::take(&mut self.packs) {
-            if pack.sends.len() == 1 {
-                self.push(pack.first, pack.expected, entry_bytes)
+            if pack.records_per_send.len() == 1 {
+                self.push(pack.first, pack.expected_end, entry_bytes_max)
             } else {
                 self.packs.push_back(pack)
             }
         }
     }
 
-    /// Takes the first pack. Its content never changes again, so every retry is the same entry.
-    pub(super) fn freeze(&mut self) -> Option<PackedSends> {
+    /// Removes the first pack and freezes it: its content never changes again, so every retry sends the same entry.
+    pub(super) fn pop_frozen(&mut self) -> Option<PackedSends> {
         let mut pack = self.packs.pop_front()?;
         if !pack.framed.is_empty() {
             let payload = std::mem::take(&mut pack.framed).into();
-            pack.first = Batch::from_parts(BatchHead::framed(pack.records), payload);
+            pack.first = Batch::from_parts(BatchHead::framed(pack.record_count), payload);
         }
         Some(pack)
     }

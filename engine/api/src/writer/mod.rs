@@ -1,7 +1,7 @@
-//! [`Writer`]: ordered writes to one partition, through fail-overs.
+//! [`Writer`]: ordered writes to one partition that survive failovers.
 //!
-//! [`WriterCore`] has the rules. This module drives it: on the caller's thread at a send, and on the back-end's thread
-//! at an answer. So a writer makes progress even if nobody polls its futures.
+//! [`WriterCore`] implements the protocol without I/O. This module drives it, on the caller's thread for a send and on
+//! the backend's thread for a response, so a writer makes progress even if nobody polls its futures.
 
 mod backlog;
 mod core;
@@ -12,10 +12,10 @@ mod tests;
 pub use self::core::WriterCore;
 pub use options::WriterOptions;
 
-use crate::answer::{Answers, Responder, channel};
 use crate::clock::Timer;
-use crate::own_thread::assert_may_wait;
-use crate::partition::appended;
+use crate::partition::into_appended;
+use crate::response::{Responder, ResponseQueue, channel};
+use crate::shard_thread::assert_may_block;
 use crate::writes::Completed;
 use crate::{Error, Partition, Pending, Token};
 use std::collections::VecDeque;
@@ -25,32 +25,33 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use tidelog_protocol::{Appended, Batch, Bounds, Reply};
-use tidelog_types::{At, Fence, Monotonic, Offset, SessionKey};
+use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
 
-/// The writer of a partition, from [`Partition::take_over`] or [`Partition::writer`].
+/// The writer of a partition, from [`Partition::acquire_writer`] or [`Partition::writer`].
 ///
-/// - **Order.** The log always holds a prefix of what was sent, each batch once and whole.
-/// - **Retries.** The writer goes on through fail-overs and lost connections.
-/// - **Packing.** Without a state machine, sends that wait for their turn travel as one entry. No send waits for a timer.
-/// - **Results.** With one, each send is an entry of its own, and gets [its result](Appended::result), also through a fail-over.
-/// - **End.** A final refusal, or its [time-out](WriterOptions::timeout), ends the writer. Only then can a send be
-///   [unknown](Error::Unknown). No send succeeds behind one that failed. A writer never takes over again by
-///   itself.
+/// - **Order.** The log always holds a prefix of the sent batches, each exactly once and complete.
+/// - **Retries.** The writer retries through failovers and lost connections.
+/// - **Packing.** Without a state machine, queued sends are packed into one log entry. No send waits for a timer.
+/// - **Results.** With a state machine, each send is a separate entry and gets [its result](Appended::result), even
+///   across a failover.
+/// - **Failure.** A permanent rejection, or its [timeout](WriterOptions::timeout), terminates the writer. Only then can
+///   the outcome of a send be [unknown](Error::Unknown). No send succeeds after an earlier send has failed. A fenced
+///   writer never reacquires the partition automatically.
 ///
-/// Dropping the writer cancels no send, and does not wait. The writer closes its session after its last send.
+/// Dropping the writer does not cancel any send, and does not block. The writer closes its session after its last send.
 ///
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
 /// # let wal = engine.cluster().open_log("default").wait()?.partition(0);
-/// let mut writer = wal.take_over().wait()?; // a task: .await
+/// let mut writer = wal.acquire_writer().wait()?; // in async code: .await
 /// for number in 0..100 {
 ///     drop(writer.send(format!("change {number}")).wait()?); // waits only for room
 /// }
-/// writer.flush().wait()?; // all are durable on a majority
+/// writer.flush().wait()?; // all are durable on a quorum
 ///
-/// let successor = wal.take_over().wait()?;
+/// let successor = wal.acquire_writer().wait()?;
 /// assert_eq!(wal.read(..successor.end()).wait()?.len(), 100);
 /// assert!(writer.send("too late").wait()?.wait().is_err());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -62,91 +63,93 @@ pub struct Writer {
 
 impl Writer {
     pub(crate) fn open(partition: Partition, options: WriterOptions) -> Pending<Writer> {
-        let (responder, answer) = channel();
+        let (responder, receiver) = channel();
         let clock = partition.backend().clock();
         let state = Mutex::new(DriverState {
-            core: WriterCore::new(partition.id(), SessionKey(clock.unique()), options, clock.now()),
-            answers: Answers::default(),
+            core: WriterCore::new(partition.id(), SessionKey(clock.unique_id()), options, clock.now()),
+            responses: ResponseQueue::default(),
             waiters: VecDeque::new(),
-            opening: Some(responder),
-            closing: None,
-            wants_room: None,
+            open_responder: Some(responder),
+            close_responder: None,
+            space_waker: None,
             timer: None,
-            alive: None,
+            keep_alive: None,
         });
         let driver = Arc::new_cyclic(|driver| {
             let waker = Waker::from(Arc::new(DriverWaker(Weak::clone(driver))));
-            WriterDriver { partition, state, waker, is_rung: AtomicBool::new(false) }
+            WriterDriver { partition, state, waker, is_notified: AtomicBool::new(false) }
         });
         driver.waker.wake_by_ref();
-        let opened = Pending::new(answer, |_| Ok(()));
+        let opened = Pending::new(receiver, |_| Ok(()));
         Pending::from_future(async move { opened.await.map(|()| Writer { driver }) })
     }
 
-    /// Sends one record, or a [`Batch`]. The returned future waits for room in the writer's buffer. Its result is a
-    /// second future, which ends when the records are durable on a majority. It has their offsets and their result.
+    /// Sends one record, or a [`Batch`]. The returned future waits for space in the writer's buffer (backpressure). It
+    /// resolves to a second future, which completes with the records' offsets and result when they are durable on a
+    /// quorum.
     ///
-    /// A send that fails in the first future, or that is dropped there, is not sent. It does not end the writer.
+    /// If the first future fails or is dropped, the batch is not sent, and the writer remains usable.
     pub fn send(&mut self, batch: impl Into<Batch>) -> Sending<'_> {
-        Sending { writer: self, batch: Some(batch.into()), expected: None }
+        Sending { writer: self, batch: Some(batch.into()), expected_end: None }
     }
 
-    /// Sends a batch that must begin at this offset or place. If the log ends elsewhere, the writer ends.
-    pub fn send_expecting(&mut self, end: impl Into<At>, batch: impl Into<Batch>) -> Sending<'_> {
-        Sending { writer: self, batch: Some(batch.into()), expected: Some(end.into()) }
+    /// Sends a batch that must begin at this offset or position. If the log ends elsewhere, the writer terminates.
+    pub fn send_expecting(&mut self, end: impl Into<OffsetAndEpoch>, batch: impl Into<Batch>) -> Sending<'_> {
+        Sending { writer: self, batch: Some(batch.into()), expected_end: Some(end.into()) }
     }
 
-    /// Sends a batch without waiting for room.
+    /// Sends a batch without waiting for buffer space.
     ///
     /// # Errors
-    /// [`Error::Full`] if there is no room. Also if the batch is empty or too large, or the writer has ended.
+    /// [`Error::Full`] if the buffer is full. Also fails if the batch is empty or too large, or if the writer has
+    /// terminated.
     pub fn try_send(&mut self, batch: impl Into<Batch>) -> Result<Pending<Appended>, Error> {
         let batch = batch.into();
-        self.driver.with(|state, now| state.send(batch, None, now))
+        self.driver.with_state(|state, now| state.send(batch, None, now))
     }
 
-    /// Waits until every earlier send is durable on a majority. Fails if one of them has failed.
+    /// Waits until every earlier send is durable on a quorum. Fails if any of them has failed.
     pub fn flush(&mut self) -> Pending<()> {
-        let (responder, answer) = channel();
-        self.driver.with(|state, _| match state.core.failure() {
+        let (responder, receiver) = channel();
+        self.driver.with_state(|state, _| match state.core.failure() {
             Some(failure) => responder.fail(failure.clone()),
-            None if state.waiters.is_empty() => drop(responder.finish(Ok(done()))),
+            None if state.waiters.is_empty() => drop(responder.finish(Ok(empty_reply()))),
             None => state.waiters.push_back(WriterWaiter::Flush(responder)),
         });
-        Pending::new(answer, |_| Ok(()))
+        Pending::new(receiver, |_| Ok(()))
     }
 
-    /// Waits for the earlier sends as [`Self::flush`] does, and then for the attempt to close the session. A program that
-    /// is about to exit calls this instead of dropping the writer.
+    /// Waits for the earlier sends like [`Self::flush`], and then for the attempt to close the session. An application
+    /// that is about to exit should call this instead of dropping the writer.
     pub fn close(mut self) -> Pending<()> {
-        let (flushed, (responder, answer)) = (self.flush(), channel());
-        self.driver.with(|state, _| {
+        let (flushed, (responder, receiver)) = (self.flush(), channel());
+        self.driver.with_state(|state, _| {
             state.core.close();
-            state.closing = Some(responder);
+            state.close_responder = Some(responder);
         });
-        let closed = Pending::new(answer, |_| Ok(()));
+        let closed = Pending::new(receiver, |_| Ok(()));
         Pending::from_future(async move { flushed.await.and(closed.await) })
     }
 
-    /// The offset behind this writer's last acknowledged record. Before the first one, it is the end of the log at the
-    /// take-over, or 0 for a shared writer.
+    /// The offset after this writer's last acknowledged record. Before the first acknowledgement, it is the end of the
+    /// log when the writer was acquired, or 0 for a shared writer.
     pub fn end(&self) -> Offset {
         self.end_at().offset
     }
 
-    /// [`Self::end`] in the form that a program stores.
+    /// [`Self::end`] in a form that an application can store.
     pub fn token(&self) -> Token {
         self.partition().token(self.end_at())
     }
 
-    /// [`Self::end`] with its era.
-    pub fn end_at(&self) -> At {
-        self.driver.with(|state, _| state.core.end()).unwrap_or_default()
+    /// [`Self::end`] with its recovery epoch.
+    pub fn end_at(&self) -> OffsetAndEpoch {
+        self.driver.with_state(|state, _| state.core.end()).unwrap_or_default()
     }
 
-    /// The fence of the take-over, or `None` for a shared writer.
+    /// The fence obtained when the writer was acquired, or `None` for a shared writer.
     pub fn fence(&self) -> Option<Fence> {
-        self.driver.with(|state, _| state.core.fence())
+        self.driver.with_state(|state, _| state.core.fence())
     }
 
     /// The writer's partition.
@@ -154,16 +157,16 @@ impl Writer {
         &self.driver.partition
     }
 
-    /// Trims the partition as [`Partition::trim`] does, unless a successor has taken over.
-    pub fn trim(&self, before: impl Into<At>) -> Pending<Bounds> {
+    /// Trims the partition like [`Partition::trim`], unless a successor has fenced this writer.
+    pub fn trim(&self, before: impl Into<OffsetAndEpoch>) -> Pending<Bounds> {
         self.partition().trim_with(self.fence(), before)
     }
 
-    /// Waits for the earlier sends. Then seals the partition as [`Partition::seal`] does, unless a successor has taken
-    /// over.
+    /// Waits for the earlier sends, and then seals the partition like [`Partition::seal`], unless a successor has
+    /// fenced this writer.
     pub fn seal(&mut self) -> Pending<Bounds> {
         let (flushed, partition, fence) = (self.flush(), self.partition().clone(), self.fence());
-        Pending::started(async move {
+        Pending::start(async move {
             flushed.await?;
             partition.seal_with(fence).await
         })
@@ -172,30 +175,30 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.driver.with(|state, _| state.core.close());
+        self.driver.with_state(|state, _| state.core.close());
     }
 }
 
-/// A send that waits for room, from [`Writer::send`].
+/// A send that is waiting for buffer space, from [`Writer::send`].
 #[derive(Debug)]
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Sending<'a> {
     writer: &'a mut Writer,
     /// `None` after the future has completed.
     batch: Option<Batch>,
-    expected: Option<At>,
+    expected_end: Option<OffsetAndEpoch>,
 }
 
 impl Sending<'_> {
     /// Blocks this thread until the writer has accepted the batch.
     ///
     /// # Errors
-    /// If the batch is empty or too large, or the writer has ended.
+    /// If the batch is empty or too large, or if the writer has terminated.
     ///
     /// # Panics
     /// As [`Pending::wait`].
     pub fn wait(mut self) -> Result<Pending<Appended>, Error> {
-        assert_may_wait("Sending::wait");
+        assert_may_block("Sending::wait");
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx)).unwrap_or(Err(Error::Full))
     }
 }
@@ -204,12 +207,12 @@ impl Future for Sending<'_> {
     type Output = Result<Pending<Appended>, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Sending { writer, batch, expected } = self.get_mut();
-        let bytes = batch.as_ref().expect("a future is not polled after its end").payload().len();
-        writer.driver.with(|state, now| match batch.take_if(|_| state.core.has_room(bytes)) {
-            Some(batch) => Poll::Ready(state.send(batch, *expected, now)),
+        let Sending { writer, batch, expected_end } = self.get_mut();
+        let bytes = batch.as_ref().expect("a future is not polled after completion").payload().len();
+        writer.driver.with_state(|state, now| match batch.take_if(|_| state.core.has_space(bytes)) {
+            Some(batch) => Poll::Ready(state.send(batch, *expected_end, now)),
             None => {
-                state.wants_room = Some(cx.waker().clone());
+                state.space_waker = Some(cx.waker().clone());
                 Poll::Pending
             }
         })
@@ -221,24 +224,25 @@ impl Future for Sending<'_> {
 struct WriterDriver {
     partition: Partition,
     state: Mutex<DriverState>,
-    /// Rings the [`DriverWaker`].
+    /// Wakes the driver through its [`DriverWaker`].
     waker: Waker,
-    /// Whether an answer or a timer waits to be handled.
-    is_rung: AtomicBool,
+    /// Whether a response or an expired timer is waiting to be handled.
+    is_notified: AtomicBool,
 }
 
 #[derive(Debug)]
 struct DriverState {
     core: WriterCore,
-    answers: Answers,
-    /// The sends without an outcome, and the flushes between them.
+    responses: ResponseQueue,
+    /// The sends that have no outcome yet, and the flushes between them, in order.
     waiters: VecDeque<WriterWaiter>,
-    opening: Option<Responder>,
-    closing: Option<Responder>,
-    wants_room: Option<Waker>,
+    open_responder: Option<Responder>,
+    close_responder: Option<Responder>,
+    space_waker: Option<Waker>,
     timer: Option<Timer>,
-    /// Keeps the driver of a dropped writer until its sends have ended and its session is closed.
-    alive: Option<Arc<WriterDriver>>,
+    /// A self-reference that keeps the driver of a dropped writer alive until its sends have completed and its session
+    /// is closed.
+    keep_alive: Option<Arc<WriterDriver>>,
 }
 
 #[derive(Debug)]
@@ -247,50 +251,50 @@ enum WriterWaiter {
     Flush(Responder),
 }
 
-/// The waker of a driver. It never blocks: if another call holds the state, that call does the work.
+/// The waker of a driver. It never blocks: if another call holds the state lock, that call handles the wake-up.
 struct DriverWaker(Weak<WriterDriver>);
 
 impl Wake for DriverWaker {
     fn wake(self: Arc<Self>) {
         if let Some(driver) = self.0.upgrade() {
-            driver.is_rung.store(true, Ordering::Relaxed);
+            driver.is_notified.store(true, Ordering::Relaxed);
             driver.handle_wakeups();
         }
     }
 }
 
 impl WriterDriver {
-    /// Calls `change` with the state, and then sends what is due.
-    fn with<T>(self: &Arc<Self>, change: impl FnOnce(&mut DriverState, Monotonic) -> T) -> T {
+    /// Calls `f` with the locked state, and then sends the requests that are due.
+    fn with_state<T>(self: &Arc<Self>, f: impl FnOnce(&mut DriverState, Monotonic) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.partition.backend().clock().now();
-        let result = change(&mut state, now);
-        let woken = state.advance(self, now);
+        let result = f(&mut state, now);
+        let wakers = state.advance(self, now);
         drop(state);
-        woken.into_iter().for_each(Waker::wake);
+        wakers.into_iter().for_each(Waker::wake);
         self.handle_wakeups();
         result
     }
 
     fn handle_wakeups(self: &Arc<Self>) {
         loop {
-            // A thread that rings tries the lock afterwards, and one that unlocks reads the flag afterwards. The fence
-            // makes one of them see the other.
+            // A notifying thread sets the flag and then tries the lock, while an unlocking thread releases the lock and
+            // then reads the flag. The memory fence guarantees that at least one of them sees the other's write.
             fence(Ordering::SeqCst);
-            if !self.is_rung.load(Ordering::Relaxed) {
+            if !self.is_notified.load(Ordering::Relaxed) {
                 return;
             }
             let Ok(mut state) = self.state.try_lock() else { return };
-            self.is_rung.store(false, Ordering::Relaxed);
+            self.is_notified.store(false, Ordering::Relaxed);
             fence(Ordering::SeqCst);
             let now = self.partition.backend().clock().now();
             let mut cx = Context::from_waker(&self.waker);
-            while let Some(Completed { tag, outcome, .. }) = state.answers.take_or_wake(&mut cx) {
-                state.core.answer(tag, outcome, now);
+            while let Some(Completed { tag, outcome, .. }) = state.responses.take_or_register(&mut cx) {
+                state.core.on_response(tag, outcome, now);
             }
-            let woken = state.advance(self, now);
+            let wakers = state.advance(self, now);
             drop(state);
-            woken.into_iter().for_each(Waker::wake);
+            wakers.into_iter().for_each(Waker::wake);
         }
     }
 }
@@ -299,71 +303,73 @@ impl DriverState {
     fn send(
         &mut self,
         batch: Batch,
-        expected: Option<At>,
+        expected_end: Option<OffsetAndEpoch>,
         now: Monotonic,
     ) -> Result<Pending<Appended>, Error> {
-        self.core.send(batch, expected, now)?;
-        let (responder, answer) = channel();
+        self.core.send(batch, expected_end, now)?;
+        let (responder, receiver) = channel();
         self.waiters.push_back(WriterWaiter::Send(responder));
-        Ok(Pending::new(answer, appended))
+        Ok(Pending::new(receiver, into_appended))
     }
 
     /// Sends the requests that are due, and stores the outcomes. Returns the tasks to wake.
     fn advance(&mut self, driver: &Arc<WriterDriver>, now: Monotonic) -> Vec<Waker> {
-        let (backend, via) = (driver.partition.backend(), driver.partition.via());
+        let (backend, send_options) = (driver.partition.backend(), driver.partition.send_options());
         while let Some((tag, request)) = self.core.next_request(now) {
-            if let Some(waker) = backend.submit(request, via, self.answers.responder_for(tag)) {
+            if let Some(waker) = backend.submit(request, send_options, self.responses.responder_for(tag)) {
                 waker.wake();
             }
         }
-        // A timer that is too early stays: setting one for each send would cost more than a needless wake-up.
+        // Keep a timer that fires too early, because resetting it for each send would cost more than a spurious
+        // wake-up.
         if let Some(deadline) = self.core.deadline()
-            && self.timer.as_ref().is_none_or(|timer| timer.at() > deadline || timer.at() <= now)
+            && self.timer.as_ref().is_none_or(|timer| timer.deadline() > deadline || timer.deadline() <= now)
         {
             self.timer = Some(backend.clock().wake_at(deadline, driver.waker.clone()));
         }
-        let woken = self.deliver();
+        let wakers = self.deliver_outcomes();
         if !self.core.is_closing() {
-            self.alive = None;
-        } else if self.alive.is_none() {
-            self.alive = Some(Arc::clone(driver));
+            self.keep_alive = None;
+        } else if self.keep_alive.is_none() {
+            self.keep_alive = Some(Arc::clone(driver));
         }
-        woken
+        wakers
     }
 
-    fn deliver(&mut self) -> Vec<Waker> {
-        let mut woken = Vec::new();
-        if let Some(opening) = self.opening.take_if(|_| self.core.is_open() || self.core.failure().is_some())
+    fn deliver_outcomes(&mut self) -> Vec<Waker> {
+        let mut wakers = Vec::new();
+        if let Some(responder) =
+            self.open_responder.take_if(|_| self.core.is_open() || self.core.failure().is_some())
         {
-            let outcome = self.core.failure().cloned().map_or(Ok(done()), Err);
-            woken.extend(opening.finish(outcome));
+            let outcome = self.core.failure().cloned().map_or(Ok(empty_reply()), Err);
+            wakers.extend(responder.finish(outcome));
         }
         let mut failure = None;
         while let Some(outcome) = self.core.next_outcome() {
             let Some(WriterWaiter::Send(send)) = self.waiters.pop_front() else {
-                panic!("each outcome has its send")
+                panic!("each outcome has a waiting send")
             };
             failure = failure.or_else(|| outcome.as_ref().err().cloned());
-            woken.extend(send.finish(outcome.map(reply)));
+            wakers.extend(send.finish(outcome.map(into_reply)));
             while let Some(WriterWaiter::Flush(flush)) =
                 self.waiters.pop_front_if(|next| matches!(next, WriterWaiter::Flush(_)))
             {
-                woken.extend(flush.finish(failure.clone().map_or(Ok(done()), Err)));
+                wakers.extend(flush.finish(failure.clone().map_or(Ok(empty_reply()), Err)));
             }
-            woken.extend(self.wants_room.take());
+            wakers.extend(self.space_waker.take());
         }
-        if let Some(closing) = self.closing.take_if(|_| !self.core.is_closing()) {
-            woken.extend(closing.finish(Ok(done())));
+        if let Some(responder) = self.close_responder.take_if(|_| !self.core.is_closing()) {
+            wakers.extend(responder.finish(Ok(empty_reply())));
         }
-        woken
+        wakers
     }
 }
 
-fn reply(Appended { offsets, position, result, .. }: Appended) -> Reply {
+fn into_reply(Appended { offsets, position, result, .. }: Appended) -> Reply {
     Reply::Appended { offsets, position, result }
 }
 
-/// The answer to a wait that has no value.
-fn done() -> Reply {
+/// A placeholder reply for a wait that returns no value.
+fn empty_reply() -> Reply {
     Reply::Bounds(Bounds::default())
 }

@@ -1,11 +1,13 @@
-//! The writer against a model of a partition, over a network that loses, delays and reorders.
+//! Tests of the writer against a model of a partition, over a network that loses, delays and reorders messages.
 
 use super::{WriterCore, WriterOptions};
 use crate::Error;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_protocol::{Batch, Operation, Outcome, Reply, Request, RequestError, Response, TakenOver, Write};
+use tidelog_protocol::{
+    Batch, Operation, Outcome, Reply, Request, RequestError, Response, Write, WriterAcquired,
+};
 use tidelog_types::{
     Fence, Generation, Index, Monotonic, Offset, Offsets, PartitionId, Position, Sequence, SessionId,
     SessionKey,
@@ -19,7 +21,7 @@ struct Model {
     sessions: BTreeMap<SessionId, Vec<(u32, Offsets)>>,
     keys: BTreeMap<SessionKey, (SessionId, u64)>,
     token: u64,
-    era: u64,
+    recovery_epoch: u64,
     sealed: bool,
     over_quota: bool,
     /// The result of every entry, if there is a state machine.
@@ -32,31 +34,31 @@ impl Model {
     }
 
     fn position(&self) -> Position {
-        Position::new(Index(1), Generation(1 + self.era * Generation::ERA))
+        Position::new(Index(1), Generation(1 + self.recovery_epoch * Generation::PER_RECOVERY_EPOCH))
     }
 
-    fn open(&mut self, key: SessionKey, takes_over: bool) -> (SessionId, u64) {
+    fn open_session(&mut self, key: SessionKey, acquires_writer: bool) -> (SessionId, u64) {
         let session = SessionId(self.keys.len() as u64 + 1);
         *self.keys.entry(key).or_insert_with(|| {
             self.sessions.insert(session, Vec::new());
-            self.token += u64::from(takes_over);
+            self.token += u64::from(acquires_writer);
             (session, self.token)
         })
     }
 
     fn admit(&mut self, request: &Request) -> Response {
         let (end, position) = (self.end(), self.position());
-        let (once, conditions, batch, crc) = match request {
+        let (session_ref, conditions, batch, crc) = match request {
             Request::Write(Write::OpenSession { key, .. }) => {
-                return Ok(Reply::SessionOpened { session: self.open(*key, false).0, position });
+                return Ok(Reply::SessionOpened { session: self.open_session(*key, false).0, position });
             }
-            Request::Write(Write::Operate { operation: Operation::TakeOver { key, .. }, .. }) => {
-                let (session, token) = self.open(*key, true);
-                return Ok(Reply::TakenOver(TakenOver {
+            Request::Write(Write::Operate { operation: Operation::AcquireWriter { key, .. }, .. }) => {
+                let (session, token) = self.open_session(*key, true);
+                return Ok(Reply::WriterAcquired(WriterAcquired {
                     session,
                     token,
                     end,
-                    era: position.generation.era(),
+                    recovery_epoch: position.generation.recovery_epoch(),
                 }));
             }
             Request::Write(Write::Operate {
@@ -66,23 +68,23 @@ impl Model {
                 self.sessions.remove(session);
                 return Ok(Reply::Bounds(Default::default()));
             }
-            Request::Write(Write::Append { session: Some(once), conditions, batch, .. }) => {
-                (once, conditions.unwrap_or_default(), batch, tidelog_types::checksum(batch.payload()))
+            Request::Write(Write::Append { session: Some(session_ref), conditions, batch, .. }) => {
+                (session_ref, conditions.unwrap_or_default(), batch, tidelog_types::checksum(batch.payload()))
             }
             other => panic!("{other:?}"),
         };
-        let known = self.sessions.get_mut(&once.session).ok_or(RequestError::SessionExpired)?;
-        if let Some(&(first_crc, offsets)) = known.get(once.sequence.0 as usize - 1) {
-            assert_eq!(crc, first_crc, "a retry is the same entry");
+        let history = self.sessions.get_mut(&session_ref.session).ok_or(RequestError::SessionExpired)?;
+        if let Some(&(first_crc, offsets)) = history.get(session_ref.sequence.0 as usize - 1) {
+            assert_eq!(crc, first_crc, "a retry must carry the same entry");
             return Ok(Reply::Appended {
                 offsets,
                 position,
                 result: self.result.clone().ok_or(tidelog_protocol::NoResult::NoStateMachine),
             });
         }
-        let expected = Sequence(known.len() as u64 + 1);
+        let expected = Sequence(history.len() as u64 + 1);
         match conditions.expected {
-            _ if once.sequence != expected => Err(RequestError::SequenceGap { expected }),
+            _ if session_ref.sequence != expected => Err(RequestError::SequenceGap { expected }),
             _ if self.sealed => Err(RequestError::Sealed { end }),
             _ if self.token > 0 && conditions.fence != Some(Fence::writer(self.token)) => {
                 Err(RequestError::TokenTooOld { newest: self.token })
@@ -91,7 +93,7 @@ impl Model {
             _ if self.over_quota => Err(RequestError::QuotaExceeded { bytes: 1, limit: 1 }),
             _ => {
                 let offsets = Offsets::new(end, batch.head().count);
-                known.push((crc, offsets));
+                history.push((crc, offsets));
                 self.records.extend(batch.records().map(Bytes::copy_from_slice));
                 Ok(Reply::Appended {
                     offsets,
@@ -107,22 +109,22 @@ struct World {
     model: Model,
     writer: WriterCore,
     now: Monotonic,
-    random: u64,
-    /// Requests on their way. One without a tag was given up by its sender, and may still arrive.
+    rng_state: u64,
+    /// Requests in transit. A request without a tag was abandoned by its sender, but may still arrive.
     requests: Vec<(Option<u64>, Request)>,
-    answers: Vec<(u64, Result<Reply, Error>)>,
+    responses: Vec<(u64, Result<Reply, Error>)>,
     sent: Vec<Batch>,
     outcomes: Vec<Result<Offsets, Error>>,
-    appends: usize,
+    append_requests: usize,
 }
 
 impl World {
     fn new(seed: u64, options: WriterOptions) -> World {
         let writer = WriterCore::new(PartitionId(0), SessionKey(7), options, Monotonic(0));
-        let (model, now, random) =
+        let (model, now, rng_state) =
             (Model::default(), Monotonic(0), seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let (requests, answers, sent, outcomes) = Default::default();
-        World { model, writer, now, random, requests, answers, sent, outcomes, appends: 0 }
+        let (requests, responses, sent, outcomes) = Default::default();
+        World { model, writer, now, rng_state, requests, responses, sent, outcomes, append_requests: 0 }
     }
 
     fn open(options: WriterOptions) -> World {
@@ -133,16 +135,16 @@ impl World {
         world
     }
 
-    fn below(&mut self, bound: usize) -> usize {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        (self.random >> 16) as usize % bound
+    fn random_below(&mut self, bound: usize) -> usize {
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        (self.rng_state >> 16) as usize % bound
     }
 
-    fn send(&mut self, records: usize, expected: Option<u64>) -> Result<(), Error> {
+    fn send(&mut self, records: usize, expected_end: Option<u64>) -> Result<(), Error> {
         let batch = Batch::from_iter((0..records).map(|record| format!("{}.{record}", self.sent.len())));
-        self.writer.send(batch.clone(), expected.map(|end| Offset(end).into()), self.now)?;
+        self.writer.send(batch.clone(), expected_end.map(|end| Offset(end).into()), self.now)?;
         self.sent.push(batch);
         self.pump();
         Ok(())
@@ -150,36 +152,37 @@ impl World {
 
     fn pump(&mut self) {
         while let Some((tag, request)) = self.writer.next_request(self.now) {
-            self.appends += usize::from(matches!(request, Request::Write(Write::Append { .. })));
+            self.append_requests += usize::from(matches!(request, Request::Write(Write::Append { .. })));
             self.requests.push((Some(tag), request));
         }
         self.outcomes.extend(
-            std::iter::from_fn(|| self.writer.next_outcome()).map(|outcome| outcome.map(|done| done.offsets)),
+            std::iter::from_fn(|| self.writer.next_outcome())
+                .map(|outcome| outcome.map(|appended| appended.offsets)),
         );
     }
 
-    fn arrive(&mut self, at: usize) {
-        let (tag, request) = self.requests.remove(at);
-        let answer = self.model.admit(&request).map_err(Error::from);
-        self.answers.extend(tag.map(|tag| (tag, answer)));
+    fn deliver_request(&mut self, index: usize) {
+        let (tag, request) = self.requests.remove(index);
+        let response = self.model.admit(&request).map_err(Error::from);
+        self.responses.extend(tag.map(|tag| (tag, response)));
     }
 
     /// Fails a request at its sender. It may still arrive if `error` allows that.
-    fn break_off(&mut self, at: usize, error: RequestError) {
-        let Some(tag) = self.requests[at].0.take() else { return };
+    fn fail_request(&mut self, index: usize, error: RequestError) {
+        let Some(tag) = self.requests[index].0.take() else { return };
         if error.outcome() == Outcome::NotDone {
-            self.requests.remove(at);
+            self.requests.remove(index);
         }
-        self.answers.push((tag, Err(error.into())));
+        self.responses.push((tag, Err(error.into())));
     }
 
-    fn deliver(&mut self, at: usize) {
-        let (tag, answer) = self.answers.remove(at);
-        self.writer.answer(tag, answer, self.now);
+    fn deliver_response(&mut self, index: usize) {
+        let (tag, response) = self.responses.remove(index);
+        self.writer.on_response(tag, response, self.now);
         self.pump();
     }
 
-    fn wait(&mut self) {
+    fn advance_to_deadline(&mut self) {
         self.now = self.writer.deadline().unwrap_or(self.now);
         self.pump();
     }
@@ -187,35 +190,37 @@ impl World {
     /// Runs without faults until nothing is left to do.
     fn drain(&mut self) {
         for _ in 0..10_000 {
-            match (self.requests.is_empty(), self.answers.is_empty(), self.writer.deadline()) {
-                (false, ..) => self.arrive(0),
-                (_, false, _) => self.deliver(0),
-                (.., Some(_)) => self.wait(),
+            match (self.requests.is_empty(), self.responses.is_empty(), self.writer.deadline()) {
+                (false, ..) => self.deliver_request(0),
+                (_, false, _) => self.deliver_response(0),
+                (.., Some(_)) => self.advance_to_deadline(),
                 _ => return,
             }
         }
-        panic!("the writer never rests");
+        panic!("the writer never becomes idle");
     }
 
-    /// One step with the faults that a writer must survive.
+    /// Performs one random step, including the faults that a writer must survive.
     fn step(&mut self) {
-        let (request, answer) = (self.below(self.requests.len() + 1), self.below(self.answers.len() + 1));
-        let (has_request, has_answer) = (request < self.requests.len(), answer < self.answers.len());
-        match self.below(40) {
+        let (request_index, response_index) =
+            (self.random_below(self.requests.len() + 1), self.random_below(self.responses.len() + 1));
+        let (has_request, has_response) =
+            (request_index < self.requests.len(), response_index < self.responses.len());
+        match self.random_below(40) {
             0..=9 => drop({
-                let records = 1 + self.below(3);
+                let records = 1 + self.random_below(3);
                 self.send(records, None)
             }),
-            10..=17 if has_request => self.arrive(0),
-            18..=20 if has_request => self.arrive(request),
-            21..=31 if has_answer => self.deliver(answer),
-            32 if has_request => self.break_off(request, RequestError::busy(Duration::ZERO)),
+            10..=17 if has_request => self.deliver_request(0),
+            18..=20 if has_request => self.deliver_request(request_index),
+            21..=31 if has_response => self.deliver_response(response_index),
+            32 if has_request => self.fail_request(request_index, RequestError::busy(Duration::ZERO)),
             33 if has_request => {
-                self.break_off(request, RequestError::NotLeader { hint: None, address: None })
+                self.fail_request(request_index, RequestError::NotLeader { hint: None, address: None })
             }
-            34 if has_answer => self.answers[answer].1 = Err(RequestError::Unknown.into()),
-            // A fail-over: nothing in flight is answered.
-            35 => (0..self.requests.len()).for_each(|at| self.break_off(at, RequestError::Unknown)),
+            34 if has_response => self.responses[response_index].1 = Err(RequestError::Unknown.into()),
+            // A failover: no request in flight gets a response.
+            35 => (0..self.requests.len()).for_each(|at| self.fail_request(at, RequestError::Unknown)),
             36..=39 => {
                 self.now = self.now.after(Duration::from_millis(50));
                 self.pump();
@@ -224,7 +229,7 @@ impl World {
         }
     }
 
-    /// The log is a prefix of what was sent, and every outcome is true.
+    /// Checks that the log is a prefix of the sent batches, and that every reported outcome is correct.
     fn check(&self, seed: u64) {
         assert_eq!(self.outcomes.len(), self.sent.len(), "seed {seed}");
         let (mut next, mut has_gap) = (Offset(0), false);
@@ -233,7 +238,7 @@ impl World {
             let found = self.model.records.get(next.0 as usize..offsets.end.0 as usize).filter(|_| !has_gap);
             match (found, outcome) {
                 (Some(found), _) if !found.iter().eq(batch.records()) => panic!("seed {seed}: not a prefix"),
-                (Some(_), Ok(told)) => assert_eq!(*told, offsets, "seed {seed}"),
+                (Some(_), Ok(reported)) => assert_eq!(*reported, offsets, "seed {seed}"),
                 (Some(_), Err(error)) => {
                     assert_eq!(error.outcome(), Outcome::Unknown, "seed {seed}: {error}")
                 }
@@ -253,38 +258,38 @@ impl World {
     }
 }
 
-fn small(seed: u64) -> WriterOptions {
-    let options = if seed.is_multiple_of(2) { WriterOptions::take_over() } else { WriterOptions::shared() };
+fn small_options(seed: u64) -> WriterOptions {
+    let options = if seed.is_multiple_of(2) { WriterOptions::exclusive() } else { WriterOptions::shared() };
     options.entries_in_flight(1 + seed as usize % 5).buffer_bytes(2000).entry_bytes(40)
 }
 
 #[test]
-fn every_send_is_in_the_log_once_whatever_is_lost_or_overtaken() {
+fn sends_are_appended_exactly_once_despite_loss_and_reordering() {
     for seed in 0..300 {
-        let mut world = World::new(seed, small(seed));
+        let mut world = World::new(seed, small_options(seed));
         (0..400).for_each(|_| world.step());
         world.writer.close();
         world.drain();
         assert!(world.model.sessions.is_empty() && !world.writer.is_closing(), "seed {seed}");
         world.check(seed);
         assert!(world.outcomes.iter().all(Result::is_ok), "seed {seed}: {:?}", world.writer.failure());
-        assert_eq!(world.model.token, 1 - seed % 2, "a repeated take-over counts once");
+        assert_eq!(world.model.token, 1 - seed % 2, "a retried acquisition counts once");
     }
 }
 
 #[test]
-fn the_log_is_a_prefix_and_no_outcome_lies_when_the_writer_ends() {
+fn terminated_writer_leaves_prefix_and_reports_correct_outcomes() {
     let mut seen = Vec::new();
     for seed in 0..1000 {
-        let mut world = World::new(seed, small(seed));
+        let mut world = World::new(seed, small_options(seed));
         for _ in 0..400 {
             world.step();
-            match world.below(600) {
+            match world.random_below(600) {
                 0 => world.model.token += 1,
                 1 => world.model.sealed = true,
                 2..=5 => world.model.over_quota ^= true,
                 6..=9 => world.model.sessions.clear(),
-                10 => world.wait(),
+                10 => world.advance_to_deadline(),
                 _ => {}
             }
         }
@@ -296,21 +301,21 @@ fn the_log_is_a_prefix_and_no_outcome_lies_when_the_writer_ends() {
 }
 
 #[test]
-fn sends_that_wait_travel_as_one_entry_and_a_conditional_one_alone() {
-    let mut world = World::open(WriterOptions::take_over().entries_in_flight(1));
+fn queued_sends_are_packed_except_conditional_sends() {
+    let mut world = World::open(WriterOptions::exclusive().entries_in_flight(1));
     (0..10).for_each(|_| world.send(2, None).unwrap());
-    assert_eq!(world.appends, 1, "the first one waits for nothing");
+    assert_eq!(world.append_requests, 1, "the first send goes out immediately");
     world.send(1, Some(20)).unwrap();
     (0..10).for_each(|_| world.send(1, None).unwrap());
     world.drain();
     world.check(0);
-    assert_eq!((world.appends, world.writer.end().map(|at| at.offset)), (4, Some(Offset(31))));
+    assert_eq!((world.append_requests, world.writer.end().map(|at| at.offset)), (4, Some(Offset(31))));
 }
 
 #[test]
-fn a_bad_or_surplus_send_is_refused_and_the_writer_goes_on() {
+fn invalid_or_excess_send_does_not_terminate_writer() {
     let mut world = World::open(WriterOptions::shared().buffer_bytes(100));
-    assert!(matches!(world.send(0, None), Err(Error::Refused(RequestError::Invalid { .. }))));
+    assert!(matches!(world.send(0, None), Err(Error::Rejected(RequestError::Invalid { .. }))));
     world.send(50, None).unwrap();
     assert_eq!(world.send(1, None), Err(Error::Full));
     world.drain();
@@ -320,8 +325,8 @@ fn a_bad_or_surplus_send_is_refused_and_the_writer_goes_on() {
 }
 
 #[test]
-fn a_session_that_expired_while_idle_is_replaced_without_a_take_over() {
-    let mut world = World::open(WriterOptions::take_over());
+fn expired_idle_session_is_replaced_without_reacquiring() {
+    let mut world = World::open(WriterOptions::exclusive());
     world.model.sessions.clear();
     world.send(1, None).unwrap();
     world.drain();
@@ -334,13 +339,13 @@ fn a_session_that_expired_while_idle_is_replaced_without_a_take_over() {
 }
 
 #[test]
-fn a_writer_does_not_go_on_behind_records_that_a_recovery_has_lost() {
+fn writer_terminates_after_recovery_loses_its_records() {
     for loses_session in [false, true] {
         let mut world = World::open(WriterOptions::shared());
         world.send(1, None).unwrap();
         world.drain();
         world.model.records.clear();
-        world.model.era += 1;
+        world.model.recovery_epoch += 1;
         world.model.sessions.values_mut().for_each(Vec::clear);
         world.model.sessions.retain(|_, _| !loses_session);
         world.send(1, None).unwrap();
@@ -349,31 +354,31 @@ fn a_writer_does_not_go_on_behind_records_that_a_recovery_has_lost() {
     }
 }
 
-/// Seed 520000013: the first send was unknown, and the second one succeeded.
+/// Regression test for seed 520000013: the outcome of the first send was unknown, yet the second send succeeded.
 #[test]
-fn no_send_succeeds_behind_one_whose_answer_never_came() {
+fn no_send_succeeds_after_send_without_response() {
     let mut world = World::open(WriterOptions::shared());
     (0..2).for_each(|_| world.send(1, None).unwrap());
-    let answers: Vec<_> = world.requests.drain(..).map(|(tag, it)| (tag, world.model.admit(&it))).collect();
-    let (tag, answer) = answers[1].clone();
-    world.writer.answer(tag.unwrap(), Ok(answer.unwrap()), world.now);
-    world.wait();
+    let responses: Vec<_> = world.requests.drain(..).map(|(tag, it)| (tag, world.model.admit(&it))).collect();
+    let (tag, response) = responses[1].clone();
+    world.writer.on_response(tag.unwrap(), Ok(response.unwrap()), world.now);
+    world.advance_to_deadline();
     assert_eq!(world.effects(), [Outcome::Unknown; 2]);
 }
 
 #[test]
-fn at_the_deadline_only_what_has_left_is_unknown() {
+fn timeout_reports_unknown_only_for_transmitted_sends() {
     let mut world = World::open(WriterOptions::shared().entries_in_flight(2));
     (0..3).for_each(|_| world.send(1, None).unwrap());
-    world.wait();
+    world.advance_to_deadline();
     assert_eq!(world.effects(), [Outcome::Unknown, Outcome::Unknown, Outcome::NotDone]);
     assert_eq!(world.send(1, None).unwrap_err().outcome(), Outcome::NotDone);
     assert_eq!(world.writer.deadline(), None);
 }
 
-/// Eight writers with results of 32 KiB lost a third of them on a healthy node.
+/// Regression test: eight writers with results of 32 KiB lost a third of their results on a healthy node.
 #[test]
-fn the_window_follows_the_size_of_the_results() {
+fn window_adapts_to_result_size() {
     for (bytes, window) in [(8, 40), (32 << 10, 4)] {
         let mut world = World::open(WriterOptions::shared().entries_in_flight(64));
         world.model.result = Some(vec![0; bytes].into());

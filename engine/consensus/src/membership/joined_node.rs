@@ -1,25 +1,26 @@
-//! Members on joined nodes: nodes that were not part of the bootstrap.
+//! Members on joined nodes, which are nodes that were not part of the cluster's bootstrap.
 
-use crate::codec::{DecodeError, NumberReader, put};
+use crate::codec::{DecodeError, NumberReader, put_u64};
 use tidelog_types::{Incarnation, NodeId};
 
-/// The count of numbers in the encoding of one `JoinedNode`.
-pub(super) const NUMBERS: usize = 2;
+/// The number of `u64` values in the encoding of one `JoinedNode`.
+pub(super) const ENCODED_WORDS: usize = 2;
 
 /// The data directory of a member on a joined node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JoinedNode {
     /// The node.
     pub node: NodeId,
-    /// The node's data directory. A node that returns with an emptied directory is another joined node.
+    /// The random ID of the node's data directory. A node that returns with a wiped directory is a different joined
+    /// node.
     pub incarnation: Incarnation,
 }
 
 impl JoinedNode {
     /// Appends the encoding: node and incarnation.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        put(out, self.node.0);
-        put(out, self.incarnation.0);
+        put_u64(out, self.node.0);
+        put_u64(out, self.incarnation.0);
     }
 
     /// Decodes one value.

@@ -1,10 +1,9 @@
-//! The members of a partition, and the decisions of their majorities.
+//! Partition membership and quorum decisions.
 //!
-//! [`Configuration`] names the members and counts; [`Membership`] is one replica's view of it. Every majority
-//! in this crate is counted here, so a joint configuration is handled everywhere or nowhere. Values of single
-//! members are kept by node ([`PerNode`]), never by position. [`Reconfiguration`] is the content of an entry
-//! that changes the members; `state/configurations.rs` knows the entries that a log has. Nothing here knows
-//! logs, generations or time.
+//! [`Configuration`] lists the members and computes quorums; [`Membership`] is one replica's view of it. Every quorum
+//! in this crate is computed here, so no caller can overlook a joint configuration. Per-member values are keyed by node
+//! ([`PerNode`]), never by list position. [`Reconfiguration`] is the content of an entry that changes the membership;
+//! `state/configurations.rs` tracks those entries in a log. Nothing here knows about logs, generations or time.
 
 mod configuration;
 mod joined_node;
@@ -14,45 +13,46 @@ mod reconfiguration;
 pub use configuration::{Configuration, Member};
 pub use joined_node::JoinedNode;
 pub(crate) use per_node::PerNode;
-pub use reconfiguration::{Change, ChangeRefused, Reconfiguration};
+pub use reconfiguration::{ChangeRejected, MembershipChange, Reconfiguration};
 use std::sync::Arc;
 use tidelog_types::NodeId;
 
-/// The configuration that a replica uses, and the replica's own place in it.
+/// The configuration that a replica uses, and the replica's own identity in it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Membership {
-    own: Member,
+    local: Member,
     configuration: Arc<Configuration>,
     /// The partition's initial configuration, which is in force before the first configuration entry.
     initial: Arc<Configuration>,
-    /// All members but this node. Derived from `configuration`.
+    /// All members except this node. Derived from `configuration`.
     peers: Vec<NodeId>,
     /// Whether this replica is a voter. Derived from `configuration`.
     voting: bool,
 }
 
 impl Membership {
-    /// Creates the view of `own` in the partition's `initial` configuration.
-    pub(crate) fn new(own: Member, initial: Arc<Configuration>) -> Membership {
-        Membership::of(own, Arc::clone(&initial), initial)
+    /// Creates the view that the replica `local` has of the partition's `initial` configuration.
+    pub(crate) fn new(local: Member, initial: Arc<Configuration>) -> Membership {
+        Membership::build(local, Arc::clone(&initial), initial)
     }
 
-    fn of(own: Member, configuration: Arc<Configuration>, initial: Arc<Configuration>) -> Membership {
+    fn build(local: Member, configuration: Arc<Configuration>, initial: Arc<Configuration>) -> Membership {
         let mut peers = configuration.members();
-        peers.retain(|member| *member != own.node);
-        let voting = configuration.is_voter(own.node) && configuration.names(own);
-        Membership { own, peers, voting, configuration, initial }
+        peers.retain(|member| *member != local.node);
+        let voting = configuration.is_voter(local.node) && configuration.contains(local);
+        Membership { local, peers, voting, configuration, initial }
     }
 
-    /// Returns the view of `own` in another configuration of the partition.
-    pub(crate) fn changed(&self, own: Member, configuration: Arc<Configuration>) -> Membership {
-        Membership::of(own, configuration, Arc::clone(&self.initial))
+    /// Returns the view that the replica `local` has of another configuration of the partition.
+    pub(crate) fn with_configuration(&self, local: Member, configuration: Arc<Configuration>) -> Membership {
+        Membership::build(local, configuration, Arc::clone(&self.initial))
     }
 
-    /// Returns an equal view that uses `initial`, another allocation of its initial configuration.
-    pub(crate) fn sharing(&self, initial: Arc<Configuration>) -> Membership {
-        let configuration = if self.is_of(&self.initial) { &initial } else { &self.configuration };
-        Membership::of(self.own, Arc::clone(configuration), initial)
+    /// Returns an equal view that points to `initial`, a shared allocation of the same initial configuration.
+    pub(crate) fn with_shared_initial(&self, initial: Arc<Configuration>) -> Membership {
+        let configuration =
+            if self.uses_configuration(&self.initial) { &initial } else { &self.configuration };
+        Membership::build(self.local, Arc::clone(configuration), initial)
     }
 
     pub(crate) fn initial(&self) -> &Arc<Configuration> {
@@ -60,12 +60,12 @@ impl Membership {
     }
 
     #[inline]
-    pub(crate) fn own(&self) -> Member {
-        self.own
+    pub(crate) fn local(&self) -> Member {
+        self.local
     }
 
-    /// Whether this view was built from that same `Arc`.
-    pub(crate) fn is_of(&self, configuration: &Arc<Configuration>) -> bool {
+    /// Whether this view was built from the same `Arc` as `configuration`.
+    pub(crate) fn uses_configuration(&self, configuration: &Arc<Configuration>) -> bool {
         Arc::ptr_eq(&self.configuration, configuration)
     }
 
@@ -74,20 +74,20 @@ impl Membership {
         &self.configuration
     }
 
-    /// Every member but this node, in ascending order.
+    /// Returns every member except this node, in ascending order.
     #[inline]
     pub(crate) fn peers(&self) -> &[NodeId] {
         &self.peers
     }
 
     /// Returns the peers as members.
-    pub(crate) fn members(&self) -> impl Iterator<Item = Member> {
+    pub(crate) fn peer_members(&self) -> impl Iterator<Item = Member> {
         self.peers.iter().filter_map(|node| self.configuration.member(*node))
     }
 
-    /// Returns the incoming and outgoing voters, without this node.
-    pub(crate) fn electors(&self) -> impl Iterator<Item = Member> {
-        self.members().filter(|member| self.configuration.is_voter(member.node))
+    /// Returns the incoming and outgoing voters, except this node.
+    pub(crate) fn voting_peers(&self) -> impl Iterator<Item = Member> {
+        self.peer_members().filter(|member| self.configuration.is_voter(member.node))
     }
 
     /// Whether this replica is a voter.
@@ -97,17 +97,22 @@ impl Membership {
 
     /// Whether this replica is the only member.
     #[inline]
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_sole_member(&self) -> bool {
         self.voting && self.peers.is_empty()
     }
 
-    /// [`Configuration::agreed`], with `own` as this replica's value and `of` giving the peers' values.
-    pub(crate) fn agreed<T: Ord + Copy + Default>(&self, own: T, of: impl Fn(NodeId) -> T) -> T {
-        self.configuration.agreed(|node| match node == self.own.node {
-            true if self.voting => own,
-            // An earlier or a later replica of this node is the member.
+    /// [`Configuration::majority_value`], with `local_value` as this replica's value and `peer_value` giving the peers'
+    /// values.
+    pub(crate) fn majority_value<T: Ord + Copy + Default>(
+        &self,
+        local_value: T,
+        peer_value: impl Fn(NodeId) -> T,
+    ) -> T {
+        self.configuration.majority_value(|node| match node == self.local.node {
+            true if self.voting => local_value,
+            // The member on this node, if any, is an earlier or later replica, so this replica's value does not count.
             true => T::default(),
-            false => of(node),
+            false => peer_value(node),
         })
     }
 }
@@ -117,31 +122,31 @@ mod tests {
     use super::*;
     use tidelog_types::{Generation, Index, Position};
 
-    fn of(node: u64, configuration: Configuration) -> Membership {
+    fn membership(node: u64, configuration: Configuration) -> Membership {
         Membership::new(Member::initial(NodeId(node)), Arc::new(configuration))
     }
 
     #[test]
-    fn a_node_outside_the_configuration_has_peers_and_no_say() {
+    fn non_member_has_peers_but_no_vote() {
         let configuration = Configuration::new(vec![NodeId(2), NodeId(5), NodeId(7)]);
-        let inside = of(5, configuration.clone());
+        let inside = membership(5, configuration.clone());
         assert_eq!((inside.peers(), inside.is_voting()), (&[NodeId(2), NodeId(7)][..], true));
-        assert_eq!(inside.agreed(9, |node| node.0), 7);
-        let outside = of(6, configuration);
-        assert_eq!((outside.peers().len(), outside.is_voting(), outside.is_alone()), (3, false, false));
-        assert_eq!(outside.agreed(9, |node| node.0), 5, "its own value counts for nothing");
-        assert!(of(1, Configuration::new(vec![NodeId(1)])).is_alone());
+        assert_eq!(inside.majority_value(9, |node| node.0), 7);
+        let outside = membership(6, configuration);
+        assert_eq!((outside.peers().len(), outside.is_voting(), outside.is_sole_member()), (3, false, false));
+        assert_eq!(outside.majority_value(9, |node| node.0), 5, "a non-member's own value does not count");
+        assert!(membership(1, Configuration::new(vec![NodeId(1)])).is_sole_member());
     }
 
     #[test]
-    fn an_earlier_replica_of_a_member_has_no_say() {
-        let without = Configuration::new(vec![NodeId(1), NodeId(2)]);
-        let again = without
-            .changed(Position::new(Index(7), Generation(1)), &[NodeId(1), NodeId(2), NodeId(3)], &[])
-            .left();
-        let earlier = of(3, again.clone());
-        assert!(!earlier.is_voting() && earlier.agreed(9, |node| node.0) == 1);
-        let member = again.member(NodeId(3)).expect("it was added");
-        assert!(Membership::new(member, Arc::new(again)).is_voting());
+    fn earlier_replica_of_readded_node_has_no_vote() {
+        let two_voters = Configuration::new(vec![NodeId(1), NodeId(2)]);
+        let readded = two_voters
+            .with_members(Position::new(Index(7), Generation(1)), &[NodeId(1), NodeId(2), NodeId(3)], &[])
+            .leave_joint();
+        let earlier = membership(3, readded.clone());
+        assert!(!earlier.is_voting() && earlier.majority_value(9, |node| node.0) == 1);
+        let member = readded.member(NodeId(3)).expect("node 3 was added");
+        assert!(Membership::new(member, Arc::new(readded)).is_voting());
     }
 }

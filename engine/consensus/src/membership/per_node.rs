@@ -1,4 +1,4 @@
-//! One value for each of a few members.
+//! A small map with one value per member.
 
 use super::Member;
 use tidelog_types::NodeId;
@@ -20,26 +20,26 @@ impl<T> PerNode<T> {
         PerNode { values }
     }
 
-    /// Changes the members to `members`. Remaining members keep their values. A node that left and returned is another
-    /// member.
-    pub(crate) fn follow(
+    /// Changes the members to `members`. Remaining members keep their values, and `value` creates those of new members.
+    /// A node that left and rejoined is a new member.
+    pub(crate) fn set_members(
         &mut self,
         members: impl Iterator<Item = Member>,
         mut value: impl FnMut(Member) -> T,
     ) {
-        let mut before = core::mem::take(&mut self.values);
+        let mut previous = core::mem::take(&mut self.values);
         self.values.extend(members.map(|member| {
-            let kept = before.iter().position(|(of, _)| *of == member);
-            kept.map_or_else(|| (member, value(member)), |at| before.swap_remove(at))
+            let existing = previous.iter().position(|(key, _)| *key == member);
+            existing.map_or_else(|| (member, value(member)), |i| previous.swap_remove(i))
         }));
     }
 
     pub(crate) fn get(&self, node: NodeId) -> Option<&T> {
-        self.values.iter().find(|(of, _)| of.node == node).map(|(_, value)| value)
+        self.values.iter().find(|(key, _)| key.node == node).map(|(_, value)| value)
     }
 
     pub(crate) fn get_mut(&mut self, node: NodeId) -> Option<&mut T> {
-        self.values.iter_mut().find(|(of, _)| of.node == node).map(|(_, value)| value)
+        self.values.iter_mut().find(|(key, _)| key.node == node).map(|(_, value)| value)
     }
 
     pub(crate) fn as_slice(&self) -> &[(Member, T)] {
@@ -61,14 +61,17 @@ mod tests {
     use tidelog_types::{Generation, Index, Position};
 
     #[test]
-    fn a_value_stays_with_its_member() {
-        let of = |node, added| Member {
+    fn set_members_keeps_values_of_remaining_members() {
+        let member_at = |node, added| Member {
             node: NodeId(node),
-            added: Position::new(Index(added), Generation(added)),
+            added_at: Position::new(Index(added), Generation(added)),
         };
-        let mut values = PerNode::new([of(1, 0), of(2, 0), of(3, 0)].into_iter(), |member| member.node.0);
-        values.follow([of(1, 0), of(3, 8), of(4, 8)].into_iter(), |_| 0);
-        assert_eq!(values.as_slice(), [(of(1, 0), 1), (of(3, 8), 0), (of(4, 8), 0)]);
+        let mut values =
+            PerNode::new([member_at(1, 0), member_at(2, 0), member_at(3, 0)].into_iter(), |member| {
+                member.node.0
+            });
+        values.set_members([member_at(1, 0), member_at(3, 8), member_at(4, 8)].into_iter(), |_| 0);
+        assert_eq!(values.as_slice(), [(member_at(1, 0), 1), (member_at(3, 8), 0), (member_at(4, 8), 0)]);
         assert_eq!((values.get(NodeId(1)), values.get(NodeId(2))), (Some(&1), None));
     }
 }

@@ -1,9 +1,9 @@
-//! The content of an entry that changes the members of its partition, and the bytes of its payload.
+//! The content of an entry that changes a partition's membership, and the encoding of its payload.
 //!
-//! `docs/formats/record.md` has the table.
+//! `docs/formats/record.md` specifies the format.
 
 use super::{Configuration, JoinedNode};
-use crate::codec::{DecodeError, NumberReader, put};
+use crate::codec::{DecodeError, NumberReader, put_u64};
 use tidelog_types::{Generation, Index, NodeId, Position};
 
 const VERSION: u64 = 1;
@@ -17,7 +17,7 @@ pub struct Reconfiguration {
     pub configuration: Configuration,
     /// Whether this entry recovers from a lost quorum: an operator made one member the only voter, without the others'
     /// consent. From this entry on, that member is a new replica of its node.
-    pub recovers: bool,
+    pub is_recovery: bool,
 }
 
 impl Reconfiguration {
@@ -25,16 +25,17 @@ impl Reconfiguration {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let Position { index, generation } = self.replaces;
-        for number in [VERSION, u64::from(self.recovers), index.0, generation.0] {
-            put(&mut out, number);
+        for number in [VERSION, u64::from(self.is_recovery), index.0, generation.0] {
+            put_u64(&mut out, number);
         }
         self.configuration.encode(&mut out);
         out
     }
 
-    /// Whether [`Self::decode`] accepts the encoding. A node cannot start on a log with an entry that it cannot read.
-    pub(crate) fn is_readable(&self) -> bool {
-        Reconfiguration::decode(&self.encode()).is_ok_and(|read| read == *self)
+    /// Whether [`Self::decode`] accepts the encoding. This matters because a node cannot start on a log with an entry
+    /// that it cannot decode.
+    pub(crate) fn round_trips(&self) -> bool {
+        Reconfiguration::decode(&self.encode()).is_ok_and(|decoded| decoded == *self)
     }
 
     /// Decodes the payload of an entry.
@@ -47,59 +48,59 @@ impl Reconfiguration {
         if version != VERSION {
             return Err(DecodeError::Version(version));
         }
-        let recovers = input.flag("members")?;
+        let is_recovery = input.flag("members")?;
         let replaces = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = Configuration::decode(&mut input)?;
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
-        if recovers && !configuration.is_single_added_voter() {
+        if is_recovery && !configuration.is_single_added_voter() {
             return Err(DecodeError::Contradiction("members"));
         }
-        Ok(Reconfiguration { replaces, configuration, recovers })
+        Ok(Reconfiguration { replaces, configuration, is_recovery })
     }
 }
 
 /// A request to change the members of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Change {
+pub struct MembershipChange {
     /// The index of the configuration entry that the change must follow, or 0 for the initial configuration.
-    pub expect: Index,
+    pub expected_index: Index,
     /// The desired voters.
     pub voters: Vec<NodeId>,
     /// The desired learners.
     pub learners: Vec<NodeId>,
-    /// The members on joined nodes, as [`Configuration::changed`] needs them.
+    /// The data directories of members on joined nodes, as [`Configuration::with_joined_members`] needs them.
     pub joined_nodes: Vec<JoinedNode>,
-    /// Whether to create a new configuration even if the members stay the same, so that no other change can follow the
-    /// old one.
-    pub renews: bool,
+    /// Whether to append a new configuration even if the members stay the same, so that no other change that expects
+    /// the old configuration can succeed.
+    pub always_append: bool,
 }
 
-/// Why the members were not changed.
+/// The reason why a membership change was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum ChangeRefused {
+pub enum ChangeRejected {
     /// This replica is not the leader.
     #[error("not the leader{}", hint.map(|node| format!("; node {node} is")).unwrap_or_default())]
     NotLeader {
         /// The leader, if it is known here.
         hint: Option<NodeId>,
     },
-    /// This leader has committed nothing yet: it does not know the configuration for certain. Ask again.
+    /// This leader has not committed an entry yet, so it does not know the configuration for certain. Retry later.
     #[error("the leader was just elected, and has committed nothing yet: ask again")]
-    TooEarly,
-    /// Another change is not finished. Ask again.
+    LeaderNotReady,
+    /// Another change is still in progress. Retry later.
     #[error("the change of entry {index} is not finished: ask again")]
-    Underway {
+    InProgress {
         /// The index of that change's entry.
         index: Index,
     },
-    /// A leadership transfer is in progress. Ask again.
+    /// A leadership transfer is in progress. Retry later.
     #[error("the leadership is being transferred: ask again")]
     Transferring,
     /// The current configuration is not the one that the request expects.
     #[error("the configuration is {current}, not {expected}: look at it, and name it")]
-    Other {
+    ConfigurationMismatch {
         /// The index of the current configuration.
         current: Index,
         /// The index that the request expects.
@@ -108,44 +109,45 @@ pub enum ChangeRefused {
     /// The requested members are not a valid configuration.
     #[error("{0}")]
     Invalid(&'static str),
-    /// A node cannot become a voter before it is a learner that has nearly all of the log.
-    #[error("node {node} cannot vote yet: {}", if *learns { "it has not caught up with the log; ask again" } else { "add it as a learner first" })]
-    Behind {
+    /// A node can only become a voter once it is a learner that has nearly all of the log.
+    #[error("node {node} cannot vote yet: {}", if *is_learner { "it has not caught up with the log; ask again" } else { "add it as a learner first" })]
+    NotCaughtUp {
         /// The node.
         node: NodeId,
-        /// Whether it is a learner already.
-        learns: bool,
+        /// Whether the node is already a learner.
+        is_learner: bool,
     },
     /// Too few of the new voters are recently active and nearly caught up, so nothing could be committed.
     #[error("no majority of the new voters has caught up and answers: nothing could be committed with them")]
     NoMajority,
-    /// The leader's log is damaged: a replica that leaves may have the only good copy. Ask again.
+    /// The leader's log is corrupt, and a replica that leaves may have the only intact copy. Retry later.
     #[error("the log of the leader is damaged, and is being repaired: ask again")]
-    Damaged,
-    /// Too few of the new voters have a usable copy of the state machine's state. The shard judges this.
-    #[error("too few usable copies of the state would remain: {why}")]
-    Copies {
-        /// The replica that has none, and the reason.
-        why: String,
-        /// Whether it may get one.
+    Corrupt,
+    /// Too few of the new voters have a usable copy of the state machine's state. The shard checks this, not the
+    /// replica.
+    #[error("too few usable copies of the state would remain: {reason}")]
+    TooFewStateCopies {
+        /// Describes which replica has no usable copy, and why.
+        reason: String,
+        /// Whether that replica may still get a copy.
         is_retryable: bool,
     },
 }
 
-impl ChangeRefused {
+impl ChangeRejected {
     /// Whether the same request may succeed a little later.
     pub const fn is_retryable(&self) -> bool {
         match self {
-            ChangeRefused::TooEarly
-            | ChangeRefused::Underway { .. }
-            | ChangeRefused::Transferring
-            | ChangeRefused::NoMajority
-            | ChangeRefused::Damaged => true,
-            ChangeRefused::Behind { learns, .. } => *learns,
-            ChangeRefused::Copies { is_retryable, .. } => *is_retryable,
-            ChangeRefused::NotLeader { .. } | ChangeRefused::Other { .. } | ChangeRefused::Invalid(_) => {
-                false
-            }
+            ChangeRejected::LeaderNotReady
+            | ChangeRejected::InProgress { .. }
+            | ChangeRejected::Transferring
+            | ChangeRejected::NoMajority
+            | ChangeRejected::Corrupt => true,
+            ChangeRejected::NotCaughtUp { is_learner, .. } => *is_learner,
+            ChangeRejected::TooFewStateCopies { is_retryable, .. } => *is_retryable,
+            ChangeRejected::NotLeader { .. }
+            | ChangeRejected::ConfigurationMismatch { .. }
+            | ChangeRejected::Invalid(_) => false,
         }
     }
 }
@@ -157,17 +159,17 @@ mod tests {
 
     fn sample() -> Reconfiguration {
         let nodes = |ids: &[u64]| ids.iter().map(|id| NodeId(*id)).collect::<Vec<_>>();
-        let configuration = Configuration::new(nodes(&[1, 2, 3])).changed(
+        let configuration = Configuration::new(nodes(&[1, 2, 3])).with_members(
             Position::new(Index(9), Generation(2)),
             &nodes(&[2, 3, 4]),
             &nodes(&[1, 5]),
         );
         let replaces = Position::new(Index(7), Generation(2));
-        Reconfiguration { replaces, configuration, recovers: false }
+        Reconfiguration { replaces, configuration, is_recovery: false }
     }
 
     #[test]
-    fn what_is_encoded_comes_back() {
+    fn encoding_round_trips_and_rejects_truncation() {
         let bytes = sample().encode();
         assert_eq!(Reconfiguration::decode(&bytes), Ok(sample()));
         for len in 0..bytes.len() {
@@ -176,15 +178,16 @@ mod tests {
     }
 
     #[test]
-    fn newcomers_come_back_and_unknown_numbers_are_refused() {
+    fn joined_nodes_round_trip_and_bad_headers_are_rejected() {
         let joined_node = JoinedNode { node: NodeId(6), incarnation: tidelog_types::Incarnation(66) };
         let at = Position::new(Index(12), Generation(2));
         let Reconfiguration { configuration, .. } = sample();
         let (voters, learners) = (configuration.voters().to_vec(), [NodeId(1), NodeId(5), NodeId(6)]);
-        let configuration = configuration.left().changed_with(at, &voters, &learners, &[joined_node]);
-        let with = Reconfiguration { configuration, ..sample() };
-        let mut bytes = with.encode();
-        assert_eq!(Reconfiguration::decode(&bytes), Ok(with));
+        let configuration =
+            configuration.leave_joint().with_joined_members(at, &voters, &learners, &[joined_node]);
+        let with_joined_node = Reconfiguration { configuration, ..sample() };
+        let mut bytes = with_joined_node.encode();
+        assert_eq!(Reconfiguration::decode(&bytes), Ok(with_joined_node));
         bytes[8] = 2;
         assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Contradiction("members")));
         bytes[0] = 4;
@@ -192,28 +195,32 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_leaves_one_new_member() {
+    fn recovery_entry_has_single_new_voter() {
         let at = Position::new(Index(12), Generation(70_000));
-        let configuration = sample().configuration.recovered(at, NodeId(3), &[]);
-        let recovery = Reconfiguration { configuration, recovers: true, ..sample() };
+        let configuration = sample().configuration.after_recovery(at, NodeId(3), &[]);
+        let recovery = Reconfiguration { configuration, is_recovery: true, ..sample() };
         assert_eq!(Reconfiguration::decode(&recovery.encode()), Ok(recovery.clone()));
         let member = recovery.configuration.member(NodeId(3)).unwrap();
-        assert_eq!((recovery.configuration.members(), member.added), (vec![NodeId(3)], at));
+        assert_eq!((recovery.configuration.members(), member.added_at), (vec![NodeId(3)], at));
         let before = sample().configuration;
-        let configuration = before.recovered(at, NodeId(3), &[&before.members()[..], &[NodeId(99)]].concat());
+        let configuration =
+            before.after_recovery(at, NodeId(3), &[&before.members()[..], &[NodeId(99)]].concat());
         assert_eq!((configuration.voters(), configuration.members()), (&[NodeId(3)][..], before.members()));
         assert!(
             configuration.learners().iter().all(|node| configuration.member(*node) == before.member(*node))
         );
-        let with_learners = Reconfiguration { configuration, recovers: true, ..sample() };
+        let with_learners = Reconfiguration { configuration, is_recovery: true, ..sample() };
         assert_eq!(Reconfiguration::decode(&with_learners.encode()), Ok(with_learners));
-        let many = Reconfiguration { recovers: true, ..sample() };
-        assert_eq!(Reconfiguration::decode(&many.encode()), Err(DecodeError::Contradiction("members")));
+        let many_voters = Reconfiguration { is_recovery: true, ..sample() };
+        assert_eq!(
+            Reconfiguration::decode(&many_voters.encode()),
+            Err(DecodeError::Contradiction("members"))
+        );
     }
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_verdict(at in 0usize..200, byte: u8, random in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn decode_never_panics_on_arbitrary_bytes(at in 0usize..200, byte: u8, random in proptest::collection::vec(any::<u8>(), 0..80)) {
             let mut bytes = sample().encode();
             let at = at % bytes.len();
             bytes[at] = byte;

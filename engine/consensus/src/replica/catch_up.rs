@@ -1,157 +1,171 @@
-//! Catching up: a replica that needs entries which no peer keeps restarts its log after a base.
+//! Catch-up: a replica that needs entries which no peer retains restarts its log after a snapshot point.
 //!
-//! **From its leader.** If the leader's log no longer has the entries that a peer needs, the peer gets the base of that
-//! log ([`crate::Base`]): the position before the log start, and the state there. The peer restarts its log after that
-//! entry in one durable step, and answers as it would answer an append. So the answer is sent only when the step is
-//! durable, a late or duplicate base is answered and changes nothing, and ordinary appends follow. The leader repeats
-//! an unanswered base with growing pauses ([`super::progress`]).
+//! **From its leader.** If the leader's log no longer has the entries that a peer needs, the peer gets that log's
+//! snapshot point ([`crate::SnapshotPoint`]): the position before the log start, and the partition's state there. The
+//! peer restarts its log after that entry in one durable log operation, and replies as it would to an append. So the
+//! reply is sent only once the operation is durable, a late or duplicate snapshot point is acknowledged but changes
+//! nothing, and ordinary appends follow. The leader resends an unacknowledged snapshot point with increasing backoff
+//! ([`super::progress`]).
 //!
-//! **From any peer.** A replica that lost entries which no peer keeps also asks for a base. It accepts one from a
-//! non-leader only if its own log contains the base's entry. Then only the start of its log changes.
+//! **From any peer.** A replica that has lost entries which no peer retains also requests a snapshot point. It accepts
+//! one from a non-leader only if its own log contains the snapshot point's entry, in which case only the start of its
+//! log changes.
 //!
-//! **After a snapshot.** A state machine would miss the entries before a base. A leader with a state machine therefore
-//! only reports that the peer is too far behind. The peer's shard then fetches a snapshot from any replica that has
-//! one. The log restarts after it ([`crate::Input::Snapshot`]), in the same durable step that commits the snapshot.
+//! **After a snapshot.** A snapshot point carries no state machine data, so a state machine would miss the entries
+//! before it. A leader with a state machine therefore only reports that the peer is too far behind. The peer's shard
+//! then fetches a snapshot from any replica that has one. The log restarts after the snapshot
+//! ([`crate::Input::Snapshot`]), in the same durable operation that commits the snapshot.
 //!
-//! **With both.** A log that has settings keeps its records from the log start on, whatever a snapshot covers. So its
-//! peer gets a base even if it has a state machine, also for damage. The shard marks a fetched snapshot once the log has
-//! reached it.
+//! **With both.** A log that has settings (any log but the consistent core's) retains its records from the log start
+//! on, regardless of what a snapshot covers. Its peer therefore gets a snapshot point even if it has a state machine,
+//! including when it repairs corruption. The shard commits a fetched snapshot once the log has reached it.
 //!
-//! Everything up to a base is committed. An entry at or below the own high-water mark is never replaced by
-//! another one: a base that contradicts it is refused.
+//! Everything up to a snapshot point is committed. An entry at or below the local high-water mark is never replaced, so
+//! a snapshot point that contradicts such an entry is rejected.
 
 use super::pending_marks::ReplacedLog;
-use super::{Marks, Replica, RoleState};
+use super::{Replica, RoleState, Watermarks};
 use crate::PartitionState;
 use crate::effects::{Effects, LogOpKind};
 use crate::membership::Member;
-use crate::message::{Append, Entries, FreeMessage};
-use crate::state::base::{self, Base};
+use crate::message::{Append, Entries, ImmediateMessage};
 use crate::state::snapshot_meta::SnapshotMeta;
+use crate::state::snapshot_point::{self, SnapshotPoint};
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
 impl Replica {
-    /// Whether this replica can supply a base in place of the entries that it has removed.
-    pub(super) fn can_supply_base(&self) -> bool {
-        let start = self.base_index();
+    /// Whether this replica can supply a snapshot point in place of the entries that it has removed.
+    pub(super) fn can_supply_snapshot_point(&self) -> bool {
+        let start = self.snapshot_point_index();
         !self.restarts_at_snapshot(self.log.committed_state())
             && start > Index::ZERO
-            && start >= self.log.base().index
+            && start >= self.log.snapshot_point().index
     }
 
-    /// Returns the entry before the log start. A restart may have lost the commit of the log start, and a new commit
-    /// may need the peer. Removed entries that no snapshot covers prove that it lies behind them (invariant 10).
-    fn base_index(&self) -> Index {
-        let (known, removed) = (self.log.starts().committed().prev(), self.log.base().index);
-        if removed > self.log.snapshot().index { known.max(removed) } else { known }
+    /// Returns the index of the entry before the log start. A restart may have lost the knowledge that the log start
+    /// was committed, and committing it again may need the very peer that is catching up. But removed entries that no
+    /// snapshot covers prove that the log start is after them (invariant 10).
+    fn snapshot_point_index(&self) -> Index {
+        let (before_log_start, removed) =
+            (self.log.log_starts().committed().prev(), self.log.snapshot_point().index);
+        if removed > self.log.snapshot().index { before_log_start.max(removed) } else { before_log_start }
     }
 
-    /// Whether a log with this state is caught up by a snapshot alone, without the records that the snapshot covers.
+    /// Whether a log with this state catches up from a snapshot alone, without the records that the snapshot covers.
     fn restarts_at_snapshot(&self, state: &PartitionState) -> bool {
-        self.environment.has_state_machine && !state.keeps_entries()
+        self.environment.has_state_machine && !state.retains_entries()
     }
 
-    /// Returns the base of this log, or `None` if there is none now. The base is at the
-    /// entry before the log start, or at `removed`, the last entry that the requester has removed, if that is higher.
-    pub fn base(&self, removed: Index) -> Option<Base> {
-        let (mut start, covered) = (self.base_index(), self.log.snapshot().index);
-        if self.environment.has_state_machine && covered >= self.log.base().index {
-            // The peer can then use the snapshot that exists.
+    /// Returns this log's snapshot point, or `None` if none is available now. The snapshot point is at the entry before
+    /// the log start, or at `removed` (the last entry that the requester has removed) if that is higher.
+    pub fn snapshot_point(&self, removed: Index) -> Option<SnapshotPoint> {
+        let (mut start, covered) = (self.snapshot_point_index(), self.log.snapshot().index);
+        if self.environment.has_state_machine && covered >= self.log.snapshot_point().index {
+            // Go no further than the existing snapshot, so that the peer can use it.
             start = start.min(covered);
-        } else if self.environment.is_plain {
-            start = start.min(self.log.base().index);
+        } else if self.environment.is_log_only {
+            start = start.min(self.log.snapshot_point().index);
         }
         let start = start.max(removed);
         // The requester knows that its removed entries were committed. This replica may not know that yet.
-        let end = self.log.high_water().max(removed).min(self.counted());
+        let end = self.log.high_water().max(removed).min(self.counted_index());
         if self.restarts_at_snapshot(self.log.committed_state())
             || start == Index::ZERO
             || start > end
-            || self.pending.has_base()
+            || self.pending_marks.has_snapshot_point()
         {
             return None;
         }
         let start = Position::new(start, self.log.generation_at(start)?);
         let configuration = self.configuration_at(start.index)?;
-        let told = self.log.meta_at(end, self.membership.initial())?;
-        let log_start = self.log.starts().committed().min(start.index.next());
-        // Only the entries of a faulty leader can exceed the bound.
-        Some(Base::new(start, log_start, configuration, told))
-            .filter(|it| it.encode().len() <= base::BYTES_MAX)
+        let snapshot_meta = self.log.snapshot_meta_at(end, self.membership.initial())?;
+        let log_start = self.log.log_starts().committed().min(start.index.next());
+        // Only entries from a faulty leader can make the encoding exceed the size limit.
+        Some(SnapshotPoint::new(start, log_start, configuration, snapshot_meta))
+            .filter(|it| it.encode().len() <= snapshot_point::BYTES_MAX)
     }
 
     /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
-    /// [`Self::take_append`]. If there is no base, the peer needs a snapshot.
-    /// `has_room` says whether the channel takes a message now.
+    /// [`Self::take_append`]. If no snapshot point is returned with the message, the peer needs a snapshot. `has_room`
+    /// says whether the channel can accept a message now.
     #[inline]
-    pub fn take_base(
+    pub fn take_snapshot_point(
         &mut self,
         clock: Clock,
         peer: NodeId,
         has_room: impl FnOnce() -> bool,
-    ) -> Option<(FreeMessage, Option<Base>)> {
+    ) -> Option<(ImmediateMessage, Option<SnapshotPoint>)> {
         let RoleState::Leader(leader) = &self.state else { return None };
         let progress = leader.progress.get(peer)?;
-        let needs_removed_entries = progress.next() <= self.log.base().index || progress.wants_base();
-        if needs_removed_entries && has_room() { self.offer_base(clock, peer) } else { None }
+        let needs_removed_entries =
+            progress.next() <= self.log.snapshot_point().index || progress.needs_snapshot_point();
+        if needs_removed_entries && has_room() { self.offer_snapshot_point(clock, peer) } else { None }
     }
 
     #[cold]
-    fn offer_base(&mut self, clock: Clock, peer: NodeId) -> Option<(FreeMessage, Option<Base>)> {
-        let begin = self.log.base().index;
+    fn offer_snapshot_point(
+        &mut self,
+        clock: Clock,
+        peer: NodeId,
+    ) -> Option<(ImmediateMessage, Option<SnapshotPoint>)> {
+        let last_removed = self.log.snapshot_point().index;
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let round = leader.round;
         let progress = leader.progress.get_mut(peer)?;
-        progress.clamp_next_above(begin, clock.now);
-        if !progress.wants_base() {
+        progress.clamp_next_above(last_removed, clock.now);
+        if !progress.needs_snapshot_point() {
             return None;
         }
-        let base = self.base(Index::ZERO);
-        // A snapshot would drop records that the peer is to keep, and there is a base when the own disk has caught up.
-        if base.is_none() && self.can_supply_base() && self.counted() < self.log.high_water() {
+        let point = self.snapshot_point(Index::ZERO);
+        // A snapshot would drop records that the peer must retain, and a snapshot point will be available once the
+        // local disk has caught up.
+        if point.is_none() && self.can_supply_snapshot_point() && self.counted_index() < self.log.high_water()
+        {
             return None;
         }
         let RoleState::Leader(leader) = &mut self.state else { return None };
-        leader.progress.get_mut(peer)?.note_base_sent(clock.now);
-        Some((FreeMessage::Base { generation: self.generation, round }, base))
+        leader.progress.get_mut(peer)?.on_snapshot_point_sent(clock.now);
+        Some((ImmediateMessage::SnapshotPoint { generation: self.generation, round }, point))
     }
 
-    /// Handles a base from a leader.
-    pub(super) fn on_base(
+    /// Handles a snapshot point from a leader.
+    pub(super) fn on_snapshot_point(
         &mut self,
         clock: Clock,
         from: Member,
         generation: Generation,
         round: u64,
-        base: Option<&Base>,
+        point: Option<&SnapshotPoint>,
         effects: &mut Effects,
     ) {
-        let Some(base) = base else { return self.on_snapshot_needed(clock, from, generation, effects) };
-        if base.told.position.generation > generation {
-            return self.incidents.note_malformed("a base of a later generation than its sender's");
+        let Some(point) = point else { return self.on_snapshot_needed(clock, from, generation, effects) };
+        if point.snapshot_meta.position.generation > generation {
+            return self
+                .incidents
+                .record_malformed("a snapshot point with a later generation than its sender's");
         }
-        let start = base.start;
-        let has = start.index <= self.log.base().index || self.log.contains(start);
-        if !has && generation >= self.generation && !self.excluded {
-            if self.restarts_at_snapshot(base.told.state()) {
+        let start = point.start;
+        let has_entry = start.index <= self.log.snapshot_point().index || self.log.contains(start);
+        if !has_entry && generation >= self.generation && !self.excluded {
+            if self.restarts_at_snapshot(point.snapshot_meta.state()) {
                 return self.on_snapshot_needed(clock, from, generation, effects);
             }
-            if let Some(index) = self.log.contradicted_by_base(base) {
+            if let Some(index) = self.log.contradicted_by_snapshot_point(point) {
                 return self.report_contradiction(from.node, generation, index, effects);
             }
             if !self.accept_leader(clock, from.node, generation, effects) {
                 return;
             }
-            self.restart_after(clock, base, false, effects);
-            tidelog_types::Branch::BaseInstalled.mark();
+            self.restart_after(clock, point, false, effects);
+            tidelog_types::Branch::SnapshotPointInstalled.mark();
         }
-        // The rest is handled like an empty append after the base.
+        // The rest is handled like an empty append after the snapshot point.
         let append =
-            Append { generation, prev: start, count: 0, high_water: start.index, round, frees: false };
-        self.on_append(clock, from, &append, Entries::plain(&[]), effects);
+            Append { generation, prev: start, count: 0, high_water: start.index, round, frees_space: false };
+        self.on_append(clock, from, &append, Entries::from_metas(&[]), effects);
     }
 
-    /// Handles a leader's report that it has removed the entries needed next, and that a base is not enough.
+    /// Handles a leader's report that it has removed the entries needed next, and that a snapshot point is not enough.
     fn on_snapshot_needed(
         &mut self,
         clock: Clock,
@@ -167,122 +181,166 @@ impl Replica {
         }
     }
 
-    /// Handles the word of `from` that `entry` is committed. One leader has made all entries of that generation, so those up
-    /// to `entry` are committed here too, with all before them (invariant 3).
+    /// Handles a report by `from` that `entry` is committed. A single leader created all entries of that generation, so
+    /// the local entries of that generation up to `entry` are committed too, along with all earlier entries (invariant
+    /// 3).
     ///
-    /// A restart may lower the high-water mark, and a snapshot covers no entry above it. Peers without a state may need that
-    /// snapshot before a leader can be elected. A leader commits only by counting (R15).
+    /// This is needed because a restart may lower the high-water mark, and a snapshot covers no entry above it. Peers
+    /// without the state may need that snapshot before a leader can be elected. A leader ignores the report, because it
+    /// commits only by counting acknowledgements (R15).
     pub(super) fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
         // A candidate may be about to truncate entries that it has lost.
-        let is_whole = self.log.first_unusable().is_none();
-        let shared = self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
-        if let Some(shared) =
-            shared.filter(|_| is_whole && !self.is_leader() && self.repair_sources().contains(&from))
+        let is_intact = self.log.first_unusable().is_none();
+        let last_common =
+            self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
+        if let Some(last_common) =
+            last_common.filter(|_| is_intact && !self.is_leader() && self.repair_sources().contains(&from))
         {
-            self.commit(shared.index, effects);
+            self.commit(last_common.index, effects);
         }
     }
 
-    /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk.
-    /// A snapshot that is of no use here is ignored.
-    pub(super) fn install(&mut self, clock: Clock, meta: &SnapshotMeta, from: NodeId, effects: &mut Effects) {
+    /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk. A
+    /// snapshot that this replica cannot use is ignored.
+    pub(super) fn install_snapshot(
+        &mut self,
+        clock: Clock,
+        meta: &SnapshotMeta,
+        from: NodeId,
+        effects: &mut Effects,
+    ) {
         let covered = meta.position();
-        let of_use = covered.index > self.log.snapshot().index.max(self.log.base().index);
-        if !of_use || self.is_leader() || self.excluded || self.status().raising || self.status().marking {
+        let is_newer = covered.index > self.log.snapshot().index.max(self.log.snapshot_point().index);
+        if !is_newer
+            || self.is_leader()
+            || self.excluded
+            || self.status().low_water_pending
+            || self.status().snapshot_mark_pending
+        {
             return;
         }
-        let base = Base::of_snapshot(meta);
-        if self.log.contradicted_by_base(&base).is_some() {
+        let point = SnapshotPoint::from_snapshot(meta);
+        if self.log.contradicted_by_snapshot_point(&point).is_some() {
             return;
         }
         if self.log.contains(covered) {
-            return self.compact_to_base(clock, &base, true, effects);
+            return self.compact_to_snapshot_point(clock, &point, true, effects);
         }
         if covered.index <= self.log.high_water() {
             return;
         }
-        // A log holds no entry of a generation above its hard state.
+        // A log never holds an entry of a generation above its hard state.
         if covered.generation > self.generation {
             self.save_hard_state(clock, covered.generation, None, effects);
         }
         // The leader's snapshot matches the leader's log. Another replica's snapshot was not compared with that log.
         let verified = if self.contact.leader() == Some(from) { covered.index } else { self.verified };
-        self.restart_after(clock, &base, true, effects);
+        self.restart_after(clock, &point, true, effects);
         self.verified = verified;
         tidelog_types::Branch::SnapshotInstalled.mark();
     }
 
-    /// Restarts the log after a base. Each dropped entry is either covered by the base or will never be committed.
-    fn restart_after(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
-        let start = base.start;
-        // Invariant 8: the base was compared with the committed entries before.
+    /// Restarts the log after a snapshot point. Each dropped entry is either covered by the snapshot point or will
+    /// never be committed.
+    fn restart_after(
+        &mut self,
+        clock: Clock,
+        point: &SnapshotPoint,
+        has_snapshot: bool,
+        effects: &mut Effects,
+    ) {
+        let start = point.start;
+        // Invariant 8: the caller has already compared the snapshot point with the committed entries.
         assert!(
             start.index > self.log.high_water(),
-            "a base replaces nothing that is committed here: {start:?}"
+            "a snapshot point must not replace committed entries: {start:?}"
         );
-        let before = self.marks();
-        let marks = Marks { durable: before.durable.min(before.high_water), ..before };
+        let before = self.watermarks();
+        let watermarks = Watermarks { durable: before.durable.min(before.high_water), ..before };
         let log_start = self.log_start();
-        self.log.restart(base);
+        self.log.reset_to(point);
         self.verified = start.index;
         self.tickets.truncate(Index::ZERO);
 
-        self.follow_configuration(clock.now);
-        self.clear_snapshot_need();
-        let ticket =
-            self.order(LogOpKind::Base { start, keeps: false, snapshot, base: base.encode() }, effects);
-        self.pending.set_base(ticket, snapshot.then_some(start), ReplacedLog { marks, log_start });
+        self.refresh_configuration(clock.now);
+        self.clear_needs_snapshot();
+        let ticket = self.emit_log_op(
+            LogOpKind::SnapshotPoint { start, retains_suffix: false, has_snapshot, encoded: point.encode() },
+            effects,
+        );
+        self.pending_marks.set_snapshot_point(
+            ticket,
+            has_snapshot.then_some(start),
+            ReplacedLog { watermarks, log_start },
+        );
     }
 
-    /// Returns the last removed index if a base would restore lost state or allow damaged entries to be dropped.
-    /// Otherwise returns `None`. Damage may hide the log's settings, so a replica with a state machine asks too.
+    /// Returns the last removed index if a snapshot point would restore lost state or allow corrupt entries to be
+    /// dropped, and `None` otherwise. Corruption may hide the log's settings, so a replica with a state machine
+    /// requests one too.
     #[inline(always)]
-    pub fn base_wanted(&self) -> Option<Index> {
-        let removed = self.log.base().index;
-        let wanted = self.log.has_forgotten() && !self.environment.has_state_machine || self.log.is_damaged();
-        (wanted && !self.excluded).then_some(removed)
+    pub fn needed_snapshot_point(&self) -> Option<Index> {
+        let removed = self.log.snapshot_point().index;
+        let is_needed = self.log.has_removed_unknown_entries() && !self.environment.has_state_machine
+            || self.log.is_corrupt();
+        (is_needed && !self.excluded).then_some(removed)
     }
 
-    /// Handles a requested base from a peer. It is accepted if it is at an entry of this log, and it
-    /// restores lost state or allows damaged entries to be dropped.
-    pub(super) fn recover(&mut self, clock: Clock, base: &Base, effects: &mut Effects) {
-        let (start, removed) = (base.start, self.log.base().index);
-        let there = self.log.contains(start);
-        // No entry that readers may see is dropped.
-        let allowed = (start.index <= removed || start.index < base.told.log_start)
-            && !self.restarts_at_snapshot(base.told.state());
-        let helps =
-            self.log.has_forgotten() || self.log.damaged_from(Index(1)).is_some_and(|at| at <= start.index);
-        let wanted = self.base_wanted().is_some() && helps && !self.status().raising;
-        if !there || !allowed || !wanted || self.log.contradicted_by_base(base).is_some() {
+    /// Handles a snapshot point that was requested from a peer. It is accepted if it is at an entry of this log, and if
+    /// it restores lost state or allows corrupt entries to be dropped.
+    pub(super) fn on_fetched_snapshot_point(
+        &mut self,
+        clock: Clock,
+        point: &SnapshotPoint,
+        effects: &mut Effects,
+    ) {
+        let (start, removed) = (point.start, self.log.snapshot_point().index);
+        let has_entry = self.log.contains(start);
+        // Never drop an entry that is visible to readers.
+        let is_allowed = (start.index <= removed || start.index < point.snapshot_meta.log_start)
+            && !self.restarts_at_snapshot(point.snapshot_meta.state());
+        let is_useful = self.log.has_removed_unknown_entries()
+            || self.log.corrupt_from(Index(1)).is_some_and(|first_corrupt| first_corrupt <= start.index);
+        let is_needed =
+            self.needed_snapshot_point().is_some() && is_useful && !self.status().low_water_pending;
+        if !has_entry || !is_allowed || !is_needed || self.log.contradicted_by_snapshot_point(point).is_some()
+        {
             return;
         }
-        self.compact_to_base(clock, base, false, effects);
+        self.compact_to_snapshot_point(clock, point, false, effects);
     }
 
-    /// Drops all entries up to a base whose entry is in this log, and takes their effects from the base. Does nothing
-    /// if the base contradicts the log.
-    fn compact_to_base(&mut self, clock: Clock, base: &Base, snapshot: bool, effects: &mut Effects) {
-        let start = base.start;
-        if !self.log.recall_base(base) {
+    /// Drops all entries up to a snapshot point whose entry is in this log, and takes their effects from the snapshot
+    /// point. Does nothing if the snapshot point contradicts the log.
+    fn compact_to_snapshot_point(
+        &mut self,
+        clock: Clock,
+        point: &SnapshotPoint,
+        has_snapshot: bool,
+        effects: &mut Effects,
+    ) {
+        let start = point.start;
+        if !self.log.resolve_from_snapshot_point(point) {
             return;
         }
-        self.commit(self.log.committed_by(base), effects);
-        self.follow_configuration(clock.now);
+        self.commit(self.log.committed_by(point), effects);
+        self.refresh_configuration(clock.now);
         let first = start.index.next();
-        self.clear_snapshot_need();
-        let ticket =
-            self.order(LogOpKind::Base { start, keeps: true, snapshot, base: base.encode() }, effects);
-        if snapshot {
-            self.pending.set_snapshot(ticket, start);
+        self.clear_needs_snapshot();
+        let ticket = self.emit_log_op(
+            LogOpKind::SnapshotPoint { start, retains_suffix: true, has_snapshot, encoded: point.encode() },
+            effects,
+        );
+        if has_snapshot {
+            self.pending_marks.set_snapshot(ticket, start);
         }
-        self.pending.set_low_water(ticket, first);
-        tidelog_types::Branch::LogKeptBehindBase.mark();
+        self.pending_marks.set_low_water(ticket, first);
+        tidelog_types::Branch::LogRetainedAfterSnapshotPoint.mark();
     }
 
     /// Records that the log can continue without a peer's snapshot.
-    pub(super) fn clear_snapshot_need(&mut self) {
-        if let Some(incidents) = self.incidents.used() {
+    pub(super) fn clear_needs_snapshot(&mut self) {
+        if let Some(incidents) = self.incidents.allocated_mut() {
             incidents.needs_snapshot = None;
         }
     }

@@ -1,25 +1,25 @@
-//! Following: a replica takes entries from a leader, and confirms the durable ones.
+//! The follower role: a replica accepts entries from a leader, and acknowledges them once they are durable.
 //!
-//! An append matches if this log has the preceding entry. The log is then known to equal the leader's up to the
-//! append's end (`verified`). Conflicting entries are truncated, and missing ones are written. Only verified entries
-//! may be committed here, whatever high-water mark the leader sends. A confirmation waits for the ticket that makes its
-//! entries durable. Nothing at or below the high-water mark is ever truncated. A follower does not see the entries'
-//! bytes, which were verified earlier.
+//! An append matches if this log has the preceding entry. The log is then known to equal the leader's up to the end of
+//! the append (`verified`). Conflicting entries are truncated, and missing entries are written. Only verified entries
+//! may be committed here, regardless of the high-water mark that the leader sends. An acknowledgement waits for the
+//! ticket of the WAL write that makes its entries durable. Nothing at or below the high-water mark is ever truncated.
+//! This code never sees the entries' bytes, which the shard has already verified.
 
 use super::{Replica, RoleState};
 use crate::codec::NUMBER_MAX;
 use crate::config::Settings;
-use crate::effects::{Effects, LogOpKind, Outgoing, TroubleEvent};
+use crate::effects::{Anomaly, Effects, LogOpKind, Outgoing};
 use crate::membership::Member;
-use crate::message::{Append, AssertingMessage, Entries, FreeMessage};
-use crate::proposal::Refused;
+use crate::message::{Append, AssertingMessage, Entries, ImmediateMessage};
+use crate::proposal::Rejection;
 use tidelog_types::{
     BatchHead, Clock, Control, EntryMeta, Generation, Import, Index, Monotonic, NodeId, Position, RecordKind,
     ReplicatedMs, Ticket,
 };
 
 /// The highest accepted timestamp: the end of the year 9999. No majority of clocks can show a later time, and
-/// replicated time could never go back from it.
+/// replicated time could never recover from such a value because it never decreases.
 const TIMESTAMP_MAX: ReplicatedMs = ReplicatedMs(253_402_300_799_999);
 
 impl Replica {
@@ -28,69 +28,78 @@ impl Replica {
         clock: Clock,
         from: Member,
         append: &Append,
-        came: Entries<'_>,
+        received: Entries<'_>,
         effects: &mut Effects,
     ) {
-        let entries = came.metas;
+        let entries = received.metas;
         let Append { generation, prev, round, .. } = *append;
         if !is_well_formed(append, entries) {
-            self.incidents.note_malformed("an append whose entries do not fit together");
+            self.incidents.record_malformed("an append whose entries are inconsistent");
             return;
         }
         if self.excluded {
             return;
         }
         if generation < self.generation {
-            // The refusal carries the generation that deposes the sender.
-            let message = AssertingMessage::AppendRefused {
+            // The rejection carries the newer generation, which deposes the sender.
+            let message = AssertingMessage::AppendRejected {
                 generation: self.generation,
                 prev: prev.index,
                 hint: Position::ZERO,
                 round: 0,
-                damaged: false,
+                corrupt: false,
             };
             return self.send_after_ticket(from, Ticket(0), message, effects);
         }
-        let base = self.log.base();
-        let fits = behind_base(prev, entries, base);
-        let at = match &fits {
+        let snapshot_point = self.log.snapshot_point();
+        let suffix = after_snapshot_point(prev, entries, snapshot_point);
+        let conflict = match &suffix {
             Some((prev, entries)) => self.log.contradicted_by_append(*prev, entries),
-            // The append contradicts the base, which was committed here.
-            None => Some(base.index),
+            // The append contradicts the snapshot point, which is committed here.
+            None => Some(snapshot_point.index),
         };
-        if let Some(index) = at {
+        if let Some(index) = conflict {
             return self.report_contradiction(from.node, generation, index, effects);
         }
-        let Some((prev, entries)) = fits else { return };
+        let Some((prev, entries)) = suffix else { return };
         if !self.accept_leader(clock, from.node, generation, effects) {
             return;
         }
         if !self.log.contains(prev) {
-            let hint = self.log.generations().last_within(prev).unwrap_or(base);
-            let message =
-                AssertingMessage::AppendRefused { generation, prev: prev.index, hint, round, damaged: false };
+            let hint = self.log.generations().last_within(prev).unwrap_or(snapshot_point);
+            let message = AssertingMessage::AppendRejected {
+                generation,
+                prev: prev.index,
+                hint,
+                round,
+                corrupt: false,
+            };
             return self.send_after_ticket(from, Ticket(0), message, effects);
         }
-        if !self.take(clock, Entries { metas: entries, ..came }, effects) {
-            self.incidents.note_malformed(
-                "an append that this leader's own earlier ones, its offsets or its sessions contradict",
+        if !self.append_entries(clock, Entries { metas: entries, ..received }, effects) {
+            self.incidents.record_malformed(
+                "an append that contradicts this leader's earlier appends, offsets or sessions",
             );
             return;
         }
-        let end = append.prev.index.plus(append.count).max(base.index);
-        self.clear_snapshot_need();
+        let end = append.prev.index.plus(append.count).max(snapshot_point.index);
+        self.clear_needs_snapshot();
         self.verified = self.verified.max(end);
-        self.has_been_current |= append.high_water <= self.verified;
+        self.has_caught_up |= append.high_water <= self.verified;
         self.commit(append.high_water.min(self.verified), effects);
         self.notify_former_members(effects);
-        // Confirm only up to this append's end, so that the reply waits for no later writes.
+        // Acknowledge only up to the end of this append, so that the reply does not wait for later writes.
         let (matched, ticket) = self.confirmable(end);
         let message = if matched < prev.index {
-            // An earlier entry is damaged, and uncommitted entries cannot be confirmed across it. The leader must
-            // resend from there, which also repairs the damage.
-            let hint = self.log.generations().last_within(Position::new(matched, generation)).unwrap_or(base);
-            tidelog_types::Branch::AppendBehindDamage.mark();
-            AssertingMessage::AppendRefused { generation, prev: prev.index, hint, round, damaged: true }
+            // An earlier entry is corrupt, and uncommitted entries after it cannot be acknowledged. The leader must
+            // resend from there, which also repairs the corruption.
+            let hint = self
+                .log
+                .generations()
+                .last_within(Position::new(matched, generation))
+                .unwrap_or(snapshot_point);
+            tidelog_types::Branch::AppendAfterCorruption.mark();
+            AssertingMessage::AppendRejected { generation, prev: prev.index, hint, round, corrupt: true }
         } else {
             AssertingMessage::AppendReply { generation, matched, round }
         };
@@ -117,17 +126,17 @@ impl Replica {
             if !self.accept_leader(clock, from.node, generation, effects) {
                 return;
             }
-            self.has_been_current |= high_water <= self.verified;
+            self.has_caught_up |= high_water <= self.verified;
             self.commit(high_water.min(self.verified), effects);
             self.notify_former_members(effects);
-            let matched = self.verified.min(self.counted());
+            let matched = self.verified.min(self.counted_index());
             AssertingMessage::HeartbeatReply { generation, round, matched, wall, disk }
         };
         self.send_after_ticket(from, Ticket(0), message, effects);
     }
 
-    /// Accepts `from` as the leader of `generation`, which must not be below the own one. Returns false if that
-    /// generation already has another leader, which no correct peer claims.
+    /// Accepts `from` as the leader of `generation`, which must not be below the local generation. Returns false if
+    /// that generation already has a different leader, which a correct peer never claims.
     #[inline(always)]
     pub(super) fn accept_leader(
         &mut self,
@@ -140,19 +149,19 @@ impl Replica {
             self.save_hard_state(clock, generation, None, effects);
         }
         if self.contact.leader().is_some_and(|leader| leader != from) {
-            self.incidents.note_malformed("a second leader of one generation");
+            self.incidents.record_malformed("a second leader of one generation");
             return false;
         }
         self.timer.end_expediting();
         if !matches!(self.state, RoleState::Follower) {
             self.step_down(clock, effects);
         }
-        if self.contact.note_message(from, clock.now) {
+        if self.contact.on_leader_message(from, clock.now) {
             effects.role_changed = true;
-            self.await_leader(clock);
+            self.reset_election_timer(clock);
         }
-        self.timer.run_from(clock.now);
-        if let Some(notices) = self.notices.used() {
+        self.timer.restart_from(clock.now);
+        if let Some(notices) = self.removal_notices.allocated_mut() {
             notices.clear_reports();
         }
         true
@@ -161,12 +170,12 @@ impl Replica {
     /// Reconciles the log with the entries of a matching append: skips known entries, truncates conflicting ones, and
     /// appends the rest. Returns false, and appends nothing, if no correct leader would send them.
     #[inline(always)]
-    fn take(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) -> bool {
-        let entries = came.metas;
-        let known = |entry: &&EntryMeta| self.log.contains(entry.position);
-        let (old, new) = entries.split_at(entries.iter().take_while(known).count());
-        if self.log.is_damaged() {
-            self.repair(clock, Entries { metas: old, ..came }, effects);
+    fn append_entries(&mut self, clock: Clock, received: Entries<'_>, effects: &mut Effects) -> bool {
+        let entries = received.metas;
+        let is_in_log = |entry: &&EntryMeta| self.log.contains(entry.position);
+        let (existing, new) = entries.split_at(entries.iter().take_while(is_in_log).count());
+        if self.log.is_corrupt() {
+            self.repair(clock, Entries { metas: existing, ..received }, effects);
         }
         let Some(first) = new.first().map(|entry| entry.position.index) else { return true };
         if first <= self.verified {
@@ -178,16 +187,16 @@ impl Replica {
         if first <= self.log.last().index {
             self.truncate(clock, first.prev(), effects);
         }
-        if !self.log.append_all(new, |index| came.change_at(index), self.membership.initial()) {
+        if !self.log.append_all(new, |index| received.change_at(index), self.membership.initial()) {
             return false;
         }
-        self.order(LogOpKind::Append { first, last: self.log.last().index }, effects);
-        self.follow_configuration(clock.now);
+        self.emit_log_op(LogOpKind::Append { first, last: self.log.last().index }, effects);
+        self.refresh_configuration(clock.now);
         true
     }
 
-    /// Reports a leader that lacks committed entries, which means that some replica has violated invariant 8. The local
-    /// entries are kept.
+    /// Reports a leader that is missing committed entries, which means that some replica has violated invariant 8. The
+    /// local entries are left untouched.
     #[cold]
     pub(super) fn report_contradiction(
         &mut self,
@@ -199,13 +208,13 @@ impl Replica {
         if self.incidents.contradicted != Some(generation) {
             self.incidents.contradicted = Some(generation);
             let high_water = self.log.high_water();
-            effects.trouble.push(TroubleEvent::Contradicted { leader, generation, index, high_water });
+            effects.anomalies.push(Anomaly::Contradicted { leader, generation, index, high_water });
         }
     }
 
     #[cold]
     pub(super) fn truncate(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {
-        // Invariant 8. An append was compared with the committed entries before.
+        // Invariant 8. The caller has already compared the append with the committed entries.
         assert!(
             keep >= self.log.high_water(),
             "partition {}: in generation {} the log is to be truncated at {}, at or below the high-water mark {}",
@@ -219,12 +228,12 @@ impl Replica {
         let generation = self.log.generation_at(keep).expect("a truncation keeps an entry of the log");
         self.log.truncate(keep);
         self.tickets.truncate(keep);
-        self.follow_configuration(clock.now);
-        self.order(LogOpKind::Truncate { keep: Position::new(keep, generation) }, effects);
+        self.refresh_configuration(clock.now);
+        self.emit_log_op(LogOpKind::Truncate { keep: Position::new(keep, generation) }, effects);
     }
 
-    /// Handles the leader's report that this replica lost a confirmed entry.
-    pub(super) fn on_lost(
+    /// Handles the leader's report that this replica has lost an entry that it had acknowledged.
+    pub(super) fn on_entries_lost(
         &mut self,
         from: NodeId,
         generation: Generation,
@@ -232,50 +241,59 @@ impl Replica {
         effects: &mut Effects,
     ) {
         // Believe only the current leader, and only if the entry is really missing here.
-        let leads = generation == self.generation && self.contact.leader() == Some(from);
-        if !leads || self.excluded || confirmed.generation > generation || !self.log.denies(confirmed) {
+        let is_from_leader = generation == self.generation && self.contact.leader() == Some(from);
+        if !is_from_leader
+            || self.excluded
+            || confirmed.generation > generation
+            || !self.log.denies(confirmed)
+        {
             return;
         }
         self.excluded = true;
-        effects.trouble.push(TroubleEvent::Excluded { confirmed });
+        effects.anomalies.push(Anomaly::Excluded { confirmed });
         tidelog_types::Branch::ReplicaExcluded.mark();
     }
 
-    /// Starts a linearizable read at a non-leader.
-    pub(super) fn ask_read_index(&mut self, request: u64) -> Result<(), Refused> {
-        assert!(!self.is_leader(), "a leader asks nobody");
-        self.follower_reads.push(request)
+    /// Starts a linearizable read on a non-leader.
+    pub(super) fn start_follower_read(&mut self, request_id: u64) -> Result<(), Rejection> {
+        assert!(!self.is_leader(), "a leader does not serve follower reads");
+        self.follower_reads.push(request_id)
     }
 
-    /// Returns the leader to ask, if reads are waiting and the leader is known.
+    /// Returns the leader to request a read index from, if reads are waiting and the leader is known.
     #[inline]
     fn read_index_target(&self) -> Option<Member> {
-        let asks =
-            self.follower_reads.allocated()?.wants_index() && matches!(self.state, RoleState::Follower);
+        let needs_index =
+            self.follower_reads.allocated()?.needs_index() && matches!(self.state, RoleState::Follower);
         self.contact
             .leader()
-            .filter(|_| asks && !self.excluded)
+            .filter(|_| needs_index && !self.excluded)
             .and_then(|leader| self.configuration().member(leader))
     }
 
-    /// Returns the time at which the next request is due.
+    /// Returns the time at which the next read-index request is due.
     #[inline]
     pub(super) fn read_index_deadline(&self) -> Monotonic {
         self.read_index_target().map_or(Monotonic(u64::MAX), |_| self.follower_reads.deadline())
     }
 
-    /// Returns the read-index request that is due now, if any. Call this at the end of a turn, so that the request
-    /// serves all reads of the turn.
+    /// Returns the read-index request that is due now, if any. Call this at the end of an event-loop tick, so that one
+    /// request serves all reads of that tick.
     #[inline]
-    pub fn take_read_index_request(&mut self, clock: Clock) -> Option<Outgoing<FreeMessage>> {
+    pub fn take_read_index_request(&mut self, clock: Clock) -> Option<Outgoing<ImmediateMessage>> {
         let to = self.read_index_target()?;
         let Settings { heartbeat, election_timeout, .. } = *self.config;
-        let number =
-            self.follower_reads.ask(clock.now, to.node, self.generation, heartbeat, election_timeout)?;
-        Some(Outgoing { to, message: FreeMessage::ReadIndex { run_id: self.run_id, number } })
+        let number = self.follower_reads.next_request(
+            clock.now,
+            to.node,
+            self.generation,
+            heartbeat,
+            election_timeout,
+        )?;
+        Some(Outgoing { to, message: ImmediateMessage::ReadIndex { run_id: self.run_id, number } })
     }
 
-    /// Handles the answer to a read-index request.
+    /// Handles the response to a read-index request.
     pub(super) fn on_read_index_reply(
         &mut self,
         clock: Clock,
@@ -285,7 +303,7 @@ impl Replica {
         effects: &mut Effects,
     ) {
         if run_id != self.run_id
-            || !self.follower_reads.answer(clock.now, from.node, number, index, self.config.heartbeat)
+            || !self.follower_reads.on_response(clock.now, from.node, number, index, self.config.heartbeat)
         {
             return;
         }
@@ -297,147 +315,182 @@ impl Replica {
         self.serve_follower_reads(effects);
     }
 
-    /// Answers the reads whose index is committed here.
+    /// Completes the reads whose read index is committed here.
     #[inline]
     pub(super) fn serve_follower_reads(&mut self, effects: &mut Effects) {
-        if let Some(reads) = self.follower_reads.used()
-            && !self.pending.has_base()
+        if let Some(reads) = self.follower_reads.allocated_mut()
+            && !self.pending_marks.has_snapshot_point()
             && !reads.is_empty()
         {
-            reads.reach(self.log.high_water(), effects);
+            reads.complete_up_to(self.log.high_water(), effects);
         }
     }
 
     /// Returns a time such that the entries committed here cover everything acknowledged before it, or `None` if no
-    /// such time is known. A follower relies only on answers to its own requests, because an unsolicited message may
+    /// such time is known. A follower relies only on responses to its own requests, because an unsolicited message may
     /// come from a deposed leader.
     pub fn fresh_since(&self, clock: Clock) -> Option<Monotonic> {
         match &self.state {
-            RoleState::Leader(leader) if self.log.high_water() < leader.first => None,
-            RoleState::Leader(leader) => Some(leader.evidence(clock.now, &self.membership)),
-            _ => self.follower_reads.fresh(),
+            RoleState::Leader(leader) if self.log.high_water() < leader.generation_start => None,
+            RoleState::Leader(leader) => Some(leader.last_quorum_contact(clock.now, &self.membership)),
+            _ => self.follower_reads.fresh_since(),
         }
     }
 }
 
-/// Returns the part of an append after `base`, and the position before that part. Entries up to the base are committed,
-/// and so are the same at every leader (invariant 4). Returns `None` if the append contradicts the base.
-fn behind_base(prev: Position, entries: &[EntryMeta], base: Position) -> Option<(Position, &[EntryMeta])> {
-    if prev.index > base.index {
+/// Returns the part of an append after `snapshot_point`, and the position before that part. Entries up to the snapshot
+/// point are committed, so they are the same on every leader (invariant 4). Returns `None` if the append contradicts
+/// the snapshot point.
+fn after_snapshot_point(
+    prev: Position,
+    entries: &[EntryMeta],
+    snapshot_point: Position,
+) -> Option<(Position, &[EntryMeta])> {
+    if prev.index > snapshot_point.index {
         return Some((prev, entries));
     }
-    let below = entries.partition_point(|entry| entry.position.index <= base.index);
-    let (below, behind) = entries.split_at_checked(below)?;
+    let below = entries.partition_point(|entry| entry.position.index <= snapshot_point.index);
+    let (below, suffix) = entries.split_at_checked(below)?;
     let end = below.last().map_or(prev, |entry| entry.position);
-    (end == base || end.index < base.index).then_some((base, behind))
+    (end == snapshot_point || end.index < snapshot_point.index).then_some((snapshot_point, suffix))
 }
 
-/// Whether a correct leader could send this append. Its entries must follow `prev` without gaps, each must name its
-/// predecessor's generation, generations must not fall or exceed the leader's, and time must not go back.
+/// Whether a correct leader could send this append. Its entries must follow `prev` without gaps, each must carry its
+/// predecessor's generation, generations must not decrease or exceed the leader's, and timestamps must not decrease.
 fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
     let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
-    let numbers = append.count == count
+    let is_header_valid = append.count == count
         && append.prev.index.0 <= NUMBER_MAX
         && append.prev.generation <= append.generation
         && (append.prev.index == Index::ZERO) == (append.prev.generation == Generation::ZERO)
         && append.generation > Generation::ZERO;
-    let mut before = append.prev;
+    let mut previous = append.prev;
     let mut timestamp = None;
-    numbers
+    is_header_valid
         && entries.iter().all(|entry| {
-            let at = entry.position;
-            let fits = at.index == before.index.next()
-                && entry.prev_generation == before.generation
-                && at.generation >= before.generation
-                && at.generation > Generation::ZERO
-                && at.generation <= append.generation
+            let position = entry.position;
+            let follows_previous = position.index == previous.index.next()
+                && entry.prev_generation == previous.generation
+                && position.generation >= previous.generation
+                && position.generation > Generation::ZERO
+                && position.generation <= append.generation
                 && Some(entry.timestamp) >= timestamp
                 && entry.timestamp <= TIMESTAMP_MAX;
-            before = at;
+            previous = position;
             timestamp = Some(entry.timestamp);
-            fits && has_valid_content(entry)
+            follows_previous && has_valid_content(entry)
         })
 }
 
 /// Whether an entry has the fields of its kind, and no others.
 #[inline(always)]
 pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
-    let is_bare = || entry.batch == BatchHead::NONE && entry.session.is_none();
+    let has_no_records = || entry.batch == BatchHead::NONE && entry.session.is_none();
     entry.offset.0 <= NUMBER_MAX
         && match (entry.kind, &entry.control) {
             (RecordKind::Data, Control::None) => entry.batch.has_valid_count(),
-            (RecordKind::Noop | RecordKind::Configuration, Control::None) => is_bare(),
+            (RecordKind::Noop | RecordKind::Configuration, Control::None) => has_no_records(),
             // When a log start is committed, everything that it releases must be committed too.
             (RecordKind::LogStart, Control::LogStart { index, offset }) => {
-                is_bare() && (Index(1)..=entry.position.index).contains(index) && *offset <= entry.offset
+                has_no_records()
+                    && (Index(1)..=entry.position.index).contains(index)
+                    && *offset <= entry.offset
             }
             (RecordKind::Import, Control::Import(Import::Gap { end })) => entry.offsets().end == *end,
-            (kind, control) => is_bare() && control.kind() == Some(kind),
+            (kind, control) => has_no_records() && control.kind() == Some(kind),
         }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{entry, log_start, position, session, with};
+    use crate::fixtures::{entry, log_start, position, session, with_control};
     use tidelog_types::limits::RECORDS_MAX;
     use tidelog_types::{Offset, ReplicatedMs, Sequence, SessionId, SessionRef};
 
     fn append(prev: Position, count: u64) -> Append {
-        Append { generation: Generation(3), prev, count, high_water: Index(u64::MAX), round: 1, frees: false }
+        Append {
+            generation: Generation(3),
+            prev,
+            count,
+            high_water: Index(u64::MAX),
+            round: 1,
+            frees_space: false,
+        }
     }
 
     #[test]
-    fn what_lies_below_the_base_is_skipped_unless_it_contradicts_it() {
+    fn entries_before_snapshot_point_are_skipped_unless_conflicting() {
         let entries = [entry(5, 2, 1), entry(6, 2, 2), entry(7, 3, 2)];
-        let cut = |prev, base| behind_base(prev, &entries, base).map(|(prev, e)| (prev, e.len()));
-        assert_eq!(cut(position(4, 1), position(3, 1)), Some((position(4, 1), 3)));
-        assert_eq!(cut(position(4, 1), position(4, 1)), Some((position(4, 1), 3)));
-        assert_eq!(cut(position(4, 1), position(6, 2)), Some((position(6, 2), 1)));
-        assert_eq!(cut(position(4, 1), position(7, 3)), Some((position(7, 3), 0)));
-        assert_eq!(cut(position(4, 1), position(50, 3)), Some((position(50, 3), 0)));
-        assert_eq!(cut(position(4, 1), position(6, 1)), None);
-        assert_eq!(cut(position(4, 1), position(4, 2)), None);
+        let suffix =
+            |prev, point| after_snapshot_point(prev, &entries, point).map(|(prev, e)| (prev, e.len()));
+        assert_eq!(suffix(position(4, 1), position(3, 1)), Some((position(4, 1), 3)));
+        assert_eq!(suffix(position(4, 1), position(4, 1)), Some((position(4, 1), 3)));
+        assert_eq!(suffix(position(4, 1), position(6, 2)), Some((position(6, 2), 1)));
+        assert_eq!(suffix(position(4, 1), position(7, 3)), Some((position(7, 3), 0)));
+        assert_eq!(suffix(position(4, 1), position(50, 3)), Some((position(50, 3), 0)));
+        assert_eq!(suffix(position(4, 1), position(6, 1)), None);
+        assert_eq!(suffix(position(4, 1), position(4, 2)), None);
     }
 
     #[test]
-    fn only_what_a_correct_leader_sends_is_well_formed() {
+    fn malformed_appends_are_detected() {
         let good = [entry(5, 2, 1), entry(6, 2, 2), entry(7, 3, 2)];
         assert!(is_well_formed(&append(position(4, 1), 3), &good));
         assert!(is_well_formed(&append(Position::ZERO, 0), &[]));
         for prev in [position(4, 2), position(5, 1), position(u64::MAX, 1), position(4, 9), position(4, 0)] {
             assert!(!is_well_formed(&append(prev, 3), &good), "{prev:?}");
         }
-        assert!(!is_well_formed(&append(position(4, 1), 2), &good), "another count");
+        assert!(!is_well_formed(&append(position(4, 1), 2), &good), "wrong count");
         assert!(!is_well_formed(&append(position(4, 1), u64::MAX), &good));
-        let spoiled = |f: &dyn Fn(&mut EntryMeta)| {
+        let valid_with = |f: &dyn Fn(&mut EntryMeta)| {
             let mut entries = good;
             f(&mut entries[1]);
             is_well_formed(&append(position(4, 1), 3), &entries)
         };
-        assert!(spoiled(&|_| {}));
-        assert!(!spoiled(&|e| e.position.index = Index(8)));
-        assert!(!spoiled(&|e| e.position.generation = Generation(1)));
-        assert!(!spoiled(&|e| e.position.generation = Generation(4)));
-        assert!(!spoiled(&|e| e.prev_generation = Generation(1)));
-        assert!(!spoiled(&|e| e.timestamp = ReplicatedMs(3)));
-        let late = |timestamp| {
+        assert!(valid_with(&|_| {}));
+        assert!(!valid_with(&|e| e.position.index = Index(8)));
+        assert!(!valid_with(&|e| e.position.generation = Generation(1)));
+        assert!(!valid_with(&|e| e.position.generation = Generation(4)));
+        assert!(!valid_with(&|e| e.prev_generation = Generation(1)));
+        assert!(!valid_with(&|e| e.timestamp = ReplicatedMs(3)));
+        let valid_at_time = |timestamp| {
             let entry = EntryMeta { timestamp: ReplicatedMs(timestamp), ..entry(5, 2, 1) };
             is_well_formed(&append(position(4, 1), 1), &[entry])
         };
-        assert!(late(TIMESTAMP_MAX.0) && !late(TIMESTAMP_MAX.0 + 1) && !late(u64::MAX), "no such time");
-        assert!(!spoiled(&|e| e.kind = RecordKind::Truncate));
-        let bare = |kind| spoiled(&|e| (e.kind, e.batch) = (kind, BatchHead::NONE));
-        assert!(bare(RecordKind::Noop) && !bare(RecordKind::Truncate) && !bare(RecordKind::Data));
-        assert!(!bare(RecordKind::SessionOpen) && !bare(RecordKind::LogStart) && !bare(RecordKind::Seal));
-        assert!(!spoiled(&|e| e.control = session(1)) && !spoiled(&|e| e.control = log_start(1)));
-        assert!(!spoiled(&|e| *e = with(Control::Seal, *e)), "only data has records");
-        assert!(!spoiled(&|e| e.batch.count = RECORDS_MAX + 1) && !spoiled(&|e| e.offset = Offset(u64::MAX)));
-        let fits = |control| spoiled(&|e| *e = EntryMeta { batch: BatchHead::NONE, ..with(control, *e) });
-        assert!(fits(log_start(1)) && fits(log_start(6)) && fits(Control::Seal));
-        assert!(!fits(log_start(0)) && !fits(log_start(7)), "it lets go what is committed with it at most");
-        assert!(!fits(Control::LogStart { index: Index(6), offset: Offset(6) }));
+        assert!(
+            valid_at_time(TIMESTAMP_MAX.0) && !valid_at_time(TIMESTAMP_MAX.0 + 1) && !valid_at_time(u64::MAX),
+            "timestamp out of range"
+        );
+        assert!(!valid_with(&|e| e.kind = RecordKind::Truncate));
+        let valid_without_records = |kind| valid_with(&|e| (e.kind, e.batch) = (kind, BatchHead::NONE));
+        assert!(
+            valid_without_records(RecordKind::Noop)
+                && !valid_without_records(RecordKind::Truncate)
+                && !valid_without_records(RecordKind::Data)
+        );
+        assert!(
+            !valid_without_records(RecordKind::SessionOpen)
+                && !valid_without_records(RecordKind::LogStart)
+                && !valid_without_records(RecordKind::Seal)
+        );
+        assert!(!valid_with(&|e| e.control = session(1)) && !valid_with(&|e| e.control = log_start(1)));
+        assert!(!valid_with(&|e| *e = with_control(Control::Seal, *e)), "only data has records");
+        assert!(
+            !valid_with(&|e| e.batch.count = RECORDS_MAX + 1)
+                && !valid_with(&|e| e.offset = Offset(u64::MAX))
+        );
+        let valid_control =
+            |control| valid_with(&|e| *e = EntryMeta { batch: BatchHead::NONE, ..with_control(control, *e) });
+        assert!(valid_control(log_start(1)) && valid_control(log_start(6)) && valid_control(Control::Seal));
+        assert!(
+            !valid_control(log_start(0)) && !valid_control(log_start(7)),
+            "a log start may only release entries that commit with it"
+        );
+        assert!(!valid_control(Control::LogStart { index: Index(6), offset: Offset(6) }));
         let session = Some(SessionRef { session: SessionId(1), sequence: Sequence(1) });
-        assert!(!spoiled(&|e| (e.kind, e.batch, e.session) = (RecordKind::Noop, BatchHead::NONE, session)));
+        assert!(
+            !valid_with(&|e| (e.kind, e.batch, e.session) = (RecordKind::Noop, BatchHead::NONE, session))
+        );
     }
 }

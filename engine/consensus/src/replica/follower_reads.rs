@@ -1,117 +1,117 @@
-//! Linearizable reads at a replica that does not lead.
+//! Linearizable reads on a replica that is not the leader.
 //!
 //! The replica asks the leader for a read index, which covers everything acknowledged before the request was sent. The
-//! local log serves the read once it is committed up to that index. One request (a `ReadIndexRequest`) serves all reads that
-//! arrived before it was sent. While a request is in flight, the next one waits for its answer, but only briefly,
-//! because the answer may be lost.
+//! local log serves the read once it is committed up to that index. One request (a `ReadIndexRequest`) serves all reads
+//! that arrived before it was sent. While a request is in flight, the next request waits for its response, but only
+//! briefly, because the response may be lost.
 //!
-//! A request carries an id of this replica's run (`run_id`) and a number. Neither is ever reused. An answer counts only
-//! for reads that arrived before its request was sent. A late answer, or one for an earlier process of this node, may
-//! be older than the state that a read must reflect.
+//! A request carries an ID of this replica's run (`run_id`) and a sequence number. Neither is ever reused. A response
+//! counts only for reads that arrived before its request was sent, because a late response, or one meant for an earlier
+//! process of this node, may be older than the state that a read must reflect.
 //!
-//! Requests and answers may be lost, and leaders change. So the request is repeated as long as a read waits. The caller
-//! cancels a read with [`crate::Observation::ReadCancelled`].
+//! Requests and responses may be lost, and leaders change, so the request is retried as long as a read is waiting. The
+//! caller cancels a read with [`crate::Observation::ReadCancelled`].
 
 use crate::effects::{Effects, ReadOutcome};
-use crate::proposal::Refused;
+use crate::proposal::Rejection;
 use crate::replica::READS_MAX;
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
-/// The most requests that await an answer. Beyond it, the oldest are dropped.
-const QUESTIONS_MAX: usize = 32;
-/// A request is repeated after the election time-out divided by this.
-const ASKS_IN_TIMEOUT: u32 = 4;
-/// New reads wait for the answer to an earlier request for at most the heartbeat interval divided by this.
-const ASKS_IN_HEARTBEAT: u32 = 8;
+/// The maximum number of requests in flight. Beyond it, the oldest requests are dropped.
+const IN_FLIGHT_MAX: usize = 32;
+/// A request is retried after the election timeout divided by this factor.
+const RETRIES_PER_TIMEOUT: u32 = 4;
+/// New reads wait for the response to an earlier request for at most the heartbeat interval divided by this factor.
+const REQUESTS_PER_HEARTBEAT: u32 = 8;
 
 #[derive(Clone, Copy, Debug)]
 struct ReadIndexRequest {
     number: u64,
     to: NodeId,
-    sent: Monotonic,
+    sent_at: Monotonic,
 }
 
-/// The reads at a follower that wait for a read index, or for its commit.
+/// The reads on a follower that are waiting for a read index, or for that index to commit locally.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FollowerReads {
     /// The number of requests sent so far.
-    asked: u64,
-    /// Maps the caller's number of each read to the first request sent after the read arrived.
-    waiting: BTreeMap<u64, u64>,
-    /// Reads with an answer: the index that must be committed here, the caller's number, and the request's sending
-    /// time.
-    answered: BTreeSet<(Index, u64, Monotonic)>,
-    questions: VecDeque<ReadIndexRequest>,
-    /// The leadership that was asked last.
-    leadership: (Option<NodeId>, Generation),
-    /// The time of the next request, if a read still waits then.
-    again: Monotonic,
-    /// The time until which new reads wait for the answer to the request in flight.
-    free_at: Monotonic,
+    requests_sent: u64,
+    /// Maps the caller's ID of each read to the number of the first request sent after the read arrived.
+    awaiting_index: BTreeMap<u64, u64>,
+    /// Reads that have a read index: the index that must be committed here, the caller's ID of the read, and the time
+    /// at which the request was sent.
+    awaiting_commit: BTreeSet<(Index, u64, Monotonic)>,
+    in_flight: VecDeque<ReadIndexRequest>,
+    /// The leader and generation that the last request was sent to.
+    last_target: (Option<NodeId>, Generation),
+    /// The time of the next request, if a read is still waiting then.
+    next_request_at: Monotonic,
+    /// The time until which new reads wait for the response to the request in flight.
+    batch_until: Monotonic,
     /// The entries committed here cover everything acknowledged before this time.
-    fresh: Option<Monotonic>,
+    fresh_since: Option<Monotonic>,
 }
 
 impl ConstDefault for FollowerReads {
-    const UNUSED: &FollowerReads = &FollowerReads {
-        asked: 0,
-        waiting: BTreeMap::new(),
-        answered: BTreeSet::new(),
-        questions: VecDeque::new(),
-        leadership: (None, Generation::ZERO),
-        again: Monotonic(0),
-        free_at: Monotonic(0),
-        fresh: None,
+    const DEFAULT: &FollowerReads = &FollowerReads {
+        requests_sent: 0,
+        awaiting_index: BTreeMap::new(),
+        awaiting_commit: BTreeSet::new(),
+        in_flight: VecDeque::new(),
+        last_target: (None, Generation::ZERO),
+        next_request_at: Monotonic(0),
+        batch_until: Monotonic(0),
+        fresh_since: None,
     };
 }
 
 impl FollowerReads {
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.answered.is_empty()
+        self.awaiting_index.is_empty() && self.awaiting_commit.is_empty()
     }
 
-    /// Whether a read waits for a read index.
-    pub(super) fn wants_index(&self) -> bool {
-        !self.waiting.is_empty()
+    /// Whether a read is waiting for a read index.
+    pub(super) fn needs_index(&self) -> bool {
+        !self.awaiting_index.is_empty()
     }
 
-    /// The time of the next request, if a read still waits then.
+    /// The time of the next request, if a read is still waiting then.
     pub(super) fn deadline(&self) -> Monotonic {
-        self.again
+        self.next_request_at
     }
 
-    pub(super) fn fresh(&self) -> Option<Monotonic> {
-        self.fresh
+    pub(super) fn fresh_since(&self) -> Option<Monotonic> {
+        self.fresh_since
     }
 
     /// Records that the entries committed here cover everything acknowledged before `time`.
-    pub(super) fn note_fresh(&mut self, time: Option<Monotonic>) {
-        self.fresh = self.fresh.max(time);
+    pub(super) fn record_fresh_since(&mut self, time: Option<Monotonic>) {
+        self.fresh_since = self.fresh_since.max(time);
     }
 
-    /// Queues a read under the caller's number, unless too many are pending.
-    pub(super) fn push(&mut self, request: u64) -> Result<(), Refused> {
-        if self.waiting.len() + self.answered.len() >= READS_MAX {
-            return Err(Refused::Busy);
+    /// Queues a read under the caller's ID, unless too many reads are pending.
+    pub(super) fn push(&mut self, read_id: u64) -> Result<(), Rejection> {
+        if self.awaiting_index.len() + self.awaiting_commit.len() >= READS_MAX {
+            return Err(Rejection::Busy);
         }
-        if self.waiting.last_key_value().is_none_or(|(_, question)| *question <= self.asked) {
-            self.again = self.free_at;
+        if self.awaiting_index.last_key_value().is_none_or(|(_, number)| *number <= self.requests_sent) {
+            self.next_request_at = self.batch_until;
         }
-        self.waiting.insert(request, self.asked + 1);
+        self.awaiting_index.insert(read_id, self.requests_sent + 1);
         Ok(())
     }
 
-    pub(super) fn cancel(&mut self, request: u64) {
-        if self.waiting.remove(&request).is_none() {
-            self.answered.retain(|(_, answered, _)| *answered != request);
+    pub(super) fn cancel(&mut self, read_id: u64) {
+        if self.awaiting_index.remove(&read_id).is_none() {
+            self.awaiting_commit.retain(|(_, id, _)| *id != read_id);
         }
     }
 
     /// Returns the number of a new request to the `leader` of `generation`, if one is due.
-    pub(super) fn ask(
+    pub(super) fn next_request(
         &mut self,
         now: Monotonic,
         leader: NodeId,
@@ -119,23 +119,24 @@ impl FollowerReads {
         heartbeat: Duration,
         election_timeout: Duration,
     ) -> Option<u64> {
-        let leadership = (Some(leader), generation);
-        if now < self.again && self.leadership == leadership {
+        let target = (Some(leader), generation);
+        if now < self.next_request_at && self.last_target == target {
             return None;
         }
-        let pause = heartbeat.max(election_timeout / ASKS_IN_TIMEOUT);
-        (self.leadership, self.again) = (leadership, now.after(pause));
-        self.asked += 1;
-        if self.questions.len() >= QUESTIONS_MAX {
-            self.questions.pop_front();
+        let retry_interval = heartbeat.max(election_timeout / RETRIES_PER_TIMEOUT);
+        (self.last_target, self.next_request_at) = (target, now.after(retry_interval));
+        self.requests_sent += 1;
+        if self.in_flight.len() >= IN_FLIGHT_MAX {
+            self.in_flight.pop_front();
         }
-        self.questions.push_back(ReadIndexRequest { number: self.asked, to: leader, sent: now });
-        self.free_at = now.after(heartbeat / ASKS_IN_HEARTBEAT);
-        Some(self.asked)
+        self.in_flight.push_back(ReadIndexRequest { number: self.requests_sent, to: leader, sent_at: now });
+        self.batch_until = now.after(heartbeat / REQUESTS_PER_HEARTBEAT);
+        Some(self.requests_sent)
     }
 
-    /// Handles the answer of `from` to the request `number`. Returns true if `index` is a read index for that request.
-    pub(super) fn answer(
+    /// Handles the response of `from` to the request `number`. Returns true if `index` is a valid read index for that
+    /// request.
+    pub(super) fn on_response(
         &mut self,
         now: Monotonic,
         from: NodeId,
@@ -143,53 +144,58 @@ impl FollowerReads {
         index: Index,
         heartbeat: Duration,
     ) -> bool {
-        let known = |question: &&ReadIndexRequest| question.number == number && question.to == from;
-        let Some(question) = self.questions.iter().find(known).copied() else { return false };
+        let is_match =
+            |sent_request: &&ReadIndexRequest| sent_request.number == number && sent_request.to == from;
+        let Some(sent_request) = self.in_flight.iter().find(is_match).copied() else { return false };
         if index == Index::ZERO {
             // The responder is not the leader. The new leader will be known soon.
-            self.questions.retain(|question| question.number != number);
-            self.again = self.again.min(now.after(heartbeat));
+            self.in_flight.retain(|sent_request| sent_request.number != number);
+            self.next_request_at = self.next_request_at.min(now.after(heartbeat));
             return false;
         }
-        self.questions.retain(|question| question.number > number);
-        if number == self.asked {
-            (self.free_at, self.again) = (Monotonic(0), Monotonic(0)); // reads that arrived since need not wait
+        self.in_flight.retain(|sent_request| sent_request.number > number);
+        if number == self.requests_sent {
+            (self.batch_until, self.next_request_at) = (Monotonic(0), Monotonic(0)); // reads that arrived since need not wait
         }
         let served: Vec<u64> = self
-            .waiting
+            .awaiting_index
             .iter()
-            .take_while(|(_, first)| **first <= number)
-            .map(|(request, _)| *request)
+            .take_while(|(_, first_request)| **first_request <= number)
+            .map(|(read_id, _)| *read_id)
             .collect();
-        for request in served {
-            self.waiting.remove(&request);
-            self.answered.insert((index, request, question.sent));
+        for read_id in served {
+            self.awaiting_index.remove(&read_id);
+            self.awaiting_commit.insert((index, read_id, sent_request.sent_at));
         }
         true
     }
 
-    /// Repeats the request at once, because the channel to the leader changed and messages may be lost.
-    pub(super) fn ask_again(&mut self) {
-        self.again = Monotonic(0);
+    /// Retries the request immediately, because the channel to the leader changed and messages may have been lost.
+    pub(super) fn retry_now(&mut self) {
+        self.next_request_at = Monotonic(0);
     }
 
-    /// Answers the reads whose index is at most `mark`, the local commit index.
+    /// Completes the reads whose read index is at most `high_water`, the local commit index.
     #[inline(never)]
-    pub(super) fn reach(&mut self, mark: Index, effects: &mut Effects) {
-        while let Some((index, request, sent)) = self.answered.first().copied().filter(|(at, ..)| *at <= mark)
+    pub(super) fn complete_up_to(&mut self, high_water: Index, effects: &mut Effects) {
+        while let Some((index, read_id, sent_at)) =
+            self.awaiting_commit.first().copied().filter(|(read_index, ..)| *read_index <= high_water)
         {
-            self.answered.pop_first();
-            self.fresh = self.fresh.max(Some(sent));
-            effects.reads.push((request, ReadOutcome::At(index)));
+            self.awaiting_commit.pop_first();
+            self.fresh_since = self.fresh_since.max(Some(sent_at));
+            effects.reads.push((read_id, ReadOutcome::At(index)));
         }
     }
 
-    /// Refuses all reads because this replica became leader. The callers must repeat them as leader reads.
-    pub(super) fn refuse_all(&mut self, effects: &mut Effects) {
-        let waiting = core::mem::take(&mut self.waiting).into_keys();
-        let answered = core::mem::take(&mut self.answered).into_iter().map(|(_, request, _)| request);
-        effects.reads.extend(waiting.chain(answered).map(|request| (request, ReadOutcome::NotLeader)));
-        self.questions.clear();
+    /// Rejects all reads because this replica became leader. The callers must retry them as leader reads.
+    pub(super) fn reject_all(&mut self, effects: &mut Effects) {
+        let awaiting_index = core::mem::take(&mut self.awaiting_index).into_keys();
+        let awaiting_commit =
+            core::mem::take(&mut self.awaiting_commit).into_iter().map(|(_, read_id, _)| read_id);
+        effects
+            .reads
+            .extend(awaiting_index.chain(awaiting_commit).map(|read_id| (read_id, ReadOutcome::NotLeader)));
+        self.in_flight.clear();
     }
 }
 
@@ -200,23 +206,26 @@ mod tests {
     const LEADER: NodeId = NodeId(2);
     const HEARTBEAT: Duration = Duration::from_nanos(80);
 
-    fn ask(reads: &mut FollowerReads, now: u64) -> Option<u64> {
-        reads.ask(Monotonic(now), LEADER, Generation(1), HEARTBEAT, HEARTBEAT * 10)
+    fn next_request(reads: &mut FollowerReads, now: u64) -> Option<u64> {
+        reads.next_request(Monotonic(now), LEADER, Generation(1), HEARTBEAT, HEARTBEAT * 10)
     }
 
     #[test]
-    fn an_answer_serves_only_the_reads_that_arrived_before_its_request() {
+    fn response_serves_only_reads_that_preceded_its_request() {
         let (mut reads, mut effects) = (FollowerReads::default(), Effects::default());
         reads.push(1).unwrap();
-        assert_eq!(ask(&mut reads, 5), Some(1));
+        assert_eq!(next_request(&mut reads, 5), Some(1));
         reads.push(2).unwrap();
-        assert_eq!(ask(&mut reads, 6), None, "the second read waits for the first answer");
-        assert!(!reads.answer(Monotonic(7), NodeId(3), 1, Index(4), HEARTBEAT), "that node was not asked");
-        assert!(reads.answer(Monotonic(7), LEADER, 1, Index(4), HEARTBEAT));
-        reads.reach(Index(3), &mut effects);
+        assert_eq!(next_request(&mut reads, 6), None, "the second read waits for the first response");
+        assert!(
+            !reads.on_response(Monotonic(7), NodeId(3), 1, Index(4), HEARTBEAT),
+            "the request was not sent to that node"
+        );
+        assert!(reads.on_response(Monotonic(7), LEADER, 1, Index(4), HEARTBEAT));
+        reads.complete_up_to(Index(3), &mut effects);
         assert!(effects.reads.is_empty());
-        reads.reach(Index(9), &mut effects);
+        reads.complete_up_to(Index(9), &mut effects);
         assert_eq!(effects.reads, [(1, ReadOutcome::At(Index(4)))]);
-        assert_eq!((reads.fresh(), ask(&mut reads, 7)), (Some(Monotonic(5)), Some(2)));
+        assert_eq!((reads.fresh_since(), next_request(&mut reads, 7)), (Some(Monotonic(5)), Some(2)));
     }
 }

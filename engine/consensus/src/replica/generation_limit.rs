@@ -1,70 +1,70 @@
-//! The bound on how fast peers can raise this replica's generation.
+//! A rate limit on how fast peers can raise this replica's generation.
 //!
-//! An election raises the generation by one. A message with a far higher generation could exhaust the numbers. So a
-//! single node can raise the generation only by a bounded amount per election time-out.
+//! An election raises the generation by one, but a message with a far higher generation could exhaust the number space.
+//! A single node can therefore raise the generation only by a bounded amount per election timeout.
 //!
-//! A replica that is further behind asks the others. It adopts at once a generation that two members report. One faulty
-//! or impersonated node is not enough.
+//! A replica that is further behind than that queries the other members, and immediately adopts a generation that two
+//! members report. One faulty or impersonated node is not enough.
 
 use crate::codec::NUMBER_MAX;
 use core::time::Duration;
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Generation, Monotonic, NodeId};
 
-/// The most that peers can raise the generation in one election time-out. A replica that missed a million elections
-/// catches up in one step. At this rate, the generations last for more than 2^42 election time-outs.
+/// The maximum amount by which peers can raise the generation in one election timeout. A replica that missed a million
+/// elections catches up in one step. At this rate, the generations last for more than 2^42 election timeouts.
 const GENERATION_STEP_MAX: u64 = 1 << 20;
 
-/// The limit during the current election time-out.
+/// The limit during the current window, which lasts one election timeout.
 #[derive(Clone, Debug)]
 pub(super) struct GenerationLimit {
-    /// The generation at `since`.
-    from: Generation,
-    since: Monotonic,
+    /// The generation at `window_start`.
+    start_generation: Generation,
+    window_start: Monotonic,
     /// The generations beyond the limit that members have reported, highest first.
     reported: LazyBox<Vec<(NodeId, Generation)>>,
 }
 
 impl GenerationLimit {
-    pub(super) fn new(from: Generation, since: Monotonic) -> GenerationLimit {
-        GenerationLimit { from, since, reported: LazyBox::NONE }
+    pub(super) fn new(start_generation: Generation, window_start: Monotonic) -> GenerationLimit {
+        GenerationLimit { start_generation, window_start, reported: LazyBox::NONE }
     }
 
     /// Returns the highest generation that a replica in `generation` accepts now.
-    pub(super) fn highest(
+    pub(super) fn max_accepted(
         &mut self,
         now: Monotonic,
         generation: Generation,
         timeout: Duration,
     ) -> Generation {
-        if now.since(self.since) >= timeout {
+        if now.since(self.window_start) >= timeout {
             *self = GenerationLimit::new(generation, now);
         }
-        Generation(self.from.0.saturating_add(GENERATION_STEP_MAX))
+        Generation(self.start_generation.0.saturating_add(GENERATION_STEP_MAX))
     }
 
-    /// Handles a `generation` beyond the limit. `member` is its sender, if that is a member. Returns the generation to
-    /// adopt instead, and whether the other members should be asked for theirs.
-    pub(super) fn exceed(
+    /// Handles a `generation` beyond the limit. `member` is the sender, if the sender is a member. Returns the
+    /// generation to adopt instead, and whether to query the other members for their generations.
+    pub(super) fn on_exceeded(
         &mut self,
         now: Monotonic,
         member: Option<NodeId>,
         generation: Generation,
     ) -> (Generation, bool) {
-        let limit = self.from.0.saturating_add(GENERATION_STEP_MAX);
-        let is_first = member.is_some() && self.reported.is_empty();
+        let limit = self.start_generation.0.saturating_add(GENERATION_STEP_MAX);
+        let is_first_report = member.is_some() && self.reported.is_empty();
         let agreed = member.map_or(Generation::ZERO, |node| self.report(node, generation));
-        let most = Generation(agreed.0.max(limit).min(NUMBER_MAX));
-        if most == agreed {
-            *self = GenerationLimit::new(most, now);
+        let allowed = Generation(agreed.0.max(limit).min(NUMBER_MAX));
+        if allowed == agreed {
+            *self = GenerationLimit::new(allowed, now);
         }
-        (most, is_first && most != agreed)
+        (allowed, is_first_report && allowed != agreed)
     }
 
     /// Records that a member has reached `generation`. Returns the highest generation that two members have reached.
     fn report(&mut self, node: NodeId, generation: Generation) -> Generation {
         match self.reported.iter_mut().find(|(reporter, _)| *reporter == node) {
-            Some((_, before)) => *before = generation.max(*before),
+            Some((_, previous)) => *previous = generation.max(*previous),
             None => self.reported.push((node, generation)),
         }
         self.reported.sort_unstable_by_key(|(_, generation)| core::cmp::Reverse(*generation));
@@ -80,17 +80,17 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_nanos(100);
 
     #[test]
-    fn the_limit_rises_once_in_an_election_time_out() {
+    fn limit_rises_once_per_election_timeout() {
         let mut limit = GenerationLimit::new(Generation::ZERO, Monotonic(0));
-        assert_eq!(limit.highest(Monotonic(99), STEP, TIMEOUT), STEP);
-        assert_eq!(limit.highest(Monotonic(100), STEP, TIMEOUT), Generation(2 * STEP.0));
+        assert_eq!(limit.max_accepted(Monotonic(99), STEP, TIMEOUT), STEP);
+        assert_eq!(limit.max_accepted(Monotonic(100), STEP, TIMEOUT), Generation(2 * STEP.0));
     }
 
     #[test]
-    fn only_two_members_together_pass_the_limit() {
+    fn exceeding_limit_requires_two_members() {
         let mut limit = GenerationLimit::new(Generation::ZERO, Monotonic(0));
         let mut exceed = |node: Option<u64>, steps: u64| {
-            limit.exceed(Monotonic(0), node.map(NodeId), Generation(steps * STEP.0))
+            limit.on_exceeded(Monotonic(0), node.map(NodeId), Generation(steps * STEP.0))
         };
         assert_eq!(exceed(Some(1), 9), (STEP, true));
         assert_eq!(exceed(Some(1), 9), (STEP, false));

@@ -1,4 +1,4 @@
-//! Faults that a replica has noticed between itself and its peers. Most replicas never have one.
+//! Faults that a replica has observed between itself and its peers. Most replicas never see one.
 
 use crate::membership::Member;
 use tidelog_types::Generation;
@@ -9,25 +9,26 @@ pub(super) struct Incidents {
     /// The number of received messages that no correct peer sends.
     malformed: u64,
     /// The reason why the last such message was malformed.
-    accusation: &'static str,
-    /// The number of received messages with a generation that no election explains.
-    pub(super) jumps: u64,
-    /// The generation of the leader that contradicted what is committed here, if one did.
+    malformed_reason: &'static str,
+    /// The number of received messages whose generation was too high for elections to explain.
+    pub(super) generation_jumps: u64,
+    /// The generation of the leader whose log contradicted the entries committed here, if any.
     pub(super) contradicted: Option<Generation>,
-    /// The leader that reported that this replica needs a snapshot, because a base is not enough.
+    /// The leader that reported that this replica needs a snapshot, because a snapshot point is not enough.
     pub(super) needs_snapshot: Option<Member>,
-    /// The last replica heard while this one's newest configuration entry was damaged. It may have that entry.
-    pub(super) informant: Option<Member>,
+    /// The last peer heard from while this replica's newest configuration entry was corrupt. That peer may have the
+    /// entry.
+    pub(super) possible_repair_source: Option<Member>,
 }
 
 impl ConstDefault for Incidents {
-    const UNUSED: &Incidents = &Incidents {
+    const DEFAULT: &Incidents = &Incidents {
         malformed: 0,
-        accusation: "",
-        jumps: 0,
+        malformed_reason: "",
+        generation_jumps: 0,
         contradicted: None,
         needs_snapshot: None,
-        informant: None,
+        possible_repair_source: None,
     };
 }
 
@@ -37,13 +38,13 @@ impl Incidents {
     }
 
     /// Counts a message that no correct peer sends.
-    pub(super) fn note_malformed(&mut self, why: &'static str) {
+    pub(super) fn record_malformed(&mut self, reason: &'static str) {
         self.malformed += 1;
-        self.accusation = why;
+        self.malformed_reason = reason;
     }
 
     #[inline]
-    pub(super) fn accusation(&self) -> &'static str {
-        self.accusation
+    pub(super) fn malformed_reason(&self) -> &'static str {
+        self.malformed_reason
     }
 }

@@ -1,75 +1,77 @@
-//! The inputs of a replica whose outcome is in [`Effects`], other than messages, tickets and time.
+//! The inputs of a replica whose outcome appears in [`Effects`], other than messages, tickets and time.
 
 use super::Replica;
 use crate::effects::Effects;
 use crate::membership::Member;
 use crate::message::Entries;
-use crate::proposal::Refused;
-use crate::state::base::Base;
-use crate::state::damage::DamagedRange;
+use crate::proposal::Rejection;
+use crate::state::corruption::CorruptRange;
 use crate::state::snapshot_meta::SnapshotMeta;
+use crate::state::snapshot_point::SnapshotPoint;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
 /// An input for [`Replica::handle`].
 #[derive(Clone, Copy, Debug)]
 pub enum Input<'a> {
-    /// The replica is to campaign without a time-out, if its partition has never had an election.
+    /// Campaign without waiting for an election timeout, if the partition has never had an election.
     FirstCampaign,
-    /// The replica is to ask these nodes, if they are outside its configuration, whether it is still a member.
-    AskStrangers(&'a [NodeId]),
-    /// The member has sent a message to an earlier replica of this node.
+    /// Ask those of these nodes that are outside the replica's configuration whether the replica is still a member.
+    QueryNonMembers(&'a [NodeId]),
+    /// The member has sent a message to an earlier replica on this node.
     Misaddressed(Member),
-    /// The member, which need not lead, says that this entry is committed.
+    /// The member, which need not be the leader, reports that this entry is committed.
     Committed(Member, Position),
-    /// A shard heartbeat has brought the high-water mark of the node that leads this generation.
+    /// A shard heartbeat carried the high-water mark of the node that leads this generation.
     HighWater(NodeId, Generation, Index),
-    /// The node no longer follows or leads in this generation. `None` means all its leaderships.
+    /// The node no longer follows or leads in this generation. `None` ends all of its leaderships.
     RoleEnded(NodeId, Option<Generation>),
-    /// All [answers](crate::Observation::Answered) to shard heartbeats are reported. They may confirm reads.
-    HeartbeatsAnswered,
-    /// The bytes of these entries are lost here.
-    Damaged(DamagedRange),
-    /// The member [denies](crate::Log::denies) this entry, and has this durable generation.
+    /// All [acknowledgements](crate::Observation::HeartbeatAcked) of shard heartbeats have been reported, and may now
+    /// confirm reads.
+    HeartbeatsAcked,
+    /// The local bytes of these entries are corrupt.
+    Corrupt(CorruptRange),
+    /// The member [denies](crate::Log::denies) having this entry, and has this durable generation.
     Denied(Member, Position, Generation),
-    /// A peer has sent these verified entries. The damaged ones become [`crate::LogOpKind::Repair`] steps, for which the
-    /// caller has the bytes.
+    /// A peer has sent these verified entries. Those that are corrupt locally become [`crate::LogOpKind::Repair`]
+    /// operations, for which the caller has the bytes.
     Repair(Entries<'a>),
-    /// A peer has sent the [wanted](Replica::base_wanted) base.
-    Base(&'a Base),
-    /// No peer has the first damaged entry. The only voter then truncates a torn last write, and begins a new era.
+    /// A peer has sent the [requested](Replica::needed_snapshot_point) snapshot point.
+    SnapshotPoint(&'a SnapshotPoint),
+    /// No peer has the first corrupt entry. A sole voter then truncates a torn last write and begins a new recovery
+    /// epoch.
     Unrepairable,
-    /// A snapshot from the given peer is complete and durable here. If it is of use, the log restarts after it. The snapshot
-    /// is valid once that step is durable.
+    /// A snapshot from the given peer is complete and durable here. If the replica can use it, the log restarts after
+    /// it. The snapshot is valid once that log operation is durable.
     Snapshot(NodeId, &'a SnapshotMeta),
-    /// A leader is to propose a later log start, if the log's settings require one.
-    Retain,
-    /// A snapshot up to this committed entry is durable and was read back. It must cover more than the last one, and
-    /// [fit the log](Replica::takes_snapshot). No other snapshot mark may be pending.
+    /// Apply retention: a leader proposes a later log start if the log's settings require one.
+    ApplyRetention,
+    /// A snapshot up to this committed entry is durable and has been read back. It must cover more than the previous
+    /// snapshot, and must [fit the log](Replica::accepts_snapshot). No other snapshot mark may be pending.
     SnapshotTaken(Position),
     /// The entries below this index are no longer needed here. The mark must rise, and the durable snapshot or the
     /// committed log start must cover them. No other low-water mark may be pending.
     RaiseLowWater(Index),
 }
 
-/// The subject of [`Replica::request_round`].
+/// The purpose of a leadership confirmation round; see [`Replica::request_round`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RoundKind {
-    /// A linearizable read at the leader.
+    /// A linearizable read on the leader.
     LeaderRead,
-    /// A linearizable read at any other replica. Its number must be higher than all earlier ones. If this replica
-    /// becomes leader meanwhile, the answer is [`crate::ReadOutcome::NotLeader`].
+    /// A linearizable read on any other replica. Its request ID must be higher than all earlier ones. If this replica
+    /// becomes leader meanwhile, the result is [`crate::ReadOutcome::NotLeader`].
     FollowerRead,
-    /// An answer that the leader has based on the current end of its log. The round ends once the log is committed up to
-    /// there. A refused request is then not in the log, and no earlier message can add it.
+    /// A response that the leader has based on the current end of its log. The round completes once the log is
+    /// committed up to there. A rejected request is then not in the log, and no earlier message can add it.
     LogEnd,
 }
 
 impl Replica {
-    /// Asks for the proof that the leader still led after this call. The answer appears in [`Effects::reads`] under the
-    /// number `request`.
+    /// Requests confirmation that the leader still held its leadership after this call. The result appears in
+    /// [`Effects::reads`] under `request_id`.
     ///
     /// # Errors
-    /// If the kind needs a leader and this replica is none, or too many requests are pending.
+    /// If the kind requires a leader and this replica is not the leader, or if too many requests are pending.
     ///
     /// # Panics
     /// If a leader is given [`RoundKind::FollowerRead`].
@@ -78,41 +80,45 @@ impl Replica {
         &mut self,
         clock: Clock,
         kind: RoundKind,
-        request: u64,
+        request_id: u64,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), Rejection> {
         match kind {
-            RoundKind::LeaderRead => self.read_index(clock, request, effects),
-            RoundKind::FollowerRead => self.ask_read_index(request),
-            RoundKind::LogEnd => self.confirm(clock, request, effects),
+            RoundKind::LeaderRead => self.read_index(clock, request_id, effects),
+            RoundKind::FollowerRead => self.start_follower_read(request_id),
+            RoundKind::LogEnd => self.confirm_log_end(clock, request_id, effects),
         }
     }
 
-    /// Handles an input. Returns whether it has led to a log step.
+    /// Handles an input. Returns whether it emitted a log operation.
     ///
     /// # Panics
     /// If the conditions of [`Input::SnapshotTaken`] or [`Input::RaiseLowWater`] do not hold.
-    #[inline(always)] // callers name the variant, so only its arm remains
+    #[inline(always)] // callers pass a constant variant, so only its arm remains after inlining
     pub fn handle(&mut self, clock: Clock, input: Input<'_>, effects: &mut Effects) -> bool {
-        let steps = effects.append.len();
+        let ops_before = effects.log_ops.len();
         match input {
             Input::FirstCampaign => self.campaign_now(clock, effects),
-            Input::AskStrangers(nodes) => self.query_non_members(nodes.iter().copied(), effects),
+            Input::QueryNonMembers(nodes) => self.query_non_members(nodes.iter().copied(), effects),
             Input::Misaddressed(from) => self.on_misaddressed(from, effects),
             Input::Committed(from, entry) => self.learn_commit(from, entry, effects),
-            Input::HighWater(leader, generation, mark) => self.learn_mark(leader, generation, mark, effects),
-            Input::RoleEnded(node, generation) => self.role_ended(clock, node, generation, effects),
-            Input::HeartbeatsAnswered => self.serve_reads(clock, effects),
-            Input::Damaged(range) => self.damaged(clock, range, effects),
-            Input::Denied(from, entry, promised) => self.denied(clock, from, entry, promised, effects),
+            Input::HighWater(leader, generation, mark) => {
+                self.on_leader_high_water(leader, generation, mark, effects)
+            }
+            Input::RoleEnded(node, generation) => self.on_role_ended(clock, node, generation, effects),
+            Input::HeartbeatsAcked => self.serve_reads(clock, effects),
+            Input::Corrupt(range) => self.on_corruption(clock, range, effects),
+            Input::Denied(from, entry, durable_generation) => {
+                self.on_denial(clock, from, entry, durable_generation, effects)
+            }
             Input::Repair(entries) => self.repair(clock, entries, effects),
-            Input::Base(base) => self.recover(clock, base, effects),
+            Input::SnapshotPoint(point) => self.on_fetched_snapshot_point(clock, point, effects),
             Input::Unrepairable => _ = self.truncate_torn_write(clock, effects),
-            Input::Snapshot(from, meta) => self.install(clock, meta, from, effects),
-            Input::Retain => _ = self.retain(clock, effects),
-            Input::SnapshotTaken(covered) => self.snapshot_taken(covered, effects),
+            Input::Snapshot(from, meta) => self.install_snapshot(clock, meta, from, effects),
+            Input::ApplyRetention => _ = self.apply_retention(clock, effects),
+            Input::SnapshotTaken(covered) => self.on_snapshot_taken(covered, effects),
             Input::RaiseLowWater(first) => self.raise_low_water(first, effects),
         }
-        effects.append.len() > steps
+        effects.log_ops.len() > ops_before
     }
 }

@@ -1,24 +1,30 @@
-//! Leading: a leader sends entries to its peers, and finds out which ones a majority has made durable.
+//! The leader role: replicates entries to the peers, and tracks which entries a majority has made durable.
 //!
-//! A leader opens its generation with a no-op, sends entries while its own disk writes them, counts itself only by its
-//! tickets, and moves the high-water mark only to entries of its own generation. It answers reads after a round that a
-//! majority confirmed, and steps down when no majority has confirmed one for an election time-out. An index that it
-//! assigned names one entry for ever. A leader does not know the entries' bytes, or which of them the shard can send at
-//! the moment; the shard says so when it asks for messages. [`super::admission`] describes how a proposal enters the
-//! log.
+//! A leader starts its generation (Raft's term) with a no-op, and sends entries while its own disk is still writing
+//! them. It counts itself towards a quorum only for entries whose ticket (the sequence number of a WAL write) is
+//! reported durable, and it advances the high-water mark (the commit index) only to entries of its own generation.
+//! Heartbeats are sent in numbered *rounds*. The leader serves a read after a majority has confirmed a round, and steps
+//! down when no majority has confirmed a round for an election timeout. An index that the leader has assigned
+//! identifies the same entry forever.
+//!
+//! A leader does not hold the entries' bytes, and does not know which entries can be sent at the moment. The shard (the
+//! thread that drives the replica) supplies that when it polls for messages. [`super::admission`] describes how a
+//! proposal enters the log.
 //!
 //! # Peers that lost confirmed entries
-//! A peer can lose entries which it had confirmed. The causes are a data directory that was rolled back or copied, or a
-//! disk that lost writes which it had reported as durable.
+//! A peer can lose entries that it had confirmed, because its data directory was rolled back or copied, or because its
+//! disk lost writes that it had reported as durable.
 //!
-//! A follower confirms only durable entries, and within one generation a leader's log only grows. Suppose that a
-//! follower refuses an append, had confirmed the preceding entry to this same leader, and reports no damage. It has
-//! then lost entries, and perhaps its hard state too, so it may contradict its earlier messages. The same holds in a
-//! later leadership of the same process, for entries that were committed when they were confirmed. The leader stops
-//! counting such a peer and tells it so. A follower that indeed lacks the entry excludes itself.
+//! A follower confirms only durable entries, and within one generation a leader's log only grows. So if a follower
+//! rejects an append although it had confirmed the preceding entry to this same leader, and it reports no corruption,
+//! then it has lost entries. It may have lost its hard state too, and so may contradict its earlier messages. The same
+//! reasoning holds when this process leads again later, for entries that were committed when they were confirmed. The
+//! leader stops counting such a peer towards quorums and notifies it. A follower that is indeed missing the entry then
+//! excludes itself from the partition.
 //!
-//! Entries that may legitimately be absent (damaged, truncated by a later leader, or below a base) never count as lost.
-//! The leader does not know about confirmations to other leaders or to an earlier process.
+//! Entries that may legitimately be absent (corrupt, truncated by a later leader, or below a snapshot point) never
+//! count as lost. The leader does not know about confirmations that were sent to other leaders or to an earlier
+//! process.
 
 use super::election::Votes;
 use super::progress::{InFlightLimits, NextSend, Progress};
@@ -26,18 +32,18 @@ use super::read_index::{ReadIndexQueue, ReadRequester};
 use super::replicated_time::{ClockReport, Timestamps};
 use super::transfer::{StallTransfer, Transfers};
 use super::{Replica, RoleState};
-use crate::effects::{Effects, LogOpKind, Outgoing, TroubleEvent};
+use crate::effects::{Anomaly, Effects, LogOpKind, Outgoing};
 use crate::membership::{Member, Membership, PerNode};
-use crate::message::{Append, AssertingMessage, FreeMessage};
-use crate::proposal::Refused;
+use crate::message::{Append, AssertingMessage, ImmediateMessage};
+use crate::proposal::Rejection;
 use std::collections::VecDeque;
 use tidelog_types::{
     BatchHead, Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, Position, RecordKind,
     ReplicatedMs, SessionRef,
 };
 
-/// The number of sending times kept for past rounds, spread evenly over an election time-out.
-const SAMPLES_MAX: usize = 32;
+/// The number of past heartbeat rounds whose send time is remembered, spread evenly over an election timeout.
+const ROUND_SAMPLES_MAX: usize = 32;
 
 /// The contents of a new entry, without its position, offset and timestamp.
 #[derive(Clone, Copy, Debug)]
@@ -53,8 +59,8 @@ pub(super) struct NewEntry {
 }
 
 impl NewEntry {
-    /// Returns an entry with the content `control`, or a no-op. It has no payload.
-    pub(super) fn of(control: Control) -> NewEntry {
+    /// Returns an entry without a payload that carries `control`, or a no-op if that is `Control::None`.
+    pub(super) fn from_control(control: Control) -> NewEntry {
         NewEntry {
             kind: control.kind().unwrap_or(RecordKind::Noop),
             session: None,
@@ -62,13 +68,13 @@ impl NewEntry {
             fence: None,
             batch: BatchHead::NONE,
             control,
-            record_bytes: NewEntry::bytes(0, control != Control::None),
+            record_bytes: NewEntry::encoded_bytes(0, control != Control::None),
             payload_crc: 0,
         }
     }
 
-    /// Returns the bytes of an entry. The first entry of a generation is always `extended`.
-    pub(super) fn bytes(payload_len: usize, extended: bool) -> u32 {
+    /// Returns the size of an entry's WAL record in bytes. The first entry of a generation is always `extended`.
+    pub(super) fn encoded_bytes(payload_len: usize, extended: bool) -> u32 {
         u32::try_from(tidelog_types::record::record_bytes(payload_len, extended)).unwrap_or(u32::MAX)
     }
 }
@@ -76,108 +82,119 @@ impl NewEntry {
 /// The state that only a leader has.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
-    /// The index of the leader's no-op. Entries from here on are of its own generation.
-    pub(super) first: Index,
+    /// The index of the leader's first entry, normally its no-op. Entries from here on belong to its own generation.
+    pub(super) generation_start: Index,
     /// The replication progress of each peer.
     pub(super) progress: PerNode<Progress>,
-    /// Sizes of its own entries that are not committed, in order.
-    pub(super) uncommitted: VecDeque<u32>,
+    /// The size in bytes of each uncommitted entry of this generation, in log order.
+    pub(super) uncommitted_sizes: VecDeque<u32>,
     pub(super) uncommitted_bytes: u64,
     timestamps: Timestamps,
     pub(super) reads: ReadIndexQueue,
-    /// Refusals that wait until the entries they are based on can no longer change.
-    pub(super) refusals: ReadIndexQueue,
+    /// Rejections that are deferred like linearizable reads, until the entries that they are based on can no longer
+    /// change.
+    pub(super) rejections: ReadIndexQueue,
 
-    /// The newest round begun.
+    /// The number of the latest heartbeat round.
     pub(super) round: u64,
-    /// The start of the newest round, if nothing has happened since, so that its messages are still unsent.
-    round_begun: Option<Monotonic>,
-    /// A sample of rounds and their sending times. A round was sent at or after the time of its sample.
-    pub(super) samples: VecDeque<(u64, Monotonic)>,
+    /// The start time of the latest round, if no input has arrived since, which means that its messages are still
+    /// unsent.
+    unsent_round_started_at: Option<Monotonic>,
+    /// A sample of rounds with their send times. Any round was sent no earlier than the last sample at or before it.
+    pub(super) round_samples: VecDeque<(u64, Monotonic)>,
     pub(super) heartbeat_deadline: Monotonic,
-    /// Check-quorum counts silence from this time at the earliest.
-    pub(super) grace: Monotonic,
+    /// The start of the grace period: check-quorum measures the peers' silence from this time at the earliest.
+    pub(super) grace_start: Monotonic,
     /// The end of a process pause that `handle_pause` has not handled yet.
-    pub(super) paused: Option<Monotonic>,
-    /// The end of the last pause that was not held against the peers.
-    excused: Option<Monotonic>,
-    /// The attempts to transfer leadership because the own disk has stalled.
+    pub(super) pending_pause: Option<Monotonic>,
+    /// The end of the last process pause that restarted the grace period.
+    last_excused_pause: Option<Monotonic>,
+    /// The attempts to transfer leadership because the local disk has stalled.
     pub(super) stall_transfer: StallTransfer,
-    /// The index of the committed configuration for which no follow-up work is left.
-    pub(super) settled: Option<Index>,
+    /// The index of the committed configuration whose follow-up work is done.
+    pub(super) finalized_configuration: Option<Index>,
     /// The planned leadership transfers.
     pub(super) transfers: Transfers,
-    /// Whether a leadership transfer was ever begun in this generation. If so, no [lease](super::shard_heartbeats) is valid.
-    pub(super) hands_on: bool,
+    /// Set once a leadership transfer has begun in this generation. From then on, no [lease](super::shard_heartbeats)
+    /// is valid.
+    pub(super) transfer_started: bool,
 }
 
 impl Replica {
-    /// Takes office after a won election: appends the no-op and sends the first heartbeats.
-    pub(super) fn lead(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
+    /// Becomes the leader after winning an election: appends the no-op and sends the first heartbeats.
+    pub(super) fn become_leader(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
         tidelog_types::Branch::JointElection.mark_if(self.configuration().is_joint());
         tidelog_types::Branch::ElectedWithoutVote.mark_if(!self.membership.is_voting());
-        self.begin_leading(clock, votes, effects);
-        let noop = self.extend(
+        self.enter_leader_state(clock, votes, effects);
+        let noop = self.append_new_entry(
             clock,
-            NewEntry { record_bytes: NewEntry::bytes(0, true), ..NewEntry::of(Control::None) },
+            NewEntry {
+                record_bytes: NewEntry::encoded_bytes(0, true),
+                ..NewEntry::from_control(Control::None)
+            },
         );
-        self.order(LogOpKind::Make(Box::new(noop)), effects);
+        self.emit_log_op(LogOpKind::AppendControl(Box::new(noop)), effects);
         self.begin_round(clock, true, effects);
     }
 
     /// Enters the leader state. The caller must append an entry of the new generation at once.
-    pub(super) fn begin_leading(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
-        assert!(self.log.first_unusable().is_none(), "a leader knows the effects of all its entries");
+    pub(super) fn enter_leader_state(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
+        assert!(self.log.first_unusable().is_none(), "a leader must know the effects of all its entries");
         let last = self.log.last().index;
-        let progress = PerNode::new(self.membership.members(), |peer| {
+        let progress = PerNode::new(self.membership.peer_members(), |peer| {
             let mut progress = Progress::new(last, clock.now, votes.clock_report(peer.node));
-            progress.floor =
-                self.confirmed.as_ref().and_then(|of| of.get(peer.node)).copied().unwrap_or(Index::ZERO);
+            progress.previously_confirmed = self
+                .previously_acked
+                .as_ref()
+                .and_then(|by_peer| by_peer.get(peer.node))
+                .copied()
+                .unwrap_or(Index::ZERO);
             progress
         });
         self.state = RoleState::Leader(Box::new(Leader {
-            first: last.next(),
+            generation_start: last.next(),
             progress,
-            uncommitted: VecDeque::new(),
+            uncommitted_sizes: VecDeque::new(),
             uncommitted_bytes: 0,
             timestamps: Timestamps::default(),
             reads: ReadIndexQueue::default(),
-            refusals: ReadIndexQueue::default(),
+            rejections: ReadIndexQueue::default(),
             round: 0,
-            round_begun: None,
-            samples: VecDeque::new(),
+            unsent_round_started_at: None,
+            round_samples: VecDeque::new(),
             heartbeat_deadline: clock.now.after(self.config.heartbeat),
-            grace: clock.now,
-            paused: None,
-            excused: None,
+            grace_start: clock.now,
+            pending_pause: None,
+            last_excused_pause: None,
             stall_transfer: StallTransfer::default(),
-            settled: None,
+            finalized_configuration: None,
             transfers: Transfers::default(),
-            hands_on: false,
+            transfer_started: false,
         }));
-        self.contact.lead(self.config.node);
-        if let Some(reads) = self.follower_reads.used() {
-            reads.refuse_all(effects);
+        self.contact.on_became_leader(self.config.node);
+        if let Some(reads) = self.follower_reads.allocated_mut() {
+            reads.reject_all(effects);
         }
         effects.role_changed = true;
     }
 
     /// Appends `entry` to the log with the next index, the next offset and a timestamp.
-    pub(super) fn extend(&mut self, clock: Clock, entry: NewEntry) -> EntryMeta {
-        let held = if entry.kind == RecordKind::Data { None } else { self.frozen_timestamp(&entry.control) };
-        self.extend_at(clock, entry, held)
+    pub(super) fn append_new_entry(&mut self, clock: Clock, entry: NewEntry) -> EntryMeta {
+        let frozen_timestamp =
+            if entry.kind == RecordKind::Data { None } else { self.frozen_timestamp(&entry.control) };
+        self.append_new_entry_at(clock, entry, frozen_timestamp)
     }
 
-    /// Like `extend`. The entry gets the timestamp `given` instead of the present time, if there is one.
+    /// Like `append_new_entry`, but uses `timestamp_override`, if set, instead of the current replicated time.
     #[inline(always)]
-    pub(super) fn extend_at(
+    pub(super) fn append_new_entry_at(
         &mut self,
         clock: Clock,
         entry: NewEntry,
-        given: Option<ReplicatedMs>,
+        timestamp_override: Option<ReplicatedMs>,
     ) -> EntryMeta {
-        self.note_activity(clock);
-        let RoleState::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
+        self.record_activity(clock);
+        let RoleState::Leader(leader) = &mut self.state else { panic!("only a leader creates entries") };
         let NewEntry { kind, session, producer_sequence, fence, batch, control, record_bytes, payload_crc } =
             entry;
         let last = self.log.last();
@@ -191,34 +208,39 @@ impl Replica {
             offset: self.log.next_offset().expect("a replica does not lead before it knows its next offset"),
             batch,
             control,
-            timestamp: given.unwrap_or_else(|| {
+            timestamp: timestamp_override.unwrap_or_else(|| {
                 leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership)
             }),
             record_bytes,
             payload_crc,
         };
-        let applied = self.log.append(&entry);
-        assert!(applied.is_ok(), "admitted against the end of the log (invariant 12): {applied:?}");
-        leader.uncommitted.push_back(record_bytes);
+        let result = self.log.append(&entry);
+        assert!(
+            result.is_ok(),
+            "the entry was validated against the end of the log (invariant 12): {result:?}"
+        );
+        leader.uncommitted_sizes.push_back(record_bytes);
         leader.uncommitted_bytes += u64::from(record_bytes);
         entry
     }
 
-    /// Returns the first peer from the `place` in [`Self::peers`] on for which [`Self::take_base`] or
-    /// [`Self::take_append`] has anything to do, with its place and its next index. The shard can send
-    /// the entries up to `sendable`.
+    /// Returns the first peer at or after `start_slot` in [`Self::peers`] for which [`Self::take_snapshot_point`] or
+    /// [`Self::take_append`] has work, together with its slot and its next index. `sendable` is the last entry that the
+    /// shard can send.
     #[inline(always)]
-    pub fn next_recipient(&self, place: usize, sendable: Index) -> Option<(usize, Member, Index)> {
-        let (base, last) = (self.log.base().index, self.log.last().index.min(sendable));
-        let peers = self.progress().get(place..)?;
-        let found = peers.iter().position(|(_, peer)| {
-            peer.next() <= base || peer.wants_base() || peer.turn(last, self.bounds()) != NextSend::Wait
+    pub fn next_recipient(&self, start_slot: usize, sendable: Index) -> Option<(usize, Member, Index)> {
+        let (snapshot_point, last) = (self.log.snapshot_point().index, self.log.last().index.min(sendable));
+        let peers = self.progress().get(start_slot..)?;
+        let distance = peers.iter().position(|(_, peer)| {
+            peer.next() <= snapshot_point
+                || peer.needs_snapshot_point()
+                || peer.next_send(last, self.in_flight_limits()) != NextSend::Wait
         })?;
-        peers.get(found).map(|(to, peer)| (place + found, *to, peer.next()))
+        peers.get(distance).map(|(to, peer)| (start_slot + distance, *to, peer.next()))
     }
 
     #[inline]
-    fn bounds(&self) -> InFlightLimits {
+    fn in_flight_limits(&self) -> InFlightLimits {
         InFlightLimits {
             messages_max: self.config.in_flight_messages_max,
             bytes_max: self.config.in_flight_bytes_max,
@@ -227,9 +249,9 @@ impl Replica {
 
     /// Returns the next append for `peer`, if one may be sent now. Call it until it returns `None`.
     ///
-    /// `fit(first, last, bytes)` returns the last index and the size of the part of `first ..= last` that the shard can
-    /// serve at once, or `None` if nothing is at hand. The part has at least one entry, and exceeds `bytes` only if it
-    /// is a single entry.
+    /// `fit(first, last, bytes)` returns the last index and the size of the prefix of `first ..= last` that the shard
+    /// can send immediately, or `None` if no entry is available yet. The prefix has at least one entry, and exceeds
+    /// `bytes` only if it is a single entry.
     #[inline]
     pub fn take_append(
         &mut self,
@@ -237,63 +259,70 @@ impl Replica {
         peer: NodeId,
         fit: &mut impl FnMut(Index, Index, u64) -> Option<(Index, u64)>,
     ) -> Option<Append> {
-        let bounds = self.bounds();
+        let limits = self.in_flight_limits();
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(peer)?;
-        progress.clamp_next_above(self.log.base().index, clock.now);
+        progress.clamp_next_above(self.log.snapshot_point().index, clock.now);
         let (first, last) = (progress.next(), self.log.last().index);
-        let count = match progress.turn(last, bounds) {
+        let count = match progress.next_send(last, limits) {
             NextSend::Wait => return None,
             NextSend::Probe => {
-                progress.probed(clock.now);
+                progress.on_probe_sent(clock.now);
                 0
             }
             NextSend::Entries { budget } => {
-                let (fits, bytes) = fit(first, last, budget)?;
-                assert!(first <= fits && fits <= last, "the shard serves what was asked for");
-                progress.sent(fits, bytes, clock.now);
-                fits.0 - first.0 + 1
+                let (last_sent, bytes) = fit(first, last, budget)?;
+                assert!(
+                    first <= last_sent && last_sent <= last,
+                    "the shard must return a prefix of the requested range"
+                );
+                progress.on_entries_sent(last_sent, bytes, clock.now);
+                last_sent.0 - first.0 + 1
             }
         };
         let prev = first.prev();
-        let generation = self.log.generation_at(prev).expect("a peer's next entry follows one of the log");
+        let generation =
+            self.log.generation_at(prev).expect("the entry before a peer's next index is in the log");
         Some(Append {
             generation: self.generation,
             prev: Position::new(prev, generation),
             count,
             high_water: self.log.high_water(),
             round: leader.round,
-            frees: count > 0 && self.leads_to_log_start(first),
+            frees_space: count > 0 && self.leads_to_log_start(first),
         })
     }
 
-    /// The channel to `node` broke: messages in flight are lost.
+    /// Records that the channel to `node` broke, so that the messages in flight are lost.
     pub(super) fn peer_down(&mut self, node: NodeId) {
-        self.contact.channel_changed(node);
+        self.contact.on_channel_changed(node);
         if let Some(progress) = self.progress_mut(node) {
-            progress.channel_down();
+            progress.on_channel_down();
         }
         if let RoleState::Leader(leader) = &mut self.state {
             leader.transfers.peer_down(node);
         }
     }
 
-    /// Records that a channel to `node` is up. It may be a new one.
+    /// Records that a channel to `node` is up. It may be a new connection.
     pub(super) fn peer_up(&mut self, node: NodeId) {
-        self.contact.channel_changed(node);
-        if let Some(reads) = self.follower_reads.used().filter(|_| self.contact.leader() == Some(node)) {
-            reads.ask_again();
+        self.contact.on_channel_changed(node);
+        if let Some(reads) =
+            self.follower_reads.allocated_mut().filter(|_| self.contact.leader() == Some(node))
+        {
+            reads.retry_now();
         }
         if let Some(progress) = self.progress_mut(node) {
-            progress.channel_up();
+            progress.on_channel_up();
         }
         self.queue_removal_notice(node);
     }
 
-    /// Records that input arrived. A round begun before it may already have been sent.
-    pub(super) fn end_turn_of_round(&mut self) {
+    /// Records that input has arrived. A round that began before the input may already have been sent, so it cannot
+    /// confirm later reads.
+    pub(super) fn mark_round_sent(&mut self) {
         if let RoleState::Leader(leader) = &mut self.state {
-            leader.round_begun = None;
+            leader.unsent_round_started_at = None;
         }
     }
 
@@ -319,19 +348,19 @@ impl Replica {
         clock: Clock,
         request: u64,
         effects: &mut Effects,
-    ) -> Result<(), Refused> {
-        self.note_activity(clock);
+    ) -> Result<(), Rejection> {
+        self.record_activity(clock);
         let RoleState::Leader(leader) = &mut self.state else {
-            return Err(self.not_leading());
+            return Err(self.not_leader_rejection());
         };
         if leader.reads.is_full() {
-            return Err(Refused::Busy);
+            return Err(Rejection::Busy);
         }
-        self.push_read(clock, ReadRequester::Own(request), effects);
+        self.push_read(clock, ReadRequester::Local(request), effects);
         Ok(())
     }
 
-    /// Handles a peer's read-index request. If too many reads are pending, the peer gets no answer and asks again.
+    /// Handles a peer's read-index request. If too many reads are pending, the request is dropped and the peer retries.
     pub(super) fn on_read_index(
         &mut self,
         clock: Clock,
@@ -339,28 +368,29 @@ impl Replica {
         (run_id, number): (u64, u64),
         effects: &mut Effects,
     ) {
-        let reader = ReadRequester::Peer { to: from, run_id, number };
-        self.note_activity(clock);
+        let requester = ReadRequester::Peer { to: from, run_id, number };
+        self.record_activity(clock);
         match &self.state {
             RoleState::Leader(leader) if leader.reads.is_full() => {}
-            RoleState::Leader(_) => self.push_read(clock, reader, effects),
-            _ => reader.refuse(effects),
+            RoleState::Leader(_) => self.push_read(clock, requester, effects),
+            _ => requester.reject(effects),
         }
     }
 
-    fn push_read(&mut self, clock: Clock, reader: ReadRequester, effects: &mut Effects) {
+    fn push_read(&mut self, clock: Clock, requester: ReadRequester, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let index = self.log.high_water().max(leader.first);
-        let proof = leader.next_proof(clock, &self.membership, self.environment.next_shard_heartbeat);
-        effects.shard_heartbeat_wanted |= proof.1 > 0;
-        leader.reads.push(reader, proof, index);
+        let index = self.log.high_water().max(leader.generation_start);
+        let confirmation =
+            leader.next_confirmation(clock, &self.membership, self.environment.next_shard_heartbeat);
+        effects.needs_shard_heartbeat |= confirmation.1 > 0;
+        leader.reads.push(requester, confirmation, index);
         self.serve_reads(clock, effects);
     }
 
-    /// Answers the reads that may be answered, and begins a round if others wait for one.
+    /// Responds to the confirmed reads, and begins a heartbeat round if other reads are waiting for one.
     #[inline(always)]
     pub(super) fn serve_reads(&mut self, clock: Clock, effects: &mut Effects) {
-        if self.status().awaits_proof {
+        if self.status().awaits_leadership_confirmation {
             self.serve_waiting_reads(clock, effects);
         }
     }
@@ -368,46 +398,49 @@ impl Replica {
     #[inline(never)]
     fn serve_waiting_reads(&mut self, clock: Clock, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let by_shard_heartbeats = leader.is_heard_by_shard_heartbeats(&self.membership);
-        let wanted = leader
+        let has_shard_heartbeat_quorum = leader.has_shard_heartbeat_quorum(&self.membership);
+        let required_round = leader
             .reads
-            .round_wanted(by_shard_heartbeats)
-            .max(leader.refusals.round_wanted(by_shard_heartbeats));
-        let Some(wanted) = wanted else { return };
+            .round_needed(has_shard_heartbeat_quorum)
+            .max(leader.rejections.round_needed(has_shard_heartbeat_quorum));
+        let Some(required_round) = required_round else { return };
         let confirmed = leader.confirmed_round(&self.membership);
         // Only one round runs at a time. Reads that arrive meanwhile share the next one.
-        if wanted > leader.round && confirmed == leader.round {
+        if required_round > leader.round && confirmed == leader.round {
             self.begin_round(clock, true, effects);
         }
         let RoleState::Leader(leader) = &mut self.state else { return };
-        leader.answer((self.generation, self.log.high_water()), &self.membership, effects);
+        leader.release_confirmed((self.generation, self.log.high_water()), &self.membership, effects);
     }
 
-    /// Begins a new round of heartbeats, to `all` peers or only to those that shard heartbeats do not cover. A peer
-    /// that lost confirmed entries gets `Lost` instead.
-    fn begin_round(&mut self, clock: Clock, all: bool, effects: &mut Effects) {
+    /// Begins a new round of heartbeats. They go to every peer if `to_all` is set, and otherwise only to the peers that
+    /// shard heartbeats do not cover. A peer that lost confirmed entries is sent `EntriesLost` instead.
+    fn begin_round(&mut self, clock: Clock, to_all: bool, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.round += 1;
-        // A read that arrives in this turn can use this round only if it goes to all peers.
-        leader.round_begun = all.then_some(clock.now);
+        // A read that arrives in this tick can use this round only if the round goes to all peers.
+        leader.unsent_round_started_at = to_all.then_some(clock.now);
         if self.membership.peers().is_empty() {
             return; // the leader alone is a quorum
         }
-        let spacing = self.config.election_timeout / u32::try_from(SAMPLES_MAX).unwrap_or(u32::MAX);
-        if leader.samples.back().is_none_or(|(_, at)| clock.now.since(*at) >= spacing) {
-            if leader.samples.len() >= SAMPLES_MAX {
-                leader.samples.pop_front();
+        let spacing = self.config.election_timeout / u32::try_from(ROUND_SAMPLES_MAX).unwrap_or(u32::MAX);
+        if leader.round_samples.back().is_none_or(|(_, sent_at)| clock.now.since(*sent_at) >= spacing) {
+            if leader.round_samples.len() >= ROUND_SAMPLES_MAX {
+                leader.round_samples.pop_front();
             }
-            leader.samples.push_back((leader.round, clock.now));
+            leader.round_samples.push_back((leader.round, clock.now));
         }
         let generation = self.generation;
-        let heartbeat =
-            FreeMessage::Heartbeat { generation, high_water: self.log.high_water(), round: leader.round };
+        let heartbeat = ImmediateMessage::Heartbeat {
+            generation,
+            high_water: self.log.high_water(),
+            round: leader.round,
+        };
         let (last, timeout) = (self.log.last().index, self.config.election_timeout);
         for (to, peer) in leader.progress.iter_mut() {
-            if peer.wants_heartbeat(last, clock.now, timeout) || all {
-                let message = match peer.lost {
-                    Some(confirmed) => FreeMessage::Lost { generation, confirmed },
+            if peer.take_heartbeat_due(last, clock.now, timeout) || to_all {
+                let message = match peer.lost_entry {
+                    Some(confirmed) => ImmediateMessage::EntriesLost { generation, confirmed },
                     None => heartbeat.clone(),
                 };
                 effects.send_now.push(Outgoing { to, message });
@@ -423,37 +456,38 @@ impl Replica {
         }
         let timeout = self.config.election_timeout;
         leader.handle_pause(clock.now, &self.membership);
-        let evidence = leader.evidence(clock.now, &self.membership).max(leader.grace);
-        if clock.now.since(evidence) >= timeout {
-            tidelog_types::Branch::QuorumUnheard.mark();
+        let last_quorum_contact =
+            leader.last_quorum_contact(clock.now, &self.membership).max(leader.grace_start);
+        if clock.now.since(last_quorum_contact) >= timeout {
+            tidelog_types::Branch::QuorumUnreachable.mark();
             // Check-quorum: let a replica that can reach a quorum lead instead.
             return self.step_down(clock, effects);
         }
-        if self.is_blocked_by_damage(clock) {
+        if self.is_blocked_by_corruption(clock) {
             return self.step_down(clock, effects);
         }
         let RoleState::Leader(leader) = &mut self.state else { return };
         let last = self.log.last().index;
-        let by_shard_heartbeats = |peer: &Progress| peer.is_down() || peer.has_shard_heartbeats;
-        let asked = !leader.reads.is_empty() || !leader.refusals.is_empty();
+        let needs_no_heartbeat = |peer: &Progress| peer.is_down() || peer.has_shard_heartbeats;
+        let has_pending_reads = !leader.reads.is_empty() || !leader.rejections.is_empty();
         let idle = last == self.log.high_water()
-            && !asked
-            && leader.progress.iter().all(|(_, peer)| by_shard_heartbeats(peer));
-        // An idle leader only has to send heartbeats to peers that have come back.
-        let pause = if idle { timeout / 4 } else { self.config.heartbeat };
-        leader.heartbeat_deadline = clock.now.after(pause.max(self.config.heartbeat));
+            && !has_pending_reads
+            && leader.progress.iter().all(|(_, peer)| needs_no_heartbeat(peer));
+        // An idle leader only has to send heartbeats to peers that have reconnected.
+        let interval = if idle { timeout / 4 } else { self.config.heartbeat };
+        leader.heartbeat_deadline = clock.now.after(interval.max(self.config.heartbeat));
         for (_, progress) in leader.progress.iter_mut() {
-            progress.retry(clock.now, self.config.heartbeat, timeout);
-            progress.pace(self.log.last().index, clock.now, timeout);
+            progress.retry_if_timed_out(clock.now, self.config.heartbeat, timeout);
+            progress.update_catch_up(self.log.last().index, clock.now, timeout);
         }
-        self.begin_round(clock, asked, effects);
+        self.begin_round(clock, has_pending_reads, effects);
         self.serve_reads(clock, effects);
         self.notify_former_members(effects);
         self.transfer_if_disk_stalled(clock, effects);
-        self.repeat_transfer(clock, effects);
+        self.resend_transfer_request(clock, effects);
     }
 
-    /// Handles the answer to an append or a heartbeat.
+    /// Handles the response to an append or a heartbeat.
     #[inline(always)]
     pub(super) fn on_reply(
         &mut self,
@@ -472,124 +506,131 @@ impl Replica {
         let (round, matched) = match reply {
             AssertingMessage::AppendReply { round, matched, .. }
             | AssertingMessage::HeartbeatReply { round, matched, .. } => (round, matched),
-            AssertingMessage::AppendRefused { round, prev, .. } => (round, prev),
+            AssertingMessage::AppendRejected { round, prev, .. } => (round, prev),
             AssertingMessage::Vote { .. } | AssertingMessage::VoteReply { .. } => return,
         };
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
         if round == 0 {
-            return; // a refusal to an earlier leadership of this node: no evidence for this one
+            return; // a rejection meant for an earlier leadership of this node proves nothing about this one
         }
         if round > leader.round || matched > last {
-            return self
-                .incidents
-                .note_malformed("an answer to a round that was not begun, or of entries that were not sent");
+            return self.incidents.record_malformed(
+                "a response to a round that was not started, or for entries that were not sent",
+            );
         }
-        if let Some(lost) = progress.lost {
-            let has_it = !matches!(reply, AssertingMessage::AppendRefused { .. }) && matched >= lost.index;
-            if !has_it {
+        if let Some(lost_entry) = progress.lost_entry {
+            let has_lost_entry =
+                !matches!(reply, AssertingMessage::AppendRejected { .. }) && matched >= lost_entry.index;
+            if !has_lost_entry {
                 return;
             }
             // The peer's original data directory was restored.
-            progress.lost = None;
+            progress.lost_entry = None;
         }
-        progress.follow(self.environment.next_shard_heartbeat);
+        progress.mark_following(self.environment.next_shard_heartbeat);
         if round > progress.round {
             progress.round = round;
-            let sample = leader.samples.partition_point(|(sampled, _)| *sampled <= round).checked_sub(1);
-            if let Some((_, sent)) = sample.and_then(|at| leader.samples.get(at)) {
-                progress.evidence = progress.evidence.max(*sent);
+            let sample =
+                leader.round_samples.partition_point(|(sampled, _)| *sampled <= round).checked_sub(1);
+            if let Some((_, sent_at)) = sample.and_then(|at| leader.round_samples.get(at)) {
+                progress.last_contact = progress.last_contact.max(*sent_at);
             }
         }
-        let news = match reply {
-            AssertingMessage::AppendRefused { prev, hint, damaged, .. } => {
-                let agree = self.log.generations().last_within(hint).map(|at| at.index);
-                let most = agree.unwrap_or(hint.index);
-                if !damaged && self.shows_lost_entries(from, round, most) {
-                    return self.lose_peer(from, most, effects);
+        let made_progress = match reply {
+            AssertingMessage::AppendRejected { prev, hint, corrupt, .. } => {
+                let match_hint = self.log.generations().last_within(hint).map(|at| at.index);
+                let match_max = match_hint.unwrap_or(hint.index);
+                if !corrupt && self.has_lost_confirmed_entries(from, round, match_max) {
+                    return self.mark_peer_lost(from, match_max, effects);
                 }
                 let RoleState::Leader(leader) = &mut self.state else { return };
                 let Some(progress) = leader.progress.get_mut(from) else { return };
-                progress.refuse(prev, agree, self.log.base().index, clock.now);
+                progress.on_rejected(prev, match_hint, self.log.snapshot_point().index, clock.now);
                 false
             }
             AssertingMessage::HeartbeatReply { wall, disk, .. } => {
                 progress.disk = Some(disk);
-                progress.witness = Some(ClockReport::new(wall, clock.now));
+                progress.clock_report = Some(ClockReport::new(wall, clock.now));
                 progress.confirm(matched, clock.now)
             }
             _ => progress.confirm(matched, clock.now),
         };
-        if news {
+        if made_progress {
             let RoleState::Leader(leader) = &mut self.state else { return };
-            let newest = leader.round;
+            let latest_round = leader.round;
             if let Some(progress) = leader.progress.get_mut(from) {
-                progress.confirmed_in = newest;
-                progress.pace(last, clock.now, self.config.election_timeout);
+                progress.matched_in_round = latest_round;
+                progress.update_catch_up(last, clock.now, self.config.election_timeout);
             }
             // A confirmation of committed entries alone cannot move the high-water mark.
             if matched > self.log.high_water() {
-                self.advance(clock, effects);
+                self.advance_high_water(clock, effects);
             }
         }
         self.serve_reads(clock, effects);
-        if news {
+        if made_progress {
             self.advance_transfer(clock, effects);
         }
     }
 
     /// Moves the high-water mark to the last entry that a majority has made durable.
-    pub(super) fn advance(&mut self, clock: Clock, effects: &mut Effects) {
-        let own = self.counted();
+    pub(super) fn advance_high_water(&mut self, clock: Clock, effects: &mut Effects) {
+        let local_index = self.counted_index();
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let agreed = leader.agreed(&self.membership, own, Progress::counted);
-        // An entry of an earlier generation may be on a quorum and still be replaced by a later leader; one
-        // of the own generation cannot, and commits all before it (Raft 5.4.2, figure 8).
-        if agreed < leader.first || agreed <= self.log.high_water() {
+        let quorum_index = leader.quorum_value(&self.membership, local_index, Progress::counted_index);
+        // An entry of an earlier generation may be on a quorum and still be replaced by a later leader. An entry of the
+        // current generation cannot, and committing it commits all entries before it (Raft 5.4.2, figure 8).
+        if quorum_index < leader.generation_start || quorum_index <= self.log.high_water() {
             return;
         }
-        let committed = agreed.0 - self.log.high_water().0.max(leader.first.prev().0);
-        for _ in 0..committed {
-            let bytes = leader.uncommitted.pop_front().expect("each own entry was counted when appended");
+        let newly_committed = quorum_index.0 - self.log.high_water().0.max(leader.generation_start.prev().0);
+        for _ in 0..newly_committed {
+            let bytes = leader
+                .uncommitted_sizes
+                .pop_front()
+                .expect("each entry of this generation was counted when it was appended");
             leader.uncommitted_bytes -= u64::from(bytes);
         }
-        self.commit(agreed, effects);
+        self.commit(quorum_index, effects);
         let RoleState::Leader(leader) = &mut self.state else { return };
-        leader.answer((self.generation, self.log.high_water()), &self.membership, effects);
-        self.settle_configuration(clock, effects);
+        leader.release_confirmed((self.generation, self.log.high_water()), &self.membership, effects);
+        self.finalize_configuration(clock, effects);
     }
 
-    /// Whether a refusal shows that `from` lost entries which it had confirmed. The refused append was of round
-    /// `round`, and the logs agree at most up to `agree`.
-    pub(super) fn shows_lost_entries(&self, from: NodeId, round: u64, agree: Index) -> bool {
+    /// Whether a rejection shows that `from` has lost entries that it had confirmed. The rejected append belongs to
+    /// `round`, and the two logs match at most up to `match_max`.
+    pub(super) fn has_lost_confirmed_entries(&self, from: NodeId, round: u64, match_max: Index) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let Some(progress) = leader.progress.get(from) else { return false };
-        // If the round began after the confirmation arrived, the refusal is newer than the confirmation. An entry that
-        // was committed when it was confirmed to an earlier leadership must stay in every log.
-        agree < progress.floor || agree < progress.matched() && round > progress.confirmed_in
+        // If the round began after the confirmation arrived, the rejection is newer than the confirmation. An entry
+        // that was already committed when it was confirmed to an earlier leadership must stay in every log.
+        match_max < progress.previously_confirmed
+            || match_max < progress.matched() && round > progress.matched_in_round
     }
 
     /// Records, when this leadership ends, the committed entries that each follower confirmed and must keep.
     pub(super) fn remember_confirmed(&mut self, leader: &Leader) {
-        let none = || Box::new(PerNode::new(self.membership.members(), |_| Index::ZERO));
-        for (peer, confirmed) in self.confirmed.get_or_insert_with(none).iter_mut() {
-            if let Some(progress) = leader.progress.get(peer.node).filter(|progress| progress.lost.is_none())
+        let all_zero = || Box::new(PerNode::new(self.membership.peer_members(), |_| Index::ZERO));
+        for (peer, confirmed) in self.previously_acked.get_or_insert_with(all_zero).iter_mut() {
+            if let Some(progress) =
+                leader.progress.get(peer.node).filter(|progress| progress.lost_entry.is_none())
             {
                 *confirmed = progress.matched().min(self.log.high_water()).max(*confirmed);
             }
         }
     }
 
-    /// Stops counting `node`, because it lost confirmed entries.
+    /// Stops counting `node` towards quorums, because it lost confirmed entries. Its log matches at most up to `end`.
     #[cold]
-    pub(super) fn lose_peer(&mut self, node: NodeId, end: Index, effects: &mut Effects) {
+    pub(super) fn mark_peer_lost(&mut self, node: NodeId, end: Index, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(node) else { return };
-        let index = progress.matched().max(progress.floor);
+        let index = progress.matched().max(progress.previously_confirmed);
         let Some(generation) = self.log.generations().remembered_generation(index) else { return };
         let confirmed = Position::new(index, generation);
-        progress.lost = Some(confirmed);
-        effects.trouble.push(TroubleEvent::PeerLost { node, confirmed, end });
+        progress.lost_entry = Some(confirmed);
+        effects.anomalies.push(Anomaly::PeerLostEntries { node, confirmed, end });
         tidelog_types::Branch::PeerLostEntries.mark();
     }
 }
@@ -604,84 +645,96 @@ impl Leader {
         membership: &Membership,
     ) -> ReplicatedMs {
         let Leader { timestamps, progress, .. } = self;
-        timestamps.timestamp(clock, last, membership, |peer| progress.get(peer)?.witness)
+        timestamps.timestamp(clock, last, membership, |peer| progress.get(peer)?.clock_report)
     }
 
-    /// Returns the highest value that a majority has reached. `own` is this node's value, and `of` gives a peer's.
-    pub(super) fn agreed<T: Ord + Copy + Default>(
+    /// Returns the highest value that a majority has reached. `local` is this node's value, and `peer_value` returns a
+    /// peer's.
+    pub(super) fn quorum_value<T: Ord + Copy + Default>(
         &self,
         membership: &Membership,
-        own: T,
-        of: impl Fn(&Progress) -> T,
+        local: T,
+        peer_value: impl Fn(&Progress) -> T,
     ) -> T {
-        membership.agreed(own, |peer| self.progress.get(peer).map_or(T::default(), &of))
+        membership.majority_value(local, |peer| self.progress.get(peer).map_or(T::default(), &peer_value))
     }
 
-    /// Returns the first round that is sent after the current input. Messages are sent at the end of a turn, so a round
-    /// begun in this turn qualifies.
+    /// Returns the first round that is sent after the current input. Messages are sent at the end of an event-loop
+    /// tick, so a round that began in this tick qualifies.
     fn next_round(&self, clock: Clock) -> u64 {
-        if self.round_begun == Some(clock.now) { self.round } else { self.round + 1 }
+        if self.unsent_round_started_at == Some(clock.now) { self.round } else { self.round + 1 }
     }
 
-    /// Answers the reads and refusals that are confirmed.
-    fn answer(&mut self, mark: (Generation, Index), membership: &Membership, effects: &mut Effects) {
-        if self.reads.is_empty() && self.refusals.is_empty() {
+    /// Releases the reads and deferred rejections for which a quorum has confirmed the leadership.
+    fn release_confirmed(
+        &mut self,
+        committed: (Generation, Index),
+        membership: &Membership,
+        effects: &mut Effects,
+    ) {
+        if self.reads.is_empty() && self.rejections.is_empty() {
             return;
         }
         let confirmed = (self.confirmed_round(membership), self.confirmed_shard_heartbeat(membership));
-        self.reads.answer(confirmed, mark, effects);
-        self.refusals.answer(confirmed, mark, effects);
+        self.reads.release_confirmed(confirmed, committed, effects);
+        self.rejections.release_confirmed(confirmed, committed, effects);
     }
 
-    /// Handles a pause of this process, so that check-quorum does not blame the peers for the silence. It runs after
-    /// the input that arrived during the pause. A pause is not excused if no quorum has answered anything sent since
-    /// the previous one. Otherwise a partitioned leader that is paused repeatedly would lead for ever.
+    /// Handles a pause of this process by restarting the grace period, so that check-quorum does not blame the peers
+    /// for the silence. It runs after the input that arrived during the pause. A pause is not excused if no quorum has
+    /// responded to anything sent since the previous pause, because otherwise a partitioned leader that is paused
+    /// repeatedly would lead forever.
     fn handle_pause(&mut self, now: Monotonic, membership: &Membership) {
-        if let Some(at) = self.paused.take()
-            && self.excused.is_none_or(|before| self.evidence(now, membership) >= before)
+        if let Some(pause_end) = self.pending_pause.take()
+            && self
+                .last_excused_pause
+                .is_none_or(|previous| self.last_quorum_contact(now, membership) >= previous)
         {
-            (self.grace, self.excused) = (at, Some(at));
+            (self.grace_start, self.last_excused_pause) = (pause_end, Some(pause_end));
         }
     }
 
-    /// The newest round that a quorum, itself included, has answered.
+    /// Returns the latest round to which a quorum, including the leader, has responded.
     fn confirmed_round(&self, membership: &Membership) -> u64 {
-        self.agreed(membership, self.round, Progress::counted_round)
+        self.quorum_value(membership, self.round, Progress::counted_round)
     }
 
-    /// Returns the latest time at which a quorum, including the leader, certainly followed. It is the sending time of
-    /// the messages that the quorum answered.
-    pub(super) fn evidence(&self, now: Monotonic, membership: &Membership) -> Monotonic {
-        self.agreed(membership, now, Progress::counted_evidence)
+    /// Returns the latest time at which a quorum, including the leader, certainly followed this leader. That is the
+    /// send time of the messages to which the quorum responded.
+    pub(super) fn last_quorum_contact(&self, now: Monotonic, membership: &Membership) -> Monotonic {
+        self.quorum_value(membership, now, Progress::counted_contact)
     }
 
-    /// Returns the newest shard heartbeat that a quorum, including the leader, answered while following this leader.
+    /// Returns the latest shard heartbeat to which a quorum, including the leader, responded while following this
+    /// leader.
     fn confirmed_shard_heartbeat(&self, membership: &Membership) -> u64 {
-        self.agreed(membership, u64::MAX, |peer| if peer.lost.is_some() { 0 } else { peer.shard_heartbeat })
-    }
-
-    /// Whether the leader and the peers that answer shard heartbeats form a quorum.
-    fn is_heard_by_shard_heartbeats(&self, membership: &Membership) -> bool {
-        self.agreed(membership, true, |peer| {
-            peer.has_shard_heartbeats && peer.follows && !peer.is_down() && peer.lost.is_none()
+        self.quorum_value(membership, u64::MAX, |peer| {
+            if peer.lost_entry.is_some() { 0 } else { peer.shard_heartbeat }
         })
     }
 
-    /// Returns the round and the shard heartbeat that can each prove leadership after a request that arrives now. The
-    /// second number is 0 if only the round can.
-    pub(super) fn next_proof(
+    /// Whether the leader and the followers that respond to shard heartbeats form a quorum.
+    fn has_shard_heartbeat_quorum(&self, membership: &Membership) -> bool {
+        self.quorum_value(membership, true, |peer| {
+            peer.has_shard_heartbeats && peer.is_following && !peer.is_down() && peer.lost_entry.is_none()
+        })
+    }
+
+    /// Returns the round and the shard heartbeat that can each confirm the leadership for a request that arrives now.
+    /// The shard heartbeat is 0 if only the round can.
+    pub(super) fn next_confirmation(
         &self,
         clock: Clock,
         membership: &Membership,
         next_shard_heartbeat: u64,
     ) -> (u64, u64) {
         let by_shard_heartbeats =
-            !membership.peers().is_empty() && self.is_heard_by_shard_heartbeats(membership);
+            !membership.peers().is_empty() && self.has_shard_heartbeat_quorum(membership);
         (self.next_round(clock), if by_shard_heartbeats { next_shard_heartbeat } else { 0 })
     }
 
     /// Returns the time until which the lease promises of a quorum last.
-    pub(super) fn lease(&self, membership: &Membership) -> Monotonic {
-        self.agreed(membership, Monotonic(u64::MAX), Progress::lease_promised_until)
+    pub(super) fn lease_expiry(&self, membership: &Membership) -> Monotonic {
+        self.quorum_value(membership, Monotonic(u64::MAX), Progress::lease_promised_until)
     }
 }

@@ -1,35 +1,38 @@
-//! This node's snapshot mark, low-water mark and base, between their log steps and the reports that these are durable.
+//! This node's pending snapshot mark, low-water mark and snapshot point, from the submission of their log operations
+//! until the WAL reports them durable.
 //!
-//! A crash would undo a pending mark, so nothing may rely on it yet. [`super::retention`] and [`super::catch_up`]
-//! decide when a mark may be set.
+//! The snapshot mark is the last entry that the node's snapshot covers, the low-water mark is the first retained index,
+//! and a snapshot point restarts the log after a given entry. A crash would undo a pending mark, so nothing may rely on
+//! it yet. [`super::retention`] and [`super::catch_up`] decide when a mark may be set.
 
-use super::Marks;
+use super::Watermarks;
 use crate::state::log::Log;
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Index, Position, Ticket};
 
-/// The log that a pending base replaces. The replica reports its marks, because a crash would bring it back.
+/// The log that a pending snapshot point replaces. The replica still reports this log's watermarks, because a crash
+/// would bring it back.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplacedLog {
-    pub(super) marks: Marks,
+    pub(super) watermarks: Watermarks,
     pub(super) log_start: Index,
 }
 
-/// The marks that are not durable yet, each with the ticket of its step.
+/// The marks that are not durable yet, each with the ticket of its log operation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingMarks {
     snapshot: Option<(Ticket, Position)>,
     low_water: Option<(Ticket, Index)>,
-    base: Option<Box<(Ticket, ReplacedLog)>>,
+    snapshot_point: Option<Box<(Ticket, ReplacedLog)>>,
 }
 
 impl ConstDefault for PendingMarks {
-    const UNUSED: &PendingMarks = &PendingMarks { snapshot: None, low_water: None, base: None };
+    const DEFAULT: &PendingMarks = &PendingMarks { snapshot: None, low_water: None, snapshot_point: None };
 }
 
 impl PendingMarks {
     pub(super) fn is_empty(&self) -> bool {
-        self.snapshot.is_none() && self.low_water.is_none() && self.base.is_none()
+        self.snapshot.is_none() && self.low_water.is_none() && self.snapshot_point.is_none()
     }
 
     #[inline]
@@ -43,14 +46,14 @@ impl PendingMarks {
     }
 
     #[inline]
-    pub(super) fn has_base(&self) -> bool {
-        self.base.is_some()
+    pub(super) fn has_snapshot_point(&self) -> bool {
+        self.snapshot_point.is_some()
     }
 
-    /// Returns the previous log, while the log begins after a base that is not durable yet.
+    /// Returns the previous log while the current log begins after a snapshot point that is not durable yet.
     #[inline]
     pub(super) fn replaced_log(&self) -> Option<&ReplacedLog> {
-        self.base.as_deref().map(|(_, replaced)| replaced)
+        self.snapshot_point.as_deref().map(|(_, replaced)| replaced)
     }
 
     pub(super) fn set_snapshot(&mut self, ticket: Ticket, covered: Position) {
@@ -61,21 +64,28 @@ impl PendingMarks {
         self.low_water = Some((ticket, first));
     }
 
-    /// Records a base, and the `snapshot` that comes with it. The pending marks of the replaced log are void.
-    pub(super) fn set_base(&mut self, ticket: Ticket, snapshot: Option<Position>, replaced: ReplacedLog) {
+    /// Records a snapshot point, and the `snapshot` that comes with it. The pending marks of the replaced log are
+    /// discarded.
+    pub(super) fn set_snapshot_point(
+        &mut self,
+        ticket: Ticket,
+        snapshot: Option<Position>,
+        replaced: ReplacedLog,
+    ) {
         let snapshot = snapshot.map(|covered| (ticket, covered));
-        *self = PendingMarks { snapshot, low_water: None, base: Some(Box::new((ticket, replaced))) };
+        *self =
+            PendingMarks { snapshot, low_water: None, snapshot_point: Some(Box::new((ticket, replaced))) };
     }
 
-    /// Applies the durable marks to `log`. Returns true if a base has become durable.
-    pub(super) fn settle(&mut self, log: &mut Log, is_durable: impl Fn(Ticket) -> bool) -> bool {
+    /// Applies the durable marks to `log`. Returns true if a snapshot point has become durable.
+    pub(super) fn apply_durable(&mut self, log: &mut Log, is_durable: impl Fn(Ticket) -> bool) -> bool {
         if let Some((_, covered)) = self.snapshot.take_if(|(ticket, _)| is_durable(*ticket)) {
             log.mark_snapshot(covered);
         }
         if let Some((_, first)) = self.low_water.take_if(|(ticket, _)| is_durable(*ticket)) {
             log.drop_below(first);
         }
-        self.base.take_if(|base| is_durable(base.0)).is_some()
+        self.snapshot_point.take_if(|point| is_durable(point.0)).is_some()
     }
 }
 
@@ -98,22 +108,25 @@ mod tests {
         let (mut pending, mut log) = (PendingMarks::default(), log());
         pending.set_snapshot(Ticket(1), COVERED);
         pending.set_low_water(Ticket(2), Index(6));
-        pending.settle(&mut log, |ticket| ticket <= Ticket(1));
-        assert_eq!((log.snapshot(), log.base()), (COVERED, Position::ZERO));
-        pending.settle(&mut log, |ticket| ticket <= Ticket(2));
-        assert!(log.base() == COVERED && pending.is_empty());
+        pending.apply_durable(&mut log, |ticket| ticket <= Ticket(1));
+        assert_eq!((log.snapshot(), log.snapshot_point()), (COVERED, Position::ZERO));
+        pending.apply_durable(&mut log, |ticket| ticket <= Ticket(2));
+        assert!(log.snapshot_point() == COVERED && pending.is_empty());
     }
 
     #[test]
-    fn a_base_voids_the_marks_of_the_log_that_it_replaces() {
+    fn snapshot_point_discards_marks_of_replaced_log() {
         let (mut pending, mut log) = (PendingMarks::default(), log());
         pending.set_snapshot(Ticket(1), COVERED);
         pending.set_low_water(Ticket(2), Index(6));
         let last = Index(9);
-        let marks = Marks { low_water: Index(1), durable: last, last, high_water: last, whole: last };
-        pending.set_base(Ticket(3), None, ReplacedLog { marks, log_start: Index(1) });
-        assert!(!pending.settle(&mut log, |ticket| ticket <= Ticket(2)) && pending.has_base());
-        assert_eq!((log.snapshot(), log.base()), (Position::ZERO, Position::ZERO));
-        assert!(pending.settle(&mut log, |_| true) && pending.is_empty());
+        let watermarks =
+            Watermarks { low_water: Index(1), durable: last, last, high_water: last, intact: last };
+        pending.set_snapshot_point(Ticket(3), None, ReplacedLog { watermarks, log_start: Index(1) });
+        assert!(
+            !pending.apply_durable(&mut log, |ticket| ticket <= Ticket(2)) && pending.has_snapshot_point()
+        );
+        assert_eq!((log.snapshot(), log.snapshot_point()), (Position::ZERO, Position::ZERO));
+        assert!(pending.apply_durable(&mut log, |_| true) && pending.is_empty());
     }
 }

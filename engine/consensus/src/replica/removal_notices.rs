@@ -1,17 +1,18 @@
-//! Removal notices: those that this replica has received about itself, and those that it owes to former members.
+//! Removal notices: the reports that this replica has received about its own removal, and the notices that it has yet
+//! to send to former members.
 //!
-//! The replica believes in its removal only if enough nodes agree. A report expires after a few election time-outs; a
-//! replica that was really removed keeps asking and is told again. Without expiry, old reports that were forged in the
-//! names of nodes that were down could add up. [`super::reconfigure`] decides how many are enough.
+//! The replica accepts its removal only if enough nodes report it. A report expires after a few election timeouts; a
+//! replica that was really removed keeps querying its peers and is notified again. Without expiry, old reports that
+//! were forged in the names of offline nodes could add up. [`super::reconfigure`] decides how many reports are enough.
 
 use crate::membership::Member;
 use core::time::Duration;
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Monotonic, NodeId, Position};
 
-/// The number of election time-outs for which a report counts. A replica without a leader asks at least every second
-/// time-out.
-const KEPT: u32 = 4;
+/// The number of election timeouts for which a report counts. A replica without a leader queries its peers at least
+/// once every two timeouts.
+const REPORT_EXPIRY_TIMEOUTS: u32 = 4;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RemovalNotices {
@@ -19,31 +20,32 @@ pub(super) struct RemovalNotices {
     reports: Vec<(NodeId, Monotonic)>,
     /// The configuration entry named by the latest report.
     removed_by: Position,
-    /// The former members that must be told of their removal, in ascending order.
-    owed: Vec<Member>,
-    /// The configuration whose former members were all queued.
+    /// The former members that must be notified of their removal, in ascending order.
+    queued: Vec<Member>,
+    /// The position of the configuration whose former members were all queued.
     announced: Position,
 }
 
 impl ConstDefault for RemovalNotices {
-    const UNUSED: &RemovalNotices = &RemovalNotices {
+    const DEFAULT: &RemovalNotices = &RemovalNotices {
         reports: Vec::new(),
         removed_by: Position::ZERO,
-        owed: Vec::new(),
+        queued: Vec::new(),
         announced: Position::ZERO,
     };
 }
 
 impl RemovalNotices {
-    /// Records that `node` reports this replica's removal by the entry `by`.
-    pub(super) fn report(&mut self, now: Monotonic, node: NodeId, by: Position) {
+    /// Records that `node` reports this replica's removal by the entry `removed_by`.
+    pub(super) fn record_report(&mut self, now: Monotonic, node: NodeId, removed_by: Position) {
         self.reports.retain(|(reporter, _)| *reporter != node);
         self.reports.push((node, now));
-        self.removed_by = by;
+        self.removed_by = removed_by;
     }
 
     pub(super) fn expire_reports(&mut self, now: Monotonic, election_timeout: Duration) {
-        self.reports.retain(|(_, at)| now.since(*at) < election_timeout * KEPT);
+        self.reports
+            .retain(|(_, reported_at)| now.since(*reported_at) < election_timeout * REPORT_EXPIRY_TIMEOUTS);
     }
 
     /// Drops all reports, because a leader counts this replica as a member.
@@ -62,32 +64,32 @@ impl RemovalNotices {
 
     /// Queues a notice for each of `members`.
     pub(super) fn queue_notices(&mut self, members: impl Iterator<Item = Member>) {
-        self.owed.extend(members);
-        self.owed.sort_unstable();
-        self.owed.dedup();
+        self.queued.extend(members);
+        self.queued.sort_unstable();
+        self.queued.dedup();
     }
 
-    /// Whether the former members of the configuration at `at` were all queued.
-    pub(super) fn is_announced(&self, at: Position) -> bool {
-        self.announced == at
+    /// Whether the former members of the configuration at `configured_at` were all queued.
+    pub(super) fn is_announced(&self, configured_at: Position) -> bool {
+        self.announced == configured_at
     }
 
-    /// Replaces the queue by `former`, the former members of the configuration at `at`.
-    pub(super) fn announce(&mut self, at: Position, former: Vec<Member>) {
-        (self.announced, self.owed) = (at, former);
+    /// Replaces the queue with `former`, the former members of the configuration at `configured_at`.
+    pub(super) fn announce(&mut self, configured_at: Position, former: Vec<Member>) {
+        (self.announced, self.queued) = (configured_at, former);
     }
 
     pub(super) fn has_queued(&self) -> bool {
-        !self.owed.is_empty()
+        !self.queued.is_empty()
     }
 
     pub(super) fn take_queued(&mut self) -> impl Iterator<Item = Member> {
-        self.owed.drain(..)
+        self.queued.drain(..)
     }
 
-    /// Whether nothing has to be remembered.
+    /// Whether there is no state to retain.
     pub(super) fn is_empty(&self) -> bool {
-        self.reports.is_empty() && self.owed.is_empty() && self.announced == Position::ZERO
+        self.reports.is_empty() && self.queued.is_empty() && self.announced == Position::ZERO
     }
 }
 
@@ -96,10 +98,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_counts_once_and_only_while_it_repeats_its_report() {
+    fn reporter_counts_once_and_expires_unless_repeated() {
         let mut notices = RemovalNotices::default();
         for (now, node) in [(0, 1), (0, 2), (20, 1)] {
-            notices.report(Monotonic(now), NodeId(node), Position::ZERO);
+            notices.record_report(Monotonic(now), NodeId(node), Position::ZERO);
         }
         notices.expire_reports(Monotonic(39), Duration::from_nanos(10));
         assert_eq!(notices.reporters().len(), 2);

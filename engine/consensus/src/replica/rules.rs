@@ -1,188 +1,204 @@
-//! The rules that the partition's state sets for new requests: seal, fences, places, quota and cursors.
+//! The admission rules that the partition's state imposes on new requests: seal, fences, expected offsets, quota and
+//! cursors.
 //!
-//! Each rule looks at the end of the leader's log, committed or not. The leader thus orders a trim against a cursor,
-//! and an append against a seal or a take-over: the later one loses. A trim or a cursor may name records that are not
-//! committed yet, because its own entry is committed after them. [`super::admission`] has answered retries before.
+//! Each rule checks the state at the end of the leader's log, committed or not. The leader thereby orders a trim
+//! against a cursor, and an append against a seal or a writer acquisition: the later request loses. A trim or a cursor
+//! may name records that are not committed yet, because its own entry is committed after them. Retries never get here,
+//! because [`super::admission`] responds to them first.
 
-use crate::proposal::Refused;
+use crate::proposal::Rejection;
 use crate::state::log::Log;
 use crate::state::partition::Lineage;
-use crate::state::sessions::FenceRefusal;
-use tidelog_types::{At, Authority, Control, CursorName, Fence, Index, Offset, ReplicatedMs, ResourceId};
+use crate::state::sessions::FenceRejection;
+use tidelog_types::{
+    Authority, Control, CursorName, Fence, Index, Offset, OffsetAndEpoch, ReplicatedMs, ResourceId,
+};
 
-/// Bits of a chosen writer token below its era.
-const TOKEN_BITS: u32 = 48;
+/// The number of bits below the recovery epoch in a writer token that the leader generates.
+const TOKEN_COUNTER_BITS: u32 = 48;
 
-/// The rules of a leader's log.
+/// The admission rules, as a view of a leader's log.
 #[derive(Clone, Copy)]
 pub(super) struct AdmissionRules<'a>(pub(super) &'a Log);
 
 impl AdmissionRules<'_> {
-    /// The offset of the next record. A leader knows it.
+    /// The offset of the next record, which a leader always knows.
     pub(super) fn end(self) -> Offset {
         self.0.end_at_least(self.0.last().index)
     }
 
-    /// Judges an append.
+    /// Checks an append against the seal, the fencing token, the expected offset and the quota.
     #[inline(always)]
-    pub(super) fn append(self, fence: Option<Fence>, expect: Option<At>) -> Result<(), Refused> {
+    pub(super) fn check_append(
+        self,
+        fence: Option<Fence>,
+        expect: Option<OffsetAndEpoch>,
+    ) -> Result<(), Rejection> {
         let state = self.0.newest_state();
         if let Some(end) = state.sealed() {
-            return Err(Refused::Sealed { end });
+            return Err(Rejection::Sealed { end });
         }
         match (state.writer(), fence) {
             (Some(newest), _) if fence != Some(Fence::writer(newest)) => {
-                return Err(Refused::TokenTooOld { newest });
+                return Err(Rejection::TokenTooOld { newest });
             }
-            (Some(_), _) if state.awaits_take_over() => return Err(Refused::FenceRequired),
-            (None, Some(fence)) => self.fence_of_append(fence)?,
-            (None, None) if state.settings().require_fence => return Err(Refused::FenceRequired),
+            (Some(_), _) if state.awaits_new_writer() => return Err(Rejection::FenceRequired),
+            (None, Some(fence)) => self.check_append_fence(fence)?,
+            (None, None) if state.settings().require_fence => return Err(Rejection::FenceRequired),
             _ => {}
         }
         if let Some(expected) = expect {
-            self.lineage(expected)?;
+            self.check_lineage(expected)?;
             if expected.offset != self.end() {
-                return Err(Refused::Mismatch { end: self.end() });
+                return Err(Rejection::Mismatch { end: self.end() });
             }
         }
         if let Some(quota) = state.settings().quota_bytes
             && self.reaches_quota(quota.get())
         {
-            return Err(Refused::QuotaExceeded { quota: quota.get() });
+            return Err(Rejection::QuotaExceeded { quota: quota.get() });
         }
         Ok(())
     }
 
-    /// Whether the log has reached `quota`. A retention that fits the quota may leave a little more than its size, and
-    /// only further appends make it go on. That remainder does not count.
+    /// Whether the log has reached `quota`. A retention limit that fits within the quota may leave slightly more data
+    /// than its size, and only further appends make retention continue. That excess does not count, because it would
+    /// block those appends.
     #[inline(never)]
     fn reaches_quota(self, quota: u64) -> bool {
         let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
-        let is_retained =
-            |bytes: u64| bytes <= quota && log.size().first_after_excess(bytes) <= log.first_kept().next();
-        log.size().data_at_least(log.newest_state().start()) >= quota
-            && !retention.is_some_and(|bytes| is_retained(bytes.get()))
+        let is_within_retention =
+            |bytes: u64| bytes <= quota && log.size().first_to_retain(bytes) <= log.first_retained().next();
+        log.size().data_bytes_at_least(log.newest_state().start()) >= quota
+            && !retention.is_some_and(|bytes| is_within_retention(bytes.get()))
     }
 
-    /// Judges the fence of an append to a partition that nobody has taken over.
-    fn fence_of_append(self, fence: Fence) -> Result<(), Refused> {
-        match self.0.sessions().admits(fence) {
-            _ if fence.resource == ResourceId::WRITER => Err(Refused::FenceRequired),
+    /// Checks the fence of an append to a partition whose writer was never acquired.
+    fn check_append_fence(self, fence: Fence) -> Result<(), Rejection> {
+        match self.0.sessions().check_fence(fence) {
+            _ if fence.resource == ResourceId::WRITER => Err(Rejection::FenceRequired),
             Ok(()) => Ok(()),
-            Err(FenceRefusal::Newer(newest)) => Err(Refused::TokenTooOld { newest }),
-            // Tokens of the consistent core can be evicted as soon as they are committed.
-            Err(FenceRefusal::Full) if fence.resource.is_named() => Err(Refused::Busy),
-            Err(FenceRefusal::Full) => Err(Refused::FencesFull),
+            Err(FenceRejection::Superseded(newest)) => Err(Rejection::TokenTooOld { newest }),
+            // Tokens issued by the consistent core can be evicted as soon as they are committed, so the table will have
+            // room again.
+            Err(FenceRejection::Full) if fence.resource.is_named() => Err(Rejection::Busy),
+            Err(FenceRejection::Full) => Err(Rejection::FencesFull),
         }
     }
 
-    /// Judges the authority of a trim or a seal. Its entry raises no token, so the log must have the token already.
-    /// Otherwise the predecessor would stay current, and the token of any other resource would do.
-    fn acts_as_writer(self, by: Authority) -> Result<(), Refused> {
+    /// Checks the authority for a trim or a seal. These entries raise no fencing token, so the log must already have
+    /// the caller's token. Otherwise the previous writer would stay unfenced, and the token of any other resource would
+    /// be accepted.
+    fn check_writer_authority(self, authority: Authority) -> Result<(), Rejection> {
         let state = self.0.newest_state();
         let is_fenced = state.writer().is_some() || state.settings().require_fence;
-        match by {
+        match authority {
             Authority::Fence(fence) => {
-                self.is_current(fence)?;
+                self.check_fence_is_current(fence)?;
                 let is_in_log =
                     state.writer().is_some() || fence.token == self.0.newest_token(fence.resource);
                 // The writer of a log need not have appended to each partition.
                 let guards_records = is_fenced && self.end() > Offset::ZERO;
-                if guards_records && !is_in_log { Err(Refused::FenceRequired) } else { Ok(()) }
+                if guards_records && !is_in_log { Err(Rejection::FenceRequired) } else { Ok(()) }
             }
-            Authority::None if is_fenced => Err(Refused::FenceRequired),
+            Authority::None if is_fenced => Err(Rejection::FenceRequired),
             Authority::None | Authority::Force | Authority::Admin => Ok(()),
         }
     }
 
-    fn is_current(self, fence: Fence) -> Result<(), Refused> {
+    fn check_fence_is_current(self, fence: Fence) -> Result<(), Rejection> {
         let state = self.0.newest_state();
         match (state.writer(), self.0.newest_token(fence.resource)) {
-            (Some(newest), _) if fence != Fence::writer(newest) => Err(Refused::TokenTooOld { newest }),
-            (None, _) if fence.resource == ResourceId::WRITER => Err(Refused::FenceRequired),
-            (None, newest) if fence.token < newest => Err(Refused::TokenTooOld { newest }),
-            _ if fence.token == 0 || state.awaits_take_over() => Err(Refused::FenceRequired),
+            (Some(newest), _) if fence != Fence::writer(newest) => Err(Rejection::TokenTooOld { newest }),
+            (None, _) if fence.resource == ResourceId::WRITER => Err(Rejection::FenceRequired),
+            (None, newest) if fence.token < newest => Err(Rejection::TokenTooOld { newest }),
+            _ if fence.token == 0 || state.awaits_new_writer() => Err(Rejection::FenceRequired),
             _ => Ok(()),
         }
     }
 
-    fn lineage(self, at: At) -> Result<(), Refused> {
-        match self.0.newest_state().judge(at) {
+    fn check_lineage(self, at: OffsetAndEpoch) -> Result<(), Rejection> {
+        match self.0.newest_state().lineage(at) {
             Lineage::Shared => Ok(()),
-            Lineage::Diverged { end } => Err(Refused::Diverged { end }),
-            // If this leader is confirmed, the log has no later era.
-            Lineage::Later => Err(Refused::Diverged { end: Offset::ZERO }),
+            Lineage::Diverged { end } => Err(Rejection::Diverged { end }),
+            // If this leadership is confirmed, the log has no later recovery epoch.
+            Lineage::LaterEpoch => Err(Rejection::Diverged { end: Offset::ZERO }),
         }
     }
 
-    /// Checks that `at` is a place of this log, at or below its end.
-    fn place(self, at: At) -> Result<Offset, Refused> {
-        self.lineage(at)?;
-        if at.offset > self.end() { Err(Refused::BeyondEnd { end: self.end() }) } else { Ok(at.offset) }
+    /// Checks that `at` is a position in this log's history, at or below its end, and returns its offset.
+    fn check_position(self, at: OffsetAndEpoch) -> Result<Offset, Rejection> {
+        self.check_lineage(at)?;
+        if at.offset > self.end() { Err(Rejection::BeyondEnd { end: self.end() }) } else { Ok(at.offset) }
     }
 
-    /// Returns the token of a take-over. A chosen token has the era in its highest bits, so it is also higher than the
-    /// chosen tokens that a recovery has lost.
-    pub(super) fn writer_token(self, wanted: Option<u64>) -> Result<u64, Refused> {
+    /// Returns the fencing token for a writer acquisition: `requested`, or else a generated token. A generated token
+    /// has the recovery epoch in its highest bits, so it is also higher than the generated tokens that were lost in a
+    /// recovery.
+    pub(super) fn writer_token(self, requested: Option<u64>) -> Result<u64, Rejection> {
         let state = self.0.newest_state();
         let newest = state.writer().unwrap_or(0);
-        let chosen = newest.saturating_add(1).max(state.era().0.min(u16::MAX.into()) << TOKEN_BITS);
-        Some(wanted.unwrap_or(chosen)).filter(|token| *token > newest).ok_or(Refused::TokenTooOld { newest })
+        let generated =
+            newest.saturating_add(1).max(state.recovery_epoch().0.min(u16::MAX.into()) << TOKEN_COUNTER_BITS);
+        Some(requested.unwrap_or(generated))
+            .filter(|token| *token > newest)
+            .ok_or(Rejection::TokenTooOld { newest })
     }
 
-    /// Returns the content of a trim, or `None` if the log starts there or later.
-    pub(super) fn trim(
+    /// Returns the control entry for a trim, or `None` if the log already starts at or after `below`.
+    pub(super) fn check_trim(
         self,
-        below: At,
+        below: OffsetAndEpoch,
         hint: Index,
-        by: Authority,
+        authority: Authority,
         now: ReplicatedMs,
-    ) -> Result<Option<Control>, Refused> {
+    ) -> Result<Option<Control>, Rejection> {
         let (log, state) = (self.0, self.0.newest_state());
-        self.acts_as_writer(by)?;
-        let offset = self.place(below)?;
+        self.check_writer_authority(authority)?;
+        let offset = self.check_position(below)?;
         if offset <= state.start() {
             return Ok(None);
         }
-        let passed = state
+        let blocking_cursors = state
             .cursors(now)
-            .filter(|it| it.offset < offset && !(by == Authority::Admin && it.name.is_for_backup()));
-        if let Some(cursor) = passed.min_by_key(|cursor| cursor.offset) {
-            return Err(Refused::HeldByCursor { name: cursor.name, offset: cursor.offset });
+            .filter(|it| it.offset < offset && !(authority == Authority::Admin && it.name.is_for_backup()));
+        if let Some(cursor) = blocking_cursors.min_by_key(|cursor| cursor.offset) {
+            return Err(Rejection::HeldByCursor { name: cursor.name, offset: cursor.offset });
         }
-        // A wrong hint would release records above the start, so it counts only if nothing known here contradicts it.
-        let is_possible = hint <= log.last().index && log.end_at_least(hint.prev()) <= offset;
-        let hint = if is_possible { hint } else { Index::ZERO };
-        let index = log.index_at_or_before(offset).max(hint).max(log.starts().furthest());
+        // A wrong hint would release records after the new start, so the hint is used only if nothing known here
+        // contradicts it.
+        let is_hint_plausible = hint <= log.last().index && log.end_at_least(hint.prev()) <= offset;
+        let hint = if is_hint_plausible { hint } else { Index::ZERO };
+        let index = log.index_at_or_before(offset).max(hint).max(log.log_starts().highest());
         Ok(Some(Control::LogStart { index, offset }))
     }
 
-    /// Returns the content of a seal, or `None` if the log is sealed.
-    pub(super) fn seal(self, by: Authority) -> Result<Option<Control>, Refused> {
-        self.acts_as_writer(by)?;
+    /// Returns the control entry for a seal, or `None` if the log is already sealed.
+    pub(super) fn check_seal(self, authority: Authority) -> Result<Option<Control>, Rejection> {
+        self.check_writer_authority(authority)?;
         Ok(self.0.newest_state().sealed().is_none().then_some(Control::Seal))
     }
 
-    /// Returns the content of an entry that sets or deletes a cursor, or `None` if it would change nothing.
-    pub(super) fn cursor(
+    /// Returns the control entry that sets or deletes a cursor, or `None` if it would change nothing.
+    pub(super) fn check_cursor(
         self,
         name: CursorName,
-        at: Option<At>,
+        at: Option<OffsetAndEpoch>,
         mut expiry_ms: u64,
-        by: Authority,
+        authority: Authority,
         now: ReplicatedMs,
-    ) -> Result<Option<Control>, Refused> {
-        let present = self.0.newest_state().cursor(name, now);
-        let token = self.cursor_token(present.map_or(0, |cursor| cursor.token), by)?;
-        // A backup's cursor takes what is left, so that no sequence of trims can keep it out.
+    ) -> Result<Option<Control>, Rejection> {
+        let existing = self.0.newest_state().cursor(name, now);
+        let token = self.cursor_token(existing.map_or(0, |cursor| cursor.token), authority)?;
+        // A backup's cursor is clamped to the log start, so that no sequence of trims can prevent it from being set.
         let start = self.0.newest_state().start();
         let at = at.map(|at| if name.is_for_backup() && at.offset < start { start.into() } else { at });
-        self.cursor_place(name, at, now)?;
+        self.check_cursor_position(name, at, now)?;
         let offset = at.map(|at| at.offset);
-        match present {
+        match existing {
             None if offset.is_none() => return Ok(None),
             Some(cursor) if (Some(cursor.offset), cursor.token) == (offset, token) => {
-                // A renewal lasts an eighth longer than asked, so the next ones need no entry.
+                // A renewal lasts an eighth longer than requested, so that the next renewals need no entry.
                 let allowed = expiry_ms..=expiry_ms.saturating_add(expiry_ms / 8);
                 if allowed.contains(&cursor.expires.map_or(0, |time| time.0 - now.0)) {
                     return Ok(None);
@@ -194,20 +210,20 @@ impl AdmissionRules<'_> {
         Ok(Some(Control::Cursor { name: name.pack(), offset, expiry_ms, token }))
     }
 
-    /// Judges the authority to change a cursor that has the token `guard`, and returns its next token.
-    fn cursor_token(self, guard: u64, by: Authority) -> Result<u64, Refused> {
-        // The resource of a consumer has never appended, so a take-over does not outdate its fence.
+    /// Checks the authority to change a cursor that is guarded by `current_token`, and returns the cursor's next token.
+    fn cursor_token(self, current_token: u64, authority: Authority) -> Result<u64, Rejection> {
+        // A consumer's resource has never appended, so a writer acquisition does not make its fence stale.
         let has_written = |resource| resource == ResourceId::WRITER || self.0.newest_token(resource) > 0;
-        match by {
-            Authority::Force | Authority::Admin => Ok(guard),
-            Authority::None if guard > 0 => Err(Refused::FenceRequired),
+        match authority {
+            Authority::Force | Authority::Admin => Ok(current_token),
+            Authority::None if current_token > 0 => Err(Rejection::FenceRequired),
             Authority::None => Ok(0),
             Authority::Fence(fence) => {
                 if has_written(fence.resource) {
-                    self.is_current(fence)?;
+                    self.check_fence_is_current(fence)?;
                 }
-                if fence.token < guard {
-                    Err(Refused::TokenTooOld { newest: guard })
+                if fence.token < current_token {
+                    Err(Rejection::TokenTooOld { newest: current_token })
                 } else {
                     Ok(fence.token)
                 }
@@ -215,18 +231,18 @@ impl AdmissionRules<'_> {
         }
     }
 
-    /// Checks that a cursor can lie at `at`. A deletion has no place.
-    pub(super) fn cursor_place(
+    /// Checks that a cursor can be set at `at`. `None` is a deletion, which always passes.
+    pub(super) fn check_cursor_position(
         self,
         name: CursorName,
-        at: Option<At>,
+        at: Option<OffsetAndEpoch>,
         now: ReplicatedMs,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), Rejection> {
         let (Some(at), state) = (at, self.0.newest_state()) else { return Ok(()) };
-        if self.place(at)? < state.start() {
-            return Err(Refused::BelowStart { start: state.start() });
+        if self.check_position(at)? < state.start() {
+            return Err(Rejection::BelowStart { start: state.start() });
         }
-        if state.has_room_for(name, now) { Ok(()) } else { Err(Refused::CursorsFull) }
+        if state.has_room_for(name, now) { Ok(()) } else { Err(Rejection::CursorsFull) }
     }
 }
 

@@ -1,8 +1,9 @@
-//! [`SessionIds`]: the translation between the session ids of clients and those of a log.
+//! [`SessionIds`]: the translation between the session ids that clients see and those that a log uses.
 //!
-//! A log names a session by the index of its opening. A recovery may reuse that index, so a client's id says more.
+//! A log identifies a session by the index of the entry that opened it. A recovery from a lost quorum may reuse that
+//! index, so a client's id also includes the entry's recovery epoch.
 
-use super::lost_quorum::GENERATIONS_LEFT_OUT;
+use super::lost_quorum::RECOVERY_GENERATION_GAP;
 use crate::state::log::Log;
 use tidelog_types::{Generation, Index, Position, SessionId};
 
@@ -14,32 +15,33 @@ pub struct SessionIds<'a> {
 }
 
 impl SessionIds<'_> {
-    /// Returns the client-facing id of the session opened by the entry at `opening`, whose generation is 0 if it is no
-    /// longer known.
-    pub fn for_client(self, opening: Position) -> SessionId {
+    /// Returns the client-facing id of the session that the entry at `opened_at` opened. The generation of `opened_at`
+    /// is 0 if it is no longer known.
+    pub fn for_client(self, opened_at: Position) -> SessionId {
         let generation =
-            if opening.generation == Generation::ZERO { self.generation } else { opening.generation };
-        SessionId::of(Position::new(opening.index, generation))
+            if opened_at.generation == Generation::ZERO { self.generation } else { opened_at.generation };
+        SessionId::of(Position::new(opened_at.index, generation))
     }
 
-    /// Translates a client's session id into this log's id. A session that was lost with a majority gets an id that no
-    /// log has, because the entry at its index may since have opened another client's session.
+    /// Translates a client's session id into this log's id. A session that was lost together with a majority maps to an
+    /// id that no log has, because the entry at its index may since have opened another client's session.
     ///
-    /// If that entry's generation is no longer known, the oldest known one is used. A session from before a recovery
-    /// may then expire although it was not lost.
+    /// If that entry's generation is no longer known, the oldest known generation is used. A session from before a
+    /// recovery may then expire although it was not lost.
     #[inline]
-    pub fn in_log(self, given: SessionId) -> SessionId {
-        if self.generation.0 < GENERATIONS_LEFT_OUT {
-            return given;
+    pub fn in_log(self, client_id: SessionId) -> SessionId {
+        if self.generation.0 < RECOVERY_GENERATION_GAP {
+            return client_id;
         }
-        let index = Index(given.in_log().0);
-        let here = SessionId::of(Position::new(index, self.log.generations().generation_at_most(index)));
+        let index = Index(client_id.without_recovery_epoch().0);
+        let expected_id =
+            SessionId::of(Position::new(index, self.log.generations().generation_at_most(index)));
         let is_same = if self.log.generations().remembered_generation(index).is_some() {
-            given == here
+            client_id == expected_id
         } else {
-            given >= here
+            client_id >= expected_id
         };
-        if is_same { given.in_log() } else { SessionId(u64::MAX) }
+        if is_same { client_id.without_recovery_epoch() } else { SessionId(u64::MAX) }
     }
 }
 
@@ -48,9 +50,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_opening_of_an_unknown_generation_counts_as_one_of_the_current() {
-        let ids = SessionIds { log: &Log::default(), generation: Generation(GENERATIONS_LEFT_OUT) };
-        let at = |generation| Position::new(Index(7), generation);
-        assert_eq!(ids.for_client(at(Generation::ZERO)), SessionId::of(at(ids.generation)));
+    fn unknown_generation_defaults_to_current_generation() {
+        let ids = SessionIds { log: &Log::default(), generation: Generation(RECOVERY_GENERATION_GAP) };
+        let position = |generation| Position::new(Index(7), generation);
+        assert_eq!(ids.for_client(position(Generation::ZERO)), SessionId::of(position(ids.generation)));
     }
 }

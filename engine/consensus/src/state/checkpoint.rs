@@ -1,11 +1,11 @@
-//! Checkpoints: a replica's state as bytes, equal to [`RestoredState`] after all records of its log.
-//! `docs/formats/checkpoint.md` has the table.
+//! Checkpoints: a replica's serialized state, equal to [`RestoredState`] after replaying all records of its log.
+//! `docs/formats/checkpoint.md` describes the format.
 //!
-//! Loading a checkpoint and replaying the records behind it gives the same state as replaying all of them.
-//! This module does not know where the bytes are kept. They were checked there, but they are still bytes from
-//! a disk, and reading them gives a typed error.
+//! Loading a checkpoint and replaying the records after it gives the same state as replaying all records. This module
+//! does not know where the bytes are stored. The storage layer has verified them, but they still come from a disk, so
+//! invalid bytes produce a typed error.
 
-use crate::codec::{DecodeError, NumberReader, put};
+use crate::codec::{DecodeError, NumberReader, put_u64};
 use crate::state::log::Log;
 use crate::state::restored::RestoredState;
 use tidelog_types::{Generation, Index, NodeId, Position};
@@ -15,26 +15,27 @@ const VERSION: u64 = 4;
 /// An error in loading a replica's saved state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LoadError {
-    /// Written by another version.
+    /// The state was written in another format version.
     #[error("a saved replica of version {0} is not known to this version")]
     Version(u64),
     /// A field contradicts another, or is out of its range.
     #[error("the {0} of a saved replica contradict it")]
     Contradiction(&'static str),
-    /// An error in a part that snapshots also contain.
+    /// An error in a section that snapshots also contain.
     #[error(transparent)]
     Part(#[from] DecodeError),
 }
 
-/// The persistent state of a replica, to be written.
+/// A borrowed view of a replica's persistent state, for encoding.
 pub(crate) struct Checkpoint<'a> {
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
     pub(crate) log: &'a Log,
     /// The last entry that a snapshot covers once the pending marks are durable.
     pub(crate) snapshot: Position,
-    /// The log's base once the pending marks are durable.
-    pub(crate) base: Index,
+    /// The index of the log's snapshot point once the pending marks are durable.
+    pub(crate) snapshot_point: Index,
+    /// The entry that added this replica to the partition.
     pub(crate) added: Position,
     pub(crate) removed: bool,
 }
@@ -42,22 +43,22 @@ pub(crate) struct Checkpoint<'a> {
 impl Checkpoint<'_> {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for number in [VERSION, self.generation.0, self.vote.map_or(0, NodeId::get)] {
-            put(out, number);
+            put_u64(out, number);
         }
-        self.log.encode(self.snapshot, self.base, out);
+        self.log.encode(self.snapshot, self.snapshot_point, out);
         for number in [self.added.index.0, self.added.generation.0, u64::from(self.removed)] {
-            put(out, number);
+            put_u64(out, number);
         }
         self.log.configurations().encode(out);
     }
 }
 
 impl RestoredState {
-    /// Like [`crate::Replica::save`], for a replica that does not run.
+    /// Like [`crate::Replica::save`], for a replica that is not running.
     pub fn save(&self, out: &mut Vec<u8>) {
         let RestoredState { generation, vote, ref log, added, removed, .. } = *self;
-        let (snapshot, base) = (log.snapshot(), log.base().index);
-        Checkpoint { generation, vote, log, snapshot, base, added, removed }.encode(out);
+        let (snapshot, snapshot_point) = (log.snapshot(), log.snapshot_point().index);
+        Checkpoint { generation, vote, log, snapshot, snapshot_point, added, removed }.encode(out);
     }
 
     /// Reads the bytes that [`crate::Replica::save`] wrote.
@@ -80,7 +81,8 @@ impl RestoredState {
             return Err(LoadError::Part(DecodeError::Length));
         }
         let (high_water, last) = (log.high_water(), log.last());
-        if high_water > last.index || log.base().index > high_water || last.generation > generation {
+        if high_water > last.index || log.snapshot_point().index > high_water || last.generation > generation
+        {
             return Err(LoadError::Contradiction("marks"));
         }
         let vote = (vote != 0).then_some(NodeId(vote));
@@ -90,7 +92,7 @@ impl RestoredState {
             vote,
             added,
             removed,
-            hint: high_water,
+            high_water_hint: high_water,
             ..RestoredState::default()
         })
     }
@@ -99,8 +101,8 @@ impl RestoredState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{log_start, session, with};
-    use crate::state::damage::DamagedRange;
+    use crate::fixtures::{log_start, session, with_control};
+    use crate::state::corruption::CorruptRange;
     use proptest::prelude::*;
     use tidelog_types::{EntryMeta, Fence, ReplicatedMs, ResourceId, Sequence, SessionId, SessionRef};
 
@@ -110,19 +112,21 @@ mod tests {
         out
     }
 
-    /// One event of a log, chosen by numbers.
-    fn act(restored: &mut RestoredState, (what, number): (u8, u64), sessions: &mut Vec<u64>) {
+    /// Replays one log event, which is selected by the random numbers `action` and `number`.
+    fn apply_event(restored: &mut RestoredState, (action, number): (u8, u64), sessions: &mut Vec<u64>) {
         let last = restored.last();
         let mut entry = EntryMeta {
-            fence: (what.is_multiple_of(2))
-                .then_some(Fence { resource: ResourceId::own(1 + number % 3), token: last.index.next().0 }),
+            fence: (action.is_multiple_of(2)).then_some(Fence {
+                resource: ResourceId::numbered(1 + number % 3),
+                token: last.index.next().0,
+            }),
             timestamp: ReplicatedMs(number),
             ..crate::fixtures::entry(last.index.next().0, restored.generation.0, last.generation.0)
         };
-        match what {
+        match action {
             0 => restored.hard_state(restored.generation.next(), Some(NodeId(number % 3 + 1))),
             1 => restored.high_water(Index(number).min(last.index)),
-            6 if restored.log.high_water() > restored.log.base().index => {
+            6 if restored.log.high_water() > restored.log.snapshot_point().index => {
                 let covered = restored.log.high_water();
                 restored.snapshot_mark(Position::new(covered, restored.log.generation_at(covered).unwrap()));
                 restored.low_water(covered);
@@ -130,20 +134,23 @@ mod tests {
             8 if restored.generation > Generation::ZERO && number % 4 == 0 => {
                 let Position { index, generation } = entry.position;
                 let generation = generation.max(last.generation);
-                let range = DamagedRange { first: index, last: index, generation };
-                if number % 8 == 0 { restored.damaged(range) } else { restored.suspect(range) }
+                let range = CorruptRange { first: index, last: index, generation };
+                if number % 8 == 0 { restored.corrupt_range(range) } else { restored.suspect_range(range) }
             }
-            9 if restored.log.damaged_from(Index(1)).is_some() && number % 2 == 0 => {
-                // The damaged entry was of no session.
-                let lost = restored.log.damaged_from(Index(1)).unwrap();
-                let generation = restored.log.generation_at(lost).unwrap();
-                let prev_generation = restored.log.generation_at(lost.prev()).unwrap();
-                let position = Position::new(lost, generation);
-                let offset = tidelog_types::Offset(lost.0 - 1);
-                restored.moved(&EntryMeta { position, prev_generation, offset, fence: None, ..entry }, &[]);
+            9 if restored.log.corrupt_from(Index(1)).is_some() && number % 2 == 0 => {
+                // The corrupt entry belonged to no session.
+                let corrupt = restored.log.corrupt_from(Index(1)).unwrap();
+                let generation = restored.log.generation_at(corrupt).unwrap();
+                let prev_generation = restored.log.generation_at(corrupt.prev()).unwrap();
+                let position = Position::new(corrupt, generation);
+                let offset = tidelog_types::Offset(corrupt.0 - 1);
+                restored.rewritten_entry(
+                    &EntryMeta { position, prev_generation, offset, fence: None, ..entry },
+                    &[],
+                );
             }
             7 if restored.generation > Generation::ZERO => {
-                restored.entry(&with(log_start(last.index.0.max(1)), entry));
+                restored.entry(&with_control(log_start(last.index.0.max(1)), entry));
             }
             2 => {
                 let keep = Index(number).min(last.index).max(restored.log.high_water());
@@ -153,7 +160,7 @@ mod tests {
             }
             _ if restored.generation == Generation::ZERO => {}
             3 => {
-                restored.entry(&with(session(u128::from(entry.position.index.0) << 70), entry));
+                restored.entry(&with_control(session(u128::from(entry.position.index.0) << 70), entry));
                 sessions.push(entry.position.index.0);
             }
             _ => {
@@ -174,30 +181,30 @@ mod tests {
     proptest! {
         /// Saving, loading and continuing gives the same state as never saving.
         #[test]
-        fn a_loaded_replica_is_the_one_that_was_saved(
-            acts in proptest::collection::vec((0u8..10, 0u64..60), 0..80),
-            at in 0usize..80,
+        fn loaded_checkpoint_matches_saved_replica(
+            events in proptest::collection::vec((0u8..10, 0u64..60), 0..80),
+            save_at in 0usize..80,
         ) {
             let mut restored = RestoredState::new();
             let mut sessions = Vec::new();
             let mut loaded = None;
             let mut loaded_sessions = Vec::new();
-            for (i, step) in acts.iter().enumerate() {
-                if i == at {
+            for (i, step) in events.iter().enumerate() {
+                if i == save_at {
                     loaded = Some(RestoredState::load(&save(&restored)).unwrap());
                     loaded_sessions.clone_from(&sessions);
                 }
-                act(&mut restored, *step, &mut sessions);
+                apply_event(&mut restored, *step, &mut sessions);
                 prop_assert_eq!(restored.check(), Ok(()));
                 if let Some(loaded) = &mut loaded {
-                    act(loaded, *step, &mut loaded_sessions);
+                    apply_event(loaded, *step, &mut loaded_sessions);
                     prop_assert_eq!(save(loaded), save(&restored));
                 }
             }
         }
 
         #[test]
-        fn any_bytes_give_a_verdict(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), valid: bool) {
+        fn load_never_panics_on_arbitrary_bytes(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), valid: bool) {
             if valid && bytes.len() > 20 {
                 bytes[..17].fill(0);
                 bytes[..8].copy_from_slice(&VERSION.to_le_bytes());
@@ -207,32 +214,32 @@ mod tests {
     }
 
     #[test]
-    fn only_committed_and_known_entries_get_another_chance() {
+    fn retry_corrupt_clears_only_committed_known_entries() {
         let range =
-            |first, last| DamagedRange { first: Index(first), last: Index(last), generation: Generation(1) };
+            |first, last| CorruptRange { first: Index(first), last: Index(last), generation: Generation(1) };
         let mut restored = RestoredState::new();
         restored.hard_state(Generation(1), None);
         for index in 1..=6 {
             match index {
-                3 => restored.damaged(range(3, 3)),
+                3 => restored.corrupt_range(range(3, 3)),
                 _ => restored.entry(&crate::fixtures::entry(index, 1, u64::from(index > 1))),
             }
         }
         restored.high_water(Index(5));
-        restored.damaged(range(1, 6));
-        restored.suspect(range(5, 5));
+        restored.corrupt_range(range(1, 6));
+        restored.suspect_range(range(5, 5));
         let mut loaded = RestoredState::load(&save(&restored)).unwrap();
-        loaded.retry_damaged();
-        let damaged = (1..=6).filter(|index| loaded.log.damage().contains(Index(*index)));
-        assert_eq!((damaged.collect::<Vec<_>>(), loaded.log.suspect_entries()), (vec![3, 5, 6], 1));
+        loaded.retry_corrupt();
+        let corrupt = (1..=6).filter(|index| loaded.log.corruption().contains(Index(*index)));
+        assert_eq!((corrupt.collect::<Vec<_>>(), loaded.log.suspect_entries()), (vec![3, 5, 6], 1));
     }
 
     #[test]
-    fn what_is_cut_short_is_refused() {
+    fn truncated_checkpoint_is_rejected() {
         let mut restored = RestoredState::new();
         let mut sessions = Vec::new();
         for step in [(0, 1), (3, 0), (4, 0), (5, 1), (1, 2)] {
-            act(&mut restored, step, &mut sessions);
+            apply_event(&mut restored, step, &mut sessions);
         }
         let bytes = save(&restored);
         for len in 0..bytes.len() {

@@ -1,83 +1,97 @@
-//! The generation of each index of a log.
+//! The generation (Raft's term) of each index of a log.
 //!
-//! The log is kept as runs of one generation, so a log of any length costs sixteen bytes for each leadership that wrote
-//! into it. It includes entries that are not durable yet. It begins after its *base*, the entry before the first one
-//! kept (index 0 for a log that was never shortened). Generations matching can use the base, but no entry below it. Some
-//! generations from below the base are remembered for answering retries ([`RUNS_BELOW_MAX`]).
+//! The generations are run-length encoded, so a log of any length costs sixteen bytes for each leadership that wrote to
+//! it. Entries that are not durable yet are included. The log begins after its *snapshot point*, the last entry before
+//! the retained entries (index 0 for a log that was never trimmed). Log matching can use the snapshot point, but no
+//! entry below it. Some generations from below the snapshot point are remembered in order to respond to retries
+//! ([`RUNS_BELOW_MAX`]).
 //!
-//! Indexes have no gaps and generations never fall; assertions check both. The log does not know which entries are
-//! committed, so the caller must never move the base above the high-water mark.
+//! Indexes have no gaps and generations never decrease; assertions check both. This module does not know which entries
+//! are committed, so the caller must never move the snapshot point above the high-water mark.
 
 use tidelog_types::{Generation, Index, Position};
 
-/// Most runs remembered that lie wholly below the base.
+/// The maximum number of remembered runs that lie entirely below the snapshot point.
 pub(crate) const RUNS_BELOW_MAX: usize = 1024;
 
-/// Entries of one generation: they begin here and end before the next run.
+/// The start of a run: consecutive entries of one generation, which extend up to the start of the next run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct GenerationStart {
     pub(crate) first: Index,
     pub(crate) generation: Generation,
 }
 
-/// Index to generation, from the base on.
+/// Maps each index from the snapshot point on to its generation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Generations {
-    /// Ascending in both fields, strictly. One of them holds the base, unless that is index 0.
+    /// Strictly ascending in both fields. One run contains the snapshot point, unless that is index 0.
     runs: Vec<GenerationStart>,
-    /// A copy of the last run, or zeros. Nearly every question is about it, and the list is a cache miss away.
+    /// A copy of the last run, or zeros. Nearly every lookup hits this run, and reading `runs` would cost a cache miss.
     newest: GenerationStart,
-    /// The entry before the first one kept.
-    base: Position,
+    /// The last entry before the retained log.
+    snapshot_point: Position,
     last: Index,
 }
 
 impl Generations {
-    /// Creates a log without entries after `base`. `runs` are the known runs up to and including the base's.
-    pub(crate) fn at(base: Position, runs: Vec<GenerationStart>) -> Generations {
-        let log = Generations { newest: newest(&runs), runs, base, last: base.index };
-        assert!(log.last() == base, "the base is the last entry that the runs tell of");
+    /// Creates a log with no entries after `snapshot_point`. `runs` are the known runs, up to and including the run of
+    /// that entry.
+    pub(crate) fn starting_after(snapshot_point: Position, runs: Vec<GenerationStart>) -> Generations {
+        let log = Generations { newest: last_run(&runs), runs, snapshot_point, last: snapshot_point.index };
+        assert!(log.last() == snapshot_point, "the snapshot point must belong to the last run");
         log
     }
 
     /// Rebuilds a saved log. Returns `None` if the parts are inconsistent.
-    pub(crate) fn of_saved(runs: Vec<GenerationStart>, base: Index, last: Index) -> Option<Generations> {
-        let rising = runs.is_sorted_by(|a, b| a.first < b.first && a.generation < b.generation);
-        let begins = runs.first().is_none_or(|run| {
-            run.first >= Index(1) && run.first <= base.max(Index(1)) && run.generation > Generation::ZERO
+    pub(crate) fn from_saved(
+        runs: Vec<GenerationStart>,
+        snapshot_point: Index,
+        last: Index,
+    ) -> Option<Generations> {
+        let is_ascending = runs.is_sorted_by(|a, b| a.first < b.first && a.generation < b.generation);
+        let is_start_valid = runs.first().is_none_or(|run| {
+            run.first >= Index(1)
+                && run.first <= snapshot_point.max(Index(1))
+                && run.generation > Generation::ZERO
         });
-        let ends = runs.last().is_none_or(|run| run.first <= last);
-        if !rising || !begins || !ends || runs.is_empty() != (last == Index::ZERO) || base > last {
+        let is_end_valid = runs.last().is_none_or(|run| run.first <= last);
+        if !is_ascending
+            || !is_start_valid
+            || !is_end_valid
+            || runs.is_empty() != (last == Index::ZERO)
+            || snapshot_point > last
+        {
             return None;
         }
-        let mut log = Generations { newest: newest(&runs), runs, base: Position::ZERO, last };
-        log.base = Position::new(base, log.remembered_generation(base)?);
+        let mut log = Generations { newest: last_run(&runs), runs, snapshot_point: Position::ZERO, last };
+        log.snapshot_point = Position::new(snapshot_point, log.remembered_generation(snapshot_point)?);
         Some(log)
     }
 
-    /// The entry before the first one kept.
-    pub(crate) fn base(&self) -> Position {
-        self.base
+    /// The last entry before the retained log.
+    pub(crate) fn snapshot_point(&self) -> Position {
+        self.snapshot_point
     }
 
-    /// The runs up to `index`, which is in the log or its base.
+    /// The runs up to `index`, which is in the log or is its snapshot point.
     pub(crate) fn runs_to(&self, index: Index) -> &[GenerationStart] {
         &self.runs[..self.runs.partition_point(|run| run.first <= index)]
     }
 
-    /// The last entry, or the base if the log is empty.
+    /// The last entry, or the snapshot point if the log is empty.
     #[inline]
     pub(crate) fn last(&self) -> Position {
         Position::new(self.last, self.newest.generation)
     }
 
-    /// The generation of the entry at `index`, the base included; none below the base and past the end.
+    /// The generation of the entry at `index`, which may be the snapshot point. It is `None` below the snapshot point
+    /// and past the end.
     #[inline]
     pub(crate) fn generation_at(&self, index: Index) -> Option<Generation> {
-        if index < self.base.index { None } else { self.remembered_generation(index) }
+        if index < self.snapshot_point.index { None } else { self.remembered_generation(index) }
     }
 
-    /// Like `generation_at`, but also for remembered generations below the base.
+    /// Like `generation_at`, but also returns remembered generations below the snapshot point.
     #[inline]
     pub(crate) fn remembered_generation(&self, index: Index) -> Option<Generation> {
         if index > self.last {
@@ -90,31 +104,31 @@ impl Generations {
         run.map(|run| run.generation)
     }
 
-    /// The generation of the entry at `index`. If the log has forgotten it, the oldest generation that it remembers.
+    /// The generation of the entry at `index` or, if the log has forgotten it, the oldest generation that it remembers.
     pub(crate) fn generation_at_most(&self, index: Index) -> Generation {
         self.run_at_or_before(index).or(self.runs.first()).map_or(Generation::ZERO, |run| run.generation)
     }
 
     #[inline(never)]
     fn run_at_or_before(&self, index: Index) -> Option<&GenerationStart> {
-        let after = self.runs.partition_point(|run| run.first <= index);
-        after.checked_sub(1).and_then(|at| self.runs.get(at))
+        let next_run = self.runs.partition_point(|run| run.first <= index);
+        next_run.checked_sub(1).and_then(|slot| self.runs.get(slot))
     }
 
-    /// Returns the last entry, the base included, whose index and generation are both at or below those of `bound`, or
-    /// `None` if it is below the base. Two logs that diverge below `bound` can next agree there. This skips a whole
-    /// generation at a time.
+    /// Returns the last entry, including the snapshot point, whose index and generation are both at or below those of
+    /// `bound`, or `None` if that entry is below the snapshot point. This is the next position at which two logs that
+    /// diverge below `bound` can match, so backtracking skips an entire generation at a time.
     pub(crate) fn last_within(&self, bound: Position) -> Option<Position> {
-        let after =
+        let next_run =
             self.runs.partition_point(|run| run.first <= bound.index && run.generation <= bound.generation);
-        let within = match after.checked_sub(1).and_then(|at| self.runs.get(at)) {
+        let found = match next_run.checked_sub(1).and_then(|slot| self.runs.get(slot)) {
             None => Position::ZERO,
             Some(run) => {
-                let end = self.runs.get(after).map_or(self.last, |next| next.first.prev());
+                let end = self.runs.get(next_run).map_or(self.last, |next| next.first.prev());
                 Position::new(end.min(bound.index), run.generation)
             }
         };
-        (within.index >= self.base.index).then_some(within)
+        (found.index >= self.snapshot_point.index).then_some(found)
     }
 
     /// Appends one entry.
@@ -140,36 +154,40 @@ impl Generations {
     /// Appends the entries from `first` to `last`, all of one generation.
     pub(crate) fn push_run(&mut self, first: Position, last: Index) {
         self.push(first);
-        assert!(first.index <= last, "a run has a first and a last entry");
+        assert!(first.index <= last, "a run must not be empty");
         self.last = last;
     }
 
     /// Removes everything above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
-        assert!(keep <= self.last, "a truncation keeps what is there: {keep} of {}", self.last);
-        assert!(keep >= self.base.index, "a truncation to {keep}, below the base {:?}", self.base);
+        assert!(keep <= self.last, "a truncation must not pass the end of the log: {keep} of {}", self.last);
+        assert!(
+            keep >= self.snapshot_point.index,
+            "a truncation to {keep}, below the base {:?}",
+            self.snapshot_point
+        );
         let runs = self.runs.partition_point(|run| run.first <= keep);
         self.runs.truncate(runs);
-        (self.newest, self.last) = (newest(&self.runs), keep);
+        (self.newest, self.last) = (last_run(&self.runs), keep);
     }
 
-    /// Moves the base to `base`. The base only rises.
-    pub(crate) fn restart_after(&mut self, base: Index) {
-        let generation = self.generation_at(base).expect("the base is an entry of the log");
-        self.base = Position::new(base, generation);
-        let below = self.runs.partition_point(|run| run.first <= base).saturating_sub(1);
+    /// Moves the snapshot point to `index`. The snapshot point only advances.
+    pub(crate) fn advance_snapshot_point(&mut self, index: Index) {
+        let generation = self.generation_at(index).expect("the snapshot point is an entry of the log");
+        self.snapshot_point = Position::new(index, generation);
+        let below = self.runs.partition_point(|run| run.first <= index).saturating_sub(1);
         self.runs.drain(..below.saturating_sub(RUNS_BELOW_MAX));
     }
 
-    /// Restores the generations before the oldest remembered one. `told` are the runs of the same log from a base or a
-    /// snapshot, up to an entry at or after this log's base.
-    pub(crate) fn recall(&mut self, told: &[GenerationStart]) {
+    /// Restores the generations before the oldest remembered one. `known_runs` are the runs of the same log from a
+    /// snapshot point or a snapshot, up to an entry at or after this log's snapshot point.
+    pub(crate) fn restore_earlier(&mut self, known_runs: &[GenerationStart]) {
         let Some(&oldest) = self.runs.first() else { return };
-        let earlier = &told[..told.partition_point(|run| run.first <= oldest.first)];
+        let earlier = &known_runs[..known_runs.partition_point(|run| run.first <= oldest.first)];
         if earlier.last().is_some_and(|run| run.generation == oldest.generation) {
             self.runs.splice(..1, earlier.iter().copied());
-            self.newest = newest(&self.runs);
-            self.restart_after(self.base.index);
+            self.newest = last_run(&self.runs);
+            self.advance_snapshot_point(self.snapshot_point.index);
         }
     }
 
@@ -179,7 +197,7 @@ impl Generations {
     }
 }
 
-fn newest(runs: &[GenerationStart]) -> GenerationStart {
+fn last_run(runs: &[GenerationStart]) -> GenerationStart {
     runs.last().copied().unwrap_or_default()
 }
 
@@ -198,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_empty_log_has_the_entry_before_the_first() {
+    fn empty_log_has_position_zero() {
         let log = Generations::default();
         assert_eq!(log.last(), Position::ZERO);
         assert_eq!(log.generation_at(Index::ZERO), Some(Generation::ZERO));
@@ -206,23 +224,24 @@ mod tests {
         assert_eq!(log.last_within(position(9, 9)), Some(Position::ZERO));
     }
 
-    /// Seed 144. The record of a base was lost, and the leader answered a retry with generation 0.
+    /// Regression (seed 144): the record of a snapshot point was lost, and the leader responded to a retry with
+    /// generation 0.
     #[test]
-    fn forgotten_generations_are_recalled() {
-        let whole = log(&[1, 1, 4, 4, 4, 6]);
-        let mut log = Generations::at(
+    fn forgotten_generations_are_restored() {
+        let full_log = log(&[1, 1, 4, 4, 4, 6]);
+        let mut log = Generations::starting_after(
             position(4, 4),
             vec![GenerationStart { first: Index(4), generation: Generation(4) }],
         );
         log.push(position(5, 4));
-        log.recall(&[GenerationStart { first: Index(1), generation: Generation(3) }]);
-        assert_eq!(log.remembered_generation(Index(2)), None, "those are of another log");
-        log.recall(whole.runs_to(Index(6)));
-        assert_eq!((log.runs_to(Index(5)), log.last()), (whole.runs_to(Index(5)), position(5, 4)));
+        log.restore_earlier(&[GenerationStart { first: Index(1), generation: Generation(3) }]);
+        assert_eq!(log.remembered_generation(Index(2)), None, "these runs belong to another log");
+        log.restore_earlier(full_log.runs_to(Index(6)));
+        assert_eq!((log.runs_to(Index(5)), log.last()), (full_log.runs_to(Index(5)), position(5, 4)));
     }
 
     #[test]
-    fn back_tracking_skips_whole_generations() {
+    fn backtracking_skips_entire_generations() {
         let log = log(&[1, 1, 4, 4, 4, 6]);
         assert_eq!(log.last_within(position(6, 5)), Some(position(5, 4)));
         assert_eq!(log.last_within(position(5, 3)), Some(position(2, 1)));
@@ -232,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_below_the_base_cannot_be_compared_with() {
+    fn entries_below_snapshot_point_cannot_be_matched() {
         let mut log = log(&[1, 1, 4, 4, 4, 6]);
-        log.restart_after(Index(4));
-        assert_eq!(log.base(), position(4, 4));
+        log.advance_snapshot_point(Index(4));
+        assert_eq!(log.snapshot_point(), position(4, 4));
         assert_eq!((log.generation_at(Index(3)), log.generation_at(Index(4))), (None, Some(Generation(4))));
-        assert_eq!(log.remembered_generation(Index(1)), Some(Generation(1)), "for retries");
+        assert_eq!(log.remembered_generation(Index(1)), Some(Generation(1)), "remembered for retries");
         assert_eq!(log.last_within(position(6, 5)), Some(position(5, 4)));
         assert_eq!(log.last_within(position(4, 9)), Some(position(4, 4)));
         assert_eq!(log.last_within(position(3, 9)), None);
@@ -249,50 +268,50 @@ mod tests {
     }
 
     #[test]
-    fn few_generations_below_the_base_are_remembered() {
+    fn remembered_generations_below_snapshot_point_are_bounded() {
         let generations: Vec<u64> = (1..=RUNS_BELOW_MAX as u64 + 3).collect();
         let mut log = log(&generations);
-        log.restart_after(Index(generations.len() as u64));
+        log.advance_snapshot_point(Index(generations.len() as u64));
         assert_eq!(log.runs.len(), RUNS_BELOW_MAX + 1);
         assert_eq!(log.remembered_generation(Index(2)), None);
         assert_eq!(log.remembered_generation(Index(3)), Some(Generation(3)));
-        assert_eq!([2, 3, 4].map(|at| log.generation_at_most(Index(at)).0), [3, 3, 4]);
+        assert_eq!([2, 3, 4].map(|index| log.generation_at_most(Index(index)).0), [3, 3, 4]);
     }
 
     #[test]
     #[should_panic(expected = "below the base")]
-    fn a_cut_below_the_base_is_a_bug() {
+    fn truncation_below_snapshot_point_panics() {
         let mut log = log(&[1, 1, 1]);
-        log.restart_after(Index(2));
+        log.advance_snapshot_point(Index(2));
         log.truncate(Index(1));
     }
 
     #[test]
     #[should_panic(expected = "dense")]
-    fn a_gap_is_a_bug() {
+    fn index_gap_panics() {
         log(&[1, 1]).push(position(4, 1));
     }
 
     #[test]
     #[should_panic(expected = "never fall")]
-    fn an_older_generation_behind_a_newer_is_a_bug() {
+    fn decreasing_generation_panics() {
         log(&[1, 2]).push(position(3, 1));
     }
 
     proptest! {
         #[test]
-        fn runs_are_the_list_that_they_stand_for(steps in proptest::collection::vec((0u8..8, 0u64..30), 1..80)) {
-            let (mut log, mut model, mut generation, mut base) = (Generations::default(), Vec::<u64>::new(), 1, 0u64);
-            for (what, number) in steps {
-                match what {
+        fn generations_match_model_list(steps in proptest::collection::vec((0u8..8, 0u64..30), 1..80)) {
+            let (mut log, mut model, mut generation, mut snapshot_point) = (Generations::default(), Vec::<u64>::new(), 1, 0u64);
+            for (action, number) in steps {
+                match action {
                     0 => {
-                        let keep = number.min(model.len() as u64).max(base);
+                        let keep = number.min(model.len() as u64).max(snapshot_point);
                         model.truncate(keep as usize);
                         log.truncate(Index(keep));
                     }
                     7 if number % 4 == 0 => {
-                        base = (base + number).min(model.len() as u64);
-                        log.restart_after(Index(base));
+                        snapshot_point = (snapshot_point + number).min(model.len() as u64);
+                        log.advance_snapshot_point(Index(snapshot_point));
                     }
                     1 | 2 => generation += number % 3 + 1,
                     _ => {
@@ -303,7 +322,7 @@ mod tests {
                 for at in 0..=model.len() as u64 + 1 {
                     let expected = if at == 0 { Some(0) } else { model.get(at as usize - 1).copied() };
                     prop_assert_eq!(log.remembered_generation(Index(at)), expected.map(Generation));
-                    let expected = expected.filter(|_| at >= base);
+                    let expected = expected.filter(|_| at >= snapshot_point);
                     prop_assert_eq!(log.generation_at(Index(at)), expected.map(Generation));
                 }
                 let bound = position(number, generation.saturating_sub(number % 5));
@@ -311,7 +330,7 @@ mod tests {
                     .filter(|i| *i <= bound.index.0 && model[*i as usize - 1] <= bound.generation.0)
                     .max()
                     .map_or(Position::ZERO, |i| position(i, model[i as usize - 1]));
-                prop_assert_eq!(log.last_within(bound), Some(expected).filter(|at| at.index.0 >= base));
+                prop_assert_eq!(log.last_within(bound), Some(expected).filter(|at| at.index.0 >= snapshot_point));
             }
         }
     }

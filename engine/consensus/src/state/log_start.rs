@@ -1,9 +1,9 @@
-//! Log starts: the first entry that a partition must keep, as set by entries of the log. The first record that readers
-//! see is in this entry or a later one ([`crate::PartitionState::start`]).
+//! Log starts: the first entry that a partition must retain, as set by entries of the log (trims and retention). The
+//! first record that readers see is in this entry or a later one ([`crate::PartitionState::start`]).
 //!
 //! A log start takes effect once its entry is committed. Until then it is pending, because a truncation may remove it.
 
-use crate::codec::{DecodeError, NumberReader, put};
+use crate::codec::{DecodeError, NumberReader, put_u64};
 use std::collections::VecDeque;
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Control, EntryMeta, Index};
@@ -12,13 +12,13 @@ use tidelog_types::{Control, EntryMeta, Index};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogStarts {
     committed: Index,
-    /// Pairs of the entry's index and its log start, ascending by index. There are at most as many as uncommitted
-    /// entries.
+    /// Pairs of an entry's index and the log start that it sets, in ascending order of index. There are at most as many
+    /// as there are uncommitted entries.
     pending: LazyBox<VecDeque<(Index, Index)>>,
 }
 
 impl LogStarts {
-    pub(crate) fn at(committed: Index) -> LogStarts {
+    pub(crate) fn new(committed: Index) -> LogStarts {
         LogStarts { committed, pending: LazyBox::default() }
     }
 
@@ -39,22 +39,22 @@ impl LogStarts {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        put(out, self.committed.0);
-        put(out, self.pending.len() as u64);
-        for (at, first) in self.pending.iter() {
-            put(out, at.0);
-            put(out, first.0);
+        put_u64(out, self.committed.0);
+        put_u64(out, self.pending.len() as u64);
+        for (index, first) in self.pending.iter() {
+            put_u64(out, index.0);
+            put_u64(out, first.0);
         }
     }
 
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<LogStarts, DecodeError> {
-        let mut starts = LogStarts::at(Index(input.number()?));
+        let mut starts = LogStarts::new(Index(input.number()?));
         for _ in 0..input.count(16)? {
-            let (at, first) = (Index(input.number()?), Index(input.number()?));
-            if first > at || starts.pending.back().is_some_and(|(before, _)| *before >= at) {
+            let (index, first) = (Index(input.number()?), Index(input.number()?));
+            if first > index || starts.pending.back().is_some_and(|(previous, _)| *previous >= index) {
                 return Err(DecodeError::Contradiction("log starts"));
             }
-            starts.pending.push_back((at, first));
+            starts.pending.push_back((index, first));
         }
         Ok(starts)
     }
@@ -65,7 +65,7 @@ impl LogStarts {
         let index = entry.position.index;
         let first = match entry.control {
             Control::LogStart { index: first, .. } => first,
-            // A node with a full disk needs this space before it can learn that the partition is gone.
+            // A node with a full disk needs this space before it can learn that the partition was deleted.
             Control::Delete => index,
             _ => return,
         };
@@ -74,15 +74,15 @@ impl LogStarts {
 
     #[cold]
     fn insert(&mut self, index: Index, first: Index) {
-        let at = self.pending.partition_point(|(before, _)| *before < index);
-        if self.pending.get(at).is_none_or(|(there, _)| *there != index) {
-            self.pending.insert(at, (index, first));
+        let slot = self.pending.partition_point(|(previous, _)| *previous < index);
+        if self.pending.get(slot).is_none_or(|(existing, _)| *existing != index) {
+            self.pending.insert(slot, (index, first));
         }
     }
 
     /// Removes everything above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
-        while self.pending.back().is_some_and(|(at, _)| *at > keep) {
+        while self.pending.back().is_some_and(|(index, _)| *index > keep) {
             self.pending.pop_back();
         }
     }
@@ -90,16 +90,16 @@ impl LogStarts {
     /// Commits the log starts of the entries up to `mark`.
     #[inline]
     pub(crate) fn commit(&mut self, mark: Index) {
-        let Some(pending) = self.pending.used() else { return };
-        while let Some((at, first)) = pending.pop_front_if(|(at, _)| *at <= mark) {
-            assert!(first <= at, "a log start lies at or below its own entry");
+        let Some(pending) = self.pending.allocated_mut() else { return };
+        while let Some((index, first)) = pending.pop_front_if(|(index, _)| *index <= mark) {
+            assert!(first <= index, "a log start must be at or below its own entry");
             self.committed = self.committed.max(first);
         }
     }
 
     /// The highest log start, committed or not.
-    pub(crate) fn furthest(&self) -> Index {
-        self.pending.iter().fold(self.committed, |most, (_, first)| most.max(*first))
+    pub(crate) fn highest(&self) -> Index {
+        self.pending.iter().fold(self.committed, |max, (_, first)| max.max(*first))
     }
 
     /// The highest committed log start.

@@ -1,31 +1,35 @@
-//! The state of a partition as of one entry: its start, writer, seal, settings, cursors and eras.
+//! The state of a partition as of one entry: its start offset, writer, seal, settings, cursors and recovery epochs.
 //!
-//! Only entries change it ([`StateChange`]), so all replicas have the same state at the same entry. Applying a change
-//! cannot fail: the leader has checked it at admission. [`super::history`] knows which entries are committed.
+//! Only entries change the state ([`StateChange`]), so all replicas have the same state at the same entry. Applying a
+//! change cannot fail, because the leader has validated it at admission. [`super::history`] tracks which entries are
+//! committed.
+//!
+//! A new *recovery epoch* begins when a recovery may have lost committed records, so that their offsets may be reused.
 
-use crate::codec::{DecodeError, NumberReader, put};
+use crate::codec::{DecodeError, NumberReader, put_u64};
 use tidelog_types::limits::{CURSORS_MAX, HOLDS_MAX};
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    At, Control, CursorName, EntryMeta, Era, Import, Index, LogSettings, Offset, PackedName, RecordKind,
-    ReplicatedMs, ResourceId,
+    Control, CursorName, EntryMeta, Import, Index, LogSettings, Offset, OffsetAndEpoch, PackedName,
+    RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
 };
 
-/// The most eras whose first offsets are kept. A place from an older era counts as diverged.
-const ERAS_MAX: usize = 256;
-const WRONG: DecodeError = DecodeError::Contradiction("start, settings, cursors or eras");
+/// The maximum number of recovery epochs whose first offsets are retained. A position from an older epoch counts as
+/// diverged.
+const RECOVERY_EPOCHS_MAX: usize = 256;
+const INVALID: DecodeError = DecodeError::Contradiction("start, settings, cursors or eras");
 
-/// A named offset that holds trims and retention back.
+/// A named offset that protects the records at and after it from trims and retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cursor {
-    /// Its name.
+    /// The cursor's name.
     pub name: CursorName,
-    /// The first record that it holds.
+    /// The first record that the cursor protects.
     pub offset: Offset,
-    /// The replicated time from which it no longer exists, or `None` if it stays.
+    /// The replicated time at which the cursor expires, or `None` if it never does.
     pub expires: Option<ReplicatedMs>,
-    /// The lowest token that may change it, or 0 if it needs none.
+    /// The lowest fencing token that may change the cursor, or 0 if no token is needed.
     pub token: u64,
 }
 
@@ -35,36 +39,37 @@ impl Cursor {
     }
 }
 
-/// The state that a state machine cannot get from the records of a restored log.
+/// Describes the imported snapshot of a restored log: the state that a state machine cannot rebuild from the log's
+/// records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ImportedState {
-    /// The offset after the records that the state holds. The pieces of its snapshot lie there.
+    /// The offset after the records that the snapshot covers. The snapshot's chunks are stored at this offset.
     pub end: Offset,
-    /// The number of these pieces, or 0 if the backup had no snapshot.
-    pub pieces: u64,
-    /// The number of those that the log has got.
+    /// The total number of chunks, or 0 if the backup had no snapshot.
+    pub chunks: u64,
+    /// The number of chunks that the log has received.
     pub received: u64,
 }
 
-/// The relation between a log and the records that a caller saw below a place.
+/// The relation between a log and the records that a caller saw below a position (an offset with its recovery epoch).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lineage {
     /// The log has lost none of these records.
     Shared,
-    /// The log has lost some of them, or cannot tell.
+    /// The log has lost some of these records, or cannot tell whether it has.
     Diverged {
-        /// The caller's records below this offset are still the log's.
+        /// The caller's records below this offset are still in the log's history.
         end: Offset,
     },
-    /// The place is from an era that this state has not reached.
-    Later,
+    /// The position is from a recovery epoch that this state has not reached.
+    LaterEpoch,
 }
 
 /// The part of an entry that changes the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StateChange {
     pub(crate) index: Index,
-    era: Era,
+    recovery_epoch: RecoveryEpoch,
     timestamp: ReplicatedMs,
     offset: Offset,
     control: Control,
@@ -75,18 +80,19 @@ impl StateChange {
         matches!(self.control, Control::LogStart { .. })
     }
 
-    /// Returns the change of an entry that has one: a control entry, or the first entry of an era.
+    /// Returns the state change of an entry, if it has one. Control entries other than session entries do, and so does
+    /// the first entry of a recovery epoch.
     #[inline]
-    pub(crate) fn of(entry: &EntryMeta) -> Option<StateChange> {
-        let (index, era) = (entry.position.index, entry.position.generation.era());
-        let is_plain =
+    pub(crate) fn from_entry(entry: &EntryMeta) -> Option<StateChange> {
+        let (index, recovery_epoch) = (entry.position.index, entry.position.generation.recovery_epoch());
+        let is_ordinary =
             matches!(entry.control, Control::None | Control::Session { .. } | Control::SessionClose(_));
-        if is_plain && era == entry.prev_generation.era() {
+        if is_ordinary && recovery_epoch == entry.prev_generation.recovery_epoch() {
             return None;
         }
         Some(StateChange {
             index,
-            era,
+            recovery_epoch,
             timestamp: entry.timestamp,
             offset: entry.offset,
             control: entry.control,
@@ -95,19 +101,25 @@ impl StateChange {
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let kind = self.control.kind().unwrap_or(RecordKind::Noop).code();
-        let head = [self.index.0, self.era.0, self.timestamp.0, self.offset.0, kind.into()];
-        head.into_iter().chain(self.control.extension().unwrap_or_default().0).for_each(|n| put(out, n));
+        let head = [self.index.0, self.recovery_epoch.0, self.timestamp.0, self.offset.0, kind.into()];
+        head.into_iter().chain(self.control.extension().unwrap_or_default().0).for_each(|n| put_u64(out, n));
     }
 
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<StateChange, DecodeError> {
-        let [index, era, timestamp, offset, kind] = input.numbers()?;
+        let [index, recovery_epoch, timestamp, offset, kind] = input.numbers()?;
         let extension = Extension(input.numbers()?);
-        let control = match u8::try_from(kind).ok().and_then(RecordKind::from_code).ok_or(WRONG)? {
+        let control = match u8::try_from(kind).ok().and_then(RecordKind::from_code).ok_or(INVALID)? {
             RecordKind::Noop => Control::None,
-            kind => Control::decode(kind, &extension).ok_or(WRONG)?,
+            kind => Control::decode(kind, &extension).ok_or(INVALID)?,
         };
         let (timestamp, offset) = (ReplicatedMs(timestamp), Offset(offset));
-        Ok(StateChange { index: Index(index), era: Era(era), timestamp, offset, control })
+        Ok(StateChange {
+            index: Index(index),
+            recovery_epoch: RecoveryEpoch(recovery_epoch),
+            timestamp,
+            offset,
+            control,
+        })
     }
 }
 
@@ -115,38 +127,38 @@ impl StateChange {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PartitionState {
     start: Offset,
-    /// The token of the last take-over, or 0 if there was none.
+    /// The fencing token of the last writer acquisition, or 0 if there was none.
     writer: u64,
-    awaits_take_over: bool,
+    awaits_new_writer: bool,
     sealed: Option<Offset>,
     deleted: bool,
     settings_version: Option<u64>,
     settings: LogSettings,
-    /// Ascending by name. Expired ones stay until the next change.
+    /// In ascending order of name. Expired cursors stay until the next change.
     cursors: Vec<Cursor>,
-    /// The eras after era 0 in which the log has entries, each with its first offset. Ascending.
-    eras: Vec<(Era, Offset)>,
+    /// The recovery epochs after epoch 0 in which the log has entries, each with its first offset, in ascending order.
+    recovery_epochs: Vec<(RecoveryEpoch, Offset)>,
     imported: Option<Box<ImportedState>>,
 }
 
 impl ConstDefault for PartitionState {
-    const UNUSED: &PartitionState = &PartitionState {
+    const DEFAULT: &PartitionState = &PartitionState {
         start: Offset::ZERO,
         writer: 0,
-        awaits_take_over: false,
+        awaits_new_writer: false,
         sealed: None,
         deleted: false,
         settings_version: None,
         settings: LogSettings::UNTIL_TRIMMED,
         cursors: Vec::new(),
-        eras: Vec::new(),
+        recovery_epochs: Vec::new(),
         imported: None,
     };
 }
 
 impl Default for PartitionState {
     fn default() -> PartitionState {
-        PartitionState::UNUSED.clone()
+        PartitionState::DEFAULT.clone()
     }
 }
 
@@ -156,17 +168,18 @@ impl PartitionState {
         self.start
     }
 
-    /// The token that appends need, if a writer has taken the partition over.
+    /// The fencing token that appends need, if the partition's writer has been acquired.
     pub fn writer(&self) -> Option<u64> {
         (self.writer > 0).then_some(self.writer)
     }
 
-    /// Whether the writer's token comes from a backup. It admits nobody, because its holder may have been fenced since.
-    pub(crate) fn awaits_take_over(&self) -> bool {
-        self.awaits_take_over
+    /// Whether the writer's token comes from a backup. Such a token admits no append, because its holder may have been
+    /// fenced since.
+    pub(crate) fn awaits_new_writer(&self) -> bool {
+        self.awaits_new_writer
     }
 
-    /// The final end of a sealed partition.
+    /// The final end offset, if the partition is sealed.
     pub fn sealed(&self) -> Option<Offset> {
         self.sealed
     }
@@ -176,7 +189,7 @@ impl PartitionState {
         self.deleted
     }
 
-    /// The settings. They are the default ones before the first settings entry.
+    /// The settings, which are the defaults before the first settings entry.
     pub fn settings(&self) -> LogSettings {
         self.settings
     }
@@ -187,7 +200,8 @@ impl PartitionState {
         self.settings.is_restoring()
     }
 
-    /// The state with which the state machine of a restored log has to begin, unless the records give it.
+    /// The imported snapshot from which the state machine of a restored log must start, or `None` if replaying the
+    /// records is enough.
     pub fn imported(&self) -> Option<ImportedState> {
         self.imported.as_deref().copied()
     }
@@ -197,18 +211,18 @@ impl PartitionState {
         self.settings_version
     }
 
-    /// Whether only the log start removes entries. Otherwise a snapshot also releases those that it covers. A log may be
-    /// deleted before it has got its settings.
-    pub fn keeps_entries(&self) -> bool {
+    /// Whether only the log start removes entries. Otherwise a snapshot also releases the entries that it covers.
+    /// Deletion counts too, because a log may be deleted before it has received its settings.
+    pub fn retains_entries(&self) -> bool {
         self.settings_version().is_some() || self.is_deleted()
     }
 
-    /// The era of the entry.
-    pub fn era(&self) -> Era {
-        self.eras.last().map_or(Era(0), |(era, _)| *era)
+    /// The recovery epoch that this state has reached.
+    pub fn recovery_epoch(&self) -> RecoveryEpoch {
+        self.recovery_epochs.last().map_or(RecoveryEpoch(0), |(recovery_epoch, _)| *recovery_epoch)
     }
 
-    /// Returns the cursors that have not expired at `now`, ascending by name.
+    /// Returns the cursors that have not expired at `now`, in ascending order of name.
     pub fn cursors(&self, now: ReplicatedMs) -> impl Iterator<Item = &Cursor> {
         self.cursors.iter().filter(move |cursor| cursor.is_live(now))
     }
@@ -218,51 +232,55 @@ impl PartitionState {
         self.cursors(now).find(|cursor| cursor.name == name)
     }
 
-    /// Whether a cursor of this name can be set at `now`. Holds have places of their own.
+    /// Whether a cursor of this name can be set at `now`. Holds (the cursors of running backups) have a separate limit.
     pub(crate) fn has_room_for(&self, name: CursorName, now: ReplicatedMs) -> bool {
         let others = self.cursors(now).filter(|it| it.name != name && it.name.is_hold() == name.is_hold());
         others.count() < if name.is_hold() { HOLDS_MAX } else { CURSORS_MAX }
     }
 
-    /// Returns the cursor that holds the most records at `now`.
+    /// Returns the unexpired cursor with the lowest offset at `now`.
     pub(crate) fn lowest_cursor(&self, now: ReplicatedMs) -> Option<&Cursor> {
         self.cursors(now).min_by_key(|cursor| cursor.offset)
     }
 
-    /// Judges whether the log still has the records that a caller saw below `at`.
-    pub fn judge(&self, at: At) -> Lineage {
-        let Some(era) = at.era else { return Lineage::Shared };
-        if era > self.era() {
-            return Lineage::Later;
+    /// Checks whether the log's history still contains the records that a caller saw below `at`.
+    pub fn lineage(&self, at: OffsetAndEpoch) -> Lineage {
+        let Some(recovery_epoch) = at.recovery_epoch else { return Lineage::Shared };
+        if recovery_epoch > self.recovery_epoch() {
+            return Lineage::LaterEpoch;
         }
-        let later = self.eras.partition_point(|(known, _)| *known <= era);
-        let is_known = match later.checked_sub(1).and_then(|own| self.eras.get(own)) {
-            Some((known, _)) => *known == era,
-            None => era == Era(0) && self.eras.len() < ERAS_MAX,
+        let next_slot = self.recovery_epochs.partition_point(|(known, _)| *known <= recovery_epoch);
+        let is_known = match next_slot.checked_sub(1).and_then(|slot| self.recovery_epochs.get(slot)) {
+            Some((known, _)) => *known == recovery_epoch,
+            None => recovery_epoch == RecoveryEpoch(0) && self.recovery_epochs.len() < RECOVERY_EPOCHS_MAX,
         };
-        // A second recovery can lose a whole era. Nothing tells where that era had left this log.
-        let end = if is_known { self.eras.get(later).map(|(_, first)| *first) } else { Some(Offset::ZERO) };
+        // A second recovery can lose an entire epoch, and nothing records where that epoch diverged from this log.
+        let end = if is_known {
+            self.recovery_epochs.get(next_slot).map(|(_, first)| *first)
+        } else {
+            Some(Offset::ZERO)
+        };
         end.filter(|end| *end < at.offset).map_or(Lineage::Shared, |end| Lineage::Diverged { end })
     }
 
     pub(crate) fn apply(&mut self, change: &StateChange) {
-        if change.era > self.era() {
-            if self.eras.len() == ERAS_MAX {
-                self.eras.remove(0);
+        if change.recovery_epoch > self.recovery_epoch() {
+            if self.recovery_epochs.len() == RECOVERY_EPOCHS_MAX {
+                self.recovery_epochs.remove(0);
             }
-            self.eras.push((change.era, change.offset));
+            self.recovery_epochs.push((change.recovery_epoch, change.offset));
         }
         self.cursors.retain(|cursor| cursor.is_live(change.timestamp));
         match change.control {
             Control::None | Control::Session { .. } | Control::SessionClose(_) => {}
-            Control::TakeOver { token, .. } => {
-                (self.writer, self.awaits_take_over) = (self.writer.max(token), false)
+            Control::AcquireWriter { token, .. } => {
+                (self.writer, self.awaits_new_writer) = (self.writer.max(token), false)
             }
             Control::LogStart { offset, .. } => {
                 self.start = self.start.max(offset);
-                let passed =
+                let backup_cursors =
                     self.cursors.iter_mut().filter(|it| it.offset < offset && it.name.is_for_backup());
-                passed.for_each(|cursor| cursor.offset = offset);
+                backup_cursors.for_each(|cursor| cursor.offset = offset);
             }
             Control::Seal => self.sealed = self.sealed.or(Some(change.offset)),
             Control::Delete => self.deleted = true,
@@ -278,8 +296,8 @@ impl PartitionState {
                 if let Some(offset) = offset.filter(|_| self.has_room_for(name, change.timestamp)) {
                     let expires =
                         (expiry_ms > 0).then(|| ReplicatedMs(change.timestamp.0.saturating_add(expiry_ms)));
-                    let at = self.cursors.partition_point(|cursor| cursor.name < name);
-                    self.cursors.insert(at, Cursor { name, offset, expires, token });
+                    let slot = self.cursors.partition_point(|cursor| cursor.name < name);
+                    self.cursors.insert(slot, Cursor { name, offset, expires, token });
                 }
             }
         }
@@ -288,81 +306,85 @@ impl PartitionState {
     fn import(&mut self, import: Import) {
         match import {
             Import::Token(fence) if fence.resource == ResourceId::WRITER => {
-                (self.writer, self.awaits_take_over) = (self.writer.max(fence.token), true)
+                (self.writer, self.awaits_new_writer) = (self.writer.max(fence.token), true)
             }
             Import::Token(_) => {}
             Import::Gap { end } => {
                 let imported = self.imported.get_or_insert_default();
                 (self.start, imported.end) = (self.start.max(end), imported.end.max(end));
             }
-            Import::State { end, pieces } => {
-                self.imported = Some(Box::new(ImportedState { end, pieces, received: 0 }))
+            Import::SnapshotStart { end, chunks } => {
+                self.imported = Some(Box::new(ImportedState { end, chunks, received: 0 }))
             }
-            Import::Piece { number } => {
+            Import::SnapshotChunk { number } => {
                 self.imported.get_or_insert_default().received = number.saturating_add(1)
             }
         }
     }
 
-    /// An upper bound of the bytes that [`Self::encode`] appends.
-    pub(crate) const BYTES_MAX: usize = 8 * (32 + 10 * (CURSORS_MAX + HOLDS_MAX) + 2 * ERAS_MAX);
+    /// An upper bound on the bytes that [`Self::encode`] appends.
+    pub(crate) const BYTES_MAX: usize = 8 * (32 + 10 * (CURSORS_MAX + HOLDS_MAX) + 2 * RECOVERY_EPOCHS_MAX);
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let flags = u64::from(self.deleted)
             | u64::from(self.imported.is_some()) << 1
-            | u64::from(self.awaits_take_over) << 2;
+            | u64::from(self.awaits_new_writer) << 2;
         [self.start.0, self.writer, flags]
             .into_iter()
-            .chain(self.imported.iter().flat_map(|state| [state.end.0, state.pieces, state.received]))
+            .chain(self.imported.iter().flat_map(|state| [state.end.0, state.chunks, state.received]))
             .chain([self.sealed.is_some().into()])
             .chain(self.sealed.map(Offset::get))
             .chain([self.settings_version.is_some().into()])
-            .for_each(|n| put(out, n));
+            .for_each(|n| put_u64(out, n));
         if let Some(version) = self.settings_version {
-            [version].into_iter().chain(self.settings.to_numbers()).for_each(|n| put(out, n));
+            [version].into_iter().chain(self.settings.to_words()).for_each(|n| put_u64(out, n));
         }
-        put(out, self.cursors.len() as u64);
+        put_u64(out, self.cursors.len() as u64);
         for cursor in &self.cursors {
             let rest = [cursor.token, cursor.offset.0, cursor.expires.map_or(0, |time| time.0)];
-            cursor.name.pack().to_numbers().into_iter().chain(rest).for_each(|n| put(out, n));
+            cursor.name.pack().to_words().into_iter().chain(rest).for_each(|n| put_u64(out, n));
         }
-        put(out, self.eras.len() as u64);
-        self.eras.iter().flat_map(|(era, first)| [era.0, first.0]).for_each(|n| put(out, n));
+        put_u64(out, self.recovery_epochs.len() as u64);
+        self.recovery_epochs
+            .iter()
+            .flat_map(|(recovery_epoch, first)| [recovery_epoch.0, first.0])
+            .for_each(|n| put_u64(out, n));
     }
 
-    /// Reads the bytes of `encode`.
+    /// Decodes the output of `encode`.
     ///
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<PartitionState, DecodeError> {
-        let [start, writer, flags @ 0..8] = input.numbers()? else { return Err(WRONG) };
+        let [start, writer, flags @ 0..8] = input.numbers()? else { return Err(INVALID) };
         let (start, deleted) = (Offset(start), flags & 1 == 1);
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
-        state.awaits_take_over = flags & 4 != 0;
+        state.awaits_new_writer = flags & 4 != 0;
         if flags & 2 != 0 {
-            let [end, pieces, received] = input.numbers()?;
-            state.imported = Some(Box::new(ImportedState { end: Offset(end), pieces, received }));
+            let [end, chunks, received] = input.numbers()?;
+            state.imported = Some(Box::new(ImportedState { end: Offset(end), chunks, received }));
         }
         if input.flag("flags")? {
             state.sealed = Some(Offset(input.number()?));
         }
         if input.flag("flags")? {
             state.settings_version = Some(input.number()?);
-            state.settings = LogSettings::from_numbers(input.numbers()?).ok_or(WRONG)?;
+            state.settings = LogSettings::from_words(input.numbers()?).ok_or(INVALID)?;
         }
         for _ in 0..input.count(56)? {
-            let name = PackedName::from_numbers(input.numbers()?).ok_or(WRONG)?.unpack();
+            let name = PackedName::from_words(input.numbers()?).ok_or(INVALID)?.unpack();
             let [token, offset, expires] = input.numbers()?;
             let expires = (expires > 0).then_some(ReplicatedMs(expires));
             state.cursors.push(Cursor { name, offset: Offset(offset), expires, token });
         }
         for _ in 0..input.count(16)? {
-            state.eras.push((Era(input.number()?), Offset(input.number()?)));
+            state.recovery_epochs.push((RecoveryEpoch(input.number()?), Offset(input.number()?)));
         }
-        let cursors = state.cursors.len() <= CURSORS_MAX + HOLDS_MAX
+        let cursors_valid = state.cursors.len() <= CURSORS_MAX + HOLDS_MAX
             && state.cursors.is_sorted_by(|a, b| a.name < b.name);
-        let eras = state.eras.len() <= ERAS_MAX && state.eras.is_sorted_by(|a, b| a.0 < b.0);
-        if cursors && eras { Ok(state) } else { Err(WRONG) }
+        let epochs_valid = state.recovery_epochs.len() <= RECOVERY_EPOCHS_MAX
+            && state.recovery_epochs.is_sorted_by(|a, b| a.0 < b.0);
+        if cursors_valid && epochs_valid { Ok(state) } else { Err(INVALID) }
     }
 }
 
@@ -371,10 +393,10 @@ mod tests {
     use super::*;
     use tidelog_types::SessionKey;
 
-    fn change(era: u64, ms: u64, offset: u64, control: Control) -> StateChange {
+    fn change(recovery_epoch: u64, ms: u64, offset: u64, control: Control) -> StateChange {
         StateChange {
             index: Index(1),
-            era: Era(era),
+            recovery_epoch: RecoveryEpoch(recovery_epoch),
             timestamp: ReplicatedMs(ms),
             offset: Offset(offset),
             control,
@@ -390,37 +412,39 @@ mod tests {
         }
     }
 
-    fn judge(state: &PartitionState, offset: u64, era: u64) -> Lineage {
-        state.judge(At::new(Offset(offset), Era(era)))
+    fn lineage(state: &PartitionState, offset: u64, recovery_epoch: u64) -> Lineage {
+        state.lineage(OffsetAndEpoch::new(Offset(offset), RecoveryEpoch(recovery_epoch)))
     }
 
-    /// The owner's checkpoint is 1000, the recovery ends at 900, and new records take the offsets from 900 on.
+    /// The application's checkpoint is at offset 1000, the recovered log ends at 900, and new records take the offsets
+    /// from 900 on.
     #[test]
-    fn a_place_above_the_start_of_a_later_era_has_diverged_also_after_a_trim() {
+    fn position_past_start_of_later_epoch_diverges_even_after_trim() {
         let mut state = PartitionState::default();
-        assert_eq!((judge(&state, 1000, 0), judge(&state, 0, 2)), (Lineage::Shared, Lineage::Later));
+        assert_eq!((lineage(&state, 1000, 0), lineage(&state, 0, 2)), (Lineage::Shared, Lineage::LaterEpoch));
         state.apply(&change(2, 0, 900, Control::None));
         state.apply(&change(4, 0, 2000, Control::None));
         state.apply(&change(4, 0, 3000, Control::LogStart { index: Index(1), offset: Offset(3000) }));
         let diverged = |end| Lineage::Diverged { end: Offset(end) };
         assert_eq!(
-            [900, 901, 1000].map(|at| judge(&state, at, 0)),
+            [900, 901, 1000].map(|offset| lineage(&state, offset, 0)),
             [Lineage::Shared, diverged(900), diverged(900)]
         );
-        assert_eq!([2000, 2001].map(|at| judge(&state, at, 2)), [Lineage::Shared, diverged(2000)]);
+        assert_eq!([2000, 2001].map(|offset| lineage(&state, offset, 2)), [Lineage::Shared, diverged(2000)]);
         assert_eq!(
-            (judge(&state, 9999, 4), state.judge(Offset(1000).into())),
+            (lineage(&state, 9999, 4), state.lineage(Offset(1000).into())),
             (Lineage::Shared, Lineage::Shared)
         );
-        assert_eq!(judge(&state, 950, 3), diverged(0), "the log has no entry of that era");
+        assert_eq!(lineage(&state, 950, 3), diverged(0), "the log has no entry of that recovery epoch");
     }
 
     #[test]
-    fn a_place_of_a_forgotten_era_has_diverged() {
+    fn position_from_forgotten_recovery_epoch_has_diverged() {
         let mut state = PartitionState::default();
-        (1..=ERAS_MAX as u64 + 1).for_each(|era| state.apply(&change(era, 0, 10 * era, Control::None)));
-        assert_eq!(state.eras.len(), ERAS_MAX);
-        let shared = [0, 1, 2].map(|era| judge(&state, 5, era) == Lineage::Shared);
+        (1..=RECOVERY_EPOCHS_MAX as u64 + 1)
+            .for_each(|epoch| state.apply(&change(epoch, 0, 10 * epoch, Control::None)));
+        assert_eq!(state.recovery_epochs.len(), RECOVERY_EPOCHS_MAX);
+        let shared = [0, 1, 2].map(|epoch| lineage(&state, 5, epoch) == Lineage::Shared);
         assert_eq!(shared, [false, false, true]);
     }
 
@@ -440,12 +464,12 @@ mod tests {
     }
 
     #[test]
-    fn every_state_and_change_survives_its_encoding() {
+    fn state_and_change_encodings_round_trip() {
         let settings = LogSettings { require_fence: true, ..LogSettings::default() };
         let mut state = PartitionState::default();
         for control in [
             Control::None,
-            Control::TakeOver { key: SessionKey(1), expiry_ms: 2, token: 3, window: 4 },
+            Control::AcquireWriter { key: SessionKey(1), expiry_ms: 2, token: 3, window: 4 },
             Control::LogStart { index: Index(1), offset: Offset(4) },
             Control::Settings { version: 0, settings },
             cursor("a", Some(5), 6),
@@ -458,7 +482,8 @@ mod tests {
             assert_ne!(state, before);
             state.encode(&mut bytes);
             let unused = 8
-                * (10 * (CURSORS_MAX + HOLDS_MAX - state.cursors.len()) + 2 * (ERAS_MAX - state.eras.len()));
+                * (10 * (CURSORS_MAX + HOLDS_MAX - state.cursors.len())
+                    + 2 * (RECOVERY_EPOCHS_MAX - state.recovery_epochs.len()));
             assert!(bytes.len() + unused <= PartitionState::BYTES_MAX);
             change.encode(&mut bytes);
             let mut input = NumberReader::new(&bytes);

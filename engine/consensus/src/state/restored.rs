@@ -1,22 +1,22 @@
-//! The state of a replica, rebuilt from its log, record by record, in the log's order.
+//! The state of a replica, rebuilt by replaying its WAL records in order.
 //!
-//! Everything that must survive is a record of the log, so nothing else is read. The records have passed
-//! their checksums, but they are still bytes from a disk: one that contradicts those before it is kept as a
-//! [`RestoreFault`] and ends the rebuilding, and no replica is made of it. This module does not know where
-//! the records came from.
+//! Everything that must survive a restart is a record of the log, so nothing else is read. The records have passed
+//! their checksums, but they still come from a disk. A record that contradicts the records before it is stored as a
+//! [`RestoreFault`] and ends the replay, and no replica is created from that state. This module does not know where the
+//! records came from.
 
 use crate::membership::{Configuration, Reconfiguration};
-use crate::state::base::Base;
-use crate::state::damage::DamagedRange;
+use crate::state::corruption::CorruptRange;
 use crate::state::log::Log;
 use crate::state::sessions::SessionFault;
 use crate::state::snapshot_meta::SnapshotMeta;
+use crate::state::snapshot_point::SnapshotPoint;
 use tidelog_types::{Control, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
-/// A record that contradicts the log before it. The replica must not run: its log is not what it wrote.
+/// A record that contradicts the log before it. The replica must not run, because its log is not what it wrote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RestoreFault {
-    /// The entry is not the next one of a log.
+    /// The entry does not directly follow the last entry of the log.
     #[error("{found:?} does not follow {last:?}")]
     Entry {
         /// The log's end.
@@ -24,11 +24,11 @@ pub enum RestoreFault {
         /// The entry.
         found: Position,
     },
-    /// The entry's generation is above the hard state that precedes it.
-    #[error("{found:?} was written under a generation above the promised {promised}")]
-    Unpromised {
+    /// The entry's generation is higher than that of the hard state that precedes it.
+    #[error("{found:?} was written under a generation above the promised {hard_state_generation}")]
+    AboveHardState {
         /// The generation of the hard state.
-        promised: Generation,
+        hard_state_generation: Generation,
         /// The entry.
         found: Position,
     },
@@ -41,13 +41,13 @@ pub enum RestoreFault {
         fault: SessionFault,
     },
     /// A hard state with a lower generation, or with another vote in the same generation.
-    #[error("hard state ({found}, {vote:?}) after generation {promised}")]
+    #[error("hard state ({found}, {vote:?}) after generation {hard_state_generation}")]
     HardState {
         /// The generation of the previous hard state.
-        promised: Generation,
+        hard_state_generation: Generation,
         /// The generation found.
         found: Generation,
-        /// Its vote.
+        /// The vote found.
         vote: Option<NodeId>,
     },
     /// A truncation at an entry that is not in the log, or of committed entries.
@@ -55,7 +55,7 @@ pub enum RestoreFault {
     Truncate {
         /// The last entry to keep.
         keep: Position,
-        /// The log's end.
+        /// The last entry to keep.
         last: Position,
         /// The high-water mark.
         high_water: Index,
@@ -65,7 +65,7 @@ pub enum RestoreFault {
     LogStart {
         /// The entry.
         index: Index,
-        /// The log start that it asks for.
+        /// The log start that the entry sets.
         first: Index,
     },
     /// A configuration that does not follow the previous one, or a configuration entry without valid content.
@@ -75,36 +75,38 @@ pub enum RestoreFault {
         index: Index,
     },
     /// A new replica that was not added later than the previous replica on this node.
-    #[error("the replica that {found:?} added begins after the one that {before:?} added")]
+    #[error("the replica that {found:?} added begins after the one that {previous:?} added")]
     Replica {
         /// The entry that added the previous replica.
-        before: Position,
+        previous: Position,
         /// The entry that added the new replica.
         found: Position,
     },
-    /// A snapshot's mark that names no entry of the log, or goes back.
-    #[error("a snapshot covers {found:?}, after one that covers {before:?}, of a log that ends at {last:?}")]
+    /// A snapshot mark that names no entry of the log, or is lower than the previous one.
+    #[error(
+        "a snapshot covers {found:?}, after one that covers {previous:?}, of a log that ends at {last:?}"
+    )]
     Snapshot {
         /// The previous snapshot mark.
-        before: Position,
+        previous: Position,
         /// The mark found.
         found: Position,
         /// The log's end.
         last: Position,
     },
-    /// A base that is invalid, or does not fit the preceding log.
+    /// A snapshot point that is invalid, or does not fit the preceding log.
     #[error("the log is to begin behind {start:?}, after one that ends at {last:?}")]
-    Base {
+    SnapshotPoint {
         /// The entry after which the log should begin.
         start: Position,
-        /// The log's end before.
+        /// The end of the preceding log.
         last: Position,
     },
-    /// A low-water mark that goes back, passes the log's end, or removes entries that nothing covers.
-    #[error("low-water mark {found} after {before}: a snapshot covers {covered}, the log ends at {last:?}")]
+    /// A low-water mark that decreases, passes the log's end, or removes entries that nothing covers.
+    #[error("low-water mark {found} after {previous}: a snapshot covers {covered}, the log ends at {last:?}")]
     LowWater {
         /// The previous low-water mark.
-        before: Index,
+        previous: Index,
         /// The mark found.
         found: Index,
         /// A snapshot or a log start covers everything below this.
@@ -112,7 +114,7 @@ pub enum RestoreFault {
         /// The log's end.
         last: Position,
     },
-    /// A high-water mark beyond the log's end: entries are missing that were committed.
+    /// A high-water mark past the log's end, which means that committed entries are missing.
     #[error("high-water mark {found} behind {last:?}")]
     HighWater {
         /// The log's end.
@@ -122,21 +124,22 @@ pub enum RestoreFault {
     },
 }
 
-/// State found in a log. Starts empty.
+/// The state of a replica during and after the replay of its log. It starts empty.
 #[derive(Clone, Debug, Default)]
 pub struct RestoredState {
     pub(crate) log: Log,
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
-    /// The entry that added this replica ([`crate::Member::added`]).
+    /// The entry that added this replica ([`crate::Member::added_at`]).
     pub(crate) added: Position,
-    /// Whether the replica was removed from the partition. Its hard state is kept, but not its log.
+    /// Whether the replica was removed from the partition. Its hard state is retained, but not its log.
     pub(crate) removed: bool,
-    /// The log step that created the replica, if that happened since the WAL was opened. Its own steps follow.
+    /// The ticket of the log operation that created the replica, if that happened since the WAL was opened. The
+    /// replica's own tickets follow it.
     pub(crate) ticket: Ticket,
-    /// The highest high-water mark found. Within a batch it may precede its entries, so it counts only as far as the
-    /// log reaches.
-    pub(crate) hint: Index,
+    /// The highest high-water mark found. Within a WAL batch, the mark may precede its entries, so it counts only up to
+    /// the end of the log.
+    pub(crate) high_water_hint: Index,
     pub(crate) fault: Option<RestoreFault>,
 }
 
@@ -146,28 +149,34 @@ impl RestoredState {
         RestoredState::default()
     }
 
-    /// Returns the state of replica `added` whose log begins after a snapshot. Everything up to there is committed and
-    /// applied.
-    pub fn behind(meta: SnapshotMeta, added: Position) -> RestoredState {
-        let Position { index: hint, generation } = meta.position();
-        RestoredState { log: Log::after_snapshot(meta), generation, added, hint, ..RestoredState::default() }
+    /// Returns the state of the replica that the entry `added` added, with a log that begins after a snapshot.
+    /// Everything up to the snapshot is committed and applied.
+    pub fn after_snapshot(meta: SnapshotMeta, added: Position) -> RestoredState {
+        let Position { index: high_water_hint, generation } = meta.position();
+        RestoredState {
+            log: Log::after_snapshot(meta),
+            generation,
+            added,
+            high_water_hint,
+            ..RestoredState::default()
+        }
     }
 
-    /// Replays the start of the replica that the entry `added` added. Earlier records belong to a replica that left the
-    /// partition; only its hard state is kept.
-    pub fn begin(&mut self, added: Position) {
+    /// Replays the creation of the replica that the entry `added` added. Earlier records belong to a replica that left
+    /// the partition, of which only the hard state is retained.
+    pub fn begin_replica(&mut self, added: Position) {
         if self.fault.is_some() {
             return;
         }
         if added <= self.added {
-            self.fault = Some(RestoreFault::Replica { before: self.added, found: added });
+            self.fault = Some(RestoreFault::Replica { previous: self.added, found: added });
             return;
         }
         let (generation, vote) = (self.generation, self.vote);
         *self = RestoredState { generation, vote, added, ..RestoredState::default() };
     }
 
-    /// Returns the state of a new replica, which the entry `added` added and the log step `ticket` creates.
+    /// Returns the state of a new replica, which the entry `added` added and the log operation with `ticket` creates.
     /// `generation` and `vote` are this node's earlier hard state in the partition.
     pub fn joining(
         added: Position,
@@ -177,8 +186,8 @@ impl RestoredState {
         RestoredState { generation, vote, added, ticket, ..RestoredState::default() }
     }
 
-    /// Replays the replica's removal. Three things are kept: its hard state, the entry that added it, and its last
-    /// known configuration, which says where the partition went.
+    /// Replays the replica's removal. Three things are retained: its hard state, the entry that added it, and its last
+    /// known configuration, which says which nodes have the partition now.
     pub fn remove(&mut self) {
         if self.fault.is_none() {
             let RestoredState { generation, vote, added, .. } = *self;
@@ -189,7 +198,7 @@ impl RestoredState {
     }
 
     /// Copies the last configuration of a running replica.
-    pub fn learn_members(&mut self, replica: &crate::Replica) {
+    pub fn copy_configuration(&mut self, replica: &crate::Replica) {
         self.log.copy_newest_configuration(replica.log());
     }
 
@@ -215,132 +224,138 @@ impl RestoredState {
 
     /// Replays the next entry, which must not be a configuration.
     pub fn entry(&mut self, entry: &EntryMeta) {
-        self.next(entry, None);
+        self.replay_entry(entry, None);
     }
 
-    /// Replays the next entry, a configuration with its `payload`. `node` is the owner of this log.
+    /// Replays the next entry, a configuration with its `payload`. `node` is the node that stores this log.
     pub fn configuration(&mut self, node: NodeId, entry: &EntryMeta, payload: &[u8]) {
-        let content = Reconfiguration::decode(payload).ok();
-        let goes_on = content.as_ref().is_some_and(|next| next.recovers && next.configuration.is_voter(node));
-        self.next(entry, content);
-        if goes_on && self.fault.is_none() {
-            // The replica is a new member from this entry on, unless it was added later.
+        let reconfiguration = Reconfiguration::decode(payload).ok();
+        let is_recovered_here = reconfiguration
+            .as_ref()
+            .is_some_and(|next| next.is_recovery && next.configuration.is_voter(node));
+        self.replay_entry(entry, reconfiguration);
+        if is_recovered_here && self.fault.is_none() {
+            // After a recovery from a lost quorum, the replica is a new member from this entry on, unless it was added
+            // later.
             self.added = self.added.max(entry.position);
         }
     }
 
-    fn next(&mut self, entry: &EntryMeta, content: Option<Reconfiguration>) {
+    fn replay_entry(&mut self, entry: &EntryMeta, reconfiguration: Option<Reconfiguration>) {
         let (last, found) = (self.log.last(), entry.position);
-        let follows = last.index.0.checked_add(1) == Some(found.index.0)
+        let is_next = last.index.0.checked_add(1) == Some(found.index.0)
             && found.generation >= last.generation
             && found.generation > Generation::ZERO
             && entry.prev_generation == last.generation;
-        let verdict = if self.fault.is_some() {
+        let result = if self.fault.is_some() {
             return;
-        } else if !follows {
+        } else if !is_next {
             Err(RestoreFault::Entry { last, found })
         } else if found.generation > self.generation {
-            Err(RestoreFault::Unpromised { promised: self.generation, found })
+            Err(RestoreFault::AboveHardState { hard_state_generation: self.generation, found })
         } else if let Control::LogStart { index: first, .. } = entry.control
             && first > found.index
         {
             Err(RestoreFault::LogStart { index: found.index, first })
-        } else if (entry.kind == RecordKind::Configuration) != content.is_some()
-            || content.as_ref().is_some_and(|content| !self.log.configurations().fits(content, None))
+        } else if (entry.kind == RecordKind::Configuration) != reconfiguration.is_some()
+            || reconfiguration
+                .as_ref()
+                .is_some_and(|reconfiguration| !self.log.configurations().accepts(reconfiguration, None))
         {
             Err(RestoreFault::Configuration { index: found.index })
         } else {
             let applied = self.log.append(entry);
             applied.map_err(|fault| RestoreFault::Session { index: found.index, fault })
         };
-        match verdict {
+        match result {
             Ok(()) => {
-                if let Some(content) = content {
-                    self.log.configure(found, content.configuration);
+                if let Some(reconfiguration) = reconfiguration {
+                    self.log.configure(found, reconfiguration.configuration);
                 }
-                self.raise();
+                self.apply_high_water_hint();
             }
             Err(fault) => self.fault = Some(fault),
         }
     }
 
-    /// Replays damaged entries. They are either the next entries, of which only the positions are known, or entries
-    /// already in the log whose newest copies are damaged.
-    pub fn damaged(&mut self, range: DamagedRange) {
-        if self.place_damaged(range) {
-            self.log.mark_damaged(range.first, range.last);
+    /// Replays corrupt entries. They are either the next entries, of which only the positions are known, or entries
+    /// already in the log whose newest copies are corrupt.
+    pub fn corrupt_range(&mut self, range: CorruptRange) {
+        if self.ensure_range_in_log(range) {
+            self.log.mark_corrupt(range.first, range.last);
         }
     }
 
-    /// Like `damaged`, for suspect entries: their write was in flight when the last process ended, and may not have
-    /// completed.
-    pub fn suspect(&mut self, range: DamagedRange) {
-        if self.place_damaged(range) {
+    /// Like `corrupt_range`, for suspect entries: their write was in flight when the last process ended, and may not
+    /// have completed.
+    pub fn suspect_range(&mut self, range: CorruptRange) {
+        if self.ensure_range_in_log(range) {
             self.log.mark_suspect(range.first, range.last);
         }
     }
 
-    /// Gives the damaged entries of a checkpoint another chance, if they are committed and their effects are known. Their
-    /// file may be readable again. If it is not, the next read finds the damage anew.
-    pub fn retry_damaged(&mut self) {
-        self.log.forget_known_damage();
+    /// Treats the corrupt entries of a checkpoint as intact again if they are committed and their effects are known,
+    /// because their file may have become readable. If it has not, the next read detects the corruption again.
+    pub fn retry_corrupt(&mut self) {
+        self.log.clear_known_corruption();
     }
 
-    /// Marks the entries of the write that this opening of the WAL found torn. Other suspect entries stem from earlier
-    /// openings, and later writes may depend on them.
-    pub fn interrupted(&mut self, was_written: impl Fn(Index) -> bool) {
+    /// Marks the entries of the write that this WAL recovery found torn. Other suspect entries come from earlier
+    /// recoveries, and later writes may depend on them.
+    pub fn mark_torn_write(&mut self, was_written: impl Fn(Index) -> bool) {
         self.log.mark_torn(was_written);
     }
 
-    /// Records that the damaged entry at `index` is a configuration with unknown content.
-    pub fn lost_configuration(&mut self, index: Index) {
+    /// Records that the corrupt entry at `index` is a configuration with unknown content.
+    pub fn mark_unknown_configuration(&mut self, index: Index) {
         if self.fault.is_none() {
-            self.log.lose_configuration(index);
+            self.log.mark_unknown_configuration(index);
         }
     }
 
-    /// Records that the damaged entry at `index` removes records: it is a log start or a deletion.
-    pub fn lost_trim(&mut self, index: Index) {
-        self.log.lose_trim(index);
+    /// Records that the corrupt entry at `index` removes records, that is, it is a log start or a deletion.
+    pub fn mark_corrupt_trim(&mut self, index: Index) {
+        self.log.mark_corrupt_trim(index);
     }
 
-    /// Adds entries without their bytes to the log, unless it has them. Returns false if they do not fit.
-    fn place_damaged(&mut self, range: DamagedRange) -> bool {
+    /// Appends the entries of `range` as unknown entries, unless the log already has them. Returns false if they do not
+    /// fit the log.
+    fn ensure_range_in_log(&mut self, range: CorruptRange) -> bool {
         if self.fault.is_some() {
             return false;
         }
-        let DamagedRange { first, last: end, generation } = range;
+        let CorruptRange { first, last: end, generation } = range;
         let (last, found) = (self.log.last(), Position::new(first, generation));
-        let known = |index| self.log.generation_at(index) == Some(generation);
-        if Index::ZERO < first && first <= end && known(first) && known(end) {
+        let is_in_log = |index| self.log.generation_at(index) == Some(generation);
+        if Index::ZERO < first && first <= end && is_in_log(first) && is_in_log(end) {
             return true;
         }
-        let follows = last.index.0.checked_add(1) == Some(first.0)
+        let is_next = last.index.0.checked_add(1) == Some(first.0)
             && first <= end
             && generation >= last.generation
             && generation > Generation::ZERO;
-        if !follows {
+        if !is_next {
             self.fault = Some(RestoreFault::Entry { last, found });
         } else if generation > self.generation {
-            self.fault = Some(RestoreFault::Unpromised { promised: self.generation, found });
+            self.fault = Some(RestoreFault::AboveHardState { hard_state_generation: self.generation, found });
         } else {
             self.log.append_unknown(found, end);
-            self.log.commit(self.hint.min(end));
+            self.log.commit(self.high_water_hint.min(end));
         }
         self.fault.is_none()
     }
 
-    /// Replays a good copy of an earlier entry that was rewritten later in the WAL. It repairs the entry if that was
-    /// damaged. `payload` is used only for a configuration.
-    pub fn moved(&mut self, entry: &EntryMeta, payload: &[u8]) {
+    /// Replays an intact copy of an earlier entry that was rewritten later in the WAL. The copy repairs the entry if
+    /// that was corrupt. `payload` is used only for a configuration.
+    pub fn rewritten_entry(&mut self, entry: &EntryMeta, payload: &[u8]) {
         let index = entry.position.index;
-        if self.fault.is_some() || !self.log.damage().contains(index) {
+        if self.fault.is_some() || !self.log.corruption().contains(index) {
             return;
         }
-        let there = self.log.generation_at(index) == Some(entry.position.generation)
+        let matches_log = self.log.generation_at(index) == Some(entry.position.generation)
             && self.log.generation_at(index.prev()) == Some(entry.prev_generation)
             && !matches!(entry.control, Control::LogStart { index: first, .. } if first > index);
-        if !there {
+        if !matches_log {
             let (last, found) = (self.log.last(), entry.position);
             self.fault = Some(RestoreFault::Entry { last, found });
             return;
@@ -350,7 +365,9 @@ impl RestoredState {
                 self.log.mark_repaired(index);
                 if entry.kind == RecordKind::Configuration {
                     match Reconfiguration::decode(payload) {
-                        Ok(content) => self.log.patch_configuration(entry.position, content.configuration),
+                        Ok(reconfiguration) => {
+                            self.log.patch_configuration(entry.position, reconfiguration.configuration)
+                        }
                         Err(_) => self.fault = Some(RestoreFault::Configuration { index }),
                     }
                 }
@@ -364,8 +381,8 @@ impl RestoredState {
         if self.fault.is_some() {
             return;
         }
-        let there = self.log.contains(keep);
-        if !there || keep.index < self.log.high_water() {
+        let is_in_log = self.log.contains(keep);
+        if !is_in_log || keep.index < self.log.high_water() {
             let (last, high_water) = (self.log.last(), self.log.high_water());
             self.fault = Some(RestoreFault::Truncate { keep, last, high_water });
             return;
@@ -378,12 +395,16 @@ impl RestoredState {
         if self.fault.is_some() {
             return;
         }
-        let kept = generation > self.generation
+        let is_valid = generation > self.generation
             || (generation == self.generation && (self.vote.is_none() || self.vote == vote));
-        if kept {
+        if is_valid {
             (self.generation, self.vote) = (generation, vote);
         } else {
-            self.fault = Some(RestoreFault::HardState { promised: self.generation, found: generation, vote });
+            self.fault = Some(RestoreFault::HardState {
+                hard_state_generation: self.generation,
+                found: generation,
+                vote,
+            });
         }
     }
 
@@ -392,13 +413,13 @@ impl RestoredState {
         if self.fault.is_some() {
             return;
         }
-        self.hint = self.hint.max(mark);
-        self.raise();
+        self.high_water_hint = self.high_water_hint.max(mark);
+        self.apply_high_water_hint();
     }
 
-    /// Raises the high-water mark to the hint, as far as the log reaches.
-    fn raise(&mut self) {
-        self.log.commit(self.hint.min(self.log.last().index));
+    /// Raises the high-water mark to the hint, but not past the end of the log.
+    fn apply_high_water_hint(&mut self) {
+        self.log.commit(self.high_water_hint.min(self.log.last().index));
     }
 
     /// Replays the mark of a durable snapshot up to `covered`, which implies that `covered` was committed.
@@ -410,60 +431,64 @@ impl RestoredState {
             return; // a repeated mark
         }
         // Earlier versions could mark a snapshot after a higher low-water mark.
-        let gone = covered.index < self.log.base().index;
-        let there = gone || self.log.contains(covered);
-        if !there || covered < self.log.snapshot() {
-            let (before, last) = (self.log.snapshot(), self.log.last());
-            self.fault = Some(RestoreFault::Snapshot { before, found: covered, last });
+        let is_trimmed = covered.index < self.log.snapshot_point().index;
+        let is_in_log = is_trimmed || self.log.contains(covered);
+        if !is_in_log || covered < self.log.snapshot() {
+            let (previous, last) = (self.log.snapshot(), self.log.last());
+            self.fault = Some(RestoreFault::Snapshot { previous, found: covered, last });
             return;
         }
         self.log.mark_snapshot(covered);
         self.high_water(covered.index);
     }
 
-    /// Replays a low-water mark. The entries below `first` are committed, covered and no longer kept.
+    /// Replays a low-water mark. The entries below `first` are committed, covered by a snapshot or a log start, and no
+    /// longer retained.
     pub fn low_water(&mut self, first: Index) {
         if self.fault.is_some() {
             return;
         }
-        // The entries below were committed then, also if no hint of that was written.
+        // The entries below the mark were committed by then, even if no high-water hint was written for them.
         self.high_water(first.prev().min(self.log.last().index));
-        let before = self.log.base().index.next();
-        let covered = self.log.snapshot().index.next().max(self.log.starts().furthest());
+        let previous = self.log.snapshot_point().index.next();
+        let covered = self.log.snapshot().index.next().max(self.log.log_starts().highest());
         // The log start that covers them may be an unknown entry.
-        let covers = first <= covered || self.log.sessions().has_unknown();
-        if first < before || !covers || first.prev() > self.log.last().index {
+        let is_covered = first <= covered || self.log.sessions().has_unknown();
+        if first < previous || !is_covered || first.prev() > self.log.last().index {
             let last = self.log.last();
-            self.fault = Some(RestoreFault::LowWater { before, found: first, covered, last });
+            self.fault = Some(RestoreFault::LowWater { previous, found: first, covered, last });
             return;
         }
         self.log.drop_below(first);
     }
 
-    /// Replays a base record: the log begins after `start`. With `keeps`, the log contains `start` and keeps the later
-    /// entries; otherwise all entries are dropped. `bytes` is the encoded [`Base`], or `None` if it is lost.
-    pub fn base(&mut self, start: Position, keeps: bool, bytes: Option<&[u8]>) {
+    /// Replays a snapshot point record: the log begins after `start`. If `retains_entries` is set, the log contains
+    /// `start` and retains the later entries; otherwise all entries are dropped. `bytes` is the encoded
+    /// [`SnapshotPoint`], or `None` if it is corrupt.
+    pub fn snapshot_point(&mut self, start: Position, retains_entries: bool, bytes: Option<&[u8]>) {
         if self.fault.is_some() {
             return;
         }
         let last = self.log.last();
-        let base = bytes.map(Base::decode).transpose();
-        let fits = if keeps { self.log.contains(start) } else { start.index > self.log.high_water() };
-        let Some(base) = base.ok().filter(|base| fits && base.as_ref().is_none_or(|b| b.start == start))
+        let point = bytes.map(SnapshotPoint::decode).transpose();
+        let fits =
+            if retains_entries { self.log.contains(start) } else { start.index > self.log.high_water() };
+        let Some(point) =
+            point.ok().filter(|point| fits && point.as_ref().is_none_or(|decoded| decoded.start == start))
         else {
-            self.fault = Some(RestoreFault::Base { start, last });
+            self.fault = Some(RestoreFault::SnapshotPoint { start, last });
             return;
         };
-        match (keeps, base) {
-            (true, Some(base)) => {
-                self.high_water(self.log.committed_by(&base));
-                if !self.log.recall_base(&base) {
-                    self.fault = Some(RestoreFault::Base { start, last });
+        match (retains_entries, point) {
+            (true, Some(point)) => {
+                self.high_water(self.log.committed_by(&point));
+                if !self.log.resolve_from_snapshot_point(&point) {
+                    self.fault = Some(RestoreFault::SnapshotPoint { start, last });
                 }
             }
             (true, None) => {}
-            (false, Some(base)) => self.log.restart(&base),
-            (false, None) => self.log.restart_unknown(start),
+            (false, Some(point)) => self.log.reset_to(&point),
+            (false, None) => self.log.reset_to_unknown(start),
         }
         self.high_water(start.index);
         self.log.drop_below(start.index.next());
@@ -481,8 +506,8 @@ impl RestoredState {
     pub fn check(&self) -> Result<(), RestoreFault> {
         match self.fault {
             Some(fault) => Err(fault),
-            None if self.hint > self.log.high_water() => {
-                Err(RestoreFault::HighWater { last: self.log.last(), found: self.hint })
+            None if self.high_water_hint > self.log.high_water() => {
+                Err(RestoreFault::HighWater { last: self.log.last(), found: self.high_water_hint })
             }
             None => Ok(()),
         }

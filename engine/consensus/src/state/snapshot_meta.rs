@@ -1,12 +1,12 @@
-//! The protocol's part of a snapshot: everything that a replica must know of a prefix of the log to begin after it.
+//! The metadata that the replication protocol stores in a snapshot: everything that a replica must know about a prefix
+//! of the log in order to continue after it.
 //!
-//! It holds the last entry covered, the members, replicated time, the next offset, the partition's state, the
-//! generations of older entries and the sessions, so that a retry of a request below the snapshot still gets its
-//! offsets. `docs/formats/snapshot.md`
-//! has the encoding. Bytes that no correct replica wrote are refused with a [`DecodeError`]. It does not know
-//! files or checksums.
+//! The metadata holds the last covered entry, the membership, replicated time, the next offset, the partition's state
+//! and the generations of older entries. It also holds the client sessions, so that a retry of a request below the
+//! snapshot still gets its original offsets. `docs/formats/snapshot.md` specifies the encoding. Bytes that no correct
+//! replica could have written are rejected with a [`DecodeError`]. Files and checksums are handled elsewhere.
 
-use crate::codec::{DecodeError, NUMBER_MAX, NumberReader, put};
+use crate::codec::{DecodeError, NUMBER_MAX, NumberReader, put_u64};
 use crate::membership::Configuration;
 use crate::state::configurations::ConfigurationEntry;
 use crate::state::generations::GenerationStart;
@@ -26,49 +26,50 @@ pub struct SnapshotMeta {
     pub(crate) log_start: Index,
     /// The configuration as of `position`, with the position of its entry.
     pub(crate) configuration: ConfigurationEntry,
-    pub(crate) runs: Vec<GenerationStart>,
+    /// The first index of each generation, in log order. The oldest generations may be missing.
+    pub(crate) generation_starts: Vec<GenerationStart>,
     pub(crate) sessions: Sessions,
-    pub(crate) end: Offset,
+    pub(crate) end_offset: Offset,
     pub(crate) state: PartitionState,
 }
 
 impl SnapshotMeta {
-    /// The last entry that it covers.
+    /// The last entry that the snapshot covers.
     pub fn position(&self) -> Position {
         self.position
     }
 
-    /// The offset after the last record that it covers.
+    /// The offset after the last record that the snapshot covers.
     pub fn end_offset(&self) -> Offset {
-        self.end
+        self.end_offset
     }
 
-    /// The partition's state as of that entry.
+    /// The partition's state as of the last covered entry.
     pub fn state(&self) -> &PartitionState {
         &self.state
     }
 
-    /// The committed log start, at most the covered entry.
+    /// The committed log start, which is at or below the last covered entry.
     pub fn log_start(&self) -> Index {
         self.log_start
     }
 
-    /// The members as of that entry.
+    /// The membership as of the last covered entry.
     pub fn configuration(&self) -> &Configuration {
         &self.configuration.1
     }
 
-    /// The entry of that configuration, or [`Position::ZERO`] for the initial configuration.
+    /// The position of the entry that holds the configuration, or [`Position::ZERO`] for the initial configuration.
     pub fn configured_at(&self) -> Position {
         self.configuration.0
     }
 
     /// The number of sessions as of the last covered entry.
-    pub fn sessions(&self) -> usize {
+    pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Returns the encoding.
+    /// Encodes the metadata.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for number in [
@@ -80,16 +81,16 @@ impl SnapshotMeta {
             self.configuration.0.index.0,
             self.configuration.0.generation.0,
         ] {
-            put(&mut out, number);
+            put_u64(&mut out, number);
         }
         self.configuration.1.encode(&mut out);
-        put(&mut out, self.runs.len() as u64);
-        for run in &self.runs {
-            put(&mut out, run.first.0);
-            put(&mut out, run.generation.0);
+        put_u64(&mut out, self.generation_starts.len() as u64);
+        for start in &self.generation_starts {
+            put_u64(&mut out, start.first.0);
+            put_u64(&mut out, start.generation.0);
         }
         self.sessions.encode(&mut out);
-        put(&mut out, self.end.0);
+        put_u64(&mut out, self.end_offset.0);
         self.state.encode(&mut out);
         out
     }
@@ -109,16 +110,16 @@ impl SnapshotMeta {
             return Err(DecodeError::Contradiction("index and generation"));
         }
         let (timestamp, log_start) = (ReplicatedMs(input.number()?), Index(input.number()?));
-        let at = Position::new(Index(input.number()?), Generation(input.number()?));
-        let configuration = (at, Arc::new(Configuration::decode(&mut input)?));
-        let runs = input.count(16)?;
-        let run = |input: &mut NumberReader<'_>| {
+        let configured_at = Position::new(Index(input.number()?), Generation(input.number()?));
+        let configuration = (configured_at, Arc::new(Configuration::decode(&mut input)?));
+        let generation_starts = input.count(16)?;
+        let start = |input: &mut NumberReader<'_>| {
             Ok(GenerationStart { first: Index(input.number()?), generation: Generation(input.number()?) })
         };
-        let runs: Vec<GenerationStart> =
-            (0..runs).map(|_| run(&mut input)).collect::<Result<_, DecodeError>>()?;
+        let generation_starts: Vec<GenerationStart> =
+            (0..generation_starts).map(|_| start(&mut input)).collect::<Result<_, DecodeError>>()?;
         let sessions = Sessions::decode(&mut input, position.index, IndexSet::default())?;
-        let (end, state) = (Offset(input.number()?), PartitionState::decode(&mut input)?);
+        let (end_offset, state) = (Offset(input.number()?), PartitionState::decode(&mut input)?);
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
@@ -128,19 +129,31 @@ impl SnapshotMeta {
         if configuration.0 > position || configuration.0.index > position.index {
             return Err(DecodeError::Contradiction("members"));
         }
-        let rising = runs.is_sorted_by(|a, b| a.first < b.first && a.generation < b.generation);
-        let ends = runs.last().map_or(Generation::ZERO, |run| run.generation) == position.generation
-            && runs.last().is_none_or(|run| run.first <= position.index);
-        let begins =
-            runs.first().is_none_or(|run| run.first >= Index(1) && run.generation > Generation::ZERO);
-        let empty = position.index == Index::ZERO;
-        if !rising || !ends || !begins || empty != runs.is_empty() {
+        let is_ascending =
+            generation_starts.is_sorted_by(|a, b| a.first < b.first && a.generation < b.generation);
+        let is_last_valid = generation_starts.last().map_or(Generation::ZERO, |start| start.generation)
+            == position.generation
+            && generation_starts.last().is_none_or(|start| start.first <= position.index);
+        let is_first_valid = generation_starts
+            .first()
+            .is_none_or(|start| start.first >= Index(1) && start.generation > Generation::ZERO);
+        let is_empty = position.index == Index::ZERO;
+        if !is_ascending || !is_last_valid || !is_first_valid || is_empty != generation_starts.is_empty() {
             return Err(DecodeError::Contradiction("generations"));
         }
-        if log_start > position.index || state.start() > end || end.0 > NUMBER_MAX {
+        if log_start > position.index || state.start() > end_offset || end_offset.0 > NUMBER_MAX {
             return Err(DecodeError::Contradiction("log start and end"));
         }
-        Ok(SnapshotMeta { position, timestamp, log_start, configuration, runs, sessions, end, state })
+        Ok(SnapshotMeta {
+            position,
+            timestamp,
+            log_start,
+            configuration,
+            generation_starts,
+            sessions,
+            end_offset,
+            state,
+        })
     }
 }
 
@@ -157,7 +170,7 @@ mod tests {
 
     fn sample() -> SnapshotMeta {
         let mut sessions = Sessions::default();
-        let open = crate::fixtures::with(
+        let open_entry = crate::fixtures::with_control(
             Control::Session {
                 key: SessionKey(7 << 70),
                 expiry_ms: 3_600_000,
@@ -166,38 +179,38 @@ mod tests {
             },
             entry(2),
         );
-        sessions.apply(&open, Index::ZERO).unwrap();
+        sessions.apply(&open_entry, Index::ZERO).unwrap();
         for (index, sequence) in [(3, 1), (4, 2), (8, 3)] {
             let session = Some(SessionRef { session: SessionId(2), sequence: Sequence(sequence) });
             sessions.apply(&EntryMeta { session, ..entry(index) }, Index::ZERO).unwrap();
         }
-        let run =
+        let start =
             |first, generation| GenerationStart { first: Index(first), generation: Generation(generation) };
         SnapshotMeta {
             position: Position::new(Index(9), Generation(4)),
             timestamp: ReplicatedMs(1_790_000_000_000),
             log_start: Index(3),
             configuration: (Position::ZERO, Arc::new(Configuration::new([1, 2, 5].map(NodeId).to_vec()))),
-            runs: vec![run(1, 1), run(6, 4)],
+            generation_starts: vec![start(1, 1), start(6, 4)],
             sessions,
-            end: Offset(9),
+            end_offset: Offset(9),
             state: PartitionState::default(),
         }
     }
 
     #[test]
-    fn what_is_encoded_comes_back() {
+    fn encoding_round_trips() {
         let meta = sample();
         assert_eq!(SnapshotMeta::decode(&meta.encode()), Ok(meta));
     }
 
     #[test]
-    fn the_encoding_is_pinned() {
+    fn encoding_is_stable() {
         assert_eq!(sample().encode().len(), 8 * 67);
         assert_eq!(crc32c(&sample().encode()), 0x00f4379a);
     }
 
-    /// CRC32C, bit by bit: enough to pin a few hundred bytes.
+    /// Computes CRC32C bit by bit, which is fast enough for a few hundred bytes.
     fn crc32c(bytes: &[u8]) -> u32 {
         !bytes.iter().fold(!0u32, |crc, byte| {
             (0..8).fold(crc ^ u32::from(*byte), |crc, _| (crc >> 1) ^ (0x82f6_3b78 * (crc & 1)))
@@ -205,25 +218,25 @@ mod tests {
     }
 
     #[test]
-    fn each_contradiction_is_refused() {
-        let spoiled = |f: &dyn Fn(&mut SnapshotMeta)| {
+    fn decode_rejects_inconsistent_metadata() {
+        let decode_error = |mutate: &dyn Fn(&mut SnapshotMeta)| {
             let mut meta = sample();
-            f(&mut meta);
+            mutate(&mut meta);
             SnapshotMeta::decode(&meta.encode()).err()
         };
-        assert_eq!(spoiled(&|_| {}), None);
-        type Spoil = (&'static str, &'static dyn Fn(&mut SnapshotMeta));
-        let cases: [Spoil; 7] = [
-            ("members", &|b| b.configuration.0 = Position::new(Index(10), Generation(4))),
-            ("generations", &|b| b.runs.clear()),
-            ("generations", &|b| b.runs[0].generation = Generation(4)),
-            ("generations", &|b| b.runs[1].first = Index(10)),
-            ("generations", &|b| b.position.generation = Generation(5)),
-            ("log start and end", &|b| b.log_start = Index(10)),
-            ("sessions", &|b| b.position.index = Index(7)),
+        assert_eq!(decode_error(&|_| {}), None);
+        type Case = (&'static str, &'static dyn Fn(&mut SnapshotMeta));
+        let cases: [Case; 7] = [
+            ("members", &|meta| meta.configuration.0 = Position::new(Index(10), Generation(4))),
+            ("generations", &|meta| meta.generation_starts.clear()),
+            ("generations", &|meta| meta.generation_starts[0].generation = Generation(4)),
+            ("generations", &|meta| meta.generation_starts[1].first = Index(10)),
+            ("generations", &|meta| meta.position.generation = Generation(5)),
+            ("log start and end", &|meta| meta.log_start = Index(10)),
+            ("sessions", &|meta| meta.position.index = Index(7)),
         ];
-        for (part, spoil) in cases {
-            assert_eq!(spoiled(spoil), Some(DecodeError::Contradiction(part)));
+        for (part, mutate) in cases {
+            assert_eq!(decode_error(mutate), Some(DecodeError::Contradiction(part)));
         }
         let mut bytes = sample().encode();
         bytes.push(0);
@@ -234,10 +247,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_verdict(at in 0usize..560, byte: u8, len in 0usize..600) {
+        fn decode_never_panics_on_corrupt_bytes(byte_index in 0usize..560, byte: u8, len in 0usize..600) {
             let mut bytes = sample().encode();
-            let at = at % bytes.len();
-            bytes[at] = byte;
+            let byte_index = byte_index % bytes.len();
+            bytes[byte_index] = byte;
             bytes.truncate(len);
             let _ = SnapshotMeta::decode(&bytes);
         }

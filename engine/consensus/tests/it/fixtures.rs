@@ -1,4 +1,4 @@
-//! A replica and entries for the tests that need no world.
+//! Fixtures for tests that drive a single replica directly, without the simulated cluster of `world`.
 
 use core::time::Duration;
 use tidelog_consensus::{Config, Configuration, Replica, RestoredState};
@@ -9,7 +9,7 @@ use tidelog_types::{
 
 pub(crate) const TIMEOUT_MS: u64 = 100;
 
-/// Node 1 of three voters, with an empty log.
+/// Returns node 1 of three voters, with an empty log.
 pub(crate) fn replica() -> Replica {
     let config = Config {
         node: NodeId(1),
@@ -19,7 +19,7 @@ pub(crate) fn replica() -> Replica {
         heartbeat: Duration::from_millis(10),
         stall_timeout: Duration::from_millis(200),
         session_expiry: Duration::from_secs(3600),
-        fences_kept: 1024,
+        retained_fences_max: 1024,
         in_flight_messages_max: 4,
         in_flight_bytes_max: 1 << 20,
         uncommitted_entries_max: 16,
@@ -29,7 +29,7 @@ pub(crate) fn replica() -> Replica {
     Replica::new(config, RestoredState::new(), Clock::default())
 }
 
-pub(crate) fn at(ms: u64) -> Clock {
+pub(crate) fn clock_at(ms: u64) -> Clock {
     Clock { now: Monotonic(ms * 1_000_000), wall: WallMs(ms) }
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn position(index: u64, generation: u64) -> Position {
     Position::new(Index(index), Generation(generation))
 }
 
-/// The `count` entries after `prev`, with one record each.
+/// Returns the `count` entries after `prev`, with one record each.
 pub(crate) fn entries(prev: Position, generation: u64, count: u64) -> Vec<EntryMeta> {
     let entry = |n: u64| EntryMeta {
         position: position(prev.index.0 + n, generation),

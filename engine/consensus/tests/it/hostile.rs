@@ -1,7 +1,7 @@
-//! Peers' messages are not trusted: whatever comes in, in whatever order, a replica answers, drops or counts
-//! it; it does not panic, and its marks stay in order (invariant 17).
+//! Property tests with hostile peers. Whatever messages arrive, in whatever order, a replica responds to them, drops
+//! them or counts them. It never panics, and its watermarks stay in order (invariant 17).
 //!
-//! Entries at or below the high-water mark do not change, and no single message raises the generation far.
+//! In addition, entries at or below the high-water mark never change, and no single message raises the generation far.
 
 use crate::fixtures::{entries, replica};
 use core::time::Duration;
@@ -9,8 +9,9 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use tidelog_consensus::{
-    Append, AssertingMessage, Base, Change, Configuration, DiskHealth, DiskState, Effects, Entries,
-    FreeMessage, Member, Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Role, RoundKind,
+    Append, AssertingMessage, Configuration, DiskHealth, DiskState, Effects, Entries, ImmediateMessage,
+    Member, MembershipChange, Message, Observation, Outgoing, Proposal, Reconfiguration, Replica, Role,
+    RoundKind, SnapshotPoint,
 };
 use tidelog_types::record::Extension;
 use tidelog_types::{
@@ -26,9 +27,10 @@ fn position() -> impl Strategy<Value = Position> {
     (number(), number()).prop_map(|(i, g)| Position::new(Index(i), Generation(g)))
 }
 
-/// The rest of an entry: its kind, and the fields that only some kinds have. They need not fit the kind.
+/// Generates everything of an entry but its position: its kind, and the fields that only some kinds have. The fields
+/// need not match the kind.
 fn content() -> impl Strategy<Value = EntryMeta> {
-    use RecordKind::{Cursor, Delete, Seal, Settings, TakeOver};
+    use RecordKind::{AcquireWriter, Cursor, Delete, Seal, Settings};
     let kind = || {
         prop_oneof![
             8 => Just(RecordKind::Data),
@@ -36,7 +38,7 @@ fn content() -> impl Strategy<Value = EntryMeta> {
             2 => Just(RecordKind::SessionOpen),
             2 => Just(RecordKind::LogStart),
             2 => Just(RecordKind::Configuration),
-            2 => proptest::sample::select(&[Cursor, Delete, Seal, Settings, TakeOver][..]),
+            2 => proptest::sample::select(&[Cursor, Delete, Seal, Settings, AcquireWriter][..]),
             1 => Just(RecordKind::Truncate)
         ]
     };
@@ -45,9 +47,16 @@ fn content() -> impl Strategy<Value = EntryMeta> {
     let bytes = prop_oneof![4 => 64u32..256, 1 => any::<u32>()];
     let count = prop_oneof![20 => 0u32..3, 1 => any::<u32>()];
     (kind(), session, control, (number(), count), (number(), bytes, any::<u32>())).prop_map(
-        |(kind, session, (other, [a, b, c]), (offset, count), (timestamp, record_bytes, payload_crc))| {
-            let of = other.unwrap_or(kind);
-            let extension = Extension([a, b, if of == Cursor { b'a'.into() } else { c }, 0, 0, 0, 0]);
+        |(
+            kind,
+            session,
+            (other_kind, [a, b, c]),
+            (offset, count),
+            (timestamp, record_bytes, payload_crc),
+        )| {
+            let control_kind = other_kind.unwrap_or(kind);
+            let extension =
+                Extension([a, b, if control_kind == Cursor { b'a'.into() } else { c }, 0, 0, 0, 0]);
             EntryMeta {
                 position: Position::ZERO,
                 prev_generation: Generation(0),
@@ -57,7 +66,7 @@ fn content() -> impl Strategy<Value = EntryMeta> {
                 fence: None,
                 offset: Offset(offset),
                 batch: BatchHead::framed(count),
-                control: Control::decode(of, &extension).unwrap_or_default(),
+                control: Control::decode(control_kind, &extension).unwrap_or_default(),
                 timestamp: ReplicatedMs(timestamp),
                 record_bytes,
                 payload_crc,
@@ -75,14 +84,15 @@ fn entry() -> impl Strategy<Value = EntryMeta> {
 }
 
 /// Generates consistent entries, so that appends pass the first validation.
-fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
+fn consistent_append() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
     let contents = proptest::collection::vec(content(), 0..4);
     (0u64..5, 0u64..4, 0u64..4, contents, number(), number()).prop_map(
-        |(at, prev_generation, generation, contents, round, mark)| {
-            let prev_generation = if at == 0 { 0 } else { prev_generation.max(1).min(generation) };
+        |(prev_index, prev_generation, generation, contents, round, high_water_mark)| {
+            let prev_generation = if prev_index == 0 { 0 } else { prev_generation.max(1).min(generation) };
             let count = contents.len() as u64;
             // The first offset is a guess, unless the log is empty before it.
-            let mut end = contents.first().map_or(Offset::ZERO, |first| Offset(first.offset.0.min(at)));
+            let mut end =
+                contents.first().map_or(Offset::ZERO, |first| Offset(first.offset.0.min(prev_index)));
             let entries: Vec<EntryMeta> = (1..)
                 .zip(contents)
                 .map(|(i, content)| {
@@ -91,7 +101,7 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                     let (offset, control) = (end, if is_data { Control::None } else { content.control });
                     end = end.plus(is_data.into());
                     EntryMeta {
-                        position: Position::new(Index(at + i), Generation(generation)),
+                        position: Position::new(Index(prev_index + i), Generation(generation)),
                         prev_generation: Generation(if i == 1 { prev_generation } else { generation }),
                         kind: if is_data { RecordKind::Data } else { control.kind().unwrap_or(content.kind) },
                         session: content.session.filter(|_| content.kind == RecordKind::Data),
@@ -99,7 +109,7 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                         batch: if is_data { BatchHead::ONE } else { BatchHead::NONE },
                         control: match control {
                             Control::LogStart { offset: start, .. } if start.0 < 5 => {
-                                Control::LogStart { index: Index(at + i), offset }
+                                Control::LogStart { index: Index(prev_index + i), offset }
                             }
                             control => control,
                         },
@@ -110,11 +120,11 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                 .collect();
             let append = Append {
                 generation: Generation(generation),
-                prev: Position::new(Index(at), Generation(prev_generation)),
+                prev: Position::new(Index(prev_index), Generation(prev_generation)),
                 count,
-                high_water: Index(mark),
+                high_water: Index(high_water_mark),
                 round,
-                frees: false,
+                frees_space: false,
             };
             (append, entries)
         },
@@ -122,41 +132,42 @@ fn fitting() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
 }
 
 fn disk() -> impl Strategy<Value = DiskState> {
-    let health = prop_oneof![Just(DiskHealth::Steady), Just(DiskHealth::Behind), Just(DiskHealth::Stalled)];
-    (number(), health).prop_map(|(oldest_ms, health)| DiskState { oldest_ms, health })
+    let health =
+        prop_oneof![Just(DiskHealth::Steady), Just(DiskHealth::Deprioritized), Just(DiskHealth::Stalled)];
+    (number(), health).prop_map(|(oldest_ms, health)| DiskState { oldest_write_age_ms: oldest_ms, health })
 }
 
 fn message() -> impl Strategy<Value = (Message, Vec<EntryMeta>)> {
-    let g = || number().prop_map(Generation);
-    let i = || number().prop_map(Index);
-    let free = |m: FreeMessage| (Message::Free(m), Vec::new());
+    let any_generation = || number().prop_map(Generation);
+    let any_index = || number().prop_map(Index);
+    let immediate = |m: ImmediateMessage| (Message::Immediate(m), Vec::new());
     let asserting = |m: AssertingMessage| (Message::Asserting(m), Vec::new());
     prop_oneof![
-        1 => (g(), position()).prop_map(move |(generation, last)| free(FreeMessage::PreVote { generation, last })),
-        1 => (g(), any::<bool>()).prop_map(move |(generation, granted)| free(FreeMessage::PreVoteReply { generation, granted })),
-        1 => (g(), number(), number()).prop_map(move |(generation, round, mark)| free(FreeMessage::Heartbeat { generation, high_water: Index(mark), round })),
-        1 => position().prop_map(move |by| free(FreeMessage::Removed { by: Position::new(Index(by.index.0 % 2), by.generation) })),
-        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(FreeMessage::TransferLeadership { generation, transfer })),
-        1 => (g(), 0..4u64).prop_map(move |(generation, transfer)| free(FreeMessage::TransferRefused { generation, transfer })),
-        1 => (0..3u64, 0..4u64).prop_map(move |(run_id, number)| free(FreeMessage::ReadIndex { run_id, number })),
-        1 => (g(), 0..3u64, 0..4u64, i()).prop_map(move |(generation, run_id, number, index)| free(FreeMessage::ReadIndexReply { generation, run_id, number, index })),
-        1 => (g(), position(), any::<bool>()).prop_map(move |(generation, last, by_transfer)| asserting(AssertingMessage::Vote { generation, last, by_transfer })),
-        1 => (g(), any::<bool>(), number()).prop_map(move |(generation, granted, wall)| asserting(AssertingMessage::VoteReply {
+        1 => (any_generation(), position()).prop_map(move |(generation, last)| immediate(ImmediateMessage::PreVote { generation, last })),
+        1 => (any_generation(), any::<bool>()).prop_map(move |(generation, granted)| immediate(ImmediateMessage::PreVoteReply { generation, granted })),
+        1 => (any_generation(), number(), number()).prop_map(move |(generation, round, mark)| immediate(ImmediateMessage::Heartbeat { generation, high_water: Index(mark), round })),
+        1 => position().prop_map(move |by| immediate(ImmediateMessage::Removed { entry: Position::new(Index(by.index.0 % 2), by.generation) })),
+        1 => (any_generation(), 0..4u64).prop_map(move |(generation, transfer)| immediate(ImmediateMessage::TransferLeadership { generation, transfer })),
+        1 => (any_generation(), 0..4u64).prop_map(move |(generation, transfer)| immediate(ImmediateMessage::TransferRejected { generation, transfer })),
+        1 => (0..3u64, 0..4u64).prop_map(move |(run_id, number)| immediate(ImmediateMessage::ReadIndex { run_id, number })),
+        1 => (any_generation(), 0..3u64, 0..4u64, any_index()).prop_map(move |(generation, run_id, number, index)| immediate(ImmediateMessage::ReadIndexReply { generation, run_id, number, index })),
+        1 => (any_generation(), position(), any::<bool>()).prop_map(move |(generation, last, by_transfer)| asserting(AssertingMessage::Vote { generation, last, by_transfer })),
+        1 => (any_generation(), any::<bool>(), number()).prop_map(move |(generation, granted, wall)| asserting(AssertingMessage::VoteReply {
             generation, granted, wall: WallMs(wall)
         })),
-        1 => (g(), i(), number()).prop_map(move |(generation, matched, round)| asserting(AssertingMessage::AppendReply { generation, matched, round })),
-        1 => (g(), i(), position(), number(), any::<bool>()).prop_map(move |(generation, prev, hint, round, damaged)| asserting(AssertingMessage::AppendRefused {
-            generation, prev, hint, round, damaged
+        1 => (any_generation(), any_index(), number()).prop_map(move |(generation, matched, round)| asserting(AssertingMessage::AppendReply { generation, matched, round })),
+        1 => (any_generation(), any_index(), position(), number(), any::<bool>()).prop_map(move |(generation, prev, hint, round, corrupt)| asserting(AssertingMessage::AppendRejected {
+            generation, prev, hint, round, corrupt
         })),
-        1 => (g(), position()).prop_map(move |(generation, confirmed)| free(FreeMessage::Lost { generation, confirmed })),
-        1 => (g(), number(), i(), number(), disk()).prop_map(move |(generation, round, matched, wall, disk)| asserting(AssertingMessage::HeartbeatReply {
+        1 => (any_generation(), position()).prop_map(move |(generation, confirmed)| immediate(ImmediateMessage::EntriesLost { generation, confirmed })),
+        1 => (any_generation(), number(), any_index(), number(), disk()).prop_map(move |(generation, round, matched, wall, disk)| asserting(AssertingMessage::HeartbeatReply {
             generation, round, matched, wall: WallMs(wall), disk
         })),
-        4 => fitting().prop_map(|(append, entries)| (Message::Free(FreeMessage::Append(append)), entries)),
-        2 => (g(), position(), number(), (number(), number()), proptest::collection::vec(entry(), 0..4)).prop_map(
+        4 => consistent_append().prop_map(|(append, entries)| (Message::Immediate(ImmediateMessage::Append(append)), entries)),
+        2 => (any_generation(), position(), number(), (number(), number()), proptest::collection::vec(entry(), 0..4)).prop_map(
             |(generation, prev, count, (round, mark), entries)| {
-                let append = Append { generation, prev, count, high_water: Index(mark), round, frees: false };
-                (Message::Free(FreeMessage::Append(append)), entries)
+                let append = Append { generation, prev, count, high_water: Index(mark), round, frees_space: false };
+                (Message::Immediate(ImmediateMessage::Append(append)), entries)
             }
         ),
     ]
@@ -166,40 +177,41 @@ fn member(node: u64) -> Member {
     Member::initial(NodeId(node))
 }
 
-/// Returns contents for configuration entries, some of which validly follow the initial configuration.
+/// Returns payloads for the configuration entries among `entries`. Some of them validly follow the initial
+/// configuration.
 fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
     let initial = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
-    let kinds = entries.iter().filter(|entry| entry.kind == RecordKind::Configuration);
-    let content = |entry: &EntryMeta| {
+    let configuration_entries = entries.iter().filter(|entry| entry.kind == RecordKind::Configuration);
+    let change_for = |entry: &EntryMeta| {
         let (index, timestamp) = (entry.position.index, entry.timestamp.0);
         let voters = if timestamp % 2 == 0 {
             vec![NodeId(1), NodeId(2), NodeId(3)]
         } else {
             vec![NodeId(2), NodeId(4)]
         };
-        let at = Position::new(Index(index.0.clamp(1, 1 << 40)), Generation(1));
-        let configuration = initial.changed(at, &voters, &[NodeId(5)]);
-        (index, Reconfiguration { replaces: Position::ZERO, configuration, recovers: false })
+        let position = Position::new(Index(index.0.clamp(1, 1 << 40)), Generation(1));
+        let configuration = initial.with_members(position, &voters, &[NodeId(5)]);
+        (index, Reconfiguration { replaces: Position::ZERO, configuration, is_recovery: false })
     };
-    kinds.map(content).collect()
+    configuration_entries.map(change_for).collect()
 }
 
 #[derive(Clone, Debug)]
 enum Event {
     Message(u64, Message, Vec<EntryMeta>),
-    /// A base with the given generation and with forged numbers.
-    Base(u64, Generation, Vec<(u64, u64)>),
+    /// A snapshot point message with this generation, in which some numbers are forged.
+    SnapshotPoint(u64, Generation, Vec<(u64, u64)>),
     Tick(u64),
     Durable,
     /// Node 2 grants this replica its pre-vote and its vote.
     Elect,
     Propose,
-    /// A request to change the members.
+    /// A request to change the membership.
     Change(bool),
     Read,
     Channel(u64, bool),
-    /// The process of a node has ended.
-    Ended(u64),
+    /// The process of a node has exited.
+    ProcessExited(u64),
     /// The shard reports the state of its disk.
     Disk(DiskState),
 }
@@ -207,7 +219,7 @@ enum Event {
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         12 => (0u64..6, message()).prop_map(|(from, (m, e))| Event::Message(from, m, e)),
-        1 => (0u64..6, number(), spoils()).prop_map(|(from, g, spoils)| Event::Base(from, Generation(g), spoils)),
+        1 => (0u64..6, number(), any_replacements()).prop_map(|(from, g, replacements)| Event::SnapshotPoint(from, Generation(g), replacements)),
         2 => (0u64..250).prop_map(Event::Tick),
         3 => Just(Event::Durable),
         1 => Just(Event::Elect),
@@ -215,83 +227,93 @@ fn event() -> impl Strategy<Value = Event> {
         1 => any::<bool>().prop_map(Event::Change),
         1 => Just(Event::Read),
         1 => (0u64..6, any::<bool>()).prop_map(|(node, up)| Event::Channel(node, up)),
-        1 => (0u64..6).prop_map(Event::Ended),
+        1 => (0u64..6).prop_map(Event::ProcessExited),
         1 => disk().prop_map(Event::Disk),
     ]
 }
 
-fn play(events: Vec<Event>) -> Replica {
+fn run_events(events: Vec<Event>) -> Replica {
     let mut replica = replica();
     let mut clock = Clock::default();
-    let mut issued = Ticket(0);
-    // Generations of the entries at or below the mark.
+    let mut last_ticket = Ticket(0);
+    // The generations of the entries at or below the high-water mark.
     let mut committed: BTreeMap<u64, Generation> = BTreeMap::new();
-    let mut based = false;
-    // The highest generation that each node has stated.
-    let mut stated: BTreeMap<u64, Generation> = BTreeMap::new();
-    // `asked_as` is the run id in the replica's read-index requests, which a responder knows.
-    let (mut reads, mut asked_as) = (0, 0);
+    let mut got_snapshot_point = false;
+    // The highest generation that each node has claimed.
+    let mut claimed_generations: BTreeMap<u64, Generation> = BTreeMap::new();
+    // `last_run_id` is the run id of the replica's read-index requests, which a real responder would know.
+    let (mut reads, mut last_run_id) = (0, 0);
     for event in events {
         let mut effects = Effects::default();
         let generation = replica.generation();
         match event {
             Event::Message(from, mut message, entries) => {
-                if let Message::Free(FreeMessage::ReadIndexReply { run_id: run_id @ 1.., .. }) = &mut message
+                if let Message::Immediate(ImmediateMessage::ReadIndexReply { run_id: run_id @ 1.., .. }) =
+                    &mut message
                 {
-                    *run_id = asked_as;
+                    *run_id = last_run_id;
                 }
                 let changes = changes(&entries);
-                let came = Entries { metas: &entries, changes: &changes, base: None };
-                let highest = stated.entry(from).or_default();
+                let received = Entries { metas: &entries, changes: &changes, snapshot_point: None };
+                let highest = claimed_generations.entry(from).or_default();
                 *highest = message.generation().max(*highest);
-                replica.step(clock, member(from), message, came, &mut effects);
+                replica.step(clock, member(from), message, received, &mut effects);
             }
-            Event::Base(from, generation, spoils) => {
-                let Some(base) = spoiled(base(), &spoils) else { continue };
-                based = true;
-                let highest = stated.entry(from).or_default();
+            Event::SnapshotPoint(from, generation, replacements) => {
+                let Some(snapshot_point) = forge_snapshot_point(encoded_snapshot_point(), &replacements)
+                else {
+                    continue;
+                };
+                got_snapshot_point = true;
+                let highest = claimed_generations.entry(from).or_default();
                 *highest = generation.max(*highest);
-                let message = Message::Free(FreeMessage::Base { generation, round: 1 });
-                let came = Entries { base: Some(&base), ..Entries::default() };
-                replica.step(clock, member(from), message, came, &mut effects);
+                let message = Message::Immediate(ImmediateMessage::SnapshotPoint { generation, round: 1 });
+                let received = Entries { snapshot_point: Some(&snapshot_point), ..Entries::default() };
+                replica.step(clock, member(from), message, received, &mut effects);
             }
             Event::Tick(ms) => {
                 clock.now = Monotonic(clock.now.0 + ms * 1_000_000);
                 replica.tick(clock, &mut effects);
             }
-            Event::Durable => replica.durable(clock, issued, &mut effects),
+            Event::Durable => replica.on_durable(clock, last_ticket, &mut effects),
             Event::Elect => {
                 clock.now = Monotonic(clock.now.0 + 250_000_000);
                 replica.tick(clock, &mut effects);
                 let generation = replica.generation().next();
-                let yes = Message::Free(FreeMessage::PreVoteReply { generation, granted: true });
-                replica.step(clock, member(2), yes, Entries::default(), &mut effects);
-                issued = effects.append.last().map_or(issued, |op| op.ticket);
-                replica.durable(clock, issued, &mut effects);
-                let yes = Message::Asserting(AssertingMessage::VoteReply {
+                let grant = Message::Immediate(ImmediateMessage::PreVoteReply { generation, granted: true });
+                replica.step(clock, member(2), grant, Entries::default(), &mut effects);
+                last_ticket = effects.log_ops.last().map_or(last_ticket, |op| op.ticket);
+                replica.on_durable(clock, last_ticket, &mut effects);
+                let grant = Message::Asserting(AssertingMessage::VoteReply {
                     generation,
                     granted: true,
                     wall: WallMs(7),
                 });
-                replica.step(clock, member(2), yes, Entries::default(), &mut effects);
-                effects.append.retain(|op| op.ticket > issued);
+                replica.step(clock, member(2), grant, Entries::default(), &mut effects);
+                effects.log_ops.retain(|op| op.ticket > last_ticket);
             }
             Event::Propose => {
                 let proposal = Proposal::Append {
                     batch: BatchHead::ONE,
                     session: None,
                     fence: None,
-                    expect: None,
+                    expected_end: None,
                     record_bytes: 128,
                     payload_crc: 0,
                 };
                 let _ = replica.propose(clock, proposal, &mut effects);
             }
-            Event::Change(learner) => {
-                let learners = if learner { vec![NodeId(4)] } else { Vec::new() };
-                let voters = vec![NodeId(1), NodeId(2), NodeId(if learner { 3 } else { 4 })];
+            Event::Change(as_learner) => {
+                let learners = if as_learner { vec![NodeId(4)] } else { Vec::new() };
+                let voters = vec![NodeId(1), NodeId(2), NodeId(if as_learner { 3 } else { 4 })];
                 let expect = replica.log().configured_at().index;
-                let change = Change { expect, voters, learners, joined_nodes: Vec::new(), renews: false };
+                let change = MembershipChange {
+                    expected_index: expect,
+                    voters,
+                    learners,
+                    joined_nodes: Vec::new(),
+                    always_append: false,
+                };
                 let _ = replica.propose_members(clock, &change, Ok(()), &mut effects);
             }
             Event::Read => {
@@ -301,43 +323,45 @@ fn play(events: Vec<Event>) -> Replica {
                 }
             }
             Event::Disk(disk) => replica.environment_mut().disk = disk,
-            Event::Ended(node) => {
-                replica.observe(clock.now, Observation::ProcessEnded(NodeId(node), Duration::from_millis(10)))
-            }
+            Event::ProcessExited(node) => replica
+                .observe(clock.now, Observation::ProcessExited(NodeId(node), Duration::from_millis(10))),
             Event::Channel(node, true) => replica.observe(clock.now, Observation::ChannelUp(NodeId(node))),
             Event::Channel(node, false) => replica.observe(clock.now, Observation::ChannelDown(NodeId(node))),
         }
-        if let Some(Outgoing { message: FreeMessage::ReadIndex { run_id, .. }, .. }) =
+        if let Some(Outgoing { message: ImmediateMessage::ReadIndex { run_id, .. }, .. }) =
             replica.take_read_index_request(clock)
         {
-            asked_as = run_id;
+            last_run_id = run_id;
         }
-        for op in &effects.append {
-            assert!(op.ticket > issued, "tickets rise");
-            issued = op.ticket;
+        for op in &effects.log_ops {
+            assert!(op.ticket > last_ticket, "tickets must increase");
+            last_ticket = op.ticket;
         }
         for peer in replica.peers().to_vec() {
-            let mut asked = 0;
+            let mut appends_sent = 0;
             while replica.take_append(clock, peer, &mut |first, _, _| Some((first, 128))).is_some() {
-                asked += 1;
-                assert!(asked <= 5, "what is in flight is bounded");
+                appends_sent += 1;
+                assert!(appends_sent <= 5, "appends in flight are bounded");
             }
         }
-        let marks = replica.marks();
+        let marks = replica.watermarks();
         assert!(replica.generation() >= generation);
         assert!(marks.durable <= marks.last && marks.high_water <= marks.last, "{marks:?}");
         for index in marks.low_water.0.max(1)..=marks.high_water.0 {
-            let Some(now) = replica.log().generation_at(Index(index)) else {
-                assert!(based, "only a base takes the place of entries: {index} of {marks:?}");
+            let Some(current) = replica.log().generation_at(Index(index)) else {
+                assert!(got_snapshot_point, "only a snapshot point replaces entries: {index} of {marks:?}");
                 continue;
             };
-            let before = *committed.entry(index).or_insert(now);
-            assert_eq!(now, before, "invariant 8: entry {index} was committed");
+            let original = *committed.entry(index).or_insert(current);
+            assert_eq!(current, original, "invariant 8: entry {index} was committed");
         }
-        let stated_by = stated.values().filter(|stated| **stated >= replica.generation()).count();
+        let claimants = claimed_generations
+            .values()
+            .filter(|claimed_generations| **claimed_generations >= replica.generation())
+            .count();
         assert!(
-            replica.generation().0 <= generation.0 + (1 << 20) + 1 || stated_by >= 2,
-            "no node alone takes the generations far"
+            replica.generation().0 <= generation.0 + (1 << 20) + 1 || claimants >= 2,
+            "a single node must not cause a large generation jump"
         );
     }
     replica
@@ -346,98 +370,106 @@ fn play(events: Vec<Event>) -> Replica {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, ..ProptestConfig::default() })]
     #[test]
-    fn nothing_that_a_peer_sends_stops_a_replica(events in proptest::collection::vec(event(), 1..60)) {
-        play(events);
+    fn replica_survives_arbitrary_peer_messages(events in proptest::collection::vec(event(), 1..60)) {
+        run_events(events);
     }
 }
 
-/// Checks that the generated events have effects: the same seeds produce leaders, followers with entries, and refused
+/// Checks that the generated events are effective: they must produce leaders, followers with entries, and rejected
 /// messages.
 #[test]
-fn the_events_reach_every_role() {
+fn generated_events_reach_every_role() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
-    let (mut leaders, mut filled, mut malformed, mut based, mut shortened) = (0, 0, 0, 0, 0);
+    let (mut leaders, mut with_entries, mut malformed, mut with_snapshot_point, mut with_log_start) =
+        (0, 0, 0, 0, 0);
     for _ in 0..500 {
         let events = proptest::collection::vec(event(), 40..60).new_tree(&mut runner).unwrap().current();
-        let replica = play(events);
+        let replica = run_events(events);
         leaders += u32::from(replica.status().role == Role::Leader);
-        filled += u32::from(replica.marks().last > Index(0));
+        with_entries += u32::from(replica.watermarks().last > Index(0));
         malformed += u32::from(replica.status().malformed_messages > 0);
-        based += u32::from(replica.marks().low_water > Index(1));
-        shortened += u32::from(replica.status().log_start > Index(0));
+        with_snapshot_point += u32::from(replica.watermarks().low_water > Index(1));
+        with_log_start += u32::from(replica.status().log_start > Index(0));
     }
-    assert!(leaders > 50 && filled > 50 && malformed > 50, "{leaders} {filled} {malformed}");
-    assert!(based > 20 && shortened > 20, "{based} begin with a base, {shortened} have a log start");
+    assert!(leaders > 50 && with_entries > 50 && malformed > 50, "{leaders} {with_entries} {malformed}");
+    assert!(
+        with_snapshot_point > 20 && with_log_start > 20,
+        "{with_snapshot_point} start at a snapshot point, {with_log_start} have a log start"
+    );
 }
 
-/// Returns an encoded base at the last entry of a log, so that replacing one number changes both positions.
-fn base() -> &'static [u8] {
-    static BASE: OnceLock<Vec<u8>> = OnceLock::new();
-    BASE.get_or_init(|| {
+/// Returns an encoded snapshot point at the last entry of a log, so that replacing one number changes both of its
+/// positions.
+fn encoded_snapshot_point() -> &'static [u8] {
+    static ENCODED: OnceLock<Vec<u8>> = OnceLock::new();
+    ENCODED.get_or_init(|| {
         let events = [Event::Elect].into_iter().chain((0..5).map(|_| Event::Propose)).chain([Event::Durable]);
-        play(events.collect()).base(Index(6)).expect("the log has that entry").encode()
+        run_events(events.collect()).snapshot_point(Index(6)).expect("the log has that entry").encode()
     })
 }
 
-/// Generates replacements for the numbers in a base.
-fn spoils() -> impl Strategy<Value = Vec<(u64, u64)>> {
+/// Generates replacements for the numbers in a snapshot point.
+fn any_replacements() -> impl Strategy<Value = Vec<(u64, u64)>> {
     let extreme = prop_oneof![number(), (0u64..3).prop_map(|below| (1 << 62) - below), number()];
     proptest::collection::vec((1u64..7, extreme), 0..4)
 }
 
-/// Forges a base by replacing every occurrence of some numbers, so that the result is still consistent.
-fn spoiled(bytes: &[u8], spoils: &[(u64, u64)]) -> Option<Base> {
+/// Forges a snapshot point by replacing every occurrence of some numbers, so that the result is still consistent.
+fn forge_snapshot_point(bytes: &[u8], replacements: &[(u64, u64)]) -> Option<SnapshotPoint> {
     let words = bytes.chunks(8).map(|word| u64::from_le_bytes(word.try_into().expect("a word")));
-    let replaced = |word| spoils.iter().find(|(from, _)| *from == word).map_or(word, |(_, to)| *to);
-    // The versions of the base and of its snapshot metadata stay.
-    let words = words.enumerate().map(|(at, word)| if at == 0 || at == 14 { word } else { replaced(word) });
-    Base::decode(&words.flat_map(u64::to_le_bytes).collect::<Vec<u8>>()).ok()
+    let replaced = |word| replacements.iter().find(|(from, _)| *from == word).map_or(word, |(_, to)| *to);
+    // Leave the version fields of the snapshot point and of its snapshot metadata unchanged.
+    let words = words.enumerate().map(|(i, word)| if i == 0 || i == 14 { word } else { replaced(word) });
+    SnapshotPoint::decode(&words.flat_map(u64::to_le_bytes).collect::<Vec<u8>>()).ok()
 }
 
-/// Regression: a forged base ended at the highest index, and the next index overflowed.
+/// Regression test: a forged snapshot point ended at the highest index, so the next index overflowed.
 #[test]
-fn no_number_in_a_base_stops_a_replica() {
+fn replica_survives_forged_snapshot_point() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
-    let spoils = spoils();
-    let (mut taken, mut far) = (0, 0);
+    let replacements = any_replacements();
+    let (mut installed, mut installed_at_high_index) = (0, 0);
     for _ in 0..20_000 {
-        let Some(base) = spoiled(base(), &spoils.new_tree(&mut runner).expect("a value").current()) else {
+        let Some(snapshot_point) = forge_snapshot_point(
+            encoded_snapshot_point(),
+            &replacements.new_tree(&mut runner).expect("a value").current(),
+        ) else {
             continue;
         };
-        let start = base.start();
+        let start = snapshot_point.start();
         let mut replica = replica();
-        let generation = base.covered_to().generation.max(Generation(1));
-        let message = Message::Free(FreeMessage::Base { generation, round: 1 });
-        let came = Entries { base: Some(&base), ..Entries::default() };
+        let generation = snapshot_point.covered_to().generation.max(Generation(1));
+        let message = Message::Immediate(ImmediateMessage::SnapshotPoint { generation, round: 1 });
+        let received = Entries { snapshot_point: Some(&snapshot_point), ..Entries::default() };
         let mut effects = Effects::default();
-        replica.step(Clock::default(), member(2), message, came, &mut effects);
-        let issued = effects.append.last().map_or(Ticket(0), |op| op.ticket);
-        replica.durable(Clock::default(), issued, &mut effects);
-        // The log continues after the base, and the replica may become leader.
+        replica.step(Clock::default(), member(2), message, received, &mut effects);
+        let last_ticket = effects.log_ops.last().map_or(Ticket(0), |op| op.ticket);
+        replica.on_durable(Clock::default(), last_ticket, &mut effects);
+        // The log continues after the snapshot point, and the replica may become leader.
         for ms in [300, 600] {
             let later = Clock { now: Monotonic(ms * 1_000_000), ..Clock::default() };
             replica.tick(later, &mut effects);
         }
-        let marks = replica.marks();
+        let marks = replica.watermarks();
         assert!(marks.durable <= marks.last && marks.high_water <= marks.last, "{marks:?}");
-        taken += u32::from(marks.last == start.index && start.index > Index(0));
-        far += u32::from(marks.last == start.index && start.index > Index(1 << 61));
+        installed += u32::from(marks.last == start.index && start.index > Index(0));
+        installed_at_high_index += u32::from(marks.last == start.index && start.index > Index(1 << 61));
     }
-    assert!(taken > 100 && far > 10, "{taken} {far}");
+    assert!(installed > 100 && installed_at_high_index > 10, "{installed} {installed_at_high_index}");
 }
 
-/// Simulation, seed 2115: a faulty member sent entries one by one with falling timestamps. The node that accepted them
-/// later became leader and sent them in one message, which no follower accepted.
+/// Regression test (simulation seed 2115): a faulty member sent entries one at a time with decreasing timestamps. The
+/// node that accepted them later became leader and sent them in one message, which no follower accepted.
 #[test]
-fn stamps_do_not_go_back_from_one_append_to_the_next() {
+fn decreasing_timestamp_across_appends_is_rejected() {
     let mut replica = replica();
-    let mut give = |index: u64, timestamp: u64| {
-        let before = if index == 1 { 0 } else { 1 };
-        let prev = Position::new(Index(index - 1), Generation(before));
+    let mut deliver = |index: u64, timestamp: u64| {
+        let prev_generation = if index == 1 { 0 } else { 1 };
+        let prev = Position::new(Index(index - 1), Generation(prev_generation));
         let entry = EntryMeta { timestamp: ReplicatedMs(timestamp), ..entries(prev, 1, 1)[0] };
         let append = Append {
             generation: Generation(1),
@@ -445,14 +477,20 @@ fn stamps_do_not_go_back_from_one_append_to_the_next() {
             count: 1,
             high_water: Index(0),
             round: index,
-            frees: false,
+            frees_space: false,
         };
-        let message = Message::Free(FreeMessage::Append(append));
-        replica.step(Clock::default(), member(2), message, Entries::plain(&[entry]), &mut Effects::default());
-        (replica.marks().last.0, replica.status().malformed_messages)
+        let message = Message::Immediate(ImmediateMessage::Append(append));
+        replica.step(
+            Clock::default(),
+            member(2),
+            message,
+            Entries::from_metas(&[entry]),
+            &mut Effects::default(),
+        );
+        (replica.watermarks().last.0, replica.status().malformed_messages)
     };
-    assert_eq!(give(1, 5), (1, 0));
-    assert_eq!(give(2, 4), (1, 1), "an earlier time is refused");
-    assert_eq!(give(2, 5), (2, 1));
-    assert_eq!(give(3, 9), (3, 1));
+    assert_eq!(deliver(1, 5), (1, 0));
+    assert_eq!(deliver(2, 4), (1, 1), "an earlier timestamp is rejected");
+    assert_eq!(deliver(2, 5), (2, 1));
+    assert_eq!(deliver(3, 9), (3, 1));
 }

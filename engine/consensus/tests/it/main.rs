@@ -1,9 +1,10 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form a single binary, because each test binary is compiled and linked
+//! separately.
 
-mod amnesia;
 mod fixtures;
 mod golden;
 mod hostile;
 mod model;
 mod transcripts;
+mod untrusted_peers;
 mod world;

@@ -1,76 +1,76 @@
-//! Every order of events in a small world: the replicas that the engine runs, searched by the model checker
-//! `stateright`.
+//! Model checking with `stateright`: explores every order of events in a small cluster of the same replicas that the
+//! engine runs.
 //!
-//! Three nodes begin with a leader. From there every possible event is tried in every order, as far as the [`Bounds`]
-//! allow: messages are lost, duplicated and reordered; election timers expire; nodes crash with or without their last
-//! writes and restart; clients append; the members change; leadership is transferred. The checks are those of all tests
-//! of this crate (`world/checker.rs`).
+//! Three nodes start with an elected leader. From there, every possible event is tried in every order, within the
+//! [`Bounds`]: messages are lost, duplicated and reordered; election timers expire; nodes crash with or without their
+//! last writes and restart; clients append; the membership changes; leadership is transferred. The invariants are the
+//! same as in the other tests of this crate (`world/checker.rs`).
 //!
-//! The time between two events is not modelled. A node's election timer expires when the search says so, all earlier
+//! The time between two events is not modelled. A node's election timer expires when the search chooses so, all earlier
 //! timers have expired by then, and timestamps are not compared.
 //!
-//! The tests search as much as a run of the whole suite has time for. `TIDELOG_MODEL_STATES=N` searches on
-//! until N states are visited, or all of them.
+//! By default, each test visits only as many states as a run of the whole suite has time for. With
+//! `TIDELOG_MODEL_STATES=N`, the search continues until it has visited N states, or all of them.
 
 use crate::world;
-use crate::world::{ELECTION, HEARTBEAT, World};
+use crate::world::{ELECTION_TIMEOUT, HEARTBEAT_INTERVAL, World};
 use stateright::{Checker, Model, Property};
 use std::cell::Cell;
 use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Once};
 
-/// The most events of each kind on one path.
+/// The maximum number of events of each kind on one path.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct Bounds {
     /// Election timers that expire.
-    waits: u8,
+    election_timeouts: u8,
     heartbeats: u8,
     appends: u8,
     crashes: u8,
-    lost: u8,
-    doubled: u8,
-    /// Messages that arrive before one that was sent earlier to the same node.
-    overtaking: u8,
-    /// Steps whose writes become durable later than at once.
-    slow: u8,
-    changes: u8,
+    dropped: u8,
+    duplicated: u8,
+    /// Messages that arrive before an earlier message to the same node.
+    reordered: u8,
+    /// Steps whose writes do not become durable immediately.
+    slow_writes: u8,
+    reconfigurations: u8,
     transfers: u8,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Event {
-    Arrives {
+    Deliver {
         from: u64,
         to: u64,
-        how: Arrival,
+        delivery: Delivery,
     },
-    Lost {
+    Drop {
         from: u64,
         to: u64,
     },
-    WaitEnds(u64),
-    Heartbeats(u64),
-    Appends(u64),
+    ElectionTimeout(u64),
+    Heartbeat(u64),
+    Append(u64),
     /// A slow disk completes its pending writes.
-    Written(u64),
-    Crashes {
+    CompleteWrites(u64),
+    Crash {
         node: u64,
-        written: bool,
+        writes_survive: bool,
     },
-    Starts(u64),
-    /// Node 3 leaves.
-    Leaves(u64),
-    Transfers(u64),
+    Start(u64),
+    /// The given leader removes node 3 from the membership.
+    RemoveMember(u64),
+    TransferLeadership(u64),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Arrival {
+enum Delivery {
     Once,
     /// A copy of the message stays in flight.
-    Doubled,
+    Duplicated,
     /// The second message on the link arrives first.
-    Overtaking,
+    Reordered,
     /// The receiver's resulting writes become durable later.
     SlowDisk,
 }
@@ -78,206 +78,218 @@ enum Arrival {
 #[derive(Clone)]
 struct State {
     world: Arc<World>,
-    left: Bounds,
+    remaining: Bounds,
     /// The message of a failed check.
-    wrong: Option<String>,
-    /// The fingerprints by which states are compared: the three nodes, and the rest.
-    names: [u64; 4],
+    violation: Option<String>,
+    /// The fingerprints by which states are compared: one for each of the three nodes, and one for everything else.
+    fingerprints: [u64; 4],
 }
 
 impl PartialEq for State {
     fn eq(&self, other: &State) -> bool {
-        (self.left, &self.wrong, &self.names) == (other.left, &other.wrong, &other.names)
+        (self.remaining, &self.violation, &self.fingerprints)
+            == (other.remaining, &other.violation, &other.fingerprints)
     }
 }
 
 impl Hash for State {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.left, &self.wrong, &self.names).hash(state);
+        (self.remaining, &self.violation, &self.fingerprints).hash(state);
     }
 }
 
 impl core::fmt::Debug for State {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        f.write_str(self.wrong.as_deref().unwrap_or("nothing is wrong"))
+        f.write_str(self.violation.as_deref().unwrap_or("no violation"))
     }
 }
 
-/// Takes one from a bound. False if nothing is left.
-fn take(left: &mut u8) -> bool {
-    let some = *left > 0;
-    *left = left.saturating_sub(1);
-    some
+/// Consumes one unit of a bound. Returns false if the bound is exhausted.
+fn consume(remaining: &mut u8) -> bool {
+    let is_available = *remaining > 0;
+    *remaining = remaining.saturating_sub(1);
+    is_available
 }
 
-/// Applies an event, and returns the node at which it happened, or `None` if it cannot happen.
-fn happen(world: &mut World, left: &mut Bounds, event: &Event) -> Option<u64> {
+/// Applies an event, and returns the node at which it happened, or `None` if the event is not possible.
+fn apply_event(world: &mut World, remaining: &mut Bounds, event: &Event) -> Option<u64> {
     world.event = format!("{event:?}");
     let mut is_slow = false;
     let (node, happened) = match *event {
-        Event::Arrives { from, to, how } => {
+        Event::Deliver { from, to, delivery } => {
             let on_link = |packet: &&mut world::Packet| packet.from == from && packet.to == to;
-            if how == Arrival::Doubled {
+            if delivery == Delivery::Duplicated {
                 let packet = world.wire.iter_mut().find(on_link)?.clone();
                 world.deliver(packet);
             } else {
-                let packet = world.take(from, to, Some(usize::from(how == Arrival::Overtaking))).pop()?;
+                let packet =
+                    world.take_packets(from, to, Some(usize::from(delivery == Delivery::Reordered))).pop()?;
                 world.deliver(packet);
             }
-            is_slow = how == Arrival::SlowDisk;
-            let happened = match how {
-                Arrival::Once => true,
-                Arrival::Doubled => take(&mut left.doubled),
-                Arrival::Overtaking => take(&mut left.overtaking),
-                Arrival::SlowDisk => take(&mut left.slow) && world.node(to).disk.pending() > 0,
+            is_slow = delivery == Delivery::SlowDisk;
+            let happened = match delivery {
+                Delivery::Once => true,
+                Delivery::Duplicated => consume(&mut remaining.duplicated),
+                Delivery::Reordered => consume(&mut remaining.reordered),
+                Delivery::SlowDisk => {
+                    consume(&mut remaining.slow_writes) && world.node(to).disk.pending_count() > 0
+                }
             };
             (to, happened)
         }
-        Event::Lost { from, to } => {
-            let lost = world.take(from, to, Some(0));
-            (to, !lost.is_empty() && take(&mut left.lost))
+        Event::Drop { from, to } => {
+            let dropped = world.take_packets(from, to, Some(0));
+            (to, !dropped.is_empty() && consume(&mut remaining.dropped))
         }
-        Event::WaitEnds(node) => {
-            world.wait(ELECTION * 3);
+        Event::ElectionTimeout(node) => {
+            world.advance_time(ELECTION_TIMEOUT * 3);
             world.tick(node);
-            (node, take(&mut left.waits))
+            (node, consume(&mut remaining.election_timeouts))
         }
-        Event::Heartbeats(node) => {
-            world.wait(HEARTBEAT);
+        Event::Heartbeat(node) => {
+            world.advance_time(HEARTBEAT_INTERVAL);
             world.tick(node);
-            (node, take(&mut left.heartbeats))
+            (node, consume(&mut remaining.heartbeats))
         }
-        Event::Appends(leader) => {
-            let name = format!("entry {}", left.appends);
-            let appended = world.propose(leader, &name, None, None).is_some_and(|asked| asked.is_ok());
-            (leader, appended && take(&mut left.appends))
+        Event::Append(leader) => {
+            let name = format!("entry {}", remaining.appends);
+            let appended = world.propose(leader, &name, None, None).is_some_and(|result| result.is_ok());
+            (leader, appended && consume(&mut remaining.appends))
         }
-        Event::Written(node) => (node, world.durable(node, usize::MAX)),
-        Event::Crashes { node, written } => {
-            world.crash(node, if written { world.node(node).disk.pending() } else { 0 });
-            (node, take(&mut left.crashes))
+        Event::CompleteWrites(node) => (node, world.make_durable(node, usize::MAX)),
+        Event::Crash { node, writes_survive } => {
+            world.crash(node, if writes_survive { world.node(node).disk.pending_count() } else { 0 });
+            (node, consume(&mut remaining.crashes))
         }
-        Event::Starts(node) => {
+        Event::Start(node) => {
             world.start(node);
             (node, true)
         }
-        Event::Leaves(leader) => {
-            let asked = world.change(leader, None, &[1, 2], &[]);
-            (leader, asked.is_some_and(|asked| asked.is_ok()) && take(&mut left.changes))
+        Event::RemoveMember(leader) => {
+            let result = world.change_membership(leader, None, &[1, 2], &[]);
+            (leader, result.is_some_and(|result| result.is_ok()) && consume(&mut remaining.reconfigurations))
         }
-        Event::Transfers(leader) => {
-            let asked = world.transfer(leader, None);
-            (leader, asked.is_some_and(|asked| asked.is_ok()) && take(&mut left.transfers))
+        Event::TransferLeadership(leader) => {
+            let result = world.transfer(leader, None);
+            (leader, result.is_some_and(|result| result.is_ok()) && consume(&mut remaining.transfers))
         }
     };
-    while !is_slow && world.is_up(node) && world.durable(node, usize::MAX) {}
+    while !is_slow && world.is_up(node) && world.make_durable(node, usize::MAX) {}
     happened.then_some(node)
 }
 
 thread_local! {
-    /// Whether a check of the model is running, whose panic message is captured instead of printed.
-    static JUDGED: Cell<bool> = const { Cell::new(false) };
+    /// Whether the model is applying an event, so that a panic message is captured instead of printed.
+    static CAPTURING_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `happens`, and returns the message of a failed check. The world is then inconsistent.
-fn judged<T>(happens: impl FnOnce() -> T) -> Result<T, String> {
+/// Runs `action`, and returns the panic message if a check fails. The world is inconsistent after a failure.
+fn catch_violation<T>(action: impl FnOnce() -> T) -> Result<T, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let print = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if !JUDGED.get() {
-                print(info);
+            if !CAPTURING_PANIC.get() {
+                default_hook(info);
             }
         }));
     });
-    JUDGED.set(true);
-    let done = catch_unwind(AssertUnwindSafe(happens));
-    JUDGED.set(false);
-    done.map_err(|why| {
-        let text = why.downcast_ref::<String>().cloned();
-        text.or_else(|| why.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default()
+    CAPTURING_PANIC.set(true);
+    let result = catch_unwind(AssertUnwindSafe(action));
+    CAPTURING_PANIC.set(false);
+    result.map_err(|payload| {
+        let text = payload.downcast_ref::<String>().cloned();
+        text.or_else(|| payload.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default()
     })
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Small(Bounds);
+struct ClusterModel(Bounds);
 
-impl Model for Small {
+impl Model for ClusterModel {
     type State = State;
     type Action = Event;
 
     /// Starts with a leader, and no messages in flight.
     fn init_states(&self) -> Vec<State> {
         let mut world = World::new(3, 1);
-        world.nodes.values_mut().for_each(|node| node.disk.forgets_marks = true);
-        world.wait(ELECTION * 3);
+        world.nodes.values_mut().for_each(|node| node.disk.omits_hints = true);
+        world.advance_time(ELECTION_TIMEOUT * 3);
         world.tick(1);
         world.settle(&[1, 2, 3]);
         assert!(world.replica(1).is_leader(), "node 1 leads");
-        let names = [world.name_node(1), world.name_node(2), world.name_node(3), world.name_rest()];
-        vec![State { world: Arc::new(world), left: self.0, wrong: None, names }]
+        let fingerprints = [
+            world.node_fingerprint(1),
+            world.node_fingerprint(2),
+            world.node_fingerprint(3),
+            world.shared_fingerprint(),
+        ];
+        vec![State { world: Arc::new(world), remaining: self.0, violation: None, fingerprints }]
     }
 
     fn actions(&self, state: &State, events: &mut Vec<Event>) {
-        let (world, left) = (&state.world, &state.left);
-        if state.wrong.is_some() {
+        let (world, remaining) = (&state.world, &state.remaining);
+        if state.violation.is_some() {
             return;
         }
         let mut links: Vec<(u64, u64)> = world.wire.iter().map(|packet| (packet.from, packet.to)).collect();
         links.sort_unstable();
-        let waiting = links.chunk_by(|a, b| a == b).map(|packets| (packets[0], packets.len()));
-        for ((from, to), packets) in waiting {
-            let ways = [
-                (Arrival::Once, true),
-                (Arrival::Doubled, left.doubled > 0),
-                (Arrival::Overtaking, left.overtaking > 0 && packets > 1),
-                (Arrival::SlowDisk, left.slow > 0),
+        let busy_links = links.chunk_by(|a, b| a == b).map(|packets| (packets[0], packets.len()));
+        for ((from, to), packets) in busy_links {
+            let deliveries = [
+                (Delivery::Once, true),
+                (Delivery::Duplicated, remaining.duplicated > 0),
+                (Delivery::Reordered, remaining.reordered > 0 && packets > 1),
+                (Delivery::SlowDisk, remaining.slow_writes > 0),
             ];
-            let ways = ways.iter().filter(|(_, can)| *can);
-            events.extend(ways.map(|(how, _)| Event::Arrives { from, to, how: *how }));
-            events.extend((left.lost > 0).then_some(Event::Lost { from, to }));
+            let deliveries = deliveries.iter().filter(|(_, is_possible)| *is_possible);
+            events.extend(deliveries.map(|(delivery, _)| Event::Deliver { from, to, delivery: *delivery }));
+            events.extend((remaining.dropped > 0).then_some(Event::Drop { from, to }));
         }
         for (&node, state) in &world.nodes {
             let Some(replica) = &state.replica else {
-                events.extend((!state.runs()).then_some(Event::Starts(node)));
+                events.extend((!state.is_running()).then_some(Event::Start(node)));
                 continue;
             };
-            let pending = state.disk.pending() > 0;
-            events.extend(pending.then_some(Event::Written(node)));
-            events.extend((left.crashes > 0).then_some(Event::Crashes { node, written: false }));
-            events.extend((left.crashes > 0 && pending).then_some(Event::Crashes { node, written: true }));
+            let pending = state.disk.pending_count() > 0;
+            events.extend(pending.then_some(Event::CompleteWrites(node)));
+            events.extend((remaining.crashes > 0).then_some(Event::Crash { node, writes_survive: false }));
+            events.extend(
+                (remaining.crashes > 0 && pending).then_some(Event::Crash { node, writes_survive: true }),
+            );
             if !replica.is_leader() {
-                events.extend((left.waits > 0).then_some(Event::WaitEnds(node)));
+                events.extend((remaining.election_timeouts > 0).then_some(Event::ElectionTimeout(node)));
                 continue;
             }
-            events.extend((left.heartbeats > 0).then_some(Event::Heartbeats(node)));
-            events.extend((left.appends > 0).then_some(Event::Appends(node)));
-            events.extend((left.changes > 0).then_some(Event::Leaves(node)));
-            events.extend((left.transfers > 0).then_some(Event::Transfers(node)));
+            events.extend((remaining.heartbeats > 0).then_some(Event::Heartbeat(node)));
+            events.extend((remaining.appends > 0).then_some(Event::Append(node)));
+            events.extend((remaining.reconfigurations > 0).then_some(Event::RemoveMember(node)));
+            events.extend((remaining.transfers > 0).then_some(Event::TransferLeadership(node)));
         }
     }
 
     fn next_state(&self, last: &State, event: Event) -> Option<State> {
-        let (mut world, mut left, mut names) = (World::clone(&last.world), last.left, last.names);
-        let (wrong, node) = match judged(|| happen(&mut world, &mut left, &event)) {
+        let (mut world, mut remaining, mut fingerprints) =
+            (World::clone(&last.world), last.remaining, last.fingerprints);
+        let (violation, node) = match catch_violation(|| apply_event(&mut world, &mut remaining, &event)) {
             Ok(happened) => (None, happened?),
-            Err(why) => (Some(why), 0),
+            Err(reason) => (Some(reason), 0),
         };
-        let time_passed = matches!(event, Event::WaitEnds(_) | Event::Heartbeats(_));
-        if wrong.is_none() {
-            for (name, id) in names.iter_mut().zip(1..=3) {
+        let time_passed = matches!(event, Event::ElectionTimeout(_) | Event::Heartbeat(_));
+        if violation.is_none() {
+            for (fingerprint, id) in fingerprints.iter_mut().zip(1..=3) {
                 if id == node || time_passed {
-                    *name = world.name_node(id);
+                    *fingerprint = world.node_fingerprint(id);
                 }
             }
-            names[3] = world.name_rest();
+            fingerprints[3] = world.shared_fingerprint();
         }
-        Some(State { world: Arc::new(world), left, wrong, names })
+        Some(State { world: Arc::new(world), remaining, violation, fingerprints })
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("every check holds", |_, state: &State| state.wrong.is_none()),
+            Property::always("every check holds", |_, state: &State| state.violation.is_none()),
             Property::sometimes("another node leads", |_, state: &State| {
                 state.world.leader().is_some_and(|leader| leader != 1)
             }),
@@ -285,54 +297,68 @@ impl Model for Small {
     }
 }
 
-/// Searches until every state is visited, or as many as there is time for.
+/// Searches until every state has been visited, or until `states` have been generated.
 fn search(bounds: Bounds, states: usize) {
-    let more = std::env::var("TIDELOG_MODEL_STATES").ok().and_then(|states| states.parse().ok());
+    let env_states = std::env::var("TIDELOG_MODEL_STATES").ok().and_then(|states| states.parse().ok());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let search = Small(bounds).checker().threads(threads).target_state_count(more.unwrap_or(states));
-    let found = search.spawn_bfs().join();
-    let (visited, deep) = (found.unique_state_count(), found.max_depth());
-    println!("{bounds:?}: {visited} states, {deep} events deep");
-    if let Some(path) = found.discovery("every check holds") {
+    let search =
+        ClusterModel(bounds).checker().threads(threads).target_state_count(env_states.unwrap_or(states));
+    let result = search.spawn_bfs().join();
+    let (visited, depth) = (result.unique_state_count(), result.max_depth());
+    println!("{bounds:?}: {visited} states, {depth} events deep");
+    if let Some(path) = result.discovery("every check holds") {
         let steps = path.into_vec();
         let events: Vec<String> =
             steps.iter().filter_map(|(_, event)| Some(format!("  {:?}", event.as_ref()?))).collect();
-        let why = steps.last().map(|(state, _)| format!("{state:?}")).unwrap_or_default();
-        panic!("{why}\nafter\n{}", events.join("\n"));
+        let reason = steps.last().map(|(state, _)| format!("{state:?}")).unwrap_or_default();
+        panic!("{reason}\nafter\n{}", events.join("\n"));
     }
-    // Otherwise the search did not even get through an election.
+    // Without this discovery, the search did not even get through an election.
     assert!(
-        found.discovery("another node leads").is_some(),
-        "no other node came to lead in {visited} states"
+        result.discovery("another node leads").is_some(),
+        "no other node became leader in {visited} states"
     );
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
-fn elections_and_appends() {
-    search(Bounds { waits: 2, appends: 1, ..Bounds::default() }, 5_000);
+#[ignore = "model checking: `cargo xtask sim` runs it"]
+fn invariants_hold_under_elections_and_appends() {
+    search(Bounds { election_timeouts: 2, appends: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
-fn a_network_that_loses_doubles_and_reorders() {
-    search(Bounds { waits: 1, appends: 1, lost: 1, doubled: 1, overtaking: 1, ..Bounds::default() }, 20_000);
+#[ignore = "model checking: `cargo xtask sim` runs it"]
+fn invariants_hold_under_message_loss_duplication_and_reordering() {
+    search(
+        Bounds {
+            election_timeouts: 1,
+            appends: 1,
+            dropped: 1,
+            duplicated: 1,
+            reordered: 1,
+            ..Bounds::default()
+        },
+        20_000,
+    );
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
-fn crashes_and_slow_disks() {
-    search(Bounds { waits: 1, appends: 1, crashes: 1, slow: 1, ..Bounds::default() }, 5_000);
+#[ignore = "model checking: `cargo xtask sim` runs it"]
+fn invariants_hold_under_crashes_and_slow_disks() {
+    search(
+        Bounds { election_timeouts: 1, appends: 1, crashes: 1, slow_writes: 1, ..Bounds::default() },
+        5_000,
+    );
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
-fn a_member_leaves() {
-    search(Bounds { waits: 1, appends: 1, changes: 1, ..Bounds::default() }, 5_000);
+#[ignore = "model checking: `cargo xtask sim` runs it"]
+fn invariants_hold_under_member_removal() {
+    search(Bounds { election_timeouts: 1, appends: 1, reconfigurations: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
-fn a_leadership_is_handed_over() {
-    search(Bounds { waits: 1, appends: 1, transfers: 1, ..Bounds::default() }, 5_000);
+#[ignore = "model checking: `cargo xtask sim` runs it"]
+fn invariants_hold_under_leadership_transfer() {
+    search(Bounds { election_timeouts: 1, appends: 1, transfers: 1, ..Bounds::default() }, 5_000);
 }

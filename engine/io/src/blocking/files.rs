@@ -1,9 +1,9 @@
 //! File operations with blocking calls.
 
 use super::BlockingIo;
-use crate::alignment::{AfterShortRead, check_read, read_on};
+use crate::alignment::{AfterShortRead, after_short_read, check_read};
 use crate::shared_file::{self, fdatasync};
-use crate::sys::{self, c_path, check, file_error, misuse, uninterrupted};
+use crate::sys::{self, c_path, check, file_error, misuse, retry_on_eintr};
 use crate::{AlignedBuf, FileId, IoError, Op, OpenMode, Output};
 use bytes::Bytes;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -34,14 +34,14 @@ impl BlockingIo {
                 let file = self.file("allocate", file)?;
                 let (fd, mode) = (file.fd.as_raw_fd(), sys::allocate_mode(zeroed));
                 // SAFETY: no memory is passed.
-                uninterrupted(|| check(unsafe { libc::fallocate(fd, mode, 0, bytes as i64) }))
+                retry_on_eintr(|| check(unsafe { libc::fallocate(fd, mode, 0, bytes as i64) }))
                     .map_err(|errno| file_error(errno, "allocate", &file.path))?;
             }
             Op::Read { file, offset, buffer } => return self.read(file, offset, buffer),
-            Op::Locate { file } => {
+            Op::Identify { file } => {
                 let file = self.file("locate", file)?;
-                return sys::place(file.fd.as_raw_fd())
-                    .map(Output::Located)
+                return sys::file_identity(file.fd.as_raw_fd())
+                    .map(Output::Identity)
                     .map_err(|errno| file_error(errno, "locate", &file.path));
             }
             Op::Rename { from, to } => {
@@ -49,7 +49,7 @@ impl BlockingIo {
                 // SAFETY: both paths are C strings that outlive the call.
                 check(unsafe { libc::rename(c_from.as_ptr(), c_to.as_ptr()) })
                     .map_err(|errno| file_error(errno, "rename", &from))?;
-                // Errors about an open file must use its new name.
+                // Update the stored path, so that later errors about an open file use its new name.
                 for file in self.files.values_mut().filter(|file| file.path == from) {
                     file.path.clone_from(&to);
                 }
@@ -67,7 +67,7 @@ impl BlockingIo {
             Op::SyncDir { path } => sync_directory(&path)?,
             Op::List { path } => return crate::directory::list(&path).map(Output::Names),
             Op::Space { path } => return crate::space(&path).map(Output::Space),
-            _ => unreachable!("`begin` sorts the operations"),
+            _ => unreachable!("`begin` dispatches only file operations here"),
         }
         Ok(Output::Done)
     }
@@ -81,9 +81,10 @@ impl BlockingIo {
             return Err(misuse("open", path.display(), "too many open files"));
         }
         let raw = c_path("open", &path)?;
-        let refuse = |errno| file_error(errno, "open", &path);
-        let fd = sys::open(&raw, sys::open_flags(mode)).map_err(refuse)?;
-        let bytes = sys::prepare_file(fd.as_raw_fd(), &path, &mut self.told_of_buffering).map_err(refuse)?;
+        let to_error = |errno| file_error(errno, "open", &path);
+        let fd = sys::open(&raw, sys::open_flags(mode)).map_err(to_error)?;
+        let bytes =
+            sys::prepare_file(fd.as_raw_fd(), &path, &mut self.warned_no_direct_io).map_err(to_error)?;
         let id = self
             .files
             .insert(File { fd, path })
@@ -99,28 +100,34 @@ impl BlockingIo {
     fn read(&self, file: FileId, offset: u64, mut buffer: AlignedBuf) -> Result<Output, IoError> {
         check_read(offset, &buffer)?;
         let file = self.file("read", file)?;
-        let refuse = |errno| file_error(errno, "read", &file.path);
+        let to_error = |errno| file_error(errno, "read", &file.path);
         let fd = file.fd.as_raw_fd();
         let mut filled = 0;
         while filled < buffer.len() {
-            let began = filled;
+            let attempt_start = filled;
             let rest = &mut buffer[filled..];
-            let got = uninterrupted(|| {
-                // SAFETY: `rest` is ours alone and valid for writing during the call.
+            let count = retry_on_eintr(|| {
+                // SAFETY: `rest` is exclusively borrowed and valid for writing during the call.
                 sys::check_size(unsafe {
-                    libc::pread(fd, rest.as_mut_ptr().cast(), rest.len(), (offset + began as u64) as i64)
+                    libc::pread(
+                        fd,
+                        rest.as_mut_ptr().cast(),
+                        rest.len(),
+                        (offset + attempt_start as u64) as i64,
+                    )
                 })
             })
-            .map_err(refuse)?;
-            if got == 0 {
+            .map_err(to_error)?;
+            if count == 0 {
                 break;
             }
-            filled += got;
+            filled += count;
             if filled < buffer.len() {
-                match read_on(offset, began, filled, sys::file_bytes(fd).map_err(refuse)?) {
-                    AfterShortRead::Ended => break,
-                    AfterShortRead::From(from) => filled = from,
-                    AfterShortRead::Stuck => return Err(refuse(libc::EIO)),
+                match after_short_read(offset, attempt_start, filled, sys::file_bytes(fd).map_err(to_error)?)
+                {
+                    AfterShortRead::Eof => break,
+                    AfterShortRead::ResumeAt(resume_at) => filled = resume_at,
+                    AfterShortRead::NoProgress => return Err(to_error(libc::EIO)),
                 }
             }
         }
@@ -129,9 +136,9 @@ impl BlockingIo {
 }
 
 fn sync_directory(path: &Path) -> Result<(), IoError> {
-    let refuse = |errno| file_error(errno, "sync directory", path);
+    let to_error = |errno| file_error(errno, "sync directory", path);
     let raw = c_path("sync directory", path)?;
-    let dir = sys::open(&raw, libc::O_RDONLY | libc::O_DIRECTORY).map_err(refuse)?;
+    let dir = sys::open(&raw, libc::O_RDONLY | libc::O_DIRECTORY).map_err(to_error)?;
     // SAFETY: no memory is passed.
-    check(unsafe { libc::fsync(dir.as_raw_fd()) }).map(drop).map_err(refuse)
+    check(unsafe { libc::fsync(dir.as_raw_fd()) }).map(drop).map_err(to_error)
 }

@@ -1,22 +1,24 @@
-//! The blocking back-end inside a guest. A host watches an eventfd, and epoll cannot signal one, so a thread does.
+//! The blocking backend inside a `Guest`, which runs on an application's event loop (the *host*). The host watches an
+//! eventfd, but epoll cannot signal an eventfd, so a helper thread forwards the socket events.
 
 use super::BlockingIo;
 use super::sockets::Poller;
-use crate::guest::{HostedBackEnd, system};
+use crate::guest::{HostedBackEnd, system_error};
 use crate::waking::WakeFd;
 use crate::{BackEndError, IoOptions, Waker};
 use core::time::Duration;
 use tidelog_types::Monotonic;
 
-/// The thread that signals a guest's eventfd at each event of its sockets. It reads nothing from them. Dropping it ends the thread.
+/// A thread that signals the guest's eventfd whenever one of its sockets has an event. It never reads from the sockets.
+/// Dropping this value stops the thread.
 pub(super) struct SocketWatcher {
     stop: Waker,
 }
 
 impl SocketWatcher {
-    fn start(sockets: &Poller, guest: WakeFd) -> Result<SocketWatcher, BackEndError> {
-        let stop = WakeFd::new(libc::EFD_NONBLOCK).map_err(system("eventfd"))?;
-        let mut poller = Poller::around(sockets, &stop).map_err(system("epoll"))?;
+    fn start(sockets: &Poller, guest_wake_fd: WakeFd) -> Result<SocketWatcher, BackEndError> {
+        let stop = WakeFd::new(libc::EFD_NONBLOCK).map_err(system_error("eventfd"))?;
+        let mut poller = Poller::nested(sockets, &stop).map_err(system_error("epoll"))?;
         let watcher = SocketWatcher { stop: stop.waker() };
         let run = move || {
             crate::cores::unpin();
@@ -25,12 +27,14 @@ impl SocketWatcher {
                 if stop.end_sleep() {
                     return;
                 }
-                guest.signal();
+                guest_wake_fd.signal();
             }
         };
         match std::thread::Builder::new().name("tidelog-sockets".into()).spawn(run) {
             Ok(_) => Ok(watcher),
-            Err(error) => Err(BackEndError::System { what: "starting a thread", message: error.to_string() }),
+            Err(error) => {
+                Err(BackEndError::System { operation: "starting a thread", message: error.to_string() })
+            }
         }
     }
 }
@@ -42,26 +46,26 @@ impl Drop for SocketWatcher {
 }
 
 impl BlockingIo {
-    /// Opens the back-end for a guest whose host watches `bell`. The guest gives it no file operations.
-    pub(crate) fn open_hosted(options: &IoOptions, bell: &WakeFd) -> Result<BlockingIo, BackEndError> {
+    /// Opens the backend for a guest whose host watches `wake_fd`. The guest submits no file operations to it.
+    pub(crate) fn open_hosted(options: &IoOptions, wake_fd: &WakeFd) -> Result<BlockingIo, BackEndError> {
         let mut io = BlockingIo::open(options)?;
-        io.bell.redirect(bell.waker());
-        io.watcher = Some(SocketWatcher::start(&io.poller, bell.clone())?);
+        io.wake_fd.redirect(wake_fd.waker());
+        io.watcher = Some(SocketWatcher::start(&io.poller, wake_fd.clone())?);
         Ok(io)
     }
 }
 
 impl HostedBackEnd for BlockingIo {
-    fn is_quiet(&mut self) -> bool {
-        // The watcher sees only new events, so none may be left in the epoll instance.
-        self.watch(Some(Duration::ZERO)) == 0 && self.hopeful.is_empty() && self.ready.is_empty()
+    fn is_idle(&mut self) -> bool {
+        // The watcher thread sees only new events, so the epoll instance must be drained before the guest goes idle.
+        self.poll_events(Some(Duration::ZERO)) == 0 && self.try_queue.is_empty() && self.ready.is_empty()
     }
 
     fn quiet_completions(&self) -> usize {
         self.quiet.returned()
     }
 
-    fn leave(&mut self) -> Option<Monotonic> {
+    fn poll_shutdown(&mut self) -> Option<Monotonic> {
         None
     }
 }

@@ -1,8 +1,8 @@
-//! The back-end over blocking calls. Files are read, written and synced during submission. Sockets are
+//! The backend that uses blocking system calls. Files are read, written and fsynced inside `submit`, and sockets are
 //! watched with epoll.
 //!
-//! It is meant for hosts that forbid io_uring, and for client threads. It gives every guarantee of [`Io`], but disk
-//! operations block its thread and everything else on it.
+//! It is meant for hosts that forbid io_uring, and for client threads. It provides every guarantee of [`Io`], but a
+//! disk operation blocks its thread, and with it all other work on that thread.
 
 mod files;
 mod hosted;
@@ -12,7 +12,7 @@ mod standby;
 pub use standby::Standby;
 
 use crate::capabilities::Capabilities;
-use crate::guest::system;
+use crate::guest::system_error;
 use crate::resolver::Resolver;
 use crate::space::ignore_sigxfsz;
 use crate::sys::{self, Entropy};
@@ -30,18 +30,18 @@ use sockets::{Conn, Listener, Poller};
 use std::collections::VecDeque;
 use tidelog_types::{Clock, Monotonic};
 
-/// The I/O back-end over blocking file calls and epoll.
+/// The I/O backend that uses blocking file calls and epoll.
 pub struct BlockingIo {
     sync: SyncMode,
     files: HandleTable<File>,
     conns: HandleTable<Conn>,
     listeners: HandleTable<Listener>,
     poller: Poller,
-    /// Sockets that have pending work and may be ready.
-    hopeful: VecDeque<u64>,
+    /// The sockets to try next: they have pending operations and may be ready.
+    try_queue: VecDeque<u64>,
     /// Connects and accepts in flight.
-    dials: usize,
-    bell: WakeFd,
+    pending_connects: usize,
+    wake_fd: WakeFd,
     ready: Vec<Completion>,
     quiet: QuietSends,
     clock: Clock,
@@ -49,52 +49,52 @@ pub struct BlockingIo {
     pool: BufferPool,
     capabilities: Capabilities,
     resolver: Resolver,
-    told_of_buffering: bool,
-    /// Only a guest has one.
+    warned_no_direct_io: bool,
+    /// Present only if the backend runs inside a `Guest`, on an application's event loop.
     watcher: Option<SocketWatcher>,
 }
 
 impl BlockingIo {
-    /// Opens the back-end.
+    /// Opens the backend.
     ///
     /// # Errors
-    /// If the system has no descriptors left.
+    /// If no file descriptor is available.
     pub fn open(options: &IoOptions) -> Result<BlockingIo, BackEndError> {
         if let Err(errno) = sys::raise_descriptor_limit() {
-            tracing::debug!(errno, "the limit on descriptors stays as it is");
+            tracing::debug!(errno, "cannot raise the file descriptor limit");
         }
         ignore_sigxfsz();
-        let bell = WakeFd::new(libc::EFD_NONBLOCK).map_err(system("eventfd"))?;
-        let poller = Poller::new(&bell).map_err(system("epoll"))?;
+        let wake_fd = WakeFd::new(libc::EFD_NONBLOCK).map_err(system_error("eventfd"))?;
+        let poller = Poller::new(&wake_fd).map_err(system_error("epoll"))?;
         let sync = options.sync.resolved();
-        let (back_end, switched_off) = (BackEnd::Blocking, Vec::new());
+        let (back_end, disabled_features) = (BackEnd::Blocking, Vec::new());
         Ok(BlockingIo {
             sync,
             files: HandleTable::new(options.files_max),
             conns: HandleTable::new(options.connections_max),
             listeners: HandleTable::new(IoOptions::LISTENERS_MAX),
             poller,
-            hopeful: VecDeque::new(),
-            dials: 0,
-            bell,
+            try_queue: VecDeque::new(),
+            pending_connects: 0,
+            wake_fd,
             ready: Vec::new(),
             quiet: QuietSends::default(),
             clock: sys::clock(),
             entropy: Entropy::new(),
             pool: BufferPool::new(options.pool_idle_bytes),
-            capabilities: Capabilities { back_end, ring: None, sync, switched_off },
+            capabilities: Capabilities { back_end, ring: None, sync, disabled_features },
             resolver: Resolver::default(),
-            told_of_buffering: false,
+            warned_no_direct_io: false,
             watcher: None,
         })
     }
 
-    /// The features that this back-end detected, and those that are switched off.
+    /// The features that this backend uses, and those that are disabled.
     pub fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
 
-    fn finish(&mut self, tag: IoTag, result: Result<Output, IoError>) {
+    fn complete(&mut self, tag: IoTag, result: Result<Output, IoError>) {
         self.ready.push(Completion { tag, result });
     }
 
@@ -111,11 +111,11 @@ impl BlockingIo {
     }
 
     fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
-        if op.is_of_socket() {
+        if op.is_socket_op() {
             return self.begin_socket(tag, op);
         }
         let output = self.run_file(op)?;
-        self.finish(tag, Ok(output));
+        self.complete(tag, Ok(output));
         Ok(())
     }
 }
@@ -123,36 +123,36 @@ impl BlockingIo {
 impl Io for BlockingIo {
     fn submit(&mut self, tag: IoTag, op: Op) {
         if let Err(error) = self.begin(tag, op) {
-            self.finish(tag, Err(error));
+            self.complete(tag, Err(error));
         }
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        let mut woken = self.bell.take_wakeup();
+        let mut woken = self.wake_fd.take_wakeup();
         loop {
             self.try_queued();
-            let left = match wait {
+            let timeout = match wait {
                 Wait::No => Some(Duration::ZERO),
                 Wait::Until(deadline) | Wait::Briefly(deadline) => Some(deadline.since(sys::monotonic())),
                 Wait::Forever => None,
             };
             let idle = !self.quiet.ends_wait(self.ready.len()) && !woken;
-            if idle && left != Some(Duration::ZERO) {
-                if self.bell.begin_sleep() {
-                    self.watch(left);
-                    woken = self.bell.end_sleep();
+            if idle && timeout != Some(Duration::ZERO) {
+                if self.wake_fd.begin_sleep() {
+                    self.poll_events(timeout);
+                    woken = self.wake_fd.end_sleep();
                 } else {
                     woken = true;
                 }
             } else if !self.conns.is_empty() || !self.listeners.is_empty() {
                 // A steady stream of file completions must not starve the sockets.
-                self.watch(Some(Duration::ZERO));
+                self.poll_events(Some(Duration::ZERO));
             }
             self.try_queued();
             if !self.resolver.is_idle() {
                 self.poll_resolver();
             }
-            if self.quiet.ends_wait(self.ready.len()) || woken || left == Some(Duration::ZERO) {
+            if self.quiet.ends_wait(self.ready.len()) || woken || timeout == Some(Duration::ZERO) {
                 break;
             }
         }
@@ -167,16 +167,16 @@ impl Io for BlockingIo {
         self.clock
     }
 
-    fn moment(&self) -> Monotonic {
+    fn precise_now(&self) -> Monotonic {
         sys::monotonic()
     }
 
-    fn is_abandoned(&self, conn: ConnId) -> bool {
-        self.is_conn_abandoned(conn)
+    fn is_peer_closed(&self, conn: ConnId) -> bool {
+        self.is_conn_peer_closed(conn)
     }
 
     fn limit_unsent(&self, conn: ConnId, bytes: u32) {
-        self.limit_unsent_of(conn, bytes);
+        self.limit_conn_unsent(conn, bytes);
     }
 
     fn random(&mut self) -> u64 {
@@ -192,6 +192,6 @@ impl Io for BlockingIo {
     }
 
     fn waker(&self) -> Waker {
-        self.bell.waker()
+        self.wake_fd.waker()
     }
 }

@@ -1,46 +1,48 @@
-//! Sockets with epoll.
+//! Socket operations of the blocking backend, using epoll.
 //!
-//! Each socket is registered once, edge-triggered, for both directions. Pending operations are tried when
-//! they are submitted, and again after each edge.
+//! Each socket is registered once, edge-triggered, for both directions. A pending operation is tried when it is
+//! submitted, and again after each readiness event.
 
 use super::BlockingIo;
-use crate::sys::{self, Errno, RawAddress, cancelled, check, misuse, socket_error, uninterrupted};
+use crate::sys::{self, Errno, RawAddress, cancelled, check, misuse, retry_on_eintr, socket_error};
 use crate::waking::WakeFd;
 use crate::{
-    ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX, Pieces, QuietPoll, RecvBuffer,
+    BUFFERS_MAX, BufferList, ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, QuietPoll, RecvBuffer,
 };
 use core::time::Duration;
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
-/// The epoll data of the wake-up eventfd. Connections and listeners use their ids, told apart by the top bit.
-const BELL: u64 = 0;
-const LISTENER: u64 = 1 << 63;
+/// The epoll user data of the wake-up eventfd. Connections and listeners use their ids, and the top bit marks a
+/// listener.
+const WAKE_FD_DATA: u64 = 0;
+const LISTENER_BIT: u64 = 1 << 63;
 
 /// The epoll instance.
 pub(super) struct Poller {
     pub(super) fd: OwnedFd,
     events: Vec<libc::epoll_event>,
-    /// Whether epoll_pwait2 (Linux 5.11) is available, which takes time-outs in nanoseconds.
-    precise: bool,
+    /// Whether `epoll_pwait2` (Linux 5.11) is available, which takes timeouts in nanoseconds.
+    has_pwait2: bool,
 }
 
 impl Poller {
-    pub(super) fn new(bell: &WakeFd) -> Result<Poller, Errno> {
+    pub(super) fn new(wake_fd: &WakeFd) -> Result<Poller, Errno> {
         // SAFETY: no memory is passed.
         let fd = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
         // SAFETY: the descriptor is new and has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
-        let poller = Poller { fd, events: vec![libc::epoll_event { events: 0, u64: 0 }; 256], precise: true };
-        poller.add(bell.fd(), BELL, libc::EPOLLIN as u32)?;
+        let poller =
+            Poller { fd, events: vec![libc::epoll_event { events: 0, u64: 0 }; 256], has_pwait2: true };
+        poller.add(wake_fd.fd(), WAKE_FD_DATA, libc::EPOLLIN as u32)?;
         Ok(poller)
     }
 
-    /// Returns an instance that reports `bell`, and each new event of `inner` without taking it.
-    pub(super) fn around(inner: &Poller, bell: &WakeFd) -> Result<Poller, Errno> {
-        let poller = Poller::new(bell)?;
-        poller.add(inner.fd.as_raw_fd(), LISTENER, (libc::EPOLLIN | libc::EPOLLET) as u32)?;
+    /// Returns an epoll instance that reports `wake_fd`, and each new event of `inner` without consuming it.
+    pub(super) fn nested(inner: &Poller, wake_fd: &WakeFd) -> Result<Poller, Errno> {
+        let poller = Poller::new(wake_fd)?;
+        poller.add(inner.fd.as_raw_fd(), LISTENER_BIT, (libc::EPOLLIN | libc::EPOLLET) as u32)?;
         Ok(poller)
     }
 
@@ -51,25 +53,25 @@ impl Poller {
     }
 
     /// Waits for events and returns their number. A signal ends the wait early.
-    pub(super) fn wait(&mut self, left: Option<Duration>) -> usize {
-        if self.precise {
-            match self.wait_precisely(left) {
-                Err(libc::ENOSYS) => self.precise = false,
+    pub(super) fn wait(&mut self, timeout: Option<Duration>) -> usize {
+        if self.has_pwait2 {
+            match self.wait_with_pwait2(timeout) {
+                Err(libc::ENOSYS) => self.has_pwait2 = false,
                 other => return other.unwrap_or(0),
             }
         }
         // Round up, because waking too early would only lead to another wait.
-        let millis = left.map_or(-1, |left| left.as_nanos().div_ceil(1_000_000).min(1 << 30) as i32);
-        let (events, room) = (self.events.as_mut_ptr(), self.events.len() as i32);
-        // SAFETY: `events` has room for `room` events.
-        let count = check(unsafe { libc::epoll_wait(self.fd.as_raw_fd(), events, room, millis) });
+        let millis = timeout.map_or(-1, |timeout| timeout.as_nanos().div_ceil(1_000_000).min(1 << 30) as i32);
+        let (events, capacity) = (self.events.as_mut_ptr(), self.events.len() as i32);
+        // SAFETY: `events` has room for `capacity` events.
+        let count = check(unsafe { libc::epoll_wait(self.fd.as_raw_fd(), events, capacity, millis) });
         count.map_or(0, |count| count as usize)
     }
 
-    fn wait_precisely(&mut self, left: Option<Duration>) -> Result<usize, Errno> {
-        let time = left.map(|left| libc::timespec {
-            tv_sec: left.as_secs().min(1 << 40) as i64,
-            tv_nsec: i64::from(left.subsec_nanos()),
+    fn wait_with_pwait2(&mut self, timeout: Option<Duration>) -> Result<usize, Errno> {
+        let time = timeout.map(|timeout| libc::timespec {
+            tv_sec: timeout.as_secs().min(1 << 40) as i64,
+            tv_nsec: i64::from(timeout.subsec_nanos()),
         });
         let time = time.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
         // SAFETY: `events` has room for the length that is passed, and `time` outlives the call.
@@ -93,15 +95,15 @@ pub(super) struct Conn {
     fd: TcpStream,
     peer: SocketAddr,
     connect: Option<IoTag>,
-    send: Option<(IoTag, Pieces, usize, QuietPoll)>,
+    send: Option<(IoTag, BufferList, usize, QuietPoll)>,
     receive: Option<(IoTag, RecvBuffer)>,
-    /// The last known readiness. It may be optimistic.
+    /// The last known readiness. It may be optimistic, in which case the next attempt gets `EAGAIN`.
     writable: bool,
     readable: bool,
-    /// Whether an edge has reported the end of the stream, or an error. No further edge follows.
-    has_ended: bool,
-    /// Whether the connection is in the queue of sockets to try.
-    hopeful: bool,
+    /// Whether epoll has reported the end of the stream or an error. No further event will follow.
+    is_hung_up: bool,
+    /// Whether the connection is in the backend's `try_queue`.
+    is_queued: bool,
 }
 
 /// A listening socket.
@@ -109,7 +111,7 @@ pub(super) struct Listener {
     fd: OwnedFd,
     address: SocketAddr,
     accepts: VecDeque<IoTag>,
-    hopeful: bool,
+    is_queued: bool,
 }
 
 impl BlockingIo {
@@ -117,55 +119,57 @@ impl BlockingIo {
         let quiet = self.quiet.poll_of(&op);
         match op {
             Op::Listen { address } => {
-                let Some(address) = self.resolver.socket(tag, true, address, || self.bell.waker())? else {
+                let Some(address) = self.resolver.resolve(tag, true, address, || self.wake_fd.waker())?
+                else {
                     return Ok(());
                 };
-                let refuse = |errno| socket_error(errno, "listen", address);
-                let (fd, address) = sys::listening_socket(address, libc::SOCK_NONBLOCK).map_err(refuse)?;
+                let to_error = |errno| socket_error(errno, "listen", address);
+                let (fd, address) = sys::listening_socket(address, libc::SOCK_NONBLOCK).map_err(to_error)?;
                 let raw = fd.as_raw_fd();
-                let listener = Listener { fd, address, accepts: VecDeque::new(), hopeful: false };
+                let listener = Listener { fd, address, accepts: VecDeque::new(), is_queued: false };
                 let id = self
                     .listeners
                     .insert(listener)
                     .map_err(|_| misuse("listen", address, "too many listeners"))?;
-                // Level-triggered polling would wake the thread for connections while no accept is pending.
+                // Use edge triggering, because level triggering would wake the thread for incoming connections while no
+                // accept is pending.
                 if let Err(errno) =
-                    self.poller.add(raw, LISTENER | id, (libc::EPOLLIN | libc::EPOLLET) as u32)
+                    self.poller.add(raw, LISTENER_BIT | id, (libc::EPOLLIN | libc::EPOLLET) as u32)
                 {
                     self.listeners.remove(id);
-                    return Err(refuse(errno));
+                    return Err(to_error(errno));
                 }
-                self.finish(tag, Ok(Output::Listening { listener: ListenerId(id), address }));
+                self.complete(tag, Ok(Output::Listening { listener: ListenerId(id), address }));
             }
             Op::Accept { listener: ListenerId(id) } => {
-                self.check_dials("accept", format_args!("listener {id}"))?;
+                self.check_connect_limit("accept", format_args!("listener {id}"))?;
                 let listener = self
                     .listeners
                     .get_mut(id)
                     .ok_or_else(|| misuse("accept", format_args!("listener {id}"), "not open"))?;
                 listener.accepts.push_back(tag);
-                self.dials += 1;
+                self.pending_connects += 1;
                 self.queue_listener(id);
             }
             Op::Connect { address } => {
-                if let Some(address) = self.resolver.socket(tag, false, address, || self.bell.waker())? {
+                if let Some(address) = self.resolver.resolve(tag, false, address, || self.wake_fd.waker())? {
                     self.connect(tag, address)?;
                 }
             }
             Op::Send { conn: ConnId(id), data } | Op::SendQuietly { conn: ConnId(id), data } => {
-                let conn = self.open_conn("send", id)?;
+                let conn = self.established_conn("send", id)?;
                 if conn.send.is_some() {
                     return Err(misuse("send", conn.peer, "a send is in flight"));
                 }
-                if data.iter().all(|piece| piece.is_empty()) {
-                    self.finish(tag, Ok(Output::Done));
+                if data.iter().all(|buffer| buffer.is_empty()) {
+                    self.complete(tag, Ok(Output::Done));
                     return Ok(());
                 }
                 conn.send = Some((tag, data, 0, quiet));
                 self.queue_conn(id);
             }
             Op::Recv { conn: ConnId(id), buffer } => {
-                let conn = self.open_conn("receive", id)?;
+                let conn = self.established_conn("receive", id)?;
                 if conn.receive.is_some() {
                     return Err(misuse("receive", conn.peer, "a receive is in flight"));
                 }
@@ -176,74 +180,75 @@ impl BlockingIo {
                 self.queue_conn(id);
             }
             Op::Close { conn: ConnId(id) } => {
-                self.open_conn("close", id)?;
+                self.established_conn("close", id)?;
                 if let Some(conn) = self.conns.remove(id) {
                     sys::shut_down(conn.fd.as_raw_fd());
                     let peer = conn.peer;
                     if let Some((tag, ..)) = conn.send {
-                        self.finish(tag, Err(cancelled("send", peer)));
+                        self.complete(tag, Err(cancelled("send", peer)));
                     }
                     if let Some((tag, ..)) = conn.receive {
-                        self.finish(tag, Err(cancelled("receive", peer)));
+                        self.complete(tag, Err(cancelled("receive", peer)));
                     }
                 }
-                self.finish(tag, Ok(Output::Done));
+                self.complete(tag, Ok(Output::Done));
             }
             Op::CloseListener { listener: ListenerId(id) } => {
                 let listener = self
                     .listeners
                     .remove(id)
                     .ok_or_else(|| misuse("close", format_args!("listener {id}"), "not open"))?;
-                self.dials -= listener.accepts.len();
+                self.pending_connects -= listener.accepts.len();
                 for tag in listener.accepts {
-                    self.finish(tag, Err(cancelled("accept", listener.address)));
+                    self.complete(tag, Err(cancelled("accept", listener.address)));
                 }
-                self.finish(tag, Ok(Output::Done));
+                self.complete(tag, Ok(Output::Done));
             }
-            _ => unreachable!("`begin` sorts the operations"),
+            _ => unreachable!("`begin` dispatches only socket operations here"),
         }
         Ok(())
     }
 
-    fn check_dials(&self, operation: &'static str, subject: impl ToString) -> Result<(), IoError> {
-        if self.dials < usize::from(IoOptions::DIALS_MAX) {
+    fn check_connect_limit(&self, operation: &'static str, subject: impl ToString) -> Result<(), IoError> {
+        if self.pending_connects < usize::from(IoOptions::PENDING_CONNECTS_MAX) {
             return Ok(());
         }
         Err(misuse(operation, subject, "too many connections are being made"))
     }
 
-    /// Returns an established connection. The submitter cannot know the id of one that is still connecting.
-    fn open_conn(&mut self, operation: &'static str, id: u64) -> Result<&mut Conn, IoError> {
+    /// Returns an established connection. A connection that is still connecting counts as not open, because the
+    /// submitter cannot know its id yet.
+    fn established_conn(&mut self, operation: &'static str, id: u64) -> Result<&mut Conn, IoError> {
         match self.conns.get_mut(id) {
             Some(conn) if conn.connect.is_none() => Ok(conn),
             _ => Err(misuse(operation, format_args!("connection {id}"), "not open")),
         }
     }
 
-    pub(super) fn limit_unsent_of(&self, ConnId(id): ConnId, bytes: u32) {
+    pub(super) fn limit_conn_unsent(&self, ConnId(id): ConnId, bytes: u32) {
         if let Some(conn) = self.conns.get(id) {
             sys::limit_unsent(conn.fd.as_raw_fd(), bytes);
         }
     }
 
-    pub(super) fn is_conn_abandoned(&self, ConnId(id): ConnId) -> bool {
-        let made = self.conns.get(id).filter(|conn| conn.connect.is_none());
-        made.is_some_and(|conn| sys::is_abandoned(conn.fd.as_raw_fd()))
+    pub(super) fn is_conn_peer_closed(&self, ConnId(id): ConnId) -> bool {
+        let established = self.conns.get(id).filter(|conn| conn.connect.is_none());
+        established.is_some_and(|conn| sys::is_peer_closed(conn.fd.as_raw_fd()))
     }
 
     fn connect(&mut self, tag: IoTag, address: SocketAddr) -> Result<(), IoError> {
-        self.check_dials("connect", address)?;
-        let refuse = |errno| socket_error(errno, "connect", address);
-        let fd = sys::dialling_socket(address, libc::SOCK_NONBLOCK).map_err(refuse)?;
+        self.check_connect_limit("connect", address)?;
+        let to_error = |errno| socket_error(errno, "connect", address);
+        let fd = sys::connecting_socket(address, libc::SOCK_NONBLOCK).map_err(to_error)?;
         let raw = RawAddress::new(address);
         // SAFETY: the address is valid for reading during the call.
         match check(unsafe { libc::connect(fd.as_raw_fd(), raw.as_ptr(), raw.bytes) }) {
             Ok(_) | Err(libc::EINPROGRESS | libc::EINTR) => {}
-            Err(errno) => return Err(refuse(errno)),
+            Err(errno) => return Err(to_error(errno)),
         }
-        // An edge reports the connect's outcome, even if the connect has already finished.
+        // epoll reports the connect's outcome, even if the connect has already finished.
         self.add_conn("connect", fd, address, Some(tag))?;
-        self.dials += 1;
+        self.pending_connects += 1;
         Ok(())
     }
 
@@ -255,17 +260,17 @@ impl BlockingIo {
         connect: Option<IoTag>,
     ) -> Result<ConnId, IoError> {
         let raw = fd.as_raw_fd();
-        let made = connect.is_none();
+        let is_established = connect.is_none();
         let conn = Conn {
             fd,
             peer,
             connect,
             send: None,
             receive: None,
-            writable: made,
-            readable: made,
-            has_ended: false,
-            hopeful: false,
+            writable: is_established,
+            readable: is_established,
+            is_hung_up: false,
+            is_queued: false,
         };
         let id = self.conns.insert(conn).map_err(|_| misuse(operation, peer, "too many connections"))?;
         let events = libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP | libc::EPOLLET;
@@ -278,36 +283,36 @@ impl BlockingIo {
 
     fn queue_conn(&mut self, id: u64) {
         if let Some(conn) = self.conns.get_mut(id)
-            && !conn.hopeful
+            && !conn.is_queued
         {
-            conn.hopeful = true;
-            self.hopeful.push_back(id);
+            conn.is_queued = true;
+            self.try_queue.push_back(id);
         }
     }
 
     fn queue_listener(&mut self, id: u64) {
         if let Some(listener) = self.listeners.get_mut(id)
-            && !listener.hopeful
+            && !listener.is_queued
         {
-            listener.hopeful = true;
-            self.hopeful.push_back(LISTENER | id);
+            listener.is_queued = true;
+            self.try_queue.push_back(LISTENER_BIT | id);
         }
     }
 
-    /// Waits for edges and queues their sockets.
-    pub(super) fn watch(&mut self, left: Option<Duration>) -> usize {
-        let count = self.poller.wait(left);
-        for at in 0..count {
-            let libc::epoll_event { events, u64: data } = self.poller.events[at];
-            if data == BELL {
-                self.bell.reset();
-            } else if data & LISTENER != 0 {
-                self.queue_listener(data & !LISTENER);
+    /// Waits for epoll events, queues their sockets to be tried, and returns the number of events.
+    pub(super) fn poll_events(&mut self, timeout: Option<Duration>) -> usize {
+        let count = self.poller.wait(timeout);
+        for i in 0..count {
+            let libc::epoll_event { events, u64: data } = self.poller.events[i];
+            if data == WAKE_FD_DATA {
+                self.wake_fd.reset();
+            } else if data & LISTENER_BIT != 0 {
+                self.queue_listener(data & !LISTENER_BIT);
             } else if let Some(conn) = self.conns.get_mut(data) {
-                let failed = (libc::EPOLLERR | libc::EPOLLHUP) as u32;
-                conn.writable |= events & (libc::EPOLLOUT as u32 | failed) != 0;
-                conn.has_ended |= events & (libc::EPOLLRDHUP as u32 | failed) != 0;
-                conn.readable |= events & ((libc::EPOLLIN | libc::EPOLLRDHUP) as u32 | failed) != 0;
+                let error_events = (libc::EPOLLERR | libc::EPOLLHUP) as u32;
+                conn.writable |= events & (libc::EPOLLOUT as u32 | error_events) != 0;
+                conn.is_hung_up |= events & (libc::EPOLLRDHUP as u32 | error_events) != 0;
+                conn.readable |= events & ((libc::EPOLLIN | libc::EPOLLRDHUP) as u32 | error_events) != 0;
                 self.queue_conn(data);
             }
         }
@@ -316,10 +321,10 @@ impl BlockingIo {
 
     /// Tries the pending operations of the queued sockets.
     pub(super) fn try_queued(&mut self) {
-        for _ in 0..self.hopeful.len() {
-            let Some(id) = self.hopeful.pop_front() else { break };
-            if id & LISTENER != 0 {
-                self.try_accept(id & !LISTENER);
+        for _ in 0..self.try_queue.len() {
+            let Some(id) = self.try_queue.pop_front() else { break };
+            if id & LISTENER_BIT != 0 {
+                self.try_accept(id & !LISTENER_BIT);
             } else {
                 self.try_conn(id);
             }
@@ -328,12 +333,12 @@ impl BlockingIo {
 
     fn try_accept(&mut self, id: u64) {
         while let Some(listener) = self.listeners.get_mut(id) {
-            listener.hopeful = false;
+            listener.is_queued = false;
             let (address, raw) = (listener.address, listener.fd.as_raw_fd());
             let Some(tag) = listener.accepts.front().copied() else { return };
-            let accepted = uninterrupted(|| {
+            let accepted = retry_on_eintr(|| {
                 let flags = libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
-                // SAFETY: the peer's address is not asked for; no memory is passed.
+                // SAFETY: the peer's address is not requested, so no memory is passed.
                 check(unsafe { libc::accept4(raw, std::ptr::null_mut(), std::ptr::null_mut(), flags) })
             });
             let outcome = match accepted {
@@ -350,39 +355,39 @@ impl BlockingIo {
             if let Some(listener) = self.listeners.get_mut(id) {
                 listener.accepts.pop_front();
             }
-            self.dials -= 1;
-            self.finish(tag, outcome);
+            self.pending_connects -= 1;
+            self.complete(tag, outcome);
         }
     }
 
     fn try_conn(&mut self, id: u64) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        conn.hopeful = false;
+        conn.is_queued = false;
         let peer = conn.peer;
         if let Some(tag) = conn.connect {
             if !conn.writable {
                 return;
             }
             conn.connect = None;
-            self.dials -= 1;
+            self.pending_connects -= 1;
             let outcome = match conn.fd.take_error() {
-                Ok(None) => sys::refuse_self_connection(&conn.fd, peer)
+                Ok(None) => sys::reject_self_connection(&conn.fd, peer)
                     .map(|()| Output::Connected { conn: ConnId(id), peer }),
                 Ok(Some(error)) | Err(error) => Err(socket_error(sys::errno_of(error), "connect", peer)),
             };
             if outcome.is_err() {
                 self.conns.remove(id);
             }
-            return self.finish(tag, outcome);
+            return self.complete(tag, outcome);
         }
         if let Some(result) = conn.try_send()
             && let Some((tag, .., quiet)) = conn.send.take()
         {
             if result.is_ok() {
-                self.quiet.succeeded(quiet);
+                self.quiet.record_success(quiet);
             }
             let result = result.map(|()| Output::Done).map_err(|errno| socket_error(errno, "send", peer));
-            self.finish(tag, result);
+            self.complete(tag, result);
         }
         let Some(conn) = self.conns.get_mut(id) else { return };
         if let Some(result) = conn.try_receive()
@@ -391,7 +396,7 @@ impl BlockingIo {
             let result = result
                 .map(|bytes| Output::Received { buffer, bytes })
                 .map_err(|errno| socket_error(errno, "receive", peer));
-            self.finish(tag, result);
+            self.complete(tag, result);
         }
     }
 }
@@ -401,16 +406,16 @@ impl Conn {
     fn try_send(&mut self) -> Option<Result<(), Errno>> {
         let fd = self.fd.as_raw_fd();
         let (_, data, sent, _) = self.send.as_mut()?;
-        let bytes: usize = data.iter().map(|piece| piece.len()).sum();
+        let bytes: usize = data.iter().map(|buffer| buffer.len()).sum();
         while self.writable && *sent < bytes {
-            let mut pieces: Vec<libc::iovec> = Vec::with_capacity(data.len().min(PIECES_MAX));
-            sys::gather(data, *sent, &mut pieces);
+            let mut iovecs: Vec<libc::iovec> = Vec::with_capacity(data.len().min(BUFFERS_MAX));
+            sys::gather(data, *sent, &mut iovecs);
             // SAFETY: an all-zero msghdr is a valid value.
             let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-            header.msg_iov = pieces.as_mut_ptr();
-            header.msg_iovlen = pieces.len() as _;
-            let result = uninterrupted(|| {
-                // SAFETY: the header and the pieces that it names outlive the call.
+            header.msg_iov = iovecs.as_mut_ptr();
+            header.msg_iovlen = iovecs.len() as _;
+            let result = retry_on_eintr(|| {
+                // SAFETY: the header and the iovecs that it points to outlive the call.
                 sys::check_size(unsafe { libc::sendmsg(fd, &header, libc::MSG_NOSIGNAL) })
             });
             match result {
@@ -429,21 +434,21 @@ impl Conn {
         if !self.readable {
             return None;
         }
-        let mut pieces = buffer.pieces();
+        let mut iovecs = buffer.iovecs();
         // SAFETY: an all-zero msghdr is a valid value.
         let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-        (header.msg_iov, header.msg_iovlen) = (pieces.as_mut_ptr(), pieces.len() as _);
-        let result = uninterrupted(|| {
-            // SAFETY: the pieces are ours alone and valid for writing during the call.
+        (header.msg_iov, header.msg_iovlen) = (iovecs.as_mut_ptr(), iovecs.len() as _);
+        let result = retry_on_eintr(|| {
+            // SAFETY: the memory behind the iovecs is exclusively borrowed and valid for writing during the call.
             sys::check_size(unsafe { libc::recvmsg(fd, &mut header, 0) })
         });
         if result == Err(libc::EAGAIN) {
             self.readable = false;
             return None;
         }
-        // A short receive has emptied the socket, and new bytes make a new edge.
-        self.readable = self.has_ended || !result.is_ok_and(|count| (1..buffer.free()).contains(&count));
-        // SAFETY: the kernel has written so many bytes into the pieces.
+        // A short receive means that the socket is drained, and new bytes will trigger a new event.
+        self.readable = self.is_hung_up || !result.is_ok_and(|count| (1..buffer.free()).contains(&count));
+        // SAFETY: the kernel has written `count` bytes into the iovecs.
         Some(result.inspect(|count| unsafe { buffer.advance(*count) }))
     }
 }

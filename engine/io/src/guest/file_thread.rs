@@ -1,30 +1,39 @@
-//! A thread for the file operations that would block a guest's host. It runs them in order, with blocking calls.
+//! A thread for the file operations that would block a guest's host. It runs them in order, using blocking calls.
 
-use crate::sys::{self, FAREWELL, misuse};
+use crate::sys::{self, SHUTDOWN_TIMEOUT, misuse};
 use crate::waking::WakeFd;
 use crate::{BlockingIo, Completion, Io, IoError, IoOptions, IoTag, Op, Wait};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use tidelog_types::Monotonic;
 
-/// The guest's end of the thread, which starts with the first operation.
+/// The guest's handle to the file thread, which is started by the first operation.
 pub(super) struct FileThread {
     options: IoOptions,
-    bell: WakeFd,
+    wake_fd: WakeFd,
     jobs: Option<Sender<(IoTag, Op)>>,
-    /// `None` while no thread runs. The thread closes the channel after its files.
-    done: Option<Receiver<Completion>>,
-    /// The operations in both channels. It bounds them.
+    /// The completions from the thread, or `None` while no thread is running. The thread closes this channel only after
+    /// it has closed its files.
+    completions: Option<Receiver<Completion>>,
+    /// The number of operations in either channel. Limiting it keeps both channels bounded.
     in_flight: usize,
     /// The completions for the next poll.
     ready: Vec<Completion>,
-    /// The end of the wait for the thread, once it was asked to end.
-    farewell: Option<Monotonic>,
+    /// The deadline for the thread to exit, set once its shutdown has been requested.
+    shutdown_deadline: Option<Monotonic>,
 }
 
 impl FileThread {
-    /// The thread signals `bell` after each operation, and at its end.
-    pub(super) fn new(options: IoOptions, bell: WakeFd) -> FileThread {
-        FileThread { options, bell, jobs: None, done: None, in_flight: 0, ready: Vec::new(), farewell: None }
+    /// The thread signals `wake_fd` after each operation, and when it exits.
+    pub(super) fn new(options: IoOptions, wake_fd: WakeFd) -> FileThread {
+        FileThread {
+            options,
+            wake_fd,
+            jobs: None,
+            completions: None,
+            in_flight: 0,
+            ready: Vec::new(),
+            shutdown_deadline: None,
+        }
     }
 
     pub(super) fn submit(&mut self, tag: IoTag, op: Op) {
@@ -38,7 +47,7 @@ impl FileThread {
             return Err(misuse("submit", "files", "too many operations are waiting in line"));
         }
         if self.jobs.is_none() {
-            self.start().map_err(|why| misuse("start a thread for", "files", why))?;
+            self.start().map_err(|reason| misuse("start a thread for", "files", reason))?;
         }
         let sent = self.jobs.as_ref().and_then(|jobs| jobs.send((tag, op)).ok());
         sent.ok_or_else(|| misuse("submit", "files", "their thread has ended"))?;
@@ -48,45 +57,47 @@ impl FileThread {
 
     fn start(&mut self) -> Result<(), String> {
         let mut io = BlockingIo::open(&self.options).map_err(|error| error.to_string())?;
-        let ((jobs, waiting), (finished, done)) = (channel(), channel());
-        let bell = self.bell.clone();
+        let ((job_tx, job_rx), (completion_tx, completion_rx)) = (channel(), channel());
+        let wake_fd = self.wake_fd.clone();
         let run = move || {
             crate::cores::unpin();
             let mut completions = Vec::new();
-            for (tag, op) in waiting {
+            for (tag, op) in job_rx {
                 io.submit(tag, op);
                 io.poll(Wait::No, &mut completions);
-                completions.drain(..).for_each(|completion| drop(finished.send(completion)));
-                bell.signal();
+                completions.drain(..).for_each(|completion| drop(completion_tx.send(completion)));
+                wake_fd.signal();
             }
-            drop((io, finished));
-            bell.signal();
+            drop((io, completion_tx));
+            wake_fd.signal();
         };
         std::thread::Builder::new()
             .name("tidelog-files".into())
             .spawn(run)
             .map_err(|error| error.to_string())?;
-        (self.jobs, self.done) = (Some(jobs), Some(done));
+        (self.jobs, self.completions) = (Some(job_tx), Some(completion_rx));
         Ok(())
     }
 
     /// Moves the completions to `out`.
     pub(super) fn collect(&mut self, out: &mut Vec<Completion>) {
-        self.is_quiet();
+        self.is_idle();
         out.append(&mut self.ready);
     }
 
-    /// Takes the thread's news. Returns `true` if there is none.
-    pub(super) fn is_quiet(&mut self) -> bool {
-        while let Some(done) = self.done.as_ref().filter(|_| self.in_flight > 0 || self.jobs.is_none()) {
-            match done.try_recv() {
+    /// Collects the thread's completions. Returns `true` if there are none, and the thread has not just exited.
+    pub(super) fn is_idle(&mut self) -> bool {
+        while let Some(completions) =
+            self.completions.as_ref().filter(|_| self.in_flight > 0 || self.jobs.is_none())
+        {
+            match completions.try_recv() {
                 Ok(completion) => {
                     self.in_flight -= 1;
                     self.ready.push(completion);
                 }
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => {
-                    self.done = None;
+                    self.completions = None;
                     return false;
                 }
             }
@@ -94,16 +105,17 @@ impl FileThread {
         self.ready.is_empty()
     }
 
-    /// Lets the thread end after its operations. Returns the time until which to wait for that, if any.
-    pub(super) fn leave(&mut self) -> Option<Monotonic> {
+    /// Lets the thread exit after its queued operations. Returns the deadline until which to wait for that, or `None`
+    /// if it has exited or the deadline has passed.
+    pub(super) fn poll_shutdown(&mut self) -> Option<Monotonic> {
         self.jobs = None;
         let now = sys::monotonic();
-        let until = *self.farewell.get_or_insert(now.after(FAREWELL));
-        (!self.has_ended() && now < until).then_some(until)
+        let deadline = *self.shutdown_deadline.get_or_insert(now.after(SHUTDOWN_TIMEOUT));
+        (!self.has_exited() && now < deadline).then_some(deadline)
     }
 
-    /// Whether no thread runs, as of the last [`Self::collect`].
-    pub(super) fn has_ended(&self) -> bool {
-        self.done.is_none()
+    /// Whether no thread is running, as of the last [`Self::collect`].
+    pub(super) fn has_exited(&self) -> bool {
+        self.completions.is_none()
     }
 }

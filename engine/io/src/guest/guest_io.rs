@@ -1,8 +1,9 @@
-//! The back-end of a guest: it polls a real one without waiting, and returns to the host where that would sleep.
+//! The backend of a guest. It polls a real backend without waiting, and yields to the host where that backend would
+//! sleep.
 
 use super::file_thread::FileThread;
 use super::{GuestHandle, HostedBackEnd, Next, instant_in};
-use crate::spin::UNTIMED;
+use crate::spin::TIMER_WAIT_MIN;
 use crate::{
     BackEnd, BackEndError, BlockingIo, BufferPool, Completion, ConnId, Io, IoOptions, IoPlan, IoTag, Op,
     Wait, Waker, sys,
@@ -10,32 +11,32 @@ use crate::{
 use std::time::Duration;
 use tidelog_types::{Clock, Monotonic};
 
-/// The longest idle time that a host is told.
+/// The longest idle time that is reported to the host.
 const IDLE_MAX: Duration = Duration::from_secs(3600);
 
 pub(super) struct GuestIo<'a> {
-    visit: &'a GuestHandle<'a>,
+    handle: &'a GuestHandle<'a>,
     inner: Box<dyn HostedBackEnd>,
     back_end: BackEnd,
-    /// Runs the operations that `inner` would run inside `submit`.
+    /// Runs the operations on which `inner` would block inside `submit`.
     files: FileThread,
 }
 
 impl<'a> GuestIo<'a> {
-    pub(super) fn open(visit: &'a GuestHandle<'a>, plan: &IoPlan) -> Result<GuestIo<'a>, BackEndError> {
-        // The end of a polled write signals nothing.
+    pub(super) fn open(handle: &'a GuestHandle<'a>, plan: &IoPlan) -> Result<GuestIo<'a>, BackEndError> {
+        // Disable polled I/O, because the completion of a polled write does not signal the eventfd.
         let options = IoOptions { polled: false, ..plan.options.clone() };
         let (inner, back_end) = plan.open_with(|back_end| {
             let inner: Box<dyn HostedBackEnd> = match back_end {
                 #[cfg(feature = "uring")]
-                BackEnd::Uring => Box::new(crate::UringIo::open_hosted(&options, &visit.bell)?),
+                BackEnd::Uring => Box::new(crate::UringIo::open_hosted(&options, &handle.wake_fd)?),
                 #[cfg(not(feature = "uring"))]
                 BackEnd::Uring => return Err(BackEndError::NotBuilt),
-                BackEnd::Blocking => Box::new(BlockingIo::open_hosted(&options, &visit.bell)?),
+                BackEnd::Blocking => Box::new(BlockingIo::open_hosted(&options, &handle.wake_fd)?),
             };
             Ok((inner, back_end))
         })?;
-        Ok(GuestIo { visit, inner, back_end, files: FileThread::new(options, visit.bell.clone()) })
+        Ok(GuestIo { handle, inner, back_end, files: FileThread::new(options, handle.wake_fd.clone()) })
     }
 
     /// Appends the available completions. Returns whether one of them ends a wait.
@@ -46,56 +47,60 @@ impl<'a> GuestIo<'a> {
         out.len() - before > self.inner.quiet_completions()
     }
 
-    /// Returns to the host until something may have happened. Returns `true` if a waker was called.
+    /// Yields to the host until an event may have occurred. Returns `true` if a waker was called.
     fn idle(&mut self, wait: Wait) -> bool {
-        let (visit, now) = (self.visit, self.inner.clock().now);
-        let left = match wait {
+        let (handle, now) = (self.handle, self.inner.clock().now);
+        let timeout = match wait {
             Wait::Until(deadline) | Wait::Briefly(deadline) => deadline.since(now).min(IDLE_MAX),
             Wait::No | Wait::Forever => IDLE_MAX,
         };
-        if matches!(wait, Wait::Briefly(_)) && left <= UNTIMED {
-            // The wait is for the host's other tasks, and no timer of a host is this exact.
-            visit.pause(Next::Again);
+        if matches!(wait, Wait::Briefly(_)) && timeout <= TIMER_WAIT_MIN {
+            // Host timers are not precise enough for such a short wait, so just let the host run its other tasks.
+            handle.yield_to_host(Next::Again);
             return false;
         }
-        // The eventfd is reset before the last checks, so that every later event leaves it readable.
-        visit.bell.reset();
-        if !self.files.is_quiet() || !self.inner.is_quiet() {
-            if now >= visit.until.get() {
-                visit.pause(Next::Again);
+        // Reset the eventfd before the final checks, so that any later event leaves it readable.
+        handle.wake_fd.reset();
+        if !self.files.is_idle() || !self.inner.is_idle() {
+            if now >= handle.deadline.get() {
+                handle.yield_to_host(Next::Again);
             }
             return false;
         }
-        if !visit.bell.begin_sleep() {
+        if !handle.wake_fd.begin_sleep() {
             return true;
         }
-        visit.pause(Next::IdleUntil(instant_in(left)));
-        visit.bell.end_sleep()
+        handle.yield_to_host(Next::IdleUntil(instant_in(timeout)));
+        handle.wake_fd.end_sleep()
     }
 }
 
-/// Whether this back-end would wait for the disk while it submits `op`.
-fn blocks(back_end: BackEnd, op: &Op) -> bool {
+/// Whether this backend would block on the disk while submitting `op`.
+fn submit_would_block(back_end: BackEnd, op: &Op) -> bool {
     matches!(op, Op::List { .. } | Op::CreateDir { .. })
-        || back_end == BackEnd::Blocking && !op.is_of_socket()
+        || back_end == BackEnd::Blocking && !op.is_socket_op()
 }
 
 impl Io for GuestIo<'_> {
     fn submit(&mut self, tag: IoTag, op: Op) {
-        if blocks(self.back_end, &op) { self.files.submit(tag, op) } else { self.inner.submit(tag, op) }
+        if submit_would_block(self.back_end, &op) {
+            self.files.submit(tag, op)
+        } else {
+            self.inner.submit(tag, op)
+        }
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
         let before = out.len();
         let mut woken = false;
-        if sys::monotonic() >= self.visit.until.get() {
-            // The kernel works on the submissions while the host runs its other tasks.
+        if sys::monotonic() >= self.handle.deadline.get() {
+            // Submit before yielding, so that the kernel works while the host runs its other tasks.
             woken |= self.collect(out);
-            self.visit.pause(Next::Again);
+            self.handle.yield_to_host(Next::Again);
         }
         loop {
-            woken |= self.visit.bell.take_wakeup();
-            // This also reads the clocks, so the caller never sees a time from before a pause.
+            woken |= self.handle.wake_fd.take_wakeup();
+            // This also reads the clocks, so the caller never sees a time from before the last yield.
             woken |= self.collect(out);
             let is_due = match wait {
                 Wait::No => true,
@@ -113,12 +118,12 @@ impl Io for GuestIo<'_> {
         self.inner.clock()
     }
 
-    fn moment(&self) -> Monotonic {
+    fn precise_now(&self) -> Monotonic {
         sys::monotonic()
     }
 
-    fn is_abandoned(&self, conn: ConnId) -> bool {
-        self.inner.is_abandoned(conn)
+    fn is_peer_closed(&self, conn: ConnId) -> bool {
+        self.inner.is_peer_closed(conn)
     }
 
     fn limit_unsent(&self, conn: ConnId, bytes: u32) {
@@ -134,15 +139,15 @@ impl Io for GuestIo<'_> {
     }
 
     fn waker(&self) -> Waker {
-        self.visit.waker.clone()
+        self.handle.waker.clone()
     }
 
-    fn end(&mut self) -> bool {
-        // The ring is last, because it must not be polled once it has given up on its operations.
-        while let Some(until) = self.files.leave().or_else(|| self.inner.leave()) {
-            self.idle(Wait::Until(until));
+    fn shutdown(&mut self) -> bool {
+        // Shut the ring down last, because it must not be polled after it has abandoned its operations.
+        while let Some(deadline) = self.files.poll_shutdown().or_else(|| self.inner.poll_shutdown()) {
+            self.idle(Wait::Until(deadline));
             self.collect(&mut Vec::new());
         }
-        self.inner.end() && self.files.has_ended()
+        self.inner.shutdown() && self.files.has_exited()
     }
 }

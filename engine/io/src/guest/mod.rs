@@ -1,10 +1,12 @@
-//! [`Guest`]: code that waits in [`Io::poll`], on a thread that must not wait.
+//! [`Guest`] runs code that blocks in [`Io::poll`] on a thread that must not block, such as a thread of an async
+//! executor.
 //!
-//! The code runs on a stack of its own. A poll that would sleep switches back to the caller of [`Guest::turn`], the
-//! *host*, and the next turn continues it. So recovery and everything else that waits for its operations runs unchanged
-//! inside a foreign event loop. No other thread runs the code.
+//! The code runs as a coroutine on its own stack. A poll that would sleep switches back to the *host*, the caller of
+//! [`Guest::tick`], and the next tick resumes it. Recovery and all other code that waits for its operations therefore
+//! runs unchanged inside a foreign event loop. The code never moves to another thread.
 //!
-//! The host watches one eventfd. The ring, the helper threads and the wakers of other threads all signal it.
+//! The host watches a single eventfd, which is signalled by the io_uring, the helper threads and wakers on other
+//! threads.
 
 mod file_thread;
 mod guest_io;
@@ -22,44 +24,45 @@ use std::task;
 use std::time::{Duration, Instant};
 use tidelog_types::Monotonic;
 
-/// The size of a guest's stack, as that of a main thread. Only the pages that are used take memory.
+/// The size of a guest's stack, the same as for a main thread. Only the pages that are touched consume memory.
 const STACK_BYTES: usize = 8 << 20;
-/// The longest sleep while a guest is dropped. A read that the host has left behind can take a signal of the eventfd.
-const DROP_NAP: Duration = Duration::from_millis(5);
+/// The maximum sleep between ticks while a guest is being dropped. It is short because a read that the host still has
+/// pending can consume a signal of the eventfd.
+const DROP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The result of a turn: when the host must run the next one.
+/// The result of a tick, which tells the host when to run the next one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[must_use = "it says when the next turn is due"]
+#[must_use = "it says when the next tick is due"]
 pub enum Next {
-    /// There is more work. The host lets its other tasks run, and turns again without waiting.
+    /// There is more work. The host should let its other tasks run, and then tick again without waiting.
     Again,
-    /// The host turns again when the descriptor is readable, or at this time. An earlier turn does no harm.
+    /// The host should tick again when the descriptor is readable, or at this time. Ticking earlier is harmless.
     IdleUntil(Instant),
-    /// The work has ended. Further turns do nothing.
+    /// The function has returned. Further ticks do nothing.
     Ended,
 }
 
-/// The host's task, which wakers on the host's thread wake instead of the descriptor.
+/// The waker of the host's task. Wakers on the host's thread use it instead of signalling the eventfd.
 type HostTask = Arc<Mutex<Option<task::Waker>>>;
 
 fn lock(task: &HostTask) -> MutexGuard<'_, Option<task::Waker>> {
     task.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A function that its host runs in turns. Dropping it ends the function's wait, and blocks until the function has
-/// returned.
+/// A function that a host event loop runs in ticks. Dropping the guest interrupts the function's wait, and blocks until
+/// the function has returned.
 ///
 /// # Examples
 /// ```
 /// use std::time::Duration;
 /// use tidelog_io::{Foreground, Guest, IoOptions, IoPlan, Next, Op, Storage};
 /// let plan = IoPlan::new(None, IoOptions::small(), &Storage::default());
-/// let mut guest = Guest::new(move |visit| {
-///     let mut io = visit.open(&plan).expect("a back-end");
+/// let mut guest = Guest::new(move |handle| {
+///     let mut io = handle.open(&plan).expect("a backend");
 ///     assert!(Foreground::new(&mut *io).run(Op::List { path: "/".into() }).is_ok());
 /// })?;
 /// loop {
-///     match guest.turn(Duration::from_micros(500)) {
+///     match guest.tick(Duration::from_micros(500)) {
 ///         Next::Again => {}
 ///         Next::IdleUntil(time) => _ = tidelog_io::wait_readable(guest.readiness(), time),
 ///         Next::Ended => break,
@@ -68,39 +71,48 @@ fn lock(task: &HostTask) -> MutexGuard<'_, Option<task::Waker>> {
 /// # Ok::<(), tidelog_io::BackEndError>(())
 /// ```
 pub struct Guest {
-    /// It gets the end of the turn's budget, and yields `Again` or `IdleUntil`.
+    /// The coroutine. It is resumed with the tick's deadline, and yields `Again` or `IdleUntil`.
     body: Coroutine<Monotonic, Next, ()>,
-    bell: WakeFd,
+    wake_fd: WakeFd,
     task: HostTask,
     is_dropped: Rc<Cell<bool>>,
 }
 
 impl Guest {
-    /// Prepares `body`, which begins with the first turn.
+    /// Creates a guest for `body`, which starts running in the first tick.
     ///
     /// # Errors
-    /// If the system has no descriptor or no memory for the stack.
+    /// If no file descriptor is available, or the stack cannot be allocated.
     pub fn new(body: impl FnOnce(&GuestHandle<'_>) + 'static) -> Result<Guest, BackEndError> {
-        let bell = WakeFd::new(libc::EFD_NONBLOCK).map_err(system("eventfd"))?;
-        let stack = DefaultStack::new(STACK_BYTES)
-            .map_err(|error| BackEndError::System { what: "mapping a stack", message: error.to_string() })?;
+        let wake_fd = WakeFd::new(libc::EFD_NONBLOCK).map_err(system_error("eventfd"))?;
+        let stack = DefaultStack::new(STACK_BYTES).map_err(|error| BackEndError::System {
+            operation: "mapping a stack",
+            message: error.to_string(),
+        })?;
         let (task, is_dropped) = (HostTask::default(), Rc::<Cell<bool>>::default());
-        let (own_bell, own_task, dropped) = (bell.clone(), Arc::clone(&task), Rc::clone(&is_dropped));
-        let host = std::thread::current().id();
-        let waker = bell.waker_or(move || {
-            std::thread::current().id() == host
-                && lock(&own_task).as_ref().map(task::Waker::wake_by_ref).is_some()
+        let (guest_wake_fd, host_task, dropped) =
+            (wake_fd.clone(), Arc::clone(&task), Rc::clone(&is_dropped));
+        let yielder = std::thread::current().id();
+        let waker = wake_fd.waker_with_shortcut(move || {
+            std::thread::current().id() == yielder
+                && lock(&host_task).as_ref().map(task::Waker::wake_by_ref).is_some()
         });
-        // A coroutine takes a closure of at most 1 KiB.
+        // Box the closure, because a coroutine accepts a closure of at most 1 KiB.
         let body = Box::new(body);
-        let body = Coroutine::with_stack(stack, move |host: &Yielder<Monotonic, Next>, until| {
-            body(&GuestHandle { host, until: Cell::new(until), bell: own_bell, waker, is_dropped: dropped });
+        let body = Coroutine::with_stack(stack, move |yielder: &Yielder<Monotonic, Next>, deadline| {
+            body(&GuestHandle {
+                yielder,
+                deadline: Cell::new(deadline),
+                wake_fd: guest_wake_fd,
+                waker,
+                is_dropped: dropped,
+            });
         });
-        Ok(Guest { body, bell, task, is_dropped })
+        Ok(Guest { body, wake_fd, task, is_dropped })
     }
 
-    /// Runs the function until it would wait, or until its first poll after `budget`.
-    pub fn turn(&mut self, budget: Duration) -> Next {
+    /// Runs the function until it would block, or until its first poll after `budget` has elapsed.
+    pub fn tick(&mut self, budget: Duration) -> Next {
         if self.body.done() {
             return Next::Ended;
         }
@@ -110,59 +122,61 @@ impl Guest {
         }
     }
 
-    /// A non-blocking eventfd that becomes readable when an idle guest has work. A turn resets it.
+    /// A non-blocking eventfd that becomes readable when an idle guest has work. A tick resets it.
     pub fn readiness(&self) -> BorrowedFd<'_> {
-        self.bell.borrow_fd()
+        self.wake_fd.borrow_fd()
     }
 
-    /// Returns a duplicate of [`Self::readiness`] as a file type of the host.
+    /// Returns a duplicate of [`Self::readiness`] as the host's own file type.
     ///
     /// # Errors
-    /// If the process has no descriptor left.
+    /// If no file descriptor is available.
     pub fn readiness_as<F: FromRawFd>(&self) -> std::io::Result<F> {
         let fd = self.readiness().try_clone_to_owned()?.into_raw_fd();
         // SAFETY: the descriptor is open, and its ownership passes to the new value alone.
         Ok(unsafe { F::from_raw_fd(fd) })
     }
 
-    /// Makes wakers on this thread wake `task` instead of signalling the descriptor.
-    pub fn wake_through(&mut self, task: &task::Waker) {
-        let mut known = lock(&self.task);
-        if !known.as_ref().is_some_and(|known| known.will_wake(task)) {
-            *known = Some(task.clone());
+    /// Makes wakers that are called on this thread wake `task` directly instead of signalling the eventfd.
+    pub fn set_host_waker(&mut self, task: &task::Waker) {
+        let mut current = lock(&self.task);
+        if !current.as_ref().is_some_and(|current| current.will_wake(task)) {
+            *current = Some(task.clone());
         }
     }
 }
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // The task must not outlive this thread inside a waker that another thread holds.
+        // Remove the host's task, because it must not outlive this thread inside a waker that another thread holds.
         lock(&self.task).take();
         self.is_dropped.set(true);
-        self.bell.waker().wake();
+        self.wake_fd.waker().wake();
         loop {
-            match self.turn(DROP_NAP) {
+            match self.tick(DROP_POLL_INTERVAL) {
                 Next::Again => {}
-                Next::IdleUntil(time) => _ = wait_readable(self.readiness(), time.min(instant_in(DROP_NAP))),
+                Next::IdleUntil(time) => {
+                    _ = wait_readable(self.readiness(), time.min(instant_in(DROP_POLL_INTERVAL)))
+                }
                 Next::Ended => return,
             }
         }
     }
 }
 
-/// The function's side of a [`Guest`].
+/// The handle through which the function inside a [`Guest`] interacts with its host.
 pub struct GuestHandle<'a> {
-    host: &'a Yielder<Monotonic, Next>,
-    /// The end of this turn's budget.
-    until: Cell<Monotonic>,
-    bell: WakeFd,
+    yielder: &'a Yielder<Monotonic, Next>,
+    /// The time at which this tick's budget is used up.
+    deadline: Cell<Monotonic>,
+    wake_fd: WakeFd,
     waker: Waker,
     is_dropped: Rc<Cell<bool>>,
 }
 
 impl GuestHandle<'_> {
-    /// Opens the back-end of `plan` so that its waits return to the host. A guest has one back-end at a time. Polled
-    /// I/O and busy waits are off.
+    /// Opens the backend of `plan` in such a way that its waits yield to the host. A guest has one backend at a time.
+    /// Polled I/O and spinning are disabled.
     ///
     /// # Errors
     /// See [`BackEndError`].
@@ -170,40 +184,45 @@ impl GuestHandle<'_> {
         Ok(Box::new(GuestIo::open(self, plan)?))
     }
 
-    /// Whether the host has dropped the guest, and waits for the function to return.
+    /// Whether the host has dropped the guest and is waiting for the function to return.
     pub fn is_dropped(&self) -> bool {
         self.is_dropped.get()
     }
 
-    /// Ends the turn. Returns in the next one.
-    fn pause(&self, next: Next) {
-        self.until.set(self.host.suspend(next));
+    /// Ends this tick, and returns when the host runs the next one.
+    fn yield_to_host(&self, next: Next) {
+        self.deadline.set(self.yielder.suspend(next));
     }
 }
 
-/// Blocks until `fd` is readable or `time` has come, with `ppoll(2)`. Returns whether it is readable. A signal may end
-/// the wait early.
-pub fn wait_readable(fd: BorrowedFd<'_>, time: Instant) -> bool {
-    sys::is_readable(fd, time.saturating_duration_since(instant_in(Duration::ZERO)))
+/// Blocks in `ppoll(2)` until `fd` is readable or `deadline` is reached, and returns whether it is readable. A signal
+/// may end the wait early.
+pub fn wait_readable(fd: BorrowedFd<'_>, deadline: Instant) -> bool {
+    sys::is_readable(fd, deadline.saturating_duration_since(instant_in(Duration::ZERO)))
 }
 
-#[allow(clippy::disallowed_methods)] // the timers of hosts take an `Instant`
-fn instant_in(time: Duration) -> Instant {
-    Instant::now() + time
+#[allow(clippy::disallowed_methods)] // host timers take an `Instant`
+fn instant_in(duration: Duration) -> Instant {
+    Instant::now() + duration
 }
 
-pub(crate) fn system(what: &'static str) -> impl Fn(sys::Errno) -> BackEndError {
-    move |errno| BackEndError::System { what, message: std::io::Error::from_raw_os_error(errno).to_string() }
+pub(crate) fn system_error(operation: &'static str) -> impl Fn(sys::Errno) -> BackEndError {
+    move |errno| BackEndError::System {
+        operation,
+        message: std::io::Error::from_raw_os_error(errno).to_string(),
+    }
 }
 
-/// A back-end inside a guest. It is polled only with [`crate::Wait::No`], and signals the guest's eventfd.
+/// A backend inside a guest. It is only polled with [`crate::Wait::No`], and reports events by signalling the guest's
+/// eventfd.
 pub(crate) trait HostedBackEnd: Io {
-    /// Whether a poll would find nothing to do. If so, the next event signals the eventfd.
-    fn is_quiet(&mut self) -> bool;
+    /// Whether a poll would find nothing to do. If so, the next event will signal the eventfd.
+    fn is_idle(&mut self) -> bool;
 
-    /// The number of completions of the last poll that end no wait.
+    /// The number of completions in the last poll that were quiet, meaning that they do not end a wait.
     fn quiet_completions(&self) -> usize;
 
-    /// Continues to end the operations in flight. Returns the time until which to wait for more of them, if any.
-    fn leave(&mut self) -> Option<Monotonic>;
+    /// Advances the shutdown of the operations in flight. Returns the deadline until which to wait for further
+    /// completions, or `None` once there is nothing to wait for.
+    fn poll_shutdown(&mut self) -> Option<Monotonic>;
 }

@@ -5,11 +5,12 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// The deepest stack of devices that is followed. The file of a loop device may seem to lie on that device.
+/// The maximum depth to which stacked devices are followed. It is limited because a loop device's backing file can
+/// appear to be on the loop device itself.
 const DEPTH_MAX: usize = 8;
-/// Parts of the vendor or model of disks that a hypervisor emulates or a cloud attaches as SCSI or SATA disks.
+/// Substrings of the vendor or model of SCSI and SATA disks that a hypervisor emulates or a cloud provider attaches.
 const VIRTUAL_SCSI: [&str; 6] = ["QEMU", "VMware", "VBOX", "Msft", "Google", "Virtual"];
-/// Models of the network disks that clouds attach as NVMe devices.
+/// Models of the network disks that cloud providers attach as NVMe devices.
 const VIRTUAL_NVME: [&str; 3] = ["Amazon Elastic Block Store", "nvme_card-pd", "MSFT NVMe Accelerator"];
 
 /// A whole block device. An attribute that the kernel does not report is `None`.
@@ -18,31 +19,32 @@ const VIRTUAL_NVME: [&str; 3] = ["Amazon Elastic Block Store", "nvme_card-pd", "
 pub struct Device {
     /// The kernel's name, such as `nvme0n1`.
     pub name: String,
-    /// The name of the partition through which it is used.
+    /// The name of the disk partition through which the device is used.
     pub partition: Option<String>,
-    /// Its kind.
+    /// The kind of device.
     pub kind: DeviceKind,
-    /// The model that it reports.
+    /// The model name that the device reports.
     pub model: Option<String>,
     /// Whether completed writes may be lost until a flush (`write back`).
     pub volatile_cache: Option<bool>,
     /// Whether a single write can bypass the volatile cache (force unit access).
     pub fua: Option<bool>,
-    /// The smallest unit that it can address.
+    /// The smallest unit that the device can address.
     pub logical_block_bytes: Option<u32>,
-    /// The smallest unit that it can write without reading.
+    /// The smallest unit that the device can write without a read-modify-write.
     pub physical_block_bytes: Option<u32>,
-    /// The requests that the kernel keeps in each of its queues.
+    /// The maximum number of requests in each of the kernel's queues for the device.
     pub queue_depth: Option<u32>,
     /// The I/O scheduler in use.
     pub scheduler: Option<String>,
-    /// Whether it has queues without interrupts, for polled I/O.
+    /// Whether the device has poll queues, which complete requests without interrupts.
     pub poll_queues: Option<bool>,
-    /// The kernel's flag. Virtual disks set it whatever they are, so prefer `kind`.
+    /// The kernel's `rotational` flag. Virtual disks set it regardless of their hardware, so prefer `kind`.
     pub rotational: Option<bool>,
-    /// The NUMA node that it is attached to.
+    /// The NUMA node that the device is attached to.
     pub numa_node: Option<u32>,
-    /// The members of a mapped or RAID device, or the device that holds the file of a loop device.
+    /// The underlying devices: the members of a device-mapper or RAID device, or the device that holds a loop device's
+    /// backing file.
     pub below: Vec<Device>,
 }
 
@@ -52,15 +54,15 @@ pub struct Device {
 pub enum DeviceKind {
     /// A local NVMe device.
     Nvme,
-    /// Another solid-state disk.
+    /// A solid-state disk other than NVMe.
     Ssd,
     /// A rotating disk.
     Hdd,
-    /// A disk of a hypervisor or a cloud, whose hardware is hidden.
+    /// A disk provided by a hypervisor or a cloud, whose hardware is hidden.
     Virtual,
     /// A disk that this kernel reaches over a network.
     Network,
-    /// A disk in memory.
+    /// A RAM disk.
     Memory,
     /// A file that is used as a disk.
     Loop,
@@ -68,23 +70,23 @@ pub enum DeviceKind {
     Mapper,
     /// A software RAID.
     Raid,
-    /// Any other.
+    /// Any other device.
     #[default]
     Unknown,
 }
 
-/// The work of a device, since its start or in a span. It includes the work of other processes.
+/// The I/O counters of a device, either since its start or over an interval. They include the I/O of other processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceCounters {
     /// Completed writes.
     pub writes: u64,
-    /// Their bytes.
+    /// The bytes of the completed writes.
     pub bytes_written: u64,
     /// The bytes of the completed reads.
     pub bytes_read: u64,
     /// Flushes of the device's cache.
     pub flushes: u64,
-    /// The time with a request in flight. The kernel samples it at its ticks.
+    /// The time during which at least one request was in flight. The kernel samples it at its timer ticks.
     pub busy_ms: u64,
 }
 
@@ -92,8 +94,8 @@ impl DeviceCounters {
     /// Parses a `stat` file, as Linux's `Documentation/block/stat.rst` describes it.
     pub(super) fn parse(text: &str) -> Option<DeviceCounters> {
         const SECTOR_BYTES: u64 = 512; // the file's unit, whatever the device's sector size
-        let field = |at: usize| text.split_whitespace().nth(at)?.parse::<u64>().ok();
-        let bytes = |at| field(at)?.checked_mul(SECTOR_BYTES);
+        let field = |index: usize| text.split_whitespace().nth(index)?.parse::<u64>().ok();
+        let bytes = |index| field(index)?.checked_mul(SECTOR_BYTES);
         Some(DeviceCounters {
             writes: field(4)?,
             bytes_written: bytes(6)?,
@@ -103,22 +105,22 @@ impl DeviceCounters {
         })
     }
 
-    /// Applies `each` to every pair of counters.
+    /// Combines each counter with its counterpart in `other` using `op`.
     #[must_use]
-    pub fn combine(self, other: DeviceCounters, each: fn(u64, u64) -> u64) -> DeviceCounters {
+    pub fn combine(self, other: DeviceCounters, op: fn(u64, u64) -> u64) -> DeviceCounters {
         DeviceCounters {
-            writes: each(self.writes, other.writes),
-            bytes_written: each(self.bytes_written, other.bytes_written),
-            bytes_read: each(self.bytes_read, other.bytes_read),
-            flushes: each(self.flushes, other.flushes),
-            busy_ms: each(self.busy_ms, other.busy_ms),
+            writes: op(self.writes, other.writes),
+            bytes_written: op(self.bytes_written, other.bytes_written),
+            bytes_read: op(self.bytes_read, other.bytes_read),
+            flushes: op(self.flushes, other.flushes),
+            busy_ms: op(self.busy_ms, other.busy_ms),
         }
     }
 }
 
 impl Device {
-    /// Describes the device or partition to whose directory in `sys` the path `link` leads.
-    pub(super) fn at(root: &Path, link: &Path, depth: usize) -> Option<Device> {
+    /// Describes the device or partition whose sysfs directory `link` points to.
+    pub(super) fn from_sysfs(root: &Path, link: &Path, depth: usize) -> Option<Device> {
         let name_of = |dir: &Path| Some(dir.file_name()?.to_string_lossy().into_owned());
         let mut dir = link.canonicalize().ok().filter(|_| depth < DEPTH_MAX)?;
         let partition = name_of(&dir).filter(|_| dir.join("partition").exists());
@@ -152,32 +154,34 @@ impl Device {
                 .as_ref()
                 .unwrap_or(&dir)
                 .ancestors()
-                .find_map(|up| read(&up.join("numa_node"))?.parse().ok()),
-            below: below(root, &dir, depth + 1),
+                .find_map(|ancestor| read(&ancestor.join("numa_node"))?.parse().ok()),
+            below: underlying_devices(root, &dir, depth + 1),
         };
         device.kind =
-            device.classify(text("device/vendor"), controller.and_then(|at| read(&at.join("transport"))));
+            device.classify(text("device/vendor"), controller.and_then(|path| read(&path.join("transport"))));
         Some(device)
     }
 
     fn classify(&self, vendor: Option<String>, transport: Option<String>) -> DeviceKind {
-        let named = |prefixes: &[&str]| prefixes.iter().any(|prefix| self.name.starts_with(prefix));
+        let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| self.name.starts_with(prefix));
         let made_by = |makers: &[&str]| {
             vendor.iter().chain(&self.model).any(|text| makers.iter().any(|maker| text.contains(maker)))
         };
         match self.rotational {
-            _ if named(&["loop"]) => DeviceKind::Loop,
-            _ if named(&["dm-"]) => DeviceKind::Mapper,
-            _ if named(&["md"]) => DeviceKind::Raid,
-            _ if named(&["ram", "zram"]) => DeviceKind::Memory,
-            _ if named(&["nbd", "rbd", "drbd"]) => DeviceKind::Network,
-            _ if named(&["vd", "xvd"]) => DeviceKind::Virtual,
-            _ if named(&["nvme"]) && made_by(&VIRTUAL_NVME) => DeviceKind::Virtual,
-            _ if named(&["nvme"]) && transport.is_some_and(|way| way != "pcie") => DeviceKind::Network,
-            _ if named(&["nvme"]) => DeviceKind::Nvme,
+            _ if has_prefix(&["loop"]) => DeviceKind::Loop,
+            _ if has_prefix(&["dm-"]) => DeviceKind::Mapper,
+            _ if has_prefix(&["md"]) => DeviceKind::Raid,
+            _ if has_prefix(&["ram", "zram"]) => DeviceKind::Memory,
+            _ if has_prefix(&["nbd", "rbd", "drbd"]) => DeviceKind::Network,
+            _ if has_prefix(&["vd", "xvd"]) => DeviceKind::Virtual,
+            _ if has_prefix(&["nvme"]) && made_by(&VIRTUAL_NVME) => DeviceKind::Virtual,
+            _ if has_prefix(&["nvme"]) && transport.is_some_and(|transport| transport != "pcie") => {
+                DeviceKind::Network
+            }
+            _ if has_prefix(&["nvme"]) => DeviceKind::Nvme,
             _ if made_by(&VIRTUAL_SCSI) => DeviceKind::Virtual,
-            Some(true) if named(&["sd"]) => DeviceKind::Hdd,
-            Some(false) if named(&["sd", "mmcblk"]) => DeviceKind::Ssd,
+            Some(true) if has_prefix(&["sd"]) => DeviceKind::Hdd,
+            Some(false) if has_prefix(&["sd", "mmcblk"]) => DeviceKind::Ssd,
             _ => DeviceKind::Unknown,
         }
     }
@@ -187,18 +191,18 @@ impl Device {
         if self.below.is_empty() { vec![self] } else { self.below.iter().flat_map(Device::leaves).collect() }
     }
 
-    /// Reads the counters of this machine's device of that name. Linux counts flushes from version 5.5 on.
+    /// Reads the counters of the device with this name on this machine. Linux counts flushes since version 5.5.
     pub fn counters(&self) -> Option<DeviceCounters> {
         DeviceCounters::parse(&read(&Path::new("/sys/class/block").join(&self.name).join("stat"))?)
     }
 }
 
-/// The devices that the one in `dir` is built on, by name.
-fn below(root: &Path, dir: &Path, depth: usize) -> Vec<Device> {
+/// Returns the devices underlying the device whose sysfs directory is `dir`, sorted by name.
+fn underlying_devices(root: &Path, dir: &Path, depth: usize) -> Vec<Device> {
     if let Some(file) = read(&dir.join("loop/backing_file")) {
         return Storage::nested(root, Path::new(&file), depth).device.into_iter().collect();
     }
-    entries(&dir.join("slaves")).iter().filter_map(|link| Device::at(root, link, depth)).collect()
+    entries(&dir.join("slaves")).iter().filter_map(|link| Device::from_sysfs(root, link, depth)).collect()
 }
 
 /// The sorted paths in a directory.
@@ -210,14 +214,14 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 impl fmt::Display for Device {
-    /// Names the stack, such as `dm-0 (device mapper) on nvme0n1 (NVMe, Some Model)`.
+    /// Formats the whole stack, such as `dm-0 (device mapper) on nvme0n1 (NVMe, Some Model)`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.model {
             Some(model) => write!(f, "{} ({}, {model})", self.name, self.kind)?,
             None => write!(f, "{} ({})", self.name, self.kind)?,
         }
-        for (at, member) in self.below.iter().enumerate() {
-            write!(f, " {} {member}", if at == 0 { "on" } else { "and" })?;
+        for (i, member) in self.below.iter().enumerate() {
+            write!(f, " {} {member}", if i == 0 { "on" } else { "and" })?;
         }
         Ok(())
     }

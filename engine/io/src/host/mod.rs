@@ -1,8 +1,8 @@
-//! The facts of a host: the machine, and the file system and block device under a directory.
+//! Describes the host: the machine, and the file system and block device that hold a directory.
 //!
-//! Everything comes from `proc` and `sys` below a root, which tests replace. Missing files, as in a container, leave a
-//! gap. Nothing here fails, and nothing is written. The attributes are those of Linux's
-//! `Documentation/ABI/stable/sysfs-block`.
+//! All information comes from the `proc` and `sys` directories under a root, which tests replace. If a file is missing,
+//! as in some containers, the corresponding field stays empty. Nothing here fails or writes. The attributes are
+//! documented in Linux's `Documentation/ABI/stable/sysfs-block`.
 
 mod device;
 mod mount;
@@ -15,11 +15,11 @@ pub use mount::Mount;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// The processor, memory and kernel.
+/// The host's CPU, memory and kernel.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Machine {
-    /// The processor's name.
+    /// The CPU's model name.
     pub cpu: String,
     /// Cores that this process may use.
     pub cores: usize,
@@ -37,12 +37,13 @@ impl Machine {
         Machine::under(Path::new("/"))
     }
 
-    /// The random id that the kernel has drawn at its boot, or nothing if it is not known. Containers share it.
+    /// The random id that the kernel generated at boot, or an empty string if it is unknown. Containers share the
+    /// host's id.
     pub fn boot_id() -> String {
         read(Path::new("/proc/sys/kernel/random/boot_id")).unwrap_or_default()
     }
 
-    /// Describes the machine whose `proc` and `sys` are in `root`.
+    /// Describes the machine whose `proc` and `sys` directories are under `root`.
     pub fn under(root: &Path) -> Machine {
         let field = |file: &str, names: &[&str]| {
             let text = read(&root.join(file))?;
@@ -67,12 +68,12 @@ impl Machine {
 pub struct Storage {
     /// The file system.
     pub mount: Option<Mount>,
-    /// The whole device. There is none for tmpfs, overlayfs and network file systems.
+    /// The whole device rather than a partition of it. It is `None` for tmpfs, overlayfs and network file systems.
     pub device: Option<Device>,
 }
 
 impl Storage {
-    /// Describes the storage of `dir`, or that on which it would be created.
+    /// Describes the storage that holds `dir`, or that would hold it once it is created.
     ///
     /// # Examples
     /// ```
@@ -84,25 +85,27 @@ impl Storage {
         Storage::under(Path::new("/"), dir)
     }
 
-    /// Like [`Storage::of`], with the `proc` and `sys` in `root`.
+    /// Like [`Storage::of`], but reads the `proc` and `sys` directories under `root`.
     pub fn under(root: &Path, dir: &Path) -> Storage {
         Storage::nested(root, dir, 0)
     }
 
     /// `depth` is the number of devices that are stacked on this storage.
     fn nested(root: &Path, path: &Path, depth: usize) -> Storage {
-        let Some((mount, numbers)) = Mount::of(root, path) else { return Storage::default() };
-        let device = Device::at(root, &root.join("sys/dev/block").join(numbers), depth).or_else(|| {
-            // btrfs has numbers of its own. Its source is one of its devices, or a link to one.
-            let node = root.join("dev").join(mount.source.strip_prefix("/dev/")?);
-            let node = node.canonicalize().unwrap_or(node);
-            Device::at(root, &root.join("sys/class/block").join(node.file_name()?), depth)
-        });
+        let Some((mount, major_minor)) = Mount::of(root, path) else { return Storage::default() };
+        let device =
+            Device::from_sysfs(root, &root.join("sys/dev/block").join(major_minor), depth).or_else(|| {
+                // btrfs uses its own device numbers, so fall back to the mount source, which is one of its devices or a
+                // link to one.
+                let node = root.join("dev").join(mount.source.strip_prefix("/dev/")?);
+                let node = node.canonicalize().unwrap_or(node);
+                Device::from_sysfs(root, &root.join("sys/class/block").join(node.file_name()?), depth)
+            });
         Storage { mount: Some(mount), device }
     }
 }
 
-/// The trimmed text of a file, unless it is missing or empty.
+/// Returns the trimmed contents of a file, or `None` if it is missing or empty.
 fn read(path: &Path) -> Option<String> {
     let bytes = std::fs::read(path).ok()?;
     Some(String::from_utf8_lossy(&bytes).trim().to_owned()).filter(|text| !text.is_empty())

@@ -1,18 +1,18 @@
-//! Hosts that are made up of files in a temporary directory.
+//! Tests against fake hosts, whose `proc` and `sys` are files in a temporary directory.
 
 use super::*;
 
-/// A root with `proc` and `sys`. Its mount points are below `/fake`, which does not exist.
-struct Root(tempfile::TempDir);
+/// A fake root with `proc` and `sys`. Its mount points are under `/fake`, which does not exist.
+struct FakeRoot(tempfile::TempDir);
 
-impl Root {
-    fn new(mounts: &[&str]) -> Root {
-        let root = Root(tempfile::tempdir().unwrap());
-        root.files("proc/self", &[("mountinfo", &mounts.join("\n"))]);
+impl FakeRoot {
+    fn new(mounts: &[&str]) -> FakeRoot {
+        let root = FakeRoot(tempfile::tempdir().unwrap());
+        root.write_files("proc/self", &[("mountinfo", &mounts.join("\n"))]);
         root
     }
 
-    fn files(&self, dir: &str, files: &[(&str, &str)]) {
+    fn write_files(&self, dir: &str, files: &[(&str, &str)]) {
         for (name, text) in files {
             let path = self.0.path().join(dir).join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -26,12 +26,12 @@ impl Root {
         std::os::unix::fs::symlink(self.0.path().join(to), from).unwrap();
     }
 
-    /// Makes a device or partition in the directory `dir` of `sys/devices`.
-    fn device(&self, dir: &str, numbers: &str, files: &[(&str, &str)]) {
+    /// Creates a device or partition in the directory `dir` under `sys/devices`.
+    fn device(&self, dir: &str, major_minor: &str, files: &[(&str, &str)]) {
         let dir = format!("sys/devices/{dir}");
-        self.files(&dir, &[("dev", numbers)]);
-        self.files(&dir, files);
-        self.link(&format!("sys/dev/block/{numbers}"), &dir);
+        self.write_files(&dir, &[("dev", major_minor)]);
+        self.write_files(&dir, files);
+        self.link(&format!("sys/dev/block/{major_minor}"), &dir);
         self.link(&format!("sys/class/block/{}", dir.rsplit('/').next().unwrap()), &dir);
     }
 
@@ -41,14 +41,14 @@ impl Root {
 }
 
 #[test]
-fn a_partition_of_an_nvme_disk() {
-    let root = Root::new(&[
+fn storage_describes_nvme_partition() {
+    let root = FakeRoot::new(&[
         "1 0 0:9002 / /fake rw - tmpfs none rw",
         "nonsense",
         r"2 1 4000:2 / /fake/my\040disk rw,noatime shared:1 - xfs /dev/nvme0n1p2 rw,inode64",
     ]);
-    root.files("sys/devices/pci", &[("numa_node", "1"), ("nvme0/numa_node", "-1")]);
-    root.files("sys/devices/pci/nvme0", &[("model", "Some Model    "), ("transport", "pcie")]);
+    root.write_files("sys/devices/pci", &[("numa_node", "1"), ("nvme0/numa_node", "-1")]);
+    root.write_files("sys/devices/pci/nvme0", &[("model", "Some Model    "), ("transport", "pcie")]);
     root.link("sys/devices/pci/nvme0/nvme0n1/device", "sys/devices/pci/nvme0");
     let attributes = [
         ("queue/write_cache", "write back"),
@@ -84,23 +84,23 @@ fn a_partition_of_an_nvme_disk() {
         options: "rw,noatime,inode64".into(),
     };
     assert_eq!(root.storage("/fake/my disk/data"), Storage { mount: Some(mount), device: Some(device) });
-    let beside = root.storage("/fake/my disks");
-    assert_eq!((beside.mount.unwrap().file_system.as_str(), beside.device), ("tmpfs", None));
+    let sibling = root.storage("/fake/my disks");
+    assert_eq!((sibling.mount.unwrap().file_system.as_str(), sibling.device), ("tmpfs", None));
     assert_eq!(root.storage("/elsewhere"), Storage::default());
 }
 
 #[test]
-fn a_loop_device_on_btrfs_on_a_volume_of_two_disks() {
-    let root = Root::new(&[
+fn storage_follows_loop_btrfs_and_mapper_stack() {
+    let root = FakeRoot::new(&[
         "1 0 0:9033 / /fake rw - btrfs /dev/mapper/data rw",
         "2 1 4007:0 / /fake/loop rw - ext4 /dev/loop0 rw",
     ]);
     root.device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image (deleted)")]);
     root.device("virtual/dm-0", "4053:0", &[("queue/scheduler", "none")]);
-    root.files("dev", &[("dm-0", "")]);
+    root.write_files("dev", &[("dm-0", "")]);
     root.link("dev/mapper/data", "dev/dm-0");
-    for (name, numbers, rotational) in [("sdb", "4008:16", "0"), ("sda", "4008:0", "1")] {
-        root.device(name, numbers, &[("queue/rotational", rotational)]);
+    for (name, major_minor, rotational) in [("sdb", "4008:16", "0"), ("sda", "4008:0", "1")] {
+        root.device(name, major_minor, &[("queue/rotational", rotational)]);
         root.link(&format!("sys/devices/virtual/dm-0/slaves/{name}"), &format!("sys/devices/{name}"));
     }
     let device = root.storage("/fake/loop/data").device.unwrap();
@@ -113,14 +113,14 @@ fn a_loop_device_on_btrfs_on_a_volume_of_two_disks() {
 }
 
 #[test]
-fn a_loop_device_that_hides_its_own_file_is_not_followed_for_ever() {
-    let root = Root::new(&["1 0 4007:0 / /fake rw - ext4 /dev/loop0 rw"]);
+fn self_referential_loop_device_does_not_recurse_forever() {
+    let root = FakeRoot::new(&["1 0 4007:0 / /fake rw - ext4 /dev/loop0 rw"]);
     root.device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image")]);
     assert_eq!(root.storage("/fake").device.unwrap().leaves()[0].kind, DeviceKind::Loop);
 }
 
 #[test]
-fn disks_of_hypervisors_and_networks_are_not_taken_for_local_ones() {
+fn virtual_and_network_disks_are_not_classified_as_local() {
     for (name, attribute, kind) in [
         ("vda", ("queue/rotational", "1"), DeviceKind::Virtual),
         ("sda", ("device/vendor", "Google  "), DeviceKind::Virtual),
@@ -130,23 +130,23 @@ fn disks_of_hypervisors_and_networks_are_not_taken_for_local_ones() {
         ("nvme1n1", ("device/nvme1/transport", "rdma"), DeviceKind::Network),
         ("bcache0", ("queue/rotational", "0"), DeviceKind::Unknown),
     ] {
-        let root = Root::new(&["1 0 4001:0 / /fake rw - ext4 /dev/root rw"]);
+        let root = FakeRoot::new(&["1 0 4001:0 / /fake rw - ext4 /dev/root rw"]);
         root.device(name, "4001:0", &[attribute]);
         assert_eq!(root.storage("/fake").device.unwrap().kind, kind, "{name}: {attribute:?}");
     }
 }
 
 #[test]
-fn a_machine_and_its_gaps() {
-    let root = Root::new(&[]);
+fn machine_parses_proc_and_tolerates_missing_files() {
+    let root = FakeRoot::new(&[]);
     let empty = Machine::under(root.0.path());
     assert_eq!(empty, Machine { cores: empty.cores, ..Machine::default() });
     let cpuinfo = "processor\t: 0\nmodel\t\t: 85\nmodel name\t: Some CPU @ 2GHz";
-    root.files(
+    root.write_files(
         "proc",
         &[("cpuinfo", cpuinfo), ("meminfo", "MemTotal:    8 kB"), ("sys/kernel/osrelease", "6.1.0")],
     );
-    root.files("sys/devices/system/cpu/cpu0/cpufreq", &[("scaling_governor", "powersave")]);
+    root.write_files("sys/devices/system/cpu/cpu0/cpufreq", &[("scaling_governor", "powersave")]);
     let Machine { cpu, memory_bytes, kernel, cpu_governor, .. } = Machine::under(root.0.path());
     assert_eq!((cpu.as_str(), memory_bytes, kernel.as_str()), ("Some CPU @ 2GHz", 8192, "6.1.0"));
     assert_eq!(cpu_governor.as_deref(), Some("powersave"));
@@ -166,7 +166,7 @@ fn counters_are_in_sectors_of_512_bytes() {
 }
 
 #[test]
-fn the_files_of_this_machine_parse() {
+fn real_proc_and_sys_files_parse() {
     let machine = Machine::read();
     assert!(machine.cores > 0 && machine.memory_bytes > 1 << 20 && !machine.kernel.is_empty(), "{machine:?}");
     assert_eq!(Storage::of(Path::new("/proc/self")).mount.unwrap().file_system, "proc");

@@ -4,26 +4,27 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 thread_local! {
-    /// Each thread has its own count, so tests that run side by side do not disturb each other.
-    static LIVE: Cell<isize> = const { Cell::new(0) };
+    /// The counts are per thread, so that tests running in parallel do not affect each other.
+    static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
     static CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
-fn count(taken: usize, freed: usize) {
-    CALLS.set(CALLS.get().wrapping_add(usize::from(taken > 0)));
-    LIVE.set(LIVE.get().wrapping_add_unsigned(taken).wrapping_sub_unsigned(freed));
+fn count(allocated: usize, freed: usize) {
+    CALLS.set(CALLS.get().wrapping_add(usize::from(allocated > 0)));
+    LIVE_BYTES.set(LIVE_BYTES.get().wrapping_add_unsigned(allocated).wrapping_sub_unsigned(freed));
 }
 
 /// The system allocator with counters. A test installs it as the global allocator and reads [`allocated`].
 #[derive(Debug)]
 pub struct CountingAllocator;
 
-/// The bytes that this thread has allocated, less those that it has freed; 0 without [`CountingAllocator`].
+/// The bytes that this thread has allocated minus those that it has freed, or 0 if [`CountingAllocator`] is not
+/// installed.
 pub fn allocated() -> isize {
-    LIVE.get()
+    LIVE_BYTES.get()
 }
 
-/// The allocations and reallocations of this thread so far; 0 without [`CountingAllocator`].
+/// The number of allocations and reallocations on this thread so far, or 0 if [`CountingAllocator`] is not installed.
 pub fn allocations() -> usize {
     CALLS.get()
 }
@@ -35,14 +36,14 @@ unsafe impl GlobalAlloc for CountingAllocator {
         // SAFETY: the caller upholds the contract of `GlobalAlloc` for the same arguments.
         unsafe { System.alloc(layout) }
     }
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
         count(0, layout.size());
-        // SAFETY: as above; `at` came from `System` through `alloc` or `realloc`.
-        unsafe { System.dealloc(at, layout) }
+        // SAFETY: as above; `ptr` came from `System` through `alloc` or `realloc`.
+        unsafe { System.dealloc(ptr, layout) }
     }
-    unsafe fn realloc(&self, at: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+    unsafe fn realloc(&self, ptr: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
         count(bytes, layout.size());
         // SAFETY: as above.
-        unsafe { System.realloc(at, layout, bytes) }
+        unsafe { System.realloc(ptr, layout, bytes) }
     }
 }

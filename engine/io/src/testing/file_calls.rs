@@ -1,8 +1,8 @@
-//! Watching the system calls with which a thread changes files, so that a test can cut the power of code that does not use
-//! [`Io`](crate::Io).
+//! Intercepts the system calls with which a thread modifies files, so that a test can simulate power loss for code that
+//! does not use [`Io`](crate::Io).
 //!
-//! The thread gets a seccomp filter that stops it before each such call (`seccomp_unotify(2)`, Linux 5.5). That needs no
-//! privilege. The filter is inherited by the threads that it starts.
+//! The thread gets a seccomp filter that suspends it before each such call (`seccomp_unotify(2)`, Linux 5.5). This
+//! needs no privileges. Threads that it spawns inherit the filter.
 
 use crate::sys::{self, check};
 use core::time::Duration;
@@ -12,9 +12,9 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 /// A system call that is about to be made.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileCall {
-    /// It writes to a file other than the standard streams, or changes a length or a name.
+    /// The call writes to a file other than the standard streams, or changes a file's length or name.
     Change,
-    /// It makes the file with this descriptor durable, or with `None` any file.
+    /// The call fsyncs the file with this descriptor. With `None`, it may sync any file.
     Sync(Option<RawFd>),
 }
 
@@ -27,7 +27,7 @@ const WRITES: [libc::c_long; 7] = [
     libc::SYS_ftruncate,
     libc::SYS_fallocate,
 ];
-const NAMES: &[libc::c_long] = &[
+const NAME_CHANGES: &[libc::c_long] = &[
     libc::SYS_renameat2,
     libc::SYS_unlinkat,
     libc::SYS_linkat,
@@ -38,29 +38,29 @@ const NAMES: &[libc::c_long] = &[
     libc::SYS_unlink,
 ];
 const SYNCS: [libc::c_long; 2] = [libc::SYS_fsync, libc::SYS_fdatasync];
-const SYNCS_OF_ANY: [libc::c_long; 3] = [libc::SYS_msync, libc::SYS_syncfs, libc::SYS_sync];
+const UNTARGETED_SYNCS: [libc::c_long; 3] = [libc::SYS_msync, libc::SYS_syncfs, libc::SYS_sync];
 
-/// Runs `work` on a thread of its own, and calls `seen` on this thread before each of its [`FileCall`]s. Syncs are only
-/// reported, and not made. The file calls of a thread that `work` leaves running fail afterwards.
+/// Runs `work` on its own thread, and calls `on_call` on this thread before each of its [`FileCall`]s. Syncs are
+/// reported but not executed. If `work` leaves a thread running, that thread's file calls fail afterwards.
 ///
 /// # Errors
-/// If the kernel refuses the filter. `work` is not called then.
+/// If the kernel rejects the filter, in which case `work` is not called.
 pub fn watch_file_calls<T: Send>(
     work: impl FnOnce() -> T + Send,
-    mut seen: impl FnMut(FileCall),
+    mut on_call: impl FnMut(FileCall),
 ) -> io::Result<T> {
-    let (give, listener) = std::sync::mpsc::channel();
+    let (listener_tx, listener) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
-            let filtered = filter_this_thread();
-            let works = filtered.is_ok();
-            drop(give.send(filtered));
-            works.then(work)
+            let filter = install_filter();
+            let is_installed = filter.is_ok();
+            drop(listener_tx.send(filter));
+            is_installed.then(work)
         });
         let listener = listener.recv().map_err(io::Error::other)??;
         while !thread.is_finished() {
             if sys::is_readable(listener.as_fd(), Duration::from_millis(10)) {
-                answer(&listener, &mut seen);
+                handle_notification(&listener, &mut on_call);
             }
         }
         let outcome = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -69,19 +69,25 @@ pub fn watch_file_calls<T: Send>(
 }
 
 /// Installs the filter, and returns the descriptor that gets its notifications.
-fn filter_this_thread() -> io::Result<OwnedFd> {
-    let step =
+fn install_filter() -> io::Result<OwnedFd> {
+    let instruction =
         |code: u32, jump: usize, k: u32| libc::sock_filter { code: code as u16, jt: jump as u8, jf: 0, k };
-    let calls = [&WRITES[..], NAMES, &SYNCS, &SYNCS_OF_ANY].concat();
-    // The number of the call is the first field of the filter's input.
-    let mut steps = vec![step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];
-    for (at, call) in calls.iter().enumerate() {
-        steps.push(step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, calls.len() - at, *call as u32));
+    let calls = [&WRITES[..], NAME_CHANGES, &SYNCS, &UNTARGETED_SYNCS].concat();
+    // Load the system call number, which is the first field of the filter's input.
+    let mut instructions = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];
+    for (i, call) in calls.iter().enumerate() {
+        instructions.push(instruction(
+            libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K,
+            calls.len() - i,
+            *call as u32,
+        ));
     }
-    steps
-        .extend([libc::SECCOMP_RET_ALLOW, libc::SECCOMP_RET_USER_NOTIF].map(|it| step(libc::BPF_RET, 0, it)));
-    let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
-    // SAFETY: `prctl` gets no memory. `program` and its steps are valid during the call, and the kernel copies them.
+    instructions.extend(
+        [libc::SECCOMP_RET_ALLOW, libc::SECCOMP_RET_USER_NOTIF].map(|it| instruction(libc::BPF_RET, 0, it)),
+    );
+    let program = libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr() };
+    // SAFETY: no memory is passed to `prctl`. `program` and its instructions are valid during the call, and the kernel
+    // copies them.
     let listener = unsafe {
         check(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)).and_then(|_| {
             let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
@@ -93,23 +99,25 @@ fn filter_this_thread() -> io::Result<OwnedFd> {
     listener.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }).map_err(io::Error::from_raw_os_error)
 }
 
-/// Takes one notification, and lets its thread go on.
-fn answer(listener: &OwnedFd, seen: &mut impl FnMut(FileCall)) {
-    // SAFETY: the structure consists of integers, and the kernel demands zeros.
-    let mut notice: libc::seccomp_notif = unsafe { core::mem::zeroed() };
-    // SAFETY: `notice` is valid for writing during the call. The call fails if a signal has interrupted the thread.
-    if unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notice) } != 0 {
+/// Handles one seccomp notification, and lets the suspended thread continue.
+fn handle_notification(listener: &OwnedFd, on_call: &mut impl FnMut(FileCall)) {
+    // SAFETY: the structure consists of integers, and the kernel requires it to be zeroed.
+    let mut notification: libc::seccomp_notif = unsafe { core::mem::zeroed() };
+    // SAFETY: `notification` is valid for writing during the call. The call fails if a signal has interrupted the thread.
+    if unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notification) }
+        != 0
+    {
         return;
     }
-    let (number, fd) = (libc::c_long::from(notice.data.nr), notice.data.args[0] as RawFd);
-    let is_sync = SYNCS.contains(&number) || SYNCS_OF_ANY.contains(&number);
+    let (number, fd) = (libc::c_long::from(notification.data.nr), notification.data.args[0] as RawFd);
+    let is_sync = SYNCS.contains(&number) || UNTARGETED_SYNCS.contains(&number);
     if is_sync {
-        seen(FileCall::Sync(SYNCS.contains(&number).then_some(fd)));
-    } else if NAMES.contains(&number) || fd > libc::STDERR_FILENO {
-        seen(FileCall::Change);
+        on_call(FileCall::Sync(SYNCS.contains(&number).then_some(fd)));
+    } else if NAME_CHANGES.contains(&number) || fd > libc::STDERR_FILENO {
+        on_call(FileCall::Change);
     }
     let flags = if is_sync { 0 } else { libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 };
-    let mut response = libc::seccomp_notif_resp { id: notice.id, val: 0, error: 0, flags };
+    let mut response = libc::seccomp_notif_resp { id: notification.id, val: 0, error: 0, flags };
     // SAFETY: `response` is valid during the call. If the thread was interrupted meanwhile, it repeats its call.
     unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response) };
 }
@@ -120,7 +128,7 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn each_change_is_seen_before_it_is_made() {
+    fn file_calls_are_reported_before_they_run() {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut calls) = (dir.path().join("file"), Vec::new());
         let work = || {

@@ -1,8 +1,8 @@
-//! A filter that forbids a system call, for tests of the resulting errors.
+//! A seccomp filter that makes a system call fail, for testing the resulting errors.
 
 use crate::sys::check;
 
-/// The system call that makes a ring.
+/// The system call that creates an io_uring.
 pub const IO_URING_SETUP: libc::c_long = libc::SYS_io_uring_setup;
 
 /// Makes a system call fail with `errno` on this thread and in the processes that it starts, like the seccomp filter of
@@ -25,11 +25,11 @@ pub fn forbid(call: libc::c_long, errno: i32) {
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
     // SAFETY: no memory is passed.
-    let promised = check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) });
+    let no_new_privs = check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) });
     // SAFETY: the program and its statements live in this stack frame, which outlives the call. The kernel copies them.
-    let filtered = check(unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &program) });
+    let installed = check(unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &program) });
     assert!(
-        promised.is_ok() && filtered.is_ok(),
-        "the kernel takes no seccomp filter: {promised:?}, {filtered:?}"
+        no_new_privs.is_ok() && installed.is_ok(),
+        "the kernel rejected the seccomp filter: {no_new_privs:?}, {installed:?}"
     );
 }

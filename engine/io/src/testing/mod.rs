@@ -1,6 +1,6 @@
-//! Tools for tests and benchmarks that need `unsafe` code, which only this crate may contain.
+//! Helpers for tests and benchmarks that need `unsafe` code, which only this crate may contain.
 //!
-//! Tidelog itself never calls them, so the linker leaves them out of a program. They are not a stable interface.
+//! Tidelog itself never calls them, so the linker omits them from production binaries. They are not a stable interface.
 
 mod counting;
 mod file_calls;

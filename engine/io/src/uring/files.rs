@@ -1,11 +1,11 @@
-//! File operations over the ring.
+//! File operations of the io_uring backend.
 
 use super::ring::RingFd;
 use super::slots::SubmittedOp;
 use super::{Ring, UringIo};
-use crate::alignment::{AfterShortRead, check_read, check_write, read_on};
-use crate::sys::{self, c_path, file_error, misuse, piece_of, write_error};
-use crate::table::place;
+use crate::alignment::{AfterShortRead, after_short_read, check_read, check_write};
+use crate::sys::{self, c_path, file_error, iovec_of, misuse, write_error};
+use crate::table::slot_of;
 use crate::{FileId, IoError, IoOptions, IoTag, Op, Output, SyncMode};
 use bytes::Bytes;
 use io_uring::squeue::Flags;
@@ -14,7 +14,7 @@ use io_uring::{opcode, squeue};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// The registered memory is one buffer.
+/// The index of the registered buffer. All registered memory is a single buffer.
 const REGISTERED_BUFFER: u16 = 0;
 
 /// An open file.
@@ -22,39 +22,39 @@ pub(super) struct File {
     pub(super) fd: OwnedFd,
     target: RingFd,
     pub(super) path: PathBuf,
-    /// Operations in flight or queued. Closing waits for them.
+    /// The number of operations in flight or queued. Closing the file waits for them.
     pending: u32,
     closing: Option<IoTag>,
 }
 
 impl UringIo {
     pub(super) fn begin_file(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
-        let work = match op {
+        let submitted = match op {
             Op::Open { path, mode } => {
                 let c_path = c_path("open", &path)?;
                 SubmittedOp::Open { path, c_path, mode }
             }
             Op::CloseFile { file: FileId(id) } => {
-                let file = self.open_file("close", id)?;
+                let file = self.usable_file("close", id)?;
                 file.closing = Some(tag);
                 if file.pending == 0 {
                     self.close_file(id);
                 }
                 return Ok(());
             }
-            Op::Write { file, offset, data } => self.write_work(file, offset, data, false)?,
-            Op::WriteDurable { file, offset, data } => self.write_work(file, offset, data, true)?,
+            Op::Write { file, offset, data } => self.prepare_write(file, offset, data, false)?,
+            Op::WriteDurable { file, offset, data } => self.prepare_write(file, offset, data, true)?,
             Op::Sync { file: FileId(id) } => {
-                self.use_file("sync", id)?;
+                self.acquire_file("sync", id)?;
                 SubmittedOp::Sync { file: id }
             }
             Op::Allocate { file: FileId(id), bytes, zeroed } => {
-                self.use_file("allocate", id)?;
+                self.acquire_file("allocate", id)?;
                 SubmittedOp::Allocate { file: id, bytes, mode: sys::allocate_mode(zeroed) }
             }
             Op::Read { file: FileId(id), offset, buffer } => {
                 check_read(offset, &buffer)?;
-                self.use_file("read", id)?;
+                self.acquire_file("read", id)?;
                 SubmittedOp::Read { file: id, offset, buffer, filled: 0 }
             }
             Op::Rename { from, to } => {
@@ -71,37 +71,37 @@ impl UringIo {
                     .map_err(|errno| file_error(errno, "sync directory", &path))?;
                 SubmittedOp::SyncDir { path, dir }
             }
-            Op::Locate { file: FileId(id) } => {
-                let file = self.open_file("locate", id)?;
-                let place = sys::place(file.fd.as_raw_fd())
+            Op::Identify { file: FileId(id) } => {
+                let file = self.usable_file("locate", id)?;
+                let identity = sys::file_identity(file.fd.as_raw_fd())
                     .map_err(|errno| file_error(errno, "locate", &file.path))?;
-                self.finish(tag, Ok(Output::Located(place)));
+                self.complete(tag, Ok(Output::Identity(identity)));
                 return Ok(());
             }
             Op::CreateDir { path } => {
                 crate::directory::create(&path)?;
-                self.finish(tag, Ok(Output::Done));
+                self.complete(tag, Ok(Output::Done));
                 return Ok(());
             }
             Op::List { path } => {
                 let names = crate::directory::list(&path)?;
-                self.finish(tag, Ok(Output::Names(names)));
+                self.complete(tag, Ok(Output::Names(names)));
                 return Ok(());
             }
-            _ => unreachable!("`begin` sorts the operations"),
+            _ => unreachable!("`begin` dispatches only file operations here"),
         };
         if self.file_operations < usize::from(self.options.file_operations_max.max(1)) {
-            self.start(tag, work);
+            self.start(tag, submitted);
         } else if self.backlog.len() < IoOptions::BACKLOG_MAX {
-            self.backlog.push_back((tag, work));
+            self.backlog.push_back((tag, submitted));
         } else {
-            self.release_file(&work);
+            self.release_file(&submitted);
             return Err(misuse("submit", "files", "too many operations are waiting in line"));
         }
         Ok(())
     }
 
-    fn write_work(
+    fn prepare_write(
         &mut self,
         FileId(file): FileId,
         offset: u64,
@@ -109,26 +109,26 @@ impl UringIo {
         durable: bool,
     ) -> Result<SubmittedOp, IoError> {
         let bytes = check_write("write", offset, &data)?;
-        self.use_file("write", file)?;
-        Ok(SubmittedOp::Write { file, offset, data, bytes, durable, failed: None })
+        self.acquire_file("write", file)?;
+        Ok(SubmittedOp::Write { file, offset, data, bytes, durable, first_error: None })
     }
 
-    /// An open file that is not being closed.
-    fn open_file(&mut self, operation: &'static str, id: u64) -> Result<&mut File, IoError> {
+    /// Returns the file if it is open and not being closed.
+    fn usable_file(&mut self, operation: &'static str, id: u64) -> Result<&mut File, IoError> {
         match self.files.get_mut(id) {
             Some(file) if file.closing.is_none() => Ok(file),
             _ => Err(misuse(operation, format_args!("file {id}"), "not open")),
         }
     }
 
-    fn use_file(&mut self, operation: &'static str, id: u64) -> Result<(), IoError> {
-        self.open_file(operation, id)?.pending += 1;
+    fn acquire_file(&mut self, operation: &'static str, id: u64) -> Result<(), IoError> {
+        self.usable_file(operation, id)?.pending += 1;
         Ok(())
     }
 
-    /// The opposite of [`Self::use_file`].
-    fn release_file(&mut self, work: &SubmittedOp) {
-        let Some(file) = work.file() else { return };
+    /// Undoes [`Self::acquire_file`], and completes a pending close once the file has no operations left.
+    fn release_file(&mut self, op: &SubmittedOp) {
+        let Some(file) = op.file() else { return };
         let Some(entry) = self.files.get_mut(file) else { return };
         entry.pending -= 1;
         if entry.pending == 0 && entry.closing.is_some() {
@@ -142,46 +142,48 @@ impl UringIo {
         self.ring.unregister(file.target);
         drop(file.fd);
         if let Some(tag) = file.closing {
-            self.finish(tag, Ok(Output::Done));
+            self.complete(tag, Ok(Output::Done));
         }
     }
 
-    /// Queues a slot's entries, on the polled ring if that is the place for them.
-    pub(super) fn issue_file(&mut self, at: u32) {
+    /// Queues a slot's entries: on the polled ring for a durable write if there is one, and on the main ring otherwise.
+    pub(super) fn issue_file(&mut self, slot_index: u32) {
         if let Some(polled) = &mut self.polled
-            && let slot = self.slots.get(at)
-            && let SubmittedOp::Write { file, offset, data, durable: true, .. } = &slot.work
+            && let slot = self.slots.get(slot_index)
+            && let SubmittedOp::Write { file, offset, data, durable: true, .. } = &slot.op
         {
             let file = self.files.get(*file).expect("a file is not closed while an operation uses it");
-            slot.pieces.extend(data.iter().map(piece_of));
-            slot.awaited = 1;
-            // SAFETY: the slot owns the pieces and their memory, and is emptied only after the completion.
-            return unsafe { polled.write(u64::from(at) << 1, file.fd.as_raw_fd(), *offset, &slot.pieces) };
+            slot.iovecs.extend(data.iter().map(iovec_of));
+            slot.pending_completions = 1;
+            // SAFETY: the slot owns the iovecs and their memory, and is emptied only after the completion.
+            return unsafe {
+                polled.write(u64::from(slot_index) << 1, file.fd.as_raw_fd(), *offset, &slot.iovecs)
+            };
         }
-        self.issue_unpolled(at);
+        self.issue_unpolled(slot_index);
     }
 
     /// Queues a slot's entries on the main ring.
-    pub(super) fn issue_unpolled(&mut self, at: u32) {
-        let user_data = u64::from(at) << 1;
-        let slot = self.slots.get(at);
-        let target = slot.work.file().map_or(RingFd::plain(libc::AT_FDCWD), |file| {
+    pub(super) fn issue_unpolled(&mut self, slot_index: u32) {
+        let user_data = u64::from(slot_index) << 1;
+        let slot = self.slots.get(slot_index);
+        let target = slot.op.file().map_or(RingFd::unregistered(libc::AT_FDCWD), |file| {
             self.files.get(file).expect("a file is not closed while an operation uses it").target
         });
         let cwd = Fd(libc::AT_FDCWD);
-        let mut sync_behind = false;
-        let entry = match &mut slot.work {
+        let mut needs_linked_sync = false;
+        let entry = match &mut slot.op {
             SubmittedOp::Open { c_path, mode, .. } => opcode::OpenAt::new(cwd, c_path.as_ptr())
                 .flags(sys::open_flags(*mode) | libc::O_CLOEXEC)
                 .mode(sys::FILE_MODE)
                 .build(),
             SubmittedOp::Write { offset, data, durable, .. } => {
                 let dsync = *durable && self.sync == SyncMode::Dsync;
-                sync_behind = *durable && !dsync;
+                needs_linked_sync = *durable && !dsync;
                 let rw_flags = if dsync { libc::RWF_DSYNC } else { 0 };
                 let fd = target.fd();
-                let entry = if let [piece] = data.as_slice() {
-                    let (start, bytes) = (piece.as_ptr(), piece.len() as u32);
+                let entry = if let [buffer] = data.as_slice() {
+                    let (start, bytes) = (buffer.as_ptr(), buffer.len() as u32);
                     if self.registered.contains(&(start as usize)) {
                         opcode::WriteFixed::new(fd, start, bytes, REGISTERED_BUFFER)
                             .offset(*offset)
@@ -191,9 +193,9 @@ impl UringIo {
                         opcode::Write::new(fd, start, bytes).offset(*offset).rw_flags(rw_flags).build()
                     }
                 } else {
-                    slot.pieces.clear();
-                    slot.pieces.extend(data.iter().map(piece_of));
-                    opcode::Writev::new(fd, slot.pieces.as_ptr(), slot.pieces.len() as u32)
+                    slot.iovecs.clear();
+                    slot.iovecs.extend(data.iter().map(iovec_of));
+                    opcode::Writev::new(fd, slot.iovecs.as_ptr(), slot.iovecs.len() as u32)
                         .offset(*offset)
                         .rw_flags(rw_flags)
                         .build()
@@ -221,86 +223,87 @@ impl UringIo {
             }
             SubmittedOp::Remove { c_path, .. } => opcode::UnlinkAt::new(cwd, c_path.as_ptr()).build(),
             SubmittedOp::SyncDir { dir, .. } => opcode::Fsync::new(Fd(dir.as_raw_fd())).build(),
-            _ => unreachable!("a socket's work in a file's slot"),
+            _ => unreachable!("socket operation in a file slot"),
         };
         // SAFETY (both pushes): the entries point to memory that the slot owns, or to a buffer in it whose memory does
         // not move. The slot is emptied only when all its completions have been reaped.
-        if sync_behind {
-            slot.awaited = 2;
+        if needs_linked_sync {
+            slot.pending_completions = 2;
             let write = entry.user_data(user_data).flags(Flags::IO_LINK);
             let sync = fdatasync(target).user_data(user_data | 1);
             // SAFETY: see above.
             unsafe { self.ring.push(&[write, sync]) };
         } else {
-            slot.awaited = 1;
+            slot.pending_completions = 1;
             // SAFETY: see above.
             unsafe { self.ring.push(&[entry.user_data(user_data)]) };
         }
     }
 
-    /// Handles one completion of a file operation. `part` is 1 for the sync linked to a write.
-    pub(super) fn settle_file(&mut self, at: u32, part: u64, result: i32) {
-        let slot = self.slots.get(at);
-        match &mut slot.work {
-            SubmittedOp::Write { file, bytes, failed, .. } => {
+    /// Handles one completion of a file operation. `part` is 1 for the `fdatasync` linked to a write, and 0 otherwise.
+    pub(super) fn on_file_completion(&mut self, slot_index: u32, part: u64, result: i32) {
+        let slot = self.slots.get(slot_index);
+        match &mut slot.op {
+            SubmittedOp::Write { file, bytes, first_error, .. } => {
                 if result < 0 || (part == 0 && result as usize != *bytes) {
                     let path = self.files.get(*file).map_or(PathBuf::new(), |file| file.path.clone());
-                    // A failed or short write breaks the link chain, and its sync then reports only "cancelled".
+                    // A failed or short write breaks the link chain, and its `fdatasync` then reports only `ECANCELED`,
+                    // so keep the write's error.
                     if part == 0 {
-                        *failed = Some(write_error(&path, result, *bytes));
-                    } else if failed.is_none() {
-                        *failed = Some(file_error(-result, "sync", &path));
+                        *first_error = Some(write_error(&path, result, *bytes));
+                    } else if first_error.is_none() {
+                        *first_error = Some(file_error(-result, "sync", &path));
                     }
                 }
-                if slot.awaited > 0 {
+                if slot.pending_completions > 0 {
                     return;
                 }
             }
-            SubmittedOp::Read { file, offset, buffer, filled } if result > 0 && !self.leaving => {
-                let began = *filled;
+            SubmittedOp::Read { file, offset, buffer, filled } if result > 0 && !self.is_shutting_down => {
+                let attempt_start = *filled;
                 *filled += result as usize;
                 if *filled < buffer.len() {
                     let file =
                         self.files.get(*file).expect("a file is not closed while an operation uses it");
                     match sys::file_bytes(file.fd.as_raw_fd()) {
-                        Ok(bytes) => match read_on(*offset, began, *filled, bytes) {
-                            AfterShortRead::Ended => {}
-                            AfterShortRead::From(from) => {
-                                *filled = from;
-                                return self.issue_file(at);
+                        Ok(bytes) => match after_short_read(*offset, attempt_start, *filled, bytes) {
+                            AfterShortRead::Eof => {}
+                            AfterShortRead::ResumeAt(resume_at) => {
+                                *filled = resume_at;
+                                return self.issue_file(slot_index);
                             }
-                            AfterShortRead::Stuck => {
-                                return self.complete_file(at, -libc::EIO);
+                            AfterShortRead::NoProgress => {
+                                return self.complete_file(slot_index, -libc::EIO);
                             }
                         },
-                        Err(errno) => return self.complete_file(at, -errno),
+                        Err(errno) => return self.complete_file(slot_index, -errno),
                     }
                 }
             }
             _ => {}
         }
-        self.complete_file(at, result);
+        self.complete_file(slot_index, result);
     }
 
-    fn complete_file(&mut self, at: u32, result: i32) {
-        let (tag, work) = self.vacate(at);
-        let done = |operation, path: &PathBuf| {
+    fn complete_file(&mut self, slot_index: u32, result: i32) {
+        let (tag, op) = self.release_slot(slot_index);
+        let to_output = |operation, path: &PathBuf| {
             if result < 0 { Err(file_error(-result, operation, path)) } else { Ok(Output::Done) }
         };
         let path_of = |io: &UringIo, id| io.files.get(id).map_or(PathBuf::new(), |file| file.path.clone());
-        let outcome = match &work {
+        let outcome = match &op {
             SubmittedOp::Open { path, .. } => {
                 if result < 0 {
                     Err(file_error(-result, "open", path))
                 } else {
                     // SAFETY: the descriptor is new and has no other owner.
-                    self.opened(path, unsafe { OwnedFd::from_raw_fd(result) })
+                    self.on_file_opened(path, unsafe { OwnedFd::from_raw_fd(result) })
                 }
             }
             SubmittedOp::Rename { from, to, .. } => {
-                let renamed = done("rename", from);
+                let renamed = to_output("rename", from);
                 if renamed.is_ok() {
-                    // Errors about an open file must use its new name.
+                    // Update the stored path, so that later errors about an open file use its new name.
                     for file in self.files.values_mut().filter(|file| file.path == *from) {
                         file.path.clone_from(to);
                     }
@@ -310,9 +313,9 @@ impl UringIo {
             SubmittedOp::Remove { path, .. } if result == -libc::EISDIR => {
                 crate::directory::remove(path).map(|()| Output::Done)
             }
-            SubmittedOp::Remove { path, .. } => done("remove", path),
-            SubmittedOp::SyncDir { path, .. } => done("sync directory", path),
-            SubmittedOp::Write { failed, .. } => failed.clone().map_or(Ok(Output::Done), Err),
+            SubmittedOp::Remove { path, .. } => to_output("remove", path),
+            SubmittedOp::SyncDir { path, .. } => to_output("sync directory", path),
+            SubmittedOp::Write { first_error: failed, .. } => failed.clone().map_or(Ok(Output::Done), Err),
             SubmittedOp::Sync { file } => {
                 if result < 0 {
                     Err(file_error(-result, "sync", &path_of(self, *file)))
@@ -320,32 +323,33 @@ impl UringIo {
                     Ok(Output::Done)
                 }
             }
-            SubmittedOp::Allocate { file, .. } => done("allocate", &path_of(self, *file)),
+            SubmittedOp::Allocate { file, .. } => to_output("allocate", &path_of(self, *file)),
             SubmittedOp::Read { file, .. } if result < 0 => {
                 Err(file_error(-result, "read", &path_of(self, *file)))
             }
             SubmittedOp::Read { .. } => Ok(Output::Done), // replaced below, where the buffer can be moved
-            _ => unreachable!("a socket's work in a file's slot"),
+            _ => unreachable!("socket operation in a file slot"),
         };
-        self.release_file(&work);
-        let outcome = match (outcome, work) {
+        self.release_file(&op);
+        let outcome = match (outcome, op) {
             (Ok(_), SubmittedOp::Read { buffer, filled, .. }) => Ok(Output::Read { buffer, bytes: filled }),
             (outcome, _) => outcome,
         };
-        self.finish(tag, outcome);
+        self.complete(tag, outcome);
     }
 
-    fn opened(&mut self, path: &Path, fd: OwnedFd) -> Result<Output, IoError> {
-        let refuse = |errno| file_error(errno, "open", path);
-        let bytes = sys::prepare_file(fd.as_raw_fd(), path, &mut self.told_of_buffering).map_err(refuse)?;
-        let target = RingFd::plain(fd.as_raw_fd());
+    fn on_file_opened(&mut self, path: &Path, fd: OwnedFd) -> Result<Output, IoError> {
+        let to_error = |errno| file_error(errno, "open", path);
+        let bytes =
+            sys::prepare_file(fd.as_raw_fd(), path, &mut self.warned_no_direct_io).map_err(to_error)?;
+        let target = RingFd::unregistered(fd.as_raw_fd());
         let file = File { fd, target, path: path.to_path_buf(), pending: 0, closing: None };
         let Ok(id) = self.files.insert(file) else {
             return Err(misuse("open", path.display(), "too many open files"));
         };
         let ring: &Ring = &self.ring;
         if let Some(file) = self.files.get_mut(id) {
-            file.target = ring.register(place(id), file.fd.as_raw_fd());
+            file.target = ring.register(slot_of(id), file.fd.as_raw_fd());
         }
         Ok(Output::Opened { file: FileId(id), bytes })
     }

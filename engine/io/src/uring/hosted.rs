@@ -1,4 +1,5 @@
-//! The back-end over io_uring inside a guest. The ring signals the host's eventfd, also for deferred task work.
+//! The io_uring backend inside a `Guest`, which runs on an application's event loop (the *host*). The ring signals the
+//! eventfd that the host watches, both for completions and for deferred task work.
 
 use super::UringIo;
 use crate::guest::HostedBackEnd;
@@ -7,30 +8,30 @@ use crate::{BackEndError, IoOptions};
 use tidelog_types::Monotonic;
 
 impl UringIo {
-    /// Opens a ring for a guest whose host watches `bell`.
-    pub(crate) fn open_hosted(options: &IoOptions, bell: &WakeFd) -> Result<UringIo, BackEndError> {
+    /// Opens a ring for a guest whose host watches `wake_fd`.
+    pub(crate) fn open_hosted(options: &IoOptions, wake_fd: &WakeFd) -> Result<UringIo, BackEndError> {
         let mut io = UringIo::open(options)?;
-        io.ring.signal(bell.fd()).map_err(|error| BackEndError::System {
-            what: "registering an eventfd with io_uring",
+        io.ring.register_eventfd(wake_fd.fd()).map_err(|error| BackEndError::System {
+            operation: "registering an eventfd with io_uring",
             message: error.to_string(),
         })?;
-        io.bell.redirect(bell.waker());
-        // The pauses of the thread are the host's decision.
-        io.rested = Monotonic(u64::MAX);
+        io.wake_fd.redirect(wake_fd.waker());
+        // Disable the periodic pause, because the host decides when its thread sleeps.
+        io.last_pause = Monotonic(u64::MAX);
         Ok(io)
     }
 }
 
 impl HostedBackEnd for UringIo {
-    fn is_quiet(&mut self) -> bool {
-        self.ready.is_empty() && self.ring.is_quiet()
+    fn is_idle(&mut self) -> bool {
+        self.ready.is_empty() && self.ring.is_idle()
     }
 
     fn quiet_completions(&self) -> usize {
         self.quiet.returned()
     }
 
-    fn leave(&mut self) -> Option<Monotonic> {
+    fn poll_shutdown(&mut self) -> Option<Monotonic> {
         self.advance_shutdown()
     }
 }

@@ -1,33 +1,32 @@
-//! The back-end over io_uring: one ring for the disk and the sockets of a shard's thread.
+//! The io_uring backend: one ring serves both the disk and the sockets of a shard's thread.
 //!
-//! Every operation that may block goes through the ring, with two exceptions. Directories are listed and created during
-//! submission, because this happens only when a shard opens. Free space and host names are queried on other threads. A
-//! poll submits everything that was queued since the last one, and enters the kernel at most once if there is nothing
-//! to wait for.
+//! Every operation that may block goes through the ring, with two exceptions. Directories are listed and created
+//! synchronously during submission, because that happens only when a shard opens. Free space and host names are queried
+//! on other threads. A poll submits everything that was queued since the previous poll, and enters the kernel at most
+//! once if there is nothing to wait for.
 //!
-//! **Ownership.** From submission to completion, an operation and its buffers are in a slot with a fixed
-//! address. When the back-end is dropped, it ends the pending operations of its sockets, waits until the
-//! kernel has finished with every slot, and then frees them. If a device takes too long, the slots are
-//! leaked, because the kernel may still write into their buffers. The buffers of a zero-copy send outlast its slot
-//! (`loans`).
+//! **Ownership.** From submission to completion, an operation and its buffers live in a slot at a fixed address. When
+//! the backend is dropped, it cancels the pending socket operations, waits until the kernel has finished with every
+//! slot, and then frees the slots. If a device takes too long, the slots are leaked, because the kernel may still write
+//! into their buffers. The buffers of a zero-copy send outlive its slot (see the `zero_copy` module).
 //!
-//! The back-end must be used and dropped on the thread that opened it.
+//! The backend must be used and dropped on the thread that opened it.
 
-mod attempts;
 mod files;
 mod hosted;
-mod leaving;
-mod loans;
+mod inline_sends;
 mod polled;
 mod ring;
+mod shutdown;
 mod slots;
 mod sockets;
+mod zero_copy;
 
-use crate::capabilities::{Capabilities, SwitchedOff};
-use crate::guest::system;
+use crate::capabilities::{Capabilities, DisabledFeature};
+use crate::guest::system_error;
 use crate::resolver::Resolver;
 use crate::space::{SpaceQuery, ignore_sigxfsz};
-use crate::spin::{self, SpinPolicy, UNTIMED};
+use crate::spin::{self, SpinPolicy, TIMER_WAIT_MIN};
 use crate::sys::{self, Entropy};
 use crate::table::HandleTable;
 use crate::waking::WakeFd;
@@ -36,14 +35,13 @@ use crate::{
     QuietSends,
 };
 use crate::{FileId, IoClass, IoTag, SharedFile, SyncMode, Wait, Waker};
-use attempts::Attempts;
 use core::time::Duration;
 use files::File;
+use inline_sends::InlineSends;
 use io_uring::{opcode, types};
-use leaving::RingShutdown;
-use loans::{LOANS_MAX, Loans};
 use polled::PolledRing;
 use ring::{KernelWait, Ring};
+use shutdown::RingShutdown;
 use slots::{OpSlots, SubmittedOp};
 use sockets::{Conn, Listener};
 use std::collections::VecDeque;
@@ -51,43 +49,46 @@ use std::mem;
 use std::ops::Range;
 use std::path::PathBuf;
 use tidelog_types::{Clock, Monotonic};
+use zero_copy::{ZERO_COPY_SENDS_MAX, ZeroCopySends};
 
-/// User data of the wake-up read, and of cancellations. Slots, attempts and loans have smaller numbers.
-const BELL: u64 = u64::MAX;
+/// The user data of the wake-up eventfd read, and of cancellations. Slots, inline sends and zero-copy sends use smaller
+/// values.
+const WAKE_FD_READ: u64 = u64::MAX;
 const CANCELLATION: u64 = u64::MAX - 1;
 
-/// The thread pauses for `REST` after `SLEEPLESS` without a pause. The limit is `SLEEPLESS_SLOW` instead once file
-/// operations have been in flight for that long.
-const SLEEPLESS: Duration = Duration::from_millis(100);
-const SLEEPLESS_SLOW: Duration = Duration::from_millis(10);
-const REST: Duration = Duration::from_micros(100);
-/// Replaces the token of an operation that was failed before the kernel had finished it.
-const ANSWERED: IoTag = IoTag { class: IoClass::Other, value: u64::MAX };
+/// To avoid starving kernel workers, the thread pauses for `PAUSE` after it has run for `PAUSE_INTERVAL` without one.
+/// Once file operations have been in flight for `PAUSE_INTERVAL_SLOW_IO`, that shorter interval applies instead.
+const PAUSE_INTERVAL: Duration = Duration::from_millis(100);
+const PAUSE_INTERVAL_SLOW_IO: Duration = Duration::from_millis(10);
+const PAUSE: Duration = Duration::from_micros(100);
+/// Replaces the tag of an operation that was reported as failed before the kernel finished it, so that its real
+/// completion is discarded.
+const ALREADY_FAILED: IoTag = IoTag { class: IoClass::Other, value: u64::MAX };
 
 /// The event that ended a busy-poll.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SpinOutcome {
     WakeUp,
     Completion,
-    Nothing,
+    TimedOut,
 }
 
-/// The I/O back-end over io_uring.
+/// The I/O backend that uses io_uring.
 pub struct UringIo {
-    // Dropped first, so that nothing is freed that the ring may still refer to.
+    // Declared first so that it is dropped first, before any memory that the ring may still refer to.
     ring: Ring,
-    /// The ring for durable writes, if they are polled.
+    /// The second ring, for durable writes, if polled I/O is enabled.
     polled: Option<PolledRing>,
     slots: OpSlots,
-    loans: Loans,
-    attempts: Attempts,
-    /// Eight bytes that the wake-up read fills. Never read.
-    bell_word: Box<u64>,
-    bell_armed: bool,
-    bell: WakeFd,
-    /// The polling scores for waits without and with file operations in flight.
-    idle: SpinPolicy,
-    writing: SpinPolicy,
+    zero_copy_sends: ZeroCopySends,
+    inline_sends: InlineSends,
+    /// The destination of the wake-up eventfd read. Its value is never used.
+    wake_fd_buffer: Box<u64>,
+    wake_fd_armed: bool,
+    wake_fd: WakeFd,
+    /// The spin policies for waits without and with file operations in flight.
+    idle_spin: SpinPolicy,
+    file_io_spin: SpinPolicy,
     options: IoOptions,
     sync: SyncMode,
     files: HandleTable<File>,
@@ -98,50 +99,51 @@ pub struct UringIo {
     backlog: VecDeque<(IoTag, SubmittedOp)>,
     socket_operations: usize,
     /// Connects and accepts in flight.
-    dials: usize,
+    pending_connects: usize,
     ready: Vec<Completion>,
     quiet: QuietSends,
     clock: Clock,
     /// The time of the thread's last pause.
-    rested: Monotonic,
-    /// The time since which file operations have been in flight without a gap.
+    last_pause: Monotonic,
+    /// The time since which file operations have been continuously in flight.
     busy_since: Monotonic,
     entropy: Entropy,
     pool: BufferPool,
-    /// Addresses of the registered memory.
+    /// The address range of the registered memory.
     registered: Range<usize>,
     capabilities: Capabilities,
-    asking: SpaceQuery,
+    space_query: SpaceQuery,
     resolver: Resolver,
-    told_of_buffering: bool,
-    leaving: bool,
-    farewell: RingShutdown,
+    warned_no_direct_io: bool,
+    is_shutting_down: bool,
+    shutdown_state: RingShutdown,
 }
 
 impl UringIo {
     /// Opens a ring for the calling thread.
     ///
     /// # Errors
-    /// If the kernel refuses, with the reason and what to do about it.
+    /// If the kernel rejects the ring. The error gives the reason and how to fix it.
     pub fn open(options: &IoOptions) -> Result<UringIo, BackEndError> {
-        let io = UringIo::open_silently(options)?;
-        for off in &io.capabilities.switched_off {
-            tracing::info!(what = off.what, why = %off.why, "io_uring: done without");
+        let io = UringIo::open_without_logging(options)?;
+        for feature in &io.capabilities.disabled_features {
+            tracing::info!(what = feature.name, why = %feature.reason, "io_uring: feature is unavailable");
         }
         Ok(io)
     }
 
-    pub(crate) fn open_silently(options: &IoOptions) -> Result<UringIo, BackEndError> {
+    pub(crate) fn open_without_logging(options: &IoOptions) -> Result<UringIo, BackEndError> {
         if let Err(errno) = sys::raise_descriptor_limit() {
-            tracing::debug!(errno, "the limit on descriptors stays as it is");
+            tracing::debug!(errno, "cannot raise the file descriptor limit");
         }
         ignore_sigxfsz();
         let file_slots = usize::from(options.file_operations_max.max(1));
         let slots = file_slots + options.socket_operations_max();
-        // A durable write may take two entries; the wake-up read takes one; a loan awaits a further completion.
-        let entries = slots + file_slots + 1 + usize::from(LOANS_MAX);
-        let (ring, mut features, mut switched_off) = Ring::open(entries, options)?;
-        let arena = ring.register_arena(options.registered_bytes, &mut switched_off);
+        // A durable write may take two entries, the wake-up read takes one, and each zero-copy send produces an extra
+        // completion.
+        let entries = slots + file_slots + 1 + usize::from(ZERO_COPY_SENDS_MAX);
+        let (ring, mut features, mut disabled_features) = Ring::open(entries, options)?;
+        let arena = ring.register_arena(options.registered_bytes, &mut disabled_features);
         let mut registered = 0..0;
         let pool = match arena {
             Some(arena) => {
@@ -153,11 +155,12 @@ impl UringIo {
             }
             None => BufferPool::new(options.pool_idle_bytes),
         };
-        let bell = WakeFd::new(0).map_err(system("eventfd"))?;
+        let wake_fd = WakeFd::new(0).map_err(system_error("eventfd"))?;
         let sync = options.sync.resolved();
         let polled = (options.polled && sync == SyncMode::Dsync).then(|| PolledRing::open(file_slots));
         let polled = polled.transpose().unwrap_or_else(|error| {
-            switched_off.push(SwitchedOff { what: SwitchedOff::POLLED, why: error.to_string() });
+            disabled_features
+                .push(DisabledFeature { name: DisabledFeature::POLLED, reason: error.to_string() });
             None
         });
         features.polled = polled.is_some();
@@ -165,14 +168,14 @@ impl UringIo {
             ring,
             polled,
             slots: OpSlots::new(slots),
-            loans: Loans::new(features.zero_copy_sends),
-            // Both came with Linux 6.1, and only the operation can be probed.
-            attempts: Attempts::new(features.zero_copy_sends),
-            bell_word: Box::new(0),
-            bell_armed: false,
-            bell,
-            idle: SpinPolicy::new(options.spin),
-            writing: SpinPolicy::new(options.spin),
+            zero_copy_sends: ZeroCopySends::new(features.zero_copy_sends),
+            // Inline sends and zero-copy sends both need Linux 6.1, but only the zero-copy opcode can be probed.
+            inline_sends: InlineSends::new(features.zero_copy_sends),
+            wake_fd_buffer: Box::new(0),
+            wake_fd_armed: false,
+            wake_fd,
+            idle_spin: SpinPolicy::new(options.spin),
+            file_io_spin: SpinPolicy::new(options.spin),
             sync,
             files: HandleTable::new(options.files_max),
             conns: HandleTable::new(options.connections_max),
@@ -180,59 +183,71 @@ impl UringIo {
             file_operations: 0,
             backlog: VecDeque::new(),
             socket_operations: 0,
-            dials: 0,
+            pending_connects: 0,
             ready: Vec::new(),
             quiet: QuietSends::default(),
             clock: sys::clock(),
-            rested: Monotonic::default(),
+            last_pause: Monotonic::default(),
             busy_since: Monotonic::default(),
             entropy: Entropy::new(),
             pool,
             registered,
-            capabilities: Capabilities { back_end: BackEnd::Uring, ring: Some(features), sync, switched_off },
-            asking: SpaceQuery::default(),
+            capabilities: Capabilities {
+                back_end: BackEnd::Uring,
+                ring: Some(features),
+                sync,
+                disabled_features,
+            },
+            space_query: SpaceQuery::default(),
             resolver: Resolver::default(),
-            told_of_buffering: false,
-            leaving: false,
-            farewell: RingShutdown::NotBegun,
+            warned_no_direct_io: false,
+            is_shutting_down: false,
+            shutdown_state: RingShutdown::NotStarted,
             options: options.clone(),
         })
     }
 
-    /// The features that this back-end detected, and those that are switched off.
+    /// The features that this backend uses, and those that are disabled.
     pub fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
 
-    /// Whether the kernel has lacked memory for submissions for longer than a write may wait.
-    fn is_starved(&self) -> bool {
-        self.ring.refused_for() >= self.options.starved_max
-            || self.polled.as_ref().is_some_and(|polled| polled.refused_for() >= self.options.starved_max)
+    /// Whether the kernel has been out of memory for submissions for longer than a write may wait.
+    fn is_out_of_memory(&self) -> bool {
+        self.ring.out_of_memory_for() >= self.options.out_of_memory_timeout
+            || self
+                .polled
+                .as_ref()
+                .is_some_and(|polled| polled.out_of_memory_for() >= self.options.out_of_memory_timeout)
     }
 
-    /// Fails the writes and syncs in flight. Their outcome is unknown, as after any failed write. Their memory stays in
-    /// place until the kernel has finished with it, and their late completions are discarded.
+    /// Fails the writes and fsyncs in flight. Their outcome is unknown, as after any failed write. Their memory stays
+    /// in place until the kernel has finished with it, and their late completions are discarded.
     fn fail_writes(&mut self) {
-        let failed = self.slots.occupied().filter_map(|(at, slot)| match slot.work {
-            SubmittedOp::Write { file, .. } if slot.tag != ANSWERED => Some((at, "write", file)),
-            SubmittedOp::Sync { file } if slot.tag != ANSWERED => Some((at, "sync", file)),
+        let failed = self.slots.occupied().filter_map(|(slot_index, slot)| match slot.op {
+            SubmittedOp::Write { file, .. } if slot.tag != ALREADY_FAILED => {
+                Some((slot_index, "write", file))
+            }
+            SubmittedOp::Sync { file } if slot.tag != ALREADY_FAILED => Some((slot_index, "sync", file)),
             _ => None,
         });
-        for (at, operation, file) in failed.collect::<Vec<_>>() {
-            let tag = mem::replace(&mut self.slots.get(at).tag, ANSWERED);
-            self.ready.push(Completion { tag, result: Err(self.starved(operation, file)) });
+        for (slot_index, operation, file) in failed.collect::<Vec<_>>() {
+            let tag = mem::replace(&mut self.slots.get(slot_index).tag, ALREADY_FAILED);
+            self.ready.push(Completion { tag, result: Err(self.out_of_memory_error(operation, file)) });
         }
     }
 
-    fn starved(&self, operation: &'static str, file: u64) -> IoError {
+    fn out_of_memory_error(&self, operation: &'static str, file: u64) -> IoError {
         let path = self.files.get(file).map_or(PathBuf::new(), |file| file.path.clone());
-        let message =
-            format!("the kernel has had no memory for io_uring_enter for {:?}", self.options.starved_max);
+        let message = format!(
+            "the kernel has had no memory for io_uring_enter for {:?}",
+            self.options.out_of_memory_timeout
+        );
         IoError { kind: IoErrorKind::Device, operation, subject: path.display().to_string(), message }
     }
 
-    fn finish(&mut self, tag: IoTag, result: Result<Output, IoError>) {
-        if tag == ANSWERED {
+    fn complete(&mut self, tag: IoTag, result: Result<Output, IoError>) {
+        if tag == ALREADY_FAILED {
             return;
         }
         self.ready.push(Completion { tag, result });
@@ -252,210 +267,216 @@ impl UringIo {
 
     fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         match op {
-            Op::Space { path } => self.asking.begin(tag, path, self.bell.waker()),
-            _ if op.is_of_socket() => self.begin_socket(tag, op),
+            Op::Space { path } => self.space_query.begin(tag, path, self.wake_fd.waker()),
+            _ if op.is_socket_op() => self.begin_socket(tag, op),
             _ => self.begin_file(tag, op),
         }
     }
 
-    /// Puts work into a slot and starts it. The caller has checked the limits.
-    fn start(&mut self, tag: IoTag, work: SubmittedOp) {
-        let of_files = work.is_of_files();
-        let at = self.slots.occupy(tag, work);
-        if of_files {
+    /// Puts an operation into a slot and queues its ring entries. The caller has already checked the limits.
+    fn start(&mut self, tag: IoTag, op: SubmittedOp) {
+        let is_file_op = op.is_file_op();
+        let slot_index = self.slots.occupy(tag, op);
+        if is_file_op {
             if self.file_operations == 0 {
                 self.busy_since = self.clock.now;
             }
             self.file_operations += 1;
-            self.issue_file(at);
+            self.issue_file(slot_index);
         } else {
             self.socket_operations += 1;
-            self.issue_socket(at);
+            self.issue_socket(slot_index);
         }
     }
 
     /// Frees a slot whose completions have all arrived, and starts the next queued file operation.
-    fn vacate(&mut self, at: u32) -> (IoTag, SubmittedOp) {
-        let (tag, work) = self.slots.release(at);
-        if work.is_of_files() {
+    fn release_slot(&mut self, slot_index: u32) -> (IoTag, SubmittedOp) {
+        let (tag, op) = self.slots.release(slot_index);
+        if op.is_file_op() {
             self.file_operations -= 1;
-            if !self.leaving
-                && let Some((tag, work)) = self.backlog.pop_front()
+            if !self.is_shutting_down
+                && let Some((tag, op)) = self.backlog.pop_front()
             {
-                self.start(tag, work);
+                self.start(tag, op);
             }
         } else {
             self.socket_operations -= 1;
         }
-        (tag, work)
+        (tag, op)
     }
 
-    /// Handles one completion of the ring.
-    fn settle(&mut self, user_data: u64, result: i32, flags: u32) {
+    /// Dispatches one completion queue entry by its user data.
+    fn on_completion(&mut self, user_data: u64, result: i32, flags: u32) {
         match user_data {
-            BELL => self.bell_armed = false,
+            WAKE_FD_READ => self.wake_fd_armed = false,
             CANCELLATION => {}
-            loan if Loans::is_loan(loan) => self.settle_loan(loan, result, flags),
-            attempt if Attempts::is_attempt(attempt) => {
-                let at = self.attempts.failed(attempt);
-                self.settle(u64::from(at) << 1, result, 0);
+            zero_copy if ZeroCopySends::is_zero_copy_send(zero_copy) => {
+                self.on_zero_copy_completion(zero_copy, result, flags)
+            }
+            inline if InlineSends::is_inline_send(inline) => {
+                let slot_index = self.inline_sends.take_failed(inline);
+                self.on_completion(u64::from(slot_index) << 1, result, 0);
             }
             slot => {
-                let (at, part) = ((slot >> 1) as u32, slot & 1);
-                let slot = self.slots.get(at);
-                assert!(slot.awaited > 0, "a completion belongs to an operation in flight");
-                slot.awaited -= 1;
-                if slot.work.is_of_files() {
-                    self.settle_file(at, part, result);
+                let (slot_index, part) = ((slot >> 1) as u32, slot & 1);
+                let slot = self.slots.get(slot_index);
+                assert!(slot.pending_completions > 0, "a completion belongs to an operation in flight");
+                slot.pending_completions -= 1;
+                if slot.op.is_file_op() {
+                    self.on_file_completion(slot_index, part, result);
                 } else {
-                    self.settle_socket(at, result);
+                    self.on_socket_completion(slot_index, result);
                 }
             }
         }
     }
 
-    fn settle_all(&mut self) {
+    fn reap_completions(&mut self) {
         let is_submitted = self.ring.is_submitted();
         let reaped = self.ring.reap();
         for entry in &reaped {
-            self.settle(entry.user_data(), entry.result(), entry.flags());
+            self.on_completion(entry.user_data(), entry.result(), entry.flags());
         }
-        self.ring.give_back(reaped);
-        while is_submitted && let Some((at, result)) = self.attempts.pop_succeeded() {
-            self.settle(u64::from(at) << 1, result, 0);
+        self.ring.recycle(reaped);
+        while is_submitted && let Some((slot_index, result)) = self.inline_sends.pop_succeeded() {
+            self.on_completion(u64::from(slot_index) << 1, result, 0);
         }
         if let Some(polled) = &mut self.polled {
             polled.poll_device();
-            self.settle_polled();
+            self.reap_polled_completions();
         }
     }
 
-    /// Handles the polled writes that have ended.
+    /// Handles the completions of polled writes.
     #[inline(never)]
-    fn settle_polled(&mut self) {
+    fn reap_polled_completions(&mut self) {
         while let Some((user_data, result)) = self.polled.as_mut().and_then(PolledRing::next_completion) {
             if polled::is_declined(result) {
                 self.issue_unpolled((user_data >> 1) as u32);
             } else {
-                self.settle(user_data, result, 0);
+                self.on_completion(user_data, result, 0);
             }
         }
     }
 
     /// Arms the eventfd read, so that a wake-up ends a wait.
     fn arm_wake_fd(&mut self) {
-        if self.bell_armed {
+        if self.wake_fd_armed {
             return;
         }
-        self.bell_armed = true;
-        let word: *mut u64 = &mut *self.bell_word;
-        let entry = opcode::Read::new(types::Fd(self.bell.fd()), word.cast(), size_of::<u64>() as u32)
+        self.wake_fd_armed = true;
+        let word: *mut u64 = &mut *self.wake_fd_buffer;
+        let entry = opcode::Read::new(types::Fd(self.wake_fd.fd()), word.cast(), size_of::<u64>() as u32)
             .build()
-            .user_data(BELL);
-        // SAFETY: the word is on the heap, has no other user, and outlives the read (see `leaving`).
+            .user_data(WAKE_FD_READ);
+        // SAFETY: the word is on the heap, has no other user, and outlives the read (see the `shutdown` module).
         unsafe { self.ring.push(&[entry]) };
     }
 
     /// Waits, possibly busy-polling first. Returns `true` if another thread woke this one.
     fn wait(&mut self, wait: Wait) -> bool {
-        match self.polled.as_ref().and_then(|polled| polled.shorten(remaining_wait(wait))) {
+        match self.polled.as_ref().and_then(|polled| polled.shorten_wait(remaining_wait(wait))) {
             Some(KernelWait::No) => {
                 self.ring.enter(KernelWait::No);
-                return self.bell.take_wakeup();
+                return self.wake_fd.take_wakeup();
             }
-            Some(stay) => return self.sleep(stay),
+            Some(kernel_wait) => return self.sleep(kernel_wait),
             None => {}
         }
-        let began = sys::monotonic();
-        let writing = self.file_operations > 0;
-        let look_until = match wait {
-            Wait::Briefly(until) if until.since(began) <= UNTIMED => Some(until),
-            // Requests can wait for the end of the write, and the kernel may need the core to get there.
-            _ if writing && !spin::is_eager(self.options.spin) => None,
-            Wait::Until(deadline) => self.spin_policy(writing).until(began).map(|until| until.min(deadline)),
-            _ => self.spin_policy(writing).until(began),
-        };
-        if let Some(until) = look_until {
-            let seen = self.look(until);
-            if !matches!(wait, Wait::Briefly(_)) {
-                self.spin_policy(writing).note_spin_result(seen != SpinOutcome::Nothing);
+        let start = sys::monotonic();
+        let has_file_io = self.file_operations > 0;
+        let spin_deadline = match wait {
+            Wait::Briefly(until) if until.since(start) <= TIMER_WAIT_MIN => Some(until),
+            // Do not spin during a write: new requests can wait until it completes, and the kernel may need this core
+            // to complete it.
+            _ if has_file_io && !spin::is_eager(self.options.spin) => None,
+            Wait::Until(deadline) => {
+                self.spin_policy(has_file_io).spin_deadline(start).map(|until| until.min(deadline))
             }
-            if seen != SpinOutcome::Nothing {
-                return seen == SpinOutcome::WakeUp;
+            _ => self.spin_policy(has_file_io).spin_deadline(start),
+        };
+        if let Some(until) = spin_deadline {
+            let outcome = self.busy_poll(until);
+            if !matches!(wait, Wait::Briefly(_)) {
+                self.spin_policy(has_file_io).record_spin(outcome != SpinOutcome::TimedOut);
+            }
+            if outcome != SpinOutcome::TimedOut {
+                return outcome == SpinOutcome::WakeUp;
             }
         }
         let woken = match remaining_wait(wait) {
             KernelWait::No => false,
-            stay => self.sleep(stay),
+            kernel_wait => self.sleep(kernel_wait),
         };
-        if look_until.is_none() {
-            let awaited = woken || (spin::is_eager(self.options.spin) && self.ring.has_completions());
-            self.spin_policy(writing).slept(sys::monotonic().since(began), awaited);
+        if spin_deadline.is_none() {
+            let worth_spinning_for =
+                woken || (spin::is_eager(self.options.spin) && self.ring.has_completions());
+            self.spin_policy(has_file_io).record_sleep(sys::monotonic().since(start), worth_spinning_for);
         }
         woken
     }
 
-    fn spin_policy(&mut self, writing: bool) -> &mut SpinPolicy {
-        if writing { &mut self.writing } else { &mut self.idle }
+    fn spin_policy(&mut self, has_file_io: bool) -> &mut SpinPolicy {
+        if has_file_io { &mut self.file_io_spin } else { &mut self.idle_spin }
     }
 
     /// Busy-polls until a wake-up, a completion or the deadline.
-    fn look(&mut self, until: Monotonic) -> SpinOutcome {
+    fn busy_poll(&mut self, deadline: Monotonic) -> SpinOutcome {
         self.ring.enter(KernelWait::No);
         loop {
-            if self.bell.take_wakeup() {
+            if self.wake_fd.take_wakeup() {
                 return SpinOutcome::WakeUp;
             }
-            if self.ring.has_news() {
+            if self.ring.has_pending_events() {
                 return SpinOutcome::Completion;
             }
-            if sys::monotonic() >= until {
-                return SpinOutcome::Nothing;
+            if sys::monotonic() >= deadline {
+                return SpinOutcome::TimedOut;
             }
             spin::relax();
         }
     }
 
-    /// Yields the core briefly if this thread has not slept for a long time. A durable write ends on a kernel worker
-    /// that is bound to a core. If this thread and another wake each other without a pause (reads served from memory in
-    /// a closed loop), that worker was seen to starve for as long as they went on, whichever thread had issued the
-    /// write (Linux 6.18). A sleep that is short or ended by a wake-up does not count as a pause, because the other
-    /// thread ran meanwhile.
-    fn rest(&mut self) {
+    /// Yields the core briefly if this thread has not slept for a long time. A durable write is completed by a kernel
+    /// worker that is bound to a core. If this thread and another keep waking each other without a pause (for example
+    /// with reads served from memory in a closed loop), that worker was observed to starve for as long as they
+    /// continued, whichever thread had issued the write (Linux 6.18). A sleep that is short or is ended by a wake-up
+    /// does not count as a pause, because the other thread ran in the meantime.
+    fn pause_if_due(&mut self) {
         let now = self.clock.now;
-        let slow = self.file_operations > 0 && now.since(self.busy_since) >= SLEEPLESS_SLOW;
-        let sleepless = if slow { SLEEPLESS_SLOW } else { SLEEPLESS };
-        if now.since(self.rested) >= sleepless {
+        let is_io_slow = self.file_operations > 0 && now.since(self.busy_since) >= PAUSE_INTERVAL_SLOW_IO;
+        let interval = if is_io_slow { PAUSE_INTERVAL_SLOW_IO } else { PAUSE_INTERVAL };
+        if now.since(self.last_pause) >= interval {
             self.ring.enter(KernelWait::No);
-            sys::pause(REST);
-            self.rested = sys::monotonic();
+            sys::pause(PAUSE);
+            self.last_pause = sys::monotonic();
         }
     }
 
     /// Sleeps in the kernel. Returns `true` if another thread woke this one.
-    fn sleep(&mut self, stay: KernelWait) -> bool {
+    fn sleep(&mut self, kernel_wait: KernelWait) -> bool {
         self.arm_wake_fd();
-        if !self.bell.begin_sleep() {
+        if !self.wake_fd.begin_sleep() {
             self.ring.enter(KernelWait::No);
             return true;
         }
-        let began = sys::monotonic();
-        self.ring.enter(stay);
-        let (woken, now) = (self.bell.end_sleep(), sys::monotonic());
-        if !woken && now.since(began) >= REST {
-            self.rested = now;
+        let start = sys::monotonic();
+        self.ring.enter(kernel_wait);
+        let (woken, now) = (self.wake_fd.end_sleep(), sys::monotonic());
+        if !woken && now.since(start) >= PAUSE {
+            self.last_pause = now;
         }
         woken
     }
 }
 
-/// The remaining time of `wait`.
+/// Converts `wait` to the time that remains until its deadline.
 fn remaining_wait(wait: Wait) -> KernelWait {
     match wait {
         Wait::No => KernelWait::No,
         Wait::Until(deadline) | Wait::Briefly(deadline) => match deadline.since(sys::monotonic()) {
             Duration::ZERO => KernelWait::No,
-            left => KernelWait::AtMost(left),
+            remaining => KernelWait::AtMost(remaining),
         },
         Wait::Forever => KernelWait::Forever,
     }
@@ -464,41 +485,43 @@ fn remaining_wait(wait: Wait) -> KernelWait {
 impl Io for UringIo {
     fn submit(&mut self, tag: IoTag, op: Op) {
         if let Err(error) = self.begin(tag, op) {
-            self.finish(tag, Err(error));
+            self.complete(tag, Err(error));
         }
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        self.rest();
-        let mut woken = self.bell.take_wakeup();
+        self.pause_if_due();
+        let mut woken = self.wake_fd.take_wakeup();
         loop {
-            let stay = remaining_wait(wait);
+            let kernel_wait = remaining_wait(wait);
             let idle = !self.quiet.ends_wait(self.ready.len()) && !woken && !self.ring.has_completions();
-            let waits = idle && !self.attempts.is_overdue() && !matches!(stay, KernelWait::No);
-            if waits {
+            let should_wait =
+                idle && !self.inline_sends.is_overdue() && !matches!(kernel_wait, KernelWait::No);
+            if should_wait {
                 woken = self.wait(wait);
             } else {
                 self.ring.enter(KernelWait::No);
             }
             if woken && self.ring.has_deferred() {
-                // A wait posts only the completion that ends it. Writers must get their answers before new requests are encoded.
+                // A wait posts only the completion that ends it, so enter again to get the deferred ones. Writers must
+                // get their responses before new requests are encoded.
                 self.ring.enter(KernelWait::No);
             }
-            self.settle_all();
-            if self.is_starved() {
+            self.reap_completions();
+            if self.is_out_of_memory() {
                 self.fail_writes();
             }
-            self.asking.answers(&mut self.ready);
+            self.space_query.take_completion(&mut self.ready);
             if !self.resolver.is_idle() {
                 self.poll_resolver();
             }
-            if self.quiet.ends_wait(self.ready.len()) || woken || matches!(stay, KernelWait::No) {
+            if self.quiet.ends_wait(self.ready.len()) || woken || matches!(kernel_wait, KernelWait::No) {
                 break;
             }
         }
         self.clock = sys::clock();
         self.quiet.end_poll();
-        self.attempts.end_poll();
+        self.inline_sends.end_poll();
         let count = self.ready.len();
         out.append(&mut self.ready);
         count
@@ -508,16 +531,16 @@ impl Io for UringIo {
         self.clock
     }
 
-    fn moment(&self) -> Monotonic {
+    fn precise_now(&self) -> Monotonic {
         sys::monotonic()
     }
 
-    fn is_abandoned(&self, conn: ConnId) -> bool {
-        self.is_conn_abandoned(conn)
+    fn is_peer_closed(&self, conn: ConnId) -> bool {
+        self.is_conn_peer_closed(conn)
     }
 
     fn limit_unsent(&self, conn: ConnId, bytes: u32) {
-        self.limit_unsent_of(conn, bytes);
+        self.limit_conn_unsent(conn, bytes);
     }
 
     fn random(&mut self) -> u64 {
@@ -533,10 +556,10 @@ impl Io for UringIo {
     }
 
     fn waker(&self) -> Waker {
-        self.bell.waker()
+        self.wake_fd.waker()
     }
 
-    fn end(&mut self) -> bool {
+    fn shutdown(&mut self) -> bool {
         self.wait_for_kernel()
     }
 }

@@ -1,11 +1,12 @@
-//! The ring itself, set up with the best features that the kernel has, and entered once for each poll.
+//! A wrapper around the io_uring instance. It is set up with the best features that the kernel supports, and entered
+//! once per poll.
 //!
-//! The submission queue has room for all operations that can be in flight, and the completion queue for twice
-//! as many. So neither can overflow.
+//! The submission queue has room for all operations that can be in flight, and the completion queue for twice as many,
+//! so neither can overflow.
 
 use crate::arena::Arena;
-use crate::capabilities::{RingFeatures, SwitchedOff};
-use crate::guest::system;
+use crate::capabilities::{DisabledFeature, RingFeatures};
+use crate::guest::system_error;
 use crate::sys::{self, Errno};
 use crate::{BackEndError, IoOptions, TaskWork};
 use core::time::Duration;
@@ -19,8 +20,8 @@ use tidelog_types::Monotonic;
 /// The maximum number of kernel worker threads for operations that would block.
 const WORKERS_MAX: u32 = 4;
 
-/// Operations without which this back-end cannot work.
-const NEEDED: &[(&str, u8)] = &[
+/// The opcodes that this backend requires.
+const REQUIRED_OPCODES: &[(&str, u8)] = &[
     ("read", opcode::Read::CODE),
     ("write", opcode::Write::CODE),
     ("writev", opcode::Writev::CODE),
@@ -37,12 +38,12 @@ const NEEDED: &[(&str, u8)] = &[
     ("async_cancel", opcode::AsyncCancel::CODE),
 ];
 
-/// The first and the longest delay before a submission is retried when the kernel has no memory for it.
-const BACK_OFF_MIN: Duration = Duration::from_millis(1);
-const BACK_OFF_MAX: Duration = Duration::from_millis(50);
+/// The minimum and maximum delay before a submission is retried when the kernel is out of memory.
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// Maximum entries of a ring.
 const ENTRIES_MAX: usize = 1 << 15;
-const UNKNOWN: &str = "this kernel does not know it";
+const UNSUPPORTED_REASON: &str = "this kernel does not know it";
 
 /// A file descriptor as operations address it: by its number, or by its index in the registered table.
 #[derive(Clone, Copy)]
@@ -52,11 +53,11 @@ pub(super) struct RingFd {
 }
 
 impl RingFd {
-    pub(super) fn plain(fd: RawFd) -> RingFd {
+    pub(super) fn unregistered(fd: RawFd) -> RingFd {
         RingFd { number: fd, flags: Flags::empty() }
     }
 
-    /// The descriptor for an entry, which must also get [`RingFd::flags`].
+    /// The descriptor to put in an entry. The entry must also be given [`RingFd::flags`].
     pub(super) fn fd(self) -> Fd {
         Fd(self.number)
     }
@@ -79,42 +80,46 @@ pub(super) struct Ring {
     ring: IoUring,
     registered_files: usize,
     reaped: Vec<cqueue::Entry>,
-    /// The time of the first of the current out-of-memory refusals, and their number.
-    refused: Option<(Monotonic, u32)>,
-    /// Whether [`Ring::is_quiet`] has switched the signal of the eventfd on.
+    /// While submissions fail because the kernel is out of memory: the time of the first failure, and the number of
+    /// failures.
+    out_of_memory: Option<(Monotonic, u32)>,
+    /// Whether [`Ring::is_idle`] has enabled eventfd notifications.
     is_signalling: bool,
 }
 
 impl Ring {
     fn new(ring: IoUring, registered_files: usize) -> Ring {
-        Ring { ring, registered_files, reaped: Vec::new(), refused: None, is_signalling: false }
+        Ring { ring, registered_files, reaped: Vec::new(), out_of_memory: None, is_signalling: false }
     }
 
-    /// A ring with room for `entries` entries at once, and twice as many completions.
+    /// Opens a ring with room for `entries` submission entries, and twice as many completions.
     pub(super) fn open(
         entries: usize,
         options: &IoOptions,
-    ) -> Result<(Ring, RingFeatures, Vec<SwitchedOff>), BackEndError> {
+    ) -> Result<(Ring, RingFeatures, Vec<DisabledFeature>), BackEndError> {
         let entries = entries.next_power_of_two();
         if entries > ENTRIES_MAX {
             return Err(BackEndError::Options {
-                what: format!(
+                message: format!(
                     "a ring of {entries} entries is needed, {ENTRIES_MAX} are possible: fewer connections"
                 ),
             });
         }
-        let mut off = Vec::new();
-        let (ring, task_work) = build(entries as u32, options.task_work, &mut off)?;
+        let mut disabled = Vec::new();
+        let (ring, task_work) = build(entries as u32, options.task_work, &mut disabled)?;
         let zero_copy_sends = check_operations(&ring)?.is_supported(opcode::SendMsgZc::CODE);
         if !zero_copy_sends {
-            off.push(SwitchedOff { what: "zero-copy sends (Linux 6.1)", why: UNKNOWN.into() });
+            disabled.push(DisabledFeature {
+                name: "zero-copy sends (Linux 6.1)",
+                reason: UNSUPPORTED_REASON.into(),
+            });
         }
 
-        let wanted = usize::from(options.files_max);
-        let registered_files = match ring.submitter().register_files_sparse(wanted as u32) {
-            Ok(()) => wanted,
+        let files_max = usize::from(options.files_max);
+        let registered_files = match ring.submitter().register_files_sparse(files_max as u32) {
+            Ok(()) => files_max,
             Err(error) => {
-                off.push(SwitchedOff { what: "registered files", why: error.to_string() });
+                disabled.push(DisabledFeature { name: "registered files", reason: error.to_string() });
                 0
             }
         };
@@ -126,31 +131,31 @@ impl Ring {
             polled: false,
         };
         if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
-            off.push(SwitchedOff { what: "a bound on kernel workers", why: error.to_string() });
+            disabled.push(DisabledFeature { name: "a bound on kernel workers", reason: error.to_string() });
         }
-        Ok((Ring::new(ring, registered_files), features, off))
+        Ok((Ring::new(ring, registered_files), features, disabled))
     }
 
-    /// A ring whose completions the caller must poll for with [`Ring::poll_device`]. It takes only direct reads and
-    /// writes.
+    /// Opens a ring whose completions the caller must poll for with [`Ring::poll_device`]. It accepts only direct reads
+    /// and writes.
     pub(super) fn open_polled(entries: usize) -> std::io::Result<Ring> {
         let ring = IoUring::builder().setup_iopoll().build(entries.next_power_of_two() as u32)?;
         Ok(Ring::new(ring, 0))
     }
 
     /// Registers an arena of `bytes` bytes, or a smaller one if the limit on locked memory requires it.
-    pub(super) fn register_arena(&self, bytes: usize, off: &mut Vec<SwitchedOff>) -> Option<Arena> {
-        const LEAST: usize = 256 << 10;
+    pub(super) fn register_arena(&self, bytes: usize, disabled: &mut Vec<DisabledFeature>) -> Option<Arena> {
+        const ARENA_BYTES_MIN: usize = 256 << 10;
         if bytes == 0 {
             return None;
         }
         let mut size = bytes;
-        let mut why = format!("less than {LEAST} bytes are not worth it");
-        while size >= LEAST {
+        let mut reason = format!("less than {ARENA_BYTES_MIN} bytes are not worth it");
+        while size >= ARENA_BYTES_MIN {
             let arena = match Arena::new(size) {
                 Ok(arena) => arena,
                 Err(errno) => {
-                    why = std::io::Error::from_raw_os_error(errno).to_string();
+                    reason = std::io::Error::from_raw_os_error(errno).to_string();
                     break;
                 }
             };
@@ -161,44 +166,45 @@ impl Ring {
             match unsafe { self.ring.submitter().register_buffers(&[span]) } {
                 Ok(()) => {
                     if size < bytes {
-                        let why = format!("{len} of {bytes} bytes: the limit on locked memory (ulimit -l)");
-                        off.push(SwitchedOff { what: "a part of the registered memory", why });
+                        let reason =
+                            format!("{len} of {bytes} bytes: the limit on locked memory (ulimit -l)");
+                        disabled.push(DisabledFeature { name: "a part of the registered memory", reason });
                     }
                     return Some(arena);
                 }
-                Err(error) => why = error.to_string(),
+                Err(error) => reason = error.to_string(),
             }
             size /= 2;
         }
-        off.push(SwitchedOff { what: "registered memory", why });
+        disabled.push(DisabledFeature { name: "registered memory", reason });
         None
     }
 
-    /// Puts `fd` into the registered table at index `place`, if there is such a table.
-    pub(super) fn register(&self, place: usize, fd: RawFd) -> RingFd {
-        if place < self.registered_files
-            && self.ring.submitter().register_files_update(place as u32, &[fd]).is_ok()
+    /// Puts `fd` into the registered file table at `index`, if there is such a table.
+    pub(super) fn register(&self, index: usize, fd: RawFd) -> RingFd {
+        if index < self.registered_files
+            && self.ring.submitter().register_files_update(index as u32, &[fd]).is_ok()
         {
-            return RingFd { number: place as i32, flags: Flags::FIXED_FILE };
+            return RingFd { number: index as i32, flags: Flags::FIXED_FILE };
         }
-        RingFd::plain(fd)
+        RingFd::unregistered(fd)
     }
 
     /// Removes a descriptor from the registered table. No operation in flight may use it.
     pub(super) fn unregister(&self, target: RingFd) {
         if target.flags.contains(Flags::FIXED_FILE) {
-            let done = self.ring.submitter().register_files_update(target.number as u32, &[-1]);
-            assert!(done.is_ok(), "a place that was filled can be emptied: {done:?}");
+            let result = self.ring.submitter().register_files_update(target.number as u32, &[-1]);
+            assert!(result.is_ok(), "unregistering a registered file cannot fail: {result:?}");
         }
     }
 
-    /// Queues entries for the next enter.
+    /// Queues entries for the next `io_uring_enter`.
     ///
     /// # Safety
     /// The memory that the entries point to must stay valid and in place until their completions have been reaped.
     pub(super) unsafe fn push(&mut self, entries: &[Entry]) {
         // SAFETY: the caller keeps the entries' memory valid.
-        let pushed = unsafe { self.offer(entries) };
+        let pushed = unsafe { self.try_push(entries) };
         assert!(pushed, "the submission queue has room for everything that may be in flight");
     }
 
@@ -206,12 +212,12 @@ impl Ring {
     ///
     /// # Safety
     /// See [`Ring::push`].
-    pub(super) unsafe fn offer(&mut self, entries: &[Entry]) -> bool {
+    pub(super) unsafe fn try_push(&mut self, entries: &[Entry]) -> bool {
         // SAFETY: the caller keeps the entries' memory valid.
         unsafe { self.ring.submission().push_multiple(entries) }.is_ok()
     }
 
-    /// Whether the kernel has taken all queued entries.
+    /// Whether the kernel has consumed all queued entries.
     pub(super) fn is_submitted(&mut self) -> bool {
         self.ring.submission().is_empty()
     }
@@ -221,33 +227,35 @@ impl Ring {
         !self.ring.completion().is_empty()
     }
 
-    /// Whether an enter would find completions, without entering the kernel.
-    pub(super) fn has_news(&mut self) -> bool {
+    /// Whether `io_uring_enter` would find completions. This check does not enter the kernel.
+    pub(super) fn has_pending_events(&mut self) -> bool {
         self.has_completions() || self.has_deferred()
     }
 
-    /// Whether the kernel holds completions back until the next enter.
+    /// Whether the kernel has deferred task work, whose completions appear only at the next `io_uring_enter`.
     pub(super) fn has_deferred(&mut self) -> bool {
         self.ring.submission().taskrun()
     }
 
-    /// Makes the ring signal `eventfd` at each completion, and when task work begins to wait. It does so only from a call
-    /// of [`Ring::is_quiet`] to the next enter: the completions that this thread reaps itself must not wake it again.
-    pub(super) fn signal(&self, eventfd: RawFd) -> std::io::Result<()> {
+    /// Registers `eventfd`, which the ring signals on each completion and when task work becomes pending. Signalling is
+    /// enabled only from a call of [`Ring::is_idle`] until the next enter, because completions that this thread reaps
+    /// itself must not wake it again.
+    pub(super) fn register_eventfd(&self, eventfd: RawFd) -> std::io::Result<()> {
         self.ring.submitter().register_eventfd(eventfd)
     }
 
-    /// Whether the ring has nothing to submit, to run or to reap. Only then does its next event signal the eventfd.
-    pub(super) fn is_quiet(&mut self) -> bool {
+    /// Whether the ring has nothing to submit, run or reap. Only then is its next event guaranteed to signal the
+    /// eventfd.
+    pub(super) fn is_idle(&mut self) -> bool {
         self.is_signalling = true;
         self.ring.completion().enable_eventfd();
-        // An event that has found the signal off is visible to the checks below.
+        // The fence ensures that an event that occurred while signalling was disabled is visible to the checks below.
         fence(Ordering::SeqCst);
-        if self.has_news() || !self.ring.submission().is_empty() {
+        if self.has_pending_events() || !self.ring.submission().is_empty() {
             return false;
         }
-        // One enter runs a limited amount of deferred work, and the kernel need not flag the rest. The ring's own
-        // descriptor shows it.
+        // One enter runs only a limited amount of deferred work, and the kernel does not always flag the rest. The
+        // ring's own descriptor is readable in that case.
         // SAFETY: the ring owns the descriptor, and outlives the call.
         let has_work =
             sys::is_readable(unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) }, Duration::ZERO);
@@ -257,13 +265,13 @@ impl Ring {
         !has_work
     }
 
-    /// Submits the queued entries, runs deferred task work, and waits for a completion as `stay` says. A signal may cut
-    /// the wait short.
-    pub(super) fn enter(&mut self, stay: KernelWait) {
+    /// Submits the queued entries, runs deferred task work, and waits for a completion according to `wait`. A signal
+    /// may end the wait early.
+    pub(super) fn enter(&mut self, wait: KernelWait) {
         if std::mem::take(&mut self.is_signalling) {
             self.ring.completion().disable_eventfd();
         }
-        let result = match stay {
+        let result = match wait {
             KernelWait::No => {
                 let queue = self.ring.submission();
                 if queue.is_empty() && !queue.taskrun() && !queue.cq_overflow() {
@@ -278,48 +286,49 @@ impl Ring {
                 self.ring.submitter().submit_with_args(1, &SubmitArgs::new().timespec(&time))
             }
         };
-        self.entered(result);
+        self.handle_enter_result(result);
     }
 
-    /// Submits the queued entries of a polled ring, and asks the device once for completions.
+    /// Submits the queued entries of a polled ring, and polls the device once for completions.
     pub(super) fn poll_device(&mut self) {
         let result = self.ring.submitter().submit();
-        self.entered(result);
+        self.handle_enter_result(result);
     }
 
     #[inline]
-    fn entered(&mut self, result: std::io::Result<usize>) {
+    fn handle_enter_result(&mut self, result: std::io::Result<usize>) {
         match result.map_err(|error| error.raw_os_error().unwrap_or(libc::EIO)) {
-            // After a time-out, an interruption or EBUSY (completions must be reaped first), the caller may wait again.
-            Ok(_) | Err(libc::ETIME | libc::EINTR) => self.refused = None,
+            // After a timeout, an interruption or `EBUSY` (completions must be reaped first), the caller can simply
+            // wait again.
+            Ok(_) | Err(libc::ETIME | libc::EINTR) => self.out_of_memory = None,
             Err(libc::EBUSY) => {}
             Err(libc::ENOMEM | libc::EAGAIN) => self.back_off(),
             Err(errno) => panic!(
-                "io_uring_enter cannot fail like this unless it is used wrongly: {}",
+                "io_uring_enter failed with an error that indicates misuse: {}",
                 std::io::Error::from_raw_os_error(errno)
             ),
         }
     }
 
-    /// Pauses after the kernel had no memory for the queued entries, which stay queued. An immediate retry would only
-    /// take the processor from the threads that free memory.
+    /// Sleeps after the kernel had no memory for the queued entries, which stay queued. An immediate retry would only
+    /// take CPU time from the threads that free memory.
     fn back_off(&mut self) {
-        let (since, times) = self.refused.unwrap_or((sys::monotonic(), 0));
-        if times == 0 {
+        let (since, failures) = self.out_of_memory.unwrap_or((sys::monotonic(), 0));
+        if failures == 0 {
             tracing::warn!(
-                "io_uring_enter: the kernel is out of memory; operations wait and are submitted again"
+                "io_uring_enter: the kernel is out of memory; retrying the submission with backoff"
             );
         }
-        self.refused = Some((since, times.saturating_add(1)));
-        sys::pause(BACK_OFF_MIN.saturating_mul(1 << times.min(6)).min(BACK_OFF_MAX));
+        self.out_of_memory = Some((since, failures.saturating_add(1)));
+        sys::pause(BACKOFF_MIN.saturating_mul(1 << failures.min(6)).min(BACKOFF_MAX));
     }
 
-    /// The time for which the kernel has had no memory for the queued entries.
-    pub(super) fn refused_for(&self) -> Duration {
-        self.refused.map_or(Duration::ZERO, |(since, _)| sys::monotonic().since(since))
+    /// How long the kernel has been out of memory for the queued entries.
+    pub(super) fn out_of_memory_for(&self) -> Duration {
+        self.out_of_memory.map_or(Duration::ZERO, |(since, _)| sys::monotonic().since(since))
     }
 
-    /// Returns all available completions. Pass the vector to `give_back` afterwards.
+    /// Returns all available completions. Pass the vector to `recycle` afterwards.
     pub(super) fn reap(&mut self) -> Vec<cqueue::Entry> {
         let mut reaped = std::mem::take(&mut self.reaped);
         reaped.extend(self.ring.completion());
@@ -331,21 +340,21 @@ impl Ring {
         self.ring.completion().next().map(|entry| (entry.user_data(), entry.result()))
     }
 
-    /// Keeps the vector for reuse by the next [`Ring::reap`].
-    pub(super) fn give_back(&mut self, mut reaped: Vec<cqueue::Entry>) {
+    /// Takes the vector back, so that the next [`Ring::reap`] can reuse its allocation.
+    pub(super) fn recycle(&mut self, mut reaped: Vec<cqueue::Entry>) {
         reaped.clear();
         self.reaped = reaped;
     }
 }
 
-/// Builds a ring with the best task work mode that the kernel supports, from `best` down.
+/// Builds a ring with the best task work mode that the kernel supports, trying from `best` downwards.
 fn build(
     entries: u32,
     best: TaskWork,
-    off: &mut Vec<SwitchedOff>,
+    disabled: &mut Vec<DisabledFeature>,
 ) -> Result<(IoUring, TaskWork), BackEndError> {
     type Configure = fn(&mut Builder) -> &mut Builder;
-    let ways: [(TaskWork, &'static str, Configure); 3] = [
+    let modes: [(TaskWork, &'static str, Configure); 3] = [
         (TaskWork::Deferred, "deferred work of a single issuer (Linux 6.1)", |builder| {
             builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().setup_submit_all()
         }),
@@ -354,28 +363,28 @@ fn build(
         }),
         (TaskWork::Interrupting, "a plain ring", |builder| builder),
     ];
-    let mut last = libc::EINVAL;
-    for (way, what, configure) in ways.into_iter().filter(|(way, ..)| *way <= best) {
+    let mut last_errno = libc::EINVAL;
+    for (mode, name, configure) in modes.into_iter().filter(|(mode, ..)| *mode <= best) {
         match configure(&mut IoUring::builder()).build(entries) {
-            Ok(ring) => return Ok((ring, way)),
+            Ok(ring) => return Ok((ring, mode)),
             Err(error) => {
-                last = error.raw_os_error().unwrap_or(libc::EIO);
-                if last != libc::EINVAL {
+                last_errno = error.raw_os_error().unwrap_or(libc::EIO);
+                if last_errno != libc::EINVAL {
                     break;
                 }
-                off.push(SwitchedOff { what, why: UNKNOWN.into() });
+                disabled.push(DisabledFeature { name, reason: UNSUPPORTED_REASON.into() });
             }
         }
     }
-    Err(refusal(last))
+    Err(setup_error(last_errno))
 }
 
-/// Converts the errno of a failed io_uring_setup to an error.
-fn refusal(errno: Errno) -> BackEndError {
+/// Converts the errno of a failed `io_uring_setup` to an error.
+fn setup_error(errno: Errno) -> BackEndError {
     match errno {
         libc::EPERM | libc::EACCES => {
-            let switch = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
-            let reason = match switch.as_deref().map(str::trim) {
+            let sysctl = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
+            let reason = match sysctl.as_deref().map(str::trim) {
                 Ok("2") => "the sysctl kernel.io_uring_disabled is 2",
                 Ok("1") => "the sysctl kernel.io_uring_disabled is 1 and this process is not in its group",
                 _ => "a seccomp filter forbids it, as container runtimes often do",
@@ -384,33 +393,36 @@ fn refusal(errno: Errno) -> BackEndError {
         }
         libc::ENOSYS => BackEndError::Absent { kernel: sys::kernel_release() },
         libc::ENOMEM => BackEndError::Memory,
-        errno => system("io_uring_setup")(errno),
+        errno => system_error("io_uring_setup")(errno),
     }
 }
 
-/// Returns the operations of the kernel, if it has all that are needed.
+/// Probes the kernel's opcodes, and fails if a required opcode or feature is missing.
 fn check_operations(ring: &IoUring) -> Result<Probe, BackEndError> {
-    // A filter may allow the set-up of a ring and forbid its use.
+    // A seccomp filter may allow creating a ring but forbid entering it.
     if let Err(error) = ring.submitter().submit()
         && let Some(errno @ (libc::EPERM | libc::EACCES | libc::ENOSYS)) = error.raw_os_error()
     {
-        return Err(refusal(errno));
+        return Err(setup_error(errno));
     }
     let mut probe = Probe::new();
     ring.submitter().register_probe(&mut probe).map_err(|error| BackEndError::System {
-        what: "asking io_uring for its operations",
+        operation: "asking io_uring for its operations",
         message: error.to_string(),
     })?;
-    let mut missing: Vec<&'static str> =
-        NEEDED.iter().filter(|(_, code)| !probe.is_supported(*code)).map(|(name, _)| *name).collect();
+    let mut missing: Vec<&'static str> = REQUIRED_OPCODES
+        .iter()
+        .filter(|(_, code)| !probe.is_supported(*code))
+        .map(|(name, _)| *name)
+        .collect();
     let parameters = ring.params();
-    for (name, there) in [
+    for (name, is_supported) in [
         ("waits with a time-out", parameters.is_feature_ext_arg()),
         ("completions that are never dropped", parameters.is_feature_nodrop()),
         ("arguments read at submission", parameters.is_feature_submit_stable()),
         ("polling of sockets", parameters.is_feature_fast_poll()),
     ] {
-        if !there {
+        if !is_supported {
             missing.push(name);
         }
     }

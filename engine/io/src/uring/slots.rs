@@ -1,10 +1,10 @@
-//! The operations in flight: one slot for each, at a fixed address.
+//! The operations in flight. Each occupies one slot, at a fixed address.
 //!
-//! From submission to the last completion, the kernel holds pointers into a slot (the pieces of a vectored
-//! write, a message header) and to its buffers. Slots are therefore allocated once and never move. A slot is
-//! emptied only after all completions that it awaits.
+//! From submission until the last completion, the kernel holds pointers into a slot (the iovecs of a vectored write, or
+//! a message header) and into its buffers. Slots are therefore allocated once and never move, and a slot is emptied
+//! only after all of its completions have arrived.
 
-use crate::{AlignedBuf, IoError, IoTag, OpenMode, Pieces, QuietPoll, RecvBuffer};
+use crate::{AlignedBuf, BufferList, IoError, IoTag, OpenMode, QuietPoll, RecvBuffer};
 use bytes::Bytes;
 use std::ffi::CString;
 use std::mem;
@@ -14,8 +14,8 @@ use std::path::PathBuf;
 
 use crate::sys::RawAddress;
 
-/// The capacity for pieces that a free slot keeps.
-const PIECES_KEPT: usize = 256;
+/// The iovec capacity that a slot retains when it is freed.
+const RETAINED_IOVECS: usize = 256;
 
 /// One submitted operation, with all memory that the kernel may still touch.
 pub(super) enum SubmittedOp {
@@ -32,8 +32,8 @@ pub(super) enum SubmittedOp {
         data: Vec<Bytes>,
         bytes: usize,
         durable: bool,
-        /// The first error.
-        failed: Option<IoError>,
+        /// The first error from the write or its linked `fdatasync`.
+        first_error: Option<IoError>,
     },
     Sync {
         file: u64,
@@ -73,13 +73,14 @@ pub(super) enum SubmittedOp {
     },
     Send {
         conn: u64,
-        data: Pieces,
+        data: BufferList,
         sent: usize,
         bytes: usize,
-        /// Whether the next entry may be a zero-copy send. Only the first one may.
-        lends: bool,
-        /// Whether the next entry may be an attempt. Only the first one may.
-        attempts: bool,
+        /// Whether the next entry may be a zero-copy send. Only the operation's first entry may.
+        try_zero_copy: bool,
+        /// Whether the next entry may be an inline send, whose success produces no completion. Only the operation's
+        /// first entry may.
+        try_inline: bool,
         quiet: QuietPoll,
     },
     Recv {
@@ -89,7 +90,7 @@ pub(super) enum SubmittedOp {
 }
 
 impl SubmittedOp {
-    /// The open file that it uses.
+    /// The open file that the operation uses.
     pub(super) fn file(&self) -> Option<u64> {
         match self {
             SubmittedOp::Write { file, .. }
@@ -100,8 +101,8 @@ impl SubmittedOp {
         }
     }
 
-    /// Whether it counts against the bound on file operations.
-    pub(super) fn is_of_files(&self) -> bool {
+    /// Whether the operation counts against the limit on file operations.
+    pub(super) fn is_file_op(&self) -> bool {
         !matches!(
             self,
             SubmittedOp::Accept { .. }
@@ -115,10 +116,10 @@ impl SubmittedOp {
 /// The fixed storage of one operation in flight.
 pub(super) struct OpSlot {
     pub(super) tag: IoTag,
-    pub(super) work: SubmittedOp,
-    /// Completions that the kernel still owes.
-    pub(super) awaited: u8,
-    pub(super) pieces: Vec<libc::iovec>,
+    pub(super) op: SubmittedOp,
+    /// The number of completions that the kernel has yet to post.
+    pub(super) pending_completions: u8,
+    pub(super) iovecs: Vec<libc::iovec>,
     pub(super) header: libc::msghdr,
 }
 
@@ -132,37 +133,39 @@ impl OpSlots {
     pub(super) fn new(count: usize) -> OpSlots {
         let slot = || OpSlot {
             tag: IoTag { class: crate::IoClass::Other, value: 0 },
-            work: SubmittedOp::None,
-            awaited: 0,
-            pieces: Vec::new(),
+            op: SubmittedOp::None,
+            pending_completions: 0,
+            iovecs: Vec::new(),
             // SAFETY: an all-zero msghdr is a valid value.
             header: unsafe { mem::zeroed() },
         };
         OpSlots { slots: (0..count).map(|_| slot()).collect(), free: (0..count as u32).rev().collect() }
     }
 
-    /// Occupies a slot. The callers' bounds add up to the number of slots, so there is one.
-    pub(super) fn occupy(&mut self, tag: IoTag, work: SubmittedOp) -> u32 {
-        let at = self.free.pop().expect("the bounds of files and sockets add up to the number of slots");
-        let slot = &mut self.slots[at as usize];
-        assert_eq!(slot.awaited, 0, "a free slot awaits nothing");
+    /// Stores an operation in a free slot and returns the slot's index. The callers' limits add up to the number of
+    /// slots, so a free slot always exists.
+    pub(super) fn occupy(&mut self, tag: IoTag, op: SubmittedOp) -> u32 {
+        let index =
+            self.free.pop().expect("the limits on file and socket operations add up to the number of slots");
+        let slot = &mut self.slots[index as usize];
+        assert_eq!(slot.pending_completions, 0, "a free slot has no pending completions");
         slot.tag = tag;
-        slot.work = work;
-        at
+        slot.op = op;
+        index
     }
 
     /// Frees a slot and returns its contents.
-    pub(super) fn release(&mut self, at: u32) -> (IoTag, SubmittedOp) {
-        let slot = &mut self.slots[at as usize];
-        assert_eq!(slot.awaited, 0, "the kernel is done with a slot before it is freed");
-        slot.pieces.clear();
-        slot.pieces.shrink_to(PIECES_KEPT);
-        self.free.push(at);
-        (slot.tag, mem::replace(&mut slot.work, SubmittedOp::None))
+    pub(super) fn release(&mut self, index: u32) -> (IoTag, SubmittedOp) {
+        let slot = &mut self.slots[index as usize];
+        assert_eq!(slot.pending_completions, 0, "the kernel is done with a slot before it is freed");
+        slot.iovecs.clear();
+        slot.iovecs.shrink_to(RETAINED_IOVECS);
+        self.free.push(index);
+        (slot.tag, mem::replace(&mut slot.op, SubmittedOp::None))
     }
 
-    pub(super) fn get(&mut self, at: u32) -> &mut OpSlot {
-        &mut self.slots[at as usize]
+    pub(super) fn get(&mut self, index: u32) -> &mut OpSlot {
+        &mut self.slots[index as usize]
     }
 
     /// The number of slots in use.
@@ -175,7 +178,7 @@ impl OpSlots {
         self.slots
             .iter()
             .enumerate()
-            .filter(|(_, slot)| !matches!(slot.work, SubmittedOp::None))
-            .map(|(at, slot)| (at as u32, slot))
+            .filter(|(_, slot)| !matches!(slot.op, SubmittedOp::None))
+            .map(|(index, slot)| (index as u32, slot))
     }
 }

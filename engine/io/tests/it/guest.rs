@@ -1,4 +1,4 @@
-//! Both back-ends inside a guest, under a host that sleeps in `ppoll(2)`.
+//! Runs both backends inside a `Guest`, driven by a host event loop that sleeps in `ppoll(2)`.
 
 use crate::scratch;
 use std::time::Duration;
@@ -18,11 +18,11 @@ fn plans() -> impl Iterator<Item = IoPlan> {
     })
 }
 
-/// Runs `body` to its end. A signal that is lost leaves the host asleep until the guest's deadline.
-fn host(budget: Duration, body: impl FnOnce(&GuestHandle<'_>) + 'static) {
+/// Runs `body` to completion as a guest. If a signal is lost, the host sleeps until the guest's deadline.
+fn run_guest(budget: Duration, body: impl FnOnce(&GuestHandle<'_>) + 'static) {
     let mut guest = Guest::new(body).unwrap();
     loop {
-        match guest.turn(budget) {
+        match guest.tick(budget) {
             Next::Again => {}
             Next::IdleUntil(time) => _ = wait_readable(guest.readiness(), time),
             Next::Ended => return,
@@ -31,57 +31,62 @@ fn host(budget: Duration, body: impl FnOnce(&GuestHandle<'_>) + 'static) {
 }
 
 #[test]
-fn every_back_end_conforms_inside_a_guest() {
+fn every_backend_conforms_inside_guest() {
     std::thread::scope(|scope| {
         for (plan, budget) in plans().zip([Duration::MAX, Duration::ZERO].into_iter().cycle()) {
-            let check = move |visit: &GuestHandle<'_>| {
+            let check = move |handle: &GuestHandle<'_>| {
                 run_all(&mut || {
-                    let keep = scratch();
+                    let temp_dir = scratch();
                     Setup {
-                        io: visit.open(&plan).unwrap(),
-                        dir: keep.path().join("data"),
+                        io: handle.open(&plan).unwrap(),
+                        dir: temp_dir.path().join("data"),
                         listen: Some("127.0.0.1:0".parse().unwrap()),
-                        wakes: true,
-                        keep: Box::new(keep),
+                        has_waker: true,
+                        guard: Box::new(temp_dir),
                     }
                 });
             };
-            scope.spawn(move || host(budget, check));
+            scope.spawn(move || run_guest(budget, check));
         }
     });
 }
 
-/// Accepts `count` connections, and leaves a receive in flight on each. Returns their other ends.
-fn receive_on(io: &mut dyn Io, count: u64) -> Vec<std::net::TcpStream> {
-    let mut fg = Foreground::new(io);
-    let listening = fg.run(Op::Listen { address: "127.0.0.1:0".parse().unwrap() });
+/// Accepts `count` connections and leaves a receive in flight on each. Returns the client ends.
+fn accept_with_pending_receives(io: &mut dyn Io, count: u64) -> Vec<std::net::TcpStream> {
+    let mut foreground = Foreground::new(io);
+    let listening = foreground.run(Op::Listen { address: "127.0.0.1:0".parse().unwrap() });
     let Ok(Output::Listening { listener, address }) = listening else { panic!("{listening:?}") };
     let connect = |value| {
         let stream = std::net::TcpStream::connect(address).unwrap();
-        let accepted = fg.run(Op::Accept { listener });
+        let accepted = foreground.run(Op::Accept { listener });
         let Ok(Output::Connected { conn, .. }) = accepted else { panic!("{accepted:?}") };
         let buffer = RecvBuffer::new(16);
-        fg.io().submit(IoTag { class: IoClass::Net, value }, Op::Recv { conn, buffer });
+        foreground.io().submit(IoTag { class: IoClass::Net, value }, Op::Recv { conn, buffer });
         stream
     };
     (0..count).map(connect).collect()
 }
 
-/// One enter of a ring runs only about twenty pieces of deferred work, and only the first piece signals.
+/// One `io_uring_enter` runs only about twenty items of deferred task work, and only the first item signals the
+/// eventfd.
 #[test]
-fn a_burst_of_completions_arrives_whole() {
+fn guest_receives_every_completion_of_burst() {
     for plan in plans() {
-        host(Duration::MAX, move |visit| {
-            let mut io = visit.open(&plan).unwrap();
-            let (streams, mut got) = (receive_on(&mut *io, 200), Vec::new());
-            io.poll(Wait::No, &mut got);
+        run_guest(Duration::MAX, move |handle| {
+            let mut io = handle.open(&plan).unwrap();
+            let (streams, mut completions) = (accept_with_pending_receives(&mut *io, 200), Vec::new());
+            io.poll(Wait::No, &mut completions);
             streams.iter().for_each(|mut stream| std::io::Write::write_all(&mut stream, b"x").unwrap());
             let deadline = io.clock().now.after(Duration::from_secs(60));
-            while got.len() < streams.len() {
-                io.poll(Wait::Until(deadline), &mut got);
-                assert!(io.clock().now < deadline, "the host slept with {} completions: {plan:?}", got.len());
+            while completions.len() < streams.len() {
+                io.poll(Wait::Until(deadline), &mut completions);
+                assert!(
+                    io.clock().now < deadline,
+                    "the host slept with {} completions: {plan:?}",
+                    completions.len()
+                );
             }
-            assert!(io.end());
+            assert!(io.shutdown());
         });
     }
 }

@@ -1,6 +1,7 @@
-//! The back-ends and their host: direct I/O, registered memory, refusals, full disks, locks.
+//! How the backends interact with the operating system: direct I/O, registered memory, rejected system calls, full
+//! disks and locks.
 
-#![allow(unsafe_code)] // system calls that make the host refuse things
+#![allow(unsafe_code)] // for raw system calls on descriptors
 
 use crate::scratch;
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use tidelog_types::filled;
 
 fn back_ends(sync: SyncMode) -> [Box<dyn Io>; 2] {
     let options = filled!(IoOptions { sync, ..IoOptions::small() });
-    [BackEnd::Uring, BackEnd::Blocking].map(|kind| open_back_end(kind, &options).expect("it opens"))
+    [BackEnd::Uring, BackEnd::Blocking].map(|kind| open_back_end(kind, &options).expect("the backend opens"))
 }
 
 fn open(io: &mut dyn Io, path: &Path, mode: OpenMode) -> FileId {
@@ -46,7 +47,7 @@ fn descriptor_flags(path: &Path) -> i32 {
 }
 
 #[test]
-fn files_are_open_for_direct_io_without_access_times_and_closed_on_exec() {
+fn files_open_with_direct_noatime_and_cloexec() {
     let scratch = scratch();
     let dir = scratch.path().canonicalize().expect("a path");
     for (number, mut io) in back_ends(SyncMode::Auto).into_iter().enumerate() {
@@ -62,75 +63,79 @@ fn files_are_open_for_direct_io_without_access_times_and_closed_on_exec() {
 }
 
 #[test]
-fn what_is_not_there_is_said() {
+fn capabilities_report_disabled_features() {
     let io = UringIo::open(&IoOptions::default()).expect("a ring");
-    let found = io.capabilities();
-    let ring = found.ring.expect("a ring's features");
-    let off = |what: &str| found.switched_off.iter().any(|off| off.what.contains(what));
-    assert_eq!(ring.registered_bytes == IoOptions::default().registered_bytes, !off("registered memory"));
-    assert_eq!(ring.registered_files, !off("registered files"));
-    assert_eq!(ring.zero_copy_sends, !off("zero-copy sends"));
-    assert_eq!(ring.task_work == TaskWork::Deferred, !off("deferred work"));
-    assert_eq!(found.sync, SyncMode::Dsync);
-    let asked_for_nothing = UringIo::open(&IoOptions::small()).expect("a ring");
-    assert_eq!(asked_for_nothing.capabilities().ring.map(|ring| ring.registered_bytes), Some(0));
+    let capabilities = io.capabilities();
+    let ring = capabilities.ring.expect("a ring's features");
+    let disabled =
+        |name: &str| capabilities.disabled_features.iter().any(|disabled| disabled.name.contains(name));
+    assert_eq!(
+        ring.registered_bytes == IoOptions::default().registered_bytes,
+        !disabled("registered memory")
+    );
+    assert_eq!(ring.registered_files, !disabled("registered files"));
+    assert_eq!(ring.zero_copy_sends, !disabled("zero-copy sends"));
+    assert_eq!(ring.task_work == TaskWork::Deferred, !disabled("deferred work"));
+    assert_eq!(capabilities.sync, SyncMode::Dsync);
+    let unregistered = UringIo::open(&IoOptions::small()).expect("a ring");
+    assert_eq!(unregistered.capabilities().ring.map(|ring| ring.registered_bytes), Some(0));
 }
 
 #[test]
-fn too_large_a_ring_is_refused() {
+fn oversized_ring_is_rejected() {
     let options = filled!(IoOptions { connections_max: u16::MAX });
-    let refused = UringIo::open(&options).err();
-    assert!(matches!(refused, Some(BackEndError::Options { .. })), "{refused:?}");
+    let error = UringIo::open(&options).err();
+    assert!(matches!(error, Some(BackEndError::Options { .. })), "{error:?}");
 }
 
 #[test]
-fn a_forbidden_ring_says_so_and_what_to_do() {
-    for (errno, words) in
+fn forbidden_uring_error_gives_cause_and_fix() {
+    for (errno, expected_text) in
         [(libc::EPERM, "seccomp"), (libc::ENOSYS, "is not there"), (libc::ENOMEM, "ulimit -l")]
     {
         let message = std::thread::spawn(move || {
             forbid(IO_URING_SETUP, errno);
-            let refused = open_back_end(BackEnd::Uring, &IoOptions::small()).err();
+            let error = open_back_end(BackEnd::Uring, &IoOptions::small()).err();
             let blocking = open_back_end(BackEnd::Blocking, &IoOptions::small());
-            assert!(blocking.is_ok(), "the blocking one opens all the same");
-            refused.expect("io_uring is forbidden").to_string()
+            assert!(blocking.is_ok(), "the blocking backend still opens");
+            error.expect("io_uring is forbidden").to_string()
         })
         .join()
         .expect("no panic");
-        assert!(message.contains(words), "{message}");
+        assert!(message.contains(expected_text), "{message}");
         assert!(message.contains("backend = \"blocking\""), "{message}");
     }
 }
 
 #[test]
-fn auto_takes_blocking_calls_only_where_a_ring_cannot_be_used() {
+fn auto_falls_back_to_blocking_only_without_uring() {
     let plan = || IoPlan::new(None, IoOptions::small(), &Storage::default());
     assert_eq!((plan().back_end, BackEnd::best()), (BackEnd::Uring, BackEnd::Uring));
-    assert_eq!(plan().switched_off, []);
-    for (call, errno, words) in [
+    assert_eq!(plan().disabled_features, []);
+    for (call, errno, expected_text) in [
         (IO_URING_SETUP, libc::EPERM, "seccomp"),
         (IO_URING_SETUP, libc::ENOSYS, "lacks it"),
         (IO_URING_SETUP, libc::ENOMEM, "ulimit -l"),
         (libc::SYS_io_uring_enter, libc::EPERM, "seccomp"),
-        // Before Linux 5.6, a ring cannot be asked for its operations.
+        // Before Linux 5.6, a ring cannot be probed for its opcodes.
         (libc::SYS_io_uring_register, libc::EINVAL, "asking io_uring"),
     ] {
         std::thread::spawn(move || {
             forbid(call, errno);
             let plan = plan();
             assert_eq!((plan.back_end, BackEnd::best()), (BackEnd::Blocking, BackEnd::Blocking));
-            assert!(plan.switched_off[0].why.contains(words), "{plan:?}");
+            assert!(plan.disabled_features[0].reason.contains(expected_text), "{plan:?}");
             assert!(plan.open().is_ok());
         })
         .join()
         .expect("no panic");
     }
     std::thread::spawn(move || {
-        let (auto, demanded) =
+        let (auto, explicit) =
             (plan(), IoPlan::new(Some(BackEnd::Uring), IoOptions::small(), &Storage::default()));
         forbid(IO_URING_SETUP, libc::ENOMEM);
-        assert!(auto.open().is_ok(), "locked memory may run out after the trial");
-        assert_eq!(demanded.open().err(), Some(BackEndError::Memory));
+        assert!(auto.open().is_ok(), "locked memory may run out after the plan has probed io_uring");
+        assert_eq!(explicit.open().err(), Some(BackEndError::Memory));
     })
     .join()
     .expect("no panic");
@@ -138,7 +143,7 @@ fn auto_takes_blocking_calls_only_where_a_ring_cannot_be_used() {
 
 /// tmpfs cannot be polled, so the polled ring declines each write.
 #[test]
-fn a_write_that_cannot_be_polled_goes_through_the_main_ring() {
+fn unpollable_write_falls_back_to_main_ring() {
     let path = PathBuf::from(format!("/dev/shm/tidelog-polled-{}", std::process::id()));
     let mut io = UringIo::open(&filled!(IoOptions { polled: true, ..IoOptions::small() })).expect("it opens");
     let file = open(&mut io, &path, OpenMode::Create);
@@ -149,35 +154,35 @@ fn a_write_that_cannot_be_polled_goes_through_the_main_ring() {
     assert!(matches!(written, Ok(Output::Done)) && bytes == 3 * 4096, "{written:?}, {bytes} bytes");
 }
 
-/// A short lack of kernel memory used to panic. After a longer one the write fails as on a failed device, which fails
-/// its shard.
+/// Regression test: a brief shortage of kernel memory used to cause a panic. After a longer shortage, the write fails
+/// as it would on a failed device, which in turn fails its shard.
 #[test]
-fn a_kernel_without_memory_fails_writes_after_a_while() {
+fn writes_fail_after_kernel_out_of_memory_timeout() {
     for errno in [libc::ENOMEM, libc::EAGAIN] {
         std::thread::spawn(move || {
             let scratch = scratch();
-            let starved_max = core::time::Duration::from_millis(300);
-            let mut io =
-                UringIo::open(&filled!(IoOptions { starved_max, ..IoOptions::small() })).expect("it opens");
+            let out_of_memory_timeout = core::time::Duration::from_millis(300);
+            let mut io = UringIo::open(&filled!(IoOptions { out_of_memory_timeout, ..IoOptions::small() }))
+                .expect("it opens");
             let file = open(&mut io, &scratch.path().join("file"), OpenMode::Create);
             forbid(libc::SYS_io_uring_enter, errno);
             let (tag, data) = (IoTag { class: IoClass::Wal, value: 7 }, vec![page(&io)]);
             io.submit(tag, Op::WriteDurable { file, offset: 0, data });
-            let (began, mut got) = (io.clock().now, Vec::new());
+            let (start, mut completions) = (io.clock().now, Vec::new());
             let mut polls = 0;
-            while got.is_empty() {
-                io.poll(Wait::Forever, &mut got);
+            while completions.is_empty() {
+                io.poll(Wait::Forever, &mut completions);
                 polls += 1;
             }
-            assert!(io.clock().now.since(began) >= starved_max, "after {polls} polls");
-            assert_eq!((got.len(), got[0].tag), (1, tag));
-            let error = got[0].result.as_ref().expect_err("it was never handed over");
+            assert!(io.clock().now.since(start) >= out_of_memory_timeout, "after {polls} polls");
+            assert_eq!((completions.len(), completions[0].tag), (1, tag));
+            let error = completions[0].result.as_ref().expect_err("the write never reached the kernel");
             assert_eq!(error.kind, IoErrorKind::Device, "{error}");
             assert!(error.to_string().contains("memory"), "{error}");
             // The failure is reported once.
             let soon = io.clock().now.after(core::time::Duration::from_millis(100));
-            io.poll(Wait::Until(soon), &mut got);
-            assert_eq!(got.len(), 1, "{got:?}");
+            io.poll(Wait::Until(soon), &mut completions);
+            assert_eq!(completions.len(), 1, "{completions:?}");
         })
         .join()
         .expect("no panic");
@@ -185,22 +190,22 @@ fn a_kernel_without_memory_fails_writes_after_a_while() {
 }
 
 #[test]
-fn waits_are_kept_without_epoll_pwait2() {
+fn poll_honours_deadline_without_epoll_pwait2() {
     std::thread::spawn(|| {
         forbid(libc::SYS_epoll_pwait2, libc::ENOSYS);
         let mut io = BlockingIo::open(&IoOptions::small()).expect("it opens");
         let deadline = io.clock().now.after(core::time::Duration::from_micros(1500));
-        let mut got = Vec::new();
-        io.poll(Wait::Until(deadline), &mut got);
-        assert!(io.clock().now >= deadline && got.is_empty());
+        let mut completions = Vec::new();
+        io.poll(Wait::Until(deadline), &mut completions);
+        assert!(io.clock().now >= deadline && completions.is_empty());
     })
     .join()
     .expect("no panic");
 }
 
 #[test]
-fn a_full_device_is_told_from_others_and_once() {
-    // /dev/full has no direct I/O, but still opens. It takes no write flags either, hence fdatasync.
+fn full_device_reports_no_space_exactly_once() {
+    // /dev/full does not support direct I/O, but still opens. It does not accept write flags either, hence fdatasync.
     for mut io in back_ends(SyncMode::Fdatasync) {
         let file = open(io.as_mut(), Path::new("/dev/full"), OpenMode::ReadWrite);
         let data = page(io.as_ref());
@@ -215,12 +220,12 @@ fn a_full_device_is_told_from_others_and_once() {
             assert_eq!(error.kind, IoErrorKind::NoSpace, "{error}");
             assert_eq!(error.subject, "/dev/full");
         }
-        assert!(foreground.finish().is_empty(), "no completion came twice");
+        assert!(foreground.finish().is_empty(), "no completion is delivered twice");
     }
 }
 
 #[test]
-fn bounds_on_files_and_connections_are_errors() {
+fn exceeding_file_or_connection_limit_fails() {
     let scratch = scratch();
     let options = filled!(IoOptions { files_max: 1, connections_max: 2, ..IoOptions::small() });
     for kind in [BackEnd::Uring, BackEnd::Blocking] {
@@ -236,13 +241,13 @@ fn bounds_on_files_and_connections_are_errors() {
         else {
             panic!("it listens")
         };
-        // both ends are ours: one connection is two
+        // Both ends are in this backend, so one connection counts twice.
         let ends = foreground.run_all(vec![Op::Accept { listener }, Op::Connect { address: address.into() }]);
         let Ok(Output::Connected { conn, .. }) = &ends[0] else { panic!("accepted") };
         assert!(matches!(ends[1], Ok(Output::Connected { .. })));
-        let refused = foreground.run(Op::Connect { address: address.into() }).expect_err("two connections");
-        assert_eq!(refused.kind, IoErrorKind::Other);
-        // room again after a close
+        let error = foreground.run(Op::Connect { address: address.into() }).expect_err("two connections");
+        assert_eq!(error.kind, IoErrorKind::Other);
+        // Closing a connection makes room for another.
         assert!(foreground.run(Op::Close { conn: *conn }).is_ok());
         assert!(matches!(
             foreground.run(Op::Connect { address: address.into() }),
@@ -252,13 +257,13 @@ fn bounds_on_files_and_connections_are_errors() {
 }
 
 #[test]
-fn one_holder_per_directory() {
+fn directory_lock_is_exclusive() {
     let scratch = scratch();
     let lock = lock_directory(scratch.path()).expect("nobody holds it");
-    let refused = lock_directory(scratch.path()).expect_err("held");
+    let error = lock_directory(scratch.path()).expect_err("held");
     let holder = Some(std::process::id());
-    assert_eq!(refused, LockError::Held { directory: scratch.path().to_path_buf(), holder });
-    assert!(refused.to_string().contains("in use by this process"), "{refused}");
+    assert_eq!(error, LockError::Held { directory: scratch.path().to_path_buf(), holder });
+    assert!(error.to_string().contains("in use by this process"), "{error}");
     assert!(
         LockError::in_use_message(Some(u32::MAX)).starts_with("in use by another process (pid 4294967295)")
     );
@@ -266,15 +271,15 @@ fn one_holder_per_directory() {
     std::fs::remove_file(lock.path()).unwrap();
     assert!(matches!(lock_directory(scratch.path()), Err(LockError::Held { .. })));
     drop(lock);
-    let again = lock_directory(scratch.path()).expect("given up");
-    assert!(again.path().ends_with("LOCK"));
-    let nowhere = lock_directory(&scratch.path().join("nothing")).expect_err("no directory");
-    assert!(matches!(nowhere, LockError::Io(error) if error.kind == IoErrorKind::NotFound));
+    let relocked = lock_directory(scratch.path()).expect("the lock was released");
+    assert!(relocked.path().ends_with("LOCK"));
+    let missing_dir_error = lock_directory(&scratch.path().join("nothing")).expect_err("no directory");
+    assert!(matches!(missing_dir_error, LockError::Io(error) if error.kind == IoErrorKind::NotFound));
 }
 
-/// A forked child shares the open file, like a duplicated descriptor of this process.
+/// A forked child shares the open file. This test simulates that with a duplicated descriptor.
 #[test]
-fn a_lock_ends_though_somebody_else_has_its_file_open() {
+fn lock_is_released_despite_duplicated_descriptor() {
     let scratch = scratch();
     let lock = lock_directory(scratch.path()).expect("nobody holds it");
     let fds = std::fs::read_dir("/proc/self/fd").expect("proc").flatten();
@@ -282,49 +287,52 @@ fn a_lock_ends_though_somebody_else_has_its_file_open() {
     let fd = fds.map(|entry| entry.path()).find(|path| is_lock(path)).expect("the lock's descriptor");
     let fd: i32 = fd.file_name().and_then(|n| n.to_str()).and_then(|n| n.parse().ok()).expect("a number");
     // SAFETY: no memory is passed.
-    let other = unsafe { libc::dup(fd) };
-    assert!(other >= 0);
+    let duplicate = unsafe { libc::dup(fd) };
+    assert!(duplicate >= 0);
     lock_directory(scratch.path()).expect_err("held");
     drop(lock);
-    let again = lock_directory(scratch.path()).expect("given up");
+    let relocked = lock_directory(scratch.path()).expect("the lock was released");
     // SAFETY: this test owns the descriptor.
-    assert_eq!(unsafe { libc::close(other) }, 0);
-    lock_directory(scratch.path()).expect_err("the end of a descriptor of before takes nothing away");
-    drop(again);
+    assert_eq!(unsafe { libc::close(duplicate) }, 0);
+    lock_directory(scratch.path()).expect_err("closing the old duplicate must not release the new lock");
+    drop(relocked);
 }
 
 #[test]
-fn a_host_can_be_looked_at_and_measured() {
+fn preflight_probes_and_measures_host() {
     let scratch = scratch();
-    let found = probe(scratch.path(), &IoOptions::small()).expect("a usable directory");
-    assert!(found.io_uring.is_ok(), "{found:?}");
-    assert!(!found.kernel.is_empty() && !found.file_system.name.is_empty());
-    assert!(found.descriptors.now <= found.descriptors.most);
+    let preflight = probe(scratch.path(), &IoOptions::small()).expect("a usable directory");
+    assert!(preflight.io_uring.is_ok(), "{preflight:?}");
+    assert!(!preflight.kernel.is_empty() && !preflight.file_system.name.is_empty());
+    assert!(preflight.descriptors.soft <= preflight.descriptors.hard);
     let latency = measure_sync(scratch.path(), 4096, 8).expect("a usable directory");
-    for way in [latency.dsync, latency.fdatasync] {
-        assert!(!way.p50.is_zero() && way.p50 <= way.p99 && way.p99 <= way.max, "{latency:?}");
+    for method in [latency.dsync, latency.fdatasync] {
+        assert!(!method.p50.is_zero() && method.p50 <= method.p99 && method.p99 <= method.max, "{latency:?}");
     }
-    let left = std::fs::read_dir(scratch.path()).expect("a directory").count();
-    assert_eq!(left, 0, "nothing is left behind");
-    let nowhere = scratch.path().join("nothing");
-    assert_eq!(probe(&nowhere, &IoOptions::small()).expect_err("no directory").kind, IoErrorKind::NotFound);
-    assert_eq!(measure_sync(&nowhere, 4096, 8).expect_err("no directory").kind, IoErrorKind::NotFound);
+    let leftovers = std::fs::read_dir(scratch.path()).expect("a directory").count();
+    assert_eq!(leftovers, 0, "nothing is left behind");
+    let missing_dir = scratch.path().join("nothing");
+    assert_eq!(
+        probe(&missing_dir, &IoOptions::small()).expect_err("no directory").kind,
+        IoErrorKind::NotFound
+    );
+    assert_eq!(measure_sync(&missing_dir, 4096, 8).expect_err("no directory").kind, IoErrorKind::NotFound);
 }
 
 #[test]
-fn no_wake_up_is_lost() {
+fn no_wakeup_is_lost() {
     const ROUNDS: u64 = 5_000;
     for mut io in back_ends(SyncMode::Auto) {
         let waker = io.waker();
-        let asked = Arc::new(AtomicU64::new(0));
-        let answered = Arc::new(AtomicU64::new(0));
-        let other = {
-            let (asked, answered) = (Arc::clone(&asked), Arc::clone(&answered));
+        let requested = Arc::new(AtomicU64::new(0));
+        let acknowledged = Arc::new(AtomicU64::new(0));
+        let waking_thread = {
+            let (requested, acknowledged) = (Arc::clone(&requested), Arc::clone(&acknowledged));
             std::thread::spawn(move || {
                 for round in 1..=ROUNDS {
-                    asked.store(round, Ordering::Release);
+                    requested.store(round, Ordering::Release);
                     waker.wake();
-                    while answered.load(Ordering::Acquire) < round {
+                    while acknowledged.load(Ordering::Acquire) < round {
                         std::thread::yield_now();
                     }
                 }
@@ -332,11 +340,11 @@ fn no_wake_up_is_lost() {
         };
         let mut seen = 0;
         while seen < ROUNDS {
-            // A lost wake-up would leave us here for ever: the other side waits for the answer.
+            // A lost wake-up would block here forever, because the other thread waits for the acknowledgement.
             assert_eq!(io.poll(Wait::Forever, &mut Vec::new()), 0);
-            seen = asked.load(Ordering::Acquire);
-            answered.store(seen, Ordering::Release);
+            seen = requested.load(Ordering::Acquire);
+            acknowledged.store(seen, Ordering::Release);
         }
-        other.join().expect("no panic");
+        waking_thread.join().expect("no panic");
     }
 }

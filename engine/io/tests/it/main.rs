@@ -1,15 +1,16 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form a single binary, because each test binary has to be compiled and
+//! linked separately.
 
 mod conformance;
-mod dial;
 mod guest;
 mod host;
-mod leaving;
+mod self_connection;
 mod short_writes;
+mod shutdown;
 mod signals;
 mod wake_ups;
 
-/// An empty directory under Cargo's directory for test files, which is on a real disk.
+/// Creates an empty directory under Cargo's temporary directory for tests, which is on a real disk.
 fn scratch() -> tempfile::TempDir {
     let parent = env!("CARGO_TARGET_TMPDIR");
     std::fs::create_dir_all(parent).and_then(|()| tempfile::tempdir_in(parent)).expect("a scratch directory")

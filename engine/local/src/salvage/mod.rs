@@ -1,9 +1,10 @@
-//! The way out of [`Error::Damaged`]: see what each group would lose, and copy the rest into a new log.
+//! Recovery from [`Error::Corrupt`]: inspect what each group would lose, and copy the rest into a new log.
 //!
-//! The damaged log is never changed. The new log has the state after a prefix of the writes. In that state, each group
-//! ends before its first damaged entry. `tidelog wal repair` makes the same calls.
+//! The corrupt log is never modified. The new log has the state after a prefix of the writes, and in that state each
+//! group ends before its first corrupt entry. `tidelog wal repair` makes the same calls.
 //!
-//! **A Raft member that has lost anything may break its promises.** Let it join its group again as a new member.
+//! **A Raft member that has lost any data may violate its earlier votes and acknowledgements.** Let it rejoin its group
+//! as a new member.
 //!
 //! ```
 //! use tidelog_local::{LocalLog, Options, salvage};
@@ -25,7 +26,7 @@ mod target;
 
 use crate::handle::open_io;
 use crate::{Error, identity};
-use source::DamagedLog;
+use source::CorruptLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
@@ -35,14 +36,15 @@ use tidelog_io::{Io, lock_directory};
 /// The data that a salvage keeps and loses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-#[must_use = "it tells what is lost"]
+#[must_use = "it reports what is lost"]
 pub struct Report {
-    /// The reason why the log does not open. A log that opens may still have damaged entries.
-    pub refusal: Option<String>,
-    /// Whether writes of unknown content may be lost. **Any group may then be in an older state**, whatever its own report
-    /// says: it may have older values of its keys, have entries that were removed, lack entries, or be missing.
+    /// The reason why the log fails to open, if it does. A log that opens may still have corrupt entries.
+    pub rejection: Option<String>,
+    /// Whether writes with unknown content may be lost. **Any group may then be in an older state**, regardless of its
+    /// own report: it may have older values of its keys, contain entries that were removed, be missing entries, or be
+    /// missing entirely.
     pub may_be_outdated: bool,
-    /// Each known group.
+    /// The report for each known group.
     pub groups: BTreeMap<u64, GroupReport>,
 }
 
@@ -50,13 +52,13 @@ pub struct Report {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct GroupReport {
-    /// The entries that it keeps.
+    /// The entries that the group keeps.
     pub kept: Range<u64>,
-    /// The entries that it loses: from the first damaged one on, and those of lost writes.
+    /// The entries that the group loses: those from the first corrupt entry on, and those of lost writes.
     pub lost: Range<u64>,
     /// The keys that lost writes had set or removed.
     pub outdated_keys: BTreeSet<Vec<u8>>,
-    /// Whether a lost write had truncated, purged or dropped the group. What it had removed is back.
+    /// Whether a lost write had truncated, purged or dropped the group, so that the removed data reappears.
     pub undoes_removal: bool,
 }
 
@@ -67,37 +69,37 @@ impl Report {
     }
 }
 
-/// Reads the whole log in `dir`, which must be closed, and tells what [`copy`] would lose. The call blocks, and takes about
-/// 100 bytes of memory for each entry.
+/// Reads the entire log in `dir`, which must be closed, and reports what [`copy`] would lose. The call blocks, and uses
+/// about 100 bytes of memory per entry.
 ///
 /// # Errors
 /// [`Error::Locked`], [`Error::Foreign`] or [`Error::Io`]. [`Error::Options`] if `dir` is empty.
 pub fn survey(dir: impl AsRef<Path>) -> Result<Report, Error> {
     let dir = dir.as_ref();
-    let _lock = lock_directory(dir).map_err(Error::of_lock)?;
-    DamagedLog::read(&mut *open_io(dir)?, dir).map(|log| log.report)
+    let _lock = lock_directory(dir).map_err(Error::from_lock_error)?;
+    CorruptLog::read(&mut *open_io(dir)?, dir).map(|log| log.report)
 }
 
-/// Copies what is left of the log in `dir` into a new log in `into`, which must be missing or empty. The new log is durable
-/// on return. After an error or a crash, repeat the call: a partial copy does not open, and is replaced.
+/// Copies what is left of the log in `dir` into a new log in `target_dir`, which must be missing or empty. The new log
+/// is durable on return. After an error or a crash, repeat the call: a partial copy cannot be opened, and is replaced.
 ///
 /// # Errors
-/// As [`survey`], and those of a write to the new log. [`Error::Options`] if `into` holds anything else.
-pub fn copy(dir: impl AsRef<Path>, into: impl AsRef<Path>) -> Result<Report, Error> {
-    let (dir, into) = (dir.as_ref(), &std::path::absolute(into).map_err(Error::io)?);
-    let _source = lock_directory(dir).map_err(Error::of_lock)?;
-    let mut io = open_io(into)?;
-    identity::create_directory(&mut *io, into)?;
-    let _target = lock_directory(into).map_err(Error::of_lock)?;
-    copy_unlocked(io, dir, into)
+/// As [`survey`], plus the errors of a write to the new log. [`Error::Options`] if `target_dir` contains anything else.
+pub fn copy(dir: impl AsRef<Path>, target_dir: impl AsRef<Path>) -> Result<Report, Error> {
+    let (dir, target_dir) = (dir.as_ref(), &std::path::absolute(target_dir).map_err(Error::io)?);
+    let _source_lock = lock_directory(dir).map_err(Error::from_lock_error)?;
+    let mut io = open_io(target_dir)?;
+    identity::create_directory(&mut *io, target_dir)?;
+    let _target_lock = lock_directory(target_dir).map_err(Error::from_lock_error)?;
+    copy_unlocked(io, dir, target_dir)
 }
 
-/// [`copy`] on any back-end, for tests in the simulator. It is not a stable interface.
+/// [`copy`] on any I/O backend and without directory locks, for tests in the simulator. This is not a stable interface.
 #[doc(hidden)]
-pub fn copy_unlocked(mut io: Box<dyn Io>, dir: &Path, into: &Path) -> Result<Report, Error> {
-    NewLog::claim(&mut *io, into)?;
-    let source = DamagedLog::read(&mut *io, dir)?;
-    let mut target = NewLog::create(io, into, source.segment_bytes)?;
+pub fn copy_unlocked(mut io: Box<dyn Io>, dir: &Path, target_dir: &Path) -> Result<Report, Error> {
+    NewLog::claim(&mut *io, target_dir)?;
+    let source = CorruptLog::read(&mut *io, dir)?;
+    let mut target = NewLog::create(io, target_dir, source.segment_bytes)?;
     source.copy_to(&mut target)?;
     target.finish().map(|()| source.report)
 }

@@ -1,10 +1,11 @@
-//! The target of a salvage: a new log that no opening accepts until it is complete.
+//! The target of a salvage: a new log that cannot be opened until it is complete.
 //!
-//! An empty file marks the directory. It is durable before any other file, and is removed when all others are durable.
+//! An empty marker file identifies the directory as incomplete. The marker is durable before any other file, and is
+//! removed once all other files are durable.
 
-use crate::closing::with_file;
+use crate::clean_close::with_file;
 use crate::driver::Driver;
-use crate::error::{Error, checked};
+use crate::error::{Error, map_io_error};
 use crate::identity::{self, StoreIdentity, UNFINISHED_SALVAGE};
 use crate::{Batch, Options};
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use tidelog_io::{Foreground, Io, Op, OpenMode};
 
 /// A batch is written when it has this many bytes.
 const BATCH_BYTES: usize = 4 << 20;
-const TURN_MAX: Duration = Duration::from_millis(100);
+const TICK_WAIT_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct NewLog {
     pub(super) driver: Driver,
@@ -23,27 +24,38 @@ pub(super) struct NewLog {
 }
 
 impl NewLog {
-    /// Marks an empty directory, or empties one that has the mark.
+    /// Creates the marker in an empty directory, or clears a directory that already has the marker.
     pub(super) fn claim(io: &mut dyn Io, dir: &Path) -> Result<(), Error> {
         identity::create_directory(io, dir)?;
-        let names = identity::names(io, dir)?;
+        let names = identity::list_names(io, dir)?;
         let mut disk = Foreground::new(io);
         if names.is_empty() {
-            checked(with_file(&mut disk, &dir.join(UNFINISHED_SALVAGE), OpenMode::Create, |_, _, _| Ok(())))?;
+            map_io_error(with_file(
+                &mut disk,
+                &dir.join(UNFINISHED_SALVAGE),
+                OpenMode::Create,
+                |_, _, _| Ok(()),
+            ))?;
         } else if !names.iter().any(|name| name == UNFINISHED_SALVAGE) {
-            return Err(Error::Options { what: "the target of a salvage: a missing or empty directory" });
+            return Err(Error::Options {
+                description: "the target of a salvage: a missing or empty directory",
+            });
         }
         for name in names.iter().filter(|name| *name != UNFINISHED_SALVAGE) {
-            checked(disk.run(Op::Remove { path: dir.join(name) }))?;
+            map_io_error(disk.run(Op::Remove { path: dir.join(name) }))?;
         }
-        checked(disk.run(Op::SyncDir { path: dir.to_path_buf() })).map(drop)
+        map_io_error(disk.run(Op::SyncDir { path: dir.to_path_buf() })).map(drop)
     }
 
     /// Creates a log in a directory that was claimed.
     pub(super) fn create(mut io: Box<dyn Io>, dir: &Path, segment_bytes: u64) -> Result<NewLog, Error> {
         let options = Options { segment_bytes, cache_bytes: 0, ..Options::new(dir) };
         let identity = StoreIdentity::create(&mut *io, &options)?;
-        Ok(NewLog { driver: Driver::open_as(io, &options, identity)?, dir: options.dir, batch: Batch::new() })
+        Ok(NewLog {
+            driver: Driver::open_with_identity(io, &options, identity)?,
+            dir: options.dir,
+            batch: Batch::new(),
+        })
     }
 
     /// The batch for the next changes.
@@ -54,25 +66,25 @@ impl NewLog {
         Ok(&mut self.batch)
     }
 
-    /// Closes the log, and removes the mark.
+    /// Closes the log, and removes the marker.
     pub(super) fn finish(mut self) -> Result<(), Error> {
         self.flush()?;
-        self.driver.log().front.close();
-        while self.driver.turn(TURN_MAX) {}
-        self.driver.log().front.result_of_close()?;
+        self.driver.log().frontend.close();
+        while self.driver.tick(TICK_WAIT_MAX) {}
+        self.driver.log().frontend.close_result()?;
         let mut disk = Foreground::new(self.driver.io());
-        checked(disk.run(Op::Remove { path: self.dir.join(UNFINISHED_SALVAGE) }))?;
-        checked(disk.run(Op::SyncDir { path: self.dir })).map(drop)
+        map_io_error(disk.run(Op::Remove { path: self.dir.join(UNFINISHED_SALVAGE) }))?;
+        map_io_error(disk.run(Op::SyncDir { path: self.dir })).map(drop)
     }
 
     fn flush(&mut self) -> Result<(), Error> {
-        let front = &self.driver.log().front;
-        let Poll::Ready((write, _)) = front.write(&mut self.batch, Waker::noop(), false)? else {
-            unreachable!("a log without pending writes has room");
+        let frontend = &self.driver.log().frontend;
+        let Poll::Ready((write, _)) = frontend.write(&mut self.batch, Waker::noop(), false)? else {
+            unreachable!("a log without pending writes accepts a write immediately");
         };
-        while !front.is_durable(write) {
-            if !self.driver.turn(TURN_MAX) {
-                return Err(front.end_reason());
+        while !frontend.is_durable(write) {
+            if !self.driver.tick(TICK_WAIT_MAX) {
+                return Err(frontend.stop_reason());
             }
         }
         Ok(())

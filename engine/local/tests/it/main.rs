@@ -1,11 +1,11 @@
 //! The integration tests of the local log.
 
-mod calls;
+mod api;
 mod faults;
-mod hand_over;
-mod kernel;
-mod power;
-mod rig;
+mod harness;
+mod inline_writes;
+mod power_loss;
+mod real_disk;
 mod salvage;
 mod space;
 mod usage;

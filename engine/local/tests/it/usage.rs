@@ -1,31 +1,33 @@
 //! Scans, sizes and metrics.
 
-use crate::rig::{Rig, Step};
+use crate::harness::{Change, Harness};
 use std::time::Duration;
 use tidelog_local::{Batch, Error};
 
 #[test]
-fn a_scan_gives_the_keys_of_one_group_with_a_prefix() {
-    let (rig, mut batch) = (Rig::opened(1), Batch::new());
+fn scan_returns_keys_of_one_group_by_prefix() {
+    let (harness, mut batch) = (Harness::opened(1), Batch::new());
     batch.put(1, "a", "1").put(1, "b", "2").put(1, "bb", "3").put(1, "c", "4").put(2, "ba", "5");
-    rig.log().write(batch).unwrap();
+    harness.log().write(batch).unwrap();
     let values =
-        |group, prefix| Vec::from_iter(rig.log().scan(group, prefix).unwrap().into_values().flatten());
+        |group, prefix| Vec::from_iter(harness.log().scan(group, prefix).unwrap().into_values().flatten());
     assert_eq!([values(1, "b"), values(1, ""), values(3, "")], [&b"23"[..], b"1234", b""]);
 }
 
 #[test]
-fn sizes_and_the_oldest_groups_follow_writes_and_purges() {
-    let mut rig = Rig::opened(1);
+fn sizes_and_oldest_groups_track_writes_and_purges() {
+    let mut harness = Harness::opened(1);
     for group in [3, 1, 2] {
-        rig.append(group, &[8000; 40]).unwrap();
+        harness.append(group, &[8000; 40]).unwrap();
     }
-    let log = rig.log();
+    let log = harness.log();
     assert!(log.metrics().unwrap().pending_bytes > 960_000);
-    rig.settle();
+    harness.wait_durable();
     assert_eq!(log.oldest_groups(2), Ok(vec![3, 1]));
-    rig.write([(3, Step::Purge(40)), (1, Step::Purge(20)), (1, Step::Put("a", "vote".into()))]).unwrap();
-    rig.rest(Duration::from_secs(1));
+    harness
+        .write([(3, Change::Purge(40)), (1, Change::Purge(20)), (1, Change::Put("a", "vote".into()))])
+        .unwrap();
+    harness.run_for(Duration::from_secs(1));
     assert_eq!(log.oldest_groups(9), Ok(vec![1, 2]));
     let (size, metrics) = (log.size(1).unwrap(), log.metrics().unwrap());
     assert_eq!((size.entries, size.key_bytes, log.size(3).unwrap().entry_bytes), (20, 5, 0));
@@ -35,10 +37,10 @@ fn sizes_and_the_oldest_groups_follow_writes_and_purges() {
 }
 
 #[test]
-fn a_callback_that_asks_for_metrics_does_not_hang() {
-    let (mut rig, (send, answer)) = (Rig::opened(1), std::sync::mpsc::channel());
-    let log = rig.log();
-    rig.log().write(Batch::new()).unwrap().then(move |_| send.send(log.metrics()).unwrap());
-    rig.rest(Duration::from_millis(50));
-    assert_eq!(answer.try_recv(), Ok(Err(Error::OwnThread)));
+fn metrics_call_in_callback_does_not_deadlock() {
+    let (mut harness, (send, receive)) = (Harness::opened(1), std::sync::mpsc::channel());
+    let log = harness.log();
+    harness.log().write(Batch::new()).unwrap().then(move |_| send.send(log.metrics()).unwrap());
+    harness.run_for(Duration::from_millis(50));
+    assert_eq!(receive.try_recv(), Ok(Err(Error::WouldDeadlock)));
 }

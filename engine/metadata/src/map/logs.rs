@@ -1,15 +1,15 @@
 //! The commands that create, alter and delete logs, and the placement of new partitions.
 //!
-//! The core's leader adds to a command which nodes there are and which of them are up. The replicas are chosen here,
-//! because only here the loads include all creations before. The choice is part of the format: every version must make
-//! the same one.
+//! The core's leader adds to each command the list of nodes and which of them are up. The replicas are chosen here,
+//! while the command is applied, because only then do the loads include all earlier creations. The choice is therefore
+//! part of the format: every version must choose the same replicas.
 
 use super::PartitionMap;
 use crate::catalog::{
-    FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, Properties, check_log_name,
+    DesiredState, InitialCursors, LogInfo, LogRejection, LogSpec, LogState, Properties, check_log_name,
 };
 use crate::command::{ITEMS_MAX, Outcome};
-use crate::disks::DiskMark;
+use crate::disks::DiskWatermark;
 use crate::loads::Loads;
 use crate::plan::PlacementNode;
 use crate::query::LogView;
@@ -18,94 +18,105 @@ use std::collections::BTreeMap;
 use tidelog_types::limits::{CURSORS_MAX, PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
 use tidelog_types::{Incarnation, LogId, LogName, LogSettings, NodeId, PartitionId, PrincipalId};
 
-/// The number of replicas of a log whose creator names none, unless the cluster began with more.
-const REPLICAS_USUAL: u32 = 3;
+/// The number of replicas of a log whose creator specifies none, unless the cluster was bootstrapped with more.
+const REPLICAS_DEFAULT: u32 = 3;
 const PROPERTY_BYTES_MAX: usize = 2 << 10;
 
 /// The nodes of the cluster, as the core's leader saw them.
 type PlacementNodes = BTreeMap<NodeId, PlacementNode>;
 
 impl PartitionMap {
-    /// Returns the outcome of a command for a log. A log that is gone by now is described as it was.
-    pub(super) fn outcome(&self, result: Result<LogInfo, LogRefusal>) -> Outcome {
-        result.map_or_else(Outcome::LogRefused, |log| Outcome::Log(LogView::with_pending(self, &log)))
+    /// Returns the outcome of a command for a log. A log that the command has already removed is described as it was.
+    pub(super) fn log_outcome(&self, result: Result<LogInfo, LogRejection>) -> Outcome {
+        result.map_or_else(Outcome::LogRejected, |log| Outcome::Log(LogView::with_pending(self, &log)))
     }
 
-    /// Creates the log `default`, once in the life of a cluster. Returns whether the map changed.
+    /// Creates the log `default`, once in the lifetime of a cluster. Returns whether the map changed.
     pub(super) fn create_first_log(&mut self, id: LogId, spec: LogSpec, nodes: &[NodeId]) -> bool {
         if self.is_bootstrapped() {
             return false;
         }
-        let sites = nodes.iter().take(ITEMS_MAX).map(|node| (*node, PlacementNode { is_up: true })).collect();
-        let hosts = self.hosts(&sites);
-        self.replication = spec.replicas.unwrap_or(REPLICAS_USUAL).min(hosts).max(1);
+        let placement_nodes =
+            nodes.iter().take(ITEMS_MAX).map(|node| (*node, PlacementNode { is_up: true })).collect();
+        let hosts = self.candidate_host_count(&placement_nodes);
+        self.replication = spec.replicas.unwrap_or(REPLICAS_DEFAULT).min(hosts).max(1);
         self.version += 1;
-        // A recovery may have lost the first such command. The id is random, and its truncation is intended.
-        self.ids.draw(id.0 as u64);
+        // A recovery may have lost the first such command, so the id counter may need a random start. The log id is
+        // random, and its truncation is intended.
+        self.ids.seed(id.0 as u64);
         let spec = LogSpec { replicas: Some(self.replication), ..spec };
-        // The configuration has checked the shape. A refusal must not keep other logs from being created.
-        _ = self.create_log(id, PrincipalId::NONE, LogName::DEFAULT.into(), spec, &sites, Properties::new());
-        self.ids.rise_above(PARTITIONS_MAX);
+        // The spec was validated as part of the configuration. Ignore a rejection, because it must not prevent other
+        // logs from being created.
+        _ = self.create_log(
+            id,
+            PrincipalId::NONE,
+            LogName::DEFAULT.into(),
+            spec,
+            &placement_nodes,
+            Properties::new(),
+        );
+        self.ids.raise_floor(PARTITIONS_MAX);
         true
     }
 
-    /// Creates a log. A repetition finds its own id, and changes nothing.
+    /// Creates a log. A retry finds the log with its own id, and changes nothing.
     pub(super) fn create_log(
         &mut self,
         id: LogId,
         owner: PrincipalId,
         name: String,
         spec: LogSpec,
-        sites: &PlacementNodes,
+        placement_nodes: &PlacementNodes,
         properties: Properties,
-    ) -> Result<LogInfo, LogRefusal> {
+    ) -> Result<LogInfo, LogRejection> {
         check_log_name(&name)?;
-        match self.catalog.named(&name) {
-            Some(log) if log.state == LogState::Deleting => return Err(LogRefusal::Deleting { name }),
+        match self.catalog.get_by_name(&name) {
+            Some(log) if log.state == LogState::Deleting => return Err(LogRejection::Deleting { name }),
             Some(log) if log.id == id => return Ok(log.clone()),
-            Some(log) => return Err(LogRefusal::Exists { name, log: log.id }),
-            None if self.catalog.was_deleted(id) => return Err(LogRefusal::NotFound),
+            Some(log) => return Err(LogRejection::Exists { name, log: log.id }),
+            None if self.catalog.was_deleted(id) => return Err(LogRejection::NotFound),
             None if self.catalog.get(id).is_some() => {
-                return Err(LogRefusal::Invalid("another log has this id: draw a new one".into()));
+                return Err(LogRejection::Invalid("another log has this id: draw a new one".into()));
             }
             None => {}
         }
-        let replicas = self.replication.max(REPLICAS_USUAL).min(self.hosts(sites).max(1));
-        self.shape(
+        let replicas =
+            self.replication.max(REPLICAS_DEFAULT).min(self.candidate_host_count(placement_nodes).max(1));
+        self.apply_spec(
             LogInfo { settings: spec.settings, properties, ..LogInfo::new(id, name, owner, 0, replicas) },
             spec,
-            sites,
+            placement_nodes,
         )
     }
 
-    /// Gives a log another shape. A repetition finds that shape, and changes nothing.
+    /// Changes a log's configuration. A retry finds that the log already matches `spec`, and changes nothing.
     pub(super) fn alter_log(
         &mut self,
         id: LogId,
-        by: PrincipalId,
+        author: PrincipalId,
         expected: Option<u64>,
         spec: LogSpec,
-        sites: &PlacementNodes,
-        cursors: FirstCursors,
-    ) -> Result<LogInfo, LogRefusal> {
-        let log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
+        placement_nodes: &PlacementNodes,
+        cursors: InitialCursors,
+    ) -> Result<LogInfo, LogRejection> {
+        let log = self.catalog.get(id).ok_or(LogRejection::NotFound)?.clone();
         if log.state == LogState::Deleting {
-            return Err(LogRefusal::Deleting { name: log.name });
+            return Err(LogRejection::Deleting { name: log.name });
         }
-        let wanted = (spec.partitions, spec.replicas.unwrap_or(log.replicas), spec.settings);
-        if wanted == (log.partitions.len(), log.replicas, log.settings) {
+        let requested = (spec.partitions, spec.replicas.unwrap_or(log.replicas), spec.settings);
+        if requested == (log.partitions.len(), log.replicas, log.settings) {
             return Ok(log);
         }
         if expected.is_some_and(|expected| expected != log.version) {
-            return Err(LogRefusal::Changed { version: log.version });
+            return Err(LogRejection::VersionConflict { version: log.version });
         }
         let grows = spec.partitions > log.partitions.len();
-        let owner = if grows && by != PrincipalId::NONE { by } else { log.owner };
-        let log = self.shape(LogInfo { owner, ..log }, spec, sites)?;
+        let owner = if grows && author != PrincipalId::NONE { author } else { log.owner };
+        let log = self.apply_spec(LogInfo { owner, ..log }, spec, placement_nodes)?;
         if grows && !cursors.is_empty() {
-            // Only an admin may set a hold.
+            // Only an admin may set a hold, which is the cursor of a running backup.
             let cursors = cursors.into_iter().filter(|(name, _)| !name.is_hold());
-            self.catalog.set_first_cursors(id, cursors.take(CURSORS_MAX).collect());
+            self.catalog.set_initial_cursors(id, cursors.take(CURSORS_MAX).collect());
         }
         Ok(log)
     }
@@ -116,87 +127,95 @@ impl PartitionMap {
         expected: u64,
         settings: LogSettings,
         properties: Properties,
-    ) -> Result<LogInfo, LogRefusal> {
+    ) -> Result<LogInfo, LogRejection> {
         let log = self
             .catalog
             .get(id)
             .filter(|log| log.state != LogState::Deleting)
-            .ok_or(LogRefusal::NotFound)?
+            .ok_or(LogRejection::NotFound)?
             .clone();
         if (settings, &properties) == (log.settings, &log.properties) {
             return Ok(log);
         } else if expected != log.version {
-            return Err(LogRefusal::Changed { version: log.version });
+            return Err(LogRejection::VersionConflict { version: log.version });
         }
         let spec = LogSpec { settings, ..log.spec() };
-        self.shape(LogInfo { properties, ..log }, spec, &PlacementNodes::new())
+        self.apply_spec(LogInfo { properties, ..log }, spec, &PlacementNodes::new())
     }
 
-    /// The cursors that a partition writes before its first settings.
-    pub fn first_cursors(&self, partition: PartitionId) -> Option<&FirstCursors> {
-        self.catalog.first_cursors(self.held(partition)?.log)
+    /// The cursors that a partition writes to its log before its first settings.
+    pub fn initial_cursors(&self, partition: PartitionId) -> Option<&InitialCursors> {
+        self.catalog.initial_cursors(self.entry(partition)?.log)
     }
 
-    /// Stores a log with the shape `spec` under a new version, and places the partitions that it lacks.
-    fn shape(
+    /// Stores a log with the configuration `spec` under a new version, and places the partitions that it does not have
+    /// yet.
+    fn apply_spec(
         &mut self,
         mut log: LogInfo,
         spec: LogSpec,
-        sites: &PlacementNodes,
-    ) -> Result<LogInfo, LogRefusal> {
-        let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
-        let is_plain = |node| log.partitions.iter().any(|partition| self.is_plain(partition, node));
-        let nodes =
-            Vec::from_iter(self.candidates(sites).map(|(node, unfit)| (node, (unfit, is_plain(node)))));
-        let added = self.check_shape(&log, spec, self.hosts(sites))?;
+        placement_nodes: &PlacementNodes,
+    ) -> Result<LogInfo, LogRejection> {
+        let (old_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        let is_log_only = |node| log.partitions.iter().any(|partition| self.is_log_only(partition, node));
+        let nodes = Vec::from_iter(
+            self.candidates(placement_nodes).map(|(node, penalty)| (node, (penalty, is_log_only(node)))),
+        );
+        let added = self.check_spec(&log, spec, self.candidate_host_count(placement_nodes))?;
         let ids = || nodes.iter().map(|(node, _)| *node);
-        let mut loads = Loads::new(self, ids(), |node| self.table.replicas(node));
-        let mut leaders = Loads::new(self, ids(), |node| self.table.preferences(node));
-        // The ids that are left out count as deleted.
+        let mut loads = Loads::new(self, ids(), |node| self.table.replica_counts(node));
+        let mut leaders = Loads::new(self, ids(), |node| self.table.preferred_leader_counts(node));
+        // The skipped ids count as deleted.
         let skipped = loads.ids_to_skip(self.ids.next(), added);
-        let exhausted = || LogRefusal::TooManyPartitions { wanted: added.into(), free: 0 };
-        let first = (added > 0).then(|| self.ids.take(skipped + added).ok_or_else(exhausted)).transpose()?;
+        let exhausted = || LogRejection::TooManyPartitions { requested: added.into(), free: 0 };
+        let first =
+            (added > 0).then(|| self.ids.allocate(skipped + added).ok_or_else(exhausted)).transpose()?;
         let first = first.map(|first| PartitionId(first.get() + u64::from(skipped)));
 
         self.version += 1;
         for partition in log.partitions.iter() {
-            let moves = self.orders.contains_key(&partition);
-            self.table.change(partition, |held| {
-                let is_lowered = held.shrinks || replicas < held.replicas;
-                (held.replicas, held.pending) = (replicas, true);
-                held.shrinks = is_lowered && (moves || held.has_spare_voters());
+            let is_moving = self.move_requests.contains_key(&partition);
+            self.table.update(partition, |entry| {
+                let is_lowered = entry.is_shrinking || replicas < entry.replicas;
+                (entry.replicas, entry.pending) = (replicas, true);
+                entry.is_shrinking = is_lowered && (is_moving || entry.has_surplus_voters());
             });
         }
         if let Some(first) = first {
-            if before > 0 {
-                self.catalog.grown = self.version;
+            if old_count > 0 {
+                self.catalog.last_growth_version = self.version;
             }
             log.partitions.push(first, added);
-            for (partition, number) in (first.get()..).map(PartitionId).zip(before..spec.partitions) {
-                let initial = self.place(partition, &nodes, replicas, [&mut loads, &mut leaders]);
-                let held = PartitionEntry::new(log.id, number, self.version, initial);
-                self.table.insert(partition, held);
+            for (partition, number) in (first.get()..).map(PartitionId).zip(old_count..spec.partitions) {
+                let initial_replicas =
+                    self.place_partition(partition, &nodes, replicas, [&mut loads, &mut leaders]);
+                let entry = PartitionEntry::new(log.id, number, self.version, initial_replicas);
+                self.table.insert(partition, entry);
             }
         }
-        // The next version is kept for a suspension after a recovery.
+        // Skip one version, which is reserved for suspending the retention after a recovery.
         log.version = self.version.max(log.version.saturating_add(2));
         (log.settings, log.replicas, log.pending) = (spec.settings, replicas, spec.partitions);
         self.catalog.put(log.clone());
         Ok(log)
     }
 
-    /// Checks that a log can get the shape `spec` on so many hosts. Returns the number of partitions to add.
-    fn check_shape(&self, log: &LogInfo, spec: LogSpec, hosts: u32) -> Result<u32, LogRefusal> {
-        let invalid = |why: String| Err(LogRefusal::Invalid(why));
-        let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+    /// Checks that a log can be given the configuration `spec` in a cluster with `hosts` hosts. Returns the number of
+    /// partitions to add.
+    fn check_spec(&self, log: &LogInfo, spec: LogSpec, hosts: u32) -> Result<u32, LogRejection> {
+        let invalid = |reason: String| Err(LogRejection::Invalid(reason));
+        let (old_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         if spec.partitions == 0 {
             return invalid("a log has at least one partition".into());
         }
-        let Some(added) = spec.partitions.checked_sub(before) else {
-            return invalid(format!("the log {} has {before} partitions, and none can be removed", log.name));
+        let Some(added) = spec.partitions.checked_sub(old_count) else {
+            return invalid(format!(
+                "the log {} has {old_count} partitions, and none can be removed",
+                log.name
+            ));
         };
         if added > 0 && log.sealed {
-            return Err(LogRefusal::Sealed { name: log.name.clone() });
+            return Err(LogRejection::Sealed { name: log.name.clone() });
         }
         if added > 0 && !log.partitions.can_grow() {
             return invalid(format!("partitions were added to the log {} too often", log.name));
@@ -225,34 +244,40 @@ impl PartitionMap {
             ));
         }
         if replicas > hosts && (added > 0 || replicas > log.replicas) {
-            return Err(LogRefusal::TooFewNodes { replicas, nodes: hosts });
+            return Err(LogRejection::TooFewNodes { replicas, nodes: hosts });
         }
         let free = PARTITIONS_MAX.saturating_sub(self.table.len() as u64);
         if u64::from(added) > free {
-            return Err(LogRefusal::TooManyPartitions { wanted: added.into(), free });
+            return Err(LogRejection::TooManyPartitions { requested: added.into(), free });
         }
         Ok(added)
     }
 
-    /// The nodes that may get new partitions, each with its unfitness: lower is better.
-    fn candidates(&self, sites: &PlacementNodes) -> impl Iterator<Item = (NodeId, [bool; 4])> {
-        let staying = sites.iter().filter(|(node, _)| **node != NodeId(0) && !self.leaves(**node));
-        let mark = DiskMark::Refill.percent(self.settings.disk_high_percent);
-        staying.map(move |(&node, site)| {
-            let is_filled = self.nodes.disk(node).is_some_and(|disk| disk.report.usage.used_percent > mark);
-            (node, [!site.is_up, self.nodes.is_full(node), !self.takes_replicas(node), is_filled])
+    /// The nodes that may get new partitions, each with its penalties in order of importance. Lower is better.
+    fn candidates(&self, placement_nodes: &PlacementNodes) -> impl Iterator<Item = (NodeId, [bool; 4])> {
+        let staying =
+            placement_nodes.iter().filter(|(node, _)| **node != NodeId(0) && !self.is_leaving(**node));
+        let watermark = DiskWatermark::Repair.percent(self.settings.disk_high_percent);
+        staying.map(move |(&node, status)| {
+            let is_above_watermark =
+                self.nodes.disk(node).is_some_and(|disk| disk.report.usage.used_percent > watermark);
+            (
+                node,
+                [!status.is_up, self.nodes.is_full(node), !self.accepts_replicas(node), is_above_watermark],
+            )
         })
     }
 
     /// The number of hosts that may get new partitions.
-    fn hosts(&self, sites: &PlacementNodes) -> u32 {
-        u32::try_from(self.nodes.count_hosts(self.candidates(sites).map(|(node, _)| node)))
+    fn candidate_host_count(&self, placement_nodes: &PlacementNodes) -> u32 {
+        u32::try_from(self.nodes.count_hosts(self.candidates(placement_nodes).map(|(node, _)| node)))
             .unwrap_or(u32::MAX)
     }
 
-    /// Chooses the initial replicas of a partition, the first leader first, and counts them. Each is on another host: on
-    /// the fittest node that is left; then in the zone that has the fewest; then on the shard with the lowest load.
-    fn place<U: Ord + Copy>(
+    /// Chooses the initial replicas of a partition, starting with the first leader, and adds them to the loads. Each
+    /// replica is on a different host. The choice prefers the node with the lowest penalty, then the zone with the
+    /// fewest chosen replicas, then the shard with the lowest load.
+    fn place_partition<U: Ord + Copy>(
         &self,
         partition: PartitionId,
         nodes: &[(NodeId, U)],
@@ -262,27 +287,27 @@ impl PartitionMap {
         let mut chosen: Vec<(NodeId, U)> = Vec::new();
         for _ in 0..replicas {
             let others = || chosen.iter().map(|(other, _)| *other);
-            let is_apart =
+            let is_on_distinct_host =
                 |&(node, _): &(NodeId, U)| others().all(|it| it != node && !self.nodes.share_host(node, it));
-            let cost = |&(node, unfit): &(NodeId, U)| {
-                let mates = self
+            let cost = |&(node, penalty): &(NodeId, U)| {
+                let replicas_in_zone = self
                     .nodes
                     .zone(node)
                     .map_or(0, |zone| others().filter(|it| self.nodes.zone(*it) == Some(zone)).count());
-                (unfit, mates, loads.with(node, partition), node)
+                (penalty, replicas_in_zone, loads.load_if_added(node, partition), node)
             };
-            let best = nodes.iter().copied().filter(is_apart).min_by_key(cost);
+            let best = nodes.iter().copied().filter(is_on_distinct_host).min_by_key(cost);
             chosen.extend(best);
         }
-        chosen.sort_by_key(|&(node, unfit)| (unfit, leaders.with(node, partition), node));
+        chosen.sort_by_key(|&(node, penalty)| (penalty, leaders.load_if_added(node, partition), node));
         chosen.iter().for_each(|(node, _)| loads.add(*node, partition, 1));
         chosen.first().into_iter().for_each(|(node, _)| leaders.add(*node, partition, 1));
         chosen.into_iter().map(|(node, _)| (node, self.directory(node).unwrap_or_default())).collect()
     }
 
-    /// The version that last added partitions to an existing log.
-    pub(crate) fn grown(&self) -> u64 {
-        self.catalog.grown
+    /// The version of the map that last added partitions to an existing log.
+    pub(crate) fn last_growth_version(&self) -> u64 {
+        self.catalog.last_growth_version
     }
 
     /// Sets the owner of a log that is being restored. Returns whether the map changed.
@@ -291,9 +316,9 @@ impl PartitionMap {
         log.map(|log| self.catalog.put(LogInfo { owner, ..log })).is_some()
     }
 
-    /// Bars further partitions of a log.
-    pub(super) fn seal_log(&mut self, id: LogId) -> Result<LogInfo, LogRefusal> {
-        let mut log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
+    /// Prevents any further partitions from being added to a log.
+    pub(super) fn seal_log(&mut self, id: LogId) -> Result<LogInfo, LogRejection> {
+        let mut log = self.catalog.get(id).ok_or(LogRejection::NotFound)?.clone();
         if !std::mem::replace(&mut log.sealed, true) {
             self.version += 1;
             self.catalog.put(log.clone());
@@ -301,62 +326,64 @@ impl PartitionMap {
         Ok(log)
     }
 
-    /// Begins the deletion of a log. With `force`, its partitions are forgotten at once.
-    pub(super) fn delete_log(&mut self, id: LogId, force: bool) -> Result<LogInfo, LogRefusal> {
-        let mut log = self.catalog.get(id).ok_or(LogRefusal::NotFound)?.clone();
+    /// Begins the deletion of a log. With `force`, its partitions are removed from the map immediately.
+    pub(super) fn delete_log(&mut self, id: LogId, force: bool) -> Result<LogInfo, LogRejection> {
+        let mut log = self.catalog.get(id).ok_or(LogRejection::NotFound)?.clone();
         if log.state != LogState::Deleting {
             log.state = LogState::Deleting;
-            self.renew_goal(&mut log);
+            self.update_desired_state(&mut log);
             self.version += 1;
         }
         if force {
-            log.partitions.iter().for_each(|partition| self.forget(partition));
-            self.catalog.settle(id, std::mem::take(&mut log.pending));
+            log.partitions.iter().for_each(|partition| self.remove_partition(partition));
+            self.catalog.complete_pending(id, std::mem::take(&mut log.pending));
             self.version += 1;
         }
         Ok(log)
     }
 
-    /// Applies a leader's report of what its partition has committed. Returns whether the map changed.
+    /// Applies a leader's report of the state that its partition has committed. Returns whether the map changed.
     ///
-    /// A partition is ahead of the catalog only if the core has lost the end of its log. The catalog then follows the
-    /// partition: older settings could remove records that the newer ones keep.
-    pub(super) fn report_attained(&mut self, partition: PartitionId, attained: Goal) -> bool {
-        let Some(log) = self.held(partition).and_then(|held| self.log(held.log)) else { return false };
-        let (id, goal) = (log.id, log.goal());
-        let is_newer = goal.version < attained.version && attained.version <= self.version;
-        if !goal.deleted && (attained.deleted || is_newer) {
+    /// A partition is ahead of the catalog only if the core has lost the tail of its log. The catalog then adopts the
+    /// partition's state, because older settings could remove records that the newer ones retain.
+    pub(super) fn report_committed_state(&mut self, partition: PartitionId, committed: DesiredState) -> bool {
+        let Some(log) = self.entry(partition).and_then(|entry| self.log(entry.log)) else { return false };
+        let (id, desired) = (log.id, log.desired_state());
+        let is_newer = desired.version < committed.version && committed.version <= self.version;
+        if !desired.deleted && (committed.deleted || is_newer) {
             let mut log = log.clone();
-            match attained.deleted {
+            match committed.deleted {
                 true => log.state = LogState::Deleting,
-                false => (log.version, log.settings) = (attained.version, attained.settings),
+                false => (log.version, log.settings) = (committed.version, committed.settings),
             }
-            self.renew_goal(&mut log);
+            self.update_desired_state(&mut log);
         }
-        let has_changed = self.note_eras(partition, attained.era);
-        if self.goal(partition).is_none_or(|goal| !attained.meets(&goal))
-            || self.held(partition).is_none_or(|held| !held.pending)
+        let has_changed = self.record_recovery_epochs(partition, committed.recovery_epoch);
+        if self.desired_state(partition).is_none_or(|desired| !committed.satisfies(&desired))
+            || self.entry(partition).is_none_or(|entry| !entry.pending)
         {
             return has_changed;
         }
-        match attained.deleted {
-            true => self.forget(partition),
-            false => self.table.change(partition, |held| held.pending = false),
+        match committed.deleted {
+            true => self.remove_partition(partition),
+            false => self.table.update(partition, |entry| entry.pending = false),
         }
-        self.catalog.settle(id, 1);
+        self.catalog.complete_pending(id, 1);
         true
     }
 
-    /// Stores a log whose goal has changed. All its partitions are pending.
-    pub(super) fn renew_goal(&mut self, log: &mut LogInfo) {
-        log.partitions.iter().for_each(|partition| self.table.change(partition, |held| held.pending = true));
+    /// Stores a log whose desired state has changed, and marks all its partitions as pending.
+    pub(super) fn update_desired_state(&mut self, log: &mut LogInfo) {
+        log.partitions
+            .iter()
+            .for_each(|partition| self.table.update(partition, |entry| entry.pending = true));
         log.pending = log.partitions.len();
         self.catalog.put(log.clone());
     }
 
-    fn forget(&mut self, partition: PartitionId) {
+    fn remove_partition(&mut self, partition: PartitionId) {
         self.table.remove(partition);
-        self.orders.remove(&partition);
+        self.move_requests.remove(&partition);
     }
 }
 

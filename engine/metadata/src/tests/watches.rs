@@ -1,25 +1,25 @@
-//! Tests of the [`WatchIndex`], which compare it with an evaluation of every query.
+//! Tests of the [`WatchIndex`], which check its matches against a brute-force evaluation of every waiting query.
 
 use super::*;
 use std::collections::BTreeSet;
 
-/// A core with waiting queries.
-struct Watched {
-    log: Log,
+/// The state machine of the consistent core, together with the queries (watches) that wait for it to change.
+struct WatchedCore {
+    log: Harness,
     claims: ClaimHistory,
     index: WatchIndex,
     waiting: BTreeMap<u64, Query>,
-    last: u64,
+    last_query_id: u64,
 }
 
-impl Watched {
-    fn new() -> Watched {
-        Watched {
-            log: Log::new(),
+impl WatchedCore {
+    fn new() -> WatchedCore {
+        WatchedCore {
+            log: Harness::new(),
             claims: ClaimHistory::default(),
             index: WatchIndex::EMPTY,
             waiting: BTreeMap::new(),
-            last: 0,
+            last_query_id: 0,
         }
     }
 
@@ -34,97 +34,97 @@ impl Watched {
         assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
     }
 
-    /// Lets a query wait, unless it has an answer.
-    fn wait(&mut self, query: Query) {
-        if self.log.0.answer(&query).is_none() {
-            self.last += 1;
-            assert!(self.index.insert(&self.log.0, &self.claims, self.last, &query.encode()));
-            self.waiting.insert(self.last, query);
+    /// Registers `query` as waiting, unless it can be answered immediately.
+    fn register(&mut self, query: Query) {
+        if self.log.0.query(&query).is_none() {
+            self.last_query_id += 1;
+            assert!(self.index.insert(&self.log.0, &self.claims, self.last_query_id, &query.encode()));
+            self.waiting.insert(self.last_query_id, query);
         }
     }
 
     fn watch(&mut self, prefix: &str) {
-        self.wait(Query::Changes { prefix: prefix.into(), from: self.log.0.keys.version + 1 });
+        self.register(Query::Changes { prefix: prefix.into(), from: self.log.0.keys.version + 1 });
     }
 
-    /// Removes the queries that the index finds, and returns their answers.
-    fn wake(&mut self) -> BTreeMap<u64, Option<Answer>> {
-        let (numbers, progress) = self.index.matches(&self.log.0, &self.claims);
-        let answer = |number| {
-            let query = self.waiting.remove(&number).unwrap();
-            self.index.remove(number, &query.encode());
-            (number, self.log.0.answer(&progress.advance(&query.encode()).map_or(query, |(next, _)| next)))
+    /// Removes the queries that the index matches, and returns their results by query ID.
+    fn wake(&mut self) -> BTreeMap<u64, Option<QueryResponse>> {
+        let (query_ids, progress) = self.index.matches(&self.log.0, &self.claims);
+        let evaluate = |query_id| {
+            let query = self.waiting.remove(&query_id).unwrap();
+            self.index.remove(query_id, &query.encode());
+            (query_id, self.log.0.query(&progress.advance(&query.encode()).map_or(query, |(next, _)| next)))
         };
-        numbers.into_iter().map(answer).collect()
+        query_ids.into_iter().map(evaluate).collect()
     }
 }
 
 #[test]
-fn a_change_of_a_key_wakes_only_the_watches_of_its_prefixes() {
-    let mut core = Watched::new();
+fn key_change_wakes_only_watches_on_its_prefixes() {
+    let mut core = WatchedCore::new();
     ["", "a", "a/b", "a/bc", "a/a", "a/b/", "a/bcd", "b"].into_iter().for_each(|prefix| core.watch(prefix));
-    core.wait(Query::Changes { prefix: "a".into(), from: 1000 });
+    core.register(Query::Changes { prefix: "a".into(), from: 1000 });
     core.put("a/bc", 1);
     assert!(core.wake().into_keys().eq(1..=4));
     assert!(core.wake().is_empty());
 }
 
 #[test]
-fn an_idle_watch_survives_more_unrelated_changes_than_the_history_keeps() {
-    let mut core = Watched::new();
+fn idle_watch_survives_history_compaction_by_unrelated_changes() {
+    let mut core = WatchedCore::new();
     core.watch("a/250/");
-    // So many keys make the summary of dropped changes cover the watched prefix.
+    // With this many keys, the summary of the changes that were dropped from the history covers the watched prefix.
     for n in 0..1000 {
         core.put(&format!("a/{n:03}"), 16 << 10);
         assert!(core.wake().is_empty());
     }
-    assert!(matches!(core.log.changes("a/250/", 1), Some(Answer::Compacted { .. })));
+    assert!(matches!(core.log.changes("a/250/", 1), Some(QueryResponse::Compacted { .. })));
     core.put("a/250/x", 1);
-    assert!(matches!(&core.wake()[&1], Some(Answer::Changes { changes, .. }) if changes.len() == 1));
+    assert!(matches!(&core.wake()[&1], Some(QueryResponse::Changes { changes, .. }) if changes.len() == 1));
 }
 
 #[test]
-fn all_queries_are_evaluated_after_changes_that_the_index_cannot_see() {
-    let mut core = Watched::new();
+fn all_queries_are_evaluated_after_gap_in_history() {
+    let mut core = WatchedCore::new();
     core.watch("a");
     core.put("a", 1);
     (0..300).for_each(|_| core.put("b", 16 << 10));
-    assert!(matches!(core.wake()[&1], Some(Answer::Compacted { .. })));
+    assert!(matches!(core.wake()[&1], Some(QueryResponse::Compacted { .. })));
 
-    core.apply(&Command::Grant { resource: "lock".into(), holder: "a".into(), time_ms: 5000 });
-    core.wait(Query::Free("lock".into()));
+    core.apply(&Command::Grant { resource: "lock".into(), holder: "a".into(), ttl_ms: 5000 });
+    core.register(Query::WaitUntilFree("lock".into()));
     core.log.apply(&Command::Revoke(core.log.1));
     core.claims = ClaimHistory::after_snapshot(Index(core.log.1));
-    assert!(matches!(core.wake()[&2], Some(Answer::Resource { lease: 0, .. })));
+    assert!(matches!(core.wake()[&2], Some(QueryResponse::Resource { lease: 0, .. })));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn the_index_finds_exactly_the_queries_that_have_an_answer(
+    fn index_matches_exactly_the_answerable_queries(
         steps in proptest::collection::vec((prop_oneof![3 => commands(), 1 => log_commands()], any::<bool>()), 1..60),
     ) {
-        let mut core = Watched::new();
-        for (command, assigns) in steps {
+        let mut core = WatchedCore::new();
+        for (command, assign_tasks) in steps {
             core.apply(&command);
-            if assigns {
+            if assign_tasks {
                 core.apply(&Command::Assign(core.log.0.assignments()));
             }
             let state = core.log.0.clone();
-            let answered = core.waiting.iter().filter(|(_, query)| state.answer(query).is_some());
-            let answered = BTreeSet::from_iter(answered.map(|(number, _)| *number));
-            prop_assert_eq!(BTreeSet::from_iter(core.wake().into_keys()), answered);
+            let answerable = core.waiting.iter().filter(|(_, query)| state.query(query).is_some());
+            let answerable = BTreeSet::from_iter(answerable.map(|(query_id, _)| *query_id));
+            prop_assert_eq!(BTreeSet::from_iter(core.wake().into_keys()), answerable);
 
-            let text = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
+            let to_string = |name: &[u8]| String::from_utf8_lossy(name).into_owned();
             core.watch("");
-            state.keys.values.from(b"").for_each(|(key, _)| core.watch(&text(key)));
-            state.leases.resources.from(b"").for_each(|(name, _)| core.wait(Query::Free(text(name))));
-            for (name, group) in state.leases.groups.from(b"") {
-                core.wait(Query::Group { name: text(name), seen: group.changed });
-                core.wait(Query::Free(format!("{}#0", text(name))));
+            state.keys.values.iter_from(b"").for_each(|(key, _)| core.watch(&to_string(key)));
+            state.leases.resources.iter_from(b"").for_each(|(name, _)| core.register(Query::WaitUntilFree(to_string(name))));
+            for (name, group) in state.leases.groups.iter_from(b"") {
+                core.register(Query::Group { name: to_string(name), seen_version: group.version });
+                core.register(Query::WaitUntilFree(format!("{}#0", to_string(name))));
             }
-            state.map.logs().for_each(|log| core.wait(Query::Settled(log.id)));
+            state.map.logs().for_each(|log| core.register(Query::WaitUntilSettled(log.id)));
         }
     }
 }

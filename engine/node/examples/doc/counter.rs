@@ -1,4 +1,4 @@
-// A state machine for the examples in the documentation, which include this file.
+// A state machine for the documentation examples, which include this file.
 
 /// Counts records.
 pub struct Counter(pub u64);

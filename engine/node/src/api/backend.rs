@@ -1,26 +1,28 @@
-//! [`EmbeddedBackend`]: the back-end that carries the requests of handles to this node's shards, or forwards them.
+//! [`EmbeddedBackend`]: the backend that delivers the requests of handles to this node's shards, or forwards them to
+//! other nodes.
 //!
-//! A write goes to the local replica if that leads, and a read if it exists. Everything else is forwarded through a
-//! client, with its session and its fence. The choice is made once for each request. A write whose outcome is unknown
-//! is never repeated here: only the caller knows whether that is wanted.
+//! A write goes to the local replica if that replica is the leader, and a read goes to the local replica if one exists.
+//! Every other request is forwarded through a network client, with its session and its fence. This choice is made once
+//! per request. A write with an unknown outcome is never retried here, because only the caller knows whether a retry is
+//! safe.
 
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inboxes::Inboxes;
-use crate::mailbox::marks::SharedMarks;
+use crate::mailbox::watermarks::SharedWatermarks;
 use crate::request::{InvalidReason, Read, Request, RequestError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, Via};
+use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, SendOptions};
 use tidelog_api::reads::Target;
 use tidelog_api::{Cluster, Error};
 use tidelog_consensus::Role;
 use tidelog_io::Waker;
 use tidelog_types::PartitionId;
 
-/// The longest time for which a read waits until this node's log is fresh enough.
-const READ_TIME: Duration = Duration::from_secs(30);
-/// The time for a call to the consistent core.
-const CALL_TIME: Duration = Duration::from_secs(30);
+/// The default timeout for a read that waits until this node's log is fresh enough.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of a call to the consistent core.
+const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connects a client to the cluster of this node.
 pub type Connect = Box<dyn Fn() -> Result<Cluster, Error> + Send + Sync>;
@@ -34,12 +36,13 @@ pub(crate) struct BackendState {
     open_logs: OpenLogs,
 }
 
-/// The client through which a node forwards. It is started for the first request that needs it.
+/// The client through which a node forwards requests. It is connected on the first request that needs it.
 pub(crate) struct Forwarder {
     connect: Connect,
     client: OnceLock<Cluster>,
-    /// Whether the node began alone. Unless it knows of another leader, it is about to lead itself.
-    began_alone: bool,
+    /// Whether the node started as a single-node cluster. Unless such a node knows of another leader, it is about to
+    /// become the leader itself.
+    started_alone: bool,
 }
 
 impl std::fmt::Debug for Forwarder {
@@ -49,23 +52,23 @@ impl std::fmt::Debug for Forwarder {
 }
 
 impl Forwarder {
-    pub(crate) fn new(connect: Connect, began_alone: bool) -> Forwarder {
-        Forwarder { connect, client: OnceLock::new(), began_alone }
+    pub(crate) fn new(connect: Connect, started_alone: bool) -> Forwarder {
+        Forwarder { connect, client: OnceLock::new(), started_alone }
     }
 
     #[cold]
-    fn forward(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
-        let client = match self.client.get().map_or_else(|| self.start(), Ok) {
+    fn forward(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker> {
+        let client = match self.client.get().map_or_else(|| self.connect_client(), Ok) {
             Ok(client) => client,
             Err(error) => {
                 responder.fail(error);
                 return None;
             }
         };
-        client.backend().submit(request, &Via { once: true, ..via.clone() }, responder)
+        client.backend().submit(request, &SendOptions { no_retry: true, ..send_options.clone() }, responder)
     }
 
-    fn start(&self) -> Result<&Cluster, Error> {
+    fn connect_client(&self) -> Result<&Cluster, Error> {
         let client = (self.connect)()?;
         Ok(self.client.get_or_init(|| client))
     }
@@ -77,74 +80,81 @@ impl BackendState {
     }
 
     pub(crate) fn cluster(self: &Arc<Self>) -> Cluster {
-        Cluster::new(EmbeddedBackend::new(self, PartitionId::CORE, true), CALL_TIME)
+        Cluster::new(EmbeddedBackend::new(self, PartitionId::CORE, true), CORE_CALL_TIMEOUT)
     }
 }
 
-/// The way to one partition.
+/// The route from a handle to one partition.
 #[derive(Debug)]
 pub(crate) struct EmbeddedBackend {
     shared: Arc<BackendState>,
     /// The inbox of the partition's shard.
     pub(crate) inbox: Inbox,
-    pub(crate) marks: Arc<SharedMarks>,
-    forwards: bool,
+    pub(crate) watermarks: Arc<SharedWatermarks>,
+    may_forward: bool,
 }
 
 impl EmbeddedBackend {
     pub(crate) fn new(
         shared: &Arc<BackendState>,
         partition: PartitionId,
-        forwards: bool,
+        may_forward: bool,
     ) -> Arc<EmbeddedBackend> {
-        let inbox = shared.inboxes.of(partition).clone();
-        let marks = inbox.life_cycle().replicas.marks(partition);
-        Arc::new(EmbeddedBackend { shared: Arc::clone(shared), inbox, marks, forwards })
+        let inbox = shared.inboxes.for_partition(partition).clone();
+        let watermarks = inbox.lifecycle().replicas.watermarks(partition);
+        Arc::new(EmbeddedBackend { shared: Arc::clone(shared), inbox, watermarks, may_forward })
     }
 
-    /// Returns the forwarder, unless the local replica is to get the request.
+    /// Returns the forwarder, or `None` if the request should go to the local replica.
     #[inline]
     fn forwarder(&self, is_read: bool, target: &Target) -> Option<&Forwarder> {
-        let forwarder = self.shared.forwarder.get().filter(|_| self.forwards)?;
-        let stays = matches!(target, Target::Leader)
-            && match self.marks.leadership() {
-                Some(known) if is_read || known.role == Role::Leader => true,
-                known => forwarder.began_alone && known.is_none_or(|known| known.leader.is_none()),
+        let forwarder = self.shared.forwarder.get().filter(|_| self.may_forward)?;
+        let is_local = matches!(target, Target::Leader)
+            && match self.watermarks.leadership() {
+                Some(leadership) if is_read || leadership.role == Role::Leader => true,
+                leadership => {
+                    forwarder.started_alone && leadership.is_none_or(|leadership| leadership.leader.is_none())
+                }
             };
-        // A node that has ended refuses everything itself.
-        (!stays && self.inbox.life_cycle().outcome().is_none()).then_some(forwarder)
+        // A stopped node does not forward, but rejects every request itself.
+        (!is_local && self.inbox.lifecycle().outcome().is_none()).then_some(forwarder)
     }
 }
 
 impl Backend for EmbeddedBackend {
     fn for_partition(self: Arc<Self>, partition: PartitionId) -> Arc<dyn Backend> {
-        EmbeddedBackend::new(&self.shared, partition, self.forwards)
+        EmbeddedBackend::new(&self.shared, partition, self.may_forward)
     }
 
-    fn submit(&self, mut request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
+    fn submit(
+        &self,
+        mut request: Request,
+        send_options: &SendOptions,
+        responder: Responder,
+    ) -> Option<&Waker> {
         let is_read = matches!(request, Request::Read(Read::Records { .. } | Read::Query { .. }));
-        if let Some(forwarder) = self.forwarder(is_read, &via.target) {
-            return forwarder.forward(request, via, responder);
+        if let Some(forwarder) = self.forwarder(is_read, &send_options.target) {
+            return forwarder.forward(request, send_options, responder);
         }
-        if !matches!(via.target, Target::Leader) && self.inbox.life_cycle().outcome().is_none() {
-            let why = "this handle reaches only its own node: use the default target, or open the node with tidelog_net::open";
-            responder.fail(RequestError::invalid(InvalidReason::UnknownNode, why));
+        if !matches!(send_options.target, Target::Leader) && self.inbox.lifecycle().outcome().is_none() {
+            let reason = "this handle reaches only its own node: use the default target, or open the node with tidelog_net::open";
+            responder.fail(RequestError::invalid(InvalidReason::UnknownNode, reason));
             return None;
         }
         if let Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) =
             &mut request
             && wait_policy.time.is_zero()
         {
-            wait_policy.time = via.timeout.unwrap_or(READ_TIME);
+            wait_policy.time = send_options.timeout.unwrap_or(READ_TIMEOUT);
         }
-        let inbox = self.shared.inboxes.of(request.partition().unwrap_or(PartitionId::CORE));
-        inbox.hand_over(request, responder).then(|| inbox.waker())
+        let inbox = self.shared.inboxes.for_partition(request.partition().unwrap_or(PartitionId::CORE));
+        inbox.enqueue(request, responder).then(|| inbox.waker())
     }
 
-    fn note_dropped(&self, partition: PartitionId) {
-        self.inbox.note_dropped();
+    fn on_read_dropped(&self, partition: PartitionId) {
+        self.inbox.notify_cancelled_read();
         if let Some(client) = self.shared.forwarder.get().and_then(|forwarder| forwarder.client.get()) {
-            client.backend().note_dropped(partition);
+            client.backend().on_read_dropped(partition);
         }
     }
 
@@ -153,9 +163,9 @@ impl Backend for EmbeddedBackend {
     }
 
     fn cluster_tag(&self) -> Option<u32> {
-        let of_core = || self.inbox.life_cycle().replicas.marks(PartitionId::CORE).cluster();
-        let of_client = || self.shared.forwarder.get()?.client.get()?.backend().cluster_tag();
-        self.marks.cluster().or_else(of_core).or_else(of_client)
+        let from_core = || self.inbox.lifecycle().replicas.watermarks(PartitionId::CORE).cluster();
+        let from_client = || self.shared.forwarder.get()?.client.get()?.backend().cluster_tag();
+        self.watermarks.cluster().or_else(from_core).or_else(from_client)
     }
 
     fn open_logs(&self) -> &OpenLogs {

@@ -1,24 +1,24 @@
-//! [`Engine`]: a node whose shards run on threads of their own, or on the program's ([`Engine::hosted`]).
+//! [`Engine`]: a node whose shards run on their own threads, or on the application's threads ([`Engine::hosted`]).
 //!
-//! **Life cycle.** A node runs until [`Engine::stop`] or [`Engine::close`] is called on any clone, until the
-//! last clone of [`Engine`] is dropped (which closes it), or until it fails. [`Cluster`], [`Partition`],
-//! [`LocalReplica`] and [`Events`] do not keep it open; after its end they answer *unavailable*.
+//! **Lifecycle.** A node runs until [`Engine::stop`] or [`Engine::close`] is called on any clone, until the last clone
+//! of [`Engine`] is dropped (which closes it), or until it fails. [`Cluster`], [`Partition`], [`LocalReplica`] and
+//! [`Events`] do not keep it open; once it has stopped, their calls fail as *unavailable*.
 //!
-//! Closing answers everything in flight, closes the WAL and releases the directory. When [`Engine::close`] or
-//! [`Engine::join`] returns, the directory can be opened again. Both may be called on any number of threads
-//! and as often as needed, and return the same outcome. A panic in a state machine, or in a waker that the
-//! shard calls, ends the node with [`Error::Panicked`]; the requests in flight are then *unknown*.
+//! Closing completes all requests in flight, closes the WAL and unlocks the directory. When [`Engine::close`] or
+//! [`Engine::join`] returns, the directory can be opened again. Both may be called from any number of threads and as
+//! often as needed, and always return the same outcome. A panic in a state machine, or in a waker that the shard calls,
+//! stops the node with [`Error::Panicked`]; the outcome of the requests in flight is then *unknown*.
 
 use crate::api::backend::{BackendState, Connect, EmbeddedBackend, Forwarder};
-use crate::api::change::{Ended, WaitServing};
 use crate::api::local_replica::LocalReplica;
-use crate::api::opening::{Finish, Opening};
+use crate::api::opening::{OpenHook, Opening};
+use crate::api::waits::{Ended, WaitServing};
 use crate::config::Config;
 use crate::mailbox::events::Events;
-use crate::mailbox::inbox::{Commands, Inbox, inbox};
+use crate::mailbox::inbox::{Inbox, InboxReceiver, inbox};
 use crate::mailbox::inboxes::Inboxes;
-use crate::mailbox::life_cycle::CatalogView;
-use crate::mailbox::own_thread;
+use crate::mailbox::lifecycle::CatalogView;
+use crate::mailbox::node_thread;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::partition_name::PartitionName;
@@ -28,14 +28,14 @@ use crate::request::{Metrics, NodeStatus, Read, Reply, Request, ShardReport};
 use crate::runtime::{self, MakeTransport, OpenedNode, UnstartedShard};
 use crate::shard::MachineFactory;
 use std::sync::Arc;
-use tidelog_api::backend::{Clock, Via, send};
+use tidelog_api::backend::{Clock, SendOptions, send};
 use tidelog_api::writes::RequestQueue;
 use tidelog_api::{Cluster, Partition, Pending};
 use tidelog_io::Waker;
 use tidelog_types::{Monotonic, PartitionId};
 
 /// An open node, shared by all clones. Dropping the last clone closes the node and waits, as [`Engine::close`] does. On
-/// the node's own thread, the drop only requests the stop.
+/// one of the node's own threads, the drop only requests the stop.
 #[derive(Clone, Debug)]
 pub struct Engine {
     owner: Arc<NodeOwner>,
@@ -45,15 +45,15 @@ pub struct Engine {
 #[derive(Debug)]
 struct NodeOwner {
     shared: Arc<BackendState>,
-    ready: OpenedNode,
+    opened: OpenedNode,
 }
 
 impl Engine {
-    /// Opens a single node without a network: the configuration names one node. It creates its data directory if
-    /// there is none.
+    /// Opens a single node without a network, so the configuration must list only one node. The data directory is
+    /// created if it does not exist.
     ///
     /// # Errors
-    /// If the configuration names more nodes, the directory cannot be used, or the log cannot be recovered.
+    /// If the configuration lists several nodes, the directory cannot be used, or the log cannot be recovered.
     ///
     /// # Examples
     /// ```
@@ -68,7 +68,7 @@ impl Engine {
         Engine::open_with(config, no_machines())
     }
 
-    /// Like [`Self::open`], with state machines on the partitions for which `machines` makes one.
+    /// Like [`Self::open`], with a state machine on each partition for which `machines` returns one.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -85,25 +85,25 @@ impl Engine {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
-        Engine::on_threads(Engine::hosted(config, machines)?)
+        Engine::run_on_threads(Engine::hosted(config, machines)?)
     }
 
-    /// Prepares a single node, as [`Self::open_with`] does, whose shards the program runs on its own threads. Returns
-    /// the future of the engine, and the shards in their order. [`Shard`](crate::hosting::Shard) has an example.
+    /// Prepares a single node like [`Self::open_with`], but the application runs the shards on its own threads. Returns
+    /// a future of the engine, and the shards in order. [`Shard`](crate::hosting::Shard) has an example.
     ///
-    /// This call checks the configuration, and creates and locks the data directory, with blocking calls. The shards do
-    /// all else in their turns. `node.cores`, `io.spin` and `io.polled` have no effect on them.
+    /// This call blocks while it checks the configuration, and creates and locks the data directory. The shards do
+    /// everything else in their event loops. `node.cores`, `io.spin` and `io.polled` have no effect on them.
     ///
     /// # Errors
-    /// If the configuration names more nodes, or the directory cannot be used. The [`Opening`] has the errors of the
-    /// recovery.
+    /// If the configuration lists several nodes, or the directory cannot be used. Errors during recovery are returned
+    /// by the [`Opening`].
     pub fn hosted(
         mut config: Config,
         machines: MachineFactory,
     ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
         if config.cluster.nodes.len() > 1 {
-            let why = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
-            return Err(Error::Config { why: why.into() });
+            let reason = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
+            return Err(Error::Config { reason: reason.into() });
         }
         config.node.create = true;
         Engine::prepare(&config, Box::new(|_| Ok(Box::new(NoTransport))), machines, Box::new(|_| {}))
@@ -112,56 +112,57 @@ impl Engine {
     /// Prepares a node over a transport. The network crate calls this.
     ///
     /// # Errors
-    /// As [`Self::hosted`], and the transport's own.
+    /// As [`Self::hosted`], plus the errors of the transport.
     #[doc(hidden)]
     pub fn prepare(
         config: &Config,
         transport: MakeTransport,
         machines: MachineFactory,
-        finish: Finish,
+        on_open: OpenHook,
     ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
-        let (assembly, shards) = runtime::prepare(config, transport, machines)?;
-        Ok((Opening::new(assembly, finish), shards))
+        let (rendezvous, shards) = runtime::prepare(config, transport, machines)?;
+        Ok((Opening::new(rendezvous, on_open), shards))
     }
 
-    /// Hosts each shard of a prepared node on a thread of its own, and waits until the node is open.
+    /// Runs each shard of a prepared node on its own thread, and waits until the node is open.
     ///
     /// # Errors
-    /// The reason why the node ended before it was open.
+    /// The reason why the node stopped before it was open.
     #[doc(hidden)]
-    pub fn on_threads((opening, shards): (Opening, Vec<UnstartedShard>)) -> Result<Engine, Error> {
+    pub fn run_on_threads((opening, shards): (Opening, Vec<UnstartedShard>)) -> Result<Engine, Error> {
         let spawned = runtime::spawn(shards);
         spawned.and(opening.wait_for_threads())
     }
 
-    pub(super) fn new(inboxes: Inboxes, ready: OpenedNode) -> Engine {
-        Engine { owner: Arc::new(NodeOwner { shared: BackendState::new(inboxes, Clock::default()), ready }) }
+    pub(super) fn new(inboxes: Inboxes, opened: OpenedNode) -> Engine {
+        Engine { owner: Arc::new(NodeOwner { shared: BackendState::new(inboxes, Clock::default()), opened }) }
     }
 
     /// Makes the handles forward requests that this node cannot serve. The network crate calls this, once.
     #[doc(hidden)]
-    pub fn forward_through(&self, connect: Connect, began_alone: bool) {
-        drop(self.owner.shared.forwarder.set(Forwarder::new(connect, began_alone)));
+    pub fn forward_through(&self, connect: Connect, started_alone: bool) {
+        drop(self.owner.shared.forwarder.set(Forwarder::new(connect, started_alone)));
     }
 
     /// The result of opening the node.
     pub fn ready(&self) -> &OpenedNode {
-        &self.owner.ready
+        &self.owner.opened
     }
 
-    /// The handles that a simulated node has too.
+    /// Returns the subset of handles that a simulated node also provides.
     #[doc(hidden)]
     pub fn handles(&self) -> Handles {
         Handles { shared: Arc::clone(&self.owner.shared) }
     }
 
-    /// The logs of this node's cluster. The node serves a read from its own replica if it has one, and a write if that
-    /// replica leads. It forwards every other request, and does not repeat a write whose outcome is unknown.
+    /// Returns a handle to the logs of this node's cluster. The node serves a read from its own replica if it has one,
+    /// and a write if that replica is the leader. It forwards every other request, and never retries a write whose
+    /// outcome is unknown.
     pub fn cluster(&self) -> Cluster {
         self.owner.shared.cluster()
     }
 
-    /// Short for [`Cluster::partition_by_id`].
+    /// Shorthand for [`Cluster::partition_by_id`].
     pub fn partition_by_id(&self, id: PartitionId) -> Partition {
         self.cluster().partition_by_id(id)
     }
@@ -176,19 +177,20 @@ impl Engine {
         self.owner.shared.inboxes.shard_of(id) as u32
     }
 
-    /// Short for [`Cluster::request_queue`].
+    /// Shorthand for [`Cluster::request_queue`].
     pub fn request_queue(&self, in_flight_max: usize) -> RequestQueue {
         self.cluster().request_queue(in_flight_max)
     }
 
-    /// Subscribes to the future events of this node: changes of leadership, a disk that stalls or fails, low space, the
-    /// node's end. At most `capacity` events (and at most 65 536) are buffered. Further events are dropped and counted.
+    /// Subscribes to the future events of this node: leadership changes, a disk that stalls or fails, low disk space,
+    /// and the node's shutdown. At most `capacity` events (capped at 65,536) are buffered. Further events are dropped
+    /// and counted.
     pub fn events(&self, capacity: usize) -> Events {
-        self.owner.shared.inboxes.first().life_cycle().events.subscribe(capacity)
+        self.owner.shared.inboxes.first().lifecycle().events.subscribe(capacity)
     }
 
-    /// Returns the counters and gauges of this node as of its last turn. The call sends no request and is cheap enough
-    /// to make at any rate.
+    /// Returns the counters and gauges of this node as of its last event-loop tick. The call sends no request, and is
+    /// cheap enough to make at any frequency.
     ///
     /// # Examples
     /// ```
@@ -205,8 +207,8 @@ impl Engine {
         self.owner.shared.inboxes.metrics()
     }
 
-    /// Returns the last report of each shard, with its histograms and symptoms. A shard reports about once a second. The
-    /// call sends no request, so it also returns while a shard hangs.
+    /// Returns the last report of each shard, with its histograms and alarms. A shard reports about once a second. The
+    /// call sends no request, so it returns even while a shard hangs.
     ///
     /// # Examples
     /// ```no_run
@@ -220,7 +222,7 @@ impl Engine {
         self.owner.shared.inboxes.reports()
     }
 
-    /// State of this node.
+    /// Returns the status of this node and its partitions.
     ///
     /// # Examples
     /// ```
@@ -235,20 +237,21 @@ impl Engine {
         self.status_from(PartitionId(0))
     }
 
-    /// State of this node, with its partitions from `first` on.
+    /// Returns the status of this node, with its partitions from `first` on.
     #[doc(hidden)]
     pub fn status_from(&self, first: PartitionId) -> Pending<NodeStatus> {
         let request = Request::Read(Read::Status { first, partitions_max: u32::MAX });
-        let local = EmbeddedBackend::new(&self.owner.shared, PartitionId::CORE, false);
-        send(&*local, request, &Via::default(), |reply| match reply {
+        let backend = EmbeddedBackend::new(&self.owner.shared, PartitionId::CORE, false);
+        send(&*backend, request, &SendOptions::default(), |reply| match reply {
             Reply::Status(status) => Ok(*status),
-            _ => Err(tidelog_api::Error::mismatched()),
+            _ => Err(tidelog_api::Error::unexpected_reply()),
         })
-        .without_effect()
+        .read_only()
     }
 
-    /// Waits until the node serves its log: the cluster is bootstrapped, the WAL is open, and the peers do not refuse
-    /// the node. Meanwhile `told` is called with a description of the obstacle, and again whenever it changes.
+    /// Waits until the node serves its log: the cluster is bootstrapped, the WAL is open, and the peers do not reject
+    /// the node. In the meantime, `on_waiting` is called with the reason for the wait, and again whenever that reason
+    /// changes.
     ///
     /// # Examples
     /// ```
@@ -258,16 +261,16 @@ impl Engine {
     /// # engine.close()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn wait_serving<F: FnMut(&str)>(&self, told: F) -> WaitServing<F> {
-        WaitServing::new(self.owner.shared.inboxes.first().clone(), told)
+    pub fn wait_serving<F: FnMut(&str)>(&self, on_waiting: F) -> WaitServing<F> {
+        WaitServing::new(self.owner.shared.inboxes.first().clone(), on_waiting)
     }
 
-    /// Stops the node and waits for its end. New work is refused, requests in flight are answered, and the WAL is
-    /// closed. The directory is then free.
+    /// Stops the node and waits until it has shut down. New requests are rejected, requests in flight are completed,
+    /// and the WAL is closed. The directory is then unlocked.
     ///
     /// # Errors
-    /// The reason of an earlier end, if the node had failed. [`Error::OwnThread`] inside a state machine or a
-    /// waker: the node is asked to stop all the same.
+    /// The cause of the failure, if the node had already failed. [`Error::OwnThread`] inside a state machine or a
+    /// waker; the node is still asked to stop.
     ///
     /// # Examples
     /// ```
@@ -283,11 +286,11 @@ impl Engine {
         self.join()
     }
 
-    /// Waits until the node has ended: by itself, which it only does on failure, or because it was stopped or
-    /// closed by another handle.
+    /// Waits until the node has stopped, either because it has failed or because another handle has stopped or closed
+    /// it.
     ///
     /// # Errors
-    /// The reason of its end, if it failed. [`Error::OwnThread`] inside a state machine or a waker.
+    /// The cause of the failure, if the node has failed. [`Error::OwnThread`] inside a state machine or a waker.
     ///
     /// # Examples
     /// ```
@@ -299,10 +302,10 @@ impl Engine {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn join(&self) -> Result<(), Error> {
-        self.owner.shared.inboxes.first().life_cycle().wait()
+        self.owner.shared.inboxes.first().lifecycle().wait()
     }
 
-    /// Returns a future that is ready when the node has ended, for use in a task or with a timeout.
+    /// Returns a future that completes when the node has stopped, for use in a task or with a timeout.
     ///
     /// # Examples
     /// ```
@@ -316,7 +319,7 @@ impl Engine {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn ended(&self) -> Ended {
-        Ended::new(Arc::clone(self.owner.shared.inboxes.first().life_cycle()))
+        Ended::new(Arc::clone(self.owner.shared.inboxes.first().lifecycle()))
     }
 
     /// Asks the node to stop, without waiting.
@@ -328,9 +331,10 @@ impl Engine {
 impl Drop for NodeOwner {
     fn drop(&mut self) {
         self.shared.inboxes.stop();
-        // A failure has already been logged. On the node's own thread, the node ends after the current turn.
-        if !own_thread::on_shard_thread() {
-            drop(self.shared.inboxes.first().life_cycle().wait());
+        // The result can be ignored, because a failure has already been logged. On one of the node's own threads, the
+        // node stops after the current tick.
+        if !node_thread::on_shard_thread() {
+            drop(self.shared.inboxes.first().lifecycle().wait());
         }
     }
 }
@@ -338,12 +342,12 @@ impl Drop for NodeOwner {
 /// Creates the command queue of a node that the caller drives itself, as the simulator does, without a thread of its
 /// own. Returns the sending end and the receiving end for [`Node::open`](crate::node::Node::open).
 #[doc(hidden)]
-pub fn commands(capacity: usize, waker: Waker) -> (CommandSender, Commands) {
-    let (inbox, commands) = inbox(capacity, waker, Arc::default());
-    (CommandSender { inbox }, commands)
+pub fn command_channel(capacity: usize, waker: Waker) -> (CommandSender, InboxReceiver) {
+    let (inbox, receiver) = inbox(capacity, waker, Arc::default());
+    (CommandSender { inbox }, receiver)
 }
 
-/// See [`commands`].
+/// See [`command_channel`].
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct CommandSender {
@@ -359,16 +363,17 @@ impl CommandSender {
     /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
     pub fn handles_with(self, others: Vec<CommandSender>) -> Handles {
         let inboxes = Inboxes::new(self.inbox, others.into_iter().map(|other| other.inbox).collect());
-        Handles { shared: BackendState::new(inboxes, Clock::driven(Monotonic(0), 1)) }
+        Handles { shared: BackendState::new(inboxes, Clock::manual(Monotonic(0), 1)) }
     }
 }
 
-/// Connects the shards of a node before they are opened with these queue ends. The first end belongs to shard 0.
+/// Connects the shards of a node to each other, before they are opened with these command channels. The first channel
+/// belongs to shard 0.
 #[doc(hidden)]
-pub fn connect_shards(ends: &mut [(CommandSender, Commands)]) {
+pub fn connect_shards(channels: &mut [(CommandSender, InboxReceiver)]) {
     let shared_view = Arc::<SharedView>::default();
-    shared_view.set_inboxes(ends.iter().map(|(handing, _)| handing.inbox.clone()).collect());
-    ends.iter_mut().for_each(|(_, commands)| commands.shared_view = Some(Arc::clone(&shared_view)));
+    shared_view.set_inboxes(channels.iter().map(|(sender, _)| sender.inbox.clone()).collect());
+    channels.iter_mut().for_each(|(_, receiver)| receiver.shared_view = Some(Arc::clone(&shared_view)));
 }
 
 /// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open, and nothing
@@ -380,9 +385,9 @@ pub struct Handles {
 }
 
 impl Handles {
-    /// The node's copy of the catalog and of the rights.
+    /// The node's cached copy of the catalog and of the permissions.
     pub fn catalog(&self) -> CatalogView {
-        self.shared.inboxes.first().life_cycle().catalog.lock().map(|it| it.clone()).unwrap_or_default()
+        self.shared.inboxes.first().lifecycle().catalog.lock().map(|it| it.clone()).unwrap_or_default()
     }
 
     /// As [`Engine::cluster`]. Nothing is forwarded.
@@ -400,7 +405,7 @@ impl Handles {
         LocalReplica::new(&self.shared, id)
     }
 
-    /// Sets the time that the handles see, and runs their timers. Returns the time of the next one.
+    /// Sets the time that the handles see, and fires their due timers. Returns the deadline of the next timer.
     pub fn set_time(&self, now: Monotonic) -> Option<Monotonic> {
         self.shared.clock.advance(now)
     }
@@ -408,13 +413,13 @@ impl Handles {
     /// Sets the seed of the handles' random numbers. Handles that write to one cluster need different seeds.
     #[must_use]
     pub fn seeded(self, seed: u64) -> Handles {
-        let clock = Clock::driven(self.shared.clock.now(), seed);
+        let clock = Clock::manual(self.shared.clock.now(), seed);
         Handles { shared: BackendState::new(self.shared.inboxes.clone(), clock) }
     }
 
     /// As [`Engine::events`].
     pub fn events(&self, capacity: usize) -> Events {
-        self.shared.inboxes.first().life_cycle().events.subscribe(capacity)
+        self.shared.inboxes.first().lifecycle().events.subscribe(capacity)
     }
 
     /// As [`Engine::metrics`].
@@ -433,14 +438,15 @@ impl Handles {
     }
 }
 
-/// Makes the state machines with `make`, if all are of one type. [`Engine::open_with`] has an example.
+/// Returns a factory that creates state machines with `create`, for the case that all are of one type.
+/// [`Engine::open_with`] has an example.
 pub fn machines<M: StateMachine>(
-    mut make: impl FnMut(&PartitionName) -> Option<M> + Send + 'static,
+    mut create: impl FnMut(&PartitionName) -> Option<M> + Send + 'static,
 ) -> MachineFactory {
-    Box::new(move |name| Some(Box::new(make(name)?)))
+    Box::new(move |name| Some(Box::new(create(name)?)))
 }
 
-/// Makes no state machine for any partition.
+/// Returns a factory that creates no state machine for any partition.
 pub fn no_machines() -> MachineFactory {
     Box::new(|_| Option::<Box<dyn StateMachine>>::None)
 }

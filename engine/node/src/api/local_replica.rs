@@ -1,24 +1,24 @@
 //! [`LocalReplica`]: this node's own replica of a partition.
 
 use crate::api::backend::{BackendState, EmbeddedBackend};
-use crate::api::change::leader_known;
-use crate::mailbox::marks::{Leadership, Marks};
-use crate::request::{Admin, AdminReply, Level, Read, Reply, Request, Start, Until, WaitPolicy};
+use crate::api::waits::wait_for_leader;
+use crate::mailbox::watermarks::{Leadership, Watermarks};
+use crate::request::{Admin, AdminReply, ConsistencyLevel, Read, Reply, Request, Start, Until, WaitPolicy};
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_api::backend::Via;
+use tidelog_api::backend::SendOptions;
 use tidelog_api::{Error, Partition, Pending};
 use tidelog_types::{LogId, NodeId, Offset, PartitionId, Position};
 
-/// This node's replica of a partition, from [`Engine::replica`](crate::Engine::replica): a handle, cheap to clone,
-/// usable from any thread. It does not keep the engine open, and it is valid before the replica exists.
+/// A handle to this node's replica of a partition, from [`Engine::replica`](crate::Engine::replica). It is cheap to
+/// clone and usable from any thread. It does not keep the engine open, and it is valid even before the replica exists.
 ///
-/// It dereferences to a [`Partition`] that never forwards: a write is refused with
-/// [`NotLeader`](crate::RequestError::NotLeader) unless this replica leads.
+/// It dereferences to a [`Partition`] that never forwards, so a write is rejected with
+/// [`NotLeader`](crate::RequestError::NotLeader) unless this replica is the leader.
 #[derive(Clone, Debug)]
 pub struct LocalReplica {
     partition: Partition,
-    local: Arc<EmbeddedBackend>,
+    backend: Arc<EmbeddedBackend>,
 }
 
 impl std::ops::Deref for LocalReplica {
@@ -31,8 +31,11 @@ impl std::ops::Deref for LocalReplica {
 
 impl LocalReplica {
     pub(crate) fn new(shared: &Arc<BackendState>, id: PartitionId) -> LocalReplica {
-        let local = EmbeddedBackend::new(shared, id, false);
-        LocalReplica { partition: Partition::new(local.clone(), LogId::default(), id, Via::default()), local }
+        let backend = EmbeddedBackend::new(shared, id, false);
+        LocalReplica {
+            partition: Partition::new(backend.clone(), LogId::default(), id, SendOptions::default()),
+            backend,
+        }
     }
 
     /// Returns a handle to the partition that never forwards.
@@ -40,11 +43,13 @@ impl LocalReplica {
         self.partition.clone()
     }
 
-    /// Waits until the state machine of this node shows at least what a read of this level would reflect, on any
-    /// replica. A program then answers from its own state machine. Returns an offset below which every record is applied.
+    /// Waits until this node's state machine reflects at least what a read at this consistency level would reflect on
+    /// any replica. The application can then serve the read from its own state machine. Returns an offset below which
+    /// every record is applied.
     ///
-    /// With [`Level::Linearizable`] that is everything that was acknowledged before the call, by any node. On a
-    /// partition without a state machine, the call waits until those entries are durable here, and returns the committed end.
+    /// With [`ConsistencyLevel::Linearizable`], that is everything that any node acknowledged before the call. On a
+    /// partition without a state machine, the call waits until those entries are durable on this node, and returns the
+    /// committed end.
     ///
     /// # Examples
     /// ```
@@ -53,31 +58,31 @@ impl LocalReplica {
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0))))?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
-    /// use tidelog::Level;
+    /// use tidelog::ConsistencyLevel;
     /// let at = orders.append("two apples").wait()?;
-    /// let applied = orders.read_barrier(Level::Linearizable).wait()?; // a task: .await
+    /// let applied = orders.read_barrier(ConsistencyLevel::Linearizable).wait()?; // a task: .await
     /// assert!(applied >= at.offsets.end); // the state machine has counted them
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn read_barrier(&self, level: Level) -> Pending<Offset> {
+    pub fn read_barrier(&self, consistency: ConsistencyLevel) -> Pending<Offset> {
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
         let (partition, from, to, bytes_max) = (self.id(), Start::First, None, 1);
         self.request(
-            Request::Read(Read::Records { partition, from, to, bytes_max, level, wait_policy }),
+            Request::Read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy }),
             |reply| match reply {
                 Reply::Records(records) => Ok(records.offsets.end),
-                _ => Err(Error::mismatched()),
+                _ => Err(Error::unexpected_reply()),
             },
         )
-        .without_effect()
+        .read_only()
     }
 
-    /// Takes a snapshot of the state machine on this node, and returns the last entry that it covers. The answer comes
-    /// when the snapshot is durable, read back and marked in the WAL. It covers at least what was applied before the
-    /// call. A state on disk is only flushed.
+    /// Takes a snapshot of the state machine on this node, and returns the last entry that it covers. The call
+    /// completes when the snapshot is durable, has been read back, and is recorded in the WAL. The snapshot covers at
+    /// least what was applied before the call. State that is stored on disk is only flushed.
     ///
-    /// [`Invalid`](crate::RequestError::Invalid) if the partition has no state machine,
-    /// [`Unavailable`](crate::RequestError::Unavailable) if none could be taken.
+    /// Fails with [`Invalid`](crate::RequestError::Invalid) if the partition has no state machine, and with
+    /// [`Unavailable`](crate::RequestError::Unavailable) if no snapshot could be taken.
     ///
     /// # Examples
     /// ```
@@ -94,17 +99,17 @@ impl LocalReplica {
     pub fn snapshot(&self) -> Pending<Position> {
         self.request(Request::Admin(Admin::Snapshot { partition: self.id() }), |reply| match reply {
             Reply::Admin(AdminReply::Snapshot { covered, .. }) => Ok(covered),
-            _ => Err(Error::mismatched()),
+            _ => Err(Error::unexpected_reply()),
         })
     }
 
-    /// Returns the leader of this partition, as of a recent turn of its shard. Returns `None` before the cluster's
-    /// bootstrap, or if this node has no replica of the partition.
+    /// Returns the leader of this partition, as of a recent event-loop tick of its shard. Returns `None` before the
+    /// cluster's bootstrap, or if this node has no replica of the partition.
     pub fn leadership(&self) -> Option<Leadership> {
-        self.local.marks.leadership()
+        self.backend.watermarks.leadership()
     }
 
-    /// Waits until this node knows the partition's leader. Fails if the node has ended.
+    /// Waits until this node knows the partition's leader. Fails if the node has stopped.
     ///
     /// # Examples
     /// ```
@@ -117,12 +122,13 @@ impl LocalReplica {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn wait_for_leader(&self) -> Pending<NodeId> {
-        leader_known(Arc::clone(&self.local))
+        wait_for_leader(Arc::clone(&self.backend))
     }
 
-    /// The partition's marks on this node, as of a recent turn of its shard. The high-water mark is at or
-    /// above every entry of which this node has said that it is committed; the others may be a turn behind.
-    pub fn marks(&self) -> Marks {
-        self.local.marks.load()
+    /// The partition's watermarks on this node, as of a recent event-loop tick of its shard. The high-water mark
+    /// (commit index) is at or above every entry that this node has reported as committed; the other watermarks may lag
+    /// by one tick.
+    pub fn watermarks(&self) -> Watermarks {
+        self.backend.watermarks.load()
     }
 }

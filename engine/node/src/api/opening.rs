@@ -1,19 +1,19 @@
-//! [`Opening`]: the wait until all shards of a node are open.
+//! [`Opening`]: a future that completes when all shards of a node are open.
 
 use crate::api::engine::Engine;
-use crate::mailbox::own_thread::assert_may_wait;
+use crate::mailbox::node_thread::assert_may_block;
 use crate::model::error::Error;
-use crate::runtime::Assembly;
+use crate::runtime::Rendezvous;
 use atomic_waker::AtomicWaker;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-/// Completes an engine before the program gets it.
-pub type Finish = Box<dyn Fn(&Engine) + Send + Sync>;
+/// A hook that finishes setting up an engine before the application receives it.
+pub type OpenHook = Box<dyn Fn(&Engine) + Send + Sync>;
 
-/// The future of a node's [`Engine`], from [`Engine::hosted`]. It is ready when every shard is open, or with the error
-/// of a node that has ended before.
+/// The future of a node's [`Engine`], from [`Engine::hosted`]. It completes when every shard is open, or with an error
+/// if the node stops before that.
 ///
 /// Each thread may await a clone, and all get the same engine. A clone keeps the node open, as an [`Engine`] does.
 #[must_use = "dropping it stops the node"]
@@ -23,35 +23,35 @@ pub struct Opening {
 }
 
 struct OpeningState {
-    assembly: Arc<Assembly>,
-    finish: Finish,
+    rendezvous: Arc<Rendezvous>,
+    on_open: OpenHook,
     engine: OnceLock<Engine>,
 }
 
 impl Opening {
-    pub(super) fn new(assembly: Arc<Assembly>, finish: Finish) -> Opening {
+    pub(super) fn new(rendezvous: Arc<Rendezvous>, on_open: OpenHook) -> Opening {
         Opening {
-            shared: Arc::new(OpeningState { assembly, finish, engine: OnceLock::new() }),
+            shared: Arc::new(OpeningState { rendezvous, on_open, engine: OnceLock::new() }),
             waker: Arc::default(),
         }
     }
 
-    /// Blocks this thread until the node is open. Other threads must turn its shards.
+    /// Blocks this thread until the node is open. Other threads must drive its shards.
     ///
     /// # Errors
-    /// The reason why the node ended before it was open.
+    /// The reason why the node stopped before it was open.
     ///
     /// # Panics
-    /// On a thread that hosts a shard, where it would wait for itself.
+    /// On a thread that hosts a shard, where blocking would deadlock.
     pub fn wait(self) -> Result<Engine, Error> {
-        assert_may_wait("Opening::wait");
+        assert_may_block("Opening::wait");
         self.wait_for_threads()
     }
 
-    /// Waits for a node whose shards have threads of their own. Any other thread may do so.
+    /// Waits for a node whose shards run on their own threads, so any other thread may block here.
     pub(super) fn wait_for_threads(mut self) -> Result<Engine, Error> {
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx))
-            .expect("there is no time limit")
+            .expect("a wait without a timeout returns a value")
     }
 }
 
@@ -59,19 +59,19 @@ impl Future for Opening {
     type Output = Result<Engine, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let OpeningState { assembly, finish, engine } = &*self.shared;
+        let OpeningState { rendezvous, on_open, engine } = &*self.shared;
         // Register before checking, so that a change in between is not missed.
-        assembly.life_cycle.wake_at_change(&self.waker, cx);
-        let outcome = assembly.life_cycle.outcome();
-        if let Some((inboxes, ready)) = assembly.opened() {
-            let make = || {
-                let engine = Engine::new(inboxes, ready);
-                finish(&engine);
+        rendezvous.lifecycle.wake_on_change(&self.waker, cx);
+        let outcome = rendezvous.lifecycle.outcome();
+        if let Some((inboxes, opened)) = rendezvous.opened() {
+            let create_engine = || {
+                let engine = Engine::new(inboxes, opened);
+                on_open(&engine);
                 engine
             };
-            return Poll::Ready(Ok(engine.get_or_init(make).clone()));
+            return Poll::Ready(Ok(engine.get_or_init(create_engine).clone()));
         }
-        let stopped = || Error::Host { why: "the node ended while opening".into() };
+        let stopped = || Error::Host { reason: "the node ended while opening".into() };
         outcome.map_or(Poll::Pending, |outcome| Poll::Ready(Err(outcome.err().unwrap_or_else(stopped))))
     }
 }
@@ -85,7 +85,7 @@ impl Clone for Opening {
 impl Drop for OpeningState {
     fn drop(&mut self) {
         if self.engine.get().is_none() {
-            self.assembly.life_cycle.stop();
+            self.rendezvous.lifecycle.stop();
         }
     }
 }

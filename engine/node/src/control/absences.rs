@@ -1,23 +1,24 @@
-//! The count of absences, which the core's leader commits in each fifteenth of `heal-after`. `tidelog-metadata` has the rules
-//! of healing.
+//! Tracks which nodes are offline. The leader of the consistent core commits the absent nodes once per interval, which
+//! is a fifteenth of `heal-after`. A node that is absent for long enough has its replicas re-replicated to other nodes;
+//! `tidelog-metadata` has those rules.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tidelog_metadata::{Command, PartitionMap, standings_after};
+use tidelog_metadata::{Command, PartitionMap, rereplication_states_after};
 use tidelog_types::{NodeId, WallMs};
 
-/// The present interval. Intervals are cut from the wall clock, so a new leader goes on with that of the last one. A step of
-/// the clock ends at most one interval.
+/// The absences in the current interval. Intervals are aligned to the wall clock, so a new leader continues the
+/// interval of its predecessor. A clock jump ends at most one interval.
 #[derive(Debug, Default)]
 pub(super) struct AbsenceCounter {
-    /// The length of the interval, and its number since 1970.
-    present: Option<(Duration, u128)>,
+    /// The length of the current interval, and its number counted from the Unix epoch.
+    current_interval: Option<(Duration, u128)>,
     absent: BTreeSet<NodeId>,
 }
 
 impl AbsenceCounter {
-    /// Notes the nodes that have been away for some time now. Returns the command that ends an interval, unless it would
-    /// change nothing.
+    /// Records the nodes that have been offline for some time. When an interval ends, returns the command that commits
+    /// its absences, unless that command would change nothing.
     pub(super) fn check(
         &mut self,
         wall: WallMs,
@@ -28,19 +29,20 @@ impl AbsenceCounter {
         let length = map.settings().interval();
         let number = u128::from(wall.get()) / length.as_millis();
         if self
-            .present
+            .current_interval
             .replace((length, number))
-            .is_none_or(|before| before.0 != length || before.1 == number)
+            .is_none_or(|previous| previous.0 != length || previous.1 == number)
         {
             return None;
         }
         let absent = Vec::from_iter(std::mem::take(&mut self.absent));
-        let changes = standings_after(map, &absent);
-        for (node, _) in
-            changes.iter().filter(|(node, after)| after.is_failed && !map.nodes().standing(*node).is_failed)
+        let changes = rereplication_states_after(map, &absent);
+        for (node, _) in changes
+            .iter()
+            .filter(|(node, new_state)| new_state.is_failed && !map.nodes().rereplication(*node).is_failed)
         {
-            tracing::warn!(%node, "the node was away for heal-after: its replicas move to other nodes");
+            tracing::warn!(%node, "node was offline for heal-after: re-replicating its replicas to other nodes");
         }
-        (!changes.is_empty()).then_some(Command::Absent(absent))
+        (!changes.is_empty()).then_some(Command::CountAbsences(absent))
     }
 }

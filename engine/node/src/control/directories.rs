@@ -1,28 +1,31 @@
-//! The reports of peers about data directories: their own, and that of this node.
+//! Tracks what peers report about data directories, both their own and this node's.
+//!
+//! A cluster member is a data directory, identified by a random incarnation. A node whose directory was replaced or
+//! rolled back may have lost acknowledged data, so it excludes itself from the cluster when peers report this.
 
 use crate::model::identity::ExclusionReason;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Incarnation, NodeId};
 
-/// The data directories of the connected peers, and their verdicts on this node's directory.
+/// The data directories of the connected peers, and their reports about this node's directory.
 #[derive(Debug, Default)]
 pub(crate) struct PeerDirectories {
-    /// The directory of each connected peer, and the feature level that its program supports.
+    /// The directory of each connected peer, and the feature level that its binary supports.
     connected: BTreeMap<NodeId, (Incarnation, u32)>,
     /// Nodes that report that another directory has replaced this one.
-    replaced_by: BTreeSet<NodeId>,
-    /// The epoch of the last opening of this node's WAL that each peer has accepted.
-    accepted_by: BTreeMap<NodeId, u64>,
+    replacement_reporters: BTreeSet<NodeId>,
+    /// The latest WAL epoch of this node that each peer has accepted.
+    accepted_epochs: BTreeMap<NodeId, u64>,
 }
 
 impl PeerDirectories {
-    /// Records a peer's hello.
-    pub(crate) fn connected(&mut self, node: NodeId, directory: Incarnation, feature_level: u32) {
+    /// Records the directory and feature level from a peer's handshake.
+    pub(crate) fn on_connected(&mut self, node: NodeId, directory: Incarnation, feature_level: u32) {
         self.connected.insert(node, (directory, feature_level));
     }
 
     /// Forgets a peer whose last channel is closed.
-    pub(crate) fn disconnected(&mut self, node: NodeId) {
+    pub(crate) fn on_disconnected(&mut self, node: NodeId) {
         self.connected.remove(&node);
     }
 
@@ -31,33 +34,38 @@ impl PeerDirectories {
         self.connected.get(&node).map(|(directory, _)| *directory)
     }
 
-    /// The feature level that a node's program supports, if it is connected.
+    /// The feature level that a node's binary supports, if the node is connected.
     pub(super) fn feature_level(&self, node: NodeId) -> Option<u32> {
         self.connected.get(&node).map(|(_, level)| *level)
     }
 
-    /// Records that a peer has accepted this opening of the node's WAL, since its channel is up.
-    pub(crate) fn note_accepted(&mut self, by: NodeId, epoch: u64) {
-        self.accepted_by.insert(by, epoch);
+    /// Records that a peer has accepted this WAL epoch of the node, which is implied by its channel being up.
+    pub(crate) fn record_accepted_epoch(&mut self, peer: NodeId, epoch: u64) {
+        self.accepted_epochs.insert(peer, epoch);
     }
 
-    /// Judges a node's report that another data directory has replaced this one. If a second node reports it, or
-    /// `other_nodes` is only one, this directory is excluded, even after a restart. One report is not enough, because
-    /// anybody who listens at a node's address can impersonate it.
-    pub(crate) fn judge_replaced(&mut self, by: NodeId, other_nodes: usize) -> Option<ExclusionReason> {
-        self.replaced_by.insert(by);
-        (self.replaced_by.len() >= other_nodes.clamp(1, 2)).then_some(ExclusionReason::Replaced)
+    /// Handles a node's report that another data directory has replaced this one. Once a second node reports it, or if
+    /// there is only one other node, this directory is excluded, even across restarts. A single report is not enough,
+    /// because anyone who listens on a node's address can impersonate it.
+    pub(crate) fn on_replaced_report(
+        &mut self,
+        reporter: NodeId,
+        other_nodes: usize,
+    ) -> Option<ExclusionReason> {
+        self.replacement_reporters.insert(reporter);
+        (self.replacement_reporters.len() >= other_nodes.clamp(1, 2)).then_some(ExclusionReason::Replaced)
     }
 
-    /// Judges a node's report that it remembers a newer state of this data directory. The directory is excluded, even
-    /// after a restart. One report is enough, because the other nodes may not have seen what this directory has lost. A
-    /// report from a node that has accepted the current `epoch` is ignored, since it must come from an impostor.
-    pub(crate) fn judge_older(&self, by: NodeId, epoch: u64) -> Option<ExclusionReason> {
-        if self.accepted_by.get(&by) == Some(&epoch) {
-            tracing::warn!(%by, "a node that had accepted this data directory says now that it is an older state: it is not believed");
+    /// Handles a node's report that it has seen a newer state of this data directory, which means that the directory
+    /// was rolled back. The directory is excluded, even across restarts. A single report is enough, because the other
+    /// nodes may not have seen the data that was lost. A report from a node that has accepted the current WAL `epoch`
+    /// is ignored, since it must come from an impostor.
+    pub(crate) fn on_rollback_report(&self, by: NodeId, epoch: u64) -> Option<ExclusionReason> {
+        if self.accepted_epochs.get(&by) == Some(&epoch) {
+            tracing::warn!(%by, "ignoring a report that this data directory was rolled back, because the same node has already accepted it");
             return None;
         }
-        Some(ExclusionReason::Older { by })
+        Some(ExclusionReason::RolledBack { by })
     }
 }
 
@@ -66,17 +74,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replacement_needs_two_witnesses_if_there_are_two() {
+    fn replacement_needs_two_reports_unless_there_is_one_peer() {
         let mut peers = PeerDirectories::default();
-        assert_eq!([2, 2, 3].map(|by| peers.judge_replaced(NodeId(by), 4).is_some()), [false, false, true]);
-        assert!(PeerDirectories::default().judge_replaced(NodeId(2), 1).is_some());
+        assert_eq!(
+            [2, 2, 3].map(|by| peers.on_replaced_report(NodeId(by), 4).is_some()),
+            [false, false, true]
+        );
+        assert!(PeerDirectories::default().on_replaced_report(NodeId(2), 1).is_some());
     }
 
     #[test]
-    fn a_peer_cannot_call_an_opening_outdated_that_it_has_accepted() {
+    fn rollback_report_for_accepted_wal_epoch_is_ignored() {
         let mut peers = PeerDirectories::default();
-        peers.note_accepted(NodeId(2), 7);
-        let excludes = |(by, epoch)| peers.judge_older(NodeId(by), epoch).is_some();
+        peers.record_accepted_epoch(NodeId(2), 7);
+        let excludes = |(by, epoch)| peers.on_rollback_report(NodeId(by), epoch).is_some();
         assert_eq!([(2, 7), (2, 8), (3, 7)].map(excludes), [false, true, true]);
     }
 }

@@ -1,17 +1,19 @@
-//! A cluster and replicas made of plain values, for the tests of the control plane. The tests run on node 1.
+//! In-memory fakes of a cluster and its replicas, for the tests of the control plane. The local node is node 1.
 
 use super::{ClusterNodes, PeerDirectories, ReplicaSet, ReplicaView};
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::{BootstrapRecord, Member};
 use std::collections::BTreeMap;
-use tidelog_consensus::{ChangeRefused, Configuration};
-use tidelog_metadata::{Command, Core, DirectoryStatement, Goal, Members, PartitionMap, Statement};
+use tidelog_consensus::{ChangeRejected, Configuration};
+use tidelog_metadata::{
+    Command, Core, DesiredState, DirectoryRegistration, Members, PartitionMap, Registration,
+};
 use tidelog_types::{
     Address, Clock, ClusterId, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position,
 };
 
 pub(super) const P: PartitionId = PartitionId(0);
-const OWN: NodeId = NodeId(1);
+const LOCAL_NODE: NodeId = NodeId(1);
 
 pub(super) fn at(ms: u64) -> Monotonic {
     Monotonic(ms * 1_000_000)
@@ -29,34 +31,35 @@ pub(super) fn address(node: u64) -> Address {
     format!("10.0.0.{node}:7101").parse().unwrap()
 }
 
-/// The statement of an initial member.
-pub(super) fn stated(node: u64) -> DirectoryStatement {
-    let statement = Statement { number: 1, address: address(node), site: Default::default(), key: None };
-    DirectoryStatement { node: NodeId(node), incarnation: Incarnation(node), joined: false, statement }
+/// The registration of an initial member.
+pub(super) fn registration_of(node: u64) -> DirectoryRegistration {
+    let registration =
+        Registration { version: 1, address: address(node), topology: Default::default(), key: None };
+    DirectoryRegistration { node: NodeId(node), incarnation: Incarnation(node), joined: false, registration }
 }
 
-/// The state of a core, and initial members that are all connected.
+/// The state of a consistent core, with initial members that are all connected.
 pub(super) struct Cluster {
     pub(super) core: Core,
-    pub(super) connected: PeerDirectories,
-    applied: u64,
+    pub(super) peers: PeerDirectories,
+    applied_index: u64,
     bootstrapped: BootstrapRecord,
-    book: AddressBook,
+    addresses: AddressBook,
 }
 
 impl Cluster {
-    /// `placement` has the initial voters of each partition.
+    /// Creates a cluster of `nodes` nodes. `placement` lists the initial voters of each partition.
     pub(super) fn new(nodes: u64, placement: &[&[u64]]) -> Cluster {
-        let member = |it: DirectoryStatement| Member { node: it.node, incarnation: it.incarnation };
-        let members: Vec<Member> = (1..=nodes).map(stated).map(member).collect();
-        let mut connected = PeerDirectories::default();
-        members[1..].iter().for_each(|it| connected.connected(it.node, it.incarnation, 1));
+        let member = |it: DirectoryRegistration| Member { node: it.node, incarnation: it.incarnation };
+        let members: Vec<Member> = (1..=nodes).map(registration_of).map(member).collect();
+        let mut peers = PeerDirectories::default();
+        members[1..].iter().for_each(|it| peers.on_connected(it.node, it.incarnation, 1));
         Cluster {
             core: Core::bootstrap(placement.iter().map(|voters| ids(voters)), 3),
-            connected,
-            applied: 0,
+            peers,
+            applied_index: 0,
             bootstrapped: BootstrapRecord { cluster: ClusterId(1), members },
-            book: AddressBook::new(OWN, (1..=nodes).map(|node| (NodeId(node), address(node)))),
+            addresses: AddressBook::new(LOCAL_NODE, (1..=nodes).map(|node| (NodeId(node), address(node)))),
         }
     }
 
@@ -66,24 +69,24 @@ impl Cluster {
 
     pub(super) fn nodes(&self) -> ClusterNodes<'_> {
         ClusterNodes {
-            own: OWN,
+            local_node: LOCAL_NODE,
             bootstrapped: Some(&self.bootstrapped),
-            book: &self.book,
-            connected: &self.connected,
+            addresses: &self.addresses,
+            peers: &self.peers,
         }
     }
 
     pub(super) fn apply(&mut self, commands: impl IntoIterator<Item = Command>) {
         for command in commands {
-            self.applied += 1;
-            self.core.apply(Position::new(Index(self.applied), Generation(1)), &command.encode());
+            self.applied_index += 1;
+            self.core.apply(Position::new(Index(self.applied_index), Generation(1)), &command.encode());
         }
     }
 
     /// Records the members of these leaders in the map.
-    pub(super) fn report(&mut self, replicas: &BTreeMap<PartitionId, FakeReplica>) {
-        let members = replicas.iter().filter_map(|(id, replica)| Some((*id, replica.led_members()?)));
-        self.apply([Command::Report(members.collect())]);
+    pub(super) fn report_members(&mut self, replicas: &BTreeMap<PartitionId, FakeReplica>) {
+        let members = replicas.iter().filter_map(|(id, replica)| Some((*id, replica.members_if_leader()?)));
+        self.apply([Command::ReportMembers(members.collect())]);
     }
 }
 
@@ -92,30 +95,33 @@ pub(super) struct FakeReplica {
     pub(super) leader: NodeId,
     pub(super) configuration: Configuration,
     pub(super) is_stable: bool,
-    /// Peers that can neither vote nor lead yet.
-    pub(super) behind: Vec<NodeId>,
+    /// Peers that have not caught up, so they cannot become voters or leaders yet.
+    pub(super) lagging: Vec<NodeId>,
     /// Peers whose state machines have stopped.
-    pub(super) stopped: Vec<NodeId>,
-    pub(super) attained: Goal,
+    pub(super) stopped_state_machines: Vec<NodeId>,
+    pub(super) committed_state: DesiredState,
 }
 
 impl FakeReplica {
     pub(super) fn leader(voters: &[u64]) -> FakeReplica {
         let configuration = Configuration::new(ids(voters));
-        let attained = Goal::default();
+        let committed_state = DesiredState::default();
         FakeReplica {
-            leader: OWN,
+            leader: LOCAL_NODE,
             configuration,
             is_stable: true,
-            behind: Vec::new(),
-            stopped: Vec::new(),
-            attained,
+            lagging: Vec::new(),
+            stopped_state_machines: Vec::new(),
+            committed_state,
         }
     }
 
     pub(super) fn with_learner(self, node: u64) -> FakeReplica {
-        let (now, at) = (&self.configuration, self.configured_at());
-        FakeReplica { configuration: now.changed(at, now.voters(), &[NodeId(node)]), ..self }
+        let (current, position) = (&self.configuration, self.configured_at());
+        FakeReplica {
+            configuration: current.with_members(position, current.voters(), &[NodeId(node)]),
+            ..self
+        }
     }
 }
 
@@ -126,7 +132,7 @@ pub(super) fn replicas(all: impl IntoIterator<Item = FakeReplica>) -> BTreeMap<P
 
 impl ReplicaView for FakeReplica {
     fn is_leader(&self) -> bool {
-        self.leader == OWN
+        self.leader == LOCAL_NODE
     }
     fn leader(&self) -> Option<NodeId> {
         Some(self.leader)
@@ -137,9 +143,9 @@ impl ReplicaView for FakeReplica {
     fn is_transferring(&self) -> bool {
         false
     }
-    fn successor(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+    fn successor(&self, clock: Clock, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
         let mut voters = self.configuration.voters().iter().copied();
-        voters.find(|node| *node != OWN && wanted(*node) && self.has_caught_up(*node, clock))
+        voters.find(|node| *node != LOCAL_NODE && is_candidate(*node) && self.has_caught_up(*node, clock))
     }
     fn configuration(&self) -> &Configuration {
         &self.configuration
@@ -151,27 +157,29 @@ impl ReplicaView for FakeReplica {
         self.is_stable
     }
     fn has_caught_up(&self, node: NodeId, _: Clock) -> bool {
-        !self.behind.contains(&node)
+        !self.lagging.contains(&node)
     }
-    fn has_stopped_machine(&self, node: NodeId, _: Clock) -> bool {
-        self.stopped.contains(&node)
+    fn has_stopped_state_machine(&self, node: NodeId, _: Clock) -> bool {
+        self.stopped_state_machines.contains(&node)
     }
-    fn has_machine(&self) -> bool {
+    fn has_state_machine(&self) -> bool {
         false
     }
-    fn check_copies(
+    fn check_state_copies(
         &self,
         _: Clock,
         _: &Members,
         _: &PartitionMap,
         _: &dyn Fn(NodeId) -> bool,
-    ) -> Result<(), ChangeRefused> {
-        let refused =
-            ChangeRefused::Copies { why: "a state machine has stopped".into(), is_retryable: false };
-        if self.stopped.is_empty() { Ok(()) } else { Err(refused) }
+    ) -> Result<(), ChangeRejected> {
+        let rejection = ChangeRejected::TooFewStateCopies {
+            reason: "a state machine has stopped".into(),
+            is_retryable: false,
+        };
+        if self.stopped_state_machines.is_empty() { Ok(()) } else { Err(rejection) }
     }
-    fn attained(&self) -> Option<Goal> {
-        Some(self.attained)
+    fn committed_state(&self) -> Option<DesiredState> {
+        Some(self.committed_state)
     }
 }
 

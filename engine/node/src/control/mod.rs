@@ -1,39 +1,40 @@
-//! The control plane: the decisions about the members and the leaders of partitions, and about the nodes of the cluster.
+//! The control plane: the decisions about the members and the leaders of partitions, and about the nodes of the
+//! cluster. It works from the state of the consistent core, the Raft group that stores the cluster's metadata.
 //!
 //! | Part | Decides |
 //! |---|---|
-//! | [`Controller`] | the work for the consistent core: its plans and leases, the steps of its orders, the settings and deletions of logs, and the reports to it |
-//! | `planner` | for the controller: the core's members, the records of nodes, and the next orders |
-//! | `lease_keeper` | for the controller: the work of the core's leader for leases and tasks |
-//! | `moves` | for the controller: the next step of an order, at the leader of its partition |
-//! | `reports` | for the controller: the reports to the core, and their repetition |
-//! | `space` | for the controller: the reports of sizes and of the disk |
-//! | `absences` | for the planner: the nodes that were away in each interval of healing |
-//! | `stalls` | for the controller: the changes that cannot be planned, and the orders that nobody carries out |
-//! | [`LeaderBalancer`] | the leaderships that move to other nodes |
+//! | [`Controller`] | work for the core: plans, leases, steps of move requests, log changes and deletions, reports |
+//! | `planner` | for the controller: the core's members, the nodes' registrations, and the next move requests |
+//! | `lease_manager` | for the controller: what the core's leader does for leases and tasks |
+//! | `moves` | for the controller: the next step of a move request, at the leader of its partition |
+//! | `reports` | for the controller: the reports to the core, and their retries |
+//! | `disk_usage` | for the controller: the reports of replica sizes and of disk usage |
+//! | `absences` | for the planner: the nodes that were offline in each interval, which triggers re-replication |
+//! | `stalls` | for the controller: changes that cannot be planned, and move requests that nobody executes |
+//! | [`LeaderBalancer`] | which leaderships are transferred to other nodes |
 //! | [`Admission`] | the admission of a node to the cluster |
 //! | [`PeerDirectories`] | whether the reports of peers exclude this node |
-//! | [`LevelRaise`] | whether the feature level may be raised |
-//! | [`RouteCache`] | the routes that clients are told |
+//! | [`FeatureUpgrade`] | whether the feature level may be raised |
+//! | [`RouteCache`] | the routes that are returned to clients |
 //!
 //! Each part owns its state. It takes the time and a read-only view (`view`), and returns its decisions as data. No
-//! part does I/O, changes a replica or knows the shard. The shard's `ControlHost` carries the decisions out.
+//! part performs I/O, changes a replica or knows about the shard. The shard's `ControlHost` executes the decisions.
 
 mod absences;
 mod admission;
 mod balancer;
 mod controller;
 mod directories;
+mod disk_usage;
+mod feature_upgrade;
 #[cfg(test)]
 mod fixtures;
-mod goals;
-mod lease_keeper;
-mod level_raise;
+mod lease_manager;
 mod moves;
 mod planner;
+mod reconciler;
 mod reports;
 mod routes;
-mod space;
 mod stalls;
 mod view;
 
@@ -41,11 +42,11 @@ pub(crate) use admission::{Admission, AdmissionAction, check_members};
 pub(crate) use balancer::{BalancerView, LeaderBalancer};
 pub(crate) use controller::Controller;
 pub(crate) use directories::PeerDirectories;
-pub(crate) use level_raise::LevelRaise;
+pub(crate) use disk_usage::ReplicaSizes;
+pub(crate) use feature_upgrade::FeatureUpgrade;
 pub(crate) use moves::MemberChange;
-pub(crate) use planner::{CoreView, sites};
+pub(crate) use planner::{CoreView, placement_nodes};
 pub(crate) use routes::{RouteCache, RouteTarget};
-pub(crate) use space::ReplicaSizes;
 pub(crate) use view::{ClusterNodes, ReplicaSet, ReplicaView};
 
 use crate::model::options::Options;
@@ -55,33 +56,33 @@ use tidelog_types::{Monotonic, PartitionId};
 
 /// The deadline when nothing needs a check until something changes.
 const NEVER: Monotonic = Monotonic(u64::MAX);
-/// The interval between two checks of the orders in progress.
-const ORDERS_EVERY: Duration = Duration::from_millis(50);
-/// The delay of a report, so that it can include changes of other partitions, which often come together.
-const REPORT_AFTER: Duration = Duration::from_millis(20);
-/// Time after which a command that did not reach the core is sent again.
-const REPEAT_AFTER: Duration = Duration::from_millis(500);
+/// The interval between two checks of the move requests in progress.
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The delay before a report is sent, so that it can include changes to other partitions, which often happen together.
+const REPORT_DELAY: Duration = Duration::from_millis(20);
+/// The time after which a command that did not reach the core is sent again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The parts of one shard's control plane. They outlast the openings of its WAL.
+/// The parts of one shard's control plane. They survive when the shard reopens its WAL.
 pub(crate) struct ControlPlane {
     pub(crate) controller: Controller,
     pub(crate) balancer: LeaderBalancer,
     pub(crate) admission: Admission,
     pub(crate) directories: PeerDirectories,
-    pub(crate) level_raise: LevelRaise,
+    pub(crate) feature_upgrade: FeatureUpgrade,
     pub(crate) routes: RouteCache,
-    /// Commands for the core's log. The shard sends them right after the call that has made them.
+    /// Commands for the core's log. The shard sends them right after the call that produced them.
     pub(crate) commands: Vec<Command>,
 }
 
 impl ControlPlane {
     pub(crate) fn new(options: &Options) -> ControlPlane {
         ControlPlane {
-            controller: Controller::new(options.node, options.is_here(PartitionId::CORE)),
+            controller: Controller::new(options.node, options.owns_partition(PartitionId::CORE)),
             balancer: LeaderBalancer::new(options.node, options.replication.balance_after),
             admission: Admission::default(),
             directories: PeerDirectories::default(),
-            level_raise: LevelRaise::default(),
+            feature_upgrade: FeatureUpgrade::default(),
             routes: RouteCache::default(),
             commands: Vec::new(),
         }
@@ -92,8 +93,8 @@ impl ControlPlane {
 #[derive(Debug, Default)]
 pub(crate) struct ControlActions {
     pub(crate) changes: Vec<MemberChange>,
-    /// Commands for the core's log. Each may be lost.
+    /// Commands for the core's log. Any of them may be lost in transit.
     pub(crate) commands: Vec<Command>,
-    /// Partitions whose leaders are to ask the members about their copies of the state.
-    pub(crate) to_ask: Vec<PartitionId>,
+    /// Partitions whose leaders should query the members about their copies of the state machine's state.
+    pub(crate) copy_checks: Vec<PartitionId>,
 }

@@ -1,56 +1,57 @@
-//! The orders of the partition map, as the leaders of partitions carry them out.
+//! Carries out the move requests in the partition map. A move request names the members that a partition should have,
+//! and the partition's leader gets there by a series of membership changes, called steps.
 //!
-//! [`Moves`] decides which steps are due, and remembers what the others wait for. It does no I/O.
+//! [`MoveExecutor`] decides which steps are due, and records what blocks the others. It does no I/O.
 
-use super::view::{joined_node_in, tag_in};
-use super::{ClusterNodes, REPEAT_AFTER, ReplicaSet, ReplicaView};
+use super::view::{joined_node_in, member_directory_tag};
+use super::{ClusterNodes, RETRY_INTERVAL, ReplicaSet, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_consensus::{Change, ChangeRefused, JoinedNode};
-use tidelog_metadata::{Command, Members, PartitionMap, Reason};
+use tidelog_consensus::{ChangeRejected, JoinedNode, MembershipChange};
+use tidelog_metadata::{Command, Members, MoveReason, PartitionMap};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId, Position, filled};
 
-/// A move is given up when the state machine of its new replica has been stopped for this long.
-const STOPPED_MAX: Duration = Duration::from_secs(10);
-/// The status lists a step that has waited for this long.
-const LISTED_AFTER: Duration = Duration::from_secs(2);
+/// A move is cancelled when the state machine of its new replica has been stopped for this long.
+const STOPPED_STATE_MACHINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The node's status lists a step once it has been blocked for this long.
+const BLOCKED_STATUS_DELAY: Duration = Duration::from_secs(2);
 
-/// The reason why a step is not taken.
+/// The reason why a step cannot be taken yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Obstacle {
-    /// This node's copy of the map lacks the last report, or the core's consent.
-    Core,
-    /// The node is not connected with the data directory that the order names.
-    Unconnected(NodeId),
-    /// The node has not nearly caught up with the log.
-    Behind(NodeId),
-    /// Too few usable copies of the state would remain, for this reason.
-    Copies(String),
-    /// The replica has refused the change, for this reason.
-    Refused(String),
+enum Blocker {
+    /// This node's copy of the map is missing the latest member report, or the core's confirmation of the move.
+    AwaitingCore,
+    /// The node is not connected, or does not run on the data directory that the move request names.
+    Disconnected(NodeId),
+    /// The node is still too far behind the leader's log.
+    Lagging(NodeId),
+    /// Too few usable copies of the state machine's state would remain, for this reason.
+    TooFewStateCopies(String),
+    /// The replica has rejected the change, for this reason.
+    Rejected(String),
 }
 
-/// A change of members that a leader is to propose.
+/// A membership change for a leader to propose.
 #[derive(Debug)]
 pub(crate) struct MemberChange {
     partition: PartitionId,
-    now: Members,
+    current: Members,
     next: Members,
-    /// The joined nodes whose data directories enter the configuration.
+    /// The nodes that joined after the bootstrap and whose data directories enter the configuration with this change.
     joined_nodes: Vec<JoinedNode>,
-    /// The nodes that lack the state machine. They would give a leadership back.
-    plain: Vec<NodeId>,
+    /// The members that do not run the partition's state machine. They would hand a leadership straight back.
+    log_only_nodes: Vec<NodeId>,
 }
 
 impl MemberChange {
     pub(super) fn new(
         partition: PartitionId,
-        now: Members,
+        current: Members,
         next: Members,
         joined_nodes: Vec<JoinedNode>,
     ) -> Self {
-        MemberChange { partition, now, next, joined_nodes, plain: Vec::new() }
+        MemberChange { partition, current, next, joined_nodes, log_only_nodes: Vec::new() }
     }
 
     pub(crate) fn partition(&self) -> PartitionId {
@@ -58,194 +59,226 @@ impl MemberChange {
     }
 
     /// Whether a node votes before and after the change.
-    pub(super) fn keeps_vote(&self, node: NodeId) -> bool {
-        self.now.voters.contains(&node) && self.next.voters.contains(&node)
+    pub(super) fn remains_voter(&self, node: NodeId) -> bool {
+        self.current.voters.contains(&node) && self.next.voters.contains(&node)
     }
 
-    pub(super) fn is_plain(&self, node: NodeId) -> bool {
-        self.plain.contains(&node)
+    pub(super) fn is_log_only(&self, node: NodeId) -> bool {
+        self.log_only_nodes.contains(&node)
     }
 
-    /// The change as the protocol takes it.
-    pub(crate) fn into_proposal(self) -> Change {
+    /// Converts the change into a proposal for the consensus layer.
+    pub(crate) fn into_proposal(self) -> MembershipChange {
         let Members { voters, learners, .. } = self.next;
-        Change { expect: self.now.at.index, voters, learners, joined_nodes: self.joined_nodes, renews: true }
+        MembershipChange {
+            expected_index: self.current.position.index,
+            voters,
+            learners,
+            joined_nodes: self.joined_nodes,
+            always_append: true,
+        }
     }
 }
 
 /// The work that a check found to be due.
 #[derive(Debug, Default)]
-pub(super) struct DueMoves {
+pub(super) struct MoveActions {
     pub(super) changes: Vec<MemberChange>,
-    /// Orders whose last step is ready, by their numbers.
+    /// Move requests whose last step needs only the core's confirmation, each with its request number.
     pub(super) to_confirm: Vec<(PartitionId, u64)>,
-    /// Partitions whose members the map does not have.
+    /// Partitions whose current members are missing from the map.
     pub(super) to_report: Vec<PartitionId>,
-    /// Partitions whose step waits for copies of the state.
-    pub(super) to_ask: Vec<PartitionId>,
-    /// The commands that cancel the orders which cannot end.
-    pub(super) refusals: Vec<Command>,
+    /// Partitions whose step waits for copies of the state, so that their leaders must query the members about their
+    /// copies.
+    pub(super) to_query_copies: Vec<PartitionId>,
+    /// The commands that cancel move requests which cannot complete.
+    pub(super) rejections: Vec<Command>,
 }
 
-/// The next step of one partition.
+/// The progress of a partition's current step.
 #[derive(Debug)]
 struct MoveProgress {
-    /// The number of the order, and the configuration that the step begins with.
+    /// The number of the move request, and the position of the configuration that the step starts from.
     step: (u64, Position),
-    since: Monotonic,
-    /// The earliest time at which the core is asked for its consent.
-    ask_at: Monotonic,
-    obstacle: Option<Obstacle>,
+    started_at: Monotonic,
+    /// The earliest time at which the core's confirmation is requested (again).
+    confirm_at: Monotonic,
+    blocker: Option<Blocker>,
     /// The time since which the state machine of the new replica has been stopped.
     stopped_since: Option<Monotonic>,
-    /// The generation that has already tried to transfer the leadership before this step.
-    transfer_tried: Option<Generation>,
+    /// The generation whose leader has already tried to transfer the leadership before this step.
+    transfer_attempted_in: Option<Generation>,
 }
 
-/// The progress of the orders for the partitions that this shard leads.
+/// The progress of the move requests for the partitions that this shard leads.
 #[derive(Debug, Default)]
-pub(super) struct Moves(BTreeMap<PartitionId, MoveProgress>);
+pub(super) struct MoveExecutor(BTreeMap<PartitionId, MoveProgress>);
 
-impl Moves {
-    /// Whether this shard leads a partition that has an order.
-    pub(super) fn are_under_way(&self) -> bool {
+impl MoveExecutor {
+    /// Whether this shard leads a partition that has a move request.
+    pub(super) fn has_active_moves(&self) -> bool {
         self.0.keys().any(|partition| *partition != PartitionId::CORE)
     }
 
-    /// Checks the orders for all partitions that are led here.
+    /// Checks the move requests of all partitions that this shard leads, and returns the work that is due.
     pub(super) fn check(
         &mut self,
         clock: Clock,
         map: &PartitionMap,
         replicas: &impl ReplicaSet,
         nodes: ClusterNodes<'_>,
-    ) -> DueMoves {
+    ) -> MoveActions {
         self.0.retain(|id, _| {
-            (*id == PartitionId::CORE || map.order(*id).is_some()) && replicas.led(*id).is_some()
+            (*id == PartitionId::CORE || map.move_request(*id).is_some())
+                && replicas.find_leader(*id).is_some()
         });
-        let mut due = DueMoves::default();
-        for (partition, order) in map.orders() {
-            let Some(replica) = replicas.led(partition) else { continue };
-            let progress = self.progress(clock.now, partition, (order.number, replica.configured_at()));
-            let (come, in_force) = (order.moved().0, replica.configuration());
-            let is_behind = |node: &NodeId| !in_force.is_voter(*node) && !replica.has_caught_up(*node, clock);
-            let has_begun = |node: &&NodeId| tag_in(in_force, **node) == Some(order.to.directory(**node));
-            let stopped = come.iter().find(|node| replica.has_stopped_machine(**node, clock));
+        let mut actions = MoveActions::default();
+        for (partition, request) in map.move_requests() {
+            let Some(replica) = replicas.find_leader(partition) else { continue };
+            let progress = self.progress_mut(clock.now, partition, (request.number, replica.configured_at()));
+            let (targets, configuration) = (request.targets_and_sources().0, replica.configuration());
+            let is_lagging =
+                |node: &NodeId| !configuration.is_voter(*node) && !replica.has_caught_up(*node, clock);
+            let is_already_member = |node: &&NodeId| {
+                member_directory_tag(configuration, **node) == Some(request.to.directory(**node))
+            };
+            let stopped = targets.iter().find(|node| replica.has_stopped_state_machine(**node, clock));
             progress.stopped_since = stopped.map(|_| progress.stopped_since.unwrap_or(clock.now));
-            if let Some(&node) = stopped.filter(|node| order.reason != Reason::Replaced(**node))
-                && progress.stopped_since.take_if(|since| clock.now.since(*since) >= STOPPED_MAX).is_some()
+            if let Some(&node) = stopped.filter(|node| request.reason != MoveReason::Replaced(**node))
+                && progress
+                    .stopped_since
+                    .take_if(|since| clock.now.since(*since) >= STOPPED_STATE_MACHINE_TIMEOUT)
+                    .is_some()
             {
-                due.refusals.push(Command::Refuse { partition, order: order.number, node });
+                actions.rejections.push(Command::RejectMove {
+                    partition,
+                    request_number: request.number,
+                    node,
+                });
             }
-            let Some(now) = replica.led_members() else {
-                progress.obstacle = Some(Obstacle::Refused("the change before is not committed".into()));
+            let Some(current) = replica.members_if_leader() else {
+                progress.blocker = Some(Blocker::Rejected("the change before is not committed".into()));
                 continue;
             };
-            let Some(next) = map.next_step(partition, &now) else {
-                progress.obstacle = Some(Obstacle::Core);
-                due.to_report.push(partition);
+            let Some(next) = map.next_step(partition, &current) else {
+                progress.blocker = Some(Blocker::AwaitingCore);
+                actions.to_report.push(partition);
                 continue;
             };
             let is_unavailable = |node: &&NodeId| {
-                nodes.runs_on(**node) != Some(order.to.directory(**node)) || map.is_lost(&order.to, **node)
+                nodes.connected_directory_tag(**node) != Some(request.to.directory(**node))
+                    || map.is_lost(&request.to, **node)
             };
-            let away = come.iter().filter(|node| !has_begun(node)).find(is_unavailable);
-            let behind = next.voters.iter().copied().find(is_behind);
-            progress.obstacle = away.copied().map(Obstacle::Unconnected).or(behind.map(Obstacle::Behind));
-            if progress.obstacle.is_some() {
+            let offline = targets.iter().filter(|node| !is_already_member(node)).find(is_unavailable);
+            let lagging = next.voters.iter().copied().find(is_lagging);
+            progress.blocker = offline.copied().map(Blocker::Disconnected).or(lagging.map(Blocker::Lagging));
+            if progress.blocker.is_some() {
                 continue;
             }
-            // The replica enforces this. It is checked here too, so that the core's consent is the last thing to wait for.
-            let is_connected = |node| nodes.runs_on(node).is_some();
-            if let Err(ChangeRefused::Copies { why, .. }) =
-                replica.check_copies(clock, &next, map, &is_connected)
+            // The replica enforces this rule itself. It is checked here too, so that the core's confirmation is the
+            // last thing that the step waits for.
+            let is_connected = |node| nodes.connected_directory_tag(node).is_some();
+            if let Err(ChangeRejected::TooFewStateCopies { reason, .. }) =
+                replica.check_state_copies(clock, &next, map, &is_connected)
             {
-                progress.obstacle = Some(Obstacle::Copies(why));
-                due.to_ask.push(partition);
+                progress.blocker = Some(Blocker::TooFewStateCopies(reason));
+                actions.to_query_copies.push(partition);
                 continue;
             }
-            if order.needs_consent(&now, &next) {
-                progress.obstacle = Some(Obstacle::Core);
-                if clock.now >= progress.ask_at {
-                    progress.ask_at = clock.now.after(REPEAT_AFTER);
-                    due.to_confirm.push((partition, order.number));
+            if request.needs_confirmation(&current, &next) {
+                progress.blocker = Some(Blocker::AwaitingCore);
+                if clock.now >= progress.confirm_at {
+                    progress.confirm_at = clock.now.after(RETRY_INTERVAL);
+                    actions.to_confirm.push((partition, request.number));
                 }
                 continue;
             }
-            let is_new = |node: &NodeId| !now.has(*node) || now.directory(*node) != next.directory(*node);
+            let is_new =
+                |node: &NodeId| !current.contains(*node) || current.directory(*node) != next.directory(*node);
             let joined_nodes =
                 next.all().filter(is_new).filter_map(|node| joined_node_in(map, node)).collect();
-            let plain = now.all().filter(|node| map.is_plain(partition, *node)).collect();
-            due.changes.push(MemberChange { partition, now, next, joined_nodes, plain });
+            let log_only_nodes = current.all().filter(|node| map.is_log_only(partition, *node)).collect();
+            actions.changes.push(MemberChange { partition, current, next, joined_nodes, log_only_nodes });
         }
-        due
+        actions
     }
 
-    fn progress(
+    fn progress_mut(
         &mut self,
         now: Monotonic,
         partition: PartitionId,
         step: (u64, Position),
     ) -> &mut MoveProgress {
-        let new = || MoveProgress {
+        let new_progress = || MoveProgress {
             step,
-            since: now,
-            ask_at: now,
-            obstacle: None,
+            started_at: now,
+            confirm_at: now,
+            blocker: None,
             stopped_since: None,
-            transfer_tried: None,
+            transfer_attempted_in: None,
         };
-        let progress = self.0.entry(partition).or_insert_with(new);
+        let progress = self.0.entry(partition).or_insert_with(new_progress);
         if progress.step != step {
-            *progress = new();
+            *progress = new_progress();
         }
         progress
     }
 
-    /// Records that the core, which has no orders, must leave this configuration. `None` means that its members are
-    /// right.
-    pub(super) fn note_core(&mut self, now: Monotonic, leaves: Option<Position>) {
-        match leaves {
-            Some(at) => _ = self.progress(now, PartitionId::CORE, (0, at)),
+    /// Tracks a membership change of the core itself, which has no move requests. `changing_from` is the position of
+    /// the configuration that must change, or `None` if the core has the right members.
+    pub(super) fn track_core_change(&mut self, now: Monotonic, changing_from: Option<Position>) {
+        match changing_from {
+            Some(position) => _ = self.progress_mut(now, PartitionId::CORE, (0, position)),
             None => _ = self.0.remove(&PartitionId::CORE),
         }
     }
 
-    /// Records that a replica has refused its step.
-    pub(super) fn note_refusal(&mut self, partition: PartitionId, refused: ChangeRefused) {
-        let obstacle = match refused {
-            ChangeRefused::Behind { node, .. } => Obstacle::Behind(node),
-            other => Obstacle::Refused(other.to_string()),
+    /// Records that a replica has rejected its step.
+    pub(super) fn record_rejection(&mut self, partition: PartitionId, rejection: ChangeRejected) {
+        let blocker = match rejection {
+            ChangeRejected::NotCaughtUp { node, .. } => Blocker::Lagging(node),
+            other => Blocker::Rejected(other.to_string()),
         };
-        self.0.entry(partition).and_modify(|progress| progress.obstacle = Some(obstacle));
+        self.0.entry(partition).and_modify(|progress| progress.blocker = Some(blocker));
     }
 
-    /// Whether this leader should transfer its leadership before the step. Each generation tries that once.
-    pub(super) fn tries_transfer(&mut self, partition: PartitionId, generation: Generation) -> bool {
+    /// Returns whether this leader should transfer its leadership before the step, and records the attempt, because
+    /// each generation tries only once.
+    pub(super) fn claim_transfer_attempt(&mut self, partition: PartitionId, generation: Generation) -> bool {
         let progress = self.0.get_mut(&partition);
-        progress.is_some_and(|progress| progress.transfer_tried.replace(generation) != Some(generation))
+        progress
+            .is_some_and(|progress| progress.transfer_attempted_in.replace(generation) != Some(generation))
     }
 
-    /// The steps that have waited for some time.
-    pub(super) fn waits(&self, now: Monotonic, map: &PartitionMap) -> impl Iterator<Item = WaitStatus> {
+    /// Returns status entries for the steps that have been blocked for a while.
+    pub(super) fn wait_statuses(
+        &self,
+        now: Monotonic,
+        map: &PartitionMap,
+    ) -> impl Iterator<Item = WaitStatus> {
         self.0.iter().filter_map(move |(partition, progress)| {
-            let waited = Some(now.since(progress.since)).filter(|waited| *waited >= LISTED_AFTER)?;
-            let obstacle = progress.obstacle.as_ref()?;
-            let waits_for = match obstacle {
-                Obstacle::Core => "an answer of the consistent core".to_owned(),
-                Obstacle::Unconnected(node) => format!("a connection to node {node}"),
-                Obstacle::Behind(node) => format!("node {node} to catch up with the log"),
-                Obstacle::Copies(why) => format!("a usable copy of the state ({why})"),
-                Obstacle::Refused(why) => format!("its leader to accept it ({why})"),
+            let waited =
+                Some(now.since(progress.started_at)).filter(|waited| *waited >= BLOCKED_STATUS_DELAY)?;
+            let blocker = progress.blocker.as_ref()?;
+            let waits_for = match blocker {
+                Blocker::AwaitingCore => "an answer of the consistent core".to_owned(),
+                Blocker::Disconnected(node) => format!("a connection to node {node}"),
+                Blocker::Lagging(node) => format!("node {node} to catch up with the log"),
+                Blocker::TooFewStateCopies(reason) => format!("a usable copy of the state ({reason})"),
+                Blocker::Rejected(reason) => format!("its leader to accept it ({reason})"),
             };
-            let command = match (obstacle, map.order(*partition).map(|order| order.reason)) {
-                (Obstacle::Unconnected(node) | Obstacle::Behind(node), None | Some(Reason::Replaced(_))) => {
+            let command = match (blocker, map.move_request(*partition).map(|request| request.reason)) {
+                (
+                    Blocker::Disconnected(node) | Blocker::Lagging(node),
+                    None | Some(MoveReason::Replaced(_)),
+                ) => {
                     format!("tidelog member remove {node}")
                 }
-                (Obstacle::Copies(_), Some(Reason::Replaced(_) | Reason::Cancelled)) => {
+                (Blocker::TooFewStateCopies(_), Some(MoveReason::Replaced(_) | MoveReason::Cancelled)) => {
                     "tidelog cluster health".to_owned()
                 }
-                (Obstacle::Core, _) | (_, None | Some(Reason::Replaced(_) | Reason::Cancelled)) => {
+                (Blocker::AwaitingCore, _)
+                | (_, None | Some(MoveReason::Replaced(_) | MoveReason::Cancelled)) => {
                     "tidelog recover plan".to_owned()
                 }
                 _ => format!("tidelog partition cancel {partition}"),
@@ -268,9 +301,9 @@ mod tests {
     use crate::control::fixtures::{Cluster, FakeReplica, P, at, clock, replicas};
 
     /// Returns a cluster in which each of these partitions moves from node 3 to node 4.
-    fn moving(replicas: &BTreeMap<PartitionId, FakeReplica>) -> Cluster {
+    fn cluster_with_moves(replicas: &BTreeMap<PartitionId, FakeReplica>) -> Cluster {
         let mut cluster = Cluster::new(4, &vec![&[1, 2, 3][..]; replicas.len()]);
-        cluster.report(replicas);
+        cluster.report_members(replicas);
         cluster.apply(replicas.keys().map(|&partition| Command::Move {
             partition,
             from: NodeId(3),
@@ -280,32 +313,34 @@ mod tests {
     }
 
     #[test]
-    fn a_move_to_a_stopped_state_machine_is_cancelled_and_its_node_is_barred() {
-        let leader =
-            FakeReplica { stopped: vec![NodeId(4)], ..FakeReplica::leader(&[1, 2, 3]).with_learner(4) };
-        let (replicas, mut moves) = (replicas([leader]), Moves::default());
-        let mut cluster = moving(&replicas);
+    fn move_to_stopped_state_machine_is_cancelled_with_backoff() {
+        let leader = FakeReplica {
+            stopped_state_machines: vec![NodeId(4)],
+            ..FakeReplica::leader(&[1, 2, 3]).with_learner(4)
+        };
+        let (replicas, mut moves) = (replicas([leader]), MoveExecutor::default());
+        let mut cluster = cluster_with_moves(&replicas);
         let [first, early, due] =
             [0, 9999, 10_000].map(|ms| moves.check(clock(ms), cluster.map(), &replicas, cluster.nodes()));
-        assert!(first.refusals.is_empty() && early.refusals.is_empty() && due.changes.is_empty());
-        cluster.apply(due.refusals);
-        assert_eq!(cluster.map().order(P).unwrap().reason, Reason::Cancelled);
-        assert_eq!(cluster.map().nodes().standing(NodeId(4)).barred_ms, 3_600_000);
+        assert!(first.rejections.is_empty() && early.rejections.is_empty() && due.changes.is_empty());
+        cluster.apply(due.rejections);
+        assert_eq!(cluster.map().move_request(P).unwrap().reason, MoveReason::Cancelled);
+        assert_eq!(cluster.map().nodes().rereplication(NodeId(4)).state_machine_backoff_ms, 3_600_000);
     }
 
     #[test]
-    fn a_voter_leaves_only_when_its_successor_has_caught_up_and_the_core_consents() {
+    fn voter_is_removed_only_after_catch_up_and_core_confirmation() {
         let ready = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
-        let (behind, ready) =
-            (replicas([FakeReplica { behind: vec![NodeId(4)], ..ready.clone() }]), replicas([ready]));
-        let (mut cluster, mut moves) = (moving(&ready), Moves::default());
-        let due = moves.check(clock(0), cluster.map(), &behind, cluster.nodes());
-        assert!(due.changes.is_empty() && due.to_confirm.is_empty());
-        let wait = moves.waits(at(2000), cluster.map()).next().unwrap();
+        let (lagging, ready) =
+            (replicas([FakeReplica { lagging: vec![NodeId(4)], ..ready.clone() }]), replicas([ready]));
+        let (mut cluster, mut moves) = (cluster_with_moves(&ready), MoveExecutor::default());
+        let actions = moves.check(clock(0), cluster.map(), &lagging, cluster.nodes());
+        assert!(actions.changes.is_empty() && actions.to_confirm.is_empty());
+        let wait = moves.wait_statuses(at(2000), cluster.map()).next().unwrap();
         assert_eq!(wait.waits_for, "node 4 to catch up with the log");
-        let due = moves.check(clock(2000), cluster.map(), &ready, cluster.nodes());
-        assert!(due.changes.is_empty() && due.to_confirm[0].0 == P);
-        cluster.apply([Command::Confirm(due.to_confirm)]);
+        let actions = moves.check(clock(2000), cluster.map(), &ready, cluster.nodes());
+        assert!(actions.changes.is_empty() && actions.to_confirm[0].0 == P);
+        cluster.apply([Command::ConfirmMoves(actions.to_confirm)]);
         assert_eq!(moves.check(clock(2050), cluster.map(), &ready, cluster.nodes()).changes.len(), 1);
     }
 }

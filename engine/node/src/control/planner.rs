@@ -1,80 +1,83 @@
-//! The decisions of the core's leader about the cluster: the members of the core itself, the records of nodes, and the
-//! next orders. `tidelog-metadata` has the rules of placement; this module supplies them with the nodes that are up.
+//! The decisions that the leader of the consistent core makes about the cluster: the core's own membership, the
+//! registration of nodes, and the next move requests. The placement rules are in `tidelog-metadata`; this module tells
+//! them which nodes are up.
 
 use super::absences::AbsenceCounter;
-use super::stalls::Stalls;
+use super::stalls::StallTracker;
 use super::view::joined_node_in;
-use super::{ClusterNodes, ControlActions, MemberChange, NEVER, REPEAT_AFTER, ReplicaView};
+use super::{ClusterNodes, ControlActions, MemberChange, NEVER, RETRY_INTERVAL, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_consensus::GENERATIONS_LEFT_OUT;
+use tidelog_consensus::RECOVERY_GENERATION_GAP;
 use tidelog_metadata::{
-    Command, CoreMembers, DirectoryStatement, LearnerTracker, Members, PartitionMap, PlacementNode, Presence,
-    directory_tag, next_core_members, plan, plan_leaders,
+    Command, CoreMembers, DirectoryRegistration, LearnerTracker, Members, PartitionMap, PlacementNode,
+    Presence, directory_tag, next_core_members, plan, plan_leaders,
 };
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
-/// A node that was away for this long gets no new replicas, and counts as absent for healing.
-const AWAY_AFTER: Duration = Duration::from_secs(10);
-/// A voter of the core that was away for this long is replaced by another node.
-const SILENT_AFTER: Duration = Duration::from_secs(300);
-/// A plan visits every partition, and every new log changes the map. So after a plan the planner rests for this long
-/// for each [`PARTITIONS_PER_REST`] partitions, or for a tenth of that while partitions move.
-const REST: Duration = Duration::from_millis(5);
-const PARTITIONS_PER_REST: usize = 256;
+/// A node that has been offline for this long gets no new replicas, and counts as absent for re-replication.
+const ABSENT_AFTER: Duration = Duration::from_secs(10);
+/// A voter of the core that has been offline for this long is replaced by another node.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(300);
+/// Planning scans every partition, and every new log changes the map, so planning is rate-limited. After a plan, the
+/// planner pauses for this long per [`PARTITIONS_PER_COOLDOWN`] partitions, or for a tenth of that while partitions are
+/// moving.
+const COOLDOWN: Duration = Duration::from_millis(5);
+const PARTITIONS_PER_COOLDOWN: usize = 256;
 
 /// The cluster as the core's leader sees it.
 pub(crate) struct CoreView<'a, R> {
-    /// The leading replica of the core.
+    /// The local replica of the core, which is its leader.
     pub(crate) replica: &'a R,
-    /// Whether the core's state includes everything that was committed before this leadership.
+    /// Whether the core's state machine has applied everything that was committed before this node became the leader.
     pub(crate) is_current: bool,
     pub(crate) wall: tidelog_types::WallMs,
     pub(crate) nodes: ClusterNodes<'a>,
     pub(crate) initial_members: &'a [NodeId],
-    /// The age of the oldest pending write on a node's disk.
+    /// Returns the age of the oldest pending write on a node's disk.
     pub(crate) disk_delay: &'a dyn Fn(NodeId) -> Duration,
 }
 
-/// The state of the core's leader between two checks.
+/// The state that the core's leader retains between checks.
 #[derive(Debug, Default)]
 pub(super) struct Planner {
-    /// The time at which each node was last connected, since this node leads the core.
+    /// The last time at which each node was connected during the current leadership.
     last_seen: BTreeMap<NodeId, Monotonic>,
-    /// The inputs of the last plan (map version, nodes that are up, absent nodes), and the time at which it is made again.
-    planned: Option<(u64, [Vec<NodeId>; 2], Monotonic)>,
-    /// The end of the rest after the last plan, and whether another plan waits for it.
-    rests_until: Monotonic,
+    /// The inputs of the last plan (map version, nodes that are up, absent nodes), and the time at which that plan is
+    /// repeated.
+    last_plan: Option<(u64, [Vec<NodeId>; 2], Monotonic)>,
+    /// The end of the cooldown after the last plan, and whether another plan is waiting for it.
+    cooldown_until: Monotonic,
     is_postponed: bool,
-    stalls: Stalls,
+    stalls: StallTracker,
     absences: AbsenceCounter,
-    /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
-    strays: LearnerTracker,
+    /// Learners that moves may have left behind. Every node tracks them, because it may become the core's next leader.
+    stray_learners: LearnerTracker,
 }
 
 impl Planner {
     /// Records a new version of the map, whether or not this node leads the core.
-    pub(super) fn note_map(&mut self, map: &PartitionMap) {
-        self.strays.note(map);
+    pub(super) fn on_map_change(&mut self, map: &PartitionMap) {
+        self.stray_learners.update(map);
     }
 
-    /// Forgets the observations of a leadership that has ended.
+    /// Discards the observations made during a leadership that has ended.
     pub(super) fn resign(&mut self) {
-        *self = Planner { strays: std::mem::take(&mut self.strays), ..Planner::default() };
+        *self = Planner { stray_learners: std::mem::take(&mut self.stray_learners), ..Planner::default() };
     }
 
-    /// The stalled changes and idle orders, as lines of the status.
-    pub(super) fn waits(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
-        self.stalls.waits(now, map)
+    /// Returns status entries for the stalled changes and the idle move requests.
+    pub(super) fn wait_statuses(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
+        self.stalls.wait_statuses(now, map)
     }
 
-    /// The time at which the plan can be made that the last check has postponed.
+    /// The time at which a plan that the last check postponed can be made, or `NEVER` if none was postponed.
     pub(super) fn postponed_until(&self) -> Monotonic {
-        if self.is_postponed { self.rests_until } else { NEVER }
+        if self.is_postponed { self.cooldown_until } else { NEVER }
     }
 
-    /// Returns the next change of the core's `members`, and the commands that bring the map up to date.
+    /// Returns the next change to the core's `members`, and the commands that bring the map up to date.
     pub(super) fn check(
         &mut self,
         now: Monotonic,
@@ -83,29 +86,40 @@ impl Planner {
         core: &CoreView<'_, impl ReplicaView>,
     ) -> ControlActions {
         self.is_postponed = false;
-        let presence = self.observe(now, map, members, core);
-        let changes = Vec::from_iter(next_members(map, members, core, &presence));
-        let mut commands = Vec::from_iter(record_statements(map, members, core.nodes));
-        let is_absent = |node: &NodeId| presence.get(node).is_some_and(|(_, away)| *away >= AWAY_AFTER);
+        let presence = self.observe_nodes(now, map, members, core);
+        let changes = Vec::from_iter(next_core_change(map, members, core, &presence));
+        let mut commands = Vec::from_iter(register_nodes(map, members, core.nodes));
+        let is_absent = |node: &NodeId| {
+            presence.get(node).is_some_and(|(_, unavailable_for)| *unavailable_for >= ABSENT_AFTER)
+        };
         commands.extend(self.absences.check(core.wall, map, members.all().filter(is_absent)));
-        if let Some(command) = finish_membership(map, members, core.initial_members) {
+        if let Some(command) = complete_join_or_removal(map, members, core.initial_members) {
             commands.push(command);
         } else {
-            let site = |(node, (how, away)): (NodeId, (Presence, Duration))| {
-                // A node gets no replicas before its site is known.
-                let has_stated = map.register().get(node).is_some();
-                (node, PlacementNode { is_up: has_stated && how != Presence::Lost && away < AWAY_AFTER })
+            let placement_node = |(node, (state, unavailable_for)): (NodeId, (Presence, Duration))| {
+                // A node gets no replicas until its topology (zone, host and shard count) is known.
+                let is_registered = map.registry().get(node).is_some();
+                (
+                    node,
+                    PlacementNode {
+                        is_up: is_registered && state != Presence::Lost && unavailable_for < ABSENT_AFTER,
+                    },
+                )
             };
-            let absent = presence.iter().filter(|(_, (how, _))| *how != Presence::Here);
+            let absent = presence.iter().filter(|(_, (state, _))| *state != Presence::Connected);
             let absent: Vec<NodeId> = absent.map(|(node, _)| *node).collect();
-            let sites = presence.into_iter().filter(|(node, _)| members.has(*node)).map(site).collect();
-            commands.extend(self.plan_moves(now, map, &sites, &absent));
+            let placement_nodes = presence
+                .into_iter()
+                .filter(|(node, _)| members.contains(*node))
+                .map(placement_node)
+                .collect();
+            commands.extend(self.plan_moves(now, map, &placement_nodes, &absent));
         }
-        ControlActions { changes, commands, to_ask: Vec::new() }
+        ControlActions { changes, commands, copy_checks: Vec::new() }
     }
 
-    /// Returns the presence of each present or initial member, and the time for which it has been unfit for a replica.
-    fn observe(
+    /// Returns the presence of each current or initial member, and how long it has been unable to host a replica.
+    fn observe_nodes(
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
@@ -116,142 +130,174 @@ impl Planner {
         self.last_seen.retain(|node, _| nodes.contains(node));
         let mut presence = BTreeMap::new();
         for node in nodes {
-            let (runs_on, is_lost) = (core.nodes.runs_on(node), map.is_lost(members, node));
-            let is_here = !is_lost && (node == core.nodes.own || runs_on == Some(members.directory(node)));
-            // A node's time-out restarts after an election, and for a new data directory.
+            let (connected_tag, is_lost) =
+                (core.nodes.connected_directory_tag(node), map.is_lost(members, node));
+            let is_connected =
+                !is_lost && (node == core.nodes.local_node || connected_tag == Some(members.directory(node)));
+            // A node's timeout restarts after an election, and when its data directory was lost and replaced by a new
+            // one.
             let last_seen = self.last_seen.entry(node).or_insert(now);
-            if is_here || is_lost {
+            if is_connected || is_lost {
                 *last_seen = now;
             }
-            let away = now.since(*last_seen);
-            let how = match is_here {
-                true => Presence::Here,
+            let unavailable_for = now.since(*last_seen);
+            let state = match is_connected {
+                true => Presence::Connected,
                 false if is_lost => Presence::Lost,
-                false if away >= SILENT_AFTER => Presence::Silent,
-                false => Presence::Away,
+                false if unavailable_for >= UNREACHABLE_AFTER => Presence::Unreachable,
+                false => Presence::Offline,
             };
-            // A node whose disk hangs is as unfit for a replica as one that is away.
-            presence.insert(node, (how, away.max((core.disk_delay)(node))));
+            // A node whose disk hangs is as unsuitable for a replica as a node that is offline.
+            presence.insert(node, (state, unavailable_for.max((core.disk_delay)(node))));
         }
         presence
     }
 
-    /// Plans the next orders, or else the preferred leaders. The same plan is not made twice, unless its command may be lost.
+    /// Plans the next move requests or, if there are none, the preferred leaders. A plan is not made twice from the
+    /// same inputs, unless its command may have been lost.
     fn plan_moves(
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        sites: &BTreeMap<NodeId, PlacementNode>,
+        placement_nodes: &BTreeMap<NodeId, PlacementNode>,
         absent: &[NodeId],
     ) -> Option<Command> {
-        let up: Vec<NodeId> = sites.iter().filter(|(_, site)| site.is_up).map(|(node, _)| *node).collect();
+        let up: Vec<NodeId> = placement_nodes
+            .iter()
+            .filter(|(_, placement_node)| placement_node.is_up)
+            .map(|(node, _)| *node)
+            .collect();
         let nodes = [up, absent.to_vec()];
-        if let Some((version, then, until)) = &self.planned
-            && (*version == map.version() && *then == nodes && now < *until)
+        if let Some((version, last_nodes, repeat_at)) = &self.last_plan
+            && (*version == map.version() && *last_nodes == nodes && now < *repeat_at)
         {
             return None;
         }
-        if now < self.rests_until {
+        if now < self.cooldown_until {
             self.is_postponed = true;
             return None;
         }
-        self.stalls.note(now, map, sites);
-        // The map takes the first plan for a partition.
-        let planned = [self.strays.plan(map), plan(map, sites, absent)].concat();
-        let leaders = if planned.is_empty() { plan_leaders(map, sites) } else { Vec::new() };
-        let again = if planned.is_empty() && leaders.is_empty() { NEVER } else { now.after(REPEAT_AFTER) };
-        self.planned = Some((map.version(), nodes, again));
-        let rest = if planned.is_empty() && map.orders().next().is_none() { REST } else { REST / 10 };
-        self.rests_until =
-            now.after(rest * u32::try_from(map.partitions() / PARTITIONS_PER_REST).unwrap_or(0));
+        self.stalls.update(now, map, placement_nodes);
+        // The map accepts only the first planned change for each partition.
+        let planned = [self.stray_learners.plan(map), plan(map, placement_nodes, absent)].concat();
+        let leaders = if planned.is_empty() { plan_leaders(map, placement_nodes) } else { Vec::new() };
+        let repeat_at =
+            if planned.is_empty() && leaders.is_empty() { NEVER } else { now.after(RETRY_INTERVAL) };
+        self.last_plan = Some((map.version(), nodes, repeat_at));
+        let cooldown =
+            if planned.is_empty() && map.move_requests().next().is_none() { COOLDOWN } else { COOLDOWN / 10 };
+        self.cooldown_until =
+            now.after(cooldown * u32::try_from(map.partition_count() / PARTITIONS_PER_COOLDOWN).unwrap_or(0));
         for planned in &planned {
-            tracing::info!(partition = %planned.partition, voters = ?planned.voters, reason = %planned.reason, "the partition is to move");
+            tracing::info!(partition = %planned.partition, voters = ?planned.voters, reason = %planned.reason, "planned a move of the partition");
         }
-        let preferences = (!leaders.is_empty()).then_some(Command::Prefer(leaders));
+        let preferences = (!leaders.is_empty()).then_some(Command::SetPreferredLeaders(leaders));
         (!planned.is_empty()).then_some(Command::Plan(planned)).or(preferences)
     }
 }
 
-/// Returns the initial members, unless the core's configuration `at` is that of a recovery or later. After the core has
-/// lost its quorum, they may run on directories that an operator has given up.
-fn without_admission(at: Position, initial_members: &[NodeId]) -> &[NodeId] {
-    let recovered = at.generation.0 > GENERATIONS_LEFT_OUT;
+/// Returns the initial members, which join the core without being admitted, or no nodes if the core's configuration at
+/// `position` dates from a recovery or later. After the core has lost its quorum, the initial members may run on data
+/// directories that an operator has abandoned.
+fn implicitly_admitted(position: Position, initial_members: &[NodeId]) -> &[NodeId] {
+    let recovered = position.generation.0 > RECOVERY_GENERATION_GAP;
     if recovered { &[] } else { initial_members }
 }
 
-/// Returns the nodes of the cluster for the placement of new partitions. A node is up if it is connected now, with the
-/// data directory that the register names.
-pub(crate) fn sites(
+/// Returns the cluster's nodes as input for the placement of new partitions. A node is up if it is currently connected
+/// and runs on the data directory that the node registry lists for it.
+pub(crate) fn placement_nodes(
     core: &impl ReplicaView,
     map: Option<&PartitionMap>,
     nodes: ClusterNodes<'_>,
 ) -> BTreeMap<NodeId, PlacementNode> {
     let initial_members = nodes.initial_members();
-    let come = without_admission(core.configured_at(), &initial_members).iter().copied();
-    let site = |node| {
+    let implicit_members = implicitly_admitted(core.configured_at(), &initial_members).iter().copied();
+    let placement_node = |node| {
         let registered = directory_tag(map.and_then(|map| map.directory(node)));
-        (node, PlacementNode { is_up: node == nodes.own || nodes.runs_on(node) == Some(registered) })
+        (
+            node,
+            PlacementNode {
+                is_up: node == nodes.local_node || nodes.connected_directory_tag(node) == Some(registered),
+            },
+        )
     };
-    core.configuration().members().into_iter().chain(come).map(site).collect()
+    core.configuration().members().into_iter().chain(implicit_members).map(placement_node).collect()
 }
 
-/// Returns the next change of the core's own members, or `None` if they are right.
-fn next_members(
+/// Returns the next change to the core's own members, or `None` if it has the right members.
+fn next_core_change(
     map: &PartitionMap,
-    now: &Members,
+    current: &Members,
     core: &CoreView<'_, impl ReplicaView>,
     presence: &BTreeMap<NodeId, (Presence, Duration)>,
 ) -> Option<MemberChange> {
-    let seen: BTreeMap<NodeId, Presence> = presence.iter().map(|(node, (how, _))| (*node, *how)).collect();
-    let come = without_admission(now.at, core.initial_members);
-    // An admitted data directory begins as a learner. A lost one must first give up its vote.
-    let named = core.replica.configuration();
-    let is_due = |node: &NodeId| {
-        joined_node_in(map, *node).is_some_and(|joined_node| named.joined_node(*node) != Some(joined_node))
-            && !(map.is_lost(now, *node) && now.voters.contains(node))
+    let states: BTreeMap<NodeId, Presence> =
+        presence.iter().map(|(node, (state, _))| (*node, *state)).collect();
+    let implicit_members = implicitly_admitted(current.position, core.initial_members);
+    // An admitted data directory starts as a learner. If it replaces a lost directory, the node must first give up its
+    // vote.
+    let configuration = core.replica.configuration();
+    let needs_admission = |node: &NodeId| {
+        joined_node_in(map, *node)
+            .is_some_and(|joined_node| configuration.joined_node(*node) != Some(joined_node))
+            && !(map.is_lost(current, *node) && current.voters.contains(node))
     };
-    let admitted = map.joining().find(|node| !now.has(*node)).or_else(|| now.all().find(is_due));
-    let mut core_members = CoreMembers { voters: now.voters.clone(), learners: now.learners.clone() };
-    core_members.learners.extend(admitted.filter(|node| !now.has(*node)));
-    let CoreMembers { voters, learners } =
-        if admitted.is_some() { core_members } else { next_core_members(map, &core_members, come, &seen)? };
+    let admitted =
+        map.joining().find(|node| !current.contains(*node)).or_else(|| current.all().find(needs_admission));
+    let mut core_members = CoreMembers { voters: current.voters.clone(), learners: current.learners.clone() };
+    core_members.learners.extend(admitted.filter(|node| !current.contains(*node)));
+    let CoreMembers { voters, learners } = if admitted.is_some() {
+        core_members
+    } else {
+        next_core_members(map, &core_members, implicit_members, &states)?
+    };
     let joined_nodes = Vec::from_iter(admitted.and_then(|node| joined_node_in(map, node)));
     Some(MemberChange::new(
         PartitionId::CORE,
-        now.clone(),
+        current.clone(),
         Members::new(voters, learners, |_| 0),
         joined_nodes,
     ))
 }
 
-/// Returns the command that records the statements which this node has adopted from members that are connected now.
-fn record_statements(map: &PartitionMap, members: &Members, nodes: ClusterNodes<'_>) -> Option<Command> {
-    let is_present = |it: &&DirectoryStatement| {
-        it.node == nodes.own || nodes.connected.directory(it.node) == Some(it.incarnation)
+/// Returns the command that records in the map the new registrations (address and topology) which this node has
+/// accepted from currently connected members.
+fn register_nodes(map: &PartitionMap, members: &Members, nodes: ClusterNodes<'_>) -> Option<Command> {
+    let is_connected = |it: &&DirectoryRegistration| {
+        it.node == nodes.local_node || nodes.peers.directory(it.node) == Some(it.incarnation)
     };
-    let stated = members.all().filter_map(|node| nodes.book.stated(node)).filter(is_present);
-    let news: Vec<DirectoryStatement> = stated.filter(|it| map.news(it).is_some()).cloned().collect();
-    // A single node needs no recorded address.
-    (!news.is_empty() && members.all().count() > 1).then_some(Command::Record(news))
+    let registrations =
+        members.all().filter_map(|node| nodes.addresses.node_registration(node)).filter(is_connected);
+    let updates: Vec<DirectoryRegistration> =
+        registrations.filter(|it| map.registration_update(it).is_some()).cloned().collect();
+    // A single-node cluster does not need its address recorded.
+    (!updates.is_empty() && members.all().count() > 1).then_some(Command::RegisterNodes(updates))
 }
 
 /// Returns the command that completes the removal or the admission of a node.
-fn finish_membership(map: &PartitionMap, members: &Members, initial_members: &[NodeId]) -> Option<Command> {
-    let left =
-        map.nodes().iter().find(|(node, entry)| entry.leaves && !members.has(*node) && !map.holds(*node));
-    let joined = map.joining().find(|node| members.has(*node));
-    // The map remembers the nodes that have left. An id that no node ever had is only forgotten.
-    let end = |node| match initial_members.contains(&node) || map.directory(node).is_some() {
-        true => Command::Left(node),
+fn complete_join_or_removal(
+    map: &PartitionMap,
+    members: &Members,
+    initial_members: &[NodeId],
+) -> Option<Command> {
+    let departed = map
+        .nodes()
+        .iter()
+        .find(|(node, entry)| entry.leaving && !members.contains(*node) && !map.has_replicas_on(*node));
+    let joined = map.joining().find(|node| members.contains(*node));
+    // The map remembers the nodes that have left, but an id that never belonged to a node is simply forgotten.
+    let removal_command = |node| match initial_members.contains(&node) || map.directory(node).is_some() {
+        true => Command::NodeLeft(node),
         false => Command::Drain { node, drained: false },
     };
-    left.map(|(node, _)| end(node)).or(joined.map(Command::Joined))
+    departed.map(|(node, _)| removal_command(node)).or(joined.map(Command::NodeJoined))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::fixtures::{Cluster, FakeReplica, at, ids, replicas, stated};
+    use crate::control::fixtures::{Cluster, FakeReplica, at, ids, registration_of, replicas};
     use tidelog_metadata::{DiskReport, DiskUsage};
 
     fn check(planner: &mut Planner, ms: u64, cluster: &Cluster, replica: &FakeReplica) -> ControlActions {
@@ -263,13 +309,13 @@ mod tests {
             initial_members: &replica.configuration.members(),
             disk_delay: &|_| Duration::ZERO,
         };
-        planner.check(at(ms), cluster.map(), &replica.led_members().unwrap(), &core)
+        planner.check(at(ms), cluster.map(), &replica.members_if_leader().unwrap(), &core)
     }
 
     #[test]
-    fn a_silent_voter_is_replaced_and_its_time_restarts_with_each_leadership() {
+    fn unreachable_voter_is_replaced_and_timeout_restarts_per_leadership() {
         let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
-        cluster.connected.disconnected(NodeId(3));
+        cluster.peers.on_disconnected(NodeId(3));
         let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]).with_learner(4));
         assert!(check(&mut planner, 0, &cluster, &core).changes.is_empty());
         planner.resign();
@@ -279,15 +325,16 @@ mod tests {
         assert_eq!((change.voters, change.learners), (ids(&[1, 2, 4]), ids(&[3])));
     }
 
-    /// The node fails for twenty seconds in each minute, and the core has a new leader every five minutes.
+    /// The node is offline for more than twenty seconds of each minute, and the core gets a new leader every five
+    /// minutes.
     #[test]
-    fn a_node_that_flaps_is_healed_within_twice_the_time_although_the_leaders_change() {
+    fn flapping_node_is_rereplicated_despite_leader_changes() {
         let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
         let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]).with_learner(4));
-        let is_healed = |second: &u64| {
+        let is_rereplicated = |second: &u64| {
             match second % 60 {
-                0 => cluster.connected.connected(NodeId(3), stated(3).incarnation, 1),
-                35 => cluster.connected.disconnected(NodeId(3)),
+                0 => cluster.peers.on_connected(NodeId(3), registration_of(3).incarnation, 1),
+                35 => cluster.peers.on_disconnected(NodeId(3)),
                 _ => {}
             }
             if second.is_multiple_of(300) {
@@ -295,15 +342,15 @@ mod tests {
             }
             let commands = check(&mut planner, second * 1000, &cluster, &core).commands;
             cluster.apply(commands);
-            cluster.map().is_healed(NodeId(3))
+            cluster.map().is_auto_drained(NodeId(3))
         };
-        let second = (0..3600).find(is_healed).expect("it is healed");
+        let second = (0..3600).find(is_rereplicated).expect("the node's replicas are re-replicated");
         assert!((15 * 60..30 * 60).contains(&second), "{second}");
     }
 
     #[test]
-    fn a_large_map_is_not_planned_for_each_of_its_versions() {
-        let mut cluster = Cluster::new(3, &vec![&[1, 2, 3][..]; 4 * PARTITIONS_PER_REST]);
+    fn planning_is_rate_limited_for_large_maps() {
+        let mut cluster = Cluster::new(3, &vec![&[1, 2, 3][..]; 4 * PARTITIONS_PER_COOLDOWN]);
         let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]));
         let postponed = |ms| {
             cluster.apply([Command::Freeze(!cluster.map().is_frozen())]);
@@ -314,10 +361,10 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_repeated_only_when_its_command_may_be_lost() {
+    fn plan_is_repeated_only_when_its_command_may_be_lost() {
         let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
-        cluster.report(&replicas([FakeReplica::leader(&[1, 2, 3])]));
-        cluster.apply([Command::Record((1..=4).map(stated).collect())]);
+        cluster.report_members(&replicas([FakeReplica::leader(&[1, 2, 3])]));
+        cluster.apply([Command::RegisterNodes((1..=4).map(registration_of).collect())]);
         let report = DiskReport { usage: DiskUsage::new(1000, 1000, 0), ..DiskReport::default() };
         cluster.apply([Command::ReportDisk { node: NodeId(4), report }]);
         cluster.apply([Command::Drain { node: NodeId(3), drained: true }]);

@@ -1,26 +1,27 @@
-//! The reports of a shard to the consistent core. A report may be lost, so it is repeated until the map shows it.
+//! A shard's reports to the consistent core about partition members and state machines. A report may be lost, so it is
+//! repeated until the partition map reflects it.
 
-use super::{NEVER, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER, ReplicaSet, ReplicaView};
+use super::{MOVE_CHECK_INTERVAL, NEVER, REPORT_DELAY, RETRY_INTERVAL, ReplicaSet, ReplicaView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog_metadata::{Command, ITEMS_MAX, MachineReport, PartitionMap};
+use tidelog_metadata::{Command, ITEMS_MAX, PartitionMap, StateMachineReport};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
 /// The maximum number of partitions in one report.
-const REPORTED_MAX: usize = 256;
-/// The maximum number of doublings of the time between two reports of a state machine.
-const DOUBLINGS_MAX: u32 = 7;
+const REPORT_PARTITIONS_MAX: usize = 256;
+/// The maximum number of times that the interval between reports of a state machine doubles.
+const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 
 /// Reports the members of the partitions that this shard leads.
 #[derive(Debug, Default)]
 pub(super) struct MemberReporter {
-    /// Partitions that this shard may lead, and whose members the map may not have. Each has the configuration that
-    /// was reported last, and the time at which that report is repeated.
+    /// Partitions that this shard may lead and whose current members may be missing from the map. Each has the position
+    /// of the configuration that was last reported, and the time at which that report is repeated.
     unreported: BTreeMap<PartitionId, (Position, Monotonic)>,
 }
 
 impl MemberReporter {
-    /// Includes a partition in the checks, until the map has its members or another node leads it.
+    /// Includes a partition in the checks until the map shows its members or another node leads it.
     pub(super) fn watch(&mut self, partition: PartitionId) {
         self.unreported.entry(partition).or_default();
     }
@@ -36,43 +37,47 @@ impl MemberReporter {
         map: &PartitionMap,
         replicas: &impl ReplicaSet,
     ) -> (Option<Command>, Duration) {
-        let (mut reports, mut again) = (Vec::new(), REPEAT_AFTER);
-        self.unreported.retain(|partition, (sent, repeat_at)| {
-            let (Some(replica), Some(held)) = (replicas.led(*partition), map.held(*partition)) else {
+        let (mut reports, mut next_check_in) = (Vec::new(), RETRY_INTERVAL);
+        self.unreported.retain(|partition, (reported_position, repeat_at)| {
+            let (Some(replica), Some(entry)) = (replicas.find_leader(*partition), map.entry(*partition))
+            else {
                 return false;
             };
-            match replica.led_members() {
-                Some(members) if held.reported && held.members.at >= members.at => return false,
-                Some(members) if members.at == *sent && now < *repeat_at => {}
-                Some(members) if reports.len() < REPORTED_MAX => {
-                    (*sent, *repeat_at) = (members.at, now.after(REPEAT_AFTER));
+            match replica.members_if_leader() {
+                Some(members) if entry.reported && entry.members.position >= members.position => {
+                    return false;
+                }
+                Some(members) if members.position == *reported_position && now < *repeat_at => {}
+                Some(members) if reports.len() < REPORT_PARTITIONS_MAX => {
+                    (*reported_position, *repeat_at) = (members.position, now.after(RETRY_INTERVAL));
                     reports.push((*partition, members));
                 }
-                // The next step of its order waits for this report.
-                _ => again = ORDERS_EVERY,
+                // The next step of the partition's move waits for this report, so check again soon.
+                _ => next_check_in = MOVE_CHECK_INTERVAL,
             }
             true
         });
-        ((!reports.is_empty()).then_some(Command::Report(reports)), again)
+        ((!reports.is_empty()).then_some(Command::ReportMembers(reports)), next_check_in)
     }
 }
 
-/// Reports for which partitions this shard runs a state machine.
+/// Reports for which partitions this shard runs a state machine, and for which it only has a log-only replica.
 #[derive(Debug, Default)]
-pub(crate) struct MachineReporter {
-    /// Partitions about which the map may be wrong, each with the number of its reports and the time of the next one.
-    open: BTreeMap<PartitionId, (u32, Monotonic)>,
-    /// The partitions for which this process has had a plain replica. Reports of earlier processes are withdrawn, because
-    /// the program may have changed.
-    plain: BTreeSet<PartitionId>,
+pub(crate) struct StateMachineReporter {
+    /// Partitions for which the map may be wrong, each with the number of reports sent so far and the time of the next
+    /// report.
+    pending: BTreeMap<PartitionId, (u32, Monotonic)>,
+    /// The partitions for which this process has hosted a log-only replica. Reports made by earlier processes are
+    /// withdrawn, because the application may have changed since.
+    log_only: BTreeSet<PartitionId>,
     check_at: Option<Monotonic>,
 }
 
-impl MachineReporter {
-    /// Includes a partition in the checks, until the map is right about this node.
+impl StateMachineReporter {
+    /// Includes a partition in the checks until the map is correct about this node's replica.
     pub(crate) fn watch(&mut self, now: Monotonic, partition: PartitionId) {
-        self.open.entry(partition).or_default();
-        self.check_at = Some(self.deadline().min(now.after(REPORT_AFTER)));
+        self.pending.entry(partition).or_default();
+        self.check_at = Some(self.deadline().min(now.after(REPORT_DELAY)));
     }
 
     pub(super) fn deadline(&self) -> Monotonic {
@@ -88,30 +93,32 @@ impl MachineReporter {
         replicas: Option<&impl ReplicaSet>,
     ) -> Option<Command> {
         self.check_at.filter(|at| now >= *at)?;
-        self.check_at = Some(now.after(REPEAT_AFTER));
+        self.check_at = Some(now.after(RETRY_INTERVAL));
         let (replicas, mut reports) = (replicas?, Vec::new());
-        self.plain.retain(|partition| map.held(*partition).is_some());
-        self.open.retain(|&partition, (sent, repeat_at)| {
-            let Some(held) = map.held(partition) else { return false };
-            let report = match replicas.find(partition).map(ReplicaView::has_machine) {
-                Some(true) => MachineReport::Runs,
+        self.log_only.retain(|partition| map.entry(*partition).is_some());
+        self.pending.retain(|&partition, (attempts, repeat_at)| {
+            let Some(entry) = map.entry(partition) else { return false };
+            let report = match replicas.find(partition).map(ReplicaView::has_state_machine) {
+                Some(true) => StateMachineReport::Running,
                 Some(false) => {
-                    self.plain.extend(held.machines.fed.then_some(partition));
-                    MachineReport::Plain
+                    self.log_only.extend(entry.state_machines.has_state_machine.then_some(partition));
+                    StateMachineReport::LogOnly
                 }
-                None if self.plain.contains(&partition) => return false,
-                None => MachineReport::Unknown,
+                None if self.log_only.contains(&partition) => return false,
+                None => StateMachineReport::Unknown,
             };
-            let is_news = held.takes(node, report);
-            if is_news && now >= *repeat_at && reports.len() < ITEMS_MAX {
-                (*repeat_at, *sent) =
-                    (now.after(REPEAT_AFTER * (1 << *sent)), (*sent + 1).min(DOUBLINGS_MAX));
+            let changes_map = entry.accepts_report(node, report);
+            if changes_map && now >= *repeat_at && reports.len() < ITEMS_MAX {
+                (*repeat_at, *attempts) = (
+                    now.after(RETRY_INTERVAL * (1 << *attempts)),
+                    (*attempts + 1).min(BACKOFF_DOUBLINGS_MAX),
+                );
                 reports.push((partition, report));
             }
-            is_news
+            changes_map
         });
-        self.check_at = self.open.values().map(|(_, at)| now.after(REPORT_AFTER).max(*at)).min();
-        (!reports.is_empty()).then_some(Command::ReportMachines { node, reports })
+        self.check_at = self.pending.values().map(|(_, at)| now.after(REPORT_DELAY).max(*at)).min();
+        (!reports.is_empty()).then_some(Command::ReportStateMachines { node, reports })
     }
 }
 
@@ -121,16 +128,16 @@ mod tests {
     use crate::control::fixtures::{Cluster, FakeReplica, P, at, replicas};
 
     #[test]
-    fn members_are_reported_once_they_are_stable_and_again_until_the_map_has_them() {
+    fn stable_members_are_reported_until_map_shows_them() {
         let cluster = Cluster::new(3, &[&[1, 2, 3]]);
         let mut reporter = MemberReporter::default();
         reporter.watch(P);
         let mut check = |ms, is_stable| {
             let replicas = replicas([FakeReplica { is_stable, ..FakeReplica::leader(&[1, 2, 3]) }]);
-            let (report, again) = reporter.check(at(ms), cluster.map(), &replicas);
-            (report.is_some(), again)
+            let (report, next_check_in) = reporter.check(at(ms), cluster.map(), &replicas);
+            (report.is_some(), next_check_in)
         };
-        assert_eq!(check(0, false), (false, ORDERS_EVERY));
+        assert_eq!(check(0, false), (false, MOVE_CHECK_INTERVAL));
         assert_eq!([50, 549, 550].map(|ms| check(ms, true).0), [true, false, true]);
     }
 }

@@ -1,4 +1,5 @@
-//! The answer to clients that ask for the leaders of many partitions at once (`docs/design/clients.md`).
+//! Builds and caches the routing tables with which clients look up the leaders of many partitions at once
+//! (`docs/design/clients.md`).
 
 use crate::model::address_book::AddressBook;
 use crate::model::view::NodeView;
@@ -8,66 +9,68 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
-/// The time for which an answer is cached. After a fail-over all clients ask, and a new answer visits every replica.
-const KEPT_FOR: Duration = Duration::from_millis(50);
+/// How long a response is cached. After a failover, all clients request routes at once, and building a response scans
+/// every replica.
+const CACHE_TTL: Duration = Duration::from_millis(50);
 
 /// The node to which the clients of a partition are sent.
 pub(crate) enum RouteTarget {
     Leader(NodeId),
-    /// A node that has a replica, and knows the leader.
+    /// A node that has a replica and therefore knows the leader.
     Replica(NodeId),
 }
 
-/// The cached answers by the first id of their page, with the time at which each was made.
+/// The cached responses, keyed by the first partition id of their page, each with the time at which it was built.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache(BTreeMap<u64, (Monotonic, Arc<Routes>)>);
 
 impl RouteCache {
-    /// Returns the routes of the live partitions in the page that contains `around`.
+    /// Returns the routes of the live partitions in the page (a fixed-size range of partition ids) that contains
+    /// `requested`.
     pub(crate) fn page(
         &mut self,
         now: Monotonic,
-        around: PartitionId,
-        (own, node, book): (NodeId, &NodeView, &AddressBook),
+        requested: PartitionId,
+        (local_node, node, addresses): (NodeId, &NodeView, &AddressBook),
         target: impl Fn(PartitionId) -> Option<RouteTarget>,
     ) -> Arc<Routes> {
-        let page = Routes::WAYS_MAX as u64;
-        let start = if around == PartitionId::CORE { 0 } else { around.get() / page * page };
-        self.0.retain(|_, (made, _)| now.since(*made) < KEPT_FOR);
+        let page_size = Routes::PARTITIONS_MAX as u64;
+        let start = if requested == PartitionId::CORE { 0 } else { requested.get() / page_size * page_size };
+        self.0.retain(|_, (built_at, _)| now.since(*built_at) < CACHE_TTL);
         if let Some((_, routes)) = self.0.get(&start) {
             return Arc::clone(routes);
         }
-        let is_in_page = |id: &u64| id - start < page;
-        let listed = node.map.iter().flat_map(|map| map.from(PartitionId(start)));
+        let is_in_page = |id: &u64| id - start < page_size;
+        let listed = node.map.iter().flat_map(|map| map.entries_from(PartitionId(start)));
         let live: Vec<u64> = listed.map(|(id, _)| id.get()).take_while(is_in_page).collect();
-        let hosts = hosts(own, node, book);
-        let place =
+        let hosts = hosts(local_node, node, addresses);
+        let host_index =
             |node: NodeId| u8::try_from(hosts.binary_search_by_key(&node, |host| host.node).ok()?).ok();
-        let way = |partition| match target(partition)? {
-            RouteTarget::Leader(node) => place(node).map(PartitionRoute::Leader),
-            RouteTarget::Replica(node) => place(node).map(PartitionRoute::Replica),
+        let route_of = |partition| match target(partition)? {
+            RouteTarget::Leader(node) => host_index(node).map(PartitionRoute::Leader),
+            RouteTarget::Replica(node) => host_index(node).map(PartitionRoute::Replica),
         };
-        let (first, mut ways) = (live.first().copied().unwrap_or(start), Vec::new());
+        let (first, mut partitions) = (live.first().copied().unwrap_or(start), Vec::new());
         for id in live {
-            ways.resize(usize::try_from(id - first).unwrap_or(0), PartitionRoute::Unknown);
-            ways.push(way(PartitionId(id)).unwrap_or(PartitionRoute::Unknown));
+            partitions.resize(usize::try_from(id - first).unwrap_or(0), PartitionRoute::Unknown);
+            partitions.push(route_of(PartitionId(id)).unwrap_or(PartitionRoute::Unknown));
         }
         let map_version = node.map.as_ref().map_or(0, |map| map.version());
-        let routes = Arc::new(Routes { map_version, hosts, first: PartitionId(first), ways });
-        // Clients choose the ids, so only pages with partitions are kept.
-        if !routes.ways.is_empty() {
+        let routes = Arc::new(Routes { map_version, hosts, first: PartitionId(first), partitions });
+        // Clients choose the requested ids, so only non-empty pages are cached, which bounds the cache.
+        if !routes.partitions.is_empty() {
             self.0.insert(start, (now, Arc::clone(&routes)));
         }
         routes
     }
 }
 
-/// The nodes that have not left the cluster, in ascending order.
-fn hosts(own: NodeId, view: &NodeView, book: &AddressBook) -> Vec<Host> {
-    let is_gone = |node| view.map.as_ref().is_some_and(|map| map.is_gone(node));
-    let hosts = book.iter().filter(|(node, _)| !is_gone(*node)).map(|(node, address)| {
-        let ports = match book.host(node) {
-            _ if node == own => &view.ports[..],
+/// Returns the addresses of the nodes that have not left the cluster, in ascending order of node id.
+fn hosts(local_node: NodeId, view: &NodeView, addresses: &AddressBook) -> Vec<Host> {
+    let has_left = |node| view.map.as_ref().is_some_and(|map| map.has_left(node));
+    let hosts = addresses.iter().filter(|(node, _)| !has_left(*node)).map(|(node, address)| {
+        let ports = match addresses.shards(node) {
+            _ if node == local_node => &view.ports[..],
             host => host.map_or(&[][..], |host| host.ports()),
         };
         let ports = ports.iter().skip(1).take(Host::PORTS_MAX).copied().collect();
@@ -87,16 +90,16 @@ mod tests {
     use crate::control::fixtures::{Cluster, P, at};
 
     #[test]
-    fn an_answer_is_kept_for_a_moment_and_names_only_known_nodes() {
+    fn routes_are_cached_briefly_and_name_only_known_nodes() {
         let (cluster, mut cache) = (Cluster::new(3, &[&[1, 2, 3]]), RouteCache::default());
         let view = NodeView { map: Some(Arc::new(cluster.map().clone())), ..NodeView::default() };
-        let way = |(ms, leader)| {
+        let route_at = |(ms, leader)| {
             let target = |_| Some(RouteTarget::Leader(NodeId(leader)));
-            cache.page(at(ms), P, (NodeId(1), &view, cluster.nodes().book), target).ways[0]
+            cache.page(at(ms), P, (NodeId(1), &view, cluster.nodes().addresses), target).partitions[0]
         };
-        let ways = [(0, 2), (49, 3), (50, 3), (100, 9)].map(way);
+        let routes = [(0, 2), (49, 3), (50, 3), (100, 9)].map(route_at);
         assert_eq!(
-            ways,
+            routes,
             [
                 PartitionRoute::Leader(1),
                 PartitionRoute::Leader(1),

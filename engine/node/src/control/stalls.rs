@@ -1,41 +1,46 @@
-//! The waits that only the core's leader sees: changes that cannot be planned, and orders that nobody carries out.
+//! Tracks the blocked work that only the leader of the consistent core can see: membership changes that cannot be
+//! planned (stalls), and move requests that no leader carries out.
 
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_metadata::{Brake, PartitionMap, PlacementNode, Stall, stalls};
+use tidelog_metadata::{PartitionMap, PlacementNode, RereplicationHold, Stall, stalls};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position, filled};
 
-/// The status lists orders that have made no step for this long. The leaders of their partitions say why, if there are any.
+/// The node's status lists move requests that have made no progress for this long. If their partitions have leaders,
+/// those leaders report the reason.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The stalled changes and idle orders, as the core's leader sees them.
+/// The stalled changes and idle move requests, as seen by the core's leader.
 #[derive(Debug, Default)]
-pub(super) struct Stalls {
+pub(super) struct StallTracker {
     /// For each stall, its start time, its first partition, and the number of its partitions.
     stalls: BTreeMap<Stall, (Monotonic, PartitionId, usize)>,
-    /// The beginning of each order's present step, by partition, number of the order, and configuration.
+    /// The start time of each move request's current step, keyed by partition, request number and configuration
+    /// position.
     steps: BTreeMap<(PartitionId, u64, Position), Monotonic>,
 }
 
-impl Stalls {
+impl StallTracker {
     /// Updates the stalls after a change of the map or of the nodes.
-    pub(super) fn note(
+    pub(super) fn update(
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        sites: &BTreeMap<NodeId, PlacementNode>,
+        placement_nodes: &BTreeMap<NodeId, PlacementNode>,
     ) {
         let since = |stall| self.stalls.get(&stall).map_or(now, |(since, ..)| *since);
-        let found = stalls(map, sites).into_iter();
+        let found = stalls(map, placement_nodes).into_iter();
         self.stalls = found.map(|(stall, (first, count))| (stall, (since(stall), first, count))).collect();
-        let steps = map.orders().filter_map(|(id, order)| Some((id, order.number, map.held(id)?.members.at)));
+        let steps = map
+            .move_requests()
+            .filter_map(|(id, request)| Some((id, request.number, map.entry(id)?.members.position)));
         self.steps = steps.map(|step| (step, self.steps.get(&step).copied().unwrap_or(now))).collect();
     }
 
-    /// Returns the stalls and idle orders as lines of the status.
-    pub(super) fn waits(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
-        let wait =
+    /// Returns status entries for the stalls and the idle move requests.
+    pub(super) fn wait_statuses(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
+        let wait_status =
             |kind: &str, (since, first, count): (Monotonic, PartitionId, usize), waits_for, command| {
                 let others = if count > 1 { format!(" and of {} more", count - 1) } else { String::new() };
                 filled!(WaitStatus {
@@ -46,48 +51,49 @@ impl Stalls {
                     command,
                 })
             };
-        let (add, recover) = ("tidelog member add NODE --address ADDRESS", "tidelog recover plan");
-        let way_out = |node| match map.leaves(node) || map.is_healed(node) {
-            true => add.to_owned(),
+        let (add_command, recover_command) =
+            ("tidelog member add NODE --address ADDRESS", "tidelog recover plan");
+        let remedy = |node| match map.is_leaving(node) || map.is_auto_drained(node) {
+            true => add_command.to_owned(),
             false => format!("tidelog node undrain {node}"),
         };
         let mut waits = Vec::new();
         for (stall, partitions) in &self.stalls {
             let (kind, waits_for, command) = match *stall {
-                Stall::NoPlace(node) => (
+                Stall::NoTarget(node) => (
                     "no_place",
                     format!(
                         "another node that is up and has room for the replicas of node {node}, on a host that has none of them{}",
-                        if map.is_healed(node) { " and in a zone that keeps them spread" } else { "" }
+                        if map.is_auto_drained(node) { " and in a zone that keeps them spread" } else { "" }
                     ),
-                    way_out(node),
+                    remedy(node),
                 ),
-                Stall::NoMachine(node) => (
+                Stall::NoStateMachine(node) => (
                     "no_machine",
                     format!("another node that runs the state machines of the replicas on node {node}"),
-                    way_out(node),
+                    remedy(node),
                 ),
                 Stall::TooFewNodes => (
                     "too_few_nodes",
                     "a node that is up and has room for a missing replica".into(),
-                    add.into(),
+                    add_command.into(),
                 ),
                 Stall::Frozen => (
                     "balancing_off",
                     "balancing, without which no missing replica is added".into(),
                     "tidelog partition balance on".into(),
                 ),
-                Stall::Away(node) => {
+                Stall::Offline(node) => {
                     ("node_away", format!("node {node} to start"), format!("tidelog member remove {node}"))
                 }
-                Stall::Full(node) => {
+                Stall::DiskFull(node) => {
                     ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))
                 }
-                Stall::Unhealed(node, brake) => {
-                    let event = match brake {
-                        Brake::Maintenance => "the end of its maintenance",
-                        Brake::BalancingOff => "balancing, which is off",
-                        Brake::Outage => "the other absent nodes: too many are away for healing",
+                Stall::RereplicationOnHold(node, hold) => {
+                    let event = match hold {
+                        RereplicationHold::Maintenance => "the end of its maintenance",
+                        RereplicationHold::BalancingOff => "balancing, which is off",
+                        RereplicationHold::Outage => "the other absent nodes: too many are away for healing",
                     };
                     (
                         "healing_held",
@@ -98,25 +104,30 @@ impl Stalls {
                 Stall::SharedHost => (
                     "shared_host",
                     "balancing and a further host, because two voters are on one".into(),
-                    add.into(),
+                    add_command.into(),
                 ),
-                Stall::Crowded(node) => (
+                Stall::DiskPressure(node) => (
                     "disk_high",
                     format!(
                         "balancing and a node with room, because the disk of node {node} is above disk-high"
                     ),
-                    add.into(),
+                    add_command.into(),
                 ),
                 Stall::Unreported => {
-                    ("unreported", "a leader that reports the members".into(), recover.into())
+                    ("unreported", "a leader that reports the members".into(), recover_command.into())
                 }
             };
-            waits.push(wait(kind, *partitions, waits_for, command));
+            waits.push(wait_status(kind, *partitions, waits_for, command));
         }
         let idle = || self.steps.iter().filter(|(_, since)| now.since(**since) >= IDLE_AFTER);
         if let Some(((first, ..), since)) = idle().min_by_key(|(_, since)| **since) {
             let waits_for = "the partition's leader to take the next step".to_owned();
-            waits.push(wait("move_idle", (*since, *first, idle().count()), waits_for, recover.into()));
+            waits.push(wait_status(
+                "move_idle",
+                (*since, *first, idle().count()),
+                waits_for,
+                recover_command.into(),
+            ));
         }
         waits
     }

@@ -4,49 +4,50 @@ use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::BootstrapRecord;
 use crate::model::view::NodeView;
-use tidelog_consensus::{ChangeRefused, Configuration, JoinedNode};
-use tidelog_metadata::{Goal, Members, PartitionMap, directory_tag};
+use tidelog_consensus::{ChangeRejected, Configuration, JoinedNode};
+use tidelog_metadata::{DesiredState, Members, PartitionMap, directory_tag};
 use tidelog_types::{Clock, Generation, Incarnation, NodeId, PartitionId, Position};
 
-/// The facts about one replica on which decisions depend.
+/// The properties of a replica on which the control plane bases its decisions.
 pub(crate) trait ReplicaView {
     fn is_leader(&self) -> bool;
     fn leader(&self) -> Option<NodeId>;
     fn generation(&self) -> Generation;
     /// Whether a leadership transfer is in progress.
     fn is_transferring(&self) -> bool;
-    /// The best of the `wanted` voters that could take the leadership over now.
-    fn successor(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId>;
-    /// The configuration in force.
+    /// Returns the best voter that satisfies `is_candidate` and could become the leader now.
+    fn successor(&self, clock: Clock, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId>;
+    /// The active membership configuration.
     fn configuration(&self) -> &Configuration;
-    /// The entry of that configuration.
+    /// The position of the log entry that holds the active configuration.
     fn configured_at(&self) -> Position;
-    /// Whether that configuration is committed, and not joint.
+    /// Whether the active configuration is committed and is not a joint configuration.
     fn has_stable_members(&self) -> bool;
-    /// Whether a peer of this leader has nearly the whole log.
+    /// Whether a peer of this leader has replicated nearly the entire log.
     fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool;
-    /// Whether a peer of this leader has just said that its state machine has stopped.
-    fn has_stopped_machine(&self, node: NodeId, clock: Clock) -> bool;
-    /// The committed settings and deletion, or `None` while damage hides them.
-    fn attained(&self) -> Option<Goal>;
+    /// Whether a peer of this leader has recently reported that its state machine has stopped.
+    fn has_stopped_state_machine(&self, node: NodeId, clock: Clock) -> bool;
+    /// The committed settings and deletion flag of the log, or `None` while corruption makes them unreadable.
+    fn committed_state(&self) -> Option<DesiredState>;
     /// Whether this node runs a state machine for the partition.
-    fn has_machine(&self) -> bool;
-    /// Checks that this leader knows of enough usable copies of the state among the `next` members.
-    fn check_copies(
+    fn has_state_machine(&self) -> bool;
+    /// Checks that this leader knows of enough usable copies of the state machine's state among the `next` members.
+    fn check_state_copies(
         &self,
         clock: Clock,
         next: &Members,
         map: &PartitionMap,
         is_connected: &dyn Fn(NodeId) -> bool,
-    ) -> Result<(), ChangeRefused>;
+    ) -> Result<(), ChangeRejected>;
 
-    /// The committed members of a partition that this replica leads, or `None` while they change.
-    fn led_members(&self) -> Option<Members> {
-        let (now, at) = (self.configuration(), self.configured_at());
-        let directory = |node| tag_in(now, node).unwrap_or(0);
+    /// The committed members of the partition, or `None` if this replica is not the leader or a membership change is in
+    /// progress.
+    fn members_if_leader(&self) -> Option<Members> {
+        let (configuration, position) = (self.configuration(), self.configured_at());
+        let directory = |node| member_directory_tag(configuration, node).unwrap_or(0);
         (self.is_leader() && self.has_stable_members()).then(|| Members {
-            at,
-            ..Members::new(now.voters().to_vec(), now.learners().to_vec(), directory)
+            position,
+            ..Members::new(configuration.voters().to_vec(), configuration.learners().to_vec(), directory)
         })
     }
 }
@@ -56,32 +57,32 @@ pub(crate) trait ReplicaSet {
     type Replica: ReplicaView;
 
     fn find(&self, partition: PartitionId) -> Option<&Self::Replica>;
-    /// All replicas, in the order of their partitions.
+    /// All replicas, in partition order.
     fn all(&self) -> impl Iterator<Item = (PartitionId, &Self::Replica)>;
 
-    /// The replica of a partition, if it leads.
-    fn led(&self, partition: PartitionId) -> Option<&Self::Replica> {
+    /// The local replica of a partition, if it is the leader.
+    fn find_leader(&self, partition: PartitionId) -> Option<&Self::Replica> {
         self.find(partition).filter(|replica| replica.is_leader())
     }
 }
 
-/// The nodes of the cluster, as a shard knows them.
+/// The nodes of the cluster, as known to a shard.
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterNodes<'a> {
-    pub(super) own: NodeId,
+    pub(super) local_node: NodeId,
     pub(super) bootstrapped: Option<&'a BootstrapRecord>,
-    pub(super) book: &'a AddressBook,
-    pub(super) connected: &'a PeerDirectories,
+    pub(super) addresses: &'a AddressBook,
+    pub(super) peers: &'a PeerDirectories,
 }
 
 impl<'a> ClusterNodes<'a> {
     pub(crate) fn new(
-        own: NodeId,
+        local_node: NodeId,
         view: &'a NodeView,
-        book: &'a AddressBook,
-        connected: &'a PeerDirectories,
+        addresses: &'a AddressBook,
+        peers: &'a PeerDirectories,
     ) -> Self {
-        ClusterNodes { own, bootstrapped: view.bootstrapped.as_ref(), book, connected }
+        ClusterNodes { local_node, bootstrapped: view.bootstrapped.as_ref(), addresses, peers }
     }
 
     /// The nodes that took part in the bootstrap.
@@ -94,26 +95,28 @@ impl<'a> ClusterNodes<'a> {
         self.bootstrapped?.member(node).map(|member| member.incarnation)
     }
 
-    /// The tag of the data directory on which a node runs, if it is connected.
-    pub(super) fn runs_on(&self, node: NodeId) -> Option<u32> {
-        let directory = self.connected.directory(node)?;
+    /// The tag (short identifier) of the data directory on which a node runs, if the node is connected.
+    pub(super) fn connected_directory_tag(&self, node: NodeId) -> Option<u32> {
+        let directory = self.peers.directory(node)?;
         Some(directory_tag(Some(directory).filter(|it| self.initial_directory(node) != Some(*it))))
     }
 
-    /// Whether a connected node runs on a directory that the register here does not name.
+    /// Whether a connected node runs on a directory that the local copy of the node registry does not list.
     pub(super) fn is_unregistered(&self, node: NodeId) -> bool {
-        let directory = self.connected.directory(node);
-        directory.is_some_and(|it| self.initial_directory(node) != Some(it) && !self.book.admits(node, it))
+        let directory = self.peers.directory(node);
+        directory
+            .is_some_and(|it| self.initial_directory(node) != Some(it) && !self.addresses.admits(node, it))
     }
 }
 
-/// Returns the tag of the data directory with which a node is a member, or `None` if it is not one.
-pub(super) fn tag_in(configuration: &Configuration, node: NodeId) -> Option<u32> {
+/// Returns the tag of the data directory with which a node is a member of `configuration`, or `None` if it is not a
+/// member.
+pub(super) fn member_directory_tag(configuration: &Configuration, node: NodeId) -> Option<u32> {
     let directory = configuration.joined_node(node).map(|joined_node| joined_node.incarnation);
     configuration.member(node).map(|_| directory_tag(directory))
 }
 
-/// Returns the entry by which configurations name a node that was admitted after the bootstrap.
+/// Returns the record by which configurations identify a node that was admitted after the bootstrap.
 pub(super) fn joined_node_in(map: &PartitionMap, node: NodeId) -> Option<JoinedNode> {
     Some(JoinedNode { node, incarnation: map.directory(node)? })
 }

@@ -1,8 +1,8 @@
-//! Events of a node, for programs that subscribe: leadership, disk failures, lack of space, the end.
+//! Node events that an application can subscribe to: leadership changes, disk failures, low disk space and shutdown.
 //!
-//! Each subscriber has a bounded queue and gets the events in the order in which they happened. A subscriber
-//! that falls behind loses the newest events and is told how many. Publishing never waits. It costs one load
-//! if there is no subscriber.
+//! Each subscriber has a bounded queue and receives the events in the order in which they happened. A subscriber that
+//! falls behind loses the newest events, and receives the number of events lost. Publishing never blocks, and costs one
+//! atomic load if there is no subscriber.
 
 use crate::model::error::Error;
 use atomic_waker::AtomicWaker;
@@ -18,50 +18,51 @@ use tidelog_types::{Generation, NodeId, PartitionId};
 /// The maximum number of events buffered for one subscriber.
 pub(crate) const EVENTS_MAX: usize = 1 << 16;
 
-/// Something that happened at this node.
+/// An event on this node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// A partition's leader, as this node knows it, or this node's own role changed.
+    /// A partition's leader, as known to this node, or the role of this node's replica has changed.
     Leadership {
         /// The partition.
         partition: PartitionId,
-        /// The newest generation known here.
+        /// The latest generation (Raft term) known to this node.
         generation: Generation,
         /// The leader of that generation, if it is known.
         leader: Option<NodeId>,
         /// The role of this node's replica.
         role: Role,
     },
-    /// This node has dropped its replica of a deleted log, durably. Files of its state machine may be removed now. A node
-    /// that ends at this moment does not repeat the event.
+    /// This node has durably removed its replica of a deleted log, so the files of its state machine may now be
+    /// removed. If the node stops at this very moment, it does not repeat the event.
     Deleted {
         /// The partition.
         partition: PartitionId,
     },
-    /// A call of a state machine has not returned for ten seconds. Only its partition waits. If the call is `apply`, this
-    /// node transfers the partition's leadership.
-    MachineStalled {
+    /// A call to a state machine has not returned for ten seconds. Only its own partition is blocked. If the call is
+    /// `apply`, this node transfers the partition's leadership.
+    StateMachineStalled {
         /// The partition.
         partition: PartitionId,
         /// The name of the method, or `read` for a read of a snapshot.
         call: &'static str,
     },
-    /// A write or sync failed. Nothing is acknowledged until the WAL is open again.
+    /// A write or fsync failed. Nothing is acknowledged until the WAL has been reopened.
     ShardFailed {
         /// The failure.
-        why: String,
+        reason: String,
     },
-    /// The WAL is open again after [`Event::ShardFailed`], or after it waited for space. Its replicas are followers.
+    /// The WAL has been reopened after [`Event::ShardFailed`], or after waiting for disk space. Its replicas are
+    /// followers.
     Reopened,
-    /// The disk has stalled: it reports no error, but the oldest write is not durable after
-    /// `replication.stall_timeout`. Appends wait. This node transfers its leaderships to replicas whose disks are
-    /// healthy.
+    /// The disk has stalled: it reports no error, but the oldest write is still not durable after
+    /// `replication.stall_timeout`. Appends are blocked. This node transfers its leaderships to replicas whose disks
+    /// are healthy.
     DiskStalled {
-        /// The time for which the oldest write has waited.
+        /// How long the oldest write has been pending.
         oldest: Duration,
     },
-    /// The disk takes writes again after [`Event::DiskStalled`].
+    /// The disk completes writes again after [`Event::DiskStalled`].
     DiskSteady {
         /// The duration of the stall.
         stalled: Duration,
@@ -79,19 +80,19 @@ pub enum Event {
         /// Free bytes of the file system.
         free_bytes: u64,
     },
-    /// The disk has no space for another segment: appends are refused as busy.
+    /// The disk has no space for another segment, so appends are rejected as busy.
     DiskFull,
-    /// There is space for segments again after [`Event::DiskFull`]: appends are taken.
+    /// There is space for segments again after [`Event::DiskFull`], so appends are accepted.
     DiskHasSpace,
-    /// Events were lost here, because the subscriber's queue was full.
+    /// Events were dropped at this point in the stream, because the subscriber's queue was full.
     Lost {
         /// Number of lost events.
         count: u64,
     },
-    /// The node has ended. This is the last event.
+    /// The node has stopped. This is the last event.
     Stopped {
-        /// The failure that ended the node, or `None` if it was asked to stop.
-        why: Option<Error>,
+        /// The failure that stopped the node, or `None` after a requested shutdown.
+        reason: Option<Error>,
     },
 }
 
@@ -99,15 +100,15 @@ pub enum Event {
 #[derive(Debug, Default)]
 pub(crate) struct EventHub {
     /// The number of subscribers.
-    count: AtomicUsize,
+    subscriber_count: AtomicUsize,
     inner: Mutex<HubState>,
 }
 
 #[derive(Debug, Default)]
 struct HubState {
     subscribers: Vec<Subscriber>,
-    /// The final event, once the node has ended.
-    end: Option<Event>,
+    /// The final event, once the node has stopped.
+    final_event: Option<Event>,
 }
 
 #[derive(Debug)]
@@ -119,9 +120,9 @@ struct Subscriber {
 #[derive(Debug, Default)]
 struct SubscriptionState {
     lost: AtomicU64,
-    waiting: AtomicWaker,
+    waker: AtomicWaker,
     /// Set when the subscriber is dropped.
-    gone: std::sync::atomic::AtomicBool,
+    is_dropped: std::sync::atomic::AtomicBool,
 }
 
 impl EventHub {
@@ -129,9 +130,9 @@ impl EventHub {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether anybody subscribes.
+    /// Whether there is at least one subscriber.
     pub(crate) fn has_subscribers(&self) -> bool {
-        self.count.load(Ordering::Acquire) > 0
+        self.subscriber_count.load(Ordering::Acquire) > 0
     }
 
     pub(crate) fn publish(&self, event: Event) {
@@ -140,21 +141,21 @@ impl EventHub {
         }
         let mut inner = self.lock();
         inner.notify(&event);
-        self.count.store(inner.subscribers.len(), Ordering::Release);
+        self.subscriber_count.store(inner.subscribers.len(), Ordering::Release);
     }
 
     /// Publishes the final event. Later subscribers also receive it.
-    pub(crate) fn end(&self, event: Event) {
+    pub(crate) fn close(&self, event: Event) {
         let mut inner = self.lock();
         inner.notify(&event);
-        inner.end = Some(event);
+        inner.final_event = Some(event);
         for subscriber in inner.subscribers.drain(..) {
-            let waiting = Arc::clone(&subscriber.shared);
+            let shared = Arc::clone(&subscriber.shared);
             // Dropping the sender closes the queue.
             drop(subscriber);
-            waiting.waiting.wake();
+            shared.waker.wake();
         }
-        self.count.store(0, Ordering::Release);
+        self.subscriber_count.store(0, Ordering::Release);
     }
 
     pub(crate) fn subscribe(&self, capacity: usize) -> Events {
@@ -162,32 +163,32 @@ impl EventHub {
         let (sender, receiver) = bounded(capacity.clamp(1, EVENTS_MAX) + 1);
         let shared = Arc::<SubscriptionState>::default();
         let mut inner = self.lock();
-        match &inner.end {
-            Some(end) => drop(sender.try_send(end.clone())),
+        match &inner.final_event {
+            Some(final_event) => drop(sender.try_send(final_event.clone())),
             None => inner.subscribers.push(Subscriber { events: sender, shared: Arc::clone(&shared) }),
         }
-        self.count.store(inner.subscribers.len(), Ordering::Release);
-        Events { events: receiver, shared, told: 0 }
+        self.subscriber_count.store(inner.subscribers.len(), Ordering::Release);
+        Events { events: receiver, shared, reported_lost: 0 }
     }
 }
 
 impl HubState {
     fn notify(&mut self, event: &Event) {
-        self.subscribers.retain(|subscriber| !subscriber.shared.gone.load(Ordering::Acquire));
+        self.subscribers.retain(|subscriber| !subscriber.shared.is_dropped.load(Ordering::Acquire));
         for Subscriber { events, shared } in &self.subscribers {
-            let last = matches!(event, Event::Stopped { .. });
-            let room = events.capacity().is_none_or(|capacity| events.len() + 1 < capacity);
-            if !(last || room) || events.try_send(event.clone()).is_err() {
+            let is_final = matches!(event, Event::Stopped { .. });
+            let has_room = events.capacity().is_none_or(|capacity| events.len() + 1 < capacity);
+            if !(is_final || has_room) || events.try_send(event.clone()).is_err() {
                 shared.lost.fetch_add(1, Ordering::AcqRel);
             }
-            shared.waiting.wake();
+            shared.waker.wake();
         }
     }
 }
 
-/// A subscription, from [`crate::Engine::events`]. A thread uses it as a blocking iterator, and a task as a
-/// [`Stream`](crate::reads::Stream), or through [`Events::recv`]. It ends after [`Event::Stopped`]. Dropping it ends the subscription. It does not keep the engine
-/// open.
+/// A subscription to a node's events, created by [`crate::Engine::events`]. A thread uses it as a blocking iterator,
+/// and an async task as a [`Stream`](crate::reads::Stream) or through [`Events::recv`]. It ends after
+/// [`Event::Stopped`]. Dropping it unsubscribes. It does not keep the engine open.
 ///
 /// # Examples
 /// ```
@@ -206,7 +207,7 @@ impl HubState {
 /// };
 /// # drop(task);
 /// engine.close()?;
-/// assert!(matches!(events.last(), Some(Event::Stopped { why: None })));
+/// assert!(matches!(events.last(), Some(Event::Stopped { reason: None })));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -214,7 +215,7 @@ pub struct Events {
     events: Receiver<Event>,
     shared: Arc<SubscriptionState>,
     /// The number of lost events already reported.
-    told: u64,
+    reported_lost: u64,
 }
 
 impl Events {
@@ -226,12 +227,12 @@ impl Events {
 
     /// Polls for the next event, as [`Stream::poll_next`](crate::reads::Stream::poll_next) does. Yields `None` after the last event.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
-        if let Poll::Ready(next) = self.take() {
+        if let Poll::Ready(next) = self.next_buffered() {
             return Poll::Ready(next);
         }
-        self.shared.waiting.register(cx.waker());
+        self.shared.waker.register(cx.waker());
         // An event may have arrived before the waker was registered.
-        self.take()
+        self.next_buffered()
     }
 
     /// Returns the next buffered event, without waiting.
@@ -247,19 +248,19 @@ impl Events {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn try_next(&mut self) -> Option<Event> {
-        match self.take() {
+        match self.next_buffered() {
             Poll::Ready(next) => next,
             Poll::Pending => None,
         }
     }
 
     /// Returns the next event. A loss is reported after the events that were queued before it.
-    fn take(&mut self) -> Poll<Option<Event>> {
-        let lost = self.shared.lost.load(Ordering::Acquire) - self.told;
+    fn next_buffered(&mut self) -> Poll<Option<Event>> {
+        let lost = self.shared.lost.load(Ordering::Acquire) - self.reported_lost;
         match self.events.try_recv() {
             Ok(event @ Event::Stopped { .. }) if lost > 0 => {
                 // Requeue the final event so that it follows the loss report. No other event can arrive.
-                self.told += lost;
+                self.reported_lost += lost;
                 let (sender, receiver) = bounded(1);
                 drop(sender.try_send(event));
                 self.events = receiver;
@@ -267,7 +268,7 @@ impl Events {
             }
             Ok(event) => Poll::Ready(Some(event)),
             Err(_) if lost > 0 => {
-                self.told += lost;
+                self.reported_lost += lost;
                 Poll::Ready(Some(Event::Lost { count: lost }))
             }
             Err(TryRecvError::Empty) => Poll::Pending,
@@ -290,16 +291,16 @@ impl Iterator for Events {
     /// Waits for the next event. Returns `None` after the last event.
     ///
     /// # Panics
-    /// On a shard's own thread, where it would wait for itself.
+    /// If called on a shard's own thread, where it would deadlock.
     fn next(&mut self) -> Option<Event> {
-        crate::mailbox::own_thread::assert_may_wait("Events::next");
+        crate::mailbox::node_thread::assert_may_block("Events::next");
         wait_on_this_thread(None, |cx| self.poll_next(cx)).flatten()
     }
 }
 
 impl Drop for Events {
     fn drop(&mut self) {
-        self.shared.gone.store(true, Ordering::Release);
+        self.shared.is_dropped.store(true, Ordering::Release);
     }
 }
 
@@ -308,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_subscriber_loses_the_newest_and_is_told_how_many() {
+    fn slow_subscriber_loses_newest_events_and_receives_count() {
         let hub = EventHub::default();
         let mut events = hub.subscribe(2);
         (0..5).for_each(|_| hub.publish(Event::DiskFull));
@@ -321,22 +322,25 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_told_to_a_full_queue_and_to_who_comes_late() {
+    fn final_event_reaches_full_queue_and_late_subscriber() {
         let hub = EventHub::default();
         let events = hub.subscribe(1);
         (0..3).for_each(|_| hub.publish(Event::DiskFull));
-        hub.end(Event::Stopped { why: None });
-        let told: Vec<_> = events.collect();
+        hub.close(Event::Stopped { reason: None });
+        let received: Vec<_> = events.collect();
         assert!(
-            matches!(told[..], [Event::DiskFull, Event::Lost { count: 2 }, Event::Stopped { why: None }]),
-            "{told:?}"
+            matches!(
+                received[..],
+                [Event::DiskFull, Event::Lost { count: 2 }, Event::Stopped { reason: None }]
+            ),
+            "{received:?}"
         );
         let late: Vec<_> = hub.subscribe(1).collect();
         assert!(matches!(late[..], [Event::Stopped { .. }]), "{late:?}");
     }
 
     #[test]
-    fn who_went_away_is_not_told() {
+    fn dropped_subscriber_is_removed() {
         let hub = EventHub::default();
         drop(hub.subscribe(1));
         hub.publish(Event::DiskFull);

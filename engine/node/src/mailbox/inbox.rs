@@ -1,27 +1,29 @@
-//! The inbox of the shard: a bounded queue and a wake-up, for handles on any thread (R14).
+//! A shard's inbox: a bounded request queue with a waker, which handles on any thread can send to (requirement R14).
 //!
-//! Handles add their requests to a buffer under a lock. The shard swaps that buffer for an empty one, so it takes the lock
-//! once for all requests that have come. Requests that are still queued when the shard ends are refused.
+//! Handles push their requests into a buffer under a lock. The shard swaps that buffer for an empty one, so it takes
+//! the lock only once for all requests that have arrived. Requests that are still queued when the shard stops are
+//! rejected.
 //!
-//! A shard that cannot write now lets small appends gather: they wake it only in groups. It would otherwise take a turn,
-//! and contend for the lock, for every few of them.
+//! While a shard cannot write, it lets small appends accumulate, so that they wake it only in groups. Otherwise the
+//! shard would run an event-loop tick, and contend for the lock, for every few appends.
 
-use crate::mailbox::answer::Responder;
-use crate::mailbox::life_cycle::LifeCycle;
+use crate::mailbox::lifecycle::Lifecycle;
 use crate::mailbox::metrics::SharedMetrics;
-use crate::mailbox::origin::{Origin, QueuedRequest};
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
+use crate::mailbox::response::Responder;
 use crate::mailbox::shared_view::SharedView;
 use crate::request::{Request, RequestError, UnavailableReason, Write};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tidelog_io::{Processor, Waker};
-use tidelog_protocol::RUN_RECORD_BYTES_MAX;
+use tidelog_io::{CpuPrefetcher, Waker};
+use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
 use tidelog_types::PartitionId;
 
-/// A caller needs about as long for so many requests as memory needs to come from another core.
-const CLAIMED_AHEAD: usize = 4;
+/// How many queue slots ahead a sender prefetches for writing. Queuing this many requests takes about as long as
+/// fetching a cache line from another core.
+const PREFETCH_DISTANCE: usize = 4;
 
 /// The state that the handles share with the shard.
 #[derive(Debug, Default)]
@@ -29,17 +31,18 @@ struct SharedQueue {
     buffer: Mutex<Buffer>,
     /// The length of the buffer. It is written under the lock.
     queued: AtomicUsize,
-    /// The number of commands that the shard has swapped out, and left for a later turn. It rises under the lock.
-    left: AtomicUsize,
-    /// The number of small appends that may gather without a wake-up. It is read under the lock.
-    may_gather: AtomicUsize,
-    /// Whether a caller has dropped a read since the shard last looked.
-    has_dropped: AtomicBool,
+    /// The number of requests that the shard has swapped out but left for a later tick. It only increases under the
+    /// lock.
+    unprocessed: AtomicUsize,
+    /// The number of small appends that may accumulate without a wake-up. Senders read it under the lock.
+    wake_threshold: AtomicUsize,
+    /// Whether a caller has dropped (cancelled) a read since the shard last checked.
+    has_cancelled_read: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct Buffer {
-    commands: VecDeque<QueuedRequest>,
+    requests: VecDeque<QueuedRequest>,
     is_closed: bool,
 }
 
@@ -50,15 +53,15 @@ impl SharedQueue {
     }
 }
 
-/// The shard's side of the queue. Dropping it answers what is queued.
+/// The shard's end of the inbox. Dropping it rejects all queued requests.
 #[derive(Debug, Default)]
-pub struct Commands {
+pub struct InboxReceiver {
     shared: Arc<SharedQueue>,
-    /// The buffer that was swapped out last.
-    taken: VecDeque<QueuedRequest>,
-    /// The last value that the handles were given.
-    may_gather: usize,
-    pub(crate) life_cycle: Arc<LifeCycle>,
+    /// The remaining requests of the buffer that was last swapped out.
+    received: VecDeque<QueuedRequest>,
+    /// The threshold that was last published to the handles.
+    wake_threshold: usize,
+    pub(crate) lifecycle: Arc<Lifecycle>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
     pub(crate) has_threads: bool,
     pub(crate) metrics: Arc<SharedMetrics>,
@@ -66,52 +69,53 @@ pub struct Commands {
     pub(crate) shared_view: Option<Arc<SharedView>>,
 }
 
-impl Commands {
-    /// Creates an empty queue, for a shard that gets work only from its transport.
-    pub fn none() -> Commands {
-        Commands::default()
+impl InboxReceiver {
+    /// Creates a receiver without senders, for a shard that gets work only from its transport.
+    pub fn detached() -> InboxReceiver {
+        InboxReceiver::default()
     }
 
-    /// Whether a caller has dropped a read since the last call.
+    /// Returns whether a caller has dropped a read since the last call.
     #[inline]
-    pub(crate) fn take_dropped(&self) -> bool {
-        let has_dropped = &self.shared.has_dropped;
-        has_dropped.load(Ordering::Relaxed) && has_dropped.swap(false, Ordering::Acquire)
+    pub(crate) fn take_cancelled_read(&self) -> bool {
+        let flag = &self.shared.has_cancelled_read;
+        flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::Acquire)
     }
 
-    /// The oldest commands, for the shard to take out. [`Self::free_room`] must follow the last call of a turn.
+    /// Returns the oldest requests, for the shard to pop. The last call in a tick must be followed by
+    /// [`Self::release_capacity`].
     #[inline]
     pub(crate) fn oldest(&mut self) -> &mut VecDeque<QueuedRequest> {
-        if self.taken.is_empty() && !self.is_empty() {
+        if self.received.is_empty() && !self.is_empty() {
             let mut buffer = self.shared.lock();
-            std::mem::swap(&mut self.taken, &mut buffer.commands);
-            self.shared.left.store(self.taken.len(), Ordering::Relaxed);
+            std::mem::swap(&mut self.received, &mut buffer.requests);
+            self.shared.unprocessed.store(self.received.len(), Ordering::Relaxed);
             self.shared.queued.store(0, Ordering::Relaxed);
         }
-        &mut self.taken
+        &mut self.received
     }
 
-    /// Lets so many small appends gather without a wake-up. Unless it is 0, something else must cause a turn soon.
-    /// [`Self::is_due`] must follow before the shard sleeps.
+    /// Lets up to `appends` small appends accumulate without a wake-up. Unless `appends` is 0, something else must
+    /// trigger a tick soon. The shard must call [`Self::needs_tick`] afterwards, before it sleeps.
     #[inline]
-    pub(crate) fn let_gather(&mut self, appends: usize) {
-        if appends != self.may_gather {
-            // With the lock, a handle either sees the lower limit, or has already counted its append.
-            let _lock = (appends < self.may_gather).then(|| self.shared.lock());
-            self.shared.may_gather.store(appends, Ordering::Relaxed);
-            self.may_gather = appends;
+    pub(crate) fn set_wake_threshold(&mut self, appends: usize) {
+        if appends != self.wake_threshold {
+            // Holding the lock ensures that a handle either sees the lower threshold or has already counted its append.
+            let _lock = (appends < self.wake_threshold).then(|| self.shared.lock());
+            self.shared.wake_threshold.store(appends, Ordering::Relaxed);
+            self.wake_threshold = appends;
         }
     }
 
-    /// Whether commands need a turn now, although no wake-up may come for them.
+    /// Whether requests need a tick now, even though no wake-up may arrive for them.
     #[inline]
-    pub(crate) fn is_due(&self) -> bool {
-        !self.taken.is_empty() || self.len() > self.may_gather
+    pub(crate) fn needs_tick(&self) -> bool {
+        !self.received.is_empty() || self.len() > self.wake_threshold
     }
 
-    /// Gives the room of the commands that were taken back to the handles.
-    pub(crate) fn free_room(&self) {
-        self.shared.left.store(self.taken.len(), Ordering::Relaxed);
+    /// Returns the capacity of the popped requests to the senders.
+    pub(crate) fn release_capacity(&self) {
+        self.shared.unprocessed.store(self.received.len(), Ordering::Relaxed);
     }
 
     #[inline]
@@ -119,131 +123,135 @@ impl Commands {
         self.len() == 0
     }
 
-    /// A command counts at the latest when its wake-up has arrived.
+    /// The number of queued requests. A request is included at the latest by the time its wake-up arrives.
     #[inline]
     pub(crate) fn len(&self) -> usize {
-        self.taken.len() + self.shared.queued.load(Ordering::Relaxed)
+        self.received.len() + self.shared.queued.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Commands {
-    /// Refuses the requests that the shard did not take before it ended. None of them was carried out.
+impl Drop for InboxReceiver {
+    /// Rejects the requests that the shard did not pop before it stopped. None of them was executed.
     fn drop(&mut self) {
         self.shared.lock().is_closed = true;
-        while let Some(QueuedRequest { origin: Origin::Local(asker), .. }) = self.oldest().pop_front() {
-            asker.fail(ended(&self.life_cycle));
+        while let Some(QueuedRequest { reply_to: ReplyTo::Local(responder), .. }) = self.oldest().pop_front()
+        {
+            responder.fail(stopped_error(&self.lifecycle));
         }
     }
 }
 
-/// Returns the error for requests to a node that has ended.
-fn ended(life_cycle: &LifeCycle) -> RequestError {
-    let why = match life_cycle.outcome() {
+/// Returns the error for requests to a node that has stopped.
+fn stopped_error(lifecycle: &Lifecycle) -> RequestError {
+    let reason = match lifecycle.outcome() {
         Some(Err(error)) => format!("the engine has stopped: {error}"),
         _ => "the engine is closed".into(),
     };
-    RequestError::unavailable(UnavailableReason::Stopped, why)
+    RequestError::unavailable(UnavailableReason::Stopped, reason)
 }
 
-/// The sending side.
+/// The sending end of a shard's inbox.
 #[derive(Clone, Debug)]
 pub(crate) struct Inbox {
     shared: Arc<SharedQueue>,
     capacity: usize,
     waker: Waker,
-    life_cycle: Arc<LifeCycle>,
+    lifecycle: Arc<Lifecycle>,
     metrics: Arc<SharedMetrics>,
 }
 
-/// The time after which a refused caller of a handle may try again.
+/// How long a caller should wait before retrying a request that was rejected as busy.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(10);
 
-pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -> (Inbox, Commands) {
-    let mut commands = Commands::none();
-    commands.life_cycle = Arc::clone(&life_cycle);
-    let (shared, metrics) = (Arc::clone(&commands.shared), Arc::clone(&commands.metrics));
-    (Inbox { shared, capacity, waker, life_cycle, metrics }, commands)
+pub(crate) fn inbox(capacity: usize, waker: Waker, lifecycle: Arc<Lifecycle>) -> (Inbox, InboxReceiver) {
+    let mut receiver = InboxReceiver::detached();
+    receiver.lifecycle = Arc::clone(&lifecycle);
+    let (shared, metrics) = (Arc::clone(&receiver.shared), Arc::clone(&receiver.metrics));
+    (Inbox { shared, capacity, waker, lifecycle, metrics }, receiver)
 }
 
 impl Inbox {
-    /// Queues a request without waking the shard. Returns whether the caller must wake it. A full
-    /// queue answers *busy*, a stopped shard *unavailable*.
+    /// Queues a request without waking the shard, and returns whether the caller must wake it. The request fails as
+    /// *busy* if the queue is full, and as *unavailable* if the shard has stopped.
     #[inline(always)]
-    pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
+    pub(crate) fn enqueue(&self, request: Request, responder: Responder) -> bool {
         let mut buffer = self.shared.lock();
         let is_closed = buffer.is_closed;
-        if is_closed || buffer.commands.len() + self.shared.left.load(Ordering::Relaxed) >= self.capacity {
+        if is_closed
+            || buffer.requests.len() + self.shared.unprocessed.load(Ordering::Relaxed) >= self.capacity
+        {
             drop(buffer);
-            // This is the requester's own thread, but the answer may also be awaited elsewhere.
-            asker.fail(if is_closed { self.ended() } else { RequestError::busy(RETRY_AFTER) });
+            // This runs on the requester's own thread, but the response may also be awaited on another thread.
+            responder.fail(if is_closed { self.stopped_error() } else { RequestError::busy(RETRY_AFTER) });
             return false;
         }
         let partition = request.partition().unwrap_or(PartitionId::CORE);
-        let is_small = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= RUN_RECORD_BYTES_MAX);
-        if let Some(last) = buffer.commands.back() {
-            // The shard has used this memory last.
-            Processor::claim(std::ptr::from_ref(last).wrapping_add(CLAIMED_AHEAD), 1);
+        let is_small = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= COALESCED_RECORD_BYTES_MAX);
+        if let Some(last) = buffer.requests.back() {
+            // The shard was the last to use this memory, so it is probably in another core's cache.
+            CpuPrefetcher::prefetch_for_write(std::ptr::from_ref(last).wrapping_add(PREFETCH_DISTANCE), 1);
         }
-        buffer.commands.push_back(QueuedRequest::new(Origin::Local(asker), partition, request));
-        self.shared.queued.store(buffer.commands.len(), Ordering::Relaxed);
+        buffer.requests.push_back(QueuedRequest::new(ReplyTo::Local(responder), partition, request));
+        self.shared.queued.store(buffer.requests.len(), Ordering::Relaxed);
         !is_small
-            || buffer.commands.len() > self.shared.may_gather.load(Ordering::Relaxed).min(self.capacity / 4)
+            || buffer.requests.len()
+                > self.shared.wake_threshold.load(Ordering::Relaxed).min(self.capacity / 4)
     }
 
-    /// The shard's published figures.
+    /// The metrics that the shard has published.
     pub(crate) fn metrics(&self) -> &SharedMetrics {
         &self.metrics
     }
 
-    /// The waker that [`Self::ring`] wakes.
+    /// The waker that [`Self::wake`] wakes.
     pub(crate) fn waker(&self) -> &Waker {
         &self.waker
     }
 
-    /// Tells the shard that a caller has dropped a read.
-    pub(crate) fn note_dropped(&self) {
-        self.shared.has_dropped.store(true, Ordering::Release);
-        self.ring();
+    /// Notifies the shard that a caller has dropped a read.
+    pub(crate) fn notify_cancelled_read(&self) {
+        self.shared.has_cancelled_read.store(true, Ordering::Release);
+        self.wake();
     }
 
     /// Wakes the shard to process the queued requests.
-    pub(crate) fn ring(&self) {
+    pub(crate) fn wake(&self) {
         self.waker.wake();
     }
 
-    /// Asks the shard to stop, without waiting.
+    /// Requests that the shard stop, without waiting for it.
     pub(crate) fn stop(&self) {
-        self.life_cycle.stop();
+        self.lifecycle.stop();
         self.waker.wake();
     }
 
-    pub(crate) fn life_cycle(&self) -> &Arc<LifeCycle> {
-        &self.life_cycle
+    pub(crate) fn lifecycle(&self) -> &Arc<Lifecycle> {
+        &self.lifecycle
     }
 
-    /// Returns the error for requests to a node that has ended.
-    pub(crate) fn ended(&self) -> RequestError {
-        ended(&self.life_cycle)
+    /// Returns the error for requests to a node that has stopped.
+    pub(crate) fn stopped_error(&self) -> RequestError {
+        stopped_error(&self.lifecycle)
     }
 }
 
-/// The answer to a request of a unit test.
+/// The pending response to a request in a unit test.
 #[cfg(test)]
-pub(crate) struct TestAnswer(tidelog_api::backend::Answers);
+pub(crate) struct TestResponse(tidelog_api::backend::ResponseQueue);
 
 #[cfg(test)]
 impl Inbox {
     /// Queues a request and wakes the shard.
-    pub(crate) fn request(&self, request: Request) -> TestAnswer {
-        let answers = tidelog_api::backend::Answers::default();
-        self.hand_over(request, answers.responder_for(0));
-        self.ring();
-        TestAnswer(answers)
+    pub(crate) fn request(&self, request: Request) -> TestResponse {
+        let responses = tidelog_api::backend::ResponseQueue::default();
+        self.enqueue(request, responses.responder_for(0));
+        self.wake();
+        TestResponse(responses)
     }
 }
 
 #[cfg(test)]
-impl TestAnswer {
+impl TestResponse {
     pub(crate) fn wait(mut self) -> crate::request::Response {
         tidelog_io::wait_on_this_thread(None, |cx| self.poll(cx)).expect("there is no time limit")
     }
@@ -252,8 +260,8 @@ impl TestAnswer {
         &mut self,
         cx: &mut std::task::Context<'_>,
     ) -> std::task::Poll<crate::request::Response> {
-        let Some(completed) = self.0.take_or_wake(cx) else { return std::task::Poll::Pending };
-        completed.outcome.map_err(|error| error.refusal().cloned().unwrap_or(RequestError::Unknown)).into()
+        let Some(completed) = self.0.take_or_register(cx) else { return std::task::Poll::Pending };
+        completed.outcome.map_err(|error| error.rejection().cloned().unwrap_or(RequestError::Unknown)).into()
     }
 }
 
@@ -265,40 +273,40 @@ mod tests {
     const REQUEST: Request = Request::Admin(Admin::AcceptTime);
 
     #[test]
-    fn commands_that_the_shard_has_left_count_against_the_bound() {
-        let (inbox, mut commands) = inbox(3, Waker::new(|| {}), Arc::default());
-        let fill = || (0..9).filter(|_| inbox.hand_over(REQUEST, tidelog_api::backend::channel().0)).count();
+    fn unprocessed_requests_count_against_capacity() {
+        let (inbox, mut receiver) = inbox(3, Waker::new(|| {}), Arc::default());
+        let fill = || (0..9).filter(|_| inbox.enqueue(REQUEST, tidelog_api::backend::channel().0)).count();
         assert_eq!(fill(), 3);
-        commands.oldest().pop_front().unwrap();
-        commands.free_room();
-        assert_eq!((fill(), commands.len()), (1, 3));
+        receiver.oldest().pop_front().unwrap();
+        receiver.release_capacity();
+        assert_eq!((fill(), receiver.len()), (1, 3));
     }
 
     #[test]
-    fn only_small_appends_gather_and_none_is_overlooked_when_the_shard_can_write_again() {
-        let (inbox, mut commands) = inbox(100, Waker::new(|| {}), Arc::default());
-        let wakes = |request| inbox.hand_over(request, tidelog_api::backend::channel().0);
+    fn only_small_appends_defer_wakeup_and_none_is_missed() {
+        let (inbox, mut receiver) = inbox(100, Waker::new(|| {}), Arc::default());
+        let wakes = |request| inbox.enqueue(request, tidelog_api::backend::channel().0);
         let append = |bytes| Request::append(PartitionId(0), Default::default(), vec![0; bytes].into());
-        commands.let_gather(4);
-        assert!(!wakes(append(1)) && !commands.is_due());
-        commands.let_gather(0);
-        assert!(commands.is_due());
-        commands.let_gather(4);
+        receiver.set_wake_threshold(4);
+        assert!(!wakes(append(1)) && !receiver.needs_tick());
+        receiver.set_wake_threshold(0);
+        assert!(receiver.needs_tick());
+        receiver.set_wake_threshold(4);
         assert_eq!([REQUEST, append(5000), append(1), append(1)].map(wakes), [true, true, false, true]);
     }
 
     #[test]
-    fn every_request_that_races_with_the_end_is_refused() {
+    fn requests_racing_with_shutdown_are_rejected() {
         for _ in 0..200 {
-            let (inbox, mut commands) = inbox(100, Waker::new(|| {}), Arc::default());
-            let [_, left] = [(); 2].map(|()| inbox.request(REQUEST));
-            commands.oldest().pop_front().unwrap();
-            let shard = std::thread::spawn(move || drop(commands));
+            let (inbox, mut receiver) = inbox(100, Waker::new(|| {}), Arc::default());
+            let [_, unprocessed] = [(); 2].map(|()| inbox.request(REQUEST));
+            receiver.oldest().pop_front().unwrap();
+            let shard = std::thread::spawn(move || drop(receiver));
             let racing = [(); 50].map(|()| inbox.request(REQUEST));
             shard.join().unwrap();
-            for mut answer in racing.into_iter().chain([left]) {
+            for mut response in racing.into_iter().chain([unprocessed]) {
                 let cx = &mut std::task::Context::from_waker(std::task::Waker::noop());
-                assert_eq!(answer.poll(cx), Err(inbox.ended()).into());
+                assert_eq!(response.poll(cx), Err(inbox.stopped_error()).into());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The inboxes of all shards of a node. A handle computes locally which one serves a partition.
+//! The inboxes of all shards of a node. A handle computes locally which shard serves a partition.
 
 use crate::mailbox::inbox::Inbox;
 use crate::model::router;
@@ -23,7 +23,7 @@ impl Inboxes {
         &self.first
     }
 
-    /// The number of the shard that holds a partition.
+    /// The index of the shard that hosts a partition.
     pub(crate) fn shard_of(&self, partition: PartitionId) -> usize {
         if self.others.is_empty() {
             return 0;
@@ -33,18 +33,20 @@ impl Inboxes {
     }
 
     /// The inbox of a shard.
-    fn at(&self, shard: usize) -> &Inbox {
-        shard.checked_sub(1).and_then(|at| self.others.get(at)).unwrap_or(&self.first)
+    fn for_shard(&self, shard: usize) -> &Inbox {
+        shard.checked_sub(1).and_then(|index| self.others.get(index)).unwrap_or(&self.first)
     }
 
     /// The inbox of a partition's shard.
-    pub(crate) fn of(&self, partition: PartitionId) -> &Inbox {
-        self.at(self.shard_of(partition))
+    pub(crate) fn for_partition(&self, partition: PartitionId) -> &Inbox {
+        self.for_shard(self.shard_of(partition))
     }
 
-    /// Counters and gauges of all shards together.
+    /// The counters and gauges of all shards, merged.
     pub(crate) fn metrics(&self) -> Metrics {
-        self.others.iter().fold(self.first.metrics().load(), |all, inbox| all.with(&inbox.metrics().load()))
+        self.others
+            .iter()
+            .fold(self.first.metrics().load(), |total, inbox| total.merge(&inbox.metrics().load()))
     }
 
     /// The last report of each shard.
@@ -52,9 +54,9 @@ impl Inboxes {
         std::iter::once(&self.first).chain(&*self.others).map(|inbox| inbox.metrics().report()).collect()
     }
 
-    /// Asks all shards to stop, without waiting.
+    /// Requests that all shards stop, without waiting for them.
     pub(crate) fn stop(&self) {
         self.first.stop();
-        self.others.iter().for_each(Inbox::ring);
+        self.others.iter().for_each(Inbox::wake);
     }
 }

@@ -1,18 +1,19 @@
-//! A node's counters and gauges, as a plain value for any thread.
+//! Shares a shard's counters and gauges with other threads, as a plain value.
 //!
-//! Each shard publishes its metrics after each turn that changes them, alternating between two copies. A reader takes the newest
-//! complete copy. Neither waits for the other: a reader retries only if the shard has published meanwhile. The cost to
-//! a turn is one store for each number. The larger report is published once a second.
+//! A shard publishes its metrics after each event-loop tick that changes them, alternating between two copies (a
+//! double-buffered seqlock). A reader takes the latest complete copy. Neither side blocks the other: a reader retries
+//! only if the shard has published in the meantime. Publishing costs one store per metric. The larger report is
+//! published once a second.
 
 use crate::request::{Metrics, ShardReport};
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The figures of one shard, written by the shard and read by any thread.
+/// The metrics of one shard, written by the shard and read by any thread.
 #[derive(Debug, Default)]
 pub(crate) struct SharedMetrics {
-    /// The number of publications. Its parity selects the newest copy.
-    published: AtomicU64,
+    /// The number of publications so far. Its parity selects the latest copy.
+    sequence: AtomicU64,
     copies: [[AtomicU64; Metrics::WORDS]; 2],
     report: Mutex<Arc<ShardReport>>,
 }
@@ -21,30 +22,30 @@ impl SharedMetrics {
     /// Publishes the metrics. Only one thread may call this.
     #[inline]
     pub(crate) fn publish(&self, metrics: &Metrics) {
-        let next = self.published.load(Ordering::Relaxed) + 1;
+        let next = self.sequence.load(Ordering::Relaxed) + 1;
         // A reader that sees any word written below also sees the previous publication.
         fence(Ordering::Release);
         for (word, value) in self.copies[(next % 2) as usize].iter().zip(&metrics.to_words()) {
             word.store(*value, Ordering::Relaxed);
         }
-        self.published.store(next, Ordering::Release);
+        self.sequence.store(next, Ordering::Release);
     }
 
     /// Returns the newest metrics.
     pub(crate) fn load(&self) -> Metrics {
         loop {
-            let published = self.published.load(Ordering::Acquire);
+            let sequence = self.sequence.load(Ordering::Acquire);
             let words =
-                self.copies[(published % 2) as usize].each_ref().map(|word| word.load(Ordering::Relaxed));
+                self.copies[(sequence % 2) as usize].each_ref().map(|word| word.load(Ordering::Relaxed));
             fence(Ordering::Acquire);
             // This copy is overwritten only after the next publication.
-            if self.published.load(Ordering::Relaxed) == published {
+            if self.sequence.load(Ordering::Relaxed) == sequence {
                 return Metrics::from_words(words);
             }
         }
     }
 
-    /// Publishes a report. The shard does not wait for a reader that holds the lock: the report is left out then.
+    /// Publishes a report. If a reader holds the lock, the report is skipped so that the shard never blocks.
     pub(crate) fn publish_report(&self, report: &Arc<ShardReport>) {
         if let Ok(mut published) = self.report.try_lock() {
             *published = Arc::clone(report);
@@ -62,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_of_one_moment() {
+    fn load_never_returns_torn_metrics() {
         let shared = SharedMetrics::default();
-        let all = |n: u64| Metrics::from_words([n; Metrics::WORDS]);
+        let uniform = |n: u64| Metrics::from_words([n; Metrics::WORDS]);
         std::thread::scope(|scope| {
-            scope.spawn(|| (1..=300_000).for_each(|n| shared.publish(&all(n))));
+            scope.spawn(|| (1..=300_000).for_each(|n| shared.publish(&uniform(n))));
             let mut last = 0;
             while last < 300_000 {
                 let metrics = shared.load();
-                assert_eq!(metrics, all(metrics.records), "words of two moments");
-                assert!(metrics.records >= last, "it went back");
+                assert_eq!(metrics, uniform(metrics.records), "torn read");
+                assert!(metrics.records >= last, "the metrics went backwards");
                 last = metrics.records;
             }
         });

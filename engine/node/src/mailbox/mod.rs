@@ -1,22 +1,24 @@
-//! The queues and values that threads share: the inbox of a shard, answers, marks, metrics and events.
+//! The queues and values that are shared between threads: a shard's inbox, responses, watermarks, metrics and events.
 //!
-//! Each module has both ends of one such queue or value. The end that a program holds is exported from the crate's
-//! root. Nothing in here knows a shard or a replica.
+//! Each module contains both ends of one such queue or value. The end that an application holds is exported from the
+//! crate root. Nothing in this module depends on a shard or a replica.
 
 /// Delivery of responses from the shard's thread to the caller.
-pub(crate) mod answer {
-    pub(crate) use tidelog_api::backend::{Answers, Responder};
+pub(crate) mod response {
+    pub(crate) use tidelog_api::backend::{Responder, ResponseQueue};
 }
 pub(crate) mod events;
 pub(crate) mod inbox;
 pub(crate) mod inboxes;
-pub(crate) mod life_cycle;
-pub(crate) mod marks;
+pub(crate) mod lifecycle;
 pub(crate) mod metrics;
-pub(crate) mod origin;
-/// The node's own threads, on which nothing may wait for the node.
-pub(crate) mod own_thread {
-    pub(crate) use tidelog_api::backend::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
+pub(crate) mod reply_to;
+pub(crate) mod watermarks;
+/// Detection of the node's own threads, which must never block on the node.
+pub(crate) mod node_thread {
+    pub(crate) use tidelog_api::backend::{
+        HostThreadGuard, assert_may_block, enter_node_thread, on_shard_thread,
+    };
 }
 pub(crate) mod replica_table;
 pub(crate) mod shared_view;

@@ -1,7 +1,7 @@
-//! The state through which a node with several shards communicates with them.
+//! The shared state through which a multi-shard node communicates with its shards.
 //!
-//! The node publishes its [`NodeView`], and each shard checks once a turn for a newer one. The shards send events (`ShardEvent`)
-//! to the node, and requests to each other's inboxes. An append touches nothing here.
+//! The node publishes its [`NodeView`], and each shard checks for a newer view once per event-loop tick. The shards
+//! send events (`ShardEvent`) to the node, and requests to each other's inboxes. Nothing here is on the append path.
 
 use crate::mailbox::inbox::Inbox;
 use crate::model::view::{NodeView, ShardEvent};
@@ -10,27 +10,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tidelog_types::ShardId;
 
-/// The maximum number of events queued for the node. A shard keeps those that do not fit and sends them later.
+/// The maximum number of events queued for the node. A shard holds on to events that do not fit and sends them later.
 const SHARD_EVENTS_MAX: usize = 256;
 
 /// An event and the shard that sent it.
-type PostedEvent = (ShardId, ShardEvent);
+type EventFromShard = (ShardId, ShardEvent);
 
 /// The view, event queue and inboxes that a node shares with its shards.
 #[derive(Debug)]
 pub(crate) struct SharedView {
     /// The number of views published so far.
-    posted: AtomicU64,
+    version: AtomicU64,
     view: Mutex<Arc<NodeView>>,
-    shard_events: (Sender<PostedEvent>, Receiver<PostedEvent>),
-    /// The inboxes of all shards, in their order.
+    shard_events: (Sender<EventFromShard>, Receiver<EventFromShard>),
+    /// The inboxes of all shards, indexed by shard.
     inboxes: OnceLock<Box<[Inbox]>>,
 }
 
 impl Default for SharedView {
     fn default() -> SharedView {
         SharedView {
-            posted: AtomicU64::new(0),
+            version: AtomicU64::new(0),
             view: Mutex::default(),
             shard_events: bounded(SHARD_EVENTS_MAX),
             inboxes: OnceLock::new(),
@@ -39,10 +39,10 @@ impl Default for SharedView {
 }
 
 impl SharedView {
-    /// Makes the shards known to each other, before any of them has its first turn.
+    /// Makes the shards known to each other. Must be called before any shard's first tick.
     pub(crate) fn set_inboxes(&self, inboxes: Vec<Inbox>) {
-        let set = self.inboxes.set(inboxes.into());
-        assert!(set.is_ok(), "the shards of a node are fixed when it starts");
+        let result = self.inboxes.set(inboxes.into());
+        assert!(result.is_ok(), "the shards of a node are fixed when it starts");
     }
 
     /// The inbox of a shard.
@@ -51,49 +51,49 @@ impl SharedView {
     }
 
     /// Publishes a new view and wakes the other shards.
-    pub(crate) fn post(&self, view: &Arc<NodeView>) {
+    pub(crate) fn publish(&self, view: &Arc<NodeView>) {
         *self.view.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(view);
-        self.posted.fetch_add(1, Ordering::Release);
-        self.inboxes.get().into_iter().flatten().skip(1).for_each(Inbox::ring);
+        self.version.fetch_add(1, Ordering::Release);
+        self.inboxes.get().into_iter().flatten().skip(1).for_each(Inbox::wake);
     }
 
-    /// Returns the view if a newer one was published since `seen`, and updates `seen`.
-    pub(crate) fn newer(&self, seen: &mut u64) -> Option<Arc<NodeView>> {
-        let posted = self.posted.load(Ordering::Acquire);
-        if posted == std::mem::replace(seen, posted) {
+    /// Returns the view if a newer one was published since `seen_version`, and updates `seen_version`.
+    pub(crate) fn take_newer(&self, seen_version: &mut u64) -> Option<Arc<NodeView>> {
+        let version = self.version.load(Ordering::Acquire);
+        if version == std::mem::replace(seen_version, version) {
             return None;
         }
         Some(Arc::clone(&self.view.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// Whether there is a newer view than the one `seen`.
-    pub(crate) fn has_newer(&self, seen: u64) -> bool {
-        self.posted.load(Ordering::Acquire) != seen
+    /// Whether a view newer than `seen_version` has been published.
+    pub(crate) fn has_newer(&self, seen_version: u64) -> bool {
+        self.version.load(Ordering::Acquire) != seen_version
     }
 
-    /// Sends a shard's events to the node, as far as there is room.
-    pub(crate) fn notify(&self, shard: ShardId, shard_events: &mut Vec<ShardEvent>) {
-        let mut told = false;
+    /// Sends a shard's events to the node. Events that do not fit into the queue remain in `shard_events`.
+    pub(crate) fn send_events(&self, shard: ShardId, shard_events: &mut Vec<ShardEvent>) {
+        let mut has_sent = false;
         while !shard_events.is_empty() {
             match self.shard_events.0.try_send((shard, shard_events.remove(0))) {
-                Ok(()) => told = true,
-                Err(TrySendError::Full((_, first)) | TrySendError::Disconnected((_, first))) => {
-                    shard_events.insert(0, first);
+                Ok(()) => has_sent = true,
+                Err(TrySendError::Full((_, event)) | TrySendError::Disconnected((_, event))) => {
+                    shard_events.insert(0, event);
                     break;
                 }
             }
         }
-        if told && let Some(node) = self.inbox(ShardId(0)) {
-            node.ring();
+        if has_sent && let Some(coordinator_inbox) = self.inbox(ShardId(0)) {
+            coordinator_inbox.wake();
         }
     }
 
     /// Takes the next event from any shard.
-    pub(crate) fn next(&self) -> Option<(ShardId, ShardEvent)> {
+    pub(crate) fn next_event(&self) -> Option<(ShardId, ShardEvent)> {
         self.shard_events.1.try_recv().ok()
     }
 
-    /// Whether events wait for the node.
+    /// Whether any events are queued for the node.
     pub(crate) fn has_shard_events(&self) -> bool {
         !self.shard_events.1.is_empty()
     }

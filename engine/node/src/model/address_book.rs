@@ -1,43 +1,43 @@
-//! The nodes of a cluster as one node knows them. The node owns its book; its shards have copies.
+//! One node's knowledge of the nodes in its cluster. The node owns the address book, and its shards have copies.
 //!
 //! | Fact | Owner | Source |
 //! |---|---|---|
-//! | address and site | the node itself, by a [`Statement`] | its hello, after a dial-back; the core's register; the file `addresses` |
-//! | admitted data directory | the consistent core | the register in the partition map |
+//! | address and topology | the node itself, in a versioned [`Registration`] | its hello (handshake), verified by connecting back to it; the core's node registry; the file `addresses` |
+//! | admitted data directory | the consistent core | the node registry in the partition map |
 //! | number and ports of shards | the node itself | its hello |
 //!
-//! All other addresses are only candidates to try: *seeds* from the configuration, and *leads*, which are unverified
-//! addresses that other nodes have reported. So a node finds its peers without any quorum.
+//! All other addresses are only candidates to try: *seeds* from the configuration, and *hints*, which are unverified
+//! addresses that other nodes have reported. A node can therefore find its peers without any quorum.
 
 mod file;
 
-pub use tidelog_metadata::{DirectoryStatement, Site, Statement};
+pub use tidelog_metadata::{DirectoryRegistration, Registration, Topology};
 
 use crate::model::bootstrap::Hello;
-use crate::model::roster::Roster;
+use crate::model::peer_allowlist::PeerAllowlist;
 use crate::model::router;
 use std::collections::BTreeMap;
 use tidelog_consensus::JoinedNode;
-use tidelog_metadata::{PartitionMap, Register};
+use tidelog_metadata::{NodeRegistry, PartitionMap};
 use tidelog_types::limits::NODES_MAX;
 use tidelog_types::{Address, DirectoryKey, Incarnation, NodeId, PartitionId, ShardId};
 
-/// The maximum number of nodes with a statement in the book, and of nodes that a hello names.
-pub const KNOWN_MAX: usize = 160;
-/// The maximum number of leads for one node. A new lead replaces the oldest.
-const LEADS_MAX: usize = 3;
+/// The maximum number of nodes with a registration in the address book, and of nodes that a hello lists.
+pub const KNOWN_NODES_MAX: usize = 160;
+/// The maximum number of address hints for one node. A new hint replaces the oldest.
+const HINTS_MAX: usize = 3;
 
-/// The shards of a node, as its hello names them.
+/// The shards of a node, as listed in its hello.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeShards {
     /// Number of shards.
     pub shards: u32,
-    /// The ports of the shards. Empty until all of them listen.
+    /// The ports of the shards. Empty until all of them are listening.
     ports: Vec<u16>,
 }
 
 impl NodeShards {
-    pub(crate) fn of(hello: &Hello) -> NodeShards {
+    pub(crate) fn from_hello(hello: &Hello) -> NodeShards {
         NodeShards { shards: hello.shard_count.max(1), ports: hello.ports.clone() }
     }
 
@@ -46,174 +46,196 @@ impl NodeShards {
         &self.ports
     }
 
-    /// Returns the address of a shard, or `None` if it is unknown. `base` is the address of the node's shard 0.
-    pub fn address(&self, base: &Address, shard: ShardId) -> Option<Address> {
+    /// Returns the address of a shard, or `None` if it is unknown. `node_address` is the address of the node's shard 0.
+    pub fn address(&self, node_address: &Address, shard: ShardId) -> Option<Address> {
         let port = self.ports.get(usize::try_from(shard.get()).ok()?);
-        if shard.get() == 0 { Some(base.clone()) } else { port.map(|port| base.with_port(*port)) }
+        if shard.get() == 0 {
+            Some(node_address.clone())
+        } else {
+            port.map(|port| node_address.with_port(*port))
+        }
     }
 }
 
 /// The addresses, admitted data directories and shards of the cluster's nodes, as one node knows them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AddressBook {
-    own: NodeId,
+    local_node: NodeId,
     seeds: BTreeMap<NodeId, Address>,
-    /// The adopted statements, this node's own included.
-    statements: BTreeMap<NodeId, DirectoryStatement>,
-    register: Register,
+    /// The accepted registrations, including this node's own.
+    registrations: BTreeMap<NodeId, DirectoryRegistration>,
+    registry: NodeRegistry,
     /// Unverified addresses of each node, oldest first.
-    leads: BTreeMap<NodeId, Vec<Address>>,
+    hints: BTreeMap<NodeId, Vec<Address>>,
     /// The shards of each node. A node that is not listed is assumed to have one shard.
-    hosts: BTreeMap<NodeId, NodeShards>,
-    /// Only a node with a certificate keeps it.
-    roster: Roster,
+    node_shards: BTreeMap<NodeId, NodeShards>,
+    /// The peers that may connect over TLS. Only a node with a certificate maintains this list.
+    allowlist: PeerAllowlist,
 }
 
 impl AddressBook {
-    /// The book of the node `own`, with the nodes of its configuration.
-    pub fn new(own: NodeId, seeds: impl IntoIterator<Item = (NodeId, Address)>) -> AddressBook {
-        AddressBook { own, seeds: seeds.into_iter().collect(), ..AddressBook::default() }
+    /// Creates the address book of `local_node`, with the nodes from its configuration as seeds.
+    pub fn new(local_node: NodeId, seeds: impl IntoIterator<Item = (NodeId, Address)>) -> AddressBook {
+        AddressBook { local_node, seeds: seeds.into_iter().collect(), ..AddressBook::default() }
     }
 
-    // --- changes: each returns whether the book changed --------------------------------------------------
+    // --- Updates: each returns whether the address book changed ------------------------------------------
 
-    /// Sets this node's address, site and key. The statement's number rises if they differ from the previous ones.
-    pub fn state(
+    /// Sets this node's address, topology and key. If they differ from the previous values, the version of its
+    /// registration is incremented.
+    pub fn set_local_registration(
         &mut self,
         (incarnation, joined): (Incarnation, bool),
         address: Address,
-        site: Site,
+        topology: Topology,
         key: Option<DirectoryKey>,
     ) -> bool {
-        let before = self.statement(self.own, incarnation);
-        if before.is_some_and(|before| before.address == address && before.site == site && before.key == key)
-        {
+        let previous = self.registration(self.local_node, incarnation);
+        if previous.is_some_and(|previous| {
+            previous.address == address && previous.topology == topology && previous.key == key
+        }) {
             return false;
         }
-        let number = before.map_or(0, |before| before.number).saturating_add(1);
-        let statement = Statement { number, address, site, key };
-        // Nobody would keep it up to date.
+        let version = previous.map_or(0, |previous| previous.version).saturating_add(1);
+        let registration = Registration { version, address, topology, key };
+        // Without a key (no TLS), nothing would keep the allowlist up to date.
         if key.is_none() {
-            self.roster = Roster::default();
+            self.allowlist = PeerAllowlist::default();
         }
-        self.statements
-            .insert(self.own, DirectoryStatement { node: self.own, incarnation, joined, statement });
+        self.registrations.insert(
+            self.local_node,
+            DirectoryRegistration { node: self.local_node, incarnation, joined, registration },
+        );
         true
     }
 
-    /// Raises the number of this node's statement above `number`, which another node holds for it. The current
-    /// statement must be the newer one, even if this node has forgotten the other.
-    pub fn raise_statement_above(&mut self, number: u64) -> bool {
-        let own = self.statements.get_mut(&self.own).map(|own| &mut own.statement.number);
-        let Some(own) = own.filter(|own| **own < number) else { return false };
-        *own = number.min(own.saturating_add(Statement::STEP_MAX - 1)).saturating_add(1);
+    /// Raises the version of this node's registration above `version`, which another node has stored for it. The
+    /// current registration must supersede the stored one, even if this node has forgotten that one.
+    pub fn raise_local_version_above(&mut self, version: u64) -> bool {
+        let local = self.registrations.get_mut(&self.local_node).map(|local| &mut local.registration.version);
+        let Some(local) = local.filter(|local| **local < version) else { return false };
+        *local = version.min(local.saturating_add(Registration::VERSION_STEP_MAX - 1)).saturating_add(1);
         true
     }
 
-    /// Adopts the statement of another node, if it is the newest. The caller has reached the node at that address.
-    pub fn adopt(&mut self, stated: &DirectoryStatement) -> bool {
-        let Some(statement) = self.news(stated) else { return false };
-        self.leads.remove(&stated.node);
-        self.statements.insert(stated.node, DirectoryStatement { statement, ..*stated });
+    /// Accepts the registration of another node if it is the newest. The caller must have reached the node at that
+    /// address.
+    pub fn accept_registration(&mut self, announced: &DirectoryRegistration) -> bool {
+        let Some(registration) = self.registration_update(announced) else { return false };
+        self.hints.remove(&announced.node);
+        self.registrations.insert(announced.node, DirectoryRegistration { registration, ..*announced });
         true
     }
 
     /// Records an unverified address of another node.
-    pub fn lead(&mut self, node: NodeId, address: &Address) -> bool {
+    pub fn add_hint(&mut self, node: NodeId, address: &Address) -> bool {
         if !self.is_new_hint(node, address) {
             return false;
         }
-        let leads = self.leads.entry(node).or_default();
-        leads.drain(..leads.len().saturating_sub(LEADS_MAX - 1));
-        leads.push(address.clone());
+        let hints = self.hints.entry(node).or_default();
+        hints.drain(..hints.len().saturating_sub(HINTS_MAX - 1));
+        hints.push(address.clone());
         true
     }
 
-    /// Updates the book from the core's register. The core's leader has verified its statements by a dial-back.
-    pub fn follow(&mut self, map: &PartitionMap) -> bool {
-        if self.register == *map.register() {
+    /// Updates the address book from the core's node registry. The core's leader has verified these registrations by
+    /// connecting back to each node.
+    pub fn update_from_map(&mut self, map: &PartitionMap) -> bool {
+        if self.registry == *map.registry() {
             return false;
         }
-        self.register.clone_from(map.register());
-        let (own, register) = (self.own, map.register());
-        self.statements.retain(|node, stated| *node == own || !is_out(register, stated));
-        self.leads.retain(|node, _| register.get(*node).is_none_or(|it| !it.left));
-        for (node, it) in register.iter() {
-            let Some(statement) = map.statement(node) else { continue };
-            let held = self.statements.get(&node);
-            // Keep a statement of another directory that is not replaced yet: this copy of the register may be older.
-            if held
-                .is_some_and(|held| held.incarnation != it.incarnation || held.statement.number >= it.number)
-            {
+        self.registry.clone_from(map.registry());
+        let (local_node, registry) = (self.local_node, map.registry());
+        self.registrations
+            .retain(|node, announced| *node == local_node || !is_replaced_or_departed(registry, announced));
+        self.hints.retain(|node, _| registry.get(*node).is_none_or(|registered| !registered.has_left));
+        for (node, registered) in registry.iter() {
+            let Some(registration) = map.registration(node) else { continue };
+            let known = self.registrations.get(&node);
+            // Retain the registration of a different directory that is not marked as replaced yet, because this copy of
+            // the registry may be stale.
+            if known.is_some_and(|known| {
+                known.incarnation != registered.incarnation
+                    || known.registration.version >= registered.version
+            }) {
                 continue;
             }
-            if node == own {
-                self.raise_statement_above(it.number);
-            } else if it.joined || !self.seeds.contains_key(&node) {
-                // An initial member in the configuration is dialled at its configured address. A restored copy of a
-                // cluster has the register of the original, and must not connect to the original's nodes.
-                self.adopt(&DirectoryStatement {
+            if node == local_node {
+                self.raise_local_version_above(registered.version);
+            } else if registered.joined || !self.seeds.contains_key(&node) {
+                // An initial member that is listed in the configuration is dialled at its configured address instead,
+                // because a restored copy of a cluster has the registry of the original and must not connect to the
+                // original's nodes.
+                self.accept_registration(&DirectoryRegistration {
                     node,
-                    incarnation: it.incarnation,
-                    joined: it.joined,
-                    statement,
+                    incarnation: registered.incarnation,
+                    joined: registered.joined,
+                    registration,
                 });
             }
         }
         true
     }
 
-    /// Takes a roster if it is newer.
-    pub fn take_roster(&mut self, roster: Roster) -> bool {
-        roster.replaces(&self.roster).then(|| self.roster = roster).is_some()
+    /// Replaces the peer allowlist if `allowlist` is newer.
+    pub fn update_allowlist(&mut self, allowlist: PeerAllowlist) -> bool {
+        allowlist.replaces(&self.allowlist).then(|| self.allowlist = allowlist).is_some()
     }
 
-    /// Records a node's shard count and ports from its hello. A first report of one shard is no change.
-    pub fn hears(&mut self, hello: &Hello) -> bool {
-        let host = NodeShards::of(hello);
-        self.hosts.insert(hello.node, host.clone()).map_or(host.shards > 1, |before| before != host)
+    /// Records a node's shard count and ports from its hello. A first report of a single shard does not count as a
+    /// change.
+    pub fn record_shards(&mut self, hello: &Hello) -> bool {
+        let shards = NodeShards::from_hello(hello);
+        self.node_shards
+            .insert(hello.node, shards.clone())
+            .map_or(shards.shards > 1, |previous| previous != shards)
     }
 
-    // --- queries -----------------------------------------------------------------------------------------
+    // --- Queries -----------------------------------------------------------------------------------------
 
-    /// The newest roster that this node knows.
-    pub fn roster(&self) -> &Roster {
-        &self.roster
+    /// The newest peer allowlist that this node knows.
+    pub fn allowlist(&self) -> &PeerAllowlist {
+        &self.allowlist
     }
 
-    /// Returns the statement that [`Self::adopt`] would keep, or `None` if it would change nothing.
-    pub fn news(&self, stated: &DirectoryStatement) -> Option<Statement> {
-        let has_room = self.statements.len() < KNOWN_MAX
-            || self.statements.contains_key(&stated.node)
-            || self.register.get(stated.node).is_some();
-        let statement = stated.statement.after(self.statement(stated.node, stated.incarnation))?;
-        let counts = stated.node != self.own && has_room && !is_out(&self.register, stated);
-        (counts && statement.is_dialable()).then_some(statement)
+    /// Returns the registration that [`Self::accept_registration`] would store, or `None` if it would change nothing.
+    pub fn registration_update(&self, announced: &DirectoryRegistration) -> Option<Registration> {
+        let has_room = self.registrations.len() < KNOWN_NODES_MAX
+            || self.registrations.contains_key(&announced.node)
+            || self.registry.get(announced.node).is_some();
+        let registration =
+            announced.registration.superseding(self.registration(announced.node, announced.incarnation))?;
+        let is_acceptable = announced.node != self.local_node
+            && has_room
+            && !is_replaced_or_departed(&self.registry, announced);
+        (is_acceptable && registration.is_dialable()).then_some(registration)
     }
 
-    /// Whether [`Self::lead`] would keep this address.
+    /// Whether [`Self::add_hint`] would store this address.
     pub fn is_new_hint(&self, node: NodeId, address: &Address) -> bool {
-        node != self.own
+        node != self.local_node
             && !address.is_wildcard()
             && address.port() != 0
             && !self.candidates(node).contains(address)
-            && self.register.get(node).is_none_or(|it| !it.left)
-            && (self.leads.len() < NODES_MAX || self.leads.contains_key(&node))
+            && self.registry.get(node).is_none_or(|it| !it.has_left)
+            && (self.hints.len() < NODES_MAX || self.hints.contains_key(&node))
     }
 
-    /// The adopted statement of a node, of whichever data directory.
-    pub fn stated(&self, node: NodeId) -> Option<&DirectoryStatement> {
-        self.statements.get(&node)
+    /// The accepted registration of a node, whichever data directory made it.
+    pub fn node_registration(&self, node: NodeId) -> Option<&DirectoryRegistration> {
+        self.registrations.get(&node)
     }
 
-    /// The adopted statement of a data directory.
-    pub fn statement(&self, node: NodeId, incarnation: Incarnation) -> Option<&Statement> {
-        self.stated(node).filter(|held| held.incarnation == incarnation).map(|held| &held.statement)
+    /// The accepted registration of a specific data directory.
+    pub fn registration(&self, node: NodeId, incarnation: Incarnation) -> Option<&Registration> {
+        self.node_registration(node)
+            .filter(|known| known.incarnation == incarnation)
+            .map(|known| &known.registration)
     }
 
-    /// The address of a node: the one that it has stated, or else its seed.
+    /// The address of a node: its registered address, or else its seed.
     pub fn get(&self, node: &NodeId) -> Option<&Address> {
-        self.stated(*node).map(|held| &held.statement.address).or(self.seeds.get(node))
+        self.node_registration(*node).map(|known| &known.registration.address).or(self.seeds.get(node))
     }
 
     /// Whether the node's address is known.
@@ -221,73 +243,78 @@ impl AddressBook {
         self.get(node).is_some()
     }
 
-    /// All nodes with their addresses, in ascending order.
+    /// All nodes with their addresses, in ascending order of node id.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Address)> {
-        let stated = self.statements.iter().map(|(node, held)| (*node, &held.statement.address));
+        let registered = self.registrations.iter().map(|(node, known)| (*node, &known.registration.address));
         let seeds = self.seeds.iter().map(|(node, address)| (*node, address));
-        seeds.chain(stated).collect::<BTreeMap<_, _>>().into_iter().take(KNOWN_MAX)
+        seeds.chain(registered).collect::<BTreeMap<_, _>>().into_iter().take(KNOWN_NODES_MAX)
     }
 
-    /// The other nodes to connect to: those with an address, and those with only a lead.
+    /// The other nodes to connect to: nodes with a known address, and nodes with only a hint.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> {
-        let led_to = self.leads.keys().copied().filter(|node| !self.contains_key(node));
-        self.iter().map(|(node, _)| node).chain(led_to).filter(|node| *node != self.own)
+        let hinted = self.hints.keys().copied().filter(|node| !self.contains_key(node));
+        self.iter().map(|(node, _)| node).chain(hinted).filter(|node| *node != self.local_node)
     }
 
-    /// The addresses at which a node is looked for, each once. The first one is that of [`Self::get`], if there is one.
+    /// The addresses to try for a node, without duplicates. The address from [`Self::get`] comes first, if there is
+    /// one.
     pub fn candidates(&self, node: NodeId) -> Vec<Address> {
-        let leads = self.leads.get(&node).into_iter().flatten().rev();
-        let mut all = Vec::new();
-        for address in self.get(&node).into_iter().chain(self.seeds.get(&node)).chain(leads) {
-            if !all.contains(address) {
-                all.push(address.clone());
+        let hints = self.hints.get(&node).into_iter().flatten().rev();
+        let mut candidates = Vec::new();
+        for address in self.get(&node).into_iter().chain(self.seeds.get(&node)).chain(hints) {
+            if !candidates.contains(address) {
+                candidates.push(address.clone());
             }
         }
-        all
+        candidates
     }
 
-    /// Whether the configuration, or an admitted directory of the node, has named this address. Leads do not count.
-    pub fn vouches_for(&self, node: NodeId, address: &Address) -> bool {
-        let admitted = self.stated(node).filter(|it| !it.joined || self.admits(node, it.incarnation));
-        admitted.is_some_and(|it| it.statement.address == *address) || self.seeds.get(&node) == Some(address)
+    /// Whether this address comes from the configuration or from an admitted directory of the node. Hints do not count.
+    pub fn is_trusted_address(&self, node: NodeId, address: &Address) -> bool {
+        let admitted =
+            self.node_registration(node).filter(|it| !it.joined || self.admits(node, it.incarnation));
+        admitted.is_some_and(|it| it.registration.address == *address)
+            || self.seeds.get(&node) == Some(address)
     }
 
     /// The shards of a node, if they are known.
-    pub fn host(&self, node: NodeId) -> Option<&NodeShards> {
-        self.hosts.get(&node)
+    pub fn shards(&self, node: NodeId) -> Option<&NodeShards> {
+        self.node_shards.get(&node)
     }
 
-    /// The address of the shard that holds a partition on a node.
-    pub(crate) fn of(&self, node: NodeId, partition: PartitionId) -> Option<Address> {
-        let base = self.get(&node)?;
-        let host = self.hosts.get(&node);
-        let exact = host.and_then(|host| host.address(base, router::owner(partition, host.shards)));
-        Some(exact.unwrap_or_else(|| base.clone()))
+    /// The address of the shard that hosts a partition on a node.
+    pub(crate) fn partition_address(&self, node: NodeId, partition: PartitionId) -> Option<Address> {
+        let node_address = self.get(&node)?;
+        let shards = self.node_shards.get(&node);
+        let exact =
+            shards.and_then(|shards| shards.address(node_address, router::owner(partition, shards.shards)));
+        Some(exact.unwrap_or_else(|| node_address.clone()))
     }
 
     /// The admitted data directory of a node, if the cluster was not bootstrapped with it.
     pub fn joined_node(&self, node: NodeId) -> Option<JoinedNode> {
-        self.register.directory(node).map(|incarnation| JoinedNode { node, incarnation })
+        self.registry.directory(node).map(|incarnation| JoinedNode { node, incarnation })
     }
 
     /// Whether the core has admitted this directory as that of a joined node.
     pub fn admits(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.register.directory(node) == Some(incarnation)
+        self.registry.directory(node) == Some(incarnation)
     }
 
-    /// Whether another directory has replaced this one. `joined` says that this one belongs to a joined node.
+    /// Whether another directory has replaced the directory `incarnation`. `joined` says whether that directory belongs
+    /// to a node that joined after the bootstrap.
     pub fn is_replaced(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
-        self.register.is_replaced(node, incarnation, joined)
+        self.registry.is_replaced(node, incarnation, joined)
     }
 }
 
-/// Whether the directory that made a statement was replaced, or has left the cluster.
-fn is_out(
-    register: &Register,
-    &DirectoryStatement { node, incarnation, joined, .. }: &DirectoryStatement,
+/// Whether the directory that made a registration was replaced or has left the cluster.
+fn is_replaced_or_departed(
+    registry: &NodeRegistry,
+    &DirectoryRegistration { node, incarnation, joined, .. }: &DirectoryRegistration,
 ) -> bool {
-    register.is_replaced(node, incarnation, joined)
-        || register.get(node).is_some_and(|it| it.left && it.incarnation == incarnation)
+    registry.is_replaced(node, incarnation, joined)
+        || registry.get(node).is_some_and(|it| it.has_left && it.incarnation == incarnation)
 }
 
 #[cfg(test)]
@@ -300,83 +327,132 @@ mod tests {
         ids.iter().map(|id| NodeId(*id)).collect()
     }
 
-    fn at(port: u16) -> Address {
+    fn address(port: u16) -> Address {
         format!("db:{port}").parse().unwrap()
     }
 
-    pub(super) fn stated(node: u64, incarnation: u64, number: u64, port: u16) -> DirectoryStatement {
-        let statement = Statement { number, address: at(port), site: Site::default(), key: None };
-        DirectoryStatement {
+    pub(super) fn registration_of(
+        node: u64,
+        incarnation: u64,
+        version: u64,
+        port: u16,
+    ) -> DirectoryRegistration {
+        let registration =
+            Registration { version, address: address(port), topology: Topology::default(), key: None };
+        DirectoryRegistration {
             node: NodeId(node),
             incarnation: Incarnation(incarnation),
             joined: node > 3,
-            statement,
+            registration,
         }
     }
 
-    /// The book of node 1 in a cluster of three initial members at the ports 1, 2 and 3.
-    pub(super) fn book() -> AddressBook {
-        AddressBook::new(NodeId(1), (1..=3).map(|node| (NodeId(node.into()), at(node))))
+    /// The address book of node 1 in a cluster of three initial members on the ports 1, 2 and 3.
+    pub(super) fn address_book() -> AddressBook {
+        AddressBook::new(NodeId(1), (1..=3).map(|node| (NodeId(node.into()), address(node))))
     }
 
-    /// The map of a core that has admitted these directories, one after the other.
-    fn admitted(all: &[DirectoryStatement]) -> PartitionMap {
+    /// The map of a core that has admitted these directories, in order.
+    fn map_with_admitted(directories: &[DirectoryRegistration]) -> PartitionMap {
         let mut core = Core::bootstrap([nodes(&[1, 2, 3])], 3);
-        for stated in all.iter().cloned() {
-            let replaces = core.map().register().get(stated.node).map(|it| it.incarnation);
-            core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
+        for registration in directories.iter().cloned() {
+            let replaces = core.map().registry().get(registration.node).map(|it| it.incarnation);
+            core.apply(Position::ZERO, &Command::Admit { registration, replaces }.encode());
         }
         core.map().clone()
     }
 
     #[test]
-    fn a_first_hello_with_one_shard_is_no_news() {
-        let mut book = AddressBook::default();
+    fn first_hello_with_one_shard_is_not_a_change() {
+        let mut addresses = AddressBook::default();
         for (node, shard_count) in [(2, 4), (3, 6), (4, 1)] {
             let hello = Hello { node: NodeId(node), shard_count, ..Hello::default() };
-            assert_eq!((book.hears(&hello), book.hears(&hello)), (shard_count > 1, false));
+            assert_eq!(
+                (addresses.record_shards(&hello), addresses.record_shards(&hello)),
+                (shard_count > 1, false)
+            );
         }
     }
 
     #[test]
-    fn the_newest_statement_wins_and_seeds_and_leads_are_only_tried() {
-        let (mut book, two) = (book(), NodeId(2));
-        assert!(book.adopt(&stated(2, 7, 5, 50)) && book.adopt(&stated(2, 7, 6, 40)));
-        assert!(!book.adopt(&stated(2, 7, 5, 50)) && !book.adopt(&stated(2, 7, 6, 40)));
-        assert!((60..65).all(|port| book.lead(two, &at(port))) && !book.lead(two, &at(2)));
-        assert_eq!(book.candidates(two), [40, 2, 64, 63, 62].map(at));
-        assert_eq!([40, 2, 64].map(|port| book.vouches_for(two, &at(port))), [true, true, false]);
-        assert!(book.lead(NodeId(9), &at(9)) && !book.contains_key(&NodeId(9)));
-        assert_eq!(book.peers().collect::<Vec<_>>(), nodes(&[2, 3, 9]));
-        assert!(!book.adopt(&stated(1, 7, 9, 90)), "nobody else speaks for this node");
-    }
-
-    #[test]
-    fn the_register_ends_a_statement_and_an_old_register_does_not() {
-        let (mut book, four) = (book(), NodeId(4));
-        let (first, second) = (stated(4, 99, 8, 80), stated(4, 11, 1, 10));
-        assert!(book.adopt(&second) && book.follow(&admitted(std::slice::from_ref(&first))));
-        assert_eq!(book.get(&four), Some(&at(10)));
-        assert!(!book.is_replaced(four, second.incarnation, true));
-        assert!(book.adopt(&first) && book.follow(&admitted(&[first.clone(), second.clone()])));
-        assert_eq!((book.get(&four), book.admits(four, second.incarnation)), (Some(&at(10)), true));
-        assert!(book.is_replaced(four, first.incarnation, true) && !book.adopt(&first));
-    }
-
-    #[test]
-    fn a_node_s_number_rises_above_those_that_others_hold() {
-        let (mut book, own) = (book(), (Incarnation(7), false));
-        let number = |book: &AddressBook| book.statement(NodeId(1), own.0).unwrap().number;
+    fn newest_registration_wins_and_seeds_and_hints_are_only_candidates() {
+        let (mut addresses, two) = (address_book(), NodeId(2));
         assert!(
-            book.state(own, at(1), Site { zone: "".into(), ..Site::default() }, None)
-                && !book.state(own, at(1), Site { zone: "".into(), ..Site::default() }, None)
-                && book.state(own, at(1), Site { zone: "a".into(), ..Site::default() }, None)
+            addresses.accept_registration(&registration_of(2, 7, 5, 50))
+                && addresses.accept_registration(&registration_of(2, 7, 6, 40))
         );
-        assert!(!book.raise_statement_above(2) && book.raise_statement_above(5));
-        assert_eq!(number(&book), 6);
-        book.follow(&admitted(&[stated(1, 7, 20, 30)]));
-        assert_eq!((number(&book), book.get(&NodeId(1))), (21, Some(&at(1))));
-        assert!(book.raise_statement_above(u64::MAX));
-        assert_eq!(number(&book), 21 + Statement::STEP_MAX);
+        assert!(
+            !addresses.accept_registration(&registration_of(2, 7, 5, 50))
+                && !addresses.accept_registration(&registration_of(2, 7, 6, 40))
+        );
+        assert!(
+            (60..65).all(|port| addresses.add_hint(two, &address(port)))
+                && !addresses.add_hint(two, &address(2))
+        );
+        assert_eq!(addresses.candidates(two), [40, 2, 64, 63, 62].map(address));
+        assert_eq!(
+            [40, 2, 64].map(|port| addresses.is_trusted_address(two, &address(port))),
+            [true, true, false]
+        );
+        assert!(addresses.add_hint(NodeId(9), &address(9)) && !addresses.contains_key(&NodeId(9)));
+        assert_eq!(addresses.peers().collect::<Vec<_>>(), nodes(&[2, 3, 9]));
+        assert!(
+            !addresses.accept_registration(&registration_of(1, 7, 9, 90)),
+            "no other node can change this node's registration"
+        );
+    }
+
+    #[test]
+    fn registry_revokes_replaced_registration_unless_stale() {
+        let (mut addresses, four) = (address_book(), NodeId(4));
+        let (first, second) = (registration_of(4, 99, 8, 80), registration_of(4, 11, 1, 10));
+        assert!(
+            addresses.accept_registration(&second)
+                && addresses.update_from_map(&map_with_admitted(std::slice::from_ref(&first)))
+        );
+        assert_eq!(addresses.get(&four), Some(&address(10)));
+        assert!(!addresses.is_replaced(four, second.incarnation, true));
+        assert!(
+            addresses.accept_registration(&first)
+                && addresses.update_from_map(&map_with_admitted(&[first.clone(), second.clone()]))
+        );
+        assert_eq!(
+            (addresses.get(&four), addresses.admits(four, second.incarnation)),
+            (Some(&address(10)), true)
+        );
+        assert!(
+            addresses.is_replaced(four, first.incarnation, true) && !addresses.accept_registration(&first)
+        );
+    }
+
+    #[test]
+    fn local_version_rises_above_versions_stored_by_peers() {
+        let (mut addresses, directory) = (address_book(), (Incarnation(7), false));
+        let version =
+            |addresses: &AddressBook| addresses.registration(NodeId(1), directory.0).unwrap().version;
+        assert!(
+            addresses.set_local_registration(
+                directory,
+                address(1),
+                Topology { zone: "".into(), ..Topology::default() },
+                None
+            ) && !addresses.set_local_registration(
+                directory,
+                address(1),
+                Topology { zone: "".into(), ..Topology::default() },
+                None
+            ) && addresses.set_local_registration(
+                directory,
+                address(1),
+                Topology { zone: "a".into(), ..Topology::default() },
+                None
+            )
+        );
+        assert!(!addresses.raise_local_version_above(2) && addresses.raise_local_version_above(5));
+        assert_eq!(version(&addresses), 6);
+        addresses.update_from_map(&map_with_admitted(&[registration_of(1, 7, 20, 30)]));
+        assert_eq!((version(&addresses), addresses.get(&NodeId(1))), (21, Some(&address(1))));
+        assert!(addresses.raise_local_version_above(u64::MAX));
+        assert_eq!(version(&addresses), 21 + Registration::VERSION_STEP_MAX);
     }
 }

@@ -1,10 +1,12 @@
-//! A file that gets its name only when it is whole and durable.
+//! Atomic creation or replacement of a file: the file gets its final name only when it is complete and durable.
 //!
-//! The file is written under a temporary name, synced, and optionally read back. Then it is renamed, and its directory is
-//! synced. After a crash, the name has the old content or the new one. After [`FileStep::Done`] it has the new one.
+//! The file is written under a temporary name, fsynced, and optionally read back. Then it is renamed, and its directory
+//! is fsynced. After a crash, the final name refers to either the old content or the new content. After
+//! [`FileStep::Done`] it refers to the new content.
 //!
-//! The owner runs the operations, one at a time and at its own pace, and writes and verifies the content. After an error it
-//! must only close or discard the file: a failed sync is never repeated.
+//! This is a state machine that does no I/O itself. The owner runs the operations, one at a time and at its own pace,
+//! and writes and verifies the content. After an error the owner may only close or discard the file, because a failed
+//! fsync must never be retried.
 
 use std::path::{Path, PathBuf};
 use tidelog_io::{FileId, IoError, IoErrorKind, Op, OpenMode, Output};
@@ -15,12 +17,12 @@ pub(crate) struct AtomicFile {
     path: PathBuf,
     temporary: PathBuf,
     file: Option<FileId>,
-    /// The length of a file that is to be read back.
+    /// The expected length in bytes, if the file is to be read back.
     read_back_bytes: Option<u64>,
     stage: FileStage,
 }
 
-/// The next action of the owner.
+/// The next action that the owner must take.
 pub(crate) enum FileStep {
     /// Run the operation, and pass its result to [`AtomicFile::complete`].
     Run(Op),
@@ -32,7 +34,7 @@ pub(crate) enum FileStep {
     Done,
 }
 
-/// The state in which the owner's writes have left the content.
+/// Whether the owner's writes still need an fsync.
 pub(crate) enum ContentState {
     Unsynced,
     /// Each write was an [`Op::WriteDurable`].
@@ -41,29 +43,29 @@ pub(crate) enum ContentState {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FileStage {
-    /// Removes the temporary file, which a killed process may have left.
-    Clear,
+    /// Removes the temporary file, which a killed process may have left behind.
+    RemoveStale,
     Open(OpenMode),
     Write,
     Sync,
     Close,
     Reopen,
     ReadBack,
-    CloseAgain,
+    CloseAfterReadBack,
     Rename,
     SyncDir,
     Done,
 }
 
 impl AtomicFile {
-    /// Begins a file whose temporary name ends in `.tmp`.
+    /// Starts a file whose temporary name ends in `.tmp`.
     pub(crate) fn new(path: PathBuf) -> AtomicFile {
         AtomicFile::with_temporary(path.with_added_extension("tmp"), path)
     }
 
-    /// Begins a file with another temporary name in the same directory.
+    /// Starts a file with a custom temporary name, which must be in the same directory.
     pub(crate) fn with_temporary(temporary: PathBuf, path: PathBuf) -> AtomicFile {
-        AtomicFile { path, temporary, file: None, read_back_bytes: None, stage: FileStage::Clear }
+        AtomicFile { path, temporary, file: None, read_back_bytes: None, stage: FileStage::RemoveStale }
     }
 
     /// Continues the temporary file of an earlier attempt.
@@ -72,13 +74,13 @@ impl AtomicFile {
     }
 
     pub(crate) fn step(&self) -> FileStep {
-        let file = || self.file.expect("a file that was given up is not continued");
+        let file = || self.file.expect("an abandoned file must not be continued");
         FileStep::Run(match self.stage {
-            FileStage::Clear => Op::Remove { path: self.temporary.clone() },
+            FileStage::RemoveStale => Op::Remove { path: self.temporary.clone() },
             FileStage::Open(mode) => Op::Open { path: self.temporary.clone(), mode },
             FileStage::Write => return FileStep::Write(file()),
             FileStage::Sync => Op::Sync { file: file() },
-            FileStage::Close | FileStage::CloseAgain => Op::CloseFile { file: file() },
+            FileStage::Close | FileStage::CloseAfterReadBack => Op::CloseFile { file: file() },
             FileStage::Reopen => Op::Open { path: self.temporary.clone(), mode: OpenMode::Read },
             FileStage::ReadBack => return FileStep::ReadBack(file()),
             FileStage::Rename => Op::Rename { from: self.temporary.clone(), to: self.path.clone() },
@@ -89,13 +91,14 @@ impl AtomicFile {
         })
     }
 
-    /// Handles the result of an operation, and hands it back. The owner's writes and reads change nothing.
+    /// Advances with the result of an operation, and returns that result. The results of the owner's own writes and
+    /// reads do not change the stage.
     pub(crate) fn complete(&mut self, result: Result<Output, IoError>) -> Result<Output, IoError> {
-        if matches!(self.stage, FileStage::Close | FileStage::CloseAgain) {
+        if matches!(self.stage, FileStage::Close | FileStage::CloseAfterReadBack) {
             self.file = None;
         }
         let output = match result {
-            Err(error) if self.stage == FileStage::Clear && error.kind == IoErrorKind::NotFound => {
+            Err(error) if self.stage == FileStage::RemoveStale && error.kind == IoErrorKind::NotFound => {
                 Output::Done
             }
             result => result?,
@@ -112,21 +115,22 @@ impl AtomicFile {
             }
         }
         self.stage = match self.stage {
-            FileStage::Clear => FileStage::Open(OpenMode::Create),
+            FileStage::RemoveStale => FileStage::Open(OpenMode::Create),
             FileStage::Open(_) | FileStage::Write => FileStage::Write,
             FileStage::Sync => FileStage::Close,
             FileStage::Close if self.read_back_bytes.is_some() => FileStage::Reopen,
             FileStage::Reopen | FileStage::ReadBack => FileStage::ReadBack,
-            FileStage::Close | FileStage::CloseAgain => FileStage::Rename,
+            FileStage::Close | FileStage::CloseAfterReadBack => FileStage::Rename,
             FileStage::Rename => FileStage::SyncDir,
             FileStage::SyncDir | FileStage::Done => FileStage::Done,
         };
         Ok(output)
     }
 
-    /// Ends the writing, after the last write has succeeded. With a length, the file is read back before it gets its name.
+    /// Finishes writing, after the last write has succeeded. If `read_back_bytes` is given, the file is read back
+    /// before it is renamed.
     pub(crate) fn commit(&mut self, content: ContentState, read_back_bytes: Option<u64>) {
-        assert_eq!(self.stage, FileStage::Write, "only a file that is being written is committed");
+        assert_eq!(self.stage, FileStage::Write, "only a file that is being written can be committed");
         self.read_back_bytes = read_back_bytes;
         self.stage = match content {
             ContentState::Unsynced => FileStage::Sync,
@@ -134,18 +138,18 @@ impl AtomicFile {
         };
     }
 
-    /// Ends the reading back.
+    /// Records that the content was read back and verified.
     pub(crate) fn verified(&mut self) {
-        assert_eq!(self.stage, FileStage::ReadBack, "only a file that is read back is verified");
-        self.stage = FileStage::CloseAgain;
+        assert_eq!(self.stage, FileStage::ReadBack, "only a file that is being read back can be verified");
+        self.stage = FileStage::CloseAfterReadBack;
     }
 
-    /// Gives the attempt up. Returns the operation that closes the temporary file, if it is open.
+    /// Abandons the attempt. Returns the operation that closes the temporary file, if it is open.
     pub(crate) fn close(&mut self) -> Option<Op> {
         self.file.take().map(|file| Op::CloseFile { file })
     }
 
-    /// Gives the attempt up. Returns the operations that close and remove the temporary file.
+    /// Abandons the attempt. Returns the operations that close and remove the temporary file.
     pub(crate) fn discard(&mut self) -> impl Iterator<Item = Op> + use<> {
         self.close().into_iter().chain([Op::Remove { path: self.temporary.clone() }])
     }
@@ -155,7 +159,8 @@ impl AtomicFile {
 mod tests {
     use super::*;
 
-    /// Returns the operations of an attempt on a file of 8 bytes. The one that is called `failing` fails.
+    /// Returns the names of the operations of an attempt on an 8-byte file, in which the operation named `failing`
+    /// fails.
     fn trace(mut file: AtomicFile, read_back_bytes: Option<u64>, failing: &str) -> String {
         let name = |op: &Op| format!("{op:?}").split(' ').next().unwrap().to_owned();
         let mut names = Vec::new();
@@ -182,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_whole_and_durable_file_is_renamed() {
+    fn only_complete_and_durable_file_is_renamed() {
         let new = || AtomicFile::new("/data/a".into());
         assert_eq!(trace(new(), None, "Remove"), "Remove Open Sync CloseFile Rename SyncDir");
         assert_eq!(trace(new().resumed(), Some(8), ""), "Open Sync CloseFile Open CloseFile Rename SyncDir");

@@ -1,47 +1,49 @@
 //! Bootstrap: how the initial members become a cluster, and which nodes may connect to each other afterwards.
 //!
-//! A data directory gets a random incarnation when it is created. The initial member with the lowest id bootstraps the
-//! cluster when it is connected to every other initial member, and the current process of each reports that it is not
-//! bootstrapped. It draws the cluster's id, and writes the id and every initial member's incarnation to its own
-//! directory. Only when this is durable does it tell the others. An initial member that is not bootstrapped and finds
-//! its own incarnation in the list writes the list to its own directory as well.
+//! A data directory gets a random id, its incarnation, when it is created, and nodes describe themselves in a handshake
+//! message, the hello. The initial member with the lowest id bootstraps the cluster once it is connected to every other
+//! initial member and the current process of each reports that it is not bootstrapped. It generates a random cluster
+//! id, and writes that id and every initial member's incarnation to its own directory. It announces this list to the
+//! others only once it is durable. An initial member that is not bootstrapped and finds its own incarnation in the list
+//! writes the list to its own directory as well.
 //!
-//! Anyone who reaches the port can claim the id of an initial member. So both steps count only hellos that came over a
-//! connection that this node made itself, to the configured address of that member.
+//! Anyone who can reach the port can claim the id of an initial member. So both steps count only hellos received over
+//! an outbound connection to the configured address of that member.
 //!
 //! A node that joins a running cluster takes no part in this. It waits until the consistent core has admitted its data
-//! directory. The nodes that know of the admission say so in their hellos. The joining node adopts the cluster from one
-//! of them, over a connection that it made itself.
+//! directory. The nodes that know of the admission say so in their hellos, and the joining node takes the cluster id
+//! and member list from one of them, over an outbound connection.
 //!
-//! Only a bootstrapped node runs replicas. So no vote is given before the identities are durable, a node that is not
+//! Only a bootstrapped node runs replicas. So no vote is cast before the identities are durable, a node that is not
 //! bootstrapped never campaigns against the others, and a node with a wiped directory is recognised by its new
 //! incarnation.
 
-use crate::model::address_book::{AddressBook, DirectoryStatement, Statement};
-use crate::model::openings::{Contradiction, WalOpening};
-use tidelog_metadata::channels_of_a_shard;
+use crate::model::address_book::{AddressBook, DirectoryRegistration, Registration};
+use crate::model::wal_epochs::{Contradiction, WalEpoch};
+use tidelog_metadata::channels_per_shard;
 use tidelog_types::limits::{CHANNELS_MAX, NODES_MAX};
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 
-/// One voter of the cluster, as fixed at bootstrap.
+/// An initial member of the cluster, as fixed at bootstrap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Member {
-    /// Configured id.
+    /// The node's configured id.
     pub node: NodeId,
-    /// Random name of its data directory.
+    /// The random id of the node's data directory.
     pub incarnation: Incarnation,
 }
 
 /// The cluster's id and initial members, as fixed at bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct BootstrapRecord {
-    /// Random name of the cluster.
+    /// The cluster's random id.
     pub cluster: ClusterId,
     /// All initial members, ordered by node id.
     pub members: Vec<Member>,
 }
 
-/// A node's description of itself, sent at the start of every peer connection and again after its bootstrap.
+/// The handshake message in which a node describes itself, sent at the start of every peer connection and again after
+/// its bootstrap.
 ///
 /// The handshake compares only the values that must agree permanently. Others, such as `heartbeat_ms`, are exchanged
 /// here and checked where they matter.
@@ -53,47 +55,47 @@ pub struct Hello {
     pub node: NodeId,
     /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
-    /// A random value for each process start and each peer. It identifies a restart, and keeps a peer from
+    /// A random value that differs for each process start and each peer. It reveals a restart, and prevents a peer from
     /// impersonating this process to another node.
-    pub process: u64,
+    pub process_nonce: u64,
     /// The sending shard.
     pub shard: u32,
     /// The node's number of shards.
     pub shard_count: u32,
-    /// The ports of the shards. Empty for a node with one shard, and until all of them listen.
+    /// The ports of the shards. Empty for a node with one shard, and until all shards are listening.
     pub ports: Vec<u16>,
     /// Version of the key hash ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
-    /// Largest payload: format limit.
+    /// The format's limit on the size of a payload, in bytes.
     pub payload_bytes_max: u32,
-    /// Highest [feature level](crate::internal::feature_level) that the node's program supports.
+    /// The highest [feature level](crate::internal::feature_level) that the node's binary supports.
     pub feature_level: u32,
-    /// The level that the node uses, or 0 if its program does not know feature levels.
+    /// The level that the node uses, or 0 if its binary predates feature levels.
     pub feature_level_used: u32,
     /// Heartbeat interval in milliseconds.
     pub heartbeat_ms: u32,
-    /// Whether the node is excluded, because its directory lacks what it once confirmed.
+    /// Whether the node is excluded from the cluster, because its directory is missing data that it once acknowledged.
     pub excluded: bool,
     /// Whether the directory was created to join an existing cluster. See
     /// [`crate::internal::identity::Identity::joined`].
     pub joined: bool,
-    /// The newest openings of the shard's WAL, in order.
-    pub openings: Vec<WalOpening>,
+    /// The most recent epochs of the shard's WAL, oldest first, from which peers detect a rolled-back directory.
+    pub epoch_history: Vec<WalEpoch>,
     /// Set once the node is bootstrapped.
     pub bootstrapped: Option<BootstrapRecord>,
-    /// The node's address and site, or `None` until it listens.
-    pub statement: Option<Statement>,
+    /// The node's address and topology, or `None` until it is listening.
+    pub registration: Option<Registration>,
 }
 
-/// Why a peer's hello is refused.
+/// The reason why a peer's hello is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum HelloRefused {
+pub enum HelloRejected {
     /// The cluster names differ.
     #[error(
         "node {node} belongs to the cluster {theirs:?}, and this node to {ours:?}: correct [cluster] name or the addresses in [cluster] nodes on one of them"
     )]
     ClusterName {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
         /// The peer's cluster name.
         theirs: String,
@@ -105,7 +107,7 @@ pub enum HelloRefused {
         "node {node} belongs to another cluster with the same name: it runs on the wrong data directory, or its address in [cluster] nodes is wrong"
     )]
     ClusterId {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
     },
     /// The node is not a member, or uses a member's id with another directory.
@@ -113,7 +115,7 @@ pub enum HelloRefused {
         "node {node} runs on another data directory than the one that joined the cluster. It is refused, because a wiped or foreign directory must not vote. Start it on its own directory. If that is lost, start it with `tidelog serve --join` on an empty one, and give `tidelog member replace {node}`"
     )]
     Incarnation {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
     },
     /// Another directory has replaced the node's directory.
@@ -121,54 +123,55 @@ pub enum HelloRefused {
         "the data directory of node {node} was replaced: another one has taken its place in the cluster, and this one takes no part any more. Stop the process that runs on it, and remove the directory"
     )]
     Replaced {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
     },
-    /// The node waits to be admitted, and the local register does not list it.
+    /// The node is waiting to be admitted, and the local node registry does not list it.
     #[error(
         "node {node} was started with --join, and the cluster has not admitted it yet, as far as this node knows: `tidelog member add` or `tidelog member replace` admits it"
     )]
     NotAdmitted {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
     },
-    /// The node has a valid certificate, but its data directory is not on the roster.
+    /// The node has a valid certificate, but its data directory is not on the peer allowlist.
     #[error(
         "node {node} has a valid certificate, but is no member as far as this node knows. If it was removed, `tidelog member add {node}` adds it again. If it has lost its file directory.key, restore that, or start it on an empty directory and give `tidelog member replace {node}`"
     )]
-    NoMember {
-        /// The refused node.
+    NotMember {
+        /// The rejected node.
         node: NodeId,
     },
-    /// The node should join a cluster, but waits for a bootstrap.
+    /// The node is meant to join a cluster, but was started without `--join` and is waiting for a bootstrap.
     #[error(
         "node {node} was started without --join, so it waits until a new cluster is bootstrapped. Stop it, empty its data directory, start it with `tidelog serve --join`, and give the command again"
     )]
     WithoutJoin {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
     },
     /// The node's directory was rolled back to an older state.
     #[error(
-        "the data directory of node {node} is an older state of itself: {why}. It is refused, because it may lack records that the node has confirmed. Restore the newest state, or empty the directory, start the node with `tidelog serve --join`, and give `tidelog member replace {node}`"
+        "the data directory of node {node} is an older state of itself: {reason}. It is refused, because it may lack records that the node has confirmed. Restore the newest state, or empty the directory, start the node with `tidelog serve --join`, and give `tidelog member replace {node}`"
     )]
-    Older {
-        /// The refused node.
+    RolledBack {
+        /// The rejected node.
         node: NodeId,
         /// The evidence of the rollback.
-        why: Contradiction,
+        reason: Contradiction,
     },
-    /// The hello is late, or the directory was rolled back. Only the node knows whether that hello is its present one.
+    /// Either the hello was delayed, or the directory was rolled back. Only the node itself knows whether that hello is
+    /// its current one.
     #[error(
-        "a hello of node {node} is out of date: {why}. This is harmless if the hello was only delayed. Otherwise the log of node {node} says what to do"
+        "a hello of node {node} is out of date: {reason}. This is harmless if the hello was only delayed. Otherwise the log of node {node} says what to do"
     )]
     Outdated {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
-        /// The later opening that this node remembers.
-        why: Contradiction,
+        /// The later WAL epoch that this node remembers.
+        reason: Contradiction,
     },
-    /// The node is excluded, because its directory lacks what it once confirmed.
+    /// The node is excluded, because its directory is missing data that it once acknowledged.
     #[error(
         "node {node} takes no part in the cluster: its data directory was replaced, or lacks an entry that it had confirmed, for example because it is an older copy. The node's own log and `tidelog status` say which"
     )]
@@ -176,20 +179,20 @@ pub enum HelloRefused {
         /// The excluded node.
         node: NodeId,
     },
-    /// The peer's cluster was bootstrapped with other nodes than the configuration lists.
+    /// The peer's cluster was bootstrapped with different nodes than the configuration lists.
     #[error(
         "node {node} belongs to a cluster with other members than those in [cluster] nodes of this node: correct that list"
     )]
     Members {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
     },
-    /// Two initial members are on one host.
+    /// Two initial members are on the same host.
     #[error(
         "node {node} is on the host {host}, as this node is, and both are in [cluster] nodes. List one node of each host there. Empty the data directories of the others, and let them join with `tidelog init --join`"
     )]
     SharedHost {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
         /// The name of the host.
         host: String,
@@ -198,22 +201,22 @@ pub enum HelloRefused {
     #[error(
         "another process says that it is node {node}, as this node is: two nodes have the same [node] id. Correct one of them"
     )]
-    OwnId {
+    DuplicateId {
         /// The id.
         node: NodeId,
     },
     /// The node is not in the configuration.
     #[error("node {node} is not listed in [cluster] nodes of this node")]
     UnknownNode {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
     },
-    /// The node's program does not support the feature level that the cluster uses.
+    /// The node's binary does not support the feature level that the cluster uses.
     #[error(
         "the program of node {node} is too old: it speaks feature level {theirs}, and the cluster uses {ours} (`tidelog cluster raise`). Start the node with a newer version"
     )]
     TooOld {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
         /// The highest level that the node supports.
         theirs: u32,
@@ -222,13 +225,13 @@ pub enum HelloRefused {
     },
     /// A setting that must agree on all nodes differs.
     #[error(
-        "node {node} has {what} = {theirs}, and this node has {ours}. All nodes must have the value with which the cluster was created"
+        "node {node} has {setting} = {theirs}, and this node has {ours}. All nodes must have the value with which the cluster was created"
     )]
     Mismatch {
-        /// The refused node.
+        /// The rejected node.
         node: NodeId,
         /// The name of the setting.
-        what: &'static str,
+        setting: &'static str,
         /// The peer's value.
         theirs: u64,
         /// This node's value.
@@ -238,7 +241,7 @@ pub enum HelloRefused {
 
 /// The result of accepting a peer's hello.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum HelloVerdict {
+pub enum HelloOutcome {
     /// Both nodes are bootstrapped and know each other. The channel may carry messages.
     Established,
     /// One of the nodes is not bootstrapped yet. The connection stays open but carries nothing else.
@@ -246,7 +249,7 @@ pub enum HelloVerdict {
 }
 
 impl BootstrapRecord {
-    /// The most initial members that a hello or an identity has. The configuration allows fewer.
+    /// The maximum number of initial members in a hello or an identity. The configuration allows fewer.
     pub const MEMBERS_MAX: usize = 100;
 
     /// Whether a decoded value is within its bounds.
@@ -254,86 +257,86 @@ impl BootstrapRecord {
         self.cluster.get() != 0 && (1..=BootstrapRecord::MEMBERS_MAX).contains(&self.members.len())
     }
 
-    /// The member that is `node`.
+    /// Returns the initial member with this id.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|m| m.node == node)
     }
 }
 
 /// Checks that two nodes can belong to one cluster, regardless of their data directories.
-fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
+fn check_compatible(local: &Hello, peer: &Hello) -> Result<(), HelloRejected> {
     let node = peer.node;
-    if peer.cluster_name != own.cluster_name {
-        let (theirs, ours) = (peer.cluster_name.clone(), own.cluster_name.clone());
-        return Err(HelloRefused::ClusterName { node, theirs, ours });
+    if peer.cluster_name != local.cluster_name {
+        let (theirs, ours) = (peer.cluster_name.clone(), local.cluster_name.clone());
+        return Err(HelloRejected::ClusterName { node, theirs, ours });
     }
-    if node == own.node {
-        return Err(HelloRefused::OwnId { node });
+    if node == local.node {
+        return Err(HelloRejected::DuplicateId { node });
     }
-    for (what, theirs, ours) in [
-        ("version of the key hash", u64::from(peer.key_hash), u64::from(own.key_hash)),
-        ("payload limit", u64::from(peer.payload_bytes_max), u64::from(own.payload_bytes_max)),
+    for (setting, theirs, ours) in [
+        ("version of the key hash", u64::from(peer.key_hash), u64::from(local.key_hash)),
+        ("payload limit", u64::from(peer.payload_bytes_max), u64::from(local.payload_bytes_max)),
     ] {
         if theirs != ours {
-            return Err(HelloRefused::Mismatch { node, what, theirs, ours });
+            return Err(HelloRejected::Mismatch { node, setting, theirs, ours });
         }
     }
-    for (node, speaks, uses) in [
-        (node, peer.feature_level, own.feature_level_used),
-        (own.node, own.feature_level, peer.feature_level_used),
+    for (node, supported, in_use) in [
+        (node, peer.feature_level, local.feature_level_used),
+        (local.node, local.feature_level, peer.feature_level_used),
     ] {
-        if speaks < uses {
-            return Err(HelloRefused::TooOld { node, theirs: speaks, ours: uses });
+        if supported < in_use {
+            return Err(HelloRejected::TooOld { node, theirs: supported, ours: in_use });
         }
     }
-    if let (Some(ours), Some(theirs)) = (&own.bootstrapped, &peer.bootstrapped)
+    if let (Some(ours), Some(theirs)) = (&local.bootstrapped, &peer.bootstrapped)
         && ours.cluster != theirs.cluster
     {
-        return Err(HelloRefused::ClusterId { node });
+        return Err(HelloRejected::ClusterId { node });
     }
-    for (node, excluded) in [(own.node, own.excluded), (node, peer.excluded)] {
+    for (node, excluded) in [(local.node, local.excluded), (node, peer.excluded)] {
         if excluded {
-            return Err(HelloRefused::Excluded { node });
+            return Err(HelloRejected::Excluded { node });
         }
     }
     Ok(())
 }
 
 impl Hello {
-    /// The host that the node states, or nothing.
+    /// The host that the node has registered, or an empty string.
     pub(crate) fn host(&self) -> &str {
-        self.statement.as_ref().map_or("", |statement| &statement.site.host)
+        self.registration.as_ref().map_or("", |registration| &registration.topology.host)
     }
 
-    /// Returns the node's statement, with the data directory that makes it.
-    pub fn stated(&self) -> Option<DirectoryStatement> {
+    /// Returns the node's registration together with the data directory that makes it.
+    pub fn directory_registration(&self) -> Option<DirectoryRegistration> {
         let Hello { node, incarnation, joined, .. } = *self;
-        Some(DirectoryStatement { node, incarnation, joined, statement: self.statement.clone()? })
+        Some(DirectoryRegistration { node, incarnation, joined, registration: self.registration.clone()? })
     }
 
-    /// Returns the reduced hello that nodes exchange when one only asks for the other's identity.
+    /// Returns the reduced hello that nodes exchange when one of them only requests the other's identity.
     ///
-    /// An operator names the address at which a new node waits, and anyone who reaches the port can do the same. So an
-    /// introduction names neither the cluster's id nor a member's data directory: both would let a stranger impersonate
-    /// a node. Only a node that waits to be admitted names its directory.
+    /// An operator names the address at which a new node is waiting, and anyone who can reach the port can do the same.
+    /// So an introduction reveals neither the cluster's id nor a member's data directory, because either would let an
+    /// unauthenticated client impersonate a node. Only a node that is waiting to be admitted reveals its directory.
     pub fn introduction(&self) -> Hello {
-        let waits = self.joined && self.bootstrapped.is_none();
-        let named = waits || self.bootstrapped.is_some();
+        let awaits_admission = self.joined && self.bootstrapped.is_none();
+        let reveals_cluster_name = awaits_admission || self.bootstrapped.is_some();
         Hello {
-            cluster_name: if named { self.cluster_name.clone() } else { String::new() },
-            incarnation: if waits { self.incarnation } else { Incarnation(0) },
-            process: 0,
-            joined: waits,
-            openings: Vec::new(),
+            cluster_name: if reveals_cluster_name { self.cluster_name.clone() } else { String::new() },
+            incarnation: if awaits_admission { self.incarnation } else { Incarnation(0) },
+            process_nonce: 0,
+            joined: awaits_admission,
+            epoch_history: Vec::new(),
             bootstrapped: None,
             ..self.clone()
         }
     }
 }
 
-/// The reason why a cluster cannot have nodes with these numbers of shards, if there is one.
-pub(crate) fn excess(shards: &[u32]) -> Option<String> {
-    let channels = channels_of_a_shard(shards) as usize;
+/// Returns a message if a cluster whose nodes have these shard counts would exceed the limit on nodes or on channels.
+pub(crate) fn size_limit_error(shards: &[u32]) -> Option<String> {
+    let channels = channels_per_shard(shards) as usize;
     match shards.len() > NODES_MAX {
         true => Some(format!("a cluster has at most {NODES_MAX} nodes. Stripe several drives under one node")),
         false => (channels > CHANNELS_MAX).then(|| {
@@ -344,23 +347,25 @@ pub(crate) fn excess(shards: &[u32]) -> Option<String> {
     }
 }
 
-/// The reason why a node with `shards` must not bootstrap a cluster with the `others`, if there is one.
-pub(crate) fn wrong_layout<'a>(
+/// Returns the reason, if any, why a node with `shards` shards must not bootstrap a cluster with the `others`.
+pub(crate) fn layout_error<'a>(
     shards: u32,
     others: impl Iterator<Item = &'a Hello> + Clone,
 ) -> Option<String> {
-    // The core's first voters would fail together.
-    let named = others.clone().filter(|hello| !hello.host().is_empty());
-    let mates = named.clone().find_map(|one| {
-        let other = named.clone().find(|other| other.node > one.node && other.host() == one.host())?;
+    // If two initial members shared a host, the core's first voters would fail together.
+    let with_host = others.clone().filter(|hello| !hello.host().is_empty());
+    let shared_host_error = with_host.clone().find_map(|first| {
+        let other =
+            with_host.clone().find(|other| other.node > first.node && other.host() == first.host())?;
         Some(format!(
             "the initial members {} and {} are on the host {}. List one node of each host in [cluster] nodes",
-            one.node,
+            first.node,
             other.node,
-            one.host()
+            first.host()
         ))
     });
-    mates.or_else(|| excess(&Vec::from_iter(others.map(|hello| hello.shard_count).chain([shards]))))
+    shared_host_error
+        .or_else(|| size_limit_error(&Vec::from_iter(others.map(|hello| hello.shard_count).chain([shards]))))
 }
 
 /// Checks the introduction of a node that an operator wants to admit. Returns its data directory, or `None` if it
@@ -368,81 +373,86 @@ pub(crate) fn wrong_layout<'a>(
 ///
 /// # Errors
 /// The reason why the node cannot be admitted.
-pub fn judge_joined_node(own: &Hello, peer: &Hello) -> Result<Option<Incarnation>, HelloRefused> {
+pub fn validate_introduction(local: &Hello, peer: &Hello) -> Result<Option<Incarnation>, HelloRejected> {
     if !peer.joined {
         // Only a node of a bootstrapped cluster sends the cluster name.
         return match peer.cluster_name.is_empty() {
-            true => Err(HelloRefused::WithoutJoin { node: peer.node }),
+            true => Err(HelloRejected::WithoutJoin { node: peer.node }),
             false => Ok(None),
         };
     }
-    agree(own, peer)?;
+    check_compatible(local, peer)?;
     Ok(Some(peer.incarnation))
 }
 
-/// Checks a peer's hello against this node's own and against the nodes that it knows.
+/// Validates a peer's hello against this node's own hello and against the nodes that it knows.
 ///
 /// An initial member's directory must be one that the cluster was bootstrapped with. A joined node that knows the
-/// cluster's id was admitted by a node of the cluster, so it is accepted even where its admission is not known yet.
-/// Otherwise a node that was down while its partitions moved to joined nodes would refuse all of them.
+/// cluster's id was admitted by a node of the cluster, so it is accepted even by nodes that do not know of its
+/// admission yet. Otherwise a node that was down while its partitions moved to joined nodes would reject all of them.
 ///
 /// # Errors
 /// The mismatch. The caller must send the reason to the peer and close the connection.
-pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<HelloVerdict, HelloRefused> {
-    agree(own, peer)?;
+pub fn validate_hello(
+    local: &Hello,
+    addresses: &AddressBook,
+    peer: &Hello,
+) -> Result<HelloOutcome, HelloRejected> {
+    check_compatible(local, peer)?;
     let node = peer.node;
-    let known = |bootstrapped: &BootstrapRecord, node: NodeId, incarnation: Incarnation| match bootstrapped
-        .member(node)
-    {
-        Some(m) if m.incarnation == incarnation => Ok(()),
-        _ => Err(HelloRefused::Incarnation { node }),
-    };
-    if let Some(bootstrapped) = &own.bootstrapped {
-        if peer.joined && peer.bootstrapped.is_none() && !book.admits(node, peer.incarnation) {
-            return Err(HelloRefused::NotAdmitted { node });
+    let check_member =
+        |bootstrapped: &BootstrapRecord, node: NodeId, incarnation: Incarnation| match bootstrapped
+            .member(node)
+        {
+            Some(m) if m.incarnation == incarnation => Ok(()),
+            _ => Err(HelloRejected::Incarnation { node }),
+        };
+    if let Some(bootstrapped) = &local.bootstrapped {
+        if peer.joined && peer.bootstrapped.is_none() && !addresses.admits(node, peer.incarnation) {
+            return Err(HelloRejected::NotAdmitted { node });
         }
         if !peer.joined {
             // A joined node's configuration file may not list all initial members.
-            if !own.joined && !book.contains_key(&node) {
-                return Err(HelloRefused::UnknownNode { node });
+            if !local.joined && !addresses.contains_key(&node) {
+                return Err(HelloRejected::UnknownNode { node });
             }
-            known(bootstrapped, node, peer.incarnation)?;
+            check_member(bootstrapped, node, peer.incarnation)?;
         }
-        if book.is_replaced(node, peer.incarnation, peer.joined) {
-            return Err(HelloRefused::Replaced { node });
+        if addresses.is_replaced(node, peer.incarnation, peer.joined) {
+            return Err(HelloRejected::Replaced { node });
         }
-    } else if peer.bootstrapped.is_none() && (own.joined || peer.joined) {
-        return Err(HelloRefused::NotAdmitted { node: if peer.joined { node } else { own.node } });
-    } else if !own.joined && !book.contains_key(&node) {
-        return Err(HelloRefused::UnknownNode { node });
+    } else if peer.bootstrapped.is_none() && (local.joined || peer.joined) {
+        return Err(HelloRejected::NotAdmitted { node: if peer.joined { node } else { local.node } });
+    } else if !local.joined && !addresses.contains_key(&node) {
+        return Err(HelloRejected::UnknownNode { node });
     }
-    if own.bootstrapped.is_none()
+    if local.bootstrapped.is_none()
         && peer.bootstrapped.is_none()
-        && !own.host().is_empty()
-        && own.host() == peer.host()
+        && !local.host().is_empty()
+        && local.host() == peer.host()
     {
-        return Err(HelloRefused::SharedHost { node, host: own.host().to_owned() });
+        return Err(HelloRejected::SharedHost { node, host: local.host().to_owned() });
     }
     if let Some(bootstrapped) = &peer.bootstrapped {
-        if !own.joined {
-            known(bootstrapped, own.node, own.incarnation)?;
+        if !local.joined {
+            check_member(bootstrapped, local.node, local.incarnation)?;
         }
-        // An initial member that is not bootstrapped will make this list durable. So the list must name exactly the
-        // configured members, and this very peer.
+        // An initial member that is not bootstrapped will persist this list. So the list must name exactly the
+        // configured members, including this peer's directory.
         if !peer.joined {
-            known(bootstrapped, node, peer.incarnation)?;
+            check_member(bootstrapped, node, peer.incarnation)?;
         }
-        if own.bootstrapped.is_none() && !own.joined {
-            known(bootstrapped, node, peer.incarnation)?;
-            if !bootstrapped.members.iter().map(|m| m.node).eq(book.iter().map(|(node, _)| node)) {
-                return Err(HelloRefused::Members { node });
+        if local.bootstrapped.is_none() && !local.joined {
+            check_member(bootstrapped, node, peer.incarnation)?;
+            if !bootstrapped.members.iter().map(|m| m.node).eq(addresses.iter().map(|(node, _)| node)) {
+                return Err(HelloRejected::Members { node });
             }
         }
     }
-    Ok(if own.bootstrapped.is_some() && peer.bootstrapped.is_some() {
-        HelloVerdict::Established
+    Ok(if local.bootstrapped.is_some() && peer.bootstrapped.is_some() {
+        HelloOutcome::Established
     } else {
-        HelloVerdict::Bootstrapping
+        HelloOutcome::Bootstrapping
     })
 }
 
@@ -463,7 +473,7 @@ mod tests {
             cluster_name: "c".into(),
             node: NodeId(node),
             incarnation: Incarnation(incarnation),
-            process: 1,
+            process_nonce: 1,
             shard_count: 1,
             key_hash: 1,
             payload_bytes_max: 1,
@@ -476,82 +486,113 @@ mod tests {
         }
     }
 
-    /// Returns the book of a cluster that has admitted these directories of a node, one after the other.
-    fn book(node: u64, incarnations: &[u64]) -> AddressBook {
+    /// Returns the address book of a cluster that has admitted these directories of a node, in order.
+    fn address_book(node: u64, incarnations: &[u64]) -> AddressBook {
         let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
         for incarnation in incarnations.iter().copied().map(Incarnation) {
-            let statement =
-                Statement { number: 1, address: address(node), site: Default::default(), key: None };
-            let stated = DirectoryStatement { node: NodeId(node), incarnation, joined: true, statement };
-            core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
+            let registration =
+                Registration { version: 1, address: address(node), topology: Default::default(), key: None };
+            let directory =
+                DirectoryRegistration { node: NodeId(node), incarnation, joined: true, registration };
+            core.apply(Position::ZERO, &Command::Admit { registration: directory, replaces }.encode());
             replaces = Some(incarnation);
         }
-        let mut book = AddressBook::new(NodeId(1), (1..=3).map(|node| (NodeId(node), address(node))));
-        book.follow(core.map());
-        book
+        let mut addresses = AddressBook::new(NodeId(1), (1..=3).map(|node| (NodeId(node), address(node))));
+        addresses.update_from_map(core.map());
+        addresses
     }
 
     #[test]
-    fn a_formed_node_hears_newcomers_that_were_admitted() {
-        let own = hello(1, 101, true);
-        let nobody = book(4, &[]);
-        let refused = |of: Result<HelloVerdict, HelloRefused>| of.unwrap_err();
-        let waits = hello(4, 44, false);
-        assert_eq!(refused(judge(&own, &nobody, &waits)), HelloRefused::NotAdmitted { node: NodeId(4) });
-        assert_eq!(judge(&own, &book(4, &[44]), &waits), Ok(HelloVerdict::Bootstrapping));
-        // The peer knows the cluster's id, so some node has admitted it.
-        assert_eq!(judge(&own, &nobody, &hello(4, 44, true)), Ok(HelloVerdict::Established));
-        let replaced = refused(judge(&own, &book(4, &[44, 45]), &hello(4, 44, true)));
-        assert_eq!(replaced, HelloRefused::Replaced { node: NodeId(4) });
-        let emptied = Hello { joined: false, ..hello(3, 33, false) };
-        assert_eq!(refused(judge(&own, &nobody, &emptied)), HelloRefused::Incarnation { node: NodeId(3) });
-    }
-
-    #[test]
-    fn both_sides_refuse_a_program_that_lacks_the_level_in_use() {
-        let raised = Hello { feature_level: 2, feature_level_used: 2, ..hello(1, 101, true) };
-        let (earlier, book) = (hello(2, 102, true), book(4, &[]));
-        let refused = Err(HelloRefused::TooOld { node: NodeId(2), theirs: 1, ours: 2 });
-        assert_eq!(judge(&raised, &book, &earlier), refused);
-        assert_eq!(judge(&earlier, &book, &raised), refused);
-    }
-
-    #[test]
-    fn a_founder_that_was_replaced_is_refused_in_its_first_directory() {
-        let (own, initial_member) = (hello(1, 101, true), hello(3, 103, true));
-        assert_eq!(judge(&own, &book(4, &[44]), &initial_member), Ok(HelloVerdict::Established));
-        let with_another = book(3, &[33]);
+    fn bootstrapped_node_accepts_admitted_joining_nodes() {
+        let local = hello(1, 101, true);
+        let none_admitted = address_book(4, &[]);
+        let rejected = |result: Result<HelloOutcome, HelloRejected>| result.unwrap_err();
+        let awaiting_admission = hello(4, 44, false);
         assert_eq!(
-            judge(&own, &with_another, &initial_member),
-            Err(HelloRefused::Replaced { node: NodeId(3) })
+            rejected(validate_hello(&local, &none_admitted, &awaiting_admission)),
+            HelloRejected::NotAdmitted { node: NodeId(4) }
         );
-        assert_eq!(judge(&own, &with_another, &hello(3, 33, true)), Ok(HelloVerdict::Established));
+        assert_eq!(
+            validate_hello(&local, &address_book(4, &[44]), &awaiting_admission),
+            Ok(HelloOutcome::Bootstrapping)
+        );
+        // The peer knows the cluster's id, so some node has admitted it.
+        assert_eq!(
+            validate_hello(&local, &none_admitted, &hello(4, 44, true)),
+            Ok(HelloOutcome::Established)
+        );
+        let replaced = rejected(validate_hello(&local, &address_book(4, &[44, 45]), &hello(4, 44, true)));
+        assert_eq!(replaced, HelloRejected::Replaced { node: NodeId(4) });
+        let wiped = Hello { joined: false, ..hello(3, 33, false) };
+        assert_eq!(
+            rejected(validate_hello(&local, &none_admitted, &wiped)),
+            HelloRejected::Incarnation { node: NodeId(3) }
+        );
     }
 
     #[test]
-    fn a_node_that_joins_takes_no_part_in_a_formation() {
-        let (initial_member, joins) = (hello(1, 101, false), hello(3, 33, false));
-        let nobody = book(4, &[]);
-        for (own, peer) in [(&initial_member, &joins), (&joins, &initial_member)] {
-            assert_eq!(judge(own, &nobody, peer), Err(HelloRefused::NotAdmitted { node: NodeId(3) }));
+    fn both_sides_reject_binary_below_feature_level_in_use() {
+        let upgraded = Hello { feature_level: 2, feature_level_used: 2, ..hello(1, 101, true) };
+        let (outdated, addresses) = (hello(2, 102, true), address_book(4, &[]));
+        let rejected = Err(HelloRejected::TooOld { node: NodeId(2), theirs: 1, ours: 2 });
+        assert_eq!(validate_hello(&upgraded, &addresses, &outdated), rejected);
+        assert_eq!(validate_hello(&outdated, &addresses, &upgraded), rejected);
+    }
+
+    #[test]
+    fn replaced_initial_member_is_rejected_on_original_directory() {
+        let (local, initial_member) = (hello(1, 101, true), hello(3, 103, true));
+        assert_eq!(
+            validate_hello(&local, &address_book(4, &[44]), &initial_member),
+            Ok(HelloOutcome::Established)
+        );
+        let with_replacement = address_book(3, &[33]);
+        assert_eq!(
+            validate_hello(&local, &with_replacement, &initial_member),
+            Err(HelloRejected::Replaced { node: NodeId(3) })
+        );
+        assert_eq!(
+            validate_hello(&local, &with_replacement, &hello(3, 33, true)),
+            Ok(HelloOutcome::Established)
+        );
+    }
+
+    #[test]
+    fn joining_node_takes_no_part_in_bootstrap() {
+        let (initial_member, joining) = (hello(1, 101, false), hello(3, 33, false));
+        let none_admitted = address_book(4, &[]);
+        for (local, peer) in [(&initial_member, &joining), (&joining, &initial_member)] {
+            assert_eq!(
+                validate_hello(local, &none_admitted, peer),
+                Err(HelloRejected::NotAdmitted { node: NodeId(3) })
+            );
         }
-        assert_eq!(judge(&joins, &nobody, &hello(7, 77, true)), Ok(HelloVerdict::Bootstrapping));
-        assert_eq!(judge(&initial_member, &nobody, &hello(2, 102, true)), Ok(HelloVerdict::Bootstrapping));
-        let stranger = HelloRefused::Incarnation { node: NodeId(2) };
-        assert_eq!(judge(&initial_member, &nobody, &hello(2, 22, true)), Err(stranger));
+        assert_eq!(
+            validate_hello(&joining, &none_admitted, &hello(7, 77, true)),
+            Ok(HelloOutcome::Bootstrapping)
+        );
+        assert_eq!(
+            validate_hello(&initial_member, &none_admitted, &hello(2, 102, true)),
+            Ok(HelloOutcome::Bootstrapping)
+        );
+        let unknown_directory = HelloRejected::Incarnation { node: NodeId(2) };
+        assert_eq!(
+            validate_hello(&initial_member, &none_admitted, &hello(2, 22, true)),
+            Err(unknown_directory)
+        );
     }
 
     #[test]
-    fn a_cluster_has_bounds_for_its_nodes_and_for_the_channels_of_a_shard() {
-        assert_eq!((channels_of_a_shard(&[8; 96]), excess(&[64; NODES_MAX])), (95, None));
-        assert!(excess(&[1; NODES_MAX + 1]).unwrap().contains("at most 120 nodes"));
-        assert!(excess(&[&[8; 65][..], &[7]].concat()).unwrap().contains("520 channels"));
+    fn cluster_limits_nodes_and_channels_per_shard() {
+        assert_eq!((channels_per_shard(&[8; 96]), size_limit_error(&[64; NODES_MAX])), (95, None));
+        assert!(size_limit_error(&[1; NODES_MAX + 1]).unwrap().contains("at most 120 nodes"));
+        assert!(size_limit_error(&[&[8; 65][..], &[7]].concat()).unwrap().contains("520 channels"));
     }
 
     #[test]
-    fn no_cluster_is_bootstrapped_whose_shards_would_lack_channels() {
+    fn bootstrap_is_rejected_if_shards_need_too_many_channels() {
         let others = vec![Hello { shard_count: 64, ..Hello::default() }; 9];
-        assert_eq!(wrong_layout(32, others.iter()), None);
-        assert!(wrong_layout(63, others.iter()).unwrap().contains("576 channels"));
+        assert_eq!(layout_error(32, others.iter()), None);
+        assert!(layout_error(63, others.iter()).unwrap().contains("576 channels"));
     }
 }

@@ -1,9 +1,9 @@
-//! The data directory of a node: its paths, its lock and its free space. The content of the files is not known here.
+//! The data directory of a node: its paths, its lock and its free space. This module does not interpret file contents.
 //!
 //! | Name | Content |
 //! |---|---|
 //! | `LOCK` | the lock of the process that uses the directory |
-//! | `identity`, `peers`, `time`, `addresses` | small files of shard 0. Those of shard 1 end in `-0001` |
+//! | `identity`, `peers`, `time`, `addresses` | metadata files of shard 0. The files of shard 1 end in `-0001` |
 //! | `shard-0000/` | the WAL of a shard |
 //! | `snap/<partition>/` | the snapshots of a partition |
 
@@ -12,15 +12,16 @@ use std::path::{Path, PathBuf};
 use tidelog_io::{DirectoryLock, Foreground, Io, IoErrorKind, LockError, Op};
 use tidelog_types::{PartitionId, ShardId};
 
-/// A file beside the WAL that is missing, unreadable or corrupt.
+/// A file outside the WAL that is missing, unreadable or corrupt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CorruptFile {
     /// The file.
     pub path: PathBuf,
-    /// The fault.
-    pub why: String,
-    /// Whether nothing else in the directory has its content. Otherwise the node does without it, and writes it again.
-    pub is_needed: bool,
+    /// A description of the problem.
+    pub reason: String,
+    /// Whether the file's content exists nowhere else in the directory. If it does exist elsewhere, the node starts
+    /// without the file and rewrites it.
+    pub is_required: bool,
 }
 
 /// A node's data directory, which need not exist.
@@ -28,7 +29,7 @@ pub struct CorruptFile {
 pub struct DataDir(PathBuf);
 
 impl DataDir {
-    /// Names the directory, and does not touch it.
+    /// Wraps the path without touching the file system.
     pub fn new(path: impl Into<PathBuf>) -> DataDir {
         DataDir(path.into())
     }
@@ -38,12 +39,12 @@ impl DataDir {
         &self.0
     }
 
-    /// The path of a shard's small file.
+    /// The path of one of a shard's metadata files.
     pub fn file(&self, stem: &str, shard: ShardId) -> PathBuf {
         self.0.join(DataDir::file_name(stem, shard))
     }
 
-    /// The name of a shard's small file.
+    /// The name of one of a shard's metadata files.
     pub(crate) fn file_name(stem: &str, shard: ShardId) -> String {
         match shard.get() {
             0 => stem.to_owned(),
@@ -66,7 +67,7 @@ impl DataDir {
         self.snapshot_root().join(partition.get().to_string())
     }
 
-    /// The operations that durably create [`Self::snapshots`], one after the other.
+    /// The operations that durably create [`Self::snapshots`], to be run in order.
     pub(crate) fn create_snapshots(&self, partition: PartitionId) -> [Op; 4] {
         [
             Op::CreateDir { path: self.snapshot_root() },
@@ -76,12 +77,12 @@ impl DataDir {
         ]
     }
 
-    /// The operation that makes the names in the directory durable.
+    /// The operation that fsyncs the directory, which makes its entries durable.
     pub(crate) fn sync(&self) -> Op {
         Op::SyncDir { path: self.0.clone() }
     }
 
-    /// The operation that asks for the free space.
+    /// The operation that queries the free space.
     pub(crate) fn free_space(&self) -> Op {
         Op::Space { path: self.0.clone() }
     }
@@ -89,18 +90,18 @@ impl DataDir {
     /// Durably creates the directory and its parents, if they are missing.
     pub(crate) fn create(&self, fg: &mut Foreground<'_>) -> Result<(), Error> {
         let mut missing = Vec::new();
-        let mut at = Some(self.path());
-        while let Some(path) = at.filter(|p| !p.as_os_str().is_empty()) {
+        let mut current = Some(self.path());
+        while let Some(path) = current.filter(|p| !p.as_os_str().is_empty()) {
             match fg.run(Op::List { path: path.to_owned() }) {
                 Err(e) if e.kind == IoErrorKind::NotFound => missing.push(path.to_owned()),
                 Err(e) => return Err(e.into()),
                 Ok(_) => {
-                    // A killed process may have created the directory without syncing its parent.
+                    // A killed process may have created the directory without an fsync of its parent.
                     sync_parent(fg, path)?;
                     break;
                 }
             }
-            at = path.parent();
+            current = path.parent();
         }
         for path in missing.into_iter().rev() {
             fg.run(Op::CreateDir { path: path.clone() })?;
@@ -112,34 +113,34 @@ impl DataDir {
     /// Creates the directory if it is missing, and locks it. No other operation may be in flight.
     pub(crate) fn lock(&self, io: &mut dyn Io) -> Result<DirectoryLock, Error> {
         self.create(&mut Foreground::new(io)).map_err(|error| self.unusable(&error))?;
-        tidelog_io::lock_directory(&self.0).map_err(|error| self.not_locked(error))
+        tidelog_io::lock_directory(&self.0).map_err(|error| self.lock_error(error))
     }
 
-    /// Checks that this user has the right to lock the directory.
+    /// Checks that this user has permission to lock the directory.
     pub(crate) fn check_lockable(&self) -> Result<(), Error> {
         tidelog_io::may_lock_directory(&self.0).map_err(|error| self.unusable(&error))
     }
 
     /// Checks that nobody holds the lock.
     pub(crate) fn check_unlocked(&self) -> Result<(), Error> {
-        tidelog_io::check_unlocked(&self.0).map_err(|error| self.not_locked(error))
+        tidelog_io::check_unlocked(&self.0).map_err(|error| self.lock_error(error))
     }
 
-    /// The error that refuses this directory.
-    pub(crate) fn refusal(&self, why: String) -> Error {
-        Error::Directory { path: self.0.clone(), why }
+    /// Builds the error that rejects this directory.
+    pub(crate) fn rejection(&self, reason: String) -> Error {
+        Error::Directory { path: self.0.clone(), reason }
     }
 
     /// The error for a directory that cannot be created or written to.
-    pub(crate) fn unusable(&self, why: &dyn std::fmt::Display) -> Error {
-        self.refusal(format!("{why}. Set [node] data_dir to a directory to which this user may write"))
+    pub(crate) fn unusable(&self, reason: &dyn std::fmt::Display) -> Error {
+        self.rejection(format!("{reason}. Set [node] data_dir to a directory to which this user may write"))
     }
 
-    fn not_locked(&self, error: LockError) -> Error {
+    fn lock_error(&self, error: LockError) -> Error {
         match error {
             LockError::Io(error) => self.unusable(&error),
             LockError::Held { holder, .. } => {
-                self.refusal(format!("it is {}", LockError::in_use_message(holder)))
+                self.rejection(format!("it is {}", LockError::in_use_message(holder)))
             }
         }
     }
@@ -160,7 +161,7 @@ mod tests {
     #[test]
     fn created_directories_survive_a_power_loss() {
         for world in (0..16).map(World::new) {
-            let (dir, mut io) = (DataDir::new("/data/a/b"), world.node(1));
+            let (dir, mut io) = (DataDir::new("/data/a/b"), world.boot(1));
             let mut fg = Foreground::new(&mut io);
             dir.create(&mut fg).unwrap();
             for op in dir.create_snapshots(PartitionId(7)) {
@@ -168,7 +169,7 @@ mod tests {
             }
             world.crash(1);
             drop(io);
-            Foreground::new(&mut world.node(1)).run(Op::List { path: "/data/a/b/snap/7".into() }).unwrap();
+            Foreground::new(&mut world.boot(1)).run(Op::List { path: "/data/a/b/snap/7".into() }).unwrap();
         }
     }
 }

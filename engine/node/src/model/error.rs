@@ -1,4 +1,5 @@
-//! The errors that keep a node from opening, or stop it. Each says what happened, where, and what to do.
+//! The errors that prevent a node from opening, or that stop it. Each message says what happened, where, and what to
+//! do.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,44 +11,44 @@ use tidelog_wal::OpenError;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Input or output failed.
+    /// An I/O operation failed.
     #[error(transparent)]
     Io(#[from] IoError),
     /// The data directory is not usable by this node.
-    #[error("data directory {}: {why}", .path.display())]
+    #[error("data directory {}: {reason}", .path.display())]
     Directory {
         /// The directory.
         path: PathBuf,
-        /// The fault, and advice.
-        why: String,
+        /// A description of the problem, with advice.
+        reason: String,
     },
-    /// The address cannot be listened on.
-    #[error("cannot listen on {address}: {why}")]
+    /// The node cannot listen on the address.
+    #[error("cannot listen on {address}: {reason}")]
     Listen {
         /// The address.
         address: String,
-        /// The fault, and advice.
-        why: String,
+        /// A description of the problem, with advice.
+        reason: String,
     },
     /// The WAL could not be recovered. The data is left unchanged.
-    #[error("{why}")]
+    #[error("{message}")]
     Recovery {
         /// The kind of failure.
         reason: RecoveryReason,
-        /// The fault, its place, and advice.
-        why: String,
+        /// A description of the problem and its location, with advice.
+        message: String,
     },
     /// The WAL failed repeatedly.
     #[error(
-        "the WAL failed three times within ten minutes, the node stops: {why}. Check the disk and the kernel's log; the data is left as it is"
+        "the WAL failed three times within ten minutes, the node stops: {reason}. Check the disk and the kernel's log; the data is left as it is"
     )]
     WalFailed {
         /// The last failure.
-        why: String,
+        reason: String,
     },
     /// A state machine returned a fatal error.
     #[error(
-        "the state machine of partition {partition} cannot go on at entry {index}: {why}. The entries stay in the log, and the next start gives them to the state machine again; requests under way are unknown"
+        "the state machine of partition {partition} cannot go on at entry {index}: {reason}. The entries stay in the log, and the next start gives them to the state machine again; requests under way are unknown"
     )]
     StateMachine {
         /// The partition.
@@ -55,18 +56,18 @@ pub enum Error {
         /// The first entry that is not applied.
         index: Index,
         /// The state machine's reason.
-        why: String,
+        reason: String,
     },
-    /// The node was stopped, but a call of a state machine did not return. The directory is free.
+    /// The node was stopped, but a call to a state machine did not return. The data directory has been unlocked.
     #[error(
         "the node has ended, but the call `{call}` of the state machine of partition {partition} did not return within {} s. Its thread still runs: end this process before the state is opened again", .waited.as_secs()
     )]
-    MachineHangs {
+    StateMachineHangs {
         /// The partition.
         partition: PartitionId,
         /// The name of the method, or `read` for a read of a snapshot.
         call: &'static str,
-        /// The time for which the node waited for the call after it had answered all requests.
+        /// How long the node waited for the call after it had responded to all requests.
         waited: Duration,
     },
     /// The node was stopped, but its disk did not finish a write. Acknowledged records are in the log.
@@ -78,18 +79,20 @@ pub enum Error {
         path: PathBuf,
         /// The number of operations still in flight.
         unfinished: usize,
-        /// The time for which the node waited for these operations after it had answered all requests.
+        /// How long the node waited for these operations after it had responded to all requests.
         waited: Duration,
     },
-    /// A panic on the node's thread: in a state machine, in a waker of the program, or a fault of the engine.
+    /// A panic on the node's thread, caused by a state machine, by one of the application's wakers, or by a bug in the
+    /// engine.
     #[error(
-        "the node's thread panicked: {what}. What was acknowledged is in the log; requests under way are unknown. Open the engine again"
+        "the node's thread panicked: {message}. What was acknowledged is in the log; requests under way are unknown. Open the engine again"
     )]
     Panicked {
         /// The panic message.
-        what: String,
+        message: String,
     },
-    /// A state machine or a waker tried to wait for the node's end. Both run on the node's own thread.
+    /// A state machine or a waker tried to wait for the node to stop. Both run on the node's own thread, so this would
+    /// deadlock.
     #[error(
         "the node's own thread cannot wait for the node's end: call close() or join() on another thread, or stop(), which does not wait"
     )]
@@ -97,8 +100,8 @@ pub enum Error {
     /// A child that was forked without exec tried to close its parent's node, or to wait for it.
     #[error("the node belongs to the parent of this forked process: open a node or a client after the fork")]
     Forked,
-    /// The program dropped a [`Shard`](crate::hosting::Shard) or an [`UnstartedShard`](crate::hosting::UnstartedShard) before its end.
-    /// Acknowledged records are in the log.
+    /// The application dropped a [`Shard`](crate::hosting::Shard) or an
+    /// [`UnstartedShard`](crate::hosting::UnstartedShard) before it had stopped. Acknowledged records are in the log.
     #[error(
         "shard {shard} was dropped before it had ended: call stop(), and turn every shard until it has ended"
     )]
@@ -106,18 +109,18 @@ pub enum Error {
         /// The shard's number.
         shard: u32,
     },
-    /// The configuration is wrong.
-    #[error("{why}")]
+    /// The configuration is invalid.
+    #[error("{reason}")]
     Config {
-        /// The fault, and advice.
-        why: String,
+        /// A description of the problem, with advice.
+        reason: String,
     },
-    /// The host does not allow something that the configuration needs: io_uring, direct I/O, a thread, or so
-    /// many file descriptors.
-    #[error("{why}")]
+    /// The host does not provide something that the configuration needs: io_uring, direct I/O, a thread, or enough file
+    /// descriptors.
+    #[error("{reason}")]
     Host {
-        /// The fault, and advice.
-        why: String,
+        /// A description of the problem, with advice.
+        reason: String,
     },
 }
 
@@ -127,15 +130,15 @@ pub enum Error {
 pub enum RecoveryReason {
     /// The disk failed, or has no space. The same directory may open later.
     Disk,
-    /// Records or files are damaged, and the node cannot tell which entries it held.
-    Damaged,
-    /// The directory lacks the newest state that the node had: the node must not vote with it.
+    /// Records or files are corrupt, and the node cannot determine which entries it held.
+    Corrupt,
+    /// The directory is missing the latest state that the node had, so the node must not vote with it.
     Outdated,
     /// The files belong to another node or data directory.
     Foreign,
-    /// A newer version of this program wrote the WAL.
+    /// A newer version of Tidelog wrote the WAL.
     NewerVersion,
-    /// A snapshot that replaces the beginning of the log is damaged, or contradicts the log.
+    /// A snapshot that replaces the beginning of the log is corrupt or contradicts the log.
     Snapshot,
     /// The state machine holds the state of another log, or needs entries that the log does not have.
     StateMachine,
@@ -149,27 +152,27 @@ impl From<&OpenError> for RecoveryReason {
             OpenError::Options { .. } => RecoveryReason::Settings,
             OpenError::Io(_) | OpenError::NoSpace { .. } => RecoveryReason::Disk,
             OpenError::Foreign { .. } => RecoveryReason::Foreign,
-            OpenError::Gone { .. } | OpenError::Older { .. } => RecoveryReason::Outdated,
-            OpenError::Newer { .. } => RecoveryReason::NewerVersion,
+            OpenError::WalMissing { .. } | OpenError::RolledBack { .. } => RecoveryReason::Outdated,
+            OpenError::NewerVersion { .. } => RecoveryReason::NewerVersion,
             OpenError::SegmentHeader { .. }
-            | OpenError::Missing { .. }
+            | OpenError::SegmentMissing { .. }
             | OpenError::Checkpoint { .. }
-            | OpenError::Damaged(_)
-            | OpenError::Lost { .. }
-            | OpenError::Refused { .. }
-            | OpenError::Inconsistent { .. } => RecoveryReason::Damaged,
+            | OpenError::Corrupt(_)
+            | OpenError::BatchesLost { .. }
+            | OpenError::Rejected { .. }
+            | OpenError::Inconsistent { .. } => RecoveryReason::Corrupt,
         }
     }
 }
 
 impl From<OpenError> for Error {
     fn from(error: OpenError) -> Error {
-        Error::Recovery { reason: RecoveryReason::from(&error), why: error.to_string() }
+        Error::Recovery { reason: RecoveryReason::from(&error), message: error.to_string() }
     }
 }
 
 impl Error {
-    pub(crate) fn recovery(reason: RecoveryReason, why: impl Into<String>) -> Error {
-        Error::Recovery { reason, why: why.into() }
+    pub(crate) fn recovery(reason: RecoveryReason, message: impl Into<String>) -> Error {
+        Error::Recovery { reason, message: message.into() }
     }
 }

@@ -1,33 +1,33 @@
 //! The identity of a data directory, and the page that stores it (`docs/formats/identity.md`).
 //!
-//! Any flipped bit of a page is noticed, and its content is never guessed. The file holds two copies of the
-//! page ([`IdentityFile`]).
+//! Decoding detects any flipped bit in a page, and never guesses its content. The file holds two copies of the page
+//! ([`IdentityFile`]).
 
 mod file;
 
-pub use file::{CopyDamage, FileError, IdentityCopy, IdentityFile, LoadedIdentity, file_name};
+pub use file::{CopyCorruption, FileError, IdentityCopy, IdentityFile, LoadedIdentity, file_name};
 
 use crate::model::bootstrap::BootstrapRecord;
-use crate::model::openings::{OPENINGS_MAX, WalOpening};
+use crate::model::wal_epochs::{EPOCH_HISTORY_MAX, WalEpoch};
 use tidelog_io::FileIdentity;
 use tidelog_types::envelope::{EnvelopeError, FileFormat};
 use tidelog_types::limits::{PAGE_BYTES, PAYLOAD_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
 
-/// The version of the whole data directory: it rises when any format in the directory changes.
+/// The format version of the entire data directory, which is incremented when any format in the directory changes.
 const VERSION: u32 = 9;
 const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGI", version: VERSION };
-/// Longest cluster name in bytes.
+/// The maximum length of a cluster name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// The identity and recorded state of a data directory. The order of the fields is the format.
+/// The identity and recorded state of a data directory. The order of the fields defines the on-disk format.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Identity {
     /// Name of the cluster.
     pub cluster_name: String,
     /// The node that owns the directory.
     pub node: NodeId,
-    /// The directory's random name, drawn when it was created.
+    /// The directory's random id, generated when it was created.
     pub incarnation: Incarnation,
     /// Number of shards, each with its own WAL. Fixed at creation.
     pub shard_count: u32,
@@ -35,21 +35,23 @@ pub struct Identity {
     pub key_hash: u32,
     /// Set once the cluster is bootstrapped.
     pub bootstrapped: Option<BootstrapRecord>,
-    /// The epoch that this shard's WAL began at the node's last start, or 0 if it was never opened. A WAL without that
-    /// epoch has been rolled back.
+    /// The epoch that this shard's WAL began at the node's last start, or 0 if the WAL was never opened. A WAL that
+    /// does not contain this epoch has been rolled back.
     pub wal_epoch: u32,
-    /// The newest recorded openings of the WAL, in order.
-    pub openings: Vec<WalOpening>,
-    /// The place where the file was written; a copy has another place. `None` until the file is stored.
-    pub place: Option<FileIdentity>,
-    /// Set when the directory is excluded, because it turned out to lack what it once confirmed.
+    /// The most recent recorded epochs of the WAL, oldest first.
+    pub epoch_history: Vec<WalEpoch>,
+    /// The inode and creation time of this file when it was written. They differ in a copy, which is how a copied or
+    /// restored directory is detected. `None` until the file is stored.
+    pub file_identity: Option<FileIdentity>,
+    /// Set when the directory is excluded from the cluster, because it turned out to be missing data that it once
+    /// acknowledged.
     pub excluded: Option<ExclusionReason>,
-    /// Whether the directory was created to join an existing cluster. It then takes no part in a bootstrap, and holds
-    /// none of a partition's initial replicas, whatever its node's id is.
+    /// Whether the directory was created to join an existing cluster. If so, it takes no part in a bootstrap and holds
+    /// none of a partition's initial replicas, regardless of its node id.
     pub joined: bool,
-    /// The eras that the next opening of this shard's WAL skips, up to 7. An adoption sets it, because the WAL may have
-    /// lost its end.
-    pub skip_eras: u8,
+    /// The number of recovery epochs (blocks of 65,536 generations) to skip when this shard's WAL is next opened, at
+    /// most 7. Adopting a moved directory sets this, because the WAL may have lost its tail.
+    pub skip_recovery_epochs: u8,
     /// The [feature level](crate::internal::feature_level) that the node uses.
     pub feature_level: u32,
 }
@@ -57,17 +59,17 @@ pub struct Identity {
 /// The reason why a directory is excluded from the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum ExclusionReason {
-    /// The directory lacks an entry that it had confirmed.
-    Lacks {
+    /// The directory is missing an entry that it had acknowledged.
+    MissingEntry {
         /// The partition.
         partition: PartitionId,
-        /// The entry.
+        /// The position of the missing entry.
         confirmed: Position,
     },
-    /// Another directory has taken its place in the cluster.
+    /// Another directory has replaced it in the cluster.
     Replaced,
-    /// Another node remembers a newer state of the directory.
-    Older {
+    /// Another node remembers a newer state of the directory, so the directory was rolled back.
+    RolledBack {
         /// The node that remembers the newer state.
         by: NodeId,
     },
@@ -77,7 +79,7 @@ impl ExclusionReason {
     /// Returns advice for the operator.
     pub(crate) fn advice(&self) -> &'static str {
         match self {
-            ExclusionReason::Lacks { .. } | ExclusionReason::Older { .. } => {
+            ExclusionReason::MissingEntry { .. } | ExclusionReason::RolledBack { .. } => {
                 "Restore the directory, or move it away, start the node with `tidelog serve --join`, and run `tidelog member replace`"
             }
             ExclusionReason::Replaced => "Stop it and remove the directory",
@@ -88,7 +90,7 @@ impl ExclusionReason {
 impl std::fmt::Display for ExclusionReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ExclusionReason::Lacks { partition, confirmed: Position { index, generation } } => write!(
+            ExclusionReason::MissingEntry { partition, confirmed: Position { index, generation } } => write!(
                 f,
                 "this data directory lacks entry {index} of generation {generation} of partition {partition}, which the node had confirmed: the directory was restored to an older state, or the disk lost writes that it had reported as durable"
             ),
@@ -96,7 +98,7 @@ impl std::fmt::Display for ExclusionReason {
                 f,
                 "this data directory was replaced: another one has taken its place in the cluster (`tidelog member replace`)"
             ),
-            ExclusionReason::Older { by } => write!(
+            ExclusionReason::RolledBack { by } => write!(
                 f,
                 "this data directory is an older state of itself, as node {by} remembers it: the directory or its disk was restored, or the disk lost writes that it had reported as durable"
             ),
@@ -104,7 +106,7 @@ impl std::fmt::Display for ExclusionReason {
     }
 }
 
-/// Why a page is not an identity.
+/// The reason why a page is not a valid identity.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The input does not have the size of a page.
@@ -127,15 +129,15 @@ pub enum IdentityError {
     /// The format version is unknown.
     #[error("it has version {0}, which this program does not know")]
     Version(u32),
-    /// A field out of its bounds.
+    /// A field is out of bounds.
     #[error("its {0} is out of bounds")]
     Field(&'static str),
 }
 
 impl IdentityError {
-    /// Whether the page differs from what was written. With the other errors, the page is intact but this program
+    /// Whether the page differs from what was written. With the other errors, the page is intact but this version
     /// cannot interpret it.
-    fn is_damage(&self) -> bool {
+    fn is_corruption(&self) -> bool {
         match self {
             IdentityError::Size(_)
             | IdentityError::Magic
@@ -147,12 +149,12 @@ impl IdentityError {
 }
 
 impl Identity {
-    /// The page to write.
+    /// Encodes the identity as a page.
     ///
     /// # Panics
-    /// If a field is out of its bounds: the configuration's check comes first.
+    /// If a field is out of bounds, which validation of the configuration rules out beforehand.
     pub fn encode(&self) -> [u8; PAGE_BYTES] {
-        assert_eq!(self.check_bounds(), Ok(()), "the page could not be read again");
+        assert_eq!(self.check_bounds(), Ok(()), "the page could not be decoded again");
         FORMAT.encode(&(PAYLOAD_BYTES_MAX, self)).try_into().expect("a bounded identity fits a page")
     }
 
@@ -184,13 +186,13 @@ impl Identity {
             self.bootstrapped.as_ref().is_none_or(BootstrapRecord::is_valid),
             "cluster id or member count",
         )?;
-        require(self.openings.len() <= OPENINGS_MAX, "number of openings")?;
-        require(self.skip_eras <= 7, "number of eras to skip")
+        require(self.epoch_history.len() <= EPOCH_HISTORY_MAX, "number of openings")?;
+        require(self.skip_recovery_epochs <= 7, "number of eras to skip")
     }
 }
 
-fn require(holds: bool, field: &'static str) -> Result<(), IdentityError> {
-    holds.then_some(()).ok_or(IdentityError::Field(field))
+fn require(condition: bool, field: &'static str) -> Result<(), IdentityError> {
+    condition.then_some(()).ok_or(IdentityError::Field(field))
 }
 
 #[cfg(test)]
@@ -213,14 +215,14 @@ pub(crate) mod tests {
                     .collect(),
             }),
             wal_epoch: 3,
-            openings: vec![
-                WalOpening { epoch: 2, name: 5, taken: 7 },
-                WalOpening { epoch: 3, name: 6, taken: 0 },
+            epoch_history: vec![
+                WalEpoch { epoch: 2, nonce: 5, recovered_batch: 7 },
+                WalEpoch { epoch: 3, nonce: 6, recovered_batch: 0 },
             ],
-            place: Some(FileIdentity { inode: 9, born_ns: Some(10) }),
+            file_identity: Some(FileIdentity { inode: 9, created_ns: Some(10) }),
             excluded: None,
             joined: false,
-            skip_eras: 0,
+            skip_recovery_epochs: 0,
             feature_level: 2,
         }
     }
@@ -228,61 +230,64 @@ pub(crate) mod tests {
     #[test]
     fn round_trip() {
         let confirmed = Position::new(Index(7), Generation(3));
-        let excluded = |why| Identity { excluded: Some(why), ..sample() };
+        let excluded = |reason| Identity { excluded: Some(reason), ..sample() };
         for identity in [
             sample(),
             Identity { bootstrapped: None, wal_epoch: 0, ..sample() },
-            Identity { place: Some(FileIdentity { inode: 9, born_ns: None }), ..sample() },
-            excluded(ExclusionReason::Lacks { partition: PartitionId(4), confirmed }),
+            Identity { file_identity: Some(FileIdentity { inode: 9, created_ns: None }), ..sample() },
+            excluded(ExclusionReason::MissingEntry { partition: PartitionId(4), confirmed }),
             excluded(ExclusionReason::Replaced),
-            excluded(ExclusionReason::Older { by: NodeId(9) }),
+            excluded(ExclusionReason::RolledBack { by: NodeId(9) }),
             Identity { joined: true, ..sample() },
-            Identity { skip_eras: 4, ..sample() },
+            Identity { skip_recovery_epochs: 4, ..sample() },
         ] {
             assert_eq!(Identity::decode(&identity.encode()), Ok(identity));
         }
     }
 
     #[test]
-    fn the_largest_identity_fits_a_page_and_a_larger_one_is_refused() {
-        let (long, short) = (u64::MAX, u32::MAX);
-        let (node, incarnation) = (NodeId(long), Incarnation(long));
+    fn largest_identity_fits_page_and_out_of_bounds_is_rejected() {
+        let (max_u64, max_u32) = (u64::MAX, u32::MAX);
+        let (node, incarnation) = (NodeId(max_u64), Incarnation(max_u64));
         let members = vec![Member { node, incarnation }; BootstrapRecord::MEMBERS_MAX];
-        let confirmed = Position::new(Index(long), Generation(long));
+        let confirmed = Position::new(Index(max_u64), Generation(max_u64));
         let largest = Identity {
             cluster_name: "n".repeat(NAME_BYTES_MAX),
             node,
             incarnation,
-            shard_count: short,
-            key_hash: short,
-            bootstrapped: Some(BootstrapRecord { cluster: ClusterId(long), members }),
-            wal_epoch: short,
-            openings: vec![WalOpening { epoch: short, name: long, taken: long }; OPENINGS_MAX],
-            place: Some(FileIdentity { inode: long, born_ns: Some(long) }),
-            excluded: Some(ExclusionReason::Lacks { partition: PartitionId(long), confirmed }),
+            shard_count: max_u32,
+            key_hash: max_u32,
+            bootstrapped: Some(BootstrapRecord { cluster: ClusterId(max_u64), members }),
+            wal_epoch: max_u32,
+            epoch_history: vec![
+                WalEpoch { epoch: max_u32, nonce: max_u64, recovered_batch: max_u64 };
+                EPOCH_HISTORY_MAX
+            ],
+            file_identity: Some(FileIdentity { inode: max_u64, created_ns: Some(max_u64) }),
+            excluded: Some(ExclusionReason::MissingEntry { partition: PartitionId(max_u64), confirmed }),
             joined: true,
-            skip_eras: 7,
-            feature_level: short,
+            skip_recovery_epochs: 7,
+            feature_level: max_u32,
         };
         assert_eq!(Identity::decode(&largest.encode()), Ok(largest.clone()));
-        let spoils: [fn(&mut Identity); 6] = [
+        let mutations: [fn(&mut Identity); 6] = [
             |it| it.cluster_name.push('n'),
-            |it| it.openings.extend_from_within(..1),
+            |it| it.epoch_history.extend_from_within(..1),
             |it| it.bootstrapped.as_mut().unwrap().members.extend_from_within(..1),
             |it| it.bootstrapped = None,
             |it| it.incarnation = Incarnation(0),
-            |it| it.skip_eras = 8,
+            |it| it.skip_recovery_epochs = 8,
         ];
-        for spoil in spoils {
+        for mutate in mutations {
             let mut bad = largest.clone();
-            spoil(&mut bad);
-            let read = Identity::decode(&FORMAT.encode(&(PAYLOAD_BYTES_MAX, bad)));
-            assert!(matches!(read, Err(IdentityError::Field(_))), "{read:?}");
+            mutate(&mut bad);
+            let decoded = Identity::decode(&FORMAT.encode(&(PAYLOAD_BYTES_MAX, bad)));
+            assert!(matches!(decoded, Err(IdentityError::Field(_))), "{decoded:?}");
         }
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_flipped_bit_is_detected() {
         let good = sample().encode();
         for bit in 0..good.len() * 8 {
             let mut bad = good;
@@ -292,7 +297,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn sizes_other_than_a_page_are_refused() {
+    fn sizes_other_than_a_page_are_rejected() {
         assert_eq!(Identity::decode(&[]), Err(IdentityError::Size(0)));
         assert_eq!(Identity::decode(&[0; 4095]), Err(IdentityError::Size(4095)));
         assert_eq!(Identity::decode(&[0; PAGE_BYTES]), Err(IdentityError::Magic));

@@ -1,7 +1,7 @@
 //! The types and traits that all other layers use: settings, errors, the identity of a node, its view of the cluster,
 //! and the interfaces to the network and to state machines.
 //!
-//! Nothing in here starts a thread or knows a shard.
+//! Nothing in this module starts a thread or depends on a shard.
 
 pub(crate) mod address_book;
 pub(crate) mod atomic_file;
@@ -10,14 +10,14 @@ pub(crate) mod data_dir;
 pub(crate) mod error;
 pub(crate) mod feature_level;
 pub(crate) mod identity;
-pub(crate) mod keep;
-pub(crate) mod openings;
 pub(crate) mod options;
 pub(crate) mod partition_name;
-pub(crate) mod roster;
+pub(crate) mod peer_allowlist;
+pub(crate) mod retention;
 pub(crate) mod router;
 pub(crate) mod snapshot_format;
 pub(crate) mod space;
 pub mod state_machine;
 pub(crate) mod transport;
 pub(crate) mod view;
+pub(crate) mod wal_epochs;

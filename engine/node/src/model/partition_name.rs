@@ -2,15 +2,15 @@
 
 use tidelog_types::{LogName, PartitionId};
 
-/// A partition, as a [`MachineFactory`](crate::embedded::MachineFactory) learns it.
+/// The description of a partition that is passed to a [`MachineFactory`](crate::embedded::MachineFactory).
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionName {
-    /// The partition's id, which is never used twice. A log that is deleted and created again has other ids, so a state
-    /// machine that keeps files should name them by this id.
+    /// The partition's id, which is never reused. A log that is deleted and created again gets new ids, so a state
+    /// machine that stores files should name them after this id.
     pub id: PartitionId,
     /// The name of its log.
     pub log: LogName,
-    /// Its number in the log, from 0.
+    /// The partition's number within the log, starting at 0.
     pub number: u32,
 }

@@ -1,11 +1,11 @@
-//! The router finds the shard of a node that holds a partition.
+//! Maps each partition to the shard that hosts it on a node.
 //!
-//! Each node decides this for itself: nodes may have different numbers of shards, and no map of the cluster
-//! names shards. A peer's hello says which shard sends it, and how many there are.
+//! Each node decides this for itself, because nodes may have different numbers of shards and the cluster's partition
+//! map does not name shards. A peer's hello says which shard sends it, and how many shards the peer has.
 
 use tidelog_types::{NodeId, PartitionId, ShardId};
 
-/// Returns the shard that holds a partition on a node with `shards` shards. Shard 0 holds the consistent core.
+/// Returns the shard that hosts a partition on a node with `shards` shards. Shard 0 hosts the consistent core.
 #[inline]
 pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
     if shards <= 1 || partition == PartitionId::CORE {
@@ -16,13 +16,13 @@ pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
 }
 
 /// Whether two shards can have a partition in common. Each is given with its node's shard count.
-pub fn share_partition(own: (ShardId, u32), other: (ShardId, u32)) -> bool {
-    // A number with both remainders exists if they agree modulo the greatest common divisor.
-    let (mut divisor, mut rest) = (own.1.max(1), other.1.max(1));
+pub fn share_partition(local: (ShardId, u32), other: (ShardId, u32)) -> bool {
+    // A partition id with both remainders exists if they agree modulo the greatest common divisor of the shard counts.
+    let (mut divisor, mut rest) = (local.1.max(1), other.1.max(1));
     while rest != 0 {
         (divisor, rest) = (rest, divisor % rest);
     }
-    own.0.get() % divisor == other.0.get() % divisor
+    local.0.get() % divisor == other.0.get() % divisor
 }
 
 /// A shard of a node: one end of a channel between two nodes.
@@ -37,8 +37,8 @@ pub struct PeerShard {
 }
 
 impl PeerShard {
-    /// Whether this shard holds the partition, if its node does.
-    pub fn holds(&self, partition: PartitionId) -> bool {
+    /// Whether the partition belongs to this shard, assuming that its node has a replica of it.
+    pub fn owns_partition(&self, partition: PartitionId) -> bool {
         self.shards <= 1 || owner(partition, self.shards) == self.shard
     }
 }
@@ -55,13 +55,13 @@ mod tests {
 
     #[test]
     fn shards_with_a_partition_in_common_are_found() {
-        for (own, other) in [(1, 1), (2, 4), (4, 2), (3, 5), (6, 4)] {
-            for (s, t) in (0..own).flat_map(|s| (0..other).map(move |t| (ShardId(s), ShardId(t)))) {
+        for (local, other) in [(1, 1), (2, 4), (4, 2), (3, 5), (6, 4)] {
+            for (s, t) in (0..local).flat_map(|s| (0..other).map(move |t| (ShardId(s), ShardId(t)))) {
                 let common = (0..100)
                     .map(PartitionId)
-                    .any(|partition| owner(partition, own) == s && owner(partition, other) == t);
-                let said = share_partition((s, own), (t, other));
-                assert_eq!(said, common, "{s} of {own}, {t} of {other}");
+                    .any(|partition| owner(partition, local) == s && owner(partition, other) == t);
+                let computed = share_partition((s, local), (t, other));
+                assert_eq!(computed, common, "{s} of {local}, {t} of {other}");
             }
         }
     }

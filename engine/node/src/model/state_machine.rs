@@ -1,19 +1,21 @@
-//! The interface of state machines: the part of an embedding program that follows a partition's log.
+//! The state machine interface: the part of an application that is built by applying a partition's log.
 //!
-//! A state machine gets the committed entries in order and in batches. It answers each entry with a result, which reaches
-//! the program that appended it. It must be a function of the entries: no clocks, no randomness, no unstable iteration
-//! order.
+//! A state machine receives the committed entries in order and in batches. It produces a result for each entry, which
+//! is returned to the application that appended the entry. It must be a deterministic function of the entries: no
+//! clocks, no randomness, no unstable iteration order.
 //!
-//! | | A state in memory | A state on disk |
+//! | | In-memory state | On-disk state |
 //! |---|---|---|
-//! | At a start | installs the newest snapshot | [opens](StateMachine::open), and names its last entry |
-//! | Before old entries are removed | gives a snapshot, which the node stores | [flushes](StateMachine::flush) |
-//! | For a replica that is too far behind | the node sends the stored snapshot | gives a snapshot, which the node sends as it reads it |
+//! | At startup | installs the latest snapshot | [opens](StateMachine::open), and reports its last applied entry |
+//! | Before old entries are removed | produces a snapshot, which the node stores | [flushes](StateMachine::flush) |
+//! | For a replica that is too far behind | the node sends the stored snapshot | produces a snapshot, which the node streams to the replica |
 //!
-//! A snapshot removes no record of a log that is kept until it is trimmed: trim it, or give it a retention.
+//! A snapshot does not remove any record from a log that is retained until it is trimmed. To free space, trim the log
+//! or give it a retention limit.
 //!
 //! # Examples
-//! A counter on disk. With a database, `apply` writes the position in the transaction that has the changes.
+//! A counter that is stored on disk. With a database, `apply` would write the position in the same transaction as the
+//! changes.
 //! ```
 //! use std::fs::{self, File};
 //! use std::io::{self, Cursor, Read};
@@ -69,16 +71,16 @@ use tidelog_types::{
     SessionRef, u32_at, u64_at,
 };
 
-/// The result of a call of a state machine.
+/// The result of a call to a state machine.
 pub type Result<T> = std::result::Result<T, MachineError>;
 
-/// The bytes of a state at one entry, in the state machine's own format. Later entries must not change them. The node
-/// reads them on an apply thread, so a read may block.
+/// The bytes of the state as of one entry, in the state machine's own format. Later entries must not change them. The
+/// node reads them on an apply thread, so a read may block.
 pub type Snapshot = Box<dyn Read + Send>;
 
 /// Deterministic state that is built from a partition's committed entries.
 ///
-/// The node makes one call at a time, on an apply thread. A call may block: it delays only its own partition.
+/// The node makes one call at a time, on an apply thread. A call may block, because it delays only its own partition.
 ///
 /// # Examples
 /// ```
@@ -116,88 +118,93 @@ pub type Snapshot = Box<dyn Read + Send>;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait StateMachine: Any + Send {
-    /// Opens the state, and says what it holds. This is the first call. A state in memory keeps the default.
+    /// Opens the state and reports what it contains. This is the first call. An in-memory state machine uses the
+    /// default implementation.
     ///
-    /// The node refuses a state of another cluster, partition or history, and ends with
+    /// If the state belongs to another cluster, partition or log history, the node rejects it and stops with
     /// [`RecoveryReason::StateMachine`](crate::embedded::RecoveryReason::StateMachine).
     ///
     /// # Errors
-    /// [`MachineError::Rebuild`] if the state is damaged. [`Self::install`] is then the next call.
+    /// [`MachineError::Rebuild`] if the state is corrupt. The next call is then [`Self::install`].
     fn open(&mut self) -> Result<Stored> {
         Ok(Stored::InMemory)
     }
 
     /// Applies the next entries. Their changes must be visible when the call returns, but need not be durable.
     ///
-    /// A batch has 1 to 1,024 entries. It has at most 1 MiB, unless its only entry is larger. Replicas get different
-    /// batches, so the state must not depend on where a batch ends. A state on disk stores [`Entry::applied`] of the last
-    /// entry atomically with the changes.
+    /// A batch has 1 to 1,024 entries and at most 1 MiB, unless its only entry is larger. Replicas get different
+    /// batches, so the state must not depend on where a batch ends. An on-disk state machine stores [`Entry::applied`]
+    /// of the last entry atomically with the changes.
     ///
     /// # Errors
-    /// A failure of this node. No entry of the batch counts as applied then. An entry that makes no sense is no failure,
-    /// because every replica would fail at it. Answer it with a result that says so.
+    /// Only for a failure that is local to this node, in which case no entry of the batch counts as applied. For an
+    /// invalid command, return an error as the entry's result and do not fail `apply`, because every replica would fail
+    /// on the same entry.
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()>;
 
-    /// Makes everything durable that was applied or installed. The node may remove those entries afterwards. A state on
-    /// disk must implement this method. It is also called after an opening that has found a state. A state in memory never
-    /// gets the call.
+    /// Makes everything that was applied or installed durable, after which the node may remove those entries. An
+    /// on-disk state machine must implement this method, which is also called after `open` has found an existing state.
+    /// It is never called on an in-memory state machine.
     ///
     /// # Errors
-    /// If the state is not durable. The entries stay in the log.
+    /// If the state could not be made durable. The entries stay in the log.
     fn flush(&mut self) -> Result<()> {
         Err(MachineError::StopNode("a state on disk must implement `flush`".into()))
     }
 
-    /// Returns the state as it is now. The node reads the snapshot while it applies further entries. [`files`] makes one
-    /// from files.
+    /// Returns a snapshot of the current state. The node reads the snapshot while it applies further entries. [`files`]
+    /// builds a snapshot from files.
     ///
     /// # Errors
-    /// If no snapshot can be made now. The call is repeated later.
+    /// If no snapshot can be taken now. The call is retried later.
     fn snapshot(&mut self) -> io::Result<Snapshot>;
 
-    /// Replaces the state by a snapshot of this node or of another one. The snapshot holds the entries up to `at`.
+    /// Replaces the state with a snapshot from this node or from a peer. The snapshot covers the entries up to `at`.
     ///
-    /// A state on disk changes atomically: after a crash it opens as the old state or as the new one. It stores `at` in place
-    /// of any position inside the snapshot, which after a restore is that of another cluster.
+    /// An on-disk state must change atomically: after a crash it opens as either the old state or the new state. It
+    /// must store `at` instead of any position inside the snapshot, because after a restore from backup that position
+    /// belongs to another cluster.
     ///
     /// # Errors
     /// If the state was not replaced. If a read of `snapshot` has failed, the node ignores the error and fetches the
     /// snapshot of a peer.
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()>;
 
-    /// Answers a query about the current state, from [`crate::Partition::query`]. `answer` is empty, and takes at most
-    /// 32 KiB. Returns `false` if the query is not understood, which is reported to the caller.
+    /// Answers a query about the current state, sent with [`crate::Partition::query`]. `response` is empty on entry,
+    /// and may be filled with at most 32 KiB. Returns `false` if the query is not understood, which is reported to the
+    /// caller.
     ///
-    /// A failure that the caller may retry belongs into the answer. A panic fails only this query. Entries wait for the query that is running, and for none that is queued.
-    fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
-        let _ = (query, answer);
+    /// Encode a failure that the caller may retry in the response. A panic fails only this query. Applying entries
+    /// waits for a running query, but not for queued queries.
+    fn query(&self, query: &[u8], response: &mut Vec<u8>) -> bool {
+        let _ = (query, response);
         false
     }
 
-    /// The last call, if the replica has moved to another node or its log was deleted. A state on disk may remove its
-    /// files. A node that ends at this moment does not repeat the call.
+    /// The last call, made when the replica has moved to another node or its log was deleted. An on-disk state machine
+    /// may remove its files. If the node stops at this very moment, it does not repeat the call.
     fn removed(self: Box<Self>) {}
 
-    /// Whether the state machine is called on the shard's thread, except for [`Self::install`]. That saves two changes of
-    /// thread for an append. Each call must then be short, because all partitions of the shard wait for it, and a batch
-    /// has one entry. The node asks once.
+    /// Whether the state machine is called on the shard's thread, except for [`Self::install`]. This saves two thread
+    /// switches per append. Each call must then be short, because it blocks all partitions of the shard, and each batch
+    /// has a single entry. The node calls this method only once.
     fn runs_on_shard(&self) -> bool {
         false
     }
 }
 
-/// The content of a state that was just opened.
+/// What a state machine found when it opened its state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stored {
     /// The state lives in memory, and is empty.
     InMemory,
     /// The state lives on disk, and is empty. The node fills it from the log, or from the snapshot of a peer.
     Empty,
-    /// The state lives on disk, and holds the entries up to this one.
+    /// The state lives on disk, and includes the entries up to this one.
     At(Applied),
 }
 
-/// The last entry of a state, and the log to which it belongs. A state on disk stores it.
+/// The last entry applied to a state, and the log to which it belongs. An on-disk state machine stores this value.
 ///
 /// # Examples
 /// ```
@@ -223,7 +230,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// The length of the encoded form.
+    /// The length of the encoded form, in bytes.
     pub const BYTES: usize = 40;
 
     /// Encodes the fields in their order, little-endian, after a CRC32C of them.
@@ -256,20 +263,22 @@ impl Applied {
 
 /// A committed entry: the records of one append.
 ///
-/// An entry from the time before its leader knew of the state machine may hold several appends of one record each. So a
-/// state machine must apply every record.
+/// An entry that was written before its leader knew that the partition has a state machine may combine several
+/// single-record appends. A state machine must therefore apply every record of an entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
     /// The index of the entry. Entries without records leave gaps.
     pub index: Index,
-    /// The generation of the leader that created the entry.
+    /// The generation (Raft term) of the leader that created the entry.
     pub generation: Generation,
     /// The offsets of the records. They have no gaps from one entry to the next.
     pub offsets: Offsets,
-    /// Replicated time: the same on every replica, never backwards. The only clock that `apply` may use.
+    /// Replicated time, which is the same on every replica and never goes backwards. It is the only clock that `apply`
+    /// may use.
     pub timestamp: ReplicatedMs,
-    /// The session and sequence of an append that enters the log at most once, or `None` for a plain append. The id is
-    /// [`SessionId::in_log`](tidelog_types::SessionId::in_log) of the one that the client has.
+    /// The session and sequence number of an idempotent append, or `None` for a non-idempotent append. The id is
+    /// [`SessionId::without_recovery_epoch`](tidelog_types::SessionId::without_recovery_epoch) of the client's session
+    /// id.
     pub session: Option<SessionRef>,
     log: (u32, PartitionId),
     head: BatchHead,
@@ -290,7 +299,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Stops a state machine before an entry whose records it cannot see.
+    /// Stops the state machine before an entry whose records are in a format that it cannot read.
     #[inline]
     pub(crate) fn check_format(&self) -> Result<()> {
         if self.head.format <= BatchHead::FRAMED {
@@ -306,7 +315,7 @@ impl<'a> Entry<'a> {
         self.head.records(self.payload)
     }
 
-    /// The position of a state that has applied this entry.
+    /// The position of a state after it has applied this entry.
     pub fn applied(&self) -> Applied {
         let ((cluster, partition), position) = (self.log, Position::new(self.index, self.generation));
         Applied { cluster, partition, position, end: self.offsets.end }
@@ -317,19 +326,20 @@ impl<'a> Entry<'a> {
 #[derive(Debug, Default)]
 pub struct Results {
     first: Index,
-    /// The place of each entry's result in `bytes`, from `first` on. `None` stands for one that is too long.
-    places: Vec<Option<Range<usize>>>,
+    /// The range of each entry's result in `bytes`, starting with the entry `first`. `None` marks a result that is too
+    /// long.
+    ranges: Vec<Option<Range<usize>>>,
     bytes: Vec<u8>,
 }
 
 impl Results {
-    /// Sets the result of an entry of this batch. The caller that appended it gets the result as
-    /// [`crate::Appended::result`], if it still waits. The default is an empty result. One that is longer than
-    /// 32 KiB becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge).
+    /// Sets the result of an entry of this batch. The caller that appended the entry gets the result as
+    /// [`crate::Appended::result`], if it is still waiting. The default is an empty result. A result that is longer
+    /// than 32 KiB becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge).
     pub fn set(&mut self, entry: &Entry<'_>, result: impl AsRef<[u8]>) {
         let (result, start) = (result.as_ref(), self.bytes.len());
-        let Some(place) = self.slot(entry.index).and_then(|slot| self.places.get_mut(slot)) else { return };
-        *place = (result.len() <= RESULT_BYTES_MAX).then(|| {
+        let Some(range) = self.slot(entry.index).and_then(|slot| self.ranges.get_mut(slot)) else { return };
+        *range = (result.len() <= RESULT_BYTES_MAX).then(|| {
             self.bytes.extend_from_slice(result);
             start..start + result.len()
         });
@@ -339,40 +349,41 @@ impl Results {
         usize::try_from(index.0.checked_sub(self.first.0)?).ok()
     }
 
-    /// Prepares for the entries from `first` to `last`.
-    pub(crate) fn begin(&mut self, first: Index, last: Index) {
+    /// Resets the results for a batch with the entries from `first` to `last`.
+    pub(crate) fn reset(&mut self, first: Index, last: Index) {
         self.first = first;
         self.bytes.clear();
-        self.places.clear();
-        self.places.extend((first.0..=last.0).map(|_| Some(0..0)));
+        self.ranges.clear();
+        self.ranges.extend((first.0..=last.0).map(|_| Some(0..0)));
     }
 
-    /// Whether an entry is of this batch.
-    pub(crate) fn has(&self, index: Index) -> bool {
-        self.slot(index).is_some_and(|slot| slot < self.places.len())
+    /// Whether an entry belongs to this batch.
+    pub(crate) fn contains(&self, index: Index) -> bool {
+        self.slot(index).is_some_and(|slot| slot < self.ranges.len())
     }
 
-    /// Returns the result of the entry with this index, unless it is too long or of another batch.
+    /// Returns the result of the entry with this index, unless it is too long or belongs to another batch.
     pub fn get(&self, index: Index) -> Option<&[u8]> {
-        self.bytes.get(self.places.get(self.slot(index)?)?.clone()?)
+        self.bytes.get(self.ranges.get(self.slot(index)?)?.clone()?)
     }
 }
 
-/// A failure of a state machine on this node, and what the node is to do. The text appears in logs and in the status.
+/// A failure of a state machine on this node, and how the node should react. The text appears in logs and in the node's
+/// status.
 ///
 /// The operator `?` turns any other error into [`MachineError::StopNode`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum MachineError {
-    /// The call has changed nothing. The node repeats it after this time, perhaps with a longer batch.
+    /// The call has changed nothing. The node retries it after this delay, possibly with a longer batch.
     RetryAfter(Duration),
-    /// The state is damaged. The node transfers the partition's leadership, and installs the snapshot of a peer. If the
-    /// partition has no other replica, the node ends.
+    /// The state is corrupt. The node transfers the partition's leadership and installs a snapshot from a peer. If the
+    /// partition has no other replica, the node stops.
     Rebuild(String),
-    /// The state machine gets no further call until the node restarts. The node transfers the partition's leadership. It
-    /// goes on replicating the log, and keeps the entries that are not applied.
+    /// The state machine gets no further calls until the node restarts. The node transfers the partition's leadership,
+    /// continues to replicate the log, and retains the unapplied entries.
     StopPartition(String),
-    /// The node ends with [`crate::EngineError::StateMachine`]. The next start applies the entries again.
+    /// The node stops with [`crate::EngineError::StateMachine`]. The next start applies the entries again.
     StopNode(String),
 }
 
@@ -385,16 +396,17 @@ impl<E: std::error::Error> From<E> for MachineError {
 impl std::fmt::Display for MachineError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            MachineError::RetryAfter(pause) => write!(f, "it asks for another try after {pause:?}"),
-            MachineError::Rebuild(why) | MachineError::StopPartition(why) | MachineError::StopNode(why) => {
-                f.write_str(why)
-            }
+            MachineError::RetryAfter(delay) => write!(f, "it asks for another try after {delay:?}"),
+            MachineError::Rebuild(reason)
+            | MachineError::StopPartition(reason)
+            | MachineError::StopNode(reason) => f.write_str(reason),
         }
     }
 }
 
-/// Makes a snapshot of files whose present bytes do not change any more. It copies nothing. The files are opened now, so
-/// they may be removed while the snapshot is read. [`unpack`] restores them side by side. [`files_below`] keeps directories.
+/// Builds a snapshot from files whose current bytes will not change, without copying them. The files are opened
+/// immediately, so they may be removed while the snapshot is being read. [`unpack`] restores them into a single
+/// directory. Use [`files_below`] to preserve subdirectories.
 ///
 /// # Errors
 /// If a file cannot be opened, its name is not UTF-8, or two files have the same name.
@@ -412,14 +424,14 @@ impl std::fmt::Display for MachineError {
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub fn files(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> io::Result<Snapshot> {
-    let named = |path: &Path| (path.file_name().unwrap_or_default().into(), path.into());
-    named_files(paths.into_iter().map(|path| named(path.as_ref())).collect())
+    let with_name = |path: &Path| (path.file_name().unwrap_or_default().into(), path.into());
+    snapshot_from_files(paths.into_iter().map(|path| with_name(path.as_ref())).collect())
 }
 
 /// Like [`files`], for paths that are relative to `dir`. [`unpack`] restores them with their directories.
 ///
 /// # Errors
-/// As [`files`], and if a path leaves `dir` or has more than 255 bytes.
+/// As for [`files`], and if a path escapes `dir` or is longer than 255 bytes.
 ///
 /// # Examples
 /// ```
@@ -437,41 +449,42 @@ pub fn files(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> io::Result<Sn
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub fn files_below(dir: &Path, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> io::Result<Snapshot> {
-    named_files(paths.into_iter().map(|path| (path.as_ref().into(), dir.join(path))).collect())
+    snapshot_from_files(paths.into_iter().map(|path| (path.as_ref().into(), dir.join(path))).collect())
 }
 
-/// Adds the name of a file to those of its snapshot.
-fn admit_name(names: &mut BTreeSet<PathBuf>, name: &Path) -> io::Result<()> {
-    let why = match name.components().all(|part| matches!(part, Component::Normal(_))) {
+/// Adds a file name to the names in a snapshot, after checking that it is unique and a safe relative path.
+fn insert_name(names: &mut BTreeSet<PathBuf>, name: &Path) -> io::Result<()> {
+    let reason = match name.components().all(|part| matches!(part, Component::Normal(_))) {
         true if names.insert(name.into()) => return Ok(()),
         true => "names two files of a snapshot: list each once, and use `files_below` for directories",
         false => "must be a relative path without `.` and `..`",
     };
-    Err(io::Error::new(io::ErrorKind::InvalidFilename, format!("{} {why}", name.display())))
+    Err(io::Error::new(io::ErrorKind::InvalidFilename, format!("{} {reason}", name.display())))
 }
 
-fn named_files(files: Vec<(PathBuf, PathBuf)>) -> io::Result<Snapshot> {
+fn snapshot_from_files(files: Vec<(PathBuf, PathBuf)>) -> io::Result<Snapshot> {
     let (mut parts, mut names) = (Vec::new(), BTreeSet::new());
     for (name, path) in files {
-        admit_name(&mut names, &name)?;
+        insert_name(&mut names, &name)?;
         let name = name.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
         let name_bytes = u8::try_from(name.len()).map_err(|_| io::ErrorKind::InvalidFilename)?;
-        let head = [&[name_bytes], name.as_bytes(), &bytes.to_le_bytes()].concat();
-        parts.push((Cursor::new(head), file.take(bytes)));
+        let header = [&[name_bytes], name.as_bytes(), &bytes.to_le_bytes()].concat();
+        parts.push((Cursor::new(header), file.take(bytes)));
     }
     parts.reverse();
     Ok(Box::new(SnapshotFileStream(parts)))
 }
 
-/// The files that are left of a snapshot, the next one last. Each follows the length of its name, its name and its length.
+/// The files of a snapshot that remain to be read, in reverse order. Each file is preceded by a header with the length
+/// of its name, its name, and its length.
 struct SnapshotFileStream(Vec<(Cursor<Vec<u8>>, io::Take<File>)>);
 
 impl Read for SnapshotFileStream {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while let Some((head, file)) = self.0.last_mut().filter(|_| !out.is_empty()) {
-            match head.chain(&mut *file).read(out)? {
+        while let Some((header, file)) = self.0.last_mut().filter(|_| !out.is_empty()) {
+            match header.chain(&mut *file).read(out)? {
                 0 if file.limit() > 0 => return Err(io::Error::other("a file of the snapshot has shrunk")),
                 0 => self.0.pop(),
                 bytes => return Ok(bytes),
@@ -481,13 +494,13 @@ impl Read for SnapshotFileStream {
     }
 }
 
-/// Writes the files of a snapshot that [`files`] has made into a directory, and makes them durable. The directory must not
-/// be the state's own: rename it or its files afterwards, so that the state changes atomically. Files that an earlier,
-/// interrupted call has left there stay: remove the directory first.
+/// Unpacks a snapshot that was built by [`files`] into a directory, and makes the files durable. The directory must not
+/// be the state's own directory: rename it or its files afterwards, so that the state changes atomically. Files left by
+/// an earlier, interrupted call are not removed, so remove the directory first.
 ///
 /// # Errors
-/// If the snapshot is of another format, or a file cannot be written. A snapshot from the node ends early only with an error of
-/// its reader. Any other stream that ends between two files looks whole.
+/// If the snapshot has a different format, or a file cannot be written. A snapshot from the node never ends early
+/// without a read error. Any other stream that is truncated between two files is mistaken for a complete snapshot.
 pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
     let create = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     create(dir)?;
@@ -497,7 +510,7 @@ pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
         snapshot.read_exact(&mut name)?;
         snapshot.read_exact(&mut bytes)?;
         let name = PathBuf::from(String::from_utf8(name).map_err(|_| io::ErrorKind::InvalidFilename)?);
-        admit_name(&mut names, &name)?;
+        insert_name(&mut names, &name)?;
         create(dir.join(&name).parent().unwrap_or(dir))?;
         let file =
             File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))?;
@@ -508,7 +521,7 @@ pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
         file.into_inner()?.sync_all()?;
     }
     let dirs = BTreeSet::from_iter(names.iter().flat_map(|name| name.ancestors().skip(1)));
-    dirs.into_iter().try_for_each(|below| File::open(dir.join(below))?.sync_all())
+    dirs.into_iter().try_for_each(|subdir| File::open(dir.join(subdir))?.sync_all())
 }
 
 #[cfg(test)]
@@ -516,19 +529,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_position_comes_back_and_any_flipped_bit_asks_for_a_rebuild() {
+    fn applied_round_trips_and_flipped_bit_requests_rebuild() {
         let position = Position::new(Index(3), Generation(4));
-        let at = Applied { cluster: 1, partition: PartitionId(2), position, end: Offset(5) };
-        assert_eq!(Applied::from_bytes(&at.to_bytes()), Ok(at));
+        let applied = Applied { cluster: 1, partition: PartitionId(2), position, end: Offset(5) };
+        assert_eq!(Applied::from_bytes(&applied.to_bytes()), Ok(applied));
         for bit in 0..8 * Applied::BYTES {
-            let mut bytes = at.to_bytes();
+            let mut bytes = applied.to_bytes();
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert!(matches!(Applied::from_bytes(&bytes), Err(MachineError::Rebuild(_))));
         }
     }
 
     #[test]
-    fn a_snapshot_of_files_writes_nothing_outside_its_directory_and_notices_missing_bytes() {
+    fn file_snapshot_rejects_path_traversal_and_truncation() {
         let dir = tempfile::tempdir().unwrap();
         let outside = [&[4], &b"../x"[..], &0u64.to_le_bytes()].concat();
         assert!(unpack(&mut &outside[..], &dir.path().join("in")).is_err() && !dir.path().join("x").exists());

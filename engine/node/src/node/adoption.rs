@@ -1,8 +1,10 @@
-//! Adopting a data directory that was moved: its identity file records the new place.
+//! Adoption of a data directory that was moved or restored. A node normally rejects a directory whose identity file has
+//! a different inode or creation time than it recorded, because it may be a stale copy. Adoption records the new
+//! values.
 //!
-//! A copy does not show whether the original still exists, so only an operator can decide this. The directory
-//! changes only on request. Whether it is as new as the original was cannot be checked. So it is marked, and the next
-//! opening of each log begins a new era.
+//! A copy does not reveal whether the original still exists, so only an operator can decide to adopt it, and the
+//! directory changes only on request. There is also no way to check that it is as recent as the original was. So the
+//! directory is marked, and each log starts a new recovery epoch (a jump in its generation) when it is next opened.
 
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
@@ -12,74 +14,82 @@ use std::path::Path;
 use tidelog_io::{FileIdentity, Foreground, Io};
 use tidelog_types::ShardId;
 
-/// A recovery skips three eras. A move skips fewer, so that a recovery on a node that missed the move still passes it.
-const MOVE_ERAS: u8 = 1;
-/// A restore skips more, so that it passes a recovery or three moves that the backup does not know.
-const RESTORE_ERAS: u8 = 4;
+/// The number of recovery epochs that a move skips. A recovery skips three, and a move skips fewer, so that a recovery
+/// on a node that missed the move still ends up in a later epoch.
+const MOVE_RECOVERY_EPOCHS: u8 = 1;
+/// The number of recovery epochs that a restore skips. It skips more, so that it gets past a recovery or three moves
+/// that happened after the backup.
+const RESTORE_RECOVERY_EPOCHS: u8 = 4;
 
 /// The state in which a data directory was found, and what was done to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Adoption {
     /// The identity of the directory.
     pub identity: Identity,
-    /// The place recorded in the identity file, if any.
-    pub written: Option<FileIdentity>,
-    /// The current place of the directory.
-    pub found: FileIdentity,
-    /// Whether the directory is in its recorded place, so that there was nothing to adopt.
-    pub in_place: bool,
-    /// Whether it was adopted.
+    /// The inode and creation time that are recorded in the identity file, if any.
+    pub recorded: Option<FileIdentity>,
+    /// The current inode and creation time of the identity file.
+    pub current: FileIdentity,
+    /// Whether the directory is the original that its identity files describe, so that there was nothing to adopt.
+    pub is_original: bool,
+    /// Whether the directory was adopted.
     pub adopted: bool,
-    /// Whether the directory may take part again although it lacks data, or its WAL is older than it was.
-    pub lifted: bool,
+    /// Whether the directory may take part in the cluster again, even though it is missing data or its WAL was rolled
+    /// back.
+    pub exclusion_lifted: bool,
 }
 
-/// Inspects the directory of a stopped node, whose lock the caller holds. With `apply`, durably records the directory's
-/// current place. With `lift`, an excluded directory takes part again; only an operator can know that its disk is
-/// intact.
+/// Inspects the directory of a stopped node, whose lock the caller must hold. With `apply`, durably records the current
+/// inode and creation time of its identity files. With `lift_exclusion`, an excluded directory takes part in the
+/// cluster again; only an operator can know that its disk is intact.
 ///
 /// # Errors
 /// If there is no valid identity, or it cannot be written.
-pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift: bool) -> Result<Adoption, Error> {
+pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift_exclusion: bool) -> Result<Adoption, Error> {
     let (mut fg, dir) = (Foreground::new(io), &DataDir::new(dir));
-    let Some(LoadedIdentity { found, place }) = Identity::load(&mut fg, dir)? else {
-        let why = "it has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir";
-        return Err(dir.refusal(why.into()));
+    let Some(LoadedIdentity { content, file_identity }) = Identity::load(&mut fg, dir)? else {
+        let reason = "it has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir";
+        return Err(dir.rejection(reason.into()));
     };
-    let mut identity = found.identity;
-    let written = identity.place;
-    let mut in_place = written.is_some_and(|written| is_same_file(written, place)) && found.flaw.is_none();
-    let mut logs = Vec::new();
+    let mut identity = content.identity;
+    let recorded = identity.file_identity;
+    let mut is_original = recorded.is_some_and(|recorded| is_same_file(recorded, file_identity))
+        && content.corruption.is_none();
+    let mut shard_identities = Vec::new();
     for shard in (1..identity.shard_count).map(ShardId) {
-        let Some(LoadedIdentity { found, place }) = Identity::load_of(&mut fg, dir, shard)? else { continue };
-        in_place &= found.identity.place.is_some_and(|written| is_same_file(written, place));
-        logs.push((shard, found.identity));
+        let Some(LoadedIdentity { content, file_identity }) = Identity::load_for_shard(&mut fg, dir, shard)?
+        else {
+            continue;
+        };
+        is_original &=
+            content.identity.file_identity.is_some_and(|recorded| is_same_file(recorded, file_identity));
+        shard_identities.push((shard, content.identity));
     }
-    let lifted = apply && lift;
-    let adopted = apply && !in_place;
-    if apply && lift {
-        // The peers' directories may be older as well, so discard what this node remembers of them.
-        crate::shard::files::peer_memory::forget(&mut fg, dir, identity.shard_count)?;
+    let exclusion_lifted = apply && lift_exclusion;
+    let adopted = apply && !is_original;
+    if apply && lift_exclusion {
+        // The peers' directories may have been restored as well, so discard what this node remembers of them.
+        crate::shard::files::peer_files::remove_peers_files(&mut fg, dir, identity.shard_count)?;
     }
-    if adopted || lifted {
-        let eras = if lift { RESTORE_ERAS } else { MOVE_ERAS };
-        // The directory may be part of a copy of a cluster whose original still runs.
-        crate::shard::files::peer_memory::forget_addresses(&mut fg, dir)?;
-        for (shard, mut log) in logs {
-            if lift {
-                log.wal_epoch = log.wal_epoch.min(1);
+    if adopted || exclusion_lifted {
+        let recovery_epochs = if lift_exclusion { RESTORE_RECOVERY_EPOCHS } else { MOVE_RECOVERY_EPOCHS };
+        // The directory may belong to a copy of a cluster whose original is still running.
+        crate::shard::files::peer_files::remove_addresses_file(&mut fg, dir)?;
+        for (shard, mut shard_identity) in shard_identities {
+            if lift_exclusion {
+                shard_identity.wal_epoch = shard_identity.wal_epoch.min(1);
             }
-            log.skip_eras = log.skip_eras.max(eras);
-            log.store_of(&mut fg, dir, shard, true)?;
+            shard_identity.skip_recovery_epochs = shard_identity.skip_recovery_epochs.max(recovery_epochs);
+            shard_identity.store_for_shard(&mut fg, dir, shard, true)?;
         }
-        identity.excluded = identity.excluded.filter(|_| !lift);
-        if lift {
-            // Accept any existing WAL, because the operator declares it the newest.
+        identity.excluded = identity.excluded.filter(|_| !lift_exclusion);
+        if lift_exclusion {
+            // Accept any existing WAL, because the operator declares it to be the latest.
             identity.wal_epoch = identity.wal_epoch.min(1);
         }
-        identity.skip_eras = identity.skip_eras.max(eras);
+        identity.skip_recovery_epochs = identity.skip_recovery_epochs.max(recovery_epochs);
         identity.store(&mut fg, dir)?;
     }
     drop(fg.finish());
-    Ok(Adoption { identity, written, found: place, in_place, adopted, lifted })
+    Ok(Adoption { identity, recorded, current: file_identity, is_original, adopted, exclusion_lifted })
 }

@@ -1,14 +1,15 @@
 //! Creating and opening the [`DataDir`] of a node.
 //!
-//! Opening the directory checks that it belongs to this node and is in its recorded place. A directory that fails a
-//! check is refused and left unchanged.
+//! Opening the directory checks that it belongs to this node and is not a copy, which is detected by comparing the
+//! inode and creation time of the identity file with the values recorded in it. A directory that fails a check is
+//! rejected and left unchanged.
 
 use super::shard_identity::ShardIdentity;
 use crate::config::Config;
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
-use crate::model::feature_level::FIRST;
-use crate::model::identity::{CopyDamage, Identity, IdentityFile, LoadedIdentity, file_name};
+use crate::model::feature_level::INITIAL_LEVEL;
+use crate::model::identity::{CopyCorruption, Identity, IdentityFile, LoadedIdentity, file_name};
 use crate::model::options::Options;
 use std::path::Path;
 use tidelog_io::{BackEnd, FileIdentity, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
@@ -18,13 +19,13 @@ use tidelog_types::{Incarnation, ShardId};
 /// the placement. It is fixed when a cluster is created.
 pub const MAP_VERSION: u32 = tidelog_metadata::KEY_HASH_VERSION;
 
-/// Reads the identity of the configured data directory, and checks that it belongs to this node and is in its recorded
-/// place. An empty directory gets a new identity if the options allow that. A file with only one good copy is repaired
-/// before this returns.
+/// Reads the identity of the configured data directory, and checks that it belongs to this node and is not a copy. An
+/// empty directory gets a new identity if the options allow that. An identity file with only one intact copy is
+/// repaired before this function returns.
 ///
 /// A directory that is to join a running cluster is permanently marked as such when it is created. A directory that was
-/// created for a bootstrap but completed none gets a new incarnation when it joins, because a cluster may have been
-/// bootstrapped with the old one without telling it.
+/// created for a bootstrap but never completed one gets a new incarnation when it joins, because a cluster may have
+/// been bootstrapped with the old incarnation without this node's knowledge.
 ///
 /// # Errors
 /// If the directory belongs to another node or cluster, has no identity and may not get one, or cannot be used.
@@ -32,28 +33,28 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
     let incarnation = Incarnation(io.random().max(1));
     let mut fg = Foreground::new(io);
     let identity = match Identity::load(&mut fg, &options.data_dir)? {
-        Some(LoadedIdentity { found: IdentityFile { identity, flaw: None }, place })
+        Some(LoadedIdentity { content: IdentityFile { identity, corruption: None }, file_identity })
             if options.joins && !identity.joined && identity.bootstrapped.is_none() =>
         {
-            check(&identity, options)?;
-            check_file_identity(&identity, place, options)?;
+            check_matches_config(&identity, options)?;
+            check_file_identity(&identity, file_identity, options)?;
             let mut identity = Identity { incarnation, joined: true, ..identity };
             identity.store(&mut fg, &options.data_dir)?;
             identity
         }
-        Some(LoadedIdentity { found: IdentityFile { mut identity, flaw }, place }) => {
-            check(&identity, options)?;
-            check_file_identity(&identity, place, options)?;
-            // If a process ended between the file's rename and the directory's sync, a power loss can still undo the
-            // rename, and with it the member list. Sync the directory before anything depends on the file.
+        Some(LoadedIdentity { content: IdentityFile { mut identity, corruption }, file_identity }) => {
+            check_matches_config(&identity, options)?;
+            check_file_identity(&identity, file_identity, options)?;
+            // If a process died between the file's rename and the directory's fsync, a power loss can still undo the
+            // rename, and with it the member list. So fsync the directory before anything depends on the file.
             fg.run(options.data_dir.sync())?;
-            if let Some(flaw) = flaw {
-                repair_identity(&mut fg, &options.data_dir, &mut identity, &flaw)?;
+            if let Some(corruption) = corruption {
+                repair_identity(&mut fg, &options.data_dir, &mut identity, &corruption)?;
             }
             identity
         }
         None => {
-            may_create(options)?;
+            check_may_create(options)?;
             create(&mut fg, options, incarnation)?
         }
     };
@@ -62,22 +63,23 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
     Ok(identity)
 }
 
-/// Refuses to create the data directory unless the options allow that. If every node created one, they would bootstrap a
-/// second cluster.
-pub(crate) fn may_create(options: &Options) -> Result<(), Error> {
-    // A host with several drives has mount points. An empty one would put the WAL on the root disk.
-    if options.creates || options.joins && options.host.is_empty() {
+/// Fails unless the options allow the data directory to be created. If every node with a missing directory created a
+/// new one, they would bootstrap a second cluster.
+pub(crate) fn check_may_create(options: &Options) -> Result<(), Error> {
+    // On a host with several drives, the directory is a mount point. If it is empty because the drive is not mounted,
+    // creating it would put the WAL on the root disk.
+    if options.create_if_missing || options.joins && options.host.is_empty() {
         return Ok(());
     }
-    let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. For a new or emptied node of a running cluster, run `tidelog init --config FILE --join ADDRESS`";
-    refuse(options, why.into())
+    let reason = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. For a new or emptied node of a running cluster, run `tidelog init --config FILE --join ADDRESS`";
+    reject(options, reason.into())
 }
 
-/// Creates the data directory of a node, as `tidelog init` does. The node does not start. With `Config::joins`, it will
-/// wait for a running cluster to admit it.
+/// Creates the data directory of a node, as `tidelog init` does, without starting the node. With `Config::joins`, the
+/// node will wait for a running cluster to admit it.
 ///
 /// # Errors
-/// If the directory is that of a node already, is not empty, or cannot be written.
+/// If the directory already belongs to a node, is not empty, or cannot be written.
 ///
 /// # Examples
 /// ```
@@ -90,23 +92,27 @@ pub(crate) fn may_create(options: &Options) -> Result<(), Error> {
 pub fn init(config: &Config) -> Result<(), Error> {
     let options = Options::from(config);
     let dir = &options.data_dir;
-    config.check_shards(options.shards_of_new()).map_err(|error| Error::Config { why: error.to_string() })?;
+    config
+        .check_shards(options.shard_count_for_new_dir())
+        .map_err(|error| Error::Config { reason: error.to_string() })?;
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())
-        .map_err(|error| Error::Host { why: error.to_string() })?;
+        .map_err(|error| Error::Host { reason: error.to_string() })?;
     let check_new = |io: &mut dyn Io| {
         let mut fg = Foreground::new(io);
-        let Some(LoadedIdentity { found: IdentityFile { identity, .. }, .. }) = Identity::load(&mut fg, dir)?
+        let Some(LoadedIdentity { content: IdentityFile { identity, .. }, .. }) =
+            Identity::load(&mut fg, dir)?
         else {
             return check_empty(&mut fg, &options);
         };
         let (node, cluster) = (identity.node, identity.cluster_name);
-        let why = format!(
+        let reason = format!(
             "it is the data directory of node {node} of the cluster {cluster:?} already. Nothing was changed. `tidelog serve` starts the node"
         );
-        refuse(&options, why)
+        reject(&options, reason)
     };
     dir.check_lockable()?;
-    // The first check leaves no lock in a foreign directory. The second one decides.
+    // The first check avoids leaving a lock file in a foreign directory. The second check, under the lock, is
+    // authoritative.
     check_new(&mut *io)?;
     let _lock = dir.lock(&mut *io)?;
     check_new(&mut *io)?;
@@ -114,7 +120,8 @@ pub fn init(config: &Config) -> Result<(), Error> {
     create(&mut Foreground::new(&mut *io), &options, incarnation).map(drop)
 }
 
-/// Returns the node's number of shards: that of its data directory, or the number for a new directory.
+/// Returns the node's shard count: the configured count if there is one, or else that of its data directory, or the
+/// count for a new directory.
 ///
 /// # Errors
 /// If there is an identity that cannot be read.
@@ -125,56 +132,57 @@ pub fn shards(io: &mut dyn Io, options: &Options) -> Result<u32, Error> {
     let mut fg = Foreground::new(io);
     let loaded = Identity::load(&mut fg, &options.data_dir)?;
     drop(fg.finish());
-    Ok(loaded.map_or_else(|| options.shards_of_new(), |loaded| loaded.found.identity.shard_count))
+    Ok(loaded.map_or_else(|| options.shard_count_for_new_dir(), |loaded| loaded.content.identity.shard_count))
 }
 
-/// Checks the configured data directory as a start does. It changes nothing and takes no lock, so a node may be running
-/// on it. It checks only that the WAL exists, and does not read it.
+/// Checks the configured data directory in the same way as startup does. It changes nothing and takes no lock, so a
+/// node may be running on the directory. It checks only that the WAL exists, and does not read it.
 ///
 /// # Errors
-/// The reason why a start would refuse the directory.
+/// The reason why startup would reject the directory.
 pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, Error> {
     let dir = &options.data_dir;
     dir.check_lockable()?;
     let mut fg = Foreground::new(io);
-    let Some(LoadedIdentity { found, place }) = Identity::load(&mut fg, dir)? else {
+    let Some(LoadedIdentity { content, file_identity }) = Identity::load(&mut fg, dir)? else {
         check_empty(&mut fg, options)?;
         return Ok(None);
     };
-    check(&found.identity, options)?;
-    is_in_place(&found.identity, place, options, ShardId(0))?;
+    check_matches_config(&content.identity, options)?;
+    check_not_copied(&content.identity, file_identity, options, ShardId(0))?;
     drop(fg.finish());
-    let shards = found.identity.shard_count;
+    let shards = content.identity.shard_count;
     for shard in (0..shards).map(ShardId) {
         let epoch = match shard {
-            ShardId(0) => found.identity.wal_epoch,
+            ShardId(0) => content.identity.wal_epoch,
             _ => {
-                let own = ShardIdentity::of_sibling(io, &found.identity, &options.of_shard(shard, shards))?;
-                own.identity.wal_epoch
+                let shard_identity =
+                    ShardIdentity::load_for_shard(io, &content.identity, &options.for_shard(shard, shards))?;
+                shard_identity.identity.wal_epoch
             }
         };
         let mut fg = Foreground::new(io);
-        let log = dir.wal(shard);
-        tidelog_io::may_change(&log).map_err(|error| dir.unusable(&error))?;
-        let mut files = names(&mut fg, &log)?;
+        let wal_dir = dir.wal(shard);
+        tidelog_io::may_change(&wal_dir).map_err(|error| dir.unusable(&error))?;
+        let mut files = list_dir(&mut fg, &wal_dir)?;
         files.retain(|name| name.ends_with(".wal"));
         if epoch > 0 && files.iter().all(|name| name.starts_with("free-")) {
-            return Err(tidelog_wal::OpenError::Gone { dir: log }.into());
+            return Err(tidelog_wal::OpenError::WalMissing { dir: wal_dir }.into());
         }
         for name in &files {
-            tidelog_io::may_change(&log.join(name)).map_err(|error| {
-                dir.refusal(format!(
+            tidelog_io::may_change(&wal_dir.join(name)).map_err(|error| {
+                dir.rejection(format!(
                     "{error}. Fix the owner or the permissions of this file, and start again"
                 ))
             })?;
         }
         drop(fg.finish());
     }
-    Ok(Some(found.identity))
+    Ok(Some(content.identity))
 }
 
 /// Returns the names in a directory, or an empty list if it does not exist.
-fn names(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, Error> {
+fn list_dir(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, Error> {
     match fg.run(Op::List { path: dir.to_owned() }) {
         Ok(Output::Names(names)) => Ok(names),
         Err(e) if e.kind != IoErrorKind::NotFound => Err(e.into()),
@@ -182,55 +190,65 @@ fn names(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, Error> {
     }
 }
 
-fn refuse<T>(options: &Options, why: String) -> Result<T, Error> {
-    Err(options.data_dir.refusal(why))
+fn reject<T>(options: &Options, reason: String) -> Result<T, Error> {
+    Err(options.data_dir.rejection(reason))
 }
 
-/// Whether a file's recorded place and its current place may be the same. If either lacks the birth time, the inode
-/// alone decides.
-pub fn is_same_file(written: FileIdentity, found: FileIdentity) -> bool {
-    written.inode == found.inode
-        && written.born_ns.zip(found.born_ns).is_none_or(|(written, found)| written == found)
+/// Whether a recorded file identity and the current one may refer to the same file. If either has no creation time,
+/// only the inodes are compared.
+pub fn is_same_file(recorded: FileIdentity, current: FileIdentity) -> bool {
+    recorded.inode == current.inode
+        && recorded.created_ns.zip(current.created_ns).is_none_or(|(recorded, current)| recorded == current)
 }
 
-/// Formats a place for a message.
-pub fn describe_file_identity(place: FileIdentity) -> String {
-    match place.born_ns {
-        Some(born) => {
-            format!("inode {}, made at {}.{:09}", place.inode, born / 1_000_000_000, born % 1_000_000_000)
+/// Formats an inode and creation time for a message.
+pub fn describe_file_identity(file_identity: FileIdentity) -> String {
+    match file_identity.created_ns {
+        Some(created_ns) => {
+            format!(
+                "inode {}, made at {}.{:09}",
+                file_identity.inode,
+                created_ns / 1_000_000_000,
+                created_ns % 1_000_000_000
+            )
         }
-        None => format!("inode {}", place.inode),
+        None => format!("inode {}", file_identity.inode),
     }
 }
 
-/// Checks that the identity file is in its recorded place. A copy is in another place, and lacks what the original has
-/// confirmed since.
-fn check_file_identity(identity: &Identity, place: FileIdentity, options: &Options) -> Result<(), Error> {
-    if !options.place_checked {
+/// Checks that the identity file is the original. A copy has a different inode or creation time, and is missing
+/// whatever the original has acknowledged since the copy was made.
+fn check_file_identity(
+    identity: &Identity,
+    file_identity: FileIdentity,
+    options: &Options,
+) -> Result<(), Error> {
+    if !options.reject_copied_dir {
         tracing::warn!(
             directory = %options.data_dir.path().display(),
             "[node] place = \"unchecked\" is set: the node would not notice that its data directory was copied or restored"
         );
         return Ok(());
     }
-    is_in_place(identity, place, options, ShardId(0))
+    check_not_copied(identity, file_identity, options, ShardId(0))
 }
 
-/// Checks the place of one shard's identity file. It logs no warning if the check is disabled.
-pub(super) fn is_in_place(
+/// Checks that one shard's identity file is not a copy. Unlike `check_file_identity`, it logs no warning if the check
+/// is disabled.
+pub(super) fn check_not_copied(
     identity: &Identity,
-    place: FileIdentity,
+    file_identity: FileIdentity,
     options: &Options,
     shard: ShardId,
 ) -> Result<(), Error> {
-    match identity.place {
-        Some(written) if options.place_checked && !is_same_file(written, place) => refuse(
+    match identity.file_identity {
+        Some(recorded) if options.reject_copied_dir && !is_same_file(recorded, file_identity) => reject(
             options,
             format!(
                 "it was copied or restored: its file `{}` was written at {}, and is at {} now. A copy lacks the records that node {} has confirmed since the copy was made, so the node does not start on it: use the original. If the directory was moved and the original is gone for good, run `tidelog node adopt {}`",
                 file_name(shard),
-                describe_file_identity(written),
-                describe_file_identity(place),
+                describe_file_identity(recorded),
+                describe_file_identity(file_identity),
                 identity.node,
                 options.data_dir.path().display()
             ),
@@ -239,19 +257,19 @@ pub(super) fn is_in_place(
     }
 }
 
-/// Rewrites the identity file with two copies and its place, in the same way as for any other change.
+/// Rewrites the identity file with two intact copies and its new inode, in the same way as for any other change.
 fn repair_identity(
     fg: &mut Foreground<'_>,
     dir: &DataDir,
     identity: &mut Identity,
-    flaw: &CopyDamage,
+    corruption: &CopyCorruption,
 ) -> Result<(), Error> {
     let file = dir.file("identity", ShardId(0));
-    tracing::warn!(file = %file.display(), "{flaw}. The other copy is good, and the file is written again from it. Check the disk");
+    tracing::warn!(file = %file.display(), "{corruption}. The other copy is intact, so the file is being rewritten from it. Check the disk");
     match identity.store(fg, dir) {
-        // A node with a full disk must still vote, and the good copy is still there.
+        // A node with a full disk must still be able to vote, and the intact copy is still there.
         Err(Error::Io(error)) if error.kind == IoErrorKind::NoSpace => {
-            tracing::warn!(%error, "the file could not be written again. One copy is good, and the next start tries again");
+            tracing::warn!(%error, "cannot rewrite the identity file. One copy is intact, and the next start will retry");
             Ok(())
         }
         stored => stored,
@@ -259,42 +277,42 @@ fn repair_identity(
 }
 
 pub(super) fn check_feature_level(identity: &Identity, options: &Options) -> Result<(), Error> {
-    // The WAL may hold records of that level, and a node without peers has nobody else to refuse it.
+    // The WAL may hold records of that level, and a node without peers has no other node to reject it.
     if identity.feature_level > options.feature_level {
-        let why = format!(
+        let reason = format!(
             "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster raise`). Start the node with a newer version",
             options.feature_level, identity.feature_level
         );
-        return refuse(options, why);
+        return reject(options, reason);
     }
     Ok(())
 }
 
-fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
+fn check_matches_config(identity: &Identity, options: &Options) -> Result<(), Error> {
     if identity.cluster_name != options.cluster_name {
-        let why = format!(
+        let reason = format!(
             "it belongs to the cluster {:?}, but the configuration names the cluster {:?}: correct [cluster] name, or use another [node] data_dir",
             identity.cluster_name, options.cluster_name
         );
-        return refuse(options, why);
+        return reject(options, reason);
     }
     if identity.node != options.node {
-        let why = format!(
+        let reason = format!(
             "it belongs to node {}, but the configuration is that of node {}: correct [node] id, or use that node's own directory",
             identity.node, options.node
         );
-        return refuse(options, why);
+        return reject(options, reason);
     }
     check_feature_level(identity, options)?;
     let shards = if options.shards == 0 { identity.shard_count } else { options.shards };
     let shards = u64::from(shards);
-    for (what, directory, configured) in [
+    for (setting, stored, configured) in [
         ("version of the key hash", u64::from(identity.key_hash), u64::from(MAP_VERSION)),
         ("[node] shards", u64::from(identity.shard_count), shards),
     ] {
-        if directory != configured {
-            let way_out = match identity.bootstrapped {
-                Some(_) if what == "[node] shards" => {
+        if stored != configured {
+            let advice = match identity.bootstrapped {
+                Some(_) if setting == "[node] shards" => {
                     "This cannot be changed later: correct the configuration, or replace the node by one with an empty directory (`tidelog serve --join`, then `tidelog member replace`)"
                 }
                 Some(_) => "This cannot be changed later: correct the configuration",
@@ -302,10 +320,10 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
                     "The node was never part of a bootstrapped cluster, so the directory holds no records: correct the configuration, or remove the directory if the configuration is right"
                 }
             };
-            let why = format!(
-                "it was created with {what} = {directory}, but the configuration says {configured}. {way_out}"
+            let reason = format!(
+                "it was created with {setting} = {stored}, but the configuration says {configured}. {advice}"
             );
-            return refuse(options, why);
+            return reject(options, reason);
         }
     }
     // A joined node finds the other nodes through its log.
@@ -313,10 +331,10 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
         let members: Vec<u64> = bootstrapped.members.iter().map(|m| m.node.get()).collect();
         let configured: Vec<u64> = options.nodes.iter().map(|(n, _)| n.get()).collect();
         if members != configured {
-            let why = format!(
+            let reason = format!(
                 "its cluster was bootstrapped by the nodes {members:?}, but the configuration lists {configured:?}: correct [cluster] nodes"
             );
-            return refuse(options, why);
+            return reject(options, reason);
         }
     }
     Ok(())
@@ -325,14 +343,14 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
 /// Checks that a directory without an identity is empty, apart from known leftovers such as those of a killed
 /// `tidelog doctor`.
 fn check_empty(fg: &mut Foreground<'_>, options: &Options) -> Result<(), Error> {
-    let known = |n: &str| {
+    let is_expected = |n: &str| {
         ["LOCK", "identity.tmp", "lost+found"].contains(&n)
             || n.starts_with("identity-")
-            || tidelog_io::is_left_by_probe(n)
+            || tidelog_io::is_probe_leftover(n)
     };
-    match names(fg, options.data_dir.path())?.iter().find(|n| !known(n)) {
+    match list_dir(fg, options.data_dir.path())?.iter().find(|n| !is_expected(n)) {
         None => Ok(()),
-        Some(foreign) => refuse(
+        Some(foreign) => reject(
             options,
             format!(
                 "it has no identity file, and is not empty (it contains {foreign:?}). If it is the directory of a node, restore the identity file; otherwise use an empty directory"
@@ -345,30 +363,30 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
     let dir = &options.data_dir;
     dir.create(fg)?;
     check_empty(fg, options)?;
-    for left in names(fg, dir.path())?.into_iter().filter(|name| tidelog_io::is_left_by_probe(name)) {
+    for leftover in list_dir(fg, dir.path())?.into_iter().filter(|name| tidelog_io::is_probe_leftover(name)) {
         // A leftover file only takes space, so a failure is not fatal.
-        if let Err(error) = fg.run(Op::Remove { path: dir.path().join(&left) }) {
-            tracing::warn!(%error, "a file that `tidelog doctor` left stays");
+        if let Err(error) = fg.run(Op::Remove { path: dir.path().join(&leftover) }) {
+            tracing::warn!(%error, "cannot remove a file left behind by `tidelog doctor`");
         }
     }
     let mut identity = Identity {
         cluster_name: options.cluster_name.clone(),
         node: options.node,
         incarnation,
-        shard_count: options.shards_of_new(),
+        shard_count: options.shard_count_for_new_dir(),
         key_hash: MAP_VERSION,
         bootstrapped: None,
         wal_epoch: 0,
-        openings: Vec::new(),
-        place: None,
+        epoch_history: Vec::new(),
+        file_identity: None,
         excluded: None,
         joined: options.joins,
-        skip_eras: 0,
-        feature_level: FIRST,
+        skip_recovery_epochs: 0,
+        feature_level: INITIAL_LEVEL,
     };
     // The file of shard 0 is written last, because it makes the directory valid.
     for shard in (0..identity.shard_count).rev().map(ShardId) {
-        identity.store_of(fg, dir, shard, true)?;
+        identity.store_for_shard(fg, dir, shard, true)?;
     }
     tracing::info!(directory = %dir.path().display(), incarnation = format!("{:016x}", incarnation.get()), "data directory created");
     Ok(identity)

@@ -1,10 +1,10 @@
-//! [`DryRun`]: a start of one shard that only reads, for tools (invariant 23).
+//! [`DryRun`]: a read-only rehearsal of one shard's startup, for tools (invariant 23).
 //!
-//! It has no rules of its own: the identity files, the small files, the WAL and the snapshots are validated by the functions
-//! that a start calls. It leaves out what the directory alone cannot tell: whether the configuration matches, and whether the
-//! application's state machines accept their states.
+//! It has no rules of its own: the identity files, the other metadata files, the WAL and the snapshots are validated by
+//! the same functions that startup calls. It omits the checks that need more than the directory: whether the
+//! configuration matches, and whether the application's state machines accept their states.
 
-use super::directory_checks::{check_feature_level, is_in_place};
+use super::directory_checks::{check_feature_level, check_not_copied};
 use super::shard_identity::ShardIdentity;
 use crate::config::Config;
 use crate::model::data_dir::{CorruptFile, DataDir};
@@ -12,62 +12,62 @@ use crate::model::error::Error;
 use crate::model::identity::{Identity, LoadedIdentity};
 use crate::model::options::Options;
 use crate::shard::files;
-use crate::shard::population::dry_run::resume_replicas;
+use crate::shard::replica_manager::dry_run::check_replica_recovery;
 use tidelog_io::{Foreground, Io};
 use tidelog_types::ShardId;
 
-/// The prediction for the next start of a shard.
+/// The predicted outcome of a shard's next startup.
 #[derive(Clone, Debug, Default)]
 pub struct DryRun {
-    /// The error with which the start would fail.
+    /// The error with which startup would fail.
     pub rejection: Option<Error>,
-    /// The files beside the WAL that are not intact.
+    /// The files outside the WAL that are missing or corrupt.
     pub corrupt_files: Vec<CorruptFile>,
-    /// Whether the directory is a copy, which a start rejects unless it was adopted or `node.place` is `unchecked`.
+    /// Whether the directory is a copy, which startup rejects unless it was adopted or `node.place` is `unchecked`.
     pub is_copy: bool,
 }
 
 impl DryRun {
-    /// Examines one shard of a data directory. Its node may be running and replace files meanwhile, so a fault counts only if a
-    /// second run finds it too.
-    pub fn of_directory(io: &mut dyn Io, dir: &DataDir, shard: ShardId) -> DryRun {
+    /// Examines one shard of a data directory. Its node may be running and replacing files concurrently, so a problem
+    /// counts only if a second run finds it too.
+    pub fn for_directory(io: &mut dyn Io, dir: &DataDir, shard: ShardId) -> DryRun {
         let options = Options { shard, ..Options::from(&Config::single(dir.path())) };
-        let first = DryRun::of(io, &options);
+        let first = DryRun::for_shard(io, &options);
         if first.rejection.is_none() && first.corrupt_files.is_empty() {
             return first;
         }
-        let mut second = DryRun::of(io, &options);
+        let mut second = DryRun::for_shard(io, &options);
         second.corrupt_files.retain(|file| first.corrupt_files.contains(file));
         let text = |error: &Error| error.to_string();
         second.rejection.take_if(|error| Some(text(error)) != first.rejection.as_ref().map(text));
         second
     }
 
-    /// Examines the shard that `options` name, whose node is stopped.
-    pub fn of(io: &mut dyn Io, options: &Options) -> DryRun {
-        let mut found = DryRun::default();
-        found.rejection = found.run(io, options).err();
-        found
+    /// Examines the shard that `options` specifies. Its node must be stopped.
+    pub fn for_shard(io: &mut dyn Io, options: &Options) -> DryRun {
+        let mut dry_run = DryRun::default();
+        dry_run.rejection = dry_run.run(io, options).err();
+        dry_run
     }
 
     fn run(&mut self, io: &mut dyn Io, options: &Options) -> Result<(), Error> {
         let mut fg = Foreground::new(io);
         let loaded = Identity::load(&mut fg, &options.data_dir)?;
         drop(fg.finish());
-        let Some(LoadedIdentity { found, place }) = loaded else { return Ok(()) };
-        let mut identity = found.identity;
-        self.is_copy = is_in_place(&identity, place, options, ShardId(0)).is_err();
+        let Some(LoadedIdentity { content, file_identity }) = loaded else { return Ok(()) };
+        let mut identity = content.identity;
+        self.is_copy = check_not_copied(&identity, file_identity, options, ShardId(0)).is_err();
         let options = Options {
             node: identity.node,
             shards: identity.shard_count,
-            place_checked: false,
+            reject_copied_dir: false,
             ..options.clone()
         };
         check_feature_level(&identity, &options)?;
         if options.shard != ShardId(0) {
-            identity = ShardIdentity::of_sibling(io, &identity, &options)?.identity;
+            identity = ShardIdentity::load_for_shard(io, &identity, &options)?.identity;
         }
         self.corrupt_files = files::find_corrupt(io, &options)?;
-        resume_replicas(io, &options, &identity, &mut self.corrupt_files)
+        check_replica_recovery(io, &options, &identity, &mut self.corrupt_files)
     }
 }

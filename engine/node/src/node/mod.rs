@@ -1,11 +1,11 @@
-//! The node: it opens the shards of a process, and gives them what they have in common.
+//! The node, which opens the shards of a process and manages the state that they share.
 //!
-//! Every shard is driven through a [`Node`] of its own, which has no thread. The engine calls [`Node::turn`] on the
-//! thread of each shard's host, the simulator on its only one.
+//! Every shard is driven through its own [`Node`], which does not own a thread. The engine calls [`Node::tick`] on the
+//! thread that hosts each shard, and the simulator calls it on its single thread.
 //!
-//! A shard sees its node only as an immutable `NodeView`, and reports to it in events (`ShardEvent`). The `Coordinator`
-//! on shard 0 handles the events and replaces the view. Each other shard has a `ViewSubscriber`, which exchanges both with
-//! the coordinator through a `SharedView`. A node with one shard has no `SharedView`.
+//! A shard sees its node only as an immutable `NodeView`, and reports to it through events (`ShardEvent`). The
+//! `Coordinator` on shard 0 handles the events and replaces the view. Every other shard has a `ViewSubscriber`, which
+//! exchanges views and events with the coordinator through a `SharedView`. A node with one shard has no `SharedView`.
 
 pub(crate) mod adoption;
 mod coordinator;
@@ -14,7 +14,7 @@ pub(crate) mod dry_run;
 mod shard_identity;
 mod subscriber;
 
-use crate::mailbox::inbox::Commands;
+use crate::mailbox::inbox::InboxReceiver;
 use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::identity::Identity;
@@ -22,7 +22,7 @@ use crate::model::options::Options;
 use crate::model::transport::Transport;
 use crate::model::view::ShardEvent;
 use crate::request::NodeStatus;
-use crate::shard::{MachineFactory, Shard, Turn};
+use crate::shard::{MachineFactory, Shard, TickOutcome};
 use coordinator::Coordinator;
 use shard_identity::ShardIdentity;
 use std::net::SocketAddr;
@@ -32,16 +32,16 @@ use tidelog_io::{Io, Wait};
 use tidelog_types::{PartitionId, ShardId};
 
 /// The interval at which a shard checks for the node's first view.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const FIRST_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One shard, with its share of the node's work.
+/// One shard, together with its part of the node-wide work.
 pub struct Node {
     shard: Shard,
     events: Vec<ShardEvent>,
-    duty: ShardRole,
+    role: ShardRole,
 }
 
-#[allow(clippy::large_enum_variant)] // a shard has one
+#[allow(clippy::large_enum_variant)] // there is only one value per shard
 enum ShardRole {
     Coordinator(Coordinator),
     Subscriber(ViewSubscriber),
@@ -49,10 +49,10 @@ enum ShardRole {
 
 impl Node {
     /// Opens the shard `options.shard`. Shard 0 opens the data directory, recovers its WAL if the cluster is
-    /// bootstrapped, and begins to listen. The other shards do so in their first turn after that.
+    /// bootstrapped, and starts listening. The other shards do so afterwards, in their first tick.
     ///
     /// # Errors
-    /// If the directory belongs to another node or cluster, its WAL is damaged, or the address is not free.
+    /// If the directory belongs to another node or cluster, its WAL is corrupt, or the address is in use.
     ///
     /// # Panics
     /// If the `inbox` of a shard other than 0 is not connected to the other shards.
@@ -60,10 +60,10 @@ impl Node {
         io: &mut dyn Io,
         options: Options,
         transport: Box<dyn Transport>,
-        inbox: Commands,
+        inbox: InboxReceiver,
         machines: MachineFactory,
     ) -> Result<Node, Error> {
-        let (duty, shard) = if options.shard == ShardId(0) {
+        let (role, shard) = if options.shard == ShardId(0) {
             let (coordinator, shard) = Coordinator::open(io, options, transport, inbox, machines)?;
             (ShardRole::Coordinator(coordinator), shard)
         } else {
@@ -71,75 +71,81 @@ impl Node {
             let subscriber = ViewSubscriber::new(options.clone(), shared_view);
             (ShardRole::Subscriber(subscriber), Shard::new(io, options, transport, inbox, machines))
         };
-        Ok(Node { shard, events: Vec::new(), duty })
+        Ok(Node { shard, events: Vec::new(), role })
     }
 
-    /// Runs one turn of the shard, and then passes on its events. `wait` says how long the shard may wait for work.
+    /// Runs one event-loop tick of the shard, and then passes on its events. `wait` says how long the shard may block
+    /// waiting for work.
     ///
     /// # Errors
-    /// If the shard cannot continue. The whole node must end with this error.
-    pub fn turn(&mut self, io: &mut dyn Io, mut wait: Wait) -> Result<Turn, Error> {
-        let Node { shard, events, duty } = self;
-        if let ShardRole::Subscriber(subscriber) = duty {
-            if let Some(view) = subscriber.newer() {
+    /// If the shard cannot continue. The entire node must then stop with this error.
+    pub fn tick(&mut self, io: &mut dyn Io, mut wait: Wait) -> Result<TickOutcome, Error> {
+        let Node { shard, events, role } = self;
+        if let ShardRole::Subscriber(subscriber) = role {
+            if let Some(view) = subscriber.take_newer_view() {
                 wait = Wait::No;
-                subscriber.follow(io, shard, events, view)?;
+                subscriber.apply_view(io, shard, events, view)?;
             }
-            if subscriber.record().is_none() {
+            if subscriber.shard_identity().is_none() {
                 io.poll(wait, &mut Vec::new());
                 return Ok(if shard.is_stop_requested() {
-                    Turn::Stopped
+                    TickOutcome::Stopped
                 } else {
-                    Turn::Until(io.clock().now.after(LOOK_AGAIN))
+                    TickOutcome::WakeAt(io.clock().now.after(FIRST_VIEW_POLL_INTERVAL))
                 });
             }
         }
-        let turn = shard.turn(io, wait, events)?;
-        let concerns_node = shard.has_kept_house() || !events.is_empty() || self.has_news();
-        if concerns_node && turn != Turn::Stopped { self.end_turn(io, turn) } else { Ok(turn) }
+        let outcome = shard.run_tick(io, wait, events)?;
+        let concerns_node = shard.ran_housekeeping() || !events.is_empty() || self.has_pending_events();
+        if concerns_node && outcome != TickOutcome::Stopped {
+            self.after_tick(io, outcome)
+        } else {
+            Ok(outcome)
+        }
     }
 
-    /// Does the node's work after a turn of the shard.
+    /// Does the node-wide work after a tick of the shard.
     #[cold]
     #[inline(never)]
-    fn end_turn(&mut self, io: &mut dyn Io, turn: Turn) -> Result<Turn, Error> {
-        let Node { shard, events, duty } = self;
-        let again = match duty {
-            ShardRole::Coordinator(coordinator) => coordinator.end_turn(io, shard, events)?,
-            ShardRole::Subscriber(subscriber) => subscriber.end_turn(io, shard, events)?,
+    fn after_tick(&mut self, io: &mut dyn Io, outcome: TickOutcome) -> Result<TickOutcome, Error> {
+        let Node { shard, events, role } = self;
+        let needs_tick = match role {
+            ShardRole::Coordinator(coordinator) => coordinator.after_tick(io, shard, events)?,
+            ShardRole::Subscriber(subscriber) => subscriber.after_tick(io, shard, events)?,
         };
-        Ok(if again { Turn::Until(shard.request_turn(io)) } else { turn })
+        Ok(if needs_tick { TickOutcome::WakeAt(shard.request_tick(io)) } else { outcome })
     }
 
-    /// Whether a view or an event of another shard waits. A caller without threads must then run a turn.
+    /// Whether a new view or an event from another shard is pending. A caller without threads must then run a tick.
     #[inline]
-    pub fn has_news(&self) -> bool {
-        match &self.duty {
-            ShardRole::Coordinator(coordinator) => coordinator.has_news(),
-            ShardRole::Subscriber(subscriber) => subscriber.has_news(),
+    pub fn has_pending_events(&self) -> bool {
+        match &self.role {
+            ShardRole::Coordinator(coordinator) => coordinator.has_pending_events(),
+            ShardRole::Subscriber(subscriber) => subscriber.has_newer_view(),
         }
     }
 
-    fn record(&self) -> Option<&ShardIdentity> {
-        match &self.duty {
-            ShardRole::Coordinator(coordinator) => Some(coordinator.record()),
-            ShardRole::Subscriber(subscriber) => subscriber.record(),
+    fn shard_identity(&self) -> Option<&ShardIdentity> {
+        match &self.role {
+            ShardRole::Coordinator(coordinator) => Some(coordinator.shard_identity()),
+            ShardRole::Subscriber(subscriber) => subscriber.shard_identity(),
         }
     }
 
-    /// Whether the shard is open and, in a cluster of one node, has settled.
+    /// Whether the shard is open and, in a single-node cluster, has elected its leaders and applied its logs.
     pub(crate) fn is_ready(&self) -> bool {
-        self.record().is_some_and(|record| !record.is_alone() || self.shard.is_settled())
+        self.shard_identity()
+            .is_some_and(|shard_identity| !shard_identity.is_sole_initial_member() || self.shard.is_settled())
     }
 
-    /// The address on which shard 0 listens. `None` for the other shards.
+    /// The address on which shard 0 is listening. `None` for the other shards.
     pub fn address(&self) -> Option<SocketAddr> {
-        if let ShardRole::Coordinator(coordinator) = &self.duty { coordinator.address() } else { None }
+        if let ShardRole::Coordinator(coordinator) = &self.role { coordinator.address() } else { None }
     }
 
     /// The directory's identity, once the shard knows it. Shard 0 always does.
     pub fn identity(&self) -> Option<&Identity> {
-        self.record().map(|record| &record.identity)
+        self.shard_identity().map(|shard_identity| &shard_identity.identity)
     }
 
     /// The shard's hello, once it knows the identity.
@@ -152,7 +158,7 @@ impl Node {
         self.shard.status().page(PartitionId(0), u32::MAX)
     }
 
-    /// The shard, for checkers and measurements.
+    /// The shard, for the simulator's checkers and for measurements.
     pub fn shard(&self) -> &Shard {
         &self.shard
     }
@@ -162,12 +168,12 @@ impl Node {
         &mut self.shard
     }
 
-    /// See [`Shard::end_machines`].
-    pub(crate) fn end_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        self.shard.end_machines(io)
+    /// See [`Shard::shutdown_state_machines`].
+    pub(crate) fn shutdown_state_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        self.shard.shutdown_state_machines(io)
     }
 
-    /// Begins a clean stop of the shard: new work is refused, work in flight drains, and the WAL is closed.
+    /// Starts a graceful shutdown of the shard: new work is rejected, in-flight work drains, and the WAL is closed.
     pub fn stop(&mut self) {
         self.shard.stop();
     }

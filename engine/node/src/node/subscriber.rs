@@ -1,7 +1,8 @@
-//! The link from a shard other than 0 to its node: it applies the coordinator's views, and sends it the shard's events.
+//! The link between a shard other than 0 and its node: applies the coordinator's views, and sends the shard's events to
+//! the coordinator.
 //!
-//! The shard opens its own WAL, on its own thread, when a view says that the cluster is bootstrapped. So reopening one
-//! WAL blocks no other shard.
+//! The shard opens its own WAL, on its own thread, when a view says that the cluster is bootstrapped, so reopening one
+//! WAL does not block any other shard.
 
 use super::shard_identity::ShardIdentity;
 use crate::mailbox::shared_view::SharedView;
@@ -9,7 +10,7 @@ use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::shard::Shard;
-use crate::shard::files::peer_memory;
+use crate::shard::files::peer_files;
 use std::sync::Arc;
 use tidelog_io::Io;
 
@@ -18,27 +19,34 @@ pub(super) struct ViewSubscriber {
     options: Options,
     shared_view: Arc<SharedView>,
     /// `None` before the node has published its identity.
-    record: Option<ShardIdentity>,
-    /// The `SharedView`'s number of the last view that this shard has seen.
-    seen: u64,
-    /// The last report to the node of why the WAL is not open.
-    trouble: Option<Option<String>>,
+    shard_identity: Option<ShardIdentity>,
+    /// The version of the last view that this shard has seen.
+    seen_version: u64,
+    /// The WAL status that was last reported to the node: the reason why the WAL is not open, or `Some(None)` if it is
+    /// open. `None` before the first report.
+    reported_wal_status: Option<Option<String>>,
 }
 
 impl ViewSubscriber {
     pub(super) fn new(options: Options, shared_view: Arc<SharedView>) -> ViewSubscriber {
-        ViewSubscriber { options, shared_view, record: None, seen: 0, trouble: None }
+        ViewSubscriber {
+            options,
+            shared_view,
+            shard_identity: None,
+            seen_version: 0,
+            reported_wal_status: None,
+        }
     }
 
-    /// Takes the node's view, if the shard has not seen it.
-    pub(super) fn newer(&mut self) -> Option<Arc<NodeView>> {
-        self.shared_view.newer(&mut self.seen)
+    /// Returns the node's view, if the shard has not seen it yet.
+    pub(super) fn take_newer_view(&mut self) -> Option<Arc<NodeView>> {
+        self.shared_view.take_newer(&mut self.seen_version)
     }
 
     /// Applies a new view of the node.
     #[cold]
     #[inline(never)]
-    pub(super) fn follow(
+    pub(super) fn apply_view(
         &mut self,
         io: &mut dyn Io,
         shard: &mut Shard,
@@ -47,66 +55,73 @@ impl ViewSubscriber {
     ) -> Result<(), Error> {
         shard.apply_view(Arc::clone(&view));
         let Some(identity) = &view.identity else { return Ok(()) };
-        let Some(record) = &mut self.record else {
-            let record = self.record.insert(ShardIdentity::of_sibling(io, identity, &self.options)?);
-            let known = peer_memory::load(io, &self.options)?;
-            shard.load_time(io)?;
-            record.prepare(io, shard)?;
-            let address = shard.listen(io, &record.identity, known)?;
-            events.push(ShardEvent::Listens(address));
+        let Some(shard_identity) = &mut self.shard_identity else {
+            let shard_identity =
+                self.shard_identity.insert(ShardIdentity::load_for_shard(io, identity, &self.options)?);
+            let peer_epochs = peer_files::load_peer_epochs(io, &self.options)?;
+            shard.load_saved_time(io)?;
+            shard_identity.open_wal_if_bootstrapped(io, shard)?;
+            let address = shard.listen(io, &shard_identity.identity, peer_epochs)?;
+            events.push(ShardEvent::Listening(address));
             return Ok(());
         };
-        let before = (record.identity.bootstrapped.is_some(), record.identity.excluded);
-        record.follow(identity);
+        let previous = (shard_identity.identity.bootstrapped.is_some(), shard_identity.identity.excluded);
+        shard_identity.update_from(identity);
         let (bootstrapped, excluded) = (identity.bootstrapped.is_some(), identity.excluded);
-        if let Some(excluded) = excluded.filter(|_| before.1.is_none()) {
+        if let Some(excluded) = excluded.filter(|_| previous.1.is_none()) {
             shard.exclude(excluded);
         }
-        if bootstrapped && !before.0 {
-            record.open_wal(io, shard)?;
+        if bootstrapped && !previous.0 {
+            shard_identity.open_wal(io, shard)?;
         }
         shard.apply_addresses(io);
-        shard.introduce(io, &record.identity);
-        shard.request_turn(io);
+        shard.send_hello(io, &shard_identity.identity);
+        shard.request_tick(io);
         Ok(())
     }
 
-    /// Sends the shard's events to the node, except those of the bootstrap, which shard 0 has too. Returns whether the
-    /// shard needs another turn at once.
-    pub(super) fn end_turn(
+    /// Sends the shard's events to the node, except for those about the bootstrap, which shard 0 receives too. Returns
+    /// whether the shard needs another tick immediately.
+    pub(super) fn after_tick(
         &mut self,
         io: &mut dyn Io,
         shard: &mut Shard,
         events: &mut Vec<ShardEvent>,
     ) -> Result<bool, Error> {
-        let opens = self.record.as_mut().map_or(Ok(false), |record| record.reopen(io, shard))?;
+        let reopened = self
+            .shard_identity
+            .as_mut()
+            .map_or(Ok(false), |shard_identity| shard_identity.reopen_wal_if_needed(io, shard))?;
         events.retain(|event| {
             !matches!(
                 event,
-                ShardEvent::Hello { .. } | ShardEvent::Up(_) | ShardEvent::Down(_) | ShardEvent::Raise(_)
+                ShardEvent::Hello { .. }
+                    | ShardEvent::Up(_)
+                    | ShardEvent::Down(_)
+                    | ShardEvent::RaiseFeatureLevel(_)
             )
         });
-        let trouble = if shard.is_bootstrapped() {
+        let wal_status = if shard.is_bootstrapped() {
             None
         } else {
-            let why =
+            let reason =
                 shard.status().describe_space_shortage().unwrap_or_else(|| "its WAL is not open".to_owned());
-            Some(format!("shard {}: {why}", self.options.shard))
+            Some(format!("shard {}: {reason}", self.options.shard))
         };
-        if self.trouble.as_ref() != Some(&trouble) {
-            self.trouble = Some(trouble.clone());
-            events.push(ShardEvent::Log(trouble));
+        if self.reported_wal_status.as_ref() != Some(&wal_status) {
+            self.reported_wal_status = Some(wal_status.clone());
+            events.push(ShardEvent::WalStatus(wal_status));
         }
-        self.shared_view.notify(self.options.shard, events);
-        Ok(opens || self.has_news())
+        self.shared_view.send_events(self.options.shard, events);
+        Ok(reopened || self.has_newer_view())
     }
 
-    pub(super) fn record(&self) -> Option<&ShardIdentity> {
-        self.record.as_ref()
+    pub(super) fn shard_identity(&self) -> Option<&ShardIdentity> {
+        self.shard_identity.as_ref()
     }
 
     /// Whether the node has published a view that this shard has not seen.
-    pub(super) fn has_news(&self) -> bool {
-        self.shared_view.has_newer(self.seen)
+    pub(super) fn has_newer_view(&self) -> bool {
+        self.shared_view.has_newer(self.seen_version)
     }
 }

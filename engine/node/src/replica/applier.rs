@@ -1,19 +1,21 @@
-//! The state machine of a replica, and the answers to appends.
+//! The state machine of a replica, and the responses to appends.
 //!
-//! On a partition with a state machine an append is answered when its entry has been applied here, with the entry's result.
-//! Without one it is answered when its entry is committed. An entry that is committed and will not be applied while its
-//! appender waits is answered without a result. That happens if it was applied before a retry came, if it or an earlier
-//! entry is damaged here, if the state machine has stopped or is rebuilt, or if this node stops leading first.
+//! On a partition with a state machine, an append is acknowledged when its entry has been applied on this node, and the
+//! response carries the entry's result. Without a state machine, it is acknowledged when its entry is committed.
+//!
+//! If an entry is committed but will not be applied while the client waits, the append is acknowledged without a
+//! result. That happens if the entry was applied before a retry arrived, if it or an earlier entry is corrupt on this
+//! node, if the state machine has stopped or is being rebuilt, or if this node loses leadership first.
 
 use super::Waiter;
 use super::core_machine::CoreMachine;
 use super::machine::Machine;
-use super::slot::GuardedMachine;
+use super::machine_slot::GuardedMachine;
 use super::stall::CoreStall;
 use super::waiters::WaitingList;
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::life_cycle::words;
-use crate::mailbox::marks::Marks;
+use crate::mailbox::lifecycle::panic_message;
+use crate::mailbox::watermarks::Watermarks;
 use crate::model::state_machine::{Results, StateMachine};
 use crate::request::{InvalidReason, NoResult, Reply, RequestError, Response, UnavailableReason};
 use crate::services::CallHandle;
@@ -25,58 +27,66 @@ use tidelog_consensus::Replica;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Monotonic, Offset, PartitionId, Position, record};
-use tidelog_wal::RecordRun;
+use tidelog_wal::RecordRange;
 
-/// The number of appends that may wait for a partition's state machine. Further ones are told *busy*.
+/// The maximum number of appends that wait for a partition's state machine. Further appends are rejected as *busy*.
 const WAITING_MAX: usize = 64 << 10;
-/// The time after which no further query begins before the next batch of entries.
-const QUERY_SLICE: Duration = Duration::from_millis(2);
+/// How long an apply thread serves queries before it lets the next batch of entries run. A running query is not
+/// interrupted.
+const QUERY_TIME_SLICE: Duration = Duration::from_millis(2);
 
-/// The answers to queries, each with the number that its caller gave it, and the applied index that they reflect at least.
-pub(super) type QueryAnswers = (Index, Vec<(u64, Response)>);
+/// An applied index, and the responses to queries, each with the ID that the caller gave the query. The responses
+/// reflect at least that index.
+pub(super) type QueryResponses = (Index, Vec<(u64, Response)>);
 
-/// The state machine of one replica, if it has one, and the appends that wait for their answers.
+/// The state machine of one replica, if it has one, and the appends that wait for their responses.
 pub(super) struct Applier {
     machine: Option<Box<HostedMachine>>,
-    /// The last entry that the log cannot give to the state machine. Without one: everything that could have been applied.
-    floor: Index,
+    /// The last entry that the log can no longer supply to the state machine. Without a state machine, this is the last
+    /// entry that could have been applied.
+    log_floor: Index,
     waiting: WaitingList<Waiter>,
 }
 
-/// A state machine, and what its replica keeps for it.
+/// A state machine, and the replica's bookkeeping for it.
 struct HostedMachine {
     machine: Machine,
-    /// The queries that are with the apply threads.
-    asking: Option<CallHandle<QueryAnswers>>,
+    /// The queries that the apply threads are executing.
+    running_queries: Option<CallHandle<QueryResponses>>,
     /// Whether a disk read for the state machine is in flight.
-    reading: bool,
-    /// The time at which the last batch went to the apply threads.
-    batch_began: Monotonic,
+    is_reading: bool,
+    /// The time at which the last batch was submitted to the apply threads.
+    batch_started_at: Monotonic,
 }
 
-/// The clock of an applier, and the receiver of its answers.
+/// Provides an applier's clock, and receives its responses.
 pub(super) trait ApplierHost {
-    /// The time now, which moves within a turn.
-    fn moment(&self) -> Monotonic;
+    /// The current time. Unlike the shard's cached clock, it advances within an event-loop iteration.
+    fn precise_now(&self) -> Monotonic;
 
-    /// Answers a request whose entry is committed.
+    /// Responds to a request whose entry is committed.
     fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Result<Bytes, NoResult>);
 
-    /// Tells a request that its outcome is unknown.
-    fn give_up(&mut self, waiter: Waiter);
+    /// Responds that the outcome of a request is unknown.
+    fn respond_unknown(&mut self, waiter: Waiter);
 
     /// Records the time that a batch of entries took in the state machine.
-    fn applied_in(&mut self, time: Duration);
+    fn record_apply_time(&mut self, time: Duration);
 }
 
 impl Applier {
-    /// Creates the applier of a log whose entries up to `floor` were removed.
-    pub(super) fn new(machine: Option<Machine>, floor: Index) -> Applier {
+    /// Creates the applier for a log whose entries up to `log_floor` were removed.
+    pub(super) fn new(machine: Option<Machine>, log_floor: Index) -> Applier {
         let machine = machine.map(|machine| {
-            Box::new(HostedMachine { machine, asking: None, reading: false, batch_began: Monotonic(0) })
+            Box::new(HostedMachine {
+                machine,
+                running_queries: None,
+                is_reading: false,
+                batch_started_at: Monotonic(0),
+            })
         });
-        let mut applier = Applier { machine, floor, waiting: WaitingList::new() };
-        applier.skip_to(floor);
+        let mut applier = Applier { machine, log_floor, waiting: WaitingList::new() };
+        applier.skip_to(log_floor);
         applier
     }
 
@@ -101,7 +111,7 @@ impl Applier {
 
     /// See [`Machine::is_unavailable`].
     pub(super) fn is_unavailable(&self) -> bool {
-        self.machine().is_some_and(|machine| machine.is_unavailable(self.floor))
+        self.machine().is_some_and(|machine| machine.is_unavailable(self.log_floor))
     }
 
     /// See [`Machine::is_stopped`].
@@ -111,38 +121,39 @@ impl Applier {
 
     /// See [`Machine::is_restoring`].
     pub(super) fn is_restoring(&self) -> bool {
-        self.machine().is_some_and(|machine| machine.is_restoring(self.floor))
+        self.machine().is_some_and(|machine| machine.is_restoring(self.log_floor))
     }
 
-    /// Whether the state machine [lacks](Machine::lacks) a snapshot, or may turn out to when it is open, or would
-    /// after a restart.
-    pub(super) fn lacks(&self, replica: &Replica) -> bool {
+    /// Whether the state machine [needs](Machine::needs_peer_snapshot) a peer's snapshot now, may turn out to need one
+    /// once it is open, or would need one after a restart.
+    pub(super) fn needs_peer_snapshot(&self, replica: &Replica) -> bool {
         self.machine().is_some_and(|machine| {
-            let mark = replica.log().snapshot().index;
-            machine.lacks(mark, self.floor)
-                || machine.is_opening() && mark < self.floor
-                || machine.has_unmarked()
+            let snapshot_mark = replica.log().snapshot().index;
+            machine.needs_peer_snapshot(snapshot_mark, self.log_floor)
+                || machine.is_opening() && snapshot_mark < self.log_floor
+                || machine.has_unmarked_snapshot()
         })
     }
 
-    /// See [`Machine::trouble`].
-    pub(super) fn trouble(&self, replica: &Replica) -> Option<String> {
-        self.machine()?.trouble(replica.log().snapshot().index, self.floor)
+    /// See [`Machine::blocked_reason`].
+    pub(super) fn blocked_reason(&self, replica: &Replica) -> Option<String> {
+        self.machine()?.blocked_reason(replica.log().snapshot().index, self.log_floor)
     }
 
-    /// The last entry that the state machine has, or that it will get with a snapshot.
-    pub(super) fn reached(&self) -> Index {
-        self.machine().map_or(self.floor, |machine| machine.applied().max(self.floor))
+    /// The last entry that the state machine has applied, or that it will get from a snapshot.
+    pub(super) fn applied_or_floor(&self) -> Index {
+        self.machine().map_or(self.log_floor, |machine| machine.applied().max(self.log_floor))
     }
 
-    /// The applied index as readers see it. After a restart, the state machine itself may be ahead of the marks.
+    /// The applied index as readers see it. It is capped at the committed and durable index, because the state machine
+    /// itself may be ahead of these after a restart.
     #[inline(always)]
     pub(super) fn applied(&self, replica: &Replica) -> Index {
         if self.machine.is_none() {
-            return self.floor;
+            return self.log_floor;
         }
-        let marks = replica.marks();
-        self.reached().min(marks.high_water.min(marks.durable))
+        let marks = replica.watermarks();
+        self.applied_or_floor().min(marks.high_water.min(marks.durable))
     }
 
     /// The last entry that the state machine does not need after a restart.
@@ -150,46 +161,56 @@ impl Applier {
         self.machine().map_or(Index::ZERO, |machine| machine.flushed(replica.log().snapshot().index))
     }
 
-    /// The marks of the log and of the state machine, as readers see them.
+    /// The watermarks of the log and of the state machine, as readers see them.
     #[inline(always)]
-    pub(super) fn marks(&self, replica: &Replica) -> Marks {
-        let (m, applied) = (replica.marks(), self.applied(replica));
-        // A committed log start counts for readers also where entries below it are still held.
-        let first_readable = replica.status().log_start.max(m.low_water);
-        let (low_water, flushed) = (m.low_water, self.flushed(replica));
-        Marks { low_water, first_readable, flushed, applied, durable: m.durable, high_water: m.high_water }
+    pub(super) fn watermarks(&self, replica: &Replica) -> Watermarks {
+        let (log_marks, applied) = (replica.watermarks(), self.applied(replica));
+        // A committed log start takes effect for readers even if entries below it are still retained.
+        let first_readable = replica.status().log_start.max(log_marks.low_water);
+        let (low_water, flushed) = (log_marks.low_water, self.flushed(replica));
+        Watermarks {
+            low_water,
+            first_readable,
+            flushed,
+            applied,
+            durable: log_marks.durable,
+            high_water: log_marks.high_water,
+        }
     }
 
     /// The offset after the last applied record. Returns `None` without a state machine.
     pub(super) fn applied_end(&self) -> Option<Offset> {
-        self.machine().map(Machine::end)
+        self.machine().map(Machine::end_offset)
     }
 
     // --- waiting appends ------------------------------------------------------------------------------------
 
     /// The number of requests that wait for their entries.
-    pub(super) fn waiting(&self) -> usize {
+    pub(super) fn waiting_count(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Returns the answer to an append that the state machine could not take: it is far behind, or applies nothing. The
-    /// consistent core has rules of its own.
+    /// Returns the error for a new append if the state machine is far behind or cannot apply entries. The consistent
+    /// core is exempt, because it has its own rules.
     #[inline]
-    pub(super) fn refusal(&self, id: PartitionId, replica: &Replica) -> Option<RequestError> {
+    pub(super) fn rejection(&self, id: PartitionId, replica: &Replica) -> Option<RequestError> {
         self.machine().filter(|_| id != PartitionId::CORE)?;
-        let why = self.trouble(replica).map(|why| format!("the state machine of partition {id} {why}"));
-        why.map(|why| RequestError::unavailable(UnavailableReason::Other, why))
-            .or_else(|| (self.waiting() >= WAITING_MAX).then(|| RequestError::busy(RETRY_AFTER)))
+        let reason = self
+            .blocked_reason(replica)
+            .map(|reason| format!("the state machine of partition {id} {reason}"));
+        reason
+            .map(|reason| RequestError::unavailable(UnavailableReason::Other, reason))
+            .or_else(|| (self.waiting_count() >= WAITING_MAX).then(|| RequestError::busy(RETRY_AFTER)))
     }
 
-    /// Keeps a request until the entry that was just proposed for it is committed and applied.
+    /// Queues a request until the entry that was just proposed for it is committed and applied.
     pub(super) fn await_new(&mut self, position: Position, waiter: Waiter) {
         self.waiting.push(position, waiter);
     }
 
-    /// Keeps a retried request whose entry is already in the log of the leader of `generation`.
-    pub(super) fn await_known(&mut self, generation: Generation, position: Position, waiter: Waiter) {
-        self.waiting.attach(generation, position, waiter);
+    /// Queues a retried request whose entry is already in the log of the leader of `generation`.
+    pub(super) fn await_existing(&mut self, generation: Generation, position: Position, waiter: Waiter) {
+        self.waiting.push_retry(generation, position, waiter);
     }
 
     /// The time of the oldest proposal that this high-water mark commits.
@@ -199,75 +220,80 @@ impl Applier {
     }
 
     /// Records that the entries up to `high_water` are committed.
-    pub(super) fn committed(&mut self, high_water: Index) {
-        self.waiting.committed(high_water);
+    pub(super) fn on_committed(&mut self, high_water: Index) {
+        self.waiting.mark_committed(high_water);
     }
 
     /// Whether a request waits although its entry is committed.
     #[inline]
     pub(super) fn has_committed_waiters(&self) -> bool {
-        !self.waiting.is_empty() && self.waiting.has_waiter_up_to(self.waiting.committed_to())
+        !self.waiting.is_empty() && self.waiting.has_waiter_up_to(self.waiting.committed_index())
     }
 
-    /// Answers the appends whose entries are committed but will not be applied while they wait.
-    pub(super) fn answer_unapplied(&mut self, replica: &Replica, host: &mut impl ApplierHost) {
+    /// Acknowledges the appends whose entries are committed but will not be applied while they wait.
+    pub(super) fn acknowledge_unapplied(&mut self, replica: &Replica, host: &mut impl ApplierHost) {
         if self.waiting.is_empty() {
             return;
         }
-        let committed = self.waiting.committed_to();
-        let to = match self.machine() {
-            // The waiters get *unknown* when the node ends.
+        let committed = self.waiting.committed_index();
+        let last = match self.machine() {
+            // The waiters get an *unknown outcome* error when the node stops.
             Some(machine) if machine.has_failed() => return,
             Some(machine) => {
-                let next = self.reached().next();
-                let is_damaged = !self.is_restoring() && replica.log().damaged_from(next) == Some(next);
-                let is_stuck = is_damaged || self.trouble(replica).is_some();
+                let next = self.applied_or_floor().next();
+                let is_corrupt = !self.is_restoring() && replica.log().corrupt_from(next) == Some(next);
+                let is_stuck = is_corrupt || self.blocked_reason(replica).is_some();
                 if is_stuck { committed } else { machine.applied().min(committed) }
             }
             None => committed,
         };
-        if self.machine.is_none() && !replica.status().environment.is_plain {
-            self.waiting.take(to, |position, waiter| {
+        if self.machine.is_none() && !replica.status().environment.is_log_only {
+            self.waiting.take_up_to(last, |position, waiter| {
                 host.acknowledge(position, waiter, Err(NoResult::NoStateMachine))
             });
         } else {
-            self.answer_late(to, NoResult::NotApplied, host);
+            self.acknowledge_from_cache(last, NoResult::NotApplied, host);
         }
     }
 
-    /// Answers the requests up to `last` with the results that are kept. `otherwise` applies without a state machine.
+    /// Acknowledges the requests up to `last` with their cached results. Without a state machine, the result is
+    /// `fallback`.
     #[inline(never)]
-    fn answer_late(&mut self, last: Index, otherwise: NoResult, host: &mut impl ApplierHost) {
+    fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResult, host: &mut impl ApplierHost) {
         let result =
-            |position| self.machine.as_ref().map_or(Err(otherwise), |it| it.machine.result_of(position));
-        self.waiting.take(last, |position, waiter| {
-            // Only a leader that knew of no state machine has packed appends.
-            let result =
-                if waiter.origin.requests() > 1 { Err(NoResult::NoStateMachine) } else { result(position) };
+            |position| self.machine.as_ref().map_or(Err(fallback), |it| it.machine.cached_result(position));
+        self.waiting.take_up_to(last, |position, waiter| {
+            // Appends are packed into one entry only if the leader knew of no state machine.
+            let result = if waiter.reply_to.request_count() > 1 {
+                Err(NoResult::NoStateMachine)
+            } else {
+                result(position)
+            };
             host.acknowledge(position, waiter, result);
         });
     }
 
-    /// Answers all waiting appends when leadership is lost or the WAL closes. Committed appends get their position, and
-    /// the others get *unknown*.
-    pub(super) fn abandon(&mut self, host: &mut impl ApplierHost) {
+    /// Responds to all waiting appends when leadership is lost or the WAL closes. Committed appends get their position,
+    /// and the others get an *unknown outcome* error.
+    pub(super) fn abandon_waiters(&mut self, host: &mut impl ApplierHost) {
         if !self.machine().is_some_and(Machine::has_failed) {
-            self.answer_late(self.waiting.committed_to(), NoResult::NoStateMachine, host);
+            self.acknowledge_from_cache(self.waiting.committed_index(), NoResult::NoStateMachine, host);
         }
-        self.waiting.abandon(|waiter| host.give_up(waiter));
+        self.waiting.abandon(|waiter| host.respond_unknown(waiter));
     }
 
-    /// Answers the requests for the entries up to `last`, with their results if those are in `results`.
-    fn answer(&mut self, last: Index, results: &Results, host: &mut impl ApplierHost) {
-        let Some(held) = &mut self.machine else { return };
-        // A batch may have begun before the WAL was reopened, and its entries be committed only in the earlier log.
-        self.waiting.take(last.min(self.waiting.committed_to()), |position, waiter| {
+    /// Acknowledges the requests for the entries up to `last`. A result that is not in `results` comes from the cache.
+    fn acknowledge_applied(&mut self, last: Index, results: &Results, host: &mut impl ApplierHost) {
+        let Some(hosted) = &mut self.machine else { return };
+        // The batch may have begun before the WAL was reopened, in which case the reopened log may not know yet that
+        // its entries are committed.
+        self.waiting.take_up_to(last.min(self.waiting.committed_index()), |position, waiter| {
             let index = position.index;
             let result = results.get(index).map(Bytes::copy_from_slice).ok_or(NoResult::TooLarge);
             host.acknowledge(
                 position,
                 waiter,
-                if results.has(index) { result } else { held.machine.result_of(position) },
+                if results.contains(index) { result } else { hosted.machine.cached_result(position) },
             );
         });
     }
@@ -276,94 +302,98 @@ impl Applier {
 
     /// The last entry that was applied or, during a stall, scanned.
     pub(super) fn processed_to(&self) -> Index {
-        self.machine().map_or(self.floor, |machine| machine.processed_to().max(self.floor))
+        self.machine().map_or(self.log_floor, |machine| machine.processed_to().max(self.log_floor))
     }
 
     /// Lets the state machine of a new replica begin to restore its state. No request waits for it yet.
     pub(super) fn start(&mut self, replica: &Replica, now: Monotonic) {
-        let floor = self.floor;
-        self.machine_mut().map(|machine| machine.advance(replica, floor, now));
+        let log_floor = self.log_floor;
+        self.machine_mut().map(|machine| machine.advance(replica, log_floor, now));
     }
 
-    /// See [`Machine::advance`]. Answers the appends of a batch that has ended.
+    /// See [`Machine::advance`]. Also acknowledges the appends of a batch that has completed.
     pub(super) fn advance(&mut self, replica: &Replica, now: Monotonic, host: &mut impl ApplierHost) {
-        let floor = self.floor;
-        let Some(HostedMachine { machine, batch_began, .. }) = self.machine.as_deref_mut() else { return };
-        if let Some(results) = machine.advance(replica, floor, now) {
-            host.applied_in(now.since(*batch_began));
+        let log_floor = self.log_floor;
+        let Some(HostedMachine { machine, batch_started_at: batch_began, .. }) = self.machine.as_deref_mut()
+        else {
+            return;
+        };
+        if let Some(results) = machine.advance(replica, log_floor, now) {
+            host.record_apply_time(now.since(*batch_began));
             let last = machine.applied();
-            self.answer(last, &results, host);
+            self.acknowledge_applied(last, &results, host);
         }
     }
 
-    /// See [`Machine::next_run`].
-    pub(super) fn next_run(&self, limit: Index) -> Option<(Index, Index, usize)> {
-        self.machine.as_ref().filter(|it| !it.reading)?.machine.next_run(self.floor, limit)
+    /// See [`Machine::next_range`].
+    pub(super) fn next_range(&self, limit: Index) -> Option<(Index, Index, usize)> {
+        self.machine.as_ref().filter(|it| !it.is_reading)?.machine.next_range(self.log_floor, limit)
     }
 
-    /// Records whether a disk read for the next run is in flight.
+    /// Records whether a disk read for the next range of entries is in flight.
     pub(super) fn set_reading(&mut self, reading: bool) {
-        self.machine.iter_mut().for_each(|it| it.reading = reading);
+        self.machine.iter_mut().for_each(|it| it.is_reading = reading);
     }
 
-    /// Whether a run that was read from the disk is still the next one.
-    pub(super) fn is_next(&self, run: &RecordRun) -> bool {
-        self.next_run(run.last).is_some_and(|(first, ..)| first == run.first)
+    /// Whether a range that was read from disk is still the next one to apply.
+    pub(super) fn is_next_range(&self, range: &RecordRange) -> bool {
+        self.next_range(range.last).is_some_and(|(first, ..)| first == range.first)
     }
 
-    /// Gives the entries of a run to the state machine. On the shard, it applies them and answers their appends, and
-    /// stops after the entry that ends at `until` or later. Returns the record bytes that the shard has applied.
-    pub(super) fn apply_run(
+    /// Passes a range of entries to the state machine. If the state machine runs on the shard, this applies the entries
+    /// and acknowledges their appends, and stops after the first entry that completes at or after `deadline`. Returns
+    /// the record bytes that were applied on the shard.
+    pub(super) fn apply_range(
         &mut self,
-        (replica, run): (&Replica, RecordRun),
-        (now, until): (Monotonic, Monotonic),
+        (replica, range): (&Replica, RecordRange),
+        (now, deadline): (Monotonic, Monotonic),
         results: &mut Results,
         host: &mut impl ApplierHost,
     ) -> usize {
-        let (mut bytes, begun) = (0, host.moment());
+        let (mut bytes, started_at) = (0, host.precise_now());
         if let Some(machine) = self.machine_mut()
-            && let Some(awaited) = machine.awaited(replica)
+            && let Some(import) = machine.pending_import(replica)
         {
-            machine.begin_import(run, awaited);
+            machine.begin_import(range, import);
             return 0;
         }
-        if let Some(held) = self.machine.as_mut().filter(|held| held.machine.on_shard().is_none()) {
-            held.batch_began = now;
-            held.machine.begin_batch(run, now);
+        if let Some(hosted) = self.machine.as_mut().filter(|hosted| hosted.machine.on_shard().is_none()) {
+            hosted.batch_started_at = now;
+            hosted.machine.begin_batch(range, now);
             return 0;
         }
-        for record in record::in_pieces(&run.pieces) {
-            let (header, _, payload) = record.expect("runs hold verified records");
+        for record in record::records_in_buffers(&range.buffers) {
+            let (header, _, payload) = record.expect("the WAL returns only verified records");
             let machine = self.machine_mut().expect("only called with a state machine");
             if !machine.apply_on_shard((&header, payload), results, (replica, now)) {
                 break;
             }
             if self.waiting.has_waiter_up_to(header.index) {
-                self.answer(header.index, results, host);
+                self.acknowledge_applied(header.index, results, host);
             }
             bytes += header.record_bytes();
-            if host.moment() >= until {
+            if host.precise_now() >= deadline {
                 break;
             }
         }
-        let took = host.moment().since(begun);
-        host.applied_in(took);
-        self.machine_mut().into_iter().for_each(|machine| machine.note_pace(took));
+        let elapsed = host.precise_now().since(started_at);
+        host.record_apply_time(elapsed);
+        self.machine_mut().into_iter().for_each(|machine| machine.adapt_range_size(elapsed));
         bytes
     }
 
     /// Records that the entries up to `limit` could have been applied by now.
-    pub(super) fn note_applicable(&mut self, limit: Index) {
+    pub(super) fn record_applicable(&mut self, limit: Index) {
         if self.machine.is_none() {
-            self.floor = self.floor.max(limit);
+            self.log_floor = self.log_floor.max(limit);
         }
     }
 
-    /// Records that a peer's snapshot or base has replaced the entries up to `covered`.
+    /// Records that a peer's snapshot or snapshot point has replaced the entries up to `covered`.
     pub(super) fn skip_to(&mut self, covered: Index) {
         if let Some(machine) = self.machine_mut() {
             machine.skip_to(covered);
-            self.floor = self.floor.max(covered);
+            self.log_floor = self.log_floor.max(covered);
         }
     }
 
@@ -372,54 +402,58 @@ impl Applier {
         self.machine()?.stall()
     }
 
-    /// See [`Machine::wants_transfer`].
-    pub(super) fn wants_transfer(&mut self, replica: &Replica, now: Monotonic) -> bool {
-        let (mark, floor) = (replica.log().snapshot().index, self.floor);
-        self.machine_mut().is_some_and(|machine| machine.wants_transfer(mark, floor, now))
+    /// See [`Machine::should_transfer_leadership`].
+    pub(super) fn should_transfer_leadership(&mut self, replica: &Replica, now: Monotonic) -> bool {
+        let (snapshot_mark, log_floor) = (replica.log().snapshot().index, self.log_floor);
+        self.machine_mut()
+            .is_some_and(|machine| machine.should_transfer_leadership(snapshot_mark, log_floor, now))
     }
 
     // --- queries --------------------------------------------------------------------------------------------
 
-    /// Answers a query at once. Returns `None` if it must wait for the state machine or for an apply thread.
-    pub(super) fn answer_query(&self, id: PartitionId, query: &[u8]) -> Option<Response> {
+    /// Executes a query immediately. Returns `None` if it must wait for the state machine or for an apply thread.
+    pub(super) fn try_query(&self, id: PartitionId, query: &[u8]) -> Option<Response> {
         let Some(machine) = self.machine() else {
-            let why = format!("partition {id} has no state machine on this node");
-            return Some(Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
+            let reason = format!("partition {id} has no state machine on this node");
+            return Some(Err(RequestError::invalid(InvalidReason::NotPermitted, reason)));
         };
-        Some(answer_of(machine.on_shard().filter(|_| !self.is_unavailable())?, id, query))
+        Some(execute_query(machine.on_shard().filter(|_| !self.is_unavailable())?, id, query))
     }
 
-    /// Whether [`Self::ask`] may be called now.
-    pub(super) fn may_ask(&self) -> bool {
-        self.machine.as_ref().is_some_and(|it| it.asking.is_none()) && !self.is_unavailable()
+    /// Whether [`Self::submit_queries`] may be called now.
+    pub(super) fn can_submit_queries(&self) -> bool {
+        self.machine.as_ref().is_some_and(|it| it.running_queries.is_none()) && !self.is_unavailable()
     }
 
-    /// Queues numbered queries. [`Self::take_answers`] returns their answers.
-    pub(super) fn ask(&mut self, id: PartitionId, queries: Vec<(u64, Bytes)>) {
-        let Some(HostedMachine { machine, asking, .. }) = self.machine.as_deref_mut() else { return };
+    /// Submits queries, each with an ID. [`Self::take_query_responses`] returns their responses.
+    pub(super) fn submit_queries(&mut self, id: PartitionId, queries: Vec<(u64, Bytes)>) {
+        let Some(HostedMachine { machine, running_queries, .. }) = self.machine.as_deref_mut() else {
+            return;
+        };
         let applied = machine.applied();
-        let answer = move |guarded: &mut GuardedMachine, is_over: &dyn Fn() -> bool| {
-            let mut answers = Vec::new();
-            // The other queries stay in their queue, as do those of a state that has just failed.
-            for (number, query) in queries.iter().filter(|_| guarded.check().is_ok()) {
-                answers.push((*number, answer_of(&*guarded.machine, id, query)));
-                if is_over() {
+        let execute = move |guarded: &mut GuardedMachine, is_time_up: &dyn Fn() -> bool| {
+            let mut responses = Vec::new();
+            // Queries that are not executed stay in the read queue, whether time ran out or the state machine has just
+            // failed.
+            for (query_id, query) in queries.iter().filter(|_| guarded.check().is_ok()) {
+                responses.push((*query_id, execute_query(&*guarded.machine, id, query)));
+                if is_time_up() {
                     break;
                 }
             }
-            (applied, answers)
+            (applied, responses)
         };
-        *asking = Some(match machine.on_shard() {
-            Some(_) => machine.slot().call("query", move |guarded| answer(guarded, &|| false)),
-            None => machine
-                .slot()
-                .call_on_thread("query", move |guarded, caller| answer(guarded, &caller.timer(QUERY_SLICE))),
+        *running_queries = Some(match machine.on_shard() {
+            Some(_) => machine.slot().call("query", move |guarded| execute(guarded, &|| false)),
+            None => machine.slot().call_on_thread("query", move |guarded, caller| {
+                execute(guarded, &caller.timer(QUERY_TIME_SLICE))
+            }),
         });
     }
 
-    pub(super) fn take_answers(&mut self) -> Option<QueryAnswers> {
-        let asking = &mut self.machine.as_mut()?.asking;
-        asking.as_ref()?.take().inspect(|_| *asking = None)
+    pub(super) fn take_query_responses(&mut self) -> Option<QueryResponses> {
+        let running_queries = &mut self.machine.as_mut()?.running_queries;
+        running_queries.as_ref()?.take().inspect(|_| *running_queries = None)
     }
 
     // --- memory ---------------------------------------------------------------------------------------------
@@ -436,32 +470,35 @@ impl Applier {
     }
 }
 
-fn answer_of(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> Response {
-    let mut answer = Vec::new();
-    // A query changes nothing. The refusal is final, so that the client does not carry it to the next node.
-    let is_understood =
-        catch_unwind(AssertUnwindSafe(|| machine.query(query, &mut answer))).map_err(|panic| {
-            let why =
-                format!("the state machine of partition {id} has panicked at this query: {}", words(&*panic));
-            RequestError::invalid(InvalidReason::Other, why)
+fn execute_query(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> Response {
+    let mut result = Vec::new();
+    // A query changes nothing, so a panic leaves the state intact. The rejection is final, so that the client does not
+    // retry the query on the next node.
+    let is_supported =
+        catch_unwind(AssertUnwindSafe(|| machine.query(query, &mut result))).map_err(|panic| {
+            let reason = format!(
+                "the state machine of partition {id} has panicked at this query: {}",
+                panic_message(&*panic)
+            );
+            RequestError::invalid(InvalidReason::Other, reason)
         })?;
-    if !is_understood {
-        let why = format!("the state machine of partition {id} does not answer this question");
-        Err(RequestError::invalid(InvalidReason::NotPermitted, why))
-    } else if answer.len() > RESULT_BYTES_MAX {
-        Err(RequestError::TooLarge { bytes: answer.len() as u64, limit: RESULT_BYTES_MAX as u64 })
+    if !is_supported {
+        let reason = format!("the state machine of partition {id} does not answer this question");
+        Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
+    } else if result.len() > RESULT_BYTES_MAX {
+        Err(RequestError::TooLarge { bytes: result.len() as u64, limit: RESULT_BYTES_MAX as u64 })
     } else {
-        Ok(Reply::Answer { answer: answer.into() })
+        Ok(Reply::QueryResult { result: result.into() })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mailbox::origin::Origin;
+    use crate::mailbox::reply_to::ReplyTo;
     use crate::model::state_machine::{Applied, Entry, MachineError, Result, Snapshot};
     use crate::replica::AwaitedEntry;
-    use crate::replica::testing::{ID, follower, run};
+    use crate::replica::testing::{ID, entry_range, follower};
     use crate::services::ApplyThreads;
 
     /// A state machine on the shard whose result is the index of the entry. It fails at the given index.
@@ -494,7 +531,7 @@ mod tests {
     }
 
     impl ApplierHost for FakeHost {
-        fn moment(&self) -> Monotonic {
+        fn precise_now(&self) -> Monotonic {
             Monotonic(5)
         }
 
@@ -507,53 +544,53 @@ mod tests {
             self.results.push((position.index.0, result.ok().map(|result| result[0])));
         }
 
-        fn applied_in(&mut self, _: Duration) {}
+        fn record_apply_time(&mut self, _: Duration) {}
 
-        fn give_up(&mut self, _: Waiter) {
+        fn respond_unknown(&mut self, _: Waiter) {
             self.unknown += 1;
         }
     }
 
-    /// An applier with appends that wait for the entries 1 to 4, of which three are committed. It has applied those up to
-    /// the time `until`.
-    fn applied(machine: FailsAt, until: u64) -> (Applier, FakeHost) {
+    /// Returns an applier with appends that wait for the entries 1 to 4, of which three are committed. It has applied
+    /// as many as `deadline` allows.
+    fn applier_after_apply(machine: FailsAt, deadline: u64) -> (Applier, FakeHost) {
         let lane = ApplyThreads::new(None, Default::default()).lane(ID);
         let machine = Machine::new(Box::new(machine), lane, (0, ID), Default::default());
-        let (mut applier, mut told, replica) =
+        let (mut applier, mut host, replica) =
             (Applier::new(Some(machine), Index::ZERO), FakeHost::default(), follower(|_| {}));
         applier.start(&replica, Monotonic(0));
         for index in 1..=4 {
             let waiter = Waiter {
-                origin: Origin::Node,
-                asked: AwaitedEntry::Append(Default::default()),
-                requests: 1,
+                reply_to: ReplyTo::Node,
+                kind: AwaitedEntry::Append(Default::default()),
+                request_count: 1,
                 since: Monotonic(0),
             };
             applier.await_new(Position::new(Index(index), Generation(1)), waiter);
         }
-        applier.committed(Index(3));
-        let times = (Monotonic(0), Monotonic(until));
-        applier.apply_run((&replica, run(1, 3)), times, &mut Results::default(), &mut told);
-        applier.answer_unapplied(&replica, &mut told);
-        (applier, told)
+        applier.on_committed(Index(3));
+        let times = (Monotonic(0), Monotonic(deadline));
+        applier.apply_range((&replica, entry_range(1, 3)), times, &mut Results::default(), &mut host);
+        applier.acknowledge_unapplied(&replica, &mut host);
+        (applier, host)
     }
 
     #[test]
-    fn an_append_waits_for_its_result_until_the_leadership_is_lost() {
-        let (mut applier, mut told) = applied(FailsAt(0), 5);
-        assert_eq!(told.results, [(1, Some(1))], "the time was up after one entry");
-        assert_eq!(applier.next_run(Index(3)).map(|(first, ..)| first), Some(Index(2)));
-        applier.abandon(&mut told);
-        assert_eq!((told.results, told.unknown), (vec![(1, Some(1)), (2, None), (3, None)], 1));
+    fn append_waits_for_result_until_leadership_is_lost() {
+        let (mut applier, mut host) = applier_after_apply(FailsAt(0), 5);
+        assert_eq!(host.results, [(1, Some(1))], "the deadline passed after one entry");
+        assert_eq!(applier.next_range(Index(3)).map(|(first, ..)| first), Some(Index(2)));
+        applier.abandon_waiters(&mut host);
+        assert_eq!((host.results, host.unknown), (vec![(1, Some(1)), (2, None), (3, None)], 1));
     }
 
     #[test]
-    fn nothing_is_applied_or_acknowledged_after_a_failure() {
-        let (mut applier, mut told) = applied(FailsAt(2), 9);
+    fn nothing_is_applied_or_acknowledged_after_failure() {
+        let (mut applier, mut host) = applier_after_apply(FailsAt(2), 9);
         assert!(
-            applier.machine_mut().unwrap().take_failure().is_some() && applier.next_run(Index(3)).is_none()
+            applier.machine_mut().unwrap().take_failure().is_some() && applier.next_range(Index(3)).is_none()
         );
-        applier.abandon(&mut told);
-        assert_eq!((told.results, told.unknown), (vec![(1, Some(1))], 3));
+        applier.abandon_waiters(&mut host);
+        assert_eq!((host.results, host.unknown), (vec![(1, Some(1))], 3));
     }
 }

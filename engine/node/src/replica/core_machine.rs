@@ -1,9 +1,10 @@
 //! The state machine of the consistent core: [`tidelog_metadata::Core`] behind the common state machine interface.
 //!
-//! Every node applies the same commands, so a panic in one command would crash all nodes, and again at each start. This
-//! module turns the panic into an error and rolls the command back. The replica then [stalls](crate::replica::stall).
+//! Every node applies the same commands, so a panic in one command would crash all nodes, and would do so again at each
+//! restart. This module therefore turns the panic into an error and rolls the command back. The replica then
+//! [stalls](crate::replica::stall).
 
-use crate::mailbox::life_cycle::words;
+use crate::mailbox::lifecycle::panic_message;
 use crate::model::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine};
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,7 +17,8 @@ const REDO_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) struct CoreMachine {
     core: Core,
-    /// An earlier state, which shares most of its memory with the present one, and the commands since.
+    /// An earlier state, which shares most of its memory with the current one. `redo` has the commands that were
+    /// applied since.
     checkpoint: Core,
     redo: Vec<(Position, Vec<u8>)>,
     redo_bytes: usize,
@@ -29,7 +31,7 @@ pub(crate) struct CoreMachine {
 }
 
 impl CoreMachine {
-    /// Creates the machine with the state that follows from the cluster's bootstrap.
+    /// Creates the state machine with the state that the cluster's bootstrap produced.
     pub(crate) fn new(core: Core, fault: Option<fn(&[u8])>) -> CoreMachine {
         CoreMachine {
             checkpoint: core.clone(),
@@ -47,7 +49,7 @@ impl CoreMachine {
         &self.core
     }
 
-    /// The resources and task groups that have changed lately, for the queries that wait.
+    /// The resources and task groups that have changed recently, for watch queries.
     pub(super) fn claims(&self) -> &ClaimHistory {
         &self.claims
     }
@@ -68,38 +70,39 @@ impl CoreMachine {
         self.redo_bytes = 0;
     }
 
-    /// Undoes a command that has changed the state in part.
+    /// Undoes a command that has partially changed the state.
     fn roll_back(&mut self) {
         self.core = self.checkpoint.clone();
-        for (at, command) in &self.redo {
-            self.core.apply(*at, command);
+        for (position, command) in &self.redo {
+            self.core.apply(*position, command);
         }
     }
 
     /// Applies a command, and leaves its outcome in `self.result`.
-    fn carry_out(&mut self, at: Position, command: &[u8]) -> Result<()> {
+    fn apply_command(&mut self, position: Position, command: &[u8]) -> Result<()> {
         self.result.clear();
-        if let Some(first) = Command::skipped_by(command).filter(|first| *first != self.core.skipped()) {
+        if let Some(first) = Command::skipped_by(command).filter(|first| *first != self.core.first_skipped())
+        {
             return Err(MachineError::StopPartition(format!(
                 "it skips entry {first}, which this node has applied"
             )));
         }
         let applied = catch_unwind(AssertUnwindSafe(|| {
-            self.claims.record(&self.core, at.index, command);
-            self.core.apply(at, command).encode(&mut self.result);
+            self.claims.record(&self.core, position.index, command);
+            self.core.apply(position, command).encode(&mut self.result);
             self.fault.inspect(|fault| fault(command));
         }));
         if let Err(panic) = applied {
             self.roll_back();
             return Err(MachineError::StopPartition(format!(
                 "the state machine panicked: {}",
-                words(&*panic)
+                panic_message(&*panic)
             )));
         }
         if Command::frees_space(command) {
-            self.last_deletion = at.index;
+            self.last_deletion = position.index;
         }
-        self.redo.push((at, command.to_vec()));
+        self.redo.push((position, command.to_vec()));
         self.redo_bytes += command.len();
         if self.redo.len() >= REDO_MAX || self.redo_bytes >= REDO_BYTES_MAX {
             self.take_checkpoint();
@@ -111,18 +114,18 @@ impl CoreMachine {
 impl StateMachine for CoreMachine {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         for entry in batch {
-            entry.records().try_for_each(|command| self.carry_out(entry.applied().position, command))?;
+            entry.records().try_for_each(|command| self.apply_command(entry.applied().position, command))?;
             results.set(entry, &self.result);
         }
         Ok(())
     }
 
-    /// Refuses a query that panics, because its client would otherwise crash one node after another with it.
-    fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
+    /// Rejects a query that panics, because its client would otherwise crash one node after another by retrying it.
+    fn query(&self, query: &[u8], output: &mut Vec<u8>) -> bool {
         let Some(query) = Query::decode(query) else { return false };
-        let known = catch_unwind(AssertUnwindSafe(|| self.core.answer(&query)));
-        known.iter().flatten().for_each(|known| answer.extend(known.encode()));
-        known.is_ok()
+        let result = catch_unwind(AssertUnwindSafe(|| self.core.query(&query)));
+        result.iter().flatten().for_each(|result| output.extend(result.encode()));
+        result.is_ok()
     }
 
     fn snapshot(&mut self) -> io::Result<Snapshot> {
@@ -149,7 +152,7 @@ mod tests {
     use tidelog_types::{Generation, Offset, PartitionId};
 
     fn apply(machine: &mut CoreMachine, index: u64, command: &Command) -> Result<()> {
-        machine.carry_out(Position::new(Index(index), Generation(1)), &command.encode())
+        machine.apply_command(Position::new(Index(index), Generation(1)), &command.encode())
     }
 
     fn put(key: &str) -> Command {
@@ -157,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_panics_changes_nothing() {
+    fn panicking_command_is_rolled_back() {
         let fault: fn(&[u8]) = |command| assert!(!command.contains(&b'!'), "a bug");
         let mut machine = CoreMachine::new(Core::bootstrap([], 1), Some(fault));
         for index in 1..=REDO_MAX as u64 + 7 {
@@ -172,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_applied_a_skipped_entry_does_not_go_on() {
+    fn skip_fails_on_node_that_applied_the_entry() {
         let mut machine = CoreMachine::new(Core::bootstrap([], 1), None);
         apply(&mut machine, 1, &put("a")).unwrap();
         assert!(apply(&mut machine, 2, &Command::Skip(Index(1))).is_err());
@@ -181,6 +184,10 @@ mod tests {
         let at =
             Applied { cluster: 0, partition: PartitionId::CORE, position: Position::ZERO, end: Offset(0) };
         restored.install(at, &mut machine.snapshot().unwrap()).unwrap();
-        assert_eq!(apply(&mut restored, 4, &Command::Skip(Index(2))), Ok(()), "the command may come twice");
+        assert_eq!(
+            apply(&mut restored, 4, &Command::Skip(Index(2))),
+            Ok(()),
+            "the command may be duplicated"
+        );
     }
 }

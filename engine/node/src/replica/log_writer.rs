@@ -1,11 +1,12 @@
-//! The durable steps of a replica on their way into the shard's WAL, and the messages that wait for them.
+//! Submits a replica's log writes to the shard's WAL, and defers the messages that depend on them.
 //!
-//! Steps enter the WAL in the order of their tickets. A step for which the growing batch has no room waits here, and so
-//! do all later steps. Meanwhile the replica takes no bulk data. A message that asserts a step is held until the
-//! ticket of that step is durable (R10).
+//! Writes enter the WAL in the order of their tickets (sequence numbers). If the WAL's growing batch, the one that is
+//! being filled, has no room for a write, that write and all later ones wait here, and the replica accepts no bulk data
+//! in the meantime. A message that asserts a write, such as a vote or an acknowledgement, is deferred until the write's
+//! ticket is durable (R10).
 //!
-//! No checkpoint begins while a step waits, and only checkpoints free space. So on a full disk a waiting step uses the
-//! space that is reserved for such work.
+//! No checkpoint begins while a write waits, and only checkpoints free space. So on a full disk, a waiting write uses
+//! the space that is reserved for work that frees space.
 
 use super::Context;
 use bytes::Bytes;
@@ -17,22 +18,22 @@ use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, Ticket};
 use tidelog_wal::Wal;
 
-/// The source of the bytes for a step's `Append`.
+/// The source of the entry bytes for a protocol step's `Append`.
 pub(super) enum AppendSource<'a> {
     None,
     Proposal { meta: &'a EntryMeta, payload: &'a Bytes },
     Message { records: &'a Bytes, metas: &'a [EntryMeta] },
 }
 
-/// One durable step. It owns its data, so that it can wait for room.
+/// One write to the log. It owns its data, so that it can wait for room in the WAL.
 #[derive(Debug)]
-enum DurableStep {
+enum LogWrite {
     HardState {
         generation: Generation,
         vote: Option<NodeId>,
     },
     Truncate {
-        keep: Position,
+        last_retained: Position,
     },
     SnapshotMark {
         covered: Position,
@@ -40,11 +41,11 @@ enum DurableStep {
     LowWater {
         first: Index,
     },
-    Base {
+    SnapshotPoint {
         start: Position,
-        keeps: bool,
-        snapshot: bool,
-        base: Vec<u8>,
+        retains_entries: bool,
+        has_snapshot: bool,
+        encoded: Vec<u8>,
     },
     Entry {
         header: RecordHeader,
@@ -54,8 +55,8 @@ enum DurableStep {
         records: Bytes,
         metas: Vec<EntryMeta>,
     },
-    /// Repaired entries, written at a new place in the WAL.
-    Moved {
+    /// Repaired entries, which are written to a new location in the WAL.
+    Repair {
         records: Bytes,
         metas: Vec<EntryMeta>,
     },
@@ -65,27 +66,31 @@ enum DurableStep {
 #[derive(Debug)]
 pub(super) struct LogWriter {
     durable: Ticket,
-    held: VecDeque<(Ticket, Outgoing<AssertingMessage>)>,
-    /// Steps that the growing batch had no room for, in order.
-    unwritten: LazyBox<VecDeque<(Ticket, DurableStep)>>,
+    deferred_messages: VecDeque<(Ticket, Outgoing<AssertingMessage>)>,
+    /// The writes for which the growing batch had no room, in ticket order.
+    blocked_writes: LazyBox<VecDeque<(Ticket, LogWrite)>>,
 }
 
 impl LogWriter {
     pub(super) fn new() -> LogWriter {
-        LogWriter { durable: Ticket(0), held: VecDeque::new(), unwritten: LazyBox::default() }
+        LogWriter {
+            durable: Ticket(0),
+            deferred_messages: VecDeque::new(),
+            blocked_writes: LazyBox::default(),
+        }
     }
 
-    /// Whether steps wait for room in the WAL.
+    /// Whether writes are waiting for room in the WAL.
     pub(super) fn is_blocked(&self) -> bool {
-        self.unwritten.allocated().is_some_and(|steps| !steps.is_empty())
+        self.blocked_writes.allocated().is_some_and(|writes| !writes.is_empty())
     }
 
-    /// How many of the entries, and how many record bytes, may be written now. See [`fitting`].
+    /// How many of the entries, and how many record bytes, may be written now. See [`fitting_prefix`].
     pub(super) fn room_for(&self, metas: &[EntryMeta], room: usize) -> (usize, usize) {
-        if self.is_blocked() { (0, 0) } else { fitting(metas, room) }
+        if self.is_blocked() { (0, 0) } else { fitting_prefix(metas, room) }
     }
 
-    /// Hands a step to the WAL, or keeps it until there is room.
+    /// Submits a write to the WAL, or queues it until there is room.
     pub(super) fn write(
         &mut self,
         cx: &mut Context<'_>,
@@ -96,19 +101,26 @@ impl LogWriter {
     ) {
         let write = match (kind, source) {
             (LogOpKind::HardState { generation, vote }, _) => {
-                DurableStep::HardState { generation: *generation, vote: *vote }
+                LogWrite::HardState { generation: *generation, vote: *vote }
             }
-            (LogOpKind::Truncate { keep }, _) => DurableStep::Truncate { keep: *keep },
-            (LogOpKind::SnapshotMark { covered }, _) => DurableStep::SnapshotMark { covered: *covered },
-            (LogOpKind::LowWater { first }, _) => DurableStep::LowWater { first: *first },
-            (LogOpKind::Base { start, keeps, snapshot, base }, _) => {
-                DurableStep::Base { start: *start, keeps: *keeps, snapshot: *snapshot, base: base.clone() }
+            (LogOpKind::Truncate { keep: last_retained }, _) => {
+                LogWrite::Truncate { last_retained: *last_retained }
             }
-            (LogOpKind::Make(meta), _) => DurableStep::Entry {
-                header: RecordHeader::of_meta(meta, id, cx.cluster),
-                payload: Bytes::new(),
+            (LogOpKind::SnapshotMark { covered }, _) => LogWrite::SnapshotMark { covered: *covered },
+            (LogOpKind::LowWater { first }, _) => LogWrite::LowWater { first: *first },
+            (
+                LogOpKind::SnapshotPoint { start, retains_suffix: retains_entries, has_snapshot, encoded },
+                _,
+            ) => LogWrite::SnapshotPoint {
+                start: *start,
+                retains_entries: *retains_entries,
+                has_snapshot: *has_snapshot,
+                encoded: encoded.clone(),
             },
-            (LogOpKind::Configure { entry, payload }, _) => DurableStep::Entry {
+            (LogOpKind::AppendControl(meta), _) => {
+                LogWrite::Entry { header: RecordHeader::of_meta(meta, id, cx.cluster), payload: Bytes::new() }
+            }
+            (LogOpKind::AppendConfiguration { entry, payload }, _) => LogWrite::Entry {
                 header: RecordHeader {
                     payload_len: u32::try_from(payload.len()).expect("a configuration is small"),
                     payload_crc: entry.payload_crc,
@@ -124,15 +136,18 @@ impl LogWriter {
                 return self.write_records(cx, id, ticket, *first, *last, records, metas);
             }
             (LogOpKind::Repair { first, last }, AppendSource::Message { records, metas }) => {
-                let (records, metas) = part_of(records, metas, *first, *last);
-                DurableStep::Moved { records: records.into_owned(), metas: metas.to_vec() }
+                let (records, metas) = slice_entries(records, metas, *first, *last);
+                LogWrite::Repair { records: records.into_owned(), metas: metas.to_vec() }
             }
-            (LogOpKind::Append { .. } | LogOpKind::Repair { .. }, _) => panic!("entries without their bytes"),
+            (LogOpKind::Append { .. } | LogOpKind::Repair { .. }, _) => {
+                panic!("the bytes of the entries to write are missing")
+            }
         };
         self.write_or_wait(cx, id, ticket, write);
     }
 
-    /// Like [`Self::write`], for a proposed entry. `in_place` says that the WAL may keep the payload instead of a copy.
+    /// Like [`Self::write`], for a proposed entry. If `in_place` is set, the WAL may reference the payload instead of
+    /// copying it.
     #[inline]
     pub(super) fn write_entry(
         &mut self,
@@ -152,7 +167,7 @@ impl LogWriter {
             false => cx.wal.append_entry(ticket, &header, payload),
         };
         if self.is_blocked() || append().is_err() {
-            self.wait_for_room(cx, id, ticket, DurableStep::Entry { header, payload: payload.clone() });
+            self.wait_for_room(cx, id, ticket, LogWrite::Entry { header, payload: payload.clone() });
         }
     }
 
@@ -171,7 +186,7 @@ impl LogWriter {
         if self.is_blocked() || cx.wal.append_framed(ticket, header, records.clone()).is_err() {
             let payload = crate::request::Batch::from_iter(records).into_payload();
             let header = RecordHeader { payload_crc: tidelog_types::checksum(&payload), ..header };
-            self.wait_for_room(cx, id, ticket, DurableStep::Entry { header, payload });
+            self.wait_for_room(cx, id, ticket, LogWrite::Entry { header, payload });
         }
     }
 
@@ -185,7 +200,7 @@ impl LogWriter {
         records: &Bytes,
         metas: &[EntryMeta],
     ) {
-        let (records, metas) = part_of(records, metas, first, last);
+        let (records, metas) = slice_entries(records, metas, first, last);
         let written = !self.is_blocked()
             && match cx.wal.is_full() {
                 false => cx.wal.append_records(ticket, id, &records, metas),
@@ -197,39 +212,39 @@ impl LogWriter {
                 cx,
                 id,
                 ticket,
-                DurableStep::Records { records: records.into_owned(), metas: metas.to_vec() },
+                LogWrite::Records { records: records.into_owned(), metas: metas.to_vec() },
             );
         }
     }
 
     #[cold]
-    fn wait_for_room(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: DurableStep) {
-        if self.unwritten.is_empty() {
-            cx.outbox.blocked(id);
+    fn wait_for_room(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: LogWrite) {
+        if self.blocked_writes.is_empty() {
+            cx.outbox.report_blocked(id);
         }
-        self.unwritten.push_back((ticket, write));
+        self.blocked_writes.push_back((ticket, write));
     }
 
     #[inline(never)]
-    fn write_or_wait(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: DurableStep) {
-        if !self.unwritten.is_empty() || !write.try_into_log(cx.wal, ticket, id) {
+    fn write_or_wait(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: LogWrite) {
+        if !self.blocked_writes.is_empty() || !write.try_append(cx.wal, ticket, id) {
             self.wait_for_room(cx, id, ticket, write);
         }
     }
 
-    /// Writes the steps that waited for room. Returns whether any still wait.
-    pub(super) fn write_waiting(&mut self, cx: &mut Context<'_>, id: PartitionId) -> bool {
-        while let Some((ticket, write)) = self.unwritten.front() {
-            if !write.try_into_log(cx.wal, *ticket, id) {
+    /// Retries the writes that waited for room. Returns whether any still wait.
+    pub(super) fn retry_blocked(&mut self, cx: &mut Context<'_>, id: PartitionId) -> bool {
+        while let Some((ticket, write)) = self.blocked_writes.front() {
+            if !write.try_append(cx.wal, *ticket, id) {
                 return true;
             }
-            self.unwritten.pop_front();
+            self.blocked_writes.pop_front();
         }
         false
     }
 
     /// Records that everything up to `ticket` is durable.
-    pub(super) fn note_durable(&mut self, ticket: Ticket) {
+    pub(super) fn on_durable(&mut self, ticket: Ticket) {
         assert!(ticket > self.durable, "tickets become durable in order");
         self.durable = ticket;
     }
@@ -238,81 +253,82 @@ impl LogWriter {
         ticket <= self.durable
     }
 
-    /// Holds a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
-    /// older one that it supersedes. Otherwise, on a hanging disk, every heartbeat of the leader would add a message.
-    pub(super) fn hold(&mut self, ticket: Ticket, out: Outgoing<AssertingMessage>) {
-        let said = |(waits, older): &&mut (Ticket, Outgoing<AssertingMessage>)| {
-            *waits == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
+    /// Defers a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
+    /// older one that it supersedes. Otherwise, while the disk hangs, every heartbeat from the leader would add a
+    /// message.
+    pub(super) fn defer(&mut self, ticket: Ticket, out: Outgoing<AssertingMessage>) {
+        let is_superseded = |(older_ticket, older): &&mut (Ticket, Outgoing<AssertingMessage>)| {
+            *older_ticket == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
         };
-        match self.held.iter_mut().rev().find(said) {
+        match self.deferred_messages.iter_mut().rev().find(is_superseded) {
             Some((_, older)) => older.message = out.message,
-            None => self.held.push_back((ticket, out)),
+            None => self.deferred_messages.push_back((ticket, out)),
         }
     }
 
-    /// Removes the oldest held message, if its ticket is durable.
-    pub(super) fn release(&mut self) -> Option<Outgoing<AssertingMessage>> {
-        self.held.pop_front_if(|(ticket, _)| *ticket <= self.durable).map(|(_, out)| out)
+    /// Removes the oldest deferred message, if its ticket is durable.
+    pub(super) fn pop_sendable(&mut self) -> Option<Outgoing<AssertingMessage>> {
+        self.deferred_messages.pop_front_if(|(ticket, _)| *ticket <= self.durable).map(|(_, out)| out)
     }
 
-    /// The number of held messages.
-    pub(super) fn held(&self) -> usize {
-        self.held.len()
+    /// The number of deferred messages.
+    pub(super) fn deferred_count(&self) -> usize {
+        self.deferred_messages.len()
     }
 
     /// Prefetches the memory that the next entry touches.
     #[inline]
     pub(super) fn prefetch<P: Prefetch>(&self) {
-        P::ends(&self.held);
+        P::prefetch_ends(&self.deferred_messages);
     }
 
     /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
-        self.held.shrink_to_fit();
-        self.unwritten.shrink_if(VecDeque::is_empty);
+        self.deferred_messages.shrink_to_fit();
+        self.blocked_writes.shrink_if(VecDeque::is_empty);
     }
 }
 
-impl DurableStep {
-    /// Returns `false` if the WAL has no room for the step now.
-    fn try_into_log(&self, wal: &mut Wal, ticket: Ticket, partition: PartitionId) -> bool {
+impl LogWrite {
+    /// Appends the write to the WAL. Returns `false` if the WAL has no room for it now.
+    fn try_append(&self, wal: &mut Wal, ticket: Ticket, partition: PartitionId) -> bool {
         let written = match self {
-            DurableStep::HardState { generation, vote } => {
+            LogWrite::HardState { generation, vote } => {
                 wal.append_hard_state(ticket, partition, *generation, *vote)
             }
-            DurableStep::Truncate { keep } => wal.append_truncation(ticket, partition, *keep),
-            DurableStep::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
-            DurableStep::LowWater { first } => wal.append_low_water(ticket, partition, *first),
-            DurableStep::Base { start, keeps, snapshot, base } => {
-                wal.append_base(ticket, partition, *start, *keeps, *snapshot, base)
+            LogWrite::Truncate { last_retained } => wal.append_truncation(ticket, partition, *last_retained),
+            LogWrite::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
+            LogWrite::LowWater { first } => wal.append_low_water(ticket, partition, *first),
+            LogWrite::SnapshotPoint { start, retains_entries, has_snapshot, encoded } => {
+                wal.append_snapshot_point(ticket, partition, *start, *retains_entries, *has_snapshot, encoded)
             }
-            DurableStep::Entry { header, payload } if wal.is_full() => wal.append_records_to_log_start(
+            LogWrite::Entry { header, payload } if wal.is_full() => wal.append_records_to_log_start(
                 ticket,
                 partition,
-                &record_of(header, payload),
+                &encode_record(header, payload),
                 &[header.meta()],
             ),
-            DurableStep::Entry { header, payload } => wal.append_entry(ticket, header, payload),
-            DurableStep::Records { records, metas } => {
+            LogWrite::Entry { header, payload } => wal.append_entry(ticket, header, payload),
+            LogWrite::Records { records, metas } => {
                 wal.append_records_to_log_start(ticket, partition, records, metas)
             }
-            DurableStep::Moved { records, metas } => wal.append_repair(ticket, partition, records, metas),
+            LogWrite::Repair { records, metas } => wal.append_repair(ticket, partition, records, metas),
         };
         written.is_ok()
     }
 }
 
 /// Encodes a record.
-pub(super) fn record_of(header: &RecordHeader, payload: &[u8]) -> Bytes {
+pub(super) fn encode_record(header: &RecordHeader, payload: &[u8]) -> Bytes {
     let mut record = vec![0; header.record_bytes()];
     header.encode(&mut record);
-    record[header.head_bytes()..][..payload.len()].copy_from_slice(payload);
+    record[header.header_bytes()..][..payload.len()].copy_from_slice(payload);
     Bytes::from(record)
 }
 
 /// The bytes and headers of the entries `first ..= last` among those that a message carried.
 #[inline(always)]
-fn part_of<'m>(
+fn slice_entries<'m>(
     records: &'m Bytes,
     metas: &'m [EntryMeta],
     first: Index,
@@ -333,13 +349,13 @@ fn part_of<'m>(
     (part, &metas[from..=to])
 }
 
-/// How many of the entries, and how many record bytes, surely fit a batch with room for
-/// a payload of `room` bytes.
-pub(super) fn fitting(metas: &[EntryMeta], room: usize) -> (usize, usize) {
+/// Returns how many of the entries, and how many record bytes, are guaranteed to fit in a batch that has room for a
+/// payload of `room` bytes.
+pub(super) fn fitting_prefix(metas: &[EntryMeta], room: usize) -> (usize, usize) {
     let (mut bytes, mut cost) = (0, 0);
     for (count, meta) in metas.iter().enumerate() {
         let record = meta.record_bytes as usize;
-        // A change of generation takes a span in the footer.
+        // A change of generation also needs a span in the batch's footer.
         cost += record + if meta.prev_generation == meta.position.generation { 0 } else { 2 * RECORD_ALIGN };
         if cost > room {
             return (count, bytes);
@@ -352,7 +368,7 @@ pub(super) fn fitting(metas: &[EntryMeta], room: usize) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{ID, Services, follower, header, run};
+    use crate::replica::testing::{ID, Services, entry_range, follower, header};
 
     fn reply(matched: u64) -> Outgoing<AssertingMessage> {
         let message =
@@ -361,44 +377,49 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_held_until_its_ticket_is_durable() {
+    fn message_is_deferred_until_its_ticket_is_durable() {
         let mut writer = LogWriter::new();
-        writer.hold(Ticket(1), reply(1));
-        writer.hold(Ticket(2), reply(2));
-        assert_eq!(writer.release(), None);
-        writer.note_durable(Ticket(1));
-        assert_eq!((writer.release(), writer.release()), (Some(reply(1)), None));
+        writer.defer(Ticket(1), reply(1));
+        writer.defer(Ticket(2), reply(2));
+        assert_eq!(writer.pop_sendable(), None);
+        writer.on_durable(Ticket(1));
+        assert_eq!((writer.pop_sendable(), writer.pop_sendable()), (Some(reply(1)), None));
     }
 
     #[test]
-    fn a_held_reply_is_replaced_only_by_one_that_says_as_much() {
+    fn deferred_reply_is_replaced_only_when_superseded() {
         let mut writer = LogWriter::new();
-        [1, 3, 2].into_iter().for_each(|matched| writer.hold(Ticket(1), reply(matched)));
-        writer.note_durable(Ticket(1));
-        assert_eq!(std::iter::from_fn(|| writer.release()).collect::<Vec<_>>(), [reply(3), reply(2)]);
+        [1, 3, 2].into_iter().for_each(|matched| writer.defer(Ticket(1), reply(matched)));
+        writer.on_durable(Ticket(1));
+        assert_eq!(std::iter::from_fn(|| writer.pop_sendable()).collect::<Vec<_>>(), [reply(3), reply(2)]);
     }
 
     #[test]
-    fn steps_that_wait_when_the_disk_fills_up_are_written() {
-        Services::default().lend(|cx| {
-            let (mut writer, records) = (LogWriter::new(), |index| run(index, index).pieces.remove(0));
-            let steps = [
-                DurableStep::HardState { generation: Generation(1), vote: None },
-                DurableStep::Entry { header: header(1), payload: Bytes::new() },
-                DurableStep::Records { records: records(2), metas: vec![header(2).meta()] },
-                DurableStep::Moved { records: records(1), metas: vec![header(1).meta()] },
+    fn blocked_writes_succeed_on_full_disk() {
+        Services::default().with_context(|cx| {
+            let (mut writer, records) =
+                (LogWriter::new(), |index| entry_range(index, index).buffers.remove(0));
+            let writes = [
+                LogWrite::HardState { generation: Generation(1), vote: None },
+                LogWrite::Entry { header: header(1), payload: Bytes::new() },
+                LogWrite::Records { records: records(2), metas: vec![header(2).meta()] },
+                LogWrite::Repair { records: records(1), metas: vec![header(1).meta()] },
             ];
-            (1..).zip(steps).for_each(|(ticket, step)| writer.wait_for_room(cx, ID, Ticket(ticket), step));
-            cx.wal.refuse_entries_until(tidelog_types::Monotonic(u64::MAX));
-            assert!(cx.wal.is_full() && !writer.write_waiting(cx, ID));
+            (1..).zip(writes).for_each(|(ticket, write)| writer.wait_for_room(cx, ID, Ticket(ticket), write));
+            cx.wal.reject_entries_until(tidelog_types::Monotonic(u64::MAX));
+            assert!(cx.wal.is_full() && !writer.retry_blocked(cx, ID));
         });
     }
 
     #[test]
-    fn a_change_of_generation_needs_room_beyond_its_record() {
+    fn generation_change_needs_extra_room() {
         let metas = [1, 2, 3].map(|index| header(index).meta());
         let record = metas[1].record_bytes as usize;
-        assert_eq!(fitting(&metas[1..], 2 * record), (2, 2 * record));
-        assert_eq!(fitting(&metas, metas[0].record_bytes as usize), (0, 0), "entry 1 begins a generation");
+        assert_eq!(fitting_prefix(&metas[1..], 2 * record), (2, 2 * record));
+        assert_eq!(
+            fitting_prefix(&metas, metas[0].record_bytes as usize),
+            (0, 0),
+            "entry 1 begins a generation"
+        );
     }
 }

@@ -1,17 +1,21 @@
-//! The progress of a state machine through its partition's log. It outlasts a reopening of the WAL.
+//! Tracks the progress of a state machine through its partition's log. This state survives when the shard reopens its
+//! WAL.
 //!
-//! 1. The state is **opened**. A state on disk names its last entry.
-//! 2. That entry is **checked** against the log, once the log is committed up to it. A state of another log ends the node.
-//! 3. A state that is behind the node's snapshot **installs** it, unless it has all of its records. If that snapshot is
-//!    damaged or holds no state, the log serves instead. If the log does not reach back, the state *lacks* a peer's snapshot.
+//! 1. The state is **opened**. An on-disk state reports its last applied entry.
+//! 2. That entry is **verified** against the log, once the log is committed up to it. A state that belongs to another
+//!    log stops the node.
+//! 3. A state that is behind the node's snapshot **installs** that snapshot, unless it already has all of its records.
+//!    If the snapshot is corrupt or holds no state, the log is replayed instead. If the log does not reach back far
+//!    enough, the state needs a peer's snapshot.
 //! 4. Entries are **applied**, one batch at a time.
 //!
-//! The *floor* of a replica is the last entry that its log cannot give to the state machine.
+//! Two positions recur below. The *log floor* is the last entry that the replica's log can no longer supply to the
+//! state machine. The *snapshot mark* is the WAL's record of the last entry that this node's snapshot covers.
 
-use super::apply_share::ApplyPace;
+use super::apply_budget::ApplyRangeSize;
 use super::core_machine::CoreMachine;
 use super::imported_state;
-use super::slot::{GuardedMachine, MachineSlot};
+use super::machine_slot::{GuardedMachine, MachineSlot};
 use super::snapshot_files::{self, InstallOutcome, InstallRequest};
 use super::stall::CoreStall;
 use crate::model::error::{Error, RecoveryReason};
@@ -20,36 +24,41 @@ use crate::model::state_machine::{
     Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
 };
 use crate::request::NoResult;
-use crate::services::{CallHandle, Lane, STALLS_AFTER};
+use crate::services::{CALL_STALL_THRESHOLD, CallHandle, Lane};
 use std::any::Any;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_consensus::{ImportedState, Lineage, Replica};
-use tidelog_types::{At, Index, Monotonic, Offset, PartitionId, Position, RecordHeader, RecordKind, record};
-use tidelog_wal::RecordRun;
+use tidelog_types::{
+    Index, Monotonic, Offset, OffsetAndEpoch, PartitionId, Position, RecordHeader, RecordKind, record,
+};
+use tidelog_wal::RecordRange;
 
 /// The limits of a batch on an apply thread.
 const BATCH_ENTRIES_MAX: u64 = 1024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The shortest and longest time between two leadership transfers. If all replicas fail, the transfers back off.
-const TRANSFER_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The maximum number of snapshots that wait for their entries.
-const PLANNED_MAX: usize = 16;
-/// A count of applied bytes with which a snapshot is due at once.
+/// The minimum and maximum interval between two leadership transfers. Transfers back off in case the state machine
+/// fails on all replicas.
+const TRANSFER_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The maximum number of snapshots that wait for the state machine to reach their entries.
+const SCHEDULED_SNAPSHOTS_MAX: usize = 16;
+/// A count of applied bytes so large that a snapshot is due immediately.
 const SNAPSHOT_DUE: u64 = u64::MAX / 2;
 
-/// The state part of a snapshot, or the reason why there is none. A state on disk that was only flushed gives `None`.
+/// The state machine's part of a snapshot, or the reason why there is none. It is `None` for an on-disk state that was
+/// only flushed.
 pub(crate) type CapturedState = std::result::Result<Option<Snapshot>, String>;
 
-/// The use of a snapshot.
+/// What a snapshot is taken for.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum SnapshotPurpose {
-    /// It lets a restart do without old entries. A state on disk is only flushed.
+    /// The snapshot lets a restart skip old entries. An on-disk state is only flushed.
     Restart,
+    /// The snapshot is sent elsewhere, so it must contain the state.
     Peer,
 }
 
-/// A state machine and its progress. Its applied index may be ahead of the replica's marks.
+/// A state machine and its progress. Its applied index may be ahead of the replica's watermarks.
 pub(crate) struct Machine {
     slot: MachineSlot,
     partition: PartitionId,
@@ -60,62 +69,66 @@ pub(crate) struct Machine {
     is_on_disk: Option<bool>,
     applied: Index,
     /// The offset after the last applied record.
-    end: Offset,
-    /// The last entry of an opened state, until the log has confirmed it.
-    unchecked: Option<Applied>,
-    /// Whether the log does not have that entry yet.
-    is_ahead: bool,
-    /// The mark of a snapshot of this node that cannot restore the state, and the reason.
-    useless: (Index, String),
-    /// A peer's snapshot below that mark. No restart finds it, so it counts only when the state that it gave is flushed.
-    unmarked: Option<Position>,
+    end_offset: Offset,
+    /// The last entry of an opened state, until it has been verified against the log.
+    unverified: Option<Applied>,
+    /// Whether the log does not have the unverified entry yet.
+    is_ahead_of_log: bool,
+    /// The snapshot mark of a local snapshot that cannot restore the state, and the reason.
+    unusable_snapshot: (Index, String),
+    /// A peer's snapshot that ends below the snapshot mark. A restart would not find it, so it counts only once the
+    /// state installed from it has been flushed.
+    unmarked_snapshot: Option<Position>,
     health: MachineHealth,
     call: Option<MachineCall>,
-    /// The result of the last flush, until it is heeded.
-    flush: Option<CallHandle<Result<()>>>,
-    /// The snapshots that are made when the state has reached their entries, in that order. A batch ends at the first.
-    planned: Vec<(Index, SnapshotPurpose, CallHandle<CapturedState>)>,
-    /// The time before which the state machine wants no call.
+    /// The result of the last flush, until it has been handled.
+    pending_flush: Option<CallHandle<Result<()>>>,
+    /// The snapshots to capture when the state reaches their entries, in order. A batch ends at the first of these
+    /// entries.
+    scheduled_snapshots: Vec<(Index, SnapshotPurpose, CallHandle<CapturedState>)>,
+    /// The earliest time for the next call, if the state machine has returned `RetryAfter`.
     retry_at: Option<Monotonic>,
     /// Record bytes applied since the last snapshot began.
-    bytes: u64,
-    pace: ApplyPace,
+    bytes_since_snapshot: u64,
+    range_size: ApplyRangeSize,
     /// Set if this is the consistent core's state machine and it has failed at an entry.
     stall: Option<Box<CoreStall>>,
-    /// The time since which the state machine cannot serve, and that of the next leadership transfer.
-    unfit: Option<(Monotonic, Monotonic)>,
-    /// The time since which its calls say "later", or since which its replica leads before the state is open.
-    put_off: Option<Monotonic>,
+    /// The time since which the state machine has been unable to serve, and the time of the next leadership transfer.
+    transfer_backoff: Option<(Monotonic, Monotonic)>,
+    /// The time since which its calls have returned `RetryAfter`, or since which its replica has been leader while the
+    /// state is not open.
+    deferred_since: Option<Monotonic>,
 }
 
 enum MachineHealth {
-    Sound,
-    /// The state is damaged, and only a snapshot can replace it.
-    Broken(String),
+    Healthy,
+    /// The state is corrupt, and only a snapshot can replace it.
+    Corrupt(String),
+    /// The state machine gets no further calls until the node restarts.
     Stopped(String),
-    /// The node must end with this error. It is `None` once the shard has it.
+    /// The node must stop with this error. It is `None` once the shard has taken it.
     Failed(Option<Error>),
 }
 
 /// The call in flight.
 enum MachineCall {
     Open(CallHandle<Result<Stored>>),
-    /// It installs the snapshot that covers this entry.
+    /// Installs the snapshot that covers this entry.
     Install(Index, CallHandle<InstallOutcome>),
-    /// It flushes the state of an unmarked snapshot.
+    /// Flushes the state that was installed from an unmarked snapshot.
     Flush(CallHandle<Result<()>>),
-    /// It takes entries that lead to an imported state.
+    /// Processes the entries that lead up to an imported state.
     Import(CallHandle<Result<(Index, Offset)>>),
     Apply {
         last: Index,
         bytes: usize,
-        since: Monotonic,
+        started_at: Monotonic,
         task: CallHandle<Result<(Offset, Results)>>,
     },
 }
 
 impl Machine {
-    /// Begins to open a state machine. `dir` has the snapshots of its partition.
+    /// Starts opening a state machine. `dir` is the snapshot directory of its partition.
     pub(crate) fn new(
         machine: Box<dyn StateMachine>,
         lane: Lane,
@@ -131,20 +144,20 @@ impl Machine {
             dir,
             is_on_disk: None,
             applied: Index::ZERO,
-            end: Offset::ZERO,
-            unchecked: None,
-            is_ahead: false,
-            useless: Default::default(),
-            unmarked: None,
-            health: MachineHealth::Sound,
-            flush: None,
-            planned: Vec::new(),
+            end_offset: Offset::ZERO,
+            unverified: None,
+            is_ahead_of_log: false,
+            unusable_snapshot: Default::default(),
+            unmarked_snapshot: None,
+            health: MachineHealth::Healthy,
+            pending_flush: None,
+            scheduled_snapshots: Vec::new(),
             retry_at: None,
-            bytes: 0,
-            pace: ApplyPace::default(),
+            bytes_since_snapshot: 0,
+            range_size: ApplyRangeSize::default(),
             stall: None,
-            unfit: None,
-            put_off: None,
+            transfer_backoff: None,
+            deferred_since: None,
         }
     }
 
@@ -156,27 +169,27 @@ impl Machine {
     }
 
     /// The offset after the last record that the state holds.
-    pub(super) fn end(&self) -> Offset {
-        self.end
+    pub(super) fn end_offset(&self) -> Offset {
+        self.end_offset
     }
 
     /// The last entry that was applied or, during a stall, scanned.
     pub(super) fn processed_to(&self) -> Index {
-        self.stall.as_ref().map_or(self.applied, |stall| stall.scanned())
+        self.stall.as_ref().map_or(self.applied, |stall| stall.last_scanned())
     }
 
     /// The record bytes applied since the last snapshot began.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+    pub(super) fn bytes_since_snapshot(&self) -> u64 {
+        self.bytes_since_snapshot
     }
 
     pub(super) fn is_on_disk(&self) -> bool {
         self.is_on_disk == Some(true)
     }
 
-    /// The result of an entry that is not part of the last batch.
+    /// Looks up the cached result of an entry that is not part of the last batch.
     #[cold]
-    pub(super) fn result_of(&self, entry: Position) -> std::result::Result<bytes::Bytes, NoResult> {
+    pub(super) fn cached_result(&self, entry: Position) -> std::result::Result<bytes::Bytes, NoResult> {
         if entry.index > self.applied {
             Err(NoResult::NotApplied)
         } else {
@@ -184,8 +197,8 @@ impl Machine {
         }
     }
 
-    pub(super) fn is_put_off(&self) -> bool {
-        self.put_off.is_some()
+    pub(super) fn is_deferring(&self) -> bool {
+        self.deferred_since.is_some()
     }
 
     pub(super) fn retry_at(&self) -> Option<Monotonic> {
@@ -205,27 +218,31 @@ impl Machine {
         &mut self.slot
     }
 
-    /// Tells the state machine that its replica is gone.
+    /// Notifies the state machine that its replica was removed.
     pub(crate) fn remove(mut self) {
-        self.slot.note_removed();
+        self.slot.mark_removed();
     }
 
-    /// Returns the last entry that a restart does not need, given the `mark` of the node's snapshot.
-    pub(super) fn flushed(&self, mark: Index) -> Index {
-        if self.is_on_disk.is_some() && mark > self.useless.0 { mark } else { Index::ZERO }
+    /// Returns the last entry that a restart does not need, given the node's `snapshot_mark`.
+    pub(super) fn flushed(&self, snapshot_mark: Index) -> Index {
+        if self.is_on_disk.is_some() && snapshot_mark > self.unusable_snapshot.0 {
+            snapshot_mark
+        } else {
+            Index::ZERO
+        }
     }
 
-    /// Whether the node ends because of this state machine.
+    /// Whether the node is stopping because this state machine has failed.
     pub(super) fn has_failed(&self) -> bool {
         matches!(self.health, MachineHealth::Failed(_))
     }
 
-    /// Takes the error with which the node must end.
+    /// Takes the error with which the node must stop.
     pub(super) fn take_failure(&mut self) -> Option<Error> {
         if let MachineHealth::Failed(error) = &mut self.health { error.take() } else { None }
     }
 
-    /// Whether the state machine gets no further call, although the node goes on.
+    /// Whether the state machine gets no further calls, although the node keeps running.
     pub(super) fn is_stopped(&self) -> bool {
         matches!(self.health, MachineHealth::Stopped(_))
     }
@@ -234,396 +251,436 @@ impl Machine {
         matches!(self.health, MachineHealth::Stopped(_) | MachineHealth::Failed(_))
     }
 
-    fn needs_snapshot(&self, floor: Index) -> bool {
+    fn needs_snapshot(&self, log_floor: Index) -> bool {
         match self.health {
-            MachineHealth::Sound => self.is_on_disk.is_some() && self.applied < floor,
-            MachineHealth::Broken(_) => true,
+            MachineHealth::Healthy => self.is_on_disk.is_some() && self.applied < log_floor,
+            MachineHealth::Corrupt(_) => true,
             MachineHealth::Stopped(_) | MachineHealth::Failed(_) => false,
         }
     }
 
-    /// Whether the node's snapshot with this mark may restore the state.
-    fn can_use(&self, mark: Index, floor: Index) -> bool {
-        mark > self.useless.0 && mark >= floor.max(self.applied)
+    /// Whether the local snapshot with this mark can restore the state.
+    fn can_use_snapshot(&self, snapshot_mark: Index, log_floor: Index) -> bool {
+        snapshot_mark > self.unusable_snapshot.0 && snapshot_mark >= log_floor.max(self.applied)
     }
 
     pub(super) fn is_opening(&self) -> bool {
         self.is_on_disk.is_none() && !self.is_halted()
     }
 
-    /// Whether a peer's snapshot below the node's mark is being installed or flushed.
-    pub(super) fn has_unmarked(&self) -> bool {
-        self.unmarked.is_some() && !self.is_halted()
+    /// Whether a peer's snapshot below the node's snapshot mark is being installed or flushed.
+    pub(super) fn has_unmarked_snapshot(&self) -> bool {
+        self.unmarked_snapshot.is_some() && !self.is_halted()
     }
 
     /// Whether the state is being opened or installed, or waits for a snapshot.
-    pub(super) fn is_restoring(&self, floor: Index) -> bool {
+    pub(super) fn is_restoring(&self, log_floor: Index) -> bool {
         self.is_opening()
             || matches!(self.call, Some(MachineCall::Install(..) | MachineCall::Import(_)))
-            || self.needs_snapshot(floor)
+            || self.needs_snapshot(log_floor)
     }
 
-    /// Whether the state may not be read, and takes no entries.
-    pub(super) fn is_unavailable(&self, floor: Index) -> bool {
-        self.is_restoring(floor) || self.is_halted() || self.is_ahead
+    /// Whether the state can neither be read nor accept entries.
+    pub(super) fn is_unavailable(&self, log_floor: Index) -> bool {
+        self.is_restoring(log_floor) || self.is_halted() || self.is_ahead_of_log
     }
 
-    /// Whether only the snapshot of a peer can restore the state. `mark` is that of this node's snapshot.
-    pub(super) fn lacks(&self, mark: Index, floor: Index) -> bool {
-        self.needs_snapshot(floor)
-            && !self.can_use(mark, floor)
+    /// Whether only a peer's snapshot can restore the state. `snapshot_mark` is that of the local snapshot.
+    pub(super) fn needs_peer_snapshot(&self, snapshot_mark: Index, log_floor: Index) -> bool {
+        self.needs_snapshot(log_floor)
+            && !self.can_use_snapshot(snapshot_mark, log_floor)
             && !matches!(self.call, Some(MachineCall::Install(..)))
     }
 
-    /// Describes why the state machine applies nothing until a peer or an operator helps.
-    pub(super) fn trouble(&self, mark: Index, floor: Index) -> Option<String> {
+    /// Describes why the state machine cannot apply entries until a peer sends a snapshot or an operator intervenes.
+    pub(super) fn blocked_reason(&self, snapshot_mark: Index, log_floor: Index) -> Option<String> {
         match &self.health {
-            MachineHealth::Stopped(why) => Some(format!("has stopped until the node restarts: {why}")),
-            MachineHealth::Broken(why) => Some(format!("is rebuilt from the snapshot of a peer: {why}")),
-            _ if self.lacks(mark, floor) => Some(format!(
+            MachineHealth::Stopped(reason) => Some(format!("has stopped until the node restarts: {reason}")),
+            MachineHealth::Corrupt(reason) => {
+                Some(format!("is rebuilt from the snapshot of a peer: {reason}"))
+            }
+            _ if self.needs_peer_snapshot(snapshot_mark, log_floor) => Some(format!(
                 "has the entries up to {}, and the log begins at {}. It is rebuilt from the snapshot of a peer",
                 self.applied,
-                floor.next()
+                log_floor.next()
             )),
             _ => None,
         }
     }
 
-    /// The time for which the state machine has not taken its next entries, if that counts as a stall.
+    /// How long the state machine has been stuck at its next entries, if that is long enough to count as a stall.
     pub(super) fn stalled_for(&self, now: Monotonic) -> Option<Duration> {
-        let began = if let Some(MachineCall::Apply { since, .. }) = self.call { Some(since) } else { None };
-        self.put_off.or(began).map(|since| now.since(since)).filter(|time| *time >= STALLS_AFTER)
+        let apply_started_at = if let Some(MachineCall::Apply { started_at: since, .. }) = self.call {
+            Some(since)
+        } else {
+            None
+        };
+        self.deferred_since
+            .or(apply_started_at)
+            .map(|since| now.since(since))
+            .filter(|time| *time >= CALL_STALL_THRESHOLD)
     }
 
-    /// Returns whether a leader is to try a transfer now, because its state machine cannot serve.
-    pub(super) fn wants_transfer(&mut self, mark: Index, floor: Index, now: Monotonic) -> bool {
+    /// Returns whether a leader should try to transfer its leadership now, because its state machine cannot serve.
+    pub(super) fn should_transfer_leadership(
+        &mut self,
+        snapshot_mark: Index,
+        log_floor: Index,
+        now: Monotonic,
+    ) -> bool {
         if self.is_opening() {
-            self.put_off.get_or_insert(now);
+            self.deferred_since.get_or_insert(now);
         }
-        let hangs = self.stalled_for(now).is_some();
-        if !(hangs || self.stall.is_some() || self.is_halted() || self.lacks(mark, floor)) {
-            self.unfit = None;
+        let is_hung = self.stalled_for(now).is_some();
+        if !(is_hung
+            || self.stall.is_some()
+            || self.is_halted()
+            || self.needs_peer_snapshot(snapshot_mark, log_floor))
+        {
+            self.transfer_backoff = None;
             return false;
         }
-        let (since, transfer_at) = self.unfit.get_or_insert((now, now));
+        let (since, transfer_at) = self.transfer_backoff.get_or_insert((now, now));
         let is_due = now >= *transfer_at;
         if is_due {
-            *transfer_at = now.after(now.since(*since).clamp(TRANSFER_PAUSE.0, TRANSFER_PAUSE.1));
+            *transfer_at = now.after(now.since(*since).clamp(TRANSFER_BACKOFF.0, TRANSFER_BACKOFF.1));
         }
         is_due
     }
 
     // --- opening and installing -----------------------------------------------------------------------------
 
-    /// Takes the result of the call in flight, and begins a call that must precede further entries. Returns the results of
-    /// a batch that has ended.
-    pub(super) fn advance(&mut self, replica: &Replica, floor: Index, now: Monotonic) -> Option<Results> {
-        if let Some(flushed) = self.flush.as_ref().and_then(CallHandle::take) {
-            self.flush = None;
-            // The snapshots repeat a flush by themselves.
+    /// Collects the result of the call in flight, and starts any call that must precede further entries. Returns the
+    /// results of a batch that has completed.
+    pub(super) fn advance(&mut self, replica: &Replica, log_floor: Index, now: Monotonic) -> Option<Results> {
+        if let Some(flushed) = self.pending_flush.as_ref().and_then(CallHandle::take) {
+            self.pending_flush = None;
+            // The snapshot task retries a flush by itself.
             if let Some(error) = flushed.err().filter(|error| !matches!(error, MachineError::RetryAfter(_))) {
                 self.handle_machine_error("flush", error, replica, now);
             }
         }
-        let results = self.collect(replica, now);
+        let results = self.poll_call(replica, now);
         self.retry_at = self.retry_at.filter(|at| *at > now);
         if self.call.is_none() && self.retry_at.is_none() && !self.is_halted() {
-            self.prepare(replica, floor);
+            self.prepare(replica, log_floor);
         }
-        if !self.planned.is_empty() {
-            self.make_planned();
+        if !self.scheduled_snapshots.is_empty() {
+            self.capture_scheduled();
         }
         results
     }
 
-    fn collect(&mut self, replica: &Replica, now: Monotonic) -> Option<Results> {
+    fn poll_call(&mut self, replica: &Replica, now: Monotonic) -> Option<Results> {
         let (name, error) = match self.call.as_ref()? {
-            MachineCall::Open(task) => ("open", task.take()?.map(|stored| self.opened(stored)).err()),
-            &MachineCall::Install(mark, ref task) => {
-                ("install", task.take().map(|it| self.installed(mark, it))?.err())
+            MachineCall::Open(task) => ("open", task.take()?.map(|stored| self.on_opened(stored)).err()),
+            &MachineCall::Install(snapshot_mark, ref task) => {
+                ("install", task.take().map(|it| self.on_installed(snapshot_mark, it))?.err())
             }
-            MachineCall::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked = None).err()),
+            MachineCall::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked_snapshot = None).err()),
             MachineCall::Import(task) => {
-                let taken = task.take()?;
+                let result = task.take()?;
                 self.slot.return_to_shard();
-                ("install", taken.map(|reached| self.imported(reached)).err())
+                ("install", result.map(|progress| self.on_import_progress(progress)).err())
             }
             &MachineCall::Apply { last, bytes, ref task, .. } => match task.take()? {
                 Ok((end, results)) => {
-                    (self.call, self.put_off, self.applied, self.end) = (None, None, last, end);
-                    self.bytes += bytes as u64;
+                    (self.call, self.deferred_since, self.applied, self.end_offset) = (None, None, last, end);
+                    self.bytes_since_snapshot += bytes as u64;
                     return Some(results);
                 }
                 Err(error) => ("apply", Some(error)),
             },
         };
         self.call = None;
-        self.put_off.take_if(|_| error.is_none());
+        self.deferred_since.take_if(|_| error.is_none());
         error.into_iter().for_each(|error| self.handle_machine_error(name, error, replica, now));
         None
     }
 
-    /// Does what the state machine asks for with an error of a call.
+    /// Takes the action that an error from the state machine calls for.
     #[cold]
     fn handle_machine_error(&mut self, call: &str, error: MachineError, replica: &Replica, now: Monotonic) {
         let (partition, index) = (self.partition, self.applied.next());
         match error {
             _ if self.is_halted() => {}
-            MachineError::RetryAfter(pause) => {
-                self.put_off.get_or_insert(now);
-                self.retry_at = Some(now.after(pause.max(Duration::from_millis(1))))
+            MachineError::RetryAfter(delay) => {
+                self.deferred_since.get_or_insert(now);
+                self.retry_at = Some(now.after(delay.max(Duration::from_millis(1))))
             }
-            MachineError::Rebuild(why) => {
-                tracing::warn!(%partition, call, %why, "the state machine asks for the snapshot of a peer");
-                self.useless = (replica.log().snapshot().index, format!("`{call}` reports damage: {why}"));
-                self.unmarked = None;
+            MachineError::Rebuild(reason) => {
+                tracing::warn!(%partition, call, %reason, "the state machine requests a rebuild from a peer's snapshot");
+                self.unusable_snapshot =
+                    (replica.log().snapshot().index, format!("`{call}` reports damage: {reason}"));
+                self.unmarked_snapshot = None;
                 self.is_on_disk.get_or_insert(true);
-                (self.health, self.unchecked, self.is_ahead) = (MachineHealth::Broken(why), None, false);
+                (self.health, self.unverified, self.is_ahead_of_log) =
+                    (MachineHealth::Corrupt(reason), None, false);
             }
-            MachineError::StopPartition(why) => {
-                tracing::error!(%partition, call, %why, "the state machine has stopped. It gets no call until the node restarts");
-                self.health = MachineHealth::Stopped(why);
+            MachineError::StopPartition(reason) => {
+                tracing::error!(%partition, call, %reason, "the state machine has stopped and will not be called until the node restarts");
+                self.health = MachineHealth::Stopped(reason);
             }
-            MachineError::StopNode(why) => {
-                let why = format!("`{call}` has failed: {why}");
-                self.health = MachineHealth::Failed(Some(Error::StateMachine { partition, index, why }));
+            MachineError::StopNode(reason) => {
+                let reason = format!("`{call}` has failed: {reason}");
+                self.health = MachineHealth::Failed(Some(Error::StateMachine { partition, index, reason }));
             }
         }
     }
 
-    /// Ends the node, because the state does not fit its log.
+    /// Stops the node, because the state does not match its log.
     #[cold]
-    fn refuse(&mut self, reason: RecoveryReason, why: String) {
-        let why = format!("partition {}: {why}", self.partition);
-        self.health = MachineHealth::Failed(Some(Error::recovery(reason, why)));
+    fn fail_recovery(&mut self, reason: RecoveryReason, message: String) {
+        let message = format!("partition {}: {message}", self.partition);
+        self.health = MachineHealth::Failed(Some(Error::recovery(reason, message)));
     }
 
-    fn opened(&mut self, stored: Stored) {
+    fn on_opened(&mut self, stored: Stored) {
         self.is_on_disk = Some(stored != Stored::InMemory);
         let Stored::At(state) = stored else { return };
         if (state.cluster, state.partition) == (self.cluster, self.partition) {
-            // The state may be ahead of a log that has lost its end. The peers can still bring that back.
-            (self.applied, self.end, self.unchecked) = (state.position.index, state.end, Some(state));
+            // The state may be ahead of a log that has lost its tail, because the peers can still supply those entries.
+            (self.applied, self.end_offset, self.unverified) = (state.position.index, state.end, Some(state));
             return;
         }
-        let why = format!(
+        let reason = format!(
             "the state machine holds the state of partition {} of cluster {:08x}, and this is cluster {:08x}. Start with the state that belongs to this log, or with an empty state",
             state.partition, state.cluster, self.cluster
         );
-        self.refuse(RecoveryReason::StateMachine, why);
+        self.fail_recovery(RecoveryReason::StateMachine, reason);
     }
 
-    /// Compares the last entry of an opened state with the log, if that is committed so far. A leader has every committed
-    /// entry, and no entry of an earlier generation follows a committed one.
-    fn check(&mut self, state: Applied, replica: &Replica) {
+    /// Verifies the last entry of an opened state against the log, once the log is committed that far. A missing entry
+    /// is also conclusive on a leader, which has every committed entry, and after a later generation has committed,
+    /// because no entry of an earlier generation follows a committed one.
+    fn verify_against_log(&mut self, state: Applied, replica: &Replica) {
         let (log, position) = (replica.log(), state.position);
-        self.is_ahead = log.denies(position);
-        let high_water = replica.marks().high_water;
-        let is_overtaken = log.generation_at(high_water) > Some(position.generation);
-        if high_water < position.index && !(self.is_ahead && (replica.is_leader() || is_overtaken)) {
+        self.is_ahead_of_log = log.denies(position);
+        let high_water = replica.watermarks().high_water;
+        let is_superseded = log.generation_at(high_water) > Some(position.generation);
+        if high_water < position.index && !(self.is_ahead_of_log && (replica.is_leader() || is_superseded)) {
             return;
         }
         let lineage = match log.generation_at(position.index) {
             Some(_) => Lineage::Shared,
-            None => replica.state().judge(At::new(state.end, position.generation.era())),
+            None => {
+                replica.state().lineage(OffsetAndEpoch::new(state.end, position.generation.recovery_epoch()))
+            }
         };
-        let has_other_end = log.end_after(position.index).is_some_and(|end| end != state.end);
+        let has_different_end = log.end_after(position.index).is_some_and(|end| end != state.end);
         if position.index > log.last().index {
-            let why = format!(
+            let reason = format!(
                 "the state machine has applied entries up to {}, but the log of this node ends at {}. It holds a newer state of this log. Start with the log that belongs to this state, or with an empty state",
                 position.index,
                 log.last().index
             );
-            self.refuse(RecoveryReason::StateMachine, why);
-        } else if self.is_ahead || has_other_end || matches!(lineage, Lineage::Diverged { .. }) {
-            let why = format!(
+            self.fail_recovery(RecoveryReason::StateMachine, reason);
+        } else if self.is_ahead_of_log || has_different_end || matches!(lineage, Lineage::Diverged { .. }) {
+            let reason = format!(
                 "the state machine has applied entry {} of generation {}, which this log does not have. A recovery or a restored backup has lost that entry. Start with an empty state",
                 position.index, position.generation
             );
-            self.refuse(RecoveryReason::StateMachine, why);
-        } else if lineage == Lineage::Later {
-            self.health = MachineHealth::Broken(
+            self.fail_recovery(RecoveryReason::StateMachine, reason);
+        } else if lineage == Lineage::LaterEpoch {
+            self.health = MachineHealth::Corrupt(
                 "the log no longer tells whether it had the entries of the state".into(),
             );
         }
-        (self.unchecked, self.is_ahead) = (None, false);
+        (self.unverified, self.is_ahead_of_log) = (None, false);
     }
 
-    /// Opens, checks or restores the state, whichever is due.
-    fn prepare(&mut self, replica: &Replica, floor: Index) {
+    /// Opens, verifies or restores the state, whichever is due.
+    fn prepare(&mut self, replica: &Replica, log_floor: Index) {
         if self.is_on_disk.is_none() {
             self.call = Some(MachineCall::Open(self.slot.call("open", GuardedMachine::open)));
             return;
         }
-        if let Some(state) = self.unchecked {
-            self.check(state, replica);
+        if let Some(state) = self.unverified {
+            self.verify_against_log(state, replica);
         }
-        let (mark, is_sound) = (replica.log().snapshot(), matches!(self.health, MachineHealth::Sound));
-        // A base may have overtaken the snapshot.
-        self.unmarked.take_if(|covered| covered.index < floor);
-        match self.unmarked.filter(|_| !self.is_halted()) {
-            Some(covered) if self.needs_snapshot(floor) => return self.begin_install(covered, None, false),
+        let (snapshot_mark, is_healthy) =
+            (replica.log().snapshot(), matches!(self.health, MachineHealth::Healthy));
+        // A snapshot point may have moved past the snapshot.
+        self.unmarked_snapshot.take_if(|covered| covered.index < log_floor);
+        match self.unmarked_snapshot.filter(|_| !self.is_halted()) {
+            Some(covered) if self.needs_snapshot(log_floor) => {
+                return self.begin_install(covered, None, false);
+            }
             Some(_) => {
                 return self.call = Some(MachineCall::Flush(self.slot.call("flush", GuardedMachine::flush)));
             }
             None => {}
         }
-        let lags = self.applied < floor.max(mark.index) || !is_sound;
-        if !lags || self.unchecked.is_some() || self.is_halted() || replica.status().marking {
+        let is_behind = self.applied < log_floor.max(snapshot_mark.index) || !is_healthy;
+        if !is_behind
+            || self.unverified.is_some()
+            || self.is_halted()
+            || replica.status().snapshot_mark_pending
+        {
             return;
         }
-        // Only entries without records may lie between a state on disk and the beginning of the log.
-        let holds = Some(self.end).filter(|_| is_sound && self.is_on_disk());
-        let is_current = |index: &Index| holds.is_some() && replica.log().end_after(*index) == holds;
-        self.applied = [floor, mark.index].into_iter().filter(is_current).fold(self.applied, Index::max);
-        if (self.applied < mark.index || !is_sound) && self.can_use(mark.index, floor) {
-            self.begin_install(mark, holds, is_sound && self.applied >= floor);
-        } else if self.needs_snapshot(floor) && replica.is_alone() {
-            self.give_up(mark.index, floor);
+        // An on-disk state may skip ahead to the log floor or the snapshot mark if the entries in between contain no
+        // records.
+        let state_end = Some(self.end_offset).filter(|_| is_healthy && self.is_on_disk());
+        let is_current = |index: &Index| state_end.is_some() && replica.log().end_after(*index) == state_end;
+        self.applied =
+            [log_floor, snapshot_mark.index].into_iter().filter(is_current).fold(self.applied, Index::max);
+        if (self.applied < snapshot_mark.index || !is_healthy)
+            && self.can_use_snapshot(snapshot_mark.index, log_floor)
+        {
+            self.begin_install(snapshot_mark, state_end, is_healthy && self.applied >= log_floor);
+        } else if self.needs_snapshot(log_floor) && replica.is_sole_member() {
+            self.fail_unrecoverable(snapshot_mark.index, log_floor);
         }
     }
 
     /// See [`InstallRequest`].
-    fn begin_install(&mut self, covered: Position, holds: Option<Offset>, spares_state: bool) {
+    fn begin_install(&mut self, covered: Position, state_end: Option<Offset>, verify_first: bool) {
         let header = SnapshotHeader { partition: self.partition, covered, cluster: self.cluster };
-        let order = InstallRequest { dir: self.dir.clone(), header, holds, spares_state };
+        let request = InstallRequest { dir: self.dir.clone(), header, state_end, verify_first };
         let task =
-            self.slot.call_on_thread("install", move |guarded, caller| install(&order, guarded, caller));
+            self.slot.call_on_thread("install", move |guarded, caller| install(&request, guarded, caller));
         self.call = Some(MachineCall::Install(covered.index, task));
     }
 
-    /// Ends the node, because neither the log nor a snapshot can restore the state, and there is no peer.
+    /// Stops the node, because neither the log nor a snapshot can restore the state, and there is no peer.
     #[cold]
-    fn give_up(&mut self, mark: Index, floor: Index) {
-        let has = format!(
+    fn fail_unrecoverable(&mut self, snapshot_mark: Index, log_floor: Index) {
+        let progress = format!(
             "the state machine has the entries up to {}, the log begins at {}",
             self.applied,
-            floor.next()
+            log_floor.next()
         );
-        let (reason, why) = match &self.health {
-            MachineHealth::Broken(why) => {
-                (RecoveryReason::StateMachine, format!("the state is damaged: {why}"))
+        let (reason, message) = match &self.health {
+            MachineHealth::Corrupt(message) => {
+                (RecoveryReason::StateMachine, format!("the state is damaged: {message}"))
             }
-            _ if mark < floor => {
-                (RecoveryReason::StateMachine, format!("{has}, and no snapshot covers those between"))
+            _ if snapshot_mark < log_floor => {
+                (RecoveryReason::StateMachine, format!("{progress}, and no snapshot covers those between"))
             }
             _ if self.is_on_disk() => {
-                (RecoveryReason::StateMachine, format!("{has}, and {}", self.useless.1))
+                (RecoveryReason::StateMachine, format!("{progress}, and {}", self.unusable_snapshot.1))
             }
-            _ => (RecoveryReason::Snapshot, format!("{has}, and {}", self.useless.1)),
+            _ => (RecoveryReason::Snapshot, format!("{progress}, and {}", self.unusable_snapshot.1)),
         };
-        let advice = if floor == Index::ZERO {
+        let advice = if log_floor == Index::ZERO {
             "Start with an empty state"
         } else {
             "Restore the state from a backup"
         };
-        self.refuse(reason, format!("{why}. No other replica can help. {advice}"));
+        self.fail_recovery(reason, format!("{message}. No other replica can help. {advice}"));
     }
 
-    fn installed(&mut self, mark: Index, installed: InstallOutcome) -> Result<()> {
+    fn on_installed(&mut self, covered: Index, outcome: InstallOutcome) -> Result<()> {
         self.slot.return_to_shard();
-        match installed {
+        match outcome {
             _ if self.is_halted() => {}
-            InstallOutcome::Unneeded => self.applied = mark,
+            InstallOutcome::Unneeded => self.applied = covered,
             InstallOutcome::Done(end) => {
-                (self.applied, self.end, self.health, self.stall) = (mark, end, MachineHealth::Sound, None);
+                (self.applied, self.end_offset, self.health, self.stall) =
+                    (covered, end, MachineHealth::Healthy, None);
                 // A flush replaces the copy of a state on disk.
-                self.bytes = if self.is_on_disk() { SNAPSHOT_DUE } else { 0 };
+                self.bytes_since_snapshot = if self.is_on_disk() { SNAPSHOT_DUE } else { 0 };
             }
-            InstallOutcome::Unusable { why, has_begun } => {
-                tracing::warn!(partition = %self.partition, %why, "the state machine needs the log or the snapshot of a peer");
+            InstallOutcome::Unusable { reason, has_begun } => {
+                tracing::warn!(partition = %self.partition, %reason, "the state machine needs the log or the snapshot of a peer");
                 if has_begun {
-                    self.health = MachineHealth::Broken(why.clone());
+                    self.health = MachineHealth::Corrupt(reason.clone());
                 }
-                self.useless = (mark.max(self.useless.0), why);
-                (self.unmarked, self.bytes) = (None, SNAPSHOT_DUE);
+                self.unusable_snapshot = (covered.max(self.unusable_snapshot.0), reason);
+                (self.unmarked_snapshot, self.bytes_since_snapshot) = (None, SNAPSHOT_DUE);
             }
-            InstallOutcome::Refused(error) => return Err(error),
+            InstallOutcome::Rejected(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Records a peer's snapshot that does not pass the node's `mark`. One at the mark has replaced the node's file.
-    pub(super) fn fetched(&mut self, covered: Position, mark: Position) {
-        if covered == mark {
-            self.useless = Default::default();
+    /// Records a peer's snapshot that does not go past the node's `snapshot_mark`. A snapshot exactly at the mark has
+    /// replaced the local file.
+    pub(super) fn on_snapshot_fetched(&mut self, covered: Position, snapshot_mark: Position) {
+        if covered == snapshot_mark {
+            self.unusable_snapshot = Default::default();
         } else {
-            self.unmarked = Some(covered);
+            self.unmarked_snapshot = Some(covered);
         }
     }
 
-    /// Records that the entries up to `floor` will not be applied. A stall at one of them ends.
-    pub(super) fn skip_to(&mut self, floor: Index) {
-        self.stall.take_if(|_| self.applied < floor);
+    /// Records that the entries up to `log_floor` will not be applied. This ends a stall at any of them.
+    pub(super) fn skip_to(&mut self, log_floor: Index) {
+        self.stall.take_if(|_| self.applied < log_floor);
     }
 
-    /// The state that a restore has put into the log, if it is not installed yet. The state machine is empty until then.
-    pub(super) fn awaited(&self, replica: &Replica) -> Option<ImportedState> {
-        replica.state().imported().filter(|imported| self.end < imported.end)
+    /// The state that a restore has written into the log, if it is not installed yet. The state machine is empty until
+    /// then.
+    pub(super) fn pending_import(&self, replica: &Replica) -> Option<ImportedState> {
+        replica.state().imported().filter(|imported| self.end_offset < imported.end)
     }
 
-    /// Gives the entries of a run to an apply thread, which collects the `awaited` state from them.
+    /// Passes a range of entries to an apply thread, which collects the state for `import` from them.
     #[cold]
-    pub(super) fn begin_import(&mut self, run: RecordRun, awaited: ImportedState) {
+    pub(super) fn begin_import(&mut self, range: RecordRange, import: ImportedState) {
         let dir = self.dir.clone();
         self.call = Some(MachineCall::Import(self.slot.call_on_thread("install", move |guarded, caller| {
-            let ending = caller.ending();
-            let taken = caller.with_io(|fg| imported_state::take(fg, (&dir, awaited), &run, guarded, ending));
-            taken.map_err(MachineError::StopNode)?
+            let stopping = caller.shutdown_flag();
+            let result = caller
+                .with_io(|fg| imported_state::process_range(fg, (&dir, import), &range, guarded, stopping));
+            result.map_err(MachineError::StopNode)?
         })));
     }
 
-    fn imported(&mut self, (last, end): (Index, Offset)) {
-        (self.applied, self.end) = (last, end);
+    fn on_import_progress(&mut self, (last, end): (Index, Offset)) {
+        (self.applied, self.end_offset) = (last, end);
         if end > Offset::ZERO {
-            self.bytes = SNAPSHOT_DUE;
+            self.bytes_since_snapshot = SNAPSHOT_DUE;
         }
     }
 
     // --- applying -------------------------------------------------------------------------------------------
 
-    /// The first and the last index and the maximum bytes of the next run, if the state machine can take entries up to
-    /// `limit` now.
-    pub(super) fn next_run(&self, floor: Index, limit: Index) -> Option<(Index, Index, usize)> {
+    /// The first index, last index and maximum bytes of the next range to apply, if the state machine can accept
+    /// entries up to `limit` now.
+    pub(super) fn next_range(&self, log_floor: Index, limit: Index) -> Option<(Index, Index, usize)> {
         let first = self.processed_to().next();
-        let limit = self.planned.iter().fold(limit, |limit, (covered, ..)| limit.min(*covered));
-        let is_free = self.call.is_none() && self.retry_at.is_none() && self.unchecked.is_none();
-        (first <= limit && is_free && !self.is_unavailable(floor)).then(|| match self.slot.runs_on_shard() {
-            true => (first, limit, self.pace.bytes()),
-            false => (first, limit.min(Index(first.0 + BATCH_ENTRIES_MAX - 1)), BATCH_BYTES_MAX),
+        let limit = self.scheduled_snapshots.iter().fold(limit, |limit, (covered, ..)| limit.min(*covered));
+        let is_idle = self.call.is_none() && self.retry_at.is_none() && self.unverified.is_none();
+        (first <= limit && is_idle && !self.is_unavailable(log_floor)).then(|| {
+            match self.slot.runs_on_shard() {
+                true => (first, limit, self.range_size.bytes()),
+                false => (first, limit.min(Index(first.0 + BATCH_ENTRIES_MAX - 1)), BATCH_BYTES_MAX),
+            }
         })
     }
 
-    /// Adapts the size of the next run on the shard to the duration of the last one.
-    pub(super) fn note_pace(&mut self, took: Duration) {
-        self.pace.note(took);
+    /// Adapts the size of the next range on the shard to the time that the last one took.
+    pub(super) fn adapt_range_size(&mut self, elapsed: Duration) {
+        self.range_size.adapt(elapsed);
     }
 
-    /// Gives the entries of a run to the apply threads.
-    pub(super) fn begin_batch(&mut self, run: RecordRun, now: Monotonic) {
-        assert!(run.first == self.applied.next(), "applied without a gap (invariant 5)");
-        let (last, bytes, lane) = (run.last, run.bytes, self.slot.lane().clone());
+    /// Submits a range of entries to the apply threads.
+    pub(super) fn begin_batch(&mut self, range: RecordRange, now: Monotonic) {
+        assert!(range.first == self.applied.next(), "entries must be applied without gaps (invariant 5)");
+        let (last, bytes, lane) = (range.last, range.bytes, self.slot.lane().clone());
         let task = self.slot.call("apply", move |guarded| {
             let (mut batch, mut results, mut end) = (Vec::new(), Results::default(), Offset::ZERO);
-            for record in record::in_pieces(&run.pieces) {
-                let (header, _, payload) = record.expect("runs hold verified records");
+            for record in record::records_in_buffers(&range.buffers) {
+                let (header, _, payload) = record.expect("the WAL returns only verified records");
                 batch.extend((header.kind == RecordKind::Data).then(|| Entry::new(&header, payload)));
                 end = header.offsets().end;
             }
-            results.begin(run.first, run.last);
+            results.reset(range.first, range.last);
             batch.iter().try_for_each(Entry::check_format)?;
             guarded.apply(&batch, &mut results)?;
             batch
                 .iter()
                 .filter(|entry| entry.session.is_some())
-                .for_each(|entry| keep_result(&lane, entry, &results));
+                .for_each(|entry| cache_result(&lane, entry, &results));
             Ok((end, results))
         });
-        self.call = Some(MachineCall::Apply { last, bytes, since: now, task });
+        self.call = Some(MachineCall::Apply { last, bytes, started_at: now, task });
     }
 
-    /// Applies the next entry on the shard. Returns whether further entries may follow. `results` has that of the entry if
-    /// it was applied, and is otherwise empty.
+    /// Applies the next entry on the shard. Returns whether further entries may follow. Afterwards, `results` has the
+    /// entry's result if it was applied, and is empty otherwise.
     pub(super) fn apply_on_shard(
         &mut self,
         (header, payload): (&RecordHeader, &[u8]),
@@ -632,17 +689,17 @@ impl Machine {
     ) -> bool {
         let index = header.index;
         if self.stall.is_some() && !self.resumes_at(header, payload) {
-            results.begin(index, index.prev());
+            results.reset(index, index.prev());
             return true;
         }
-        assert!(index == self.applied.next(), "applied without a gap (invariant 5)");
-        results.begin(index, index);
+        assert!(index == self.applied.next(), "entries must be applied without gaps (invariant 5)");
+        results.reset(index, index);
         let machine = self.slot.on_shard_mut().expect("the state machine is on the shard");
         if header.kind == RecordKind::Data
             && let entry = Entry::new(header, payload)
             && let Err(error) = entry.check_format().and_then(|()| machine.apply(&[entry], results))
         {
-            results.begin(index, index.prev());
+            results.reset(index, index.prev());
             match self.partition {
                 PartitionId::CORE => {
                     self.stall = Some(Box::new(CoreStall::begin(index, error.to_string(), now)))
@@ -652,32 +709,35 @@ impl Machine {
             return self.stall.is_some();
         }
         if header.kind == RecordKind::Data && header.session().is_some() {
-            keep_result(self.slot.lane(), &Entry::new(header, payload), results);
+            cache_result(self.slot.lane(), &Entry::new(header, payload), results);
         }
-        (self.applied, self.end, self.put_off) = (index, header.offsets().end, None);
-        self.bytes += header.record_bytes() as u64;
+        (self.applied, self.end_offset, self.deferred_since) = (index, header.offsets().end, None);
+        self.bytes_since_snapshot += header.record_bytes() as u64;
         true
     }
 
     /// Scans the next entry during a stall. Returns whether the state machine resumes with this entry.
     #[cold]
     fn resumes_at(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
-        let Some(stall) = self.stall.take_if(|stall| stall.ends_with(header, payload)) else { return false };
+        let Some(stall) = self.stall.take_if(|stall| stall.scan_for_skip(header, payload)) else {
+            return false;
+        };
         tracing::warn!(first = %stall.index(), last = %header.index.prev(), "the consistent core skips these entries");
         let core = self
             .slot
             .on_shard_mut()
             .and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
         core.expect("only the consistent core stalls").skip(stall.index());
-        // After an update, a start could apply the skipped entries.
-        (self.applied, self.bytes) = (header.index.prev(), SNAPSHOT_DUE);
+        // Force a snapshot, because a restart after an upgrade could otherwise apply the skipped entries.
+        (self.applied, self.bytes_since_snapshot) = (header.index.prev(), SNAPSHOT_DUE);
         true
     }
 
     // --- snapshots ------------------------------------------------------------------------------------------
 
-    /// The last entry that a snapshot covers if it is queued now. A flush also follows a batch that has said "later".
-    pub(super) fn covers(&self, purpose: SnapshotPurpose) -> Index {
+    /// The last entry that a snapshot would cover if it were queued now. A flush does not count the batch in flight,
+    /// because it also runs if that batch returns `RetryAfter`.
+    pub(super) fn next_snapshot_index(&self, purpose: SnapshotPurpose) -> Index {
         match self.call {
             Some(MachineCall::Apply { last, .. })
                 if purpose == SnapshotPurpose::Peer || !self.is_on_disk() =>
@@ -688,76 +748,77 @@ impl Machine {
         }
     }
 
-    /// Orders a snapshot up to `covered`, which is [`Self::covers`] or a later entry. Returns `None` if it cannot wait for
-    /// that entry.
-    pub(super) fn order(
+    /// Requests a snapshot up to `covered`, which is [`Self::next_snapshot_index`] or a later entry. Returns `None` if
+    /// the snapshot cannot wait for that entry.
+    pub(super) fn request_snapshot(
         &mut self,
         covered: Index,
         purpose: SnapshotPurpose,
     ) -> Option<CallHandle<CapturedState>> {
         let captured = CallHandle::default();
-        if covered == self.covers(purpose) {
-            self.make(purpose, captured.clone());
-        } else if self.planned.len() < PLANNED_MAX && self.stall.is_none() {
-            self.planned.push((covered, purpose, captured.clone()));
+        if covered == self.next_snapshot_index(purpose) {
+            self.capture(purpose, captured.clone());
+        } else if self.scheduled_snapshots.len() < SCHEDULED_SNAPSHOTS_MAX && self.stall.is_none() {
+            self.scheduled_snapshots.push((covered, purpose, captured.clone()));
         } else {
             return None;
         }
         if purpose == SnapshotPurpose::Restart {
-            self.bytes = 0;
+            self.bytes_since_snapshot = 0;
         }
         Some(captured)
     }
 
     #[cold]
-    fn make_planned(&mut self) {
-        let goes_on = matches!(self.health, MachineHealth::Sound) && self.stall.is_none();
-        for (covered, purpose, captured) in std::mem::take(&mut self.planned) {
-            if goes_on && (self.applied < covered || self.call.is_some()) {
-                self.planned.push((covered, purpose, captured));
+    fn capture_scheduled(&mut self) {
+        let can_progress = matches!(self.health, MachineHealth::Healthy) && self.stall.is_none();
+        for (covered, purpose, captured) in std::mem::take(&mut self.scheduled_snapshots) {
+            if can_progress && (self.applied < covered || self.call.is_some()) {
+                self.scheduled_snapshots.push((covered, purpose, captured));
                 continue;
-            } else if goes_on && self.applied == covered {
-                self.make(purpose, captured);
+            } else if can_progress && self.applied == covered {
+                self.capture(purpose, captured);
             } else {
-                captured.put(Err(format!("the state machine has not stopped at entry {covered}")));
+                captured.set(Err(format!("the state machine has not stopped at entry {covered}")));
             }
-            // The end of a call wakes the snapshot that waits, also if the result was made on the shard.
+            // The waiting snapshot is woken when a call completes, so spawn an empty call in case the result was
+            // produced on the shard.
             self.slot.lane().for_snapshots().spawn("snapshot", |_| ());
         }
     }
 
-    fn make(&mut self, purpose: SnapshotPurpose, captured: CallHandle<CapturedState>) {
+    fn capture(&mut self, purpose: SnapshotPurpose, captured: CallHandle<CapturedState>) {
         if purpose == SnapshotPurpose::Peer || !self.is_on_disk() {
-            self.slot.call("snapshot", move |guarded| captured.put(guarded.snapshot().map(Some)));
+            self.slot.call("snapshot", move |guarded| captured.set(guarded.snapshot().map(Some)));
             return;
         }
-        self.flush = Some(self.slot.call("flush", move |guarded| {
+        self.pending_flush = Some(self.slot.call("flush", move |guarded| {
             let flushed = guarded.flush();
             let result = flushed.clone().map_err(|error| format!("`flush` has failed: {error}"));
-            captured.put(result.map(|()| None));
+            captured.set(result.map(|()| None));
             flushed
         }));
     }
 }
 
 #[inline(never)]
-fn keep_result(lane: &Lane, entry: &Entry<'_>, results: &Results) {
+fn cache_result(lane: &Lane, entry: &Entry<'_>, results: &Results) {
     let Applied { partition, position, .. } = entry.applied();
-    lane.results().keep(partition, position, results.get(position.index));
+    lane.results().insert(partition, position, results.get(position.index));
 }
 
 fn install(
-    order: &InstallRequest,
+    request: &InstallRequest,
     guarded: &mut GuardedMachine,
     caller: &mut crate::services::CallingThread<'_, '_>,
 ) -> InstallOutcome {
     if let Err(stop @ (MachineError::StopPartition(_) | MachineError::StopNode(_))) = guarded.check() {
-        return InstallOutcome::Refused(stop);
+        return InstallOutcome::Rejected(stop);
     }
-    let ending = caller.ending();
-    let installed = caller.with_io(|fg| snapshot_files::install(fg, order, &mut *guarded.machine, ending));
-    if matches!(installed, Ok(InstallOutcome::Done(_))) {
+    let stopping = caller.shutdown_flag();
+    let outcome = caller.with_io(|fg| snapshot_files::install(fg, request, &mut *guarded.machine, stopping));
+    if matches!(outcome, Ok(InstallOutcome::Done(_))) {
         guarded.failure = None;
     }
-    installed.unwrap_or_else(|why| InstallOutcome::Refused(MachineError::StopNode(why)))
+    outcome.unwrap_or_else(|reason| InstallOutcome::Rejected(MachineError::StopNode(reason)))
 }

@@ -1,14 +1,15 @@
-//! [`MachineDriver`]: brings entries from the WAL to the [`Applier`], and the state machine's condition to the protocol.
+//! [`MachineDriver`]: delivers entries from the WAL to the [`Applier`], and reports the state machine's status to the
+//! protocol.
 //!
-//! The caller says which entries may be applied. A failure of the state machine goes to the shard's outbox.
+//! The caller decides which entries may be applied. A failure of the state machine goes to the shard's outbox.
 
 use super::applier::Applier;
 use super::{Context, Machine};
-use crate::services::ReadFor;
+use crate::services::ReadPurpose;
 use std::mem::take;
 use tidelog_consensus::Replica;
 use tidelog_types::Index;
-use tidelog_wal::RecordRun;
+use tidelog_wal::RecordRange;
 
 /// The driver for one call. It is passed by value, so that it stays in two registers.
 pub(super) struct MachineDriver<'a> {
@@ -17,20 +18,20 @@ pub(super) struct MachineDriver<'a> {
 }
 
 impl MachineDriver<'_> {
-    /// Gives the state machine the entries up to `limit`. Without `may_read`, it gets only cached ones.
+    /// Passes the entries up to `limit` to the state machine. Unless `may_read` is set, it gets only cached entries.
     #[inline(never)]
-    pub(super) fn feed(self, cx: &mut Context<'_>, limit: Index, may_read: bool) {
+    pub(super) fn apply_up_to(self, cx: &mut Context<'_>, limit: Index, may_read: bool) {
         let id = self.replica.status().partition;
-        while let Some((first, last, bytes_max)) = self.applier.next_run(limit)
-            && cx.applying.may_apply(id, cx.io.moment())
+        while let Some((first, last, bytes_max)) = self.applier.next_range(limit)
+            && cx.apply_budget.may_apply(id, cx.io.precise_now())
         {
             match cx.wal.cached(id, first, last, bytes_max) {
-                Some(run) => {
-                    MachineDriver { replica: self.replica, applier: self.applier }.apply_run(cx, run)
+                Some(range) => {
+                    MachineDriver { replica: self.replica, applier: self.applier }.apply_range(cx, range)
                 }
                 None if !may_read => break,
                 None => {
-                    let Some(read) = cx.reads.start(ReadFor::Apply { partition: id }) else { break };
+                    let Some(read) = cx.reads.start(ReadPurpose::Apply { partition: id }) else { break };
                     self.applier.set_reading(true);
                     cx.wal.read(cx.io, read, id, first, last, bytes_max);
                 }
@@ -38,16 +39,16 @@ impl MachineDriver<'_> {
         }
     }
 
-    pub(super) fn apply_run(self, cx: &mut Context<'_>, run: RecordRun) {
-        let times = (cx.clock.now, cx.applying.end_of_run(cx.io.moment()));
+    pub(super) fn apply_range(self, cx: &mut Context<'_>, range: RecordRange) {
+        let times = (cx.clock.now, cx.apply_budget.range_deadline(cx.io.precise_now()));
         let mut results = take(&mut cx.scratch.results);
-        let bytes = self.applier.apply_run((self.replica, run), times, &mut results, cx);
+        let bytes = self.applier.apply_range((self.replica, range), times, &mut results, cx);
         cx.scratch.results = results;
-        cx.applying.consume(bytes);
+        cx.apply_budget.consume(bytes);
         self.advance(cx);
     }
 
-    /// Takes the outcome of the state machine's last call, and passes its consequences on.
+    /// Collects the outcome of the state machine's last call, and propagates its consequences.
     #[inline]
     pub(super) fn advance(self, cx: &mut Context<'_>) {
         if self.applier.machine().is_some() {
@@ -60,17 +61,18 @@ impl MachineDriver<'_> {
         self.applier.advance(self.replica, cx.clock.now, cx);
         let failure = self.applier.machine_mut().and_then(Machine::take_failure);
         failure.into_iter().for_each(|error| cx.outbox.fail(error));
-        self.report();
+        self.report_status();
     }
 
-    /// Tells the protocol whether there is a state machine, how far it is, and whether it lacks a snapshot.
-    pub(super) fn report(self) {
-        if !self.replica.status().marking {
-            self.replica.environment_mut().lacks_state = self.applier.lacks(self.replica);
+    /// Reports to the protocol whether there is a state machine, how far it has applied, and whether it needs a peer's
+    /// snapshot.
+    pub(super) fn report_status(self) {
+        if !self.replica.status().snapshot_mark_pending {
+            self.replica.environment_mut().missing_state = self.applier.needs_peer_snapshot(self.replica);
         }
         self.replica.environment_mut().has_state_machine = self.applier.machine().is_some();
-        if self.replica.log().is_damaged() {
-            self.replica.note_applied(self.applier.reached());
+        if self.replica.log().is_corrupt() {
+            self.replica.record_applied(self.applier.applied_or_floor());
         }
     }
 }
@@ -81,10 +83,11 @@ mod tests {
     use crate::replica::testing::follower;
 
     #[test]
-    fn the_protocol_learns_that_there_is_no_state_machine() {
+    fn protocol_learns_that_there_is_no_state_machine() {
         let mut replica = follower(|_| {});
         replica.environment_mut().has_state_machine = true;
-        MachineDriver { replica: &mut replica, applier: &mut Applier::new(None, Index::ZERO) }.report();
+        MachineDriver { replica: &mut replica, applier: &mut Applier::new(None, Index::ZERO) }
+            .report_status();
         assert!(!replica.status().environment.has_state_machine);
     }
 }

@@ -1,69 +1,69 @@
-//! One replica on its shard. It turns the decisions of the consensus core into log writes, messages and
-//! answers.
+//! One replica of a partition, hosted on its shard. It turns the decisions of the Raft protocol (its *effects*) into
+//! WAL writes, peer messages and client responses.
 //!
-//! `settle` does this after every step. The shard owns the replica and calls it in its turn, without locks
-//! (R14). The state is in parts with private fields:
+//! `process_effects` does this after every protocol step. The shard owns the replica and calls it from its event loop,
+//! without locks (R14). The state is split into components with private fields:
 //!
 //! | Part | State |
 //! |---|---|
-//! | [`LogWriter`] | steps that wait for room in the WAL, and messages that wait for durable steps |
-//! | [`Replicator`] | disk reads for peers that are behind |
-//! | [`Applier`] | the state machine, and the appends that wait for their answers |
-//! | [`ReadQueue`] | reads that wait for a proof, an entry or the state machine |
-//! | [`Repairer`] | requests for damaged entries, and the peers' denials |
-//! | [`HeartbeatState`] | the role on which peers rely through shard heartbeats |
+//! | [`LogWriter`] | log writes that wait for room in the WAL, and messages that wait until a write is durable |
+//! | [`Replicator`] | disk reads for lagging peers |
+//! | [`Applier`] | the state machine, and the appends that wait for their responses |
+//! | [`ReadQueue`] | reads that wait for a read index, an entry or the state machine |
+//! | [`Repairer`] | requests for intact copies of corrupt entries, and which peers cannot supply them |
+//! | [`HeartbeatState`] | the role that peers assume this replica has, based on shard heartbeats |
 //! | [`Transfers`] | the requests that wait for a leadership transfer |
-//! | [`StateCopies`] | the other members' answers about their copies of the state |
-//! | [`Retainer`] | the times of snapshots, and everything that keeps old entries |
+//! | [`StateCopies`] | which other members have a usable copy of the state machine's state |
+//! | [`Retainer`] | when snapshots are due, and every reason to retain old entries |
 //!
-//! [`PartitionReplica`] connects them with the protocol, the WAL and the network. This file takes time and the reports
-//! of the WAL. The other files are:
+//! [`PartitionReplica`] connects them to the protocol, the WAL and the network. This file handles timers and WAL
+//! completions. The other files are:
 //!
 //! | File | Subject |
 //! |---|---|
-//! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
-//! | `queued`, `writes`, `packing` | the room that a write needs; runs of appends, and operations; appends that share an entry |
-//! | `operations`, `goal_progress`, `recovery` | the checks of operations; the log against the catalog; orders after a lost quorum |
-//! | `reads`, `extent` | the [`ReadHandler`], which serves reads and queries; the place of a read in the committed records |
-//! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
+//! | `requests`, `peers` | client requests; messages from the other replicas |
+//! | `backpressure`, `writes`, `packing` | backpressure from the WAL; batches of appends, and operations; appends that share an entry |
+//! | `operations`, `catalog_progress`, `recovery` | validation of operations; the log compared with the catalog; admin requests after a lost quorum |
+//! | `reads`, `read_bounds` | the [`ReadHandler`], which serves reads and queries; where a read falls in the committed records |
+//! | `context`, `outbox` | the parts of the shard that a call borrows; the notifications that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
-//! | `margin` | the released entries that are kept for peers of unknown progress |
+//! | `follower_margin` | removable entries that are retained for peers whose progress is unknown |
 //! | `waiters` | requests that wait for an entry |
-//! | `deletions` | the entries of the core that a full disk takes |
+//! | `deletions` | the entries of the consistent core that are accepted on a full disk |
 //! | `fencing` | the check of an append's fencing token |
-//! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
-//! | `machine_driver` | the way of entries to the state machine |
+//! | `machine`, `machine_slot`, `apply_budget` | the progress of a state machine; the thread on which it is called; its time budget on the shard |
+//! | `machine_driver` | the delivery of entries to the state machine |
 //! | `imported_state` | the snapshot that a restore has written into the log |
 //! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
-//! | `snapshots`, `snapshot_files` | the [`Snapshotter`], which begins, offers and installs snapshots; the reading of their files |
-//! | `waits` | the waits without a time limit, for the status |
+//! | `snapshots`, `snapshot_files` | the [`Snapshotter`], which begins, offers and installs snapshots; reading snapshot files |
+//! | `waits` | the waits that have no timeout, as the status reports them |
 //!
-//! - **Promises.** No message in `send_when_durable` leaves before its ticket is durable (R10). Every waiting
-//!   request is answered exactly once (R20). Nothing above the commit index is read or applied (R18). Entries
-//!   are applied in order and without gaps.
-//! - **Not known here.** The rules of the protocol (`tidelog-consensus`), and the place of records on disk
+//! - **Guarantees.** No message in `send_when_durable` is sent before its ticket (the sequence number of a storage
+//!   write) is durable (R10). Every waiting request gets exactly one response (R20). Nothing above the commit index is
+//!   read or applied (R18). Entries are applied in order and without gaps.
+//! - **Out of scope.** The rules of the protocol (`tidelog-consensus`), and the location of records on disk
 //!   (`tidelog-wal`).
 
 mod applier;
-mod apply_share;
+mod apply_budget;
+pub(crate) mod backpressure;
+mod catalog_progress;
 mod context;
-pub(crate) mod copies;
 pub(crate) mod core_machine;
 pub(crate) mod deletions;
-mod extent;
 mod fencing;
-mod goal_progress;
+mod follower_margin;
 mod heartbeats;
 mod imported_state;
 mod log_writer;
 mod machine;
 mod machine_driver;
-mod margin;
+mod machine_slot;
 mod operations;
 mod outbox;
 mod packing;
 mod peers;
-pub(crate) mod queued;
+mod read_bounds;
 mod read_queue;
 mod reads;
 mod recovery;
@@ -72,10 +72,10 @@ mod replicator;
 mod requests;
 mod retainer;
 pub(crate) mod schedule;
-mod slot;
 pub(crate) mod snapshot_files;
 mod snapshots;
 pub(crate) mod stall;
+pub(crate) mod state_copies;
 #[cfg(test)]
 mod testing;
 mod transfer;
@@ -83,24 +83,23 @@ mod waiters;
 pub(crate) mod waits;
 mod writes;
 
-pub(crate) use apply_share::ApplyBudget;
+pub(crate) use apply_budget::ApplyBudget;
+pub(crate) use catalog_progress::CatalogProgress;
 pub(crate) use context::{Context, Scratch};
-pub(crate) use goal_progress::GoalProgress;
 pub(crate) use machine::{CapturedState, Machine};
 pub(crate) use outbox::{Outbox, ReplicaMetrics};
 pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
-pub(crate) use repairer::serve_run;
+pub(crate) use repairer::send_repair_range;
 pub(crate) use snapshots::{ReceivedSnapshotMessage, SnapshotInput, SnapshotOffer, SnapshotStart};
 pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
 
-use crate::mailbox::marks::{Leadership, Marks, SharedMarks};
-use crate::mailbox::origin::Origin;
-use crate::model::keep::{HeldBy, RetentionOptions};
+use crate::mailbox::reply_to::ReplyTo;
+use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
+use crate::model::retention::{RetentionBlocker, RetentionOptions};
 use crate::model::transport::PeerBody;
-use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
+use crate::request::{Bounds, CorruptionStatus, RequestError, TransferReason, UnavailableReason};
 use crate::services::PendingRead;
 use applier::Applier;
-use copies::StateCopies;
 use core_machine::CoreMachine;
 use heartbeats::HeartbeatState;
 use log_writer::{AppendSource, LogWriter};
@@ -111,46 +110,49 @@ use reads::ReadHandler;
 use repairer::{RepairContext, Repairer};
 use replicator::Replicator;
 use retainer::{Retainer, RetentionView};
-use schedule::Schedule;
+use schedule::ScheduleState;
 use snapshots::{Installation, Snapshotter};
 use stall::CoreStall;
+use state_copies::StateCopies;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{
-    DamagedRange, Input, LogOpKind, Message, Observation, ReadOutcome, Replica, SharedValues, SnapshotMeta,
+    CorruptRange, Input, LogOpKind, Message, Observation, ReadOutcome, Replica, SharedValues, SnapshotMeta,
 };
-use tidelog_io::Processor;
+use tidelog_io::CpuPrefetcher;
 use tidelog_metadata::Core;
-use tidelog_types::memory::{LazyBox, Prefetch, VisitPurpose};
+use tidelog_types::memory::{LazyBox, PollPurpose, Prefetch};
 use tidelog_types::{
     Clock, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
 };
-use tidelog_wal::{ReadError, RecordRun, Wal};
+use tidelog_wal::{ReadError, RecordRange, Wal};
 use transfer::Transfers;
 
-/// The delay after the WAL refused a read. The WAL reads only one segment without a summary at a time, and an entry
-/// that is being moved cannot be read until its batch is written.
-const READ_AGAIN: Duration = Duration::from_millis(2);
+/// The delay before retrying a read that the WAL rejected. This happens because the WAL reads only one segment without
+/// a summary at a time, and because an entry that is being moved cannot be read until its batch is written.
+const READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
-const _: () = assert!(size_of::<PartitionReplica>() <= 1280, "a part that few replicas use is to be `Rare`");
+const _: () =
+    assert!(size_of::<PartitionReplica>() <= 1280, "put components that few replicas use into a `LazyBox`");
 
+/// A request that waits for its entry to be committed and applied.
 #[derive(Debug)]
 struct Waiter {
-    origin: Origin,
-    asked: AwaitedEntry,
-    /// The number of appends that were merged, or came as one run of a client.
-    requests: u32,
+    reply_to: ReplyTo,
+    kind: AwaitedEntry,
+    /// The number of appends that this waiter stands for, because they were packed here or coalesced by the client.
+    request_count: u32,
     since: Monotonic,
 }
 
-impl waiters::Requests for Waiter {
-    fn requests(&self) -> usize {
-        self.requests as usize
+impl waiters::RequestCount for Waiter {
+    fn request_count(&self) -> usize {
+        self.request_count as usize
     }
 }
 
-/// The kind of request for which an awaited entry was made.
+/// The kind of request that an awaited entry was proposed for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AwaitedEntry {
     Append(Offsets),
@@ -158,7 +160,7 @@ enum AwaitedEntry {
     Members,
 }
 
-/// The replica of one partition on this node: the protocol, and the parts that carry out its decisions.
+/// The replica of one partition on this node: the Raft state, and the components that execute its effects.
 pub(crate) struct PartitionReplica {
     id: PartitionId,
     replica: Replica,
@@ -169,16 +171,18 @@ pub(crate) struct PartitionReplica {
     repairer: LazyBox<Repairer>,
     retainer: Retainer,
     copies: LazyBox<StateCopies>,
-    /// Set when the WAL refused a read. No read starts before this time, or every turn would retry at once.
-    read_again_at: Option<Monotonic>,
-    marks: Arc<SharedMarks>,
-    /// The leadership that was last published to the handles.
-    shown: Option<Leadership>,
+    /// Set when the WAL rejected a read. No read starts before this time, because otherwise every event-loop iteration
+    /// would retry immediately.
+    read_retry_at: Option<Monotonic>,
+    shared_marks: Arc<SharedWatermarks>,
+    /// The leadership that was last published to the application's handles.
+    published_leadership: Option<Leadership>,
     transfers: Transfers,
-    /// The entry of the newest configuration at the last check. Before the first one, it is an entry that no log has.
-    configured: Position,
+    /// The position of the newest configuration entry at the last check. Before the first check, it is a position that
+    /// no log has.
+    last_config_position: Position,
     heartbeats: HeartbeatState,
-    schedule: Schedule,
+    schedule: ScheduleState,
 }
 
 impl PartitionReplica {
@@ -186,13 +190,13 @@ impl PartitionReplica {
         id: PartitionId,
         replica: Replica,
         machine: Option<Machine>,
-        marks: Arc<SharedMarks>,
-        keep: RetentionOptions,
+        marks: Arc<SharedWatermarks>,
+        retention: RetentionOptions,
         clock: Clock,
     ) -> PartitionReplica {
         // Entries below the low-water mark were applied earlier.
-        let applied = replica.marks().low_water.prev();
-        let mut new = PartitionReplica {
+        let applied = replica.watermarks().low_water.prev();
+        let mut partition = PartitionReplica {
             id,
             replica,
             writer: LogWriter::new(),
@@ -200,33 +204,34 @@ impl PartitionReplica {
             applier: Applier::new(machine, applied),
             reads: ReadQueue::default(),
             repairer: LazyBox::default(),
-            retainer: Retainer::new(keep.of(id), clock.now),
+            retainer: Retainer::new(retention.for_partition(id), clock.now),
             copies: LazyBox::default(),
-            read_again_at: None,
-            marks,
-            shown: None,
+            read_retry_at: None,
+            shared_marks: marks,
+            published_leadership: None,
             transfers: Transfers::default(),
-            configured: Position { index: Index(u64::MAX), ..Position::ZERO },
+            last_config_position: Position { index: Index(u64::MAX), ..Position::ZERO },
             heartbeats: HeartbeatState::default(),
-            schedule: Schedule::NEW,
+            schedule: ScheduleState::NEW,
         };
-        new.applier.start(&new.replica, clock.now);
-        new.machine_driver().report();
-        new
+        partition.applier.start(&partition.replica, clock.now);
+        partition.machine_driver().report_status();
+        partition
     }
 
-    /// Answers all waiting requests when the shard fails or closes. Appends that are not committed get *unknown*, and
-    /// reads get *unavailable*.
-    pub(crate) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
-        self.transfers.fail(cx, TransferReason::Other, why);
-        let error = RequestError::unavailable(reason, why);
-        self.applier.abandon(cx);
-        self.reads.abandon().for_each(|request| request.fail(cx, error.clone()));
+    /// Fails all waiting requests when the shard fails or closes. Uncommitted appends get an *unknown outcome* error,
+    /// and reads get *unavailable*.
+    pub(crate) fn fail_pending(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, message: &str) {
+        self.transfers.fail(cx, TransferReason::Other, message);
+        let error = RequestError::unavailable(reason, message);
+        self.applier.abandon_waiters(cx);
+        self.reads.take_all().for_each(|request| request.fail(cx, error.clone()));
     }
 
-    /// Ends a replica that has left this node, and clears the leadership that the handles see. Returns its state machine.
-    pub(crate) fn end(self) -> Option<Machine> {
-        self.marks.show_leadership(None);
+    /// Closes a replica that was removed from this node, and clears the leadership that the handles see. Returns its
+    /// state machine.
+    pub(crate) fn close(self) -> Option<Machine> {
+        self.shared_marks.set_leadership(None);
         self.into_machine()
     }
 
@@ -245,24 +250,30 @@ impl PartitionReplica {
         &self.replica
     }
 
-    /// Requests that are answered soon, unless something fails. Reads that wait for others are not among them.
-    pub(crate) fn waiting(&self) -> usize {
-        self.applier.waiting() + if self.replica.is_leader() { self.reads.rounds() } else { 0 }
+    /// The number of requests that will get a response soon, unless something fails. Parked reads and a follower's read
+    /// rounds are not counted, because they wait for others.
+    pub(crate) fn pending_requests(&self) -> usize {
+        self.applier.waiting_count() + if self.replica.is_leader() { self.reads.round_count() } else { 0 }
     }
 
-    /// The numbers of held messages, of read rounds, of parked reads, and of requests that wait for a transfer.
+    /// The numbers of deferred messages, read rounds, parked reads, and requests that wait for a leadership transfer.
     pub(crate) fn queue_lengths(&self) -> [usize; 4] {
-        [self.writer.held(), self.reads.rounds(), self.reads.parked(), self.transfers.waiting()]
+        [
+            self.writer.deferred_count(),
+            self.reads.round_count(),
+            self.reads.parked_count(),
+            self.transfers.waiter_count(),
+        ]
     }
 
     /// The number of reads that wait for an entry or for the state machine.
-    pub(crate) fn parked(&self) -> usize {
-        self.reads.parked()
+    pub(crate) fn parked_reads(&self) -> usize {
+        self.reads.parked_count()
     }
 
     /// The applied index of the state machine, if there is one.
     pub(crate) fn applied(&self) -> Option<Index> {
-        self.applier.machine().map(|_| self.marks().applied)
+        self.applier.machine().map(|_| self.watermarks().applied)
     }
 
     /// See [`Applier::applied_end`].
@@ -270,22 +281,22 @@ impl PartitionReplica {
         self.applier.applied_end()
     }
 
-    /// The reason why the state machine does not go on.
-    pub(crate) fn machine_trouble(&self) -> Option<String> {
-        let is_put_off = self.applier.machine()?.is_put_off();
+    /// Describes why the state machine makes no progress, if it does not.
+    pub(crate) fn machine_blocked_reason(&self) -> Option<String> {
+        let is_deferring = self.applier.machine()?.is_deferring();
         self.applier
-            .trouble(&self.replica)
-            .or_else(|| is_put_off.then(|| "keeps asking for another try".into()))
+            .blocked_reason(&self.replica)
+            .or_else(|| is_deferring.then(|| "keeps asking for another try".into()))
     }
 
     #[inline(always)]
-    pub(crate) fn marks(&self) -> Marks {
-        self.applier.marks(&self.replica)
+    pub(crate) fn watermarks(&self) -> Watermarks {
+        self.applier.watermarks(&self.replica)
     }
 
     /// The committed records that readers see here.
     pub(crate) fn bounds(&self) -> Bounds {
-        extent::bounds(&self.replica)
+        read_bounds::bounds(&self.replica)
     }
 
     /// An estimate of the stored bytes of the records from the committed start on.
@@ -293,23 +304,24 @@ impl PartitionReplica {
         self.replica.log().record_bytes_from(self.replica.state().start())
     }
 
-    /// Publishes the marks to the handles, and checks their relation (invariants 5, 10). Returns whether the leadership
-    /// has changed since the last call.
+    /// Publishes the watermarks to the application's handles, and asserts that they are consistent (invariants 5, 10).
+    /// Returns whether the leadership has changed since the last call.
     #[inline(always)]
     pub(crate) fn publish(&mut self) -> bool {
-        let m = self.marks();
+        let watermarks = self.watermarks();
         assert!(
-            m.low_water.prev() <= m.applied && m.applied <= m.high_water.min(m.durable),
-            "partition {}: the marks do not fit each other: {:?}",
+            watermarks.low_water.prev() <= watermarks.applied
+                && watermarks.applied <= watermarks.high_water.min(watermarks.durable),
+            "partition {}: inconsistent watermarks: {:?}",
             self.id,
-            self.marks()
+            self.watermarks()
         );
-        self.marks.publish(m);
+        self.shared_marks.publish(watermarks);
         let leadership = Some(self.leadership());
-        let changed = self.shown != leadership;
+        let changed = self.published_leadership != leadership;
         if changed {
-            self.shown = leadership;
-            self.marks.show_leadership(leadership);
+            self.published_leadership = leadership;
+            self.shared_marks.set_leadership(leadership);
         }
         changed
     }
@@ -321,116 +333,117 @@ impl PartitionReplica {
 
     /// Whether the partition's configuration has changed since the last call.
     pub(crate) fn take_members_changed(&mut self) -> bool {
-        let now = self.replica.log().configured_at();
-        let changed = self.configured != now;
+        let current = self.replica.log().configured_at();
+        let changed = self.last_config_position != current;
         if changed {
-            self.configured = now;
+            self.last_config_position = current;
         }
         changed
     }
 
     // --- time and effects -----------------------------------------------------------------------------------
 
-    pub(crate) fn note_disk(&mut self, disk: tidelog_consensus::DiskState) {
+    pub(crate) fn set_disk_state(&mut self, disk: tidelog_consensus::DiskState) {
         self.replica.environment_mut().disk = disk;
     }
 
+    /// Runs the replica's timers: those of the protocol, leadership transfers, reads, repair and retention.
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
-        self.retainer.ticked(cx.clock.now);
-        self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
+        self.retainer.on_tick(cx.clock.now);
+        self.read_retry_at = self.read_retry_at.filter(|at| *at > cx.clock.now);
         self.replica.environment_mut().disk = cx.disk;
-        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
-        self.machine_driver().report();
-        let before = self.replica.status().stall_transfer_target;
+        self.heartbeats().refresh(cx.liveness, cx.clock);
+        self.machine_driver().report_status();
+        let previous_target = self.replica.status().stall_transfer_target;
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
         if let Some(to) = self.replica.status().stall_transfer_target
-            && before != Some(to)
+            && previous_target != Some(to)
         {
             tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
         }
-        self.settle(cx, AppendSource::None);
+        self.process_effects(cx, AppendSource::None);
         self.transfers.poll(cx, &self.replica);
         self.transfer_if_stalled(cx);
-        if self.replica.status().environment.is_plain {
-            copies::tick_plain(self, cx);
+        if self.replica.status().environment.is_log_only {
+            state_copies::tick_log_only(self, cx);
         }
-        while let Some((place, wanted)) = self.reads.pop_expired(cx.clock.now) {
-            self.with_reader(cx, |reader, cx| reader.expire(cx, place, wanted));
+        while let Some((key, read)) = self.reads.pop_expired(cx.clock.now) {
+            self.with_reader(cx, |reader, cx| reader.expire(cx, key, read));
         }
-        self.seek_repair(cx);
-        if self.repairer.is_base_due(&self.replica, cx.clock.now) {
-            self.repairer.fetch_base(cx, &self.replica);
+        self.poll_repair(cx);
+        if self.repairer.is_snapshot_point_fetch_due(&self.replica, cx.clock.now) {
+            self.repairer.fetch_snapshot_point(cx, &self.replica);
         }
-        // Applies entries that were already committed and durable when the WAL was opened, and retries refused reads.
+        // Apply entries that were already committed and durable when the WAL was opened, and retry rejected WAL reads.
         self.apply(cx);
-        self.shorten(cx);
+        self.enforce_retention(cx);
     }
 
-    /// The time of the partition's next tick, or `bound` if that is earlier. The tick is for the protocol, for repair,
-    /// for retention, or for a request that waits.
+    /// The time of the partition's next tick, or `bound` if that is earlier. The protocol, repair, retention and
+    /// waiting requests can each need a tick.
     #[inline(always)]
     fn deadline_before(&self, bound: Monotonic) -> Monotonic {
-        let mut first = self.replica.deadline_before(bound);
-        let mut note = |deadline: Option<Monotonic>| {
+        let mut earliest = self.replica.deadline_before(bound);
+        let mut consider = |deadline: Option<Monotonic>| {
             if let Some(at) = deadline {
-                first = first.min(at)
+                earliest = earliest.min(at)
             }
         };
-        if self.replica.base_wanted().is_some() || self.is_damaged() {
-            note(self.repairer.deadline(&self.replica));
+        if self.replica.needed_snapshot_point().is_some() || self.is_corrupt() {
+            consider(self.repairer.deadline(&self.replica));
         }
-        if self.retainer.may_be_due_before(self.view(), bound) {
-            note(self.retainer.deadline(self.view()));
+        if self.retainer.may_be_due_before(self.retention_view(), bound) {
+            consider(self.retainer.deadline(self.retention_view()));
         }
-        note(self.transfers.deadline());
-        note(self.reads.deadline());
-        note(self.read_again_at);
-        first
+        consider(self.transfers.deadline());
+        consider(self.reads.deadline());
+        consider(self.read_retry_at);
+        earliest
     }
 
     /// See [`Replica::observe`].
     #[inline(always)] // callers name the variant
     pub(crate) fn observe(&mut self, now: Monotonic, observation: Observation<'_>) {
         if let Observation::ChannelUp(node) | Observation::ChannelDown(node) = observation {
-            self.replicator.forget(node);
+            self.replicator.discard_read(node);
         }
         self.replica.observe(now, observation);
     }
 
-    /// Gives the protocol an input, and carries out its effects.
+    /// Passes an input to the protocol, and executes the resulting effects.
     #[inline(always)] // callers name the variant
     pub(crate) fn handle(&mut self, cx: &mut Context<'_>, input: Input<'_>) {
         self.replica.handle(cx.clock, input, &mut cx.scratch.effects);
-        self.settle(cx, AppendSource::None);
+        self.process_effects(cx, AppendSource::None);
     }
 
-    /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
+    /// Executes the effects of a protocol step. `source` has the bytes of the entries that the step appends.
     #[inline]
-    fn settle(&mut self, cx: &mut Context<'_>, source: AppendSource<'_>) {
-        self.heartbeats().follow_role(cx.liveness);
-        if !cx.scratch.effects.append.is_empty() {
-            self.write_steps(cx, &source);
+    fn process_effects(&mut self, cx: &mut Context<'_>, source: AppendSource<'_>) {
+        self.heartbeats().report_role_change(cx.liveness);
+        if !cx.scratch.effects.log_ops.is_empty() {
+            self.submit_log_ops(cx, &source);
         }
-        if cx.scratch.effects.has_occasional() {
-            return self.settle_rest(cx);
+        if cx.scratch.effects.has_rare_effects() {
+            return self.process_other_effects(cx);
         }
         if !cx.scratch.effects.send_when_durable.is_empty() {
             self.send_when_durable(cx);
         }
         if let Some(high_water) = cx.scratch.effects.committed {
             cx.scratch.effects.committed = None;
-            self.committed(cx, high_water);
+            self.on_committed(cx, high_water);
         }
     }
 
     #[inline(never)]
-    fn write_steps(&mut self, cx: &mut Context<'_>, source: &AppendSource<'_>) {
-        cx.scratch.effects.append.reverse();
-        while let Some(op) = cx.scratch.effects.append.pop() {
+    fn submit_log_ops(&mut self, cx: &mut Context<'_>, source: &AppendSource<'_>) {
+        cx.scratch.effects.log_ops.reverse();
+        while let Some(op) = cx.scratch.effects.log_ops.pop() {
             match op.kind {
-                LogOpKind::Truncate { .. } => self.replicator.forget_all(),
-                LogOpKind::Base { start, keeps, snapshot, .. } => {
-                    self.begin_log_at(start.index.next(), keeps, snapshot)
+                LogOpKind::Truncate { .. } => self.replicator.discard_all_reads(),
+                LogOpKind::SnapshotPoint { start, retains_suffix: retains_entries, has_snapshot, .. } => {
+                    self.on_snapshot_point(start.index.next(), retains_entries, has_snapshot)
                 }
                 _ => {}
             }
@@ -445,73 +458,80 @@ impl PartitionReplica {
             if self.writer.is_durable(ticket) {
                 cx.send_asserting(&self.replica, out);
             } else {
-                self.writer.hold(ticket, out);
+                self.writer.defer(ticket, out);
             }
         }
     }
 
     #[inline(never)]
-    fn committed(&mut self, cx: &mut Context<'_>, high_water: Index) {
-        cx.wal.note_high_water(self.id, high_water);
-        self.marks.raise_high_water(high_water);
+    fn on_committed(&mut self, cx: &mut Context<'_>, high_water: Index) {
+        cx.wal.record_high_water(self.id, high_water);
+        self.shared_marks.raise_high_water(high_water);
         if let Some(since) = self.applier.proposed_at(high_water) {
-            cx.outbox.measures.commit_us.add_time(cx.clock.now.since(since));
+            cx.outbox.metrics.commit_us.add_time(cx.clock.now.since(since));
         }
-        self.applier.committed(high_water);
+        self.applier.on_committed(high_water);
         self.apply(cx);
     }
 
-    /// Carries out the effects other than writes, if there are occasional ones among them.
+    /// The slow path of `process_effects`, for steps with effects that a normal append does not have. Executes
+    /// everything except log writes.
     #[inline(never)]
-    fn settle_rest(&mut self, cx: &mut Context<'_>) {
+    fn process_other_effects(&mut self, cx: &mut Context<'_>) {
         cx.scratch.effects.send_now.reverse();
         while let Some(out) = cx.scratch.effects.send_now.pop() {
-            cx.send(&self.replica, out.to, PeerBody::Raft(Message::Free(out.message)), Default::default());
+            cx.send(
+                &self.replica,
+                out.to,
+                PeerBody::Raft(Message::Immediate(out.message)),
+                Default::default(),
+            );
         }
         self.send_when_durable(cx);
         let effects = &mut cx.scratch.effects;
-        if take(&mut effects.shard_heartbeat_wanted) {
-            cx.liveness.want(self.id);
+        if take(&mut effects.needs_shard_heartbeat) {
+            cx.liveness.request_heartbeat(self.id);
         }
-        // Applying may take further steps, which must not find these effects.
+        // Applying may run further protocol steps, which must not see these effects again.
         let committed = effects.committed.take();
         let reads = (!effects.reads.is_empty()).then(|| take(&mut effects.reads));
         if !effects.is_empty() {
-            self.settle_incidents(cx);
+            self.process_rare_effects(cx);
         }
         if let Some(high_water) = committed {
-            self.committed(cx, high_water);
+            self.on_committed(cx, high_water);
         }
         if let Some(mut reads) = reads {
-            let mut again = Vec::new();
+            let mut retries = Vec::new();
             for (round, outcome) in reads.drain(..) {
-                again.extend(self.end_round(cx, round, outcome));
+                retries.extend(self.end_round(cx, round, outcome));
             }
             cx.scratch.effects.reads = reads;
-            for wanted in again {
-                self.with_reader(cx, |reader, cx| reader.read_round(cx, wanted));
+            for read in retries {
+                self.with_reader(cx, |reader, cx| reader.start_round(cx, read));
             }
         }
     }
 
-    /// Carries out the rare effects: troubles, and changes of the role or of a transfer.
+    /// Executes the rare effects: reported problems, role changes and aborted leadership transfers.
     #[cold]
-    fn settle_incidents(&mut self, cx: &mut Context<'_>) {
+    fn process_rare_effects(&mut self, cx: &mut Context<'_>) {
         let effects = &mut cx.scratch.effects;
-        let (troubles, aborted) = (take(&mut effects.trouble), effects.transfer_aborted.take());
+        let (problems, aborted) = (take(&mut effects.anomalies), effects.transfer_aborted.take());
         let (deposed, role_changed) = (effects.deposed.take(), take(&mut effects.role_changed));
-        for trouble in troubles {
-            cx.outbox.report(self.id, &trouble);
+        for problem in problems {
+            cx.outbox.report_problem(self.id, &problem);
         }
-        if let Some(why) = aborted {
-            tracing::warn!(partition = %self.id, %why, "the leadership was not transferred; this node leads on");
-            self.transfers.fail(cx, transfer::reason(&why), &why.to_string());
+        if let Some(reason) = aborted {
+            tracing::warn!(partition = %self.id, %reason, "leadership transfer aborted; this node remains the leader");
+            self.transfers.fail(cx, transfer::client_reason(&reason), &reason.to_string());
         }
         if let Some(generation) = deposed {
-            tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting(), "leadership lost");
-            // This must precede the new high-water mark, which may cover other entries at the awaited indexes.
-            self.applier.abandon(cx);
-            self.replicator.forget_all();
+            tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting_count(), "leadership lost");
+            // This must happen before the new high-water mark is processed, because that may cover different entries at
+            // the awaited indexes.
+            self.applier.abandon_waiters(cx);
+            self.replicator.discard_all_reads();
         }
         if role_changed {
             tracing::info!(
@@ -527,26 +547,26 @@ impl PartitionReplica {
         }
     }
 
-    /// Prepares for a base, after which the log begins at `first`. `keeps` says that the entries from there on stay, and
-    /// `snapshot` that a snapshot precedes them.
+    /// Prepares for a new snapshot point, after which the log begins at `first`. `retains_entries` is set if the
+    /// entries from `first` on stay in the log, and `has_snapshot` if a snapshot covers the entries before it.
     #[cold]
-    fn begin_log_at(&mut self, first: Index, keeps: bool, snapshot: bool) {
-        self.replicator.forget_all();
-        if !keeps {
+    fn on_snapshot_point(&mut self, first: Index, retains_entries: bool, has_snapshot: bool) {
+        self.replicator.discard_all_reads();
+        if !retains_entries {
             tracing::info!(
                 partition = %self.id, %first,
-                "this replica lacks entries that its leader has removed: its log begins anew behind them"
+                "this replica is missing entries that its leader has removed: its log begins anew after them"
             );
         }
-        if !keeps && !snapshot {
+        if !retains_entries && !has_snapshot {
             self.applier.skip_to(first.prev());
-            self.replica.environment_mut().lacks_state = self.applier.lacks(&self.replica);
+            self.replica.environment_mut().missing_state = self.applier.needs_peer_snapshot(&self.replica);
         }
     }
 
     // --- reads ----------------------------------------------------------------------------------------------
 
-    /// Makes one call of the [`ReadHandler`], and carries out the effects if it has begun a round.
+    /// Runs `call` with a [`ReadHandler`], and executes the protocol's effects if the call began a read round.
     #[inline]
     pub(crate) fn with_reader<T>(
         &mut self,
@@ -557,21 +577,21 @@ impl PartitionReplica {
         let mut reader = ReadHandler::new(reads, replica, applier, repairer, heartbeats);
         let result = call(&mut reader, cx);
         if reader.began_round() {
-            self.settle(cx, AppendSource::None);
+            self.process_effects(cx, AppendSource::None);
         }
         result
     }
 
-    /// Continues the request that waited for a round. Returns a read that must start a new round.
+    /// Resumes the request that waited for a read round. Returns the read if it must start a new round.
     fn end_round(&mut self, cx: &mut Context<'_>, round: u64, outcome: ReadOutcome) -> Option<PendingRead> {
         match (self.reads.end_round(round)?, outcome) {
-            (RoundWaiter::Read(wanted), _) => {
-                return self.with_reader(cx, |reader, cx| reader.end_round(cx, wanted, outcome));
+            (RoundWaiter::Read(read), _) => {
+                return self.with_reader(cx, |reader, cx| reader.end_round(cx, read, outcome));
             }
-            (RoundWaiter::Refusal(origin, error), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
-            (RoundWaiter::Operation(origin, awaited), ReadOutcome::At(_)) => {
-                let response = OperationRules::of(&mut self.replica).outcome_of(cx.clock, awaited);
-                cx.respond(origin, response);
+            (RoundWaiter::Rejection(reply_to, error), ReadOutcome::At(_)) => cx.respond(reply_to, Err(error)),
+            (RoundWaiter::Operation(reply_to, awaited), ReadOutcome::At(_)) => {
+                let response = OperationRules::of(&mut self.replica).response_for(cx.clock, awaited);
+                cx.respond(reply_to, response);
             }
             (request, ReadOutcome::NotLeader) => {
                 let error = cx.not_leader(self.id, self.replica.leader());
@@ -581,80 +601,83 @@ impl PartitionReplica {
         None
     }
 
-    /// Forgets the readers that are gone. Returns whether other reads still wait.
-    pub(crate) fn forget_readers(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
-        self.reads.forget(gone);
-        self.reads.parked() > 0
+    /// Drops the readers for which `is_gone` returns `true`. Returns whether other reads still wait.
+    pub(crate) fn drop_readers(&mut self, is_gone: &impl Fn(&ReplyTo) -> bool) -> bool {
+        self.reads.drop_readers(is_gone);
+        self.reads.parked_count() > 0
     }
 
     // --- the WAL --------------------------------------------------------------------------------------------
 
     /// Handles the WAL's report that everything up to `ticket` is durable here.
-    pub(crate) fn durable(&mut self, cx: &mut Context<'_>, ticket: Ticket) {
-        self.writer.note_durable(ticket);
-        let removed = self.replica.log().base().index;
-        self.replica.durable(cx.clock, ticket, &mut cx.scratch.effects);
-        // A base that repairs the log may remove entries that the state machine has not applied.
-        if self.replica.log().base().index > removed {
-            self.applier.skip_to(self.replica.log().base().index);
-            self.machine_driver().report();
+    pub(crate) fn on_durable(&mut self, cx: &mut Context<'_>, ticket: Ticket) {
+        self.writer.on_durable(ticket);
+        let previous_snapshot_point = self.replica.log().snapshot_point().index;
+        self.replica.on_durable(cx.clock, ticket, &mut cx.scratch.effects);
+        // A snapshot point that repairs the log may remove entries that the state machine has not applied.
+        if self.replica.log().snapshot_point().index > previous_snapshot_point {
+            self.applier.skip_to(self.replica.log().snapshot_point().index);
+            self.machine_driver().report_status();
         }
-        let commit_applies = cx.scratch.effects.committed.is_some();
-        self.settle(cx, AppendSource::None);
-        while let Some(out) = self.writer.release() {
+        let applied_on_commit = cx.scratch.effects.committed.is_some();
+        self.process_effects(cx, AppendSource::None);
+        while let Some(out) = self.writer.pop_sendable() {
             if self.replica.release(&out.message) {
                 cx.send_asserting(&self.replica, out);
             }
         }
-        if !commit_applies {
+        if !applied_on_commit {
             self.apply(cx);
         }
     }
 
-    /// Writes the steps that waited for room. Returns whether any still wait.
-    pub(crate) fn write_waiting(&mut self, cx: &mut Context<'_>) -> bool {
-        self.writer.write_waiting(cx, self.id)
+    /// Retries the log writes that waited for room in the WAL. Returns whether any still wait.
+    pub(crate) fn retry_blocked_writes(&mut self, cx: &mut Context<'_>) -> bool {
+        self.writer.retry_blocked(cx, self.id)
     }
 
-    /// Handles a failed read: it found damage, or the WAL could not take it now.
-    pub(crate) fn read_failed(&mut self, cx: &mut Context<'_>, error: &ReadError) {
-        // Without a delay, entries that a peer needs and that are not readable now would be requested in every turn.
-        if matches!(error, ReadError::Busy | ReadError::NotHere { .. }) {
-            self.read_again_at = Some(cx.clock.now.after(READ_AGAIN));
+    /// Handles a WAL read that failed because it found corruption, or because the WAL cannot serve it now.
+    pub(crate) fn on_read_failed(&mut self, cx: &mut Context<'_>, error: &ReadError) {
+        // Without a delay, entries that a peer needs but that are not readable yet would be requested in every
+        // event-loop iteration.
+        if matches!(error, ReadError::Busy | ReadError::NotInLog { .. }) {
+            self.read_retry_at = Some(cx.clock.now.after(READ_RETRY_DELAY));
         }
-        let ReadError::Damaged { index, through, .. } = error else { return };
-        let (first, last, place) = (*index, *through, error.to_string());
+        let ReadError::Corrupt { index, through, .. } = error else { return };
+        let (first, last, location) = (*index, *through, error.to_string());
         match self.replica.log().generation_at(first) {
-            Some(generation) => self.found_damaged(cx, DamagedRange { first, last, generation }, &place),
-            None => self.repairer.note_damage(&place),
+            Some(generation) => {
+                self.on_corruption_found(cx, CorruptRange { first, last, generation }, &location)
+            }
+            None => self.repairer.record_location(&location),
         }
     }
 
-    /// Marks a range of entries as damaged. `place` describes where the damage was found.
-    pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange, place: &str) {
-        self.repairer.note_damage(place);
-        self.replica.note_applied(self.applier.reached());
-        self.repairer.found(RepairContext::of(&mut self.replica, cx), range);
-        if self.is_damaged() {
-            cx.outbox.damaged(self.id);
+    /// Marks a range of entries as corrupt. `location` describes where the corruption was found.
+    pub(crate) fn on_corruption_found(&mut self, cx: &mut Context<'_>, range: CorruptRange, location: &str) {
+        self.repairer.record_location(location);
+        self.replica.record_applied(self.applier.applied_or_floor());
+        self.repairer.mark_corrupt(RepairContext::of(&mut self.replica, cx), range);
+        if self.is_corrupt() {
+            cx.outbox.report_corrupt(self.id);
         }
-        self.settle(cx, AppendSource::None);
+        self.process_effects(cx, AppendSource::None);
     }
 
     /// See [`Repairer::start`].
-    pub(crate) fn damage_at_opening(&mut self, clock: Clock, place: &str) {
-        if self.is_damaged() {
-            self.repairer.start(&self.replica, clock.now, place);
+    pub(crate) fn on_corruption_at_open(&mut self, clock: Clock, location: &str) {
+        if self.is_corrupt() {
+            self.repairer.start(&self.replica, clock.now, location);
         }
     }
 
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.replica.log().is_damaged()
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.replica.log().is_corrupt()
     }
 
     /// The first entry that keeps this replica from leading, for the status.
-    pub(crate) fn damage_status(&self) -> Option<DamageStatus> {
-        self.repairer.damage_status(&self.replica)
+    pub(crate) fn corruption_status(&self) -> Option<CorruptionStatus> {
+        self.repairer.corruption_status(&self.replica)
     }
 
     // --- the state machine ----------------------------------------------------------------------------------
@@ -664,7 +687,8 @@ impl PartitionReplica {
         MachineDriver { replica: &mut self.replica, applier: &mut self.applier }
     }
 
-    /// Applies committed entries, as far as this turn's share allows, and resumes the appends and reads that waited.
+    /// Applies committed entries as far as the shard's apply budget allows, and resumes the appends and reads that
+    /// waited for them.
     #[inline]
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
         self.machine_driver().advance(cx);
@@ -672,27 +696,28 @@ impl PartitionReplica {
         let limit = self.replica.applicable_after(applied);
         match self.applier.machine() {
             Some(_) => {
-                let may_read = self.read_again_at.is_none();
-                self.machine_driver().feed(cx, limit, may_read);
+                let may_read = self.read_retry_at.is_none();
+                self.machine_driver().apply_up_to(cx, limit, may_read);
             }
-            None if self.is_damaged() => self.pass_corrupt_entries(),
-            None => self.applier.note_applicable(limit),
+            None if self.is_corrupt() => self.skip_corrupt_entries(),
+            None => self.applier.record_applicable(limit),
         }
         if self.applier.has_committed_waiters() {
-            self.applier.answer_unapplied(&self.replica, cx);
+            self.applier.acknowledge_unapplied(&self.replica, cx);
         }
-        if self.reads.parked() > 0 {
+        if self.reads.parked_count() > 0 {
             self.wake_readers(cx);
         }
     }
 
-    /// Without a state machine, nothing needs the bytes of a committed entry whose effect is known. So such an entry
-    /// does not hold the low-water mark back.
+    /// Advances the applied index past corrupt entries. Without a state machine, nothing needs the bytes of a committed
+    /// entry whose effect is known, so such an entry does not hold back the low-water mark.
     #[cold]
-    fn pass_corrupt_entries(&mut self) {
-        let known = self.replica.log().first_unusable().map_or(self.replica.marks().high_water, Index::prev);
-        let applied = self.applier.processed_to().max(known);
-        self.applier.note_applicable(self.replica.applicable_after(applied));
+    fn skip_corrupt_entries(&mut self) {
+        let last_known =
+            self.replica.log().first_unusable().map_or(self.replica.watermarks().high_water, Index::prev);
+        let applied = self.applier.processed_to().max(last_known);
+        self.applier.record_applicable(self.replica.applicable_after(applied));
     }
 
     #[inline(never)]
@@ -700,18 +725,20 @@ impl PartitionReplica {
         while self.with_reader(cx, |reader, cx| reader.wake(cx)) {}
     }
 
-    /// Handles a completed read of records for the state machine. After a failed read, a later turn tries again.
-    pub(crate) fn apply_read(&mut self, cx: &mut Context<'_>, run: Option<RecordRun>) {
+    /// Handles a completed disk read for the state machine. `range` is `None` if the read failed; it is then retried
+    /// later.
+    pub(crate) fn on_apply_read(&mut self, cx: &mut Context<'_>, range: Option<RecordRange>) {
         self.applier.set_reading(false);
-        if let Some(run) = run {
-            if self.applier.is_next(&run) {
-                self.machine_driver().apply_run(cx, run);
+        if let Some(range) = range {
+            if self.applier.is_next_range(&range) {
+                self.machine_driver().apply_range(cx, range);
             }
             self.apply(cx);
         }
     }
 
-    /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
+    /// The state of the consistent core. `None` if this is a replica of another partition, or if the state is being
+    /// restored.
     pub(crate) fn core(&self) -> Option<&Core> {
         self.applier.core_machine().map(CoreMachine::core)
     }
@@ -722,30 +749,31 @@ impl PartitionReplica {
 
     /// Whether the state machine is being opened or restored.
     pub(crate) fn is_restoring(&self) -> bool {
-        self.applier.is_restoring() || self.lacks_state()
+        self.applier.is_restoring() || self.is_missing_state()
     }
 
-    /// Whether the state machine applies nothing until a peer or an operator helps.
-    pub(crate) fn has_stopped(&self) -> bool {
-        self.applier.trouble(&self.replica).is_some()
+    /// Whether the state machine cannot apply entries until a peer sends a snapshot or an operator intervenes.
+    pub(crate) fn is_machine_blocked(&self) -> bool {
+        self.applier.blocked_reason(&self.replica).is_some()
     }
 
     /// Whether the state machine waits for a peer's snapshot, because neither the log nor this node's snapshot can restore it.
     ///
-    /// The replica could not rebuild the state meanwhile, so no new append may depend on it (`keep_committed` in `peers`).
-    /// It does not stand for election.
-    pub(crate) fn lacks_state(&self) -> bool {
-        self.replica.status().environment.lacks_state
+    /// The replica cannot rebuild the state in the meantime, so the commit of a new append must not depend on it (see
+    /// `truncate_to_committed` in `peers`). It also does not stand for election.
+    pub(crate) fn is_missing_state(&self) -> bool {
+        self.replica.status().environment.missing_state
     }
 
-    /// Records whether the partition feeds a state machine on any node.
-    pub(crate) fn set_fed(&mut self, fed: bool) {
-        self.replica.environment_mut().is_plain = fed && self.applier.machine().is_none();
+    /// Records whether any node runs a state machine for this partition. If one does and this node does not, this
+    /// replica is log-only.
+    pub(crate) fn set_partition_has_machine(&mut self, has_state_machine: bool) {
+        self.replica.environment_mut().is_log_only = has_state_machine && self.applier.machine().is_none();
     }
 
     // --- snapshots and retention ----------------------------------------------------------------------------
 
-    pub(crate) fn view(&self) -> RetentionView<'_> {
+    pub(crate) fn retention_view(&self) -> RetentionView<'_> {
         let PartitionReplica { replica, applier, repairer, copies, .. } = self;
         RetentionView { replica, applier, repairer, copies }
     }
@@ -757,72 +785,81 @@ impl PartitionReplica {
 
     /// Whether a snapshot is due, by bytes or by time.
     #[inline]
-    pub(crate) fn wants_snapshot(&self, now: Monotonic) -> bool {
-        self.applier.machine().is_some() && self.retainer.wants_snapshot(self.view(), now)
+    pub(crate) fn is_snapshot_due(&self, now: Monotonic) -> bool {
+        self.applier.machine().is_some() && self.retainer.is_snapshot_due(self.retention_view(), now)
     }
 
     /// See [`Snapshotter::install`]. Returns `false` if the snapshot is obsolete.
-    pub(crate) fn install(&mut self, cx: &mut Context<'_>, meta: &SnapshotMeta, from: NodeId) -> bool {
+    pub(crate) fn install_snapshot(
+        &mut self,
+        cx: &mut Context<'_>,
+        meta: &SnapshotMeta,
+        from: NodeId,
+    ) -> bool {
         match self.snapshots().install(cx.clock, meta, from, &mut cx.scratch.effects) {
             Installation::Obsolete => return false,
             Installation::StateOnly => self.apply(cx),
-            Installation::Marked => self.settle(cx, AppendSource::None),
+            Installation::MarkPending => self.process_effects(cx, AppendSource::None),
         }
         true
     }
 
     /// Proposes a later log start if the log is too old or too long, and releases entries that are no longer needed.
-    pub(crate) fn shorten(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn enforce_retention(&mut self, cx: &mut Context<'_>) {
         let (id, now) = (self.id, cx.clock.now);
-        // A full disk is no reason to wait: a later log start makes room.
+        // A full disk is no reason to wait, because advancing the log start frees space.
         let may_write = !self.writer.is_blocked() && (cx.wal.is_full() || cx.wal.room() > 0);
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
         let view = RetentionView { replica, applier, repairer, copies };
         retainer.observe_space(view.replica, now, cx.wal.is_short_of_space(), cx.wal.is_full());
-        retainer.limit_lag(cx.wal.lag_bytes_max());
-        retainer.forget_fetchers(view, now);
+        retainer.set_lag_limit(cx.wal.lag_bytes_max());
+        retainer.prune_fetchers(view, now);
         if may_write
             && retainer.begin_check(view, now)
-            && !GoalProgress::of(&self.replica).trails_catalog(cx)
-            && self.replica.handle(cx.clock, Input::Retain, &mut cx.scratch.effects)
+            && !CatalogProgress::of(&self.replica).lags_catalog(cx)
+            && self.replica.handle(cx.clock, Input::ApplyRetention, &mut cx.scratch.effects)
         {
             let start = self.replica.log().newest_state().start();
-            tracing::info!(partition = %id, %start, "a later log start is proposed");
-            self.settle(cx, AppendSource::None);
+            tracing::info!(partition = %id, %start, "proposing to advance the log start");
+            self.process_effects(cx, AppendSource::None);
         }
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
         let view = RetentionView { replica, applier, repairer, copies };
-        let reader = || cx.reads.first_for_clients(id);
-        if let Some(first) = retainer.next_low_water(view, now, reader) {
+        let first_being_read = || cx.reads.first_client_read_index(id);
+        if let Some(first) = retainer.next_low_water(view, now, first_being_read) {
             self.handle(cx, Input::RaiseLowWater(first));
         }
     }
 
-    /// See [`Retainer::needed`].
-    pub(crate) fn needed(&self, clock: Clock, reader: Option<Index>) -> (Index, HeldBy) {
-        self.retainer.needed(self.view(), clock.now, reader)
+    /// See [`Retainer::first_needed`].
+    pub(crate) fn first_needed(
+        &self,
+        clock: Clock,
+        first_being_read: Option<Index>,
+    ) -> (Index, RetentionBlocker) {
+        self.retainer.first_needed(self.retention_view(), clock.now, first_being_read)
     }
 
     // --- memory ---------------------------------------------------------------------------------------------
 
-    /// Prefetches the memory that a visit touches: at depth 0 the replica itself, then as
+    /// Prefetches the memory that polling this replica touches. Depth 0 is the replica itself; for the other depths see
     /// [`tidelog_consensus::Replica::prefetch`].
     #[inline(always)]
-    pub(crate) fn prefetch<const DEPTH: usize>(&self, visit: VisitPurpose, wal: Option<&Wal>) {
+    pub(crate) fn prefetch<const DEPTH: usize>(&self, purpose: PollPurpose, wal: Option<&Wal>) {
         if DEPTH == 0 {
-            return Processor::part(self);
+            return CpuPrefetcher::prefetch(self);
         }
-        self.replica.prefetch::<Processor, DEPTH>(visit);
-        let (appends, leads) = (visit == VisitPurpose::Append, self.replica.is_leader());
+        self.replica.prefetch::<CpuPrefetcher, DEPTH>(purpose);
+        let (is_append, is_leader) = (purpose == PollPurpose::Append, self.replica.is_leader());
         // A leader also looks up the entries for its peers.
-        if let Some(wal) = wal.filter(|_| appends || leads) {
+        if let Some(wal) = wal.filter(|_| is_append || is_leader) {
             wal.prefetch(self.id, DEPTH - 1);
         }
         if DEPTH == 1 {
-            self.marks.prefetch::<Processor>();
-            match (appends, leads) {
-                (true, true) => self.applier.prefetch::<Processor>(),
-                (true, false) => self.writer.prefetch::<Processor>(),
+            self.shared_marks.prefetch::<CpuPrefetcher>();
+            match (is_append, is_leader) {
+                (true, true) => self.applier.prefetch::<CpuPrefetcher>(),
+                (true, false) => self.writer.prefetch::<CpuPrefetcher>(),
                 (false, _) => {}
             }
         }
@@ -839,8 +876,8 @@ impl PartitionReplica {
     }
 
     /// See [`tidelog_consensus::Replica::share`].
-    pub(crate) fn share(&mut self, common: &mut SharedValues, keep: &mut Option<Arc<RetentionOptions>>) {
-        self.replica.share(common);
-        self.retainer.share(keep);
+    pub(crate) fn share(&mut self, shared: &mut SharedValues, retention: &mut Option<Arc<RetentionOptions>>) {
+        self.replica.share(shared);
+        self.retainer.share(retention);
     }
 }

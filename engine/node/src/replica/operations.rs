@@ -1,11 +1,12 @@
-//! [`OperationRules`]: the checks and answers of sessions and operations that the protocol does not know.
+//! [`OperationRules`]: the validation of sessions and operations (such as trim, seal and cursor changes) that is
+//! outside the protocol, and the responses to operations.
 //!
-//! They concern quotas, fencing tokens and a full disk. Nothing here proposes an entry or sends an answer.
+//! The checks concern quotas, fencing tokens and a full disk. Nothing here proposes an entry or sends a response.
 
 use super::log_writer::LogWriter;
 use super::read_queue::AwaitedReply;
-use super::writes::refusal_of_grant;
-use super::{Context, extent};
+use super::writes::fencing_token_rejection;
+use super::{Context, read_bounds};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{
     BusyReason, Cursor, Description, InvalidReason, Operation, Reply, RequestError, Response,
@@ -16,10 +17,10 @@ use tidelog_metadata::Quota;
 use tidelog_types::{Clock, Index, Offset, PartitionId, PrincipalId, SessionKey};
 use tidelog_wal::Seek;
 
-/// A trim that releases this many bytes frees more than its entry takes from the reserve of a full disk.
-const TRIM_PAYS_FROM: u64 = 64 << 10;
+/// A trim that releases at least this many bytes frees more space than its entry takes from the reserve of a full disk.
+const TRIM_BREAK_EVEN_BYTES: u64 = 64 << 10;
 
-/// The rules for one replica. They change only its agreed time.
+/// The rules for one replica. They change nothing in it except its replicated time.
 pub(super) struct OperationRules<'a> {
     id: PartitionId,
     replica: &'a mut Replica,
@@ -31,36 +32,40 @@ impl<'a> OperationRules<'a> {
     }
 
     /// Checks a new session against the quota of its client.
-    pub(super) fn refusal_of_session(&mut self, cx: &Context<'_>, key: SessionKey) -> Option<RequestError> {
+    pub(super) fn session_rejection(&mut self, cx: &Context<'_>, key: SessionKey) -> Option<RequestError> {
         let (access, owner) = (cx.catalog?.access(), PrincipalId::of_session(key));
-        // Without an account, the key is a node's or an admin's.
-        let limit = access.limit(owner, Quota::Sessions).filter(|_| access.knows(owner))?;
-        let why = Quota::Sessions.reached(limit);
-        let now = self.replica.agreed_time(cx.clock)?;
-        self.replica.log().exceeds_sessions(key, now, limit).then_some(RequestError::Denied { why })
+        // A key without an account belongs to a node or an admin.
+        let limit = access.limit(owner, Quota::Sessions).filter(|_| access.has_account(owner))?;
+        let reason = Quota::Sessions.exceeded_message(limit);
+        let now = self.replica.replicated_time(cx.clock)?;
+        self.replica.log().exceeds_sessions(key, now, limit).then_some(RequestError::Denied { reason })
     }
 
-    /// Returns the refusal of a change for reasons that the protocol does not know.
-    pub(super) fn refusal_of(
+    /// Returns the error for an operation that must be rejected for a reason outside the protocol.
+    pub(super) fn operation_rejection(
         &self,
         cx: &Context<'_>,
         writer: &LogWriter,
         operation: &Operation,
     ) -> Option<RequestError> {
         if self.id == PartitionId::CORE {
-            let why = "the consistent core manages its own log: it takes no trim, seal, take-over or cursor";
-            return Some(RequestError::invalid(InvalidReason::NotPermitted, why));
+            let reason =
+                "the consistent core manages its own log: it takes no trim, seal, take-over or cursor";
+            return Some(RequestError::invalid(InvalidReason::NotPermitted, reason));
         }
         if self.replica.log().newest_state().is_deleted() {
             return None;
         }
         if cx.wal.is_full() {
-            let pause = cx.ration.wait(cx.clock.now).filter(|_| self.is_rationed(operation));
-            if let Some(retry_after) = pause.or(writer.is_blocked().then_some(RETRY_AFTER)) {
+            let budget_delay = cx
+                .full_disk_budget
+                .retry_after(cx.clock.now)
+                .filter(|_| self.uses_full_disk_budget(operation));
+            if let Some(retry_after) = budget_delay.or(writer.is_blocked().then_some(RETRY_AFTER)) {
                 return Some(RequestError::Busy { retry_after, reason: BusyReason::DiskFull });
             }
         }
-        let first = extent::bounds(self.replica).start;
+        let first = read_bounds::bounds(self.replica).start;
         match *operation {
             // A snapshot has removed records above the log start.
             Operation::SetCursor { name, at, .. }
@@ -69,28 +74,32 @@ impl<'a> OperationRules<'a> {
                 Some(RequestError::Truncated { first })
             }
             _ => {
-                // The successor's token may never reach the log: a seal or a quota refuses its appends.
+                // Check for a newer grant here, because the successor's token may never reach the log if a seal or a
+                // quota rejects its appends.
                 let fence = operation.fence()?;
-                let newest = cx.granted.newest(fence.resource);
+                let newest = cx.granted_tokens.newest(fence.resource);
                 let has_successor = (fence.token < newest).then_some(RequestError::TokenTooOld { newest });
-                refusal_of_grant(self.replica.log(), cx.granted, fence).or(has_successor)
+                fencing_token_rejection(self.replica.log(), cx.granted_tokens, fence).or(has_successor)
             }
         }
     }
 
-    /// Whether an operation counts against the [`crate::services::FullDiskBudget`] of a full disk. A partition has one seal, and no more cursors
-    /// to delete than were set.
-    pub(super) fn is_rationed(&self, operation: &Operation) -> bool {
+    /// Whether an operation is charged to the [`crate::services::FullDiskBudget`] on a full disk. Seals and cursor
+    /// deletions are exempt, because a partition has only one seal, and no more cursors to delete than were set.
+    pub(super) fn uses_full_disk_budget(&self, operation: &Operation) -> bool {
         match operation {
             Operation::Trim { before, .. } => {
-                let from = |offset| self.replica.log().bytes_from_offset(offset);
-                from(self.replica.state().start()).saturating_sub(from(before.offset)) < TRIM_PAYS_FROM
+                let bytes_from = |offset| self.replica.log().bytes_from_offset(offset);
+                bytes_from(self.replica.state().start()).saturating_sub(bytes_from(before.offset))
+                    < TRIM_BREAK_EVEN_BYTES
             }
-            Operation::TakeOver { .. } | Operation::CloseSession { .. } | Operation::SetCursor { .. } => true,
+            Operation::AcquireWriter { .. }
+            | Operation::CloseSession { .. }
+            | Operation::SetCursor { .. } => true,
             Operation::Seal { .. }
             | Operation::DeleteCursor { .. }
             | Operation::Describe
-            | Operation::BeginEra(_) => false,
+            | Operation::BeginRecoveryEpoch(_) => false,
         }
     }
 
@@ -98,21 +107,21 @@ impl<'a> OperationRules<'a> {
     pub(super) fn entry_before(&self, cx: &Context<'_>, offset: Offset) -> Index {
         let seek = Seek::Offset(offset);
         let found = cx.wal.find_cached(self.id, seek).unwrap_or_else(|_| cx.wal.floor(self.id, seek));
-        // The WAL names its first entry also for a record that only other replicas still have.
+        // The WAL also returns its first entry for a record that only other replicas still have.
         if found > cx.wal.low_water(self.id) {
-            found.min(self.replica.marks().high_water)
+            found.min(self.replica.watermarks().high_water)
         } else {
             Index::ZERO
         }
     }
 
-    /// Returns the answer to an operation whose entry is committed.
-    pub(super) fn outcome_of(&mut self, clock: Clock, awaited: AwaitedReply) -> Response {
-        let now = self.replica.agreed_time(clock).unwrap_or(self.replica.log().newest_timestamp());
+    /// Returns the response to an operation whose entry is committed.
+    pub(super) fn response_for(&mut self, clock: Clock, awaited: AwaitedReply) -> Response {
+        let now = self.replica.replicated_time(clock).unwrap_or(self.replica.log().newest_timestamp());
         let (log, state) = (self.replica.log(), self.replica.state());
         match awaited {
-            AwaitedReply::Bounds => Ok(Reply::Bounds(extent::bounds(self.replica))),
-            AwaitedReply::TakeOver(taken) => Ok(Reply::TakenOver(taken)),
+            AwaitedReply::Bounds => Ok(Reply::Bounds(read_bounds::bounds(self.replica))),
+            AwaitedReply::WriterAcquired(acquired) => Ok(Reply::WriterAcquired(acquired)),
             AwaitedReply::Description if state.is_deleted() => Err(RequestError::LogDeleted),
             AwaitedReply::Description => {
                 let cursors = state.cursors(now).map(|cursor| Cursor {
@@ -123,7 +132,7 @@ impl<'a> OperationRules<'a> {
                 });
                 Ok(Reply::Described(Box::new(Description {
                     leader: self.replica.member().node,
-                    bounds: extent::bounds(self.replica),
+                    bounds: read_bounds::bounds(self.replica),
                     bytes: log.record_bytes_from(state.start()),
                     settings: state.settings(),
                     settings_version: state.settings_version().unwrap_or(0),
@@ -142,10 +151,10 @@ mod tests {
     use tidelog_types::Authority;
 
     #[test]
-    fn a_full_disk_rations_a_small_trim_but_no_seal() {
-        let (mut replica, by) = (follower(|_| {}), Authority::None);
+    fn full_disk_budget_applies_to_small_trim_but_not_seal() {
+        let (mut replica, authority) = (follower(|_| {}), Authority::None);
         let rules = OperationRules::of(&mut replica);
-        assert!(rules.is_rationed(&Operation::Trim { before: Offset(5).into(), by }));
-        assert!(!rules.is_rationed(&Operation::Seal { by }));
+        assert!(rules.uses_full_disk_budget(&Operation::Trim { before: Offset(5).into(), by: authority }));
+        assert!(!rules.uses_full_disk_budget(&Operation::Seal { by: authority }));
     }
 }

@@ -1,7 +1,7 @@
-//! The notices that replicas leave for their shard. A replica never calls its shard.
+//! The notifications that replicas leave for their shard, because a replica never calls its shard directly.
 //!
-//! The shard takes each kind of notice in the phase of its turn that can act on it. For example, it ends removed
-//! replicas before it takes requests, and closes the channels of an excluded node before it sends anything.
+//! The shard takes each kind of notification in the phase of its event loop that can act on it. For example, it closes
+//! removed replicas before it accepts requests, and closes the channels of an excluded node before it sends anything.
 
 use super::ReceivedSnapshotMessage;
 use crate::model::error::Error;
@@ -9,44 +9,45 @@ use crate::model::identity::ExclusionReason;
 use crate::request::Histogram;
 use std::collections::BTreeSet;
 use std::mem::take;
-use tidelog_consensus::TroubleEvent;
+use tidelog_consensus::Anomaly;
 use tidelog_types::{NodeId, PartitionId, Position};
 
-/// The notices of all replicas on one open WAL.
+/// The notifications of all replicas on one open WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     blocked: Vec<PartitionId>,
-    damaged: BTreeSet<PartitionId>,
-    /// The partitions among `damaged` whose damage the opening of the WAL has found.
-    damaged_at_opening: BTreeSet<PartitionId>,
+    corrupt: BTreeSet<PartitionId>,
+    /// The partitions in `corrupt` whose corruption was found when the WAL was opened.
+    corrupt_at_open: BTreeSet<PartitionId>,
     parked: BTreeSet<PartitionId>,
-    accusations: Vec<(NodeId, PartitionId, &'static str)>,
+    violations: Vec<(NodeId, PartitionId, &'static str)>,
     exclusion: Option<ExclusionReason>,
     removed: Vec<PartitionId>,
     added: Vec<(PartitionId, Position)>,
     snapshot_messages: Vec<ReceivedSnapshotMessage>,
     failure: Option<Error>,
-    pub(crate) measures: ReplicaMetrics,
+    pub(crate) metrics: ReplicaMetrics,
 }
 
-/// The replicas' part of the shard's report.
+/// The replicas' share of the shard's metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ReplicaMetrics {
     pub(crate) commit_us: Histogram,
     pub(crate) apply_us: Histogram,
-    pub(crate) damage_found: u64,
+    pub(crate) corruption_found: u64,
 }
 
 impl Outbox {
-    /// Whether a notice waits that most turns do not have: any but those of blocked writes, damage and parked reads.
-    pub(crate) fn has_news(&self) -> bool {
+    /// Whether an infrequent notification is pending, that is, any except those for blocked writes, corruption and
+    /// parked reads.
+    pub(crate) fn has_pending_events(&self) -> bool {
         let Outbox {
             blocked: _,
-            damaged: _,
-            damaged_at_opening: _,
+            corrupt: _,
+            corrupt_at_open: _,
             parked: _,
-            measures: _,
-            accusations,
+            metrics: _,
+            violations: accusations,
             exclusion,
             removed,
             added,
@@ -58,8 +59,8 @@ impl Outbox {
             || failure.is_some()
     }
 
-    /// Reports that a partition has writes for which the growing batch had no room.
-    pub(crate) fn blocked(&mut self, id: PartitionId) {
+    /// Reports that a partition has writes for which the WAL's growing batch had no room.
+    pub(crate) fn report_blocked(&mut self, id: PartitionId) {
         self.blocked.push(id);
     }
 
@@ -71,87 +72,88 @@ impl Outbox {
         take(&mut self.blocked)
     }
 
-    /// Reports that a partition has damaged entries. The notice stays until [`Self::repaired`].
-    pub(crate) fn damaged(&mut self, id: PartitionId) {
-        self.measures.damage_found += u64::from(self.damaged.insert(id));
+    /// Reports that a partition has corrupt entries. The notification stays until [`Self::report_repaired`].
+    pub(crate) fn report_corrupt(&mut self, id: PartitionId) {
+        self.metrics.corruption_found += u64::from(self.corrupt.insert(id));
     }
 
-    /// Like [`Self::damaged`], for a replica that starts with damage.
-    pub(crate) fn damaged_at_opening(&mut self, id: PartitionId) {
-        self.damaged(id);
-        self.damaged_at_opening.insert(id);
+    /// Like [`Self::corrupt`], for a replica that is already corrupt when it starts.
+    pub(crate) fn report_corrupt_at_open(&mut self, id: PartitionId) {
+        self.report_corrupt(id);
+        self.corrupt_at_open.insert(id);
     }
 
     /// Reports that no repair is expected any more, so that the corruption no longer delays checkpoints.
-    pub(super) fn damage_accepted(&mut self, id: PartitionId) {
-        self.damaged_at_opening.remove(&id);
+    pub(super) fn accept_corruption(&mut self, id: PartitionId) {
+        self.corrupt_at_open.remove(&id);
     }
 
-    pub(crate) fn repaired(&mut self, id: PartitionId) {
-        self.damaged.remove(&id);
-        self.damaged_at_opening.remove(&id);
+    pub(crate) fn report_repaired(&mut self, id: PartitionId) {
+        self.corrupt.remove(&id);
+        self.corrupt_at_open.remove(&id);
     }
 
-    /// Discards the lasting notices of a replica that has ended.
+    /// Discards the persistent notifications of a replica that was closed.
     pub(crate) fn forget(&mut self, id: PartitionId) {
-        self.repaired(id);
+        self.report_repaired(id);
         self.parked.remove(&id);
     }
 
-    pub(crate) fn has_damage(&self) -> bool {
-        !self.damaged.is_empty()
+    pub(crate) fn has_corruption(&self) -> bool {
+        !self.corrupt.is_empty()
     }
 
-    pub(crate) fn has_damage_from_opening(&self) -> bool {
-        !self.damaged_at_opening.is_empty()
+    pub(crate) fn has_corruption_from_open(&self) -> bool {
+        !self.corrupt_at_open.is_empty()
     }
 
-    /// Reports that reads wait at a partition, so that the shard finds them when their client is gone.
-    pub(super) fn parked(&mut self, id: PartitionId) {
+    /// Reports that reads are waiting at a partition, so that the shard can find them when their client disconnects.
+    pub(super) fn report_parked(&mut self, id: PartitionId) {
         self.parked.insert(id);
     }
 
-    /// Visits the partitions at which reads may wait, and forgets those for which `waits` returns `false`.
-    pub(crate) fn retain_parked(&mut self, waits: impl FnMut(&PartitionId) -> bool) {
-        self.parked.retain(waits);
+    /// Iterates over the partitions at which reads may be waiting, and drops those for which `has_parked_reads` returns
+    /// `false`.
+    pub(crate) fn retain_parked(&mut self, has_parked_reads: impl FnMut(&PartitionId) -> bool) {
+        self.parked.retain(has_parked_reads);
     }
 
     /// Logs a problem that the protocol reports, and records what the shard must do about it.
-    pub(super) fn report(&mut self, partition: PartitionId, trouble: &TroubleEvent) {
-        match *trouble {
-            TroubleEvent::Contradicted { leader, generation, index, high_water } => tracing::error!(
+    pub(super) fn report_problem(&mut self, partition: PartitionId, problem: &Anomaly) {
+        match *problem {
+            Anomaly::Contradicted { leader, generation, index, high_water } => tracing::error!(
                 %partition, %leader, %generation, %index, %high_water,
-                "the leader sent another entry for an index at which this node has a committed one. This node does not follow that leader, and keeps its records. A node that voted for the leader has lost records that it had confirmed"
+                "the leader sent another entry for an index at which this node has a committed one. This node will not follow that leader, and retains its records. A node that voted for the leader has lost records that it had acknowledged"
             ),
-            TroubleEvent::PeerLost { node, confirmed, end } => tracing::error!(
+            Anomaly::PeerLostEntries { node, confirmed, end } => tracing::error!(
                 %partition, %node, confirmed = %confirmed.index, generation = %confirmed.generation, %end,
-                "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts for majorities"
+                "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts towards the quorum"
             ),
-            TroubleEvent::Excluded { confirmed } => {
-                self.exclude(ExclusionReason::Lacks { partition, confirmed });
+            Anomaly::Excluded { confirmed } => {
+                self.exclude(ExclusionReason::MissingEntry { partition, confirmed });
             }
-            TroubleEvent::Removed { by } => {
+            Anomaly::Removed { entry: by } => {
                 tracing::info!(%partition, by = %by.index, "the partition has no replica on this node any more");
-                self.removed(partition);
+                self.report_removed(partition);
             }
-            TroubleEvent::Jump { from, generation } => tracing::debug!(
-                %partition, %from, %generation, "a generation that no election explains; refused"
+            Anomaly::GenerationJump { from, generation } => tracing::debug!(
+                %partition, %from, %generation, "rejected a generation jump that no election explains"
             ),
         }
     }
 
     /// Reports that a peer has violated the protocol.
-    pub(super) fn report_violation(&mut self, peer: NodeId, id: PartitionId, why: &'static str) {
-        self.accusations.push((peer, id, why));
+    pub(super) fn report_violation(&mut self, peer: NodeId, id: PartitionId, reason: &'static str) {
+        self.violations.push((peer, id, reason));
     }
 
     pub(crate) fn take_violations(&mut self) -> Vec<(NodeId, PartitionId, &'static str)> {
-        take(&mut self.accusations)
+        take(&mut self.violations)
     }
 
     /// Reports that this node must be excluded. The first reason is kept.
-    pub(crate) fn exclude(&mut self, why: ExclusionReason) {
-        self.exclusion.get_or_insert(why);
+    pub(crate) fn exclude(&mut self, reason: ExclusionReason) {
+        self.exclusion.get_or_insert(reason);
     }
 
     pub(crate) fn take_exclusion(&mut self) -> Option<ExclusionReason> {
@@ -159,7 +161,7 @@ impl Outbox {
     }
 
     /// Reports that a partition has no replica on this node any more.
-    pub(crate) fn removed(&mut self, id: PartitionId) {
+    pub(crate) fn report_removed(&mut self, id: PartitionId) {
         self.removed.push(id);
     }
 
@@ -167,17 +169,18 @@ impl Outbox {
         take(&mut self.removed)
     }
 
-    /// Reports that a leader sends to a replica that this node does not have yet. The entry `by` added it.
-    pub(crate) fn added(&mut self, id: PartitionId, by: Position) {
-        self.added.push((id, by));
+    /// Reports that a leader is sending to a replica that this node does not have yet. `added_at` is the entry that
+    /// added the replica.
+    pub(crate) fn report_added(&mut self, id: PartitionId, added_at: Position) {
+        self.added.push((id, added_at));
     }
 
     pub(crate) fn take_added(&mut self) -> Vec<(PartitionId, Position)> {
         take(&mut self.added)
     }
 
-    /// Passes on a peer's message about a snapshot.
-    pub(super) fn snapshot_message(&mut self, message: ReceivedSnapshotMessage) {
+    /// Forwards a peer's snapshot transfer message to the shard.
+    pub(super) fn push_snapshot_message(&mut self, message: ReceivedSnapshotMessage) {
         self.snapshot_messages.push(message);
     }
 
@@ -185,7 +188,7 @@ impl Outbox {
         take(&mut self.snapshot_messages)
     }
 
-    /// Reports that a state machine has failed. The node must end with the first such error.
+    /// Reports that a state machine has failed. The node must stop with the first such error.
     pub(super) fn fail(&mut self, error: Error) {
         self.failure.get_or_insert(error);
     }
@@ -200,20 +203,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_is_reported_once() {
+    fn first_failure_is_reported_once() {
         let mut outbox = Outbox::default();
-        ["first", "second"].into_iter().for_each(|why| outbox.fail(Error::Host { why: why.into() }));
-        assert!(matches!(outbox.take_failure(), Some(Error::Host { why }) if why == "first"));
+        ["first", "second"].into_iter().for_each(|reason| outbox.fail(Error::Host { reason: reason.into() }));
+        assert!(matches!(outbox.take_failure(), Some(Error::Host { reason }) if reason == "first"));
         assert!(outbox.take_failure().is_none());
     }
 
     #[test]
-    fn damage_is_reported_until_every_partition_is_repaired() {
+    fn corruption_is_reported_until_every_partition_is_repaired() {
         let mut outbox = Outbox::default();
-        [0, 1, 1].into_iter().for_each(|id| outbox.damaged(PartitionId(id)));
-        outbox.repaired(PartitionId(1));
-        assert!(outbox.has_damage());
-        outbox.repaired(PartitionId(0));
-        assert!(!outbox.has_damage());
+        [0, 1, 1].into_iter().for_each(|id| outbox.report_corrupt(PartitionId(id)));
+        outbox.report_repaired(PartitionId(1));
+        assert!(outbox.has_corruption());
+        outbox.report_repaired(PartitionId(0));
+        assert!(!outbox.has_corruption());
     }
 }

@@ -1,36 +1,39 @@
-//! A replica's side of reads and queries.
+//! How a replica serves reads and queries.
 //!
-//! Nothing above the high-water mark is read (R18). A read is served once this log is as fresh as its level says. Until
-//! then it is in the [`ReadQueue`], if it may wait. For a linearizable read, a leader proves that it still leads.
-//! Any other replica asks the leader how far its log must be committed.
+//! Nothing above the high-water mark is read (R18). A read is served once this log is as fresh as its consistency level
+//! requires. Until then it is in the [`ReadQueue`], if it may wait. A linearizable read needs a *read round* (Raft's
+//! ReadIndex): a leader confirms that it is still the leader, and any other replica asks the leader how far its log
+//! must be committed.
 //!
-//! The read's place is then [judged](extent::judge), and again whenever the read has waited. The WAL finds the entry
-//! that holds the first record. Entries travel whole, and the answer names the offsets that count.
+//! The read is then [located](read_bounds::locate) in the committed records, and again whenever it has waited. The WAL
+//! finds the entry that holds the first record. Entries are always sent in full, and the response names the offsets
+//! that belong to the read.
 //!
-//! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to a peer. Its only step of the protocol is the
-//! beginning of a round.
+//! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to peers. The only protocol step that it takes
+//! is to begin a read round.
 
 use super::Context;
 use super::applier::Applier;
-use super::extent::{self, ReadLocation};
 use super::heartbeats::HeartbeatState;
+use super::read_bounds::{self, ReadLocation};
 use super::read_queue::{Condition, READS_WAITING_MAX, ReadQueue, RoundWaiter, WaitKey};
 use super::repairer::Repairer;
-use super::writes::{TRANSFERRING, restoring};
+use super::writes::{TRANSFERRING, restoring_error};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::model::transport::Work;
 use crate::request::{
-    Bounds, InvalidReason, Level, Records, Reply, RequestError, Response, Start, UnavailableReason, Until,
+    Bounds, ConsistencyLevel, InvalidReason, Records, Reply, RequestError, Response, Start,
+    UnavailableReason, Until,
 };
-use crate::services::{PendingRead, STALLS_AFTER, SearchRange};
+use crate::services::{CALL_STALL_THRESHOLD, PendingRead, SearchRange};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Observation, ReadOutcome, Refused, Replica, RoundKind};
+use tidelog_consensus::{Observation, ReadOutcome, Rejection, Replica, RoundKind};
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::{At, Index, Offset, Offsets, PartitionId, Position, filled};
-use tidelog_wal::{ReadError, RecordRun, Seek};
+use tidelog_types::{Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, filled};
+use tidelog_wal::{ReadError, RecordRange, Seek};
 
-/// Takes reads from their arrival to their answer. Its state is the [`ReadQueue`].
+/// Handles reads from their arrival to their response. Its state is in the [`ReadQueue`].
 pub(crate) struct ReadHandler<'a> {
     id: PartitionId,
     queue: &'a mut ReadQueue,
@@ -61,179 +64,190 @@ impl<'a> ReadHandler<'a> {
         }
     }
 
-    /// Whether the last call has ended with the beginning of a round. The caller must then carry out the effects, before
-    /// it makes another reader.
+    /// Whether the last call ended by beginning a read round. The caller must then execute the protocol's effects
+    /// before it creates another handler.
     pub(super) fn began_round(&self) -> bool {
         self.began_round
     }
 
     /// Handles a new read, or resumes one that has waited.
-    pub(super) fn read(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
-        match wanted.level {
+    pub(super) fn read(&mut self, cx: &mut Context<'_>, read: PendingRead) {
+        match read.consistency {
             _ if self.replica.state().is_deleted() => {
-                cx.respond_reader(wanted, Err(RequestError::LogDeleted))
+                cx.respond_to_readers(read, Err(RequestError::LogDeleted))
             }
-            Level::Local => self.reflect(cx, wanted, Index::ZERO),
-            Level::Stale(most) => match self.replica.fresh_since(cx.clock) {
-                Some(fresh) if cx.clock.now.since(fresh) <= most => {
-                    self.reflect(cx, wanted, self.replica.marks().high_water)
+            ConsistencyLevel::Local => self.read_at_index(cx, read, Index::ZERO),
+            ConsistencyLevel::Stale(max_staleness) => match self.replica.fresh_since(cx.clock) {
+                Some(fresh_since) if cx.clock.now.since(fresh_since) <= max_staleness => {
+                    self.read_at_index(cx, read, self.replica.watermarks().high_water)
                 }
-                _ => self.read_round(cx, wanted),
+                _ => self.start_round(cx, read),
             },
-            Level::Session(token) => {
+            ConsistencyLevel::Session(token) => {
                 let (high_water, Position { index, generation }) =
-                    (self.replica.marks().high_water, token.position);
-                let wrong = |why| Err(RequestError::invalid(InvalidReason::Token, why));
+                    (self.replica.watermarks().high_water, token.position);
+                let invalid_token = |reason| Err(RequestError::invalid(InvalidReason::Token, reason));
                 if token.cluster != cx.cluster {
-                    cx.respond_reader(wanted, wrong("the token is of another cluster"));
+                    cx.respond_to_readers(read, invalid_token("the token is of another cluster"));
                 } else if token.partition != self.id {
-                    let why =
+                    let reason =
                         format!("the token is of partition {}, and not of {}", token.partition, self.id);
-                    cx.respond_reader(wanted, Err(RequestError::invalid(InvalidReason::Token, why)));
+                    cx.respond_to_readers(read, Err(RequestError::invalid(InvalidReason::Token, reason)));
                 } else if index > high_water {
-                    self.park(cx, Condition::Token, index.0, wanted);
+                    self.park(cx, Condition::TokenCommitted, index.0, read);
                 } else if self.replica.log().generation_at(index).is_some_and(|found| found != generation) {
-                    cx.respond_reader(
-                        wanted,
-                        wrong("the log has another record in the place of the token's"),
+                    cx.respond_to_readers(
+                        read,
+                        invalid_token("the log has another record in the place of the token's"),
                     );
                 } else {
-                    self.reflect(cx, wanted, index);
+                    self.read_at_index(cx, read, index);
                 }
             }
-            Level::Lease => {
-                self.heartbeats.of(self.id, self.replica).handle_incoming(cx.liveness, cx.clock);
-                let now = cx.io.moment();
+            ConsistencyLevel::Lease => {
+                self.heartbeats.of(self.id, self.replica).refresh(cx.liveness, cx.clock);
+                let now = cx.io.precise_now();
                 match self.replica.lease().and_then(|lease| lease.read_index(now)) {
-                    Some(index) => self.proven(cx, wanted, index),
-                    None => self.read_round(cx, wanted),
+                    Some(index) => self.on_read_index(cx, read, index),
+                    None => self.start_round(cx, read),
                 }
             }
-            _ => self.read_round(cx, wanted), // linearizable, the strictest level
+            _ => self.start_round(cx, read), // linearizable, the strictest level
         }
     }
 
-    /// Continues a read whose level is satisfied. The read must reflect the entry at `index`.
-    fn reflect(&mut self, cx: &mut Context<'_>, wanted: PendingRead, index: Index) {
-        let marks = self.applier.marks(self.replica);
-        match wanted.awaits {
-            // A reader would take a part of the log for all of it.
-            _ if self.replica.state().is_restoring() => cx.respond_reader(wanted, Err(restoring())),
-            Until::Applied | Until::Answered if marks.applied < index => {
-                self.park(cx, Condition::Applied, index.0, wanted);
+    /// Continues a read whose consistency level is satisfied. The read must reflect the entry at `index`.
+    fn read_at_index(&mut self, cx: &mut Context<'_>, read: PendingRead, index: Index) {
+        let marks = self.applier.watermarks(self.replica);
+        match read.wait_condition {
+            // A reader would mistake a partially restored log for the complete log.
+            _ if self.replica.state().is_restoring() => cx.respond_to_readers(read, Err(restoring_error())),
+            Until::Applied | Until::NonEmptyResult if marks.applied < index => {
+                self.park(cx, Condition::Applied, index.0, read);
             }
-            Until::Applied | Until::Answered => self.answer_applied(cx, wanted),
+            Until::Applied | Until::NonEmptyResult => self.respond_applied(cx, read),
             _ => {
-                if let Some((wanted, _)) = self.locate(cx, wanted) {
-                    self.serve(cx, wanted);
+                if let Some((read, _)) = self.locate(cx, read) {
+                    self.schedule(cx, read);
                 }
             }
         }
     }
 
-    /// Answers a read whose required entries the state machine has applied.
-    fn answer_applied(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) {
-        if wanted.query.is_some() && !wanted.charge(cx.transport, Work::Query) {
+    /// Responds to a read whose required entries the state machine has applied.
+    fn respond_applied(&mut self, cx: &mut Context<'_>, mut read: PendingRead) {
+        if read.query.is_some() && !read.charge(cx.transport, Work::Query) {
             return;
         }
-        if let Some(query) = &wanted.query {
-            if let Some(answer) = self.applier.answer_query(self.id, query) {
-                return self.answer_query(cx, wanted, answer, self.applier.applied(self.replica));
+        if let Some(query) = &read.query {
+            if let Some(response) = self.applier.try_query(self.id, query) {
+                return self.respond_to_query(cx, read, response, self.applier.applied(self.replica));
             }
-            // A query that may not wait for entries still waits for its thread.
-            if !wanted.may_wait(cx.clock.now) && !self.applier.is_unavailable() {
-                (wanted.until, wanted.awaits) = (Some(cx.clock.now.after(STALLS_AFTER)), Until::Applied);
+            // A query that may not wait for entries must still wait for its apply thread.
+            if !read.may_wait(cx.clock.now) && !self.applier.is_unavailable() {
+                (read.deadline, read.wait_condition) =
+                    (Some(cx.clock.now.after(CALL_STALL_THRESHOLD)), Until::Applied);
             }
-            self.park(cx, Condition::Query, 0, wanted);
-            return self.ask_queries(cx);
+            self.park(cx, Condition::QueryExecuted, 0, read);
+            return self.poll_queries(cx);
         }
-        // The applied index is already that of the snapshot, but the caller's state is not.
+        // The applied index is already that of the snapshot, but the application's state is not there yet.
         if self.applier.is_unavailable() {
-            return self.park(cx, Condition::Applied, 0, wanted);
+            return self.park(cx, Condition::Applied, 0, read);
         }
-        let applied = self.applier.applied_end().unwrap_or_else(|| extent::bounds(self.replica).end);
-        self.answer_records(cx, wanted, Offsets::new(applied, 0), Vec::new());
+        let applied = self.applier.applied_end().unwrap_or_else(|| read_bounds::bounds(self.replica).end);
+        self.respond_with_records(cx, read, Offsets::new(applied, 0), Vec::new());
     }
 
-    /// Sends the answer to a query, or lets a query that waits for one try again after the entry `applied`.
-    fn answer_query(&mut self, cx: &mut Context<'_>, wanted: PendingRead, answer: Response, applied: Index) {
-        let is_empty = matches!(&answer, Ok(Reply::Answer { answer }) if answer.is_empty());
-        if is_empty && wanted.awaits == Until::Answered {
-            return self.park(cx, Condition::Answer, applied.next().0, wanted);
+    /// Sends the response to a query. If the result is empty and the query waits for a non-empty one, it is parked
+    /// until the entry after `applied` instead.
+    fn respond_to_query(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: PendingRead,
+        response: Response,
+        applied: Index,
+    ) {
+        let is_empty =
+            matches!(&response, Ok(Reply::QueryResult { result: response }) if response.is_empty());
+        if is_empty && read.wait_condition == Until::NonEmptyResult {
+            return self.park(cx, Condition::Reevaluate, applied.next().0, read);
         }
-        cx.respond_reader(wanted, answer);
+        cx.respond_to_readers(read, response);
     }
 
-    /// Sends the answers that the state machine has given, and gives it the queries that wait.
-    fn ask_queries(&mut self, cx: &mut Context<'_>) {
+    /// Sends the responses to the queries that the state machine has executed, and submits the waiting queries to it.
+    fn poll_queries(&mut self, cx: &mut Context<'_>) {
         loop {
-            if let Some((applied, answers)) = self.applier.take_answers() {
-                let has_failed = answers.is_empty();
-                for (number, answer) in answers {
-                    if let Some(wanted) = self.queue.remove((Condition::Query, 0, number)) {
-                        self.answer_query(cx, wanted, answer, applied);
+            if let Some((applied, responses)) = self.applier.take_query_responses() {
+                let has_failed = responses.is_empty();
+                for (query_id, response) in responses {
+                    if let Some(read) = self.queue.remove((Condition::QueryExecuted, 0, query_id)) {
+                        self.respond_to_query(cx, read, response, applied);
                     }
                 }
                 if has_failed {
                     return;
                 }
             }
-            match self.applier.may_ask().then(|| self.queue.queries()) {
-                Some(queries) if !queries.is_empty() => self.applier.ask(self.id, queries),
+            match self.applier.can_submit_queries().then(|| self.queue.next_queries()) {
+                Some(queries) if !queries.is_empty() => self.applier.submit_queries(self.id, queries),
                 _ => return,
             }
         }
     }
 
-    fn answer_records(
+    fn respond_with_records(
         &self,
         cx: &mut Context<'_>,
-        wanted: PendingRead,
+        read: PendingRead,
         offsets: Offsets,
         records: Vec<Bytes>,
     ) {
         let records = filled!(Records {
             offsets,
-            bounds: extent::bounds(self.replica),
-            high_water: self.replica.marks().high_water,
-            staleness: self.staleness_of(cx, &wanted),
+            bounds: read_bounds::bounds(self.replica),
+            high_water: self.replica.watermarks().high_water,
+            staleness: self.staleness_of(cx, &read),
             records,
         });
-        cx.respond_reader(wanted, Ok(Reply::Records(Box::new(records))));
+        cx.respond_to_readers(read, Ok(Reply::Records(Box::new(records))));
     }
 
-    /// Returns an upper bound on the age of the state that an answer shows now.
-    fn staleness_of(&self, cx: &Context<'_>, wanted: &PendingRead) -> Option<Duration> {
-        let fresh = self.replica.fresh_since(cx.clock).max(wanted.fresh)?;
+    /// Returns an upper bound on the age of the state that a response would reflect now.
+    fn staleness_of(&self, cx: &Context<'_>, read: &PendingRead) -> Option<Duration> {
+        let fresh = self.replica.fresh_since(cx.clock).max(read.fresh_as_of)?;
         Some(cx.clock.now.since(fresh))
     }
 
     /// Continues a read whose read index is confirmed. The entries up to `index` are all that it must reflect.
-    fn proven(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, index: Index) {
-        wanted.fresh = Some(wanted.came);
-        self.reflect(cx, wanted, index);
+    fn on_read_index(&mut self, cx: &mut Context<'_>, mut read: PendingRead, index: Index) {
+        read.fresh_as_of = Some(read.arrived_at);
+        self.read_at_index(cx, read, index);
     }
 
-    /// Starts a read round, which waits for the proof that this replica leads, or for the leader's read index.
-    pub(super) fn read_round(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
-        if self.queue.rounds() >= READS_WAITING_MAX {
+    /// Starts a read round, which waits for confirmation that this replica is the leader, or for the leader's read
+    /// index.
+    pub(super) fn start_round(&mut self, cx: &mut Context<'_>, read: PendingRead) {
+        if self.queue.round_count() >= READS_WAITING_MAX {
             let busy = RequestError::busy(RETRY_AFTER);
-            return cx.respond_reader(wanted, Err(busy));
+            return cx.respond_to_readers(read, Err(busy));
         }
         let round = self.queue.next_round();
         self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
-        let mut asked =
+        let mut result =
             self.replica.request_round(cx.clock, RoundKind::LeaderRead, round, &mut cx.scratch.effects);
-        if matches!(asked, Err(Refused::NotLeader { .. })) {
-            let high_water = self.replica.marks().high_water;
-            if self.repairer.refusal(self.replica).is_some()
-                && self.replica.log().damaged_from(high_water.next()).is_none()
+        if matches!(result, Err(Rejection::NotLeader { .. })) {
+            let high_water = self.replica.watermarks().high_water;
+            if self.repairer.rejection(self.replica).is_some()
+                && self.replica.log().corrupt_from(high_water.next()).is_none()
             {
-                // Damage keeps the only member from leading, and its mark covers all that it has acknowledged.
-                return self.proven(cx, wanted, high_water);
+                // Corruption keeps the only member from leading, but its high-water mark covers everything that it has
+                // acknowledged.
+                return self.on_read_index(cx, read, high_water);
             }
-            if wanted.until.is_some() {
-                asked = self.replica.request_round(
+            if read.deadline.is_some() {
+                result = self.replica.request_round(
                     cx.clock,
                     RoundKind::FollowerRead,
                     round,
@@ -241,23 +255,26 @@ impl<'a> ReadHandler<'a> {
                 );
             }
         }
-        match asked {
+        match result {
             Ok(()) => {
-                self.queue.await_round(round, RoundWaiter::Read(wanted));
+                self.queue.await_round(round, RoundWaiter::Read(read));
                 self.began_round = true;
             }
-            Err(Refused::NotLeader { .. }) if matches!(wanted.level, Level::Stale(_)) => {
-                let why = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
-                cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Late, why)));
+            Err(Rejection::NotLeader { .. }) if matches!(read.consistency, ConsistencyLevel::Stale(_)) => {
+                let reason = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
+                cx.respond_to_readers(
+                    read,
+                    Err(RequestError::unavailable(UnavailableReason::TimedOut, reason)),
+                );
             }
-            Err(Refused::NotLeader { hint }) => {
+            Err(Rejection::NotLeader { hint }) => {
                 let error = cx.not_leader(self.id, hint);
-                cx.respond_reader(wanted, Err(error));
+                cx.respond_to_readers(read, Err(error));
             }
-            Err(Refused::Transferring) => cx.respond_reader(wanted, Err(TRANSFERRING)),
+            Err(Rejection::Transferring) => cx.respond_to_readers(read, Err(TRANSFERRING)),
             Err(_) => {
                 let busy = RequestError::busy(RETRY_AFTER);
-                cx.respond_reader(wanted, Err(busy));
+                cx.respond_to_readers(read, Err(busy));
             }
         }
     }
@@ -266,324 +283,353 @@ impl<'a> ReadHandler<'a> {
     pub(super) fn end_round(
         &mut self,
         cx: &mut Context<'_>,
-        wanted: PendingRead,
+        read: PendingRead,
         outcome: ReadOutcome,
     ) -> Option<PendingRead> {
         match outcome {
             ReadOutcome::At(index) => {
-                assert!(index <= self.replica.marks().high_water, "a read round ends at the mark or below");
-                self.proven(cx, wanted, index);
+                assert!(
+                    index <= self.replica.watermarks().high_water,
+                    "a read index must not exceed the high-water mark"
+                );
+                self.on_read_index(cx, read, index);
             }
             // The leader has changed, possibly to this replica, so the read starts a new round.
-            ReadOutcome::NotLeader if wanted.may_wait(cx.clock.now) => return Some(wanted),
-            ReadOutcome::NotLeader if wanted.until.is_some() => {
-                self.answer_late(cx, Condition::Round, 0, wanted)
+            ReadOutcome::NotLeader if read.may_wait(cx.clock.now) => return Some(read),
+            ReadOutcome::NotLeader if read.deadline.is_some() => {
+                self.respond_timed_out(cx, Condition::Round, 0, read)
             }
             ReadOutcome::NotLeader => {
                 let error = cx.not_leader(self.id, self.replica.leader());
-                cx.respond_reader(wanted, Err(error));
+                cx.respond_to_readers(read, Err(error));
             }
         }
         None
     }
 
-    /// Parks a read until the entry or record with this number meets the condition. A read that may not wait, or
-    /// would wait in vain, is answered now.
-    fn park(&mut self, cx: &mut Context<'_>, condition: Condition, number: u64, wanted: PendingRead) {
-        if !wanted.may_wait(cx.clock.now)
-            || self.applier.is_stopped() && Condition::OF_MACHINE.contains(&condition)
+    /// Parks a read until the entry or record with this number meets the condition. If the read may not wait, or the
+    /// condition can never be met, it gets its response now.
+    fn park(&mut self, cx: &mut Context<'_>, condition: Condition, number: u64, read: PendingRead) {
+        if !read.may_wait(cx.clock.now)
+            || self.applier.is_stopped() && Condition::NEEDS_STATE_MACHINE.contains(&condition)
         {
-            self.answer_late(cx, condition, number, wanted);
+            self.respond_timed_out(cx, condition, number, read);
         } else if self.queue.make_room(cx.clock.now) {
-            cx.outbox.parked(self.id);
-            match (condition == Condition::Answer).then(|| self.applier.core_machine()).flatten() {
-                Some(core) => self.queue.park_watch(core, number, wanted),
-                None => self.queue.park(condition, number, wanted),
+            cx.outbox.report_parked(self.id);
+            match (condition == Condition::Reevaluate).then(|| self.applier.core_machine()).flatten() {
+                Some(core) => self.queue.park_watch(core, number, read),
+                None => self.queue.park(condition, number, read),
             }
         } else {
-            cx.respond_reader(wanted, Err(RequestError::busy(RETRY_AFTER)));
+            cx.respond_to_readers(read, Err(RequestError::busy(RETRY_AFTER)));
         }
     }
 
-    /// Resumes the reads whose entries are now committed or applied.
-    /// Returns `true` if a read has begun a round, and the call is to be repeated for the others.
+    /// Resumes the reads whose entries are now committed or applied. Returns `true` if a read has begun a round, in
+    /// which case the caller must repeat the call for the remaining reads.
     pub(super) fn wake(&mut self, cx: &mut Context<'_>) -> bool {
         if self.replica.state().is_deleted() {
-            for wanted in self.queue.take_parked() {
-                cx.respond_reader(wanted, Err(RequestError::LogDeleted));
+            for read in self.queue.take_parked() {
+                cx.respond_to_readers(read, Err(RequestError::LogDeleted));
             }
             return false;
         }
         if self.applier.is_stopped() {
-            for condition in Condition::OF_MACHINE {
-                while let Some(wanted) = self.queue.pop(condition, u64::MAX) {
-                    self.answer_late(cx, condition, 0, wanted);
+            for condition in Condition::NEEDS_STATE_MACHINE {
+                while let Some(read) = self.queue.pop(condition, u64::MAX) {
+                    self.respond_timed_out(cx, condition, 0, read);
                 }
             }
         }
-        let marks = self.applier.marks(self.replica);
-        while let Some(wanted) = self.queue.pop(Condition::Token, marks.high_water.0) {
-            self.read(cx, wanted);
+        let marks = self.applier.watermarks(self.replica);
+        while let Some(read) = self.queue.pop(Condition::TokenCommitted, marks.high_water.0) {
+            self.read(cx, read);
             if self.began_round {
                 return true;
             }
         }
         while !self.applier.is_unavailable()
-            && let Some(wanted) = self.queue.pop(Condition::Applied, marks.applied.0)
+            && let Some(read) = self.queue.pop(Condition::Applied, marks.applied.0)
         {
-            self.answer_applied(cx, wanted);
+            self.respond_applied(cx, read);
         }
-        self.ask_queries(cx);
+        self.poll_queries(cx);
         if self.id == PartitionId::CORE
             && let Some(core) = self.applier.core_machine()
         {
-            for wanted in self.queue.take_matching(core) {
-                self.answer_applied(cx, wanted);
+            for read in self.queue.take_matching(core) {
+                self.respond_applied(cx, read);
             }
         }
-        if self.queue.may_ask_again(cx.clock.now, marks.applied) {
+        if self.queue.may_reevaluate(cx.clock.now, marks.applied) {
             let mut queries = 0;
-            while let Some(wanted) = self.queue.pop(Condition::Answer, marks.applied.0) {
-                let before = self.queue.parked();
-                self.answer_applied(cx, wanted);
-                // A query that its client's account has taken back must not delay those of others.
-                queries += u32::from(self.queue.parked() > before);
+            while let Some(read) = self.queue.pop(Condition::Reevaluate, marks.applied.0) {
+                let parked_before = self.queue.parked_count();
+                self.respond_applied(cx, read);
+                // A query that was handed back to the transport because of its client's quota must not delay the
+                // queries of other clients.
+                queries += u32::from(self.queue.parked_count() > parked_before);
             }
-            self.queue.asked_again(cx.clock.now, queries);
+            self.queue.record_reevaluated(cx.clock.now, queries);
         }
-        while let Some(wanted) = self.queue.pop(Condition::Durable, marks.durable.0) {
-            self.serve(cx, wanted);
+        while let Some(read) = self.queue.pop(Condition::Durable, marks.durable.0) {
+            self.schedule(cx, read);
         }
-        let Bounds { end, sealed, .. } = extent::bounds(self.replica);
-        // The record that a reader of a sealed log waits for never comes.
+        let Bounds { end, sealed, .. } = read_bounds::bounds(self.replica);
+        // No further record arrives in a sealed log, so wake all its readers.
         let reached = if sealed { Some(u64::MAX) } else { end.0.checked_sub(1) };
-        while let Some(wanted) = reached.and_then(|last| self.queue.pop_merged(Offset(last))) {
-            self.serve(cx, wanted);
+        while let Some(read) = reached.and_then(|last| self.queue.pop_merged(Offset(last))) {
+            self.schedule(cx, read);
         }
         false
     }
 
-    /// Answers a read that has [expired](ReadQueue::pop_expired) at its place.
+    /// Responds to a read that has [expired](ReadQueue::pop_expired) under the given key.
     pub(super) fn expire(
         &mut self,
         cx: &mut Context<'_>,
         (condition, number, round): WaitKey,
-        wanted: PendingRead,
+        read: PendingRead,
     ) {
         if condition == Condition::Round {
             self.replica.observe(cx.clock.now, Observation::ReadCancelled(round));
         }
-        self.answer_late(cx, condition, number, wanted);
+        self.respond_timed_out(cx, condition, number, read);
     }
 
-    /// Answers a read whose condition was not met in time.
-    fn answer_late(&mut self, cx: &mut Context<'_>, condition: Condition, number: u64, wanted: PendingRead) {
-        let (marks, index) = (self.applier.marks(self.replica), Index(number));
-        let late = |why: String| Err(RequestError::unavailable(UnavailableReason::Late, why));
-        let answer = match condition {
-            Condition::Round => late(format!(
+    /// Responds to a read whose condition was not met in time.
+    fn respond_timed_out(
+        &mut self,
+        cx: &mut Context<'_>,
+        condition: Condition,
+        number: u64,
+        read: PendingRead,
+    ) {
+        let (marks, index) = (self.applier.watermarks(self.replica), Index(number));
+        let timeout_error =
+            |reason: String| Err(RequestError::unavailable(UnavailableReason::TimedOut, reason));
+        let response = match condition {
+            Condition::Round => timeout_error(format!(
                 "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
                 self.id, marks.high_water
             )),
-            _ if Condition::OF_MACHINE.contains(&condition) && self.applier.is_unavailable() => {
-                let why = self.applier.trouble(self.replica);
-                late(format!("the state machine {}", why.as_deref().unwrap_or("is being opened or restored")))
+            _ if Condition::NEEDS_STATE_MACHINE.contains(&condition) && self.applier.is_unavailable() => {
+                let reason = self.applier.blocked_reason(self.replica);
+                timeout_error(format!(
+                    "the state machine {}",
+                    reason.as_deref().unwrap_or("is being opened or restored")
+                ))
             }
-            Condition::Answer | Condition::Change => {
-                let query = wanted.query.as_deref().unwrap_or_default();
-                let progress = (condition == Condition::Change).then(|| self.queue.watch_progress());
+            Condition::Reevaluate | Condition::WatchFired => {
+                let query = read.query.as_deref().unwrap_or_default();
+                let progress = (condition == Condition::WatchFired).then(|| self.queue.watch_progress());
                 match progress.and_then(|progress| progress.advance(query)) {
-                    Some((_, answer)) => Ok(Reply::Answer { answer: answer.encode().into() }),
+                    Some((_, response)) => Ok(Reply::QueryResult { result: response.encode().into() }),
                     None => self
                         .applier
-                        .answer_query(self.id, query)
-                        .unwrap_or(Ok(Reply::Answer { answer: Bytes::new() })),
+                        .try_query(self.id, query)
+                        .unwrap_or(Ok(Reply::QueryResult { result: Bytes::new() })),
                 }
             }
-            Condition::Query => late("the state machine has not answered in time".into()),
-            Condition::Applied => late(format!(
+            Condition::QueryExecuted => timeout_error("the state machine has not answered in time".into()),
+            Condition::Applied => timeout_error(format!(
                 "the state machine has applied entries up to index {}, and the read must reflect those up to {index}",
                 marks.applied
             )),
-            Condition::Durable => {
-                late(format!("entry {index} is committed, and the disk of this node has not taken it yet"))
+            Condition::Durable => timeout_error(format!(
+                "entry {index} is committed, and the disk of this node has not taken it yet"
+            )),
+            Condition::TokenCommitted => {
+                Err(RequestError::Ahead { requested: index, high_water: marks.high_water })
             }
-            Condition::Token => Err(RequestError::Ahead { asked: index, high_water: marks.high_water }),
-            // The log may have begun another era meanwhile, so the position is judged again.
-            Condition::First => return self.reflect(cx, wanted, Index::ZERO),
+            // The log may have begun another recovery epoch in the meantime, so the read is located again.
+            Condition::FirstRecord => return self.read_at_index(cx, read, Index::ZERO),
         };
-        cx.respond_reader(wanted, answer);
+        cx.respond_to_readers(read, response);
     }
 
-    /// Queues a read that is ready to be answered for its share of a turn.
-    fn serve(&mut self, cx: &mut Context<'_>, wanted: PendingRead) {
-        if let Err(wanted) = cx.reads.wait(self.id, wanted) {
+    /// Hands a read that is ready to the shard's read scheduler.
+    fn schedule(&mut self, cx: &mut Context<'_>, read: PendingRead) {
+        if let Err(read) = cx.reads.enqueue(self.id, read) {
             let busy = RequestError::busy(RETRY_AFTER);
-            cx.respond_reader(wanted, Err(busy));
+            cx.respond_to_readers(read, Err(busy));
         }
     }
 
-    /// Returns a read with the offset from which the log has records for it. Any other read is answered, or waits.
-    fn locate(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) -> Option<(PendingRead, Offset)> {
-        let (bounds, state) = (extent::bounds(self.replica), self.replica.state());
-        let verdict = match self.unknown_end(&wanted, bounds) {
-            _ if state.is_deleted() => ReadLocation::Refused(RequestError::LogDeleted),
-            Some(error) => ReadLocation::Refused(error),
-            None => extent::judge(bounds, |at| state.judge(at), (wanted.from, wanted.least), wanted.to),
+    /// If the log has records for the read, returns it with their first offset. Otherwise responds to the read or parks
+    /// it.
+    fn locate(&mut self, cx: &mut Context<'_>, mut read: PendingRead) -> Option<(PendingRead, Offset)> {
+        let (bounds, state) = (read_bounds::bounds(self.replica), self.replica.state());
+        let location = match self.unknown_end_error(&read, bounds) {
+            _ if state.is_deleted() => ReadLocation::Rejected(RequestError::LogDeleted),
+            Some(error) => ReadLocation::Rejected(error),
+            None => {
+                read_bounds::locate(bounds, |at| state.lineage(at), (read.from, read.min_offset), read.to)
+            }
         };
-        let waits = wanted.awaits == Until::FirstRecord;
-        match verdict {
-            ReadLocation::Records(first) => return Some((wanted, first)),
-            ReadLocation::NotYet(first) if waits && wanted.may_wait(cx.clock.now) => {
-                if wanted.from == Start::End {
-                    wanted.from = At::new(first, bounds.era).into();
+        let is_long_poll = read.wait_condition == Until::FirstRecord;
+        match location {
+            ReadLocation::Records(first) => return Some((read, first)),
+            ReadLocation::Uncommitted(first) if is_long_poll && read.may_wait(cx.clock.now) => {
+                if read.from == Start::End {
+                    read.from = OffsetAndEpoch::new(first, bounds.recovery_epoch).into();
                 }
-                self.park(cx, Condition::First, first.0, wanted);
+                self.park(cx, Condition::FirstRecord, first.0, read);
             }
-            ReadLocation::NotYet(asked) if asked > bounds.end && !waits => {
-                cx.respond_reader(wanted, Err(RequestError::BeyondEnd { asked, end: bounds.end }));
+            ReadLocation::Uncommitted(requested) if requested > bounds.end && !is_long_poll => {
+                cx.respond_to_readers(read, Err(RequestError::BeyondEnd { requested, end: bounds.end }));
             }
-            ReadLocation::NotYet(at) | ReadLocation::Nothing(at) => {
-                self.answer_records(cx, wanted, Offsets::new(at, 0), Vec::new());
+            ReadLocation::Uncommitted(at) | ReadLocation::Empty(at) => {
+                self.respond_with_records(cx, read, Offsets::new(at, 0), Vec::new());
             }
-            ReadLocation::LaterEra if wanted.fresh.is_none() => self.read_round(cx, wanted),
-            // The log is up to date and has never had that era, so no record is known to be the reader's.
-            ReadLocation::LaterEra => {
-                cx.respond_reader(wanted, Err(RequestError::Diverged { from: Offset::ZERO }))
+            ReadLocation::LaterRecoveryEpoch if read.fresh_as_of.is_none() => self.start_round(cx, read),
+            // The log is up to date and has never had that recovery epoch, so no record is known to match the reader's
+            // history.
+            ReadLocation::LaterRecoveryEpoch => {
+                cx.respond_to_readers(read, Err(RequestError::Diverged { from: Offset::ZERO }))
             }
-            ReadLocation::Refused(error) => cx.respond_reader(wanted, Err(error)),
+            ReadLocation::Rejected(error) => cx.respond_to_readers(read, Err(error)),
         }
         None
     }
 
-    /// Returns the error for a read that depends on the end of the log, while damage hides the last committed entries
-    /// or the content of the base. A reader would take the lower bound for the end, and miss acknowledged records. A local read gets what is intact.
-    fn unknown_end(&self, wanted: &PendingRead, bounds: Bounds) -> Option<RequestError> {
-        let (log, high_water) = (self.replica.log(), self.replica.marks().high_water);
-        if !log.is_damaged() && log.knows(high_water) || log.end_after(high_water).is_some() {
+    /// Returns the error for a read that depends on the end of the log while corruption hides the last committed
+    /// entries or the content of the snapshot point. A reader would otherwise mistake the lower bound for the end, and
+    /// miss acknowledged records. A local read gets the intact records.
+    fn unknown_end_error(&self, read: &PendingRead, bounds: Bounds) -> Option<RequestError> {
+        let (log, high_water) = (self.replica.log(), self.replica.watermarks().high_water);
+        if !log.is_corrupt() && log.is_known(high_water) || log.end_after(high_water).is_some() {
             return None;
         }
-        let has_records = match wanted.from {
+        let has_records = match read.from {
             Start::At(at) => at.offset < bounds.end,
-            Start::First | Start::Time(_) => wanted.least.max(bounds.start) < bounds.end,
+            Start::First | Start::Time(_) => read.min_offset.max(bounds.start) < bounds.end,
             Start::End => false,
         };
-        let is_content = wanted.level == Level::Local || wanted.to.is_some_and(|to| to <= bounds.end);
-        let lost = log.damaged_from(log.index_at_or_before(bounds.end).min(high_water)).unwrap_or(high_water);
-        (!has_records || !is_content).then(|| self.repairer.damage_error(self.id, self.replica, lost))
+        let ignores_end =
+            read.consistency == ConsistencyLevel::Local || read.to.is_some_and(|to| to <= bounds.end);
+        let first_corrupt =
+            log.corrupt_from(log.index_at_or_before(bounds.end).min(high_water)).unwrap_or(high_water);
+        (!has_records || !ignores_end)
+            .then(|| self.repairer.corruption_error(self.id, self.replica, first_corrupt))
     }
 
-    /// Answers a read in its turn, or starts a disk read for it. Returns the bytes that this used, or the read itself
-    /// if it must wait for other disk reads.
-    #[allow(clippy::result_large_err)] // the read itself, given back
+    /// Serves a read that the scheduler has selected, or starts a disk read for it. Returns the bytes that this used,
+    /// or the read itself if it must wait for other disk reads.
+    #[allow(clippy::result_large_err)] // the error hands the read back
     pub(crate) fn serve_now(
         &mut self,
         cx: &mut Context<'_>,
-        wanted: PendingRead,
+        read: PendingRead,
     ) -> Result<usize, PendingRead> {
-        let Some((mut wanted, first)) = self.locate(cx, wanted) else { return Ok(0) };
-        let from = At::new(first, extent::bounds(self.replica).era).into();
-        if !wanted.charge(cx.transport, Work::Read(from)) {
+        let Some((mut read, first)) = self.locate(cx, read) else { return Ok(0) };
+        let from = OffsetAndEpoch::new(first, read_bounds::bounds(self.replica).recovery_epoch).into();
+        if !read.charge(cx.transport, Work::Read(from)) {
             return Ok(0);
         }
-        let (high_water, sequenced) = (self.replica.marks().high_water, cx.wal.sequenced(self.id));
-        let (seek, needed) = match wanted.from {
+        let (high_water, sequenced) = (self.replica.watermarks().high_water, cx.wal.sequenced(self.id));
+        let (seek, needed) = match read.from {
             Start::Time(time) => (Seek::Time(time), high_water),
             _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),
         };
         if needed > sequenced {
-            self.park(cx, Condition::Durable, needed.0, wanted);
+            self.park(cx, Condition::Durable, needed.0, read);
             return Ok(0);
         }
-        let (last, bytes_max) = (high_water.min(sequenced), wanted.bytes_max.clamp(1, APPEND_BYTES_MAX));
-        wanted.least = first;
+        let (last, bytes_max) = (high_water.min(sequenced), read.bytes_max.clamp(1, APPEND_BYTES_MAX));
+        read.min_offset = first;
         let found @ (Ok(from) | Err(from)) = cx.wal.find_cached(self.id, seek);
         if from > last && matches!(seek, Seek::Time(_)) {
-            // Every committed entry is older than the time, so the read is answered now or waits.
-            wanted.least = extent::bounds(self.replica).end;
-            let located = self.locate(cx, wanted);
-            assert!(located.is_none(), "no record lies behind the end");
+            // Every committed entry is older than the requested time, so the read gets its response now or is parked.
+            read.min_offset = read_bounds::bounds(self.replica).end;
+            let located = self.locate(cx, read);
+            assert!(located.is_none(), "there are no records past the end");
             return Ok(0);
         }
         let found = found.ok().filter(|found| *found <= last);
-        if let Some(run) = found.and_then(|found| cx.wal.cached(self.id, found, last, bytes_max)) {
-            let bytes = run.bytes;
-            self.answer_read(cx, wanted, run);
+        if let Some(range) = found.and_then(|found| cx.wal.cached(self.id, found, last, bytes_max)) {
+            let bytes = range.bytes;
+            self.respond_with_range(cx, read, range);
             return Ok(bytes);
         }
-        wanted.search =
-            SearchRange { floor: cx.wal.floor(self.id, seek), end: extent::bounds(self.replica).end };
-        let read = cx.reads.start_for_client(self.id, wanted)?;
-        cx.wal.read_at(cx.io, read, self.id, seek, last, bytes_max);
+        read.search = SearchRange {
+            first_index: cx.wal.floor(self.id, seek),
+            end: read_bounds::bounds(self.replica).end,
+        };
+        let read_id = cx.reads.start_for_client(self.id, read)?;
+        cx.wal.read_at(cx.io, read_id, self.id, seek, last, bytes_max);
         Ok(bytes_max)
     }
 
-    /// Answers a read with the entries that the WAL has found for it. The read is queued again if they only tell where
-    /// its records begin.
-    fn answer_read(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead, mut run: RecordRun) {
+    /// Responds to a read with the entries that the WAL has found for it. If they only show where its records begin,
+    /// the read is scheduled again.
+    fn respond_with_range(&mut self, cx: &mut Context<'_>, mut read: PendingRead, mut range: RecordRange) {
         assert!(
-            run.last <= self.replica.marks().high_water,
+            range.last <= self.replica.watermarks().high_water,
             "nothing above the high-water mark reaches a reader"
         );
-        if let Some(trim) = self.replica.log().unknown_trim_from(run.first) {
-            let error = self.repairer.damage_error(self.id, self.replica, trim);
-            return cx.respond_reader(wanted, Err(error));
+        if let Some(trim) = self.replica.log().unknown_trim_from(range.first) {
+            let error = self.repairer.corruption_error(self.id, self.replica, trim);
+            return cx.respond_to_readers(read, Err(error));
         }
-        let last = self.replica.log().damaged_from(run.first).map_or(run.last, Index::prev);
-        let Some(held) = extent::cut(&mut run.pieces, last, wanted.to) else {
-            let error = self.repairer.damage_error(self.id, self.replica, run.first);
-            return cx.respond_reader(wanted, Err(error));
+        let last = self.replica.log().corrupt_from(range.first).map_or(range.last, Index::prev);
+        let Some(offsets) = read_bounds::truncate_entries(&mut range.buffers, last, read.to) else {
+            let error = self.repairer.corruption_error(self.id, self.replica, range.first);
+            return cx.respond_to_readers(read, Err(error));
         };
-        if matches!(wanted.from, Start::At(_)) && held.start > wanted.least {
-            let first = held.start.max(extent::bounds(self.replica).start);
-            return cx.respond_reader(wanted, Err(RequestError::Truncated { first }));
+        if matches!(read.from, Start::At(_)) && offsets.start > read.min_offset {
+            let first = offsets.start.max(read_bounds::bounds(self.replica).start);
+            return cx.respond_to_readers(read, Err(RequestError::Truncated { first }));
         }
-        let start = held.start.max(wanted.least);
-        let end = wanted.to.map_or(held.end, |to| to.min(held.end));
+        let start = offsets.start.max(read.min_offset);
+        let end = read.to.map_or(offsets.end, |to| to.min(offsets.end));
         if start < end {
-            return self.answer_records(cx, wanted, Offsets { start, end }, run.pieces.into_vec());
+            return self.respond_with_records(cx, read, Offsets { start, end }, range.buffers.into_vec());
         }
-        if matches!(wanted.from, Start::Time(_)) || start > wanted.least {
-            (wanted.from, wanted.least) = (Start::First, start);
-            return self.serve(cx, wanted);
+        if matches!(read.from, Start::Time(_)) || start > read.min_offset {
+            (read.from, read.min_offset) = (Start::First, start);
+            return self.schedule(cx, read);
         }
-        let why = format!("the WAL has not found the record at offset {start} of partition {}", self.id);
-        cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Unreadable, why)));
+        let reason = format!("the WAL has not found the record at offset {start} of partition {}", self.id);
+        cx.respond_to_readers(read, Err(RequestError::unavailable(UnavailableReason::Unreadable, reason)));
     }
 
     /// Continues a client's read after its disk read.
-    pub(crate) fn read_ended(
+    pub(crate) fn on_disk_read(
         &mut self,
         cx: &mut Context<'_>,
-        mut wanted: PendingRead,
-        result: Result<RecordRun, ReadError>,
+        mut read: PendingRead,
+        result: Result<RecordRange, ReadError>,
     ) {
         let error = match result {
-            Ok(run) if run.last <= self.replica.marks().high_water => {
-                return self.answer_read(cx, wanted, run);
+            Ok(range) if range.last <= self.replica.watermarks().high_water => {
+                return self.respond_with_range(cx, read, range);
             }
-            // The run was read from the log of an earlier replica.
+            // The range was read from the log of an earlier replica.
             Ok(_) | Err(ReadError::Busy) => RequestError::busy(RETRY_AFTER),
-            // Every entry was older than the time. Those that were committed meanwhile may be older too.
-            Err(ReadError::NotHere { .. }) if matches!(wanted.from, Start::Time(_)) => {
-                wanted.least = wanted.search.end;
-                return self.serve(cx, wanted);
+            // Every entry was older than the requested time. Entries that were committed in the meantime may be older
+            // too.
+            Err(ReadError::NotInLog { .. }) if matches!(read.from, Start::Time(_)) => {
+                read.min_offset = read.search.end;
+                return self.schedule(cx, read);
             }
             // The records were removed meanwhile.
-            Err(_) if wanted.least < extent::bounds(self.replica).start => return self.serve(cx, wanted),
+            Err(_) if read.min_offset < read_bounds::bounds(self.replica).start => {
+                return self.schedule(cx, read);
+            }
             // The removal or the entry is not durable here yet.
-            Err(ReadError::NotHere { .. }) => RequestError::busy(RETRY_AFTER),
-            Err(ReadError::Damaged { index, .. })
-                if self.replica.log().damaged_from(index) == Some(index) =>
+            Err(ReadError::NotInLog { .. }) => RequestError::busy(RETRY_AFTER),
+            Err(ReadError::Corrupt { index, .. })
+                if self.replica.log().corrupt_from(index) == Some(index) =>
             {
-                self.repairer.damage_error(self.id, self.replica, index)
+                self.repairer.corruption_error(self.id, self.replica, index)
             }
             Err(error) => {
-                let why = format!("the WAL could not be read: {error}");
-                RequestError::unavailable(UnavailableReason::Unreadable, why)
+                let reason = format!("the WAL could not be read: {error}");
+                RequestError::unavailable(UnavailableReason::Unreadable, reason)
             }
         };
-        cx.respond_reader(wanted, Err(error));
+        cx.respond_to_readers(read, Err(error));
     }
 }
 
@@ -592,19 +638,23 @@ mod tests {
     use super::*;
     use crate::replica::testing::{CLIENT, CLOCK, ID, Services, follower, header};
     use crate::request::{ReadToken, WaitPolicy};
-    use tidelog_types::Era;
+    use tidelog_types::RecoveryEpoch;
 
-    const WAITS: WaitPolicy = WaitPolicy { time: Duration::from_secs(1), until: Until::FirstRecord };
+    const LONG_POLL: WaitPolicy = WaitPolicy { time: Duration::from_secs(1), until: Until::FirstRecord };
 
     #[derive(Default)]
-    struct Rig {
+    struct Fixture {
         services: Services,
         queue: ReadQueue,
     }
 
-    impl Rig {
-        /// Calls the reader of a follower that has committed the entries up to `last`.
-        fn at<T>(&mut self, last: u64, call: impl FnOnce(&mut ReadHandler<'_>, &mut Context<'_>) -> T) -> T {
+    impl Fixture {
+        /// Calls the read handler of a follower that has committed the entries up to `last`.
+        fn with_handler<T>(
+            &mut self,
+            last: u64,
+            call: impl FnOnce(&mut ReadHandler<'_>, &mut Context<'_>) -> T,
+        ) -> T {
             let mut replica = follower(|log| {
                 (11..=last).for_each(|index| log.entry(&header(index).meta()));
                 log.high_water(Index(last));
@@ -613,61 +663,73 @@ mod tests {
                 (Applier::new(None, Index(last)), Default::default());
             let mut reader =
                 ReadHandler::new(&mut self.queue, &mut replica, &mut applier, &repairer, &mut heartbeats);
-            self.services.lend(|cx| call(&mut reader, cx))
+            self.services.with_context(|cx| call(&mut reader, cx))
         }
 
-        fn read(&mut self, level: Level, from: Start, policy: WaitPolicy) {
-            let wanted = PendingRead { from, ..PendingRead::new(CLOCK.now, CLIENT, level, policy) };
-            self.at(10, |reader, cx| reader.read(cx, wanted));
+        fn read(&mut self, consistency: ConsistencyLevel, from: Start, policy: WaitPolicy) {
+            let read = PendingRead { from, ..PendingRead::new(CLOCK.now, CLIENT, consistency, policy) };
+            self.with_handler(10, |reader, cx| reader.read(cx, read));
         }
 
         fn wake(&mut self, last: u64) -> bool {
-            self.at(last, |reader, cx| reader.wake(cx))
+            self.with_handler(last, |reader, cx| reader.wake(cx))
         }
     }
 
-    fn after(index: u64) -> Level {
-        Level::Session(ReadToken { cluster: 0, partition: ID, position: header(index).position() })
+    fn session_at(index: u64) -> ConsistencyLevel {
+        ConsistencyLevel::Session(ReadToken { cluster: 0, partition: ID, position: header(index).position() })
     }
 
     #[test]
-    fn a_tail_waits_for_the_next_record_and_a_token_for_its_entry() {
-        let mut rig = Rig::default();
-        rig.read(Level::Local, Start::End, WAITS);
-        rig.read(after(12), Start::First, WAITS);
-        rig.read(after(12), Start::First, WaitPolicy::NONE);
+    fn tail_read_waits_for_record_and_token_for_entry() {
+        let mut fixture = Fixture::default();
+        fixture.read(ConsistencyLevel::Local, Start::End, LONG_POLL);
+        fixture.read(session_at(12), Start::First, LONG_POLL);
+        fixture.read(session_at(12), Start::First, WaitPolicy::NONE);
         for (last, parked, ready) in [(10, 2, 0), (11, 1, 1), (12, 0, 2)] {
-            assert!(!rig.wake(last));
-            assert_eq!((rig.queue.parked(), rig.services.reads.waiting()), (parked, ready));
+            assert!(!fixture.wake(last));
+            assert_eq!(
+                (fixture.queue.parked_count(), fixture.services.reads.queued_count()),
+                (parked, ready)
+            );
         }
-        assert!(matches!(rig.services.answers(), [Err(RequestError::Ahead { asked: Index(12), .. })]));
+        assert!(matches!(
+            fixture.services.responses(),
+            [Err(RequestError::Ahead { requested: Index(12), .. })]
+        ));
     }
 
     #[test]
-    fn a_follower_serves_a_linearizable_read_only_after_a_round() {
-        let mut rig = Rig::default();
-        for policy in [WaitPolicy::NONE, WAITS, WAITS] {
-            rig.read(Level::Linearizable, Start::First, policy);
+    fn follower_serves_linearizable_read_only_after_round() {
+        let mut fixture = Fixture::default();
+        for policy in [WaitPolicy::NONE, LONG_POLL, LONG_POLL] {
+            fixture.read(ConsistencyLevel::Linearizable, Start::First, policy);
         }
-        let Some(RoundWaiter::Read(wanted)) = rig.queue.end_round(2) else { panic!("the second read waits") };
-        let wanted = rig.at(10, |reader, cx| reader.end_round(cx, wanted, ReadOutcome::NotLeader)).unwrap();
-        assert_eq!(rig.services.reads.waiting(), 0);
-        rig.at(10, |reader, cx| reader.end_round(cx, wanted, ReadOutcome::At(Index(10))));
-        let (place, wanted) = rig.queue.pop_expired(CLOCK.now.after(WAITS.time)).unwrap();
-        rig.at(10, |reader, cx| reader.expire(cx, place, wanted));
-        assert_eq!(rig.services.reads.waiting(), 1);
+        let Some(RoundWaiter::Read(read)) = fixture.queue.end_round(2) else {
+            panic!("the second read waits")
+        };
+        let read = fixture
+            .with_handler(10, |reader, cx| reader.end_round(cx, read, ReadOutcome::NotLeader))
+            .unwrap();
+        assert_eq!(fixture.services.reads.queued_count(), 0);
+        fixture.with_handler(10, |reader, cx| reader.end_round(cx, read, ReadOutcome::At(Index(10))));
+        let (key, read) = fixture.queue.pop_expired(CLOCK.now.after(LONG_POLL.time)).unwrap();
+        fixture.with_handler(10, |reader, cx| reader.expire(cx, key, read));
+        assert_eq!(fixture.services.reads.queued_count(), 1);
         assert!(matches!(
-            rig.services.answers(),
+            fixture.services.responses(),
             [Err(RequestError::NotLeader { .. }), Err(RequestError::Unavailable { .. })]
         ));
     }
 
     #[test]
     fn waking_stops_after_each_read_that_begins_a_round() {
-        let mut rig = Rig::default();
-        (0..2).for_each(|_| rig.read(after(11), At::new(Offset(5), Era(1)).into(), WAITS));
+        let mut fixture = Fixture::default();
+        (0..2).for_each(|_| {
+            fixture.read(session_at(11), OffsetAndEpoch::new(Offset(5), RecoveryEpoch(1)).into(), LONG_POLL)
+        });
         assert_eq!(
-            [11; 3].map(|last| (rig.wake(last), rig.queue.rounds())),
+            [11; 3].map(|last| (fixture.wake(last), fixture.queue.round_count())),
             [(true, 1), (true, 2), (false, 2)]
         );
     }

@@ -1,48 +1,52 @@
-//! The repair of damaged entries: which peer a replica asks for which entries, and when.
+//! Repairs corrupt entries from peers: decides which peer a replica asks for which entries, and when.
 //!
-//! **Fetching.** A replica asks for one damaged range at a time, one peer after the other. If a peer does not answer or
-//! lacks the entries, the next peer is asked. A range that no peer has supplied goes to the back of the queue, so that
-//! entries which no peer holds do not delay the rest. An elected replica that must settle its damage before it leads
-//! asks all peers at once for the first range. Records that arrive are verified one by one and written again at the end
-//! of the WAL. The range is repaired when that write is durable.
+//! **Fetching.** A replica requests one corrupt range at a time, from one peer after another. If a peer does not
+//! respond or is missing the entries, the next peer is asked. A range that no peer has supplied goes to the back of the
+//! queue, so that entries which no peer has do not delay the rest. An elected replica that must resolve its corruption
+//! before it can lead asks all peers at once for the first range. Incoming records are verified one by one and
+//! rewritten at the end of the WAL. The range is repaired when that write is durable.
 //!
-//! **Serving.** Requests of peers are served like lagging followers: from the tail cache or by a read, as far as there
-//! is room.
+//! **Serving.** Peers' requests are served like lagging followers: from the tail cache or by a disk read, as far as the
+//! channel has room.
 //!
-//! **Bases.** A replica that lost entries which no replica keeps asks for the base of a peer's log instead.
+//! **Snapshot points.** A replica that has lost entries which no replica retains requests a peer's snapshot point
+//! instead: the last entry before that peer's retained log, with the log's state at that entry.
 //!
-//! - **Promises.** No damaged entry is given to anyone. Of a peer's answer, only verified records count.
-//! - **Not known here.** The leader: repair does not need one.
+//! - **Guarantees.** No corrupt entry is sent to anyone. Only the verified records of a peer's response are used.
+//! - **Out of scope.** The leader, because repair does not need one.
 
 use super::Context;
-use super::replicator::base_record;
+use super::replicator::snapshot_point_record;
 use crate::model::transport::PeerBody;
-use crate::request::{DamageStatus, RequestError, UnavailableReason};
-use crate::services::{ReadFor, ReadScheduler};
+use crate::request::{CorruptionStatus, RequestError, UnavailableReason};
+use crate::services::{ReadPurpose, ReadScheduler};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_consensus::{Base, DamagedRange, Effects, Entries, Input, Member, RepairMessage, Replica};
-use tidelog_io::Pieces;
+use tidelog_consensus::{
+    CorruptRange, Effects, Entries, Input, Member, RepairMessage, Replica, SnapshotPoint,
+};
+use tidelog_io::BufferList;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position, filled};
-use tidelog_wal::RecordRun;
+use tidelog_wal::RecordRange;
 
 /// The timeout of a fetch request.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
-/// The delay before the next request, after a denial or a request that could not be sent.
-const PAUSE: Duration = Duration::from_millis(100);
-/// The delay after all peers were asked in vain, if [that is expected to last](is_lasting). A power cut can leave thousands
-/// of partitions in this state, and their requests must not keep the nodes from answering the operator.
-const ROUND_PAUSE: Duration = Duration::from_secs(2);
-/// The time for which a peer's lost entries are retained after it has asked for them.
-const LACKING_FOR: Duration = Duration::from_secs(10);
-/// Time between two requests for a base, each to another peer.
-const ASK_EVERY: Duration = Duration::from_millis(200);
-/// A peer gets no more than one base in this time.
-const GIVE_EVERY: Duration = Duration::from_millis(100);
+const FETCH_TIMEOUT: Duration = Duration::from_millis(1000);
+/// The delay before the next request, after a peer could not supply the entries or a request could not be sent.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delay after all peers were asked without success, if [that is expected to last](likely_needs_operator). A power
+/// loss can leave thousands of partitions in this state, and their requests must not keep the nodes from responding to
+/// the operator.
+const ROUND_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the entries that a peer has lost are retained after it has requested them.
+const RETAIN_FOR_REPAIR: Duration = Duration::from_secs(10);
+/// The interval between two requests for a snapshot point, each to a different peer.
+const POINT_FETCH_INTERVAL: Duration = Duration::from_millis(200);
+/// The minimum interval between two snapshot points sent to the same peer.
+const POINT_SERVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The means of a repair that changes the log. The caller carries out the effects afterwards.
+/// What a repair needs in order to change the log. The caller executes the protocol's effects afterwards.
 pub(super) struct RepairContext<'a> {
     id: PartitionId,
     replica: &'a mut Replica,
@@ -61,154 +65,156 @@ impl<'a> RepairContext<'a> {
 /// The repair state of a partition.
 #[derive(Debug, Default)]
 pub(super) struct Repairer {
-    /// The requested range, and the deadline for the answer.
-    asked: Option<(DamagedRange, Monotonic)>,
+    /// The range of the outstanding request, and the deadline for its response.
+    outstanding: Option<(CorruptRange, Monotonic)>,
     /// The current range begins at or after this index.
-    at: Index,
+    current_from: Index,
     /// The number of peers that were asked for the current range.
-    in_vain: usize,
-    /// Selects the next peer to ask.
-    turn: usize,
+    attempts: usize,
+    /// Selects the next peer to ask, round-robin.
+    next_peer: usize,
+    /// The earliest time of the next request for entries.
     not_before: Monotonic,
-    /// Whether [`ROUND_PAUSE`] follows if the outstanding request fails.
+    /// Whether [`ROUND_RETRY_DELAY`] applies if the outstanding request fails.
     ends_round: bool,
     /// The last generation in which all peers were asked at once.
-    decided_in: Generation,
-    /// A description of the first damage found, for messages.
-    place: String,
-    /// The number of damaged entries at the last check.
-    known: u64,
-    /// The first wanted index, and the peers that have said that they cannot supply it.
-    denied: (Index, BTreeSet<NodeId>),
-    /// For each peer that asked for lost entries, the first index and the time of the request.
-    lacking: BTreeMap<NodeId, (Index, Monotonic)>,
-    /// The earliest time of the next request for a base. `base_turn` selects the peer to ask.
-    base_at: Monotonic,
-    base_turn: usize,
-    /// The time at which each requesting peer last got a base.
-    bases_given: BTreeMap<NodeId, Monotonic>,
+    broadcast_in: Generation,
+    /// Where the first corruption was found, for error messages.
+    location: String,
+    /// The number of corrupt entries at the last check.
+    corrupt_count: u64,
+    /// The first index of the most urgent range, and the peers that have reported that they cannot supply it.
+    missing_on: (Index, BTreeSet<NodeId>),
+    /// For each peer that has requested entries which it lost, the first index and the time of the request.
+    peer_requests: BTreeMap<NodeId, (Index, Monotonic)>,
+    /// The earliest time of the next request for a snapshot point. `next_point_peer` selects the peer to ask.
+    next_point_fetch_at: Monotonic,
+    next_point_peer: usize,
+    /// The time at which each requesting peer was last sent a snapshot point.
+    point_served_at: BTreeMap<NodeId, Monotonic>,
 }
 
 impl ConstDefault for Repairer {
-    const UNUSED: &Repairer = &Repairer {
-        asked: None,
-        at: Index::ZERO,
-        in_vain: 0,
-        turn: 0,
+    const DEFAULT: &Repairer = &Repairer {
+        outstanding: None,
+        current_from: Index::ZERO,
+        attempts: 0,
+        next_peer: 0,
         not_before: Monotonic(0),
         ends_round: false,
-        decided_in: Generation::ZERO,
-        place: String::new(),
-        known: 0,
-        denied: (Index::ZERO, BTreeSet::new()),
-        lacking: BTreeMap::new(),
-        base_at: Monotonic(0),
-        base_turn: 0,
-        bases_given: BTreeMap::new(),
+        broadcast_in: Generation::ZERO,
+        location: String::new(),
+        corrupt_count: 0,
+        missing_on: (Index::ZERO, BTreeSet::new()),
+        peer_requests: BTreeMap::new(),
+        next_point_fetch_at: Monotonic(0),
+        next_point_peer: 0,
+        point_served_at: BTreeMap::new(),
     };
 }
 
 impl Repairer {
-    /// Records a description of where damage was found, unless there already is one.
-    pub(super) fn note_damage(&mut self, place: &str) {
-        if self.place.is_empty() {
-            place.clone_into(&mut self.place);
+    /// Records where corruption was found, unless a location is already recorded.
+    pub(super) fn record_location(&mut self, location: &str) {
+        if self.location.is_empty() {
+            location.clone_into(&mut self.location);
         }
     }
 
-    /// Marks a range of entries as damaged.
-    pub(super) fn found(
+    /// Marks a range of entries as corrupt.
+    pub(super) fn mark_corrupt(
         &mut self,
         RepairContext { id, replica, clock, effects, .. }: RepairContext<'_>,
-        range: DamagedRange,
+        range: CorruptRange,
     ) {
-        let before = replica.log().damaged_entries();
-        replica.handle(clock, Input::Damaged(range), effects);
-        let damaged = replica.log().damaged_entries();
-        if damaged > before {
-            // The peers' denials may have covered a smaller range.
-            self.denied = Default::default();
+        let corrupt_before = replica.log().corrupt_entries();
+        replica.handle(clock, Input::Corrupt(range), effects);
+        let corrupt = replica.log().corrupt_entries();
+        if corrupt > corrupt_before {
+            // The peers' earlier negative responses may have covered a smaller range.
+            self.missing_on = Default::default();
             tracing::error!(
-                partition = %id, first = %range.first, last = %range.last, generation = %range.generation, damaged,
-                "damage found; it is not served{}",
-                if replica.is_alone() { ", and there is no other replica to fetch it from" } else { ", and fetched from the other replicas" }
+                partition = %id, first = %range.first, last = %range.last, generation = %range.generation, corrupt,
+                "damage found; the corrupt entries are not served{}",
+                if replica.is_sole_member() { ", and there is no other replica to fetch them from" } else { ", and will be fetched from the other replicas" }
             );
         }
     }
 
-    /// Reports the damage found when the WAL was opened, and lets its repair start at once.
-    pub(super) fn start(&mut self, replica: &Replica, now: Monotonic, place: &str) {
-        self.note_damage(place);
+    /// Logs the corruption that was found when the WAL was opened, and lets its repair start immediately.
+    pub(super) fn start(&mut self, replica: &Replica, now: Monotonic, location: &str) {
+        self.record_location(location);
         self.not_before = now;
         tracing::error!(
             partition = %replica.status().partition,
-            damaged = replica.log().damaged_entries(),
+            corrupt = replica.log().corrupt_entries(),
             suspect = replica.log().suspect_entries(),
-            first = ?replica.log().damaged_from(Index(1)),
-            place,
-            "the log has damage"
+            first = ?replica.log().corrupt_from(Index(1)),
+            location,
+            "the log has corrupt entries"
         );
     }
 
-    /// Returns the error for a request that needs the damaged entry at `index`.
-    pub(super) fn damage_error(&self, id: PartitionId, replica: &Replica, index: Index) -> RequestError {
-        let more = match replica.log().damaged_entries() {
+    /// Returns the error for a request that needs the corrupt entry at `index`.
+    pub(super) fn corruption_error(&self, id: PartitionId, replica: &Replica, index: Index) -> RequestError {
+        let more = match replica.log().corrupt_entries() {
             0 | 1 => String::new(),
             n => format!(" (and {} more)", n - 1),
         };
-        let place = &self.place;
+        let location = &self.location;
         let is_lost =
-            replica.is_alone() || self.unrepairable(replica).is_some_and(|lost| lost.first == index);
-        let what = if is_lost && replica.first_blocking_entry().is_none() {
-            let last = replica.repair_wanted(index).map_or(index, |range| range.last);
+            replica.is_sole_member() || self.unrepairable(replica).is_some_and(|lost| lost.first == index);
+        let advice = if is_lost && replica.first_blocking_entry().is_none() {
+            let last = replica.next_range_to_repair(index).map_or(index, |range| range.last);
             let next = replica
                 .log()
                 .end_after(last)
                 .map_or("after this record".into(), |it| format!("at offset {it}"));
             &format!("no replica has an intact copy; continue {next}, or trim the log up to there")
-        } else if replica.is_alone() {
+        } else if replica.is_sole_member() {
             "there is no other replica to fetch it from; `tidelog recover plan` shows what can be done"
         } else {
             "it is being fetched from the other replicas"
         };
         RequestError::unavailable(
             UnavailableReason::Unreadable,
-            format!("partition {} index {index}{more} is damaged on this node: {what}. {place}", id),
+            format!("partition {} index {index}{more} is damaged on this node: {advice}. {location}", id),
         )
     }
 
-    /// Returns the error for appends if this replica is a single voter that corruption keeps from leading.
-    pub(super) fn refusal(&self, replica: &Replica) -> Option<RequestError> {
-        let first =
-            replica.first_blocking_entry().filter(|_| replica.is_alone() && replica.log().is_damaged())?;
-        Some(self.damage_error(replica.status().partition, replica, first))
+    /// Returns the error for appends if this replica is the only voter and corruption keeps it from leading.
+    pub(super) fn rejection(&self, replica: &Replica) -> Option<RequestError> {
+        let first = replica
+            .first_blocking_entry()
+            .filter(|_| replica.is_sole_member() && replica.log().is_corrupt())?;
+        Some(self.corruption_error(replica.status().partition, replica, first))
     }
 
     /// The first entry that keeps this replica from leading, for the status.
-    pub(super) fn damage_status(&self, replica: &Replica) -> Option<DamageStatus> {
-        let (first, (denied, by)) = (replica.first_blocking_entry()?, &self.denied);
-        Some(filled!(DamageStatus {
+    pub(super) fn corruption_status(&self, replica: &Replica) -> Option<CorruptionStatus> {
+        let (first, (missing, peers)) = (replica.first_blocking_entry()?, &self.missing_on);
+        Some(filled!(CorruptionStatus {
             index: first,
             generation: replica.log().generation_at(first).unwrap_or_default(),
             generation_before: replica.recoverable_end().map(|end| end.generation),
-            lacked_by: by.iter().filter(|_| *denied == first).copied().collect(),
+            missing_on: peers.iter().filter(|_| *missing == first).copied().collect(),
         }))
     }
 
-    /// The time of the next request for entries or for a base, if one is needed.
+    /// The time of the next request for entries or for a snapshot point, if one is needed.
     #[cold]
     pub(super) fn deadline(&self, replica: &Replica) -> Option<Monotonic> {
-        let base = self.wants_base(replica).then_some(self.base_at);
-        if !replica.log().is_damaged() || replica.is_alone() {
-            return base;
+        let point_at = self.needs_snapshot_point(replica).then_some(self.next_point_fetch_at);
+        if !replica.log().is_corrupt() || replica.is_sole_member() {
+            return point_at;
         }
-        let entries = self.asked.map_or(self.not_before, |(_, until)| until);
-        Some(base.map_or(entries, |base| base.min(entries)))
+        let entries_at = self.outstanding.map_or(self.not_before, |(_, deadline)| deadline);
+        Some(point_at.map_or(entries_at, |point_at| point_at.min(entries_at)))
     }
 
-    /// Whether the log is whole, and was so at the last call of [`Self::next_fetch`].
+    /// Whether the log is intact, and already was at the last call to [`Self::next_fetch`].
     pub(super) fn is_idle(&self, replica: &Replica) -> bool {
-        self.known == 0 && !replica.log().is_damaged()
+        self.corrupt_count == 0 && !replica.log().is_corrupt()
     }
 
     /// Truncates the torn last write of the only voter, if no other replica has it. Returns whether it did.
@@ -217,7 +223,7 @@ impl Repairer {
         &self,
         RepairContext { id, replica, clock, effects, .. }: RepairContext<'_>,
     ) -> bool {
-        if replica.log().is_damaged()
+        if replica.log().is_corrupt()
             && (replica.peers().is_empty() || self.unrepairable(replica).is_some())
             && replica.handle(clock, Input::Unrepairable, effects)
         {
@@ -228,22 +234,22 @@ impl Repairer {
         false
     }
 
-    /// Asks for the current damaged range, unless a request is outstanding.
+    /// Requests the current corrupt range, unless a request is outstanding.
     #[cold]
     pub(super) fn fetch(&mut self, cx: &mut Context<'_>, replica: &Replica) {
         let id = replica.status().partition;
         let now = cx.clock.now;
-        let Some((range, helpers)) = self.next_fetch(id, replica, now, cx.reads) else {
+        let Some((range, sources)) = self.next_fetch(id, replica, now, cx.reads) else {
             return;
         };
-        let DamagedRange { first, last, generation } = range;
+        let CorruptRange { first, last, generation } = range;
         let mut sent = false;
-        for helper in helpers {
+        for source in sources {
             sent |= cx.send(
                 replica,
-                helper,
+                source,
                 PeerBody::Repair(RepairMessage::Fetch { generation, first, last }),
-                Pieces::new(),
+                BufferList::new(),
             );
         }
         if !sent {
@@ -251,119 +257,125 @@ impl Repairer {
         }
     }
 
-    /// Returns the damaged range to ask for now, and the replicas to ask. The request counts in `reads` until it ends.
+    /// Returns the corrupt range to request now, and the replicas to ask. The request counts against the limit in
+    /// `reads` until it ends.
     fn next_fetch(
         &mut self,
         id: PartitionId,
         replica: &Replica,
         now: Monotonic,
         reads: &mut ReadScheduler,
-    ) -> Option<(DamagedRange, Vec<Member>)> {
-        let damaged = replica.log().damaged_entries();
-        if damaged != self.known {
-            if damaged == 0 {
+    ) -> Option<(CorruptRange, Vec<Member>)> {
+        let corrupt = replica.log().corrupt_entries();
+        if corrupt != self.corrupt_count {
+            if corrupt == 0 {
                 tracing::info!(partition = %id, "the log is whole again");
-                self.place.clear();
-                self.stop_asking(reads, now);
+                self.location.clear();
+                self.clear_outstanding(reads, now);
             }
-            self.known = damaged;
+            self.corrupt_count = corrupt;
         }
-        if damaged == 0 || replica.is_alone() {
+        if corrupt == 0 || replica.is_sole_member() {
             return None;
         }
-        let deciding = replica.status().deciding;
-        if deciding && self.decided_in < replica.generation() {
-            // An answer to a request from before the election decides nothing.
-            self.decided_in = replica.generation();
-            self.stop_asking(reads, now);
+        let is_resolving = replica.status().resolving_corruption;
+        if is_resolving && self.broadcast_in < replica.generation() {
+            // A response to a request from before the election cannot resolve the corruption.
+            self.broadcast_in = replica.generation();
+            self.clear_outstanding(reads, now);
         }
-        match self.asked {
-            Some((_, until)) if now < until => return None,
-            Some(_) => self.stop_asking(reads, now),
+        match self.outstanding {
+            Some((_, deadline)) if now < deadline => return None,
+            Some(_) => self.clear_outstanding(reads, now),
             None => {}
         }
         if now < self.not_before {
             return None;
         }
-        let Some(range) = self.next_wanted(replica, deciding) else {
-            self.not_before = now.after(PAUSE); // the repairs are being written
+        let Some(range) = self.next_range(replica, is_resolving) else {
+            self.not_before = now.after(RETRY_DELAY); // the repairs are being written
             return None;
         };
         if !reads.begin_fetch() {
-            self.not_before = now.after(PAUSE);
+            self.not_before = now.after(RETRY_DELAY);
             return None;
         }
-        self.asked = Some((range, now.after(ANSWER_TIMEOUT)));
-        let mut helpers = replica.repair_sources();
-        let turn = self.turn % helpers.len().max(1);
-        helpers.rotate_left(turn);
-        self.ends_round = self.in_vain + 1 >= helpers.len()
-            && replica.repair_wanted(range.last.next()).is_none()
-            && is_lasting(replica, now);
-        if !deciding {
-            helpers.truncate(1);
+        self.outstanding = Some((range, now.after(FETCH_TIMEOUT)));
+        let mut sources = replica.repair_sources();
+        let first_source = self.next_peer % sources.len().max(1);
+        sources.rotate_left(first_source);
+        self.ends_round = self.attempts + 1 >= sources.len()
+            && replica.next_range_to_repair(range.last.next()).is_none()
+            && likely_needs_operator(replica, now);
+        if !is_resolving {
+            sources.truncate(1);
         }
-        self.turn = self.turn.wrapping_add(1);
-        self.in_vain += 1; // until it is answered
-        Some((range, helpers))
+        self.next_peer = self.next_peer.wrapping_add(1);
+        self.attempts += 1; // counts as failed until a response supplies the entries
+        Some((range, sources))
     }
 
-    /// Returns the range to ask for. A range stays current until it is repaired or every helper was asked for it. The
-    /// later ranges follow, and then the first one again. While this replica is deciding after an election, only the
-    /// first range is of use.
+    /// Returns the range to request. A range stays current until it is repaired or every source has been asked for it.
+    /// The later ranges follow, and then the first one again. While this replica is resolving its corruption after an
+    /// election, only the first range matters.
     ///
-    /// There can be more helpers than peers, because a node that left and came back has two replicas. With fewer
-    /// requests than helpers, every round for a range could go to the same ones.
-    fn next_wanted(&mut self, replica: &Replica, deciding: bool) -> Option<DamagedRange> {
-        if deciding {
-            return replica.most_wanted_repair();
+    /// There can be more sources than peers, because a node that left and rejoined has two replicas. With fewer
+    /// requests than sources, every round for a range could go to the same sources.
+    fn next_range(&mut self, replica: &Replica, is_resolving: bool) -> Option<CorruptRange> {
+        if is_resolving {
+            return replica.most_urgent_repair();
         }
-        let first = replica.repair_wanted(Index(1))?;
-        let from = |at| replica.repair_wanted(at).unwrap_or(first);
-        let mut range = from(self.at);
-        let over = range.first == self.at && self.in_vain >= replica.repair_sources().len();
-        if over {
-            range = from(range.last.next());
+        let first = replica.next_range_to_repair(Index(1))?;
+        let range_from = |index| replica.next_range_to_repair(index).unwrap_or(first);
+        let mut range = range_from(self.current_from);
+        let is_exhausted =
+            range.first == self.current_from && self.attempts >= replica.repair_sources().len();
+        if is_exhausted {
+            range = range_from(range.last.next());
         }
-        if over || range.first != self.at {
-            (self.at, self.in_vain) = (range.first, 0);
+        if is_exhausted || range.first != self.current_from {
+            (self.current_from, self.attempts) = (range.first, 0);
         }
         Some(range)
     }
 
-    /// Handles the answer that `from` cannot supply `entry`. If its log does not have the entry, `denial` is its durable
-    /// generation.
-    pub(super) fn take_missing(
+    /// Handles the response that `from` cannot supply `entry`. If the peer's log does not have the entry at all,
+    /// `denial` is the peer's durable generation. If its copy is corrupt too, `denial` is `None`.
+    pub(super) fn on_missing(
         &mut self,
-        step: RepairContext<'_>,
+        repair: RepairContext<'_>,
         from: Member,
         entry: Position,
         denial: Option<Generation>,
     ) {
-        let RepairContext { id, replica, clock, effects, reads } = step;
+        let RepairContext { id, replica, clock, effects, reads } = repair;
         let Position { index: first, generation } = entry;
-        tracing::debug!(partition = %id, %from, %first, damaged = denial.is_none(), "a peer cannot give a damaged entry back");
-        self.note_peer_lacks(replica, from.node, first);
-        let before = replica.log().damaged_entries();
-        if let Some(promised) = denial {
-            if replica.status().deciding && promised < replica.generation() {
-                // The peer's hard state is still being written, so its denial will count in a moment.
-                self.asked = self.asked.map(|(asked, until)| (asked, until.min(clock.now.after(PAUSE))));
+        tracing::debug!(partition = %id, %from, %first, corrupt = denial.is_none(), "a peer cannot supply a corrupt entry");
+        self.record_missing_on(replica, from.node, first);
+        let corrupt_before = replica.log().corrupt_entries();
+        if let Some(durable_generation) = denial {
+            if replica.status().resolving_corruption && durable_generation < replica.generation() {
+                // The peer's hard state is still being written, so ask again soon, when its denial will count.
+                self.outstanding = self
+                    .outstanding
+                    .map(|(requested, deadline)| (requested, deadline.min(clock.now.after(RETRY_DELAY))));
             }
-            replica.handle(clock, Input::Denied(from, entry, promised), effects);
+            replica.handle(clock, Input::Denied(from, entry, durable_generation), effects);
         }
-        if replica.log().damaged_entries() < before {
+        if replica.log().corrupt_entries() < corrupt_before {
             tracing::warn!(
                 partition = %id, %first, %generation,
-                "no majority can ever have had this damaged entry, so it was never committed: the log is truncated before it"
+                "no quorum can ever have had this corrupt entry, so it was never committed: the log is truncated before it"
             );
             self.end_fetch(reads, clock.now, true);
-        } else if self.asked.is_some_and(|(asked, _)| asked.first == first) && !replica.status().deciding {
+        } else if self.outstanding.is_some_and(|(requested, _)| requested.first == first)
+            && !replica.status().resolving_corruption
+        {
             self.end_fetch(reads, clock.now, false);
         }
     }
 
-    /// Whether an answer has the `count` entries from `first` on that it names, and may be of use.
+    /// Whether a response carries the `count` entries from `first` on that it claims, and may be useful.
     pub(super) fn accepts(
         &self,
         replica: &Replica,
@@ -371,195 +383,215 @@ impl Repairer {
         count: u64,
         metas: &[EntryMeta],
     ) -> bool {
-        let known = metas.first().is_some_and(|meta| meta.position.index == first.index)
+        let is_well_formed = metas.first().is_some_and(|meta| meta.position.index == first.index)
             && metas.len() as u64 == count
             && metas.iter().all(|meta| meta.position.generation == first.generation);
-        // A late answer is still valid, because only the wanted entries are taken.
-        known && (self.asked_for(first).is_some() || replica.log().is_damaged())
+        // A late response is still valid, because only the entries that need repair are used.
+        is_well_formed && (self.requested_range(first).is_some() || replica.log().is_corrupt())
     }
 
-    /// Repairs the log with the entries of an [accepted](Self::accepts) answer.
-    pub(super) fn take_entries(
+    /// Repairs the log with the entries of an [accepted](Self::accepts) response.
+    pub(super) fn on_fetched(
         &mut self,
-        step: RepairContext<'_>,
+        repair: RepairContext<'_>,
         from: Member,
         first: Position,
-        came: Entries<'_>,
+        entries: Entries<'_>,
     ) {
-        let RepairContext { id, replica, clock, effects, reads } = step;
-        let asked = self.asked_for(first);
-        if let Some(asked) = asked.filter(|asked| asked.first < first.index) {
-            self.note_peer_lacks(replica, from.node, asked.first);
+        let RepairContext { id, replica, clock, effects, reads } = repair;
+        let requested = self.requested_range(first);
+        if let Some(requested) = requested.filter(|requested| requested.first < first.index) {
+            self.record_missing_on(replica, from.node, requested.first);
         }
-        let taken = replica.handle(clock, Input::Repair(came), effects);
-        if taken {
-            tracing::info!(partition = %id, %from, first = %first.index, entries = came.metas.len(), "damaged entries came back");
+        let accepted = replica.handle(clock, Input::Repair(entries), effects);
+        if accepted {
+            tracing::info!(partition = %id, %from, first = %first.index, entries = entries.metas.len(), "received intact copies of corrupt entries");
         }
-        if asked.is_some() {
-            self.end_fetch(reads, clock.now, taken);
+        if requested.is_some() {
+            self.end_fetch(reads, clock.now, accepted);
         }
     }
 
-    /// The range of the outstanding request, if it has this entry.
-    fn asked_for(&self, entry: Position) -> Option<DamagedRange> {
-        let (asked, _) = self.asked?;
-        (asked.generation == entry.generation && (asked.first..=asked.last).contains(&entry.index))
-            .then_some(asked)
+    /// The range of the outstanding request, if it contains this entry.
+    fn requested_range(&self, entry: Position) -> Option<CorruptRange> {
+        let (requested, _) = self.outstanding?;
+        (requested.generation == entry.generation
+            && (requested.first..=requested.last).contains(&entry.index))
+        .then_some(requested)
     }
 
-    /// Ends the outstanding request. The next one follows at once after `progress`, and otherwise after a pause.
+    /// Ends the outstanding request. The next one follows immediately if this one made `progress`, and otherwise after
+    /// a delay.
     fn end_fetch(&mut self, reads: &mut ReadScheduler, now: Monotonic, progress: bool) {
-        let pause = if self.ends_round { ROUND_PAUSE } else { PAUSE };
-        self.stop_asking(reads, if progress { now } else { now.after(pause) });
+        let delay = if self.ends_round { ROUND_RETRY_DELAY } else { RETRY_DELAY };
+        self.clear_outstanding(reads, if progress { now } else { now.after(delay) });
     }
 
-    fn stop_asking(&mut self, reads: &mut ReadScheduler, not_before: Monotonic) {
-        if self.asked.take().is_some() {
+    fn clear_outstanding(&mut self, reads: &mut ReadScheduler, not_before: Monotonic) {
+        if self.outstanding.take().is_some() {
             reads.end_fetch();
         }
         self.not_before = not_before;
     }
 
-    /// Records that a peer cannot supply the entry at `first`, if that is the most wanted one. Other damage is asked
-    /// for again when it takes that place.
-    pub(super) fn note_peer_lacks(&mut self, replica: &Replica, by: NodeId, first: Index) {
-        if replica.most_wanted_repair().is_none_or(|lost| lost.first != first) {
+    /// Records that a peer cannot supply the entry at `first`, if that is the most urgent one. Other corrupt ranges are
+    /// requested again when they become the most urgent.
+    pub(super) fn record_missing_on(&mut self, replica: &Replica, peer: NodeId, first: Index) {
+        if replica.most_urgent_repair().is_none_or(|lost| lost.first != first) {
             return;
         }
-        if self.denied.0 != first {
-            self.denied = (first, BTreeSet::new());
+        if self.missing_on.0 != first {
+            self.missing_on = (first, BTreeSet::new());
         }
-        self.denied.1.insert(by);
+        self.missing_on.1.insert(peer);
     }
 
-    /// The most wanted damaged range, if every peer has answered that it lacks the first entry of it. That entry is
-    /// unrecoverable, unless a reply with it is in flight.
-    pub(super) fn unrepairable(&self, replica: &Replica) -> Option<DamagedRange> {
-        let (first, by) = &self.denied;
-        let lost = replica.most_wanted_repair()?;
-        (lost.first == *first && replica.peers().iter().all(|peer| by.contains(peer))).then_some(lost)
+    /// The most urgent corrupt range, if every peer has responded that it cannot supply its first entry. That entry is
+    /// unrecoverable, unless a response with it is still in flight.
+    pub(super) fn unrepairable(&self, replica: &Replica) -> Option<CorruptRange> {
+        let (first, peers) = &self.missing_on;
+        let lost = replica.most_urgent_repair()?;
+        (lost.first == *first && replica.peers().iter().all(|peer| peers.contains(peer))).then_some(lost)
     }
 
-    /// Sends a peer the entries that it lost, as far as they are intact here.
-    pub(super) fn give(&mut self, cx: &mut Context<'_>, replica: &Replica, to: Member, lost: DamagedRange) {
-        let (id, DamagedRange { first, last, generation }) = (replica.status().partition, lost);
-        let Some((from, last)) = replica.intact_run(first, last, generation) else {
-            self.lacking.remove(&to.node);
-            let damaged = !replica.log().denies(Position::new(first, generation));
-            let promised = replica.status().durable_generation;
+    /// Sends a peer the entries that it has lost, as far as they are intact here.
+    pub(super) fn serve_fetch(
+        &mut self,
+        cx: &mut Context<'_>,
+        replica: &Replica,
+        to: Member,
+        lost: CorruptRange,
+    ) {
+        let (id, CorruptRange { first, last, generation }) = (replica.status().partition, lost);
+        let Some((from, last)) = replica.intact_range(first, last, generation) else {
+            self.peer_requests.remove(&to.node);
+            let corrupt = !replica.log().denies(Position::new(first, generation));
+            let durable_generation = replica.status().durable_generation;
             cx.send(
                 replica,
                 to,
-                PeerBody::Repair(RepairMessage::Missing { generation, first, damaged, promised }),
-                Pieces::new(),
+                PeerBody::Repair(RepairMessage::Missing { generation, first, corrupt, durable_generation }),
+                BufferList::new(),
             );
             return;
         };
-        // Retain the entries, because the peer may not take all of them at once, or may need more.
-        self.lacking.insert(to.node, (from, cx.clock.now));
+        // Retain the entries, because the peer may not accept all of them at once, or may need more.
+        self.peer_requests.insert(to.node, (from, cx.clock.now));
         // If there is no room now, the peer asks again, here or elsewhere.
-        let bytes_max = APPEND_BYTES_MAX.min(cx.transport.room(to.node, id));
+        let bytes_max = APPEND_BYTES_MAX.min(cx.transport.send_capacity(to.node, id));
         if bytes_max == 0 {
             return;
         }
         match cx.wal.cached(id, from, last, bytes_max) {
-            Some(run) => serve_run(cx, replica, to, run),
+            Some(range) => send_repair_range(cx, replica, to, range),
             None => {
-                if let Some(read) = cx.reads.start(ReadFor::Repair { partition: id, peer: to }) {
+                if let Some(read) = cx.reads.start(ReadPurpose::Repair { partition: id, peer: to }) {
                     cx.wal.read(cx.io, read, id, from, last, bytes_max);
                 }
             }
         }
     }
 
-    /// Returns the peers that recently asked for lost entries, each with the first such index.
-    pub(super) fn lacking(&self, now: Monotonic) -> impl Iterator<Item = (NodeId, Index)> {
-        let fresh = self.lacking.iter().filter(move |(_, (_, at))| now.since(*at) <= LACKING_FOR);
+    /// Returns the peers that recently requested entries which they lost, each with the first such index.
+    pub(super) fn recent_peer_requests(&self, now: Monotonic) -> impl Iterator<Item = (NodeId, Index)> {
+        let fresh = self.peer_requests.iter().filter(move |(_, (_, at))| now.since(*at) <= RETAIN_FOR_REPAIR);
         fresh.map(|(peer, (first, _))| (*peer, *first))
     }
 
-    /// Whether only a base can repair this replica: it no longer knows the effect of removed entries, or no replica has
-    /// its damaged entries.
+    /// Whether only a snapshot point can repair this replica, because it no longer knows the effect of removed entries,
+    /// or because no replica has intact copies of its corrupt entries.
     #[inline]
-    fn wants_base(&self, replica: &Replica) -> bool {
-        let wanted = replica.base_wanted().is_some() && !replica.is_alone();
-        wanted && (!replica.log().is_damaged() || self.unrepairable(replica).is_some())
+    fn needs_snapshot_point(&self, replica: &Replica) -> bool {
+        let would_help = replica.needed_snapshot_point().is_some() && !replica.is_sole_member();
+        would_help && (!replica.log().is_corrupt() || self.unrepairable(replica).is_some())
     }
 
-    /// Whether it is time to ask for a base.
-    pub(super) fn is_base_due(&self, replica: &Replica, now: Monotonic) -> bool {
-        now >= self.base_at && self.wants_base(replica)
+    /// Whether it is time to request a snapshot point.
+    pub(super) fn is_snapshot_point_fetch_due(&self, replica: &Replica, now: Monotonic) -> bool {
+        now >= self.next_point_fetch_at && self.needs_snapshot_point(replica)
     }
 
-    /// Asks the next peer for a base, and schedules the next request.
+    /// Requests a snapshot point from the next peer, and schedules the next request.
     #[cold]
-    pub(super) fn fetch_base(&mut self, cx: &mut Context<'_>, replica: &Replica) {
-        let helpers = replica.repair_sources();
-        let turn = self.base_turn.checked_rem(helpers.len()).unwrap_or(0);
-        let ends_round = turn + 1 == helpers.len() && is_lasting(replica, cx.clock.now);
-        self.base_at = cx.clock.now.after(if ends_round { ROUND_PAUSE } else { ASK_EVERY });
-        self.base_turn = self.base_turn.wrapping_add(1);
-        if let Some(&helper) = helpers.get(turn) {
-            let removed = replica.base_wanted().unwrap_or(Index::ZERO);
-            cx.send(replica, helper, PeerBody::Repair(RepairMessage::FetchBase { removed }), Pieces::new());
+    pub(super) fn fetch_snapshot_point(&mut self, cx: &mut Context<'_>, replica: &Replica) {
+        let sources = replica.repair_sources();
+        let slot = self.next_point_peer.checked_rem(sources.len()).unwrap_or(0);
+        let ends_round = slot + 1 == sources.len() && likely_needs_operator(replica, cx.clock.now);
+        self.next_point_fetch_at =
+            cx.clock.now.after(if ends_round { ROUND_RETRY_DELAY } else { POINT_FETCH_INTERVAL });
+        self.next_point_peer = self.next_point_peer.wrapping_add(1);
+        if let Some(&source) = sources.get(slot) {
+            let removed = replica.needed_snapshot_point().unwrap_or(Index::ZERO);
+            cx.send(
+                replica,
+                source,
+                PeerBody::Repair(RepairMessage::FetchSnapshotPoint { removed }),
+                BufferList::new(),
+            );
         }
     }
 
-    /// Answers a peer's request for a base. A peer that gets none asks again.
-    pub(super) fn serve_base(&mut self, cx: &mut Context<'_>, replica: &Replica, to: Member, removed: Index) {
+    /// Responds to a peer's request for a snapshot point. A peer that gets none asks again.
+    pub(super) fn serve_snapshot_point(
+        &mut self,
+        cx: &mut Context<'_>,
+        replica: &Replica,
+        to: Member,
+        removed: Index,
+    ) {
         let id = replica.status().partition;
 
-        if cx.transport.room(to.node, id) == 0 || !self.allow_base(to.node, cx.clock.now) {
+        if cx.transport.send_capacity(to.node, id) == 0 || !self.allow_snapshot_point(to.node, cx.clock.now) {
             return;
         }
-        if let Some(base) = replica.base(removed) {
-            let record = base_record(cx.cluster, id, &base);
-            cx.send(replica, to, PeerBody::Repair(RepairMessage::Base), [record].into());
+        if let Some(snapshot_point) = replica.snapshot_point(removed) {
+            let record = snapshot_point_record(cx.cluster, id, &snapshot_point);
+            cx.send(replica, to, PeerBody::Repair(RepairMessage::SnapshotPoint), [record].into());
         }
     }
 
-    /// Returns whether a peer may get a base now. If so, records that it does.
-    fn allow_base(&mut self, peer: NodeId, now: Monotonic) -> bool {
-        let allowed = self.bases_given.get(&peer).is_none_or(|at| now.since(*at) >= GIVE_EVERY);
+    /// Returns whether a peer may be sent a snapshot point now. If so, records the time.
+    fn allow_snapshot_point(&mut self, peer: NodeId, now: Monotonic) -> bool {
+        let allowed = self.point_served_at.get(&peer).is_none_or(|at| now.since(*at) >= POINT_SERVE_INTERVAL);
         if allowed {
-            self.bases_given.insert(peer, now);
+            self.point_served_at.insert(peer, now);
         }
         allowed
     }
 }
 
-/// Whether a replica has long had no leader because of a torn end, so that it probably waits for an operator. It still asks
-/// all peers at once whenever it wins an election.
-fn is_lasting(replica: &Replica, now: Monotonic) -> bool {
-    let is_torn = replica.first_blocking_entry().is_some_and(|first| first > replica.marks().high_water);
+/// Whether a replica has been leaderless for a long time because of a torn tail, so that it is probably waiting for an
+/// operator. It still asks all peers at once whenever it wins an election.
+fn likely_needs_operator(replica: &Replica, now: Monotonic) -> bool {
+    let is_torn = replica.first_blocking_entry().is_some_and(|first| first > replica.watermarks().high_water);
     is_torn && replica.status().is_long_leaderless(now)
 }
 
-/// Sends a run of entries to a peer that lost them.
-pub(crate) fn serve_run(cx: &mut Context<'_>, replica: &Replica, to: Member, run: RecordRun) {
-    if let Some(generation) = replica.log().generation_at(run.first) {
+/// Sends a range of entries to a peer that has lost them.
+pub(crate) fn send_repair_range(cx: &mut Context<'_>, replica: &Replica, to: Member, range: RecordRange) {
+    if let Some(generation) = replica.log().generation_at(range.first) {
         // The receiver checks that these are the right entries by comparing each one.
-        let count = run.last.0 - run.first.0 + 1;
+        let count = range.last.0 - range.first.0 + 1;
         cx.send(
             replica,
             to,
-            PeerBody::Repair(RepairMessage::Fetched { generation, first: run.first, count }),
-            run.pieces,
+            PeerBody::Repair(RepairMessage::Fetched { generation, first: range.first, count }),
+            range.buffers,
         );
     }
 }
 
-/// Handles a base from a peer.
-pub(super) fn take_base(
+/// Handles a snapshot point from a peer.
+pub(super) fn on_snapshot_point(
     RepairContext { id, replica, clock, effects, .. }: RepairContext<'_>,
     from: Member,
-    base: &Base,
+    snapshot_point: &SnapshotPoint,
 ) {
-    let damaged = replica.log().damaged_entries();
-    if replica.handle(clock, Input::Base(base), effects) {
+    let corrupt = replica.log().corrupt_entries();
+    if replica.handle(clock, Input::SnapshotPoint(snapshot_point), effects) {
         tracing::warn!(
-            partition = %id, from = %from.node, first = %base.start().index.next(), damaged,
-            "the log begins later: no replica has the damaged entries before that any more, and readers do not see them"
+            partition = %id, from = %from.node, first = %snapshot_point.start().index.next(), corrupt,
+            "the log now begins at a later entry: no replica retains the corrupt entries before it, and readers do not see them"
         );
     }
 }
@@ -570,17 +602,17 @@ mod tests {
     use crate::replica::testing::{CLOCK, ID, follower, header};
     use tidelog_consensus::LogOpKind;
 
-    /// A follower of ten entries, of which those at the given indexes are damaged.
-    fn damaged(indexes: &[u64]) -> Replica {
+    /// A follower with ten entries, of which those at the given indexes are corrupt.
+    fn corrupt_follower(indexes: &[u64]) -> Replica {
         let mut replica = follower(|_| {});
         for &index in indexes {
-            let range = DamagedRange { first: Index(index), last: Index(index), generation: Generation(1) };
-            replica.handle(CLOCK, Input::Damaged(range), &mut Effects::default());
+            let range = CorruptRange { first: Index(index), last: Index(index), generation: Generation(1) };
+            replica.handle(CLOCK, Input::Corrupt(range), &mut Effects::default());
         }
         replica
     }
 
-    /// Returns the log steps that `repair` has ordered.
+    /// Runs `repair`, and returns the log writes that it emitted.
     fn step(
         replica: &mut Replica,
         reads: &mut ReadScheduler,
@@ -588,79 +620,83 @@ mod tests {
     ) -> Vec<LogOpKind> {
         let mut effects = Effects::default();
         repair(RepairContext { id: ID, replica, clock: CLOCK, effects: &mut effects, reads });
-        effects.append.into_iter().map(|op| op.kind).collect()
+        effects.log_ops.into_iter().map(|op| op.kind).collect()
     }
 
     #[test]
-    fn the_next_request_follows_a_refusal_after_a_pause_and_a_repair_at_once() {
+    fn next_fetch_is_delayed_after_miss_but_not_after_repair() {
         let (mut replica, mut repairer, mut reads) =
-            (damaged(&[3, 7]), Repairer::default(), ReadScheduler::new(0));
-        let (lost, later) = (header(3).position(), CLOCK.now.after(PAUSE));
-        let (_, asked) = repairer.next_fetch(ID, &replica, CLOCK.now, &mut reads).unwrap();
-        step(&mut replica, &mut reads, |step| repairer.take_missing(step, asked[0], lost, None));
+            (corrupt_follower(&[3, 7]), Repairer::default(), ReadScheduler::new(0));
+        let (lost, later) = (header(3).position(), CLOCK.now.after(RETRY_DELAY));
+        let (_, sources) = repairer.next_fetch(ID, &replica, CLOCK.now, &mut reads).unwrap();
+        step(&mut replica, &mut reads, |step| repairer.on_missing(step, sources[0], lost, None));
         assert_eq!(repairer.deadline(&replica), Some(later));
 
-        let (_, asked) = repairer.next_fetch(ID, &replica, later, &mut reads).unwrap();
-        let came = Entries { metas: &[header(3).meta()], changes: &[], base: None };
-        assert_eq!([1, 2].map(|count| repairer.accepts(&replica, lost, count, came.metas)), [true, false]);
+        let (_, sources) = repairer.next_fetch(ID, &replica, later, &mut reads).unwrap();
+        let entries = Entries { metas: &[header(3).meta()], changes: &[], snapshot_point: None };
+        assert_eq!([1, 2].map(|count| repairer.accepts(&replica, lost, count, entries.metas)), [true, false]);
         let written =
-            step(&mut replica, &mut reads, |step| repairer.take_entries(step, asked[0], lost, came));
+            step(&mut replica, &mut reads, |step| repairer.on_fetched(step, sources[0], lost, entries));
         assert!(matches!(written[..], [LogOpKind::Repair { first: Index(3), last: Index(3) }]));
         assert_eq!(repairer.next_fetch(ID, &replica, CLOCK.now, &mut reads).unwrap().0.first, Index(7));
     }
 
     #[test]
-    fn a_range_that_no_peer_supplies_does_not_delay_the_next() {
+    fn unavailable_range_does_not_delay_next_range() {
         let (replica, mut repairer, mut reads) =
-            (damaged(&[3, 7]), Repairer::default(), ReadScheduler::new(0));
-        let (mut now, mut asked) = (CLOCK.now, Vec::new());
+            (corrupt_follower(&[3, 7]), Repairer::default(), ReadScheduler::new(0));
+        let (mut now, mut requests) = (CLOCK.now, Vec::new());
         for _ in 0..5 {
-            let (range, helpers) = repairer.next_fetch(ID, &replica, now, &mut reads).expect("it is time");
-            asked.extend(helpers.iter().map(|helper| (range.first.0, helper.node.0)));
+            let (range, sources) =
+                repairer.next_fetch(ID, &replica, now, &mut reads).expect("a fetch is due");
+            requests.extend(sources.iter().map(|source| (range.first.0, source.node.0)));
             assert!(repairer.next_fetch(ID, &replica, now, &mut reads).is_none(), "one request at a time");
-            now = now.after(ANSWER_TIMEOUT);
+            now = now.after(FETCH_TIMEOUT);
         }
-        assert_eq!(asked, [(3, 2), (3, 3), (7, 2), (7, 3), (3, 2)]);
+        assert_eq!(requests, [(3, 2), (3, 3), (7, 2), (7, 3), (3, 2)]);
     }
 
-    /// Regression: a thousand torn partitions kept their nodes too busy to answer `tidelog recover plan`.
+    /// Regression: a thousand torn partitions kept their nodes too busy to respond to `tidelog recover plan`.
     #[test]
-    fn torn_end_that_no_peer_supplies_is_requested_less_often() {
-        let torn = DamagedRange { first: Index(11), last: Index(11), generation: Generation(1) };
+    fn torn_tail_that_no_peer_supplies_is_requested_less_often() {
+        let torn = CorruptRange { first: Index(11), last: Index(11), generation: Generation(1) };
         let (mut replica, mut repairer, mut reads) =
-            (follower(|log| log.suspect(torn)), Repairer::default(), ReadScheduler::new(0));
-        let mut pauses = |now: Monotonic| {
+            (follower(|log| log.suspect_range(torn)), Repairer::default(), ReadScheduler::new(0));
+        let mut delays = |now: Monotonic| {
             [(); 2].map(|()| {
                 repairer.not_before = now;
-                let (_, asked) = repairer.next_fetch(ID, &replica, now, &mut reads).unwrap();
+                let (_, sources) = repairer.next_fetch(ID, &replica, now, &mut reads).unwrap();
                 let lost = header(11).position();
-                step(&mut replica, &mut reads, |step| repairer.take_missing(step, asked[0], lost, None));
+                step(&mut replica, &mut reads, |step| repairer.on_missing(step, sources[0], lost, None));
                 repairer.not_before.since(CLOCK.now)
             })
         };
-        assert_eq!(pauses(CLOCK.now), [PAUSE, PAUSE]);
-        assert_eq!(pauses(CLOCK.now.after(Duration::from_secs(3600))), [PAUSE, ROUND_PAUSE]);
+        assert_eq!(delays(CLOCK.now), [RETRY_DELAY, RETRY_DELAY]);
+        assert_eq!(delays(CLOCK.now.after(Duration::from_secs(3600))), [RETRY_DELAY, ROUND_RETRY_DELAY]);
     }
 
     #[test]
-    fn an_entry_is_hopeless_only_when_every_peer_lacks_it() {
-        let (mut replica, mut repairer) = (damaged(&[3, 7]), Repairer::default());
-        repairer.note_peer_lacks(&replica, NodeId(2), Index(3));
-        repairer.note_peer_lacks(&replica, NodeId(3), Index(7));
+    fn entry_is_unrepairable_only_when_missing_on_every_peer() {
+        let (mut replica, mut repairer) = (corrupt_follower(&[3, 7]), Repairer::default());
+        repairer.record_missing_on(&replica, NodeId(2), Index(3));
+        repairer.record_missing_on(&replica, NodeId(3), Index(7));
         assert!(repairer.unrepairable(&replica).is_none());
-        repairer.note_peer_lacks(&replica, NodeId(3), Index(3));
+        repairer.record_missing_on(&replica, NodeId(3), Index(3));
         assert_eq!(repairer.unrepairable(&replica).map(|lost| lost.first), Some(Index(3)));
-        let further = DamagedRange { first: Index(9), last: Index(9), generation: Generation(1) };
-        step(&mut replica, &mut ReadScheduler::new(0), |step| repairer.found(step, further));
+        let further = CorruptRange { first: Index(9), last: Index(9), generation: Generation(1) };
+        step(&mut replica, &mut ReadScheduler::new(0), |step| repairer.mark_corrupt(step, further));
         assert!(repairer.unrepairable(&replica).is_none());
     }
 
     #[test]
-    fn bases_are_rationed_for_each_peer() {
+    fn snapshot_points_are_rate_limited_per_peer() {
         let (mut repairer, now) = (Repairer::default(), CLOCK.now);
-        assert!(repairer.allow_base(NodeId(2), now) && repairer.allow_base(NodeId(3), now));
         assert!(
-            !repairer.allow_base(NodeId(2), now) && repairer.allow_base(NodeId(2), now.after(GIVE_EVERY))
+            repairer.allow_snapshot_point(NodeId(2), now) && repairer.allow_snapshot_point(NodeId(3), now)
+        );
+        assert!(
+            !repairer.allow_snapshot_point(NodeId(2), now)
+                && repairer.allow_snapshot_point(NodeId(2), now.after(POINT_SERVE_INTERVAL))
         );
     }
 }

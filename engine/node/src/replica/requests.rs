@@ -1,137 +1,155 @@
-//! A replica's side of clients' requests. This file passes them on, and handles changes of the members and leadership
-//! transfers. Appends and operations are in `writes`, and reads are in `reads`.
+//! Dispatches client requests at a replica, and handles membership changes and leadership transfers. Appends and
+//! operations are in `is_write`, and reads are in `reads`.
 
+use super::backpressure::Blocked;
 use super::log_writer::AppendSource;
-use super::queued::Blocked;
 use super::recovery::RecoveryHandler;
 use super::stall::CoreStall;
-use super::transfer::{WAITING_MAX, reason};
-use super::writes::oversized;
-use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies, deletions};
+use super::transfer::{WAITING_MAX, client_reason};
+use super::writes::reject_oversized;
+use super::{AwaitedEntry, Context, PartitionReplica, Waiter, deletions, state_copies};
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::origin::{Origin, QueuedRequest};
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::request::{
-    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Until, Write,
+    Admin, AdminReply, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError, Until,
+    Write,
 };
 use crate::services::PendingRead;
-use tidelog_consensus::{Change, ChangeRefused, NoTransfer};
+use tidelog_consensus::{ChangeRejected, MembershipChange, TransferError};
 use tidelog_metadata::Command;
-use tidelog_protocol::RUN_RECORD_BYTES_MAX;
+use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
 use tidelog_types::{Index, NodeId};
 
 impl PartitionReplica {
     /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
-    pub(crate) fn writes(&self, request: &Request) -> bool {
-        let writes = match request {
+    pub(crate) fn is_leader_write(&self, request: &Request) -> bool {
+        let is_write = match request {
             Request::Write(Write::Append { .. } | Write::OpenSession { .. } | Write::Import { .. }) => true,
             Request::Write(Write::Operate { operation, .. }) => *operation != Operation::Describe,
             _ => false,
         };
-        writes && self.replica.is_leader()
+        is_write && self.replica.is_leader()
     }
 
-    /// Whether this is the leader of a created partition whose log has no settings yet. It must get no write.
-    pub(crate) fn lacks_settings(&self) -> bool {
-        self.replica.status().lacks_settings && self.replica.is_leader()
+    /// Whether this is the leader of a new partition whose log has no settings yet. It must not accept writes.
+    pub(crate) fn awaits_settings(&self) -> bool {
+        self.replica.status().awaits_settings && self.replica.is_leader()
     }
 
-    /// Whether a state machine answers each entry, on this node or on another.
+    /// Whether a state machine produces a result for each entry, on this node or on another.
     #[inline]
-    pub(super) fn feeds_machine(&self) -> bool {
-        self.applier.machine().is_some() || self.replica.status().environment.is_plain
+    pub(super) fn partition_has_machine(&self) -> bool {
+        self.applier.machine().is_some() || self.replica.status().environment.is_log_only
     }
 
-    /// The number of appends that all get the same answer here. Beyond it, a client's run must come as single appends.
+    /// The number of appends that are guaranteed to get the same admission decision here. A client's coalesced appends
+    /// must be split into single appends if there are more.
     #[inline]
-    pub(crate) fn appends_judged_alike(&self) -> usize {
+    pub(crate) fn coalesced_appends_max(&self) -> usize {
         let settings = self.replica.log().newest_state().settings();
-        let has_limit =
-            settings.quota_bytes.is_some() || (settings.record_bytes_max as usize) < RUN_RECORD_BYTES_MAX;
-        if (self.feeds_machine() || has_limit) && self.replica.is_leader() {
+        let has_limit = settings.quota_bytes.is_some()
+            || (settings.record_bytes_max as usize) < COALESCED_RECORD_BYTES_MAX;
+        if (self.partition_has_machine() || has_limit) && self.replica.is_leader() {
             0
         } else {
-            self.replica.room_beside(self.applier.waiting())
+            self.replica.remaining_append_capacity(self.applier.waiting_count())
         }
     }
 
-    /// Handles the first request of `line`, and with an append the run of appends that it begins. Returns the number of
-    /// handled requests, which is at least 1.
+    /// Handles the first request of `queue` and, if it is an append, the batch of appends that it begins. Returns the
+    /// number of requests handled, which is at least 1.
     ///
     /// # Errors
-    /// If the first request has to wait, which happens only to one that [`Self::writes`]. A replica that does not lead
-    /// refuses writes at once, whatever the state of its disk.
-    pub(crate) fn request(
+    /// Fails if the first request has to wait, which happens only if [`Self::writes`] is true for it. A replica that is
+    /// not the leader rejects writes immediately, regardless of the state of its disk.
+    pub(crate) fn handle_requests(
         &mut self,
         cx: &mut Context<'_>,
-        line: &mut [QueuedRequest],
+        queue: &mut [QueuedRequest],
     ) -> Result<usize, Blocked> {
-        let first = &mut line[0];
-        if self.writes(&first.request)
+        let first = &mut queue[0];
+        if self.is_leader_write(&first.request)
             && let Err(blocked) = first.check_room(&self.writer, cx.wal)
         {
             let bytes = cx.wal.is_full().then(|| deletions::deletion_bytes(&first.request)).flatten();
             if let Err(error) = deletions::admit(cx, &self.writer, bytes.ok_or(blocked)?) {
-                cx.respond(first.take_origin(), Err(error));
+                cx.respond(first.take_reply_to(), Err(error));
                 return Ok(1);
             }
         }
-        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
-        let leads = self.replica.is_leader();
-        if leads && matches!(first.request, Request::Write(Write::Append { .. })) {
-            return Ok(self.append(cx, line));
+        self.heartbeats().refresh(cx.liveness, cx.clock);
+        let is_leader = self.replica.is_leader();
+        if is_leader && matches!(first.request, Request::Write(Write::Append { .. })) {
+            return Ok(self.append(cx, queue));
         }
-        let origin = first.take_origin();
+        let reply_to = first.take_reply_to();
         match first.request {
-            Request::Write(Write::Append { ref batch, .. }) if let Some(error) = oversized(batch) => {
-                cx.respond(origin, Err(error));
+            Request::Write(Write::Append { ref batch, .. }) if let Some(error) = reject_oversized(batch) => {
+                cx.respond(reply_to, Err(error));
             }
-            Request::Write(_) if !leads => self.redirect_to_leader(cx, origin),
+            Request::Write(_) if !is_leader => self.redirect_to_leader(cx, reply_to),
             Request::Write(Write::OpenSession { key, terms, .. }) => {
-                self.open_session(cx, origin, key, terms)
+                self.open_session(cx, reply_to, key, terms)
             }
-            Request::Write(Write::Operate { operation, by, .. }) => self.operate(cx, origin, operation, by),
-            Request::Write(Write::Import { ref entries, .. }) => self.import(cx, origin, entries),
-            Request::Read(Read::Records { from, to, bytes_max, level, wait_policy, .. }) => {
-                let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);
-                let wanted = PendingRead { from, to, bytes_max: bytes_max as usize, ..whole };
-                self.with_reader(cx, |reader, cx| reader.read(cx, wanted));
+            Request::Write(Write::Operate { operation, principal, .. }) => {
+                self.handle_operation(cx, reply_to, operation, principal)
             }
-            Request::Read(Read::Query { level, .. })
-                if level != Level::Local
+            Request::Write(Write::Import { ref entries, .. }) => self.import(cx, reply_to, entries),
+            Request::Read(Read::Records { from, to, bytes_max, consistency, wait_policy, .. }) => {
+                let defaults = PendingRead::new(cx.clock.now, reply_to, consistency, wait_policy);
+                let read = PendingRead { from, to, bytes_max: bytes_max as usize, ..defaults };
+                self.with_reader(cx, |reader, cx| reader.read(cx, read));
+            }
+            Request::Read(Read::Query { consistency, .. })
+                if consistency != ConsistencyLevel::Local
                     && let Some(stall) = self.stall() =>
             {
-                cx.respond(origin, Err(stall.refusal()));
+                cx.respond(reply_to, Err(stall.rejection()));
             }
-            Request::Read(Read::Query { level, wait_policy, ref query, .. }) => {
-                let awaits =
-                    if wait_policy.until == Until::Answered { Until::Answered } else { Until::Applied };
-                let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);
-                let wanted = PendingRead { awaits, query: Some(query.clone()), ..whole };
-                self.with_reader(cx, |reader, cx| reader.read(cx, wanted));
+            Request::Read(Read::Query { consistency, wait_policy, ref query, .. }) => {
+                let awaits = if wait_policy.until == Until::NonEmptyResult {
+                    Until::NonEmptyResult
+                } else {
+                    Until::Applied
+                };
+                let defaults = PendingRead::new(cx.clock.now, reply_to, consistency, wait_policy);
+                let read = PendingRead { wait_condition: awaits, query: Some(query.clone()), ..defaults };
+                self.with_reader(cx, |reader, cx| reader.read(cx, read));
             }
-            Request::Admin(Admin::Reconfigure { expect, ref voters, ref learners, .. }) => {
-                self.reconfigure(cx, origin, expect, voters.clone(), learners.clone());
+            Request::Admin(Admin::Reconfigure {
+                expected_configuration: expect,
+                ref voters,
+                ref learners,
+                ..
+            }) => {
+                self.reconfigure(cx, reply_to, expect, voters.clone(), learners.clone());
             }
-            Request::Admin(Admin::Transfer { to, .. }) => self.ask_transfer(cx, origin, to),
+            Request::Admin(Admin::Transfer { to, .. }) => self.request_transfer(cx, reply_to, to),
             Request::Admin(Admin::Forget { .. }) => {
-                let is_last_copy = copies::is_last(self, cx.catalog);
-                if RecoveryHandler::of(&mut self.replica).forget(cx, origin, is_last_copy) {
-                    self.settle(cx, AppendSource::None);
+                let is_last_copy = state_copies::is_last_copy(self, cx.catalog);
+                if RecoveryHandler::of(&mut self.replica).forget(cx, reply_to, is_last_copy) {
+                    self.process_effects(cx, AppendSource::None);
                 }
             }
             Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) => {
-                RecoveryHandler::of(&mut self.replica).prepare(cx, origin, generation, chosen);
-                self.settle(cx, AppendSource::None);
+                RecoveryHandler::of(&mut self.replica).prepare(cx, reply_to, generation, chosen);
+                self.process_effects(cx, AppendSource::None);
             }
-            Request::Admin(Admin::Recover { end, prepared, ref kept, .. }) => {
-                if RecoveryHandler::of(&mut self.replica).recover_alone(cx, origin, end, prepared, kept) {
-                    self.settle(cx, AppendSource::None);
+            Request::Admin(Admin::Recover { end, prepared, retained: ref retained_nodes, .. }) => {
+                if RecoveryHandler::of(&mut self.replica).recover_as_sole_voter(
+                    cx,
+                    reply_to,
+                    end,
+                    prepared,
+                    retained_nodes,
+                ) {
+                    self.process_effects(cx, AppendSource::None);
                 }
             }
-            // The shard answers all others itself.
+            // The shard handles all other requests itself.
             _ => {
                 cx.respond(
-                    origin,
+                    reply_to,
                     Err(RequestError::invalid(InvalidReason::Other, "not a request to a log")),
                 );
             }
@@ -139,9 +157,9 @@ impl PartitionReplica {
         Ok(1)
     }
 
-    /// Returns the refusal of a command, if any. A stalled leader accepts only the skip of its entry, and no other
-    /// leader accepts a skip.
-    pub(crate) fn refusal_of(&self, command: &Command) -> Option<RequestError> {
+    /// Returns the error for a command of the consistent core that must be rejected. A stalled leader accepts only the
+    /// command that skips its failed entry, and no other leader accepts a skip.
+    pub(crate) fn command_rejection(&self, command: &Command) -> Option<RequestError> {
         match (self.stall(), command) {
             _ if !self.replica.is_leader() => None,
             (Some(stall), Command::Skip(index)) if stall.index() == *index => None,
@@ -151,92 +169,107 @@ impl PartitionReplica {
                     "the leader of the consistent core has not failed at entry {index}: see `tidelog status`"
                 ),
             )),
-            (stall, _) => stall.map(CoreStall::refusal),
+            (stall, _) => stall.map(CoreStall::rejection),
         }
     }
 
     // --- members --------------------------------------------------------------------------------------------
 
-    /// Handles a request to change the members, all of which are on known nodes.
+    /// Handles a request to change the membership. All members must be on known nodes.
     fn reconfigure(
         &mut self,
         cx: &mut Context<'_>,
-        origin: Origin,
+        reply_to: ReplyTo,
         expect: Index,
         voters: Vec<NodeId>,
         learners: Vec<NodeId>,
     ) {
-        let now = self.replica.configuration();
-        let come = voters.iter().chain(&learners).filter(|node| now.member(**node).is_none());
-        let joined_nodes = come.filter_map(|node| cx.addresses.joined_node(*node)).collect();
-        // A refusal has already been sent as the answer.
+        let current = self.replica.configuration();
+        let new_nodes = voters.iter().chain(&learners).filter(|node| current.member(**node).is_none());
+        let joined_nodes = new_nodes.filter_map(|node| cx.addresses.joined_node(*node)).collect();
+        // If the change is rejected, the error has already been sent as the response.
         _ = self.change_members(
             cx,
-            origin,
-            &Change { expect, voters, learners, joined_nodes, renews: false },
+            reply_to,
+            &MembershipChange {
+                expected_index: expect,
+                voters,
+                learners,
+                joined_nodes,
+                always_append: false,
+            },
         );
     }
 
-    /// Proposes a change of the members. The answer is sent when the new configuration is committed.
+    /// Proposes a membership change. The response is sent when the new configuration is committed.
     pub(crate) fn change_members(
         &mut self,
         cx: &mut Context<'_>,
-        origin: Origin,
-        change: &Change,
-    ) -> Result<(), ChangeRefused> {
-        // The peers of a quiesced partition are heard only through shard heartbeats.
-        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
+        reply_to: ReplyTo,
+        change: &MembershipChange,
+    ) -> Result<(), ChangeRejected> {
+        // The peers of a quiesced partition are in contact only through shard heartbeats.
+        self.heartbeats().refresh(cx.liveness, cx.clock);
         let (members, connected) =
             ((&*change.voters, &*change.learners), |node| cx.liveness.is_connected(node, self.id));
-        let copies = copies::check(self, cx.clock.now, members, cx.catalog, &connected);
-        let changed = self.replica.propose_members(cx.clock, change, copies, &mut cx.scratch.effects);
-        if matches!(changed, Err(ChangeRefused::Copies { .. })) {
-            copies::ask(self, cx);
+        let copy_check =
+            state_copies::check_membership_change(self, cx.clock.now, members, cx.catalog, &connected);
+        let result = self.replica.propose_members(cx.clock, change, copy_check, &mut cx.scratch.effects);
+        if matches!(result, Err(ChangeRejected::TooFewStateCopies { .. })) {
+            state_copies::probe(self, cx);
         }
-        match changed {
-            Ok(position) if position.index <= self.replica.marks().high_water => {
-                cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
+        match result {
+            Ok(position) if position.index <= self.replica.watermarks().high_water => {
+                cx.respond(reply_to, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
             }
             Ok(position) => {
-                tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "the members change");
+                tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "membership change proposed");
                 self.applier.await_new(
                     position,
-                    Waiter { origin, asked: AwaitedEntry::Members, requests: 1, since: cx.clock.now },
+                    Waiter { reply_to, kind: AwaitedEntry::Members, request_count: 1, since: cx.clock.now },
                 );
-                self.settle(cx, AppendSource::None);
+                self.process_effects(cx, AppendSource::None);
             }
-            Err(ChangeRefused::NotLeader { hint }) => {
+            Err(ChangeRejected::NotLeader { hint }) => {
                 let error = cx.not_leader(self.id, hint);
-                cx.respond(origin, Err(error));
+                cx.respond(reply_to, Err(error));
             }
-            Err(ref refused) => {
-                let (current, again) = (self.replica.log().configured_at().index, refused.is_retryable());
+            Err(ref rejected) => {
+                let (current, is_retryable) =
+                    (self.replica.log().configured_at().index, rejected.is_retryable());
                 cx.respond(
-                    origin,
-                    Err(RequestError::MembersUnchanged { current, again, why: refused.to_string() }),
+                    reply_to,
+                    Err(RequestError::MembersUnchanged {
+                        current,
+                        retryable: is_retryable,
+                        reason: rejected.to_string(),
+                    }),
                 );
             }
         }
-        changed.map(drop)
+        result.map(drop)
     }
 
     // --- leadership transfers -------------------------------------------------------------------------------
 
-    /// Handles a request to transfer the leadership to `to`, or to the best-placed voter if `to` is `None`.
-    fn ask_transfer(&mut self, cx: &mut Context<'_>, origin: Origin, to: Option<NodeId>) {
+    /// Handles a request to transfer the leadership to `to`, or to the most suitable voter if `to` is `None`.
+    fn request_transfer(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, to: Option<NodeId>) {
         let (leader, generation) = (self.replica.leader(), self.replica.generation());
         if let Some(leader) = leader.filter(|node| self.replica.is_leader() && to == Some(*node)) {
-            return cx.respond(origin, Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
+            return cx.respond(reply_to, Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
         }
-        if self.transfers.waiting() >= WAITING_MAX {
-            return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
+        if self.transfers.waiter_count() >= WAITING_MAX {
+            return cx.respond(reply_to, Err(RequestError::busy(RETRY_AFTER)));
         }
         match self.begin_transfer(cx, to) {
-            Ok(()) => self.transfers.wait(origin),
-            Err(NoTransfer::NotLeader { .. }) => self.redirect_to_leader(cx, origin),
-            Err(why) => cx.respond(
-                origin,
-                Err(RequestError::NotTransferred { reason: reason(&why), why: why.to_string() }),
+            Ok(()) => self.transfers.add_waiter(reply_to),
+            Err(TransferError::NotLeader { .. }) => self.redirect_to_leader(cx, reply_to),
+            Err(error) => cx.respond(
+                reply_to,
+                Err(RequestError::NotTransferred {
+                    reason: client_reason(&error),
+                    message: error.to_string(),
+                }),
             ),
         }
     }
@@ -246,27 +279,28 @@ impl PartitionReplica {
         &mut self,
         cx: &mut Context<'_>,
         to: Option<NodeId>,
-    ) -> Result<(), NoTransfer> {
-        let before = self.replica.status().transferring_to;
+    ) -> Result<(), TransferError> {
+        let previous_target = self.replica.status().transferring_to;
         self.replica.environment_mut().disk = cx.disk;
-        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
+        self.heartbeats().refresh(cx.liveness, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
-        if before.is_none() {
+        if previous_target.is_none() {
             self.transfers.begin(cx, &self.replica, to);
         }
-        self.settle(cx, AppendSource::None);
+        self.process_effects(cx, AppendSource::None);
         Ok(())
     }
 
-    /// Transfers the leadership if the state machine cannot serve. The next voter in the order of ids gets it, so that each
-    /// voter has a turn. No append is taken meanwhile, so a disk that has stalled earlier is no obstacle.
+    /// Transfers the leadership if the state machine cannot serve. The target is the next voter in ID order, so that
+    /// all voters are tried round-robin. No append is accepted in the meantime, so it is no obstacle if the target's
+    /// disk has stalled earlier.
     pub(super) fn transfer_if_stalled(&mut self, cx: &mut Context<'_>) {
-        if self.replica.is_leader() && self.applier.wants_transfer(&self.replica, cx.clock.now) {
-            let own = self.replica.member().node;
+        if self.replica.is_leader() && self.applier.should_transfer_leadership(&self.replica, cx.clock.now) {
+            let local_node = self.replica.member().node;
             let mut voters = self.replica.configuration().voters().to_vec();
-            voters.sort_by_key(|node| (*node <= own, *node));
-            // If all are refused, the transfer is tried again.
-            _ = voters.into_iter().find(|to| *to != own && self.begin_transfer(cx, Some(*to)).is_ok());
+            voters.sort_by_key(|node| (*node <= local_node, *node));
+            // If every target is rejected, the transfer is retried later.
+            _ = voters.into_iter().find(|to| *to != local_node && self.begin_transfer(cx, Some(*to)).is_ok());
         }
     }
 }

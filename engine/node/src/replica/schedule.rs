@@ -1,17 +1,17 @@
-//! The replicas of a shard, and the time at which each wants its tick.
+//! The table of a shard's replicas, and the time at which each needs its next tick.
 //!
-//! A shard may have thousands of replicas, of which a turn visits few. Replicas are found in [`PartitionSlots`].
-//! The queue of ticks changes only when a replica wants its tick earlier than before. The order
-//! in which a turn visits replicas follows from the inputs, so that a simulated run can be repeated; nothing
-//! else is promised about it.
+//! A shard may have thousands of replicas, of which one event-loop iteration polls only a few. Replicas are looked up
+//! in [`PartitionSlots`]. The tick queue changes only when a replica needs its tick earlier than before. The order in
+//! which replicas are polled depends only on the inputs, so that a simulation is reproducible; nothing else is
+//! guaranteed about it.
 
-use crate::model::keep::RetentionOptions;
+use crate::model::retention::RetentionOptions;
 use crate::replica::PartitionReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::SharedValues;
-use tidelog_types::memory::VisitPurpose;
+use tidelog_types::memory::PollPurpose;
 use tidelog_types::{Monotonic, PartitionId, PartitionSlots};
 use tidelog_wal::Wal;
 
@@ -21,13 +21,13 @@ pub(crate) struct Partitions {
     slots: PartitionSlots<Box<PartitionReplica>>,
     ids: BTreeSet<PartitionId>,
     /// The values that the replicas share.
-    common: SharedValues,
-    keep: Option<Arc<RetentionOptions>>,
+    shared: SharedValues,
+    retention: Option<Arc<RetentionOptions>>,
 }
 
 impl Partitions {
     pub(crate) fn insert(&mut self, id: PartitionId, mut partition: PartitionReplica) {
-        partition.share(&mut self.common, &mut self.keep);
+        partition.share(&mut self.shared, &mut self.retention);
         self.slots.insert(id, Box::new(partition));
         self.ids.insert(id);
     }
@@ -47,54 +47,55 @@ impl Partitions {
         self.slots.get_mut(id).map(|partition| &mut **partition)
     }
 
-    /// Whether there are more replicas than fit into the processor's nearest caches.
-    pub(crate) fn are_many(&self) -> bool {
-        self.ids.len() >= MANY
+    /// Whether there are more replicas than fit into a CPU core's private caches.
+    pub(crate) fn exceeds_cpu_cache(&self) -> bool {
+        self.ids.len() >= CACHED_REPLICAS_MAX
     }
 
-    /// Prefetches the parts of the first [`AHEAD`] of these replicas, and of their logs if `wal` is given, that an append
-    /// touches. The misses in the processor's caches, which visits would take one after the other, then overlap.
+    /// Prefetches the memory that an append touches in the first [`PREFETCH_AHEAD`] of these replicas, and in their
+    /// logs if `wal` is given. The CPU cache misses then overlap, instead of occurring one after another as the
+    /// replicas are polled.
     pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId> + Clone, wal: Option<&Wal>) {
-        if self.are_many() {
-            let visits = ids.take(AHEAD).map(|id| (id, VisitPurpose::Append));
-            visits.clone().for_each(|visit| self.prefetch_depth::<0>(visit, wal));
-            visits.clone().for_each(|visit| self.prefetch_depth::<1>(visit, wal));
-            visits.for_each(|visit| self.prefetch_depth::<2>(visit, wal));
+        if self.exceeds_cpu_cache() {
+            let polls = ids.take(PREFETCH_AHEAD).map(|id| (id, PollPurpose::Append));
+            polls.clone().for_each(|poll| self.prefetch_depth::<0>(poll, wal));
+            polls.clone().for_each(|poll| self.prefetch_depth::<1>(poll, wal));
+            polls.for_each(|poll| self.prefetch_depth::<2>(poll, wal));
         }
     }
 
-    /// Prefetches for the visits that follow the present one. Each replica passes through the depths during the visits
-    /// before its own.
+    /// Prefetches for the polls that follow the current one. Each replica moves through the prefetch depths during the
+    /// polls before its own.
     #[inline(never)]
     fn prefetch_ahead<T: Copy>(
         &self,
         ahead: &[T],
-        visit: impl Fn(T) -> (PartitionId, VisitPurpose),
+        to_poll: impl Fn(T) -> (PartitionId, PollPurpose),
         wal: Option<&Wal>,
     ) {
         if let Some(third) = ahead.get(2) {
-            self.prefetch_depth::<0>(visit(*third), wal);
+            self.prefetch_depth::<0>(to_poll(*third), wal);
         }
         if let Some(second) = ahead.get(1) {
-            self.prefetch_depth::<1>(visit(*second), wal);
+            self.prefetch_depth::<1>(to_poll(*second), wal);
         }
         if let Some(first) = ahead.first() {
-            self.prefetch_depth::<2>(visit(*first), wal);
+            self.prefetch_depth::<2>(to_poll(*first), wal);
         }
     }
 
     #[inline(always)]
     fn prefetch_depth<const DEPTH: usize>(
         &self,
-        (id, visit): (PartitionId, VisitPurpose),
+        (id, purpose): (PartitionId, PollPurpose),
         wal: Option<&Wal>,
     ) {
         if let Some(replica) = self.get(id) {
-            replica.prefetch::<DEPTH>(visit, wal);
+            replica.prefetch::<DEPTH>(purpose, wal);
         }
     }
 
-    /// Iterates over all replicas, in the order of their numbers.
+    /// Iterates over all replicas, in the order of their partition IDs.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionReplica)> {
         self.starting_at(PartitionId(0))
     }
@@ -117,69 +118,70 @@ impl Partitions {
     }
 }
 
-/// The number of replicas that are prefetched ahead of their visits. It is enough for their cache misses to overlap,
-/// and small enough for them to stay in the nearest caches until then.
-pub(crate) const AHEAD: usize = 16;
+/// The number of replicas that are prefetched before they are polled. It is large enough for their cache misses to
+/// overlap, and small enough for them to stay in the core's private caches until then.
+pub(crate) const PREFETCH_AHEAD: usize = 16;
 
-/// The number of replicas that fit into a core's own caches (some 3 KiB each).
-const MANY: usize = 256;
+/// The number of replicas that fit into a CPU core's private caches (about 3 KiB each).
+const CACHED_REPLICAS_MAX: usize = 256;
 
-/// The upcoming visits to replicas, in order, so that their memory can be prefetched.
+/// The upcoming polls of replicas, in order, so that their memory can be prefetched.
 #[derive(Debug, Default)]
-pub(crate) struct Visits {
+pub(crate) struct PollPrefetcher {
     /// Empty if there are few replicas.
-    visits: Vec<(PartitionId, VisitPurpose)>,
-    visited: usize,
+    polls: Vec<(PartitionId, PollPurpose)>,
+    position: usize,
 }
 
-impl Visits {
-    /// Starts a sequence of visits, in this order.
+impl PollPrefetcher {
+    /// Starts a sequence of polls, in this order.
     #[inline]
     pub(crate) fn begin(
         &mut self,
         partitions: &Partitions,
-        visits: impl Iterator<Item = (PartitionId, VisitPurpose)>,
+        polls: impl Iterator<Item = (PartitionId, PollPurpose)>,
     ) {
-        self.visited = 0;
-        self.visits.clear();
-        if partitions.are_many() {
-            self.visits.extend(visits);
+        self.position = 0;
+        self.polls.clear();
+        if partitions.exceeds_cpu_cache() {
+            self.polls.extend(polls);
         }
     }
 
-    /// Prefetches before the next visit. `wal` is given if the visits also touch the WAL.
+    /// Prefetches before the next poll. `wal` is given if the polls also touch the WAL.
     #[inline]
     pub(crate) fn next(&mut self, partitions: &Partitions, wal: Option<&Wal>) {
-        if self.visited + 1 < self.visits.len() {
-            self.visited += 1;
-            partitions.prefetch_ahead(&self.visits[self.visited..], |visit| visit, wal);
+        if self.position + 1 < self.polls.len() {
+            self.position += 1;
+            partitions.prefetch_ahead(&self.polls[self.position..], |poll| poll, wal);
         }
     }
 }
 
-/// A replica's places in the lists and queues of its shard. The replica holds them, so that they need no lookup.
+/// A replica's membership in the lists and queues of its shard. The replica stores it, so that it needs no lookup.
 #[derive(Debug)]
-pub(super) struct Schedule {
-    /// The time for which the replica is in the [`TickQueue`], at or before its real deadline.
+pub(super) struct ScheduleState {
+    /// The time under which the replica is in the [`TickQueue`], at or before its real deadline.
     tick_at: Monotonic,
-    /// The [`IdleTracker`]'s period of the last visit.
-    used_in: u32,
+    /// The [`IdleTracker`] period in which the replica was last polled.
+    last_used_period: u32,
     /// Whether the replica is in each [`ReplicaList`].
     is_listed: [bool; 2],
 }
 
-impl Schedule {
-    pub(super) const NEW: Schedule = Schedule { tick_at: NEVER, used_in: u32::MAX, is_listed: [false; 2] };
+impl ScheduleState {
+    pub(super) const NEW: ScheduleState =
+        ScheduleState { tick_at: NEVER, last_used_period: u32::MAX, is_listed: [false; 2] };
 }
 
-/// Replicas to be visited, each once, in the order in which they were put in. A shard has one list of each `KIND`.
+/// Replicas to be polled, each once, in insertion order. A shard has one list of each `KIND`.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaList<const KIND: usize>(Vec<PartitionId>);
 
-/// The replicas that the end of the turn visits.
+/// The replicas to poll at the end of the event-loop iteration.
 pub(crate) type TouchedPartitions = ReplicaList<0>;
-/// The leaders whose marks may have to go with the next shard heartbeat.
-pub(crate) type MarkedPartitions = ReplicaList<1>;
+/// The leaders whose watermarks the next shard heartbeat may have to carry.
+pub(crate) type WatermarkSenders = ReplicaList<1>;
 
 impl<const KIND: usize> ReplicaList<KIND> {
     #[inline]
@@ -197,62 +199,58 @@ impl<const KIND: usize> ReplicaList<KIND> {
         replica.schedule.is_listed[KIND]
     }
 
-    /// Visits the replicas that still exist, and empties the list. They were used when they were put in, so only those
-    /// of a long list have left the processor's caches.
+    /// Polls the replicas that still exist, and empties the list. They were in use when they were inserted, so only a
+    /// long list needs prefetching.
     #[inline(always)]
-    pub(crate) fn drain(
-        &mut self,
-        partitions: &mut Partitions,
-        mut visit: impl FnMut(&mut PartitionReplica),
-    ) {
-        let is_long = self.0.len() > MANY;
-        for (at, id) in self.0.iter().enumerate() {
+    pub(crate) fn drain(&mut self, partitions: &mut Partitions, mut poll: impl FnMut(&mut PartitionReplica)) {
+        let is_long = self.0.len() > CACHED_REPLICAS_MAX;
+        for (i, id) in self.0.iter().enumerate() {
             if is_long {
-                partitions.prefetch_ahead(&self.0[at + 1..], |id| (id, VisitPurpose::Other), None);
+                partitions.prefetch_ahead(&self.0[i + 1..], |id| (id, PollPurpose::Other), None);
             }
             if let Some(replica) = partitions.get_mut(*id)
                 && core::mem::take(&mut replica.schedule.is_listed[KIND])
             {
-                visit(replica);
+                poll(replica);
             }
         }
         self.0.clear();
     }
 }
 
-/// Finds replicas that were in use and have become idle, so that they give memory back.
+/// Finds replicas that were in use and have become idle, so that they can release memory.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTracker {
-    /// Replicas that were visited in this period, and in the one before.
+    /// The replicas that were polled in this period, and those polled in the previous one.
     used: Vec<PartitionId>,
-    before: Vec<PartitionId>,
+    previously_used: Vec<PartitionId>,
     period: u32,
-    ends: Monotonic,
+    period_ends_at: Monotonic,
 }
 
 impl IdleTracker {
-    /// A replica is idle when it was not visited for a whole period.
+    /// A replica is idle if it was not polled for an entire period.
     const PERIOD: Duration = Duration::from_secs(1);
-    /// The maximum number of replicas that one turn checks.
-    const LOOKS_MAX: usize = 256;
+    /// The maximum number of replicas that one event-loop iteration checks.
+    const CHECKS_MAX: usize = 256;
 
     #[inline]
-    pub(crate) fn note_visit(&mut self, replica: &mut PartitionReplica) {
-        if replica.schedule.used_in != self.period {
-            replica.schedule.used_in = self.period;
+    pub(crate) fn record_poll(&mut self, replica: &mut PartitionReplica) {
+        if replica.schedule.last_used_period != self.period {
+            replica.schedule.last_used_period = self.period;
             self.used.push(replica.id);
         }
     }
 
-    /// Calls `idle` for some replicas that have become idle. Returns whether a period has ended.
+    /// Calls `on_idle` for some of the replicas that have become idle. Returns whether a period has ended.
     #[inline]
-    pub(crate) fn turn(
+    pub(crate) fn tick(
         &mut self,
         now: Monotonic,
         partitions: &mut Partitions,
-        idle: impl FnMut(&mut PartitionReplica),
+        on_idle: impl FnMut(&mut PartitionReplica),
     ) -> bool {
-        now >= self.ends && self.end_period(now, partitions, idle)
+        now >= self.period_ends_at && self.end_period(now, partitions, on_idle)
     }
 
     #[cold]
@@ -260,19 +258,22 @@ impl IdleTracker {
         &mut self,
         now: Monotonic,
         partitions: &mut Partitions,
-        mut idle: impl FnMut(&mut PartitionReplica),
+        mut on_idle: impl FnMut(&mut PartitionReplica),
     ) -> bool {
-        for id in self.before.drain(self.before.len().saturating_sub(IdleTracker::LOOKS_MAX)..) {
+        for id in
+            self.previously_used.drain(self.previously_used.len().saturating_sub(IdleTracker::CHECKS_MAX)..)
+        {
             partitions
                 .get_mut(id)
                 .into_iter()
-                .filter(|it| it.schedule.used_in != self.period)
-                .for_each(&mut idle);
+                .filter(|it| it.schedule.last_used_period != self.period)
+                .for_each(&mut on_idle);
         }
-        let ended = self.before.is_empty();
+        let ended = self.previously_used.is_empty();
         if ended {
-            core::mem::swap(&mut self.before, &mut self.used);
-            (self.period, self.ends) = (self.period.wrapping_add(1), now.after(IdleTracker::PERIOD));
+            core::mem::swap(&mut self.previously_used, &mut self.used);
+            (self.period, self.period_ends_at) =
+                (self.period.wrapping_add(1), now.after(IdleTracker::PERIOD));
         }
         ended
     }
@@ -282,26 +283,26 @@ impl IdleTracker {
 #[derive(Debug, Default)]
 pub(crate) struct TickQueue {
     queue: BTreeSet<(Monotonic, PartitionId)>,
-    /// The first time in the queue. Every turn asks for it.
+    /// The first time in the queue. It is cached because every event-loop iteration reads it.
     next: Option<Monotonic>,
 }
 
-/// Not queued.
+/// The tick time of a replica that is not queued.
 const NEVER: Monotonic = Monotonic(u64::MAX);
 
 impl TickQueue {
-    /// Schedules a replica's tick for its deadline. A deadline later than the queued one is noticed only when that one
-    /// expires.
+    /// Schedules a replica's tick for its deadline. If the deadline is later than the queued one, this is noticed only
+    /// when the queued one expires.
     #[inline(always)]
-    pub(crate) fn want(&mut self, replica: &mut PartitionReplica) {
+    pub(crate) fn schedule(&mut self, replica: &mut PartitionReplica) {
         let at = replica.deadline_before(replica.schedule.tick_at);
         if at < replica.schedule.tick_at {
             self.move_to(replica, at);
         }
     }
 
-    /// Cancels the tick of a replica that has ended.
-    pub(crate) fn forget(&mut self, replica: &mut PartitionReplica) {
+    /// Cancels the tick of a replica that was closed.
+    pub(crate) fn cancel(&mut self, replica: &mut PartitionReplica) {
         self.move_to(replica, NEVER);
     }
 
@@ -310,7 +311,7 @@ impl TickQueue {
         self.next
     }
 
-    /// Takes a replica whose deadline has come. Those whose deadlines have moved on are queued again.
+    /// Takes a replica whose deadline has passed. Replicas whose deadlines were postponed are queued again.
     #[inline]
     pub(crate) fn pop(&mut self, now: Monotonic, partitions: &mut Partitions) -> Option<PartitionId> {
         while self.next? <= now {
@@ -350,13 +351,15 @@ impl TickQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLOCK, follower, keep};
+    use crate::replica::testing::{CLOCK, follower, retention};
 
     const P: [PartitionId; 3] = [PartitionId(0), PartitionId(1 << 48), PartitionId::CORE];
 
     fn add(partitions: &mut Partitions, id: PartitionId) {
-        partitions
-            .insert(id, PartitionReplica::new(id, follower(|_| {}), None, Arc::default(), keep(0), CLOCK));
+        partitions.insert(
+            id,
+            PartitionReplica::new(id, follower(|_| {}), None, Arc::default(), retention(0), CLOCK),
+        );
     }
 
     fn partitions() -> Partitions {
@@ -365,47 +368,47 @@ mod tests {
         partitions
     }
 
-    /// Inserts `ids` into a list, and returns its visits.
-    fn visits<const KIND: usize>(
+    /// Inserts `ids` into a list, and returns the replicas that draining it polls.
+    fn polled_after_insert<const KIND: usize>(
         list: &mut ReplicaList<KIND>,
         all: &mut Partitions,
         ids: &[PartitionId],
     ) -> Vec<PartitionId> {
         ids.iter().for_each(|id| list.insert(all.get_mut(*id).unwrap()));
-        let mut visited = Vec::new();
-        list.drain(all, |replica| visited.push(replica.id));
-        visited
+        let mut polled = Vec::new();
+        list.drain(all, |replica| polled.push(replica.id));
+        polled
     }
 
     #[test]
-    fn each_is_visited_once_in_the_order_of_the_inputs() {
-        let (all, touched, marked) =
-            (&mut partitions(), &mut TouchedPartitions::default(), &mut MarkedPartitions::default());
-        marked.insert(all.get_mut(P[0]).unwrap());
-        assert_eq!(visits(touched, all, &[P[1], P[0], P[1], P[2], P[0]]), [P[1], P[0], P[2]]);
-        assert_eq!(visits(touched, all, &[P[1]]), [P[1]]);
-        assert_eq!(visits(touched, all, &[]), []);
-        assert_eq!(visits(marked, all, &[]), [P[0]]);
+    fn replicas_are_polled_once_in_insertion_order() {
+        let (all, touched, senders) =
+            (&mut partitions(), &mut TouchedPartitions::default(), &mut WatermarkSenders::default());
+        senders.insert(all.get_mut(P[0]).unwrap());
+        assert_eq!(polled_after_insert(touched, all, &[P[1], P[0], P[1], P[2], P[0]]), [P[1], P[0], P[2]]);
+        assert_eq!(polled_after_insert(touched, all, &[P[1]]), [P[1]]);
+        assert_eq!(polled_after_insert(touched, all, &[]), []);
+        assert_eq!(polled_after_insert(senders, all, &[]), [P[0]]);
     }
 
     #[test]
-    fn a_listed_replica_may_end_or_be_replaced() {
+    fn listed_replica_may_be_removed_or_replaced() {
         let (all, touched) = (&mut partitions(), &mut TouchedPartitions::default());
         for id in [P[0], P[1]] {
             touched.insert(all.get_mut(id).unwrap());
             all.remove(id);
         }
         add(all, P[1]);
-        assert_eq!(visits(touched, all, &[P[1]]), [P[1]]);
+        assert_eq!(polled_after_insert(touched, all, &[P[1]]), [P[1]]);
     }
 
     #[test]
-    fn a_replica_is_idle_once_after_a_whole_period_without_a_visit() {
+    fn replica_is_reported_idle_once_after_unpolled_period() {
         let (all, mut idle, mut found) = (&mut partitions(), IdleTracker::default(), Vec::new());
         for tenth in 0..60 {
-            let visited = if tenth <= 15 { &P[..2] } else { &P[..1] };
-            visited.iter().for_each(|id| idle.note_visit(all.get_mut(*id).unwrap()));
-            idle.turn(Monotonic(0).after(IdleTracker::PERIOD / 10 * tenth), all, |it| {
+            let polled = if tenth <= 15 { &P[..2] } else { &P[..1] };
+            polled.iter().for_each(|id| idle.record_poll(all.get_mut(*id).unwrap()));
+            idle.tick(Monotonic(0).after(IdleTracker::PERIOD / 10 * tenth), all, |it| {
                 found.push((tenth, it.id))
             });
         }
@@ -413,20 +416,20 @@ mod tests {
     }
 
     #[test]
-    fn a_tick_comes_at_the_earliest_time_that_was_wanted() {
+    fn tick_fires_at_earliest_scheduled_deadline() {
         let (all, mut ticks) = (&mut partitions(), TickQueue::default());
         for (id, at) in [(P[1], 50), (P[1], 70), (P[2], 60), (P[2], 40), (P[0], 30)] {
             let replica = all.get_mut(id).unwrap();
-            replica.read_again_at = Some(Monotonic(at));
-            ticks.want(replica);
+            replica.read_retry_at = Some(Monotonic(at));
+            ticks.schedule(replica);
         }
-        ticks.forget(all.get_mut(P[0]).unwrap());
+        ticks.cancel(all.get_mut(P[0]).unwrap());
         let mut pop = |now| (ticks.pop(Monotonic(now), all), ticks.next().map(|at| at.0));
         assert_eq!(pop(39), (None, Some(40)));
         assert_eq!(pop(50), (Some(P[2]), Some(50)));
         assert_eq!(pop(50), (None, Some(70)), "the later deadline is seen now");
         assert_eq!(pop(100), (Some(P[1]), None), "each is queued once");
-        ticks.want(all.get_mut(P[1]).unwrap());
+        ticks.schedule(all.get_mut(P[1]).unwrap());
         assert_eq!(ticks.pop(Monotonic(70), all), Some(P[1]));
     }
 }

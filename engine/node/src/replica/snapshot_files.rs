@@ -1,9 +1,10 @@
-//! The paths of snapshot files, and their reading.
+//! Naming and reading of snapshot files.
 //!
-//! A snapshot is `snap/<partition>/<index>-<generation>.snap`, with the suffix `.tmp` while it is written, or
-//! `.recv.<node>` while it is received from a peer. Only the marked file counts. Opening the WAL deletes the unmarked
-//! ones, and reads the base of the marked one. Its state is read only for a state machine that needs it. A
-//! later snapshot that was being received stays, and its transfer is resumed.
+//! A snapshot is stored as `snap/<partition>/<index>-<generation>.snap`, with the suffix `.tmp` while it is written, or
+//! `.recv.<node>` while it is received from a peer. Only the *marked* file, which the snapshot mark in the WAL names,
+//! is valid. Opening the WAL deletes the unmarked files, and reads the metadata of the marked one. The state in it is
+//! read only for a state machine that needs it. A later snapshot that was being received is kept, so that its transfer
+//! can resume.
 
 use crate::model::snapshot_format::{CHUNK_BYTES, ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
 use crate::model::state_machine::{Applied, MachineError, StateMachine};
@@ -16,16 +17,16 @@ use tidelog_consensus::SnapshotMeta;
 use tidelog_io::{FileId, Foreground, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::{Generation, Index, NodeId, Offset, Position};
 
-/// The maximum accepted size of the protocol's part of a snapshot.
-pub(crate) const BASE_BYTES_MAX: usize = 256 << 20;
-/// The bytes of one read of a state.
+/// The maximum accepted size of a snapshot's metadata, which is the protocol's part of it.
+pub(crate) const META_BYTES_MAX: usize = 256 << 20;
+/// The size of one disk read of a snapshot's state.
 const READ_BYTES: usize = 2 << 20;
-/// The number of tries of a read that the disk fails.
-const TRIES: u32 = 3;
+/// The number of attempts at a disk operation that fails.
+const ATTEMPTS: u32 = 3;
 
-/// The reason why the snapshot that the WAL's mark names cannot be used.
+/// The reason why the snapshot that the WAL's snapshot mark names cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SnapshotFault {
+pub(crate) enum SnapshotFileError {
     #[error("it is missing")]
     Missing,
     #[error("{0}")]
@@ -33,141 +34,146 @@ pub(crate) enum SnapshotFault {
     #[error("{0}")]
     Format(#[from] FormatError),
     #[error("{0}")]
-    Base(#[from] tidelog_consensus::DecodeError),
+    Meta(#[from] tidelog_consensus::DecodeError),
     #[error("it covers {found:?}, the WAL's mark says {marked:?}")]
-    Covered { found: Position, marked: Position },
+    WrongPosition { found: Position, marked: Position },
     #[error("the system answered {0} with something else")]
-    Answer(&'static str),
+    UnexpectedOutput(&'static str),
     #[error("the node is stopping")]
     Stopping,
 }
 
 /// The file name of the snapshot that covers `covered`.
-pub(crate) fn name(covered: Position) -> String {
+pub(crate) fn file_name(covered: Position) -> String {
     format!("{}-{}.snap", covered.index, covered.generation)
 }
 
 /// The file name of a snapshot while it is received from a peer.
-pub(crate) fn received_name(covered: Position, from: NodeId) -> String {
-    format!("{}.recv.{from}", name(covered))
+pub(crate) fn receiving_file_name(covered: Position, from: NodeId) -> String {
+    format!("{}.recv.{from}", file_name(covered))
 }
 
 /// Parses the name of a snapshot that is being received.
-pub(crate) fn received(name: &str) -> Option<(Position, NodeId)> {
+pub(crate) fn parse_receiving_name(name: &str) -> Option<(Position, NodeId)> {
     let (_, from) = name.split_once(".snap.recv.")?;
     Some((position_of(name)?, NodeId(from.parse().ok()?)))
 }
 
 /// Parses the name of a finished or unfinished snapshot. Returns `None` for any other name.
 pub(crate) fn position_of(name: &str) -> Option<Position> {
-    let unfinished = |rest: &str| matches!(rest, "" | ".tmp") || rest.starts_with(".recv");
-    let stem = name.split_once(".snap").filter(|(_, rest)| unfinished(rest))?.0;
+    let is_known_suffix = |rest: &str| matches!(rest, "" | ".tmp") || rest.starts_with(".recv");
+    let stem = name.split_once(".snap").filter(|(_, rest)| is_known_suffix(rest))?.0;
     let (index, generation) = stem.split_once('-')?;
     Some(Position::new(Index(index.parse().ok()?), Generation(generation.parse().ok()?)))
 }
 
-/// Deletes the unmarked snapshots in a partition's directory, and reads the base of the marked one.
-/// Returns that, or `None` if there is no mark.
+/// Deletes the unmarked snapshots in a partition's directory, and reads the metadata of the marked one. Returns `None`
+/// if there is no snapshot mark.
 pub(crate) fn open(
     fg: &mut Foreground<'_>,
     dir: &Path,
     expected: SnapshotHeader,
-) -> Result<Option<SnapshotMeta>, SnapshotFault> {
-    let marked = (expected.covered.index > Index::ZERO).then(|| name(expected.covered));
+) -> Result<Option<SnapshotMeta>, SnapshotFileError> {
+    let marked = (expected.covered.index > Index::ZERO).then(|| file_name(expected.covered));
     let names = match fg.run(Op::List { path: dir.to_owned() }) {
         Ok(Output::Names(names)) => names,
-        Ok(_) => return Err(SnapshotFault::Answer("list")),
+        Ok(_) => return Err(SnapshotFileError::UnexpectedOutput("list")),
         Err(error) if error.kind == IoErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error.into()),
     };
-    let comes = |name: &str| received(name).is_some_and(|(covered, _)| covered > expected.covered);
-    for found in names.iter().filter(|found| Some(*found) != marked.as_ref() && !comes(found)) {
+    let is_resumable =
+        |name: &str| parse_receiving_name(name).is_some_and(|(covered, _)| covered > expected.covered);
+    for found in names.iter().filter(|found| Some(*found) != marked.as_ref() && !is_resumable(found)) {
         if position_of(found).is_none() {
-            tracing::warn!(file = %dir.join(found).display(), "not a snapshot's name: left as it is");
+            tracing::warn!(file = %dir.join(found).display(), "ignoring a file that is not named like a snapshot");
         } else if let Err(error) = fg.run(Op::Remove { path: dir.join(found) }) {
-            tracing::warn!(%error, "a snapshot that does not count could not be removed");
+            tracing::warn!(%error, "cannot remove an obsolete snapshot");
         }
     }
     let Some(marked) = marked else { return Ok(None) };
     if !names.contains(&marked) {
-        return Err(SnapshotFault::Missing);
+        return Err(SnapshotFileError::Missing);
     }
-    read_base(fg, dir, expected).map(Some)
+    read_meta(fg, dir, expected).map(Some)
 }
 
-/// Reads the base of a snapshot, and changes nothing.
-pub(crate) fn read_base(
+/// Reads the metadata of a snapshot, without changing any files.
+pub(crate) fn read_meta(
     fg: &mut Foreground<'_>,
     dir: &Path,
     expected: SnapshotHeader,
-) -> Result<SnapshotMeta, SnapshotFault> {
-    SnapshotReader::open(fg, dir, expected, &AtomicBool::new(false))?.base()
+) -> Result<SnapshotMeta, SnapshotFileError> {
+    SnapshotReader::open(fg, dir, expected, &AtomicBool::new(false))?.read_meta()
 }
 
-/// Reads a whole snapshot as [`install`] does, without a state machine.
+/// Reads and verifies an entire snapshot as [`install`] does, but without a state machine.
 pub(crate) fn verify(
     fg: &mut Foreground<'_>,
     dir: &Path,
     expected: SnapshotHeader,
-) -> Result<(), SnapshotFault> {
-    let ending = AtomicBool::new(false);
-    let mut reader = SnapshotReader::open(fg, dir, expected, &ending)?;
-    reader.base()?;
+) -> Result<(), SnapshotFileError> {
+    let stopping = AtomicBool::new(false);
+    let mut reader = SnapshotReader::open(fg, dir, expected, &stopping)?;
+    reader.read_meta()?;
     reader.verify_rest()
 }
 
-/// The snapshot that a state machine is to install.
+/// The snapshot that a state machine should install.
 pub(super) struct InstallRequest {
     pub(super) dir: PathBuf,
     pub(super) header: SnapshotHeader,
-    /// The offset after the records that a sound state on disk has.
-    pub(super) holds: Option<Offset>,
-    /// Whether the present state could go on from the log. The file is then verified before the state is touched.
-    pub(super) spares_state: bool,
+    /// The offset after the last record of a healthy on-disk state.
+    pub(super) state_end: Option<Offset>,
+    /// Whether to verify the file before the state is touched. It is set if the current state could continue from the
+    /// log instead.
+    pub(super) verify_first: bool,
 }
 
 /// The outcome of an [`InstallRequest`].
 pub(super) enum InstallOutcome {
-    /// The state has all records of the snapshot already.
+    /// The state already has all records of the snapshot.
     Unneeded,
     /// The state was replaced. Its records end at this offset.
     Done(Offset),
     /// The file cannot be used. If the installation `has_begun`, the state may be incomplete.
     Unusable {
-        why: String,
+        reason: String,
         has_begun: bool,
     },
-    Refused(MachineError),
+    Rejected(MachineError),
 }
 
-/// Installs a snapshot in a state machine that needs it. Aborts when `ending` is set.
+/// Installs a snapshot in a state machine that needs it. Aborts when `stopping` is set.
 pub(super) fn install(
     fg: &mut Foreground<'_>,
-    order: &InstallRequest,
+    request: &InstallRequest,
     machine: &mut dyn StateMachine,
-    ending: &AtomicBool,
+    stopping: &AtomicBool,
 ) -> InstallOutcome {
-    let (SnapshotHeader { partition, covered, cluster }, mut has_begun) = (order.header, false);
+    let (SnapshotHeader { partition, covered, cluster }, mut has_begun) = (request.header, false);
     let mut attempt = || {
-        let mut reader = SnapshotReader::open(fg, &order.dir, order.header, ending)?;
-        let end = reader.base()?.end_offset();
-        if order.holds == Some(end) {
+        let mut reader = SnapshotReader::open(fg, &request.dir, request.header, stopping)?;
+        let end = reader.read_meta()?.end_offset();
+        if request.state_end == Some(end) {
             return Ok(InstallOutcome::Unneeded);
-        } else if reader.walk.is_stateless() {
+        } else if reader.verifier.is_stateless() {
             return Err(FormatError::Stateless.into());
-        } else if order.spares_state {
+        } else if request.verify_first {
             reader.verify_rest()?;
         }
         has_begun = true;
         let installed = machine.install(Applied { cluster, partition, position: covered, end }, &mut reader);
         reader
-            .failed
+            .error
             .take()
-            .map_or(Ok(installed.map_or_else(InstallOutcome::Refused, |()| InstallOutcome::Done(end))), Err)
+            .map_or(Ok(installed.map_or_else(InstallOutcome::Rejected, |()| InstallOutcome::Done(end))), Err)
     };
-    attempt().unwrap_or_else(|fault: SnapshotFault| {
-        let why = format!("the snapshot {} cannot be used: {fault}", order.dir.join(name(covered)).display());
-        InstallOutcome::Unusable { why, has_begun }
+    attempt().unwrap_or_else(|error: SnapshotFileError| {
+        let reason = format!(
+            "the snapshot {} cannot be used: {error}",
+            request.dir.join(file_name(covered)).display()
+        );
+        InstallOutcome::Unusable { reason, has_begun }
     })
 }
 
@@ -175,15 +181,15 @@ pub(super) fn install(
 struct SnapshotReader<'f, 'io> {
     fg: &'f mut Foreground<'io>,
     file: FileId,
-    bytes: u64,
+    file_bytes: u64,
     expected: SnapshotHeader,
-    walk: SnapshotVerifier,
-    base: Vec<u8>,
-    /// The verified payloads of the state that were not taken yet.
+    verifier: SnapshotVerifier,
+    meta_bytes: Vec<u8>,
+    /// The verified payloads of the state that have not been consumed yet.
     state: VecDeque<Bytes>,
-    ended: bool,
-    failed: Option<SnapshotFault>,
-    ending: &'f AtomicBool,
+    is_at_end: bool,
+    error: Option<SnapshotFileError>,
+    stopping: &'f AtomicBool,
 }
 
 impl<'f, 'io> SnapshotReader<'f, 'io> {
@@ -191,98 +197,107 @@ impl<'f, 'io> SnapshotReader<'f, 'io> {
         fg: &'f mut Foreground<'io>,
         dir: &Path,
         expected: SnapshotHeader,
-        ending: &'f AtomicBool,
-    ) -> Result<Self, SnapshotFault> {
-        let path = dir.join(name(expected.covered));
+        stopping: &'f AtomicBool,
+    ) -> Result<Self, SnapshotFileError> {
+        let path = dir.join(file_name(expected.covered));
         let Output::Opened { file, bytes } =
             with_retries(fg, |_| Op::Open { path: path.clone(), mode: OpenMode::Read })?
         else {
-            return Err(SnapshotFault::Answer("open"));
+            return Err(SnapshotFileError::UnexpectedOutput("open"));
         };
-        let (walk, base, state) = Default::default();
+        let (verifier, meta_bytes, state) = Default::default();
         Ok(SnapshotReader {
             fg,
             file,
-            bytes,
+            file_bytes: bytes,
             expected,
-            walk,
-            base,
+            verifier,
+            meta_bytes,
             state,
-            ended: false,
-            failed: None,
-            ending,
+            is_at_end: false,
+            error: None,
+            stopping,
         })
     }
 
     /// Reads and verifies up to `bytes_max` further bytes.
-    fn read_on(&mut self, bytes_max: usize) -> Result<(), SnapshotFault> {
-        let (file, offset) = (self.file, self.walk.at());
-        if self.ending.load(Ordering::Acquire) {
-            return Err(SnapshotFault::Stopping);
-        } else if offset >= self.bytes {
-            return Err(FormatError::Short { at: offset }.into());
+    fn read_more(&mut self, bytes_max: usize) -> Result<(), SnapshotFileError> {
+        let (file, offset) = (self.file, self.verifier.offset());
+        if self.stopping.load(Ordering::Acquire) {
+            return Err(SnapshotFileError::Stopping);
+        } else if offset >= self.file_bytes {
+            return Err(FormatError::Truncated { offset }.into());
         }
-        let left = usize::try_from(self.bytes - offset).unwrap_or(usize::MAX);
-        let length = left.min(bytes_max).next_multiple_of(CHUNK_BYTES);
+        let remaining = usize::try_from(self.file_bytes - offset).unwrap_or(usize::MAX);
+        let length = remaining.min(bytes_max).next_multiple_of(CHUNK_BYTES);
         let read =
             with_retries(self.fg, |fg| Op::Read { file, offset, buffer: fg.io().buffers().take(length) })?;
-        let Output::Read { mut buffer, bytes } = read else { return Err(SnapshotFault::Answer("read")) };
+        let Output::Read { mut buffer, bytes } = read else {
+            return Err(SnapshotFileError::UnexpectedOutput("read"));
+        };
         buffer.truncate(bytes);
         let read = buffer.freeze();
-        self.ended = self.walk.take_all(&read, self.expected, |part, payload| match part {
-            ChunkKind::Base => self.base.extend_from_slice(payload),
+        self.is_at_end = self.verifier.verify_all(&read, self.expected, |kind, payload| match kind {
+            ChunkKind::Meta => self.meta_bytes.extend_from_slice(payload),
             ChunkKind::State => self.state.push_back(read.slice_ref(payload)),
         })?;
-        if self.base.len() > BASE_BYTES_MAX {
-            return Err(FormatError::Contradiction { at: offset, what: "base" }.into());
-        } else if self.ended && self.walk.at() != self.bytes {
-            return Err(FormatError::Length { bytes: self.bytes, said: self.walk.at() }.into());
+        if self.meta_bytes.len() > META_BYTES_MAX {
+            return Err(FormatError::Inconsistent { offset, part: "base" }.into());
+        } else if self.is_at_end && self.verifier.offset() != self.file_bytes {
+            return Err(FormatError::Length {
+                bytes: self.file_bytes,
+                expected_bytes: self.verifier.offset(),
+            }
+            .into());
         }
         Ok(())
     }
 
-    /// Reads the base, which comes first. Damage behind it does not matter.
-    fn base(&mut self) -> Result<SnapshotMeta, SnapshotFault> {
+    /// Reads the metadata, which comes first in the file. Corruption after it does not matter.
+    fn read_meta(&mut self) -> Result<SnapshotMeta, SnapshotFileError> {
         let mut read = Ok(());
-        while read.is_ok() && self.state.is_empty() && !self.ended {
-            read = self.read_on(2 * CHUNK_BYTES);
+        while read.is_ok() && self.state.is_empty() && !self.is_at_end {
+            read = self.read_more(2 * CHUNK_BYTES);
         }
-        let base = SnapshotMeta::decode(&std::mem::take(&mut self.base));
-        let base = base.map_err(|error| read.err().unwrap_or(error.into()))?;
-        if base.position() != self.expected.covered {
-            return Err(SnapshotFault::Covered { found: base.position(), marked: self.expected.covered });
+        let meta = SnapshotMeta::decode(&std::mem::take(&mut self.meta_bytes));
+        let meta = meta.map_err(|error| read.err().unwrap_or(error.into()))?;
+        if meta.position() != self.expected.covered {
+            return Err(SnapshotFileError::WrongPosition {
+                found: meta.position(),
+                marked: self.expected.covered,
+            });
         }
-        Ok(base)
+        Ok(meta)
     }
 
-    /// Verifies the file to its end, and returns to the present place.
-    fn verify_rest(&mut self) -> Result<(), SnapshotFault> {
-        let before = (self.walk.clone(), std::mem::take(&mut self.state), self.ended);
-        while !self.ended {
-            self.read_on(READ_BYTES)?;
+    /// Verifies the file to its end, and then returns to the current position.
+    fn verify_rest(&mut self) -> Result<(), SnapshotFileError> {
+        let saved = (self.verifier.clone(), std::mem::take(&mut self.state), self.is_at_end);
+        while !self.is_at_end {
+            self.read_more(READ_BYTES)?;
             self.state.clear();
         }
-        (self.walk, self.state, self.ended) = before;
+        (self.verifier, self.state, self.is_at_end) = saved;
         Ok(())
     }
 }
 
-/// Runs an operation, and repeats it if the disk fails. A passing fault must not cost a snapshot.
+/// Runs an operation, and retries it if the disk fails, so that a transient fault does not make a snapshot unusable.
 fn with_retries(fg: &mut Foreground<'_>, op: impl Fn(&mut Foreground<'_>) -> Op) -> Result<Output, IoError> {
     let mut run = || {
         let op = op(fg);
         fg.run(op)
     };
-    (1..TRIES).fold(run(), |outcome, _| outcome.or_else(|_| run()))
+    (1..ATTEMPTS).fold(run(), |outcome, _| outcome.or_else(|_| run()))
 }
 
 impl Read for SnapshotReader<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
-        while self.failed.is_none() && self.state.is_empty() && !self.ended {
-            self.failed = self.read_on(READ_BYTES).err();
+        while self.error.is_none() && self.state.is_empty() && !self.is_at_end {
+            self.error = self.read_more(READ_BYTES).err();
         }
-        if let Some(fault) = &self.failed {
-            return Err(std::io::Error::other(fault.to_string()));
+        if let Some(error) = &self.error {
+            return Err(std::io::Error::other(error.to_string()));
         }
         let Some(payload) = self.state.front_mut() else { return Ok(0) };
         let bytes = payload.len().min(out.len());
@@ -297,7 +312,7 @@ impl Read for SnapshotReader<'_, '_> {
 impl Drop for SnapshotReader<'_, '_> {
     fn drop(&mut self) {
         if let Err(error) = self.fg.run(Op::CloseFile { file: self.file }) {
-            tracing::warn!(%error, "a snapshot could not be closed");
+            tracing::warn!(%error, "cannot close a snapshot file");
         }
     }
 }
@@ -307,11 +322,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_say_what_they_cover() {
+    fn file_names_round_trip_the_covered_position() {
         let at = Position::new(Index(17), Generation(3));
-        assert_eq!(name(at), "17-3.snap");
-        assert_eq!(received(&received_name(at, NodeId(5))), Some((at, NodeId(5))));
-        assert_eq!((received("17-3.snap"), received("17-3.snap.recv.x")), (None, None));
+        assert_eq!(file_name(at), "17-3.snap");
+        assert_eq!(parse_receiving_name(&receiving_file_name(at, NodeId(5))), Some((at, NodeId(5))));
+        assert_eq!(
+            (parse_receiving_name("17-3.snap"), parse_receiving_name("17-3.snap.recv.x")),
+            (None, None)
+        );
         for unfinished in ["", ".tmp", ".recv", ".recv.5"] {
             assert_eq!(position_of(&format!("17-3.snap{unfinished}")), Some(at));
         }

@@ -1,13 +1,17 @@
-//! A replica's decisions about snapshots: whether one can begin, which one a peer gets, and whether a peer's is of use.
+//! A replica's decisions about snapshots: whether a snapshot can begin, which snapshot a peer is offered, and whether a
+//! snapshot fetched from a peer can be installed.
 //!
-//! - **Promises.** A snapshot covers only entries that are committed and durable here. Its mark never goes back.
-//! - **Not known here.** Files and transfers, which the shard's snapshots (`crate::snapshot`) have.
+//! A snapshot file only takes effect once its *snapshot mark*, a WAL record that names the last covered entry, is
+//! durable. A snapshot covers only entries that are committed and durable on this node, and the snapshot mark never
+//! moves back.
+//!
+//! Snapshot files and their transfer between nodes are handled by the shard (`crate::snapshot`).
 
 use super::applier::Applier;
-use super::copies::StateCopies;
 use super::machine::{CapturedState, Machine, SnapshotPurpose};
 use super::repairer::Repairer;
 use super::retainer::{Retainer, RetentionView};
+use super::state_copies::StateCopies;
 use crate::model::transport::SnapshotMessage;
 use crate::services::{CallHandle, Lane};
 use bytes::Bytes;
@@ -15,8 +19,8 @@ use tidelog_consensus::{Effects, Input, Member, Replica, SnapshotMeta};
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Position};
 
-/// The parts of a replica that a snapshot concerns. The log has its mark, the state machine its content, and the retainer
-/// the peers that fetch it, so nothing else is stored.
+/// Borrows the parts of a replica that are involved in snapshots. It has no state of its own, because the log stores
+/// the snapshot mark, the state machine provides the content, and the retainer tracks the peers that fetch a snapshot.
 pub(crate) struct Snapshotter<'a> {
     pub(super) replica: &'a mut Replica,
     pub(super) applier: &'a mut Applier,
@@ -26,66 +30,80 @@ pub(crate) struct Snapshotter<'a> {
 }
 
 impl Snapshotter<'_> {
-    /// Begins a snapshot for this node's disk, of what is applied now. A state on disk is only flushed.
+    /// Begins a local snapshot of the state applied so far. A state machine that stores its state on disk is only
+    /// flushed.
     pub(crate) fn begin(&mut self, now: Monotonic) -> SnapshotStart {
-        let Some(machine) = self.applier.machine() else { return SnapshotStart::Never };
-        let (is_on_disk, last) = (machine.is_on_disk(), self.replica.log().snapshot());
-        let covered = machine.covers(SnapshotPurpose::Restart);
-        if let Some(why) = self.applier.trouble(self.replica) {
-            return SnapshotStart::Failed(format!("the state machine {why}"));
-        } else if covered <= last.index && !self.applier.is_unavailable() {
-            return SnapshotStart::Same(last);
+        let Some(machine) = self.applier.machine() else { return SnapshotStart::NoStateMachine };
+        let (is_on_disk, last_snapshot) = (machine.is_on_disk(), self.replica.log().snapshot());
+        let covered = machine.next_snapshot_index(SnapshotPurpose::Restart);
+        if let Some(reason) = self.applier.blocked_reason(self.replica) {
+            return SnapshotStart::Failed(format!("the state machine {reason}"));
+        } else if covered <= last_snapshot.index && !self.applier.is_unavailable() {
+            return SnapshotStart::Unchanged(last_snapshot);
         }
-        // The current snapshot stays while a peer fetches it.
-        let is_fetched = !is_on_disk && self.retainer.is_fetched(self.view(), now);
-        if is_fetched || self.view().lacks_snapshot().is_some() || self.replica.status().marking {
-            return SnapshotStart::Later;
+        // The current snapshot must not be replaced while a peer is fetching it.
+        let is_being_fetched = !is_on_disk && self.retainer.is_being_fetched(self.view(), now);
+        if is_being_fetched
+            || self.view().required_snapshot_index().is_some()
+            || self.replica.status().snapshot_mark_pending
+        {
+            return SnapshotStart::RetryLater;
         }
-        let Some(begun) = self.capture(SnapshotPurpose::Restart) else { return SnapshotStart::Later };
-        self.retainer.snapshot_begun(now);
-        SnapshotStart::From(begun)
+        let Some(input) = self.capture(SnapshotPurpose::Restart) else { return SnapshotStart::RetryLater };
+        self.retainer.on_snapshot_started(now);
+        SnapshotStart::Started(input)
     }
 
-    /// Begins a snapshot for a peer that needs the entry `above` covered.
-    pub(crate) fn begin_stream(&mut self, above: Index) -> Option<SnapshotInput> {
-        self.applier.machine().filter(|machine| machine.covers(SnapshotPurpose::Peer) >= above)?;
+    /// Begins a snapshot that is streamed to a peer. The snapshot must cover at least the entry `min_index`.
+    pub(crate) fn begin_stream(&mut self, min_index: Index) -> Option<SnapshotInput> {
+        self.applier
+            .machine()
+            .filter(|machine| machine.next_snapshot_index(SnapshotPurpose::Peer) >= min_index)?;
         self.capture(SnapshotPurpose::Peer)
     }
 
-    /// Returns the input of a snapshot, or `None` if there can be none now.
+    /// Captures the input of a snapshot, or returns `None` if no snapshot can be taken right now.
     fn capture(&mut self, purpose: SnapshotPurpose) -> Option<SnapshotInput> {
-        // A mark would release entries whose effect the state machine does not have yet.
-        self.applier.machine().filter(|machine| machine.awaited(self.replica).is_none())?;
-        let covered = self.applier.machine()?.covers(purpose);
+        // While a restored state is still being imported, a snapshot mark would release entries whose effect the state
+        // machine does not have yet.
+        self.applier.machine().filter(|machine| machine.pending_import(self.replica).is_none())?;
+        let covered = self.applier.machine()?.next_snapshot_index(purpose);
         let applicable = self.replica.applicable_after(covered);
-        // A state on disk, or one from before the WAL was reopened, may be ahead of the mark.
+        // An on-disk state, or a state from before the WAL was reopened, may be ahead of the entries that can be
+        // applied.
         if self.applier.is_unavailable() || covered > applicable {
             return None;
         }
-        // The sessions of an entry far behind are no longer known. The snapshot then waits for a later entry.
-        let base = [covered, applicable].into_iter().find_map(|at| self.replica.snapshot_meta_at(at))?;
-        let (covered, machine) = (base.position(), self.applier.machine_mut()?);
-        let (state, lane) = (machine.order(covered.index, purpose)?, machine.slot().lane().for_snapshots());
-        Some(SnapshotInput { covered, base: base.encode(), state, lane })
+        // The session state at a much older entry is no longer known. In that case the snapshot waits for a later
+        // entry.
+        let meta =
+            [covered, applicable].into_iter().find_map(|index| self.replica.snapshot_meta_at(index))?;
+        let (covered, machine) = (meta.position(), self.applier.machine_mut()?);
+        let (state, lane) =
+            (machine.request_snapshot(covered.index, purpose)?, machine.slot().lane().for_snapshots());
+        Some(SnapshotInput { covered, snapshot_meta: meta.encode(), state, lane })
     }
 
-    /// Returns the snapshot for a peer that needs the entry `above` covered.
-    pub(crate) fn offer(&mut self, now: Monotonic, to: NodeId, above: Index) -> SnapshotOffer {
+    /// Chooses the snapshot to offer to a peer that needs at least the entry `min_index` covered.
+    pub(crate) fn offer(&mut self, now: Monotonic, peer: NodeId, min_index: Index) -> SnapshotOffer {
         if self.applier.machine().is_some_and(Machine::is_on_disk) {
             return SnapshotOffer::Stream;
         }
         let Snapshotter { replica, applier, repairer, copies, retainer } = self;
         let view = RetentionView { replica, applier, repairer, copies };
-        retainer.snapshot_for(view, now, to, above).map_or(SnapshotOffer::Nothing, SnapshotOffer::File)
+        retainer
+            .snapshot_for(view, now, peer, min_index)
+            .map_or(SnapshotOffer::Unavailable, SnapshotOffer::File)
     }
 
-    /// See [`Retainer::note_fetcher`].
-    pub(crate) fn note_fetcher(&mut self, now: Monotonic, to: NodeId, covered: Index) {
-        self.retainer.note_fetcher(now, to, covered);
+    /// See [`Retainer::record_fetcher`].
+    pub(crate) fn record_fetcher(&mut self, now: Monotonic, peer: NodeId, covered: Index) {
+        self.retainer.record_fetcher(now, peer, covered);
     }
 
-    /// Installs a snapshot from `from` that is complete on the disk. The log then begins after it, unless it has
-    /// restarted after a base. The state machine is restored when that is durable.
+    /// Installs a snapshot that was fetched from the peer `from` and is complete on disk. The log then begins after the
+    /// snapshot, unless it was already reset to a snapshot point. The state machine is restored once this change is
+    /// durable.
     pub(super) fn install(
         &mut self,
         clock: Clock,
@@ -94,28 +112,33 @@ impl Snapshotter<'_> {
         effects: &mut Effects,
     ) -> Installation {
         let view = self.view();
-        let (covered, mark) = (meta.position(), self.replica.log().snapshot());
-        if view.lacks_snapshot().is_none() || view.awaits_entries(covered.index) {
+        let (covered, snapshot_mark) = (meta.position(), self.replica.log().snapshot());
+        if view.required_snapshot_index().is_none() || view.awaits_entries(covered.index) {
             return Installation::Obsolete;
         }
-        if view.lacks_state() && !self.replica.status().needs_snapshot {
-            if view.lacks_snapshot().is_some_and(|above| covered.index < above)
-                || !self.replica.takes_snapshot(covered)
+        if view.is_missing_state() && !self.replica.status().needs_snapshot {
+            if view.required_snapshot_index().is_some_and(|min_index| covered.index < min_index)
+                || !self.replica.accepts_snapshot(covered)
             {
                 return Installation::Obsolete;
-            } else if covered <= mark {
-                self.applier.machine_mut().into_iter().for_each(|machine| machine.fetched(covered, mark));
+            } else if covered <= snapshot_mark {
+                self.applier
+                    .machine_mut()
+                    .into_iter()
+                    .for_each(|machine| machine.on_snapshot_fetched(covered, snapshot_mark));
                 return Installation::StateOnly;
             }
             self.replica.handle(clock, Input::SnapshotTaken(covered), effects);
-        } else if view.awaits_base(meta) || !self.replica.handle(clock, Input::Snapshot(from, meta), effects)
+        } else if view.awaits_snapshot_point(meta)
+            || !self.replica.handle(clock, Input::Snapshot(from, meta), effects)
         {
             return Installation::Obsolete;
         }
-        // Later entries follow the mark into the WAL, so none is confirmed before the mark is durable.
-        self.replica.environment_mut().lacks_state = false;
+        // Later entries are written to the WAL after the snapshot mark, so none of them is acknowledged before the mark
+        // is durable.
+        self.replica.environment_mut().missing_state = false;
         self.applier.skip_to(covered.index);
-        Installation::Marked
+        Installation::MarkPending
     }
 
     fn view(&self) -> RetentionView<'_> {
@@ -129,61 +152,67 @@ impl Snapshotter<'_> {
 }
 
 impl RetentionView<'_> {
-    /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
+    /// If this replica needs a peer's snapshot to catch up, returns the lowest index that the snapshot must cover.
     #[inline]
-    pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
-        let may_lack =
-            self.applier.machine().is_some() || self.lacks_state() || self.replica.status().needs_snapshot;
-        if may_lack { self.entry_to_cover() } else { None }
+    pub(crate) fn required_snapshot_index(&self) -> Option<Index> {
+        let may_need_snapshot = self.applier.machine().is_some()
+            || self.is_missing_state()
+            || self.replica.status().needs_snapshot;
+        if may_need_snapshot { self.compute_required_snapshot_index() } else { None }
     }
 
     #[inline(never)]
-    fn entry_to_cover(self) -> Option<Index> {
-        if self.replica.is_alone()
+    fn compute_required_snapshot_index(self) -> Option<Index> {
+        if self.replica.is_sole_member()
             || self.replica.is_leader()
-            || self.applier.is_restoring() && !self.lacks_state()
+            || self.applier.is_restoring() && !self.is_missing_state()
         {
             return None;
         }
-        if self.applier.machine().is_some_and(|machine| machine.is_opening() || machine.has_unmarked()) {
+        if self
+            .applier
+            .machine()
+            .is_some_and(|machine| machine.is_opening() || machine.has_unmarked_snapshot())
+        {
             return None;
         }
         if self.replica.status().needs_snapshot {
-            return Some(self.replica.marks().high_water.next());
+            return Some(self.replica.watermarks().high_water.next());
         }
-        if self.lacks_state() {
-            // A state in memory outlasts a restart only by a marked snapshot, and the mark never goes back.
+        if self.is_missing_state() {
+            // An in-memory state survives a restart only through a snapshot with a snapshot mark, and that mark never
+            // moves back.
             let is_on_disk = self.applier.machine().is_some_and(Machine::is_on_disk);
-            let mark = if is_on_disk { Index::ZERO } else { self.replica.log().snapshot().index };
-            return Some(self.applier.reached().max(mark).max(Index(1)));
+            let snapshot_mark = if is_on_disk { Index::ZERO } else { self.replica.log().snapshot().index };
+            return Some(self.applier.applied_or_floor().max(snapshot_mark).max(Index(1)));
         }
         if let Some(stall) = self.applier.stall() {
             return Some(stall.index());
         }
-        // No replica has the entries that the state machine needs next.
-        let machine = self.applier.machine().filter(|_| self.is_damaged())?;
+        // The entries that the state machine needs next are corrupt, and no replica can supply them.
+        let machine = self.applier.machine().filter(|_| self.is_corrupt())?;
         self.unrepairable().filter(|lost| machine.applied() < lost.last).map(|lost| lost.last)
     }
 
-    /// Whether a fetched snapshot must wait until the log has its entries, which are under way.
+    /// Whether a fetched snapshot must wait because the entries that it covers are still being replicated to this log.
     pub(crate) fn awaits_entries(&self, covered: Index) -> bool {
-        let marks = self.replica.marks();
-        self.lacks_state()
+        let watermarks = self.replica.watermarks();
+        self.is_missing_state()
             && !self.replica.status().needs_snapshot
-            && covered > marks.high_water.min(marks.durable)
+            && covered > watermarks.high_water.min(watermarks.durable)
     }
 
-    /// Whether a base will drop the damaged entries, or a leader may still truncate them. Installing the snapshot would
-    /// also drop records that the log keeps.
-    fn awaits_base(&self, meta: &SnapshotMeta) -> bool {
+    /// Whether a snapshot point will drop the corrupt entries anyway, or a leader may still truncate them. The snapshot
+    /// is then not installed, because that would also drop records that the log must retain.
+    fn awaits_snapshot_point(&self, meta: &SnapshotMeta) -> bool {
         let lost = self.unrepairable().filter(|_| !self.replica.status().needs_snapshot);
-        let Some(lost) = lost.filter(|_| meta.state().keeps_entries()) else { return false };
-        let is_committed =
-            lost.first <= self.replica.marks().high_water || self.replica.takes_snapshot(meta.position());
+        let Some(lost) = lost.filter(|_| meta.state().retains_entries()) else { return false };
+        let is_committed = lost.first <= self.replica.watermarks().high_water
+            || self.replica.accepts_snapshot(meta.position());
         !is_committed || lost.last < self.replica.status().log_start.max(meta.log_start())
     }
 
-    /// Returns the replicas to ask for a snapshot, the leader first.
+    /// Returns the replicas from which to request a snapshot, with the leader first.
     pub(crate) fn snapshot_sources(&self) -> Vec<Member> {
         let mut sources = self.replica.repair_sources();
         let leader = self.replica.leader();
@@ -191,64 +220,66 @@ impl RetentionView<'_> {
         sources
     }
 
-    /// Whether a snapshot of this node, whose file is durable and verified, may get its mark. Otherwise it is obsolete.
-    pub(crate) fn may_mark(&self, covered: Position) -> bool {
-        let is_overtaken = covered <= self.replica.log().snapshot() || self.replica.status().marking;
-        !is_overtaken && self.replica.takes_snapshot(covered)
+    /// Whether the snapshot mark may be written for a local snapshot whose file is durable and verified. If not, the
+    /// snapshot is obsolete.
+    pub(crate) fn may_write_snapshot_mark(&self, covered: Position) -> bool {
+        let is_superseded =
+            covered <= self.replica.log().snapshot() || self.replica.status().snapshot_mark_pending;
+        !is_superseded && self.replica.accepts_snapshot(covered)
     }
 
-    fn lacks_state(&self) -> bool {
-        self.replica.status().environment.lacks_state
+    fn is_missing_state(&self) -> bool {
+        self.replica.status().environment.missing_state
     }
 }
 
-/// The use that a replica makes of a peer's snapshot.
+/// The result of installing a peer's snapshot.
 #[derive(PartialEq, Debug)]
 pub(super) enum Installation {
     Obsolete,
-    /// The log's mark stays. The state machine can take the snapshot at once.
+    /// The snapshot mark is unchanged, so the state machine can load the snapshot immediately.
     StateOnly,
-    /// The effects have the step that marks the snapshot.
-    Marked,
+    /// The effects contain the log step that writes the snapshot mark.
+    MarkPending,
 }
 
-/// A partition's answer to a request to begin a snapshot.
+/// A partition's response to a request to begin a snapshot.
 pub(crate) enum SnapshotStart {
-    /// The snapshot has begun, from this input.
-    From(SnapshotInput),
+    /// The snapshot has begun with this input.
+    Started(SnapshotInput),
     /// Nothing was applied since the snapshot that covers this position.
-    Same(Position),
+    Unchanged(Position),
     /// The snapshot cannot begin right now.
-    Later,
+    RetryLater,
     /// The partition has no state machine.
-    Never,
-    /// The state machine applies nothing, for this reason.
+    NoStateMachine,
+    /// The state machine has stopped applying entries, for this reason.
     Failed(String),
 }
 
-/// The input of a snapshot.
+/// Everything that is needed to write a snapshot.
 pub(crate) struct SnapshotInput {
-    /// The last entry covered.
+    /// The last entry that the snapshot covers.
     pub(crate) covered: Position,
-    /// The protocol's state of the log up to `covered`.
-    pub(crate) base: Vec<u8>,
-    /// The state machine's part.
+    /// The encoded `SnapshotMeta`: the consensus state of the log up to `covered`.
+    pub(crate) snapshot_meta: Vec<u8>,
+    /// The state machine's captured state.
     pub(crate) state: CallHandle<CapturedState>,
-    /// The lane in which that part may be read.
+    /// The lane (queue of calls on the apply threads) in which the captured state may be read.
     pub(crate) lane: Lane,
 }
 
-/// A partition's answer to a peer that asks for a snapshot.
+/// A partition's response to a peer that requests a snapshot.
 pub(crate) enum SnapshotOffer {
-    /// The node's file that covers this position.
+    /// The local snapshot file that covers this position.
     File(Position),
-    /// A snapshot that the state machine makes for this peer.
+    /// A snapshot that the state machine generates and streams for this peer.
     Stream,
-    /// Nothing, until the node has taken a new snapshot.
-    Nothing,
+    /// No snapshot is available until this node has taken a new one.
+    Unavailable,
 }
 
-/// A peer's message about a snapshot, for the shard.
+/// A snapshot message from a peer, which the replica passes on to its shard.
 #[derive(Debug)]
 pub(crate) struct ReceivedSnapshotMessage {
     pub(crate) partition: PartitionId,
@@ -260,41 +291,42 @@ pub(crate) struct ReceivedSnapshotMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLOCK, follower, header, keep};
+    use crate::replica::testing::{CLOCK, follower, header, retention};
 
-    /// Installs a snapshot up to `covered` at a follower of 12 entries whose mark is at 11. Returns the number of log steps too.
-    fn install(lacks_state: bool, covered: u64) -> (Installation, usize) {
-        let committed_to = |last, log: &mut tidelog_consensus::RestoredState| {
+    /// Installs a snapshot up to `covered` on a follower that has 12 entries and its snapshot mark at 11. Also returns
+    /// the number of log steps that this emits.
+    fn install(is_missing_state: bool, covered: u64) -> (Installation, usize) {
+        let commit_up_to = |last, log: &mut tidelog_consensus::RestoredState| {
             (11..=last).for_each(|index| log.entry(&header(index).meta()));
             log.high_water(Index(last));
         };
-        let peer = follower(|log| committed_to(covered, log));
+        let peer = follower(|log| commit_up_to(covered, log));
         let (meta, mut effects) = (peer.snapshot_meta_at(Index(covered)).unwrap(), Effects::default());
-        let mut snapshots = Snapshotter {
+        let mut snapshotter = Snapshotter {
             replica: &mut follower(|log| {
-                committed_to(12, log);
+                commit_up_to(12, log);
                 log.snapshot_mark(header(11).position());
             }),
             applier: &mut Applier::new(None, Index::ZERO),
-            retainer: &mut Retainer::new(keep(0), CLOCK.now),
+            retainer: &mut Retainer::new(retention(0), CLOCK.now),
             repairer: &Repairer::default(),
             copies: &LazyBox::NONE,
         };
-        snapshots.replica.environment_mut().lacks_state = lacks_state;
-        let installation = snapshots.install(CLOCK, &meta, NodeId(2), &mut effects);
+        snapshotter.replica.environment_mut().missing_state = is_missing_state;
+        let installation = snapshotter.install(CLOCK, &meta, NodeId(2), &mut effects);
         assert_eq!(
-            snapshots.view().may_mark(header(12).position()),
+            snapshotter.view().may_write_snapshot_mark(header(12).position()),
             effects.is_empty(),
-            "one mark at a time"
+            "only one snapshot mark may be pending"
         );
-        (installation, effects.append.len())
+        (installation, effects.log_ops.len())
     }
 
     #[test]
-    fn a_lost_state_takes_a_snapshot_between_its_mark_and_the_end_of_its_log() {
-        use Installation::{Marked, Obsolete, StateOnly};
+    fn missing_state_accepts_snapshot_between_mark_and_log_end() {
+        use Installation::{MarkPending, Obsolete, StateOnly};
         let installed = [10, 11, 12, 13].map(|covered| install(true, covered));
-        assert_eq!(installed, [(Obsolete, 0), (StateOnly, 0), (Marked, 1), (Obsolete, 0)]);
+        assert_eq!(installed, [(Obsolete, 0), (StateOnly, 0), (MarkPending, 1), (Obsolete, 0)]);
         assert_eq!(install(false, 12), (Obsolete, 0));
     }
 }

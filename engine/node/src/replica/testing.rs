@@ -1,13 +1,13 @@
-//! Logs, records and services for the unit tests of a replica's parts.
+//! Fixtures for the unit tests of a replica's components: logs, records and shard services.
 
 use super::Context;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
-use crate::model::keep::RetentionOptions;
-use crate::model::openings::PeerOpenings;
+use crate::model::retention::RetentionOptions;
 use crate::model::transport::{ClientRef, PeerMessage, PeerShard, ShardHeartbeat, Transport, TransportEvent};
+use crate::model::wal_epochs::PeerEpochs;
 use crate::request::Response;
 use crate::services::{BatchDelay, Liveness, ReadScheduler};
 use std::net::SocketAddr;
@@ -18,10 +18,10 @@ use tidelog_types::{
     Address, Clock, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId,
     Position, RecordHeader, RecordKind, ShardId, WallMs,
 };
-use tidelog_wal::{LostEntries, Options, RecordRun, Replay, Wal};
+use tidelog_wal::{LostEntries, Options, RecordRange, Replay, Wal};
 
 pub(super) const ID: PartitionId = PartitionId(0);
-pub(super) const CLIENT: Origin = Origin::Client(ClientRef { connection: 1, request: 1 });
+pub(super) const CLIENT: ReplyTo = ReplyTo::Client(ClientRef { connection: 1, request: 1 });
 pub(super) const CLOCK: Clock = Clock { now: Monotonic(100_000_000_000), wall: WallMs(0) };
 
 /// The header of an entry of generation 1 with one empty record.
@@ -35,31 +35,31 @@ pub(super) fn header(index: u64) -> RecordHeader {
     }
 }
 
-/// The entries `first ..= last`.
-pub(super) fn run(first: u64, last: u64) -> RecordRun {
+/// Returns the encoded entries `first ..= last`.
+pub(super) fn entry_range(first: u64, last: u64) -> RecordRange {
     let encode = |header: RecordHeader| {
         let mut record = vec![0; header.record_bytes()];
         header.encode(&mut record);
         record
     };
     let records: Vec<u8> = (first..=last).map(header).flat_map(encode).collect();
-    RecordRun {
+    RecordRange {
         first: Index(first),
         last: Index(last),
         prev_generation: header(first).prev_generation,
         bytes: records.len(),
-        pieces: [records.into()].into(),
+        buffers: [records.into()].into(),
         read_bytes: 0,
     }
 }
 
-/// Node 1 of three voters, with ten committed entries. `more` adds to its log.
-pub(super) fn follower(more: impl FnOnce(&mut RestoredState)) -> Replica {
+/// Returns node 1 of three voters, with ten committed entries. `extend_log` can add to its log.
+pub(super) fn follower(extend_log: impl FnOnce(&mut RestoredState)) -> Replica {
     let mut log = RestoredState::new();
     log.hard_state(Generation(1), None);
     (1..=10).for_each(|index| log.entry(&header(index).meta()));
     log.high_water(Index(10));
-    more(&mut log);
+    extend_log(&mut log);
     let second = Duration::from_secs(1);
     let config = Config {
         node: NodeId(1),
@@ -73,14 +73,14 @@ pub(super) fn follower(more: impl FnOnce(&mut RestoredState)) -> Replica {
         uncommitted_entries_max: 1000,
         uncommitted_bytes_max: 8 << 20,
         session_expiry: 60 * second,
-        fences_kept: 1024,
+        retained_fences_max: 1024,
         seed: 1,
     };
     Replica::new(config, log, CLOCK)
 }
 
-/// Settings with which no snapshot is ever due.
-pub(super) fn keep(follower_bytes: u64) -> RetentionOptions {
+/// Returns retention options with which no snapshot is ever due.
+pub(super) fn retention(follower_bytes: u64) -> RetentionOptions {
     let hour = Duration::from_secs(3600);
     RetentionOptions {
         snapshot_every: u64::MAX,
@@ -96,28 +96,28 @@ pub(super) fn keep(follower_bytes: u64) -> RetentionOptions {
 #[derive(Default)]
 pub(super) struct Services {
     pub(super) reads: ReadScheduler,
-    answers: Answers,
+    transport: RecordingTransport,
 }
 
 impl Services {
     /// Calls `call` with a context at the time [`CLOCK`].
-    pub(super) fn lend<T>(&mut self, call: impl FnOnce(&mut Context<'_>) -> T) -> T {
+    pub(super) fn with_context<T>(&mut self, call: impl FnOnce(&mut Context<'_>) -> T) -> T {
         let world = tidelog_sim::World::new(1);
-        let mut io = world.node(1);
+        let mut io = world.boot(1);
         let options = Options::new("/data/wal", NodeId(1), ShardId(0), Incarnation(7));
         let options = Options { segment_bytes: 192 << 10, batch_bytes_max: 64 << 10, ..options };
-        let (mut wal, ..) = Wal::open(&mut io, options, &mut NoRecords).unwrap();
+        let (mut wal, ..) = Wal::open(&mut io, options, &mut NoopReplay).unwrap();
         call(&mut Context {
             io: &mut io,
             wal: &mut wal,
-            transport: &mut self.answers,
+            transport: &mut self.transport,
             reads: &mut self.reads,
-            returning: &mut BatchDelay::new(Duration::ZERO, Duration::ZERO, 1),
+            batch_delay: &mut BatchDelay::new(Duration::ZERO, Duration::ZERO, 1),
             liveness: &mut Liveness::new(Duration::from_millis(100), Duration::from_secs(1), None),
             load: &Default::default(),
-            applying: &mut Default::default(),
-            ration: &mut Default::default(),
-            granted: &Default::default(),
+            apply_budget: &mut Default::default(),
+            full_disk_budget: &mut Default::default(),
+            granted_tokens: &Default::default(),
             catalog: None,
             outbox: &mut Default::default(),
             scratch: &mut Default::default(),
@@ -128,26 +128,27 @@ impl Services {
         })
     }
 
-    /// The answers that clients have got.
-    pub(super) fn answers(&self) -> &[Response] {
-        &self.answers.0
+    /// The responses that were sent to clients.
+    pub(super) fn responses(&self) -> &[Response] {
+        &self.transport.0
     }
 }
 
+/// A transport without peers that records the responses to clients.
 #[derive(Default)]
-struct Answers(Vec<Response>);
+struct RecordingTransport(Vec<Response>);
 
-impl Transport for Answers {
+impl Transport for RecordingTransport {
     fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, Error> {
         Ok(None)
     }
-    fn remember(&mut self, _: PeerOpenings) {}
-    fn introduce(&mut self, _: &mut dyn Io, _: Hello) {}
-    fn note_durable(&mut self, _: u64, _: u64) {}
-    fn excluded(&mut self, _: &mut dyn Io) {}
+    fn restore_peer_epochs(&mut self, _: PeerEpochs) {}
+    fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
+    fn record_durable(&mut self, _: u64, _: u64) {}
+    fn on_excluded(&mut self, _: &mut dyn Io) {}
     fn report_violation(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
-    fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
+    fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
+    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
     fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<TransportEvent>) {}
     fn deadline(&self) -> Option<Monotonic> {
@@ -157,7 +158,7 @@ impl Transport for Answers {
         false
     }
     fn send_heartbeat(&mut self, _: PeerShard, _: ShardHeartbeat) {}
-    fn room(&self, _: NodeId, _: PartitionId) -> usize {
+    fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }
     fn respond(&mut self, _: ClientRef, response: Response) {
@@ -166,14 +167,14 @@ impl Transport for Answers {
     fn flush(&mut self, _: &mut dyn Io) {}
 }
 
-struct NoRecords;
+struct NoopReplay;
 
-impl Replay for NoRecords {
+impl Replay for NoopReplay {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
-    fn damaged(&mut self, _: PartitionId, _: LostEntries) {}
+    fn corrupt(&mut self, _: PartitionId, _: LostEntries) {}
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }

@@ -1,73 +1,73 @@
-//! Requests to transfer a partition's leadership, and their answers.
+//! Leadership transfer requests for a partition, and their responses.
 //!
-//! The protocol moves the leadership ([`tidelog_consensus::NoTransfer`] lists what prevents it). This module answers
-//! the requests when the next leader is known, or when the transfer is aborted. All requests for the same ongoing
-//! transfer get the same answer.
+//! The consensus protocol performs the transfer ([`tidelog_consensus::TransferError`] lists what can prevent it). This
+//! module responds to the requests once the next leader is known or the transfer is aborted. All requests for the same
+//! ongoing transfer get the same response.
 
 use super::Context;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::request::{AdminReply, Reply, RequestError, Response, TransferReason};
-use tidelog_consensus::{NoTransfer, Replica};
+use tidelog_consensus::{Replica, TransferError};
 use tidelog_types::{Generation, Monotonic, NodeId};
 
-/// The maximum number of requests that wait for one transfer.
+/// The maximum number of requests that can wait for one transfer.
 pub(crate) const WAITING_MAX: usize = 64;
 
-/// The planned transfers of one replica, of which at most one has no outcome yet.
+/// Tracks the planned leadership transfers of one replica. At most one transfer is pending at a time.
 #[derive(Debug, Default)]
 pub(super) struct Transfers(Option<Box<PendingTransfer>>);
 
 impl Transfers {
-    /// Records that the protocol has begun a transfer. The requests for an earlier one fail.
-    pub(super) fn begin(&mut self, cx: &mut Context<'_>, replica: &Replica, to: NodeId) {
-        self.fail(cx, TransferReason::Changing, "another transfer has begun");
-        tracing::info!(partition = %replica.status().partition, %to, "the leadership is being transferred");
-        // Two stages of the transfer, and an election if the target fails.
-        let until = cx.clock.now.after(replica.status().election_timeout * 5);
+    /// Records that the consensus protocol has begun a transfer. Requests that still wait for an earlier transfer fail.
+    pub(super) fn begin(&mut self, cx: &mut Context<'_>, replica: &Replica, target: NodeId) {
+        self.fail(cx, TransferReason::ChangeInProgress, "another transfer has begun");
+        tracing::info!(partition = %replica.status().partition, %target, "leadership transfer started");
+        // Allows for both stages of the transfer, plus an election if the target fails.
+        let deadline = cx.clock.now.after(replica.status().election_timeout * 5);
         self.0 = Some(Box::new(PendingTransfer {
-            to,
+            target,
             generation: replica.generation(),
-            asked: Vec::new(),
-            until,
+            waiters: Vec::new(),
+            deadline,
         }));
     }
 
-    /// Keeps a request until the outcome of the ongoing transfer is known.
-    pub(super) fn wait(&mut self, origin: Origin) {
+    /// Queues a request until the outcome of the ongoing transfer is known.
+    pub(super) fn add_waiter(&mut self, reply_to: ReplyTo) {
         if let Some(transfer) = &mut self.0 {
-            transfer.asked.push(origin);
+            transfer.waiters.push(reply_to);
         }
     }
 
-    /// The number of requests that wait.
-    pub(super) fn waiting(&self) -> usize {
-        self.0.as_ref().map_or(0, |transfer| transfer.asked.len())
+    /// The number of waiting requests.
+    pub(super) fn waiter_count(&self) -> usize {
+        self.0.as_ref().map_or(0, |transfer| transfer.waiters.len())
     }
 
     pub(super) fn deadline(&self) -> Option<Monotonic> {
-        self.0.as_ref().map(|transfer| transfer.until)
+        self.0.as_ref().map(|transfer| transfer.deadline)
     }
 
-    /// Answers the waiting requests if the next leader is known, or the deadline has passed.
+    /// Responds to the waiting requests if the next leader is known or the deadline has passed.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, replica: &Replica) {
         let Some(transfer) = &self.0 else { return };
         let Some(outcome) = transfer.outcome(replica.leader(), replica.generation(), cx.clock.now) else {
             return;
         };
         if let Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) = &outcome {
-            tracing::info!(partition = %replica.status().partition, %leader, %generation, "the leadership is transferred");
+            tracing::info!(partition = %replica.status().partition, %leader, %generation, "leadership transfer completed");
         }
-        self.end(cx, || outcome.clone());
+        self.finish(cx, || outcome.clone());
     }
 
-    /// Ends the transfer and answers the waiting requests with a failure.
-    pub(super) fn fail(&mut self, cx: &mut Context<'_>, reason: TransferReason, why: &str) {
-        self.end(cx, || Err(RequestError::NotTransferred { reason, why: why.to_owned() }));
+    /// Ends the transfer and fails the waiting requests.
+    pub(super) fn fail(&mut self, cx: &mut Context<'_>, reason: TransferReason, message: &str) {
+        self.finish(cx, || Err(RequestError::NotTransferred { reason, message: message.to_owned() }));
     }
 
-    fn end(&mut self, cx: &mut Context<'_>, outcome: impl Fn() -> Response) {
-        for origin in self.0.take().into_iter().flat_map(|transfer| transfer.asked) {
-            cx.respond(origin, outcome());
+    fn finish(&mut self, cx: &mut Context<'_>, outcome: impl Fn() -> Response) {
+        for reply_to in self.0.take().into_iter().flat_map(|transfer| transfer.waiters) {
+            cx.respond(reply_to, outcome());
         }
     }
 }
@@ -75,46 +75,50 @@ impl Transfers {
 /// A transfer whose outcome is not known yet.
 #[derive(Debug)]
 struct PendingTransfer {
-    to: NodeId,
+    target: NodeId,
     /// The generation that the transfer ends.
     generation: Generation,
-    asked: Vec<Origin>,
-    /// The deadline for learning the new leader.
-    until: Monotonic,
+    waiters: Vec<ReplyTo>,
+    /// The deadline by which the new leader must be known.
+    deadline: Monotonic,
 }
 
 impl PendingTransfer {
-    /// The answer to the requests, if the next leader is known or the deadline has passed.
+    /// Returns the response to the waiting requests once the next leader is known or the deadline has passed.
     fn outcome(&self, leader: Option<NodeId>, generation: Generation, now: Monotonic) -> Option<Response> {
-        let (reason, why) = match leader.filter(|_| generation > self.generation) {
-            Some(leader) if leader == self.to => {
+        let (reason, message) = match leader.filter(|_| generation > self.generation) {
+            Some(leader) if leader == self.target => {
                 return Some(Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
             }
             Some(leader) => (
-                TransferReason::Overtaken,
-                format!("node {leader} was elected before node {} took over", self.to),
+                TransferReason::OtherLeaderElected,
+                format!("node {leader} was elected before node {} took over", self.target),
             ),
-            None if now >= self.until => {
-                (TransferReason::Late, "this node leads no more, and no new leader is known to it yet".into())
-            }
+            None if now >= self.deadline => (
+                TransferReason::TimedOut,
+                "this node leads no more, and no new leader is known to it yet".into(),
+            ),
             None => return None,
         };
-        Some(Err(RequestError::NotTransferred { reason, why }))
+        Some(Err(RequestError::NotTransferred { reason, message }))
     }
 }
 
-pub(super) fn reason(why: &NoTransfer) -> TransferReason {
-    match why {
-        NoTransfer::NotLeader { .. } => TransferReason::Overtaken,
-        NoTransfer::Running { .. } | NoTransfer::Changing => TransferReason::Changing,
-        NoTransfer::NoVoter(_) => TransferReason::NoVoter,
-        NoTransfer::Unsteady(_)
-        | NoTransfer::Nobody
-        | NoTransfer::NoQuorum
-        | NoTransfer::Refused(_)
-        | NoTransfer::Lost(_) => TransferReason::Unsteady,
-        NoTransfer::Behind { .. } | NoTransfer::TooSlow(_) => TransferReason::Behind,
-        NoTransfer::TimedOut(_) => TransferReason::Late,
+/// Maps the consensus protocol's reason for not transferring to the reason that clients see.
+pub(super) fn client_reason(client_reason: &TransferError) -> TransferReason {
+    match client_reason {
+        TransferError::NotLeader { .. } => TransferReason::OtherLeaderElected,
+        TransferError::InProgress { .. } | TransferError::MembershipChanging => {
+            TransferReason::ChangeInProgress
+        }
+        TransferError::NotVoter(_) => TransferReason::NotVoter,
+        TransferError::Unsteady(_)
+        | TransferError::NoCandidate
+        | TransferError::NoQuorum
+        | TransferError::Rejected(_)
+        | TransferError::Disconnected(_) => TransferReason::Unhealthy,
+        TransferError::Behind { .. } | TransferError::TooSlow(_) => TransferReason::Behind,
+        TransferError::TimedOut(_) => TransferReason::TimedOut,
     }
 }
 
@@ -124,13 +128,13 @@ mod tests {
     use crate::replica::testing::{CLIENT, Services, follower};
 
     #[test]
-    fn a_request_is_answered_once_by_the_next_transfer_or_at_its_deadline() {
+    fn request_fails_once_on_next_transfer_or_deadline() {
         let (mut services, mut transfers, replica) =
             (Services::default(), Transfers::default(), follower(|_| {}));
-        services.lend(|cx| {
+        services.with_context(|cx| {
             for to in [NodeId(2), NodeId(3)] {
                 transfers.begin(cx, &replica, to);
-                transfers.wait(CLIENT);
+                transfers.add_waiter(CLIENT);
                 transfers.poll(cx, &replica);
             }
             cx.clock.now = transfers.deadline().unwrap();
@@ -138,26 +142,26 @@ mod tests {
             transfers.fail(cx, TransferReason::Other, "nobody waits");
         });
         assert!(matches!(
-            services.answers(),
+            services.responses(),
             [
-                Err(RequestError::NotTransferred { reason: TransferReason::Changing, .. }),
-                Err(RequestError::NotTransferred { reason: TransferReason::Late, .. })
+                Err(RequestError::NotTransferred { reason: TransferReason::ChangeInProgress, .. }),
+                Err(RequestError::NotTransferred { reason: TransferReason::TimedOut, .. })
             ]
         ));
     }
 
     #[test]
-    fn a_transfer_succeeds_only_if_its_target_leads_a_later_generation() {
+    fn transfer_succeeds_only_if_target_leads_later_generation() {
         let transfer = PendingTransfer {
-            to: NodeId(2),
+            target: NodeId(2),
             generation: Generation(4),
-            asked: Vec::new(),
-            until: Monotonic(9),
+            waiters: Vec::new(),
+            deadline: Monotonic(9),
         };
         let outcome = |leader, generation, now| {
             transfer
                 .outcome(Some(NodeId(leader)), Generation(generation), Monotonic(now))
-                .map(|answer| answer.is_ok())
+                .map(|response| response.is_ok())
         };
         assert_eq!([outcome(1, 4, 8), outcome(1, 4, 9)], [None, Some(false)]);
         assert_eq!([outcome(2, 5, 9), outcome(3, 5, 8)], [Some(true), Some(false)]);

@@ -1,145 +1,145 @@
-//! The waiting requests of a partition, each with the entry that must be committed
-//! first, and then applied (R20).
+//! The requests of a partition that wait for their entry to be committed and then applied (R20).
 
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{Generation, Index, Position};
 
-/// A waiter, which may stand for several requests.
-pub(crate) trait Requests {
-    fn requests(&self) -> usize;
+/// A waiter, which may represent several requests.
+pub(crate) trait RequestCount {
+    fn request_count(&self) -> usize;
 }
 
-/// Requests waiting for entries that this node proposed, or found again, as the leader of one generation.
+/// Requests that wait for entries which this node, as the leader of one generation, has proposed or has found in its
+/// log for a retry.
 ///
-/// Each waiter leaves exactly once: by [`Self::take`] or, when leadership is lost for whatever reason, by
+/// Each waiter is removed exactly once: by [`Self::take_up_to`] or, when leadership is lost for any reason, by
 /// [`Self::abandon`].
 #[derive(Debug)]
 pub(crate) struct WaitingList<W: 'static> {
     generation: Generation,
     /// Waiters for entries that this leader proposed, in index order.
     proposed: VecDeque<(Position, W)>,
-    /// Waiters for entries that were already in the log when a retry asked for them.
-    found: LazyBox<BTreeMap<Index, Vec<(Position, W)>>>,
-    /// Entries up to here are committed.
+    /// Waiters of retried requests whose entries were already in the log.
+    retries: LazyBox<BTreeMap<Index, Vec<(Position, W)>>>,
+    /// All entries up to this index are committed.
     committed: Index,
-    /// The number of requests of all waiters.
-    requests: usize,
+    /// The total number of requests that the waiters represent.
+    request_count: usize,
 }
 
-impl<W: Requests> WaitingList<W> {
+impl<W: RequestCount> WaitingList<W> {
     pub(crate) fn new() -> Self {
         WaitingList {
             generation: Generation::ZERO,
             proposed: VecDeque::new(),
-            found: LazyBox::default(),
+            retries: LazyBox::default(),
             committed: Index::ZERO,
-            requests: 0,
+            request_count: 0,
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.requests
+        self.request_count
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.requests == 0
+        self.request_count == 0
     }
 
-    /// `waiter` waits for the entry just proposed.
+    /// Adds a waiter for the entry that was just proposed at `position`.
     pub(crate) fn push(&mut self, position: Position, waiter: W) {
-        self.enter(position.generation);
+        self.set_generation(position.generation);
         assert!(
             self.proposed.back().is_none_or(|(last, _)| last.index <= position.index),
-            "a leader's indexes only grow"
+            "a leader proposes entries in index order"
         );
-        self.requests += waiter.requests();
+        self.request_count += waiter.request_count();
         self.proposed.push_back((position, waiter));
     }
 
     /// Records that the waiters belong to the leader of `generation`.
-    fn enter(&mut self, generation: Generation) {
+    fn set_generation(&mut self, generation: Generation) {
         assert!(
             generation >= self.generation && (self.generation == generation || self.is_empty()),
-            "waiters of an older generation were abandoned before the next one takes any"
+            "waiters of an older generation must be abandoned before new ones are added"
         );
         self.generation = generation;
     }
 
-    /// `waiter` waits for an entry, perhaps of an older generation, that is in the log of `generation`'s
-    /// leader already.
-    pub(crate) fn attach(&mut self, generation: Generation, position: Position, waiter: W) {
-        self.enter(generation);
-        self.requests += waiter.requests();
-        self.found.entry(position.index).or_default().push((position, waiter));
+    /// Adds a waiter for an entry that is already in the log of the leader of `generation`. The entry itself may be
+    /// from an older generation.
+    pub(crate) fn push_retry(&mut self, generation: Generation, position: Position, waiter: W) {
+        self.set_generation(generation);
+        self.request_count += waiter.request_count();
+        self.retries.entry(position.index).or_default().push((position, waiter));
     }
 
     /// Marks the entries up to `high_water` as committed, in the log that these requests wait for.
-    pub(crate) fn committed(&mut self, high_water: Index) {
+    pub(crate) fn mark_committed(&mut self, high_water: Index) {
         self.committed = self.committed.max(high_water);
     }
 
-    /// The first waiter for a proposal up to `to` that is not marked as committed.
+    /// Returns the first waiter for a proposed entry up to `up_to` that is not marked as committed.
     #[inline]
-    pub(crate) fn first_uncommitted(&self, to: Index) -> Option<&W> {
+    pub(crate) fn first_uncommitted(&self, up_to: Index) -> Option<&W> {
         let is_committed = |(position, _): &(Position, W)| position.index <= self.committed;
-        // Only a state machine lets committed entries wait.
+        // Waiters for committed entries remain only while they wait for a state machine.
         let (position, waiter) = match self.proposed.front()? {
             first if is_committed(first) => self.proposed.get(self.proposed.partition_point(is_committed))?,
             first => first,
         };
-        (position.index <= to).then_some(waiter)
+        (position.index <= up_to).then_some(waiter)
     }
 
     /// The last entry that is known to be committed.
-    pub(crate) fn committed_to(&self) -> Index {
+    pub(crate) fn committed_index(&self) -> Index {
         self.committed
     }
 
     /// Whether any request waits for an entry up to `index`.
     pub(crate) fn has_waiter_up_to(&self, index: Index) -> bool {
         self.proposed.front().is_some_and(|(first, _)| first.index <= index)
-            || self.found.first_key_value().is_some_and(|(first, _)| *first <= index)
+            || self.retries.first_key_value().is_some_and(|(first, _)| *first <= index)
     }
 
-    /// Passes each waiter for an entry up to `to`, which must be committed, to `done`.
-    pub(crate) fn take(&mut self, to: Index, mut done: impl FnMut(Position, W)) {
-        assert!(to <= self.committed, "nobody is told that an entry is in the log before it is committed");
-        while self.proposed.front().is_some_and(|(p, _)| p.index <= to) {
+    /// Removes each waiter for an entry up to `up_to`, which must be committed, and passes it to `complete`.
+    pub(crate) fn take_up_to(&mut self, up_to: Index, mut complete: impl FnMut(Position, W)) {
+        assert!(up_to <= self.committed, "an entry must not be acknowledged before it is committed");
+        while self.proposed.front().is_some_and(|(p, _)| p.index <= up_to) {
             if let Some((position, waiter)) = self.proposed.pop_front() {
-                self.requests -= waiter.requests();
-                done(position, waiter);
+                self.request_count -= waiter.request_count();
+                complete(position, waiter);
             }
         }
-        while let Some(entry) = self.found.used().and_then(BTreeMap::first_entry) {
-            if *entry.key() > to {
+        while let Some(entry) = self.retries.allocated_mut().and_then(BTreeMap::first_entry) {
+            if *entry.key() > up_to {
                 break;
             }
             for (position, waiter) in entry.remove() {
-                self.requests -= waiter.requests();
-                done(position, waiter);
+                self.request_count -= waiter.request_count();
+                complete(position, waiter);
             }
         }
     }
 
-    /// Passes all waiters to `unknown`, after the leadership is lost.
-    pub(crate) fn abandon(&mut self, mut unknown: impl FnMut(W)) {
-        self.requests = 0;
-        self.proposed.drain(..).for_each(|(_, waiter)| unknown(waiter));
-        while let Some((_, waiters)) = self.found.used().and_then(BTreeMap::pop_first) {
-            waiters.into_iter().for_each(|(_, waiter)| unknown(waiter));
+    /// Removes all waiters after leadership is lost, and passes them to `on_unknown_outcome`.
+    pub(crate) fn abandon(&mut self, mut on_unknown_outcome: impl FnMut(W)) {
+        self.request_count = 0;
+        self.proposed.drain(..).for_each(|(_, waiter)| on_unknown_outcome(waiter));
+        while let Some((_, waiters)) = self.retries.allocated_mut().and_then(BTreeMap::pop_first) {
+            waiters.into_iter().for_each(|(_, waiter)| on_unknown_outcome(waiter));
         }
     }
 
-    /// Prefetches the memory that the next entry touches.
+    /// Prefetches the memory that the next entry will touch.
     pub(crate) fn prefetch<P: Prefetch>(&self) {
-        P::ends(&self.proposed);
+        P::prefetch_ends(&self.proposed);
     }
 
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
         self.proposed.shrink_to_fit();
-        self.found.shrink_if(BTreeMap::is_empty);
+        self.retries.shrink_if(BTreeMap::is_empty);
     }
 }
 
@@ -147,46 +147,46 @@ impl<W: Requests> WaitingList<W> {
 mod tests {
     use super::*;
 
-    impl Requests for u64 {
-        fn requests(&self) -> usize {
+    impl RequestCount for u64 {
+        fn request_count(&self) -> usize {
             1
         }
     }
 
-    fn at(index: u64, generation: u64) -> Position {
+    fn position(index: u64, generation: u64) -> Position {
         Position::new(Index(index), Generation(generation))
     }
 
     #[test]
-    fn each_waiter_leaves_exactly_once() {
+    fn each_waiter_is_removed_exactly_once() {
         let mut list = WaitingList::new();
         for i in 5..9 {
-            list.push(at(i, 2), i);
+            list.push(position(i, 2), i);
         }
-        list.attach(Generation(2), at(3, 1), 103);
-        list.attach(Generation(2), at(6, 2), 106);
-        let mut done = Vec::new();
+        list.push_retry(Generation(2), position(3, 1), 103);
+        list.push_retry(Generation(2), position(6, 2), 106);
+        let mut completed = Vec::new();
         assert!(!list.has_waiter_up_to(Index(2)) && list.has_waiter_up_to(Index(3)));
-        list.committed(Index(6));
-        list.take(Index(6), |p, w| done.push((p.index.0, w)));
-        assert_eq!(done, [(5, 5), (6, 6), (3, 103), (6, 106)]);
-        let mut lost = Vec::new();
-        list.abandon(|w| lost.push(w));
-        assert_eq!((lost, list.len()), (vec![7, 8], 0));
+        list.mark_committed(Index(6));
+        list.take_up_to(Index(6), |p, w| completed.push((p.index.0, w)));
+        assert_eq!(completed, [(5, 5), (6, 6), (3, 103), (6, 106)]);
+        let mut abandoned = Vec::new();
+        list.abandon(|w| abandoned.push(w));
+        assert_eq!((abandoned, list.len()), (vec![7, 8], 0));
         // A retry finds an older generation's entry before the new leader proposes anything.
-        list.attach(Generation(3), at(5, 2), 105);
-        list.push(at(7, 3), 7);
-        list.committed(Index(100));
-        list.take(Index(100), |_, w| done.push((0, w)));
-        assert_eq!(done.len(), 6);
+        list.push_retry(Generation(3), position(5, 2), 105);
+        list.push(position(7, 3), 7);
+        list.mark_committed(Index(100));
+        list.take_up_to(Index(100), |_, w| completed.push((0, w)));
+        assert_eq!(completed.len(), 6);
     }
 
     #[test]
     #[should_panic(expected = "before it is committed")]
-    fn nobody_is_answered_before_the_entry_is_committed() {
+    fn completing_waiter_before_commit_panics() {
         let mut list = WaitingList::new();
-        list.push(at(5, 2), 5);
-        list.committed(Index(4));
-        list.take(Index(5), |_, _| {});
+        list.push(position(5, 2), 5);
+        list.mark_committed(Index(4));
+        list.take_up_to(Index(5), |_, _| {});
     }
 }

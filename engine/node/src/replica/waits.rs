@@ -1,28 +1,33 @@
-//! The waits of a replica that have no time limit, as the status names them. `docs/operations.md` lists them.
+//! Reports, for the node's status, what a replica is waiting for when that wait has no timeout. `docs/operations.md`
+//! lists these waits.
 
 use super::PartitionReplica;
 use crate::request::{PartitionStatus, WaitStatus};
 use core::time::Duration;
 use tidelog_types::{Monotonic, NodeId, filled};
 
-/// A leader that commits nothing for this long has a worse problem than a slow disk.
-const COMMIT_WAIT: Duration = Duration::from_secs(10);
-const PLAN: &str = "tidelog recover plan";
+/// A leader that commits nothing for this long has a more serious problem than a slow disk.
+const COMMIT_STALL_THRESHOLD: Duration = Duration::from_secs(10);
+const RECOVER_PLAN_COMMAND: &str = "tidelog recover plan";
 
-/// Says why a replica that has a leader makes no progress. Unlike [`of`], this is cheap.
-pub(crate) fn obstacle(local: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
-    let hangs = local.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
-    if hangs || local.has_stopped() || local.stall().is_some() {
+/// Returns the reason why a replica that has a leader makes no progress. Unlike [`wait_status`], this is cheap.
+pub(crate) fn stall_reason(local: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
+    let is_hung = local.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
+    if is_hung || local.is_machine_blocked() || local.stall().is_some() {
         return Some("its state machine applies nothing");
     }
     let since = local.replicator.uncommitted_since()?;
-    (now.since(since) >= COMMIT_WAIT).then_some("no majority writes its entries")
+    (now.since(since) >= COMMIT_STALL_THRESHOLD).then_some("no majority writes its entries")
 }
 
-/// The wait of a replica, once it has lasted longer than an election or a write explains.
-pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monotonic) -> Option<WaitStatus> {
+/// Describes what a replica is waiting for, once it has waited longer than an election or a write would explain.
+pub(crate) fn wait_status(
+    local: &PartitionReplica,
+    status: &PartitionStatus,
+    now: Monotonic,
+) -> Option<WaitStatus> {
     let (partition, node) = (status.partition, local.replica.member().node);
-    let numbers = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<_>>();
+    let node_ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<_>>();
     let wait = |kind: &str, waited: Duration, waits_for: String, command: String| {
         filled!(WaitStatus {
             kind: kind.into(),
@@ -33,8 +38,8 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
             command,
         })
     };
-    if let Some(why) = local.applier.trouble(&local.replica).filter(|_| !status.leaderless) {
-        let waits_for = format!("its state machine, which {why}");
+    if let Some(reason) = local.applier.blocked_reason(&local.replica).filter(|_| !status.leaderless) {
+        let waits_for = format!("its state machine, which {reason}");
         return Some(wait("state_machine", Duration::ZERO, waits_for, "tidelog status".into()));
     }
     if let Some(waited) = local.applier.machine().and_then(|machine| machine.stalled_for(now)) {
@@ -42,52 +47,55 @@ pub(crate) fn of(local: &PartitionReplica, status: &PartitionStatus, now: Monoto
         return Some(wait("state_machine", waited, waits_for, "tidelog status".into()));
     }
     if !status.leaderless {
-        let since = local.replicator.uncommitted_since().filter(|since| now.since(*since) >= COMMIT_WAIT)?;
-        let behind = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
-        let behind: Vec<u64> = behind.map(|follower| follower.node.get()).collect();
+        let since = local
+            .replicator
+            .uncommitted_since()
+            .filter(|since| now.since(*since) >= COMMIT_STALL_THRESHOLD)?;
+        let lagging = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
+        let lagging: Vec<u64> = lagging.map(|follower| follower.node.get()).collect();
         let entry = status.high_water.next();
         let waits_for = format!(
-            "a majority to write entry {entry}. If the disks of the nodes {behind:?} are full, free space or run `tidelog log trim`. Otherwise mend them, or stop these nodes"
+            "a majority to write entry {entry}. If the disks of the nodes {lagging:?} are full, free space or run `tidelog log trim`. Otherwise mend them, or stop these nodes"
         );
-        return Some(wait("commit", now.since(since), waits_for, PLAN.into()));
+        return Some(wait("commit", now.since(since), waits_for, RECOVER_PLAN_COMMAND.into()));
     }
-    let (kind, waits_for, command) = match &status.damage {
+    let (kind, waits_for, command) = match &status.corruption {
         _ if status.excluded => (
             "replacement",
             "a new data directory of this node".into(),
             format!("tidelog member replace {node}"),
         ),
         _ if status.awaits_recovery => {
-            ("recovery", "the recovery that it was prepared for".into(), PLAN.into())
+            ("recovery", "the recovery that it was prepared for".into(), RECOVER_PLAN_COMMAND.into())
         }
-        _ if !status.dismissed_by.is_empty() => (
+        _ if !status.removal_reported_by.is_empty() => (
             "removal",
             format!(
                 "a confirmation that this replica was removed, as the nodes {:?} say",
-                numbers(&status.dismissed_by)
+                node_ids(&status.removal_reported_by)
             ),
             format!("tidelog partition forget {partition} {node}"),
         ),
-        None if local.lacks_state() => (
+        None if local.is_missing_state() => (
             "leader",
             "a leader or a peer with a snapshot, because the state machine needs entries that this log has removed. If no peer has one, stop this node and give it a copy of another replica's state".into(),
-            PLAN.into(),
+            RECOVER_PLAN_COMMAND.into(),
         ),
-        Some(damage) if damage.generation_before.is_none() && local.replica.is_alone() => (
+        Some(corruption) if corruption.generation_before.is_none() && local.replica.is_sole_member() => (
             "backup",
             format!(
                 "the bytes of the committed entry {}, which only a backup has",
-                damage.index
+                corruption.index
             ),
             "tidelog restore --from DESTINATION --log NAME --as NEW".into(),
         ),
-        Some(damage) => {
-            ("entry", format!("a replica that has the damaged entry {}", damage.index), PLAN.into())
+        Some(corruption) => {
+            ("entry", format!("a replica that has the damaged entry {}", corruption.index), RECOVER_PLAN_COMMAND.into())
         }
         None => (
             "leader",
-            format!("a leader, which a majority of the voters {:?} must elect", numbers(&status.voters)),
-            PLAN.into(),
+            format!("a leader, which a majority of the voters {:?} must elect", node_ids(&status.voters)),
+            RECOVER_PLAN_COMMAND.into(),
         ),
     };
     Some(wait(kind, local.replica.status().leaderless_for(now), waits_for, command))

@@ -1,8 +1,10 @@
-//! A leader's side of the requests that write: appends, sessions, and the operations on the partition's state.
+//! The leader's handling of write requests: appends, sessions, and operations on the partition's state (such as trim
+//! and seal).
 //!
-//! The protocol admits or refuses a proposal by the end of the log. A refusal that depends on the log is sent only when
-//! that part of the log can no longer change ([`RoundWaiter::Refusal`]). An operation is answered at the same point, from the
-//! committed state. It never waits for a state machine.
+//! The consensus protocol admits or rejects a proposal based on the state at the end of the log, which may be
+//! uncommitted. A rejection that depends on the log is therefore sent only once that part of the log can no longer
+//! change ([`RoundWaiter::Rejection`]). The response to an operation is sent at the same point, and is built from the
+//! committed state. An operation never waits for a state machine.
 
 use super::applier::Applier;
 use super::fencing::{FenceCheck, check_holder, check_token};
@@ -12,15 +14,15 @@ use super::packing::{Pack, PackLimits, packed_records};
 use super::read_queue::{AwaitedReply, READS_WAITING_MAX, RoundWaiter};
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::origin::{Origin, QueuedRequest};
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::request::{
-    Batch, BusyReason, Conditions, InvalidReason, Operation, Request, RequestError, SessionScope, TakenOver,
-    UnavailableReason, Write,
+    Batch, BusyReason, Conditions, InvalidReason, Operation, Request, RequestError, SessionScope,
+    UnavailableReason, Write, WriterAcquired,
 };
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Admitted, Log, OWN_FENCES_MAX, Proposal, Refused, RoundKind, SESSIONS_MAX};
-use tidelog_metadata::{FirstCursors, Goal, GrantedTokens, Quota};
+use tidelog_consensus::{Admitted, Log, NUMBERED_FENCES_MAX, Proposal, Rejection, RoundKind, SESSIONS_MAX};
+use tidelog_metadata::{DesiredState, GrantedTokens, InitialCursors, Quota};
 use tidelog_types::limits::{CURSORS_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
@@ -28,440 +30,532 @@ use tidelog_types::{
     SessionKey, SessionRef, SessionTerms, checksum,
 };
 
-/// The retry delay for a writer whose fencing token the consistent core may just have granted.
-const GRANTED_AFTER: Duration = Duration::from_millis(5);
+/// The retry delay for a writer whose fencing token is not known here yet, because the consistent core may have only
+/// just granted it.
+const GRANT_RETRY_AFTER: Duration = Duration::from_millis(5);
 
-/// The answer to writers during a leadership transfer. The retry delay is the usual duration of the last part of a
-/// planned transfer.
+/// The error that writers get during a leadership transfer. The retry delay is the typical duration of the last stage
+/// of a planned transfer.
 pub(super) const TRANSFERRING: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
 
-/// The answer to readers and writers of a log that is being restored.
+/// The error that readers and writers get while a log is being restored.
 #[cold]
-pub(super) fn restoring() -> RequestError {
-    RequestError::unavailable(UnavailableReason::Other, Refused::Restoring.to_string())
+pub(super) fn restoring_error() -> RequestError {
+    RequestError::unavailable(UnavailableReason::Other, Rejection::Restoring.to_string())
 }
 
 impl PartitionReplica {
     // --- appends --------------------------------------------------------------------------------------------
 
-    /// On a leader, proposes the appends at the front of `line` as one run, and returns their number. The WAL must have
-    /// room for the first.
+    /// On a leader, proposes the appends at the front of `queue` as one batch, and returns how many requests it
+    /// consumed. The WAL must have room for the first append.
     ///
-    /// Each entry is encoded when it is admitted, so the room for the next one is exact. A retry or a refusal ends the
-    /// run, because its answer may need further steps of the protocol.
+    /// Each entry is encoded as soon as it is admitted, so the room left for the next entry is known exactly. A retry
+    /// or a rejection ends the batch, because responding to it may take further protocol steps. Several appends may be
+    /// *packed* into a single entry.
     #[inline]
-    pub(super) fn append(&mut self, cx: &mut Context<'_>, line: &mut [QueuedRequest]) -> usize {
-        let may_pack = !self.feeds_machine();
-        let mut run = self.replica.propose_run(cx.clock, &mut cx.scratch.effects).expect("the replica leads");
-        let mut taken = 0;
-        while let rest = &mut line[taken..]
-            && let Some(write) = rest.first()
-            && let Request::Write(Write::Append { session, conditions, ref batch, payload_crc, by, .. }) =
-                write.request
-            && (taken == 0 || write.partition == self.id && write.check_room(&self.writer, cx.wal).is_ok())
+    pub(super) fn append(&mut self, cx: &mut Context<'_>, queue: &mut [QueuedRequest]) -> usize {
+        let may_pack = !self.partition_has_machine();
+        let mut proposer =
+            self.replica.propose_batch(cx.clock, &mut cx.scratch.effects).expect("the replica leads");
+        let mut consumed = 0;
+        while let remaining = &mut queue[consumed..]
+            && let Some(write) = remaining.first()
+            && let Request::Write(Write::Append {
+                session,
+                conditions,
+                ref batch,
+                payload_crc,
+                principal,
+                ..
+            }) = write.request
+            && (consumed == 0 || write.partition == self.id && write.check_room(&self.writer, cx.wal).is_ok())
         {
-            taken += 1;
-            let appends = if may_pack { run.count_waiting(self.applier.waiting()) } else { 0 };
-            let (replica, payload) = (run.replica(), batch.payload());
-            if let Some(error) = oversized(batch).or_else(|| self.applier.refusal(self.id, replica)) {
-                cx.respond(rest[0].take_origin(), Err(error));
+            consumed += 1;
+            let appends_max =
+                if may_pack { proposer.set_pending_appends(self.applier.waiting_count()) } else { 0 };
+            let (replica, payload) = (proposer.replica(), batch.payload());
+            if let Some(error) = reject_oversized(batch).or_else(|| self.applier.rejection(self.id, replica))
+            {
+                cx.respond(remaining[0].take_reply_to(), Err(error));
                 break;
             }
             let Conditions { expected: expect, fence } = conditions.unwrap_or_default();
-            let session =
-                session.map(|of| SessionRef { session: replica.session_ids().in_log(of.session), ..of });
-            if let Some(error) = refusal_of_append(
+            let session = session.map(|request| SessionRef {
+                session: replica.session_ids().in_log(request.session),
+                ..request
+            });
+            if let Some(error) = append_rejection(
                 replica.log(),
-                cx.granted,
-                (by, session, fence),
+                cx.granted_tokens,
+                (principal, session, fence),
                 (batch, payload_crc),
                 !may_pack,
             ) {
-                self.refuse_with(cx, rest[0].take_origin(), error);
+                self.reject_with(cx, remaining[0].take_reply_to(), error);
                 break;
             }
             let limits = || PackLimits {
-                appends,
-                payload_bytes: run.payload_room().min(cx.wal.room()),
+                appends: appends_max,
+                payload_bytes: proposer.payload_capacity().min(cx.wal.room()),
                 record_bytes: replica.log().newest_state().settings().record_bytes_max as usize,
             };
-            let pack = if may_pack { Pack::find(rest, limits) } else { None };
-            let (appends, head, payload_bytes, payload_crc) = match pack {
-                // The WAL computes the checksum. The protocol needs one only to recognise a retry.
+            let pack = if may_pack { Pack::find(remaining, limits) } else { None };
+            let (appends_max, head, payload_bytes, payload_crc) = match pack {
+                // The WAL computes the checksum. The consensus protocol needs a checksum only to recognise a retry.
                 Some(pack) => (pack.appends, pack.head(), pack.payload_bytes, 0),
-                None if batch.lacks_checksum() => (1, batch.head(), payload.len(), checksum(payload)),
+                None if batch.is_checksum_missing() => (1, batch.head(), payload.len(), checksum(payload)),
                 None => (1, batch.head(), payload.len(), payload_crc),
             };
-            taken += appends - 1;
+            consumed += appends_max - 1;
             let extended = session.is_some() || fence.is_some();
             let record_bytes = u32::try_from(record_bytes(payload_bytes, extended)).unwrap_or(u32::MAX);
-            let proposal =
-                Proposal::Append { batch: head, session, fence, expect, record_bytes, payload_crc };
-            let refused = match run.admit(proposal, &mut cx.scratch.effects) {
+            let proposal = Proposal::Append {
+                batch: head,
+                session,
+                fence,
+                expected_end: expect,
+                record_bytes,
+                payload_crc,
+            };
+            let rejection = match proposer.admit(proposal, &mut cx.scratch.effects) {
                 Ok(Admitted::New(ref meta)) => {
                     if pack.is_some() {
-                        let records = packed_records(&rest[..appends]);
-                        self.writer.write_packed(cx, self.id, run.ticket(), meta, payload_bytes, records);
+                        let records = packed_records(&remaining[..appends_max]);
+                        self.writer.write_packed(
+                            cx,
+                            self.id,
+                            proposer.ticket(),
+                            meta,
+                            payload_bytes,
+                            records,
+                        );
                     } else {
-                        let in_place = batch.is_in_place() || matches!(write.origin, Origin::Client(_));
-                        self.writer.write_entry(cx, self.id, run.ticket(), meta, payload, in_place);
+                        let in_place = batch.is_in_place() || matches!(write.reply_to, ReplyTo::Client(_));
+                        self.writer.write_entry(cx, self.id, proposer.ticket(), meta, payload, in_place);
                     }
-                    await_entry(&mut self.applier, cx, meta, &mut rest[..appends]);
+                    await_entry(&mut self.applier, cx, meta, &mut remaining[..appends_max]);
                     continue;
                 }
-                Ok(Admitted::Known(receipt)) => {
-                    let asked = AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count));
-                    let waiter =
-                        Waiter { origin: rest[0].take_origin(), asked, requests: 1, since: cx.clock.now };
-                    self.await_known(cx, waiter, receipt.position);
+                Ok(Admitted::Existing(receipt)) => {
+                    let awaited = AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count));
+                    let waiter = Waiter {
+                        reply_to: remaining[0].take_reply_to(),
+                        kind: awaited,
+                        request_count: 1,
+                        since: cx.clock.now,
+                    };
+                    self.await_existing_entry(cx, waiter, receipt.position);
                     break;
                 }
-                Err(Refused::TokenTooOld { .. }) if fence.is_none() => Refused::FenceRequired,
-                Err(refused) => refused,
+                Err(Rejection::TokenTooOld { .. }) if fence.is_none() => Rejection::FenceRequired,
+                Err(rejection) => rejection,
             };
-            // A pack is refused only for a reason that holds for each of its appends.
-            for write in &mut rest[..appends] {
-                self.refuse(cx, write.take_origin(), refused, None);
+            // Packed appends are rejected only for a reason that applies to each of them.
+            for write in &mut remaining[..appends_max] {
+                self.reject(cx, write.take_reply_to(), rejection, None);
             }
             break;
         }
-        self.settle(cx, AppendSource::None);
-        taken
+        self.process_effects(cx, AppendSource::None);
+        consumed
     }
 
-    /// Whether the writes so far need no visit at the end of the turn. A leader without peers has nothing to send or to
-    /// publish before its entries are durable, and that touches it.
+    /// Whether the replica can skip its poll at the end of the tick, despite the writes so far. A leader without peers
+    /// has nothing to send or publish until its entries are durable, and it is polled when that happens.
     #[inline]
-    pub(crate) fn awaits_only_its_disk(&self) -> bool {
-        let (replica, marks) = (&self.replica, self.replica.marks());
-        replica.is_leader() && replica.is_alone() && marks.durable < marks.last && self.reads.rounds() == 0
+    pub(crate) fn awaits_only_local_disk(&self) -> bool {
+        let (replica, watermarks) = (&self.replica, self.replica.watermarks());
+        replica.is_leader()
+            && replica.is_sole_member()
+            && watermarks.durable < watermarks.last
+            && self.reads.round_count() == 0
     }
 
     pub(super) fn open_session(
         &mut self,
         cx: &mut Context<'_>,
-        origin: Origin,
+        reply_to: ReplyTo,
         key: SessionKey,
         terms: SessionTerms,
     ) {
-        if let Some(error) = OperationRules::of(&mut self.replica).refusal_of_session(cx, key) {
-            return cx.respond(origin, Err(error));
+        if let Some(error) = OperationRules::of(&mut self.replica).session_rejection(cx, key) {
+            return cx.respond(reply_to, Err(error));
         }
         let owner = PrincipalId::of_session(key);
-        self.replica.environment_mut().shares_sessions = cx
+        self.replica.environment_mut().limits_session_share = cx
             .catalog
             .map(|map| map.access())
-            .is_some_and(|it| it.knows(owner) && it.limit(owner, Quota::Sessions).is_none());
+            .is_some_and(|it| it.has_account(owner) && it.limit(owner, Quota::Sessions).is_none());
         match self.replica.propose(cx.clock, Proposal::OpenSession { key, terms }, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let position = admitted.receipt().position;
-                let asked = AwaitedEntry::Session(self.replica.session_ids().for_client(position));
+                let awaited = AwaitedEntry::Session(self.replica.session_ids().for_client(position));
                 let Admitted::New(meta) = &admitted else {
-                    return self.await_known(
+                    return self.await_existing_entry(
                         cx,
-                        Waiter { origin, asked, requests: 1, since: cx.clock.now },
+                        Waiter { reply_to, kind: awaited, request_count: 1, since: cx.clock.now },
                         position,
                     );
                 };
-                self.applier.await_new(position, new_waiter(cx, origin, asked));
-                self.settle(cx, AppendSource::Proposal { meta, payload: &Bytes::new() });
+                self.applier.await_new(position, new_waiter(cx, reply_to, awaited));
+                self.process_effects(cx, AppendSource::Proposal { meta, payload: &Bytes::new() });
             }
-            Err(refused) => self.refuse(cx, origin, refused, None),
+            Err(rejection) => self.reject(cx, reply_to, rejection, None),
         }
     }
 
-    fn await_known(&mut self, cx: &mut Context<'_>, waiter: Waiter, position: Position) {
-        let high_water = self.replica.marks().high_water;
-        self.marks.raise_high_water(high_water);
-        self.applier.committed(high_water);
-        self.applier.await_known(self.replica.generation(), position, waiter);
-        self.applier.answer_unapplied(&self.replica, cx);
-        self.settle(cx, AppendSource::None);
+    /// Makes a retried request wait for its entry, which is already in the log.
+    fn await_existing_entry(&mut self, cx: &mut Context<'_>, waiter: Waiter, position: Position) {
+        let high_water = self.replica.watermarks().high_water;
+        self.shared_marks.raise_high_water(high_water);
+        self.applier.on_committed(high_water);
+        self.applier.await_existing(self.replica.generation(), position, waiter);
+        self.applier.acknowledge_unapplied(&self.replica, cx);
+        self.process_effects(cx, AppendSource::None);
     }
 
     // --- operations -----------------------------------------------------------------------------------------
 
-    /// Proposes the entry of an operation, and answers when the log is committed up to its present end.
-    pub(super) fn operate(
+    /// Proposes the entry for an operation, and responds once the log is committed up to its current end.
+    pub(super) fn handle_operation(
         &mut self,
         cx: &mut Context<'_>,
-        origin: Origin,
+        reply_to: ReplyTo,
         operation: Operation,
         client: PrincipalId,
     ) {
-        if let Err(denied) = check_holder(operation.fence(), client, cx.granted) {
-            return cx.respond(origin, Err(denied));
+        if let Err(denied) = check_holder(operation.fence(), client, cx.granted_tokens) {
+            return cx.respond(reply_to, Err(denied));
         }
-        if self.reads.rounds() >= READS_WAITING_MAX {
-            return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
+        if self.reads.round_count() >= READS_WAITING_MAX {
+            return cx.respond(reply_to, Err(RequestError::busy(RETRY_AFTER)));
         }
-        let (proposal, asked) = match operation {
+        let (proposal, requested_position) = match operation {
             Operation::Describe => {
-                return self.confirm(cx, RoundWaiter::Operation(origin, AwaitedReply::Description));
+                return self.respond_after_confirmation(
+                    cx,
+                    RoundWaiter::Operation(reply_to, AwaitedReply::Description),
+                );
             }
-            Operation::BeginEra(era) => {
-                return match self.replica.begin_era(cx.clock, era, &mut cx.scratch.effects) {
-                    Ok(()) => self.confirm(cx, RoundWaiter::Operation(origin, AwaitedReply::Bounds)),
-                    Err(refused) => self.refuse(cx, origin, refused, None),
+            Operation::BeginRecoveryEpoch(recovery_epoch) => {
+                return match self.replica.begin_recovery_epoch(
+                    cx.clock,
+                    recovery_epoch,
+                    &mut cx.scratch.effects,
+                ) {
+                    Ok(()) => self.respond_after_confirmation(
+                        cx,
+                        RoundWaiter::Operation(reply_to, AwaitedReply::Bounds),
+                    ),
+                    Err(rejection) => self.reject(cx, reply_to, rejection, None),
                 };
             }
             Operation::Trim { before, by } => {
                 let hint = OperationRules::of(&mut self.replica).entry_before(cx, before.offset);
-                (Proposal::Trim { below: before, hint, by }, Some(before))
+                (Proposal::Trim { below: before, hint, authority: by }, Some(before))
             }
-            Operation::Seal { by } => (Proposal::Seal { by }, None),
-            Operation::TakeOver { key, token, window } => (Proposal::TakeOver { key, token, window }, None),
+            Operation::Seal { by } => (Proposal::Seal { authority: by }, None),
+            Operation::AcquireWriter { key, token, window } => {
+                (Proposal::AcquireWriter { key, token, window }, None)
+            }
             Operation::CloseSession { key, session } => {
                 (Proposal::CloseSession { key, session: self.replica.session_ids().in_log(session) }, None)
             }
             Operation::SetCursor { name, at, expiry, by } => {
                 let name = name.unpack();
-                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.0, by }, Some(at))
+                (Proposal::Cursor { name, at: Some(at), expiry_ms: expiry.0, authority: by }, Some(at))
             }
             Operation::DeleteCursor { name, by } => {
-                (Proposal::Cursor { name, at: None, expiry_ms: 0, by }, None)
+                (Proposal::Cursor { name, at: None, expiry_ms: 0, authority: by }, None)
             }
         };
-        if let Some(error) = OperationRules::of(&mut self.replica).refusal_of(cx, &self.writer, &operation) {
-            return self.refuse_with(cx, origin, error);
+        if let Some(error) =
+            OperationRules::of(&mut self.replica).operation_rejection(cx, &self.writer, &operation)
+        {
+            return self.reject_with(cx, reply_to, error);
         }
         let admitted = match self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects) {
             Ok(admitted) => admitted,
-            Err(refused) => return self.refuse(cx, origin, refused, asked.map(|at| at.offset)),
+            Err(rejection) => {
+                return self.reject(cx, reply_to, rejection, requested_position.map(|at| at.offset));
+            }
         };
         if cx.wal.is_full()
             && matches!(admitted, Admitted::New(_))
-            && OperationRules::of(&mut self.replica).is_rationed(&operation)
+            && OperationRules::of(&mut self.replica).uses_full_disk_budget(&operation)
         {
-            cx.ration.take(cx.clock.now);
+            cx.full_disk_budget.record_entry(cx.clock.now);
         }
         let receipt = admitted.receipt();
         let awaited = match operation {
-            Operation::TakeOver { .. } => AwaitedReply::TakeOver(TakenOver {
+            Operation::AcquireWriter { .. } => AwaitedReply::WriterAcquired(WriterAcquired {
                 session: self.replica.session_ids().for_client(receipt.position),
                 token: receipt.token,
                 end: receipt.offset,
-                era: receipt.position.generation.era(),
+                recovery_epoch: receipt.position.generation.recovery_epoch(),
             }),
             _ => AwaitedReply::Bounds,
         };
-        self.confirm(cx, RoundWaiter::Operation(origin, awaited));
+        self.respond_after_confirmation(cx, RoundWaiter::Operation(reply_to, awaited));
     }
 
-    /// Proposes entries of a backup, and answers when the log is committed up to its new end.
+    /// Proposes entries from a backup, and responds once the log is committed up to its new end.
     #[inline(never)]
-    pub(super) fn import(&mut self, cx: &mut Context<'_>, origin: Origin, entries: &Bytes) {
+    pub(super) fn import(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, entries: &Bytes) {
         for entry in records(entries) {
             let Ok((_, header, payload)) = entry else {
-                return cx.respond(origin, Err(RequestError::Checksum));
+                return cx.respond(reply_to, Err(RequestError::Checksum));
             };
-            let saved = header.meta();
-            let is_valid = match saved.control {
-                _ if saved.kind == RecordKind::Data => saved.batch.check_stored(payload).is_ok(),
-                Control::Import(Import::Piece { .. }) => payload.len() <= Import::PIECE_BYTES,
+            let backup_meta = header.meta();
+            let is_valid = match backup_meta.control {
+                _ if backup_meta.kind == RecordKind::Data => backup_meta.batch.check_stored(payload).is_ok(),
+                Control::Import(Import::SnapshotChunk { .. }) => payload.len() <= Import::CHUNK_BYTES,
                 _ => payload.is_empty(),
             };
             let admitted = if !is_valid {
-                Err(Refused::Import("an entry does not have the payload of its kind"))
+                Err(Rejection::Import("an entry does not have the payload of its kind"))
             } else if self.writer.is_blocked() || payload.len().max(1) > cx.wal.room() {
-                Err(Refused::Busy)
+                Err(Rejection::Busy)
             } else {
-                self.replica.import(cx.clock, &saved, payload.len(), &mut cx.scratch.effects)
+                self.replica.import(cx.clock, &backup_meta, payload.len(), &mut cx.scratch.effects)
             };
             match admitted {
                 Ok(Some(ref meta)) => {
                     let payload = &entries.slice_ref(payload);
-                    self.settle(cx, AppendSource::Proposal { meta, payload });
+                    self.process_effects(cx, AppendSource::Proposal { meta, payload });
                 }
                 Ok(None) => {}
-                Err(refused) => return self.refuse(cx, origin, refused, None),
+                Err(rejection) => return self.reject(cx, reply_to, rejection, None),
             }
         }
-        self.confirm(cx, RoundWaiter::Operation(origin, AwaitedReply::Bounds));
+        self.respond_after_confirmation(cx, RoundWaiter::Operation(reply_to, AwaitedReply::Bounds));
     }
 
     // --- the catalog ----------------------------------------------------------------------------------------
 
-    /// On a leader, proposes the deletion or the settings that the catalog wants, unless the log has them. A refusal is
-    /// silent: the caller repeats the call until the goal is [attained](super::GoalProgress::attained).
+    /// On a leader, proposes the deletion or the settings that the catalog specifies, unless the log already has them.
+    /// A rejection is ignored, because the caller repeats the call until the desired state is
+    /// [reached](super::CatalogProgress::committed_state).
     ///
-    /// An added partition writes its `cursors` before its first settings, and so before any record.
-    pub(crate) fn propose_goal(&mut self, cx: &mut Context<'_>, goal: &Goal, cursors: Option<&FirstCursors>) {
+    /// A partition that was added to an existing log writes its inherited `cursors` before its first settings, and
+    /// therefore before any record.
+    pub(crate) fn propose_desired_state(
+        &mut self,
+        cx: &mut Context<'_>,
+        desired: &DesiredState,
+        cursors: Option<&InitialCursors>,
+    ) {
         let state = self.replica.log().newest_state();
-        let proposal = match goal {
+        let proposal = match desired {
             _ if !self.replica.is_leader() || self.writer.is_blocked() || state.is_deleted() => return,
-            Goal { deleted: true, .. } => Proposal::Delete,
-            Goal { version, .. } if *version <= state.settings_version().unwrap_or(0) => return,
-            &Goal { version, settings, .. } => Proposal::Settings { version, settings },
+            DesiredState { deleted: true, .. } => Proposal::Delete,
+            DesiredState { version, .. } if *version <= state.settings_version().unwrap_or(0) => return,
+            &DesiredState { version, settings, .. } => Proposal::Settings { version, settings },
         };
-        self.heartbeats().handle_incoming(cx.liveness, cx.clock);
-        let cursors = cursors.filter(|_| self.replica.status().lacks_settings && !goal.deleted);
+        self.heartbeats().refresh(cx.liveness, cx.clock);
+        let cursors = cursors.filter(|_| self.replica.status().awaits_settings && !desired.deleted);
         for (&name, &expiry_ms) in cursors.into_iter().flatten() {
-            let cursor =
-                Proposal::Cursor { name, at: Some(Offset::ZERO.into()), expiry_ms, by: Authority::None };
+            let cursor = Proposal::Cursor {
+                name,
+                at: Some(Offset::ZERO.into()),
+                expiry_ms,
+                authority: Authority::None,
+            };
             let admitted = self.replica.propose(cx.clock, cursor, &mut cx.scratch.effects);
-            self.settle(cx, AppendSource::None);
-            if admitted.is_err_and(|refused| refused != Refused::CursorsFull) || self.writer.is_blocked() {
+            self.process_effects(cx, AppendSource::None);
+            if admitted.is_err_and(|rejection| rejection != Rejection::CursorsFull)
+                || self.writer.is_blocked()
+            {
                 return;
             }
         }
         _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
-        self.settle(cx, AppendSource::None);
+        self.process_effects(cx, AppendSource::None);
     }
 
-    // --- refusals -------------------------------------------------------------------------------------------
+    // --- rejections -----------------------------------------------------------------------------------------
 
-    /// Answers a request that only a leader takes.
-    pub(super) fn redirect_to_leader(&mut self, cx: &mut Context<'_>, origin: Origin) {
-        let error = self.error_of(cx, self.replica.status().redirect, None);
-        cx.respond(origin, Err(error));
+    /// Rejects a request that only the leader can handle.
+    pub(super) fn redirect_to_leader(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo) {
+        let error = self.request_error(cx, self.replica.status().redirect, None);
+        cx.respond(reply_to, Err(error));
     }
 
-    /// Answers a proposal that was not admitted: at once, or when the reason for the refusal can no longer change.
-    /// `asked` is the offset of a trim or a cursor.
+    /// Responds to a proposal that was not admitted, either immediately or once the reason for the rejection can no
+    /// longer change. `requested_offset` is the offset of a trim or a cursor.
     #[cold]
-    fn refuse(&mut self, cx: &mut Context<'_>, origin: Origin, refused: Refused, asked: Option<Offset>) {
-        // A transfer whose time is up may have ended with this request.
-        self.settle(cx, AppendSource::None);
-        let error = self.error_of(cx, refused, asked);
-        if refused.needs_confirmation() {
-            self.confirm(cx, RoundWaiter::Refusal(origin, error));
+    fn reject(
+        &mut self,
+        cx: &mut Context<'_>,
+        reply_to: ReplyTo,
+        rejection: Rejection,
+        requested_offset: Option<Offset>,
+    ) {
+        // This request may have ended a leadership transfer that had timed out.
+        self.process_effects(cx, AppendSource::None);
+        let error = self.request_error(cx, rejection, requested_offset);
+        if rejection.needs_confirmation() {
+            self.respond_after_confirmation(cx, RoundWaiter::Rejection(reply_to, error));
         } else {
-            cx.respond(origin, Err(error));
+            cx.respond(reply_to, Err(error));
         }
     }
 
-    /// Like [`Self::refuse`], for the refusals that the protocol has no part in.
+    /// Like [`Self::reject`], for rejections that do not come from the consensus protocol.
     #[cold]
-    fn refuse_with(&mut self, cx: &mut Context<'_>, origin: Origin, error: RequestError) {
+    fn reject_with(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, error: RequestError) {
         match error {
             RequestError::Busy { .. }
             | RequestError::Invalid { .. }
             | RequestError::Checksum
-            | RequestError::Denied { .. } => cx.respond(origin, Err(error)),
-            _ => self.confirm(cx, RoundWaiter::Refusal(origin, error)),
+            | RequestError::Denied { .. } => cx.respond(reply_to, Err(error)),
+            _ => self.respond_after_confirmation(cx, RoundWaiter::Rejection(reply_to, error)),
         }
     }
 
-    fn error_of(&self, cx: &Context<'_>, refused: Refused, asked: Option<Offset>) -> RequestError {
-        match refused {
-            Refused::NotLeader { hint } => {
-                self.repairer.refusal(&self.replica).unwrap_or_else(|| cx.not_leader(self.id, hint))
+    fn request_error(
+        &self,
+        cx: &Context<'_>,
+        rejection: Rejection,
+        requested_offset: Option<Offset>,
+    ) -> RequestError {
+        match rejection {
+            Rejection::NotLeader { hint } => {
+                self.repairer.rejection(&self.replica).unwrap_or_else(|| cx.not_leader(self.id, hint))
             }
-            Refused::Busy => RequestError::busy(RETRY_AFTER),
-            Refused::Transferring => TRANSFERRING,
-            Refused::SessionsFull { until_ms } => RequestError::SessionsFull {
+            Rejection::Busy => RequestError::busy(RETRY_AFTER),
+            Rejection::Transferring => TRANSFERRING,
+            Rejection::SessionsFull { until_ms } => RequestError::SessionsFull {
                 scope: SessionScope::Partition,
-                limit: SESSIONS_MAX as u64 >> u32::from(self.replica.status().environment.shares_sessions),
+                limit: SESSIONS_MAX as u64
+                    >> u32::from(self.replica.status().environment.limits_session_share),
                 retry_after: Duration::from_millis(until_ms),
             },
-            Refused::FencesFull => RequestError::FencesFull { limit: OWN_FENCES_MAX as u64 },
-            Refused::KeyInUse => {
+            Rejection::FencesFull => RequestError::FencesFull { limit: NUMBERED_FENCES_MAX as u64 },
+            Rejection::KeyInUse => {
                 RequestError::invalid(InvalidReason::Other, "another session has this key: draw a new key")
             }
-            Refused::SessionExpired => RequestError::SessionExpired,
-            Refused::SequenceGap { expected } => RequestError::SequenceGap { expected },
-            Refused::SequenceTooOld => RequestError::SequenceTooOld,
-            Refused::SequenceReused { offset } => RequestError::SequenceReused { offset },
-            Refused::Mismatch { end } => RequestError::Mismatch { end },
-            Refused::Diverged { end } => RequestError::Diverged { from: end },
-            Refused::TokenTooOld { newest } => RequestError::TokenTooOld { newest },
-            Refused::FenceRequired => RequestError::FenceRequired,
-            Refused::Sealed { end } => RequestError::Sealed { end },
-            Refused::Deleted => RequestError::LogDeleted,
-            Refused::QuotaExceeded { quota } => {
+            Rejection::SessionExpired => RequestError::SessionExpired,
+            Rejection::SequenceGap { expected } => RequestError::SequenceGap { expected },
+            Rejection::SequenceTooOld => RequestError::SequenceTooOld,
+            Rejection::SequenceReused { offset } => RequestError::SequenceReused { offset },
+            Rejection::Mismatch { end } => RequestError::Mismatch { end },
+            Rejection::Diverged { end } => RequestError::Diverged { from: end },
+            Rejection::TokenTooOld { newest } => RequestError::TokenTooOld { newest },
+            Rejection::FenceRequired => RequestError::FenceRequired,
+            Rejection::Sealed { end } => RequestError::Sealed { end },
+            Rejection::Deleted => RequestError::LogDeleted,
+            Rejection::QuotaExceeded { quota } => {
                 RequestError::QuotaExceeded { bytes: self.bytes(), limit: quota }
             }
-            Refused::BeyondEnd { end } => RequestError::BeyondEnd { asked: asked.unwrap_or(end), end },
-            Refused::BelowStart { start } => RequestError::Truncated { first: start },
-            Refused::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
-            Refused::Restoring => restoring(),
-            Refused::Import(_) | Refused::Overhead { .. } => {
-                RequestError::invalid(InvalidReason::NotPermitted, refused.to_string())
+            Rejection::BeyondEnd { end } => {
+                RequestError::BeyondEnd { requested: requested_offset.unwrap_or(end), end }
             }
-            Refused::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },
+            Rejection::BelowStart { start } => RequestError::Truncated { first: start },
+            Rejection::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
+            Rejection::Restoring => restoring_error(),
+            Rejection::Import(_) | Rejection::Overhead { .. } => {
+                RequestError::invalid(InvalidReason::NotPermitted, rejection.to_string())
+            }
+            Rejection::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },
         }
     }
 
-    /// Keeps a request until the log is committed up to its present end, and a majority has confirmed this leader.
-    fn confirm(&mut self, cx: &mut Context<'_>, request: RoundWaiter) {
+    /// Defers a response until the log is committed up to its current end and a majority has confirmed this node's
+    /// leadership.
+    fn respond_after_confirmation(&mut self, cx: &mut Context<'_>, request: RoundWaiter) {
         let round = self.reads.next_round();
         self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
         match self.replica.request_round(cx.clock, RoundKind::LogEnd, round, &mut cx.scratch.effects) {
             Ok(()) => self.reads.await_round(round, request),
-            Err(refused) => {
-                let error = self.error_of(cx, refused, None);
+            Err(rejection) => {
+                let error = self.request_error(cx, rejection, None);
                 request.fail(cx, error);
             }
         }
-        // The effects may include the entry of an operation, or the proof of an expiry.
-        self.settle(cx, AppendSource::None);
+        // The effects may include an operation's entry, or an entry whose timestamp proves that a session has expired.
+        self.process_effects(cx, AppendSource::None);
     }
 }
 
-/// Returns the refusal of a batch that no entry can hold.
+/// Returns an error if the batch is too large for any entry.
 #[inline]
-pub(super) fn oversized(batch: &Batch) -> Option<RequestError> {
+pub(super) fn reject_oversized(batch: &Batch) -> Option<RequestError> {
     let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
     if bytes > limit { Some(RequestError::TooLarge { bytes, limit }) } else { None }
 }
 
-/// Returns the refusal of an append for reasons that the protocol does not know.
+/// Validates an append against the rules that the consensus protocol does not know, and returns the error if it breaks
+/// one.
 ///
-/// The checksum is verified before the batch gets an index, so that its writer can be refused.
+/// The checksum is verified before the batch is assigned an index, so that the append can still be rejected.
 #[inline]
-fn refusal_of_append(
+fn append_rejection(
     log: &Log,
     granted: &GrantedTokens,
-    (by, session, fence): (PrincipalId, Option<SessionRef>, Option<Fence>),
+    (principal, session, fence): (PrincipalId, Option<SessionRef>, Option<Fence>),
     (batch, payload_crc): (&Batch, u32),
-    feeds_machine: bool,
+    has_state_machine: bool,
 ) -> Option<RequestError> {
     if !batch.is_intact(payload_crc) {
         return Some(RequestError::Checksum);
     }
-    let largest = match batch.head().check(batch.payload()) {
-        Ok(largest) => largest as u64,
-        // Only a request from this process lacks a checksum. The gateway has checked the records.
-        Err(_) if batch.lacks_checksum() && batch.head().check_stored(batch.payload()).is_ok() => {
-            let why = "the partition has a state machine, which takes no records of Kafka clients";
-            return feeds_machine.then(|| RequestError::invalid(InvalidReason::NotPermitted, why));
+    let largest_record_bytes = match batch.head().check(batch.payload()) {
+        Ok(largest_record_bytes) => largest_record_bytes as u64,
+        // Only a request from this process has no checksum. The Kafka gateway has already validated its records.
+        Err(_) if batch.is_checksum_missing() && batch.head().check_stored(batch.payload()).is_ok() => {
+            let reason = "the partition has a state machine, which takes no records of Kafka clients";
+            return has_state_machine.then(|| RequestError::invalid(InvalidReason::NotPermitted, reason));
         }
-        Err(why) => return Some(RequestError::invalid(InvalidReason::Batch, why.to_string())),
+        Err(reason) => return Some(RequestError::invalid(InvalidReason::Batch, reason.to_string())),
     };
-    if by != PrincipalId::NONE {
-        if session.and_then(|of| log.session_owner(of.session)).is_some_and(|owner| owner != by) {
-            let why = "the session of the append belongs to another principal".into();
-            return Some(RequestError::Denied { why });
+    if principal != PrincipalId::NONE {
+        if session
+            .and_then(|request| log.session_owner(request.session))
+            .is_some_and(|owner| owner != principal)
+        {
+            let reason = "the session of the append belongs to another principal".into();
+            return Some(RequestError::Denied { reason });
         }
-        if let Err(denied) = check_holder(fence, by, granted) {
+        if let Err(denied) = check_holder(fence, principal, granted) {
             return Some(denied);
         }
     }
     let state = log.newest_state();
     let limit = u64::from(state.settings().record_bytes_max);
-    // A batch that is in the log already gets its offsets, even if its lease has ended or the limit is lower by now.
-    let is_new = || session.is_none_or(|request| log.is_next(request));
-    if (fence.is_some() || largest > limit) && is_new() && !state.is_deleted() && state.sealed().is_none() {
-        let too_large = (largest > limit).then_some(RequestError::TooLarge { bytes: largest, limit });
-        return fence.and_then(|fence| refusal_of_grant(log, granted, fence)).or(too_large);
+    // A retried batch that is already in the log still gets its offsets, even if its lease has since ended or the limit
+    // was lowered.
+    let is_new = || session.is_none_or(|request| log.is_next_in_session(request));
+    if (fence.is_some() || largest_record_bytes > limit)
+        && is_new()
+        && !state.is_deleted()
+        && state.sealed().is_none()
+    {
+        let too_large = (largest_record_bytes > limit)
+            .then_some(RequestError::TooLarge { bytes: largest_record_bytes, limit });
+        return fence.and_then(|fence| fencing_token_rejection(log, granted, fence)).or(too_large);
     }
     None
 }
 
 /// Checks a fencing token against the consistent core's grants.
-pub(super) fn refusal_of_grant(log: &Log, granted: &GrantedTokens, fence: Fence) -> Option<RequestError> {
+pub(super) fn fencing_token_rejection(
+    log: &Log,
+    granted: &GrantedTokens,
+    fence: Fence,
+) -> Option<RequestError> {
     match check_token(fence, log.newest_token(fence.resource), log.token_floor(), granted) {
-        FenceCheck::Good => None,
-        FenceCheck::Unheard => {
-            Some(RequestError::Busy { retry_after: GRANTED_AFTER, reason: BusyReason::NotGranted })
+        FenceCheck::Valid => None,
+        FenceCheck::Unknown => {
+            Some(RequestError::Busy { retry_after: GRANT_RETRY_AFTER, reason: BusyReason::NotGranted })
         }
-        FenceCheck::Over => Some(RequestError::TokenTooOld { newest: 0 }),
+        FenceCheck::Expired => Some(RequestError::TokenTooOld { newest: 0 }),
     }
 }
 
-/// Lets the senders of a new entry wait for it. Consecutive appends of one thread share a waiter.
+/// Registers the waiters for the appends in a new entry. Consecutive appends from the same thread share a waiter.
 #[inline]
 fn await_entry(
     applier: &mut Applier,
@@ -470,26 +564,27 @@ fn await_entry(
     appends: &mut [QueuedRequest],
 ) {
     let records_each = if appends.len() == 1 { entry.batch.count } else { 1 };
-    let (mut at, mut next) = (0, entry.offset);
-    while let Some(first) = appends.get_mut(at) {
-        let (is_run, mut origin) = (first.request.as_run().is_some(), first.take_origin());
-        at += 1;
-        while appends.get_mut(at).is_some_and(|later| origin.merge(&mut later.origin)) {
-            at += 1;
+    let (mut i, mut next_offset) = (0, entry.offset);
+    while let Some(first) = appends.get_mut(i) {
+        let (is_coalesced, mut reply_to) = (first.request.as_coalesced().is_some(), first.take_reply_to());
+        i += 1;
+        while appends.get_mut(i).is_some_and(|later| reply_to.merge(&mut later.reply_to)) {
+            i += 1;
         }
-        let offsets = Offsets::new(next, origin.requests() * records_each);
-        next = offsets.end;
-        let requests = if is_run { records_each } else { origin.requests() };
-        let waiter = Waiter { requests, ..new_waiter(cx, origin, AwaitedEntry::Append(offsets)) };
+        let offsets = Offsets::new(next_offset, reply_to.request_count() * records_each);
+        next_offset = offsets.end;
+        let requests = if is_coalesced { records_each } else { reply_to.request_count() };
+        let waiter =
+            Waiter { request_count: requests, ..new_waiter(cx, reply_to, AwaitedEntry::Append(offsets)) };
         applier.await_new(entry.position, waiter);
     }
 }
 
-/// Returns the waiter for a new entry, and tells the delay of the batch that its writer has come.
+/// Creates the waiter for a new entry, and reports the writer's arrival to the batch delay.
 #[inline]
-fn new_waiter(cx: &mut Context<'_>, origin: Origin, asked: AwaitedEntry) -> Waiter {
-    if cx.returning.counts(&origin) {
-        cx.returning.note_arrival(cx.clock.now, origin.requests());
+fn new_waiter(cx: &mut Context<'_>, reply_to: ReplyTo, awaited: AwaitedEntry) -> Waiter {
+    if cx.batch_delay.waits_for(&reply_to) {
+        cx.batch_delay.record_arrival(cx.clock.now, reply_to.request_count());
     }
-    Waiter { origin, asked, requests: 1, since: cx.clock.now }
+    Waiter { reply_to, kind: awaited, request_count: 1, since: cx.clock.now }
 }

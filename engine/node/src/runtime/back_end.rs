@@ -1,11 +1,12 @@
-//! The choice of the I/O back-end that the configuration asks for.
+//! Selects the I/O backend according to the configuration.
 
 use crate::config::{self, Config};
-use tidelog_io::{BackEnd, IoOptions, IoPlan, Storage, SwitchedOff, SyncMode};
+use tidelog_io::{BackEnd, DisabledFeature, IoOptions, IoPlan, Storage, SyncMode};
 use tidelog_types::filled;
 
-/// Returns the I/O back-end and options that a node with this configuration uses on this host: what `io.backend`,
-/// `wal.sync` and `io.polled` become. It writes nothing, and the data directory need not exist.
+/// Returns the I/O backend and options that a node with this configuration would use on this host, that is, what
+/// `io.backend`, `wal.sync` and `io.polled` resolve to. This function writes nothing, and the data directory need not
+/// exist.
 ///
 /// # Examples
 /// ```
@@ -35,17 +36,17 @@ pub fn io_plan(config: &Config) -> IoPlan {
     IoPlan::new(back_end, options, &Storage::of(&config.node.data_dir))
 }
 
-/// Makes the plan for all shards of a node, and logs it.
+/// Creates the I/O plan for all shards of a node, and logs it.
 pub(super) fn plan(config: &Config) -> IoPlan {
     let plan = io_plan(config);
-    for SwitchedOff { what, why } in &plan.switched_off {
-        if *what == SwitchedOff::URING {
+    for DisabledFeature { name: feature, reason } in &plan.disabled_features {
+        if *feature == DisabledFeature::URING {
             tracing::warn!(
-                "io_uring is not available: {why}. The node uses blocking calls, which are equally durable, but a slow \
+                "io_uring is not available: {reason}. The node uses blocking calls, which are equally durable, but a slow \
                  disk then delays the network. Allow io_uring, or set `backend = \"blocking\"` under [io]"
             );
         } else {
-            tracing::warn!("the node runs without {what}: {why}");
+            tracing::warn!("the node runs without {feature}: {reason}");
         }
     }
     let IoOptions { sync, polled, .. } = plan.options;

@@ -1,6 +1,7 @@
-//! The checks before a node starts. A start and `tidelog doctor` run the same list.
+//! The checks that run before a node starts. Startup and `tidelog doctor` run the same checks.
 //!
-//! The checks change nothing on the disk. They do not read the WAL, so recovery can still refuse a node.
+//! The checks change nothing on disk. They do not read the WAL, so a node that passes them can still fail during
+//! recovery.
 
 use super::{MakeTransport, back_end};
 use crate::config::Config;
@@ -10,74 +11,83 @@ use crate::node::directory_checks;
 use tidelog_io::{BackEnd, Io, IoOptions, IoPlan, open_back_end};
 use tidelog_types::ShardId;
 
-/// The results of the checks that a start goes on to use.
+/// The results of the checks, which the rest of the startup uses.
 pub(super) struct StartChecks {
     pub(super) io: Box<dyn Io>,
-    pub(super) shards: u32,
+    pub(super) shard_count: u32,
 }
 
-/// Returns every reason for which a node with this configuration would not start now.
-pub fn refusals(config: &Config, transport: &MakeTransport) -> Vec<Error> {
+/// Returns every error that would prevent a node with this configuration from starting now.
+pub fn startup_errors(config: &Config, transport: &MakeTransport) -> Vec<Error> {
     let check = || {
-        let mut all = Vec::new();
+        let mut errors = Vec::new();
         let mut collect = |error| {
-            all.push(error);
+            errors.push(error);
             Ok(())
         };
-        let ended = run(config, &Options::from(config), &back_end::io_plan(config), transport, &mut collect);
-        all.extend(ended.err());
-        all
+        let outcome =
+            run(config, &Options::from(config), &back_end::io_plan(config), transport, &mut collect);
+        errors.extend(outcome.err());
+        errors
     };
-    on_own_thread(check).unwrap_or_else(|error| vec![error])
+    on_unpinned_thread(check).unwrap_or_else(|error| vec![error])
 }
 
-/// Calls `checks` on a thread that has all cores of the process, whichever the calling thread has.
-pub(super) fn on_own_thread<T: Send>(checks: impl FnOnce() -> T + Send) -> Result<T, Error> {
+/// Calls `checks` on a new thread that may run on all cores of the process, even if the calling thread is pinned.
+pub(super) fn on_unpinned_thread<T: Send>(checks: impl FnOnce() -> T + Send) -> Result<T, Error> {
     let run = || {
         tidelog_io::unpin();
         checks()
     };
     std::thread::scope(|scope| match std::thread::Builder::new().spawn_scoped(scope, run) {
         Ok(thread) => Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))),
-        Err(error) => Err(Error::Host { why: format!("cannot start a thread: {error}") }),
+        Err(error) => Err(Error::Host { reason: format!("cannot start a thread: {error}") }),
     })
 }
 
-/// Runs the checks. `refuse` gets each refusal, and ends the checks by returning an error.
+/// Runs the checks. `on_failure` is called for each failed check, and aborts the remaining checks by returning an
+/// error.
 pub(super) fn run(
     config: &Config,
     options: &Options,
     plan: &IoPlan,
     transport: &MakeTransport,
-    refuse: &mut dyn FnMut(Error) -> Result<(), Error>,
+    on_failure: &mut dyn FnMut(Error) -> Result<(), Error>,
 ) -> Result<StartChecks, Error> {
-    let is_reachable = config.advertised().is_some();
-    if !is_reachable {
-        let why = format!(
+    let has_address = config.advertised_address().is_some();
+    if !has_address {
+        let reason = format!(
             "node {} is not among [cluster] nodes and has no address: set [node] listen, or start it with `tidelog serve --listen`",
             options.node
         );
-        refuse(Error::Config { why })?;
+        on_failure(Error::Config { reason })?;
     }
-    options.check_cores().or_else(&mut *refuse)?;
-    // The kernel releases locked memory late, and the shards need it.
-    let mut trial = plan.clone();
-    trial.options.registered_bytes = 0;
-    let mut io = trial.open().or_else(|error| {
-        refuse(Error::Host { why: error.to_string() })?;
-        open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(|e| Error::Host { why: e.to_string() })
+    options.check_cores().or_else(&mut *on_failure)?;
+    // The trial backend registers no memory, because the kernel is slow to release locked memory and the shards need
+    // it.
+    let mut trial_plan = plan.clone();
+    trial_plan.options.registered_bytes = 0;
+    let mut io = trial_plan.open().or_else(|error| {
+        on_failure(Error::Host { reason: error.to_string() })?;
+        open_back_end(BackEnd::Blocking, &IoOptions::small())
+            .map_err(|e| Error::Host { reason: e.to_string() })
     })?;
-    // A node that is started twice also finds its address taken, so the lock is the refusal to report.
+    // A node that is started twice would also find its address in use, but the directory lock is the more helpful
+    // error.
     options.data_dir.check_unlocked()?;
-    let shards = directory_checks::inspect(&mut *io, options).and_then(|found| match found {
+    let shard_count = directory_checks::inspect(&mut *io, options).and_then(|identity| match identity {
         Some(identity) => Ok(identity.shard_count),
-        None => directory_checks::may_create(options).map(|()| options.shards_of_new()),
+        None => directory_checks::check_may_create(options).map(|()| options.shard_count_for_new_dir()),
     });
-    let shards = shards.or_else(|error| refuse(error).map(|()| options.shards_of_new()))?;
-    config.check_shards(shards).or_else(|error| refuse(Error::Config { why: error.to_string() }))?;
-    if is_reachable {
-        let listen = |shard| transport(&options.of_shard(ShardId(shard), shards))?.check_address(&mut *io);
-        (0..shards).try_for_each(listen).or_else(refuse)?;
+    let shard_count =
+        shard_count.or_else(|error| on_failure(error).map(|()| options.shard_count_for_new_dir()))?;
+    config
+        .check_shards(shard_count)
+        .or_else(|error| on_failure(Error::Config { reason: error.to_string() }))?;
+    if has_address {
+        let listen =
+            |shard| transport(&options.for_shard(ShardId(shard), shard_count))?.check_address(&mut *io);
+        (0..shard_count).try_for_each(listen).or_else(on_failure)?;
     }
-    Ok(StartChecks { io, shards })
+    Ok(StartChecks { io, shard_count })
 }

@@ -1,58 +1,59 @@
-//! [`Shard`]: a shard that the program's own executor turns.
+//! [`Shard`]: a shard that is driven by the application's own executor.
 
-use super::shard_run::{ShardRun, ThreadOwner};
-use crate::mailbox::own_thread::HostThread;
+use super::shard_runner::{ShardRunner, ThreadOwner};
+use crate::mailbox::node_thread::HostThreadGuard;
 use crate::model::error::Error;
 use std::os::fd::{BorrowedFd, FromRawFd};
 use std::time::Duration;
 use tidelog_io::{Guest, Next};
 
-/// A shard on its way to the thread that will host it, from [`Engine::hosted`](crate::Engine::hosted). The node opens
-/// when all of its shards are turned. Dropping one ends the node with
+/// A shard that has not been bound to its host thread yet, as returned by [`Engine::hosted`](crate::Engine::hosted).
+/// The node opens only when all of its shards are started and ticked. Dropping a shard shuts the node down with
 /// [`EngineError::Dropped`](crate::EngineError::Dropped).
-#[must_use = "the node opens only when every shard is started and turned"]
-pub struct UnstartedShard(ShardRun);
+#[must_use = "the node opens only when every shard is started and ticked"]
+pub struct UnstartedShard(ShardRunner);
 
 impl UnstartedShard {
-    pub(super) fn new(run: ShardRun) -> UnstartedShard {
-        UnstartedShard(run)
+    pub(super) fn new(runner: ShardRunner) -> UnstartedShard {
+        UnstartedShard(runner)
     }
 
-    pub(super) fn into_run(self) -> ShardRun {
+    pub(super) fn into_runner(self) -> ShardRunner {
         self.0
     }
 
-    /// The shard's number in its node, from 0. See [`Engine::shard_of`](crate::Engine::shard_of).
+    /// The shard's zero-based number in its node. See [`Engine::shard_of`](crate::Engine::shard_of).
     pub fn number(&self) -> u32 {
         self.0.shard.get()
     }
 
-    /// Binds the shard to the calling thread. Its work begins with the first [`Shard::turn`].
+    /// Binds the shard to the calling thread. The shard does no work until the first call of [`Shard::tick`].
     ///
     /// # Errors
-    /// If the process has no descriptor or no memory left. The node then ends.
+    /// Fails if the process is out of file descriptors or memory. The node then shuts down.
     pub fn start(self) -> Result<Shard, Error> {
         let number = self.number();
-        let guest = Guest::new(move |visit| self.0.run(ThreadOwner::Program(visit)))
-            .map_err(|e| Error::Host { why: format!("cannot start shard {number}: {e}") })?;
-        Ok(Shard { guest, number, thread: Some(HostThread::enter()) })
+        let guest = Guest::new(move |guest_handle| self.0.run(ThreadOwner::Application(guest_handle)))
+            .map_err(|e| Error::Host { reason: format!("cannot start shard {number}: {e}") })?;
+        Ok(Shard { guest, number, host_thread: Some(HostThreadGuard::enter()) })
     }
 }
 
-/// A shard on a thread of the program, its *host*. The host calls [`Shard::turn`] until that returns [`Next::Ended`].
+/// A shard that runs on one of the application's threads, its *host*. The host calls [`Shard::tick`] until it returns
+/// [`Next::Ended`].
 ///
-/// - **A turn does not wait** for the disk or the network, also while the shard opens, recovers or closes.
-/// - **A request of this thread** to a partition that this shard leads is served on this thread.
-/// - **The thread must not wait for the node** until the shard has ended. `wait()` panics there, and
+/// - **A tick never blocks** on the disk or the network, even while the shard opens, recovers or closes.
+/// - **A request from this thread** to a partition that this shard leads is served on this thread.
+/// - **The thread must not block on the node** until the shard has ended. On this thread, `wait()` panics and
 ///   [`Engine::close`](crate::Engine::close) returns an error. Await the futures instead.
-/// - **To close the node**, call [`Engine::stop`](crate::Engine::stop), and turn each shard until it has ended.
-///   [`Engine::ended`](crate::Engine::ended) then has the outcome.
-/// - **A shard that is dropped earlier** ends as if its process was killed, and its node ends with
-///   [`EngineError::Dropped`](crate::EngineError::Dropped). The drop blocks until the shard's writes, or an opening or
-///   closing under way, have ended.
+/// - **To close the node**, call [`Engine::stop`](crate::Engine::stop), and tick each shard until it has ended.
+///   [`Engine::ended`](crate::Engine::ended) then provides the outcome.
+/// - **A shard that is dropped before it has ended** behaves as if its process had been killed, and its node shuts down
+///   with [`EngineError::Dropped`](crate::EngineError::Dropped). The drop blocks until the shard's in-flight writes,
+///   and any open or close in progress, have finished.
 ///
 /// # Examples
-/// A host without an executor. It stops the node as soon as that is open.
+/// A host without an executor, which stops the node as soon as it is open.
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// use std::time::Duration;
@@ -62,7 +63,7 @@ impl UnstartedShard {
 /// let other = std::thread::spawn(move || opening.wait()?.close());
 /// let mut shard = shards.remove(0).start()?;
 /// loop {
-///     match shard.turn(Duration::from_micros(500)) {
+///     match shard.tick(Duration::from_micros(500)) {
 ///         Next::Again => {}
 ///         Next::IdleUntil(time) => _ = poll(shard.readiness(), time),
 ///         Next::Ended => break,
@@ -74,24 +75,24 @@ impl UnstartedShard {
 pub struct Shard {
     guest: Guest,
     number: u32,
-    /// `None` once the shard has ended. It is dropped after the guest.
-    thread: Option<HostThread>,
+    /// Marks this thread as a host. `None` once the shard has ended. It is dropped after `guest`.
+    host_thread: Option<HostThreadGuard>,
 }
 
 impl Shard {
-    /// Does the shard's work until it has none, or until `budget` is used up. The budget is checked between two steps
-    /// of the work, so a turn makes progress with any budget, and may exceed it. State machines have
-    /// a budget of their own.
-    pub fn turn(&mut self, budget: Duration) -> Next {
-        let next = self.guest.turn(budget);
+    /// Runs the shard until it has no more work or `budget` is used up. The budget is only checked between steps of the
+    /// work, so a tick makes progress with any budget, and may exceed it. State machines have a separate budget.
+    pub fn tick(&mut self, budget: Duration) -> Next {
+        let next = self.guest.tick(budget);
         if next == Next::Ended {
-            self.thread = None;
+            self.host_thread = None;
         }
         next
     }
 
-    /// The descriptor that becomes readable when an idle shard has work. It is a non-blocking eventfd, and stays the
-    /// same for the life of the shard. The host may watch it by level or by edge, or read from it. A turn resets it.
+    /// The file descriptor that becomes readable when an idle shard has work. It is a non-blocking eventfd that stays
+    /// the same for the lifetime of the shard. The host may watch it level-triggered or edge-triggered, or read from
+    /// it. Each tick resets it.
     pub fn readiness(&self) -> BorrowedFd<'_> {
         self.guest.readiness()
     }
@@ -99,18 +100,18 @@ impl Shard {
     /// Returns a duplicate of [`Self::readiness`] as a file type of the host's executor.
     ///
     /// # Errors
-    /// If the process has no descriptor left.
+    /// Fails if the process is out of file descriptors.
     pub fn readiness_as<F: FromRawFd>(&self) -> std::io::Result<F> {
         self.guest.readiness_as()
     }
 
-    /// Makes the requests of this thread wake `task` instead of signalling [`Self::readiness`], which saves system
-    /// calls. The task must then turn the shard whenever it is woken. Other threads never use this waker.
+    /// Makes requests from this thread wake `task` instead of signalling [`Self::readiness`], which saves system calls.
+    /// The task must then tick the shard whenever it is woken. Other threads never use this waker.
     pub fn wake_through(&mut self, task: &std::task::Waker) {
-        self.guest.wake_through(task);
+        self.guest.set_host_waker(task);
     }
 
-    /// The shard's number in its node, from 0.
+    /// The shard's zero-based number in its node.
     pub fn number(&self) -> u32 {
         self.number
     }

@@ -1,82 +1,86 @@
-//! A node on the real kernel: its start, its shards, and the hosts that run them.
+//! Runs a node on the real kernel (as opposed to the simulator): its startup, its shards, and the hosts that drive
+//! them.
 //!
-//! [`prepare`] locks the data directory and returns one [`UnstartedShard`] for each shard. A *host* runs each of them
-//! on one thread: the program's executor in turns ([`Shard`]), or a thread of the engine ([`spawn`]). Both run the same
-//! function, and differ only in who sleeps. The shards meet in an [`Assembly`].
+//! [`prepare`] locks the data directory and returns one [`UnstartedShard`] for each shard. A *host* then drives each
+//! shard on a single thread. The host is either the application's executor, one tick at a time ([`Shard`]), or a thread
+//! that the engine owns ([`spawn`]). Both run the same function, and differ only in who blocks while the shard is idle.
+//! The shards coordinate their startup and shutdown through a [`Rendezvous`].
 //!
-//! A shard that fails, or whose state machine panics, ends the node: the other shards stop cleanly.
+//! If a shard fails or its state machine panics, the whole node shuts down, and the other shards stop cleanly.
 
-mod assembly;
 mod back_end;
 pub(crate) mod checks;
 mod hosted;
-mod shard_run;
+mod rendezvous;
+mod shard_runner;
 
-pub(crate) use assembly::Assembly;
-pub use assembly::OpenedNode;
 pub use back_end::io_plan;
 pub use hosted::{Shard, UnstartedShard};
+pub use rendezvous::OpenedNode;
+pub(crate) use rendezvous::Rendezvous;
 
 use crate::config::Config;
-use crate::mailbox::own_thread::enter_node_thread;
+use crate::mailbox::node_thread::enter_node_thread;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::transport::Transport;
 use crate::shard::MachineFactory;
-use shard_run::{ShardInputs, ShardRun, ThreadOwner};
+use shard_runner::{ShardInputs, ShardRunner, ThreadOwner};
 use std::sync::{Arc, Mutex, PoisonError};
 use tidelog_types::ShardId;
 
-/// Makes the transport of each shard, on the shard's thread.
+/// Creates the transport of each shard, on that shard's thread.
 pub type MakeTransport = Box<dyn Fn(&Options) -> Result<Box<dyn Transport>, Error> + Send + Sync>;
 
-/// Runs the checks of a start, and locks the data directory. The WAL is not read.
+/// Runs the startup checks and locks the data directory. The WAL is not read yet.
 ///
 /// # Errors
-/// The first refusal of the checks.
+/// Returns the error of the first check that fails.
 pub(crate) fn prepare(
     config: &Config,
     transport: MakeTransport,
-    machines: MachineFactory,
-) -> Result<(Arc<Assembly>, Vec<UnstartedShard>), Error> {
+    machine_factory: MachineFactory,
+) -> Result<(Arc<Rendezvous>, Vec<UnstartedShard>), Error> {
     let options = Options { boot_id: tidelog_io::Machine::boot_id(), ..Options::from(config) };
-    let (plan, shards, lock) = checks::on_own_thread(|| {
+    let (plan, shards, lock) = checks::on_unpinned_thread(|| {
         let plan = back_end::plan(config);
-        let checks::StartChecks { mut io, shards } =
+        let checks::StartChecks { mut io, shard_count: shards } =
             checks::run(config, &options, &plan, &transport, &mut Err)?;
         let lock = options.data_dir.lock(&mut *io)?;
         Ok::<_, Error>((plan, shards, lock))
     })??;
-    let assembly = Assembly::new(shards, lock);
-    let (transport, machines) = (Arc::new(transport), Arc::new(Mutex::new(machines)));
-    let shard = |shard| {
-        let machines = Arc::clone(&machines);
-        let parts = ShardInputs {
+    let rendezvous = Rendezvous::new(shards, lock);
+    let (transport, machine_factory) = (Arc::new(transport), Arc::new(Mutex::new(machine_factory)));
+    let make_shard = |make_shard| {
+        let machine_factory = Arc::clone(&machine_factory);
+        let inputs = ShardInputs {
             plan: plan.clone(),
-            options: options.of_shard(ShardId(shard), shards),
+            options: options.for_shard(ShardId(make_shard), shards),
             transport: Arc::clone(&transport),
-            machines: Box::new(move |name| machines.lock().unwrap_or_else(PoisonError::into_inner)(name)),
+            machine_factory: Box::new(move |name| {
+                machine_factory.lock().unwrap_or_else(PoisonError::into_inner)(name)
+            }),
         };
-        UnstartedShard::new(ShardRun::new(Arc::clone(&assembly), parts))
+        UnstartedShard::new(ShardRunner::new(Arc::clone(&rendezvous), inputs))
     };
-    let shards = (0..shards).map(shard).collect();
-    Ok((assembly, shards))
+    let shards = (0..shards).map(make_shard).collect();
+    Ok((rendezvous, shards))
 }
 
-/// Hosts each shard on a thread of its own.
+/// Runs each shard on a dedicated thread.
 ///
 /// # Errors
-/// If a thread cannot be started. The node then ends.
+/// Fails if a thread cannot be started. The node then shuts down.
 pub(crate) fn spawn(shards: Vec<UnstartedShard>) -> Result<(), Error> {
     shards.into_iter().try_for_each(|shard| {
         let number = shard.number();
         let run = move || {
             enter_node_thread();
-            shard.into_run().run(ThreadOwner::Thread);
+            shard.into_runner().run(ThreadOwner::Engine);
         };
         let spawned = std::thread::Builder::new().name(format!("tidelog-shard-{number}")).spawn(run);
         spawned
             .map(drop)
-            .map_err(|e| Error::Host { why: format!("cannot start the thread of shard {number}: {e}") })
+            .map_err(|e| Error::Host { reason: format!("cannot start the thread of shard {number}: {e}") })
     })
 }

@@ -1,15 +1,16 @@
-//! The apply threads of a shard, which make the calls that may block: those of state machines and of their snapshots.
+//! The apply threads of a shard: a thread pool for calls that may block, namely calls into state machines and their
+//! snapshots.
 //!
-//! Calls wait in *lanes*. The calls of one lane run one after the other, and different lanes run side by side. A thread
-//! starts when a lane has a call and no thread is idle, and ends when it has been idle for a while. The shard never waits
-//! for a call. It holds a [`CallHandle`], and is woken when the result is there.
+//! Calls are queued in *lanes*. The calls of one lane run sequentially, while different lanes run concurrently. A
+//! thread is spawned when a lane has a call and no thread is idle, and exits after it has been idle for a while. The
+//! shard never blocks on a call. It holds a [`CallHandle`], and is woken when the result is ready.
 //!
-//! A node that its caller drives, as the simulator does, has no threads. Its shard makes the calls itself in a later step
-//! of its turn, so that their results also come late.
+//! A node that is driven by its caller, as in the simulator, has no threads. Its shard executes the calls itself in a
+//! later step of its tick, so that results still arrive asynchronously.
 
-use super::kept_results::KeptResults;
-use crate::mailbox::life_cycle::words;
-use crate::mailbox::own_thread::enter_node_thread;
+use super::result_cache::ResultCache;
+use crate::mailbox::lifecycle::panic_message;
+use crate::mailbox::node_thread::enter_node_thread;
 use crate::model::error::Error;
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,32 +20,32 @@ use std::time::Duration;
 use tidelog_io::{BackEnd, Completion, Foreground, Io, IoOptions, Wait, Waker, open_back_end};
 use tidelog_types::{Monotonic, PartitionId};
 
-/// The maximum number of a shard's threads, and so of its state machines that can block without delaying another.
+/// The maximum number of apply threads per shard, and thus of state machines that can block without delaying another.
 const THREADS_MAX: usize = 32;
-/// The time after which an idle thread ends.
-const IDLE_MAX: Duration = Duration::from_secs(10);
+/// The time after which an idle thread exits.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time after which a call counts as stalled.
-pub(crate) const STALLS_AFTER: Duration = Duration::from_secs(10);
-/// The interval between two searches for stalled calls.
-const WATCH_EVERY: Duration = Duration::from_millis(500);
-/// The longest time for which the end of a node waits for the calls.
-const END_MAX: Duration = Duration::from_secs(5);
+pub(crate) const CALL_STALL_THRESHOLD: Duration = Duration::from_secs(10);
+/// The interval between checks for stalled calls.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum time for which a node's shutdown waits for outstanding calls.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A partition, and whether the lane reads its snapshots or calls its state machine.
+/// Identifies a lane: its partition, and whether it reads snapshots (`true`) or calls the state machine (`false`).
 type LaneKey = (PartitionId, bool);
 type ApplyJob = Box<dyn FnOnce(&mut CallingThread<'_, '_>) + Send>;
 
-/// The shard's end of its apply threads.
+/// The shard's handle to its apply threads.
 pub(crate) struct ApplyThreads {
     pool: Arc<Pool>,
-    /// The longest delay of a call without threads.
+    /// Without threads, the maximum delay before a call is executed.
     delay_max: Duration,
-    /// The times of the next calls without threads, and the earliest of them.
+    /// Without threads, the time at which each lane's next call is due, and the earliest of these times.
     due: BTreeMap<LaneKey, Monotonic>,
     first_due: Option<Monotonic>,
-    /// The calls that were running at the last search.
+    /// The calls that were running at the last stall check.
     running: BTreeMap<LaneKey, RunningCall>,
-    watch_at: Monotonic,
+    next_stall_check: Monotonic,
 }
 
 /// A call that has not returned yet.
@@ -52,9 +53,9 @@ pub(crate) struct ApplyThreads {
 pub(crate) struct RunningCall {
     pub(crate) partition: PartitionId,
     pub(crate) call: &'static str,
-    /// The time at which the shard first saw it.
+    /// The time at which the shard first saw the call running.
     pub(crate) since: Monotonic,
-    number: u64,
+    sequence: u64,
     is_stalled: bool,
 }
 
@@ -63,50 +64,50 @@ struct Pool {
     has_work: Condvar,
     /// Wakes the shard. `None` if there are no threads.
     waker: Option<Waker>,
-    /// Whether the shard has something to do: a call has ended or, without threads, waits.
-    has_news: AtomicBool,
-    is_ending: AtomicBool,
-    results: Mutex<KeptResults>,
+    /// Whether the shard has work: a call has finished or, without threads, is waiting to be executed.
+    has_pending_events: AtomicBool,
+    is_shutting_down: AtomicBool,
+    results: Mutex<ResultCache>,
 }
 
 #[derive(Default)]
 struct Lanes {
-    /// The calls of each lane that has one waiting or running.
-    calls: BTreeMap<LaneKey, CallQueue>,
+    /// The queue of each lane that has a waiting or running call.
+    queues: BTreeMap<LaneKey, CallQueue>,
     /// The lanes whose next call may begin.
     ready: VecDeque<LaneKey>,
-    /// The partitions of the calls that have ended.
-    done: Vec<PartitionId>,
+    /// The partitions whose calls have finished.
+    finished: Vec<PartitionId>,
     failure: Option<Error>,
-    begun: u64,
-    threads: usize,
-    idle: usize,
+    calls_started: u64,
+    thread_count: usize,
+    idle_threads: usize,
 }
 
 #[derive(Default)]
 struct CallQueue {
     waiting: VecDeque<(&'static str, ApplyJob)>,
-    /// The name and the number of the running call.
+    /// The name and the sequence number of the running call.
     running: Option<(&'static str, u64)>,
 }
 
 impl Lanes {
-    fn begin(&mut self, key: LaneKey) -> ApplyJob {
-        self.begun += 1;
-        let calls = self.calls.get_mut(&key).expect("a ready lane has calls");
-        let (name, work) = calls.waiting.pop_front().expect("a ready lane has a waiting call");
-        calls.running = Some((name, self.begun));
-        work
+    fn start_call(&mut self, key: LaneKey) -> ApplyJob {
+        self.calls_started += 1;
+        let queue = self.queues.get_mut(&key).expect("a ready lane has calls");
+        let (name, job) = queue.waiting.pop_front().expect("a ready lane has a waiting call");
+        queue.running = Some((name, self.calls_started));
+        job
     }
 
-    fn end(&mut self, key: LaneKey) {
-        self.done.push(key.0);
-        match self.calls.get_mut(&key).filter(|calls| !calls.waiting.is_empty()) {
-            Some(calls) => {
-                calls.running = None;
+    fn finish_call(&mut self, key: LaneKey) {
+        self.finished.push(key.0);
+        match self.queues.get_mut(&key).filter(|queue| !queue.waiting.is_empty()) {
+            Some(queue) => {
+                queue.running = None;
                 self.ready.push_back(key);
             }
-            None => _ = self.calls.remove(&key),
+            None => _ = self.queues.remove(&key),
         }
     }
 }
@@ -117,17 +118,17 @@ impl Pool {
     }
 
     fn notify_shard(&self) {
-        self.has_news.store(true, Ordering::Release);
+        self.has_pending_events.store(true, Ordering::Release);
         self.waker.iter().for_each(Waker::wake);
     }
 
-    fn push(self: &Arc<Pool>, key: LaneKey, name: &'static str, work: ApplyJob) {
-        if self.waker.is_none() && self.is_ending.load(Ordering::Acquire) {
+    fn push(self: &Arc<Pool>, key: LaneKey, name: &'static str, job: ApplyJob) {
+        if self.waker.is_none() && self.is_shutting_down.load(Ordering::Acquire) {
             return;
         }
         let mut lanes = self.lock();
-        let is_ready = !lanes.calls.contains_key(&key);
-        lanes.calls.entry(key).or_default().waiting.push_back((name, work));
+        let is_ready = !lanes.queues.contains_key(&key);
+        lanes.queues.entry(key).or_default().waiting.push_back((name, job));
         if !is_ready {
             return;
         }
@@ -135,14 +136,17 @@ impl Pool {
         if self.waker.is_none() {
             return self.notify_shard();
         }
-        if lanes.ready.len() > lanes.idle && lanes.threads < THREADS_MAX {
+        if lanes.ready.len() > lanes.idle_threads && lanes.thread_count < THREADS_MAX {
             let pool = Arc::clone(self);
-            match std::thread::Builder::new().name("tidelog-apply".into()).spawn(move || pool.serve()) {
-                Ok(_) => (lanes.threads, lanes.idle) = (lanes.threads + 1, lanes.idle + 1),
-                Err(_) if lanes.threads > 0 => {}
+            match std::thread::Builder::new().name("tidelog-apply".into()).spawn(move || pool.run_worker()) {
+                Ok(_) => {
+                    (lanes.thread_count, lanes.idle_threads) =
+                        (lanes.thread_count + 1, lanes.idle_threads + 1)
+                }
+                Err(_) if lanes.thread_count > 0 => {}
                 Err(error) => {
-                    let why = format!("no thread could be started for the state machines: {error}");
-                    lanes.failure.get_or_insert(Error::Host { why });
+                    let reason = format!("no thread could be started for the state machines: {error}");
+                    lanes.failure.get_or_insert(Error::Host { reason });
                     self.notify_shard();
                 }
             }
@@ -151,35 +155,36 @@ impl Pool {
         self.has_work.notify_one();
     }
 
-    /// The life of a thread.
-    fn serve(&self) {
+    /// The main loop of an apply thread.
+    fn run_worker(&self) {
         enter_node_thread();
         tidelog_io::unpin();
-        let (mut lanes, mut was_idle) = (self.lock(), false);
+        let (mut lanes, mut timed_out) = (self.lock(), false);
         loop {
             let Some(key) = lanes.ready.pop_front() else {
-                if was_idle || self.is_ending.load(Ordering::Acquire) {
-                    (lanes.threads, lanes.idle) = (lanes.threads - 1, lanes.idle - 1);
+                if timed_out || self.is_shutting_down.load(Ordering::Acquire) {
+                    (lanes.thread_count, lanes.idle_threads) =
+                        (lanes.thread_count - 1, lanes.idle_threads - 1);
                     return;
                 }
-                let woken =
-                    self.has_work.wait_timeout(lanes, IDLE_MAX).unwrap_or_else(PoisonError::into_inner);
-                (lanes, was_idle) = (woken.0, woken.1.timed_out());
+                let wait_result =
+                    self.has_work.wait_timeout(lanes, IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
+                (lanes, timed_out) = (wait_result.0, wait_result.1.timed_out());
                 continue;
             };
-            let work = lanes.begin(key);
-            (lanes.idle, was_idle) = (lanes.idle - 1, false);
+            let job = lanes.start_call(key);
+            (lanes.idle_threads, timed_out) = (lanes.idle_threads - 1, false);
             drop(lanes);
             let mut caller = CallingThread { pool: self, shard_io: None };
-            let panic = catch_unwind(AssertUnwindSafe(|| work(&mut caller))).err();
+            let panic = catch_unwind(AssertUnwindSafe(|| job(&mut caller))).err();
             lanes = self.lock();
             if let Some(panic) = panic {
-                lanes.failure.get_or_insert(Error::Panicked { what: words(&*panic) });
+                lanes.failure.get_or_insert(Error::Panicked { message: panic_message(&*panic) });
             }
-            lanes.end(key);
-            lanes.idle += 1;
+            lanes.finish_call(key);
+            lanes.idle_threads += 1;
             drop(lanes);
-            if self.is_ending.load(Ordering::Acquire) {
+            if self.is_shutting_down.load(Ordering::Acquire) {
                 self.has_work.notify_all();
             }
             self.notify_shard();
@@ -189,11 +194,18 @@ impl Pool {
 }
 
 impl ApplyThreads {
-    /// Without a `waker` there are no threads, and each call is made after a random delay of up to `delay_max`.
+    /// Without a `waker` there are no threads, and the shard executes each call after a random delay of up to
+    /// `delay_max`.
     pub(crate) fn new(waker: Option<Waker>, delay_max: Duration) -> ApplyThreads {
-        let (has_news, is_ending, results) = Default::default();
-        let pool =
-            Pool { state: Mutex::default(), has_work: Condvar::new(), waker, has_news, is_ending, results };
+        let (has_pending_events, is_shutting_down, results) = Default::default();
+        let pool = Pool {
+            state: Mutex::default(),
+            has_work: Condvar::new(),
+            waker,
+            has_pending_events,
+            is_shutting_down,
+            results,
+        };
         let (due, running) = Default::default();
         ApplyThreads {
             pool: Arc::new(pool),
@@ -201,41 +213,42 @@ impl ApplyThreads {
             due,
             first_due: None,
             running,
-            watch_at: Monotonic(0),
+            next_stall_check: Monotonic(0),
         }
     }
 
-    /// Returns the lane for the calls of a partition's state machines. A later one follows the last call of an earlier one.
+    /// Returns the lane for a partition's state machine calls. Successive state machines of the partition share the
+    /// lane, so a new one is only called after the last call of its predecessor.
     pub(crate) fn lane(&self, partition: PartitionId) -> Lane {
         Lane { pool: Arc::clone(&self.pool), key: (partition, false) }
     }
 
-    /// The time at which [`Self::take_done`] has something to do, unless a thread wakes the shard before.
+    /// The time at which [`Self::take_finished`] has work, unless a thread wakes the shard earlier.
     #[inline]
     pub(crate) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
-        if self.pool.has_news.load(Ordering::Acquire) { Some(now) } else { self.first_due }
+        if self.pool.has_pending_events.load(Ordering::Acquire) { Some(now) } else { self.first_due }
     }
 
-    /// Returns the partitions whose calls have ended. Without threads, it first makes the calls that are due, and
-    /// `others` receives the completions that arrive meanwhile.
+    /// Returns the partitions whose calls have finished. Without threads, it first executes the calls that are due, and
+    /// collects unrelated I/O completions that arrive meanwhile in `other_completions`.
     ///
     /// # Errors
-    /// If a call has panicked, or no thread can be started. The node must end.
-    pub(crate) fn take_done(
+    /// Fails if a call has panicked or no thread can be started. The node must then shut down.
+    pub(crate) fn take_finished(
         &mut self,
         io: &mut dyn Io,
-        others: &mut Vec<Completion>,
+        other_completions: &mut Vec<Completion>,
     ) -> Result<Vec<PartitionId>, Error> {
-        self.pool.has_news.swap(false, Ordering::Acquire);
+        self.pool.has_pending_events.swap(false, Ordering::Acquire);
         if self.pool.waker.is_none() {
-            self.call_due(io, others);
+            self.run_due_calls(io, other_completions);
         }
         let mut lanes = self.pool.lock();
-        lanes.failure.take().map_or_else(|| Ok(std::mem::take(&mut lanes.done)), Err)
+        lanes.failure.take().map_or_else(|| Ok(std::mem::take(&mut lanes.finished)), Err)
     }
 
-    fn call_due(&mut self, io: &mut dyn Io, others: &mut Vec<Completion>) {
-        let now = io.moment();
+    fn run_due_calls(&mut self, io: &mut dyn Io, other_completions: &mut Vec<Completion>) {
+        let now = io.precise_now();
         for key in std::mem::take(&mut self.pool.lock().ready) {
             let delay = match u64::try_from(self.delay_max.as_nanos()).unwrap_or(u64::MAX) {
                 0 => 0,
@@ -244,10 +257,10 @@ impl ApplyThreads {
             self.due.insert(key, now.after(Duration::from_nanos(delay)));
         }
         for (key, _) in self.due.extract_if(.., |_, at| *at <= now) {
-            let (work, mut fg) = (self.pool.lock().begin(key), Foreground::new(io));
-            work(&mut CallingThread { pool: &self.pool, shard_io: Some(&mut fg) });
-            others.extend(fg.finish());
-            self.pool.lock().end(key);
+            let (job, mut foreground) = (self.pool.lock().start_call(key), Foreground::new(io));
+            job(&mut CallingThread { pool: &self.pool, shard_io: Some(&mut foreground) });
+            other_completions.extend(foreground.finish());
+            self.pool.lock().finish_call(key);
         }
         self.first_due = self.due.values().copied().min();
         if !self.pool.lock().ready.is_empty() {
@@ -255,81 +268,89 @@ impl ApplyThreads {
         }
     }
 
-    /// Searches for stalled calls from time to time, and passes each to `report` once.
+    /// Periodically checks for stalled calls, and passes each of them to `report` once.
     #[inline]
-    pub(crate) fn watch(&mut self, now: Monotonic, mut report: impl FnMut(&RunningCall)) {
-        if now < self.watch_at {
+    pub(crate) fn check_stalls(&mut self, now: Monotonic, mut report: impl FnMut(&RunningCall)) {
+        if now < self.next_stall_check {
             return;
         }
-        self.watch_at = now.after(WATCH_EVERY);
-        let before = std::mem::take(&mut self.running);
-        for (key, calls) in &self.pool.lock().calls {
-            let Some((call, number)) = calls.running else { continue };
-            let new = RunningCall { partition: key.0, call, since: now, number, is_stalled: false };
+        self.next_stall_check = now.after(STALL_CHECK_INTERVAL);
+        let previous = std::mem::take(&mut self.running);
+        for (key, queue) in &self.pool.lock().queues {
+            let Some((call, sequence)) = queue.running else { continue };
+            let new = RunningCall { partition: key.0, call, since: now, sequence, is_stalled: false };
             self.running
-                .insert(*key, before.get(key).copied().filter(|it| it.number == number).unwrap_or(new));
+                .insert(*key, previous.get(key).copied().filter(|it| it.sequence == sequence).unwrap_or(new));
         }
-        for running in
-            self.running.values_mut().filter(|it| !it.is_stalled && now.since(it.since) >= STALLS_AFTER)
+        for running in self
+            .running
+            .values_mut()
+            .filter(|it| !it.is_stalled && now.since(it.since) >= CALL_STALL_THRESHOLD)
         {
             running.is_stalled = true;
             report(running);
         }
     }
 
-    /// The stalled calls, as of the last search.
+    /// The calls that were stalled at the last check.
     pub(crate) fn stalled(&self) -> impl Iterator<Item = &RunningCall> {
         self.running.values().filter(|running| running.is_stalled)
     }
 
-    /// Waits for the remaining calls. The wait polls `io`, so it blocks no host, and it discards the completions.
+    /// Shuts the pool down and waits for the remaining calls. It waits by polling `io`, so it does not block a host
+    /// thread, and it discards the completions.
     ///
     /// # Errors
-    /// If a call does not return in time, or has panicked. A thread that hangs is left running.
-    pub(crate) fn end(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        self.begin_end();
-        let until = io.moment().after(END_MAX);
+    /// Fails if a call has panicked or does not return in time. A hung thread is left running.
+    pub(crate) fn shutdown(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        self.begin_shutdown();
+        let deadline = io.precise_now().after(SHUTDOWN_TIMEOUT);
         loop {
             let mut lanes = self.pool.lock();
-            if let Some(failure) = lanes.failure.take_if(|_| io.moment() >= until) {
+            if let Some(failure) = lanes.failure.take_if(|_| io.precise_now() >= deadline) {
                 return Err(failure);
             }
-            let running = lanes.calls.iter().find_map(|(key, calls)| Some((key.0, calls.running?.0)));
+            let running = lanes.queues.iter().find_map(|(key, queue)| Some((key.0, queue.running?.0)));
             match running {
-                Some((partition, call)) if io.moment() >= until => {
-                    return Err(Error::MachineHangs { partition, call, waited: END_MAX });
+                Some((partition, call)) if io.precise_now() >= deadline => {
+                    return Err(Error::StateMachineHangs { partition, call, waited: SHUTDOWN_TIMEOUT });
                 }
-                _ if lanes.calls.is_empty() || io.moment() >= until => {
+                _ if lanes.queues.is_empty() || io.precise_now() >= deadline => {
                     return lanes.failure.take().map_or(Ok(()), Err);
                 }
                 _ => drop(lanes),
             }
-            io.poll(Wait::Until(until), &mut Vec::new());
+            io.poll(Wait::Until(deadline), &mut Vec::new());
         }
     }
 
-    /// Tells the calls to end early, and the threads to end. Returns whether this is the first time.
-    fn begin_end(&self) -> bool {
+    /// Signals running calls to return early and the threads to exit. Returns whether the shutdown began with this
+    /// call.
+    fn begin_shutdown(&self) -> bool {
         let mut lanes = self.pool.lock();
-        let is_first = !self.pool.is_ending.swap(true, Ordering::AcqRel);
-        let unmade = self.pool.waker.is_none().then(|| std::mem::take(&mut *lanes));
+        let is_first = !self.pool.is_shutting_down.swap(true, Ordering::AcqRel);
+        let cancelled_calls = self.pool.waker.is_none().then(|| std::mem::take(&mut *lanes));
         drop(lanes);
-        drop(unmade);
+        drop(cancelled_calls);
         self.pool.has_work.notify_all();
         is_first
     }
 }
 
 impl Drop for ApplyThreads {
-    /// Waits for the calls after a panic of the shard, which skips [`Self::end`].
+    /// Waits for the remaining calls if the shard has panicked and therefore skipped [`Self::shutdown`].
     fn drop(&mut self) {
-        if self.begin_end() {
-            drop(self.pool.has_work.wait_timeout_while(self.pool.lock(), END_MAX, |it| !it.calls.is_empty()));
+        if self.begin_shutdown() {
+            drop(
+                self.pool
+                    .has_work
+                    .wait_timeout_while(self.pool.lock(), SHUTDOWN_TIMEOUT, |it| !it.queues.is_empty()),
+            );
         }
     }
 }
 
-/// A handle for calls that run one after the other.
+/// A handle to a queue of calls that run sequentially.
 #[derive(Clone)]
 pub(crate) struct Lane {
     pool: Arc<Pool>,
@@ -342,25 +363,25 @@ impl Lane {
         Lane { pool: Arc::clone(&self.pool), key: (self.key.0, true) }
     }
 
-    /// The results that the shard keeps for retries.
-    pub(crate) fn results(&self) -> MutexGuard<'_, KeptResults> {
+    /// The shard's cache of state machine results for retried requests.
+    pub(crate) fn results(&self) -> MutexGuard<'_, ResultCache> {
         self.pool.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a call. `name` stands for it in messages.
+    /// Queues a call. `name` identifies it in log and error messages.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         name: &'static str,
         work: impl FnOnce(&mut CallingThread<'_, '_>) -> T + Send + 'static,
     ) -> CallHandle<T> {
-        let task = CallHandle::default();
-        let result = task.clone();
-        self.pool.push(self.key, name, Box::new(move |caller| result.put(work(caller))));
-        task
+        let handle = CallHandle::default();
+        let result_slot = handle.clone();
+        self.pool.push(self.key, name, Box::new(move |caller| result_slot.set(work(caller))));
+        handle
     }
 }
 
-/// The place for the result of a call. Clones share it. The call is made even if nobody waits for it.
+/// A slot for the result of a call, which all clones share. The call is executed even if nobody waits for the result.
 pub(crate) struct CallHandle<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> CallHandle<T> {
@@ -368,7 +389,7 @@ impl<T> CallHandle<T> {
         CallHandle(Arc::new(Mutex::new(Some(result))))
     }
 
-    pub(crate) fn put(&self, result: T) {
+    pub(crate) fn set(&self, result: T) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
     }
 
@@ -376,7 +397,7 @@ impl<T> CallHandle<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
     }
 
-    /// Takes the result, if it is there.
+    /// Takes the result, if it is ready.
     pub(crate) fn take(&self) -> Option<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -394,32 +415,32 @@ impl<T> Clone for CallHandle<T> {
     }
 }
 
-/// The thread that makes a call.
+/// The context of the thread that executes a call.
 pub(crate) struct CallingThread<'a, 'io> {
     pool: &'a Pool,
     shard_io: Option<&'a mut Foreground<'io>>,
 }
 
 impl<'a> CallingThread<'a, '_> {
-    /// The flag that is set when the node ends. A long call should then return early.
-    pub(crate) fn ending(&self) -> &'a AtomicBool {
-        &self.pool.is_ending
+    /// The flag that is set when the node shuts down. A long call should then return early.
+    pub(crate) fn shutdown_flag(&self) -> &'a AtomicBool {
+        &self.pool.is_shutting_down
     }
 
-    /// Returns a function that says whether this time has passed. Without threads it never has.
+    /// Returns a function that reports whether `duration` has elapsed. Without threads, it always returns `false`.
     #[allow(clippy::disallowed_methods, reason = "a simulated node has no threads")]
-    pub(crate) fn timer(&self, time: Duration) -> impl Fn() -> bool + use<> {
-        let began = self.pool.waker.is_some().then(std::time::Instant::now);
-        move || began.is_some_and(|began| began.elapsed() >= time)
+    pub(crate) fn timer(&self, duration: Duration) -> impl Fn() -> bool + use<> {
+        let started_at = self.pool.waker.is_some().then(std::time::Instant::now);
+        move || started_at.is_some_and(|started_at| started_at.elapsed() >= duration)
     }
 
-    /// Calls `work` with the node's files.
+    /// Calls `work` with blocking access to the node's files.
     ///
     /// # Errors
-    /// If this thread cannot have a back-end.
+    /// Fails if no I/O backend can be opened on this thread.
     pub(crate) fn with_io<T>(&mut self, work: impl FnOnce(&mut Foreground<'_>) -> T) -> Result<T, String> {
-        if let Some(fg) = &mut self.shard_io {
-            return Ok(work(fg));
+        if let Some(foreground) = &mut self.shard_io {
+            return Ok(work(foreground));
         }
         let mut io =
             open_back_end(BackEnd::Blocking, &IoOptions::default()).map_err(|error| error.to_string())?;

@@ -1,100 +1,110 @@
-//! The writers that a shard has just answered: their wake-ups, and which of them a batch waits for ([`CommitDelay`]).
+//! Group commit for a shard: decides how long the open WAL batch waits for writers that were just acknowledged and are
+//! likely to append again ([`CommitDelay`]). It also defers the wake-ups of those writers.
 //!
-//! A small batch also waits for the least interval between writes. A fast disk forms no groups by itself, so small records
-//! would be mostly padding.
+//! A small batch also waits for a minimum interval between writes. On a fast disk, appends do not accumulate into
+//! groups naturally, so batches of small records would consist mostly of padding.
 
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use std::task::Waker;
 use std::time::Duration;
-use tidelog_io::Processor;
+use tidelog_io::CpuPrefetcher;
 use tidelog_types::Monotonic;
 use tidelog_wal::CommitDelay;
 
-/// Clients on the network are awaited only if a batch may wait longer than this. Their round trip is hardly shorter, and
-/// their lateness would end the waiting for writers of this process.
+/// A batch waits for network clients only if the maximum delay is longer than this. Their round trip is hardly ever
+/// shorter, and their late arrival would turn off the waiting for in-process writers too.
 const ROUND_TRIP_MIN: Duration = Duration::from_micros(300);
-/// The most appends that gather. More are encoded while the disk writes, so that the next batch is ready in time.
-const GATHERED_MAX: u64 = 63;
-/// So many wake-ups take about as long as memory needs to come from another core.
-const CLAIMED_AHEAD: usize = 8;
+/// The maximum number of appends that accumulate in the inbox without waking the shard. Beyond that, they are encoded
+/// while the disk is writing, so that the next batch is ready in time.
+const ACCUMULATED_APPENDS_MAX: u64 = 63;
+/// This many wake-ups take about as long as fetching a cache line from another core.
+const PREFETCH_DISTANCE: usize = 8;
 
-/// Counts the writers that were just answered and are expected to return.
+/// Decides whether the open batch waits, by counting the writers that were just acknowledged and are expected to append
+/// again.
 #[derive(Debug)]
 pub(crate) struct BatchDelay {
     delay: CommitDelay,
     awaits_clients: bool,
-    interval: Duration,
-    enough_bytes: usize,
-    /// The end of the interval that began with the last write.
-    next_write: Monotonic,
-    /// The time until which the growing batch waits, as decided at the end of the last turn.
-    until: Option<Monotonic>,
-    /// The wakers of the answers that were stored in this turn.
+    write_interval_min: Duration,
+    target_bytes: usize,
+    /// The end of the minimum interval that began with the last write.
+    next_write_at: Monotonic,
+    /// The time until which the open batch waits, as decided at the end of the last tick.
+    delay_until: Option<Monotonic>,
+    /// The wakers for the responses that were stored in this tick.
     wakers: Vec<Waker>,
 }
 
 impl BatchDelay {
-    /// Lets batches below `enough_bytes` wait for their writers for at most `longest`, and for `interval` after a write began.
-    pub(crate) fn new(longest: Duration, interval: Duration, enough_bytes: usize) -> BatchDelay {
+    /// A batch smaller than `target_bytes` waits at most `delay_max` for its writers, and at least until
+    /// `write_interval_min` after the start of the previous write.
+    pub(crate) fn new(delay_max: Duration, write_interval_min: Duration, target_bytes: usize) -> BatchDelay {
         BatchDelay {
-            delay: CommitDelay::new(longest, enough_bytes),
-            awaits_clients: longest > ROUND_TRIP_MIN,
-            interval,
-            enough_bytes,
-            next_write: Monotonic(0),
-            until: None,
+            delay: CommitDelay::new(delay_max, target_bytes),
+            awaits_clients: delay_max > ROUND_TRIP_MIN,
+            write_interval_min,
+            target_bytes,
+            next_write_at: Monotonic(0),
+            delay_until: None,
             wakers: Vec::new(),
         }
     }
 
-    /// Whether batches wait for writers of this origin.
-    pub(crate) fn counts(&self, origin: &Origin) -> bool {
-        match origin {
-            Origin::Local(_) => true,
-            Origin::Client(_) => self.awaits_clients,
-            Origin::Node => false,
+    /// Whether batches wait for this kind of writer.
+    pub(crate) fn waits_for(&self, reply_to: &ReplyTo) -> bool {
+        match reply_to {
+            ReplyTo::Local(_) => true,
+            ReplyTo::Client(_) => self.awaits_clients,
+            ReplyTo::Node => false,
         }
     }
 
-    /// Records that writers were answered. `write` is the duration of the write that made their records durable.
-    pub(crate) fn answered(&mut self, now: Monotonic, write: Duration, writers: u32) {
-        self.delay.answered(now, write, writers.into());
+    /// Records that writers were acknowledged. `write_latency` is the duration of the write that made their records
+    /// durable.
+    pub(crate) fn record_acks(&mut self, now: Monotonic, write_latency: Duration, writers: u32) {
+        self.delay.record_acks(now, write_latency, writers.into());
     }
 
-    /// Records that the records of writers have arrived.
-    pub(crate) fn note_arrival(&mut self, now: Monotonic, writers: u32) {
-        self.delay.note_arrival(now, writers.into());
+    /// Records that new appends from `writers` writers have arrived.
+    pub(crate) fn record_arrival(&mut self, now: Monotonic, writers: u32) {
+        self.delay.record_arrival(now, writers.into());
     }
 
-    /// Decides at the end of a turn whether the growing batch waits. `ready_bytes` is its size if it could leave now.
-    pub(crate) fn holds(&mut self, now: Monotonic, ready_bytes: Option<usize>) -> bool {
-        self.until = ready_bytes.and_then(|bytes| {
-            let is_early = now < self.next_write && bytes < self.enough_bytes;
-            let until = if is_early { Some(self.next_write) } else { self.delay.wait(now, bytes) };
+    /// Decides at the end of a tick whether the open batch waits. `ready_bytes` is its size if it could be submitted
+    /// now.
+    pub(crate) fn should_delay(&mut self, now: Monotonic, ready_bytes: Option<usize>) -> bool {
+        self.delay_until = ready_bytes.and_then(|bytes| {
+            let is_early = now < self.next_write_at && bytes < self.target_bytes;
+            let until = if is_early { Some(self.next_write_at) } else { self.delay.delay_until(now, bytes) };
             if until.is_none() {
-                self.next_write = now.after(self.interval);
+                self.next_write_at = now.after(self.write_interval_min);
             }
             until
         });
-        self.until.is_some()
+        self.delay_until.is_some()
     }
 
-    /// The number of appends that may gather in the inbox. There are none if a batch could leave at once, and the last of
-    /// the writers that were just answered always wakes the shard.
+    /// The number of appends that may accumulate in the inbox without waking the shard. This is zero if a batch could
+    /// be submitted immediately, and the last of the expected writers always wakes the shard.
     #[inline]
-    pub(crate) fn may_gather(&self, may_submit: bool) -> usize {
-        if may_submit && self.until.is_none() {
+    pub(crate) fn accumulation_limit(&self, may_submit: bool) -> usize {
+        if may_submit && self.delay_until.is_none() {
             return 0;
         }
-        self.delay.away().checked_sub(1).map_or(GATHERED_MAX, |others| others.min(GATHERED_MAX)) as usize
+        self.delay
+            .expected_writers()
+            .checked_sub(1)
+            .map_or(ACCUMULATED_APPENDS_MAX, |other_writers| other_writers.min(ACCUMULATED_APPENDS_MAX))
+            as usize
     }
 
-    /// The time at which a batch that waits must leave.
+    /// The time at which a waiting batch must be submitted.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        self.until
+        self.delay_until
     }
 
-    /// Defers a wake-up until all available answers are stored.
+    /// Defers a wake-up until all available responses are stored.
     pub(crate) fn wake_later(&mut self, waker: Option<Waker>) {
         self.wakers.extend(waker);
     }
@@ -109,11 +119,11 @@ impl BatchDelay {
         if !self.wakers.is_empty() {
             self.wakers.reverse();
             while let Some(waker) = self.wakers.pop() {
-                if let Some([later, ..]) = self.wakers.last_chunk::<CLAIMED_AHEAD>() {
-                    // A wake-up writes to its task, or to the counts of an `Arc` before it.
-                    let task = later.data().cast::<usize>();
-                    Processor::claim(task, 1);
-                    Processor::claim(task.wrapping_sub(2), 1);
+                if let Some([upcoming, ..]) = self.wakers.last_chunk::<PREFETCH_DISTANCE>() {
+                    // A wake-up writes to its task, or to the `Arc` reference counts that precede the task in memory.
+                    let task = upcoming.data().cast::<usize>();
+                    CpuPrefetcher::prefetch_for_write(task, 1);
+                    CpuPrefetcher::prefetch_for_write(task.wrapping_sub(2), 1);
                 }
                 waker.wake();
             }
@@ -131,22 +141,25 @@ impl Drop for BatchDelay {
 mod tests {
     use super::*;
 
-    const LONGEST: Duration = Duration::from_micros(300);
-    const ENOUGH_BYTES: usize = 64 << 10;
+    const DELAY_MAX: Duration = Duration::from_micros(300);
+    const TARGET_BYTES: usize = 64 << 10;
 
     #[test]
-    fn clients_on_the_network_are_awaited_only_with_a_long_delay() {
-        let client = Origin::Client(crate::model::transport::ClientRef { connection: 1, request: 0 });
-        assert!(!BatchDelay::new(LONGEST, Duration::ZERO, ENOUGH_BYTES).counts(&client));
-        let patient = BatchDelay::new(2 * LONGEST, Duration::ZERO, ENOUGH_BYTES);
-        assert!(patient.counts(&client) && !patient.counts(&Origin::Node));
+    fn network_clients_are_awaited_only_with_long_delay() {
+        let client = ReplyTo::Client(crate::model::transport::ClientRef { connection: 1, request: 0 });
+        assert!(!BatchDelay::new(DELAY_MAX, Duration::ZERO, TARGET_BYTES).waits_for(&client));
+        let long_delay = BatchDelay::new(2 * DELAY_MAX, Duration::ZERO, TARGET_BYTES);
+        assert!(long_delay.waits_for(&client) && !long_delay.waits_for(&ReplyTo::Node));
     }
 
     #[test]
-    fn a_write_after_a_pause_is_not_delayed() {
-        let mut delay = BatchDelay::new(LONGEST, Duration::from_nanos(10), ENOUGH_BYTES);
-        let until =
-            [5, 6, 15, 40, 49].map(|now| delay.holds(Monotonic(now), Some(1)).then(|| delay.deadline()));
-        assert_eq!(until.map(Option::flatten), [None, Some(Monotonic(15)), None, None, Some(Monotonic(50))]);
+    fn write_after_idle_period_is_not_delayed() {
+        let mut delay = BatchDelay::new(DELAY_MAX, Duration::from_nanos(10), TARGET_BYTES);
+        let deadlines = [5, 6, 15, 40, 49]
+            .map(|now| delay.should_delay(Monotonic(now), Some(1)).then(|| delay.deadline()));
+        assert_eq!(
+            deadlines.map(Option::flatten),
+            [None, Some(Monotonic(15)), None, None, Some(Monotonic(50))]
+        );
     }
 }

@@ -1,21 +1,21 @@
-//! The health of a disk: stalls without an error, its lower ranking after a stall, and repeated failures.
+//! Monitors the health of a disk: stalls that produce no error, deprioritization after a stall, and repeated failures.
 //!
-//! A hanging disk reports nothing, so the shard watches the age of the oldest write that is not durable. A
-//! disk whose oldest write is older than the stall time-out is *stalled* until that write is done. Then it is
-//! *behind* for a time that doubles with each relapse, up to a limit. Without that time, leadership would
-//! return too soon and move back and forth. The consensus core decides what follows
-//! ([`tidelog_consensus::DiskState`]). Nothing here reads the disk or waits for it.
+//! A hung disk reports nothing, so the shard watches the age of the oldest write that is not yet durable. If that write
+//! is older than the stall timeout, the disk is *stalled* until the write completes. Afterwards the disk is
+//! *deprioritized*, which makes its replicas the last choice for leadership, for a period that doubles with each
+//! repeated stall, up to a limit. Without that period, leadership would return too soon and flap. The consensus crate
+//! decides on the consequences ([`tidelog_consensus::DiskState`]). This module never reads the disk or waits for it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 use tidelog_consensus::{DiskHealth, DiskState};
 use tidelog_types::Monotonic;
 
-/// The number of election time-outs for which a disk ranks behind others after its first stall.
-const BEHIND_TIMEOUTS: u32 = 10;
-/// The maximum number of times that this period doubles.
+/// The number of election timeouts for which a disk is deprioritized after its first stall.
+const DEPRIORITIZED_TIMEOUTS: u32 = 10;
+/// The maximum number of times that the deprioritization period doubles.
 const DOUBLINGS_MAX: u32 = 6;
-/// Failures of the WAL within [`FAILURE_WINDOW`] after which the node stops.
+/// The number of WAL failures within [`FAILURE_WINDOW`] at which the node stops.
 const FAILURES_MAX: usize = 3;
 const FAILURE_WINDOW: Duration = Duration::from_secs(600);
 
@@ -25,141 +25,145 @@ pub(crate) enum DiskChange {
     /// The disk has stalled.
     Stalled {
         /// The age of the oldest write.
-        oldest: Duration,
+        oldest_write_age: Duration,
     },
-    /// The disk takes writes again.
-    Back {
+    /// The disk completes writes again.
+    Recovered {
         /// The duration of the stall.
-        stalled: Duration,
-        /// The time for which the disk ranks behind others.
-        behind: Duration,
+        stalled_for: Duration,
+        /// The time for which the disk is now deprioritized.
+        deprioritized_for: Duration,
     },
 }
 
 /// The stall history and current health of a shard's disk.
 #[derive(Debug)]
 pub(crate) struct DiskMonitor {
-    timeout_ns: u64,
-    behind_least: Duration,
-    /// The number of relapses in a row.
-    relapses: u32,
+    stall_timeout_ns: u64,
+    deprioritized_period_min: Duration,
+    /// The number of consecutive repeated stalls, which is how often the deprioritization period is doubled.
+    repeated_stalls: u32,
     stalled_since: Option<Monotonic>,
-    behind_until: Monotonic,
-    /// Another stall before this time is a relapse.
-    forgiven_at: Monotonic,
-    /// The write that was oldest during a pause of the process, and the time from which its age counts instead.
-    excused: Option<(Monotonic, Monotonic)>,
+    deprioritized_until: Monotonic,
+    /// Another stall before this time counts as a repeated stall.
+    backoff_reset_at: Monotonic,
+    /// After a process pause: the start time of the write that was oldest then, and the time from which its age counts
+    /// instead.
+    age_reset: Option<(Monotonic, Monotonic)>,
     now: Monotonic,
-    oldest: Option<Monotonic>,
-    stalls: u64,
-    /// The times of the recent failures of the WAL.
+    oldest_write: Option<Monotonic>,
+    stall_count: u64,
+    /// The times of recent WAL failures.
     failures: VecDeque<Monotonic>,
 }
 
 impl DiskMonitor {
     pub(crate) fn new(stall_timeout: Duration, election_timeout: Duration, now: Monotonic) -> DiskMonitor {
         DiskMonitor {
-            timeout_ns: u64::try_from(stall_timeout.as_nanos()).unwrap_or(u64::MAX),
-            behind_least: election_timeout * BEHIND_TIMEOUTS,
-            relapses: 0,
+            stall_timeout_ns: u64::try_from(stall_timeout.as_nanos()).unwrap_or(u64::MAX),
+            deprioritized_period_min: election_timeout * DEPRIORITIZED_TIMEOUTS,
+            repeated_stalls: 0,
             stalled_since: None,
-            behind_until: now,
-            forgiven_at: now,
-            excused: None,
+            deprioritized_until: now,
+            backoff_reset_at: now,
+            age_reset: None,
             now,
-            oldest: None,
-            stalls: 0,
+            oldest_write: None,
+            stall_count: 0,
             failures: VecDeque::new(),
         }
     }
 
-    /// Restarts the age of the oldest write after a pause of the process, because the WAL may not have seen the disk's
-    /// completions yet. Each write is excused only once.
-    pub(crate) fn paused(&mut self, now: Monotonic) {
-        if let Some(oldest) = self.oldest
-            && self.excused.is_none_or(|(write, _)| write != oldest)
+    /// Resets the age of the oldest write after the process was paused, because the WAL may not have seen the disk's
+    /// completions yet. The age of each write is reset only once.
+    pub(crate) fn on_process_pause(&mut self, now: Monotonic) {
+        if let Some(oldest_write) = self.oldest_write
+            && self.age_reset.is_none_or(|(write, _)| write != oldest_write)
         {
-            self.excused = Some((oldest, now));
+            self.age_reset = Some((oldest_write, now));
         }
     }
 
-    /// Updates the disk's health. `oldest` is the start time of the oldest write that is not durable.
-    pub(crate) fn observe(&mut self, now: Monotonic, oldest: Option<Monotonic>) -> Option<DiskChange> {
-        (self.now, self.oldest) = (now, oldest);
-        let (age, timeout) = (self.age(), Duration::from_nanos(self.timeout_ns));
+    /// Updates the disk's health. `oldest_write` is the start time of the oldest write that is not yet durable.
+    pub(crate) fn observe(&mut self, now: Monotonic, oldest_write: Option<Monotonic>) -> Option<DiskChange> {
+        (self.now, self.oldest_write) = (now, oldest_write);
+        let (age, timeout) = (self.oldest_write_age(), Duration::from_nanos(self.stall_timeout_ns));
         match (self.stalled_since, age >= timeout) {
             (None, true) => {
-                self.relapses =
-                    if now < self.forgiven_at { (self.relapses + 1).min(DOUBLINGS_MAX) } else { 0 };
+                self.repeated_stalls = if now < self.backoff_reset_at {
+                    (self.repeated_stalls + 1).min(DOUBLINGS_MAX)
+                } else {
+                    0
+                };
                 self.stalled_since = Some(now);
-                self.stalls += 1;
-                Some(DiskChange::Stalled { oldest: age })
+                self.stall_count += 1;
+                Some(DiskChange::Stalled { oldest_write_age: age })
             }
             (Some(since), false) => {
-                let behind = self.behind_least * (1 << self.relapses);
+                let deprioritized_for = self.deprioritized_period_min * (1 << self.repeated_stalls);
                 self.stalled_since = None;
-                self.behind_until = now.after(behind);
-                self.forgiven_at = self.behind_until.after(behind);
-                Some(DiskChange::Back { stalled: now.since(since) + timeout, behind })
+                self.deprioritized_until = now.after(deprioritized_for);
+                self.backoff_reset_at = self.deprioritized_until.after(deprioritized_for);
+                Some(DiskChange::Recovered { stalled_for: now.since(since) + timeout, deprioritized_for })
             }
             _ => None,
         }
     }
 
-    /// Follows the oldest write between two calls of [`Self::observe`], which is due at [`Self::deadline`].
+    /// Updates the oldest write between calls of [`Self::observe`], which must be called again at [`Self::deadline`].
     #[inline]
-    pub(crate) fn note_oldest(&mut self, oldest: Option<Monotonic>) {
-        self.oldest = oldest;
+    pub(crate) fn set_oldest_write(&mut self, oldest_write: Option<Monotonic>) {
+        self.oldest_write = oldest_write;
     }
 
     /// The time from which the age of the oldest write counts.
-    fn waits_since(&self) -> Option<Monotonic> {
-        self.oldest.map(|oldest| match self.excused {
-            Some((write, from)) if write == oldest => from,
-            _ => oldest,
+    fn pending_since(&self) -> Option<Monotonic> {
+        self.oldest_write.map(|oldest_write| match self.age_reset {
+            Some((write, from)) if write == oldest_write => from,
+            _ => oldest_write,
         })
     }
 
-    fn age(&self) -> Duration {
-        self.waits_since().map_or(Duration::ZERO, |from| self.now.since(from))
+    fn oldest_write_age(&self) -> Duration {
+        self.pending_since().map_or(Duration::ZERO, |from| self.now.since(from))
     }
 
     /// Returns the disk's state for the replicas.
-    pub(crate) fn disk(&self) -> DiskState {
+    pub(crate) fn disk_state(&self) -> DiskState {
         let health = match self.stalled_since {
             Some(_) => DiskHealth::Stalled,
-            None if self.now < self.behind_until => DiskHealth::Behind,
+            None if self.now < self.deprioritized_until => DiskHealth::Deprioritized,
             None => DiskHealth::Steady,
         };
-        DiskState { oldest_ms: millis(self.age()), health }
+        DiskState { oldest_write_age_ms: millis(self.oldest_write_age()), health }
     }
 
-    /// The time at which the disk would stall if nothing became durable.
+    /// The time at which the disk counts as stalled, unless its oldest write becomes durable first.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        let from = self.waits_since().filter(|_| self.stalled_since.is_none())?;
-        Some(Monotonic(from.0.saturating_add(self.timeout_ns)))
+        let from = self.pending_since().filter(|_| self.stalled_since.is_none())?;
+        Some(Monotonic(from.0.saturating_add(self.stall_timeout_ns)))
     }
 
     /// The age of the oldest write during a stall, otherwise 0.
     pub(crate) fn stalled_ms(&self) -> u64 {
-        self.stalled_since.map_or(0, |_| millis(self.age()).max(1))
+        self.stalled_since.map_or(0, |_| millis(self.oldest_write_age()).max(1))
     }
 
-    /// The remaining time for which the disk ranks behind others.
-    pub(crate) fn behind_ms(&self) -> u64 {
-        if self.stalled_since.is_some() { 0 } else { millis(self.behind_until.since(self.now)) }
+    /// The remaining time for which the disk is deprioritized.
+    pub(crate) fn deprioritized_ms(&self) -> u64 {
+        if self.stalled_since.is_some() { 0 } else { millis(self.deprioritized_until.since(self.now)) }
     }
 
-    /// Records a failure of the WAL, and returns whether the node must stop. A lack of space does not count.
-    pub(crate) fn failed(&mut self, now: Monotonic, lacks_space: bool) -> bool {
-        if !lacks_space {
+    /// Records a WAL failure, and returns whether the node must stop. Running out of space does not count as a failure.
+    pub(crate) fn record_failure(&mut self, now: Monotonic, is_out_of_space: bool) -> bool {
+        if !is_out_of_space {
             self.failures.push_back(now);
         }
         self.failures.retain(|at| now.since(*at) <= FAILURE_WINDOW);
         self.failures.len() >= FAILURES_MAX
     }
 
-    /// The number of failures in the window that ends with the last one.
+    /// The number of failures in the window that ends with the latest failure.
     #[cfg(test)]
     pub(crate) fn failures(&self) -> usize {
         self.failures.len()
@@ -167,7 +171,7 @@ impl DiskMonitor {
 
     /// The number of stalls so far.
     pub(crate) fn stalls(&self) -> u64 {
-        self.stalls
+        self.stall_count
     }
 }
 
@@ -185,83 +189,88 @@ mod tests {
         Monotonic(ms * MS)
     }
 
-    fn watch() -> DiskMonitor {
+    fn new_monitor() -> DiskMonitor {
         DiskMonitor::new(Duration::from_millis(200), Duration::from_millis(100), at(0))
     }
 
-    /// Stalls the disk at `from` for `ms`, and returns the time for which it ranks behind.
-    fn stall(watch: &mut DiskMonitor, from: u64, ms: u64) -> u64 {
-        assert_eq!(watch.observe(at(from), Some(at(from))), None);
-        assert!(matches!(watch.observe(at(from + ms), Some(at(from))), Some(DiskChange::Stalled { .. })));
-        match watch.observe(at(from + ms), None) {
-            Some(DiskChange::Back { behind, .. }) => millis(behind),
+    /// Stalls the disk at `from` for `ms`, and returns the milliseconds for which it is then deprioritized.
+    fn stall(monitor: &mut DiskMonitor, from: u64, ms: u64) -> u64 {
+        assert_eq!(monitor.observe(at(from), Some(at(from))), None);
+        assert!(matches!(monitor.observe(at(from + ms), Some(at(from))), Some(DiskChange::Stalled { .. })));
+        match monitor.observe(at(from + ms), None) {
+            Some(DiskChange::Recovered { deprioritized_for, .. }) => millis(deprioritized_for),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn a_write_that_is_too_old_is_a_stall_until_it_is_done() {
-        let mut watch = watch();
-        assert_eq!(watch.observe(at(10), Some(at(5))), None);
-        assert_eq!((watch.disk().oldest_ms, watch.deadline()), (5, Some(at(205))));
-        assert_eq!(watch.observe(at(204), Some(at(5))), None);
+    fn overdue_write_stalls_disk_until_it_completes() {
+        let mut monitor = new_monitor();
+        assert_eq!(monitor.observe(at(10), Some(at(5))), None);
+        assert_eq!((monitor.disk_state().oldest_write_age_ms, monitor.deadline()), (5, Some(at(205))));
+        assert_eq!(monitor.observe(at(204), Some(at(5))), None);
         assert_eq!(
-            watch.observe(at(205), Some(at(5))),
-            Some(DiskChange::Stalled { oldest: Duration::from_millis(200) })
+            monitor.observe(at(205), Some(at(5))),
+            Some(DiskChange::Stalled { oldest_write_age: Duration::from_millis(200) })
         );
         assert_eq!(
-            (watch.disk(), watch.deadline()),
-            (DiskState { oldest_ms: 200, health: DiskHealth::Stalled }, None)
+            (monitor.disk_state(), monitor.deadline()),
+            (DiskState { oldest_write_age_ms: 200, health: DiskHealth::Stalled }, None)
         );
-        assert_eq!(watch.observe(at(300), Some(at(5))), None);
-        assert_eq!(watch.stalled_ms(), 295);
-        // The oldest write is done, and the next one is younger.
-        let back =
-            DiskChange::Back { stalled: Duration::from_millis(395), behind: Duration::from_millis(1000) };
-        assert_eq!(watch.observe(at(400), Some(at(390))), Some(back));
+        assert_eq!(monitor.observe(at(300), Some(at(5))), None);
+        assert_eq!(monitor.stalled_ms(), 295);
+        // The oldest write has completed, and the next write is more recent.
+        let recovered = DiskChange::Recovered {
+            stalled_for: Duration::from_millis(395),
+            deprioritized_for: Duration::from_millis(1000),
+        };
+        assert_eq!(monitor.observe(at(400), Some(at(390))), Some(recovered));
         assert_eq!(
-            (watch.disk(), watch.behind_ms()),
-            (DiskState { oldest_ms: 10, health: DiskHealth::Behind }, 1000)
+            (monitor.disk_state(), monitor.deprioritized_ms()),
+            (DiskState { oldest_write_age_ms: 10, health: DiskHealth::Deprioritized }, 1000)
         );
-        watch.observe(at(1399), None);
-        assert_eq!(watch.disk().health, DiskHealth::Behind);
-        watch.observe(at(1400), None);
-        assert_eq!((watch.disk(), watch.stalled_ms(), watch.stalls()), (DiskState::default(), 0, 1));
+        monitor.observe(at(1399), None);
+        assert_eq!(monitor.disk_state().health, DiskHealth::Deprioritized);
+        monitor.observe(at(1400), None);
+        assert_eq!(
+            (monitor.disk_state(), monitor.stalled_ms(), monitor.stalls()),
+            (DiskState::default(), 0, 1)
+        );
     }
 
     #[test]
-    fn relapses_double_the_time_behind_up_to_a_cap_and_are_forgiven() {
-        let mut watch = watch();
+    fn repeated_stalls_double_deprioritization_up_to_cap_then_reset() {
+        let mut monitor = new_monitor();
         let mut now = 1000;
-        let mut behind = 1000;
+        let mut deprioritized_for = 1000;
         for _ in 0..10 {
-            assert_eq!(stall(&mut watch, now, 300), behind);
-            now += 300 + behind + behind / 2; // within the same time again
-            behind = (2 * behind).min(64_000);
+            assert_eq!(stall(&mut monitor, now, 300), deprioritized_for);
+            now += 300 + deprioritized_for + deprioritized_for / 2; // before the backoff resets
+            deprioritized_for = (2 * deprioritized_for).min(64_000);
         }
         now += 2 * 64_000;
-        assert_eq!(stall(&mut watch, now, 300), 1000);
+        assert_eq!(stall(&mut monitor, now, 300), 1000);
     }
 
     #[test]
-    fn the_third_failure_within_ten_minutes_is_fatal() {
-        let mut watch = watch();
-        assert!(!watch.failed(at(0), false) && !watch.failed(at(1000), false));
-        assert!(!watch.failed(at(2000), true), "a lack of space does not count");
-        assert!(!watch.failed(at(600_001), false), "the first one is forgotten");
-        assert!(watch.failed(at(601_000), false));
+    fn third_failure_within_ten_minutes_is_fatal() {
+        let mut monitor = new_monitor();
+        assert!(!monitor.record_failure(at(0), false) && !monitor.record_failure(at(1000), false));
+        assert!(!monitor.record_failure(at(2000), true), "running out of space does not count");
+        assert!(!monitor.record_failure(at(600_001), false), "the first failure has left the window");
+        assert!(monitor.record_failure(at(601_000), false));
     }
 
     #[test]
-    fn a_pause_excuses_a_write_once() {
-        let mut watch = watch();
-        watch.observe(at(10), Some(at(10)));
-        watch.paused(at(500));
-        assert_eq!(watch.observe(at(500), Some(at(10))), None, "its end may not have been told yet");
-        watch.paused(at(800));
+    fn process_pause_resets_write_age_only_once() {
+        let mut monitor = new_monitor();
+        monitor.observe(at(10), Some(at(10)));
+        monitor.on_process_pause(at(500));
+        assert_eq!(monitor.observe(at(500), Some(at(10))), None, "the completion may not have been seen yet");
+        monitor.on_process_pause(at(800));
         assert!(
-            matches!(watch.observe(at(800), Some(at(10))), Some(DiskChange::Stalled { .. })),
-            "300 ms later it has been"
+            matches!(monitor.observe(at(800), Some(at(10))), Some(DiskChange::Stalled { .. })),
+            "300 ms later the completion would have been seen"
         );
     }
 }

@@ -1,76 +1,84 @@
-//! Shard heartbeats (`ShardHeartbeat`): the liveness signal between this shard and those of other nodes, for all their partitions
-//! together. In this module, *heartbeat* alone means a shard heartbeat.
+//! Shard heartbeats (`ShardHeartbeat`): a single liveness signal between this shard and each shard of another node,
+//! which covers all the partitions that they share. In this module, *heartbeat* always means a shard heartbeat.
 //!
-//! A shard sends a heartbeat to each connected shard once per interval, and answers those that it receives. Followers
-//! need no per-partition heartbeat while their leader's shard sends heartbeats, and quiesced leaders send none
-//! ([`tidelog_consensus`], `replica/shard_heartbeats.rs`). Both sides rely on being told when that ends:
+//! A shard sends a heartbeat to each connected shard once per interval, and acknowledges the heartbeats that it
+//! receives. Followers need no per-partition heartbeat while their leader's shard sends heartbeats, and quiesced
+//! leaders send none ([`tidelog_consensus`], `replica/shard_heartbeats.rs`). Both sides rely on being notified when
+//! this no longer holds:
 //!
-//! - Every heartbeat and answer names the partitions in which its sender has stopped leading or following the receiver
-//!   since the last one ([`Liveness::end`]). Heartbeats are sent after the other messages of their turn, and are processed
-//!   after all messages that came with them, so no older message overtakes them.
-//! - A heartbeat carries the epoch of its sender's WAL. When the WAL is closed or reopened, all of its roles end.
-//! - If the channel breaks, or heartbeats or answers stop for an election time-out, each partition falls back to its
-//!   own heartbeats.
+//! - Every heartbeat and ack lists the partitions in which the sender has stopped leading or following the receiver
+//!   since its previous message ([`Liveness::end_following`]). Heartbeats are sent after the other messages of the same
+//!   tick, and are processed after all messages that arrived with them, so an older message is never processed after
+//!   them.
+//! - A heartbeat carries the sender's WAL epoch. When the WAL is closed or reopened, all of its replicas stop leading
+//!   and following.
+//! - If the channel breaks, or heartbeats or acks stop for an election timeout, each partition falls back to its own
+//!   heartbeats.
 //!
-//! A shard that answers a peer's heartbeat in the second half of its own interval sends its own heartbeats with the
-//! answer. So the shards of a cluster synchronise, and an idle one wakes once in each interval.
+//! A shard that acknowledges a peer's heartbeat in the second half of its own interval sends its own heartbeats
+//! together with the ack. The shards of a cluster thus synchronise, and an idle shard wakes only once per interval.
 //!
-//! In a large cluster, most pairs of shards have no partition in common. A channel about which no replica has asked gets
-//! a heartbeat only about [`UNUSED_PART`] times in each time-out, and none for reads.
+//! In a large cluster, most pairs of shards have no partition in common. A channel that no replica has queried is
+//! *unused*: it gets a heartbeat only about [`UNUSED_CHANNEL_DIVISOR`] times per timeout, and none for reads.
 //!
-//! A read at a leader waits for the answer to a heartbeat that was sent after the read arrived, so reads trigger extra
-//! heartbeats. While one is outstanding on a channel, no further one is sent for reads. The reads that arrive meanwhile
-//! share the next one, which is sent when the answer arrives. Otherwise each turn with reads would cost every node a
-//! message and a wake-up.
+//! A read on a leader waits for the ack of a heartbeat that was sent after the read arrived, so reads trigger extra
+//! heartbeats. While a heartbeat is in flight on a channel, no further heartbeat is sent for reads. The reads that
+//! arrive meanwhile share the next heartbeat, which is sent when the ack arrives. Otherwise, each tick with reads would
+//! cost every node a message and a wake-up.
 //!
-//! If lease reads are allowed, an answer is also a lease promise: the replicas here that follow the receiver help to
-//! elect no other leader for a while ([`tidelog_consensus`], `replica/shard_heartbeats.rs`).
+//! If lease reads are enabled, an ack is also a lease promise: the local replicas that follow the receiver will not
+//! help to elect another leader for a while ([`tidelog_consensus`], `replica/shard_heartbeats.rs`).
 //!
-//! Nothing here counts votes or entries.
+//! This module does not count votes or entries.
 
 use crate::model::options::Options;
-use crate::model::transport::{ENDED_MAX, LeaderMarks, MARKS_MAX, PeerShard, ShardHeartbeat};
+use crate::model::transport::{
+    ENDED_LEADERSHIPS_MAX, LEADER_WATERMARKS_MAX, LeaderWatermarks, PeerShard, ShardHeartbeat,
+};
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredHeartbeat, DiskState, LEASE_PROMISE_MAX};
+use tidelog_consensus::{AckedHeartbeat, DiskState, LEASE_PROMISE_MAX};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
-/// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
-const TIMES_MAX: usize = 256;
-/// Reads cause extra heartbeats. Within the interval divided by this number, only the first send time is kept. It
-/// stands for all of them, and is too early by at most that much.
-const TIMES_PART: u32 = 4;
-/// After the interval divided by this number, reads send their heartbeat without waiting for the answer to an earlier
-/// one, because the peer may hang or be far away.
-const READS_PART: u32 = 8;
-/// The heartbeats on unused channels are at least the time-out divided by this number apart.
-const UNUSED_PART: u32 = 4;
+/// The maximum number of send times retained per peer. Given [`SEND_TIME_DIVISOR`], they cover several election
+/// timeouts.
+const SEND_TIMES_MAX: usize = 256;
+/// Reads cause extra heartbeats, so only the first send time is recorded within each period of the heartbeat interval
+/// divided by this number. That time stands in for all heartbeats of the period, and is too early by at most its
+/// length.
+const SEND_TIME_DIVISOR: u32 = 4;
+/// After the heartbeat interval divided by this number, a heartbeat for reads is sent without waiting for the ack of
+/// the previous heartbeat, because the peer may be hung or far away.
+const READ_WAIT_DIVISOR: u32 = 8;
+/// Heartbeats on unused channels are spaced by at least the timeout divided by this number.
+const UNUSED_CHANNEL_DIVISOR: u32 = 4;
 
 /// The lease settings of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LeaseSettings {
-    /// The duration of the lease promise in each answer to a heartbeat.
+    /// The duration of the lease promise in each heartbeat ack.
     lease_promise: Duration,
     /// The maximum drift of any node's clock, in parts per million.
     drift_ppm: u32,
 }
 
 impl LeaseSettings {
-    /// Returns the lease settings, or `None` if lease reads are not allowed.
-    pub(crate) fn of(options: &Options) -> Option<LeaseSettings> {
+    /// Returns the lease settings, or `None` if lease reads are disabled.
+    pub(crate) fn from_options(options: &Options) -> Option<LeaseSettings> {
         options
             .lease_drift_ppm
             .map(|drift_ppm| LeaseSettings::new(options.replication.election_timeout, drift_ppm))
     }
 
-    /// Replicas promise only what they do anyway while they see no sign that their leader has ended.
+    /// The promise lasts at most one election timeout, for which followers withhold their votes anyway unless they have
+    /// evidence that their leader has exited.
     pub(crate) fn new(election_timeout: Duration, drift_ppm: u32) -> LeaseSettings {
         LeaseSettings { lease_promise: election_timeout.min(LEASE_PROMISE_MAX), drift_ppm }
     }
 
-    /// Returns the part of a peer's lease promise that is safe on this clock. The peer's clock may run fast, and this
-    /// one slow.
+    /// Returns how much of a peer's lease promise can be relied on by the local clock, given that the peer's clock may
+    /// run fast and the local clock slow.
     fn safe_promise(self, lease_promise: Duration) -> Duration {
         lease_promise.saturating_sub(lease_promise.saturating_mul(2 * self.drift_ppm) / 1_000_000)
     }
@@ -79,49 +87,54 @@ impl LeaseSettings {
 /// The changes that a received heartbeat caused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct LivenessChanges {
-    /// The peer's WAL was closed or reopened, so no replica there leads or follows one of this shard any more.
-    pub(crate) over: bool,
-    /// The peer's heartbeats have resumed, so its followers here can quiesce.
-    pub(crate) quiesces: bool,
-    /// The peer has begun to answer heartbeats and to name the roles that end. Until now it may have stopped following
-    /// leaders here unnoticed.
-    pub(crate) answers: bool,
+    /// The peer's WAL was closed or reopened, so none of its replicas leads or follows a replica of this shard any
+    /// more.
+    pub(crate) wal_epoch_ended: bool,
+    /// The peer's heartbeats have resumed, so the local replicas that follow it can quiesce.
+    pub(crate) heartbeats_resumed: bool,
+    /// The peer has begun to acknowledge heartbeats and to report the roles that end. Before that, it may have stopped
+    /// following local leaders unnoticed.
+    pub(crate) acks_started: bool,
 }
 
-/// The heartbeat state between this shard and one other.
+/// The heartbeat state between this shard and one peer shard.
 #[derive(Debug, Default)]
 struct PeerLiveness {
-    /// Whether a replica has asked about the peer since the channel came up. Leaders and followers ask about each other.
+    /// Whether a replica has queried the peer's state since the channel came up. Leaders and followers query each
+    /// other's state.
     is_used: Cell<bool>,
-    /// The last reported epoch of the peer's WAL, or `None` before its first heartbeat.
-    opening: Option<u64>,
-    /// The arrival time of the peer's last heartbeat, or `None` while they do not arrive.
-    heard: Option<Monotonic>,
-    /// Whether a pause of this process has extended the peer's time-out, and nothing has arrived since.
-    excused: bool,
-    /// The number of the peer's heartbeat that is to be answered, or 0.
-    to_answer: u64,
-    /// Whether reads wait for a heartbeat that has not been sent to this peer yet.
-    wanted: bool,
-    /// The number and send time of the last heartbeat, until it is answered.
-    under_way: Option<(u64, Monotonic)>,
-    /// Numbers and send times of heartbeats, from the last answered one on.
-    sent: VecDeque<(u64, Monotonic)>,
-    /// Whether the peer has answered a heartbeat on this channel.
-    answers: bool,
-    /// The last answer, or `None` while answers do not arrive.
-    answered: Option<AnsweredHeartbeat>,
-    /// Leaderships in which this shard no longer leads or follows the peer, and which are not reported to it yet.
-    ended: Vec<(PartitionId, Generation)>,
+    /// The WAL epoch that the peer last reported, or `None` before its first heartbeat.
+    wal_epoch: Option<u64>,
+    /// The arrival time of the peer's last heartbeat, or `None` while its heartbeats are not arriving.
+    last_heard: Option<Monotonic>,
+    /// Whether the peer's timeout was extended because this process was paused, and no heartbeat has arrived since.
+    timeout_extended: bool,
+    /// The number of the peer's heartbeat that must be acknowledged, or 0 if there is none.
+    pending_ack: u64,
+    /// Whether reads are waiting for a heartbeat that has not been sent to this peer yet.
+    heartbeat_requested: bool,
+    /// The number and send time of the last heartbeat, until it is acknowledged.
+    in_flight: Option<(u64, Monotonic)>,
+    /// The numbers and send times of heartbeats, starting with the last acknowledged heartbeat.
+    send_times: VecDeque<(u64, Monotonic)>,
+    /// Whether the peer has acknowledged any heartbeat on this channel.
+    has_acked: bool,
+    /// The last acknowledged heartbeat, or `None` while acks are not arriving.
+    last_acked: Option<AckedHeartbeat>,
+    /// The partitions and generations in which this shard has stopped leading or following the peer, and which have not
+    /// been reported to the peer yet.
+    ended_roles: Vec<(PartitionId, Generation)>,
     /// High-water marks to send with the next heartbeat.
-    marks: Vec<LeaderMarks>,
+    leader_marks: Vec<LeaderWatermarks>,
 }
 
 impl PeerLiveness {
-    /// The time at which a heartbeat for reads may be sent, or `None` if no read waits.
-    fn reads_at(&self, interval: Duration) -> Option<Monotonic> {
-        let free_at = || self.under_way.map_or(Monotonic(0), |(_, sent)| sent.after(interval / READS_PART));
-        self.wanted.then(free_at)
+    /// The time at which a heartbeat for reads may be sent, or `None` if no read is waiting.
+    fn read_heartbeat_at(&self, interval: Duration) -> Option<Monotonic> {
+        let earliest = || {
+            self.in_flight.map_or(Monotonic(0), |(_, sent_at)| sent_at.after(interval / READ_WAIT_DIVISOR))
+        };
+        self.heartbeat_requested.then(earliest)
     }
 }
 
@@ -130,25 +143,27 @@ impl PeerLiveness {
 pub(crate) struct Liveness {
     /// The time between two heartbeats.
     interval: Duration,
-    /// The time without a heartbeat, or without an answer, after which a peer counts as silent.
+    /// The time without a heartbeat, or without an ack, after which a peer counts as unreachable.
     timeout: Duration,
-    /// In ascending order of the peers. Visits of replicas walk through them, which a tree makes slow.
-    pairs: Vec<(PeerShard, PeerLiveness)>,
-    /// The number of the last heartbeat.
-    number: u64,
+    /// Sorted by peer. This is a `Vec` because every poll of a replica iterates over it, which would be slow with a
+    /// tree.
+    peers: Vec<(PeerShard, PeerLiveness)>,
+    /// The number of the last heartbeat sent.
+    last_number: u64,
     /// The time at which the next heartbeats to all peers are due.
-    next_at: Monotonic,
-    /// The time from which they include the unused channels again.
-    unused_from: Monotonic,
-    /// Increases when a peer answers, connects or disconnects.
+    next_broadcast_at: Monotonic,
+    /// The time from which a broadcast includes the unused channels again.
+    include_unused_at: Monotonic,
+    /// Incremented when a peer acknowledges a heartbeat, connects or disconnects.
     version: u64,
-    /// Whether replicas have asked for a message since the last [`Self::send`].
-    has_news: bool,
-    /// Partitions with reads that wait for answers.
-    readers: Vec<PartitionId>,
-    /// `None` if lease reads are not allowed here.
+    /// Whether replicas have requested a message since the last [`Self::send`].
+    send_requested: bool,
+    /// The partitions that have reads waiting for acks.
+    reading_partitions: Vec<PartitionId>,
+    /// `None` if lease reads are disabled on this node.
     leases: Option<LeaseSettings>,
-    /// The end of the lease promise to each node, which binds its followers here. It outlasts the channel.
+    /// When the lease promise to each node expires. A promise binds the local replicas that follow that node, and it
+    /// outlasts the channel.
     lease_promises: BTreeMap<NodeId, Monotonic>,
 }
 
@@ -158,321 +173,341 @@ impl Liveness {
         Liveness {
             interval,
             timeout,
-            pairs: Vec::new(),
-            number: 0,
-            next_at: Monotonic(0),
-            unused_from: Monotonic(0),
+            peers: Vec::new(),
+            last_number: 0,
+            next_broadcast_at: Monotonic(0),
+            include_unused_at: Monotonic(0),
             version: 0,
-            has_news: false,
-            readers: Vec::new(),
+            send_requested: false,
+            reading_partitions: Vec::new(),
             leases,
             lease_promises: BTreeMap::new(),
         }
     }
 
-    /// Returns the end of the lease promise to `leader`.
+    /// Returns the time at which the lease promise to `leader` expires.
     pub(crate) fn lease_promised_until(&self, leader: NodeId) -> Option<Monotonic> {
         self.lease_promises.get(&leader).copied()
     }
 
     /// Registers a new channel, discarding the state of an earlier one.
-    pub(crate) fn connected(&mut self, peer: PeerShard) {
-        match self.place(peer) {
-            Ok(at) => self.pairs[at].1 = PeerLiveness::default(),
-            Err(at) => self.pairs.insert(at, (peer, PeerLiveness::default())),
+    pub(crate) fn on_connected(&mut self, peer: PeerShard) {
+        match self.find_peer(peer) {
+            Ok(i) => self.peers[i].1 = PeerLiveness::default(),
+            Err(i) => self.peers.insert(i, (peer, PeerLiveness::default())),
         }
         self.version += 1;
     }
 
-    /// Removes a closed channel. Returns the time of the peer's last heartbeat, if they were still arriving.
-    pub(crate) fn disconnected(&mut self, peer: PeerShard) -> Option<Monotonic> {
+    /// Removes a closed channel. Returns the time of the peer's last heartbeat, if its heartbeats were still arriving.
+    pub(crate) fn on_disconnected(&mut self, peer: PeerShard) -> Option<Monotonic> {
         self.version += 1;
-        self.pairs.remove(self.place(peer).ok()?).1.heard
+        self.peers.remove(self.find_peer(peer).ok()?).1.last_heard
     }
 
     /// Whether there is a channel to this shard of a peer.
     pub(crate) fn has_channel(&self, peer: PeerShard) -> bool {
-        self.place(peer).is_ok()
+        self.find_peer(peer).is_ok()
     }
 
-    /// The place of a peer in `pairs`, or the place at which it belongs.
-    fn place(&self, peer: PeerShard) -> Result<usize, usize> {
-        self.pairs.binary_search_by_key(&peer, |(peer, _)| *peer)
+    /// Returns the position of a peer in `peers`, or as `Err` the position at which to insert it.
+    fn find_peer(&self, peer: PeerShard) -> Result<usize, usize> {
+        self.peers.binary_search_by_key(&peer, |(peer, _)| *peer)
     }
 
-    /// The place in `pairs` of the connected shard of a node that holds a partition. Its channel then counts as used.
-    fn holder(&self, node: NodeId, partition: PartitionId) -> Option<usize> {
-        let at = self.pairs.iter().position(|(peer, _)| peer.node == node && peer.holds(partition))?;
-        self.pairs[at].1.is_used.set(true);
-        Some(at)
+    /// Returns the position in `peers` of the connected shard of `node` that hosts `partition`, and marks its channel
+    /// as used.
+    fn find_partition_peer(&self, node: NodeId, partition: PartitionId) -> Option<usize> {
+        let i =
+            self.peers.iter().position(|(peer, _)| peer.node == node && peer.owns_partition(partition))?;
+        self.peers[i].1.is_used.set(true);
+        Some(i)
     }
 
-    /// The nodes whose shards of a partition are connected.
-    pub(crate) fn holders(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
-        self.pairs.iter().filter(move |(peer, _)| peer.holds(partition)).map(|(peer, _)| peer.node)
+    /// The nodes whose shard for this partition is connected.
+    pub(crate) fn connected_nodes(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().filter(move |(peer, _)| peer.owns_partition(partition)).map(|(peer, _)| peer.node)
     }
 
-    /// Increases whenever the result of [`Self::answered`] or [`Self::is_connected`] may change.
+    /// Incremented whenever the result of [`Self::last_acked`] or [`Self::is_connected`] may change.
     pub(crate) fn version(&self) -> u64 {
         self.version
     }
 
-    /// The number of the next heartbeat, which is sent at the end of a turn.
+    /// The number of the next heartbeat, which is sent at the end of a tick.
     pub(crate) fn next_number(&self) -> u64 {
-        self.number + 1
+        self.last_number + 1
     }
 
-    /// Requests an early heartbeat for the reads of this partition, which is then notified of the answers.
-    pub(crate) fn want(&mut self, partition: PartitionId) {
-        self.pairs.iter_mut().for_each(|(_, pair)| pair.wanted |= pair.is_used.get());
-        self.has_news = true;
-        if self.readers.last() != Some(&partition) {
-            self.readers.push(partition);
+    /// Requests an early heartbeat for the reads of this partition. The partition is notified when acks arrive.
+    pub(crate) fn request_heartbeat(&mut self, partition: PartitionId) {
+        self.peers.iter_mut().for_each(|(_, state)| state.heartbeat_requested |= state.is_used.get());
+        self.send_requested = true;
+        if self.reading_partitions.last() != Some(&partition) {
+            self.reading_partitions.push(partition);
         }
     }
 
-    /// Takes the partitions whose reads wait for answers, each once.
-    pub(crate) fn take_readers(&mut self) -> Vec<PartitionId> {
-        let mut readers = std::mem::take(&mut self.readers);
-        readers.sort_unstable();
-        readers.dedup();
-        readers
+    /// Takes the partitions whose reads are waiting for acks, without duplicates.
+    pub(crate) fn take_reading_partitions(&mut self) -> Vec<PartitionId> {
+        let mut partitions = std::mem::take(&mut self.reading_partitions);
+        partitions.sort_unstable();
+        partitions.dedup();
+        partitions
     }
 
-    /// Gives back the partitions whose reads still wait. They cause no further heartbeat.
-    pub(crate) fn keep_readers(&mut self, mut readers: Vec<PartitionId>) {
-        self.readers.append(&mut readers);
+    /// Puts back the partitions whose reads are still waiting. This does not trigger another heartbeat.
+    pub(crate) fn requeue_reading_partitions(&mut self, mut partitions: Vec<PartitionId>) {
+        self.reading_partitions.append(&mut partitions);
     }
 
-    /// The last heartbeat that a node's shard of a partition answered, as long as it keeps answering.
-    pub(crate) fn answered(&self, node: NodeId, partition: PartitionId) -> Option<&AnsweredHeartbeat> {
-        self.pairs[self.holder(node, partition)?].1.answered.as_ref()
+    /// The last heartbeat that the node's shard for this partition acknowledged, as long as its acks keep arriving.
+    pub(crate) fn last_acked(&self, node: NodeId, partition: PartitionId) -> Option<&AckedHeartbeat> {
+        self.peers[self.find_partition_peer(node, partition)?].1.last_acked.as_ref()
     }
 
-    /// The last answered heartbeat of the slowest connected shard of a node. `None` if one of them does not answer.
-    pub(crate) fn slowest_answer(&self, node: NodeId) -> Option<&AnsweredHeartbeat> {
-        let answers =
-            self.pairs.iter().filter(|(peer, _)| peer.node == node).map(|(_, pair)| pair.answered.as_ref());
-        answers.max_by_key(|answer| answer.map_or(Duration::MAX, |it| it.answered.since(it.sent)))?
+    /// The last acknowledged heartbeat of the node's slowest connected shard, or `None` if any of these shards is not
+    /// acknowledging.
+    pub(crate) fn slowest_ack(&self, node: NodeId) -> Option<&AckedHeartbeat> {
+        let acks = self
+            .peers
+            .iter()
+            .filter(|(peer, _)| peer.node == node)
+            .map(|(_, state)| state.last_acked.as_ref());
+        acks.max_by_key(|ack| ack.map_or(Duration::MAX, |it| it.acked_at.since(it.sent_at)))?
     }
 
-    /// Whether there is a channel to the node's shard of this partition.
+    /// Whether there is a channel to the node's shard for this partition.
     pub(crate) fn is_connected(&self, node: NodeId, partition: PartitionId) -> bool {
-        self.holder(node, partition).is_some()
+        self.find_partition_peer(node, partition).is_some()
     }
 
-    /// Whether heartbeats arrive from the node's shard of this partition, so that it reports when a leadership ends.
-    pub(crate) fn quiesces(&self, node: NodeId, partition: PartitionId) -> bool {
-        self.holder(node, partition).is_some_and(|at| self.pairs[at].1.heard.is_some())
+    /// Whether heartbeats are arriving from the node's shard for this partition. That shard then reports when a
+    /// leadership ends, so a follower can quiesce.
+    pub(crate) fn allows_quiescing(&self, node: NodeId, partition: PartitionId) -> bool {
+        self.find_partition_peer(node, partition).is_some_and(|i| self.peers[i].1.last_heard.is_some())
     }
 
-    /// Records that this shard no longer leads this generation of a partition. All nodes are told, not only its
-    /// members, because a replica whose removal is not committed yet still follows it.
+    /// Records that this shard no longer leads this generation of a partition. All nodes are notified, not only the
+    /// partition's members, because a replica whose removal is not committed yet still follows this leader.
     pub(crate) fn end_leadership(&mut self, partition: PartitionId, generation: Generation) {
-        for (_, pair) in self.pairs.iter_mut().filter(|(peer, _)| peer.holds(partition)) {
-            pair.ended.push((partition, generation));
-            self.has_news = true;
+        for (_, state) in self.peers.iter_mut().filter(|(peer, _)| peer.owns_partition(partition)) {
+            state.ended_roles.push((partition, generation));
+            self.send_requested = true;
         }
     }
 
     /// Records that this shard no longer follows a node in this generation of a partition.
-    pub(crate) fn end(&mut self, node: NodeId, partition: PartitionId, generation: Generation) {
-        if let Some(at) = self.holder(node, partition) {
-            self.pairs[at].1.ended.push((partition, generation));
-            self.has_news = true;
+    pub(crate) fn end_following(&mut self, node: NodeId, partition: PartitionId, generation: Generation) {
+        if let Some(i) = self.find_partition_peer(node, partition) {
+            self.peers[i].1.ended_roles.push((partition, generation));
+            self.send_requested = true;
         }
     }
 
     /// Whether a heartbeat shows that its sender's WAL was closed or reopened.
-    pub(crate) fn ends_wal(&self, from: PeerShard, heartbeat: &ShardHeartbeat) -> bool {
-        let before = self.place(from).ok().and_then(|at| self.pairs[at].1.opening);
-        before.is_some_and(|before| before != 0 && before != heartbeat.opening)
+    pub(crate) fn ends_wal_epoch(&self, from: PeerShard, heartbeat: &ShardHeartbeat) -> bool {
+        let previous = self.find_peer(from).ok().and_then(|i| self.peers[i].1.wal_epoch);
+        previous.is_some_and(|previous| previous != 0 && previous != heartbeat.wal_epoch)
     }
 
-    /// Handles a heartbeat or an answer. The caller handles the partitions that it names.
+    /// Handles a heartbeat or an ack. The caller handles the partitions that the message lists.
     pub(crate) fn handle_incoming(
         &mut self,
         clock: Clock,
         from: PeerShard,
         heartbeat: &ShardHeartbeat,
     ) -> LivenessChanges {
-        let (newest, over) = (self.number, self.ends_wal(from, heartbeat));
-        let Ok(at) = self.place(from) else { return LivenessChanges::default() };
-        let (_, pair) = &mut self.pairs[at];
-        pair.opening = Some(heartbeat.opening);
-        if over {
-            (pair.heard, pair.answered) = (None, None);
+        let (in_flight_number, wal_epoch_ended) = (self.last_number, self.ends_wal_epoch(from, heartbeat));
+        let Ok(i) = self.find_peer(from) else { return LivenessChanges::default() };
+        let (_, state) = &mut self.peers[i];
+        state.wal_epoch = Some(heartbeat.wal_epoch);
+        if wal_epoch_ended {
+            (state.last_heard, state.last_acked) = (None, None);
             self.version += 1;
         }
-        let mut changes = LivenessChanges { over, ..LivenessChanges::default() };
-        if heartbeat.opening == 0 {
+        let mut changes = LivenessChanges { wal_epoch_ended, ..LivenessChanges::default() };
+        if heartbeat.wal_epoch == 0 {
             return changes;
         }
-        let earlier = pair.sent.partition_point(|(number, _)| *number <= heartbeat.answers);
-        if heartbeat.answers <= newest
-            && let Some(at) = earlier.checked_sub(1)
-            && let Some((_, sent)) = pair.sent.get(at).copied()
+        let acked_count = state.send_times.partition_point(|(number, _)| *number <= heartbeat.acked_number);
+        if heartbeat.acked_number <= in_flight_number
+            && let Some(i) = acked_count.checked_sub(1)
+            && let Some((_, sent_at)) = state.send_times.get(i).copied()
         {
-            pair.sent.drain(..at);
-            pair.under_way = pair.under_way.filter(|(newest, _)| *newest > heartbeat.answers);
-            let (number, answered) = (heartbeat.answers, clock.now);
+            state.send_times.drain(..i);
+            state.in_flight =
+                state.in_flight.filter(|(in_flight_number, _)| *in_flight_number > heartbeat.acked_number);
+            let (number, acked_at) = (heartbeat.acked_number, clock.now);
             let lease_promise =
                 self.leases.map_or(Duration::ZERO, |leases| leases.safe_promise(heartbeat.lease_promise));
             let (wall, disk, lease_promised_until) =
-                (heartbeat.wall, heartbeat.disk, sent.after(lease_promise));
-            pair.answered =
-                Some(AnsweredHeartbeat { number, sent, answered, wall, disk, lease_promised_until });
-            changes.answers = !std::mem::replace(&mut pair.answers, true);
+                (heartbeat.wall, heartbeat.disk, sent_at.after(lease_promise));
+            state.last_acked =
+                Some(AckedHeartbeat { number, sent_at, acked_at, wall, disk, lease_promised_until });
+            changes.acks_started = !std::mem::replace(&mut state.has_acked, true);
             self.version += 1;
         }
         if heartbeat.number == 0 {
             return changes;
         }
-        pair.to_answer = heartbeat.number;
-        pair.excused = false;
-        changes.quiesces = pair.heard.replace(clock.now).is_none();
+        state.pending_ack = heartbeat.number;
+        state.timeout_extended = false;
+        changes.heartbeats_resumed = state.last_heard.replace(clock.now).is_none();
         changes
     }
 
-    /// Restarts the peers' time-outs after a pause of this process, except for peers that have been silent since the
-    /// previous pause.
-    pub(crate) fn paused(&mut self, now: Monotonic) {
-        for (_, pair) in &mut self.pairs {
-            if !std::mem::replace(&mut pair.excused, true) {
-                pair.heard = pair.heard.map(|_| now);
+    /// Restarts the peers' timeouts after this process was paused, except for peers that have sent no heartbeat since
+    /// the previous pause.
+    pub(crate) fn on_process_pause(&mut self, now: Monotonic) {
+        for (_, state) in &mut self.peers {
+            if !std::mem::replace(&mut state.timeout_extended, true) {
+                state.last_heard = state.last_heard.map(|_| now);
             }
         }
     }
 
-    /// Takes a peer whose heartbeats have stopped for an election time-out, with the time of the last one.
-    pub(crate) fn take_silent(&mut self, now: Monotonic) -> Option<(PeerShard, Monotonic)> {
+    /// Takes a peer whose heartbeats have stopped for an election timeout, with the time of its last heartbeat.
+    pub(crate) fn take_heartbeat_timeout(&mut self, now: Monotonic) -> Option<(PeerShard, Monotonic)> {
         let timeout = self.timeout;
-        self.pairs.iter_mut().find_map(|(peer, pair)| {
-            let heard = pair.heard.take_if(|heard| now.since(*heard) >= timeout)?;
-            Some((*peer, heard))
+        self.peers.iter_mut().find_map(|(peer, state)| {
+            let last_heard = state.last_heard.take_if(|last_heard| now.since(*last_heard) >= timeout)?;
+            Some((*peer, last_heard))
         })
     }
 
-    /// Takes a peer that has answered no heartbeat sent within an election time-out.
-    pub(crate) fn take_unanswered(&mut self, now: Monotonic) -> Option<PeerShard> {
+    /// Takes a peer that has acknowledged none of the heartbeats that were sent within the last election timeout.
+    pub(crate) fn take_ack_timeout(&mut self, now: Monotonic) -> Option<PeerShard> {
         let (timeout, version) = (self.timeout, &mut self.version);
-        self.pairs.iter_mut().find_map(|(peer, pair)| {
-            pair.answered.take_if(|answered| now.since(answered.sent) >= timeout)?;
+        self.peers.iter_mut().find_map(|(peer, state)| {
+            state.last_acked.take_if(|acked| now.since(acked.sent_at) >= timeout)?;
             *version += 1;
             Some(*peer)
         })
     }
 
-    /// The next time at which something is due without any input.
+    /// The next time at which a heartbeat or a timeout is due, even without any input.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let never = Monotonic(u64::MAX);
-        let (mut sends_at, mut oldest_sign) = (self.next_at, never);
-        for (_, pair) in &self.pairs {
-            sends_at = sends_at.min(pair.reads_at(self.interval).unwrap_or(never));
-            oldest_sign = oldest_sign.min(pair.heard.unwrap_or(never));
-            oldest_sign = oldest_sign.min(pair.answered.as_ref().map_or(never, |answered| answered.sent));
+        let (mut next_send_at, mut oldest_contact) = (self.next_broadcast_at, never);
+        for (_, state) in &self.peers {
+            next_send_at = next_send_at.min(state.read_heartbeat_at(self.interval).unwrap_or(never));
+            oldest_contact = oldest_contact.min(state.last_heard.unwrap_or(never));
+            oldest_contact =
+                oldest_contact.min(state.last_acked.as_ref().map_or(never, |acked| acked.sent_at));
         }
-        (!self.pairs.is_empty()).then(|| sends_at.min(oldest_sign.after(self.timeout)))
+        (!self.peers.is_empty()).then(|| next_send_at.min(oldest_contact.after(self.timeout)))
     }
 
-    /// Whether a heartbeat is sent in this turn.
-    pub(crate) fn are_due(&self, now: Monotonic) -> bool {
-        let for_reads = |pair: &PeerLiveness| pair.reads_at(self.interval).is_some_and(|at| now >= at);
-        self.are_all_due(now) || self.pairs.iter().any(|(_, pair)| for_reads(pair))
+    /// Whether any heartbeat is due in this tick.
+    pub(crate) fn is_heartbeat_due(&self, now: Monotonic) -> bool {
+        let is_due_for_reads =
+            |state: &PeerLiveness| state.read_heartbeat_at(self.interval).is_some_and(|at| now >= at);
+        self.is_broadcast_due(now) || self.peers.iter().any(|(_, state)| is_due_for_reads(state))
     }
 
-    /// Whether heartbeats are sent to all peers in this turn.
-    fn are_all_due(&self, now: Monotonic) -> bool {
-        let joins = |pair: &PeerLiveness| pair.to_answer > 0 && now.after(self.interval / 2) >= self.next_at;
-        !self.pairs.is_empty() && now >= self.next_at || self.pairs.iter().any(|(_, pair)| joins(pair))
+    /// Whether heartbeats to all peers are due in this tick.
+    fn is_broadcast_due(&self, now: Monotonic) -> bool {
+        let can_piggyback = |state: &PeerLiveness| {
+            state.pending_ack > 0 && now.after(self.interval / 2) >= self.next_broadcast_at
+        };
+        !self.peers.is_empty() && now >= self.next_broadcast_at
+            || self.peers.iter().any(|(_, state)| can_piggyback(state))
     }
 
-    /// Whether replicas have asked for a message since the last [`Self::send`].
-    pub(crate) fn has_news(&self) -> bool {
-        self.has_news
+    /// Whether replicas have requested a message since the last [`Self::send`].
+    pub(crate) fn is_send_requested(&self) -> bool {
+        self.send_requested
     }
 
-    /// Whether a peer is to get an answer, or the end of a role, at the end of this turn.
-    pub(crate) fn owes_message(&self) -> bool {
-        self.pairs.iter().any(|(_, pair)| pair.to_answer > 0 || !pair.ended.is_empty())
+    /// Whether an ack or the end of a role must be sent to a peer at the end of this tick.
+    pub(crate) fn has_pending_message(&self) -> bool {
+        self.peers.iter().any(|(_, state)| state.pending_ack > 0 || !state.ended_roles.is_empty())
     }
 
     /// Whether [`Self::send`] may have anything to send now.
     pub(crate) fn may_send(&self, now: Monotonic) -> bool {
-        self.has_news
-            || self.owes_message()
-            || self.pairs.iter().any(|(_, pair)| now >= self.next_at || pair.wanted)
+        self.send_requested
+            || self.has_pending_message()
+            || self.peers.iter().any(|(_, state)| now >= self.next_broadcast_at || state.heartbeat_requested)
     }
 
-    /// Queues the marks of a partition that this shard leads, for one of its followers.
-    pub(crate) fn queue_mark(&mut self, node: NodeId, marks: LeaderMarks) {
-        if let Some(at) = self.holder(node, marks.partition) {
-            self.pairs[at].1.marks.push(marks);
+    /// Queues the watermarks of a partition that this shard leads, to be sent to one of its followers.
+    pub(crate) fn queue_leader_marks(&mut self, node: NodeId, watermarks: LeaderWatermarks) {
+        if let Some(i) = self.find_partition_peer(node, watermarks.partition) {
+            self.peers[i].1.leader_marks.push(watermarks);
         }
     }
 
-    /// Passes the due heartbeats, and the answers to the received ones, to `send` at the end of a turn. `opening` is the
-    /// epoch of the WAL.
+    /// Passes the heartbeats that are due, and the acks of received heartbeats, to `send` at the end of a tick.
     pub(crate) fn send(
         &mut self,
         clock: Clock,
-        opening: u64,
+        wal_epoch: u64,
         disk: DiskState,
         mut send: impl FnMut(PeerShard, ShardHeartbeat),
     ) {
-        self.has_news = false;
+        self.send_requested = false;
         let interval = self.interval;
-        self.number += u64::from(self.are_due(clock.now));
-        let all = self.are_all_due(clock.now);
-        if all {
-            self.next_at = clock.now.after(interval);
+        self.last_number += u64::from(self.is_heartbeat_due(clock.now));
+        let is_broadcast = self.is_broadcast_due(clock.now);
+        if is_broadcast {
+            self.next_broadcast_at = clock.now.after(interval);
         }
-        let unused_too = all && clock.now >= self.unused_from;
-        if unused_too {
-            self.unused_from = clock.now.after(self.timeout / UNUSED_PART);
+        let includes_unused = is_broadcast && clock.now >= self.include_unused_at;
+        if includes_unused {
+            self.include_unused_at = clock.now.after(self.timeout / UNUSED_CHANNEL_DIVISOR);
         }
-        for (peer, pair) in &mut self.pairs {
-            let is_regular = all && (unused_too || pair.is_used.get() || pair.sent.is_empty());
-            let due = is_regular || pair.reads_at(interval).is_some_and(|at| clock.now >= at);
-            if !due && pair.to_answer == 0 && pair.ended.is_empty() {
+        for (peer, state) in &mut self.peers {
+            let is_regular =
+                is_broadcast && (includes_unused || state.is_used.get() || state.send_times.is_empty());
+            let is_due = is_regular || state.read_heartbeat_at(interval).is_some_and(|at| clock.now >= at);
+            if !is_due && state.pending_ack == 0 && state.ended_roles.is_empty() {
                 continue;
             }
             let lease_promise = self.leases.map_or(Duration::ZERO, |leases| leases.lease_promise);
-            let heartbeat = |number, answers, ended, marks| ShardHeartbeat {
-                opening,
+            let heartbeat = |number, acked_number, ended, watermarks| ShardHeartbeat {
+                wal_epoch,
                 number,
-                answers,
+                acked_number,
                 wall: clock.wall,
                 disk,
                 ended,
-                marks,
-                lease_promise: if answers > 0 { lease_promise } else { Duration::ZERO },
+                watermarks,
+                lease_promise: if acked_number > 0 { lease_promise } else { Duration::ZERO },
             };
-            while pair.ended.len() > ENDED_MAX || pair.marks.len() > MARKS_MAX {
-                let (ended, marks) = (first(&mut pair.ended, ENDED_MAX), first(&mut pair.marks, MARKS_MAX));
-                send(*peer, heartbeat(0, 0, ended, marks));
+            while state.ended_roles.len() > ENDED_LEADERSHIPS_MAX
+                || state.leader_marks.len() > LEADER_WATERMARKS_MAX
+            {
+                let (ended, watermarks) = (
+                    take_front(&mut state.ended_roles, ENDED_LEADERSHIPS_MAX),
+                    take_front(&mut state.leader_marks, LEADER_WATERMARKS_MAX),
+                );
+                send(*peer, heartbeat(0, 0, ended, watermarks));
             }
-            let number = if due { self.number } else { 0 };
-            let answers = std::mem::take(&mut pair.to_answer);
-            if answers > 0 && !lease_promise.is_zero() {
+            let number = if is_due { self.last_number } else { 0 };
+            let acked_number = std::mem::take(&mut state.pending_ack);
+            if acked_number > 0 && !lease_promise.is_zero() {
                 self.lease_promises.insert(peer.node, clock.now.after(lease_promise));
             }
-            let (ended, marks) = (std::mem::take(&mut pair.ended), std::mem::take(&mut pair.marks));
-            send(*peer, heartbeat(number, answers, ended, marks));
-            if due {
-                (pair.wanted, pair.under_way) = (false, Some((number, clock.now)));
+            let (ended, watermarks) =
+                (std::mem::take(&mut state.ended_roles), std::mem::take(&mut state.leader_marks));
+            send(*peer, heartbeat(number, acked_number, ended, watermarks));
+            if is_due {
+                (state.heartbeat_requested, state.in_flight) = (false, Some((number, clock.now)));
             }
-            let apart = |(_, last): &(u64, Monotonic)| clock.now.since(*last) >= interval / TIMES_PART;
-            if due && pair.sent.back().is_none_or(apart) {
-                if pair.sent.len() >= TIMES_MAX {
-                    pair.sent.pop_front();
+            let is_far_enough_apart =
+                |(_, last): &(u64, Monotonic)| clock.now.since(*last) >= interval / SEND_TIME_DIVISOR;
+            if is_due && state.send_times.back().is_none_or(is_far_enough_apart) {
+                if state.send_times.len() >= SEND_TIMES_MAX {
+                    state.send_times.pop_front();
                 }
-                pair.sent.push_back((number, clock.now));
+                state.send_times.push_back((number, clock.now));
             }
         }
     }
 
-    /// Tells all peers that the WAL is closed, so that no replica here leads or follows any more.
+    /// Notifies all peers that the WAL is closed, so that no local replica leads or follows any more.
     pub(crate) fn close(
         &mut self,
         clock: Clock,
@@ -480,24 +515,24 @@ impl Liveness {
         mut send: impl FnMut(PeerShard, ShardHeartbeat),
     ) {
         let heartbeat = ShardHeartbeat {
-            opening: 0,
+            wal_epoch: 0,
             number: 0,
-            answers: 0,
+            acked_number: 0,
             wall: clock.wall,
             disk,
             ended: Vec::new(),
-            marks: Vec::new(),
+            watermarks: Vec::new(),
             lease_promise: Duration::ZERO,
         };
-        for (peer, _) in self.pairs.drain(..) {
+        for (peer, _) in self.peers.drain(..) {
             send(peer, heartbeat.clone());
         }
     }
 }
 
-/// Takes at most `most` items from the front of a list.
-fn first<T>(list: &mut Vec<T>, most: usize) -> Vec<T> {
-    let rest = list.split_off(most.min(list.len()));
+/// Takes at most `max` items from the front of a list.
+fn take_front<T>(list: &mut Vec<T>, max: usize) -> Vec<T> {
+    let rest = list.split_off(max.min(list.len()));
     std::mem::replace(list, rest)
 }
 

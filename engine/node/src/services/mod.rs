@@ -1,16 +1,16 @@
-//! The services of a shard, which all of its replicas share.
+//! The services that all replicas on a shard share.
 //!
-//! Each service owns its state, and only the apply threads do I/O. A service takes the time and a few values, and returns decisions and a
-//! deadline. The shard carries the decisions out.
+//! Each service owns its state, and none does I/O except for the apply threads. A service takes the current time and a
+//! few inputs, and returns decisions and a deadline. The shard then acts on those decisions.
 //!
 //! | Service | Subject |
 //! |---|---|
 //! | [`ApplyThreads`] | the threads that call state machines |
 //! | [`Liveness`] | shard heartbeats and lease promises |
 //! | [`ReadScheduler`] | the order, the number and the rate of reads |
-//! | [`PendingRead`] | a client's read, from its arrival to its answer |
+//! | [`PendingRead`] | a client's read, from its arrival until its response |
 //! | `sweeps` | the order in which partitions read for a lagging peer |
-//! | [`BatchDelay`] | batches that wait for writers |
+//! | [`BatchDelay`] | group commit: how long a WAL batch waits for more writers |
 //! | [`DiskMonitor`] | disks that hang or fail |
 //! | [`SpaceMonitor`] | disks that are full |
 //! | [`FullDiskBudget`] | the rate of operations on a full disk |
@@ -19,23 +19,25 @@
 mod apply_threads;
 mod batch_delay;
 mod disk_monitor;
-mod kept_results;
+mod full_disk_budget;
 mod liveness;
 mod pending_read;
-mod ration;
 mod read_scheduler;
+mod result_cache;
 mod space_monitor;
 mod sweeps;
 mod wal_load;
 
-pub(crate) use apply_threads::{ApplyThreads, CallHandle, CallingThread, Lane, RunningCall, STALLS_AFTER};
+pub(crate) use apply_threads::{
+    ApplyThreads, CALL_STALL_THRESHOLD, CallHandle, CallingThread, Lane, RunningCall,
+};
 pub(crate) use batch_delay::BatchDelay;
 pub(crate) use disk_monitor::{DiskChange, DiskMonitor};
+pub(crate) use full_disk_budget::FullDiskBudget;
 pub(crate) use liveness::{LeaseSettings, Liveness};
 pub(crate) use pending_read::{PendingRead, SearchRange};
-pub(crate) use ration::FullDiskBudget;
 #[cfg(test)]
-pub(crate) use read_scheduler::TURN_BYTES_MAX;
-pub(crate) use read_scheduler::{ReadFor, ReadScheduler};
+pub(crate) use read_scheduler::TICK_BYTES_MAX;
+pub(crate) use read_scheduler::{ReadPurpose, ReadScheduler};
 pub(crate) use space_monitor::SpaceMonitor;
 pub(crate) use wal_load::WalLoad;

@@ -1,38 +1,39 @@
-//! Reads from disk that are in flight, with the purpose of each. Their number is bounded. A read that finds
-//! no place is tried again in a later turn.
+//! Tracks the disk reads that are in flight, and the purpose of each. Their number is bounded, and a read that finds no
+//! free slot is retried in a later tick.
 //!
-//! Clients' reads wait in a queue. Each turn serves a bounded number of bytes, from memory or from disk, and
-//! a bounded number of reads is in flight at once. So a turn stays short and heartbeats leave in time,
-//! however many reads are requested.
+//! Client reads wait in a queue. Each tick serves a bounded number of bytes, from memory or from disk, and a bounded
+//! number of reads is in flight at once. A tick therefore stays short and heartbeats are sent on time, however many
+//! reads are requested.
 
 use super::PendingRead;
-use super::sweeps::{SweepTurn, Sweeps};
-use super::wal_load::{CatchUp, WalLoad};
-use crate::mailbox::origin::Origin;
+use super::sweeps::{SweepPermit, Sweeps};
+use super::wal_load::{CatchUpThrottle, WalLoad};
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::QueueLevel;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_consensus::Member;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Index, Lsn, Monotonic, NodeId, PartitionId};
-use tidelog_wal::{ReadId, Sweep};
+use tidelog_wal::{ReadId, ReadLocality};
 
 /// The maximum number of disk reads in flight.
 const READS_MAX: usize = 64;
 /// The maximum number of disk reads for clients, which leaves room for peers and state machines.
 const CLIENT_READS_MAX: usize = 32;
-/// The maximum bytes of clients' disk reads in flight. A single read may exceed it.
+/// The maximum total bytes of client disk reads in flight. A single read may exceed this limit.
 const CLIENT_READ_BYTES_MAX: usize = 8 << 20;
-/// The maximum bytes that one turn serves or starts to read for clients. The last read may exceed it.
-pub(crate) const TURN_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of clients' reads that one turn handles.
-const TURN_READS_MAX: usize = 1024;
-/// The maximum number of queued reads of clients.
-const WAITING_MAX: usize = 16 << 10;
+/// The maximum bytes that one tick serves or starts to read for clients. The last read of a tick may exceed this limit.
+pub(crate) const TICK_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of client reads that one tick handles.
+const TICK_READS_MAX: usize = 1024;
+/// The maximum number of queued client reads.
+const QUEUED_READS_MAX: usize = 16 << 10;
 
-/// The maximum number of disk reads for peers whose log is damaged.
+/// The maximum number of disk reads for peers whose log is corrupt.
 const REPAIR_READS_MAX: usize = 2;
-/// The maximum number of this shard's outstanding requests to peers for damaged entries.
-const FETCHES_MAX: usize = 4;
+/// The maximum number of outstanding requests with which this shard fetches replacements for corrupt entries from
+/// peers.
+const REPAIR_FETCHES_MAX: usize = 4;
 
 /// The purpose of a disk read.
 #[derive(Debug)]
@@ -40,127 +41,130 @@ const FETCHES_MAX: usize = 4;
     clippy::large_enum_variant,
     reason = "few disk reads run at once, and a box would allocate for each"
 )]
-pub(crate) enum ReadFor {
+pub(crate) enum ReadPurpose {
     /// A client's read.
-    Client { partition: PartitionId, wanted: PendingRead },
-    /// Entries for a peer that is behind.
+    Client { partition: PartitionId, request: PendingRead },
+    /// Entries for a lagging peer.
     Peer { partition: PartitionId, peer: NodeId },
-    /// Entries for a peer whose log is damaged.
+    /// Entries for a peer whose log is corrupt.
     Repair { partition: PartitionId, peer: Member },
     /// Entries for the state machine.
     Apply { partition: PartitionId },
 }
 
-impl ReadFor {
-    /// The maximum bytes of a client's read. 0 for other reads.
+impl ReadPurpose {
+    /// The maximum bytes of a client read, or 0 for other reads.
     fn client_bytes(&self) -> usize {
         match self {
-            ReadFor::Client { wanted, .. } => wanted.bytes_max.clamp(1, APPEND_BYTES_MAX),
+            ReadPurpose::Client { request, .. } => request.bytes_max.clamp(1, APPEND_BYTES_MAX),
             _ => 0,
         }
     }
 
     pub(crate) fn partition(&self) -> PartitionId {
         match self {
-            ReadFor::Client { partition, .. }
-            | ReadFor::Peer { partition, .. }
-            | ReadFor::Repair { partition, .. }
-            | ReadFor::Apply { partition } => *partition,
+            ReadPurpose::Client { partition, .. }
+            | ReadPurpose::Peer { partition, .. }
+            | ReadPurpose::Repair { partition, .. }
+            | ReadPurpose::Apply { partition } => *partition,
         }
     }
 }
 
-fn queue_of(wanted: &PendingRead) -> usize {
-    usize::from(matches!(wanted.origin, Origin::Client(_)))
+/// Returns the index of the queue in which a client read waits.
+fn queue_index(request: &PendingRead) -> usize {
+    usize::from(matches!(request.reply_to, ReplyTo::Client(_)))
 }
 
 /// The reads of a shard that are queued or in flight.
 #[derive(Debug, Default)]
 pub(crate) struct ReadScheduler {
-    /// The rate limit of reads for lagging peers.
-    catch_up: CatchUp,
-    /// The order of reads for lagging peers.
+    /// Limits the rate of reads for lagging peers.
+    catch_up: CatchUpThrottle,
+    /// Orders the reads for lagging peers.
     sweeps: Sweeps,
-    next: u64,
-    clients: usize,
-    /// The maximum bytes of the clients' reads in flight.
+    last_read_id: u64,
+    client_reads: usize,
+    /// The sum of the maximum sizes of the client reads in flight.
     client_bytes: usize,
-    /// The queued reads from the inbox, and those of this shard's connections. The queues take turns, because no account
-    /// here can stop the reads that another shard has forwarded.
-    waiting: [VecDeque<(PartitionId, PendingRead)>; 2],
-    /// The queue that is asked first.
+    /// Two queues of client reads: reads from the inbox, and reads from this shard's own connections. They are served
+    /// round-robin, because this shard's client accounts cannot throttle reads that another shard has forwarded.
+    client_queues: [VecDeque<(PartitionId, PendingRead)>; 2],
+    /// The index of the queue that is tried first.
     next_queue: usize,
-    repairs: usize,
-    fetches: usize,
-    in_flight: BTreeMap<ReadId, ReadFor>,
-    /// The clients' reads that this turn has handled, and their bytes.
-    turn_reads: usize,
-    turn_bytes: usize,
-    /// Whether the limits of the last turn left reads in the queue.
+    repair_reads: usize,
+    repair_fetches: usize,
+    in_flight: BTreeMap<ReadId, ReadPurpose>,
+    /// The number of client reads that this tick has handled, and their bytes.
+    tick_reads: usize,
+    tick_bytes: usize,
+    /// Whether the last tick reached its limits with reads still queued.
     has_backlog: bool,
 }
 
 impl ReadScheduler {
     /// `catch_up_rate` is in bytes per second for each lagging peer.
     pub(crate) fn new(catch_up_rate: u64) -> ReadScheduler {
-        ReadScheduler { catch_up: CatchUp::new(catch_up_rate), ..ReadScheduler::default() }
+        ReadScheduler { catch_up: CatchUpThrottle::new(catch_up_rate), ..ReadScheduler::default() }
     }
 
-    /// Returns the peers with waiting partitions and no read in flight, each with the time at which a read may start.
-    fn sweeps_at(&self, load: &WalLoad, now: Monotonic) -> impl Iterator<Item = (NodeId, Monotonic)> {
-        let is_for =
-            |node: NodeId| move |read: &ReadFor| matches!(read, ReadFor::Peer { peer, .. } if *peer == node);
-        let rests = move |(peer, _): &(NodeId, bool)| {
-            self.in_flight.len() < READS_MAX && !self.in_flight.values().any(is_for(*peer))
+    /// Returns the peers that have waiting partitions and no read in flight, each with the time at which a read may
+    /// start.
+    fn next_sweep_times(&self, load: &WalLoad, now: Monotonic) -> impl Iterator<Item = (NodeId, Monotonic)> {
+        let is_for_peer = |node: NodeId| move |read: &ReadPurpose| matches!(read, ReadPurpose::Peer { peer, .. } if *peer == node);
+        let is_idle = move |(peer, _): &(NodeId, bool)| {
+            self.in_flight.len() < READS_MAX && !self.in_flight.values().any(is_for_peer(*peer))
         };
-        let paced = self.catch_up.is_paced(load, now);
-        self.sweeps.peers().filter(rests).map(move |(peer, is_urgent)| {
-            (peer, if paced && !is_urgent { self.catch_up.next_at(peer) } else { now })
+        let is_throttled = self.catch_up.is_throttled(load, now);
+        self.sweeps.peers().filter(is_idle).map(move |(peer, is_urgent)| {
+            (peer, if is_throttled && !is_urgent { self.catch_up.next_at(peer) } else { now })
         })
     }
 
-    /// Whether [`Self::deadline`] may name a time.
+    /// Whether [`Self::deadline`] can return a time.
     pub(crate) fn has_work(&self) -> bool {
         self.has_backlog || !self.sweeps.is_empty()
     }
 
-    /// The time at which the queue or [`Self::sweep`] has work, unless a read ends earlier.
+    /// The time at which the queue or [`Self::sweep`] has work, unless a read completes earlier.
     pub(crate) fn deadline(&self, load: &WalLoad, now: Monotonic) -> Option<Monotonic> {
-        let sweep = (!self.sweeps.is_empty()).then(|| self.sweeps_at(load, now).map(|(_, at)| at).min());
+        let sweep =
+            (!self.sweeps.is_empty()).then(|| self.next_sweep_times(load, now).map(|(_, at)| at).min());
         Monotonic::earliest([sweep.flatten(), self.has_backlog.then_some(now)])
     }
 
-    /// Passes the partitions that may begin a read for a peer in this turn to `admit`.
+    /// Calls `admit` for each partition that may start a read for a peer in this tick.
     pub(crate) fn sweep(&mut self, load: &WalLoad, now: Monotonic, admit: impl FnMut(PartitionId)) {
         if self.sweeps.is_empty() {
             return;
         }
         let due: Vec<NodeId> =
-            self.sweeps_at(load, now).filter(|(_, at)| *at <= now).map(|(peer, _)| peer).collect();
+            self.next_sweep_times(load, now).filter(|(_, at)| *at <= now).map(|(peer, _)| peer).collect();
         self.sweeps.advance(&due).for_each(admit);
     }
 
     /// Registers a disk read. Returns `None` if there are too many.
-    pub(crate) fn start(&mut self, what: ReadFor) -> Option<ReadId> {
-        self.has_room(&what).then(|| self.register(what))
+    pub(crate) fn start(&mut self, purpose: ReadPurpose) -> Option<ReadId> {
+        self.has_room(&purpose).then(|| self.register(purpose))
     }
 
-    /// Registers a client's disk read, or returns the read if it must wait for others to end.
-    #[allow(clippy::result_large_err)] // the read itself, given back
+    /// Registers a client's disk read, or returns the request if it must wait for other reads to complete.
+    #[allow(clippy::result_large_err)] // the request is handed back to the caller
     pub(crate) fn start_for_client(
         &mut self,
         partition: PartitionId,
-        wanted: PendingRead,
+        request: PendingRead,
     ) -> Result<ReadId, PendingRead> {
-        let what = ReadFor::Client { partition, wanted };
-        match (self.has_room(&what), what) {
-            (false, ReadFor::Client { wanted, .. }) => Err(wanted),
-            (_, what) => Ok(self.register(what)),
+        let purpose = ReadPurpose::Client { partition, request };
+        match (self.has_room(&purpose), purpose) {
+            (false, ReadPurpose::Client { request, .. }) => Err(request),
+            (_, purpose) => Ok(self.register(purpose)),
         }
     }
 
-    /// Registers a disk read for a lagging peer, and returns it with its size and its place in the sweep. Returns `None`
-    /// if the partition was queued instead, at `position` in the WAL. An `urgent` read does not wait for the rate limit.
+    /// Registers a disk read for a lagging peer, and returns its id, its size and how many partitions read nearby.
+    /// Returns `None` if the partition was instead queued for the sweep, at `position` in the WAL. An `urgent` read
+    /// does not wait for the rate limit.
     pub(crate) fn start_for_peer(
         &mut self,
         load: &WalLoad,
@@ -169,142 +173,156 @@ impl ReadScheduler {
         bytes_max: usize,
         urgent: bool,
         position: impl FnOnce() -> Lsn,
-    ) -> Option<(ReadId, usize, Sweep)> {
-        let turn = self.sweeps.take_turn(peer, partition);
-        let paced = !urgent && !turn.is_some_and(|turn| turn.is_urgent) && self.catch_up.is_paced(load, now);
-        let bytes = if paced { self.catch_up.may_read(load, now, peer, bytes_max) } else { bytes_max };
-        if let Some(SweepTurn { others, .. }) = turn.filter(|_| bytes > 0)
-            && let Some(read) = self.start(ReadFor::Peer { partition, peer })
+    ) -> Option<(ReadId, usize, ReadLocality)> {
+        let permit = self.sweeps.take_permit(peer, partition);
+        let is_throttled = !urgent
+            && !permit.is_some_and(|permit| permit.is_urgent)
+            && self.catch_up.is_throttled(load, now);
+        let bytes =
+            if is_throttled { self.catch_up.allowed_bytes(load, now, peer, bytes_max) } else { bytes_max };
+        if let Some(SweepPermit { nearby_partitions, .. }) = permit.filter(|_| bytes > 0)
+            && let Some(read) = self.start(ReadPurpose::Peer { partition, peer })
         {
-            if !paced {
-                self.catch_up.forgive(peer);
+            if !is_throttled {
+                self.catch_up.reset(peer);
             }
-            return Some((read, bytes, Sweep { others }));
+            return Some((read, bytes, ReadLocality { nearby_partitions }));
         }
-        self.sweeps.wait(peer, partition, urgent, position);
+        self.sweeps.enqueue(peer, partition, urgent, position);
         None
     }
 
-    /// Counts bytes of the WAL against the rate limit of a peer.
+    /// Counts bytes that were read from the WAL against a peer's rate limit.
     pub(crate) fn charge(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
-        self.catch_up.has_read(load, now, peer, bytes);
+        self.catch_up.record_read(load, now, peer, bytes);
     }
 
-    fn has_room(&self, what: &ReadFor) -> bool {
+    fn has_room(&self, purpose: &ReadPurpose) -> bool {
         self.in_flight.len() < READS_MAX
-            && match what {
-                ReadFor::Client { .. } => {
-                    let fits = self.client_bytes + what.client_bytes() <= CLIENT_READ_BYTES_MAX;
-                    self.clients < CLIENT_READS_MAX && (self.client_bytes == 0 || fits)
+            && match purpose {
+                ReadPurpose::Client { .. } => {
+                    let fits = self.client_bytes + purpose.client_bytes() <= CLIENT_READ_BYTES_MAX;
+                    self.client_reads < CLIENT_READS_MAX && (self.client_bytes == 0 || fits)
                 }
-                ReadFor::Repair { .. } => self.repairs < REPAIR_READS_MAX,
-                ReadFor::Peer { .. } | ReadFor::Apply { .. } => true,
+                ReadPurpose::Repair { .. } => self.repair_reads < REPAIR_READS_MAX,
+                ReadPurpose::Peer { .. } | ReadPurpose::Apply { .. } => true,
             }
     }
 
-    fn register(&mut self, what: ReadFor) -> ReadId {
-        self.clients += usize::from(matches!(what, ReadFor::Client { .. }));
-        self.client_bytes += what.client_bytes();
-        self.repairs += usize::from(matches!(what, ReadFor::Repair { .. }));
-        self.next += 1;
-        self.in_flight.insert(ReadId(self.next), what);
-        ReadId(self.next)
+    fn register(&mut self, purpose: ReadPurpose) -> ReadId {
+        self.client_reads += usize::from(matches!(purpose, ReadPurpose::Client { .. }));
+        self.client_bytes += purpose.client_bytes();
+        self.repair_reads += usize::from(matches!(purpose, ReadPurpose::Repair { .. }));
+        self.last_read_id += 1;
+        self.in_flight.insert(ReadId(self.last_read_id), purpose);
+        ReadId(self.last_read_id)
     }
 
     /// Queues a client's read, or returns it if the queue is full.
-    #[allow(clippy::result_large_err)] // the read itself, given back
-    pub(crate) fn wait(&mut self, partition: PartitionId, wanted: PendingRead) -> Result<(), PendingRead> {
-        if self.waiting() >= WAITING_MAX {
-            return Err(wanted);
+    #[allow(clippy::result_large_err)] // the request is handed back to the caller
+    pub(crate) fn enqueue(
+        &mut self,
+        partition: PartitionId,
+        request: PendingRead,
+    ) -> Result<(), PendingRead> {
+        if self.queued_count() >= QUEUED_READS_MAX {
+            return Err(request);
         }
-        self.waiting[queue_of(&wanted)].push_back((partition, wanted));
+        self.client_queues[queue_index(&request)].push_back((partition, request));
         Ok(())
     }
 
-    /// Renews the limits of a turn.
-    pub(crate) fn begin_turn(&mut self) {
-        (self.turn_reads, self.turn_bytes, self.has_backlog) = (0, 0, false);
+    /// Resets the per-tick limits.
+    pub(crate) fn begin_tick(&mut self) {
+        (self.tick_reads, self.tick_bytes, self.has_backlog) = (0, 0, false);
     }
 
-    /// Takes the first queued read, unless the turn has reached its limits.
-    pub(crate) fn next_waiting(&mut self) -> Option<(PartitionId, PendingRead)> {
-        if self.turn_reads >= TURN_READS_MAX || self.turn_bytes >= TURN_BYTES_MAX {
-            self.has_backlog = self.waiting() > 0;
+    /// Takes the next queued read, unless this tick has reached its limits.
+    pub(crate) fn dequeue(&mut self) -> Option<(PartitionId, PendingRead)> {
+        if self.tick_reads >= TICK_READS_MAX || self.tick_bytes >= TICK_BYTES_MAX {
+            self.has_backlog = self.queued_count() > 0;
             return None;
         }
-        self.turn_reads += 1;
+        self.tick_reads += 1;
         self.next_queue ^= 1;
-        self.waiting[self.next_queue ^ 1].pop_front().or_else(|| self.waiting[self.next_queue].pop_front())
+        self.client_queues[self.next_queue ^ 1]
+            .pop_front()
+            .or_else(|| self.client_queues[self.next_queue].pop_front())
     }
 
-    /// Counts the bytes that a queued read has used against the limit of the turn.
-    pub(crate) fn served(&mut self, bytes: usize) {
-        self.turn_bytes += bytes;
+    /// Counts the bytes that a dequeued read has used against this tick's limit.
+    pub(crate) fn record_served(&mut self, bytes: usize) {
+        self.tick_bytes += bytes;
     }
 
     /// Puts a read back at the front of the queue.
-    pub(crate) fn wait_first(&mut self, partition: PartitionId, wanted: PendingRead) {
-        self.next_queue = queue_of(&wanted);
-        self.waiting[self.next_queue].push_front((partition, wanted));
+    pub(crate) fn requeue_front(&mut self, partition: PartitionId, request: PendingRead) {
+        self.next_queue = queue_index(&request);
+        self.client_queues[self.next_queue].push_front((partition, request));
     }
 
-    /// The disk reads in flight and the queued reads, with their bounds.
+    /// The numbers of in-flight disk reads and of queued reads, with their limits.
     pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         [
             QueueLevel::new("disk_reads", self.in_flight.len(), READS_MAX),
-            QueueLevel::new("queued_reads", self.waiting(), WAITING_MAX),
+            QueueLevel::new("queued_reads", self.queued_count(), QUEUED_READS_MAX),
         ]
     }
 
-    /// The number of queued reads of clients.
-    pub(crate) fn waiting(&self) -> usize {
-        self.waiting[0].len().wrapping_add(self.waiting[1].len())
+    /// The number of queued client reads.
+    pub(crate) fn queued_count(&self) -> usize {
+        self.client_queues[0].len().wrapping_add(self.client_queues[1].len())
     }
 
-    /// Removes the queued reads that nobody waits for any more.
-    pub(crate) fn forget(&mut self, gone: impl Fn(&Origin) -> bool) {
-        self.waiting.iter_mut().for_each(|queue| queue.retain_mut(|(_, wanted)| wanted.forget(&gone)));
+    /// Removes the readers for which `should_remove` is true, and the queued reads that have no reader left.
+    pub(crate) fn remove_readers(&mut self, should_remove: impl Fn(&ReplyTo) -> bool) {
+        self.client_queues
+            .iter_mut()
+            .for_each(|queue| queue.retain_mut(|(_, request)| request.remove_readers(&should_remove)));
     }
 
-    /// Counts a new request for damaged entries. Returns `false` if there are too many.
+    /// Counts a new request to a peer for replacements of corrupt entries. Returns `false` if too many are outstanding.
     pub(crate) fn begin_fetch(&mut self) -> bool {
-        let room = self.fetches < FETCHES_MAX;
-        self.fetches += usize::from(room);
-        room
+        let has_room = self.repair_fetches < REPAIR_FETCHES_MAX;
+        self.repair_fetches += usize::from(has_room);
+        has_room
     }
 
-    /// Counts a request for damaged entries as answered or abandoned.
+    /// Records that a request for replacements of corrupt entries has completed or was abandoned.
     pub(crate) fn end_fetch(&mut self) {
-        self.fetches -= 1;
+        self.repair_fetches -= 1;
     }
 
-    /// The first index that a client's read under way in this partition wants.
-    pub(crate) fn first_for_clients(&self, of: PartitionId) -> Option<Index> {
-        let reads = self.in_flight.values().filter_map(|what| match what {
-            ReadFor::Client { partition, wanted } if *partition == of => Some(wanted.search.floor),
+    /// The lowest index that any in-flight client read of this partition may need.
+    pub(crate) fn first_client_read_index(&self, id: PartitionId) -> Option<Index> {
+        let reads = self.in_flight.values().filter_map(|purpose| match purpose {
+            ReadPurpose::Client { partition, request } if *partition == id => {
+                Some(request.search.first_index)
+            }
             _ => None,
         });
         reads.min()
     }
 
     /// Unregisters a completed read and returns its purpose.
-    pub(crate) fn finish(&mut self, read: ReadId) -> Option<ReadFor> {
-        let what = self.in_flight.remove(&read)?;
-        self.clients -= usize::from(matches!(what, ReadFor::Client { .. }));
-        self.client_bytes -= what.client_bytes();
-        self.repairs -= usize::from(matches!(what, ReadFor::Repair { .. }));
-        Some(what)
+    pub(crate) fn finish(&mut self, read: ReadId) -> Option<ReadPurpose> {
+        let purpose = self.in_flight.remove(&read)?;
+        self.client_reads -= usize::from(matches!(purpose, ReadPurpose::Client { .. }));
+        self.client_bytes -= purpose.client_bytes();
+        self.repair_reads -= usize::from(matches!(purpose, ReadPurpose::Repair { .. }));
+        Some(purpose)
     }
 
-    /// Forgets all reads, because the WAL is being reopened, and returns those of clients.
+    /// Drops all reads because the WAL is being reopened, and returns the client reads.
     pub(crate) fn abandon(&mut self) -> Vec<PendingRead> {
-        (self.clients, self.client_bytes, self.repairs) = (0, 0, 0);
-        let in_flight = std::mem::take(&mut self.in_flight).into_values().filter_map(|what| match what {
-            ReadFor::Client { wanted, .. } => Some(wanted),
-            _ => None,
-        });
+        (self.client_reads, self.client_bytes, self.repair_reads) = (0, 0, 0);
+        let in_flight =
+            std::mem::take(&mut self.in_flight).into_values().filter_map(|purpose| match purpose {
+                ReadPurpose::Client { request, .. } => Some(request),
+                _ => None,
+            });
         in_flight
-            .chain(std::mem::take(&mut self.waiting).into_iter().flatten().map(|(_, wanted)| wanted))
+            .chain(std::mem::take(&mut self.client_queues).into_iter().flatten().map(|(_, request)| request))
             .collect()
     }
 }
@@ -312,40 +330,43 @@ impl ReadScheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::{Level, WaitPolicy};
+    use crate::request::{ConsistencyLevel, WaitPolicy};
 
     const P: PartitionId = PartitionId(0);
     const NOW: Monotonic = Monotonic(1);
 
     fn read(bytes_max: usize) -> PendingRead {
-        PendingRead { bytes_max, ..PendingRead::new(NOW, Origin::Node, Level::Local, WaitPolicy::NONE) }
+        PendingRead {
+            bytes_max,
+            ..PendingRead::new(NOW, ReplyTo::Node, ConsistencyLevel::Local, WaitPolicy::NONE)
+        }
     }
 
     #[test]
-    fn clients_leave_disk_reads_for_peers_and_state_machines() {
+    fn client_reads_leave_slots_for_peers_and_state_machines() {
         let mut reads = ReadScheduler::new(0);
         let started: Vec<_> = std::iter::from_fn(|| reads.start_for_client(P, read(1)).ok()).collect();
         assert_eq!(started.len(), CLIENT_READS_MAX);
-        let others = std::iter::from_fn(|| reads.start(ReadFor::Apply { partition: P })).count();
-        assert_eq!(others, READS_MAX - CLIENT_READS_MAX);
+        let other_reads = std::iter::from_fn(|| reads.start(ReadPurpose::Apply { partition: P })).count();
+        assert_eq!(other_reads, READS_MAX - CLIENT_READS_MAX);
         assert!(reads.finish(started[0]).is_some() && reads.start_for_client(P, read(1)).is_ok());
     }
 
     #[test]
-    fn a_turn_that_reaches_its_limit_asks_for_the_next_one() {
+    fn reaching_tick_limit_schedules_another_tick() {
         let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
-        (0..2).for_each(|_| reads.wait(P, read(1)).unwrap());
+        (0..2).for_each(|_| reads.enqueue(P, read(1)).unwrap());
         for backlog in [Some(NOW), None] {
-            reads.begin_turn();
-            assert!(reads.next_waiting().is_some());
-            reads.served(TURN_BYTES_MAX);
-            assert!(reads.next_waiting().is_none());
+            reads.begin_tick();
+            assert!(reads.dequeue().is_some());
+            reads.record_served(TICK_BYTES_MAX);
+            assert!(reads.dequeue().is_none());
             assert_eq!(reads.deadline(&load, NOW), backlog);
         }
     }
 
     #[test]
-    fn a_read_for_a_peer_waits_for_the_sweep() {
+    fn peer_read_waits_for_sweep() {
         let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
         let start = |reads: &mut ReadScheduler, peer, urgent| {
             reads.start_for_peer(&load, NOW, (P, NodeId(peer)), 100, urgent, || Lsn(0)).is_some()
@@ -359,9 +380,10 @@ mod tests {
         assert_eq!(reads.deadline(&load, NOW), None, "one read for the peer is in flight");
     }
 
-    /// Regression: urgent reads left the sweep, so each read whole blocks, and the peer never caught up.
+    /// Regression test: urgent reads bypassed the sweep, so each of them read entire blocks and the peer never caught
+    /// up.
     #[test]
-    fn an_urgent_read_stays_in_the_sweep_and_ignores_the_rate() {
+    fn urgent_read_stays_in_sweep_and_ignores_rate_limit() {
         let (mut reads, mut load, peer) = (ReadScheduler::new(1), WalLoad::default(), NodeId(2));
         load.observe(NOW, 1);
         reads.charge(&load, NOW, peer, 1 << 20);
@@ -372,8 +394,8 @@ mod tests {
         assert!(start(&mut reads, 1, true).is_none() && reads.deadline(&load, NOW) == Some(NOW));
         reads.sweep(&load, NOW, |_| {});
         for (id, urgent) in [(0, false), (1, true)] {
-            assert!(start(&mut reads, id, urgent).is_some_and(|sweep| sweep.others == 1));
+            assert!(start(&mut reads, id, urgent).is_some_and(|locality| locality.nearby_partitions == 1));
         }
-        assert!(reads.catch_up.next_at(peer) <= NOW, "later reads do not pay for these");
+        assert!(reads.catch_up.next_at(peer) <= NOW, "urgent reads do not delay later reads");
     }
 }

@@ -1,78 +1,80 @@
-//! The free space of a shard's disk: when to ask the file system for it, when it is low, and the back-off after a
-//! batch found none.
+//! Monitors the free space on a shard's disk: when to query the file system, when space counts as low, and the backoff
+//! after a WAL batch ran out of space.
 //!
-//! A batch that finds no space leaves bytes in doubt, so the WAL is opened again. It then takes no entries for a while,
-//! which doubles each time. This happens on file systems that do not overwrite in place, and with quotas.
+//! After a batch has failed for lack of space, it is unknown which of its bytes were written, so the WAL is reopened.
+//! It then rejects entries for a backoff period that doubles each time. This happens with quotas, and on file systems
+//! that do not overwrite in place.
 
 use crate::mailbox::events::Event;
 use std::time::Duration;
 use tidelog_io::Space;
 use tidelog_types::Monotonic;
 
-/// The interval between two queries for free space.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-/// The interval between two queries while the shard waits for space.
-const ASK_SOON: Duration = Duration::from_millis(500);
+/// The interval between queries for free space.
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between queries while the shard is waiting for space.
+const QUERY_INTERVAL_SHORT: Duration = Duration::from_millis(500);
 /// The timeout of a query.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// The initial and the maximum time for which no entry is taken after a batch found no space.
-const BACK_OFF_MIN: Duration = Duration::from_secs(1);
-const BACK_OFF_MAX: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The initial and the maximum time for which entries are rejected after a batch ran out of space.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// The shard's knowledge of its disk space.
+/// What the shard knows about its disk space.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceMonitor {
     /// The start time of the query in flight.
-    asked: Option<Monotonic>,
-    ask_at: Monotonic,
-    reported: Option<Space>,
+    query_started_at: Option<Monotonic>,
+    next_query_at: Monotonic,
+    last_report: Option<Space>,
     /// Whether `SpaceLow` was published and still applies.
     is_low: bool,
     /// The time since which the open WAL has been full, updated with each report.
     full_since: Option<Monotonic>,
-    /// The end and the length of the last back-off after a batch found no space.
-    back_off: Option<(Monotonic, Duration)>,
+    /// The end time and the duration of the last backoff after a batch ran out of space.
+    backoff: Option<(Monotonic, Duration)>,
 }
 
 impl SpaceMonitor {
-    /// Returns whether the file system is to be asked now. `is_short` says that the WAL is full or waits for space.
-    pub(crate) fn begin_query(&mut self, now: Monotonic, is_short: impl FnOnce() -> bool) -> bool {
-        self.asked.take_if(|asked| now.since(*asked) >= ANSWER_MAX);
-        let is_due = self.asked.is_none() && now >= self.ask_at;
+    /// Returns whether the file system must be queried now. `needs_space` tells whether the WAL is full or waiting for
+    /// space.
+    pub(crate) fn begin_query(&mut self, now: Monotonic, needs_space: impl FnOnce() -> bool) -> bool {
+        self.query_started_at.take_if(|started_at| now.since(*started_at) >= QUERY_TIMEOUT);
+        let is_due = self.query_started_at.is_none() && now >= self.next_query_at;
         if is_due {
-            self.asked = Some(now);
-            self.ask_at = now.after(if is_short() { ASK_SOON } else { ASK_EVERY });
+            self.query_started_at = Some(now);
+            self.next_query_at = now.after(if needs_space() { QUERY_INTERVAL_SHORT } else { QUERY_INTERVAL });
         }
         is_due
     }
 
-    /// Records that the query has ended, with or without a report.
+    /// Records that the query has completed, with or without a report.
     pub(crate) fn end_query(&mut self) {
-        self.asked = None;
+        self.query_started_at = None;
     }
 
-    /// Records a report of the file system, and whether the WAL is full. Returns whether it is the first report.
-    pub(crate) fn report(&mut self, now: Monotonic, space: Space, is_full: bool) -> bool {
+    /// Records a report from the file system, and whether the WAL is full. Returns whether this is the first report.
+    pub(crate) fn record_report(&mut self, now: Monotonic, space: Space, is_full: bool) -> bool {
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
-        self.reported.replace(space).is_none()
+        self.last_report.replace(space).is_none()
     }
 
-    /// Schedules the next query after an opening of the WAL found no space.
-    pub(crate) fn ask_soon(&mut self, now: Monotonic) {
-        self.ask_at = now.after(ASK_SOON);
+    /// Schedules an early query after the WAL could not be opened for lack of space.
+    pub(crate) fn query_soon(&mut self, now: Monotonic) {
+        self.next_query_at = now.after(QUERY_INTERVAL_SHORT);
     }
 
     /// The time of the next query.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        self.asked.is_none().then_some(self.ask_at)
+        self.query_started_at.is_none().then_some(self.next_query_at)
     }
 
-    /// The last report of the file system.
-    pub(crate) fn reported(&self) -> Option<Space> {
-        self.reported
+    /// The last report from the file system.
+    pub(crate) fn last_report(&self) -> Option<Space> {
+        self.last_report
     }
 
-    /// Whether the free space is too small for the WAL's next segments, as [`Self::observe`] has last found it.
+    /// Whether the free space was too small for the WAL's next segments at the last call of [`Self::observe`].
     pub(crate) fn is_low(&self) -> bool {
         self.is_low
     }
@@ -82,8 +84,9 @@ impl SpaceMonitor {
         self.full_since
     }
 
-    /// Returns an event when space becomes low, while appends are still taken, and when there is enough again. The
-    /// extra segment is hysteresis, so that creating and freeing segments in turn causes no events.
+    /// Returns an event when space becomes low (appends are still accepted at that point), and when there is enough
+    /// space again. The extra segment provides hysteresis, so that alternately creating and freeing a segment causes no
+    /// events.
     #[inline]
     pub(crate) fn observe(
         &mut self,
@@ -104,18 +107,18 @@ impl SpaceMonitor {
         }
     }
 
-    /// Starts a back-off after a batch found no space. It doubles if the last one was recent.
-    pub(crate) fn back_off(&mut self, now: Monotonic) {
-        let long = match self.back_off {
-            Some((until, long)) if now.since(until) < BACK_OFF_MAX => (long * 2).min(BACK_OFF_MAX),
-            _ => BACK_OFF_MIN,
+    /// Starts a backoff after a batch ran out of space. Its duration doubles if the previous backoff was recent.
+    pub(crate) fn start_backoff(&mut self, now: Monotonic) {
+        let duration = match self.backoff {
+            Some((until, duration)) if now.since(until) < BACKOFF_MAX => (duration * 2).min(BACKOFF_MAX),
+            _ => BACKOFF_MIN,
         };
-        self.back_off = Some((now.after(long), long));
+        self.backoff = Some((now.after(duration), duration));
     }
 
-    /// The end of the current back-off, if there is one.
-    pub(crate) fn backs_off_until(&self, now: Monotonic) -> Option<Monotonic> {
-        self.back_off.map(|(until, _)| until).filter(|until| *until > now)
+    /// The end of the current backoff, if there is one.
+    pub(crate) fn backoff_until(&self, now: Monotonic) -> Option<Monotonic> {
+        self.backoff.map(|(until, _)| until).filter(|until| *until > now)
     }
 }
 
@@ -134,11 +137,11 @@ mod tests {
         assert_eq!(space.deadline(), None);
         assert!(space.begin_query(at(60), || true));
         space.end_query();
-        assert_eq!(space.deadline(), Some(at(60).after(ASK_SOON)));
+        assert_eq!(space.deadline(), Some(at(60).after(QUERY_INTERVAL_SHORT)));
     }
 
     #[test]
-    fn low_space_is_reported_once_and_ends_a_segment_above_the_need() {
+    fn low_space_is_reported_once_and_clears_with_hysteresis() {
         let mut space = SpaceMonitor::default();
         let events = [100, 99, 50, 109, 110, 100].map(|free| space.observe(free, 100, 10));
         assert!(matches!(
@@ -148,15 +151,15 @@ mod tests {
     }
 
     #[test]
-    fn the_back_off_doubles_up_to_a_cap_and_is_forgotten() {
+    fn backoff_doubles_up_to_cap_then_resets() {
         let (mut space, mut now) = (SpaceMonitor::default(), 0);
-        for long in [1, 2, 4, 8, 16, 30, 30] {
-            space.back_off(at(now));
-            assert_eq!(space.backs_off_until(at(now)), Some(at(now + long)));
-            now += long;
+        for duration in [1, 2, 4, 8, 16, 30, 30] {
+            space.start_backoff(at(now));
+            assert_eq!(space.backoff_until(at(now)), Some(at(now + duration)));
+            now += duration;
         }
-        assert_eq!(space.backs_off_until(at(now)), None);
-        space.back_off(at(now + 30));
-        assert_eq!(space.backs_off_until(at(now + 30)), Some(at(now + 31)));
+        assert_eq!(space.backoff_until(at(now)), None);
+        space.start_backoff(at(now + 30));
+        assert_eq!(space.backoff_until(at(now + 30)), Some(at(now + 31)));
     }
 }

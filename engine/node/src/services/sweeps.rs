@@ -1,111 +1,119 @@
-//! The order in which partitions read from the disk for a lagging peer, which is the order of the WAL.
+//! Orders the disk reads of partitions for a lagging peer by their position in the WAL. One pass over the WAL in this
+//! order is a *sweep*.
 //!
-//! The entries of many partitions lie side by side, and the WAL keeps only a few blocks in memory. Partitions that read
-//! whenever they could would drift apart, and each would read every block for itself. So those that are furthest back
-//! go first, and the others wait until the sweep reaches them (the elevator algorithm).
+//! The entries of many partitions are interleaved in the WAL, which caches only a few blocks in memory. If partitions
+//! read whenever they could, they would drift apart, and each would read every block separately. The partitions with
+//! the lowest position therefore go first, and the others wait until the sweep reaches them (the elevator algorithm).
 //!
-//! A partition is *urgent* if its entries wait for a majority. It keeps its place, and no rate limit applies to its peer's
-//! queue meanwhile. A sweep may take hours, so each group without an urgent partition takes one along from further ahead.
+//! A partition is *urgent* if its entries are still waiting for a majority. It keeps its position in the queue, and no
+//! rate limit applies to its peer's queue meanwhile. A sweep may take hours, so each admitted group that has no urgent
+//! partition also includes the first urgent partition from further ahead.
 //!
-//! An admitted partition has the rest of the shard's turn to begin its read. If it no longer needs one, it simply
-//! leaves the queue that way.
+//! An admitted partition may start its read during the rest of the shard's current tick. If it no longer needs to read,
+//! it simply drops out of the queue this way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Lsn, NodeId, PartitionId};
-use tidelog_wal::Sweep;
+use tidelog_wal::ReadLocality;
 
-/// The number of partitions admitted together: `TOGETHER_MIN` at any distance, up to `TOGETHER_MAX` if they are close.
-const TOGETHER_MIN: usize = 3;
-const TOGETHER_MAX: usize = 32;
-/// The maximum number of neighbours that are counted.
-const NEAR_MAX: usize = 128;
+/// The number of partitions that are admitted together: `GROUP_SIZE_MIN` at any distance, and up to `GROUP_SIZE_MAX` if
+/// they are close to each other in the WAL.
+const GROUP_SIZE_MIN: usize = 3;
+const GROUP_SIZE_MAX: usize = 32;
+/// The maximum number of nearby partitions that are counted.
+const NEARBY_MAX: usize = 128;
 
-/// The partitions that wait to read for one peer, each once.
+/// The partitions that are waiting to read for one peer. Each partition is queued at most once.
 #[derive(Debug, Default)]
 struct SweepQueue {
     by_position: BTreeSet<(Lsn, PartitionId)>,
-    members: BTreeMap<PartitionId, Lsn>,
-    /// The urgent ones among `by_position`.
+    positions: BTreeMap<PartitionId, Lsn>,
+    /// The subset of `by_position` that is urgent.
     urgent: BTreeSet<(Lsn, PartitionId)>,
 }
 
 impl SweepQueue {
-    fn remove(&mut self, (at, id): (Lsn, PartitionId)) {
-        self.by_position.remove(&(at, id));
-        self.members.remove(&id);
-        self.urgent.remove(&(at, id));
+    fn remove(&mut self, (lsn, id): (Lsn, PartitionId)) {
+        self.by_position.remove(&(lsn, id));
+        self.positions.remove(&id);
+        self.urgent.remove(&(lsn, id));
     }
 }
 
-/// The permission for one read.
+/// Allows an admitted partition to start one read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct SweepTurn {
-    /// The number of the partition's neighbours.
-    pub(super) others: usize,
+pub(super) struct SweepPermit {
+    /// The number of other partitions that are about to read nearby in the WAL.
+    pub(super) nearby_partitions: usize,
     /// Whether the queue had an urgent partition.
     pub(super) is_urgent: bool,
 }
 
-/// The queues of partitions that wait to read for lagging peers.
+/// The queues of partitions that are waiting to read for lagging peers.
 #[derive(Debug, Default)]
 pub(super) struct Sweeps {
-    /// No queue is empty.
-    lines: BTreeMap<NodeId, SweepQueue>,
-    /// The partitions that may read in this turn.
-    let_in: BTreeMap<(NodeId, PartitionId), SweepTurn>,
+    /// One queue per peer. Empty queues are removed.
+    queues: BTreeMap<NodeId, SweepQueue>,
+    /// The partitions that may read in this tick.
+    admitted: BTreeMap<(NodeId, PartitionId), SweepPermit>,
 }
 
 impl Sweeps {
-    /// Queues a partition at a position of the WAL, unless it is already queued, and notes whether it is urgent.
-    pub(super) fn wait(
+    /// Queues a partition at a WAL position, unless it is already queued, and records whether it is urgent.
+    pub(super) fn enqueue(
         &mut self,
         peer: NodeId,
         id: PartitionId,
         is_urgent: bool,
         position: impl FnOnce() -> Lsn,
     ) {
-        let line = self.lines.entry(peer).or_default();
-        let place = (*line.members.entry(id).or_insert_with(position), id);
-        line.by_position.insert(place);
+        let queue = self.queues.entry(peer).or_default();
+        let key = (*queue.positions.entry(id).or_insert_with(position), id);
+        queue.by_position.insert(key);
         if is_urgent {
-            line.urgent.insert(place);
+            queue.urgent.insert(key);
         } else {
-            line.urgent.remove(&place);
+            queue.urgent.remove(&key);
         }
     }
 
-    /// Takes a partition's turn, if it may read now.
-    pub(super) fn take_turn(&mut self, peer: NodeId, id: PartitionId) -> Option<SweepTurn> {
-        self.let_in.remove(&(peer, id))
+    /// Takes a partition's permit, if it may read now.
+    pub(super) fn take_permit(&mut self, peer: NodeId, id: PartitionId) -> Option<SweepPermit> {
+        self.admitted.remove(&(peer, id))
     }
 
-    /// Whether no partition waits or is admitted.
+    /// Whether no partition is waiting or admitted.
     pub(super) fn is_empty(&self) -> bool {
-        self.lines.is_empty() && self.let_in.is_empty()
+        self.queues.is_empty() && self.admitted.is_empty()
     }
 
-    /// The peers for which partitions wait, and whether one of those is urgent.
+    /// The peers that have waiting partitions, each with whether any of these partitions is urgent.
     pub(super) fn peers(&self) -> impl Iterator<Item = (NodeId, bool)> {
-        self.lines.iter().map(|(peer, line)| (*peer, !line.urgent.is_empty()))
+        self.queues.iter().map(|(peer, queue)| (*peer, !queue.urgent.is_empty()))
     }
 
-    /// Admits the first partitions of these peers, replacing those admitted before.
+    /// Admits the next group of partitions for each of these peers. The permits from the previous call expire.
     pub(super) fn advance(&mut self, peers: &[NodeId]) -> impl Iterator<Item = PartitionId> + use<'_> {
-        self.let_in.clear();
-        for (peer, line) in self.lines.iter_mut().filter(|(peer, _)| peers.contains(peer)) {
-            let reach = line.by_position.first().map_or(Lsn(0), |(at, _)| at.plus(Sweep::NEAR_BYTES));
-            let near = line.by_position.iter().take(NEAR_MAX).take_while(|(at, _)| *at < reach).count();
-            let first_urgent = line.urgent.first().copied();
-            let first = line.by_position.iter().take(near.clamp(TOGETHER_MIN, TOGETHER_MAX));
-            let group: BTreeSet<_> = first.copied().chain(first_urgent).collect();
-            for (at, id) in group {
-                line.remove((at, id));
-                let others = if at < reach { near - 1 } else { 0 };
-                self.let_in.insert((*peer, id), SweepTurn { others, is_urgent: first_urgent.is_some() });
+        self.admitted.clear();
+        for (peer, queue) in self.queues.iter_mut().filter(|(peer, _)| peers.contains(peer)) {
+            let nearby_end =
+                queue.by_position.first().map_or(Lsn(0), |(lsn, _)| lsn.plus(ReadLocality::NEAR_BYTES));
+            let nearby_count =
+                queue.by_position.iter().take(NEARBY_MAX).take_while(|(lsn, _)| *lsn < nearby_end).count();
+            let first_urgent = queue.urgent.first().copied();
+            let front = queue.by_position.iter().take(nearby_count.clamp(GROUP_SIZE_MIN, GROUP_SIZE_MAX));
+            let group: BTreeSet<_> = front.copied().chain(first_urgent).collect();
+            for (lsn, id) in group {
+                queue.remove((lsn, id));
+                let nearby_partitions = if lsn < nearby_end { nearby_count - 1 } else { 0 };
+                self.admitted.insert(
+                    (*peer, id),
+                    SweepPermit { nearby_partitions, is_urgent: first_urgent.is_some() },
+                );
             }
         }
-        self.lines.retain(|_, line| !line.members.is_empty());
-        self.let_in.keys().map(|(_, id)| *id)
+        self.queues.retain(|_, queue| !queue.positions.is_empty());
+        self.admitted.keys().map(|(_, id)| *id)
     }
 }
 
@@ -115,49 +123,58 @@ mod tests {
 
     const PEER: NodeId = NodeId(3);
 
-    /// Regression: a node with 256 partitions came back. The first ones ran ahead, and 100 bytes were read for each
-    /// byte that the node got.
+    /// Regression test: when a node with 256 partitions came back online, the first partitions ran ahead, and 100 bytes
+    /// were read from disk for each byte that the node received.
     #[test]
     fn partitions_that_are_ahead_wait_for_the_others() {
         let mut sweeps = Sweeps::default();
         let mut blocks: Vec<u64> = (0..256).map(|id| 7 - id / 32).collect();
-        let position = |block: u64| move || Lsn(block * Sweep::NEAR_BYTES);
+        let position = |block: u64| move || Lsn(block * ReadLocality::NEAR_BYTES);
         (0..)
             .zip(&blocks)
-            .for_each(|(id, block)| sweeps.wait(PEER, PartitionId(id), false, position(*block)));
-        let mut read = Vec::new();
+            .for_each(|(id, block)| sweeps.enqueue(PEER, PartitionId(id), false, position(*block)));
+        let mut blocks_read = Vec::new();
         while sweeps.peers().next().is_some() {
             for id in sweeps.advance(&[PEER]).collect::<Vec<_>>() {
-                assert!(sweeps.take_turn(PEER, id).is_some_and(|turn| turn.others >= TOGETHER_MAX - 1));
+                assert!(
+                    sweeps
+                        .take_permit(PEER, id)
+                        .is_some_and(|permit| permit.nearby_partitions >= GROUP_SIZE_MAX - 1)
+                );
                 let block = &mut blocks[id.0 as usize];
-                read.push(std::mem::replace(block, *block + 1));
+                blocks_read.push(std::mem::replace(block, *block + 1));
                 if *block < 20 {
-                    sweeps.wait(PEER, id, false, position(*block));
+                    sweeps.enqueue(PEER, id, false, position(*block));
                 }
             }
         }
-        read.dedup();
-        assert_eq!(read, (0..20).collect::<Vec<_>>(), "each block once");
+        blocks_read.dedup();
+        assert_eq!(blocks_read, (0..20).collect::<Vec<_>>(), "each block is read once");
     }
 
     #[test]
-    fn an_urgent_partition_does_not_wait_for_a_long_sweep() {
+    fn urgent_partition_does_not_wait_for_long_sweep() {
         let (mut sweeps, urgent) = (Sweeps::default(), PartitionId(100));
-        (0..100).for_each(|id| sweeps.wait(PEER, PartitionId(id), false, || Lsn(0)));
-        [false, true].into_iter().for_each(|is| sweeps.wait(PEER, urgent, is, || Lsn(1 << 40)));
-        assert_eq!(sweeps.advance(&[PEER]).count(), TOGETHER_MAX + 1);
-        assert_eq!(sweeps.take_turn(PEER, urgent), Some(SweepTurn { others: 0, is_urgent: true }));
+        (0..100).for_each(|id| sweeps.enqueue(PEER, PartitionId(id), false, || Lsn(0)));
+        [false, true]
+            .into_iter()
+            .for_each(|is_urgent| sweeps.enqueue(PEER, urgent, is_urgent, || Lsn(1 << 40)));
+        assert_eq!(sweeps.advance(&[PEER]).count(), GROUP_SIZE_MAX + 1);
+        assert_eq!(
+            sweeps.take_permit(PEER, urgent),
+            Some(SweepPermit { nearby_partitions: 0, is_urgent: true })
+        );
         assert_eq!(sweeps.peers().next(), Some((PEER, false)));
     }
 
     #[test]
-    fn a_partition_that_does_not_use_its_turn_holds_up_nobody() {
+    fn unused_permit_does_not_block_other_partitions() {
         let (mut sweeps, id) = (Sweeps::default(), PartitionId(1));
-        sweeps.wait(PEER, id, false, || Lsn(5));
-        sweeps.wait(PEER, id, false, || Lsn(9));
+        sweeps.enqueue(PEER, id, false, || Lsn(5));
+        sweeps.enqueue(PEER, id, false, || Lsn(9));
         assert_eq!(sweeps.advance(&[NodeId(2)]).count(), 0);
         assert_eq!(sweeps.advance(&[PEER]).collect::<Vec<_>>(), [id]);
         assert_eq!(sweeps.advance(&[PEER]).count(), 0);
-        assert_eq!((sweeps.take_turn(PEER, id), sweeps.peers().next()), (None, None));
+        assert_eq!((sweeps.take_permit(PEER, id), sweeps.peers().next()), (None, None));
     }
 }

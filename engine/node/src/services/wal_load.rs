@@ -1,4 +1,5 @@
-//! The write load of the shard's WAL, and the rate limit on reads for peers. Background work yields to a busy WAL.
+//! Measures the write load of the shard's WAL, and limits the rate of catch-up reads for peers. Background work yields
+//! to a busy WAL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,37 +10,38 @@ const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// The window over which the WAL's write rate is measured.
 const WINDOW: Duration = Duration::from_millis(500);
 /// The maximum bytes of one read for a lagging peer while the WAL is busy.
-const PIECE_BYTES: usize = 512 << 10;
-/// The burst allowance, as a time at the full rate.
+const CHUNK_BYTES: usize = 512 << 10;
+/// The burst allowance, expressed as time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
 
 /// The write load of the WAL, as the shard's housekeeping observes it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WalLoad {
-    bytes: u64,
+    bytes_written: u64,
     idle_at: Monotonic,
-    /// The start of the current window, and the bytes written by then.
+    /// The start of the current window, and the total bytes written at that time.
     window: (Monotonic, u64),
-    rate: u64,
+    bytes_per_second: u64,
 }
 
 impl WalLoad {
-    /// Updates the load. `bytes` is the total that the WAL has written since it was opened.
-    pub(crate) fn observe(&mut self, now: Monotonic, bytes: u64) {
-        if bytes != self.bytes {
-            (self.bytes, self.idle_at) = (bytes, now.after(IDLE_AFTER));
+    /// Updates the load. `bytes_written` is the total that the WAL has written since it was opened.
+    pub(crate) fn observe(&mut self, now: Monotonic, bytes_written: u64) {
+        if bytes_written != self.bytes_written {
+            (self.bytes_written, self.idle_at) = (bytes_written, now.after(IDLE_AFTER));
         }
-        let (since, before) = self.window;
-        let time = now.since(since);
-        if time >= WINDOW {
-            let per_ms = (bytes - before) / u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-            (self.rate, self.window) = (per_ms.saturating_mul(1000), (now, bytes));
+        let (window_start, bytes_at_start) = self.window;
+        let elapsed = now.since(window_start);
+        if elapsed >= WINDOW {
+            let per_ms =
+                (bytes_written - bytes_at_start) / u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+            (self.bytes_per_second, self.window) = (per_ms.saturating_mul(1000), (now, bytes_written));
         }
     }
 
     /// Bytes written since the WAL was opened.
-    pub(crate) const fn bytes(&self) -> u64 {
-        self.bytes
+    pub(crate) const fn bytes_written(&self) -> u64 {
+        self.bytes_written
     }
 
     /// Whether the WAL has written nothing for a while.
@@ -48,34 +50,35 @@ impl WalLoad {
     }
 }
 
-/// The rate at which a shard reads entries from disk for each peer that is behind.
+/// Limits the rate at which a shard reads entries from disk for each lagging peer.
 ///
 /// While the WAL is idle, the rate is unlimited. Otherwise it is `replication.catch_up_rate`, or twice the WAL's write
-/// rate if that is more, so that every peer catches up in any case.
+/// rate if that is higher, so that every peer eventually catches up.
 #[derive(Debug, Default)]
-pub(super) struct CatchUp {
+pub(super) struct CatchUpThrottle {
     /// Bytes per second. 0 means no limit.
     rate: u64,
     /// For each peer, the earliest time of the next read while the WAL is busy.
     next_at: BTreeMap<NodeId, Monotonic>,
 }
 
-impl CatchUp {
-    pub(super) fn new(rate: u64) -> CatchUp {
-        CatchUp { rate, next_at: BTreeMap::new() }
+impl CatchUpThrottle {
+    pub(super) fn new(rate: u64) -> CatchUpThrottle {
+        CatchUpThrottle { rate, next_at: BTreeMap::new() }
     }
 
-    /// Returns how much of `bytes` may be read for a peer now. With 0, the read must wait until [`Self::next_at`].
-    pub(super) fn may_read(&self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
-        match self.is_paced(load, now) {
+    /// Returns how many of `bytes` may be read for a peer now. If the result is 0, the read must wait until
+    /// [`Self::next_at`].
+    pub(super) fn allowed_bytes(&self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) -> usize {
+        match self.is_throttled(load, now) {
             false => bytes,
             true if now < self.next_at(peer) => 0,
-            true => bytes.min(PIECE_BYTES),
+            true => bytes.min(CHUNK_BYTES),
         }
     }
 
-    /// Whether the rate is limited now.
-    pub(super) fn is_paced(&self, load: &WalLoad, now: Monotonic) -> bool {
+    /// Whether the rate limit currently applies.
+    pub(super) fn is_throttled(&self, load: &WalLoad, now: Monotonic) -> bool {
         self.rate > 0 && !load.is_idle(now)
     }
 
@@ -84,17 +87,18 @@ impl CatchUp {
         self.next_at.get(&peer).copied().unwrap_or_default()
     }
 
-    /// Forgets the bytes that were read for a peer. Reads without a limit would otherwise delay the later ones for long.
-    pub(super) fn forgive(&mut self, peer: NodeId) {
+    /// Resets a peer's rate limit. Otherwise, reads that were exempt from the limit would delay later reads for a long
+    /// time.
+    pub(super) fn reset(&mut self, peer: NodeId) {
         self.next_at.remove(&peer);
     }
 
     /// Records that `bytes` were read for a peer.
-    pub(super) fn has_read(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
-        let rate = self.rate.max(load.rate.saturating_mul(2)).max(1);
-        let took = Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate);
+    pub(super) fn record_read(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
+        let rate = self.rate.max(load.bytes_per_second.saturating_mul(2)).max(1);
+        let cost = Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate);
         let earliest = Monotonic(now.0.saturating_sub(BURST.as_nanos() as u64));
-        self.next_at.insert(peer, self.next_at(peer).max(earliest).after(took));
+        self.next_at.insert(peer, self.next_at(peer).max(earliest).after(cost));
     }
 }
 
@@ -108,16 +112,16 @@ mod tests {
         Monotonic(0).after(Duration::from_secs(1000) + Duration::from_millis(ms))
     }
 
-    /// Returns the bytes read for each of two peers in ten seconds, with one turn per millisecond, while the WAL writes
+    /// Returns the bytes read for each of two peers in ten seconds, with one tick per millisecond, while the WAL writes
     /// at `wal_rate`.
-    fn read(rate: u64, wal_rate: u64) -> u64 {
-        let (mut load, mut catch_up, mut sum) = (WalLoad::default(), CatchUp::new(rate), 0);
+    fn bytes_read(rate: u64, wal_rate: u64) -> u64 {
+        let (mut load, mut catch_up, mut sum) = (WalLoad::default(), CatchUpThrottle::new(rate), 0);
         for ms in 0..10_000 {
             load.observe(at(ms), wal_rate * (ms + 1) / 1000);
             for peer in [2, 3].map(NodeId) {
-                let bytes = catch_up.may_read(&load, at(ms), peer, 3 << 20);
+                let bytes = catch_up.allowed_bytes(&load, at(ms), peer, 3 << 20);
                 if bytes > 0 {
-                    catch_up.has_read(&load, at(ms), peer, bytes);
+                    catch_up.record_read(&load, at(ms), peer, bytes);
                     sum += bytes as u64 / 2;
                 }
             }
@@ -126,11 +130,11 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_is_behind_gets_its_rate_and_more_than_the_log_writes() {
-        let near = |sum: u64, expected: u64| sum.abs_diff(expected) <= expected / 20;
-        assert!(near(read(8 * MIB, MIB), 80 * MIB), "{}", read(8 * MIB, MIB));
-        assert!(near(read(8 * MIB, 20 * MIB), 400 * MIB), "{}", read(8 * MIB, 20 * MIB));
-        assert_eq!(read(0, MIB), 10_000 * 3 * MIB, "no limit");
-        assert!(read(8 * MIB, 0) >= 9000 * 3 * MIB, "an idle WAL");
+    fn lagging_peer_gets_configured_rate_or_twice_wal_rate() {
+        let is_near = |sum: u64, expected: u64| sum.abs_diff(expected) <= expected / 20;
+        assert!(is_near(bytes_read(8 * MIB, MIB), 80 * MIB), "{}", bytes_read(8 * MIB, MIB));
+        assert!(is_near(bytes_read(8 * MIB, 20 * MIB), 400 * MIB), "{}", bytes_read(8 * MIB, 20 * MIB));
+        assert_eq!(bytes_read(0, MIB), 10_000 * 3 * MIB, "no limit");
+        assert!(bytes_read(8 * MIB, 0) >= 9000 * 3 * MIB, "an idle WAL");
     }
 }

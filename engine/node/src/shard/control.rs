@@ -1,135 +1,141 @@
-//! The host of the control plane (`crate::control`). It shows a shard's replicas to the [`ControlPlane`], and carries out the
-//! decisions. It calls nothing of the shard: commands for the core stay in [`ControlPlane::commands`], which the shard routes.
+//! Connects the control plane (`crate::control`) to a shard: it presents the shard's replicas to the [`ControlPlane`]
+//! and executes the control plane's decisions. It never calls back into the shard. Commands for the consistent core are
+//! left in [`ControlPlane::commands`], from where the shard routes them.
 
 use super::lifecycle::open_wal::split;
-use super::lifecycle::state::State;
-use super::lifecycle::stop::Stop;
+use super::lifecycle::state::WalState;
+use super::lifecycle::stop::StopState;
 use super::network::Network;
 use super::replicas::Replicas;
 use crate::control::{
     AdmissionAction, BalancerView, ClusterNodes, ControlActions, ControlPlane, CoreView, MemberChange,
-    ReplicaSet, ReplicaSizes, ReplicaView, check_members, sites,
+    ReplicaSet, ReplicaSizes, ReplicaView, check_members, placement_nodes,
 };
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::options::Options;
 use crate::model::space::{ShardSpace, SpaceRequirement};
-use crate::model::transport::ExpulsionReason;
+use crate::model::transport::ReportedExclusion;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
-use crate::replica::{Context, GoalProgress, PartitionReplica, copies};
+use crate::replica::{CatalogProgress, Context, PartitionReplica, state_copies};
 use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{ChangeRefused, Configuration, DiskHealth};
+use tidelog_consensus::{ChangeRejected, Configuration, DiskHealth};
 use tidelog_io::{Io, Space};
-use tidelog_metadata::{Command, Core, Goal, Members, PartitionMap};
+use tidelog_metadata::{Command, Core, DesiredState, Members, PartitionMap};
 use tidelog_types::{Address, Clock, Generation, LogId, NodeId, PartitionId, Position};
 
 const CORE: PartitionId = PartitionId::CORE;
 
-/// The control plane of a shard, with the parts that its decisions need.
+/// Borrows the control plane of a shard, together with the components that are needed to execute its decisions.
 pub(super) struct ControlHost<'a> {
-    pub(super) plane: &'a mut ControlPlane,
-    pub(super) state: &'a mut State,
+    pub(super) control: &'a mut ControlPlane,
+    pub(super) state: &'a mut WalState,
     pub(super) network: &'a mut Network,
     pub(super) options: &'a Options,
     pub(super) node: &'a NodeView,
-    pub(super) stop: &'a Stop,
+    pub(super) stop: &'a StopState,
     pub(super) clock: Clock,
 }
 
 impl ControlHost<'_> {
-    /// Reacts to the granted tokens and the partition map in a new view of the node.
-    pub(super) fn follow_core(&mut self, before: &NodeView) {
-        if let Some(open) = self.state.open_mut() {
-            open.granted = Arc::clone(&self.node.granted);
+    /// Reacts to changes of the granted fencing tokens and of the partition map in a new view of the node.
+    pub(super) fn on_view_changed(&mut self, previous_view: &NodeView) {
+        if let Some(open) = self.state.as_open_mut() {
+            open.granted_tokens = Arc::clone(&self.node.granted_tokens);
         }
         let version = |view: &NodeView| view.map.as_ref().map(|map| map.version());
-        if version(before) == version(self.node) {
+        if version(previous_view) == version(self.node) {
             return;
         }
-        self.node.map.iter().for_each(|map| self.network.transport.follow_map(map));
-        self.plane.controller.expedite(self.clock.now);
+        self.node.map.iter().for_each(|map| self.network.transport.set_map(map));
+        self.control.controller.schedule_checks_soon(self.clock.now);
         if let Some(map) = &self.node.map {
-            // In a new era the core may have lost anything.
-            let known = before.map.as_deref().filter(|old| old.era() == map.era());
-            for id in map.changes_since(known).into_iter().filter(|id| self.options.is_here(*id)) {
-                let local = self.state.open().and_then(|open| open.replicas.partitions.get(id));
+            // In a new recovery epoch the consistent core may have lost anything, so every partition counts as changed.
+            let previous_map =
+                previous_view.map.as_deref().filter(|old| old.recovery_epoch() == map.recovery_epoch());
+            for id in
+                map.changes_since(previous_map).into_iter().filter(|id| self.options.owns_partition(*id))
+            {
+                let local = self.state.as_open().and_then(|open| open.replicas.partitions.get(id));
                 if local.is_some_and(ReplicaView::is_leader) {
-                    self.plane.controller.note_entry(id);
+                    self.control.controller.on_map_entry_change(id);
                 }
-                if local.is_some_and(ReplicaView::has_machine)
-                    || map.held(id).is_some_and(|it| it.machines.fed)
+                if local.is_some_and(ReplicaView::has_state_machine)
+                    || map.entry(id).is_some_and(|it| it.state_machines.has_state_machine)
                 {
-                    self.plane.controller.machines.watch(self.clock.now, id);
+                    self.control.controller.state_machine_reporter.watch(self.clock.now, id);
                 }
             }
         }
-        let own = self.options.node;
-        let drained = |view: &NodeView| view.map.as_ref().is_some_and(|map| map.is_drained(own));
-        if drained(before) != drained(self.node) {
-            self.plane.balancer.set_drained(self.clock.now, drained(self.node));
+        let local_node = self.options.node;
+        let is_drained = |view: &NodeView| view.map.as_ref().is_some_and(|map| map.is_drained(local_node));
+        if is_drained(previous_view) != is_drained(self.node) {
+            self.control.balancer.set_drained(self.clock.now, is_drained(self.node));
         }
     }
 
-    /// Transfers the leaderships that other nodes should have.
+    /// Transfers the leadership of partitions that other nodes should lead.
     pub(super) fn balance_leaders(&mut self, io: &mut dyn Io) {
         let clock = self.clock;
-        let is_due = self.plane.balancer.deadline().is_some_and(|at| clock.now >= at);
-        let Some(open) = self.state.open_mut().filter(|_| is_due) else { return };
+        let is_due = self.control.balancer.deadline().is_some_and(|at| clock.now >= at);
+        let Some(open) = self.state.as_open_mut().filter(|_| is_due) else { return };
         open.replicas
             .partitions
             .iter_mut()
-            .for_each(|p| p.heartbeats().handle_incoming(&open.liveness, clock));
+            .for_each(|replica| replica.heartbeats().refresh(&open.liveness, clock));
         if self.stop.has_begun() {
             return;
         }
         let view = BalancerView {
             replicas: &open.replicas.partitions,
             map: self.node.map.as_deref(),
-            is_disk_steady: open.disk.health == DiskHealth::Steady,
+            is_disk_healthy: open.disk.health == DiskHealth::Steady,
         };
-        let transfers = self.plane.balancer.check(clock, &view);
+        let transfers = self.control.balancer.check(clock, &view);
         let (replicas, _, mut cx) = open.split(io, self.network, clock);
-        for (id, to) in transfers {
+        for (id, target) in transfers {
             let Some(partition) = replicas.touch(id) else { continue };
-            if partition.begin_transfer(&mut cx, Some(to)).is_ok() {
-                self.plane.balancer.note_begun((id, to));
+            if partition.begin_transfer(&mut cx, Some(target)).is_ok() {
+                self.control.balancer.record_started((id, target));
             }
         }
     }
 
-    /// Runs the controller's checks that are due. Each check sees the replicas as the one before has left them.
+    /// Runs the controller's checks that are due. Each check sees the effects of the previous check on the replicas.
     pub(super) fn run_controller(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        if self.stop.refuses_work() {
-            return self.plane.controller.suspend();
+        if self.stop.rejects_work() {
+            return self.control.controller.suspend();
         }
         let now = self.clock.now;
-        if self.options.is_here(CORE)
-            && let Some(state) = self.state.open().and_then(|open| open.replicas.partitions.get(CORE)?.core())
+        if self.options.owns_partition(CORE)
+            && let Some(state) =
+                self.state.as_open().and_then(|open| open.replicas.partitions.get(CORE)?.core())
         {
-            self.plane.controller.publish(state, shard_events);
+            self.control.controller.publish(state, shard_events);
         }
-        if self.plane.controller.lead_is_due(now) {
-            self.lead_core(io);
+        if self.control.controller.is_core_check_due(now) {
+            self.run_core_leader(io);
         }
-        let Some(map) = &self.node.map else { return self.plane.controller.await_map(now) };
-        if self.plane.controller.leaders_are_due(now) {
-            self.check_leaders(io, map);
+        let Some(map) = &self.node.map else { return self.control.controller.postpone_until_map(now) };
+        if self.control.controller.is_partition_check_due(now) {
+            self.check_led_partitions(io, map);
         }
         let usage = self.node.disk.filter(|_| self.has_peers(map));
-        self.plane
+        self.control
             .commands
-            .extend(usage.and_then(|usage| self.plane.controller.report_disk(now, map, usage)));
+            .extend(usage.and_then(|usage| self.control.controller.report_disk(now, map, usage)));
     }
 
-    /// A node that is alone has no other place for its replicas, and no space to waste on reports.
+    /// Whether the cluster has other nodes. A single node cannot move its replicas anywhere, so it wastes no space on
+    /// disk reports.
     fn has_peers(&self, map: &PartitionMap) -> bool {
-        map.register().iter().any(|(node, it)| node != self.options.node && !it.left)
+        map.registry().iter().any(|(node, it)| node != self.options.node && !it.has_left)
     }
 
-    /// Reports a count of the replicas, for a shard on a disk with this `space`.
+    /// Reports the measured sizes of the replicas, and the shard's space usage on a disk whose capacity is `disk`.
     pub(super) fn report_sizes(
         &mut self,
         sizes: ReplicaSizes,
@@ -138,141 +144,164 @@ impl ControlHost<'_> {
     ) {
         let space = ShardSpace {
             disk,
-            taken_bytes: self.state.log_bytes(),
-            used_bytes: sizes.bytes.saturating_add(SpaceRequirement::of(self.options).least_bytes),
-            is_full: self.plane.balancer.stable_fullness(self.clock.now),
+            wal_file_bytes: self.state.wal_bytes(),
+            used_bytes: sizes.bytes.saturating_add(SpaceRequirement::for_shard(self.options).min_bytes),
+            is_full: self.control.balancer.debounced_disk_full(self.clock.now),
         };
-        self.plane.controller.report_space(space, shard_events);
+        self.control.controller.report_space(space, shard_events);
         if !sizes.resized.is_empty() && self.node.map.as_ref().is_some_and(|map| self.has_peers(map)) {
-            self.plane.commands.push(Command::ReportSizes(sizes.resized));
+            self.control.commands.push(Command::ReportSizes(sizes.resized));
         }
     }
 
     /// Runs the checks for the partitions that this shard leads.
-    fn check_leaders(&mut self, io: &mut dyn Io, map: &PartitionMap) {
+    fn check_led_partitions(&mut self, io: &mut dyn Io, map: &PartitionMap) {
         let now = self.clock.now;
-        self.reconcile_goals(io, map);
-        let replicas = self.state.open().map(|open| &open.replicas.partitions);
-        if let Some(report) = self.plane.controller.machines.check(now, self.options.node, map, replicas) {
-            self.plane.commands.push(report);
-        }
-        if self.plane.controller.orders_are_due(now) {
-            self.carry_out_orders(io, map);
-        }
-        if let Some(open) = self.state.open()
-            && let Some(report) = self.plane.controller.report_members(now, map, &open.replicas.partitions)
+        self.reconcile_desired_state(io, map);
+        let replicas = self.state.as_open().map(|open| &open.replicas.partitions);
+        if let Some(report) =
+            self.control.controller.state_machine_reporter.check(now, self.options.node, map, replicas)
         {
-            self.plane.commands.push(report);
+            self.control.commands.push(report);
+        }
+        if self.control.controller.is_moves_check_due(now) {
+            self.advance_moves(io, map);
+        }
+        if let Some(open) = self.state.as_open()
+            && let Some(report) = self.control.controller.report_members(now, map, &open.replicas.partitions)
+        {
+            self.control.commands.push(report);
         }
     }
 
-    /// Does the work of the core's leader, or ends it if another node leads.
-    fn lead_core(&mut self, io: &mut dyn Io) {
-        let (clock, open) = (self.clock, self.state.open());
+    /// Performs the duties of the consistent core's leader, or abandons them if another node leads.
+    fn run_core_leader(&mut self, io: &mut dyn Io) {
+        let (clock, open) = (self.clock, self.state.as_open());
         let disk_delay = |node: NodeId| {
-            let heartbeat = open.and_then(|open| open.liveness.answered(node, CORE));
-            Duration::from_millis(heartbeat.map_or(0, |heartbeat| heartbeat.disk.oldest_ms))
+            let heartbeat = open.and_then(|open| open.liveness.last_acked(node, CORE));
+            Duration::from_millis(heartbeat.map_or(0, |heartbeat| heartbeat.disk.oldest_write_age_ms))
         };
         let view = open.and_then(|open| {
-            let replica = open.replicas.partitions.led(CORE)?;
-            let marks = replica.marks();
+            let replica = open.replicas.partitions.find_leader(CORE)?;
+            let watermarks = replica.watermarks();
             let is_fresh = replica.replica().fresh_since(clock).is_some();
             Some(CoreView {
                 replica,
                 wall: clock.wall,
-                is_current: is_fresh && marks.applied == marks.high_water && replica.core().is_some(),
+                is_current: is_fresh
+                    && watermarks.applied == watermarks.high_water
+                    && replica.core().is_some(),
                 nodes: ClusterNodes::new(
                     self.options.node,
                     self.node,
                     &self.network.addresses,
-                    &self.plane.directories,
+                    &self.control.directories,
                 ),
                 initial_members: open.initial_placement.initial_members(),
                 disk_delay: &disk_delay,
             })
         });
-        let is_new = |view: &&CoreView<'_, PartitionReplica>| {
+        let needs_bootstrap = |view: &&CoreView<'_, PartitionReplica>| {
             view.is_current && view.replica.core().is_some_and(|core| !core.map().is_bootstrapped())
         };
-        let bootstrap = view.as_ref().filter(is_new).map(|view| Command::Bootstrap {
+        let bootstrap = view.as_ref().filter(needs_bootstrap).map(|view| Command::Bootstrap {
             log: LogId(u128::from(io.random()) << 64 | u128::from(io.random())),
             spec: self.options.default_log(),
-            nodes: sites(view.replica, None, view.nodes).into_keys().collect(),
+            nodes: placement_nodes(view.replica, None, view.nodes).into_keys().collect(),
         });
-        let mut actions = self.plane.controller.lead(clock.now, view);
-        // It follows the statements of the nodes, so that the placement knows their zones.
+        let mut actions = self.control.controller.check_core(clock.now, view);
+        // The bootstrap command comes after the nodes' registrations, so that the placement knows their zones.
         actions.commands.extend(bootstrap);
-        self.perform(io, actions);
+        self.execute_actions(io, actions);
 
-        let led = self.state.open().and_then(|open| open.replicas.partitions.led(CORE));
-        let led = led.and_then(|core| Some((core.replica().generation(), core.core()?)));
-        for command in self.plane.controller.check_leases(clock.now, led) {
-            self.plane.commands.push(command);
+        let core_leader = self.state.as_open().and_then(|open| open.replicas.partitions.find_leader(CORE));
+        let core_leader = core_leader.and_then(|core| Some((core.replica().generation(), core.core()?)));
+        for command in self.control.controller.check_leases(clock.now, core_leader) {
+            self.control.commands.push(command);
         }
     }
 
-    /// Has the leaders of this shard write the settings and the deletions that the catalog wants, and reports them.
-    fn reconcile_goals(&mut self, io: &mut dyn Io, map: &PartitionMap) {
-        if !self.plane.controller.goals_are_due(self.clock.now) {
+    /// Makes the leaders on this shard write the settings and deletions that the catalog specifies, and reports their
+    /// progress.
+    fn reconcile_desired_state(&mut self, io: &mut dyn Io, map: &PartitionMap) {
+        if !self.control.controller.is_reconcile_due(self.clock.now) {
             return;
         }
-        let partitions = self.state.open().map(|open| &open.replicas.partitions);
-        let due = self.plane.controller.check_goals(self.clock.now, map, partitions);
-        for (id, goal) in due.to_pursue {
+        let partitions = self.state.as_open().map(|open| &open.replicas.partitions);
+        let due = self.control.controller.reconcile(self.clock.now, map, partitions);
+        for (id, desired) in due.to_propose {
             self.with_replicas(io, |replicas, cx| {
                 let Some(leader) = replicas.touch(id) else { return };
-                leader.propose_goal(cx, &goal, map.first_cursors(id));
+                leader.propose_desired_state(cx, &desired, map.initial_cursors(id));
             });
         }
-        // The writes that have waited for the settings follow them in the same batch.
+        // The writes that were waiting for the settings go into the same batch, after the settings.
         self.with_replicas(io, |replicas, cx| replicas.resume_writes(cx));
         if let Some(report) = due.report {
-            self.plane.commands.push(report);
+            self.control.commands.push(report);
         }
     }
 
-    /// Adds the nodes of the cluster to a client's command that may place partitions. In a new era, the leader first draws
-    /// their ids.
-    pub(super) fn complete_command(&mut self, io: &mut dyn Io, command: Bytes) -> Bytes {
-        let (Some(core), Some((mut decoded, by))) = (self.state.core(), Command::decode_authored(&command))
+    /// Adds the cluster's nodes to a client's command that may place partitions. In a new recovery epoch, the leader
+    /// first picks a random start for the partition ids.
+    pub(super) fn add_placement_nodes(&mut self, io: &mut dyn Io, command: Bytes) -> Bytes {
+        let (Some(core), Some((mut decoded, author))) =
+            (self.state.core(), Command::decode_with_author(&command))
         else {
             return command;
         };
-        let Some(known) = decoded.sites_mut() else { return command };
-        let nodes =
-            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
-        *known = sites(core, self.node.map.as_deref(), nodes);
+        let Some(command_nodes) = decoded.placement_nodes_mut() else { return command };
+        let nodes = ClusterNodes::new(
+            self.options.node,
+            self.node,
+            &self.network.addresses,
+            &self.control.directories,
+        );
+        *command_nodes = placement_nodes(core, self.node.map.as_deref(), nodes);
         if core.is_leader()
             && self.node.map.as_ref().is_some_and(|map| map.needs_random_start(core.generation()))
         {
-            let draw = Command::Draw(io.random());
-            self.plane.commands.push(draw);
+            let seed_command = Command::SeedPartitionIds(io.random());
+            self.control.commands.push(seed_command);
         }
-        Command::with_author(&decoded.encode(), by).into()
+        Command::with_author(&decoded.encode(), author).into()
     }
 
-    /// Takes the next step of each order for a partition that this shard leads.
-    fn carry_out_orders(&mut self, io: &mut dyn Io, map: &PartitionMap) {
-        let (clock, Some(open)) = (self.clock, self.state.open_mut()) else { return };
-        for (partition, _) in map.orders() {
-            // The peers of a quiesced partition are heard only through shard heartbeats.
-            let led = open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
-            led.into_iter().for_each(|local| local.heartbeats().handle_incoming(&open.liveness, clock));
+    /// Advances each move request for a partition that this shard leads.
+    fn advance_moves(&mut self, io: &mut dyn Io, map: &PartitionMap) {
+        let (clock, Some(open)) = (self.clock, self.state.as_open_mut()) else { return };
+        for (partition, _) in map.move_requests() {
+            // A quiesced partition hears from its peers only through shard heartbeats.
+            let leader =
+                open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
+            leader.into_iter().for_each(|local| local.heartbeats().refresh(&open.liveness, clock));
         }
-        let nodes =
-            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
-        let actions = self.plane.controller.check_orders(clock, map, &open.replicas.partitions, nodes);
-        self.perform(io, actions);
+        let nodes = ClusterNodes::new(
+            self.options.node,
+            self.node,
+            &self.network.addresses,
+            &self.control.directories,
+        );
+        let actions = self.control.controller.check_moves(clock, map, &open.replicas.partitions, nodes);
+        self.execute_actions(io, actions);
     }
 
-    fn perform(&mut self, io: &mut dyn Io, ControlActions { changes, commands, to_ask }: ControlActions) {
-        for id in to_ask {
+    fn execute_actions(
+        &mut self,
+        io: &mut dyn Io,
+        ControlActions { changes, commands, copy_checks }: ControlActions,
+    ) {
+        for id in copy_checks {
             self.with_replicas(io, |replicas, cx| {
-                replicas.partitions.get_mut(id).into_iter().for_each(|leader| copies::ask(leader, cx));
+                replicas
+                    .partitions
+                    .get_mut(id)
+                    .into_iter()
+                    .for_each(|leader| state_copies::probe(leader, cx));
             });
         }
         changes.into_iter().for_each(|change| self.propose_members(io, change));
-        self.plane.commands.extend(commands);
+        self.control.commands.extend(commands);
     }
 
     /// Proposes new members for a partition that this shard leads, or transfers its leadership first.
@@ -282,28 +311,33 @@ impl ControlHost<'_> {
         };
         let partition = change.partition();
         let Some(replica) = replicas.touch(partition) else { return };
-        replica.heartbeats().handle_incoming(cx.liveness, cx.clock);
-        if let Some(to) = self.plane.controller.transfer_before(cx.clock, &change, &*replica)
-            && replica.begin_transfer(&mut cx, Some(to)).is_ok()
+        replica.heartbeats().refresh(cx.liveness, cx.clock);
+        if let Some(target) =
+            self.control.controller.transfer_target_before_change(cx.clock, &change, &*replica)
+            && replica.begin_transfer(&mut cx, Some(target)).is_ok()
         {
             return;
         }
-        if let Err(refused) = replica.change_members(&mut cx, Origin::Node, &change.into_proposal()) {
-            self.plane.controller.note_refusal(partition, refused);
+        if let Err(rejection) = replica.change_members(&mut cx, ReplyTo::Node, &change.into_proposal()) {
+            self.control.controller.record_rejection(partition, rejection);
         }
     }
 
-    /// Returns the refusal of a change of members that is invalid regardless of the partition's decision. Only a leader
-    /// refuses, because a follower may not have the entries yet that name the nodes.
-    pub(super) fn refused_members(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
-        let leader = self.state.open()?.replicas.partitions.led(partition)?;
+    /// Returns an error if a membership change is invalid, whatever the partition itself would decide. Only a leader
+    /// rejects it, because a follower may not have the entries that register the nodes yet.
+    pub(super) fn membership_change_rejection(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+    ) -> Option<RequestError> {
+        let leader = self.state.as_open()?.replicas.partitions.find_leader(partition)?;
         match request {
             Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
                 let nodes = ClusterNodes::new(
                     self.options.node,
                     self.node,
                     &self.network.addresses,
-                    &self.plane.directories,
+                    &self.control.directories,
                 );
                 let map = self.node.map.as_deref();
                 check_members((partition, leader), (voters, learners, *force), map, nodes).err()
@@ -312,16 +346,21 @@ impl ControlHost<'_> {
         }
     }
 
-    pub(super) fn admit(&mut self, io: &mut dyn Io, asked: (NodeId, &Address, bool)) -> Response {
-        let core = self.state.open().and_then(|open| open.replicas.partitions.get(PartitionId::CORE));
+    /// Handles a request to admit a node to the cluster.
+    pub(super) fn admit_node(&mut self, io: &mut dyn Io, request: (NodeId, &Address, bool)) -> Response {
+        let core = self.state.as_open().and_then(|open| open.replicas.partitions.get(PartitionId::CORE));
         let core = core.ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
-        let nodes =
-            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
+        let nodes = ClusterNodes::new(
+            self.options.node,
+            self.node,
+            &self.network.addresses,
+            &self.control.directories,
+        );
         let (core, mut action) = ((core, core.core().map(Core::map)), None);
-        let response = self.plane.admission.admit(self.clock.now, asked, core, nodes, &mut action);
+        let response = self.control.admission.admit(self.clock.now, request, core, nodes, &mut action);
         match action {
-            Some(AdmissionAction::Lookup(node, address)) => self.network.transport.seek(io, node, address),
-            Some(AdmissionAction::Record(command)) => self.plane.commands.push(command),
+            Some(AdmissionAction::Lookup(node, address)) => self.network.transport.probe(io, node, address),
+            Some(AdmissionAction::Record(command)) => self.control.commands.push(command),
             None => {}
         }
         response
@@ -329,17 +368,21 @@ impl ControlHost<'_> {
 
     /// Drains or undrains this node. Returns how many partitions it leads now.
     pub(super) fn set_drained(&mut self, drained: bool) -> u64 {
-        self.plane.balancer.set_drained(self.clock.now, drained);
-        let partitions = self.state.open().into_iter().flat_map(|open| open.replicas.partitions.iter());
-        partitions.filter(|(_, p)| p.replica().is_leader()).count() as u64
+        self.control.balancer.set_drained(self.clock.now, drained);
+        let partitions = self.state.as_open().into_iter().flat_map(|open| open.replicas.partitions.iter());
+        partitions.filter(|(_, replica)| replica.replica().is_leader()).count() as u64
     }
 
-    /// Asks the node to raise the feature level to the one that this program supports. Returns the level in use.
-    pub(super) fn raise(&mut self) -> Result<u32, RequestError> {
-        let nodes =
-            ClusterNodes::new(self.options.node, self.node, &self.network.addresses, &self.plane.directories);
-        let replicas = self.state.open().map(|open| &open.replicas.partitions);
-        self.plane.level_raise.request(
+    /// Requests that the node raise the feature level to the level that this binary supports. Returns the level in use.
+    pub(super) fn raise_feature_level(&mut self) -> Result<u32, RequestError> {
+        let nodes = ClusterNodes::new(
+            self.options.node,
+            self.node,
+            &self.network.addresses,
+            &self.control.directories,
+        );
+        let replicas = self.state.as_open().map(|open| &open.replicas.partitions);
+        self.control.feature_upgrade.request(
             (self.node.feature_level, self.options.feature_level),
             replicas,
             nodes,
@@ -348,19 +391,20 @@ impl ControlHost<'_> {
     }
 
     /// Handles a peer's report that this node's data directory must be excluded.
-    pub(super) fn note_expelled(&mut self, by: NodeId, verdict: ExpulsionReason) {
-        let exclusion = match verdict {
-            ExpulsionReason::Replaced => {
-                let others =
+    pub(super) fn on_exclusion_report(&mut self, reporter: NodeId, exclusion_reason: ReportedExclusion) {
+        let exclusion = match exclusion_reason {
+            ReportedExclusion::Replaced => {
+                let peer_count =
                     self.network.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
-                self.plane.directories.judge_replaced(by, others)
+                self.control.directories.on_replaced_report(reporter, peer_count)
             }
-            ExpulsionReason::Older => {
-                self.state.open().and_then(|open| self.plane.directories.judge_older(by, open.wal.epoch()))
-            }
+            ReportedExclusion::RolledBack => self
+                .state
+                .as_open()
+                .and_then(|open| self.control.directories.on_rollback_report(reporter, open.wal.epoch())),
         };
-        if let (Some(why), Some(open)) = (exclusion, self.state.open_mut()) {
-            open.outbox.exclude(why);
+        if let (Some(reason), Some(open)) = (exclusion, self.state.as_open_mut()) {
+            open.outbox.exclude(reason);
         }
     }
 
@@ -400,8 +444,8 @@ impl ReplicaView for PartitionReplica {
         self.replica().status().transferring_to.is_some()
     }
 
-    fn successor(&self, clock: Clock, wanted: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
-        self.replica().steady_transfer_target(clock, wanted)
+    fn successor(&self, clock: Clock, is_eligible: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        self.replica().steady_transfer_target(clock, is_eligible)
     }
 
     fn configuration(&self) -> &Configuration {
@@ -415,33 +459,39 @@ impl ReplicaView for PartitionReplica {
     fn has_stable_members(&self) -> bool {
         let replica = self.replica();
         !replica.configuration().is_joint()
-            && replica.log().configured_at().index <= replica.marks().high_water
+            && replica.log().configured_at().index <= replica.watermarks().high_water
     }
 
     fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
         self.replica().has_caught_up(node, clock)
     }
 
-    fn has_stopped_machine(&self, node: NodeId, clock: Clock) -> bool {
-        copies::has_stopped(self, node, clock.now)
+    fn has_stopped_state_machine(&self, node: NodeId, clock: Clock) -> bool {
+        state_copies::is_reported_stopped(self, node, clock.now)
     }
 
-    fn has_machine(&self) -> bool {
+    fn has_state_machine(&self) -> bool {
         self.applied_end().is_some()
     }
 
-    fn check_copies(
+    fn check_state_copies(
         &self,
         clock: Clock,
         next: &Members,
         map: &PartitionMap,
         is_connected: &dyn Fn(NodeId) -> bool,
-    ) -> Result<(), ChangeRefused> {
-        copies::check(self, clock.now, (&next.voters, &next.learners), Some(map), is_connected)
+    ) -> Result<(), ChangeRejected> {
+        state_copies::check_membership_change(
+            self,
+            clock.now,
+            (&next.voters, &next.learners),
+            Some(map),
+            is_connected,
+        )
     }
 
-    fn attained(&self) -> Option<Goal> {
-        GoalProgress::of(self.replica()).attained()
+    fn committed_state(&self) -> Option<DesiredState> {
+        CatalogProgress::of(self.replica()).committed_state()
     }
 }
 
@@ -452,20 +502,20 @@ mod tests {
     use crate::model::transport::NoTransport;
 
     #[test]
-    fn an_accepted_raise_waits_for_the_node_and_a_drain_reaches_the_balancer() {
+    fn feature_level_raise_is_queued_and_drain_reaches_balancer() {
         let (options, node) = (Options::from(&Config::single("/data")), NodeView::default());
-        let mut plane = ControlPlane::new(&options);
+        let mut control = ControlPlane::new(&options);
         let mut host = ControlHost {
-            plane: &mut plane,
-            state: &mut State::Unopened,
+            control: &mut control,
+            state: &mut WalState::Unopened,
             network: &mut Network::new(&options, Box::new(NoTransport)),
             options: &options,
             node: &node,
-            stop: &Stop::NotAsked,
+            stop: &StopState::NotRequested,
             clock: Clock::default(),
         };
-        assert_eq!((host.raise(), host.set_drained(true)), (Ok(node.feature_level), 0));
-        assert_eq!(plane.level_raise.take_accepted(), Some(options.feature_level));
-        assert!(plane.balancer.is_drained());
+        assert_eq!((host.raise_feature_level(), host.set_drained(true)), (Ok(node.feature_level), 0));
+        assert_eq!(control.feature_upgrade.take_accepted(), Some(options.feature_level));
+        assert!(control.balancer.is_drained());
     }
 }

@@ -1,8 +1,9 @@
-//! [`Network`]: a shard's transport, and its knowledge of the other nodes. It outlives each opening of the WAL.
+//! [`Network`]: a shard's transport, and what the shard knows about the other nodes. It persists when the WAL is
+//! reopened.
 
-use super::files::peer_memory;
+use super::files::peer_files;
 use super::files::small_file::SmallFile;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport, TransportEvent};
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use tidelog_io::{Completion, Io, IoTag};
 use tidelog_types::Monotonic;
 
-/// The transport, the peers, and the files that remember them.
+/// The transport, the connected peers, and the files that persist what is known about the peers.
 pub(crate) struct Network {
     pub(super) transport: Box<dyn Transport>,
     /// The address book that was last passed to the transport.
@@ -20,7 +21,8 @@ pub(crate) struct Network {
     pub(super) connected: BTreeSet<PeerShard>,
     /// The transport's events that the shard has not handled yet.
     pub(super) events: Vec<TransportEvent>,
-    pub(super) peer_memory: SmallFile,
+    /// The file `peers`.
+    pub(super) peers_file: SmallFile,
     /// The file `addresses`. Only shard 0 writes it.
     address_file: SmallFile,
 }
@@ -32,8 +34,8 @@ impl Network {
             addresses: Arc::new(AddressBook::new(options.node, options.nodes.iter().cloned())),
             connected: BTreeSet::new(),
             events: Vec::new(),
-            peer_memory: SmallFile::new(options, peer_memory::FILE, IoTag::peers()),
-            address_file: SmallFile::new(options, peer_memory::ADDRESSES, IoTag::addresses()),
+            peers_file: SmallFile::new(options, peer_files::PEERS_FILE, IoTag::peers()),
+            address_file: SmallFile::new(options, peer_files::ADDRESSES_FILE, IoTag::addresses()),
         }
     }
 
@@ -42,9 +44,9 @@ impl Network {
         self.transport.directory_key()
     }
 
-    /// Begins to write the file `addresses`.
-    pub(crate) fn store_book(&mut self, io: &mut dyn Io, file: Vec<u8>) {
-        self.address_file.store(io, file);
+    /// Starts writing the file `addresses`.
+    pub(crate) fn store_address_book(&mut self, io: &mut dyn Io, content: Vec<u8>) {
+        self.address_file.store(io, content);
     }
 
     /// Whether a channel to any peer is established.
@@ -52,32 +54,34 @@ impl Network {
         !self.connected.is_empty()
     }
 
-    /// Sends a response to the origin of a request.
-    pub(super) fn answer(&mut self, origin: Origin, response: Response) {
-        match origin {
-            Origin::Client(client) => self.transport.respond(client, response),
-            Origin::Local(asker) => asker.answer(response).into_iter().for_each(|waker| waker.wake()),
-            Origin::Node => {}
+    /// Sends a response to the sender of a request.
+    pub(super) fn respond(&mut self, reply_to: ReplyTo, response: Response) {
+        match reply_to {
+            ReplyTo::Client(client) => self.transport.respond(client, response),
+            ReplyTo::Local(responder) => {
+                responder.respond(response).into_iter().for_each(|waker| waker.wake())
+            }
+            ReplyTo::Node => {}
         }
     }
 
-    /// Handles a completed operation of one of the files.
+    /// Handles a completed operation on one of the two files.
     pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match completion.tag {
             tag if tag == IoTag::addresses() => self.address_file.complete(io, completion.result),
-            _ => self.peer_memory.complete(io, completion.result),
+            _ => self.peers_file.complete(io, completion.result),
         }
     }
 
-    /// Repeats failed writes of the files.
+    /// Retries failed writes of the two files.
     pub(super) fn retry_files(&mut self, io: &mut dyn Io) {
-        self.peer_memory.tick(io);
+        self.peers_file.tick(io);
         self.address_file.tick(io);
     }
 
     /// The time at which [`Self::retry_files`] has work.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
-        Monotonic::earliest([self.peer_memory.deadline(), self.address_file.deadline()])
+        Monotonic::earliest([self.peers_file.deadline(), self.address_file.deadline()])
     }
 }
 
@@ -85,15 +89,15 @@ impl Network {
 mod tests {
     use super::*;
     use crate::model::transport::NoTransport;
-    use crate::shard::testing::{complete_for, site};
+    use crate::shard::testing::{poll_for, sim_node};
 
     #[test]
-    fn the_two_files_are_written_side_by_side() {
-        let (world, mut io, options) = site();
+    fn peers_and_addresses_files_are_written_concurrently() {
+        let (world, mut io, options) = sim_node();
         let mut network = Network::new(&options, Box::new(NoTransport));
-        network.store_book(&mut io, vec![1; 4096]);
-        network.peer_memory.store(&mut io, vec![2; 4096]);
-        complete_for(&mut io, 2, |io, completion| network.complete(io, completion));
+        network.store_address_book(&mut io, vec![1; 4096]);
+        network.peers_file.store(&mut io, vec![2; 4096]);
+        poll_for(&mut io, 2, |io, completion| network.complete(io, completion));
         let files = ["/data/addresses", "/data/peers"].map(|path| world.durable_contents(1, path));
         assert_eq!((files, network.deadline()), ([1, 2].map(|byte| Some(vec![byte; 4096])), None));
     }

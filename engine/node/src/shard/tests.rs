@@ -1,4 +1,4 @@
-//! Turns of a shard on the simulated disk.
+//! Tests of a shard's event loop on the simulated disk.
 
 mod batches;
 mod checkpoints;
@@ -6,8 +6,8 @@ mod logs;
 
 use crate::model::options::Options;
 use crate::request::{Batch, Reply, Request, RequestError, Start, Write};
-use crate::services::TURN_BYTES_MAX;
-use crate::snapshot::tests::{P, Process, keep, options, read};
+use crate::services::TICK_BYTES_MAX;
+use crate::snapshot::tests::{P, Process, default_retention, options, read};
 use bytes::Bytes;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -17,42 +17,44 @@ use tidelog_types::{AppendOptions, Offset};
 
 const MIB: usize = 1 << 20;
 
-fn append_of(record: Bytes) -> Request {
+fn append_request(record: Bytes) -> Request {
     Request::append(P, AppendOptions::new(), Batch::from(record))
 }
 
-/// The run needs several batches. One append is damaged, and the protocol refuses another.
+/// The appends span several WAL batches. One append is corrupt, and the consensus protocol rejects another.
 #[test]
-fn a_run_keeps_its_order_and_a_refused_append_fails_no_neighbour() {
+fn appends_keep_order_and_rejection_does_not_affect_neighbours() {
     let world = World::new(1);
-    let mut process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
-    let mut run = [1, 1, 1, 1, MIB, 3 * MIB / 2, MIB, 1].map(|bytes| append_of(vec![7; bytes].into()));
-    if let Request::Write(Write::Append { payload_crc, .. }) = &mut run[1] {
+    let mut process = Process::open_with(&world, options(default_retention()), false).unwrap().unwrap();
+    let mut appends =
+        [1, 1, 1, 1, MIB, 3 * MIB / 2, MIB, 1].map(|bytes| append_request(vec![7; bytes].into()));
+    if let Request::Write(Write::Append { payload_crc, .. }) = &mut appends[1] {
         *payload_crc ^= 1;
     }
-    if let Request::Write(Write::Append { conditions, .. }) = &mut run[3] {
+    if let Request::Write(Write::Append { conditions, .. }) = &mut appends[3] {
         conditions.get_or_insert_default().expected = Some(Offset(1).into());
     }
-    let answers = run.map(|append| process.inbox.request(append));
+    let responses = appends.map(|append| process.inbox.request(append));
     process.wait = Wait::No;
     process.run_for(Duration::from_secs(5)).unwrap();
-    let offsets = answers.map(|mut answer| match answer.poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(Ok(Reply::Appended { offsets, .. })) => Ok(offsets.start.0),
-        Poll::Ready(Err(error)) => Err(error),
-        other => panic!("{other:?}"),
-    });
+    let offsets =
+        responses.map(|mut response| match response.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Ok(Reply::Appended { offsets, .. })) => Ok(offsets.start.0),
+            Poll::Ready(Err(error)) => Err(error),
+            other => panic!("{other:?}"),
+        });
     let mismatch = Err(RequestError::Mismatch { end: Offset(2) });
     assert_eq!(offsets, [Ok(0), Err(RequestError::Checksum), Ok(1), mismatch, Ok(2), Ok(3), Ok(4), Ok(5)]);
 }
 
 #[test]
-fn the_limit_on_packed_appends_hides_no_final_refusal() {
-    let (world, mut limited) = (World::new(1), options(keep()));
+fn packed_append_limit_does_not_mask_permanent_rejection() {
+    let (world, mut limited) = (World::new(1), options(default_retention()));
     limited.replication.uncommitted_entries = 16;
     let mut process = Process::open_with(&world, limited, false).unwrap().unwrap();
-    let _held = [(); 16].map(|()| process.inbox.request(append_of("a".into())));
+    let _in_flight = [(); 16].map(|()| process.inbox.request(append_request("a".into())));
     let stale = Request::append(P, crate::writes::AppendOptions::new().expect(Offset(0)), "b".into());
-    let [stale, extra] = [stale, append_of("c".into())].map(|it| process.inbox.request(it));
+    let [stale, extra] = [stale, append_request("c".into())].map(|it| process.inbox.request(it));
     process.wait = Wait::No;
     process.run_for(Duration::from_secs(1)).unwrap();
     assert_eq!(stale.wait(), Err(RequestError::Mismatch { end: Offset(16) }));
@@ -60,12 +62,12 @@ fn the_limit_on_packed_appends_hides_no_final_refusal() {
 }
 
 #[test]
-fn plain_appends_share_an_entry_and_each_counts_against_the_limit_on_uncommitted_entries() {
-    let (world, mut limited) = (World::new(1), options(keep()));
+fn packed_appends_each_count_against_uncommitted_entry_limit() {
+    let (world, mut limited) = (World::new(1), options(default_retention()));
     limited.replication.uncommitted_entries = 16;
     let mut process = Process::open_with(&world, limited, false).unwrap().unwrap();
     let record = |n: u64| Bytes::from(vec![n as u8; 20 * n as usize]);
-    let answers = Vec::from_iter((0..20).map(|n| process.inbox.request(append_of(record(n)))));
+    let responses = Vec::from_iter((0..20).map(|n| process.inbox.request(append_request(record(n)))));
     process.wait = Wait::No;
     process.run_for(Duration::from_secs(1)).unwrap();
     let all = process.inbox.request(read(Start::First, MIB as u32));
@@ -73,8 +75,8 @@ fn plain_appends_share_an_entry_and_each_counts_against_the_limit_on_uncommitted
     let Ok(Reply::Records(all)) = all.wait() else { panic!("the log can be read") };
     let all = all.decode().unwrap();
     assert!(all.iter().map(|it| it.payload.clone()).eq((0..16).map(record)));
-    for (n, answer) in (0..).zip(answers) {
-        match answer.wait() {
+    for (n, response) in (0..).zip(responses) {
+        match response.wait() {
             Ok(Reply::Appended { offsets, position, .. }) if n < 16 => {
                 assert_eq!((offsets.start.0, offsets.len(), position.index), (n, 1, all[0].index));
             }
@@ -83,11 +85,12 @@ fn plain_appends_share_an_entry_and_each_counts_against_the_limit_on_uncommitted
     }
 }
 
-/// Regression: a hundred clients that read 3 MiB each cost a leader its leadership, because one turn served them all.
+/// Regression test: a hundred clients that each read 3 MiB cost a leader its leadership, because one tick served them
+/// all.
 #[test]
-fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
+fn tick_serves_bounded_share_of_queued_reads() {
     let world = World::new(1);
-    let mut in_memory = options(keep());
+    let mut in_memory = options(default_retention());
     in_memory.wal.cache = 64 * MIB;
     let mut process = Process::open_with(&world, in_memory, false).unwrap().unwrap();
     for _ in 0..3 {
@@ -95,12 +98,12 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     }
     let mut reads: Vec<_> =
         (0..60).map(|_| process.inbox.request(read(Start::First, 4 * MIB as u32))).collect();
-    let mut append = Some(process.inbox.request(append_of(Bytes::from_static(b"between the reads"))));
+    let mut append = Some(process.inbox.request(append_request(Bytes::from_static(b"between the reads"))));
     let cx = &mut Context::from_waker(Waker::noop());
     while !reads.is_empty() {
-        // The disk goes on meanwhile.
+        // Let the simulated disk make progress in the meantime.
         process.wait = Wait::Until(process.io.clock().now.after(Duration::from_millis(1)));
-        process.turn().unwrap();
+        process.tick().unwrap();
         let mut served = Vec::new();
         reads.retain_mut(|read| match read.poll(cx) {
             Poll::Ready(Ok(Reply::Records(records))) => {
@@ -111,7 +114,10 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
             Poll::Pending => true,
         });
         let (last, before) = served.split_last().unwrap_or((&0, &[]));
-        assert!(before.iter().sum::<usize>() < TURN_BYTES_MAX, "one turn served {served:?}, {last} at last");
+        assert!(
+            before.iter().sum::<usize>() < TICK_BYTES_MAX,
+            "one tick served {served:?}, the last read with {last} bytes"
+        );
         if append.as_mut().is_some_and(|append| append.poll(cx).is_ready()) {
             append = None;
             assert!(reads.len() > 30, "the append waited for {} reads", 60 - reads.len());
@@ -120,19 +126,19 @@ fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {
     assert!(append.is_none(), "the append was served between the reads");
 }
 
-/// Regression: each start of a node reported a pause as long as the host had been up.
+/// Regression test: every start of a node reported a process pause as long as the host's uptime.
 #[test]
-fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
+fn start_and_wal_reopen_are_not_reported_as_pauses() {
     let world = World::new(1);
     for start in 0..3 {
-        let mut process = Process::open_with(&world, options(keep()), true).unwrap().unwrap();
-        let up = Duration::from_nanos(process.io.clock().now.0);
-        assert!(up > Duration::from_secs(60), "the host was up for {up:?}, too short to be noticed");
+        let mut process = Process::open_with(&world, options(default_retention()), true).unwrap().unwrap();
+        let uptime = Duration::from_nanos(process.io.clock().now.0);
+        assert!(uptime > Duration::from_secs(60), "the host was up for {uptime:?}, too short to be noticed");
         process.append(b"one").unwrap();
         process.run_for(Duration::from_secs(5)).unwrap();
         if start > 0 {
             world.fail_at(1, world.disk_ops(1) + 1, DiskFault::WriteError);
-            drop(process.inbox.request(append_of(Bytes::from_static(b"two"))));
+            drop(process.inbox.request(append_request(Bytes::from_static(b"two"))));
             process.wait = Wait::No;
             process.run_for(Duration::from_secs(5)).unwrap();
             assert_eq!(process.failures(), 1, "the WAL was reopened");
@@ -141,39 +147,42 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
     }
 }
 
-/// Regression: a write failed while a state machine was opened, and the replicas took inputs for another turn.
+/// Regression test: a write failed while a state machine was being opened, and the replicas processed inputs for one
+/// more tick.
 #[test]
-fn a_write_that_fails_during_a_wait_ends_the_wal_at_once() {
+fn write_failure_during_blocking_wait_drops_wal_immediately() {
     let world = World::new(1);
-    let mut process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    let mut process = Process::open_with(&world, options(default_retention()), false).unwrap().unwrap();
     process.run_for(Duration::from_secs(5)).unwrap();
     world.fail_next(1, DiskFault::WriteError);
-    let _append = process.inbox.request(append_of(Bytes::from_static(b"one")));
+    let _append = process.inbox.request(append_request(Bytes::from_static(b"one")));
     process.wait = Wait::No;
-    process.turn().unwrap();
-    let (mut others, until) = (Vec::new(), process.io.clock().now.after(Duration::from_millis(100)));
+    process.tick().unwrap();
+    let (mut other_completions, until) =
+        (Vec::new(), process.io.clock().now.after(Duration::from_millis(100)));
     while process.io.clock().now < until {
-        process.io.poll(Wait::Until(until), &mut others);
+        process.io.poll(Wait::Until(until), &mut other_completions);
     }
     assert!(process.node.shard().wal().is_some());
-    process.node.shard_mut().complete_all(&mut process.io, others);
+    process.node.shard_mut().handle_completions(&mut process.io, other_completions);
     assert!(process.node.shard().wal().is_none());
 }
 
-/// Regression: a node wrote more than twice its payload, because freed segments were deleted and new ones zero-filled.
+/// Regression test: a node wrote more than twice its payload, because freed segments were deleted and new ones
+/// zero-filled.
 #[test]
-fn a_node_in_steady_state_writes_little_more_than_its_payload() {
+fn steady_state_write_amplification_is_low() {
     const PAYLOAD: usize = 1024;
     let world = World::new(1);
-    let mut options = Options { retention_bytes: Some(32 << 20), ..options(keep()) };
+    let mut options = Options { retention_bytes: Some(32 << 20), ..options(default_retention()) };
     options.wal.cache = MIB;
     options.wal.checkpoint_every = 16 << 20;
     options.wal.marker_after = Duration::from_millis(50);
     let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
     let payload = Bytes::from(vec![7; PAYLOAD]);
-    let request = append_of(payload);
+    let request = append_request(payload);
     let cx = &mut Context::from_waker(Waker::noop());
-    // 256 clients, each of which appends again when it has its answer.
+    // 256 clients, each of which appends again as soon as it has its response.
     let mut append = |process: &mut Process, mut count: usize| {
         let mut appends = Vec::new();
         while count > 0 || !appends.is_empty() {
@@ -181,9 +190,9 @@ fn a_node_in_steady_state_writes_little_more_than_its_payload() {
                 appends.push(process.inbox.request(request.clone()));
                 count -= 1;
             }
-            process.turn().unwrap();
+            process.tick().unwrap();
             appends.retain_mut(|append| match append.poll(cx) {
-                Poll::Ready(answer) => answer.is_err(),
+                Poll::Ready(response) => response.is_err(),
                 Poll::Pending => true,
             });
         }
@@ -195,29 +204,29 @@ fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     append(&mut process, 100 << 10);
     let written = world.disk_written(1) - before;
     let payload = (100 << 10) * PAYLOAD as u64;
-    // Record headers take 6 %; the rest is the ends of batches, marks and checkpoints.
+    // Record headers take 6 %. The rest goes to the ends of batches, mark records and checkpoints.
     assert!(written * 100 <= payload * 113, "{written} bytes written for {payload}");
 }
 
 #[test]
-fn most_appends_cause_no_housekeeping_and_an_unmarked_service_is_found() {
+fn most_appends_skip_housekeeping_and_missed_work_is_detected() {
     let world = World::new(1);
-    let mut process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    let mut process = Process::open_with(&world, options(default_retention()), false).unwrap().unwrap();
     process.run_for(Duration::from_secs(5)).unwrap();
     let mut appends = 0..100;
     for _ in 0..50 {
         loop {
-            appends.next().expect("most appends end in a turn without housekeeping");
+            appends.next().expect("most appends end in a tick without housekeeping");
             process.append(b"one").unwrap();
-            assert_eq!(process.node.shard().overlooked_work(), None);
-            if !process.node.shard().has_kept_house() {
+            assert_eq!(process.node.shard().missed_work(), None);
+            if !process.node.shard().ran_housekeeping() {
                 break;
             }
         }
     }
     let shard = process.node.shard_mut();
-    shard.control.controller.expedite(shard.clock.now);
-    assert_eq!(shard.overlooked_work(), Some("a deadline"));
-    shard.state.open_mut().unwrap().snapshots.want(P);
-    assert_eq!(shard.overlooked_work(), Some("the snapshots"));
+    shard.control.controller.schedule_checks_soon(shard.clock.now);
+    assert_eq!(shard.missed_work(), Some("a deadline"));
+    shard.state.as_open_mut().unwrap().snapshots.schedule(P);
+    assert_eq!(shard.missed_work(), Some("the snapshots"));
 }

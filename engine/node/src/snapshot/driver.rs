@@ -1,20 +1,21 @@
-//! The snapshots of a shard: those that are wanted, the one in progress, and its share of the disk.
+//! Schedules the snapshots of a shard: the pending ones, the one in progress, and its share of the disk's time.
 //!
-//! There is one snapshot at a time, with one disk operation at a time and a pause after it ([`SnapshotPace`]), so that it does
-//! not slow down the appends of all partitions. A snapshot whose state machine is slow to give a piece is parked, and lets
-//! the others pass. A failed snapshot is tried again after a while, and its requester is told the reason.
+//! The shard writes one snapshot at a time, with one disk operation at a time and a pause after it
+//! ([`SnapshotThrottle`]), so that snapshots do not slow down the appends of all partitions. If a state machine is slow
+//! to produce the next chunk, its snapshot is parked so that others can proceed. A failed snapshot is retried after a
+//! delay, and its requesters get the reason for the failure.
 
 use super::export::Exports;
+use super::fetch::{FetchProgress, SnapshotReceiver};
 use super::format::SnapshotHeader;
-use super::give::{SnapshotSender, WantedPiece};
 use super::io_tags::IoTags;
 use super::job::{JobStep, SnapshotJob};
-use super::pace::{SnapshotPace, piece_bytes};
 use super::remove::SnapshotRemover;
+use super::serve::{ChunkRequest, SnapshotSender};
 use super::stream::PeerStreams;
-use super::take::{FetchProgress, SnapshotReceiver};
+use super::throttle::{SnapshotThrottle, io_bytes_max};
 use crate::mailbox::inbox;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
@@ -27,97 +28,101 @@ use tidelog_io::Completion;
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum number of requests that wait for a snapshot of one partition.
-const ASKERS_MAX: usize = 64;
+const REQUESTERS_MAX: usize = 64;
 /// The retry delay after a failed snapshot.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The retry delay for a snapshot that cannot begin right now.
-const LATER: Duration = Duration::from_millis(50);
-/// The time for which a snapshot waits for its state machine before it is parked, and the most that are parked.
+/// The retry delay for a snapshot that cannot start right now.
+const START_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a snapshot waits for its state machine before it is parked.
 const PARK_AFTER: Duration = Duration::from_secs(1);
+/// The maximum number of parked snapshots.
 const PARKED_MAX: usize = 32;
 
+/// Drives all snapshot work of a shard: taking, sending, receiving, exporting and removing snapshots.
 pub(crate) struct Snapshots {
     data_dir: DataDir,
-    wanted: BTreeMap<PartitionId, Vec<Origin>>,
+    /// The partitions that are waiting to take a snapshot, each with the requests to respond to.
+    pending: BTreeMap<PartitionId, Vec<ReplyTo>>,
     not_before: BTreeMap<PartitionId, Monotonic>,
-    /// The partition that had the last turn. The search for the next one begins after it.
-    last: PartitionId,
+    /// The partition that was scheduled last. The round-robin search for the next one starts after it.
+    last_scheduled: PartitionId,
     job: Option<SnapshotJob>,
-    /// The time at which the job is parked, if it waits for an apply thread.
+    /// The time at which the job will be parked, if it is waiting for an apply thread.
     park_at: Option<Monotonic>,
     parked: Vec<SnapshotJob>,
-    /// The token and start time of the operation in flight.
+    /// The I/O tag and start time of the operation in flight.
     in_flight: Option<(u64, Monotonic)>,
-    /// The duration of the last piece, kept until its pause is computed.
-    took: Option<Duration>,
-    pace: SnapshotPace,
+    /// The duration of the last bulk operation, stored until the pause after it is computed.
+    last_io_duration: Option<Duration>,
+    throttle: SnapshotThrottle,
     tags: IoTags,
     /// The time of the job's next step. `None` while it waits for an apply thread.
-    resume: Option<Monotonic>,
+    resume_at: Option<Monotonic>,
     streams: PeerStreams,
     pub(crate) exports: Exports,
-    giving: SnapshotSender,
-    taking: SnapshotReceiver,
-    removing: SnapshotRemover,
+    sender: SnapshotSender,
+    receiver: SnapshotReceiver,
+    remover: SnapshotRemover,
 }
 
 impl Snapshots {
     pub(crate) fn new(data_dir: DataDir) -> Snapshots {
         Snapshots {
-            giving: SnapshotSender::new(data_dir.clone()),
-            taking: SnapshotReceiver::new(data_dir.clone()),
-            removing: SnapshotRemover::new(data_dir.clone()),
+            sender: SnapshotSender::new(data_dir.clone()),
+            receiver: SnapshotReceiver::new(data_dir.clone()),
+            remover: SnapshotRemover::new(data_dir.clone()),
             data_dir,
-            wanted: BTreeMap::new(),
+            pending: BTreeMap::new(),
             not_before: BTreeMap::new(),
-            last: PartitionId::CORE,
+            last_scheduled: PartitionId::CORE,
             job: None,
             park_at: None,
             parked: Vec::new(),
             in_flight: None,
-            took: None,
-            pace: SnapshotPace::default(),
+            last_io_duration: None,
+            throttle: SnapshotThrottle::default(),
             tags: IoTags::default(),
-            resume: None,
+            resume_at: None,
             streams: PeerStreams::default(),
             exports: Exports::default(),
         }
     }
 
-    /// Records that a snapshot is due.
-    pub(crate) fn want(&mut self, partition: PartitionId) {
-        self.wanted.entry(partition).or_default();
+    /// Schedules a snapshot of a partition.
+    pub(crate) fn schedule(&mut self, partition: PartitionId) {
+        self.pending.entry(partition).or_default();
     }
 
-    /// Removes the snapshots of a partition that has no replica here any more. Its jobs end by themselves first.
+    /// Removes the snapshots of a partition that no longer has a replica on this shard, once its running jobs have
+    /// ended.
     pub(crate) fn forget(&mut self, partition: PartitionId) {
         self.not_before.remove(&partition);
-        self.removing.want(partition);
+        self.remover.schedule(partition);
     }
 
-    /// Records that this partition needs a peer's snapshot to catch up.
-    pub(crate) fn lacks(&mut self, partition: PartitionId) {
-        self.taking.want(partition);
+    /// Schedules fetching a peer's snapshot, which this partition needs to catch up.
+    pub(crate) fn schedule_fetch(&mut self, partition: PartitionId) {
+        self.receiver.schedule(partition);
     }
 
-    /// Whether a peer's snapshot is wanted for this partition, or is being received.
+    /// Whether a fetch of a peer's snapshot is pending or in progress for this partition.
     pub(crate) fn is_fetching(&self, partition: PartitionId) -> bool {
-        self.taking.has(partition)
+        self.receiver.is_scheduled(partition)
     }
 
-    /// The number of snapshot pieces that peers wait for.
-    pub(crate) fn asked_pieces(&self) -> usize {
-        self.giving.waiting()
+    /// The number of snapshot chunks that peers are waiting for.
+    pub(crate) fn chunk_request_count(&self) -> usize {
+        self.sender.request_count()
     }
 
     /// The progress of a snapshot that is being received.
-    pub(crate) fn fetched(&self, partition: PartitionId) -> Option<FetchProgress> {
-        self.taking.progress(partition)
+    pub(crate) fn fetch_progress(&self, partition: PartitionId) -> Option<FetchProgress> {
+        self.receiver.progress(partition)
     }
 
-    /// Whether a snapshot of this partition is in progress or wanted.
-    pub(crate) fn has(&self, partition: PartitionId) -> bool {
-        self.wanted.contains_key(&partition) || self.is_taking(partition)
+    /// Whether a snapshot of this partition is pending or in progress.
+    pub(crate) fn is_scheduled(&self, partition: PartitionId) -> bool {
+        self.pending.contains_key(&partition) || self.is_taking(partition)
     }
 
     /// Whether a snapshot of this partition is in progress.
@@ -125,143 +130,152 @@ impl Snapshots {
         self.job.iter().chain(&self.parked).any(|job| job.partition == partition)
     }
 
-    /// Handles a request for a snapshot, which covers what is applied when it begins.
-    pub(crate) fn ask(&mut self, cx: &mut Context<'_>, partition: PartitionId, origin: Origin) {
-        let askers = self.wanted.entry(partition).or_default();
-        if askers.len() >= ASKERS_MAX {
+    /// Handles an admin request for a snapshot. The snapshot covers the entries that have been applied when it starts.
+    pub(crate) fn handle_request(&mut self, cx: &mut Context<'_>, partition: PartitionId, reply_to: ReplyTo) {
+        let requesters = self.pending.entry(partition).or_default();
+        if requesters.len() >= REQUESTERS_MAX {
             return cx.respond(
-                origin,
+                reply_to,
                 Err(RequestError::Busy { retry_after: inbox::RETRY_AFTER, reason: BusyReason::Load }),
             );
         }
-        askers.push(origin);
+        requesters.push(reply_to);
         self.not_before.remove(&partition);
     }
 
     /// Handles a completed snapshot operation.
     pub(crate) fn complete(&mut self, completion: Completion, now: Monotonic) {
         let (tag, result) = (completion.tag.value, completion.result);
-        let Err(result) = self.giving.complete(tag, result) else { return };
-        let Err(result) = self.taking.complete(tag, result, now) else { return };
-        let Err(result) = self.removing.complete(tag, result) else { return };
-        let Some((_, began)) = self.in_flight.take_if(|(own, _)| *own == tag) else { return };
+        let Err(result) = self.sender.complete(tag, result) else { return };
+        let Err(result) = self.receiver.complete(tag, result, now) else { return };
+        let Err(result) = self.remover.complete(tag, result) else { return };
+        let Some((_, started_at)) = self.in_flight.take_if(|(in_flight_tag, _)| *in_flight_tag == tag) else {
+            return;
+        };
         if let Some(job) = &mut self.job {
-            self.took = job.is_bulk().then(|| now.since(began));
-            job.done(result);
+            self.last_io_duration = job.is_bulk().then(|| now.since(started_at));
+            job.on_completion(result);
         }
     }
 
-    /// Whether any snapshot is to be taken, sent, received or removed. Otherwise only a peer's message gives
-    /// [`Self::run`] something to do.
+    /// Whether any snapshot has to be taken, sent, received or removed. If not, [`Self::run`] has nothing to do until a
+    /// peer's message arrives.
     pub(crate) fn has_work(&self) -> bool {
-        let takes = !self.wanted.is_empty() || self.job.is_some() || self.took.is_some();
-        takes
+        let has_local_work =
+            !self.pending.is_empty() || self.job.is_some() || self.last_io_duration.is_some();
+        has_local_work
             || !self.parked.is_empty()
-            || self.giving.has_work()
+            || self.sender.has_work()
             || self.streams.has_work()
             || self.exports.has_work()
-            || self.taking.has_work()
-            || self.removing.has_work()
+            || self.receiver.has_work()
+            || self.remover.has_work()
     }
 
-    /// The time of the next step that needs no completion.
+    /// The time of the next step that is not triggered by an I/O completion.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         if !self.has_work() {
             return None;
         }
-        let own = match &self.job {
+        let local_deadline = match &self.job {
             _ if self.in_flight.is_some() => None,
-            Some(job) if job.ordered => None,
-            Some(_) => self.resume.or(self.park_at),
+            Some(job) if job.is_mark_submitted => None,
+            Some(_) => self.resume_at.or(self.park_at),
             None => {
-                let at = |p| self.not_before.get(p).copied().unwrap_or(Monotonic(0));
-                self.wanted.keys().filter(|id| !self.is_taking(**id)).map(at).min()
+                let earliest_start = |p| self.not_before.get(p).copied().unwrap_or(Monotonic(0));
+                self.pending.keys().filter(|id| !self.is_taking(**id)).map(earliest_start).min()
             }
         };
-        let removing = self.removing.deadline(|id| self.is_taking(id) || self.taking.is_taking(id));
+        let removal_deadline =
+            self.remover.deadline(|id| self.is_taking(id) || self.receiver.is_receiving(id));
         Monotonic::earliest([
-            own,
-            self.giving.deadline(),
+            local_deadline,
+            self.sender.deadline(),
             self.streams.deadline(),
             self.exports.deadline(),
-            self.taking.deadline(),
-            removing,
+            self.receiver.deadline(),
+            removal_deadline,
         ])
     }
 
-    /// Handles the peers' snapshot messages since the last turn.
+    /// Handles the snapshot messages that peers have sent since the last tick.
     fn handle_incoming(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) {
         for ReceivedSnapshotMessage { partition: id, from, message, bytes } in
             cx.outbox.take_snapshot_messages()
         {
             let Some(partition) = partitions.get_mut(id) else { continue };
-            let SnapshotMessage::Fetch { covered, at, above, .. } = message else {
-                self.taking.handle_incoming(cx, id, from, message, bytes);
+            let SnapshotMessage::Fetch { covered, offset, min_index: above, .. } = message else {
+                self.receiver.handle_incoming(cx, id, from, message, bytes);
                 continue;
             };
-            let wanted = WantedPiece { partition: id, to: from, covered, at };
+            let request = ChunkRequest { partition: id, to: from, covered, offset };
             match partition.snapshots().offer(cx.clock.now, from.node, above) {
-                SnapshotOffer::File(own) => {
-                    let at = if own == covered { at } else { 0 };
-                    self.giving.ask(cx.clock.now, WantedPiece { covered: own, at, ..wanted });
+                SnapshotOffer::File(file_covered) => {
+                    let offset = if file_covered == covered { offset } else { 0 };
+                    self.sender
+                        .enqueue(cx.clock.now, ChunkRequest { covered: file_covered, offset, ..request });
                     continue;
                 }
-                SnapshotOffer::Stream if self.streams.ask(cx, partition, wanted, above) => continue,
-                // A new snapshot may be usable.
-                SnapshotOffer::Nothing if partition.applied().is_some() => self.want(id),
-                SnapshotOffer::Stream | SnapshotOffer::Nothing => {}
+                SnapshotOffer::Stream if self.streams.handle_request(cx, partition, request, above) => {
+                    continue;
+                }
+                // A new snapshot may cover enough for the peer.
+                SnapshotOffer::Unavailable if partition.applied().is_some() => self.schedule(id),
+                SnapshotOffer::Stream | SnapshotOffer::Unavailable => {}
             }
-            cx.send_snapshot(partition.replica(), from, SnapshotMessage::Lacking, Vec::new());
+            cx.send_snapshot(partition.replica(), from, SnapshotMessage::Unavailable, Vec::new());
         }
     }
 
-    /// Takes the next steps. Calls `touched` for each partition whose state changed.
+    /// Advances all snapshot work. Calls `touch` for each partition whose state changed.
     pub(crate) fn run(
         &mut self,
         cx: &mut Context<'_>,
         partitions: &mut Partitions,
-        touched: &mut impl FnMut(PartitionId),
+        touch: &mut impl FnMut(PartitionId),
     ) {
         self.handle_incoming(cx, partitions);
-        self.giving.run(cx, partitions, &mut self.tags);
+        self.sender.run(cx, partitions, &mut self.tags);
         self.streams.run(cx, partitions);
         self.exports.run(cx);
-        self.taking.run(cx, partitions, &mut self.tags, touched);
+        self.receiver.run(cx, partitions, &mut self.tags, touch);
         let is_busy = |id| {
-            self.job.iter().chain(&self.parked).any(|job| job.partition == id) || self.taking.is_taking(id)
+            self.job.iter().chain(&self.parked).any(|job| job.partition == id)
+                || self.receiver.is_receiving(id)
         };
-        self.removing.run(cx.io, &mut self.tags, |id| partitions.get(id).is_some(), is_busy);
+        self.remover.run(cx.io, &mut self.tags, |id| partitions.get(id).is_some(), is_busy);
         let now = cx.clock.now;
-        if let Some(took) = self.took.take() {
-            self.resume = Some(now.after(self.pace.pause(cx.load, took)));
+        if let Some(io_duration) = self.last_io_duration.take() {
+            self.resume_at = Some(now.after(self.throttle.pause(cx.load, io_duration)));
         }
         while self.in_flight.is_none() {
             let Some(job) = &mut self.job else {
-                let goes_on = |job: &mut SnapshotJob| !job.waits() || partitions.get(job.partition).is_none();
-                (self.job, self.park_at) = (self.parked.extract_if(.., goes_on).next(), None);
-                if self.job.is_none() && !self.begin(cx, partitions) {
+                let can_resume =
+                    |job: &mut SnapshotJob| !job.is_waiting() || partitions.get(job.partition).is_none();
+                (self.job, self.park_at) = (self.parked.extract_if(.., can_resume).next(), None);
+                if self.job.is_none() && !self.start_next(cx, partitions) {
                     return;
                 }
                 continue;
             };
             let Some(partition) = partitions.get_mut(job.partition) else {
-                // The replica has left its partition.
-                let (askers, close) = (std::mem::take(&mut job.askers), job.file.close());
+                // The replica was removed from its partition.
+                let (requesters, close) = (std::mem::take(&mut job.requesters), job.file.close());
                 self.job = None;
                 self.in_flight = close.map(|op| (self.tags.submit(cx.io, op), now));
-                for asker in askers {
-                    let why = "the partition has no replica on this node any more";
-                    cx.respond(asker, Err(RequestError::unavailable(UnavailableReason::Other, why)));
+                for requester in requesters {
+                    let reason = "the partition has no replica on this node any more";
+                    cx.respond(requester, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
                 }
                 continue;
             };
-            if job.is_bulk() && self.resume.is_some_and(|at| now < at) {
+            if job.is_bulk() && self.resume_at.is_some_and(|at| now < at) {
                 return;
             }
-            self.resume = Some(now);
-            match job.wants(&cx.io.buffers(), piece_bytes(cx.load, now)) {
-                JobStep::Piece => {
-                    self.resume = None;
+            self.resume_at = Some(now);
+            match job.next_step(&cx.io.buffers(), io_bytes_max(cx.load, now)) {
+                JobStep::AwaitChunk => {
+                    self.resume_at = None;
                     if self.park_at.take_if(|at| now >= *at).is_none() || self.parked.len() >= PARKED_MAX {
                         self.park_at.get_or_insert(now.after(PARK_AFTER));
                         return;
@@ -272,119 +286,133 @@ impl Snapshots {
                     self.park_at = None;
                     self.in_flight = Some((self.tags.submit(cx.io, op), now));
                 }
-                JobStep::Mark if !job.ordered => {
-                    if partition.view().may_mark(job.covered) {
+                JobStep::WriteMark if !job.is_mark_submitted => {
+                    if partition.retention_view().may_write_snapshot_mark(job.covered) {
                         partition.handle(cx, tidelog_consensus::Input::SnapshotTaken(job.covered));
-                        job.ordered = true;
-                        touched(job.partition);
+                        job.is_mark_submitted = true;
+                        touch(job.partition);
                         return;
                     }
-                    job.give_up("the log has moved on past it".into());
+                    job.abort("the log has advanced past the snapshot".into());
                 }
-                JobStep::Mark if partition.replica().log().snapshot() >= job.covered => {
-                    job.ordered = false;
-                    job.marked();
-                    partition.shorten(cx);
-                    touched(job.partition);
+                JobStep::WriteMark if partition.replica().log().snapshot() >= job.covered => {
+                    job.is_mark_submitted = false;
+                    job.on_mark_durable();
+                    partition.enforce_retention(cx);
+                    touch(job.partition);
                 }
-                JobStep::Mark => return,
-                JobStep::Nothing(outcome) => {
+                JobStep::WriteMark => return,
+                JobStep::Finished(outcome) => {
                     if let Some(job) = self.job.take() {
-                        self.end(cx, job, outcome);
+                        self.finish(cx, job, outcome);
                     }
                 }
             }
         }
     }
 
-    /// Begins the next snapshot. Returns `false` if none is due.
-    fn begin(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) -> bool {
+    /// Starts the next snapshot. Returns `false` if none is due.
+    fn start_next(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) -> bool {
         let now = cx.clock.now;
-        let due = |p: &PartitionId| self.not_before.get(p).is_none_or(|at| *at <= now) && !self.is_taking(*p);
-        let later = self.wanted.range((Bound::Excluded(self.last), Bound::Unbounded));
-        let Some(id) = later.chain(self.wanted.range(..=self.last)).map(|(id, _)| *id).find(due) else {
+        let is_due =
+            |p: &PartitionId| self.not_before.get(p).is_none_or(|at| *at <= now) && !self.is_taking(*p);
+        let after_last = self.pending.range((Bound::Excluded(self.last_scheduled), Bound::Unbounded));
+        let Some(id) =
+            after_last.chain(self.pending.range(..=self.last_scheduled)).map(|(id, _)| *id).find(is_due)
+        else {
             return false;
         };
-        self.last = id;
+        self.last_scheduled = id;
         self.not_before.remove(&id);
-        let askers = self.wanted.remove(&id).unwrap_or_default();
-        let beginning = partitions.get_mut(id).map_or(SnapshotStart::Never, |p| p.snapshots().begin(now));
-        match beginning {
-            SnapshotStart::From(begun) => {
-                tracing::info!(partition = %id, covered = ?begun.covered, "snapshot begins");
-                let header = SnapshotHeader { partition: id, covered: begun.covered, cluster: cx.cluster };
-                self.job = Some(SnapshotJob::new(&self.data_dir, header, begun, askers, now));
-                self.resume = Some(now);
+        let requesters = self.pending.remove(&id).unwrap_or_default();
+        let start =
+            partitions.get_mut(id).map_or(SnapshotStart::NoStateMachine, |p| p.snapshots().begin(now));
+        match start {
+            SnapshotStart::Started(input) => {
+                tracing::info!(partition = %id, covered = ?input.covered, "snapshot started");
+                let header = SnapshotHeader { partition: id, covered: input.covered, cluster: cx.cluster };
+                self.job = Some(SnapshotJob::new(&self.data_dir, header, input, requesters, now));
+                self.resume_at = Some(now);
             }
-            SnapshotStart::Same(covered) => {
-                for asker in askers {
-                    cx.respond(asker, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes: 0 })));
+            SnapshotStart::Unchanged(covered) => {
+                for requester in requesters {
+                    cx.respond(requester, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes: 0 })));
                 }
             }
-            SnapshotStart::Later => {
-                self.wanted.insert(id, askers);
-                self.not_before.insert(id, now.after(LATER));
+            SnapshotStart::RetryLater => {
+                self.pending.insert(id, requesters);
+                self.not_before.insert(id, now.after(START_RETRY_DELAY));
             }
-            SnapshotStart::Never => {
-                let why = format!(
+            SnapshotStart::NoStateMachine => {
+                let reason = format!(
                     "partition {id} has no state machine on this node, so there is nothing to take a snapshot of. The settings of its log decide which of its records are kept"
                 );
-                for asker in askers {
-                    cx.respond(asker, Err(RequestError::invalid(InvalidReason::NoStateMachine, why.clone())));
+                for requester in requesters {
+                    cx.respond(
+                        requester,
+                        Err(RequestError::invalid(InvalidReason::NoStateMachine, reason.clone())),
+                    );
                 }
             }
-            SnapshotStart::Failed(why) => self.failed(cx, id, askers, &why),
+            SnapshotStart::Failed(reason) => self.on_failure(cx, id, requesters, &reason),
         }
         true
     }
 
-    fn end(
+    fn finish(
         &mut self,
         cx: &mut Context<'_>,
         job: SnapshotJob,
         outcome: Result<super::format::SnapshotTotals, String>,
     ) {
-        let SnapshotJob { partition, covered, askers, began, .. } = job;
+        let SnapshotJob { partition, covered, requesters, started_at, .. } = job;
         match outcome {
             Ok(totals) => {
-                let bytes = totals.base_bytes + totals.state_bytes;
-                let ms = u64::try_from(cx.clock.now.since(began).as_millis()).unwrap_or(u64::MAX);
+                let bytes = totals.meta_bytes + totals.state_bytes;
+                let ms = u64::try_from(cx.clock.now.since(started_at).as_millis()).unwrap_or(u64::MAX);
                 tracing::info!(%partition, ?covered, bytes, ms, "snapshot taken");
-                for asker in askers {
-                    cx.respond(asker, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })));
+                for requester in requesters {
+                    cx.respond(requester, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })));
                 }
             }
-            Err(why) => self.failed(cx, partition, askers, &why),
+            Err(reason) => self.on_failure(cx, partition, requesters, &reason),
         }
     }
 
-    fn failed(&mut self, cx: &mut Context<'_>, partition: PartitionId, askers: Vec<Origin>, why: &str) {
-        tracing::warn!(%partition, %why, "no snapshot was taken; it is tried again later");
+    fn on_failure(
+        &mut self,
+        cx: &mut Context<'_>,
+        partition: PartitionId,
+        requesters: Vec<ReplyTo>,
+        reason: &str,
+    ) {
+        tracing::warn!(%partition, %reason, "snapshot failed; it will be retried later");
         self.not_before.insert(partition, cx.clock.now.after(RETRY_AFTER));
-        for asker in askers {
-            let why = format!("no snapshot of partition {partition} was taken: {why}");
-            cx.respond(asker, Err(RequestError::unavailable(UnavailableReason::NoSnapshot, why)));
+        for requester in requesters {
+            let reason = format!("no snapshot of partition {partition} was taken: {reason}");
+            cx.respond(requester, Err(RequestError::unavailable(UnavailableReason::NoSnapshot, reason)));
         }
-        self.want(partition);
+        self.schedule(partition);
     }
 
-    /// Takes all waiting requests, because the WAL is closing.
-    pub(crate) fn abandon(&mut self) -> Vec<Origin> {
-        let mut askers: Vec<Origin> = std::mem::take(&mut self.wanted).into_values().flatten().collect();
-        askers.extend(
-            self.job.iter_mut().chain(&mut self.parked).flat_map(|job| std::mem::take(&mut job.askers)),
+    /// Removes and returns all waiting requests, because the WAL is closing.
+    pub(crate) fn abandon(&mut self) -> Vec<ReplyTo> {
+        let mut requesters: Vec<ReplyTo> =
+            std::mem::take(&mut self.pending).into_values().flatten().collect();
+        requesters.extend(
+            self.job.iter_mut().chain(&mut self.parked).flat_map(|job| std::mem::take(&mut job.requesters)),
         );
-        askers.extend(self.exports.abandon());
-        askers
+        requesters.extend(self.exports.abandon());
+        requesters
     }
 
-    /// Handles a completion that came while the WAL was closed.
-    pub(crate) fn drained(&mut self, completion: Completion) {
+    /// Handles a completion that arrived while the WAL was closed.
+    pub(crate) fn drain_completion(&mut self, completion: Completion) {
         self.complete(completion, Monotonic(0));
     }
 
-    /// Whether no operation is in flight. None may still be running when the WAL is reopened.
+    /// Whether no operation is in flight, which must be the case before the WAL is reopened.
     pub(crate) fn is_drained(&self) -> bool {
-        self.in_flight.is_none() && self.giving.is_idle() && self.taking.is_idle() && self.removing.is_idle()
+        self.in_flight.is_none() && self.sender.is_idle() && self.receiver.is_idle() && self.remover.is_idle()
     }
 }

@@ -1,10 +1,11 @@
-//! The parts of a partition that a backup cannot read as records: fencing tokens, and the state machine's snapshot.
+//! Exports the parts of a partition that a backup cannot read as records: fencing tokens and the state machine's
+//! snapshot.
 //!
-//! Both are answered as the entries that a restore imports. The client asks for one piece of a snapshot after the other,
-//! and an apply thread reads it. The last piece is kept, so a request can be repeated.
+//! Both are returned as the entries that a restore will import. The client requests a snapshot chunk by chunk, and an
+//! apply thread reads each chunk. The last chunk is cached, so that a request can be retried.
 
 use super::source::fill;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::replica::{CapturedState, Context, PartitionReplica};
 use crate::request::{Export, InvalidReason, Records, Reply, RequestError, Response, UnavailableReason};
 use crate::services::{CallHandle, Lane};
@@ -12,111 +13,121 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidelog_types::{Control, Fence, Import, Index, Monotonic, Offset, Offsets, RecordHeader, filled};
 
-/// The maximum number of a shard's snapshots that are being read. Further clients are told *busy*.
+/// The maximum number of snapshots that a shard exports at once. Further clients get a *busy* error.
 const STREAMS_MAX: usize = 8;
 /// The time without a request after which a snapshot is dropped.
-const END_AFTER: Duration = Duration::from_secs(60);
-/// The retry delay for a snapshot that cannot begin right now.
-const LATER: Duration = Duration::from_millis(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The retry delay for a request that cannot be served right now.
+const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// The snapshots that a shard's state machines give to clients.
+/// The snapshots that a shard is currently exporting to clients.
 #[derive(Default)]
 pub(crate) struct Exports(Vec<ExportStream>);
 
 struct ExportStream {
-    name: u64,
-    /// The header of each piece, without its number.
+    snapshot_id: u64,
+    /// The record header for each chunk, apart from the chunk's number.
     header: RecordHeader,
     lane: Lane,
-    /// The unread rest of the snapshot, whenever no apply thread has it.
-    rest: CallHandle<CapturedState>,
-    /// The piece that was asked for last.
-    number: u64,
-    piece: ExportPiece,
-    asker: Option<Origin>,
-    asked: Monotonic,
+    /// The unread remainder of the snapshot. It is empty while an apply thread is reading.
+    remainder: CallHandle<CapturedState>,
+    /// The number of the most recently requested chunk.
+    chunk_number: u64,
+    chunk: ExportChunk,
+    requester: Option<ReplyTo>,
+    last_request_at: Monotonic,
 }
 
-enum ExportPiece {
-    Wanted,
-    /// The result has the entry, and whether it is the last one.
+enum ExportChunk {
+    Requested,
+    /// An apply thread is reading the chunk. Its result is the encoded entry, and whether that is the last one.
     Reading(CallHandle<Result<(Bytes, bool), String>>),
-    Read(Bytes),
+    Ready(Bytes),
 }
 
 impl Exports {
-    /// Handles a request for a part that reflects the records below `end`.
-    pub(crate) fn ask(
+    /// Handles a request to export `part`, which must reflect the records below `end`.
+    pub(crate) fn handle_request(
         &mut self,
         cx: &mut Context<'_>,
         replica: &mut PartitionReplica,
-        origin: Origin,
+        reply_to: ReplyTo,
         (end, part): (Option<Offset>, Export),
     ) {
-        let Export::State { name, piece: number } = part else {
-            let whole = if part == Export::Tokens { tokens } else { applied };
-            let response = check_leader(cx, replica, end).and_then(|()| whole(replica));
-            return cx.respond(origin, response);
+        let Export::State { snapshot_id, chunk: chunk_number } = part else {
+            let export = if part == Export::Tokens { export_tokens } else { export_applied };
+            let response = check_leader(cx, replica, end).and_then(|()| export(replica));
+            return cx.respond(reply_to, response);
         };
-        let known = self.0.extract_if(.., |it| (it.header.partition, it.name) == (replica.id(), name)).next();
-        let mut stream = match known.map_or_else(|| self.begin(cx, replica, end, (name, number)), Ok) {
+        let existing = self
+            .0
+            .extract_if(.., |it| (it.header.partition, it.snapshot_id) == (replica.id(), snapshot_id))
+            .next();
+        let mut stream = match existing
+            .map_or_else(|| self.start_stream(cx, replica, end, (snapshot_id, chunk_number)), Ok)
+        {
             Ok(stream) => stream,
-            Err(error) => return cx.respond(origin, Err(error)),
+            Err(error) => return cx.respond(reply_to, Err(error)),
         };
-        if number == stream.number + 1 && matches!(stream.piece, ExportPiece::Read(_)) {
-            (stream.number, stream.piece) = (number, ExportPiece::Wanted);
+        if chunk_number == stream.chunk_number + 1 && matches!(stream.chunk, ExportChunk::Ready(_)) {
+            (stream.chunk_number, stream.chunk) = (chunk_number, ExportChunk::Requested);
         }
-        let turned_away = if number == stream.number { stream.asker.replace(origin) } else { Some(origin) };
-        turned_away.into_iter().for_each(|origin| cx.respond(origin, Err(RequestError::busy(LATER))));
-        stream.asked = cx.clock.now;
+        let rejected = if chunk_number == stream.chunk_number {
+            stream.requester.replace(reply_to)
+        } else {
+            Some(reply_to)
+        };
+        rejected.into_iter().for_each(|reply_to| cx.respond(reply_to, Err(RequestError::busy(RETRY_AFTER))));
+        stream.last_request_at = cx.clock.now;
         if stream.advance(cx) {
             self.0.push(stream);
         }
     }
 
-    fn begin(
+    fn start_stream(
         &self,
         cx: &mut Context<'_>,
         replica: &mut PartitionReplica,
         end: Option<Offset>,
-        (name, number): (u64, u64),
+        (snapshot_id, chunk_number): (u64, u64),
     ) -> Result<ExportStream, RequestError> {
         check_leader(cx, replica, end)?;
         let applied = applied_end(replica)?;
-        if number > 0 {
-            return Err(lost("this node has not begun it, or has dropped it"));
+        if chunk_number > 0 {
+            return Err(restart_error("this node has not begun it, or has dropped it"));
         }
         if self.0.len() >= STREAMS_MAX {
-            return Err(RequestError::busy(LATER));
+            return Err(RequestError::busy(RETRY_AFTER));
         }
-        let why = "the state machine gives no snapshot now: it is behind, is being rebuilt, or has stopped";
-        let begun = (Some(applied) >= end)
+        let reason =
+            "the state machine gives no snapshot now: it is behind, is being rebuilt, or has stopped";
+        let input = (Some(applied) >= end)
             .then(|| replica.snapshots().begin_stream(Index::ZERO))
             .flatten()
-            .ok_or_else(|| RequestError::unavailable(UnavailableReason::NoSnapshot, why))?;
+            .ok_or_else(|| RequestError::unavailable(UnavailableReason::NoSnapshot, reason))?;
         let log = replica.replica().log();
         let header = RecordHeader {
             partition: replica.id(),
             cluster: cx.cluster,
-            // Two snapshots of one entry may differ, so their pieces must be told apart.
+            // Two snapshots at the same entry may differ, so a random index distinguishes their chunks.
             index: Index(cx.io.random()),
-            generation: begun.covered.generation,
+            generation: input.covered.generation,
             timestamp: log.newest_timestamp(),
             ..RecordHeader::of_control(
-                Control::Import(Import::Piece { number }),
-                log.end_at_least(begun.covered.index),
+                Control::Import(Import::SnapshotChunk { number: chunk_number }),
+                log.end_at_least(input.covered.index),
             )
         };
-        let (lane, rest) = (begun.lane, begun.state);
+        let (lane, remainder) = (input.lane, input.state);
         Ok(ExportStream {
-            name,
+            snapshot_id,
             header,
             lane,
-            rest,
-            number,
-            piece: ExportPiece::Wanted,
-            asker: None,
-            asked: cx.clock.now,
+            remainder,
+            chunk_number,
+            chunk: ExportChunk::Requested,
+            requester: None,
+            last_request_at: cx.clock.now,
         })
     }
 
@@ -124,66 +135,73 @@ impl Exports {
         !self.0.is_empty()
     }
 
-    /// The time of the next step that needs no apply thread.
+    /// The time of the next step that is not triggered by an apply thread.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
-        self.0.iter().map(|stream| stream.asked.after(END_AFTER)).min()
+        self.0.iter().map(|stream| stream.last_request_at.after(IDLE_TIMEOUT)).min()
     }
 
-    /// Sends the pieces that are read, and drops the snapshots that have ended.
+    /// Sends the chunks that are ready, and drops the exports that have ended.
     pub(super) fn run(&mut self, cx: &mut Context<'_>) {
         self.0.retain_mut(|stream| stream.advance(cx));
     }
 
-    /// Drops all snapshots, and returns the requests that wait.
-    pub(super) fn abandon(&mut self) -> impl Iterator<Item = Origin> {
-        self.0.drain(..).filter_map(|mut stream| stream.asker.take())
+    /// Drops all exports, and returns the requests that were waiting.
+    pub(super) fn abandon(&mut self) -> impl Iterator<Item = ReplyTo> {
+        self.0.drain(..).filter_map(|mut stream| stream.requester.take())
     }
 }
 
 impl ExportStream {
-    /// Returns whether the stream goes on.
+    /// Reads or sends the current chunk. Returns whether the stream continues.
     fn advance(&mut self, cx: &mut Context<'_>) -> bool {
-        if matches!(self.piece, ExportPiece::Wanted) {
-            self.piece = self.rest.take().map_or(ExportPiece::Wanted, |state| self.read(state));
+        if matches!(self.chunk, ExportChunk::Requested) {
+            self.chunk = self.remainder.take().map_or(ExportChunk::Requested, |state| self.read_chunk(state));
         }
-        let read = match &self.piece {
-            _ if cx.clock.now.since(self.asked) >= END_AFTER => {
+        let outcome = match &self.chunk {
+            _ if cx.clock.now.since(self.last_request_at) >= IDLE_TIMEOUT => {
                 Some(Err("the state machine is too slow".into()))
             }
-            ExportPiece::Wanted => None,
-            ExportPiece::Reading(task) => task.take(),
-            ExportPiece::Read(entry) => Some(Ok((entry.clone(), false))),
+            ExportChunk::Requested => None,
+            ExportChunk::Reading(task) => task.take(),
+            ExportChunk::Ready(entry) => Some(Ok((entry.clone(), false))),
         };
-        let Some(read) = read else { return true };
-        if let Some(asker) = self.asker.take() {
-            cx.respond(asker, read.clone().map_err(|why| lost(&why)).and_then(|(entry, _)| answer(entry)));
+        let Some(outcome) = outcome else { return true };
+        if let Some(requester) = self.requester.take() {
+            cx.respond(
+                requester,
+                outcome
+                    .clone()
+                    .map_err(|reason| restart_error(&reason))
+                    .and_then(|(entry, _)| entries_response(entry)),
+            );
         }
-        let Ok((entry, false)) = read else { return false };
-        self.piece = ExportPiece::Read(entry);
+        let Ok((entry, false)) = outcome else { return false };
+        self.chunk = ExportChunk::Ready(entry);
         true
     }
 
-    fn read(&self, state: CapturedState) -> ExportPiece {
-        let extension = Control::Import(Import::Piece { number: self.number }).extension();
-        let (header, rest) = (RecordHeader { extension, ..self.header }, self.rest.clone());
-        ExportPiece::Reading(self.lane.spawn("read", move |caller| {
-            let (mut state, mut piece) = (state?.ok_or("it has no state")?, vec![0; Import::PIECE_BYTES]);
-            let len = fill(&mut state, &mut piece, caller.ending()).map_err(|error| error.to_string())?;
-            rest.put(Ok(Some(state)));
-            Ok((header.with_payload(&piece[..len]).into(), len < piece.len()))
+    fn read_chunk(&self, state: CapturedState) -> ExportChunk {
+        let extension = Control::Import(Import::SnapshotChunk { number: self.chunk_number }).extension();
+        let (header, remainder) = (RecordHeader { extension, ..self.header }, self.remainder.clone());
+        ExportChunk::Reading(self.lane.spawn("read", move |caller| {
+            let (mut state, mut buffer) = (state?.ok_or("it has no state")?, vec![0; Import::CHUNK_BYTES]);
+            let len =
+                fill(&mut state, &mut buffer, caller.shutdown_flag()).map_err(|error| error.to_string())?;
+            remainder.set(Ok(Some(state)));
+            Ok((header.with_payload(&buffer[..len]).into(), len < buffer.len()))
         }))
     }
 }
 
 impl Drop for ExportStream {
-    /// The program's snapshot may block when it is dropped.
+    /// Drops the application's snapshot on an apply thread, because dropping it may block.
     fn drop(&mut self) {
-        let rest = std::mem::take(&mut self.rest);
-        self.lane.spawn("drop", move |_| drop(rest));
+        let remainder = std::mem::take(&mut self.remainder);
+        self.lane.spawn("drop", move |_| drop(remainder));
     }
 }
 
-/// Checks that the replica leads, and has committed the records below `end`.
+/// If `end` is given, checks that the replica is the leader and has committed the records below `end`.
 fn check_leader(
     cx: &Context<'_>,
     replica: &PartitionReplica,
@@ -193,15 +211,15 @@ fn check_leader(
     if !replica.replica().is_leader() {
         return Err(cx.not_leader(replica.id(), replica.replica().leader()));
     }
-    if replica.bounds().end < end { Err(RequestError::busy(LATER)) } else { Ok(()) }
+    if replica.bounds().end < end { Err(RequestError::busy(RETRY_AFTER)) } else { Ok(()) }
 }
 
-/// The offset after the records of the replica's state machine.
+/// The offset after the last record that the replica's state machine has applied.
 fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
-    if replica.replica().status().environment.is_plain {
-        let why =
+    if replica.replica().status().environment.is_log_only {
+        let reason =
             "the leader runs no state machine for the partition, and no voter with the state has taken over";
-        return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, why));
+        return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, reason));
     }
     let Some(applied) = replica.applied_end() else {
         return Err(RequestError::invalid(
@@ -213,18 +231,19 @@ fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
 }
 
 /// See [`Export::Applied`].
-fn applied(replica: &PartitionReplica) -> Response {
+fn export_applied(replica: &PartitionReplica) -> Response {
     let offsets = Offsets { start: Offset::ZERO, end: applied_end(replica)? };
-    match replica.machine_trouble() {
-        Some(why) => {
-            Err(RequestError::unavailable(UnavailableReason::NoSnapshot, format!("the state machine {why}")))
-        }
+    match replica.machine_blocked_reason() {
+        Some(reason) => Err(RequestError::unavailable(
+            UnavailableReason::NoSnapshot,
+            format!("the state machine {reason}"),
+        )),
         None => Ok(Reply::Records(Box::new(filled!(Records { offsets })))),
     }
 }
 
 /// See [`Export::Tokens`].
-fn tokens(replica: &PartitionReplica) -> Response {
+fn export_tokens(replica: &PartitionReplica) -> Response {
     let (log, state) = (replica.replica().log(), replica.replica().state());
     let now = log.newest_timestamp();
     let cursors = state.cursors(now).map(|it| Control::Cursor {
@@ -233,18 +252,20 @@ fn tokens(replica: &PartitionReplica) -> Response {
         expiry_ms: it.expires.map_or(0, |expires| expires.0 - now.0),
         token: it.token,
     });
-    let tokens = log.own_tokens().chain(log.newest_state().writer().map(Fence::writer));
-    let all = tokens.map(|fence| Control::Import(Import::Token(fence))).chain(cursors);
-    answer(
-        all.flat_map(|control| RecordHeader::of_control(control, Offset::ZERO).with_payload(&[])).collect(),
+    let tokens = log.application_tokens().chain(log.newest_state().writer().map(Fence::writer));
+    let controls = tokens.map(|fence| Control::Import(Import::Token(fence))).chain(cursors);
+    entries_response(
+        controls
+            .flat_map(|control| RecordHeader::of_control(control, Offset::ZERO).with_payload(&[]))
+            .collect(),
     )
 }
 
-fn answer(entries: Bytes) -> Response {
+fn entries_response(entries: Bytes) -> Response {
     let records = Vec::from_iter(Some(entries).filter(|entries| !entries.is_empty()));
     Ok(Reply::Records(Box::new(filled!(Records { records }))))
 }
 
-fn lost(why: &str) -> RequestError {
-    RequestError::invalid(InvalidReason::Other, format!("the snapshot must begin anew: {why}"))
+fn restart_error(reason: &str) -> RequestError {
+    RequestError::invalid(InvalidReason::Other, format!("the snapshot must begin anew: {reason}"))
 }

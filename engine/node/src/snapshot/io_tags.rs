@@ -1,8 +1,8 @@
-//! The tags by which snapshots recognise their completions.
+//! The tags by which snapshot operations recognise their I/O completions.
 
 use tidelog_io::{Io, IoTag, Op};
 
-/// The counter for the I/O tokens of snapshot operations.
+/// Allocates the I/O tags of snapshot operations.
 #[derive(Debug, Default)]
 pub(super) struct IoTags(u64);
 

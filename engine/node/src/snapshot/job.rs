@@ -1,20 +1,20 @@
-//! The steps of one snapshot, from its beginning to its mark. There is one operation at a time, and each step
-//! begins when the one before it is done:
+//! The steps of taking one snapshot, from its start to its snapshot mark in the WAL. Only one operation is in flight at
+//! a time, and each step starts when the previous one has completed:
 //!
-//! 1. create the directories, and make each name durable;
-//! 2. write the `.tmp` file (header, chunks, trailer), and sync it;
-//! 3. read it back from the first byte to the last, and verify it;
-//! 4. rename it, and sync the directory;
+//! 1. create the directories, and make each directory entry durable;
+//! 2. write the `.tmp` file (header, chunks, trailer), and fsync it;
+//! 3. read the entire file back, and verify it;
+//! 4. rename it, and fsync the directory;
 //! 5. write the mark to the shard's WAL;
 //! 6. remove older files.
 //!
-//! A failure before the mark is ordered ends the job. Its files are removed, and nothing depends on them. A
-//! job does not know the state machine, the log, or the reasons for which it is delayed.
+//! A failure before the mark is submitted aborts the job. Its files are then removed, and nothing depends on them. A
+//! job knows nothing about the state machine, the log, or the reasons why it is delayed.
 
 use super::files;
 use super::format::{SnapshotHeader, SnapshotTotals, SnapshotVerifier};
 use super::source::SnapshotSource;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::data_dir::DataDir;
 use crate::replica::SnapshotInput;
@@ -26,178 +26,180 @@ use tidelog_types::{Monotonic, PartitionId, Position};
 #[derive(Debug)]
 enum JobStage {
     CreateDirs(VecDeque<Op>),
-    Store,
-    Mark,
-    List,
-    Remove(VecDeque<PathBuf>),
+    WriteFile,
+    WriteMark,
+    ListOld,
+    RemoveOld(VecDeque<PathBuf>),
     Done,
-    GiveUp(VecDeque<Op>, String),
+    Abort(VecDeque<Op>, String),
 }
 
 /// The next action that a job needs.
 pub(super) enum JobStep {
-    /// Submit this operation, and pass its result to [`SnapshotJob::done`].
+    /// Submit this operation, and pass its result to [`SnapshotJob::on_completion`].
     Op(Op),
-    /// Ask again when an apply thread has ended a call.
-    Piece,
-    /// Write the snapshot mark, and call [`SnapshotJob::marked`] when it is durable.
-    Mark,
+    /// The next chunk is not ready. Poll again when an apply thread has completed a call.
+    AwaitChunk,
+    /// Write the snapshot mark, and call [`SnapshotJob::on_mark_durable`] when it is durable.
+    WriteMark,
     /// The job has ended with this outcome.
-    Nothing(Result<SnapshotTotals, String>),
+    Finished(Result<SnapshotTotals, String>),
 }
 
-/// A snapshot under way.
+/// A snapshot that is being taken.
 pub(super) struct SnapshotJob {
     pub(super) partition: PartitionId,
+    /// The last entry that the snapshot covers.
     pub(super) covered: Position,
     /// The requests that wait for this snapshot.
-    pub(super) askers: Vec<Origin>,
-    pub(super) began: Monotonic,
+    pub(super) requesters: Vec<ReplyTo>,
+    pub(super) started_at: Monotonic,
     /// Whether the mark was submitted to the WAL.
-    pub(super) ordered: bool,
+    pub(super) is_mark_submitted: bool,
     dir: PathBuf,
     path: PathBuf,
-    /// `None` after the last piece.
+    /// `None` after the last chunk has been produced.
     source: Option<SnapshotSource>,
     totals: SnapshotTotals,
-    written: u64,
-    walk: SnapshotVerifier,
-    expected: SnapshotHeader,
+    written_bytes: u64,
+    verifier: SnapshotVerifier,
+    expected_header: SnapshotHeader,
     pub(super) file: AtomicFile,
-    step: JobStage,
+    stage: JobStage,
 }
 
 impl SnapshotJob {
     pub(super) fn new(
         data_dir: &DataDir,
         header: SnapshotHeader,
-        begun: SnapshotInput,
-        askers: Vec<Origin>,
+        input: SnapshotInput,
+        requesters: Vec<ReplyTo>,
         now: Monotonic,
     ) -> SnapshotJob {
         let dir = data_dir.snapshots(header.partition);
-        let path = dir.join(files::name(header.covered));
+        let path = dir.join(files::file_name(header.covered));
         SnapshotJob {
             partition: header.partition,
             covered: header.covered,
-            askers,
-            began: now,
-            ordered: false,
+            requesters,
+            started_at: now,
+            is_mark_submitted: false,
             file: AtomicFile::new(path.clone()),
             path,
             dir,
-            source: Some(SnapshotSource::new(header, 0, begun)),
+            source: Some(SnapshotSource::new(header, 0, input)),
             totals: SnapshotTotals::default(),
-            written: 0,
-            walk: SnapshotVerifier::default(),
-            expected: header,
-            step: JobStage::CreateDirs(data_dir.create_snapshots(header.partition).into()),
+            written_bytes: 0,
+            verifier: SnapshotVerifier::default(),
+            expected_header: header,
+            stage: JobStage::CreateDirs(data_dir.create_snapshots(header.partition).into()),
         }
     }
 
     /// Whether the next operation moves bulk data, and so may be delayed in favour of other I/O.
     pub(super) fn is_bulk(&self) -> bool {
-        matches!(self.step, JobStage::Store)
+        matches!(self.stage, JobStage::WriteFile)
             && matches!(self.file.step(), FileStep::Write(_) | FileStep::ReadBack(_))
     }
 
-    /// Whether the job waits for its state machine.
-    pub(super) fn waits(&self) -> bool {
-        self.source.as_ref().is_some_and(SnapshotSource::waits)
+    /// Whether the job is waiting for its state machine.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.source.as_ref().is_some_and(SnapshotSource::is_waiting)
     }
 
-    /// Returns the next action, which moves at most `bytes_max` bytes.
-    pub(super) fn wants(&mut self, buffers: &BufferPool, bytes_max: usize) -> JobStep {
+    /// Returns the next action, which reads or writes at most `bytes_max` bytes.
+    pub(super) fn next_step(&mut self, buffers: &BufferPool, bytes_max: usize) -> JobStep {
         loop {
-            match self.next(buffers, bytes_max) {
-                Ok(Some(wants)) => return wants,
+            match self.try_next_step(buffers, bytes_max) {
+                Ok(Some(step)) => return step,
                 Ok(None) => {}
-                Err(why) => self.give_up(why),
+                Err(reason) => self.abort(reason),
             }
         }
     }
 
-    fn next(&mut self, buffers: &BufferPool, bytes_max: usize) -> Result<Option<JobStep>, String> {
-        let op = match &mut self.step {
+    fn try_next_step(&mut self, buffers: &BufferPool, bytes_max: usize) -> Result<Option<JobStep>, String> {
+        let op = match &mut self.stage {
             JobStage::CreateDirs(ops) => match ops.pop_front() {
                 Some(op) => op,
                 None => {
-                    self.step = JobStage::Store;
+                    self.stage = JobStage::WriteFile;
                     return Ok(None);
                 }
             },
-            JobStage::Store => match self.file.step() {
+            JobStage::WriteFile => match self.file.step() {
                 FileStep::Run(op) => op,
                 FileStep::Write(file) => {
-                    let source = self.source.as_mut().ok_or("it has no further piece")?;
-                    let Some(made) = source.poll(buffers.clone(), bytes_max)? else {
-                        return Ok(Some(JobStep::Piece));
+                    let source = self.source.as_mut().ok_or("the snapshot source has no further chunk")?;
+                    let Some(parts) = source.poll(buffers.clone(), bytes_max)? else {
+                        return Ok(Some(JobStep::AwaitChunk));
                     };
-                    if let Some(totals) = made.totals {
+                    if let Some(totals) = parts.totals {
                         (self.source, self.totals) = (None, totals);
                     }
-                    self.written = made.end;
-                    Op::Write { file, offset: made.at, data: made.data }
+                    self.written_bytes = parts.end;
+                    Op::Write { file, offset: parts.offset, data: parts.data }
                 }
                 FileStep::ReadBack(file) => {
-                    Op::Read { file, offset: self.walk.at(), buffer: buffers.take(bytes_max) }
+                    Op::Read { file, offset: self.verifier.offset(), buffer: buffers.take(bytes_max) }
                 }
                 FileStep::Done => {
-                    self.step = JobStage::Mark;
+                    self.stage = JobStage::WriteMark;
                     return Ok(None);
                 }
             },
-            JobStage::Mark => return Ok(Some(JobStep::Mark)),
-            JobStage::List => Op::List { path: self.dir.clone() },
-            JobStage::Remove(paths) => match paths.front() {
+            JobStage::WriteMark => return Ok(Some(JobStep::WriteMark)),
+            JobStage::ListOld => Op::List { path: self.dir.clone() },
+            JobStage::RemoveOld(paths) => match paths.front() {
                 Some(path) => Op::Remove { path: path.clone() },
                 None => {
-                    self.step = JobStage::Done;
+                    self.stage = JobStage::Done;
                     return Ok(None);
                 }
             },
-            JobStage::Done => return Ok(Some(JobStep::Nothing(Ok(self.totals)))),
-            JobStage::GiveUp(ops, why) => match ops.pop_front() {
+            JobStage::Done => return Ok(Some(JobStep::Finished(Ok(self.totals)))),
+            JobStage::Abort(ops, reason) => match ops.pop_front() {
                 Some(op) => op,
-                None => return Ok(Some(JobStep::Nothing(Err(why.clone())))),
+                None => return Ok(Some(JobStep::Finished(Err(reason.clone())))),
             },
         };
         Ok(Some(JobStep::Op(op)))
     }
 
     /// Handles the result of the job's operation.
-    pub(super) fn done(&mut self, result: Result<Output, IoError>) {
-        if let Err(why) = self.advance(result) {
-            self.give_up(why);
+    pub(super) fn on_completion(&mut self, result: Result<Output, IoError>) {
+        if let Err(reason) = self.advance(result) {
+            self.abort(reason);
         }
     }
 
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
-        let result = match (&self.step, result) {
-            (JobStage::GiveUp(..), _) => return Ok(()),
-            (JobStage::Store, result) => return self.advance_file(result),
-            (JobStage::Remove(_), Err(error)) => {
-                tracing::warn!(%error, "an older snapshot could not be removed; the next opening tries again");
+        let result = match (&self.stage, result) {
+            (JobStage::Abort(..), _) => return Ok(()),
+            (JobStage::WriteFile, result) => return self.advance_file(result),
+            (JobStage::RemoveOld(_), Err(error)) => {
+                tracing::warn!(%error, "an older snapshot could not be removed; the next WAL recovery will retry");
                 Output::Done
             }
-            (JobStage::List, Err(error)) => {
-                tracing::warn!(%error, "older snapshots are not removed now; the next opening does it");
+            (JobStage::ListOld, Err(error)) => {
+                tracing::warn!(%error, "could not list older snapshots; the next WAL recovery will remove them");
                 Output::Names(Vec::new())
             }
             (_, result) => result.map_err(|error| error.to_string())?,
         };
-        self.step = match std::mem::replace(&mut self.step, JobStage::Done) {
-            JobStage::List => {
+        self.stage = match std::mem::replace(&mut self.stage, JobStage::Done) {
+            JobStage::ListOld => {
                 let Output::Names(names) = result else { return Err("listing gave no names".into()) };
-                let own = files::name(self.covered);
-                // Keep a later snapshot, which came or is coming from a peer.
-                let is_older = |name: &str| files::position_of(name).is_some_and(|at| at <= self.covered);
-                let older = names.iter().filter(|name| **name != own && is_older(name));
-                JobStage::Remove(older.map(|n| self.dir.join(n)).collect())
+                let current_name = files::file_name(self.covered);
+                // Keep any later snapshot, which was or is being received from a peer.
+                let is_older =
+                    |name: &str| files::position_of(name).is_some_and(|position| position <= self.covered);
+                let older = names.iter().filter(|name| **name != current_name && is_older(name));
+                JobStage::RemoveOld(older.map(|n| self.dir.join(n)).collect())
             }
-            JobStage::Remove(mut paths) => {
+            JobStage::RemoveOld(mut paths) => {
                 paths.pop_front();
-                JobStage::Remove(paths)
+                JobStage::RemoveOld(paths)
             }
             step => step,
         };
@@ -209,7 +211,7 @@ impl SnapshotJob {
         let output = self.file.complete(result).map_err(|error| error.to_string())?;
         match step {
             FileStep::Write(_) if self.source.is_none() => {
-                self.file.commit(ContentState::Unsynced, Some(self.written))
+                self.file.commit(ContentState::Unsynced, Some(self.written_bytes))
             }
             FileStep::ReadBack(_) => self.verify(output)?,
             _ => {}
@@ -217,12 +219,18 @@ impl SnapshotJob {
         Ok(())
     }
 
-    /// Verifies by the checksums that the bytes read back are those that were written.
+    /// Uses the checksums to verify that the bytes read back are those that were written.
     fn verify(&mut self, result: Output) -> Result<(), String> {
         let Output::Read { buffer, bytes } = result else { return Err("reading gave no bytes".into()) };
-        match self.walk.take_all(buffer.get(..bytes).unwrap_or_default(), self.expected, |_, _| {}) {
+        match self.verifier.verify_all(
+            buffer.get(..bytes).unwrap_or_default(),
+            self.expected_header,
+            |_, _| {},
+        ) {
             Ok(false) => Ok(()),
-            Ok(true) if (self.walk.totals(), self.walk.at()) == (self.totals, self.written) => {
+            Ok(true)
+                if (self.verifier.totals(), self.verifier.offset()) == (self.totals, self.written_bytes) =>
+            {
                 self.file.verified();
                 Ok(())
             }
@@ -232,15 +240,15 @@ impl SnapshotJob {
     }
 
     /// Continues after the mark is durable, by removing the older snapshots.
-    pub(super) fn marked(&mut self) {
-        self.step = JobStage::List;
+    pub(super) fn on_mark_durable(&mut self) {
+        self.stage = JobStage::ListOld;
     }
 
-    /// Ends without a snapshot.
-    pub(super) fn give_up(&mut self, why: String) {
-        assert!(!self.ordered, "a snapshot whose mark is ordered is not given up");
+    /// Aborts the job and removes its files.
+    pub(super) fn abort(&mut self, reason: String) {
+        assert!(!self.is_mark_submitted, "a snapshot cannot be aborted after its mark was submitted");
         let ops = self.file.discard().chain([Op::Remove { path: self.path.clone() }]).collect();
         self.source = None;
-        self.step = JobStage::GiveUp(ops, why);
+        self.stage = JobStage::Abort(ops, reason);
     }
 }

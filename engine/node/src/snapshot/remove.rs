@@ -1,6 +1,7 @@
-//! Removing the snapshots of deleted partitions, one operation at a time.
+//! Removes the snapshots of deleted partitions, one operation at a time.
 //!
-//! Nothing is synced, and a failure is only logged: the next opening finds the directory and asks again.
+//! Nothing is fsynced, and a failure is only logged, because the next WAL recovery finds the directory and schedules
+//! its removal again.
 
 use super::files;
 use super::io_tags::IoTags;
@@ -10,44 +11,45 @@ use std::path::PathBuf;
 use tidelog_io::{Io, IoError, IoErrorKind, Op, Output};
 use tidelog_types::{Monotonic, PartitionId};
 
-/// The remover of a shard's snapshot directories.
+/// Removes the snapshot directories of a shard's deleted partitions.
 pub(super) struct SnapshotRemover {
     data_dir: DataDir,
-    wanted: BTreeSet<PartitionId>,
-    /// The partition whose directory was listed last, and its paths in the reverse order of their removal.
+    pending: BTreeSet<PartitionId>,
+    /// The partition whose directory was listed last. `paths` has its remaining paths, which are removed from the back.
     current: PartitionId,
     paths: Vec<PathBuf>,
-    /// The token of the operation in flight.
-    doing: Option<u64>,
+    /// The I/O tag of the operation in flight.
+    in_flight: Option<u64>,
 }
 
 impl SnapshotRemover {
     pub(super) fn new(data_dir: DataDir) -> SnapshotRemover {
         SnapshotRemover {
             data_dir,
-            wanted: BTreeSet::new(),
+            pending: BTreeSet::new(),
             current: PartitionId(0),
             paths: Vec::new(),
-            doing: None,
+            in_flight: None,
         }
     }
 
-    pub(super) fn want(&mut self, partition: PartitionId) {
-        self.wanted.insert(partition);
+    pub(super) fn schedule(&mut self, partition: PartitionId) {
+        self.pending.insert(partition);
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.doing.is_none()
+        self.in_flight.is_none()
     }
 
     /// Whether anything is left to be removed.
     pub(super) fn has_work(&self) -> bool {
-        !self.wanted.is_empty() || !self.paths.is_empty()
+        !self.pending.is_empty() || !self.paths.is_empty()
     }
 
-    /// The time of the next step that needs no completion. A partition for which `is_busy` holds waits for its job.
+    /// The time of the next step that is not triggered by an I/O completion. A partition for which `is_busy` returns
+    /// `true` must wait until its snapshot job has ended.
     pub(super) fn deadline(&self, is_busy: impl Fn(PartitionId) -> bool) -> Option<Monotonic> {
-        let has_work = !self.paths.is_empty() || self.wanted.iter().any(|id| !is_busy(*id));
+        let has_work = !self.paths.is_empty() || self.pending.iter().any(|id| !is_busy(*id));
         (has_work && self.is_idle()).then_some(Monotonic(0))
     }
 
@@ -57,7 +59,7 @@ impl SnapshotRemover {
         tag: u64,
         result: Result<Output, IoError>,
     ) -> Result<(), Result<Output, IoError>> {
-        if self.doing.take_if(|own| *own == tag).is_none() {
+        if self.in_flight.take_if(|in_flight_tag| *in_flight_tag == tag).is_none() {
             return Err(result);
         }
         match result {
@@ -74,7 +76,7 @@ impl SnapshotRemover {
         Ok(())
     }
 
-    /// Takes the next step. The files of a partition that has a replica again are left alone.
+    /// Submits the next operation. The files of a partition that has a replica again are not removed.
     pub(super) fn run(
         &mut self,
         io: &mut dyn Io,
@@ -85,15 +87,15 @@ impl SnapshotRemover {
         while self.is_idle() {
             let op = if let Some(path) = self.paths.pop() {
                 Op::Remove { path }
-            } else if let Some(id) = self.wanted.iter().copied().find(|id| !is_busy(*id)) {
-                self.wanted.remove(&id);
+            } else if let Some(id) = self.pending.iter().copied().find(|id| !is_busy(*id)) {
+                self.pending.remove(&id);
                 self.current = id;
                 Op::List { path: self.data_dir.snapshots(id) }
             } else {
                 return;
             };
             if !has_replica(self.current) {
-                self.doing = Some(tags.submit(io, op));
+                self.in_flight = Some(tags.submit(io, op));
             }
         }
     }

@@ -1,7 +1,7 @@
-//! The bytes of a new snapshot, piece by piece.
+//! Produces the bytes of a new snapshot incrementally.
 //!
 //! An apply thread reads the state machine's snapshot and computes the checksums, so a slow snapshot does not delay the
-//! shard. It works one piece ahead of the shard.
+//! shard. The thread works one step ahead of the shard.
 
 use super::format::{
     CHUNK_BYTES, CHUNK_PAYLOAD_MAX, ChunkKind, SnapshotHeader, SnapshotTotals, SnapshotWriter, payload_of,
@@ -14,14 +14,14 @@ use std::io::{self, Cursor, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tidelog_io::BufferPool;
 
-/// Whole parts of a snapshot file.
+/// A byte range of a snapshot file that consists of complete parts (header, chunks, trailer).
 #[derive(Clone, Debug)]
 pub(super) struct EncodedParts {
-    /// The offsets of the first byte, and after the last one.
-    pub(super) at: u64,
+    /// The file offset of the first byte. `end` is the offset after the last byte.
+    pub(super) offset: u64,
     pub(super) end: u64,
     pub(super) data: Vec<Bytes>,
-    /// The totals of the file, if it ends with this piece.
+    /// The totals of the file, if it ends with these parts.
     pub(super) totals: Option<SnapshotTotals>,
 }
 
@@ -32,68 +32,70 @@ pub(super) struct SnapshotSource {
 }
 
 enum SourceStage {
-    /// The state machine makes its snapshot. The others are the header, the salt and the base.
+    /// The state machine is capturing its state. The other fields are the header, the salt and the encoded
+    /// `SnapshotMeta`.
     Capturing(CallHandle<CapturedState>, SnapshotHeader, u64, Vec<u8>),
-    Making(CallHandle<io::Result<(Encoder, EncodedParts)>>),
-    Over,
+    Encoding(CallHandle<io::Result<(Encoder, EncodedParts)>>),
+    Finished,
 }
 
 impl SnapshotSource {
-    pub(super) fn new(header: SnapshotHeader, salt: u64, begun: SnapshotInput) -> SnapshotSource {
+    pub(super) fn new(header: SnapshotHeader, salt: u64, input: SnapshotInput) -> SnapshotSource {
         SnapshotSource {
-            lane: begun.lane,
-            stage: SourceStage::Capturing(begun.state, header, salt, begun.base),
+            lane: input.lane,
+            stage: SourceStage::Capturing(input.state, header, salt, input.snapshot_meta),
         }
     }
 
-    /// Whether [`Self::poll`] waits for an apply thread.
-    pub(super) fn waits(&self) -> bool {
+    /// Whether [`Self::poll`] is waiting for an apply thread.
+    pub(super) fn is_waiting(&self) -> bool {
         match &self.stage {
             SourceStage::Capturing(task, ..) => !task.is_done(),
-            SourceStage::Making(task) => !task.is_done(),
-            SourceStage::Over => false,
+            SourceStage::Encoding(task) => !task.is_done(),
+            SourceStage::Finished => false,
         }
     }
 
-    /// Returns the next piece if it is made. A piece that begins now gets at most `bytes_max` bytes, or one chunk.
+    /// Returns the next parts if they are ready, and starts encoding the following ones, up to `bytes_max` bytes but at
+    /// least one part.
     ///
     /// # Errors
-    /// If the state machine gives no snapshot, or not all of it.
+    /// If the state machine fails to provide its snapshot, or provides only some of it.
     pub(super) fn poll(
         &mut self,
         buffers: BufferPool,
         bytes_max: usize,
     ) -> Result<Option<EncodedParts>, String> {
-        let (encoder, made) = match &mut self.stage {
-            SourceStage::Capturing(state, header, salt, base) => {
+        let (encoder, parts) = match &mut self.stage {
+            SourceStage::Capturing(state, header, salt, meta) => {
                 let Some(state) = state.take().transpose()? else { return Ok(None) };
-                let writer = SnapshotWriter::new(*header).with(state.is_some(), *salt);
-                (Encoder { writer, base: Cursor::new(std::mem::take(base)), state }, None)
+                let writer = SnapshotWriter::new(*header).with_options(state.is_some(), *salt);
+                (Encoder { writer, meta: Cursor::new(std::mem::take(meta)), state }, None)
             }
-            SourceStage::Making(task) => match task.take() {
-                Some(Ok((encoder, made))) => (encoder, Some(made)),
+            SourceStage::Encoding(task) => match task.take() {
+                Some(Ok((encoder, parts))) => (encoder, Some(parts)),
                 Some(Err(error)) => {
                     return Err(format!("the state machine's snapshot cannot be read: {error}"));
                 }
                 None => return Ok(None),
             },
-            SourceStage::Over => return Ok(None),
+            SourceStage::Finished => return Ok(None),
         };
-        self.stage = match &made {
-            Some(EncodedParts { totals: Some(_), .. }) => SourceStage::Over,
-            _ => SourceStage::Making(
-                self.lane.spawn("read", move |caller| encoder.next(&buffers, bytes_max, caller.ending())),
-            ),
+        self.stage = match &parts {
+            Some(EncodedParts { totals: Some(_), .. }) => SourceStage::Finished,
+            _ => SourceStage::Encoding(self.lane.spawn("read", move |caller| {
+                encoder.encode_next(&buffers, bytes_max, caller.shutdown_flag())
+            })),
         };
-        Ok(made)
+        Ok(parts)
     }
 }
 
 impl Drop for SnapshotSource {
-    /// The program's snapshot may block when it is dropped.
+    /// Drops the application's snapshot on an apply thread, because dropping it may block.
     fn drop(&mut self) {
-        if let stage @ (SourceStage::Capturing(..) | SourceStage::Making(_)) =
-            std::mem::replace(&mut self.stage, SourceStage::Over)
+        if let stage @ (SourceStage::Capturing(..) | SourceStage::Encoding(_)) =
+            std::mem::replace(&mut self.stage, SourceStage::Finished)
         {
             self.lane.spawn("drop", move |_| drop(stage));
         }
@@ -102,50 +104,50 @@ impl Drop for SnapshotSource {
 
 struct Encoder {
     writer: SnapshotWriter,
-    base: Cursor<Vec<u8>>,
-    /// `None` after its end.
+    meta: Cursor<Vec<u8>>,
+    /// `None` once the state has been read to its end.
     state: Option<Snapshot>,
 }
 
 impl Encoder {
-    fn next(
+    fn encode_next(
         mut self,
         buffers: &BufferPool,
         bytes_max: usize,
-        ending: &AtomicBool,
+        shutdown: &AtomicBool,
     ) -> io::Result<(Encoder, EncodedParts)> {
-        let (at, mut totals) = (self.writer.at(), None);
-        let mut data = Vec::from_iter((at == 0).then(|| self.writer.header(buffers)));
+        let (offset, mut totals) = (self.writer.offset(), None);
+        let mut data = Vec::from_iter((offset == 0).then(|| self.writer.header(buffers)));
         while totals.is_none()
-            && (data.is_empty() || self.writer.at() - at + CHUNK_BYTES as u64 <= bytes_max as u64)
+            && (data.is_empty() || self.writer.offset() - offset + CHUNK_BYTES as u64 <= bytes_max as u64)
         {
             let mut buffer = SnapshotWriter::buffer(buffers);
-            let (mut part, mut len) =
-                (ChunkKind::Base, fill(&mut self.base, payload_of(&mut buffer), ending)?);
+            let (mut kind, mut len) =
+                (ChunkKind::Meta, fill(&mut self.meta, payload_of(&mut buffer), shutdown)?);
             if let Some(state) = self.state.as_mut().filter(|_| len == 0) {
-                (part, len) = (ChunkKind::State, fill(state, payload_of(&mut buffer), ending)?);
+                (kind, len) = (ChunkKind::State, fill(state, payload_of(&mut buffer), shutdown)?);
                 self.state.take_if(|_| len < CHUNK_PAYLOAD_MAX);
             }
             if len == 0 {
                 totals = Some(self.writer.totals());
                 data.push(self.writer.trailer(buffers));
             } else {
-                data.push(self.writer.chunk(buffer, part, len));
+                data.push(self.writer.chunk(buffer, kind, len));
             }
         }
-        let end = self.writer.at();
-        Ok((self, EncodedParts { at, end, data, totals }))
+        let end = self.writer.offset();
+        Ok((self, EncodedParts { offset, end, data, totals }))
     }
 }
 
-/// Reads until `out` is full or `from` has ended. Returns the number of bytes.
-pub(super) fn fill(from: &mut dyn Read, out: &mut [u8], ending: &AtomicBool) -> io::Result<usize> {
+/// Reads until `out` is full or `reader` is at its end. Returns the number of bytes read.
+pub(super) fn fill(reader: &mut dyn Read, out: &mut [u8], shutdown: &AtomicBool) -> io::Result<usize> {
     let mut len = 0;
     while len < out.len() {
-        match from.read(&mut out[len..]) {
-            _ if ending.load(Ordering::Acquire) => return Err(io::Error::other("the node is stopping")),
+        match reader.read(&mut out[len..]) {
+            _ if shutdown.load(Ordering::Acquire) => return Err(io::Error::other("the node is stopping")),
             Ok(0) => break,
-            Ok(more) => len += more.min(out.len() - len),
+            Ok(read_bytes) => len += read_bytes.min(out.len() - len),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

@@ -1,13 +1,13 @@
-//! Sending a state on disk to peers, without a local copy.
+//! Streams the state of an on-disk state machine to peers, without writing a local snapshot file.
 //!
-//! Each peer gets a snapshot of its own, in the format of a file. It asks for one piece after the other. The sender keeps
-//! the last piece, so the transfer goes on after a broken channel. A peer that asks for any other place gets a new
-//! snapshot from its beginning.
+//! Each peer gets its own snapshot, in the snapshot file format, and requests it chunk by chunk. The sender caches the
+//! last chunk, so the transfer can resume after a broken channel. A peer that requests any other offset gets a new
+//! snapshot from the beginning.
 
 use super::format::SnapshotHeader;
-use super::give::{ROOM_MIN, WantedPiece};
-use super::pace::piece_bytes;
+use super::serve::{ChunkRequest, ROOM_MIN};
 use super::source::{EncodedParts, SnapshotSource};
+use super::throttle::io_bytes_max;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica};
@@ -15,14 +15,14 @@ use std::time::Duration;
 use tidelog_consensus::Member;
 use tidelog_types::{Index, Monotonic, PartitionId, Position};
 
-/// The maximum number of a shard's streams. Further peers ask again.
+/// The maximum number of a shard's streams. Further peers have to retry.
 const STREAMS_MAX: usize = 8;
 /// The time without a request after which a stream ends, and its snapshot is dropped.
-const END_AFTER: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between two checks of a channel that is full of other data.
-const LATER: Duration = Duration::from_millis(2);
+const CHANNEL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The snapshots that a shard's state machines are making for peers.
+/// The snapshots that a shard's state machines are streaming to peers.
 #[derive(Default)]
 pub(super) struct PeerStreams(Vec<PeerStream>);
 
@@ -31,34 +31,35 @@ struct PeerStream {
     to: Member,
     covered: Position,
     source: SnapshotSource,
-    /// The piece that the peer has not confirmed yet.
-    piece: Option<EncodedParts>,
-    /// The time at which that piece is to be sent, if the peer waits for it.
+    /// The chunk that the peer has not acknowledged yet.
+    chunk: Option<EncodedParts>,
+    /// The time at which that chunk should be sent, if the peer is waiting for it.
     send_at: Option<Monotonic>,
-    asked: Monotonic,
+    last_request_at: Monotonic,
 }
 
 impl PeerStreams {
-    /// Handles a request for a piece of a snapshot that covers the entry `above`. Returns `false` if there is none.
-    pub(super) fn ask(
+    /// Handles a request for a chunk of a snapshot that covers at least the entry at `min_index`. Returns `false` if no
+    /// such snapshot can be streamed.
+    pub(super) fn handle_request(
         &mut self,
         cx: &mut Context<'_>,
         replica: &mut PartitionReplica,
-        WantedPiece { partition, to, covered, at }: WantedPiece,
-        above: Index,
+        ChunkRequest { partition, to, covered, offset }: ChunkRequest,
+        min_index: Index,
     ) -> bool {
         let now = cx.clock.now;
-        let earlier = self.0.extract_if(.., |it| (it.partition, it.to) == (partition, to)).next();
-        let stream = earlier.filter(|it| it.covered.index >= above).and_then(|it| it.resume_stream(covered, at)).or_else(|| {
-            let begun = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(above))??;
-            tracing::info!(%partition, to = %to.node, covered = %begun.covered.index, "a snapshot for a peer begins");
-            let header = SnapshotHeader { partition, covered: begun.covered, cluster: cx.cluster };
-            let source = SnapshotSource::new(header, cx.io.random(), begun);
-            Some(PeerStream { partition, to, covered: header.covered, source, piece: None, send_at: None, asked: now })
+        let existing = self.0.extract_if(.., |it| (it.partition, it.to) == (partition, to)).next();
+        let stream = existing.filter(|it| it.covered.index >= min_index).and_then(|it| it.resume_stream(covered, offset)).or_else(|| {
+            let input = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(min_index))??;
+            tracing::info!(%partition, to = %to.node, covered = %input.covered.index, "started streaming a snapshot to a peer");
+            let header = SnapshotHeader { partition, covered: input.covered, cluster: cx.cluster };
+            let source = SnapshotSource::new(header, cx.io.random(), input);
+            Some(PeerStream { partition, to, covered: header.covered, source, chunk: None, send_at: None, last_request_at: now })
         });
         let Some(stream) = stream else { return false };
-        replica.snapshots().note_fetcher(now, to.node, stream.covered.index);
-        self.0.push(PeerStream { send_at: Some(now), asked: now, ..stream });
+        replica.snapshots().record_fetcher(now, to.node, stream.covered.index);
+        self.0.push(PeerStream { send_at: Some(now), last_request_at: now, ..stream });
         true
     }
 
@@ -66,23 +67,26 @@ impl PeerStreams {
         !self.0.is_empty()
     }
 
-    /// The time of the next step that needs no apply thread.
+    /// The time of the next step that is not triggered by an apply thread.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         self.0
             .iter()
-            .map(|it| it.send_at.filter(|_| it.piece.is_some()).unwrap_or(it.asked.after(END_AFTER)))
+            .map(|it| {
+                it.send_at.filter(|_| it.chunk.is_some()).unwrap_or(it.last_request_at.after(IDLE_TIMEOUT))
+            })
             .min()
     }
 
-    /// Sends the pieces that peers wait for, and ends the streams that are of no use any more.
+    /// Sends the chunks that peers are waiting for, and ends the streams that have failed, timed out or lost their
+    /// replica.
     pub(super) fn run(&mut self, cx: &mut Context<'_>, partitions: &Partitions) {
         self.0.retain_mut(|stream| {
             let replica =
-                partitions.get(stream.partition).filter(|_| cx.clock.now.since(stream.asked) < END_AFTER);
+                partitions.get(stream.partition).filter(|_| cx.clock.now.since(stream.last_request_at) < IDLE_TIMEOUT);
             replica.is_some_and(|replica| {
-                let Err(why) = stream.send(cx, replica) else { return true };
-                tracing::warn!(partition = %stream.partition, %why, "a peer gets no snapshot");
-                cx.send_snapshot(replica.replica(), stream.to, SnapshotMessage::Lacking, Vec::new());
+                let Err(reason) = stream.send(cx, replica) else { return true };
+                tracing::warn!(partition = %stream.partition, %reason, "failed to stream a snapshot to a peer");
+                cx.send_snapshot(replica.replica(), stream.to, SnapshotMessage::Unavailable, Vec::new());
                 false
             })
         });
@@ -90,34 +94,34 @@ impl PeerStreams {
 }
 
 impl PeerStream {
-    /// Returns the stream if it can serve a peer that has `at` bytes of the snapshot that covers `covered`.
-    fn resume_stream(mut self, covered: Position, at: u64) -> Option<PeerStream> {
-        let at = if covered == self.covered { at } else { 0 };
-        match &self.piece {
-            Some(piece) if piece.end == at && piece.totals.is_none() => self.piece = None,
-            Some(piece) if piece.at != at && piece.at > 0 => return None,
-            // The peer gets the piece again. The first one also replaces a file of an earlier stream.
+    /// Returns the stream if it can serve a peer that already has `offset` bytes of the snapshot up to `covered`.
+    fn resume_stream(mut self, covered: Position, offset: u64) -> Option<PeerStream> {
+        let offset = if covered == self.covered { offset } else { 0 };
+        match &self.chunk {
+            Some(chunk) if chunk.end == offset && chunk.totals.is_none() => self.chunk = None,
+            Some(chunk) if chunk.offset != offset && chunk.offset > 0 => return None,
+            // The peer gets the same chunk again. The first chunk also replaces any file from an earlier stream.
             _ => {}
         }
         Some(self)
     }
 
     fn send(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) -> Result<(), String> {
-        let (now, room) = (cx.clock.now, cx.transport.room(self.to.node, self.partition));
-        if self.piece.is_none() {
-            let bytes_max = piece_bytes(cx.load, now).min(room.max(ROOM_MIN) / 2);
-            self.piece = self.source.poll(cx.io.buffers(), bytes_max)?;
+        let (now, room) = (cx.clock.now, cx.transport.send_capacity(self.to.node, self.partition));
+        if self.chunk.is_none() {
+            let bytes_max = io_bytes_max(cx.load, now).min(room.max(ROOM_MIN) / 2);
+            self.chunk = self.source.poll(cx.io.buffers(), bytes_max)?;
         }
-        let Some(piece) = self.piece.as_ref().filter(|_| self.send_at.is_some_and(|at| at <= now)) else {
+        let Some(chunk) = self.chunk.as_ref().filter(|_| self.send_at.is_some_and(|at| at <= now)) else {
             return Ok(());
         };
-        if (room as u64) < piece.end - piece.at {
-            self.send_at = Some(now.after(LATER));
+        if (room as u64) < chunk.end - chunk.offset {
+            self.send_at = Some(now.after(CHANNEL_POLL_INTERVAL));
             return Ok(());
         }
-        let file_bytes = piece.totals.map_or(0, |_| piece.end);
-        let message = SnapshotMessage::Piece { covered: self.covered, at: piece.at, file_bytes };
-        cx.send_snapshot(replica.replica(), self.to, message, piece.data.clone());
+        let file_bytes = chunk.totals.map_or(0, |_| chunk.end);
+        let message = SnapshotMessage::Chunk { covered: self.covered, offset: chunk.offset, file_bytes };
+        cx.send_snapshot(replica.replica(), self.to, message, chunk.data.clone());
         self.send_at = None;
         Ok(())
     }

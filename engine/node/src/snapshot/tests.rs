@@ -1,5 +1,5 @@
-//! Snapshots and log starts of a single node on the simulated disk: taken, restored, interrupted at every
-//! step, damaged.
+//! Tests the snapshots and the log start of a single node on the simulated disk. Snapshots are taken, restored,
+//! interrupted at every step, and corrupted.
 
 mod faults;
 mod results;
@@ -9,16 +9,16 @@ use crate::config::Config;
 use crate::mailbox::inbox::{Inbox, inbox};
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
-use crate::model::keep::RetentionOptions;
 use crate::model::options::Options;
+use crate::model::retention::RetentionOptions;
 use crate::model::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 use crate::model::transport::NoTransport;
 use crate::node::Node;
 use crate::request::{
-    Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Response, Start,
-    Write,
+    Admin, AdminReply, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError,
+    Response, Start, Write,
 };
-use crate::shard::Turn;
+use crate::shard::TickOutcome;
 use bytes::Bytes;
 use std::io::Cursor;
 use std::sync::{Arc, Mutex};
@@ -32,27 +32,27 @@ use tidelog_types::{AppendOptions, Index, Offset, PartitionId, Sequence, Session
 pub(crate) const P: PartitionId = PartitionId(0);
 const DIR: &str = "/data/node";
 
-/// All applied entries, and how many of them this process has applied.
+/// All applied entries, and how many of them the current process has applied.
 #[derive(Clone, Default)]
 struct AppliedEntries {
     entries: Vec<(u64, Vec<u8>)>,
-    applied_now: u64,
-    /// Zeros at the end of a snapshot, so that it has several pieces.
+    applied_since_start: u64,
+    /// The number of zeros appended to a snapshot, so that it spans several chunks.
     padding: usize,
     on_shard: bool,
 }
 
 #[derive(Clone, Default)]
-struct Machine(Arc<Mutex<AppliedEntries>>);
+struct RecordingMachine(Arc<Mutex<AppliedEntries>>);
 
-impl StateMachine for Machine {
+impl StateMachine for RecordingMachine {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
-        let mut kept = self.0.lock().unwrap();
+        let mut applied = self.0.lock().unwrap();
         for entry in batch {
-            assert!(kept.entries.last().is_none_or(|(last, _)| *last < entry.index.0), "applied twice");
-            kept.entries.push((entry.index.0, entry.records().flatten().copied().collect()));
-            kept.applied_now += 1;
-            results.set(entry, (kept.entries.len() as u64).to_le_bytes());
+            assert!(applied.entries.last().is_none_or(|(last, _)| *last < entry.index.0), "applied twice");
+            applied.entries.push((entry.index.0, entry.records().flatten().copied().collect()));
+            applied.applied_since_start += 1;
+            results.set(entry, (applied.entries.len() as u64).to_le_bytes());
         }
         Ok(())
     }
@@ -86,14 +86,14 @@ impl StateMachine for Machine {
     }
 }
 
-pub(crate) fn options(keep: RetentionOptions) -> Options {
+pub(crate) fn options(retention: RetentionOptions) -> Options {
     // No scrubbing and no early roll, because tests count the WAL's operations and expect a fault at one of them to hit a write.
-    let mut options = Options { starts_small: false, keep, ..Options::from(&Config::single(DIR)) };
+    let mut options = Options { starts_small: false, retention, ..Options::from(&Config::single(DIR)) };
     (options.scrub.rate, options.wal.segment_size) = (0, 8192 + (10 << 20));
     options
 }
 
-pub(crate) fn keep() -> RetentionOptions {
+pub(crate) fn default_retention() -> RetentionOptions {
     RetentionOptions {
         snapshot_every: u64::MAX,
         snapshot_interval: None,
@@ -104,37 +104,38 @@ pub(crate) fn keep() -> RetentionOptions {
     }
 }
 
-/// One process of the node.
+/// One run of the node's process.
 pub(crate) struct Process {
     pub(crate) io: SimIo,
     pub(crate) node: Node,
     pub(crate) inbox: Inbox,
-    machine: Machine,
+    machine: RecordingMachine,
     pub(crate) wait: Wait,
 }
 
 impl Process {
-    /// Opens the node, and waits until everything is applied. Returns `None` if the machine lost power meanwhile.
+    /// Opens the node, and waits until everything is applied. Returns `None` if the simulated machine lost power in the
+    /// meantime.
     pub(crate) fn open_with(
         world: &World,
         options: Options,
-        machines: bool,
+        has_state_machines: bool,
     ) -> Option<Result<Process, Error>> {
-        Process::open_as(world, options, machines, Machine::default())
+        Process::open_with_machine(world, options, has_state_machines, RecordingMachine::default())
     }
 
-    fn open_as(
+    fn open_with_machine(
         world: &World,
         options: Options,
-        machines: bool,
-        machine: Machine,
+        has_state_machines: bool,
+        machine: RecordingMachine,
     ) -> Option<Result<Process, Error>> {
-        let mut io = world.node(1);
+        let mut io = world.boot(1);
         let (inbox, commands) = inbox(256, tidelog_io::Io::waker(&io), Arc::default());
-        let own = machine.clone();
+        let machine_of_p = machine.clone();
         let factory = Box::new(move |name: &crate::embedded::PartitionName| {
-            let machine = if name.id == P { own.clone() } else { Machine::default() };
-            machines.then(|| Box::new(machine) as Box<dyn StateMachine>)
+            let machine = if name.id == P { machine_of_p.clone() } else { RecordingMachine::default() };
+            has_state_machines.then(|| Box::new(machine) as Box<dyn StateMachine>)
         });
         let node = Node::open(&mut io, options, Box::new(NoTransport), commands, factory);
         if !io.is_alive() {
@@ -145,126 +146,130 @@ impl Process {
             Err(error) => return Some(Err(error)),
         };
         while !process.node.shard().is_settled() {
-            if let Err(error) = process.try_turn()? {
+            if let Err(error) = process.try_tick()? {
                 return Some(Err(error));
             }
         }
         Some(Ok(process))
     }
 
-    /// Runs one turn. Returns `None` if the machine lost power.
-    pub(crate) fn turn(&mut self) -> Option<()> {
-        self.try_turn().map(|turned| turned.unwrap())
+    /// Runs one tick. Returns `None` if the simulated machine lost power.
+    pub(crate) fn tick(&mut self) -> Option<()> {
+        self.try_tick().map(|result| result.unwrap())
     }
 
-    fn try_turn(&mut self) -> Option<Result<(), Error>> {
-        match self.node.turn(&mut self.io, self.wait) {
+    fn try_tick(&mut self) -> Option<Result<(), Error>> {
+        match self.node.tick(&mut self.io, self.wait) {
             _ if !self.io.is_alive() => return None,
-            Ok(Turn::Until(at)) => self.wait = Wait::Until(at),
-            Ok(Turn::Stopped) => panic!("nobody stopped it"),
+            Ok(TickOutcome::WakeAt(at)) => self.wait = Wait::Until(at),
+            Ok(TickOutcome::Stopped) => panic!("the node stopped without being asked to"),
             Err(error) => return Some(Err(error)),
         }
-        self.check();
+        self.check_low_water();
         Some(Ok(()))
     }
 
-    /// Checks invariant 10.
-    fn check(&self) {
+    /// Checks invariant 10: the low-water mark passes only entries that a snapshot or the log start covers.
+    fn check_low_water(&self) {
         let Some(replica) = self.node.shard().replica(P) else { return };
         let covered = replica.log().snapshot().index.next().max(replica.status().log_start);
-        assert!(replica.marks().low_water <= covered, "invariant 10: {:?}, {covered}", replica.marks());
+        assert!(
+            replica.watermarks().low_water <= covered,
+            "invariant 10: {:?}, {covered}",
+            replica.watermarks()
+        );
     }
 
-    pub(crate) fn ask(&mut self, request: Request) -> Option<Response> {
-        let mut answer = self.inbox.request(request);
+    pub(crate) fn request(&mut self, request: Request) -> Option<Response> {
+        let mut pending = self.inbox.request(request);
         loop {
-            match answer.poll(&mut Context::from_waker(Waker::noop())) {
+            match pending.poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(response) => return Some(response),
-                Poll::Pending => self.turn()?,
+                Poll::Pending => self.tick()?,
             }
         }
     }
 
-    fn append_in(&mut self, session: Option<SessionRef>, payload: &[u8]) -> Option<Index> {
-        match self.ask(append(session, payload))? {
+    fn append_in_session(&mut self, session: Option<SessionRef>, payload: &[u8]) -> Option<Index> {
+        match self.request(append(session, payload))? {
             Ok(Reply::Appended { position, .. }) => Some(position.index),
             other => panic!("{other:?}"),
         }
     }
 
     pub(crate) fn append(&mut self, payload: &[u8]) -> Option<Index> {
-        self.append_in(None, payload)
+        self.append_in_session(None, payload)
     }
 
-    /// Begins a snapshot, appends meanwhile, waits for it, and trims the records that it covers.
+    /// Requests a snapshot, keeps appending until it completes, and trims the records that it covers.
     fn snapshot(&mut self, acked: &mut Vec<u64>) -> Option<Index> {
-        let mut answer = self.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
+        let mut pending = self.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
         loop {
-            match answer.poll(&mut Context::from_waker(Waker::noop())) {
+            match pending.poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Ok(Reply::Admin(AdminReply::Snapshot { covered, .. }))) => {
                     self.trim(offset_at(acked, covered.index.0 + 1))?;
                     return Some(covered.index);
                 }
                 Poll::Ready(other) => panic!("{other:?}"),
-                Poll::Pending => append_all(self, acked, 1)?,
+                Poll::Pending => append_records(self, acked, 1)?,
             }
         }
     }
 
-    /// Trims, and gives the low-water mark the time to follow.
+    /// Trims the log, and gives the low-water mark time to follow.
     fn trim(&mut self, before: u64) -> Option<()> {
         let operation = Operation::Trim { before: Offset(before).into(), by: Default::default() };
-        self.ask(Request::operate(P, operation))?.unwrap();
+        self.request(Request::operate(P, operation))?.unwrap();
         self.run_for(Duration::from_millis(200))
     }
 
-    /// Trims all records, so that only the snapshot decides which entries stay.
+    /// Trims all records, so that only the snapshot determines which entries are retained.
     fn trim_all(&mut self) {
         self.trim(self.node.status().partitions[0].end.0).unwrap();
     }
 
-    fn ask_snapshot(&mut self) -> Response {
-        self.ask(Request::Admin(Admin::Snapshot { partition: P })).unwrap()
+    fn request_snapshot(&mut self) -> Response {
+        self.request(Request::Admin(Admin::Snapshot { partition: P })).unwrap()
     }
 
-    /// Cuts the power.
+    /// Simulates a power loss.
     pub(crate) fn crash(self, world: &World) {
         world.crash(1);
     }
 
-    /// The failures of the WAL that count against the disk.
+    /// The number of WAL failures that are attributed to the disk.
     pub(crate) fn failures(&self) -> usize {
         self.node.shard().disk.health.failures()
     }
 
     fn marked_file(&self) -> String {
-        files::name(self.node.shard().replica(P).unwrap().log().snapshot())
+        files::file_name(self.node.shard().replica(P).unwrap().log().snapshot())
     }
 
     fn low_water(&self) -> u64 {
-        self.node.shard().replica(P).map_or(0, |r| r.marks().low_water.0)
+        self.node.shard().replica(P).map_or(0, |r| r.watermarks().low_water.0)
     }
 
-    fn covered(&self) -> u64 {
+    fn snapshot_index(&self) -> u64 {
         self.node.shard().replica(P).map_or(0, |r| r.log().snapshot().index.0)
     }
 
     fn read(&mut self, from: u64) -> Option<Response> {
-        self.ask(read(Offset(from).into(), 1 << 20))
+        self.request(read(Offset(from).into(), 1 << 20))
     }
 
     pub(crate) fn run_for(&mut self, time: Duration) -> Option<()> {
         let end = tidelog_io::Io::clock(&self.io).now.after(time);
         while tidelog_io::Io::clock(&self.io).now < end {
-            self.turn()?;
+            self.tick()?;
         }
         Some(())
     }
 }
 
 pub(crate) fn read(from: Start, bytes_max: u32) -> Request {
-    let (level, wait_policy) = (Level::Local, Default::default());
-    Request::Read(Read::Records { partition: P, from, to: None, bytes_max, level, wait_policy })
+    let (consistency, wait_policy) = (ConsistencyLevel::Local, Default::default());
+    Request::Read(Read::Records { partition: P, from, to: None, bytes_max, consistency, wait_policy })
 }
 
 fn append(session: Option<SessionRef>, payload: &[u8]) -> Request {
@@ -272,9 +277,9 @@ fn append(session: Option<SessionRef>, payload: &[u8]) -> Request {
     Request::append(P, options, Bytes::copy_from_slice(payload).into())
 }
 
-/// The offset of the first record in an entry from `index` on. `acked` has the indexes of all records.
+/// The offset of the first record in an entry at or after `index`. `acked` has the entry indexes of all records.
 fn offset_at(acked: &[u64], index: u64) -> u64 {
-    acked.partition_point(|at| *at < index) as u64
+    acked.partition_point(|acked_index| *acked_index < index) as u64
 }
 
 fn truncated(first: u64) -> RequestError {
@@ -287,264 +292,290 @@ fn payload(number: usize) -> Vec<u8> {
     bytes
 }
 
-fn append_all(process: &mut Process, acked: &mut Vec<u64>, count: usize) -> Option<()> {
+fn append_records(process: &mut Process, acked: &mut Vec<u64>, count: usize) -> Option<()> {
     for _ in 0..count {
-        let at = process.append(&payload(acked.len()))?;
-        acked.push(at.0);
+        let acked_index = process.append(&payload(acked.len()))?;
+        acked.push(acked_index.0);
     }
     Some(())
 }
 
-fn snapshots(world: &World) -> Vec<String> {
+fn snapshot_files(world: &World) -> Vec<String> {
     let dir = DataDir::new(DIR).snapshots(P).display().to_string();
-    let of = |(path, _): (String, u64)| path.strip_prefix(&format!("{dir}/")).map(String::from);
-    world.files(1).into_iter().filter_map(of).collect()
+    let file_name = |(path, _): (String, u64)| path.strip_prefix(&format!("{dir}/")).map(String::from);
+    world.files(1).into_iter().filter_map(file_name).collect()
 }
 
-fn opened(world: &World, keep: RetentionOptions) -> Process {
-    Process::open_with(world, options(keep), true).expect("it has power").expect("it opens")
+fn open_node(world: &World, retention: RetentionOptions) -> Process {
+    Process::open_with(world, options(retention), true).expect("no power loss").expect("the node opens")
 }
 
-fn refused(world: &World) -> String {
-    match Process::open_with(world, options(keep()), true).expect("it has power") {
-        Ok(_) => panic!("it opens"),
+fn open_error(world: &World) -> String {
+    match Process::open_with(world, options(default_retention()), true).expect("no power loss") {
+        Ok(_) => panic!("the node opened unexpectedly"),
         Err(error) => error.to_string(),
     }
 }
 
-/// Checks what must hold after any restart: all acknowledged entries are there, once, in order.
-fn whole(process: &Process, acked: &[u64]) {
-    let kept = process.machine.0.lock().unwrap();
-    for (number, (at, entry)) in acked.iter().zip(&kept.entries).enumerate() {
-        assert_eq!((*at, &payload(number)), (entry.0, &entry.1), "record {number}");
+/// Checks what must hold after any restart: all acknowledged entries were applied exactly once and in order.
+fn assert_acked_applied(process: &Process, acked: &[u64]) {
+    let applied = process.machine.0.lock().unwrap();
+    for (number, (acked_index, entry)) in acked.iter().zip(&applied.entries).enumerate() {
+        assert_eq!((*acked_index, &payload(number)), (entry.0, &entry.1), "record {number}");
     }
-    assert!(kept.entries.len() >= acked.len(), "{} of {} acknowledged", kept.entries.len(), acked.len());
-    assert!(kept.entries.len() <= acked.len() + 1, "one append at a time");
+    assert!(
+        applied.entries.len() >= acked.len(),
+        "{} of {} acknowledged",
+        applied.entries.len(),
+        acked.len()
+    );
+    assert!(applied.entries.len() <= acked.len() + 1, "at most one append was in flight");
 }
 
 #[test]
-fn a_restart_begins_from_the_snapshot() {
+fn restart_recovers_from_snapshot() {
     let world = World::new(1);
-    let mut process = opened(&world, keep());
+    let mut process = open_node(&world, default_retention());
     let mut acked = Vec::new();
-    append_all(&mut process, &mut acked, 60).unwrap();
+    append_records(&mut process, &mut acked, 60).unwrap();
     let open = Write::OpenSession { partition: P, key: SessionKey(7), terms: Default::default() };
-    let session = match process.ask(Request::Write(open)).unwrap() {
+    let session = match process.request(Request::Write(open)).unwrap() {
         Ok(Reply::SessionOpened { session, .. }) => session,
         other => panic!("{other:?}"),
     };
-    let once = |session: SessionId, sequence| Some(SessionRef { session, sequence: Sequence(sequence) });
-    let said = payload(acked.len());
-    let first = process.append_in(once(session, 1), &said).unwrap();
+    let in_session =
+        |session: SessionId, sequence| Some(SessionRef { session, sequence: Sequence(sequence) });
+    let session_payload = payload(acked.len());
+    let first = process.append_in_session(in_session(session, 1), &session_payload).unwrap();
     acked.push(first.0);
     let covered = process.snapshot(&mut acked).unwrap();
     assert!(covered >= first);
-    assert_eq!((process.covered(), process.low_water()), (covered.0, covered.0 + 1));
-    let behind = acked.iter().filter(|at| **at > covered.0).count() as u64;
-    assert!(behind > 0, "appends went on meanwhile");
-    let kept = offset_at(&acked, covered.0 + 1);
-    assert_eq!(process.read(kept - 1).unwrap().unwrap_err(), truncated(kept));
-    assert!(process.read(kept).unwrap().is_ok());
-    assert_eq!(snapshots(&world).len(), 1);
+    assert_eq!((process.snapshot_index(), process.low_water()), (covered.0, covered.0 + 1));
+    let after_snapshot = acked.iter().filter(|acked_index| **acked_index > covered.0).count() as u64;
+    assert!(after_snapshot > 0, "appends continued during the snapshot");
+    let first_offset = offset_at(&acked, covered.0 + 1);
+    assert_eq!(process.read(first_offset - 1).unwrap().unwrap_err(), truncated(first_offset));
+    assert!(process.read(first_offset).unwrap().is_ok());
+    assert_eq!(snapshot_files(&world).len(), 1);
 
     process.crash(&world);
-    let mut process = opened(&world, keep());
-    whole(&process, &acked);
-    assert_eq!((process.covered(), process.low_water()), (covered.0, covered.0 + 1));
+    let mut process = open_node(&world, default_retention());
+    assert_acked_applied(&process, &acked);
+    assert_eq!((process.snapshot_index(), process.low_water()), (covered.0, covered.0 + 1));
     assert_eq!(
-        process.machine.0.lock().unwrap().applied_now,
-        behind,
-        "what the snapshot holds is not applied again"
+        process.machine.0.lock().unwrap().applied_since_start,
+        after_snapshot,
+        "entries that the snapshot covers are not applied again"
     );
-    assert_eq!(process.append_in(once(session, 1), &said).unwrap(), first, "a retry below the log's start");
-    let refused = process.ask(append(once(session, 1), b"another payload under the same sequence"));
-    assert_eq!(refused.unwrap(), Err(RequestError::SequenceReused { offset: Offset(60) }));
-    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(kept));
+    assert_eq!(
+        process.append_in_session(in_session(session, 1), &session_payload).unwrap(),
+        first,
+        "a retry below the log's start"
+    );
+    let rejected =
+        process.request(append(in_session(session, 1), b"another payload under the same sequence"));
+    assert_eq!(rejected.unwrap(), Err(RequestError::SequenceReused { offset: Offset(60) }));
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(first_offset));
 
     // A new snapshot replaces the first.
     let next = process.snapshot(&mut acked).unwrap();
     assert!(next > covered);
     process.run_for(Duration::from_millis(50)).unwrap();
-    assert_eq!(snapshots(&world), [process.marked_file()]);
+    assert_eq!(snapshot_files(&world), [process.marked_file()]);
     process.run_for(Duration::from_millis(50)).unwrap();
-    let same = process.ask_snapshot();
-    assert!(matches!(same, Ok(Reply::Admin(AdminReply::Snapshot { .. }))), "{same:?}");
+    let unchanged = process.request_snapshot();
+    assert!(matches!(unchanged, Ok(Reply::Admin(AdminReply::Snapshot { .. }))), "{unchanged:?}");
 }
 
-/// The script of the crash test. Its observations are kept even if the power fails.
+/// The workload of the power-loss test. Its observations survive a power loss.
 #[derive(Default)]
 struct Script {
     acked: Vec<u64>,
     covered: u64,
     low_water: u64,
-    boundaries: (u64, u64),
+    /// The numbers of the first and the last disk operation at which the test cuts the power.
+    crash_range: (u64, u64),
 }
 
 impl Script {
     fn run(&mut self, world: &World, process: &mut Process) -> Option<()> {
-        append_all(process, &mut self.acked, 40)?;
+        append_records(process, &mut self.acked, 40)?;
         self.covered = process.snapshot(&mut self.acked)?.0;
-        append_all(process, &mut self.acked, 20)?;
+        append_records(process, &mut self.acked, 20)?;
         self.low_water = process.low_water();
-        self.boundaries.0 = world.disk_ops(1);
+        self.crash_range.0 = world.disk_ops(1);
         self.covered = process.snapshot(&mut self.acked)?.0;
         for _ in 0..20 {
             self.low_water = process.low_water();
-            append_all(process, &mut self.acked, 1)?;
+            append_records(process, &mut self.acked, 1)?;
         }
         self.low_water = process.low_water();
-        self.boundaries.1 = world.disk_ops(1);
+        self.crash_range.1 = world.disk_ops(1);
         Some(())
     }
 }
 
 #[test]
-#[ignore = "a search: `.ci/long` runs it"]
-fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
+#[ignore = "exhaustive search: `.ci/long` runs it"]
+fn power_loss_at_any_operation_leaves_old_or_new_snapshot() {
     let world = World::new(5);
-    let mut process = opened(&world, keep());
+    let mut process = open_node(&world, default_retention());
     let mut script = Script::default();
-    script.run(&world, &mut process).expect("it has power");
-    let (from, to) = script.boundaries;
+    script.run(&world, &mut process).expect("no power loss");
+    let (from, to) = script.crash_range;
     assert!(to - from > 20, "{from}..{to}");
     let (mut old, mut new) = (0, 0);
     for boundary in from..=to {
-        for moment in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
+        for crash_point in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
             let world = World::new(5);
-            world.crash_at(1, boundary, moment);
-            let mut process = opened(&world, keep());
+            world.crash_at(1, boundary, crash_point);
+            let mut process = open_node(&world, default_retention());
             let mut script = Script::default();
-            let ended = script.run(&world, &mut process);
-            assert!(ended.is_none() || boundary == to, "{boundary} {moment:?}");
-            if ended.is_some() {
+            let completed = script.run(&world, &mut process);
+            assert!(completed.is_none() || boundary == to, "{boundary} {crash_point:?}");
+            if completed.is_some() {
                 continue;
             }
             drop(process);
             // Crash once more during the recovery, then recover fully.
-            world.crash_at(1, boundary % 7, moment);
-            let again = Process::open_with(&world, options(keep()), true);
-            if let Some(process) = again {
-                let mut process = process.expect("it opens");
+            world.crash_at(1, boundary % 7, crash_point);
+            let reopened = Process::open_with(&world, options(default_retention()), true);
+            if let Some(process) = reopened {
+                let mut process = process.expect("the node opens");
                 while process.append(b"until the power goes").is_some() {}
                 continue; // these extra appends are outside this test's model
             }
-            let mut process = opened(&world, keep());
-            whole(&process, &script.acked);
-            let what = format!("boundary {boundary} {moment:?}");
-            assert!(process.covered() >= script.covered, "{what}: an answered snapshot counts");
-            assert!(process.low_water() >= script.low_water, "{what}: low-water went back (invariant 2)");
+            let mut process = open_node(&world, default_retention());
+            assert_acked_applied(&process, &script.acked);
+            let context = format!("boundary {boundary} {crash_point:?}");
+            assert!(
+                process.snapshot_index() >= script.covered,
+                "{context}: an acknowledged snapshot survives"
+            );
+            assert!(process.low_water() >= script.low_water, "{context}: low-water went back (invariant 2)");
             let marked = process.marked_file();
-            assert_eq!(snapshots(&world), [marked], "{what}: what is not marked is removed");
-            if process.covered() > script.covered {
+            assert_eq!(snapshot_files(&world), [marked], "{context}: unmarked files are removed");
+            if process.snapshot_index() > script.covered {
                 new += 1
             } else {
                 old += 1
             }
             // The node keeps working from there.
-            let mut acked: Vec<u64> =
-                process.machine.0.lock().unwrap().entries.iter().map(|(at, _)| *at).collect();
-            let covered = process.snapshot(&mut acked).expect("it has power");
+            let mut acked: Vec<u64> = process
+                .machine
+                .0
+                .lock()
+                .unwrap()
+                .entries
+                .iter()
+                .map(|(acked_index, _)| *acked_index)
+                .collect();
+            let covered = process.snapshot(&mut acked).expect("no power loss");
             assert!(covered.0 > script.covered);
         }
     }
-    assert!(old > 10 && new > 3, "both sides of the commit point were met: {old} {new}");
+    assert!(old > 10 && new > 3, "both sides of the commit point were reached: {old} {new}");
 }
 
 #[test]
-fn damage_to_the_marked_file_is_named_and_never_served() {
+fn corrupt_snapshot_file_is_reported_and_never_served() {
     let world = World::new(3);
-    let mut process = opened(&world, keep());
-    append_all(&mut process, &mut Vec::new(), 60).unwrap();
-    let covered = match process.ask_snapshot() {
+    let mut process = open_node(&world, default_retention());
+    append_records(&mut process, &mut Vec::new(), 60).unwrap();
+    let covered = match process.request_snapshot() {
         Ok(Reply::Admin(AdminReply::Snapshot { covered, .. })) => covered,
         other => panic!("{other:?}"),
     };
     process.trim_all();
-    assert_eq!(process.node.shard().replica(P).unwrap().marks().low_water, covered.index.next());
+    assert_eq!(process.node.shard().replica(P).unwrap().watermarks().low_water, covered.index.next());
     process.crash(&world);
-    let path = DataDir::new(DIR).snapshots(P).join(files::name(covered));
+    let path = DataDir::new(DIR).snapshots(P).join(files::file_name(covered));
     let bytes = world.read_raw(1, &path).expect("the file").len();
     assert!(bytes > 40 * PAGE_BYTES);
     for page in 0..bytes / PAGE_BYTES {
         // The first byte of each page is significant: it belongs to a magic, a payload or a trailer.
-        let at = (page * PAGE_BYTES) as u64;
-        assert!(world.flip(1, &path, at));
-        let why = refused(&world);
-        assert!(why.contains("partition 0") && why.contains(&files::name(covered)), "{why}");
+        let offset = (page * PAGE_BYTES) as u64;
+        assert!(world.flip_bit(1, &path, offset));
+        let reason = open_error(&world);
+        assert!(reason.contains("partition 0") && reason.contains(&files::file_name(covered)), "{reason}");
         world.crash(1);
-        assert!(world.flip(1, &path, at));
+        assert!(world.flip_bit(1, &path, offset));
     }
-    drop(opened(&world, keep()));
+    drop(open_node(&world, default_retention()));
     world.crash(1);
     assert!(world.make_unreadable(1, &path, 8192, 512));
-    assert!(refused(&world).contains(&files::name(covered)));
+    assert!(open_error(&world).contains(&files::file_name(covered)));
 }
 
 #[test]
-fn a_plain_log_has_no_snapshot_and_is_shortened_by_size() {
+fn log_without_state_machine_has_no_snapshot_and_expires_by_size() {
     let world = World::new(4);
-    let options = Options { retention_bytes: Some(50_000), ..options(keep()) };
+    let options = Options { retention_bytes: Some(50_000), ..options(default_retention()) };
     let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    match process.ask_snapshot() {
-        Err(RequestError::Invalid { reason: InvalidReason::NoStateMachine, why }) => {
-            assert!(why.contains("has no state machine"), "{why}")
+    match process.request_snapshot() {
+        Err(RequestError::Invalid { reason: InvalidReason::NoStateMachine, message: reason }) => {
+            assert!(reason.contains("has no state machine"), "{reason}")
         }
         other => panic!("{other:?}"),
     }
     let mut acked = Vec::new();
-    append_all(&mut process, &mut acked, 100).unwrap();
+    append_records(&mut process, &mut acked, 100).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
-    let low = process.low_water();
-    assert!((81..=91).contains(&low), "50 kB of 100 records of 3 kB: {low}");
-    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
-    assert!(process.read(offset_at(&acked, low)).unwrap().is_ok());
+    let low_water = process.low_water();
+    assert!((81..=91).contains(&low_water), "50 kB of 100 records of 3 kB: {low_water}");
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low_water)));
+    assert!(process.read(offset_at(&acked, low_water)).unwrap().is_ok());
     let last = process.append(b"x").unwrap();
     process.run_for(Duration::from_secs(20)).unwrap();
-    let end = process.node.shard().replica(P).unwrap().marks().last;
-    assert!(end.0 <= last.0 + 2, "an idle log makes no entries of its own: {last} {end}");
-    let low = process.low_water();
+    let end = process.node.shard().replica(P).unwrap().watermarks().last;
+    assert!(end.0 <= last.0 + 2, "an idle log appends no entries by itself: {last} {end}");
+    let low_water = process.low_water();
     process.crash(&world);
     let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    assert_eq!(process.low_water(), low);
-    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low)));
-    assert!(process.read(offset_at(&acked, low)).unwrap().is_ok());
+    assert_eq!(process.low_water(), low_water);
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low_water)));
+    assert!(process.read(offset_at(&acked, low_water)).unwrap().is_ok());
 }
 
 #[test]
-fn an_idle_log_expires_by_age() {
+fn idle_log_expires_by_age() {
     let world = World::new(6);
     let age = Some(Duration::from_secs(60));
-    let options = Options { retention_age: age, ..options(keep()) };
+    let options = Options { retention_age: age, ..options(default_retention()) };
     let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
-    append_all(&mut process, &mut Vec::new(), 10).unwrap();
+    append_records(&mut process, &mut Vec::new(), 10).unwrap();
     process.run_for(Duration::from_secs(50)).unwrap();
     assert_eq!(process.low_water(), 1, "not yet");
     process.run_for(Duration::from_secs(15)).unwrap();
-    let low = process.low_water();
-    assert!(low >= 11, "all of it, though nothing was appended since: {low}");
-    let end = process.node.shard().replica(P).unwrap().marks().last;
+    let low_water = process.low_water();
+    assert!(low_water >= 11, "all records expired, although nothing was appended since: {low_water}");
+    let end = process.node.shard().replica(P).unwrap().watermarks().last;
     process.run_for(Duration::from_secs(300)).unwrap();
-    let later = process.node.shard().replica(P).unwrap().marks().last;
-    assert_eq!(later, end, "a log start is not let go by another");
+    let later = process.node.shard().replica(P).unwrap().watermarks().last;
+    assert_eq!(later, end, "a log-start entry does not trigger another one");
 }
 
 #[test]
-fn a_state_machine_keeps_what_no_snapshot_covers() {
+fn state_machine_retains_entries_not_covered_by_snapshot() {
     let world = World::new(7);
-    let keep = RetentionOptions { snapshot_every: 100_000, ..keep() };
-    let options = Options { retention_bytes: Some(10_000), ..options(keep) };
+    let retention = RetentionOptions { snapshot_every: 100_000, ..default_retention() };
+    let options = Options { retention_bytes: Some(10_000), ..options(retention) };
     let mut process = Process::open_with(&world, options, true).unwrap().unwrap();
     let mut acked = Vec::new();
-    append_all(&mut process, &mut acked, 20).unwrap();
+    append_records(&mut process, &mut acked, 20).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
     assert!(process.node.shard().replica(P).unwrap().status().log_start.0 > 10);
-    assert_eq!(process.low_water(), 1, "without a snapshot a restart needs all of it");
-    let gone = process.read(1).unwrap().unwrap_err();
-    assert!(matches!(gone, RequestError::Truncated { .. }), "readers see the log start all the same: {gone}");
+    assert_eq!(process.low_water(), 1, "without a snapshot a restart needs the entire log");
+    let error = process.read(1).unwrap().unwrap_err();
+    assert!(matches!(error, RequestError::Truncated { .. }), "readers still see the log start: {error}");
     // The applied bytes trigger a snapshot, without any request.
-    append_all(&mut process, &mut acked, 60).unwrap();
+    append_records(&mut process, &mut acked, 60).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
-    assert!(process.covered() > 20 && process.low_water() == process.covered() + 1, "{}", process.covered());
+    assert!(
+        process.snapshot_index() > 20 && process.low_water() == process.snapshot_index() + 1,
+        "{}",
+        process.snapshot_index()
+    );
     process.crash(&world);
-    whole(&opened(&world, keep), &acked);
+    assert_acked_applied(&open_node(&world, retention), &acked);
 }

@@ -1,68 +1,69 @@
-//! Deadlines of waits: the outcome that they report, and what they leave behind.
+//! Tests wait timeouts: the outcome that they report, and their side effects.
 
 use crate::fixtures::poll;
-use crate::turned::{NODE, Turned, options};
+use crate::sim_node::{NODE, SimNode, options};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::reads::Start;
-use tidelog::{Error, Level, Outcome};
+use tidelog::{ConsistencyLevel, Error, Outcome};
 use tidelog_sim::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The node runs no turn while a test's thread waits for it, so each deadline is sure to pass.
-const AT_ONCE: Duration = Duration::from_millis(1);
+/// The node does not tick while the test's thread waits for it, so this timeout always expires.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(1);
 
 #[test]
-fn an_append_whose_time_is_up_is_unknown_and_may_be_in_the_log() {
-    let mut node = Turned::open(World::new(1), options());
+fn timed_out_append_has_unknown_outcome_and_may_commit() {
+    let mut node = SimNode::open(World::new(1), options());
     let log = node.log();
-    let error = log.append("late").wait_timeout(AT_ONCE).unwrap_err();
+    let error = log.append("late").wait_timeout(SHORT_TIMEOUT).unwrap_err();
     assert!(matches!((&error, error.outcome()), (Error::Unknown { .. }, Outcome::Unknown)), "{error}");
-    let at = node.run(log.append("in time")).unwrap();
-    let read = node.run(log.read_page(..at.offsets.end, Level::Local)).unwrap();
+    let appended = node.run(log.append("in time")).unwrap();
+    let read = node.run(log.read_page(..appended.offsets.end, ConsistencyLevel::Local)).unwrap();
     let payloads: Vec<_> = read.into_iter().map(|record| record.payload).collect();
     assert_eq!(payloads, ["late", "in time"]);
 }
 
 #[test]
-fn a_read_whose_time_is_up_had_no_effect_and_costs_the_disk_nothing() {
-    // Entries are not kept in memory.
+fn timed_out_read_has_no_effect_and_no_disk_io() {
+    // Disable the cache, so that reads go to the disk.
     let mut uncached = options();
     uncached.wal.cache = 0;
-    let mut node = Turned::open(World::new(2), uncached);
+    let mut node = SimNode::open(World::new(2), uncached);
     let log = node.log();
-    let at = node.run(log.append("a")).unwrap();
-    let reads = |node: &Turned| node.node.shard().wal().unwrap().stats().reads;
+    let appended = node.run(log.append("a")).unwrap();
+    let reads = |node: &SimNode| node.node.shard().wal().unwrap().stats().reads;
     node.world.hang_disk(NODE, 10 * SECOND);
     for _ in 0..10 {
-        let error = log.read_page(at.offsets, Level::Local).wait_timeout(AT_ONCE).unwrap_err();
+        let error =
+            log.read_page(appended.offsets, ConsistencyLevel::Local).wait_timeout(SHORT_TIMEOUT).unwrap_err();
         assert_eq!(error.outcome(), Outcome::NotDone, "{error}");
     }
-    node.turn();
+    node.tick();
     assert_eq!(reads(&node), 0);
-    let awaited = log.read_page(at.offsets, Level::Local);
-    node.turn();
+    let awaited = log.read_page(appended.offsets, ConsistencyLevel::Local);
+    node.tick();
     assert_eq!(reads(&node), 1);
     assert_eq!(node.run(awaited).unwrap().records.len(), 1);
 }
 
 #[test]
-fn the_wait_for_a_leader_has_a_deadline_too() {
-    let node = Turned::open(World::new(3), options());
-    assert_eq!(node.log().wait_for_leader().wait_timeout(AT_ONCE).unwrap().get(), NODE);
+fn wait_for_leader_supports_timeout() {
+    let node = SimNode::open(World::new(3), options());
+    assert_eq!(node.log().wait_for_leader().wait_timeout(SHORT_TIMEOUT).unwrap().get(), NODE);
     assert_eq!(node.log().wait_for_leader().wait().unwrap().get(), NODE);
 }
 
 #[test]
-fn every_wait_is_a_future_that_can_be_spawned() {
+fn every_pending_call_is_spawnable_future() {
     fn spawnable<T: Future + Send>(future: T) {
         let _ = poll(future);
     }
-    let node = Turned::open(World::new(4), options());
+    let node = SimNode::open(World::new(4), options());
     let log = node.log();
     spawnable(log.append("a"));
-    spawnable(log.read_page(.., Level::Local));
+    spawnable(log.read_page(.., ConsistencyLevel::Local));
     spawnable(log.open_session(tidelog::writes::SessionKey(1)));
     spawnable(log.snapshot());
     spawnable(log.wait_for_leader());
@@ -71,27 +72,31 @@ fn every_wait_is_a_future_that_can_be_spawned() {
     spawnable(async { queue.next(&mut done).await });
 }
 
-/// Regression: the reads of dropped tails kept their slots at the partition, until live tails were refused.
+/// Regression test: the reads of dropped tails kept their slots at the partition, until live tails were rejected.
 #[test]
-fn dropped_tails_give_up_their_places() {
-    let mut node = Turned::open(World::new(1), options());
+fn dropped_tails_release_their_slots() {
+    let mut node = SimNode::open(World::new(1), options());
     let log = node.log();
     let parked = |node: &tidelog::internal::Node| {
-        node.status().bounds.into_iter().find(|bound| bound.name == "parked_reads").expect("it is a bound")
+        node.status()
+            .bounds
+            .into_iter()
+            .find(|queue| queue.name == "parked_reads")
+            .expect("the status lists this queue")
     };
-    let (limit, began) = (parked(&node.node).limit, node.now());
+    let (limit, started_at) = (parked(&node.node).limit, node.now());
     let mut cx = Context::from_waker(Waker::noop());
     for _ in 0..limit / 500 + 2 {
         let mut tails = Vec::from_iter((0..500).map(|_| log.tail(Start::End)));
         for _ in 0..8 {
             for tail in &mut tails {
-                while let Poll::Ready(said) = tail.poll_next(&mut cx) {
-                    said.expect("the log goes on").expect("a live tail has its place");
+                while let Poll::Ready(event) = tail.poll_next(&mut cx) {
+                    event.expect("the tail has not ended").expect("a live tail gets a slot");
                 }
             }
-            node.turn_at_once();
+            node.tick_without_wait();
         }
-        assert!(parked(&node.node).used >= 500, "the tails wait");
+        assert!(parked(&node.node).used >= 500, "the tails are parked");
     }
-    assert!(node.now().since(began) < Duration::from_secs(20), "no read has ended by its deadline");
+    assert!(node.now().since(started_at) < Duration::from_secs(20), "no read has timed out");
 }

@@ -6,21 +6,21 @@ use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, StateMachine};
 use tidelog::writes::{Completed, RequestQueue};
 
-/// A single node that takes little space.
+/// The configuration of a single node that uses little disk space.
 pub(crate) fn config(dir: &Path) -> Config {
     let mut config = Config::single(dir);
     (config.wal.segment_size, config.wal.spare_segments) = (16 << 20, 1);
     config
 }
 
-/// Returns a state machine on the shard that calls `apply` for each record. Its snapshots are empty.
-pub(crate) fn on_shard(apply: impl FnMut(&[u8]) + Send + 'static) -> Box<dyn StateMachine> {
-    Box::new(Calling(apply))
+/// Returns a state machine that runs on the shard's thread and calls `apply` for each record. Its snapshots are empty.
+pub(crate) fn on_shard_machine(apply: impl FnMut(&[u8]) + Send + 'static) -> Box<dyn StateMachine> {
+    Box::new(FnMachine(apply))
 }
 
-struct Calling<F>(F);
+struct FnMachine<F>(F);
 
-impl<F: FnMut(&[u8]) + Send + 'static> StateMachine for Calling<F> {
+impl<F: FnMut(&[u8]) + Send + 'static> StateMachine for FnMachine<F> {
     fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> Result<()> {
         batch.iter().flat_map(Entry::records).for_each(&mut self.0);
         Ok(())
@@ -41,7 +41,7 @@ pub(crate) fn poll<T>(future: impl Future<Output = T>) -> Poll<T> {
     std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// Waits for all requests in flight, and returns their answers.
+/// Waits for all requests in flight, and returns their results.
 pub(crate) fn drain(queue: &mut RequestQueue) -> Vec<Completed> {
     let mut done = Vec::new();
     while queue.in_flight() > 0 {

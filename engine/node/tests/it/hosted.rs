@@ -1,4 +1,4 @@
-//! Shards that the test's own thread turns, as a host that sleeps in `ppoll(2)`.
+//! Tests hosted shards, which the test's own thread drives, acting as a host that sleeps in `ppoll(2)`.
 #![allow(clippy::disallowed_methods)] // a host has its own clock
 
 use crate::fixtures::poll;
@@ -16,13 +16,13 @@ use tidelog::{Engine, EngineError, PartitionId};
 use tidelog_io::testing::HeldFile;
 use tidelog_io::wait_readable;
 
-const BACK_ENDS: [BackEnd; 2] = [BackEnd::Uring, BackEnd::Blocking];
+const BACKENDS: [BackEnd; 2] = [BackEnd::Uring, BackEnd::Blocking];
 const P: PartitionId = PartitionId(0);
 
-fn config(dir: &Path, back_end: BackEnd, shards: u32) -> Config {
+fn config(dir: &Path, backend: BackEnd, shards: u32) -> Config {
     let mut config = Config::single(dir);
     config.apply_profile("tiny").unwrap();
-    (config.io.backend, config.node.shards, config.cluster.partitions) = (back_end, shards, 2);
+    (config.io.backend, config.node.shards, config.cluster.partitions) = (backend, shards, 2);
     config
 }
 
@@ -41,9 +41,9 @@ impl Host {
         (host, engine)
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         for shard in &mut self.0 {
-            if let Next::IdleUntil(time) = shard.turn(Duration::from_millis(1)) {
+            if let Next::IdleUntil(time) = shard.tick(Duration::from_millis(1)) {
                 wait_readable(shard.readiness(), time.min(Instant::now() + Duration::from_millis(1)));
             }
         }
@@ -55,21 +55,21 @@ impl Host {
             if let Poll::Ready(value) = poll(&mut future) {
                 return value;
             }
-            self.turn();
+            self.tick();
         }
     }
 
-    /// Turns the first shard until it is idle and its descriptor is not readable. Returns it.
-    fn idle(&mut self) -> &mut Shard {
+    /// Ticks the first shard until it is idle and its file descriptor is not readable, and returns it.
+    fn run_until_idle(&mut self) -> &mut Shard {
         let shard = &mut self.0[0];
-        while shard.turn(Duration::MAX) == Next::Again || is_readable(shard) {}
+        while shard.tick(Duration::MAX) == Next::Again || is_readable(shard) {}
         shard
     }
 
     fn close(mut self, engine: &Engine) {
         engine.stop();
         self.run(engine.ended()).unwrap();
-        assert!(self.0.iter_mut().all(|shard| shard.turn(Duration::ZERO) == Next::Ended));
+        assert!(self.0.iter_mut().all(|shard| shard.tick(Duration::ZERO) == Next::Ended));
     }
 }
 
@@ -84,40 +84,43 @@ fn payloads(config: Config, partition: PartitionId) -> Vec<bytes::Bytes> {
 
 #[test]
 fn hosted_shards_write_what_the_threaded_engine_reads() {
-    for back_end in BACK_ENDS {
+    for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
-        let (mut host, engine) = Host::open(config(dir.path(), back_end, 2));
+        let (mut host, engine) = Host::open(config(dir.path(), backend, 2));
         for partition in [0, 1] {
             assert_eq!(engine.shard_of(PartitionId(partition)), partition as u32);
             host.run(engine.replica(PartitionId(partition)).append(partition.to_string())).unwrap();
         }
         host.close(&engine);
-        assert_eq!(payloads(config(dir.path(), back_end, 2), PartitionId(1)), ["1"]);
+        assert_eq!(payloads(config(dir.path(), backend, 2), PartitionId(1)), ["1"]);
     }
 }
 
 #[test]
-fn no_turn_waits_for_a_disk_that_hangs_while_the_wal_opens() {
-    for back_end in BACK_ENDS {
+fn tick_does_not_block_on_hung_disk_during_wal_open() {
+    for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path(), back_end, 1);
+        let config = config(dir.path(), backend, 1);
         Engine::open(config.clone()).unwrap().close().unwrap();
         let wal = tidelog::internal::DataDir::new(dir.path()).wal(tidelog_types::ShardId(0));
         let files =
             std::fs::read_dir(wal).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
-        // The kernel may close the files of a ring a moment after the ring.
+        // The kernel may close the files of an io_uring instance shortly after the ring itself.
         let hold =
             |path: std::path::PathBuf| std::iter::repeat_with(|| HeldFile::hold(&path)).flatten().next();
-        let held: Vec<HeldFile> = files.filter_map(hold).collect();
+        let blocked_files: Vec<HeldFile> = files.filter_map(hold).collect();
 
         let (mut host, mut opening) = Host::start(config);
-        while !held.iter().any(HeldFile::is_awaited) {
-            host.turn();
+        while !blocked_files.iter().any(HeldFile::has_blocked_open) {
+            host.tick();
         }
-        (0..10).for_each(|_| host.turn());
-        host.idle();
+        (0..10).for_each(|_| host.tick());
+        host.run_until_idle();
         assert!(poll(&mut opening).is_pending());
-        assert!(held.into_iter().all(HeldFile::release), "the turns returned while the files hung");
+        assert!(
+            blocked_files.into_iter().all(HeldFile::release),
+            "the ticks returned while the files were blocked"
+        );
         let engine = host.run(opening).unwrap();
         host.close(&engine);
     }
@@ -133,25 +136,25 @@ impl Wake for Task {
 }
 
 #[test]
-fn a_request_wakes_the_host_through_its_descriptor_or_its_task() {
+fn request_wakes_host_through_descriptor_or_task() {
     let dir = tempfile::tempdir().unwrap();
     let (mut host, engine) = Host::open(config(dir.path(), BackEnd::Auto, 1));
     let request = || drop(engine.status());
-    let shard = host.idle();
+    let shard = host.run_until_idle();
     request();
     assert!(is_readable(shard));
 
     let task = Arc::<Task>::default();
     host.0[0].wake_through(&Waker::from(Arc::clone(&task)));
-    let shard = host.idle();
+    let shard = host.run_until_idle();
     std::thread::scope(|scope| drop(scope.spawn(request)));
     assert!(
         is_readable(shard) && task.0.load(Ordering::Relaxed) == 0,
         "another thread does not use the task"
     );
-    // A helper thread of the shard may have woken it just before, through the descriptor.
+    // One of the shard's helper threads may have woken the shard just before, through the descriptor.
     let woke_task = (0..100).any(|_| {
-        let shard = host.idle();
+        let shard = host.run_until_idle();
         request();
         let woke_task = task.0.load(Ordering::Relaxed) == 1;
         assert!(woke_task || wait_readable(shard.readiness(), Instant::now() + Duration::from_secs(60)));
@@ -162,7 +165,7 @@ fn a_request_wakes_the_host_through_its_descriptor_or_its_task() {
 }
 
 #[test]
-fn a_host_thread_cannot_wait_for_its_node_until_the_shard_has_ended() {
+fn host_thread_cannot_block_on_its_running_node() {
     let dir = tempfile::tempdir().unwrap();
     let (host, engine) = Host::open(config(dir.path(), BackEnd::Auto, 1));
     assert!(catch_unwind(AssertUnwindSafe(|| engine.status().wait())).is_err());
@@ -172,22 +175,22 @@ fn a_host_thread_cannot_wait_for_its_node_until_the_shard_has_ended() {
 }
 
 #[test]
-fn a_dropped_shard_keeps_what_it_acknowledged_and_frees_the_directory() {
-    for back_end in BACK_ENDS {
+fn dropped_shard_keeps_acknowledged_records_and_unlocks_directory() {
+    for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path(), back_end, 1);
+        let config = config(dir.path(), backend, 1);
         let (mut host, engine) = Host::open(config.clone());
         host.run(engine.replica(P).append("kept")).unwrap();
         let in_flight = engine.replica(P).append("in flight");
-        host.turn();
+        host.tick();
         drop(host);
         let is_acknowledged = in_flight.wait().is_ok();
         assert!(matches!(engine.join(), Err(EngineError::Dropped { shard: 0 })));
 
-        // These are dropped before their first turn, and in the middle of the recovery.
-        for turns in [0, 5] {
+        // Drop the shard before its first tick, and in the middle of recovery.
+        for ticks in [0, 5] {
             let (mut host, opening) = Host::start(config.clone());
-            (0..turns).for_each(|_| _ = host.0[0].turn(Duration::ZERO));
+            (0..ticks).for_each(|_| _ = host.0[0].tick(Duration::ZERO));
             drop(host);
             assert!(matches!(opening.wait(), Err(EngineError::Dropped { shard: 0 })));
         }
@@ -197,35 +200,35 @@ fn a_dropped_shard_keeps_what_it_acknowledged_and_frees_the_directory() {
 }
 
 #[test]
-fn a_node_ends_when_one_of_its_shards_is_never_started() {
+fn node_exits_when_shard_is_never_started() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), BackEnd::Auto, 3);
     let (opening, shards) = Engine::hosted(config.clone(), no_machines()).unwrap();
     let mut shards = shards.into_iter();
     let mut host = Host(shards.by_ref().take(2).map(|shard| shard.start().unwrap()).collect());
-    (0..3).for_each(|_| host.turn());
-    host.0.pop(); // while it waits for the third
+    (0..3).for_each(|_| host.tick());
+    host.0.pop(); // while it waits for the third shard
     drop(shards);
     assert!(matches!(host.run(opening), Err(EngineError::Dropped { shard: 1 })));
-    drop(Engine::hosted(config, no_machines()).expect("the directory is free"));
+    drop(Engine::hosted(config, no_machines()).expect("the directory is unlocked"));
 }
 
 #[test]
-fn an_engine_that_is_opened_from_a_pinned_thread_counts_all_cores() {
+fn engine_opened_from_pinned_thread_sees_all_cores() {
     let open = |is_pinned: bool| {
         if is_pinned {
             tidelog_io::pin_to_core(tidelog_io::cores().unwrap()[0]).unwrap();
         }
         let dir = tempfile::tempdir().unwrap();
         let shards = Engine::hosted(config(dir.path(), BackEnd::Auto, 0), no_machines()).unwrap().1.len();
-        // State machines are made on the shard's thread.
-        let (tell, told) = std::sync::mpsc::channel();
+        // State machines are created on the shard's thread.
+        let (sender, receiver) = std::sync::mpsc::channel();
         let machines = move |_: &tidelog::embedded::PartitionName| {
-            tell.send(tidelog_io::cores().unwrap()).ok().and(None)
+            sender.send(tidelog_io::cores().unwrap()).ok().and(None)
         };
         drop(Engine::open_with(config(dir.path(), BackEnd::Auto, 1), Box::new(machines)).unwrap());
-        (shards, told.recv().unwrap())
+        (shards, receiver.recv().unwrap())
     };
-    let on_a_thread = |is_pinned| std::thread::spawn(move || open(is_pinned)).join().unwrap();
-    assert_eq!(on_a_thread(true), on_a_thread(false));
+    let open_on_new_thread = |is_pinned| std::thread::spawn(move || open(is_pinned)).join().unwrap();
+    assert_eq!(open_on_new_thread(true), open_on_new_thread(false));
 }

@@ -1,20 +1,21 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form a single binary, because each test binary is compiled and linked
+//! separately.
 
 mod apply_threads;
-mod closing;
+mod data_dir_identity;
 mod deadlines;
 mod events;
 mod fixtures;
 mod golden;
-mod holds;
 mod hosted;
-mod life_cycle;
+mod lifecycle;
 mod logs;
-mod marks;
 mod metrics;
-mod place;
 mod results;
+mod retention_holds;
 mod shards;
-mod slow_machines;
-mod states;
-mod turned;
+mod shutdown;
+mod sim_node;
+mod slow_state_machines;
+mod state_machines;
+mod watermarks;

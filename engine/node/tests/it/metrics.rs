@@ -1,71 +1,83 @@
-//! The engine's counters, on a node that the test drives itself.
+//! Tests the engine's metrics, on a simulated node that the test drives itself.
 
-use crate::turned::{NODE, Turned, options};
+use crate::sim_node::{NODE, SimNode, options};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, World};
 
 #[test]
-fn what_was_acknowledged_is_counted_and_counters_outlive_a_failure_of_the_log() {
-    let mut node = Turned::open(World::new(1), options());
+fn counters_include_acknowledged_appends_and_survive_wal_failure() {
+    let mut node = SimNode::open(World::new(1), options());
     let before = node.handles.metrics();
     assert_eq!((before.elections_won, before.wal_failures), (1, 0));
     for n in 1..=50 {
         node.run(node.log().append(vec![7; 100])).unwrap();
-        let now = node.handles.metrics();
-        assert!(now.records >= before.records + n && now.payload_bytes >= before.payload_bytes + 100 * n);
+        let metrics = node.handles.metrics();
+        assert!(
+            metrics.records >= before.records + n && metrics.payload_bytes >= before.payload_bytes + 100 * n
+        );
     }
-    let full = node.handles.metrics();
-    assert!(full.batches >= before.batches + 50 && full.log_bytes > full.payload_bytes);
+    let after_appends = node.handles.metrics();
+    assert!(
+        after_appends.batches >= before.batches + 50 && after_appends.log_bytes > after_appends.payload_bytes
+    );
     node.run_for(Duration::from_secs(2));
     let report = node.handles.reports().remove(0);
     assert_eq!(
         (report.batch_bytes.count(), report.batch_bytes.sum()),
         (report.metrics.batches, report.metrics.log_bytes)
     );
-    assert!(report.commit_us.count() >= 50 && report.commit_us.sum() > 0 && report.symptoms.is_empty());
+    assert!(report.commit_us.count() >= 50 && report.commit_us.sum() > 0 && report.alarms.is_empty());
     let writes = report.write_us;
     assert!(writes.count() >= 50 && writes.quantile(0.5).unwrap() < 5000);
     assert!(writes.quantile(0.5) <= writes.quantile(0.99));
 
     node.world.fail_next(NODE, DiskFault::WriteError);
     assert!(node.run(node.log().append("lost?")).is_err());
-    node.until(|node| node.shard().is_settled().then_some(()));
+    node.run_until(|node| node.shard().is_settled().then_some(()));
     node.run(node.log().append("again")).unwrap();
     let after = node.handles.metrics();
     assert_eq!(after.wal_failures, 1);
-    assert!(after.records > full.records && after.syncs > full.syncs && after.elections_won == 2);
+    assert!(
+        after.records > after_appends.records
+            && after.syncs > after_appends.syncs
+            && after.elections_won == 2
+    );
     node.run_for(Duration::from_secs(2));
     assert!(node.handles.reports()[0].commit_us.count() > report.commit_us.count());
 }
 
 #[test]
-fn levels_show_a_disk_that_hangs() {
-    let mut node = Turned::open(World::new(2), options());
+fn gauges_show_hung_disk() {
+    let mut node = SimNode::open(World::new(2), options());
     let log = node.log();
     node.world.hang_disk(NODE, Duration::from_secs(10));
     let pending = log.append("waits");
     node.run_for(Duration::from_secs(5));
-    let now = node.handles.metrics();
-    assert!(now.stalls == 1 && now.stalled_ms >= 1_000 && now.batches_in_flight == 1, "{now:?}");
+    let metrics = node.handles.metrics();
+    assert!(
+        metrics.stalls == 1 && metrics.stalled_ms >= 1_000 && metrics.batches_in_flight == 1,
+        "{metrics:?}"
+    );
     node.run(pending).unwrap();
-    node.turn();
+    node.tick();
     assert_eq!((node.handles.metrics().stalled_ms, node.handles.metrics().stalls), (0, 1));
 }
 
-/// At a node's start, a deadline may date from the start of the host's clock. That must not count as a pause.
+/// When a node starts, a deadline may still be at the zero point of the host's clock, which must not count as a pause.
 #[test]
-fn only_a_process_that_did_not_run_counts_as_paused() {
+fn only_suspended_process_counts_as_paused() {
     let world = World::new(3);
-    let until = |world: &World, seconds: u64| while world.step_until(seconds * 1_000_000_000).is_some() {};
+    let advance_to =
+        |world: &World, seconds: u64| while world.step_until(seconds * 1_000_000_000).is_some() {};
     // The host is up for 20 minutes before the node starts.
-    drop(world.node(NODE));
-    until(&world, 1200);
-    let mut node = Turned::open(world, options());
+    drop(world.boot(NODE));
+    advance_to(&world, 1200);
+    let mut node = SimNode::open(world, options());
     node.run(node.log().append("works")).unwrap();
     node.run_for(Duration::from_secs(10));
     assert_eq!(node.handles.metrics().pauses, 0);
-    // More than a minute goes by without a turn.
-    until(&node.world, 1300);
+    // More than a minute passes without a tick.
+    advance_to(&node.world, 1300);
     node.run_for(Duration::from_secs(1));
     assert_eq!(node.handles.metrics().pauses, 1);
 }

@@ -1,7 +1,7 @@
-//! The result of a state machine reaches the caller that appended the entry, and nobody else.
+//! Tests that the result of a state machine reaches the caller that appended the entry, and nobody else.
 
 use crate::fixtures::{config, drain};
-use crate::turned::{self, Turned, Work};
+use crate::sim_node::{self, CpuTime, SimNode};
 use std::io::{Cursor, Read};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -16,46 +16,46 @@ use tidelog::{Appended, Engine, EngineError, Error, NoResult, Outcome, Partition
 use tidelog_sim::World;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 
-/// Returns the number of the entry, the sequence that it was appended under, and its payload. Some payloads trigger
-/// special behaviour.
+/// A state machine whose result is the entry's number, its session sequence number, and its payload. Some payloads
+/// trigger special behaviour.
 #[derive(Clone, Default)]
 struct Echo {
-    /// Simulated time for each entry.
-    each: Duration,
-    work: Work,
-    /// The applied payloads.
-    taken: Arc<Mutex<Vec<Vec<u8>>>>,
+    /// The simulated time that applying each entry takes.
+    time_per_entry: Duration,
+    cpu_time: CpuTime,
+    /// The payloads of the applied records and of the queries.
+    payloads: Arc<Mutex<Vec<Vec<u8>>>>,
     /// If set, the payload "fatal" no longer fails.
-    cured: bool,
+    is_fixed: bool,
     on_shard: bool,
 }
 
 impl StateMachine for Echo {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
         for entry in batch {
-            self.work.spend(self.each);
+            self.cpu_time.spend(self.time_per_entry);
             let payload = entry.records().last().unwrap();
             match payload {
                 b"empty" => {}
                 b"longest" => results.set(entry, vec![7; RESULT_BYTES_MAX]),
                 b"too long" => results.set(entry, vec![7; RESULT_BYTES_MAX + 1]),
-                b"fatal" if !self.cured => {
+                b"fatal" if !self.is_fixed => {
                     results.set(entry, "not to be sent");
                     return Err(state_machine::MachineError::StopNode("its index file is gone".into()));
                 }
                 payload => {
-                    let sequence = entry.session.map_or(0, |of| of.sequence.get());
-                    let number = self.taken.lock().unwrap().len();
+                    let sequence = entry.session.map_or(0, |session| session.sequence.get());
+                    let number = self.payloads.lock().unwrap().len();
                     results.set(entry, [format!("{number} {sequence} ").as_bytes(), payload].concat());
                 }
             }
-            self.taken.lock().unwrap().extend(entry.records().map(<[u8]>::to_vec));
+            self.payloads.lock().unwrap().extend(entry.records().map(<[u8]>::to_vec));
         }
         Ok(())
     }
-    #[allow(clippy::disallowed_methods, reason = "the query is to be slow on a real thread")]
+    #[allow(clippy::disallowed_methods, reason = "the query must be slow on a real thread")]
     fn query(&self, query: &[u8], _: &mut Vec<u8>) -> bool {
-        self.taken.lock().unwrap().push(query.into());
+        self.payloads.lock().unwrap().push(query.into());
         std::thread::sleep(Duration::from_millis(50));
         true
     }
@@ -70,52 +70,55 @@ impl StateMachine for Echo {
     }
 }
 
-/// The state machine of partition 0.
+/// A factory that gives only partition 0 a state machine.
 fn factory(echo: &Echo) -> tidelog::embedded::MachineFactory {
     let echo = echo.clone();
     tidelog::machines(move |name| (name.id == PartitionId(0)).then(|| echo.clone()))
 }
 
-/// Two partitions; the first has a state machine.
+/// Opens an engine with two partitions, the first of which has a state machine.
 fn open(dir: &Path, echo: &Echo) -> Engine {
     let mut config = config(dir);
     config.cluster.partitions = 2;
     Engine::open_with(config, factory(echo)).unwrap()
 }
 
-fn text(done: &Appended) -> Option<String> {
-    done.result.as_ref().ok().map(|result| String::from_utf8(result.to_vec()).unwrap())
+fn result_text(appended: &Appended) -> Option<String> {
+    appended.result.as_ref().ok().map(|result| String::from_utf8(result.to_vec()).unwrap())
 }
 
 #[test]
 fn many_appends_in_flight_each_get_their_own_result() {
-    const EACH: u64 = 3_000;
+    const APPENDS_PER_THREAD: u64 = 3_000;
     let dir = TempDir::new().unwrap();
     let engine = open(dir.path(), &Echo::default());
     let log = engine.replica(PartitionId(0));
     let threads: Vec<_> = (0..3)
         .map(|thread| {
-            let (log, mut queue) = (log.clone(), engine.request_queue(EACH as usize));
+            let (log, mut queue) = (log.clone(), engine.request_queue(APPENDS_PER_THREAD as usize));
             std::thread::spawn(move || {
-                for tag in 0..EACH {
+                for tag in 0..APPENDS_PER_THREAD {
                     queue.append(&log, tag, format!("{thread}/{tag}")).unwrap();
                 }
-                let of = |tag| format!("{thread}/{tag}");
-                drain(&mut queue).into_iter().map(|d| (d.outcome.unwrap(), of(d.tag))).collect::<Vec<_>>()
+                let payload_for = |tag| format!("{thread}/{tag}");
+                drain(&mut queue)
+                    .into_iter()
+                    .map(|d| (d.outcome.unwrap(), payload_for(d.tag)))
+                    .collect::<Vec<_>>()
             })
         })
         .collect();
     let mut all: Vec<_> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
-    all.sort_by_key(|(done, _)| done.index);
-    assert_eq!(all.len() as u64, 3 * EACH);
-    for (number, (done, payload)) in all.iter().enumerate() {
-        assert_eq!(text(done), Some(format!("{number} 0 {payload}")));
+    all.sort_by_key(|(appended, _)| appended.index);
+    assert_eq!(all.len() as u64, 3 * APPENDS_PER_THREAD);
+    for (number, (appended, payload)) in all.iter().enumerate() {
+        assert_eq!(result_text(appended), Some(format!("{number} 0 {payload}")));
     }
     engine.close().unwrap();
 }
 
 #[test]
-fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
+fn empty_result_is_returned_and_oversized_result_is_not() {
     let dir = TempDir::new().unwrap();
     let engine = open(dir.path(), &Echo::default());
     let log = engine.replica(PartitionId(0));
@@ -124,56 +127,58 @@ fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
     assert_eq!(result("longest").map(|bytes| bytes.len()), Ok(RESULT_BYTES_MAX));
     assert_eq!(result("too long"), Err(NoResult::TooLarge));
     assert_eq!(result("next").as_deref(), Ok(&b"3 0 next"[..]));
-    let plain = engine.replica(PartitionId(1));
-    assert_eq!(plain.append("a").wait().unwrap().result, Err(NoResult::NoStateMachine));
+    let log_only = engine.replica(PartitionId(1));
+    assert_eq!(log_only.append("a").wait().unwrap().result, Err(NoResult::NoStateMachine));
     engine.close().unwrap();
 }
 
 #[test]
-fn a_retry_gets_the_result_of_its_first_attempt() {
-    let echo = Echo { each: Duration::from_millis(2), on_shard: true, ..Echo::default() };
-    let mut node = Turned::open_working(World::new(1), turned::options(), factory(&echo), &echo.work);
+fn retry_gets_result_of_first_attempt() {
+    let echo = Echo { time_per_entry: Duration::from_millis(2), on_shard: true, ..Echo::default() };
+    let mut node =
+        SimNode::open_with_cpu_time(World::new(1), sim_node::options(), factory(&echo), &echo.cpu_time);
     let log = node.log();
     let session = node.run(log.open_session(SessionKey(7))).unwrap();
     let append =
         |n: u64| log.append_once(SessionRef { session, sequence: Sequence(n) }, format!("record {n}"));
-    let before = log.marks().high_water.get();
-    let firsts: Vec<_> = (1..=300).map(append).collect();
+    let before = log.watermarks().high_water.get();
+    let first_attempts: Vec<_> = (1..=300).map(append).collect();
     let uncommitted = append(300);
-    node.until(|_| (log.marks().high_water.get() == before + 300).then_some(()));
-    assert!(echo.taken.lock().unwrap().len() < 200, "the last entry is committed, and far from applied");
+    node.run_until(|_| (log.watermarks().high_water.get() == before + 300).then_some(()));
+    assert!(echo.payloads.lock().unwrap().len() < 200, "the last entry is committed, and far from applied");
     let committed = node.run(append(300)).unwrap();
-    assert_eq!(text(&committed).unwrap(), "299 300 record 300");
-    assert_eq!(text(&node.run(uncommitted).unwrap()), text(&committed));
-    for (n, first) in (1..).zip(firsts) {
-        let (first, late) = (node.run(first).unwrap(), node.run(append(n)).unwrap());
-        assert_eq!(text(&first), Some(format!("{} {n} record {n}", n - 1)));
-        assert_eq!(late, first, "applied before the retry came");
+    assert_eq!(result_text(&committed).unwrap(), "299 300 record 300");
+    assert_eq!(result_text(&node.run(uncommitted).unwrap()), result_text(&committed));
+    for (n, first) in (1..).zip(first_attempts) {
+        let (first, retry) = (node.run(first).unwrap(), node.run(append(n)).unwrap());
+        assert_eq!(result_text(&first), Some(format!("{} {n} record {n}", n - 1)));
+        assert_eq!(retry, first, "applied before the retry arrived");
     }
     assert_eq!(committed.position, node.run(append(300)).unwrap().position);
 }
 
-/// Sequences begin at 1. A program that numbers from 0 is told so, and not that its record is in the log.
+/// Sequence numbers start at 1. An application that numbers from 0 must get an error, not a response that its record is
+/// a duplicate.
 #[test]
-fn sequence_zero_is_refused() {
+fn sequence_zero_is_rejected() {
     let dir = TempDir::new().unwrap();
     let engine = open(dir.path(), &Echo::default());
     let log = engine.replica(PartitionId(0));
     let session = log.open_session(SessionKey(7)).wait().unwrap();
     let append = |n: u64| log.append_once(SessionRef { session, sequence: Sequence(n) }, "a").wait();
     for next in 1..=2 {
-        let refused = append(0).unwrap_err();
-        assert_eq!(refused, RequestError::SequenceGap { expected: Sequence(next) });
-        assert_eq!(refused.outcome(), Outcome::NotDone);
+        let rejected = append(0).unwrap_err();
+        assert_eq!(rejected, RequestError::SequenceGap { expected: Sequence(next) });
+        assert_eq!(rejected.outcome(), Outcome::NotDone);
         append(next).unwrap();
     }
     engine.close().unwrap();
 }
 
 #[test]
-fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
+fn fatal_state_machine_error_stops_node_without_data_loss() {
     let dir = TempDir::new().unwrap();
-    // On the shard a batch has one entry, so exactly those before the fatal one are answered.
+    // On the shard's thread each batch has one entry, so exactly the entries before the fatal one are acknowledged.
     let echo = Echo { on_shard: true, ..Echo::default() };
     let engine = open(dir.path(), &echo);
     let log = engine.replica(PartitionId(0));
@@ -185,41 +190,46 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     let mut done = drain(&mut queue);
     done.sort_by_key(|d| d.tag);
     assert!(done[..10].iter().all(|d| d.outcome.as_ref().is_ok_and(|done| done.result.is_ok())));
-    for behind in &done[10..] {
-        // Appends that the node had not taken in when it ended are refused.
-        let error = behind.outcome.as_ref().unwrap_err();
-        let is_fit = matches!(error, Error::Unknown { .. }) || behind.tag > 10;
-        assert!(is_fit, "{}: {error}", behind.tag);
+    for later in &done[10..] {
+        // Appends that the node had not accepted yet when it stopped are rejected.
+        let error = later.outcome.as_ref().unwrap_err();
+        let is_expected = matches!(error, Error::Unknown { .. }) || later.tag > 10;
+        assert!(is_expected, "{}: {error}", later.tag);
     }
-    let at = Index(good.index.get() + 11);
+    let fatal_index = Index(good.index.get() + 11);
     match engine.join() {
-        Err(EngineError::StateMachine { partition: PartitionId(0), index, why }) => {
-            assert_eq!((index, why.as_str()), (at, "`apply` has failed: its index file is gone"));
+        Err(EngineError::StateMachine { partition: PartitionId(0), index, reason }) => {
+            assert_eq!((index, reason.as_str()), (fatal_index, "`apply` has failed: its index file is gone"));
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(echo.taken.lock().unwrap().len(), 11, "the entry does not count, and nothing came after it");
+    assert_eq!(
+        echo.payloads.lock().unwrap().len(),
+        11,
+        "neither the fatal entry nor any later one was applied"
+    );
 
-    // The node does not open while the state machine fails. Afterwards it continues where it was.
+    // The node does not open while the state machine keeps failing. Once that is fixed, it continues where it stopped.
     let mut config = Config::single(dir.path());
     config.cluster.partitions = 2;
-    let ill = Echo::default();
-    let opened = Engine::open_with(config, Box::new(move |_: &PartitionName| Some(Box::new(ill.clone()))));
+    let failing = Echo::default();
+    let opened =
+        Engine::open_with(config, Box::new(move |_: &PartitionName| Some(Box::new(failing.clone()))));
     assert!(matches!(opened, Err(EngineError::StateMachine { .. })), "{opened:?}");
-    let cured = Echo { cured: true, ..Echo::default() };
-    let engine = open(dir.path(), &cured);
+    let fixed = Echo { is_fixed: true, ..Echo::default() };
+    let engine = open(dir.path(), &fixed);
     let log = engine.replica(PartitionId(0));
     log.append("last").wait().unwrap();
-    let taken = cured.taken.lock().unwrap().clone();
-    assert_eq!((&taken[0][..], &taken[11][..]), (&b"good"[..], &b"fatal"[..]));
-    assert!(taken.len() >= 13);
+    let payloads = fixed.payloads.lock().unwrap().clone();
+    assert_eq!((&payloads[0][..], &payloads[11][..]), (&b"good"[..], &b"fatal"[..]));
+    assert!(payloads.len() >= 13);
     engine.close().unwrap();
 }
 
 #[test]
-fn a_batch_in_place_reaches_the_state_machine_and_readers_without_a_copy() {
+fn in_place_batch_reaches_state_machine_and_readers_without_copy() {
     let echo = Echo::default();
-    let mut node = Turned::open_with(World::new(1), turned::options(), factory(&echo));
+    let mut node = SimNode::open_with(World::new(1), sim_node::options(), factory(&echo));
     let mut buffer = tidelog::hosting::BufferPool::new(0).take(20_001);
     buffer.truncate(20_001);
     buffer.fill(7);
@@ -228,23 +238,29 @@ fn a_batch_in_place_reaches_the_state_machine_and_readers_without_a_copy() {
     for pending in [batch.clone().in_place(), "small".into(), batch].map(|batch| log.append(batch)) {
         node.run(pending).unwrap();
     }
-    assert!(*echo.taken.lock().unwrap() == [&payload[..], b"small", &payload[..]]);
+    assert!(*echo.payloads.lock().unwrap() == [&payload[..], b"small", &payload[..]]);
     let records = node.run(log.read(..).all()).unwrap();
-    let places: Vec<_> = records.iter().map(|record| record.payload.as_ptr() == payload.as_ptr()).collect();
-    assert_eq!(places, [true, false, false], "memory is kept only with the program's consent");
+    let is_same_buffer: Vec<_> =
+        records.iter().map(|record| record.payload.as_ptr() == payload.as_ptr()).collect();
+    assert_eq!(
+        is_same_buffer,
+        [true, false, false],
+        "the application's buffer is retained only if it opts in"
+    );
 }
 
-/// Each batch of entries waited for up to 256 queries, and each query for all abandoned ones.
+/// Regression test: each batch of entries waited for up to 256 queries, and each query waited for all abandoned
+/// queries.
 #[test]
-fn entries_do_not_wait_for_the_queue_of_queries() {
+fn entries_do_not_wait_for_queued_queries() {
     let (dir, echo) = (TempDir::new().unwrap(), Echo::default());
     let engine = open(dir.path(), &echo);
     let log = engine.replica(PartitionId(0));
-    let mut queries = Vec::from_iter((0..200).map(|_| log.query("slow", tidelog::Level::Local)));
+    let mut queries = Vec::from_iter((0..200).map(|_| log.query("slow", tidelog::ConsistencyLevel::Local)));
     queries.truncate(100);
     queries.remove(1).wait().unwrap();
     log.append("urgent").wait().unwrap();
     drop(queries);
-    log.query("slow", tidelog::Level::Local).wait().unwrap();
-    assert!(echo.taken.lock().unwrap().len() < 100);
+    log.query("slow", tidelog::ConsistencyLevel::Local).wait().unwrap();
+    assert!(echo.payloads.lock().unwrap().len() < 100);
 }

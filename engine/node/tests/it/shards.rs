@@ -1,6 +1,6 @@
-//! A node with several shards inside a program: its threads, its WALs, its end.
+//! Tests an embedded node with several shards: its threads, its WALs and its shutdown.
 
-use crate::fixtures::{drain, on_shard};
+use crate::fixtures::{drain, on_shard_machine};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
@@ -19,16 +19,16 @@ fn config(dir: &std::path::Path, shards: u32) -> Config {
 }
 
 /// All payloads of each partition.
-fn everything(engine: &Engine) -> BTreeMap<u64, Vec<Vec<u8>>> {
+fn read_all(engine: &Engine) -> BTreeMap<u64, Vec<Vec<u8>>> {
     let read = |partition: u64| {
-        let records = engine.replica(PartitionId(partition)).read(..).wait().expect("it leads");
+        let records = engine.replica(PartitionId(partition)).read(..).wait().expect("the node is the leader");
         (partition, records.into_iter().map(|record| record.payload.to_vec()).collect())
     };
     (0..PARTITIONS).map(read).collect()
 }
 
 #[test]
-fn what_several_threads_append_is_there_after_a_restart() {
+fn appends_from_several_threads_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(config(dir.path(), SHARDS)).unwrap();
     let appended = std::thread::scope(|scope| {
@@ -59,11 +59,12 @@ fn what_several_threads_append_is_there_after_a_restart() {
             .collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).sum::<u64>()
     });
-    let before = everything(&engine);
+    let before = read_all(&engine);
     assert_eq!(before.values().map(Vec::len).sum::<usize>() as u64, appended);
     for (partition, payloads) in &before {
-        let own = payloads.iter().all(|p| String::from_utf8_lossy(p).contains(&format!("/{partition}/")));
-        assert!(own, "partition {partition} has its own records");
+        let has_own_records =
+            payloads.iter().all(|p| String::from_utf8_lossy(p).contains(&format!("/{partition}/")));
+        assert!(has_own_records, "partition {partition} has its own records");
     }
     let status = engine.status().wait().unwrap();
     assert_eq!(status.shards, SHARDS);
@@ -71,72 +72,72 @@ fn what_several_threads_append_is_there_after_a_restart() {
     assert_eq!(
         listed,
         (0..PARTITIONS).chain([PartitionId::CORE.get()]).collect::<Vec<_>>(),
-        "of all shards, in order"
+        "the partitions of all shards, in order"
     );
     assert_eq!(status.scrub.len(), SHARDS as usize);
     engine.close().unwrap();
-    // A shard publishes its counters at the end of a turn, which may be after its answers.
+    // A shard publishes its counters at the end of a tick, which may be after it has sent its responses.
     assert!(engine.metrics().records >= appended);
     for shard in 0..SHARDS {
         assert!(dir.path().join(format!("shard-{shard:04}")).is_dir());
     }
 
-    let again = Engine::open(config(dir.path(), SHARDS)).unwrap();
-    assert_eq!(everything(&again), before);
-    again.close().unwrap();
+    let reopened = Engine::open(config(dir.path(), SHARDS)).unwrap();
+    assert_eq!(read_all(&reopened), before);
+    reopened.close().unwrap();
 }
 
 #[test]
-fn the_number_of_shards_stays() {
+fn shard_count_is_fixed_and_shard_identities_are_checked() {
     let dir = tempfile::tempdir().unwrap();
-    let at = |shards| Engine::open(config(dir.path(), shards));
-    let engine = at(2).unwrap();
+    let open_with_shards = |shards| Engine::open(config(dir.path(), shards));
+    let engine = open_with_shards(2).unwrap();
     engine.replica(PartitionId(3)).append("three").wait().unwrap();
     engine.close().unwrap();
     for other in [1, 3] {
-        let refused = at(other).unwrap_err();
-        let said = refused.to_string();
-        assert!(matches!(refused, EngineError::Directory { .. }), "{said}");
-        assert!(said.contains("[node] shards = 2") && said.contains("member replace"), "{said}");
+        let rejected = open_with_shards(other).unwrap_err();
+        let message = rejected.to_string();
+        assert!(matches!(rejected, EngineError::Directory { .. }), "{message}");
+        assert!(message.contains("[node] shards = 2") && message.contains("member replace"), "{message}");
     }
-    // "auto" counts only when the directory is made.
-    let engine = at(0).unwrap();
+    // "auto" applies only when the directory is created.
+    let engine = open_with_shards(0).unwrap();
     assert_eq!(engine.status().wait().unwrap().shards, 2);
-    assert_eq!(everything(&engine)[&3], [b"three".to_vec()]);
+    assert_eq!(read_all(&engine)[&3], [b"three".to_vec()]);
     engine.close().unwrap();
 
-    // An older state of shard 1 alone, whose WAL lacks what was acknowledged since.
+    // Simulate restoring only shard 1 to an older state, whose WAL is missing entries that were acknowledged since.
     let file = dir.path().join("identity-0001");
     std::fs::copy(&file, dir.path().join("copy")).unwrap();
     std::fs::rename(&file, dir.path().join("newest")).unwrap();
     std::fs::rename(dir.path().join("copy"), &file).unwrap();
-    let said = at(2).unwrap_err().to_string();
-    assert!(said.contains("copied or restored") && said.contains("`identity-0001`"), "{said}");
+    let message = open_with_shards(2).unwrap_err().to_string();
+    assert!(message.contains("copied or restored") && message.contains("`identity-0001`"), "{message}");
     std::fs::rename(dir.path().join("newest"), &file).unwrap();
-    at(2).unwrap().close().unwrap();
+    open_with_shards(2).unwrap().close().unwrap();
 
-    // The file of another node says nothing about this WAL.
+    // The identity file of another node is not valid for this WAL.
     let other = tempfile::tempdir().unwrap();
     Engine::open(config(other.path(), 2)).unwrap().close().unwrap();
     std::fs::rename(&file, dir.path().join("newest")).unwrap();
     std::fs::rename(other.path().join("identity-0001"), &file).unwrap();
-    let said = at(2).unwrap_err().to_string();
-    assert!(said.contains("another data directory"), "{said}");
+    let message = open_with_shards(2).unwrap_err().to_string();
+    assert!(message.contains("another data directory"), "{message}");
     std::fs::rename(dir.path().join("newest"), &file).unwrap();
 
-    // Without this file, an older WAL of shard 1 could pass for the newest one.
+    // Without this file, an older WAL of shard 1 could be mistaken for the newest one.
     std::fs::remove_file(dir.path().join("identity-0001")).unwrap();
-    let said = at(2).unwrap_err().to_string();
-    assert!(said.contains("`identity-0001` is missing"), "{said}");
+    let message = open_with_shards(2).unwrap_err().to_string();
+    assert!(message.contains("`identity-0001` is missing"), "{message}");
 }
 
 #[test]
 fn state_machines_of_different_shards_run_at_the_same_time() {
     let dir = tempfile::tempdir().unwrap();
-    let both = Arc::new(Barrier::new(2));
+    let barrier = Arc::new(Barrier::new(2));
     let machines = move |partition: &PartitionName| {
-        let both = Arc::clone(&both);
-        (partition.number < 2).then(|| on_shard(move |_| _ = both.wait()))
+        let barrier = Arc::clone(&barrier);
+        (partition.number < 2).then(|| on_shard_machine(move |_| _ = barrier.wait()))
     };
     let engine = Engine::open_with(config(dir.path(), 2), Box::new(machines)).unwrap();
     let [one, other] = [0, 1].map(|p| engine.replica(PartitionId(p)).append("together"));
@@ -146,34 +147,34 @@ fn state_machines_of_different_shards_run_at_the_same_time() {
 }
 
 #[test]
-fn a_shard_that_fails_ends_the_node_and_frees_the_directory() {
+fn failed_shard_stops_node_and_unlocks_directory() {
     let dir = tempfile::tempdir().unwrap();
     let machines = |partition: &PartitionName| {
-        (partition.id == PartitionId(3)).then(|| on_shard(|_| panic!("it cannot go on")))
+        (partition.id == PartitionId(3)).then(|| on_shard_machine(|_| panic!("deliberate panic")))
     };
     let engine = Engine::open_with(config(dir.path(), SHARDS), Box::new(machines)).unwrap();
     engine.replica(PartitionId(0)).append("kept").wait().unwrap();
     drop(engine.replica(PartitionId(3)).append("the end"));
-    let ended = engine.ended().wait_timeout(Duration::from_secs(60)).expect("it ends by itself");
-    assert!(matches!(ended, Err(EngineError::Panicked { .. })), "{ended:?}");
-    let refused = engine.replica(PartitionId(0)).append("late").wait();
-    assert!(refused.is_err());
-    let again = Engine::open(config(dir.path(), SHARDS)).unwrap();
-    assert_eq!(everything(&again)[&0], [b"kept".to_vec()]);
-    again.close().unwrap();
+    let outcome = engine.ended().wait_timeout(Duration::from_secs(60)).expect("the node exits by itself");
+    assert!(matches!(outcome, Err(EngineError::Panicked { .. })), "{outcome:?}");
+    let rejected = engine.replica(PartitionId(0)).append("late").wait();
+    assert!(rejected.is_err());
+    let reopened = Engine::open(config(dir.path(), SHARDS)).unwrap();
+    assert_eq!(read_all(&reopened)[&0], [b"kept".to_vec()]);
+    reopened.close().unwrap();
 }
 
-/// The cores that each thread of this name may use, as the kernel tells them.
-fn cores_of(threads: &str) -> Vec<(String, String)> {
+/// The cores that each thread with this name prefix may run on, as reported by the kernel.
+fn cores_of(name_prefix: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     for task in std::fs::read_dir("/proc/self/task").unwrap().flatten() {
-        // A thread may end meanwhile.
+        // A thread may exit in the meantime.
         let Ok(status) = std::fs::read_to_string(task.path().join("status")) else { continue };
         let field = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name));
             line.unwrap_or_default().trim().to_owned()
         };
-        if field("Name:").starts_with(threads) {
+        if field("Name:").starts_with(name_prefix) {
             found.push((field("Name:"), field("Cpus_allowed_list:")));
         }
     }
@@ -182,7 +183,7 @@ fn cores_of(threads: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn shards_run_on_the_cores_that_the_configuration_names() {
+fn shards_run_on_configured_cores() {
     let usable = tidelog_io::cores().unwrap();
     let last = u16::try_from(*usable.last().unwrap()).unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -193,9 +194,9 @@ fn shards_run_on_the_cores_that_the_configuration_names() {
     };
     let error = open(vec![last, 1023]).unwrap_err().to_string();
     assert!(error.contains("node.cores") && error.contains("[1023]"), "{error}");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was created");
 
-    // "auto" counts the list.
+    // "auto" uses one shard for each listed core.
     let engine = open(vec![last]).unwrap();
     assert_eq!(engine.status().wait().unwrap().shards, 1);
     let pinned = cores_of("tidelog-shard-").iter().filter(|(_, cores)| *cores == last.to_string()).count();

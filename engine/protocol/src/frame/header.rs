@@ -1,4 +1,4 @@
-//! The frame header: `docs/formats/wire.md`.
+//! The 64-byte header that begins every frame, as specified in `docs/formats/wire.md`.
 
 use super::WireError;
 use bytes::BufMut;
@@ -10,43 +10,43 @@ use tidelog_types::{checksum, u32_at, u64_at};
 pub(super) const WAIT_POLICY_BYTES: usize = 64;
 /// Length of the header. Frames and their parts are padded to a multiple of it.
 pub const HEADER_BYTES: usize = 64;
-/// The version of the format.
+/// The version of the wire format.
 pub const VERSION: u8 = 2;
 const MAGIC: [u8; 4] = *b"TIDW";
-const FIELDS_AT: usize = 24;
+const FIELDS_OFFSET: usize = 24;
 
-/// Bytes of the conditions, which are the metadata of an *AppendIf* frame.
+/// The size of the encoded conditions, which are the metadata of an *AppendIf* frame.
 pub(super) const CONDITIONS_BYTES: usize = 48;
 /// The metadata limit, in bytes, of most kinds of frame.
 pub const META_BYTES_MAX: u32 = 64 << 10;
-/// Most bytes of a status.
+/// The maximum size of an encoded node status.
 pub(super) const STATUS_BYTES_MAX: u32 = 4 << 20;
-/// Most partitions of one status.
+/// The maximum number of partitions in one status response.
 pub const STATUS_PARTITIONS_MAX: u32 = 256;
-/// Most bytes of texts.
+/// The maximum size of a string, such as an error message.
 pub(super) const TEXT_BYTES_MAX: u32 = 1 << 10;
 
-/// The kind of a frame: its contents, and who sends it.
+/// The kind of a frame, which determines its contents and who may send it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// A peer's identity.
+    /// A peer's handshake, which carries its identity.
     Hello = 1,
-    /// The last frame before its sender closes.
-    Refused = 2,
+    /// Rejects the connection. The sender closes it after this frame.
+    Rejected = 2,
     /// A keep-alive from a sender that has nothing else to send.
     Keepalive = 3,
     /// Small messages between replicas.
     Messages = 4,
     /// One append message with its records.
     Append = 5,
-    /// Records that repair a peer's damaged log.
+    /// Records that repair a peer's corrupt log.
     Fetched = 6,
-    /// A shard heartbeat.
+    /// One heartbeat for all partitions that two shards share.
     ShardHeartbeat = 7,
     /// A client's first frame.
     ClientHello = 16,
-    /// The node's answer to a client's first frame.
+    /// The node's response to a client's first frame.
     ServerHello = 17,
     /// Append one batch.
     AppendRequest = 32,
@@ -54,44 +54,44 @@ pub enum FrameKind {
     OpenSession = 33,
     /// Read records.
     Read = 34,
-    /// Ask for the state of the node.
+    /// Request the state of the node.
     Status = 35,
     /// Append one batch if conditions hold.
     AppendIf = 44,
     /// Query a state machine.
     Query = 45,
-    /// Ask for the nodes and the leaders.
+    /// Request the cluster's nodes and the partitions' leaders.
     Routes = 46,
-    /// Give the consistent core a command.
+    /// Submit a command to the consistent core.
     Command = 51,
     /// Change or describe the state of a partition.
     Operate = 52,
-    /// End the wait of an earlier read or query.
+    /// Cancel an earlier read or query that is still waiting.
     Cancel = 53,
-    /// Ask for the tokens or the snapshot of a partition.
+    /// Export the fencing tokens or the snapshot of a partition.
     Export = 54,
-    /// Append entries of a backup.
+    /// Append entries from a backup.
     Import = 55,
-    /// Carry out an operator's order.
+    /// Execute an admin request.
     Admin = 57,
-    /// Several plain appends of one record each.
-    AppendRun = 58,
-    /// Small answers.
-    Answers = 48,
-    /// Records that were read.
+    /// Several non-idempotent, single-record appends, coalesced into one request.
+    AppendCoalesced = 58,
+    /// One or more small responses.
+    Responses = 48,
+    /// The response to a read.
     Records = 49,
-    /// State of the node.
-    StatusAnswer = 50,
+    /// The response to a status request.
+    StatusResponse = 50,
 }
 
 impl FrameKind {
-    /// The kind of a code; none if this version does not know it.
+    /// Returns the kind for a wire code, or `None` if this version does not know the code.
     #[inline]
     pub const fn from_code(code: u8) -> Option<FrameKind> {
         use FrameKind as K;
         Some(match code {
             1 => K::Hello,
-            2 => K::Refused,
+            2 => K::Rejected,
             3 => K::Keepalive,
             4 => K::Messages,
             5 => K::Append,
@@ -112,21 +112,21 @@ impl FrameKind {
             54 => K::Export,
             55 => K::Import,
             57 => K::Admin,
-            58 => K::AppendRun,
-            48 => K::Answers,
+            58 => K::AppendCoalesced,
+            48 => K::Responses,
             49 => K::Records,
-            50 => K::StatusAnswer,
+            50 => K::StatusResponse,
             _ => return None,
         })
     }
 
-    /// Most bytes of metadata and of payload.
+    /// Returns the maximum metadata size and the maximum payload size, in bytes.
     #[inline]
     pub const fn limits(self) -> (u32, u32) {
         use FrameKind as K;
         match self {
-            K::Hello | K::Messages | K::ShardHeartbeat | K::ServerHello | K::Answers => (META_BYTES_MAX, 0),
-            K::Refused | K::ClientHello => (TEXT_BYTES_MAX, 0),
+            K::Hello | K::Messages | K::ShardHeartbeat | K::ServerHello | K::Responses => (META_BYTES_MAX, 0),
+            K::Rejected | K::ClientHello => (TEXT_BYTES_MAX, 0),
             K::Append => (META_BYTES_MAX, APPEND_BYTES_MAX as u32),
             K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::Keepalive | K::Cancel | K::Export | K::OpenSession | K::Status | K::Routes => (0, 0),
@@ -134,16 +134,16 @@ impl FrameKind {
             K::Read => (0, WAIT_POLICY_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (CONDITIONS_BYTES as u32, PAYLOAD_BYTES_MAX as u32),
-            K::AppendRun => (0, crate::RUN_BYTES_MAX as u32),
+            K::AppendCoalesced => (0, crate::COALESCED_BYTES_MAX as u32),
             K::Operate | K::Admin => (0, TEXT_BYTES_MAX),
             K::Query => (0, (WAIT_POLICY_BYTES + RESULT_BYTES_MAX) as u32),
             K::Records => (HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
-            K::StatusAnswer => (STATUS_BYTES_MAX, 0),
+            K::StatusResponse => (STATUS_BYTES_MAX, 0),
         }
     }
 }
 
-/// A decoded header.
+/// A decoded frame header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameHeader {
     /// The frame's kind.
@@ -176,16 +176,16 @@ impl FrameHeader {
         padded(self.meta_len as usize)
     }
 
-    /// Bytes of the whole frame.
+    /// The size of the entire frame, including padding.
     #[inline]
     pub const fn frame_bytes(&self) -> usize {
         HEADER_BYTES + self.meta_padded() + padded(self.payload_len as usize)
     }
 
-    /// The 64 bytes of the header.
+    /// Encodes the header.
     ///
     /// # Panics
-    /// If a length is over the kind's limit. Senders check requests and replies before they frame them.
+    /// If a length exceeds the kind's limit. Senders check requests and replies before they frame them.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0; HEADER_BYTES];
         self.encode_into(&mut out);
@@ -197,14 +197,14 @@ impl FrameHeader {
         if let Err(error) = self.check_lengths() {
             panic!("{error}");
         }
-        let mut put = |at: usize, bytes: &[u8]| out[at..at + bytes.len()].copy_from_slice(bytes);
+        let mut put = |offset: usize, bytes: &[u8]| out[offset..offset + bytes.len()].copy_from_slice(bytes);
         put(4, &MAGIC);
         put(8, &[VERSION, self.kind as u8, 0, 0]);
         put(12, &self.meta_len.to_le_bytes());
         put(16, &self.meta_crc.to_le_bytes());
         put(20, &self.payload_len.to_le_bytes());
         for (i, field) in self.fields.iter().enumerate() {
-            put(FIELDS_AT + 8 * i, &field.to_le_bytes());
+            put(FIELDS_OFFSET + 8 * i, &field.to_le_bytes());
         }
         let crc = header_checksum(out);
         out[..4].copy_from_slice(&crc.to_le_bytes());
@@ -213,31 +213,31 @@ impl FrameHeader {
     #[inline(always)]
     fn check_lengths(&self) -> Result<(), WireError> {
         let (kind, (meta_max, payload_max)) = (self.kind, self.kind.limits());
-        let check = |what, len, max| {
-            if len > max { Err(WireError::TooLong { kind, what, len, max }) } else { Ok(()) }
+        let check = |part, len, max| {
+            if len > max { Err(WireError::TooLong { kind, part, len, max }) } else { Ok(()) }
         };
         check("metadata", self.meta_len, meta_max)?;
         check("payload", self.payload_len, payload_max)
     }
 
-    /// Decodes the header at the start of `bytes`. Returns `None` if there are fewer than 64 bytes, and they may still
-    /// become a header.
+    /// Decodes the header at the start of `bytes`. Returns `None` if there are fewer than 64 bytes and they could still
+    /// be the start of a valid header.
     ///
     /// # Errors
-    /// If the bytes are not a header, with the reason.
+    /// If the bytes are not a valid header.
     #[inline(always)]
     pub fn decode(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
         if bytes.get(4..8).is_some_and(|magic| magic != MAGIC) {
             return Err(WireError::Magic);
         }
-        let Some(h) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-        let [_, _, _, _, _, _, _, _, version, code, flags @ ..] = h;
+        let Some(raw) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+        let [_, _, _, _, _, _, _, _, version, code, flags @ ..] = raw;
         if *version != VERSION {
             return Err(WireError::Version(*version));
         }
-        let (found, computed) = (u32_at(h, 0), header_checksum(h));
+        let (found, computed) = (u32_at(raw, 0), header_checksum(raw));
         if found != computed {
-            return Err(WireError::Checksum { what: "header", found, computed });
+            return Err(WireError::Checksum { part: "header", found, computed });
         }
         let Some(kind) = FrameKind::from_code(*code) else { return Err(WireError::Kind(*code)) };
         if !flags.starts_with(&[0, 0]) {
@@ -245,9 +245,9 @@ impl FrameHeader {
         }
         let mut fields = [0; 5];
         for (i, field) in fields.iter_mut().enumerate() {
-            *field = u64_at(h, FIELDS_AT + 8 * i);
+            *field = u64_at(raw, FIELDS_OFFSET + 8 * i);
         }
-        let (meta_len, meta_crc, payload_len) = (u32_at(h, 12), u32_at(h, 16), u32_at(h, 20));
+        let (meta_len, meta_crc, payload_len) = (u32_at(raw, 12), u32_at(raw, 16), u32_at(raw, 20));
         let header = FrameHeader { kind, meta_len, meta_crc, payload_len, fields };
         header.check_lengths()?;
         if header.meta_len == 0 && header.meta_crc != 0 {
@@ -256,7 +256,7 @@ impl FrameHeader {
         Ok(Some(header))
     }
 
-    /// Checks the padded metadata that follows the header.
+    /// Verifies the padded metadata that follows the header.
     ///
     /// # Errors
     /// If its checksum does not match.
@@ -264,13 +264,14 @@ impl FrameHeader {
     pub fn check_meta(&self, meta_padded: &[u8]) -> Result<(), WireError> {
         let computed = if self.meta_len == 0 { 0 } else { checksum(meta_padded) };
         if computed != self.meta_crc {
-            return Err(WireError::Checksum { what: "metadata", found: self.meta_crc, computed });
+            return Err(WireError::Checksum { part: "metadata", found: self.meta_crc, computed });
         }
         Ok(())
     }
 }
 
-/// The checksum of a header's bytes behind its checksum field. Whole, aligned words are summed fastest.
+/// Computes the checksum of the header bytes after the checksum field. The field is replaced with a neutral value
+/// rather than skipped, because full, aligned words are checksummed fastest.
 #[inline(always)]
 fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
     #[repr(align(8))]
@@ -283,16 +284,16 @@ fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
 /// Appends a frame without payload to `out`.
 ///
 /// # Panics
-/// If the metadata is over the kind's limit.
+/// If the metadata exceeds the kind's limit.
 #[inline]
 pub fn put_frame(out: &mut (impl BufMut + AsMut<[u8]>), kind: FrameKind, fields: [u64; 5], meta: &[u8]) {
     put_frame_head(out, kind, fields, meta, 0);
 }
 
-/// Appends a frame up to its payload to `out`. The sender adds the payload and its padding.
+/// Appends a frame's header and metadata to `out`. The caller adds the payload and its padding.
 ///
 /// # Panics
-/// If a length is over the kind's limit.
+/// If a length exceeds the kind's limit.
 #[inline]
 pub fn put_frame_head(
     out: &mut (impl BufMut + AsMut<[u8]>),
@@ -309,8 +310,8 @@ pub fn put_frame_head(
     if !meta.len().is_multiple_of(HEADER_BYTES) {
         out.put_bytes(0, padded(meta.len()) - meta.len());
     }
-    let (place, meta_padded) =
-        out.as_mut()[start..].split_first_chunk_mut().expect("the header has its place");
+    let (header_slot, meta_padded) =
+        out.as_mut()[start..].split_first_chunk_mut().expect("space for the header was reserved above");
     let header = FrameHeader {
         kind,
         meta_len: u32::try_from(meta.len()).unwrap_or(u32::MAX),
@@ -318,10 +319,10 @@ pub fn put_frame_head(
         payload_len: u32::try_from(payload_len).unwrap_or(u32::MAX),
         fields,
     };
-    header.encode_into(place);
+    header.encode_into(header_slot);
 }
 
-/// Length of the frame at the start of `bytes`; none if its header is incomplete or invalid.
+/// Returns the length of the frame at the start of `bytes`, or `None` if its header is incomplete or invalid.
 pub fn frame_length(bytes: &[u8]) -> Option<usize> {
     FrameHeader::decode(bytes).ok().flatten().map(|h| h.frame_bytes())
 }

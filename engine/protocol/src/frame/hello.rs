@@ -1,91 +1,96 @@
-//! First and last frames of a client connection: hellos and refusals.
+//! The handshake frames of a client connection (hellos), and the frame that rejects a connection.
 
 use super::header::{META_BYTES_MAX, TEXT_BYTES_MAX, put_frame};
-use super::reader::{Reader, cut, text};
+use super::reader::{Reader, text, truncate_utf8};
 use super::{FrameHeader, FrameKind, WireError};
 use tidelog_types::NodeId;
 
-/// Most nodes of a cluster that a hello names.
+/// The maximum number of nodes that a hello lists.
 pub const NODES_MAX: usize = 1024;
 
-/// The reason for a refused connection, for programs.
+/// The machine-readable reason why a connection was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
-pub enum RefusalCode {
-    /// The identities of the two nodes do not agree.
+pub enum RejectionCode {
+    /// The identities of the two nodes are incompatible.
     Identity = 1,
     /// The node has too many connections.
-    TooMany = 2,
-    /// The bytes are not this protocol, or not this version of it.
+    TooManyConnections = 2,
+    /// The peer does not speak this protocol, or not this version of it.
     Protocol = 3,
-    /// The two nodes have another connection, which stays.
+    /// The two nodes already have another connection, which is kept.
     Duplicate = 4,
-    /// The connection reached another shard than it named.
+    /// The connection reached a different shard than the one it asked for.
     WrongShard = 5,
-    /// The client expects a cluster of another name.
+    /// The client expects a cluster with a different name.
     ClusterName = 6,
-    /// Another process of the same node has a live channel.
-    Doubled = 7,
+    /// Another process with the same node ID has a live channel.
+    DuplicateProcess = 7,
     /// The node sent a message that no correct peer sends.
-    Impossible = 8,
+    ProtocolViolation = 8,
     /// The node is not admitted yet, and may try again soon.
     NotAdmitted = 9,
-    /// Another data directory has replaced the node's own.
+    /// The node's data directory has been replaced by another one.
     Replaced = 10,
     /// The node's data directory was rolled back to an older state.
-    Older = 11,
-    /// The connection needs TLS, or its principal may not connect.
+    RolledBack = 11,
+    /// The connection requires TLS, or its principal is not allowed to connect.
     Denied = 12,
 }
 
-/// The frame with which a node refuses a connection.
+/// The frame with which a node rejects a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refusal {
-    /// The reason for programs, or `None` if this version does not know the code.
-    pub code: Option<RefusalCode>,
-    /// For [`RefusalCode::WrongShard`]: the shard that was reached.
+pub struct Rejection {
+    /// The machine-readable reason, or `None` if this version does not know the code.
+    pub code: Option<RejectionCode>,
+    /// For [`RejectionCode::WrongShard`]: the shard that was reached.
     pub shard: u64,
-    /// The reason for people.
+    /// The human-readable reason.
     pub reason: String,
 }
 
-impl Refusal {
-    /// Reads the frame.
+impl Rejection {
+    /// Decodes a *Rejected* frame.
     ///
     /// # Errors
     /// If the frame is not valid.
-    pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<Refusal, WireError> {
+    pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<Rejection, WireError> {
         let [code, shard, 0, 0, 0] = header.fields else {
             return Err(WireError::Field("unused fields of a refusal"));
         };
         let code = match code {
-            1 => Some(RefusalCode::Identity),
-            2 => Some(RefusalCode::TooMany),
-            3 => Some(RefusalCode::Protocol),
-            4 => Some(RefusalCode::Duplicate),
-            5 => Some(RefusalCode::WrongShard),
-            6 => Some(RefusalCode::ClusterName),
-            7 => Some(RefusalCode::Doubled),
-            8 => Some(RefusalCode::Impossible),
-            9 => Some(RefusalCode::NotAdmitted),
-            11 => Some(RefusalCode::Older),
-            10 => Some(RefusalCode::Replaced),
-            12 => Some(RefusalCode::Denied),
+            1 => Some(RejectionCode::Identity),
+            2 => Some(RejectionCode::TooManyConnections),
+            3 => Some(RejectionCode::Protocol),
+            4 => Some(RejectionCode::Duplicate),
+            5 => Some(RejectionCode::WrongShard),
+            6 => Some(RejectionCode::ClusterName),
+            7 => Some(RejectionCode::DuplicateProcess),
+            8 => Some(RejectionCode::ProtocolViolation),
+            9 => Some(RejectionCode::NotAdmitted),
+            11 => Some(RejectionCode::RolledBack),
+            10 => Some(RejectionCode::Replaced),
+            12 => Some(RejectionCode::Denied),
             _ => None,
         };
-        Ok(Refusal { code, shard, reason: text(meta, "reason")? })
+        Ok(Rejection { code, shard, reason: text(meta, "reason")? })
     }
 }
 
-/// Appends a *Refused* frame. A long reason is shortened.
-pub fn put_refusal(out: &mut Vec<u8>, code: RefusalCode, shard: u64, reason: &str) {
-    let reason = cut(reason, TEXT_BYTES_MAX as usize);
-    put_frame(out, FrameKind::Refused, [code as u64, shard, 0, 0, 0], reason.as_bytes());
+/// Appends a *Rejected* frame. A long reason is truncated.
+pub fn put_rejection(out: &mut Vec<u8>, code: RejectionCode, shard: u64, reason: &str) {
+    let reason = truncate_utf8(reason, TEXT_BYTES_MAX as usize);
+    put_frame(out, FrameKind::Rejected, [code as u64, shard, 0, 0, 0], reason.as_bytes());
 }
 
 /// Appends a *ClientHello* frame with the expected cluster name. An empty name accepts any cluster.
 pub fn put_client_hello(out: &mut Vec<u8>, cluster_name: &str) {
-    put_frame(out, FrameKind::ClientHello, [0; 5], cut(cluster_name, TEXT_BYTES_MAX as usize).as_bytes());
+    put_frame(
+        out,
+        FrameKind::ClientHello,
+        [0; 5],
+        truncate_utf8(cluster_name, TEXT_BYTES_MAX as usize).as_bytes(),
+    );
 }
 
 /// Returns the cluster name in a *ClientHello* frame. An empty name accepts any cluster.
@@ -99,21 +104,21 @@ pub fn decode_client_hello(header: &FrameHeader, meta: &[u8]) -> Result<String, 
     text(meta, "cluster name")
 }
 
-/// The first frame of a node to a client.
+/// The first frame that a node sends to a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ServerHello {
-    /// The node.
+    /// The node's ID.
     pub node: NodeId,
-    /// The tag of the node's cluster, which every record also carries, or `None` before bootstrap. Clients never get
-    /// the cluster's id.
+    /// The tag of the node's cluster, which every record also carries, or `None` before bootstrap. The cluster ID
+    /// itself is never disclosed to clients.
     pub cluster: Option<u32>,
-    /// Number of the partitions whose ids begin at 0, or 0 if the node does not know it yet.
+    /// The number of partitions whose IDs begin at 0, or 0 if the node does not know it yet.
     pub partitions: u64,
     /// The shard that was reached.
     pub shard: u32,
     /// Number of shards of the node.
     pub shard_count: u32,
-    /// Most requests that the client may have in flight on the connection.
+    /// The maximum number of requests that the client may have in flight on the connection.
     pub in_flight_max: u32,
     /// The cluster's name.
     pub cluster_name: String,
@@ -122,10 +127,10 @@ pub struct ServerHello {
 }
 
 impl ServerHello {
-    /// Appends the frame.
+    /// Appends the encoded frame to `out`.
     ///
     /// # Panics
-    /// If name and nodes are over the frame's limit: the configuration bounds both.
+    /// If the name and nodes exceed the frame's limit. The configuration bounds both.
     pub fn put(&self, out: &mut Vec<u8>) {
         let mut meta = Vec::new();
         let put_len = |meta: &mut Vec<u8>, len: usize| {
@@ -151,13 +156,13 @@ impl ServerHello {
         put_frame(out, FrameKind::ServerHello, fields, &meta);
     }
 
-    /// Reads the frame.
+    /// Decodes a *ServerHello* frame.
     ///
     /// # Errors
     /// If the frame is not valid.
     pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<ServerHello, WireError> {
         let [node, cluster, partitions, shards, in_flight] = header.fields;
-        let half =
+        let low_half =
             |word: u64| u32::try_from(word & u64::from(u32::MAX)).map_err(|_| WireError::Field("half"));
         let mut r = Reader::new(meta);
         let (name_len, node_count) = (r.len()?, r.len()?);
@@ -174,11 +179,11 @@ impl ServerHello {
         // Fields that later versions append are ignored.
         Ok(ServerHello {
             node: NodeId(node),
-            cluster: if cluster == 0 { None } else { Some(half(cluster & u64::from(u32::MAX))?) },
+            cluster: if cluster == 0 { None } else { Some(low_half(cluster & u64::from(u32::MAX))?) },
             partitions,
-            shard: half(shards)?,
-            shard_count: half(shards >> 32)?,
-            in_flight_max: half(in_flight)?,
+            shard: low_half(shards)?,
+            shard_count: low_half(shards >> 32)?,
+            in_flight_max: low_half(in_flight)?,
             cluster_name,
             nodes,
         })

@@ -1,46 +1,46 @@
-//! Frames of clients, and the frame header that all connections share: `docs/formats/wire.md`.
+//! Client frames, and the frame header that all connections share. `docs/formats/wire.md` specifies the format.
 //!
-//! Encoders append to a `Vec<u8>`. Decoders accept any bytes and return a typed error: they never panic, and
-//! never allocate more than the bytes at hand justify. Connections and time are not known here. The frames
-//! between nodes have the same header; their contents belong to `tidelog-net`.
+//! Encoders append to a `Vec<u8>`. Decoders accept any bytes and return a typed error: they never panic, and never
+//! allocate more than the size of their input justifies. This module knows nothing about connections or time. Frames
+//! between nodes use the same header, but `tidelog-net` defines their contents.
 //!
 //! # Examples
-//! A request becomes a frame, and is read back:
+//! Encode a request as a frame and decode it again:
 //! ```
 //! use tidelog_protocol::{Read, Request};
 //! use tidelog_protocol::frame::{FrameHeader, decode_request, encode_request};
 //! use tidelog_types::PartitionId;
 //! let bytes = encode_request(7, &Request::Read(Read::Routes { around: PartitionId(3) }));
-//! let header = FrameHeader::decode(&bytes)?.expect("a whole header");
+//! let header = FrameHeader::decode(&bytes)?.expect("a complete header");
 //! let call = decode_request(&header, &[], Default::default())?;
-//! assert_eq!(call.number, 7);
+//! assert_eq!(call.request_id, 7);
 //! assert!(matches!(call.request, Request::Read(Read::Routes { around: PartitionId(3) })));
 //! # Ok::<(), tidelog_protocol::frame::WireError>(())
 //! ```
 
-mod answer;
 mod header;
 mod hello;
 mod reader;
 mod reason;
 mod request;
+mod response;
 mod routes;
 
-pub use answer::{
-    ANSWER_BYTES_MAX, APPENDED_BYTES, Answer, answers, decode_records, decode_status, encode_answer,
-    encode_appended, encode_status, records_head,
-};
 pub use header::{
     FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION, frame_length,
     padded, put_frame, put_frame_head,
 };
 pub use hello::{
-    NODES_MAX, Refusal, RefusalCode, ServerHello, decode_client_hello, put_client_hello, put_refusal,
+    NODES_MAX, Rejection, RejectionCode, ServerHello, decode_client_hello, put_client_hello, put_rejection,
 };
 pub use reader::Reader;
 pub use request::{
-    ClientCall, decode_request, encode_request, is_waitable_read, request_head, request_meta,
-    request_payload, requests_in,
+    DecodedRequest, decode_request, encode_request, is_waitable_read, request_count, request_head,
+    request_meta, request_payload,
+};
+pub use response::{
+    APPENDED_BYTES, DecodedResponse, RESPONSE_BYTES_MAX, decode_records, decode_responses, decode_status,
+    encode_appended, encode_response, encode_status, records_head,
 };
 
 /// The reason why bytes are not a frame, or why a frame does not hold what its kind requires.
@@ -50,42 +50,42 @@ pub enum WireError {
     /// The bytes belong to another protocol.
     #[error("not a Tidelog frame")]
     Magic,
-    /// The frame has another version.
+    /// The frame has an unsupported version.
     #[error("frame version {0} is not known to this version ({VERSION})")]
     Version(u8),
-    /// A peer runs a version with other formats.
+    /// A peer runs a version with an incompatible peer format.
     #[error(
-        "nodes with the peer formats {found} and {own} cannot run together (version 0.1 has format 0). Run `tidelog backup create` with the older version, and `tidelog restore` into a new cluster of the newer one"
+        "nodes with the peer formats {found} and {local} cannot run together (version 0.1 has format 0). Run `tidelog backup create` with the older version, and `tidelog restore` into a new cluster of the newer one"
     )]
     PeerFormat {
         /// The peer's format.
         found: u64,
-        /// This program's format.
-        own: u64,
+        /// This node's format.
+        local: u64,
     },
     /// The frame has a kind that this version does not know.
     #[error("frame kind {0} is not known to this version")]
     Kind(u8),
-    /// The frame has a kind that does not belong here.
+    /// The frame's kind is not valid at this point of the connection.
     #[error("{0:?} frame where it does not belong")]
     Unexpected(FrameKind),
-    /// The bytes were changed on their way.
-    #[error("{what} checksum is {found:#010x}, computed {computed:#010x}")]
+    /// The bytes were corrupted in transit.
+    #[error("{part} checksum is {found:#010x}, computed {computed:#010x}")]
     Checksum {
-        /// The part of the frame.
-        what: &'static str,
+        /// The part of the frame that failed the check.
+        part: &'static str,
         /// The checksum as received.
         found: u32,
         /// The checksum of the received bytes.
         computed: u32,
     },
-    /// A length is over its limit.
-    #[error("{kind:?} frame with {len} bytes of {what}: over the limit of {max}")]
+    /// A length exceeds its limit.
+    #[error("{kind:?} frame with {len} bytes of {part}: over the limit of {max}")]
     TooLong {
         /// The frame's kind.
         kind: FrameKind,
-        /// The part of the frame.
-        what: &'static str,
+        /// The part of the frame that is too long.
+        part: &'static str,
         /// The length as received.
         len: u32,
         /// The limit.
@@ -94,10 +94,10 @@ pub enum WireError {
     /// The envelope in a frame is not valid.
     #[error("envelope of a frame: {0}")]
     Envelope(#[from] tidelog_types::envelope::EnvelopeError),
-    /// A field is out of its bounds.
+    /// A field is out of range.
     #[error("{0} out of bounds")]
     Field(&'static str),
-    /// The metadata ends too early.
+    /// The metadata is truncated.
     #[error("metadata is cut short")]
-    Short,
+    Truncated,
 }

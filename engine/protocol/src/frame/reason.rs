@@ -1,12 +1,12 @@
-//! The numbers of reasons in answers.
+//! The wire codes of the reason enums in error responses.
 
 use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 
-/// A reason that has a number on the wire.
+/// A reason that is encoded as a numeric code on the wire.
 pub(super) trait WireReason: Sized {
     fn code(self) -> u64;
 
-    /// Returns `None` for a code of a later version.
+    /// Returns `None` for a code that was added in a later version.
     fn from_code(code: u64) -> Option<Self>;
 }
 
@@ -32,10 +32,10 @@ macro_rules! reasons {
 reasons! {
     BusyReason { Load = 0, DiskFull = 1, Transferring = 2, NotGranted = 3, Waits = 4, Audit = 5, }
     UnavailableReason {
-        Other = 0, NotBootstrapped = 1, Opening = 2, Stopped = 3, Unreadable = 4, NoSnapshot = 5, Late = 6,
+        Other = 0, NotBootstrapped = 1, Recovering = 2, Stopped = 3, Unreadable = 4, NoSnapshot = 5, TimedOut = 6,
     }
     InvalidReason { Other = 0, NoStateMachine = 1, UnknownNode = 2, NotPermitted = 3, Token = 4, Batch = 5, }
     TransferReason {
-        Other = 0, NoVoter = 1, Changing = 2, Unsteady = 3, Behind = 4, Late = 5, Overtaken = 6,
+        Other = 0, NotVoter = 1, ChangeInProgress = 2, Unhealthy = 3, Behind = 4, TimedOut = 5, OtherLeaderElected = 6,
     }
 }

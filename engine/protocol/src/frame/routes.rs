@@ -1,4 +1,4 @@
-//! The bytes of [`Routes`] in an answer.
+//! The wire encoding of [`Routes`] in a response.
 
 use super::WireError;
 use super::reader::{Reader, put_address};
@@ -6,24 +6,26 @@ use crate::{Host, PartitionRoute, Routes};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{NodeId, PartitionId};
 
-/// The bit of a way that says that the node leads.
-const LEADS: u8 = 0x80;
-const WRONG: WireError = WireError::Field("routes");
+/// The bit in an encoded route that marks the node as the leader.
+const LEADER_BIT: u8 = 0x80;
+const INVALID: WireError = WireError::Field("routes");
 
-const _: () = assert!(Routes::HOSTS_MAX < LEADS as usize, "a way names any host");
-const _: () =
-    assert!(Routes::HOST_BYTES_MAX + Routes::WAYS_MAX < RESULT_BYTES_MAX, "routes fit a small answer");
+const _: () = assert!(Routes::HOSTS_MAX < LEADER_BIT as usize, "a route byte can address every host");
+const _: () = assert!(
+    Routes::HOST_BYTES_MAX + Routes::PARTITIONS_MAX < RESULT_BYTES_MAX,
+    "routes fit in a small response"
+);
 
-fn are_bounded(hosts: &[Host], ways: &[PartitionRoute]) -> bool {
+fn within_limits(hosts: &[Host], partitions: &[PartitionRoute]) -> bool {
     hosts.len() <= Routes::HOSTS_MAX
         && hosts.iter().all(|host| host.ports.len() <= Host::PORTS_MAX)
         && hosts.iter().map(Host::bytes).sum::<usize>() <= Routes::HOST_BYTES_MAX
-        && ways.len() <= Routes::WAYS_MAX
+        && partitions.len() <= Routes::PARTITIONS_MAX
 }
 
-/// Returns the extra part of the answer.
-pub(super) fn encode(Routes { hosts, ways, .. }: &Routes) -> Vec<u8> {
-    assert!(are_bounded(hosts, ways), "routes are bounded");
+/// Returns the variable-length (`extra`) part of the response.
+pub(super) fn encode(Routes { hosts, partitions, .. }: &Routes) -> Vec<u8> {
+    assert!(within_limits(hosts, partitions), "routes are within their limits");
     let mut out = vec![hosts.len() as u8];
     for Host { node, address, ports } in hosts {
         out.extend(node.get().to_le_bytes());
@@ -31,34 +33,36 @@ pub(super) fn encode(Routes { hosts, ways, .. }: &Routes) -> Vec<u8> {
         out.push(ports.len() as u8);
         out.extend(ports.iter().flat_map(|port| port.to_le_bytes()));
     }
-    out.extend(ways.iter().map(|way| match way {
+    out.extend(partitions.iter().map(|route| match route {
         PartitionRoute::Unknown => 0,
         PartitionRoute::Replica(host) => host + 1,
-        PartitionRoute::Leader(host) => (host + 1) | LEADS,
+        PartitionRoute::Leader(host) => (host + 1) | LEADER_BIT,
     }));
     out
 }
 
 pub(super) fn decode(map_version: u64, first: PartitionId, extra: &[u8]) -> Result<Routes, WireError> {
     let mut r = Reader::new(extra);
-    let count = r.u8()?;
+    let host_count = r.u8()?;
     let mut hosts = Vec::new();
-    for _ in 0..count {
+    for _ in 0..host_count {
         let (node, address) = (NodeId(r.u64()?), r.address()?);
         let ports: Vec<u16> =
             (0..r.u8()?).map(|_| r.chunk().map(u16::from_le_bytes)).collect::<Result<_, _>>()?;
         hosts.push(Host { node, address, ports });
     }
-    let mut ways = Vec::new();
+    let mut partitions = Vec::new();
     while let Ok(byte) = r.u8() {
-        ways.push(match (byte & !LEADS).checked_sub(1).filter(|host| *host < count) {
-            Some(host) if byte & LEADS == 0 => PartitionRoute::Replica(host),
+        partitions.push(match (byte & !LEADER_BIT).checked_sub(1).filter(|host| *host < host_count) {
+            Some(host) if byte & LEADER_BIT == 0 => PartitionRoute::Replica(host),
             Some(host) => PartitionRoute::Leader(host),
             None if byte == 0 => PartitionRoute::Unknown,
-            None => return Err(WRONG),
+            None => return Err(INVALID),
         });
     }
-    are_bounded(&hosts, &ways).then_some(Routes { map_version, hosts, first, ways }).ok_or(WRONG)
+    within_limits(&hosts, &partitions)
+        .then_some(Routes { map_version, hosts, first, partitions })
+        .ok_or(INVALID)
 }
 
 #[cfg(test)]
@@ -71,12 +75,12 @@ mod tests {
             Host { node: NodeId(1), address: "127.0.0.1:7101".parse().unwrap(), ports: vec![] },
             Host { node: NodeId(9), address: "db9:7101".parse().unwrap(), ports: vec![0x1234, 2] },
         ];
-        let ways = vec![PartitionRoute::Leader(1), PartitionRoute::Unknown, PartitionRoute::Replica(0)];
-        Routes { map_version: 5, hosts, first: PartitionId(u64::MAX), ways }
+        let partitions = vec![PartitionRoute::Leader(1), PartitionRoute::Unknown, PartitionRoute::Replica(0)];
+        Routes { map_version: 5, hosts, first: PartitionId(u64::MAX), partitions }
     }
 
     #[test]
-    fn the_bytes_are_those_of_the_format() {
+    fn encoding_matches_wire_format() {
         let bytes = encode(&example());
         assert_eq!(bytes[..9], [2, 1, 0, 0, 0, 0, 0, 0, 0]);
         assert_eq!(bytes[9..26], *b"\x0e\x00127.0.0.1:7101\0");
@@ -86,9 +90,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changed_bytes_are_refused_or_mean_what_they_say(at in 0..52usize, byte: u8, len in 42..=52usize) {
+        fn mutated_bytes_are_rejected_or_round_trip(position in 0..52usize, byte: u8, len in 42..=52usize) {
             let mut bytes = encode(&example());
-            bytes[at] = byte;
+            bytes[position] = byte;
             if let Ok(routes) = decode(5, PartitionId(u64::MAX), &bytes[..len]) {
                 prop_assert!(routes.known().count() <= 1);
                 prop_assert_eq!(encode(&routes), &bytes[..len]);

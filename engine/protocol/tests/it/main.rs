@@ -1,4 +1,5 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form one binary, because each test binary is compiled and linked
+//! separately.
 
 mod reader;
 mod wire;

@@ -1,8 +1,8 @@
-//! Helpers that read frames and the examples of `docs/formats/wire.md`. The tests of `tidelog-net` share this file.
+//! Helpers that parse frames and the examples in `docs/formats/wire.md`. The tests of `tidelog-net` share this file.
 
 use tidelog_protocol::frame::FrameHeader;
 
-/// CRC32C bit by bit.
+/// A bit-by-bit reference implementation of CRC32C.
 pub(crate) fn crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0u32, |mut crc, byte| {
         crc ^= u32::from(*byte);
@@ -13,16 +13,16 @@ pub(crate) fn crc(bytes: &[u8]) -> u32 {
     })
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap())
 }
 
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap())
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap())
 }
 
-/// The bytes of the hex dumps under `heading` in the document.
-pub(crate) fn documented(heading: &str) -> Vec<u8> {
+/// Returns the bytes of the hex dump that follows `heading` in `docs/formats/wire.md`.
+pub(crate) fn documented_bytes(heading: &str) -> Vec<u8> {
     let doc = include_str!("../../../../docs/formats/wire.md");
     let section = doc.split(heading).nth(1).expect("the heading is there");
     let dump = section.split("```").nth(1).expect("a dump follows it");
@@ -33,8 +33,8 @@ pub(crate) fn documented(heading: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Header and metadata of the only frame in `bytes`.
-pub(crate) fn frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
+/// Decodes and verifies the only frame in `bytes`, and returns its header and metadata.
+pub(crate) fn parse_frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
     let header = FrameHeader::decode(bytes).unwrap().unwrap();
     assert_eq!(header.frame_bytes(), bytes.len());
     header.check_meta(&bytes[64..64 + header.meta_padded()]).unwrap();

@@ -1,29 +1,29 @@
-//! The format of clients' frames: the documented example read by a decoder written from the document alone,
-//! round trips, and decoders on arbitrary bytes.
+//! Tests of the client wire format: the documented examples are checked against a decoder written from the
+//! specification alone, values round-trip, and decoders accept arbitrary bytes.
 
-use crate::reader::{crc, documented, frame, u32_at, u64_at};
+use crate::reader::{crc, documented_bytes, parse_frame, u32_at, u64_at};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::Index as Choice;
 use std::time::Duration;
 use tidelog_protocol::frame::{
-    self as wire, FrameHeader, FrameKind, Refusal, RefusalCode, ServerHello, WireError,
+    self as wire, FrameHeader, FrameKind, Rejection, RejectionCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    Admin, AdminReply, Batch, Bounds, BusyReason, Conditions, Cursor, Description, Export, InvalidReason,
-    Level, Operation, Read, ReadToken, Records, Reply, Request, RequestError, Response, SessionScope, Start,
-    TakenOver, TransferReason, UnavailableReason, Until, WaitPolicy, Write,
+    Admin, AdminReply, Batch, Bounds, BusyReason, Conditions, ConsistencyLevel, Cursor, Description, Export,
+    InvalidReason, Operation, Read, ReadToken, Records, Reply, Request, RequestError, Response, SessionScope,
+    Start, TransferReason, UnavailableReason, Until, WaitPolicy, Write, WriterAcquired,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
-    At, Authority, BatchHead, CursorName, Era, Fence, Generation, Index, NodeId, Offset, Offsets,
-    PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
-    SessionTerms,
+    Authority, BatchHead, CursorName, Fence, Generation, Index, NodeId, Offset, OffsetAndEpoch, Offsets,
+    PartitionId, Position, RecoveryEpoch, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    SessionRef, SessionTerms,
 };
 
 #[test]
-fn the_documented_append_request() {
-    let bytes = documented("A plain append of the three bytes");
+fn append_request_matches_documented_example() {
+    let bytes = documented_bytes("A plain append of the three bytes");
     assert_eq!(bytes.len(), 128);
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
     assert_eq!(&bytes[4..8], b"TIDW");
@@ -35,11 +35,11 @@ fn the_documented_append_request() {
     assert_eq!(&bytes[64..67], b"abc");
     assert!(bytes[67..].iter().all(|b| *b == 0));
 
-    // The same by the product's decoder.
+    // Now decode the same bytes with the production decoder.
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     assert_eq!((header.kind, header.frame_bytes()), (FrameKind::AppendRequest, 128));
     let call = wire::decode_request(&header, &[], Bytes::from_static(b"abc")).unwrap();
-    assert_eq!(call.number, 7);
+    assert_eq!(call.request_id, 7);
     let Request::Write(Write::Append {
         partition: PartitionId(5),
         session: None,
@@ -57,8 +57,8 @@ fn the_documented_append_request() {
 }
 
 #[test]
-fn every_flipped_bit_of_a_header_is_noticed() {
-    let good = documented("A plain append of the three bytes");
+fn header_decode_detects_every_bit_flip() {
+    let good = documented_bytes("A plain append of the three bytes");
     for bit in 0..64 * 8 {
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
@@ -69,31 +69,31 @@ fn every_flipped_bit_of_a_header_is_noticed() {
     }
 }
 
-/// A header as an attacker would make it: anything, with a right checksum.
-fn forged(kind: u8, meta_len: u32, payload_len: u32) -> [u8; 64] {
+/// Builds a header as an attacker could: arbitrary contents with a valid checksum.
+fn forged_header(kind: u8, meta_len: u32, payload_len: u32) -> [u8; 64] {
     let mut header = [0u8; 64];
     header[4..8].copy_from_slice(b"TIDW");
     (header[8], header[9]) = (2, kind);
     header[12..16].copy_from_slice(&meta_len.to_le_bytes());
     header[20..24].copy_from_slice(&payload_len.to_le_bytes());
-    let sum = crc(&header[4..]);
-    header[..4].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc(&header[4..]);
+    header[..4].copy_from_slice(&checksum.to_le_bytes());
     header
 }
 
 #[test]
-fn lengths_over_the_limit_are_refused_by_the_header_alone() {
+fn header_decode_rejects_oversized_lengths() {
     for kind in (0..=255).filter(|k| FrameKind::from_code(*k).is_some()) {
         let (meta_max, payload_max) = FrameKind::from_code(kind).unwrap().limits();
-        assert!(matches!(FrameHeader::decode(&forged(kind, meta_max, payload_max)), Ok(Some(_))));
+        assert!(matches!(FrameHeader::decode(&forged_header(kind, meta_max, payload_max)), Ok(Some(_))));
         for (meta, payload) in
             [(meta_max + 1, 0), (0, payload_max + 1), (u32::MAX, 0), (0, u32::MAX), (u32::MAX, u32::MAX)]
         {
-            let refused = FrameHeader::decode(&forged(kind, meta, payload));
-            assert!(matches!(refused, Err(WireError::TooLong { .. })), "{kind} {meta} {payload}");
+            let rejected = FrameHeader::decode(&forged_header(kind, meta, payload));
+            assert!(matches!(rejected, Err(WireError::TooLong { .. })), "{kind} {meta} {payload}");
         }
     }
-    assert_eq!(FrameHeader::decode(&forged(99, 0, 0)), Err(WireError::Kind(99)));
+    assert_eq!(FrameHeader::decode(&forged_header(99, 0, 0)), Err(WireError::Kind(99)));
 }
 
 prop_compose! {
@@ -103,15 +103,15 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn at()(offset in any::<u64>(), era in any::<Option<u64>>()) -> At {
-        At { offset: Offset(offset), era: era.map(Era) }
+    fn at()(offset in any::<u64>(), recovery_epoch in any::<Option<u64>>()) -> OffsetAndEpoch {
+        OffsetAndEpoch { offset: Offset(offset), recovery_epoch: recovery_epoch.map(RecoveryEpoch) }
     }
 }
 
 prop_compose! {
-    fn bounds()(start in any::<u32>(), more in any::<u32>(), era in any::<u64>(), sealed in any::<bool>()) -> Bounds {
-        let Offsets { start, end } = Offsets::new(Offset(start.into()), more);
-        Bounds { start, end, era: Era(era), sealed }
+    fn bounds()(start in any::<u32>(), count in any::<u32>(), recovery_epoch in any::<u64>(), sealed in any::<bool>()) -> Bounds {
+        let Offsets { start, end } = Offsets::new(Offset(start.into()), count);
+        Bounds { start, end, recovery_epoch: RecoveryEpoch(recovery_epoch), sealed }
     }
 }
 
@@ -120,38 +120,44 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
 }
 
 #[test]
-fn operations_without_force_have_the_bytes_of_the_first_release() {
-    let bytes = |operation| wire::request_payload(&Request::operate(PartitionId(0), operation));
-    let fence = Fence { resource: ResourceId::own(5), token: 6 };
-    let (all, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
-    assert_eq!(all.map(|by| bytes(Operation::Seal { by })), [&[1, 0][..], &[1, 1, 5, 6], &[1, 2]]);
-    let deletions = all.map(|by| bytes(Operation::DeleteCursor { name, by }));
+fn operation_encoding_matches_first_release() {
+    let encode = |operation| wire::request_payload(&Request::operate(PartitionId(0), operation));
+    let fence = Fence { resource: ResourceId::numbered(5), token: 6 };
+    let (authorities, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
+    assert_eq!(
+        authorities.map(|authority| encode(Operation::Seal { by: authority })),
+        [&[1, 0][..], &[1, 1, 5, 6], &[1, 2]]
+    );
+    let deletions = authorities.map(|authority| encode(Operation::DeleteCursor { name, by: authority }));
     assert_eq!(deletions, [&[4, 1, 97][..], &[4, 1, 97, 1, 5, 6], &[4, 1, 97, 2]]);
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
-    let by = || {
+    let authority = || {
         prop_oneof![
             Just(Authority::Force),
             any::<Option<u64>>().prop_map(|token| token.map(Fence::writer).into())
         ]
     };
     prop_oneof![
-        (at(), by()).prop_map(|(before, by)| Operation::Trim { before, by }),
-        by().prop_map(|by| Operation::Seal { by }),
-        any::<(u128, Option<u64>)>().prop_map(|(key, token)| Operation::TakeOver {
+        (at(), authority()).prop_map(|(before, authority)| Operation::Trim { before, by: authority }),
+        authority().prop_map(|authority| Operation::Seal { by: authority }),
+        any::<(u128, Option<u64>)>().prop_map(|(key, token)| Operation::AcquireWriter {
             key: SessionKey(key),
             token,
             window: key as u16
         }),
         any::<(u128, u64)>()
             .prop_map(|(key, id)| Operation::CloseSession { key: SessionKey(key), session: SessionId(id) }),
-        (cursor_name(), at(), any::<Option<Duration>>(), by()).prop_map(|(name, at, expiry, by)| {
-            Operation::SetCursor { name: name.pack(), at, expiry: expiry.into(), by }
-        }),
-        (cursor_name(), by()).prop_map(|(name, by)| Operation::DeleteCursor { name, by }),
+        (cursor_name(), at(), any::<Option<Duration>>(), authority()).prop_map(
+            |(name, at, expiry, authority)| {
+                Operation::SetCursor { name: name.pack(), at, expiry: expiry.into(), by: authority }
+            }
+        ),
+        (cursor_name(), authority())
+            .prop_map(|(name, authority)| Operation::DeleteCursor { name, by: authority }),
         Just(Operation::Describe),
-        any::<u64>().prop_map(|era| Operation::BeginEra(Era(era))),
+        any::<u64>().prop_map(|recovery_epoch| Operation::BeginRecoveryEpoch(RecoveryEpoch(recovery_epoch))),
     ]
 }
 
@@ -162,15 +168,15 @@ fn start() -> impl Strategy<Value = Start> {
 
 prop_compose! {
     fn error()(
-        (a, b, time, flag) in any::<(u64, u64, u32, bool)>(), (which, reason) in any::<(Choice, Choice)>(),
+        (a, b, time, flag) in any::<(u64, u64, u32, bool)>(), (choice, reason) in any::<(Choice, Choice)>(),
         hint in prop::option::of(1u64..), address in prop::option::of("[a-z0-9.:]{1,40}"),
-        name in cursor_name(), why in "\\PC{0,40}",
+        name in cursor_name(), detail in "\\PC{0,40}",
     ) -> RequestError {
         use {InvalidReason as I, RequestError as E, TransferReason as T, UnavailableReason as U};
         let unavailable =
-            [U::Other, U::NotBootstrapped, U::Opening, U::Stopped, U::Unreadable, U::NoSnapshot, U::Late];
+            [U::Other, U::NotBootstrapped, U::Recovering, U::Stopped, U::Unreadable, U::NoSnapshot, U::TimedOut];
         let invalid = [I::Other, I::NoStateMachine, I::UnknownNode, I::NotPermitted];
-        let transfer = [T::Other, T::NoVoter, T::Changing, T::Unsteady, T::Behind, T::Late, T::Overtaken];
+        let transfer = [T::Other, T::NotVoter, T::ChangeInProgress, T::Unhealthy, T::Behind, T::TimedOut, T::OtherLeaderElected];
         let busy = [BusyReason::Load, BusyReason::DiskFull];
         let scope = if flag { SessionScope::Connection } else { SessionScope::Partition };
         let errors = [
@@ -179,13 +185,13 @@ prop_compose! {
             E::TokenTooOld { newest: a },
             E::FencesFull { limit: a },
             E::Mismatch { end: Offset(a) },
-            E::BeyondEnd { asked: Offset(a), end: Offset(b) },
+            E::BeyondEnd { requested: Offset(a), end: Offset(b) },
             E::Diverged { from: Offset(a) },
             E::Sealed { end: Offset(a) },
             E::LogDeleted,
             E::QuotaExceeded { bytes: a, limit: b },
             E::FenceRequired,
-            E::Denied { why: name.to_string() },
+            E::Denied { reason: name.to_string() },
             E::HeldByCursor { name, offset: Offset(a) },
             E::CursorsFull { limit: a },
             E::Truncated { first: Offset(a) },
@@ -198,12 +204,12 @@ prop_compose! {
             E::TooLarge { bytes: a, limit: b },
             E::Checksum,
             E::NoSuchPartition(PartitionId(a)),
-            E::Ahead { asked: Index(a), high_water: Index(b) },
-            E::unavailable(*reason.get(&unavailable), &why),
-            E::invalid(*reason.get(&invalid), &why),
-            E::NotTransferred { reason: *reason.get(&transfer), why },
+            E::Ahead { requested: Index(a), high_water: Index(b) },
+            E::unavailable(*reason.get(&unavailable), &detail),
+            E::invalid(*reason.get(&invalid), &detail),
+            E::NotTransferred { reason: *reason.get(&transfer), message: detail },
         ];
-        which.get(&errors).clone()
+        choice.get(&errors).clone()
     }
 }
 
@@ -218,17 +224,17 @@ fn small_response() -> impl Strategy<Value = Response> {
                     position,
                     result: result
                         .map(Bytes::from)
-                        .ok_or([NoStateMachine, TooLarge, NotApplied, NoRoom, Forgotten][first as usize % 5]),
+                        .ok_or([NoStateMachine, TooLarge, NotApplied, NoMemory, Evicted][first as usize % 5]),
                 })
             }
         ),
         bounds().prop_map(|bounds| Ok(Reply::Bounds(bounds))),
-        any::<[u64; 4]>().prop_map(|[session, token, end, era]| {
-            Ok(Reply::TakenOver(TakenOver {
+        any::<[u64; 4]>().prop_map(|[session, token, end, recovery_epoch]| {
+            Ok(Reply::WriterAcquired(WriterAcquired {
                 session: SessionId(session),
                 token,
                 end: Offset(end),
-                era: Era(era),
+                recovery_epoch: RecoveryEpoch(recovery_epoch),
             }))
         }),
         (bounds(), cursor_name()).prop_map(|(bounds, name)| {
@@ -243,14 +249,16 @@ fn small_response() -> impl Strategy<Value = Response> {
     ]
 }
 
-fn level() -> impl Strategy<Value = Level> {
+fn consistency_level() -> impl Strategy<Value = ConsistencyLevel> {
     prop_oneof![
-        Just(Level::Linearizable),
-        Just(Level::Lease),
-        Just(Level::Local),
-        any::<u32>().prop_map(|ms| Level::Stale(Duration::from_millis(ms.into()))),
+        Just(ConsistencyLevel::Linearizable),
+        Just(ConsistencyLevel::Lease),
+        Just(ConsistencyLevel::Local),
+        any::<u32>().prop_map(|ms| ConsistencyLevel::Stale(Duration::from_millis(ms.into()))),
         any::<(u32, u64)>().prop_flat_map(|(cluster, partition)| {
-            position().prop_map(move |at| Level::Session(ReadToken::new(cluster, PartitionId(partition), at)))
+            position().prop_map(move |position| {
+                ConsistencyLevel::Session(ReadToken::new(cluster, PartitionId(partition), position))
+            })
         }),
     ]
 }
@@ -260,7 +268,7 @@ fn wait_policy() -> impl Strategy<Value = WaitPolicy> {
         Just(Until::Fresh),
         Just(Until::FirstRecord),
         Just(Until::Applied),
-        Just(Until::Answered)
+        Just(Until::NonEmptyResult)
     ];
     prop_oneof![
         Just(WaitPolicy::NONE),
@@ -271,67 +279,67 @@ fn wait_policy() -> impl Strategy<Value = WaitPolicy> {
 
 prop_compose! {
     fn write()(
-        (partition, key, format, payload_crc, which) in any::<(u64, u128, u8, u32, Choice)>(),
+        (partition, key, format, payload_crc, choice) in any::<(u64, u128, u8, u32, Choice)>(),
         session in prop::option::of((1u64.., 1u64..)), fence in prop::option::of((1u128.., 1u64..)),
         expected in prop::option::of(at()), operation in operation(),
         count in 0..1u32 << 24, bytes in prop::collection::vec(any::<u8>(), 0..200),
     ) -> Request {
-        let (partition, by) = (PartitionId(partition), tidelog_types::PrincipalId::NONE);
+        let (partition, principal) = (PartitionId(partition), tidelog_types::PrincipalId::NONE);
         let session = session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) });
         let fence = fence.and_then(|(id, token)| Some(Fence { resource: ResourceId::new(id)?, token }));
         let conditions = Some(Conditions { expected, fence }).filter(|it| *it != Conditions::default());
         let batch = Batch::from_parts(BatchHead { format, count }, bytes.clone().into());
-        let terms = SessionTerms::from_number(key as u64 % (3 << 16)).unwrap();
+        let terms = SessionTerms::from_word(key as u64 % (3 << 16)).unwrap();
         let writes = [
-            Write::Append { partition, session, conditions, batch, payload_crc, by },
+            Write::Append { partition, session, conditions, batch, payload_crc, principal },
             Write::OpenSession { partition, key: SessionKey(key), terms },
-            Write::Operate { partition, operation, by: Default::default() },
+            Write::Operate { partition, operation, principal: Default::default() },
             Write::Import { partition, entries: bytes.clone().into() },
             Write::Command { command: bytes.into() },
         ];
-        Request::Write(which.get(&writes).clone())
+        Request::Write(choice.get(&writes).clone())
     }
 }
 
 prop_compose! {
     fn read()(
-        (partition, end, bytes_max, state, which) in any::<(u64, u64, u32, Option<(u64, u32)>, Choice)>(),
-        from in start(), to in prop::option::of(0..u64::MAX), level in level(), wait_policy in wait_policy(),
+        (partition, end, bytes_max, state, choice) in any::<(u64, u64, u32, Option<(u64, u32)>, Choice)>(),
+        from in start(), to in prop::option::of(0..u64::MAX), consistency in consistency_level(), wait_policy in wait_policy(),
         query in prop::collection::vec(any::<u8>(), 0..60), partitions_max in 1u32..=256,
     ) -> Request {
         let partition = PartitionId(partition);
-        let part = state.map_or(Export::Tokens, |(name, piece)| Export::State { name, piece: piece.into() });
+        let part = state.map_or(Export::Tokens, |(snapshot_id, chunk)| Export::State { snapshot_id, chunk: chunk.into() });
         let reads = [
-            Read::Records { partition, from, to: to.map(Offset), bytes_max, level, wait_policy },
-            Read::Query { partition, level, wait_policy, query: query.into() },
+            Read::Records { partition, from, to: to.map(Offset), bytes_max, consistency, wait_policy },
+            Read::Query { partition, consistency, wait_policy, query: query.into() },
             Read::Status { first: partition, partitions_max },
             Read::Export { partition, end: (end % 2 == 0).then_some(Offset(end)), part },
             Read::Routes { around: partition },
         ];
-        Request::Read(which.get(&reads).clone())
+        Request::Read(choice.get(&reads).clone())
     }
 }
 
 prop_compose! {
-    fn order()(
-        (partition, generation, flag, which) in any::<(u64, u64, bool, Choice)>(),
+    fn admin_request()(
+        (partition, generation, flag, choice) in any::<(u64, u64, bool, Choice)>(),
         node in (1u64..).prop_map(NodeId), address in any::<(std::net::IpAddr, u16)>(), end in position(),
         [voters, learners] in prop::array::uniform2(prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)),
     ) -> Request {
         let (partition, generation) = (PartitionId(partition), Generation(generation));
-        let orders = [
+        let requests = [
             Admin::Snapshot { partition },
-            Admin::Recover { partition, end, prepared: generation, kept: voters.clone() },
-            Admin::Reconfigure { partition, expect: end.index, force: flag, voters, learners },
+            Admin::Recover { partition, end, prepared: generation, retained: voters.clone() },
+            Admin::Reconfigure { partition, expected_configuration: end.index, force: flag, voters, learners },
             Admin::Admit { node, address: std::net::SocketAddr::from(address).into(), replace: flag },
             Admin::Drain { drained: flag },
             Admin::AcceptTime,
             Admin::Forget { partition },
-            Admin::Raise,
+            Admin::RaiseFeatureLevel,
             Admin::PrepareRecovery { partition, generation, chosen: node },
             Admin::Transfer { partition, to: flag.then_some(node) },
         ];
-        Request::Admin(which.get(&orders).clone())
+        Request::Admin(choice.get(&requests).clone())
     }
 }
 
@@ -353,7 +361,7 @@ proptest! {
         };
         let mut out = Vec::new();
         hello.put(&mut out);
-        let (header, meta) = frame(&out);
+        let (header, meta) = parse_frame(&out);
         prop_assert_eq!(ServerHello::decode(&header, meta), Ok(hello));
         for len in 0..meta.len() {
             prop_assert!(ServerHello::decode(&header, &meta[..len]).is_err());
@@ -361,55 +369,55 @@ proptest! {
     }
 
     #[test]
-    fn requests_round_trip(number in any::<u64>(), request in prop_oneof![1 => write(), 1 => read(), 2 => order()]) {
-        let encoded = Bytes::from(wire::encode_request(number, &request));
+    fn requests_round_trip(request_id in any::<u64>(), request in prop_oneof![1 => write(), 1 => read(), 2 => admin_request()]) {
+        let encoded = Bytes::from(wire::encode_request(request_id, &request));
         let header = FrameHeader::decode(&encoded).unwrap().unwrap();
         let (meta, payload) = encoded[wire::HEADER_BYTES..].split_at(header.meta_padded());
         header.check_meta(meta).unwrap();
         let payload = encoded.slice_ref(&payload[..header.payload_len as usize]);
         let call = wire::decode_request(&header, &meta[..header.meta_len as usize], payload).unwrap();
-        prop_assert_eq!(call.number, number);
+        prop_assert_eq!(call.request_id, request_id);
         prop_assert_eq!(format!("{:?}", call.request), format!("{request:?}"));
     }
 
     #[test]
-    fn answers_round_trip(list in prop::collection::vec((any::<u64>(), small_response()), 0..20)) {
+    fn responses_round_trip(responses in prop::collection::vec((any::<u64>(), small_response()), 0..20)) {
         let mut meta = Vec::new();
-        for (number, response) in &list {
-            wire::encode_answer(&mut meta, *number, response);
+        for (request_id, response) in &responses {
+            wire::encode_response(&mut meta, *request_id, response);
         }
         let decoded: Vec<_> =
-            wire::answers(&meta).map(|a| a.map(|a| (a.number, a.response))).collect::<Result<_, _>>().unwrap();
-        prop_assert_eq!(&decoded, &list);
+            wire::decode_responses(&meta).map(|a| a.map(|a| (a.request_id, a.response))).collect::<Result<_, _>>().unwrap();
+        prop_assert_eq!(&decoded, &responses);
         for len in 0..meta.len() {
-            let cut = wire::answers(&meta[..len]).take_while(Result::is_ok).count();
-            prop_assert!(cut <= list.len());
+            let decoded_count = wire::decode_responses(&meta[..len]).take_while(Result::is_ok).count();
+            prop_assert!(decoded_count <= responses.len());
         }
     }
 
     #[test]
-    fn the_head_of_records_round_trips(bounds in bounds(), of in bounds(), staleness in any::<Option<u32>>()) {
+    fn records_frame_head_round_trips(bounds in bounds(), range in bounds(), staleness in any::<Option<u32>>()) {
         let staleness = staleness.map(|us| Duration::from_micros(us.into()));
-        let records = tidelog_types::filled!(Records { offsets: Offsets { start: of.start, end: of.end }, bounds, staleness });
+        let records = tidelog_types::filled!(Records { offsets: Offsets { start: range.start, end: range.end }, bounds, staleness });
         let (fields, meta) = wire::records_head(7, &records);
-        let answer = wire::decode_records(&FrameHeader::new(FrameKind::Records, fields), meta.as_flattened(), Bytes::new());
-        prop_assert_eq!(answer.unwrap().response, Ok(Reply::Records(Box::new(records))));
+        let decoded = wire::decode_records(&FrameHeader::new(FrameKind::Records, fields), meta.as_flattened(), Bytes::new());
+        prop_assert_eq!(decoded.unwrap().response, Ok(Reply::Records(Box::new(records))));
     }
 
     #[test]
-    fn decoders_take_any_bytes(
+    fn decoders_never_panic_on_arbitrary_bytes(
         code in any::<u8>(), fields in any::<[u64; 5]>(), small in any::<[u8; 5]>(),
         bytes in prop::collection::vec(any::<u8>(), 0..400),
     ) {
-        // Half of the time small numbers, which get further.
+        // Use small numbers half of the time, because they pass more of the decoders' checks.
         let fields = if code & 1 == 0 { fields } else { small.map(u64::from) };
         let _ = FrameHeader::decode(&bytes);
         let _ = wire::frame_length(&bytes);
-        let _ = wire::answers(&bytes).count();
+        let _ = wire::decode_responses(&bytes).count();
         for kind in (0..=255).filter_map(FrameKind::from_code) {
             let header = FrameHeader::new(kind, fields);
             let _ = ServerHello::decode(&header, &bytes);
-            let _ = Refusal::decode(&header, &bytes);
+            let _ = Rejection::decode(&header, &bytes);
             let _ = wire::decode_client_hello(&header, &bytes);
             let _ = wire::decode_status(&header, &bytes);
             let _ = wire::decode_request(&header, &bytes, Bytes::from(bytes.clone()));
@@ -419,24 +427,24 @@ proptest! {
 }
 
 #[test]
-fn refusals_are_read_back_and_unknown_codes_too() {
+fn rejections_decode_with_known_and_unknown_codes() {
     for (code, shard, reason) in
-        [(RefusalCode::WrongShard, 3, "this is shard 3"), (RefusalCode::TooMany, 0, "")]
+        [(RejectionCode::WrongShard, 3, "this is shard 3"), (RejectionCode::TooManyConnections, 0, "")]
     {
-        let header = FrameHeader::new(FrameKind::Refused, [code as u64, shard, 0, 0, 0]);
-        let refusal = Refusal { code: Some(code), shard, reason: reason.into() };
-        assert_eq!(Refusal::decode(&header, reason.as_bytes()), Ok(refusal));
+        let header = FrameHeader::new(FrameKind::Rejected, [code as u64, shard, 0, 0, 0]);
+        let rejection = Rejection { code: Some(code), shard, reason: reason.into() };
+        assert_eq!(Rejection::decode(&header, reason.as_bytes()), Ok(rejection));
     }
-    let later = FrameHeader::new(FrameKind::Refused, [77, 0, 0, 0, 0]);
-    assert_eq!(Refusal::decode(&later, b"x").unwrap().code, None);
+    let unknown_code = FrameHeader::new(FrameKind::Rejected, [77, 0, 0, 0, 0]);
+    assert_eq!(Rejection::decode(&unknown_code, b"x").unwrap().code, None);
 }
 
 #[test]
-fn the_documented_answer_with_a_result() {
-    let bytes = documented("The answer to the append above, from a partition with a state machine");
+fn append_response_matches_documented_example() {
+    let bytes = documented_bytes("The answer to the append above, from a partition with a state machine");
     assert_eq!(bytes.len(), 128);
-    let (header, meta) = frame(&bytes);
-    assert_eq!((header.kind, header.meta_len), (FrameKind::Answers, 48));
+    let (header, meta) = parse_frame(&bytes);
+    assert_eq!((header.kind, header.meta_len), (FrameKind::Responses, 48));
     assert_eq!((u64_at(meta, 0), &meta[8..12], u32_at(meta, 12)), (7, &[4, 1, 0, 0][..], 11));
     assert_eq!((u64_at(meta, 16), u64_at(meta, 24), u64_at(meta, 32)), (41, 2, 38));
     assert_eq!(&meta[40..], b"old\0\0\0\0\0");
@@ -446,12 +454,12 @@ fn the_documented_answer_with_a_result() {
         position,
         result: Ok(Bytes::from_static(b"old")),
     };
-    let decoded: Vec<_> = wire::answers(meta).map(Result::unwrap).collect();
-    assert_eq!((decoded.len(), decoded[0].number, &decoded[0].response), (1, 7, &Ok(reply)));
+    let decoded: Vec<_> = wire::decode_responses(meta).map(Result::unwrap).collect();
+    assert_eq!((decoded.len(), decoded[0].request_id, &decoded[0].response), (1, 7, &Ok(reply)));
 }
 
 #[test]
-fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
+fn absent_empty_and_maximum_results_round_trip() {
     let position = Position::new(Index(1), Generation(1));
     let appended = |result: Option<Bytes>| {
         Ok(Reply::Appended {
@@ -460,82 +468,90 @@ fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
             result: result.ok_or(tidelog_protocol::NoResult::NoStateMachine),
         })
     };
-    let encoded = |result: Option<Bytes>| {
+    let encode = |result: Option<Bytes>| {
         let mut out = Vec::new();
-        wire::encode_answer(&mut out, 7, &appended(result));
+        wire::encode_response(&mut out, 7, &appended(result));
         out
     };
     let longest = Bytes::from(vec![9; RESULT_BYTES_MAX]);
-    for (result, bytes) in [(None, 40), (Some(Bytes::new()), 40), (Some(longest), wire::ANSWER_BYTES_MAX)] {
-        let answer = encoded(result.clone());
-        assert_eq!(answer.len(), bytes);
-        let decoded = wire::answers(&answer).next().unwrap().unwrap();
+    for (result, bytes) in [(None, 40), (Some(Bytes::new()), 40), (Some(longest), wire::RESPONSE_BYTES_MAX)] {
+        let frame_meta = encode(result.clone());
+        assert_eq!(frame_meta.len(), bytes);
+        let decoded = wire::decode_responses(&frame_meta).next().unwrap().unwrap();
         assert_eq!(decoded.response, appended(result));
     }
     // No node sends a longer result.
-    let mut forged = encoded(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));
+    let mut forged = encode(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));
     forged[12..16].copy_from_slice(&(RESULT_BYTES_MAX as u32 + 16).to_le_bytes());
     forged.extend_from_slice(&[9; 8]);
-    assert!(wire::answers(&forged).next().unwrap().is_err());
+    assert!(wire::decode_responses(&forged).next().unwrap().is_err());
 }
 
-/// A request without a count gets as much as one answer holds; so does one that asks for more.
+/// A request without a count, or with a count above the limit, gets as many partitions as one response holds.
 #[test]
-fn a_status_without_a_count_or_with_a_large_one_is_bounded() {
-    for (count, most) in [(0, 256), (1, 1), (256, 256), (257, 256), (u64::MAX, 256)] {
+fn status_request_clamps_partition_count() {
+    for (count, expected_max) in [(0, 256), (1, 1), (256, 256), (257, 256), (u64::MAX, 256)] {
         let header = FrameHeader::new(FrameKind::Status, [7, 1000, count, 0, 0]);
         let call = wire::decode_request(&header, &[], Bytes::new()).unwrap();
         let Request::Read(Read::Status { first, partitions_max }) = call.request else { panic!("{call:?}") };
-        assert_eq!((call.number, first, partitions_max), (7, PartitionId(1000), most));
+        assert_eq!((call.request_id, first, partitions_max), (7, PartitionId(1000), expected_max));
     }
     let header = FrameHeader::new(FrameKind::Status, [7, 0, 0, 1, 0]);
     assert!(wire::decode_request(&header, &[], Bytes::new()).is_err());
 }
 
-/// Older nodes do not name a reason, and later ones may name others.
+/// Older nodes send no reason code, and newer nodes may send codes that this version does not know.
 #[test]
-fn a_reason_of_another_version_is_read_as_another() {
-    let refused = RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping");
-    let mut answer = Vec::new();
-    wire::encode_answer(&mut answer, 7, &Err(refused));
-    assert_eq!(u64_at(&answer, 16), 3);
+fn unknown_reason_code_decodes_as_other() {
+    let rejected = RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping");
+    let mut encoded = Vec::new();
+    wire::encode_response(&mut encoded, 7, &Err(rejected));
+    assert_eq!(u64_at(&encoded, 16), 3);
     for code in [0, 99] {
-        answer[16] = code;
-        let Err(read) = wire::answers(&answer).next().unwrap().unwrap().response else { panic!("an error") };
-        assert_eq!(read, RequestError::unavailable(UnavailableReason::Other, "the node is stopping"));
+        encoded[16] = code;
+        let Err(decoded) = wire::decode_responses(&encoded).next().unwrap().unwrap().response else {
+            panic!("expected an error")
+        };
+        assert_eq!(decoded, RequestError::unavailable(UnavailableReason::Other, "the node is stopping"));
     }
 }
 
 #[test]
-fn the_settings_in_a_description_can_grow() {
+fn description_decoding_ignores_added_settings() {
     let described =
         Ok(Reply::Described(Box::new(Description { settings_version: 9, ..Description::default() })));
-    let mut answer = Vec::new();
-    wire::encode_answer(&mut answer, 7, &described);
-    assert_eq!((answer[12], &answer[38..50]), (18, &[0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 9, 0, 0][..]));
-    // A later node adds a setting, in the place of the padding.
-    (answer[12], answer[50]) = (19, 5);
-    assert_eq!(wire::answers(&answer).next().unwrap().unwrap().response, described);
-    (answer[12], answer[50]) = (17, 0);
-    assert!(wire::answers(&answer).next().unwrap().is_err(), "a released field is missing");
+    let mut encoded = Vec::new();
+    wire::encode_response(&mut encoded, 7, &described);
+    assert_eq!((encoded[12], &encoded[38..50]), (18, &[0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 9, 0, 0][..]));
+    // Simulate a newer node that adds a setting where the padding was.
+    (encoded[12], encoded[50]) = (19, 5);
+    assert_eq!(wire::decode_responses(&encoded).next().unwrap().unwrap().response, described);
+    (encoded[12], encoded[50]) = (17, 0);
+    assert!(wire::decode_responses(&encoded).next().unwrap().is_err(), "a released field is missing");
 }
 
-fn decode_order(body: &[u8]) -> Result<Request, WireError> {
-    let covered = [&[1, 0, 0, 0, body.len() as u8, 0, 0, 0], body].concat();
-    let payload = [&crc(&covered).to_le_bytes()[..], &covered].concat();
+fn decode_admin_request(body: &[u8]) -> Result<Request, WireError> {
+    let checksummed = [&[1, 0, 0, 0, body.len() as u8, 0, 0, 0], body].concat();
+    let payload = [&crc(&checksummed).to_le_bytes()[..], &checksummed].concat();
     let header = FrameHeader::new(FrameKind::from_code(57).unwrap(), [7, 0, 0, 0, 0]);
     wire::decode_request(&header, &[], payload.into()).map(|call| call.request)
 }
 
 #[test]
-fn orders_have_the_documented_bytes() {
+fn admin_requests_match_documented_encoding() {
     let (partition, node, generation) = (PartitionId(20), NodeId(21), Generation(22));
     let end = Position::new(Index(23), Generation(24));
     let (voters, learners) = (vec![node], Vec::new());
-    let orders: [(Admin, &[u8]); 10] = [
+    let requests: [(Admin, &[u8]); 10] = [
         (Admin::Snapshot { partition }, &[0, 20]),
         (
-            Admin::Reconfigure { partition, expect: end.index, voters, learners, force: true },
+            Admin::Reconfigure {
+                partition,
+                expected_configuration: end.index,
+                voters,
+                learners,
+                force: true,
+            },
             &[1, 20, 23, 1, 21, 0, 1],
         ),
         (Admin::Admit { node, address: "a:1".parse().unwrap(), replace: true }, b"\x02\x15\x03a:1\x01"),
@@ -545,38 +561,44 @@ fn orders_have_the_documented_bytes() {
         (Admin::Forget { partition }, &[6, 20]),
         (Admin::PrepareRecovery { partition, generation, chosen: node }, &[7, 20, 22, 21]),
         (
-            Admin::Recover { partition, end, prepared: generation, kept: vec![node] },
+            Admin::Recover { partition, end, prepared: generation, retained: vec![node] },
             &[8, 20, 23, 24, 22, 1, 21],
         ),
-        (Admin::Raise, &[9]),
+        (Admin::RaiseFeatureLevel, &[9]),
     ];
-    for (order, body) in orders {
-        assert_eq!(format!("{:?}", decode_order(body).unwrap()), format!("{:?}", Request::Admin(order)));
-        assert!(decode_order(&[body, &[1]].concat()).is_err(), "an order has no tail");
+    for (request, body) in requests {
+        assert_eq!(
+            format!("{:?}", decode_admin_request(body).unwrap()),
+            format!("{:?}", Request::Admin(request))
+        );
+        assert!(
+            decode_admin_request(&[body, &[1]].concat()).is_err(),
+            "trailing bytes after an admin request are rejected"
+        );
     }
-    // An unknown order, a flag of 2, the node 0, an address without a port.
+    // Invalid requests: an unknown variant, a boolean of 2, node ID 0, and an address without a port.
     for body in [&[99][..], &[5, 2], b"\x02\x00\x03a:1\x01", b"\x02\x15\x01a\x01"] {
-        assert!(decode_order(body).is_err(), "{body:?}");
+        assert!(decode_admin_request(body).is_err(), "{body:?}");
     }
 }
 
 #[test]
-fn the_answers_to_orders_have_the_documented_bytes() {
+fn admin_replies_match_documented_encoding() {
     let position = Position::new(Index(20), Generation(21));
     let replies: [(AdminReply, &[u8]); 8] = [
         (AdminReply::Snapshot { covered: position, bytes: 22 }, &[0, 20, 21, 22]),
         (AdminReply::Reconfigured { position }, &[1, 20, 21]),
         (AdminReply::Transferred { leader: NodeId(20), generation: Generation(21) }, &[2, 20, 21]),
-        (AdminReply::Drained { leads: 20 }, &[3, 20]),
+        (AdminReply::Drained { partitions_led: 20 }, &[3, 20]),
         (AdminReply::TimeAccepted { step_ms: -2 }, &[4, 3]),
         (AdminReply::Forgotten, &[5]),
         (AdminReply::Prepared, &[6]),
-        (AdminReply::Raised { level: 20 }, &[7, 20]),
+        (AdminReply::FeatureLevelRaised { level: 20 }, &[7, 20]),
     ];
     for (reply, extra) in replies {
-        let (response, mut answer) = (Ok(Reply::Admin(reply)), Vec::new());
-        wire::encode_answer(&mut answer, 7, &response);
-        assert_eq!((answer[8], &answer[32..][..u32_at(&answer, 12) as usize]), (67, extra));
-        assert_eq!(wire::answers(&answer).next().unwrap().unwrap().response, response);
+        let (response, mut encoded) = (Ok(Reply::Admin(reply)), Vec::new());
+        wire::encode_response(&mut encoded, 7, &response);
+        assert_eq!((encoded[8], &encoded[32..][..u32_at(&encoded, 12) as usize]), (67, extra));
+        assert_eq!(wire::decode_responses(&encoded).next().unwrap().unwrap().response, response);
     }
 }

@@ -1,132 +1,147 @@
-//! Checks of files and names.
+//! Conformance checks of files and directories.
 
-use super::{Bench, Check};
+use super::{Check, Harness};
 use bytes::Bytes;
 use tidelog_io::{IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 
 pub(super) const CHECKS: &[Check] = &[
     ("files: create, write, read back", files_round_trip),
-    ("files: create refuses an existing file", create_is_exclusive),
-    ("files: several pieces, one behind the other", several_pieces),
+    ("files: create rejects an existing file", create_is_exclusive),
+    ("files: a vectored write stores its buffers in order", vectored_write),
     ("files: reading at and past the end", reading_past_the_end),
-    ("files: a large file through one read", large_read),
+    ("files: a large file in one read", large_read),
     ("files: misaligned operations are errors", misalignment_is_an_error),
-    ("files: what is not there", not_found),
-    ("files: read-only files refuse writes", read_only),
-    ("files: closed files are gone", closed_files),
-    ("files: close waits for what is in flight", close_behind_writes),
-    ("files: rename, remove, list, sync", names),
+    ("files: missing paths are not found", not_found),
+    ("files: read-only files reject writes", read_only),
+    ("files: closed files cannot be used", closed_files),
+    ("files: close waits for writes in flight", close_waits_for_writes),
+    ("files: rename, remove, list, sync", directory_operations),
     ("files: errors name a renamed file by its new name", renamed_while_open),
-    ("files: a file's place", place),
-    ("files: many at once", many_writes_at_once),
-    ("files: allocating extends with zeros and keeps what is there", allocating),
-    ("files: the device zeroes a new file, or says that it cannot", zeroing),
-    ("files: space", space_is_told),
+    ("files: a file's identity", file_identity),
+    ("files: many concurrent writes", many_writes_at_once),
+    ("files: allocating extends with zeros and preserves existing data", allocate_extends_with_zeros),
+    (
+        "files: the device zeroes a new file, or reports that it is unsupported",
+        zeroed_allocate_works_or_is_unsupported,
+    ),
+    ("files: free space is reported", space_is_reported),
 ];
 
-fn files_round_trip(b: &mut Bench) {
-    let path = b.path("file");
-    let (file, bytes) = b.open(&path, OpenMode::Create);
-    demand!(b, bytes == 0, "a new file is empty");
-    let data = b.pages(2, 1);
-    b.ok(Op::Write { file, offset: 0, data: vec![data.clone()] });
-    b.ok(Op::Sync { file });
-    let more = b.pages(1, 2);
-    b.write(file, 2 * PAGE_BYTES as u64, vec![more.clone()]);
-    let (got, n) = b.read(file, 0, 3 * PAGE_BYTES);
-    demand!(b, n == 3 * PAGE_BYTES, "all of it is read");
-    demand!(
-        b,
-        got[..2 * PAGE_BYTES] == data[..] && got[2 * PAGE_BYTES..] == more[..],
-        "what was written is read"
+fn files_round_trip(h: &mut Harness) {
+    let path = h.path("file");
+    let (file, bytes) = h.open(&path, OpenMode::Create);
+    ensure!(h, bytes == 0, "a new file is empty");
+    let data = h.pages(2, 1);
+    h.run_ok(Op::Write { file, offset: 0, data: vec![data.clone()] });
+    h.run_ok(Op::Sync { file });
+    let more = h.pages(1, 2);
+    h.write(file, 2 * PAGE_BYTES as u64, vec![more.clone()]);
+    let (actual, n) = h.read(file, 0, 3 * PAGE_BYTES);
+    ensure!(h, n == 3 * PAGE_BYTES, "the entire file is read");
+    ensure!(
+        h,
+        actual[..2 * PAGE_BYTES] == data[..] && actual[2 * PAGE_BYTES..] == more[..],
+        "a read returns the written data"
     );
-    // overwriting in the middle
-    let again = b.pages(1, 3);
-    b.write(file, PAGE_BYTES as u64, vec![again.clone()]);
-    b.close(file);
-    let (file, bytes) = b.open(&path, OpenMode::ReadWrite);
-    demand!(b, bytes == 3 * PAGE_BYTES as u64, "opening tells the size");
-    let (got, _) = b.read(file, PAGE_BYTES as u64, PAGE_BYTES);
-    demand!(b, got[..] == again[..], "overwritten bytes are read");
-    b.close(file);
+    // Overwrite a page in the middle.
+    let overwrite = h.pages(1, 3);
+    h.write(file, PAGE_BYTES as u64, vec![overwrite.clone()]);
+    h.close(file);
+    let (file, bytes) = h.open(&path, OpenMode::ReadWrite);
+    ensure!(h, bytes == 3 * PAGE_BYTES as u64, "open returns the size");
+    let (actual, _) = h.read(file, PAGE_BYTES as u64, PAGE_BYTES);
+    ensure!(h, actual[..] == overwrite[..], "overwritten bytes are read");
+    h.close(file);
 }
 
-fn allocating(b: &mut Bench) {
-    let (file, data) = b.create_with_pages("file", 1, 1);
-    b.ok(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: false });
-    b.ok(Op::Allocate { file, bytes: 2 * PAGE_BYTES as u64, zeroed: false });
-    b.write(file, 2 * PAGE_BYTES as u64, vec![data.clone()]);
-    let (got, n) = b.read(file, 0, 8 * PAGE_BYTES);
-    demand!(b, n == 4 * PAGE_BYTES, "the file grows, and does not shrink");
-    let pages: Vec<&[u8]> = got.chunks(PAGE_BYTES).collect();
-    demand!(b, pages[0] == &data[..] && pages[2] == &data[..], "written pages are read");
-    demand!(b, pages[1].iter().chain(pages[3]).all(|byte| *byte == 0), "the others are zeros");
-    b.close(file);
+fn allocate_extends_with_zeros(h: &mut Harness) {
+    let (file, data) = h.create_with_pages("file", 1, 1);
+    h.run_ok(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: false });
+    h.run_ok(Op::Allocate { file, bytes: 2 * PAGE_BYTES as u64, zeroed: false });
+    h.write(file, 2 * PAGE_BYTES as u64, vec![data.clone()]);
+    let (actual, n) = h.read(file, 0, 8 * PAGE_BYTES);
+    ensure!(h, n == 4 * PAGE_BYTES, "the file grows, and does not shrink");
+    let pages: Vec<&[u8]> = actual.chunks(PAGE_BYTES).collect();
+    ensure!(h, pages[0] == &data[..] && pages[2] == &data[..], "written pages are read");
+    ensure!(h, pages[1].iter().chain(pages[3]).all(|byte| *byte == 0), "the other pages are zeros");
+    h.close(file);
 }
 
-fn zeroing(b: &mut Bench) {
-    let file = b.create("file");
-    let tag = b.submit(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: true });
-    match b.wait(tag) {
+fn zeroed_allocate_works_or_is_unsupported(h: &mut Harness) {
+    let file = h.create("file");
+    let tag = h.submit(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: true });
+    match h.wait(tag) {
         Ok(_) => {
-            let (got, n) = b.read(file, 0, 8 * PAGE_BYTES);
-            demand!(b, n == 4 * PAGE_BYTES && got[..n].iter().all(|byte| *byte == 0), "the file is zeros");
+            let (actual, n) = h.read(file, 0, 8 * PAGE_BYTES);
+            ensure!(
+                h,
+                n == 4 * PAGE_BYTES && actual[..n].iter().all(|byte| *byte == 0),
+                "the file contains only zeros"
+            );
         }
-        Err(error) => demand!(b, error.kind == IoErrorKind::Unsupported, "a refusal says `Unsupported`"),
+        Err(error) => ensure!(h, error.kind == IoErrorKind::Unsupported, "the error is `Unsupported`"),
     }
-    b.close(file);
+    h.close(file);
 }
 
-fn create_is_exclusive(b: &mut Bench) {
-    let (file, data) = b.create_with_pages("file", 1, 1);
-    b.error_of_kind(Op::Open { path: b.path("file"), mode: OpenMode::Create }, IoErrorKind::Exists);
-    let (got, _) = b.read(file, 0, PAGE_BYTES);
-    demand!(b, got[..] == data[..], "a refused creation leaves the file alone");
-    b.close(file);
+fn create_is_exclusive(h: &mut Harness) {
+    let (file, data) = h.create_with_pages("file", 1, 1);
+    h.expect_error(Op::Open { path: h.path("file"), mode: OpenMode::Create }, IoErrorKind::Exists);
+    let (actual, _) = h.read(file, 0, PAGE_BYTES);
+    ensure!(h, actual[..] == data[..], "a rejected create leaves the file unchanged");
+    h.close(file);
 }
 
-fn several_pieces(b: &mut Bench) {
-    let file = b.create("file");
-    let data = b.pages(8, 7);
+fn vectored_write(h: &mut Harness) {
+    let file = h.create("file");
+    let data = h.pages(8, 7);
     let page = |from: usize, to: usize| data.slice(from * PAGE_BYTES..to * PAGE_BYTES);
-    // slices of one buffer, out of order, through both kinds of write
-    b.write(file, 0, vec![page(4, 8), page(0, 1), page(1, 4)]);
-    b.ok(Op::Write { file, offset: 8 * PAGE_BYTES as u64, data: vec![page(7, 8), page(7, 8)] });
-    let (got, n) = b.read(file, 0, 10 * PAGE_BYTES);
-    demand!(b, n == 10 * PAGE_BYTES, "all pieces are there");
-    demand!(b, got[..4 * PAGE_BYTES] == data[4 * PAGE_BYTES..], "the first piece comes first");
-    demand!(b, got[4 * PAGE_BYTES..8 * PAGE_BYTES] == data[..4 * PAGE_BYTES], "then the others");
-    demand!(b, got[8 * PAGE_BYTES..9 * PAGE_BYTES] == data[7 * PAGE_BYTES..], "one piece may come twice");
-    b.close(file);
+    // Write slices of one buffer, out of order, with both kinds of write.
+    h.write(file, 0, vec![page(4, 8), page(0, 1), page(1, 4)]);
+    h.run_ok(Op::Write { file, offset: 8 * PAGE_BYTES as u64, data: vec![page(7, 8), page(7, 8)] });
+    let (actual, n) = h.read(file, 0, 10 * PAGE_BYTES);
+    ensure!(h, n == 10 * PAGE_BYTES, "all buffers are written");
+    ensure!(h, actual[..4 * PAGE_BYTES] == data[4 * PAGE_BYTES..], "the first buffer is written first");
+    ensure!(
+        h,
+        actual[4 * PAGE_BYTES..8 * PAGE_BYTES] == data[..4 * PAGE_BYTES],
+        "the other buffers follow in order"
+    );
+    ensure!(
+        h,
+        actual[8 * PAGE_BYTES..9 * PAGE_BYTES] == data[7 * PAGE_BYTES..],
+        "a write may contain the same buffer twice"
+    );
+    h.close(file);
 }
 
-fn reading_past_the_end(b: &mut Bench) {
-    let file = b.create("file");
-    let (_, n) = b.read(file, 0, PAGE_BYTES);
-    demand!(b, n == 0, "an empty file reads as nothing");
-    let data = b.pages(3, 5);
-    b.write(file, 0, vec![data.clone()]);
-    let (got, n) = b.read(file, PAGE_BYTES as u64, 8 * PAGE_BYTES);
-    demand!(b, n == 2 * PAGE_BYTES, "a read over the end gives what there is");
-    demand!(b, got.len() == 8 * PAGE_BYTES, "the whole buffer comes back");
-    demand!(b, got[..n] == data[PAGE_BYTES..], "and it is the right part");
-    let (_, n) = b.read(file, 3 * PAGE_BYTES as u64, PAGE_BYTES);
-    demand!(b, n == 0, "at the end there is nothing");
-    let (_, n) = b.read(file, 300 * PAGE_BYTES as u64, PAGE_BYTES);
-    demand!(b, n == 0, "past the end there is nothing");
-    b.close(file);
+fn reading_past_the_end(h: &mut Harness) {
+    let file = h.create("file");
+    let (_, n) = h.read(file, 0, PAGE_BYTES);
+    ensure!(h, n == 0, "a read of an empty file returns no bytes");
+    let data = h.pages(3, 5);
+    h.write(file, 0, vec![data.clone()]);
+    let (actual, n) = h.read(file, PAGE_BYTES as u64, 8 * PAGE_BYTES);
+    ensure!(h, n == 2 * PAGE_BYTES, "a read across the end returns the bytes up to the end");
+    ensure!(h, actual.len() == 8 * PAGE_BYTES, "the buffer keeps its length");
+    ensure!(h, actual[..n] == data[PAGE_BYTES..], "a short read returns the right bytes");
+    let (_, n) = h.read(file, 3 * PAGE_BYTES as u64, PAGE_BYTES);
+    ensure!(h, n == 0, "a read at the end returns no bytes");
+    let (_, n) = h.read(file, 300 * PAGE_BYTES as u64, PAGE_BYTES);
+    ensure!(h, n == 0, "a read past the end returns no bytes");
+    h.close(file);
 }
 
-fn large_read(b: &mut Bench) {
-    let (file, data) = b.create_with_pages("file", 1024, 9);
-    let (got, n) = b.read(file, 0, 1024 * PAGE_BYTES);
-    demand!(b, n == 1024 * PAGE_BYTES && got[..] == data[..], "4 MiB in one piece");
-    b.close(file);
+fn large_read(h: &mut Harness) {
+    let (file, data) = h.create_with_pages("file", 1024, 9);
+    let (actual, n) = h.read(file, 0, 1024 * PAGE_BYTES);
+    ensure!(h, n == 1024 * PAGE_BYTES && actual[..] == data[..], "one read returns 4 MiB");
+    h.close(file);
 }
 
-fn misalignment_is_an_error(b: &mut Bench) {
-    let (file, data) = b.create_with_pages("file", 2, 1);
+fn misalignment_is_an_error(h: &mut Harness) {
+    let (file, data) = h.create_with_pages("file", 2, 1);
     let kind = IoErrorKind::Other;
     for durable in [false, true] {
         let mut write = |offset: u64, data: Vec<Bytes>| {
@@ -135,7 +150,7 @@ fn misalignment_is_an_error(b: &mut Bench) {
             } else {
                 Op::Write { file, offset, data }
             };
-            b.error_of_kind(op, kind);
+            h.expect_error(op, kind);
         };
         write(1, vec![data.clone()]);
         write(512, vec![data.clone()]);
@@ -145,191 +160,195 @@ fn misalignment_is_an_error(b: &mut Bench) {
         write(0, vec![]);
         write(0, vec![Bytes::new()]);
     }
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    b.error_of_kind(Op::Read { file, offset: 100, buffer }, kind);
-    let mut buffer = b.setup.io.buffers().take(PAGE_BYTES);
+    let buffer = h.setup.io.buffers().take(PAGE_BYTES);
+    h.expect_error(Op::Read { file, offset: 100, buffer }, kind);
+    let mut buffer = h.setup.io.buffers().take(PAGE_BYTES);
     buffer.truncate(100);
-    b.error_of_kind(Op::Read { file, offset: 0, buffer }, kind);
-    let (got, n) = b.read(file, 0, 2 * PAGE_BYTES);
-    demand!(b, n == 2 * PAGE_BYTES && got[..] == data[..], "refused operations change nothing");
-    b.close(file);
+    h.expect_error(Op::Read { file, offset: 0, buffer }, kind);
+    let (actual, n) = h.read(file, 0, 2 * PAGE_BYTES);
+    ensure!(h, n == 2 * PAGE_BYTES && actual[..] == data[..], "rejected operations change nothing");
+    h.close(file);
 }
 
-fn not_found(b: &mut Bench) {
-    let path = b.path("nothing");
+fn not_found(h: &mut Harness) {
+    let path = h.path("nothing");
     let kind = IoErrorKind::NotFound;
-    b.error_of_kind(Op::Open { path: path.clone(), mode: OpenMode::Read }, kind);
-    b.error_of_kind(Op::Open { path: path.clone(), mode: OpenMode::ReadWrite }, kind);
-    b.error_of_kind(Op::Remove { path: path.clone() }, kind);
-    b.error_of_kind(Op::Rename { from: path.clone(), to: b.path("else") }, kind);
-    b.error_of_kind(Op::List { path: path.clone() }, kind);
-    b.error_of_kind(Op::SyncDir { path: path.clone() }, kind);
-    b.error_of_kind(Op::Open { path: path.join("file"), mode: OpenMode::Create }, kind);
+    h.expect_error(Op::Open { path: path.clone(), mode: OpenMode::Read }, kind);
+    h.expect_error(Op::Open { path: path.clone(), mode: OpenMode::ReadWrite }, kind);
+    h.expect_error(Op::Remove { path: path.clone() }, kind);
+    h.expect_error(Op::Rename { from: path.clone(), to: h.path("else") }, kind);
+    h.expect_error(Op::List { path: path.clone() }, kind);
+    h.expect_error(Op::SyncDir { path: path.clone() }, kind);
+    h.expect_error(Op::Open { path: path.join("file"), mode: OpenMode::Create }, kind);
 }
 
-fn read_only(b: &mut Bench) {
-    let (file, data) = b.create_with_pages("file", 1, 1);
-    b.close(file);
-    let path = b.path("file");
-    let (file, _) = b.open(&path, OpenMode::Read);
-    let other = b.pages(1, 2);
-    b.error(Op::Write { file, offset: 0, data: vec![other.clone()] });
-    b.error(Op::WriteDurable { file, offset: 0, data: vec![other] });
-    let (got, _) = b.read(file, 0, PAGE_BYTES);
-    demand!(b, got[..] == data[..], "a refused write changes nothing");
-    b.close(file);
+fn read_only(h: &mut Harness) {
+    let (file, data) = h.create_with_pages("file", 1, 1);
+    h.close(file);
+    let path = h.path("file");
+    let (file, _) = h.open(&path, OpenMode::Read);
+    let other = h.pages(1, 2);
+    h.run_err(Op::Write { file, offset: 0, data: vec![other.clone()] });
+    h.run_err(Op::WriteDurable { file, offset: 0, data: vec![other] });
+    let (actual, _) = h.read(file, 0, PAGE_BYTES);
+    ensure!(h, actual[..] == data[..], "a rejected write changes nothing");
+    h.close(file);
 }
 
-fn closed_files(b: &mut Bench) {
-    let file = b.create("file");
-    b.close(file);
+fn closed_files(h: &mut Harness) {
+    let file = h.create("file");
+    h.close(file);
     let kind = IoErrorKind::Other;
-    b.error_of_kind(Op::CloseFile { file }, kind);
-    b.error_of_kind(Op::Sync { file }, kind);
-    let data = b.pages(1, 1);
-    b.error_of_kind(Op::WriteDurable { file, offset: 0, data: vec![data] }, kind);
-    let buffer = b.setup.io.buffers().take(PAGE_BYTES);
-    b.error_of_kind(Op::Read { file, offset: 0, buffer }, kind);
-    let path = b.path("file");
-    let (again, _) = b.open(&path, OpenMode::Read);
-    demand!(b, again != file, "ids are never used twice");
-    b.close(again);
+    h.expect_error(Op::CloseFile { file }, kind);
+    h.expect_error(Op::Sync { file }, kind);
+    let data = h.pages(1, 1);
+    h.expect_error(Op::WriteDurable { file, offset: 0, data: vec![data] }, kind);
+    let buffer = h.setup.io.buffers().take(PAGE_BYTES);
+    h.expect_error(Op::Read { file, offset: 0, buffer }, kind);
+    let path = h.path("file");
+    let (reopened, _) = h.open(&path, OpenMode::Read);
+    ensure!(h, reopened != file, "file IDs are never reused");
+    h.close(reopened);
 }
 
-fn close_behind_writes(b: &mut Bench) {
-    let file = b.create("file");
-    let data = b.pages(16, 4);
-    let write = b.submit(Op::WriteDurable { file, offset: 0, data: vec![data.clone()] });
-    let close = b.submit(Op::CloseFile { file });
-    let other = b.create("other");
-    b.wait_ok(write);
-    b.wait_ok(close);
-    b.close(other);
-    let path = b.path("file");
-    let (file, bytes) = b.open(&path, OpenMode::Read);
-    demand!(b, bytes == data.len() as u64, "the write in flight was not lost");
-    let (got, _) = b.read(file, 0, data.len());
-    demand!(b, got[..] == data[..], "nor diverted");
-    b.close(file);
+fn close_waits_for_writes(h: &mut Harness) {
+    let file = h.create("file");
+    let data = h.pages(16, 4);
+    let write = h.submit(Op::WriteDurable { file, offset: 0, data: vec![data.clone()] });
+    let close = h.submit(Op::CloseFile { file });
+    let other = h.create("other");
+    h.wait_ok(write);
+    h.wait_ok(close);
+    h.close(other);
+    let path = h.path("file");
+    let (file, bytes) = h.open(&path, OpenMode::Read);
+    ensure!(h, bytes == data.len() as u64, "the write in flight was not lost");
+    let (actual, _) = h.read(file, 0, data.len());
+    ensure!(h, actual[..] == data[..], "the write in flight went to the right file");
+    h.close(file);
 }
 
-fn names(b: &mut Bench) {
-    let dir = b.path("sub");
-    b.ok(Op::CreateDir { path: dir.clone() });
-    b.ok(Op::CreateDir { path: dir.clone() });
-    b.ok(Op::SyncDir { path: b.setup.dir.clone() });
-    let list = |b: &mut Bench| match b.ok(Op::List { path: dir.clone() }) {
+fn directory_operations(h: &mut Harness) {
+    let dir = h.path("sub");
+    h.run_ok(Op::CreateDir { path: dir.clone() });
+    h.run_ok(Op::CreateDir { path: dir.clone() });
+    h.run_ok(Op::SyncDir { path: h.setup.dir.clone() });
+    let list = |h: &mut Harness| match h.run_ok(Op::List { path: dir.clone() }) {
         Output::Names(names) => names,
-        other => b.fail(format!("list gave {other:?}")),
+        other => h.fail(format!("list returned {other:?}")),
     };
-    demand!(b, list(b).is_empty(), "a new directory is empty");
+    ensure!(h, list(h).is_empty(), "a new directory is empty");
     for (seed, name) in ["c", "a", "b"].iter().enumerate() {
         let path = dir.join(name);
-        let (file, _) = b.open(&path, OpenMode::Create);
-        let data = b.pages(1, seed as u64);
-        b.write(file, 0, vec![data]);
-        b.close(file);
+        let (file, _) = h.open(&path, OpenMode::Create);
+        let data = h.pages(1, seed as u64);
+        h.write(file, 0, vec![data]);
+        h.close(file);
     }
-    demand!(b, list(b) == ["a", "b", "c"], "names are sorted");
-    b.ok(Op::Rename { from: dir.join("c"), to: dir.join("d") });
-    demand!(b, list(b) == ["a", "b", "d"], "renamed");
-    b.ok(Op::Rename { from: dir.join("d"), to: dir.join("a") });
-    demand!(b, list(b) == ["a", "b"], "renaming replaces");
-    let (file, _) = b.open(&dir.join("a"), OpenMode::Read);
-    let (got, _) = b.read(file, 0, PAGE_BYTES);
-    demand!(b, got[..] == b.pages(1, 0)[..], "with the content of what was renamed");
-    // an open file outlives its name
-    b.ok(Op::Remove { path: dir.join("a") });
-    let (again, n) = b.read(file, 0, PAGE_BYTES);
-    demand!(b, n == PAGE_BYTES && again[..] == got[..], "removed but open");
-    b.close(file);
-    demand!(b, list(b) == ["b"], "removed");
-    b.ok(Op::SyncDir { path: dir.clone() });
-    b.error_of_kind(Op::Open { path: dir.join("a"), mode: OpenMode::Read }, IoErrorKind::NotFound);
-    // a directory can be removed once it is empty
-    b.error_of_kind(Op::Remove { path: dir.clone() }, IoErrorKind::Other);
-    b.ok(Op::Remove { path: dir.join("b") });
-    b.ok(Op::Remove { path: dir.clone() });
-    b.error_of_kind(Op::List { path: dir.clone() }, IoErrorKind::NotFound);
+    ensure!(h, list(h) == ["a", "b", "c"], "names are sorted");
+    h.run_ok(Op::Rename { from: dir.join("c"), to: dir.join("d") });
+    ensure!(h, list(h) == ["a", "b", "d"], "renamed");
+    h.run_ok(Op::Rename { from: dir.join("d"), to: dir.join("a") });
+    ensure!(h, list(h) == ["a", "b"], "a rename replaces the target");
+    let (file, _) = h.open(&dir.join("a"), OpenMode::Read);
+    let (actual, _) = h.read(file, 0, PAGE_BYTES);
+    ensure!(h, actual[..] == h.pages(1, 0)[..], "the target has the content of the renamed file");
+    // An open file stays readable after it is unlinked.
+    h.run_ok(Op::Remove { path: dir.join("a") });
+    let (reread, n) = h.read(file, 0, PAGE_BYTES);
+    ensure!(h, n == PAGE_BYTES && reread[..] == actual[..], "a removed file that is still open can be read");
+    h.close(file);
+    ensure!(h, list(h) == ["b"], "removed");
+    h.run_ok(Op::SyncDir { path: dir.clone() });
+    h.expect_error(Op::Open { path: dir.join("a"), mode: OpenMode::Read }, IoErrorKind::NotFound);
+    // A directory can be removed only once it is empty.
+    h.expect_error(Op::Remove { path: dir.clone() }, IoErrorKind::Other);
+    h.run_ok(Op::Remove { path: dir.join("b") });
+    h.run_ok(Op::Remove { path: dir.clone() });
+    h.expect_error(Op::List { path: dir.clone() }, IoErrorKind::NotFound);
 }
 
-/// A prepared segment is renamed while it is open. Errors must name a path that exists.
-fn renamed_while_open(b: &mut Bench) {
-    let (file, data) = b.create_with_pages("prepared", 1, 1);
-    b.close(file);
-    let (from, to) = (b.path("prepared"), b.path("used"));
-    let (file, _) = b.open(&from, OpenMode::Read);
-    b.ok(Op::Rename { from, to: to.clone() });
-    let error = b.error(Op::WriteDurable { file, offset: 0, data: vec![data] });
+/// The WAL renames a preallocated segment while it is open, and errors must name a path that exists.
+fn renamed_while_open(h: &mut Harness) {
+    let (file, data) = h.create_with_pages("prepared", 1, 1);
+    h.close(file);
+    let (from, to) = (h.path("prepared"), h.path("used"));
+    let (file, _) = h.open(&from, OpenMode::Read);
+    h.run_ok(Op::Rename { from, to: to.clone() });
+    let error = h.run_err(Op::WriteDurable { file, offset: 0, data: vec![data] });
     if error.subject != to.display().to_string() {
-        b.fail(format!("the file has a new name: {error}"));
+        h.fail(format!("the error should name the new path: {error}"));
     }
-    b.close(file);
+    h.close(file);
 }
 
-fn place(b: &mut Bench) {
-    let dir = b.path("place");
-    b.ok(Op::CreateDir { path: dir.clone() });
-    let located = |b: &mut Bench, file| match b.ok(Op::Locate { file }) {
-        Output::Located(place) => place,
-        other => b.fail(format!("locate gave {other:?}")),
+fn file_identity(h: &mut Harness) {
+    let dir = h.path("place");
+    h.run_ok(Op::CreateDir { path: dir.clone() });
+    let identity_of = |h: &mut Harness, file| match h.run_ok(Op::Identify { file }) {
+        Output::Identity(identity) => identity,
+        other => h.fail(format!("locate returned {other:?}")),
     };
-    let (file, _) = b.open(&dir.join("a"), OpenMode::Create);
-    let data = b.pages(1, 0);
-    b.write(file, 0, vec![data.clone()]);
-    let first = located(b, file);
-    b.close(file);
-    b.ok(Op::Rename { from: dir.join("a"), to: dir.join("b") });
-    let (file, _) = b.open(&dir.join("b"), OpenMode::Read);
-    demand!(b, located(b, file) == first, "another name is the same place");
-    let (copy, _) = b.open(&dir.join("a"), OpenMode::Create);
-    b.write(copy, 0, vec![data]);
-    demand!(b, located(b, copy) != first, "a copy has another");
-    b.ok(Op::Remove { path: dir.join("a") });
-    b.error_of_kind(Op::Locate { file: copy }, IoErrorKind::NotFound);
-    b.close(file);
-    b.close(copy);
-    b.error_of_kind(Op::Locate { file }, IoErrorKind::Other);
+    let (file, _) = h.open(&dir.join("a"), OpenMode::Create);
+    let data = h.pages(1, 0);
+    h.write(file, 0, vec![data.clone()]);
+    let first = identity_of(h, file);
+    h.close(file);
+    h.run_ok(Op::Rename { from: dir.join("a"), to: dir.join("b") });
+    let (file, _) = h.open(&dir.join("b"), OpenMode::Read);
+    ensure!(h, identity_of(h, file) == first, "a rename preserves the identity");
+    let (copy, _) = h.open(&dir.join("a"), OpenMode::Create);
+    h.write(copy, 0, vec![data]);
+    ensure!(h, identity_of(h, copy) != first, "a copy has a different identity");
+    h.run_ok(Op::Remove { path: dir.join("a") });
+    h.expect_error(Op::Identify { file: copy }, IoErrorKind::NotFound);
+    h.close(file);
+    h.close(copy);
+    h.expect_error(Op::Identify { file }, IoErrorKind::Other);
 }
 
-fn many_writes_at_once(b: &mut Bench) {
+fn many_writes_at_once(h: &mut Harness) {
     const COUNT: usize = 600;
-    let file = b.create("file");
-    let zeros = b.pages(COUNT, 0);
-    b.write(file, 0, vec![zeros]);
+    let file = h.create("file");
+    let initial = h.pages(COUNT, 0);
+    h.write(file, 0, vec![initial]);
     let mut tags = Vec::new();
     for page in 0..COUNT {
-        let data = vec![b.pages(1, page as u64 + 1)];
+        let data = vec![h.pages(1, page as u64 + 1)];
         let offset = (page * PAGE_BYTES) as u64;
         let op = if page % 3 == 0 {
             Op::WriteDurable { file, offset, data }
         } else {
             Op::Write { file, offset, data }
         };
-        tags.push(b.submit(op));
+        tags.push(h.submit(op));
     }
     for tag in tags {
-        b.wait_ok(tag);
+        h.wait_ok(tag);
     }
-    b.ok(Op::Sync { file });
-    let (got, _) = b.read(file, 0, COUNT * PAGE_BYTES);
+    h.run_ok(Op::Sync { file });
+    let (actual, _) = h.read(file, 0, COUNT * PAGE_BYTES);
     for page in 0..COUNT {
-        let want = b.pages(1, page as u64 + 1);
-        demand!(b, got[page * PAGE_BYTES..][..PAGE_BYTES] == want[..], "every page where it belongs");
+        let expected = h.pages(1, page as u64 + 1);
+        ensure!(h, actual[page * PAGE_BYTES..][..PAGE_BYTES] == expected[..], "every page is at its offset");
     }
-    b.close(file);
+    h.close(file);
 }
 
-fn space_is_told(b: &mut Bench) {
-    let file = b.create("space");
-    let told = |b: &mut Bench| match b.ok(Op::Space { path: b.path("space") }) {
+fn space_is_reported(h: &mut Harness) {
+    let file = h.create("space");
+    let query_space = |h: &mut Harness| match h.run_ok(Op::Space { path: h.path("space") }) {
         Output::Space(space) => space,
-        other => b.fail(format!("{other:?}")),
+        other => h.fail(format!("{other:?}")),
     };
     for _ in 0..3 {
-        let space = told(b);
-        demand!(b, space.total_bytes > 0 && space.free_bytes <= space.total_bytes, "a part of it is free");
+        let space = query_space(h);
+        ensure!(
+            h,
+            space.total_bytes > 0 && space.free_bytes <= space.total_bytes,
+            "the total space is positive and not less than the free space"
+        );
     }
-    b.close(file);
-    b.error_of_kind(Op::Space { path: b.path("nothing here") }, IoErrorKind::NotFound);
+    h.close(file);
+    h.expect_error(Op::Space { path: h.path("nothing here") }, IoErrorKind::NotFound);
 }

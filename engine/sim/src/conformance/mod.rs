@@ -1,8 +1,8 @@
-//! The conformance suite that every back-end passes.
+//! The conformance suite that every I/O backend must pass, whether real or simulated.
 //!
-//! [`run_all`] creates a fresh [`Setup`] for each check. It panics with the name of the check at the first violated
-//! guarantee of [`Io`]. The suite uses only the interface: it touches no file except by operations and reads no other
-//! clock. No check depends on real time, except for the deadlines of [`Wait::Until`].
+//! [`run_all`] creates a fresh [`Setup`] for each check, and panics with the name of the check at the first violated
+//! guarantee of [`Io`]. The suite uses only that interface: it accesses files only through I/O operations, and reads no
+//! other clock. No check depends on real time, except for the deadlines of [`Wait::Until`].
 
 use bytes::Bytes;
 use core::time::Duration;
@@ -18,20 +18,20 @@ use tidelog_types::limits::PAGE_BYTES;
 
 /// The environment of one check. Each check gets a fresh one.
 pub struct Setup<'a> {
-    /// The back-end.
+    /// The backend under test.
     pub io: Box<dyn Io + 'a>,
-    /// A directory for this back-end alone. It is empty or missing, and its parent exists.
+    /// A directory that only this backend uses. It is empty or missing, and its parent exists.
     pub dir: PathBuf,
-    /// The address to listen on (port 0 means any), if the back-end has sockets.
+    /// The address to listen on (port 0 means any), if the backend supports sockets.
     pub listen: Option<SocketAddr>,
-    /// Whether [`Io::waker`] works: false in a world without other threads.
-    pub wakes: bool,
+    /// Whether [`Io::waker`] works. It does not in a simulated world, which has no other threads.
+    pub has_waker: bool,
     /// A value kept alive until the check ends, such as a temporary directory or a simulated world.
-    pub keep: Box<dyn Any>,
+    pub guard: Box<dyn Any>,
 }
 
-/// Fails the check unless the condition holds.
-macro_rules! demand {
+/// Fails the check unless the condition holds. The message states the expected behaviour.
+macro_rules! ensure {
     ($bench:expr, $holds:expr, $what:literal) => {
         if !$holds {
             $bench.fail($what)
@@ -39,54 +39,56 @@ macro_rules! demand {
     };
 }
 
-type Check = (&'static str, fn(&mut Bench));
+/// A check with its name. `run_all` uses the prefixes "sockets" and "waker" to skip checks.
+type Check = (&'static str, fn(&mut Harness));
 
 mod files;
+mod polling;
 mod sockets;
-mod turns;
 
-/// Runs every check, each on a [`Setup`] of its own. Checks of sockets and of the waker are left out where
-/// the setup says that there are none.
+/// Runs every check, each on its own [`Setup`]. The checks of sockets and of the waker are skipped if the setup does
+/// not support them.
 ///
 /// # Panics
-/// If the back-end violates a guarantee. The message begins with the check's name.
-pub fn run_all<'a>(make: &mut dyn FnMut() -> Setup<'a>) {
-    for (name, check) in files::CHECKS.iter().chain(sockets::CHECKS).chain(turns::CHECKS) {
-        let setup = make();
+/// If the backend violates a guarantee. The message begins with the name of the check.
+pub fn run_all<'a>(new_setup: &mut dyn FnMut() -> Setup<'a>) {
+    for (name, check) in files::CHECKS.iter().chain(sockets::CHECKS).chain(polling::CHECKS) {
+        let setup = new_setup();
         let skipped = (name.starts_with("sockets") && setup.listen.is_none())
-            || (name.starts_with("waker") && !setup.wakes);
+            || (name.starts_with("waker") && !setup.has_waker);
         if skipped {
             continue;
         }
-        let mut bench = Bench::new(name, setup);
-        check(&mut bench);
-        bench.finish();
+        let mut harness = Harness::new(name, setup);
+        check(&mut harness);
+        harness.finish();
     }
 }
 
-/// The time-out of a single operation, by the back-end's clock.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The timeout of a single operation, measured by the backend's clock.
+const OP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A test harness that submits operations and verifies that each completes exactly once.
-struct Bench<'a> {
+struct Harness<'a> {
     name: &'static str,
     setup: Setup<'a>,
-    next: u64,
-    waiting: BTreeSet<IoTag>,
-    done: BTreeMap<IoTag, Result<Output, IoError>>,
+    next_tag: u64,
+    in_flight: BTreeSet<IoTag>,
+    completed: BTreeMap<IoTag, Result<Output, IoError>>,
 }
 
-impl<'a> Bench<'a> {
-    fn new(name: &'static str, setup: Setup<'a>) -> Bench<'a> {
-        let mut bench = Bench { name, setup, next: 0, waiting: BTreeSet::new(), done: BTreeMap::new() };
-        let path = bench.setup.dir.clone();
-        bench.ok(Op::CreateDir { path });
-        bench
+impl<'a> Harness<'a> {
+    fn new(name: &'static str, setup: Setup<'a>) -> Harness<'a> {
+        let mut harness =
+            Harness { name, setup, next_tag: 0, in_flight: BTreeSet::new(), completed: BTreeMap::new() };
+        let path = harness.setup.dir.clone();
+        harness.run_ok(Op::CreateDir { path });
+        harness
     }
 
     #[track_caller]
-    fn fail(&self, what: impl core::fmt::Display) -> ! {
-        panic!("{}: {what}", self.name)
+    fn fail(&self, message: impl core::fmt::Display) -> ! {
+        panic!("{}: {message}", self.name)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -98,35 +100,35 @@ impl<'a> Bench<'a> {
     }
 
     fn submit(&mut self, op: Op) -> IoTag {
-        let tag = IoTag { class: IoClass::Other, value: self.next };
-        self.next += 1;
-        self.waiting.insert(tag);
+        let tag = IoTag { class: IoClass::Other, value: self.next_tag };
+        self.next_tag += 1;
+        self.in_flight.insert(tag);
         self.setup.io.submit(tag, op);
         tag
     }
 
     /// Polls once and records the completions.
     fn poll(&mut self, wait: Wait) -> usize {
-        let mut got: Vec<Completion> = Vec::new();
-        let count = self.setup.io.poll(wait, &mut got);
-        demand!(self, count == got.len(), "poll returns how many completions it appended");
-        for completion in got {
-            if !self.waiting.remove(&completion.tag) {
+        let mut completions: Vec<Completion> = Vec::new();
+        let count = self.setup.io.poll(wait, &mut completions);
+        ensure!(self, count == completions.len(), "poll returns how many completions it appended");
+        for completion in completions {
+            if !self.in_flight.remove(&completion.tag) {
                 self.fail(format!("{:?} completed twice, or was never submitted", completion.tag));
             }
-            self.done.insert(completion.tag, completion.result);
+            self.completed.insert(completion.tag, completion.result);
         }
         count
     }
 
     fn wait(&mut self, tag: IoTag) -> Result<Output, IoError> {
-        let deadline = self.setup.io.clock().now.after(PATIENCE);
+        let deadline = self.setup.io.clock().now.after(OP_TIMEOUT);
         loop {
-            if let Some(result) = self.done.remove(&tag) {
+            if let Some(result) = self.completed.remove(&tag) {
                 return result;
             }
             if self.setup.io.clock().now >= deadline {
-                self.fail(format!("{tag:?} did not complete within {PATIENCE:?}"));
+                self.fail(format!("{tag:?} did not complete within {OP_TIMEOUT:?}"));
             }
             self.poll(Wait::Until(deadline));
         }
@@ -141,24 +143,26 @@ impl<'a> Bench<'a> {
     }
 
     #[track_caller]
-    fn ok(&mut self, op: Op) -> Output {
+    fn run_ok(&mut self, op: Op) -> Output {
         let tag = self.submit(op);
         self.wait_ok(tag)
     }
 
     #[track_caller]
-    fn error(&mut self, op: Op) -> IoError {
-        let said = format!("{op:?}");
+    fn run_err(&mut self, op: Op) -> IoError {
+        let description = format!("{op:?}");
         let tag = self.submit(op);
         match self.wait(tag) {
-            Ok(output) => self.fail(format!("should fail: {said:.200}, gave {output:?}")),
+            Ok(output) => {
+                self.fail(format!("should have failed: {description:.200}, but returned {output:?}"))
+            }
             Err(error) => error,
         }
     }
 
     #[track_caller]
-    fn error_of_kind(&mut self, op: Op, kind: IoErrorKind) {
-        let error = self.error(op);
+    fn expect_error(&mut self, op: Op, kind: IoErrorKind) {
+        let error = self.run_err(op);
         if error.kind != kind {
             self.fail(format!("expected {kind:?}, got {:?}: {error}", error.kind));
         }
@@ -166,9 +170,9 @@ impl<'a> Bench<'a> {
 
     #[track_caller]
     fn open(&mut self, path: &Path, mode: OpenMode) -> (FileId, u64) {
-        match self.ok(Op::Open { path: path.to_path_buf(), mode }) {
+        match self.run_ok(Op::Open { path: path.to_path_buf(), mode }) {
             Output::Opened { file, bytes } => (file, bytes),
-            other => self.fail(format!("open gave {other:?}")),
+            other => self.fail(format!("open returned {other:?}")),
         }
     }
 
@@ -180,35 +184,35 @@ impl<'a> Bench<'a> {
 
     #[track_caller]
     fn write(&mut self, file: FileId, offset: u64, data: Vec<Bytes>) {
-        self.ok(Op::WriteDurable { file, offset, data });
+        self.run_ok(Op::WriteDurable { file, offset, data });
     }
 
     #[track_caller]
     fn read(&mut self, file: FileId, offset: u64, bytes: usize) -> (AlignedBuf, usize) {
         let buffer = self.setup.io.buffers().take(bytes);
-        match self.ok(Op::Read { file, offset, buffer }) {
+        match self.run_ok(Op::Read { file, offset, buffer }) {
             Output::Read { buffer, bytes } => (buffer, bytes),
-            other => self.fail(format!("read gave {other:?}")),
+            other => self.fail(format!("read returned {other:?}")),
         }
     }
 
     #[track_caller]
     fn close(&mut self, file: FileId) {
-        self.ok(Op::CloseFile { file });
+        self.run_ok(Op::CloseFile { file });
     }
 
-    /// Creates a file of such [pages](Self::pages), and returns them too.
+    /// Creates a file that contains generated [pages](Self::pages), and returns the file and the data.
     fn create_with_pages(&mut self, name: &str, count: usize, seed: u64) -> (FileId, Bytes) {
         let (file, data) = (self.create(name), self.pages(count, seed));
         self.write(file, 0, vec![data.clone()]);
         (file, data)
     }
 
-    /// Aligned pages whose content depends on `seed` and the offset.
+    /// Returns `count` aligned pages whose content depends on `seed` and the offset.
     fn pages(&self, count: usize, seed: u64) -> Bytes {
         let mut buffer = self.setup.io.buffers().take(count * PAGE_BYTES);
-        for (at, byte) in buffer.iter_mut().enumerate() {
-            *byte = pattern(seed, at);
+        for (offset, byte) in buffer.iter_mut().enumerate() {
+            *byte = pattern_byte(seed, offset);
         }
         buffer.freeze()
     }
@@ -216,35 +220,35 @@ impl<'a> Bench<'a> {
     #[track_caller]
     fn listen(&mut self) -> (ListenerId, SocketAddr) {
         let address = self.listen_address();
-        match self.ok(Op::Listen { address: address.into() }) {
+        match self.run_ok(Op::Listen { address: address.into() }) {
             Output::Listening { listener, address } => (listener, address),
-            other => self.fail(format!("listen gave {other:?}")),
+            other => self.fail(format!("listen returned {other:?}")),
         }
     }
 
-    /// Connects the back-end to itself. Returns the dialling end and the accepted end.
+    /// Connects the backend to itself. Returns the client end and the server end.
     #[track_caller]
     fn connect(&mut self, listener: ListenerId, address: SocketAddr) -> (ConnId, ConnId) {
         let accept = self.submit(Op::Accept { listener });
         let connect = self.submit(Op::Connect { address: address.into() });
-        let near = self.connected(connect);
-        let far = self.connected(accept);
-        demand!(self, near != far, "two ends, two ids");
-        (near, far)
+        let client = self.wait_connected(connect);
+        let server = self.wait_connected(accept);
+        ensure!(self, client != server, "the two ends of a connection have different IDs");
+        (client, server)
     }
 
     #[track_caller]
-    fn connected(&mut self, tag: IoTag) -> ConnId {
+    fn wait_connected(&mut self, tag: IoTag) -> ConnId {
         match self.wait_ok(tag) {
             Output::Connected { conn, .. } => conn,
-            other => self.fail(format!("a connection gave {other:?}")),
+            other => self.fail(format!("connect or accept returned {other:?}")),
         }
     }
 
     /// Closes connections, and then their listener.
-    fn hang_up(&mut self, listener: ListenerId, conns: &[ConnId]) {
-        conns.iter().for_each(|&conn| _ = self.ok(Op::Close { conn }));
-        self.ok(Op::CloseListener { listener });
+    fn close_all(&mut self, listener: ListenerId, conns: &[ConnId]) {
+        conns.iter().for_each(|&conn| _ = self.run_ok(Op::Close { conn }));
+        self.run_ok(Op::CloseListener { listener });
     }
 
     /// Receives once and returns the bytes.
@@ -253,29 +257,29 @@ impl<'a> Bench<'a> {
         let tag = self.submit(Op::Recv { conn, buffer: tidelog_io::RecvBuffer::new(bytes_max) });
         match self.wait_ok(tag) {
             Output::Received { buffer, bytes } => {
-                demand!(self, bytes <= bytes_max, "no more is received than there is room for");
-                demand!(self, buffer.bytes.len() == bytes, "the buffer has what was received");
+                ensure!(self, bytes <= bytes_max, "a receive does not exceed the free space of the buffer");
+                ensure!(self, buffer.bytes.len() == bytes, "the buffer contains the received bytes");
                 buffer.bytes.to_vec()
             }
-            other => self.fail(format!("receive gave {other:?}")),
+            other => self.fail(format!("receive returned {other:?}")),
         }
     }
 
     #[track_caller]
     fn receive_exactly(&mut self, conn: ConnId, bytes: usize) -> Vec<u8> {
-        let mut all = Vec::new();
-        while all.len() < bytes {
-            let more = self.receive(conn, (bytes - all.len()).min(16 * 1024));
-            demand!(self, !more.is_empty(), "the connection ended early");
-            all.extend_from_slice(&more);
+        let mut received = Vec::new();
+        while received.len() < bytes {
+            let chunk = self.receive(conn, (bytes - received.len()).min(16 * 1024));
+            ensure!(self, !chunk.is_empty(), "the connection ended early");
+            received.extend_from_slice(&chunk);
         }
-        all
+        received
     }
 
     /// Verifies that every operation completes, and that none completes twice.
     fn finish(mut self) {
-        let left: Vec<IoTag> = self.waiting.iter().copied().collect();
-        for tag in left {
+        let remaining: Vec<IoTag> = self.in_flight.iter().copied().collect();
+        for tag in remaining {
             let _outcome = self.wait(tag);
         }
         let deadline = self.setup.io.clock().now.after(Duration::from_millis(2));
@@ -285,7 +289,7 @@ impl<'a> Bench<'a> {
     }
 }
 
-fn pattern(seed: u64, at: usize) -> u8 {
-    let x = (at as u64 / 8).wrapping_add(seed << 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    x.to_be_bytes()[at % 8]
+fn pattern_byte(seed: u64, offset: usize) -> u8 {
+    let x = (offset as u64 / 8).wrapping_add(seed << 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    x.to_be_bytes()[offset % 8]
 }

@@ -1,6 +1,7 @@
-//! Checks of sockets: a back-end connects to itself.
+//! Conformance checks of sockets, in which a backend connects to itself. A *quiet* send (`Op::SendQuietly`) is a send
+//! whose immediate success does not wake a waiting poll.
 
-use super::{Bench, Check, pattern};
+use super::{Check, Harness, pattern_byte};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_io::{IoErrorKind, Op, Output, RecvBuffer, Wait};
@@ -9,310 +10,331 @@ use tidelog_types::limits::PAGE_BYTES;
 
 pub(super) const CHECKS: &[Check] = &[
     ("sockets: echo", echo),
-    ("sockets: a large gathered send to a slow reader", large_gathered_send),
-    ("sockets: received bytes go behind those in use", receive_behind_filled),
+    ("sockets: a large vectored send to a slow reader", large_vectored_send),
+    ("sockets: received bytes are appended to a partly filled buffer", receive_appends_to_buffer),
     ("sockets: the peer's close reads as 0 bytes", peer_close),
     ("sockets: the peer's close is seen without a receive", close_seen_without_receive),
-    ("sockets: close ends a pending receive", close_ends_receive),
-    ("sockets: close ends a pending accept", close_ends_accept),
+    ("sockets: close cancels a pending receive", close_cancels_receive),
+    ("sockets: close cancels a pending accept", close_cancels_accept),
     ("sockets: sending to a closed peer fails", send_to_closed_peer),
-    ("sockets: a quiet send ends no wait", quiet_send),
-    ("sockets: a quiet send that stalls loses no byte, and its end ends a wait", stalled_quiet_send),
+    ("sockets: a quiet send does not end a wait", quiet_send),
+    ("sockets: a quiet send that stalls loses no bytes, and its completion ends a wait", stalled_quiet_send),
     ("sockets: a quiet send that fails ends a wait", failed_quiet_send),
-    ("sockets: nobody listens", refused),
+    ("sockets: connection refused without a listener", connection_refused),
     ("sockets: a host name", host_name),
     ("sockets: an address in use", address_in_use),
     ("sockets: misuse is an error", socket_misuse),
     ("sockets: several connections at once", several_connections),
 ];
 
-fn echo(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    demand!(b, address.port() != 0, "listening tells the port");
-    let (near, far) = b.connect(listener, address);
+fn echo(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    ensure!(h, address.port() != 0, "listen returns the bound port");
+    let (client, server) = h.connect(listener, address);
     for round in 0..3u8 {
-        let word = Bytes::from(vec![round; 11]);
-        b.ok(Op::Send { conn: near, data: vec![word.clone()].into() });
-        demand!(b, b.receive_exactly(far, 11) == word, "there");
-        b.ok(Op::Send { conn: far, data: vec![word.slice(..5), word.slice(5..)].into() });
-        demand!(b, b.receive_exactly(near, 11) == word, "and back");
+        let message = Bytes::from(vec![round; 11]);
+        h.run_ok(Op::Send { conn: client, data: vec![message.clone()].into() });
+        ensure!(h, h.receive_exactly(server, 11) == message, "there");
+        h.run_ok(Op::Send { conn: server, data: vec![message.slice(..5), message.slice(5..)].into() });
+        ensure!(h, h.receive_exactly(client, 11) == message, "the reply arrives");
     }
-    b.hang_up(listener, &[near, far]);
+    h.close_all(listener, &[client, server]);
 }
 
-fn large_gathered_send(b: &mut Bench) {
-    const PIECES: usize = 2000;
-    const PIECE: usize = 4100;
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    let all: Bytes = (0..PIECES * PIECE).map(|at| pattern(77, at)).collect::<Vec<u8>>().into();
-    let data = (0..PIECES).map(|i| all.slice(i * PIECE..(i + 1) * PIECE)).collect();
-    let send = b.submit(Op::Send { conn: near, data });
-    b.poll(Wait::No);
-    let got = b.receive_exactly(far, PIECES * PIECE);
-    demand!(b, got == all, "every byte, in order");
-    b.wait_ok(send);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"behind")].into() });
-    demand!(b, b.receive_exactly(far, 6) == b"behind", "nothing was left in between");
-    b.hang_up(listener, &[near, far]);
+fn large_vectored_send(h: &mut Harness) {
+    const BUFFERS: usize = 2000;
+    const BUFFER_BYTES: usize = 4100;
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    let payload: Bytes =
+        (0..BUFFERS * BUFFER_BYTES).map(|offset| pattern_byte(77, offset)).collect::<Vec<u8>>().into();
+    let data = (0..BUFFERS).map(|i| payload.slice(i * BUFFER_BYTES..(i + 1) * BUFFER_BYTES)).collect();
+    let send = h.submit(Op::Send { conn: client, data });
+    h.poll(Wait::No);
+    let received = h.receive_exactly(server, BUFFERS * BUFFER_BYTES);
+    ensure!(h, received == payload, "every byte arrives, in order");
+    h.wait_ok(send);
+    h.run_ok(Op::Send { conn: client, data: vec![Bytes::from_static(b"behind")].into() });
+    ensure!(h, h.receive_exactly(server, 6) == b"behind", "the next send follows directly");
+    h.close_all(listener, &[client, server]);
 }
 
-fn receive_behind_filled(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    let mut aligned = b.setup.io.buffers().take(PAGE_BYTES);
+fn receive_appends_to_buffer(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    let mut aligned = h.setup.io.buffers().take(PAGE_BYTES);
     aligned.truncate(3);
     aligned[0] = b'a';
     let mut buffer = RecvBuffer { aligned: Some((aligned, 1)), room: 2, ..RecvBuffer::new(64) };
     buffer.bytes.extend_from_slice(b"x");
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"bcyz!")].into() });
+    h.run_ok(Op::Send { conn: client, data: vec![Bytes::from_static(b"bcyz!")].into() });
     while buffer.free() > 0 {
-        buffer = match b.ok(Op::Recv { conn: far, buffer }) {
+        buffer = match h.run_ok(Op::Recv { conn: server, buffer }) {
             Output::Received { buffer, bytes: 1.. } => buffer,
-            other => b.fail(format!("receive gave {other:?}")),
+            other => h.fail(format!("receive returned {other:?}")),
         };
     }
     let first = buffer.aligned.as_ref().map(|(aligned, filled)| &aligned[..*filled]);
-    demand!(b, first == Some(b"abc") && buffer.bytes == "xyz", "behind what was there, in both buffers");
-    demand!(b, b.receive(far, 16) == b"!", "no more than there was room for");
-    b.hang_up(listener, &[near, far]);
+    ensure!(
+        h,
+        first == Some(b"abc") && buffer.bytes == "xyz",
+        "received bytes follow the existing bytes, in both buffers"
+    );
+    ensure!(h, h.receive(server, 16) == b"!", "bytes that did not fit are left for the next receive");
+    h.close_all(listener, &[client, server]);
 }
 
-fn peer_close(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"last")].into() });
-    b.ok(Op::Close { conn: near });
-    demand!(b, b.receive_exactly(far, 4) == b"last", "what was sent before the close arrives");
-    demand!(b, b.receive(far, 16).is_empty(), "then the end");
-    b.hang_up(listener, &[far]);
+fn peer_close(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    h.run_ok(Op::Send { conn: client, data: vec![Bytes::from_static(b"last")].into() });
+    h.run_ok(Op::Close { conn: client });
+    ensure!(h, h.receive_exactly(server, 4) == b"last", "data sent before the close arrives");
+    ensure!(h, h.receive(server, 16).is_empty(), "the end of the stream follows");
+    h.close_all(listener, &[server]);
 }
 
-fn close_seen_without_receive(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"unread")].into() });
-    demand!(b, !b.setup.io.is_abandoned(far), "nobody has gone");
-    b.ok(Op::Close { conn: near });
+fn close_seen_without_receive(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    h.run_ok(Op::Send { conn: client, data: vec![Bytes::from_static(b"unread")].into() });
+    ensure!(h, !h.setup.io.is_peer_closed(server), "the peer has not closed yet");
+    h.run_ok(Op::Close { conn: client });
     let seen = (0..10_000).any(|_| {
-        b.setup.io.is_abandoned(far) || {
-            let until = b.setup.io.clock().now.after(Duration::from_millis(1));
-            b.poll(Wait::Until(until));
+        h.setup.io.is_peer_closed(server) || {
+            let until = h.setup.io.clock().now.after(Duration::from_millis(1));
+            h.poll(Wait::Until(until));
             false
         }
     });
-    demand!(b, seen, "the close is seen though bytes are unread");
-    demand!(b, b.receive_exactly(far, 6) == b"unread", "they are still there");
-    b.ok(Op::Close { conn: far });
-    demand!(b, !b.setup.io.is_abandoned(far), "it is not open any more");
-    b.ok(Op::CloseListener { listener });
+    ensure!(h, seen, "the close is seen though bytes are unread");
+    ensure!(h, h.receive_exactly(server, 6) == b"unread", "the unread bytes can still be received");
+    h.run_ok(Op::Close { conn: server });
+    ensure!(
+        h,
+        !h.setup.io.is_peer_closed(server),
+        "a locally closed connection is not reported as closed by the peer"
+    );
+    h.run_ok(Op::CloseListener { listener });
 }
 
-fn close_ends_receive(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
+fn close_cancels_receive(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
     let buffer = RecvBuffer::new(PAGE_BYTES);
-    let receive = b.submit(Op::Recv { conn: far, buffer });
-    b.poll(Wait::No);
-    let close = b.submit(Op::Close { conn: far });
-    b.wait_ok(close);
-    match b.wait(receive) {
+    let receive = h.submit(Op::Recv { conn: server, buffer });
+    h.poll(Wait::No);
+    let close = h.submit(Op::Close { conn: server });
+    h.wait_ok(close);
+    match h.wait(receive) {
         Err(e) if matches!(e.kind, IoErrorKind::Cancelled | IoErrorKind::Disconnected) => {}
-        other => b.fail(format!("the receive gave {other:?}")),
+        other => h.fail(format!("the receive returned {other:?}")),
     }
-    b.error(Op::Send { conn: far, data: vec![Bytes::from_static(b"x")].into() });
-    b.error(Op::Close { conn: far });
-    demand!(b, b.receive(near, 16).is_empty(), "the other end sees the close");
-    b.ok(Op::Close { conn: near });
-    // both in one go, never polled in between
-    let (near, far) = b.connect(listener, address);
+    h.run_err(Op::Send { conn: server, data: vec![Bytes::from_static(b"x")].into() });
+    h.run_err(Op::Close { conn: server });
+    ensure!(h, h.receive(client, 16).is_empty(), "the other end sees the close");
+    h.run_ok(Op::Close { conn: client });
+    // Submit the receive and the close together, without a poll in between.
+    let (client, server) = h.connect(listener, address);
     let buffer = RecvBuffer::new(PAGE_BYTES);
-    let receive = b.submit(Op::Recv { conn: far, buffer });
-    let close = b.submit(Op::Close { conn: far });
-    b.wait_ok(close);
-    demand!(b, b.wait(receive).is_err(), "closed before it began");
-    b.hang_up(listener, &[near]);
+    let receive = h.submit(Op::Recv { conn: server, buffer });
+    let close = h.submit(Op::Close { conn: server });
+    h.wait_ok(close);
+    ensure!(h, h.wait(receive).is_err(), "a receive fails if the connection is closed before it starts");
+    h.close_all(listener, &[client]);
 }
 
-fn close_ends_accept(b: &mut Bench) {
-    let (listener, _) = b.listen();
-    let accept = b.submit(Op::Accept { listener });
-    b.poll(Wait::No);
-    let close = b.submit(Op::CloseListener { listener });
-    b.wait_ok(close);
-    match b.wait(accept) {
+fn close_cancels_accept(h: &mut Harness) {
+    let (listener, _) = h.listen();
+    let accept = h.submit(Op::Accept { listener });
+    h.poll(Wait::No);
+    let close = h.submit(Op::CloseListener { listener });
+    h.wait_ok(close);
+    match h.wait(accept) {
         Err(e) if matches!(e.kind, IoErrorKind::Cancelled | IoErrorKind::Disconnected) => {}
-        other => b.fail(format!("the accept gave {other:?}")),
+        other => h.fail(format!("the accept returned {other:?}")),
     }
-    b.error(Op::Accept { listener });
-    b.error(Op::CloseListener { listener });
+    h.run_err(Op::Accept { listener });
+    h.run_err(Op::CloseListener { listener });
 }
 
-fn send_to_closed_peer(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    b.ok(Op::Close { conn: far });
-    demand!(b, b.receive(near, 16).is_empty(), "closed");
+fn send_to_closed_peer(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    h.run_ok(Op::Close { conn: server });
+    ensure!(h, h.receive(client, 16).is_empty(), "closed");
     // The first sends may still succeed, but one soon fails.
-    let mut failed = None;
+    let mut error_kind = None;
     for _ in 0..1000 {
-        let tag = b.submit(Op::Send { conn: near, data: vec![Bytes::from_static(&[7; 4096])].into() });
-        if let Err(error) = b.wait(tag) {
-            failed = Some(error.kind);
+        let tag = h.submit(Op::Send { conn: client, data: vec![Bytes::from_static(&[7; 4096])].into() });
+        if let Err(error) = h.wait(tag) {
+            error_kind = Some(error.kind);
             break;
         }
     }
-    demand!(b, failed == Some(IoErrorKind::Disconnected), "sending fails as disconnected");
-    b.hang_up(listener, &[near]);
+    ensure!(h, error_kind == Some(IoErrorKind::Disconnected), "sending fails as disconnected");
+    h.close_all(listener, &[client]);
 }
 
-fn quiet_send(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    let word = || Op::SendQuietly { conn: near, data: vec![Bytes::from_static(b"word")].into() };
-    let (send, until) = (b.submit(word()), b.setup.io.clock().now.after(Duration::from_millis(20)));
-    demand!(b, b.poll(Wait::Until(until)) == 1, "the poll that starts it returns it");
-    demand!(b, b.setup.io.clock().now >= until, "the wait lasts until its deadline");
-    b.wait_ok(send);
-    let send = b.submit(word());
-    demand!(b, b.poll(Wait::No) == 1, "a poll that does not wait returns it too");
-    b.wait_ok(send);
-    demand!(b, b.receive_exactly(far, 8) == b"wordword", "the bytes arrive");
-    // The close does not wait for a poll to end.
-    b.submit(word());
-    let close = b.submit(Op::Close { conn: near });
-    demand!(b, wait_for_wake_up(b, close).is_ok(), "it is closed");
-    b.hang_up(listener, &[far]);
+fn quiet_send(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    let send_op = || Op::SendQuietly { conn: client, data: vec![Bytes::from_static(b"word")].into() };
+    let (send, until) = (h.submit(send_op()), h.setup.io.clock().now.after(Duration::from_millis(20)));
+    ensure!(h, h.poll(Wait::Until(until)) == 1, "the poll that starts the send returns its completion");
+    ensure!(h, h.setup.io.clock().now >= until, "the wait lasts until its deadline");
+    h.wait_ok(send);
+    let send = h.submit(send_op());
+    ensure!(h, h.poll(Wait::No) == 1, "a poll that does not wait also returns the completion");
+    h.wait_ok(send);
+    ensure!(h, h.receive_exactly(server, 8) == b"wordword", "the bytes arrive");
+    // The completion of the close must end the wait, although a quiet send precedes it.
+    h.submit(send_op());
+    let close = h.submit(Op::Close { conn: client });
+    ensure!(h, wait_for_wake_up(h, close).is_ok(), "the close succeeds");
+    h.close_all(listener, &[server]);
 }
 
 /// Waits for an operation whose completion must end the wait.
-fn wait_for_wake_up(b: &mut Bench, tag: tidelog_io::IoTag) -> Result<Output, tidelog_io::IoError> {
-    let until = b.setup.io.clock().now.after(super::PATIENCE);
-    let result = b.wait(tag);
-    demand!(b, b.setup.io.clock().now < until, "the completion ends the wait");
+fn wait_for_wake_up(h: &mut Harness, tag: tidelog_io::IoTag) -> Result<Output, tidelog_io::IoError> {
+    let until = h.setup.io.clock().now.after(super::OP_TIMEOUT);
+    let result = h.wait(tag);
+    ensure!(h, h.setup.io.clock().now < until, "the completion ends the wait");
     result
 }
 
-fn stalled_quiet_send(b: &mut Bench) {
+fn stalled_quiet_send(h: &mut Harness) {
     const BYTES: usize = 50_001;
-    let (listener, address) = b.listen();
-    let all: Bytes = (0..BYTES).map(|at| pattern(5, at)).collect();
-    for pieces in [vec![all.clone()], vec![all.slice(..9), all.slice(9..)]] {
-        let (near, far) = b.connect(listener, address);
+    let (listener, address) = h.listen();
+    let payload: Bytes = (0..BYTES).map(|offset| pattern_byte(5, offset)).collect();
+    for buffers in [vec![payload.clone()], vec![payload.slice(..9), payload.slice(9..)]] {
+        let (client, server) = h.connect(listener, address);
         let mut sends = 0;
         let stalled = loop {
-            let send = b.submit(Op::SendQuietly { conn: near, data: pieces.clone().into() });
+            let send = h.submit(Op::SendQuietly { conn: client, data: buffers.clone().into() });
             sends += 1;
-            if b.poll(Wait::No) == 0 {
+            if h.poll(Wait::No) == 0 {
                 break send;
             }
-            b.wait_ok(send);
-            demand!(b, sends < 10_000, "a connection holds a bounded number of bytes");
+            h.wait_ok(send);
+            ensure!(h, sends < 10_000, "a connection holds a bounded number of bytes");
         };
-        let mut got = Vec::new();
-        while !b.done.contains_key(&stalled) && got.len() < sends * BYTES {
-            got.extend(b.receive(far, 1 << 20));
+        let mut received = Vec::new();
+        while !h.completed.contains_key(&stalled) && received.len() < sends * BYTES {
+            received.extend(h.receive(server, 1 << 20));
         }
-        demand!(b, wait_for_wake_up(b, stalled).is_ok(), "it succeeds");
-        b.ok(Op::Close { conn: near });
-        got.extend(b.receive_exactly(far, (sends * BYTES).saturating_sub(got.len())));
-        demand!(b, got == all.repeat(sends) && b.receive(far, 1).is_empty(), "every byte once, in order");
-        b.ok(Op::Close { conn: far });
+        ensure!(h, wait_for_wake_up(h, stalled).is_ok(), "the stalled send succeeds");
+        h.run_ok(Op::Close { conn: client });
+        received.extend(h.receive_exactly(server, (sends * BYTES).saturating_sub(received.len())));
+        ensure!(
+            h,
+            received == payload.repeat(sends) && h.receive(server, 1).is_empty(),
+            "every byte arrives once, in order"
+        );
+        h.run_ok(Op::Close { conn: server });
     }
-    b.hang_up(listener, &[]);
+    h.close_all(listener, &[]);
 }
 
-fn failed_quiet_send(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    b.ok(Op::Close { conn: far });
+fn failed_quiet_send(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    h.run_ok(Op::Close { conn: server });
     let data = || vec![Bytes::from_static(&[7; 4096])].into();
     let is_broken = (0..1000).any(|_| {
-        let send = b.submit(Op::Send { conn: near, data: data() });
-        b.wait(send).is_err()
+        let send = h.submit(Op::Send { conn: client, data: data() });
+        h.wait(send).is_err()
     });
-    let send = b.submit(Op::SendQuietly { conn: near, data: data() });
-    demand!(b, is_broken && wait_for_wake_up(b, send).is_err(), "it fails");
-    b.hang_up(listener, &[near]);
+    let send = h.submit(Op::SendQuietly { conn: client, data: data() });
+    ensure!(h, is_broken && wait_for_wake_up(h, send).is_err(), "a quiet send on a broken connection fails");
+    h.close_all(listener, &[client]);
 }
 
-fn refused(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    b.ok(Op::CloseListener { listener });
-    b.error_of_kind(Op::Connect { address: address.into() }, IoErrorKind::Refused);
+fn connection_refused(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    h.run_ok(Op::CloseListener { listener });
+    h.expect_error(Op::Connect { address: address.into() }, IoErrorKind::ConnectionRefused);
 }
 
-fn host_name(b: &mut Bench) {
+fn host_name(h: &mut Harness) {
     let named: Address = "localhost:0".parse().expect("a name and a port");
-    let Output::Listening { listener, address } = b.ok(Op::Listen { address: named.clone() }) else {
-        b.fail("listen gave no listener")
+    let Output::Listening { listener, address } = h.run_ok(Op::Listen { address: named.clone() }) else {
+        h.fail("listen returned no listener")
     };
     let address = named.with_port(address.port());
     // The name may have several addresses, and the listener has one of them.
     for _ in 0..2 {
         let (accept, connect) =
-            (b.submit(Op::Accept { listener }), b.submit(Op::Connect { address: address.clone() }));
-        for conn in [b.connected(connect), b.connected(accept)] {
-            b.ok(Op::Close { conn });
+            (h.submit(Op::Accept { listener }), h.submit(Op::Connect { address: address.clone() }));
+        for conn in [h.wait_connected(connect), h.wait_connected(accept)] {
+            h.run_ok(Op::Close { conn });
         }
     }
-    b.ok(Op::CloseListener { listener });
+    h.run_ok(Op::CloseListener { listener });
 }
 
-fn address_in_use(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    b.error_of_kind(Op::Listen { address: address.into() }, IoErrorKind::AddressInUse);
-    b.ok(Op::CloseListener { listener });
-    // the address is free again at once
-    match b.ok(Op::Listen { address: address.into() }) {
-        Output::Listening { listener, .. } => b.ok(Op::CloseListener { listener }),
-        other => b.fail(format!("listen gave {other:?}")),
+fn address_in_use(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    h.expect_error(Op::Listen { address: address.into() }, IoErrorKind::AddressInUse);
+    h.run_ok(Op::CloseListener { listener });
+    // The address can be reused immediately.
+    match h.run_ok(Op::Listen { address: address.into() }) {
+        Output::Listening { listener, .. } => h.run_ok(Op::CloseListener { listener }),
+        other => h.fail(format!("listen returned {other:?}")),
     };
 }
 
-fn socket_misuse(b: &mut Bench) {
-    let (listener, address) = b.listen();
-    let (near, far) = b.connect(listener, address);
-    // no room to receive into
-    b.error_of_kind(Op::Recv { conn: far, buffer: RecvBuffer::new(0) }, IoErrorKind::Other);
-    let aligned = Some((b.setup.io.buffers().take(PAGE_BYTES), PAGE_BYTES + 1));
+fn socket_misuse(h: &mut Harness) {
+    let (listener, address) = h.listen();
+    let (client, server) = h.connect(listener, address);
+    // The buffer has no room for received bytes.
+    h.expect_error(Op::Recv { conn: server, buffer: RecvBuffer::new(0) }, IoErrorKind::Other);
+    let aligned = Some((h.setup.io.buffers().take(PAGE_BYTES), PAGE_BYTES + 1));
     let buffer = RecvBuffer { aligned, room: 1, ..RecvBuffer::new(0) };
-    b.error_of_kind(Op::Recv { conn: far, buffer }, IoErrorKind::Other);
-    // two receives on one connection
+    h.expect_error(Op::Recv { conn: server, buffer }, IoErrorKind::Other);
+    // A connection allows only one receive in flight.
     let buffer = RecvBuffer::new(PAGE_BYTES);
-    let first = b.submit(Op::Recv { conn: far, buffer });
+    let first = h.submit(Op::Recv { conn: server, buffer });
     let buffer = RecvBuffer::new(PAGE_BYTES);
-    b.error_of_kind(Op::Recv { conn: far, buffer }, IoErrorKind::Other);
-    b.ok(Op::Send { conn: near, data: vec![Bytes::from_static(b"still fine")].into() });
-    match b.wait_ok(first) {
-        Output::Received { bytes, .. } => demand!(b, bytes > 0, "the first receive is not disturbed"),
-        other => b.fail(format!("receive gave {other:?}")),
+    h.expect_error(Op::Recv { conn: server, buffer }, IoErrorKind::Other);
+    h.run_ok(Op::Send { conn: client, data: vec![Bytes::from_static(b"still fine")].into() });
+    match h.wait_ok(first) {
+        Output::Received { bytes, .. } => ensure!(h, bytes > 0, "the first receive is not disturbed"),
+        other => h.fail(format!("receive returned {other:?}")),
     }
-    b.hang_up(listener, &[near, far]);
+    h.close_all(listener, &[client, server]);
 }
 
-fn several_connections(b: &mut Bench) {
-    let (listener, address) = b.listen();
+fn several_connections(h: &mut Harness) {
+    let (listener, address) = h.listen();
     let mut ends = Vec::new();
     for _ in 0..8 {
-        ends.push(b.connect(listener, address));
+        ends.push(h.connect(listener, address));
     }
     let mut tags = Vec::new();
-    for (i, (near, far)) in ends.iter().enumerate() {
-        let word = Bytes::from(vec![i as u8; 100]);
-        tags.push(b.submit(Op::Send { conn: *near, data: vec![word.clone()].into() }));
-        tags.push(b.submit(Op::Send { conn: *far, data: vec![word].into() }));
+    for (i, (client, server)) in ends.iter().enumerate() {
+        let message = Bytes::from(vec![i as u8; 100]);
+        tags.push(h.submit(Op::Send { conn: *client, data: vec![message.clone()].into() }));
+        tags.push(h.submit(Op::Send { conn: *server, data: vec![message].into() }));
     }
-    for (i, (near, far)) in ends.iter().enumerate() {
-        demand!(b, b.receive_exactly(*far, 100) == vec![i as u8; 100], "no connection gets another's bytes");
-        demand!(b, b.receive_exactly(*near, 100) == vec![i as u8; 100], "in either direction");
+    for (i, (client, server)) in ends.iter().enumerate() {
+        ensure!(
+            h,
+            h.receive_exactly(*server, 100) == vec![i as u8; 100],
+            "no connection gets another's bytes"
+        );
+        ensure!(
+            h,
+            h.receive_exactly(*client, 100) == vec![i as u8; 100],
+            "no connection gets another's bytes in the reverse direction"
+        );
     }
     for tag in tags {
-        b.wait_ok(tag);
+        h.wait_ok(tag);
     }
-    for (near, far) in ends {
-        b.ok(Op::Close { conn: far });
-        b.ok(Op::Close { conn: near });
+    for (client, server) in ends {
+        h.run_ok(Op::Close { conn: server });
+        h.run_ok(Op::Close { conn: client });
     }
-    b.ok(Op::CloseListener { listener });
+    h.run_ok(Op::CloseListener { listener });
 }

@@ -1,45 +1,51 @@
-//! Connections: ordered byte streams between processes. A stream is split into packets anywhere, and the data in
-//! transit is bounded.
+//! Simulated TCP connections, which are ordered byte streams between processes. A stream may be split into packets at
+//! any byte, and a flow-control window bounds the data in transit.
 //!
-//! Each end belongs to its node and learns of the other end only by packets. So a node that runs ahead of the
-//! world for a while (see [`crate::World`]) does not change the present of its peers.
+//! Each endpoint belongs to its node, and learns about the other endpoint only through packets. A node that runs ahead
+//! of the world for a while (see [`crate::World`]) therefore cannot change the current state of its peers.
 
 mod delivery;
 
 use crate::fault;
-use crate::node::{NodeEvent, Process, cancelled, failed};
+use crate::node::{NodeEvent, Process, cancelled_completion, failed_completion};
 use crate::state::WorldState;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use tidelog_io::{Completion, ConnId, IoErrorKind, IoTag, ListenerId, Output, Pieces, QuietPoll, RecvBuffer};
+use tidelog_io::{
+    BufferList, Completion, ConnId, IoErrorKind, IoTag, ListenerId, Output, QuietPoll, RecvBuffer,
+};
 use tidelog_types::Address;
 
-/// The size of an unfinished frame above which a stream is treated as unframed.
+/// The size of an incomplete frame above which a stream is treated as unframed.
 const FRAME_BYTES_MAX: usize = 16 << 20;
 /// The largest payload of a packet.
-const PIECE_BYTES_MAX: u64 = 64 << 10;
+const PACKET_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug)]
 pub(crate) struct Packet {
     pub(crate) from: u64,
     pub(crate) from_conn: ConnId,
     pub(crate) to_conn: ConnId,
-    pub(crate) body: Body,
+    pub(crate) body: PacketBody,
 }
 
 #[derive(Debug)]
-pub(crate) enum Body {
-    Syn { port: u16, from: SocketAddr },
+pub(crate) enum PacketBody {
+    Syn {
+        port: u16,
+        from: SocketAddr,
+    },
     SynAck,
     Refused,
     Data(Bytes),
+    /// Flow control: the receiving process has read this many bytes, so the sender's window opens by as much.
     Credit(usize),
     Fin,
     Reset,
 }
 
-/// A pending action of a stream's sending end.
+/// An item in the send queue of an endpoint: data, or a fault that takes effect at that point of the stream.
 #[derive(Debug)]
 enum SendAction {
     Bytes(Bytes),
@@ -56,8 +62,9 @@ struct PendingReceive {
 #[derive(Debug)]
 pub(crate) struct Listener {
     pub(crate) port: u16,
-    /// Connected, not yet accepted.
+    /// Connections that are established but not yet accepted.
     backlog: VecDeque<ConnId>,
+    /// The tags of the `Accept` operations that wait for a connection.
     pub(crate) accepting: VecDeque<IoTag>,
 }
 
@@ -69,13 +76,13 @@ pub(crate) struct Endpoint {
     peer_address: SocketAddr,
     sending: Option<(IoTag, QuietPoll)>,
     outbox: VecDeque<SendAction>,
-    /// An unfinished frame.
-    assembly: Vec<u8>,
+    /// The bytes of a frame that has only been sent in part so far.
+    partial_frame: Vec<u8>,
     framed: bool,
-    /// The bytes sent that the peer's process has not read yet.
+    /// The number of sent bytes that the peer's process has not read yet.
     unacked: usize,
-    /// The arrival time of the last packet at the peer. The next packet does not overtake it.
-    arrival: u64,
+    /// The time at which the last packet arrives at the peer, so that the next packet does not overtake it.
+    last_arrival: u64,
     inbox: VecDeque<Bytes>,
     receiving: Option<PendingReceive>,
     fin: bool,
@@ -88,28 +95,29 @@ impl Endpoint {
     }
 
     /// Marks the connection as broken and fails its pending operations.
-    fn break_up(&mut self, kind: IoErrorKind, message: &str) -> Vec<Completion> {
+    fn abort(&mut self, kind: IoErrorKind, message: &str) -> Vec<Completion> {
         self.broken = true;
         self.inbox.clear();
         self.outbox.clear();
-        self.assembly = Vec::new();
+        self.partial_frame = Vec::new();
         let subject = self.peer_address.to_string();
-        let send = self.sending.take().map(|(t, _)| failed(t, kind, "send", &subject, message));
-        let recv = self.receiving.take().map(|r| failed(r.tag, kind, "receive", &subject, message));
+        let send = self.sending.take().map(|(t, _)| failed_completion(t, kind, "send", &subject, message));
+        let recv =
+            self.receiving.take().map(|r| failed_completion(r.tag, kind, "receive", &subject, message));
         send.into_iter().chain(recv).collect()
     }
 }
 
-/// The address of a node.
+/// Returns the IP address of a node.
 pub(crate) fn ip(node: u64) -> IpAddr {
     let [a, b, c] = [(node >> 16) as u8, (node >> 8) as u8, node as u8];
     IpAddr::V4(Ipv4Addr::new(10, a, b, c))
 }
 
-/// Returns the node at an address, as seen from `own`.
-fn node_of(address: SocketAddr, own: u64) -> Option<u64> {
+/// Returns the node that `address` refers to, as seen from `local_node`.
+fn node_of(address: SocketAddr, local_node: u64) -> Option<u64> {
     match address.ip() {
-        ip if ip.is_loopback() || ip.is_unspecified() => Some(own),
+        ip if ip.is_loopback() || ip.is_unspecified() => Some(local_node),
         IpAddr::V4(v4) => match v4.octets() {
             [10, a, b, c] => Some(u64::from(a) << 16 | u64::from(b) << 8 | u64::from(c)),
             _ => None,
@@ -119,25 +127,25 @@ fn node_of(address: SocketAddr, own: u64) -> Option<u64> {
 }
 
 impl WorldState {
-    fn run(&mut self, id: u64) -> Option<&mut Process> {
-        self.nodes.get_mut(&id)?.run.as_mut()
+    fn process(&mut self, id: u64) -> Option<&mut Process> {
+        self.nodes.get_mut(&id)?.process.as_mut()
     }
 
     fn endpoint(&mut self, id: u64, conn: ConnId) -> Option<&mut Endpoint> {
-        self.run(id)?.conns.get_mut(&conn)
+        self.process(id)?.conns.get_mut(&conn)
     }
 
-    pub(crate) fn is_abandoned(&self, id: u64, conn: ConnId) -> bool {
-        let end = self.nodes.get(&id).and_then(|node| node.run.as_ref()?.conns.get(&conn));
-        end.is_some_and(|end| end.fin || end.broken)
+    pub(crate) fn is_peer_closed(&self, id: u64, conn: ConnId) -> bool {
+        let endpoint = self.nodes.get(&id).and_then(|node| node.process.as_ref()?.conns.get(&conn));
+        endpoint.is_some_and(|endpoint| endpoint.fin || endpoint.broken)
     }
 
     fn latency(&mut self, from: u64, to: u64) -> u64 {
         if from == to {
             return self.random.between(self.config.loopback_ns);
         }
-        let base = self.random.between(self.config.network_ns);
-        if self.config.uneven_network && self.random.below(64) == 0 { base * 10 } else { base }
+        let base_ns = self.random.between(self.config.network_ns);
+        if self.config.uneven_network && self.random.below(64) == 0 { base_ns * 10 } else { base_ns }
     }
 
     /// Sends a packet that may overtake earlier packets of the connection.
@@ -146,14 +154,14 @@ impl WorldState {
         self.schedule(to, arrival, NodeEvent::Packet(packet));
     }
 
-    /// Sends a packet behind all earlier packets of the connection.
-    fn send_in_order(&mut self, at: u64, id: u64, conn: ConnId, body: Body) {
-        let Some(end) = self.endpoint(id, conn) else { return };
-        let (to, to_conn, last) = (end.peer_node, end.peer_conn, end.arrival);
-        let bytes = if let Body::Data(data) = &body { data.len() as u64 } else { 0 };
+    /// Sends a packet that arrives after all earlier packets of the connection.
+    fn send_in_order(&mut self, at: u64, id: u64, conn: ConnId, body: PacketBody) {
+        let Some(endpoint) = self.endpoint(id, conn) else { return };
+        let (to, to_conn, last) = (endpoint.peer_node, endpoint.peer_conn, endpoint.last_arrival);
+        let bytes = if let PacketBody::Data(data) = &body { data.len() as u64 } else { 0 };
         let arrival = last.max(at + self.latency(id, to)) + bytes / self.config.network_bytes_per_us;
-        if let Some(end) = self.endpoint(id, conn) {
-            end.arrival = arrival;
+        if let Some(endpoint) = self.endpoint(id, conn) {
+            endpoint.last_arrival = arrival;
         }
         self.schedule(to, arrival, NodeEvent::Packet(Packet { from: id, from_conn: conn, to_conn, body }));
     }
@@ -172,12 +180,12 @@ impl WorldState {
             peer_address,
             sending: None,
             outbox: VecDeque::new(),
-            assembly: Vec::new(),
+            partial_frame: Vec::new(),
             framed: self.framed_nodes.contains(&id)
                 && self.framed_nodes.contains(&peer_node)
                 && id != peer_node,
             unacked: 0,
-            arrival,
+            last_arrival: arrival,
             inbox: VecDeque::new(),
             receiving: None,
             fin: false,
@@ -191,82 +199,86 @@ impl WorldState {
     pub(crate) fn resolve(&mut self, at: u64, id: u64, tag: IoTag, address: &Address) -> Option<SocketAddr> {
         let node = address
             .name()
-            .and_then(|name| if name == "localhost" { Some(&id) } else { self.names.get(name) });
-        let found = node.map(|node| SocketAddr::new(ip(*node), address.port())).or(address.socket());
-        if found.is_none() {
-            let done = failed(tag, IoErrorKind::Other, "look up", &address.to_string(), "name not known");
-            self.complete_soon(at, id, done);
+            .and_then(|name| if name == "localhost" { Some(&id) } else { self.host_names.get(name) });
+        let resolved = node.map(|node| SocketAddr::new(ip(*node), address.port())).or(address.socket());
+        if resolved.is_none() {
+            let completion =
+                failed_completion(tag, IoErrorKind::Other, "look up", &address.to_string(), "name not known");
+            self.complete_soon(at, id, completion);
         }
-        found
+        resolved
     }
 
     pub(crate) fn listen(&mut self, at: u64, id: u64, tag: IoTag, address: SocketAddr) {
         let subject = address.to_string();
-        let own = node_of(address, id) == Some(id);
+        let is_local = node_of(address, id) == Some(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(run) = &mut node.run else { return };
-        let taken = |port: u16| run.listeners.values().any(|l| l.port == port);
+        let Some(process) = &mut node.process else { return };
+        let is_in_use = |port: u16| process.listeners.values().any(|listening| listening.port == port);
         let mut port = address.port();
-        while port == 0 || (address.port() == 0 && taken(port)) {
+        while port == 0 || (address.port() == 0 && is_in_use(port)) {
             port = node.next_port;
             node.next_port = node.next_port.checked_add(1).unwrap_or(40_000);
         }
-        let done = if !own {
-            failed(tag, IoErrorKind::Other, "listen", &subject, "not an address of this node")
-        } else if taken(port) {
-            failed(tag, IoErrorKind::AddressInUse, "listen", &subject, "address in use")
+        let completion = if !is_local {
+            failed_completion(tag, IoErrorKind::Other, "listen", &subject, "not an address of this node")
+        } else if is_in_use(port) {
+            failed_completion(tag, IoErrorKind::AddressInUse, "listen", &subject, "address in use")
         } else {
             self.next_handle += 1;
             let listener = ListenerId(self.next_handle);
             let socket = Listener { port, backlog: VecDeque::new(), accepting: VecDeque::new() };
-            run.listeners.insert(listener, socket);
+            process.listeners.insert(listener, socket);
             let address = SocketAddr::new(address.ip(), port);
             Completion { tag, result: Ok(Output::Listening { listener, address }) }
         };
-        self.complete_soon(at, id, done);
+        self.complete_soon(at, id, completion);
     }
 
     pub(crate) fn accept(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
-        let Some(run) = self.run(id) else { return };
-        match run.listeners.get_mut(&listener) {
-            Some(l) => {
-                l.accepting.push_back(tag);
+        let Some(process) = self.process(id) else { return };
+        match process.listeners.get_mut(&listener) {
+            Some(listening) => {
+                listening.accepting.push_back(tag);
                 self.try_accept(id, listener);
             }
             None => {
-                let done = failed(tag, IoErrorKind::Other, "accept", "", "no such listener");
-                self.complete_soon(at, id, done);
+                let completion = failed_completion(tag, IoErrorKind::Other, "accept", "", "no such listener");
+                self.complete_soon(at, id, completion);
             }
         }
     }
 
     fn try_accept(&mut self, id: u64, listener: ListenerId) {
-        let Some(run) = self.run(id) else { return };
-        let Process { listeners, conns, ready, .. } = run;
-        let Some(l) = listeners.get_mut(&listener) else { return };
-        while let (Some(conn), Some(tag)) = (l.backlog.front().copied(), l.accepting.front().copied()) {
-            l.backlog.pop_front();
-            // A connection that broke before anyone accepted it is accepted all the same, and fails at its
-            // first use.
-            if let Some(end) = conns.get(&conn) {
-                l.accepting.pop_front();
-                let peer = end.peer_address;
+        let Some(process) = self.process(id) else { return };
+        let Process { listeners, conns, ready, .. } = process;
+        let Some(listening) = listeners.get_mut(&listener) else { return };
+        while let (Some(conn), Some(tag)) =
+            (listening.backlog.front().copied(), listening.accepting.front().copied())
+        {
+            listening.backlog.pop_front();
+            // A connection that broke before it was accepted is still accepted, and fails on its first use.
+            if let Some(endpoint) = conns.get(&conn) {
+                listening.accepting.pop_front();
+                let peer = endpoint.peer_address;
                 ready.push_back(Completion { tag, result: Ok(Output::Connected { conn, peer }) });
             }
         }
     }
 
     pub(crate) fn close_listener(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
-        let Some(run) = self.run(id) else { return };
-        let Some(l) = run.listeners.remove(&listener) else {
-            let done = failed(tag, IoErrorKind::Other, "close", "", "no such listener");
-            return self.complete_soon(at, id, done);
+        let Some(process) = self.process(id) else { return };
+        let Some(listening) = process.listeners.remove(&listener) else {
+            let completion = failed_completion(tag, IoErrorKind::Other, "close", "", "no such listener");
+            return self.complete_soon(at, id, completion);
         };
-        run.ready.extend(l.accepting.into_iter().map(|t| cancelled(t, "the listener was closed")));
-        for conn in l.backlog {
+        process.ready.extend(
+            listening.accepting.into_iter().map(|t| cancelled_completion(t, "the listener was closed")),
+        );
+        for conn in listening.backlog {
             self.reset_peer(at, id, conn, true);
-            if let Some(run) = self.run(id) {
-                run.conns.remove(&conn);
+            if let Some(process) = self.process(id) {
+                process.conns.remove(&conn);
             }
         }
         self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
@@ -279,27 +291,27 @@ impl WorldState {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let port = node.next_port;
         node.next_port = node.next_port.checked_add(1).unwrap_or(40_000);
-        let Some(run) = &mut node.run else { return };
-        run.connecting.insert(conn, (tag, address));
+        let Some(process) = &mut node.process else { return };
+        process.connecting.insert(conn, (tag, address));
         self.schedule(id, timeout, NodeEvent::ConnectTimeout { conn });
         if let Some(to) = node_of(address, id).filter(|to| self.nodes.contains_key(to)) {
-            let own = if to == id { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { ip(id) };
-            let body = Body::Syn { port: address.port(), from: SocketAddr::new(own, port) };
+            let source_ip = if to == id { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { ip(id) };
+            let body = PacketBody::Syn { port: address.port(), from: SocketAddr::new(source_ip, port) };
             self.send_packet(at, to, Packet { from: id, from_conn: conn, to_conn: ConnId(0), body });
         }
     }
 
     pub(crate) fn connect_timeout(&mut self, id: u64, conn: ConnId) {
-        let Some(run) = self.run(id) else { return };
-        if let Some((tag, address)) = run.connecting.remove(&conn) {
-            run.ready.push_back(failed(
+        let Some(process) = self.process(id) else { return };
+        if let Some((tag, address)) = process.connecting.remove(&conn) {
+            process.ready.push_back(failed_completion(
                 tag,
                 IoErrorKind::Disconnected,
                 "connect",
                 &address.to_string(),
                 "connection timed out",
             ));
-            self.counts.add(fault::CONNECT_TIMEOUT, 1);
+            self.fault_counts.add(fault::CONNECT_TIMEOUT, 1);
         }
     }
 
@@ -309,96 +321,100 @@ impl WorldState {
         id: u64,
         (tag, quiet): (IoTag, QuietPoll),
         conn: ConnId,
-        data: Pieces,
+        data: BufferList,
     ) {
-        let refused = match self.endpoint(id, conn) {
+        let error = match self.endpoint(id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
-            Some(end) if end.broken => Some((IoErrorKind::Disconnected, "connection reset")),
-            Some(end) if end.sending.is_some() => Some((IoErrorKind::Other, "a send is in flight already")),
-            Some(end) => {
-                end.sending = Some((tag, quiet));
+            Some(endpoint) if endpoint.broken => Some((IoErrorKind::Disconnected, "connection reset")),
+            Some(endpoint) if endpoint.sending.is_some() => {
+                Some((IoErrorKind::Other, "a send is in flight already"))
+            }
+            Some(endpoint) => {
+                endpoint.sending = Some((tag, quiet));
                 None
             }
         };
-        if let Some((kind, message)) = refused {
-            return self.complete_soon(at, id, failed(tag, kind, "send", "", message));
+        if let Some((kind, message)) = error {
+            return self.complete_soon(at, id, failed_completion(tag, kind, "send", "", message));
         }
         self.fill_outbox(id, conn, data);
-        self.pump(at, id, conn);
+        self.flush_outbox(at, id, conn);
     }
 
-    /// Splits the data into frames, if the stream is framed, and draws the faults of each unit.
-    fn fill_outbox(&mut self, id: u64, conn: ConnId, data: Pieces) {
+    /// Queues data for sending. A unit is a frame if the stream is framed, and otherwise one buffer; faults are drawn
+    /// for each unit.
+    fn fill_outbox(&mut self, id: u64, conn: ConnId, data: BufferList) {
         let faults = self.plan.net;
-        let (frame_length, keeps_frame) = (self.frame_length, self.keeps_frame);
-        let WorldState { nodes, random, counts, .. } = self;
-        let Some(end) = nodes.get_mut(&id).and_then(|n| n.run.as_mut()).and_then(|l| l.conns.get_mut(&conn))
+        let (frame_length, is_frame_protected) = (self.frame_length, self.is_frame_protected);
+        let WorldState { nodes, random, fault_counts, .. } = self;
+        let Some(endpoint) =
+            nodes.get_mut(&id).and_then(|n| n.process.as_mut()).and_then(|it| it.conns.get_mut(&conn))
         else {
             return;
         };
         let mut units: Vec<Bytes> = Vec::new();
         match frame_length {
-            Some(frame_length) if end.framed => {
-                for piece in &data {
-                    end.assembly.extend_from_slice(piece);
+            Some(frame_length) if endpoint.framed => {
+                for chunk in &data {
+                    endpoint.partial_frame.extend_from_slice(chunk);
                 }
-                let whole = Bytes::from(std::mem::take(&mut end.assembly));
-                let mut rest = whole;
+                let buffered = Bytes::from(std::mem::take(&mut endpoint.partial_frame));
+                let mut rest = buffered;
                 while let Some(length) = frame_length(&rest).filter(|n| (1..=rest.len()).contains(n)) {
                     units.push(rest.split_to(length));
                 }
                 if rest.len() > FRAME_BYTES_MAX {
-                    end.framed = false;
+                    endpoint.framed = false;
                     units.push(rest);
                 } else {
-                    end.assembly = rest.to_vec();
+                    endpoint.partial_frame = rest.to_vec();
                 }
             }
-            _ => units = data.into_iter().filter(|piece| !piece.is_empty()).collect(),
+            _ => units = data.into_iter().filter(|chunk| !chunk.is_empty()).collect(),
         }
-        let between_nodes = end.peer_node != id;
+        let between_nodes = endpoint.peer_node != id;
         for unit in units {
             if between_nodes && random.chance(faults.break_connection) {
-                counts.add(fault::BREAK, 1);
-                end.outbox.push_back(SendAction::Break);
+                fault_counts.add(fault::BREAK, 1);
+                endpoint.outbox.push_back(SendAction::Break);
             }
             if between_nodes && random.chance(faults.delay) {
-                counts.add(fault::DELAY, 1);
-                end.outbox.push_back(SendAction::Delay(random.between(faults.delay_ns)));
+                fault_counts.add(fault::DELAY, 1);
+                endpoint.outbox.push_back(SendAction::Delay(random.between(faults.delay_ns)));
             }
-            if end.framed && random.chance(faults.drop) && !keeps_frame(&unit) {
-                counts.add(fault::FRAME_DROP, 1);
+            if endpoint.framed && random.chance(faults.drop) && !is_frame_protected(&unit) {
+                fault_counts.add(fault::FRAME_DROP, 1);
                 continue;
             }
-            if end.framed && random.chance(faults.duplicate) {
-                counts.add(fault::FRAME_DUPLICATE, 1);
-                end.outbox.push_back(SendAction::Bytes(unit.clone()));
+            if endpoint.framed && random.chance(faults.duplicate) {
+                fault_counts.add(fault::FRAME_DUPLICATE, 1);
+                endpoint.outbox.push_back(SendAction::Bytes(unit.clone()));
             }
-            end.outbox.push_back(SendAction::Bytes(unit));
+            endpoint.outbox.push_back(SendAction::Bytes(unit));
         }
     }
 
     /// Sends as much as the window allows.
-    fn pump(&mut self, at: u64, id: u64, conn: ConnId) {
+    fn flush_outbox(&mut self, at: u64, id: u64, conn: ConnId) {
         let window = self.config.window_bytes;
         loop {
-            let Some(end) = self.endpoint(id, conn) else { return };
-            match end.outbox.front_mut() {
+            let Some(endpoint) = self.endpoint(id, conn) else { return };
+            match endpoint.outbox.front_mut() {
                 None => {
-                    let Some((tag, quiet)) = end.sending.take() else { return };
-                    let done = Completion { tag, result: Ok(Output::Done) };
-                    match self.run(id).filter(|run| run.quiet.is_quiet(quiet)) {
-                        Some(run) => {
-                            run.quiet.succeeded(quiet);
-                            run.ready.push_back(done);
+                    let Some((tag, quiet)) = endpoint.sending.take() else { return };
+                    let completion = Completion { tag, result: Ok(Output::Done) };
+                    match self.process(id).filter(|process| process.quiet_sends.is_quiet(quiet)) {
+                        Some(process) => {
+                            process.quiet_sends.record_success(quiet);
+                            process.ready.push_back(completion);
                         }
-                        None => self.complete_soon(at, id, done),
+                        None => self.complete_soon(at, id, completion),
                     }
                     return;
                 }
                 Some(SendAction::Delay(ns)) => {
-                    end.arrival = end.arrival.max(at + *ns);
-                    end.outbox.pop_front();
+                    endpoint.last_arrival = endpoint.last_arrival.max(at + *ns);
+                    endpoint.outbox.pop_front();
                 }
                 Some(SendAction::Break) => {
                     let in_order = self.random.coin();
@@ -407,102 +423,106 @@ impl WorldState {
                     return;
                 }
                 Some(SendAction::Bytes(bytes)) => {
-                    let room = window - end.unacked;
+                    let room = window - endpoint.unacked;
                     if room == 0 {
                         return;
                     }
                     let len = bytes.len();
-                    // One in four pieces is tiny, so that boundaries fall inside headers, too.
+                    // One in four packets is tiny, so that packet boundaries also fall inside headers.
                     let tiny = self.config.uneven_network && self.random.below(4) == 0;
-                    let most = if tiny { 64 } else { PIECE_BYTES_MAX };
-                    let drawn = usize::try_from(self.random.between((1, most))).unwrap_or(1);
-                    let count =
-                        if most > 64 { len.min(PIECE_BYTES_MAX as usize) } else { drawn }.min(room).min(len);
-                    let Some(end) = self.endpoint(id, conn) else { return };
-                    let Some(SendAction::Bytes(bytes)) = end.outbox.front_mut() else { return };
-                    let piece = bytes.split_to(count);
+                    let max_len = if tiny { 64 } else { PACKET_BYTES_MAX };
+                    let drawn = usize::try_from(self.random.between((1, max_len))).unwrap_or(1);
+                    let count = if max_len > 64 { len.min(PACKET_BYTES_MAX as usize) } else { drawn }
+                        .min(room)
+                        .min(len);
+                    let Some(endpoint) = self.endpoint(id, conn) else { return };
+                    let Some(SendAction::Bytes(bytes)) = endpoint.outbox.front_mut() else { return };
+                    let chunk = bytes.split_to(count);
                     if bytes.is_empty() {
-                        end.outbox.pop_front();
+                        endpoint.outbox.pop_front();
                     }
-                    end.unacked += count;
-                    self.send_in_order(at, id, conn, Body::Data(piece));
+                    endpoint.unacked += count;
+                    self.send_in_order(at, id, conn, PacketBody::Data(chunk));
                 }
             }
         }
     }
 
     pub(crate) fn recv(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId, buffer: RecvBuffer) {
-        let refused = match self.endpoint(id, conn) {
+        let error = match self.endpoint(id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
             Some(_) if buffer.free() == 0 => Some((IoErrorKind::Other, "no room in the buffer")),
-            Some(end) if end.broken => Some((IoErrorKind::Disconnected, "connection reset")),
-            Some(end) if end.receiving.is_some() => {
+            Some(endpoint) if endpoint.broken => Some((IoErrorKind::Disconnected, "connection reset")),
+            Some(endpoint) if endpoint.receiving.is_some() => {
                 Some((IoErrorKind::Other, "a receive is in flight already"))
             }
-            Some(end) => {
-                end.receiving = Some(PendingReceive { tag, buffer });
+            Some(endpoint) => {
+                endpoint.receiving = Some(PendingReceive { tag, buffer });
                 None
             }
         };
-        match refused {
-            Some((kind, message)) => self.complete_soon(at, id, failed(tag, kind, "receive", "", message)),
+        match error {
+            Some((kind, message)) => {
+                self.complete_soon(at, id, failed_completion(tag, kind, "receive", "", message))
+            }
             None => self.try_receive(at, id, conn),
         }
     }
 
     fn try_receive(&mut self, at: u64, id: u64, conn: ConnId) {
-        let short = self.config.uneven_network && self.random.below(8) == 0;
-        let cut = self.random.bits();
-        let Some(end) = self.endpoint(id, conn) else { return };
-        let available: usize = end.inbox.iter().map(Bytes::len).sum();
-        if available == 0 && !end.fin {
+        let is_short = self.config.uneven_network && self.random.below(8) == 0;
+        let random_bits = self.random.bits();
+        let Some(endpoint) = self.endpoint(id, conn) else { return };
+        let available: usize = endpoint.inbox.iter().map(Bytes::len).sum();
+        if available == 0 && !endpoint.fin {
             return;
         }
-        let Some(PendingReceive { tag, mut buffer }) = end.receiving.take() else { return };
-        let mut want = available.min(buffer.free());
-        if short && want > 1 {
-            want = 1 + usize::try_from(cut % want as u64).unwrap_or(0);
+        let Some(PendingReceive { tag, mut buffer }) = endpoint.receiving.take() else { return };
+        let mut len = available.min(buffer.free());
+        if is_short && len > 1 {
+            len = 1 + usize::try_from(random_bits % len as u64).unwrap_or(0);
         }
-        let (mut left, mut crc) = (want, 0);
-        while left > 0 {
-            let Some(front) = end.inbox.front_mut() else { break };
-            let piece = front.split_to(front.len().min(left));
+        let (mut remaining, mut crc) = (len, 0);
+        while remaining > 0 {
+            let Some(front) = endpoint.inbox.front_mut() else { break };
+            let chunk = front.split_to(front.len().min(remaining));
             if front.is_empty() {
-                end.inbox.pop_front();
+                endpoint.inbox.pop_front();
             }
-            left -= buffer.put(&piece);
-            crc = crc32c::crc32c_append(crc, &piece);
+            remaining -= buffer.put(&chunk);
+            crc = crc32c::crc32c_append(crc, &chunk);
         }
-        let (peer, peer_conn) = (end.peer_node, end.peer_conn);
-        let done = Completion { tag, result: Ok(Output::Received { buffer, bytes: want }) };
-        if let Some(run) = self.run(id) {
-            run.ready.push_back(done);
+        let (peer, peer_conn) = (endpoint.peer_node, endpoint.peer_conn);
+        let completion = Completion { tag, result: Ok(Output::Received { buffer, bytes: len }) };
+        if let Some(process) = self.process(id) {
+            process.ready.push_back(completion);
         }
-        self.trace.note(at, id, "received", &[conn.0, want as u64, u64::from(crc)]);
-        if want > 0 {
-            let packet = Packet { from: id, from_conn: conn, to_conn: peer_conn, body: Body::Credit(want) };
+        self.trace.note(at, id, "received", &[conn.0, len as u64, u64::from(crc)]);
+        if len > 0 {
+            let packet =
+                Packet { from: id, from_conn: conn, to_conn: peer_conn, body: PacketBody::Credit(len) };
             self.send_packet(at, peer, packet);
         }
     }
 
     pub(crate) fn close(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId) {
-        let Some(end) = self.endpoint(id, conn) else {
-            let done = failed(tag, IoErrorKind::Other, "close", "", "no such connection");
-            return self.complete_soon(at, id, done);
+        let Some(endpoint) = self.endpoint(id, conn) else {
+            let completion = failed_completion(tag, IoErrorKind::Other, "close", "", "no such connection");
+            return self.complete_soon(at, id, completion);
         };
-        if !end.broken {
+        if !endpoint.broken {
             // The data of an earlier send leaves before the FIN.
-            let rest = Bytes::from(std::mem::take(&mut end.assembly));
-            if !rest.is_empty() && end.outbox.is_empty() {
-                self.send_in_order(at, id, conn, Body::Data(rest));
+            let rest = Bytes::from(std::mem::take(&mut endpoint.partial_frame));
+            if !rest.is_empty() && endpoint.outbox.is_empty() {
+                self.send_in_order(at, id, conn, PacketBody::Data(rest));
             }
-            self.send_in_order(at, id, conn, Body::Fin);
+            self.send_in_order(at, id, conn, PacketBody::Fin);
         }
-        if let Some(run) = self.run(id)
-            && let Some(mut end) = run.conns.remove(&conn)
+        if let Some(process) = self.process(id)
+            && let Some(mut endpoint) = process.conns.remove(&conn)
         {
-            let gone = end.break_up(IoErrorKind::Cancelled, "the connection was closed");
-            run.ready.extend(gone);
+            let cancelled = endpoint.abort(IoErrorKind::Cancelled, "the connection was closed");
+            process.ready.extend(cancelled);
         }
         self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
     }

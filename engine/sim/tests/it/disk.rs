@@ -1,4 +1,4 @@
-//! Crashes and disk faults, seen through the I/O interface.
+//! Tests of crashes and disk faults, as a process sees them through the I/O interface.
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -28,12 +28,12 @@ fn run(io: &mut SimIo, op: Op) -> Result<Output, IoError> {
 fn open(io: &mut SimIo, path: &str, mode: OpenMode) -> Result<FileId, IoError> {
     match run(io, Op::Open { path: path.into(), mode })? {
         Output::Opened { file, .. } => Ok(file),
-        other => panic!("open gave {other:?}"),
+        other => panic!("open returned {other:?}"),
     }
 }
 
-/// A file with a durable name and one durable page of `fill`.
-fn prepared(io: &mut SimIo, path: &str, fill: u8) -> FileId {
+/// Creates a file with a durable directory entry and one durable page that is filled with `fill`.
+fn create_durable_file(io: &mut SimIo, path: &str, fill: u8) -> FileId {
     let file = open(io, path, OpenMode::Create).unwrap();
     let dir: PathBuf = Path::new(path).parent().unwrap().into();
     run(io, Op::SyncDir { path: dir }).unwrap();
@@ -42,11 +42,11 @@ fn prepared(io: &mut SimIo, path: &str, fill: u8) -> FileId {
     file
 }
 
-/// A world whose node 1 has [`prepared`] the file `/data/f`.
-fn with_file(seed: u64, fill: u8) -> (World, SimIo, FileId) {
+/// Returns a world in which node 1 has created the file `/data/f` with [`create_durable_file`].
+fn world_with_file(seed: u64, fill: u8) -> (World, SimIo, FileId) {
     let world = World::new(seed);
-    let mut io = world.node(1);
-    let file = prepared(&mut io, "/data/f", fill);
+    let mut io = world.boot(1);
+    let file = create_durable_file(&mut io, "/data/f", fill);
     (world, io, file)
 }
 
@@ -58,15 +58,15 @@ fn write_durable(io: &mut SimIo, file: FileId, offset: u64, fill: u8, count: usi
     run(io, Op::WriteDurable { file, offset, data: pages(io, fill, count) }).unwrap();
 }
 
-fn kind(result: Result<Output, IoError>) -> IoErrorKind {
+fn error_kind(result: Result<Output, IoError>) -> IoErrorKind {
     result.expect_err("an error").kind
 }
 
 #[test]
-fn what_was_synced_survives_and_what_was_not_may_not() {
-    let (mut kept, mut lost) = (0, 0);
+fn power_loss_keeps_synced_writes_and_may_lose_others() {
+    let (mut survived, mut lost) = (0, 0);
     for seed in 0..60 {
-        let (world, mut io, file) = with_file(seed, 1);
+        let (world, mut io, file) = world_with_file(seed, 1);
         write(&mut io, file, PAGE, 2, 1);
         run(&mut io, Op::Sync { file }).unwrap();
         write(&mut io, file, 0, 3, 1);
@@ -75,21 +75,21 @@ fn what_was_synced_survives_and_what_was_not_may_not() {
         let after = world.read_raw(1, "/data/f").unwrap();
         assert_eq!(after[PAGE_BYTES..], [2; PAGE_BYTES]);
         assert!(after[..PAGE_BYTES].iter().all(|b| *b == 1 || *b == 3));
-        kept += usize::from(after[..PAGE_BYTES] == [3; PAGE_BYTES]);
+        survived += usize::from(after[..PAGE_BYTES] == [3; PAGE_BYTES]);
         lost += usize::from(after[..PAGE_BYTES] == [1; PAGE_BYTES]);
     }
-    assert!(kept > 0 && lost > 0, "kept {kept}, lost {lost}");
+    assert!(survived > 0 && lost > 0, "kept {survived}, lost {lost}");
 }
 
 #[test]
-fn a_killed_process_loses_nothing_until_the_power_fails() {
+fn kill_loses_no_writes_until_power_loss() {
     let mut lost = false;
     for seed in 0..40 {
-        let (world, mut io, file) = with_file(seed, 1);
+        let (world, mut io, file) = world_with_file(seed, 1);
         write(&mut io, file, 0, 2, 1);
         world.kill(1);
         assert_eq!(world.read_raw(1, "/data/f").unwrap(), [2; PAGE_BYTES]);
-        let io = world.node(1);
+        let io = world.boot(1);
         drop(io);
         assert_eq!(world.read_raw(1, "/data/f").unwrap(), [2; PAGE_BYTES]);
         world.crash(1);
@@ -99,31 +99,32 @@ fn a_killed_process_loses_nothing_until_the_power_fails() {
 }
 
 #[test]
-fn an_old_life_hears_only_that_it_is_over_and_changes_nothing() {
+fn operations_of_crashed_process_are_cancelled_without_effect() {
     let world = World::new(3);
-    let mut old = world.node(1);
-    let file = prepared(&mut old, "/data/f", 1);
+    let mut old = world.boot(1);
+    let file = create_durable_file(&mut old, "/data/f", 1);
     let data = page(&old, 2);
     old.submit(IoTag::wal(5), Op::WriteDurable { file, offset: PAGE, data });
     world.crash(1);
     assert!(!old.is_alive() && world.is_crashed(1));
-    let mut new = world.node(1);
+    let mut new = world.boot(1);
     let before = world.read_raw(1, "/data/f").unwrap();
     let mut out = Vec::new();
     assert_eq!(old.poll(Wait::Forever, &mut out), 1);
     assert_eq!(out[0].tag, IoTag::wal(5));
     assert_eq!(out.remove(0).result.unwrap_err().kind, IoErrorKind::Cancelled);
-    assert_eq!(kind(run(&mut old, Op::Remove { path: "/data/f".into() })), IoErrorKind::Cancelled);
-    let far = old.clock().now.after(core::time::Duration::from_secs(9));
-    old.poll(Wait::Until(far), &mut out);
-    assert!(old.clock().now >= far, "a loop that waits for a moment ends");
+    assert_eq!(error_kind(run(&mut old, Op::Remove { path: "/data/f".into() })), IoErrorKind::Cancelled);
+    let deadline = old.clock().now.after(core::time::Duration::from_secs(9));
+    old.poll(Wait::Until(deadline), &mut out);
+    assert!(old.clock().now >= deadline, "a loop that waits for a deadline terminates");
     assert_eq!(world.read_raw(1, "/data/f").unwrap(), before);
     drop(old);
-    assert!(new.is_alive(), "the old one's end is not the new one's");
+    assert!(new.is_alive(), "dropping the old process does not end the new one");
     open(&mut new, "/data/f", OpenMode::Read).unwrap();
 }
 
-/// Writes two durable pages in sequence, using a temporary name. The script is crash-safe at every point.
+/// Creates a file under a temporary name, renames it, and durably writes two pages in sequence. The script is
+/// crash-safe at every point.
 fn script(io: &mut SimIo) -> Result<(), IoError> {
     let file = open(io, "/data/tmp", OpenMode::Create)?;
     let data = page(io, 1);
@@ -137,40 +138,40 @@ fn script(io: &mut SimIo) -> Result<(), IoError> {
 }
 
 #[test]
-fn a_crash_at_every_boundary() {
+fn crash_at_every_operation_preserves_durable_state() {
     let total = {
         let world = World::new(0);
-        let mut io = world.node(1);
+        let mut io = world.boot(1);
         script(&mut io).unwrap();
         world.disk_ops(1)
     };
     assert_eq!(total, 6);
     let mut outcomes = BTreeSet::new();
-    for boundary in 0..total {
-        for moment in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
+    for op_number in 0..total {
+        for crash_point in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
             for seed in 0..20 {
                 let world = World::new(seed);
-                let mut io = world.node(1);
-                world.crash_at(1, boundary, moment);
+                let mut io = world.boot(1);
+                world.crash_at(1, op_number, crash_point);
                 assert_eq!(script(&mut io).unwrap_err().kind, IoErrorKind::Cancelled);
                 assert!(world.is_crashed(1));
                 assert_eq!(world.step(), Some(SimEvent::Down(1)));
-                assert_eq!(world.disk_ops(1), boundary + 1);
+                assert_eq!(world.disk_ops(1), op_number + 1);
                 let log = world.read_raw(1, "/data/log");
-                if (boundary, moment) >= (3, CrashPoint::After) {
-                    let log = log.as_ref().expect("the name was synced");
+                if (op_number, crash_point) >= (3, CrashPoint::After) {
+                    let log = log.as_ref().expect("the rename was fsynced");
                     assert_eq!(log[..PAGE_BYTES], [1; PAGE_BYTES]);
                 }
-                if (boundary, moment) == (5, CrashPoint::After) {
+                if (op_number, crash_point) == (5, CrashPoint::After) {
                     assert_eq!(log.as_ref().unwrap()[PAGE_BYTES..], [2; PAGE_BYTES]);
                 }
-                if (boundary, moment) < (2, CrashPoint::Inside) {
-                    assert!(log.is_none(), "it was not renamed yet");
+                if (op_number, crash_point) < (2, CrashPoint::Inside) {
+                    assert!(log.is_none(), "the file was not renamed yet");
                 }
-                outcomes.insert((boundary, moment, log.map(|l| l.len())));
+                outcomes.insert((op_number, crash_point, log.map(|l| l.len())));
                 // The disk can be used again.
-                let mut io = world.node(1);
-                prepared(&mut io, "/data/next", 7);
+                let mut io = world.boot(1);
+                create_durable_file(&mut io, "/data/next", 7);
             }
         }
     }
@@ -178,14 +179,14 @@ fn a_crash_at_every_boundary() {
         outcomes.contains(&(2, CrashPoint::Inside, Some(PAGE_BYTES))),
         "an unsynced rename survives sometimes"
     );
-    assert!(outcomes.contains(&(2, CrashPoint::After, None)), "and sometimes does not");
+    assert!(outcomes.contains(&(2, CrashPoint::After, None)), "an unsynced rename is sometimes lost");
 }
 
-/// Any subset of a page's sectors can be chosen to survive a power loss. The write's shape says which sectors matter.
+/// Any subset of a page's sectors can be chosen to survive a power loss. The `WriteShape` reports which sectors matter.
 #[test]
-fn a_write_is_torn_as_ordered() {
+fn write_tears_at_exactly_the_chosen_sectors() {
     for mask in 0..=0xFFu64 {
-        let (world, mut io, file) = with_file(mask, 1);
+        let (world, mut io, file) = world_with_file(mask, 1);
         world.watch_writes(1);
         let number = world.disk_ops(1);
         // The third sector keeps its old content.
@@ -206,9 +207,9 @@ fn a_write_is_torn_as_ordered() {
 }
 
 #[test]
-fn a_skipped_sync_is_caught() {
+fn missing_fsync_loses_data_for_some_seed() {
     let survived = (0..50).all(|seed| {
-        let (world, mut io, file) = with_file(seed, 0);
+        let (world, mut io, file) = world_with_file(seed, 0);
         write(&mut io, file, 0, 9, 4);
         world.crash(1);
         world.read_raw(1, "/data/f").unwrap() == [9; 4 * PAGE_BYTES]
@@ -217,11 +218,11 @@ fn a_skipped_sync_is_caught() {
 }
 
 #[test]
-fn a_name_without_a_sync_of_its_directory_is_lost_in_some_worlds() {
+fn missing_directory_fsync_loses_file_for_some_seeds() {
     let survived = (0..50)
         .filter(|seed| {
             let world = World::new(*seed);
-            let mut io = world.node(1);
+            let mut io = world.boot(1);
             let file = open(&mut io, "/data/f", OpenMode::Create).unwrap();
             write_durable(&mut io, file, 0, 1, 1);
             run(&mut io, Op::Sync { file }).unwrap();
@@ -234,11 +235,11 @@ fn a_name_without_a_sync_of_its_directory_is_lost_in_some_worlds() {
 }
 
 #[test]
-fn each_ordered_fault_shows_as_its_error() {
-    let (world, mut io, file) = with_file(1, 1);
+fn each_injected_fault_returns_its_error_kind() {
+    let (world, mut io, file) = world_with_file(1, 1);
     let expect = |io: &mut SimIo, fault, op, expected| {
         world.fail_next(1, fault);
-        assert_eq!(kind(run(io, op)), expected, "{fault:?}");
+        assert_eq!(error_kind(run(io, op)), expected, "{fault:?}");
     };
     let data = page(&io, 2);
     let write = || Op::Write { file, offset: 0, data: data.clone() };
@@ -265,7 +266,7 @@ fn each_ordered_fault_shows_as_its_error() {
 fn every_operation_can_be_made_to_fail() {
     for number in 0..6 {
         let world = World::new(number);
-        let mut io = world.node(1);
+        let mut io = world.boot(1);
         world.fail_at(1, number, DiskFault::WriteError);
         let error = script(&mut io).unwrap_err();
         assert_eq!(error.kind, IoErrorKind::Device, "{number}: {error}");
@@ -274,33 +275,33 @@ fn every_operation_can_be_made_to_fail() {
 }
 
 #[test]
-fn after_a_failed_sync_a_later_sync_does_not_always_save() {
+fn retrying_failed_fsync_may_not_make_data_durable() {
     let (mut readable_then_lost, mut saved) = (false, false);
     for seed in 0..60 {
-        let (world, mut io, file) = with_file(seed, 1);
+        let (world, mut io, file) = world_with_file(seed, 1);
         write(&mut io, file, 0, 2, 1);
         world.fail_next(1, DiskFault::SyncError);
         run(&mut io, Op::Sync { file }).unwrap_err();
         run(&mut io, Op::Sync { file }).unwrap();
-        let seen = world.read_raw(1, "/data/f").unwrap();
-        let sure = world.durable_contents(1, "/data/f").unwrap();
+        let visible = world.read_raw(1, "/data/f").unwrap();
+        let certain = world.durable_contents(1, "/data/f").unwrap();
         world.crash(1);
         let after = world.read_raw(1, "/data/f").unwrap();
-        assert_eq!(sure, after, "nothing was open");
-        readable_then_lost |= seen == [2; PAGE_BYTES] && after == [1; PAGE_BYTES];
+        assert_eq!(certain, after, "no sector was uncertain");
+        readable_then_lost |= visible == [2; PAGE_BYTES] && after == [1; PAGE_BYTES];
         saved |= after == [2; PAGE_BYTES];
     }
     assert!(readable_then_lost && saved);
 }
 
 #[test]
-fn a_full_disk_refuses_and_takes_again() {
-    let (world, mut io, file) = with_file(1, 1);
+fn full_disk_rejects_growth_until_capacity_returns() {
+    let (world, mut io, file) = world_with_file(1, 1);
     world.set_capacity(1, Some(2 * PAGE));
     let data = page(&io, 2);
     let write = |at: u64| Op::WriteDurable { file, offset: at * PAGE, data: data.clone() };
     run(&mut io, write(1)).unwrap();
-    assert_eq!(kind(run(&mut io, write(2))), IoErrorKind::NoSpace);
+    assert_eq!(error_kind(run(&mut io, write(2))), IoErrorKind::NoSpace);
     run(&mut io, write(0)).expect("overwriting takes no space");
     world.set_capacity(1, None);
     run(&mut io, write(2)).unwrap();
@@ -308,22 +309,22 @@ fn a_full_disk_refuses_and_takes_again() {
 }
 
 #[test]
-fn damage_shows_when_read() {
-    let (world, mut io, file) = with_file(1, 4);
-    assert!(world.flip(1, "/data/f", 100));
+fn injected_corruption_is_visible_to_reads() {
+    let (world, mut io, file) = world_with_file(1, 4);
+    assert!(world.flip_bit(1, "/data/f", 100));
     assert_eq!(world.read_raw(1, "/data/f").unwrap()[100], 5);
     assert!(world.write_raw(1, "/data/f", 0, b"xyz"));
     assert!(world.make_unreadable(1, "/data/f", 0, 1));
-    assert!(!world.flip(1, "/data/none", 0));
+    assert!(!world.flip_bit(1, "/data/none", 0));
     let buffer = io.buffers().take(PAGE_BYTES);
-    assert_eq!(kind(run(&mut io, Op::Read { file, offset: 0, buffer })), IoErrorKind::Device);
+    assert_eq!(error_kind(run(&mut io, Op::Read { file, offset: 0, buffer })), IoErrorKind::Device);
     assert_eq!(world.files(1), [("/data/f".to_owned(), PAGE)]);
 }
 
 #[test]
-fn a_misdirected_write_lands_elsewhere_without_an_error() {
+fn misdirected_write_lands_elsewhere_without_error() {
     let missed = (0..20).filter(|seed| {
-        let (world, mut io, file) = with_file(*seed, 0);
+        let (world, mut io, file) = world_with_file(*seed, 0);
         write_durable(&mut io, file, 0, 0, 16);
         world.fail_next(1, DiskFault::Misdirected);
         write_durable(&mut io, file, 3 * PAGE, 8, 1);
@@ -335,29 +336,30 @@ fn a_misdirected_write_lands_elsewhere_without_an_error() {
 }
 
 #[test]
-fn what_becomes_durable_is_told_once() {
+fn durable_range_is_reported_once() {
     let world = World::new(1);
     world.watch_durable(1);
-    let mut io = world.node(1);
-    let file = prepared(&mut io, "/data/f", 1);
+    let mut io = world.boot(1);
+    let file = create_durable_file(&mut io, "/data/f", 1);
     write(&mut io, file, PAGE, 2, 3);
-    let told = |world: &World| -> Vec<(u64, usize)> {
+    let take_ranges = |world: &World| -> Vec<(u64, usize)> {
         world.take_durable(1).into_iter().map(|r| (r.offset / PAGE, r.len / PAGE_BYTES)).collect()
     };
-    assert_eq!(told(&world), [(0, 1)]);
+    assert_eq!(take_ranges(&world), [(0, 1)]);
     run(&mut io, Op::Sync { file }).unwrap();
-    assert_eq!(told(&world), [(1, 3)]);
-    assert_eq!(told(&world), []);
+    assert_eq!(take_ranges(&world), [(1, 3)]);
+    assert_eq!(take_ranges(&world), []);
     assert_eq!(world.durable_range(1, "/data/f", PAGE, PAGE_BYTES).unwrap(), [2; PAGE_BYTES]);
 }
 
-/// Regression: recovery zero-filled and synced a segment, then lost power while writing a batch to it. The checkers
-/// read the synced range only afterwards, and took the torn batch for a durable one.
+/// Regression test: recovery zero-filled and fsynced a segment, and then lost power while writing a batch to it. The
+/// simulator's checkers read the fsynced range only afterwards, and mistook the torn batch for a durable one.
 #[test]
-fn a_torn_write_is_not_reported_with_the_range_that_was_durable_before_it() {
+fn torn_write_is_excluded_from_earlier_durable_range() {
     let world = World::new(1);
-    let mut io = world.node(1);
-    let (file, other) = (prepared(&mut io, "/data/f", 1), prepared(&mut io, "/data/g", 1));
+    let mut io = world.boot(1);
+    let (file, other) =
+        (create_durable_file(&mut io, "/data/f", 1), create_durable_file(&mut io, "/data/g", 1));
     world.watch_durable(1);
     for file in [file, other] {
         write(&mut io, file, 0, 0, 6);
@@ -367,14 +369,15 @@ fn a_torn_write_is_not_reported_with_the_range_that_was_durable_before_it() {
     let data = pages(&io, 3, 2);
     io.submit(IoTag::engine(1), Op::WriteDurable { file, offset: 2 * PAGE, data });
     world.crash(1);
-    let told = world.take_durable(1);
-    let told: Vec<_> = told.iter().map(|r| (r.path.as_str(), r.offset / PAGE, r.len / PAGE_BYTES)).collect();
-    assert_eq!(told, [("/data/f", 1, 1), ("/data/f", 4, 2), ("/data/g", 0, 6), ("/data/f", 0, 1)]);
+    let reported = world.take_durable(1);
+    let reported: Vec<_> =
+        reported.iter().map(|r| (r.path.as_str(), r.offset / PAGE, r.len / PAGE_BYTES)).collect();
+    assert_eq!(reported, [("/data/f", 1, 1), ("/data/f", 4, 2), ("/data/g", 0, 6), ("/data/f", 0, 1)]);
 }
 
 #[test]
-fn rates_fire_and_are_counted() {
-    let (world, mut io, file) = with_file(5, 1);
+fn random_disk_faults_occur_and_are_counted() {
+    let (world, mut io, file) = world_with_file(5, 1);
     let tenth = Rate::percent(10);
     world.set_disk_faults(
         1,
@@ -395,7 +398,7 @@ fn rates_fire_and_are_counted() {
         assert!(counts[name] > 0, "{name}: {counts:?}");
     }
     assert_eq!(counts["short write"], 0);
-    world.calm();
+    world.clear_faults();
     for _ in 0..300 {
         run(&mut io, Op::WriteDurable { file, offset: 0, data: data.clone() }).unwrap();
     }

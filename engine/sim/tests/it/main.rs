@@ -1,4 +1,5 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form a single test binary, because each binary has to be compiled and
+//! linked separately.
 
 mod conformance;
 mod disk;

@@ -1,4 +1,4 @@
-//! Connections between nodes, driven turn by turn.
+//! Tests of connections between nodes, which are driven tick by tick.
 
 use bytes::Bytes;
 use core::time::Duration;
@@ -18,12 +18,12 @@ const RECV: IoTag = IoTag::net(5);
 struct Peer {
     io: SimIo,
     conn: Option<ConnId>,
-    got: Vec<u8>,
-    reads: bool,
-    sent: usize,
+    received: Vec<u8>,
+    is_reading: bool,
+    completed_sends: usize,
     listener: Option<ListenerId>,
     errors: Vec<(IoTag, IoErrorKind)>,
-    ended: bool,
+    saw_eof: bool,
     echo: bool,
 }
 
@@ -32,18 +32,18 @@ impl Peer {
         Peer {
             io,
             conn: None,
-            got: Vec::new(),
-            reads: true,
-            sent: 0,
+            received: Vec::new(),
+            is_reading: true,
+            completed_sends: 0,
             listener: None,
             errors: Vec::new(),
-            ended: false,
+            saw_eof: false,
             echo: false,
         }
     }
 
     fn receive(&mut self) {
-        if let (Some(conn), true) = (self.conn, self.reads) {
+        if let (Some(conn), true) = (self.conn, self.is_reading) {
             let buffer = tidelog_io::RecvBuffer::new(PAGE_BYTES);
             self.io.submit(RECV, Op::Recv { conn, buffer });
         }
@@ -54,7 +54,7 @@ impl Peer {
         self.io.submit(SEND, Op::Send { conn, data: data.into() });
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         let mut out: Vec<Completion> = Vec::new();
         self.io.poll(Wait::No, &mut out);
         for completion in out {
@@ -67,9 +67,9 @@ impl Peer {
                     self.conn = Some(conn);
                     self.receive();
                 }
-                Ok(Output::Received { bytes: 0, .. }) => self.ended = true,
+                Ok(Output::Received { bytes: 0, .. }) => self.saw_eof = true,
                 Ok(Output::Received { buffer, bytes }) => {
-                    self.got.extend_from_slice(&buffer.bytes[..bytes]);
+                    self.received.extend_from_slice(&buffer.bytes[..bytes]);
                     if self.echo {
                         self.send(vec![Bytes::copy_from_slice(&buffer.bytes[..bytes])]);
                     } else {
@@ -77,7 +77,7 @@ impl Peer {
                     }
                 }
                 Ok(_) if completion.tag == SEND => {
-                    self.sent += 1;
+                    self.completed_sends += 1;
                     if self.echo {
                         self.receive();
                     }
@@ -95,7 +95,7 @@ struct Net {
 }
 
 impl Net {
-    /// Node 2 listens, node 1 connects to it.
+    /// Sets up two nodes, with node 2 listening and node 1 connected to it.
     fn connected(world: World) -> Net {
         let mut net = Net::listening(world);
         let address = net.world.address(2, 7000);
@@ -106,7 +106,7 @@ impl Net {
     }
 
     fn listening(world: World) -> Net {
-        let peers = [1, 2].into_iter().map(|id| (id, Peer::new(world.node(id)))).collect();
+        let peers = [1, 2].into_iter().map(|id| (id, Peer::new(world.boot(id)))).collect();
         let mut net = Net { world, peers };
         let address = net.world.address(2, 7000);
         net.peer(2).io.submit(LISTEN, Op::Listen { address: address.into() });
@@ -120,16 +120,16 @@ impl Net {
 
     fn run_for(&mut self, ns: u64) {
         let until = self.world.now() + ns;
-        while let Some(step) = self.world.step_until(until) {
-            if let SimEvent::Node(id) = step {
-                self.peer(id).turn();
+        while let Some(event) = self.world.step_until(until) {
+            if let SimEvent::Tick(id) = event {
+                self.peer(id).tick();
             }
         }
         assert_eq!(self.world.now(), until);
     }
 }
 
-fn stream(bytes: usize) -> Vec<u8> {
+fn test_data(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|i| (i * 31 % 251) as u8).collect()
 }
 
@@ -140,77 +140,77 @@ fn two_nodes_echo() {
         net.peer(2).echo = true;
         net.peer(1).send(vec![Bytes::from_static(b"hello "), Bytes::from_static(b"world")]);
         net.run_for(SECOND / 10);
-        assert_eq!(net.peer(2).got, b"hello world");
-        assert_eq!(net.peer(1).got, b"hello world");
+        assert_eq!(net.peer(2).received, b"hello world");
+        assert_eq!(net.peer(1).received, b"hello world");
     }
 }
 
 #[test]
-fn a_stream_is_cut_anywhere_and_comes_whole() {
+fn stream_split_into_packets_arrives_intact() {
     let mut net = Net::connected(World::new(1));
-    let all = stream(3 << 20);
-    net.peer(1).send(vec![Bytes::from(all.clone())]);
+    let data = test_data(3 << 20);
+    net.peer(1).send(vec![Bytes::from(data.clone())]);
     net.run_for(5 * SECOND);
-    assert_eq!(net.peer(2).got, all);
-    assert_eq!(net.peer(1).sent, 1);
+    assert_eq!(net.peer(2).received, data);
+    assert_eq!(net.peer(1).completed_sends, 1);
 }
 
 #[test]
-fn a_receiver_that_does_not_read_stalls_its_sender() {
+fn receiver_that_does_not_read_stalls_sender() {
     let config = WorldConfig { window_bytes: 64 << 10, ..WorldConfig::default() };
-    let world = World::with(2, config);
+    let world = World::with_config(2, config);
     let mut net = Net::listening(world);
-    net.peer(2).reads = false;
+    net.peer(2).is_reading = false;
     let address = net.world.address(2, 7000);
     net.peer(1).io.submit(CONNECT, Op::Connect { address: address.into() });
     net.run_for(SECOND);
-    net.peer(1).send(vec![Bytes::from(stream(1 << 20))]);
+    net.peer(1).send(vec![Bytes::from(test_data(1 << 20))]);
     net.run_for(10 * SECOND);
-    assert_eq!(net.peer(1).sent, 0, "no more than the window is under way");
-    net.peer(2).reads = true;
+    assert_eq!(net.peer(1).completed_sends, 0, "no more than one window is in transit");
+    net.peer(2).is_reading = true;
     net.peer(2).receive();
     net.run_for(10 * SECOND);
-    assert_eq!(net.peer(1).sent, 1);
-    assert_eq!(net.peer(2).got, stream(1 << 20));
+    assert_eq!(net.peer(1).completed_sends, 1);
+    assert_eq!(net.peer(2).received, test_data(1 << 20));
 }
 
 #[test]
-fn nobody_listens_or_nobody_is_there() {
+fn connect_is_refused_on_closed_port_and_times_out_on_missing_node() {
     let world = World::new(1);
     let mut net = Net::listening(world);
-    let (wrong_port, nobody) = (net.world.address(2, 7001), net.world.address(9, 7000));
+    let (wrong_port, missing_node) = (net.world.address(2, 7001), net.world.address(9, 7000));
     net.peer(1).io.submit(IoTag::net(10), Op::Connect { address: wrong_port.into() });
-    net.peer(1).io.submit(IoTag::net(11), Op::Connect { address: nobody.into() });
+    net.peer(1).io.submit(IoTag::net(11), Op::Connect { address: missing_node.into() });
     net.run_for(SECOND / 2);
-    assert_eq!(net.peer(1).errors, [(IoTag::net(10), IoErrorKind::Refused)]);
+    assert_eq!(net.peer(1).errors, [(IoTag::net(10), IoErrorKind::ConnectionRefused)]);
     net.run_for(SECOND);
     assert_eq!(net.peer(1).errors[1], (IoTag::net(11), IoErrorKind::Disconnected));
 }
 
 #[test]
-fn a_crash_breaks_connections_at_once_or_when_the_machine_is_back() {
-    let (mut at_once, mut later) = (0, 0);
+fn crash_breaks_connections_immediately_or_after_reboot() {
+    let (mut immediate, mut after_reboot) = (0, 0);
     for seed in 0..20 {
         let mut net = Net::connected(World::new(seed));
         net.world.crash(2);
         net.run_for(SECOND);
         if net.peer(1).errors == [(RECV, IoErrorKind::Disconnected)] {
-            at_once += 1;
+            immediate += 1;
             continue;
         }
-        later += 1;
+        after_reboot += 1;
         assert!(net.peer(1).errors.is_empty());
-        let io = net.world.node(2);
+        let io = net.world.boot(2);
         net.peers.insert(2, Peer::new(io));
         net.peer(1).send(vec![Bytes::from_static(b"are you there")]);
         net.run_for(SECOND);
         assert_eq!(net.peer(1).errors, [(RECV, IoErrorKind::Disconnected)]);
     }
-    assert!(at_once > 0 && later > 0);
+    assert!(immediate > 0 && after_reboot > 0);
 }
 
 #[test]
-fn a_killed_process_resets_its_connections_and_frees_its_port() {
+fn kill_resets_connections_and_frees_port() {
     let mut net = Net::connected(World::new(4));
     net.world.kill(2);
     net.run_for(SECOND);
@@ -218,8 +218,12 @@ fn a_killed_process_resets_its_connections_and_frees_its_port() {
     let address = net.world.address(2, 7000);
     net.peer(1).io.submit(CONNECT, Op::Connect { address: address.into() });
     net.run_for(SECOND / 2);
-    assert_eq!(net.peer(1).errors[1], (CONNECT, IoErrorKind::Refused), "refused, the machine is there");
-    let io = net.world.node(2);
+    assert_eq!(
+        net.peer(1).errors[1],
+        (CONNECT, IoErrorKind::ConnectionRefused),
+        "the connection is refused, because the machine is up"
+    );
+    let io = net.world.boot(2);
     net.peers.insert(2, Peer::new(io));
     net.peer(2).io.submit(LISTEN, Op::Listen { address: address.into() });
     net.run_for(SECOND / 10);
@@ -227,20 +231,20 @@ fn a_killed_process_resets_its_connections_and_frees_its_port() {
 }
 
 #[test]
-fn a_partition_stalls_and_its_heal_delivers_or_breaks() {
+fn stalled_stream_is_delivered_or_broken_when_partition_heals() {
     let (mut delivered, mut broken) = (0, 0);
     for seed in 0..30 {
         let mut net = Net::connected(World::new(seed));
         net.world.partition(1, 2);
         net.peer(1).send(vec![Bytes::from_static(b"through the wall")]);
         net.run_for(3 * SECOND);
-        assert!(net.peer(2).got.is_empty());
-        assert_eq!(net.peer(1).sent, 1, "it is with the kernel");
+        assert!(net.peer(2).received.is_empty());
+        assert_eq!(net.peer(1).completed_sends, 1, "the kernel has buffered the data");
         assert!(net.peer(1).errors.is_empty());
         net.world.heal(1, 2);
         net.run_for(SECOND);
         if net.peer(2).errors.is_empty() {
-            assert_eq!(net.peer(2).got, b"through the wall");
+            assert_eq!(net.peer(2).received, b"through the wall");
             delivered += 1;
         } else {
             assert_eq!(net.peer(1).errors, [(RECV, IoErrorKind::Disconnected)]);
@@ -251,14 +255,14 @@ fn a_partition_stalls_and_its_heal_delivers_or_breaks() {
 }
 
 #[test]
-fn a_one_way_partition_carries_the_other_way() {
+fn one_way_partition_blocks_only_one_direction() {
     let mut net = Net::connected(World::new(6));
     net.world.partition_one_way(1, 2);
     net.peer(1).send(vec![Bytes::from_static(b"lost for now")]);
     net.peer(2).send(vec![Bytes::from_static(b"arrives")]);
     net.run_for(SECOND);
-    assert_eq!(net.peer(1).got, b"arrives");
-    assert!(net.peer(2).got.is_empty());
+    assert_eq!(net.peer(1).received, b"arrives");
+    assert!(net.peer(2).received.is_empty());
 }
 
 #[test]
@@ -278,15 +282,15 @@ fn connecting_through_a_partition_times_out() {
 }
 
 #[test]
-fn a_close_ends_the_other_sides_stream_behind_its_bytes() {
+fn close_delivers_eof_after_sent_data() {
     let mut net = Net::connected(World::new(8));
     net.peer(1).send(vec![Bytes::from_static(b"goodbye")]);
     net.run_for(SECOND / 10);
     let conn = net.peer(1).conn.unwrap();
     net.peer(1).io.submit(IoTag::net(9), Op::Close { conn });
     net.run_for(SECOND / 10);
-    assert_eq!(net.peer(2).got, b"goodbye");
-    assert!(net.peer(2).ended);
+    assert_eq!(net.peer(2).received, b"goodbye");
+    assert!(net.peer(2).saw_eof);
     assert_eq!(net.peer(1).errors, [(RECV, IoErrorKind::Cancelled)]);
 }
 
@@ -296,9 +300,9 @@ fn frame_length(stream: &[u8]) -> Option<usize> {
 }
 
 #[test]
-fn whole_frames_are_dropped_and_doubled_and_never_torn() {
+fn frames_are_dropped_or_duplicated_but_never_torn() {
     let world = World::new(9);
-    world.frames(&[1, 2], frame_length);
+    world.set_framing(&[1, 2], frame_length);
     let mut net = Net::connected(world);
     let tenth = Rate::percent(10);
     net.world.set_net_faults(NetFaults {
@@ -309,63 +313,63 @@ fn whole_frames_are_dropped_and_doubled_and_never_torn() {
         ..NetFaults::NONE
     });
     let frames: Vec<Vec<u8>> = (0..200u8).map(|n| vec![3, n, n, n]).collect();
-    // Sends that end within frames are put together again.
-    let all = frames.concat();
-    for part in all.chunks(7) {
+    // Frames that are split over several sends are reassembled.
+    let data = frames.concat();
+    for part in data.chunks(7) {
         net.peer(1).send(vec![Bytes::copy_from_slice(part)]);
         net.run_for(SECOND / 10);
     }
-    let got = net.peer(2).got.clone();
-    let seen: Vec<u8> = got
+    let received = net.peer(2).received.clone();
+    let frame_numbers: Vec<u8> = received
         .chunks(4)
         .map(|frame| {
             assert!(frame.len() == 4 && frame[0] == 3 && frame[1] == frame[3], "{frame:?}");
             frame[1]
         })
         .collect();
-    assert!(seen.is_sorted(), "in order");
+    assert!(frame_numbers.is_sorted(), "in order");
     let counts = net.world.fault_counts();
-    let (dropped, doubled) = (counts["frame dropped"], counts["frame duplicated"]);
-    assert!(dropped > 5 && doubled > 5 && counts["network delay"] > 5, "{counts:?}");
-    assert_eq!(seen.len() as u64, 200 - dropped + doubled);
+    let (dropped, duplicated) = (counts["frame dropped"], counts["frame duplicated"]);
+    assert!(dropped > 5 && duplicated > 5 && counts["network delay"] > 5, "{counts:?}");
+    assert_eq!(frame_numbers.len() as u64, 200 - dropped + duplicated);
 }
 
 #[test]
-fn connections_break_by_draw() {
+fn random_break_fault_disconnects_both_ends() {
     let mut net = Net::connected(World::new(10));
     net.world.set_net_faults(NetFaults { break_connection: Rate::ALWAYS, ..NetFaults::NONE });
     net.peer(1).send(vec![Bytes::from_static(b"x")]);
     net.run_for(SECOND);
     assert!(net.peer(1).errors.contains(&(SEND, IoErrorKind::Disconnected)));
     assert_eq!(net.peer(2).errors, [(RECV, IoErrorKind::Disconnected)]);
-    assert!(net.peer(2).got.is_empty());
+    assert!(net.peer(2).received.is_empty());
 }
 
 #[test]
-fn a_paused_process_gets_its_mail_later() {
+fn paused_process_receives_data_after_pause() {
     let mut net = Net::connected(World::new(11));
     net.world.pause(2, Duration::from_secs(2));
     net.peer(1).send(vec![Bytes::from_static(b"wake up")]);
     net.run_for(SECOND);
-    assert!(net.peer(2).got.is_empty());
+    assert!(net.peer(2).received.is_empty());
     net.run_for(2 * SECOND);
-    assert_eq!(net.peer(2).got, b"wake up");
+    assert_eq!(net.peer(2).received, b"wake up");
 }
 
 #[test]
-fn a_quiet_send_starts_a_turn_only_if_it_has_outlasted_one() {
-    for (bytes, sent) in [(100, [0, 1, 1]), (4 * WorldConfig::default().window_bytes, [0, 0, 1])] {
+fn quiet_send_triggers_tick_only_if_it_outlasts_a_poll() {
+    for (bytes, expected_sends) in [(100, [0, 1, 1]), (4 * WorldConfig::default().window_bytes, [0, 0, 1])] {
         let mut net = Net::connected(World::new(1));
         let conn = net.peer(1).conn.unwrap();
-        net.peer(2).reads = false;
-        net.peer(1).io.submit(SEND, Op::SendQuietly { conn, data: [Bytes::from(stream(bytes))].into() });
+        net.peer(2).is_reading = false;
+        net.peer(1).io.submit(SEND, Op::SendQuietly { conn, data: [Bytes::from(test_data(bytes))].into() });
         net.run_for(SECOND);
-        let asleep = net.peer(1).sent;
-        net.peer(1).turn();
-        let woken = net.peer(1).sent;
-        net.peer(2).reads = true;
+        let before_tick = net.peer(1).completed_sends;
+        net.peer(1).tick();
+        let after_tick = net.peer(1).completed_sends;
+        net.peer(2).is_reading = true;
         net.peer(2).receive();
         net.run_for(SECOND);
-        assert_eq!([asleep, woken, net.peer(1).sent], sent);
+        assert_eq!([before_tick, after_tick, net.peer(1).completed_sends], expected_sends);
     }
 }

@@ -25,20 +25,20 @@ fn encoded() -> Vec<u8> {
 }
 
 #[test]
-fn round_trip() {
+fn record_round_trips() {
     let bytes = encoded();
     assert_eq!(bytes.len(), 192);
     let (header, payload) = RecordHeader::decode_record(&bytes).unwrap();
     assert_eq!((header, payload), (sample(), &b"hello"[..]));
-    let again =
+    let rebuilt =
         RecordHeader { payload_len: 5, ..RecordHeader::of_meta(&header.meta(), PartitionId(3), 0xdead_beef) };
-    assert_eq!(again, header);
+    assert_eq!(rebuilt, header);
 }
 
 #[test]
-fn every_control_entry_carries_its_content_in_its_extension() {
+fn control_entries_round_trip_through_extension() {
     let (key, name) = (SessionKey(1 << 124 | 7), "x".repeat(40).parse::<crate::CursorName>().unwrap().pack());
-    let settings = LogSettings::from_numbers([1, 2, 3, 4, 1]).unwrap();
+    let settings = LogSettings::from_words([1, 2, 3, 4, 1]).unwrap();
     for control in [
         Control::Session {
             key,
@@ -47,12 +47,12 @@ fn every_control_entry_carries_its_content_in_its_extension() {
             evicts: Some(SessionId(4)),
         },
         Control::SessionClose(SessionId(5)),
-        Control::TakeOver { key, expiry_ms: 1, token: u64::MAX, window: 9 },
+        Control::AcquireWriter { key, expiry_ms: 1, token: u64::MAX, window: 9 },
         Control::LogStart { index: Index(71), offset: Offset(900) },
         Control::Seal,
         Control::Import(Import::Gap { end: Offset(7) }),
-        Control::Import(Import::State { end: Offset(7), pieces: 2 }),
-        Control::Import(Import::Piece { number: 1 }),
+        Control::Import(Import::SnapshotStart { end: Offset(7), chunks: 2 }),
+        Control::Import(Import::SnapshotChunk { number: 1 }),
         Control::Delete,
         Control::Settings { version: 1 << 48, settings },
         Control::Cursor { name, offset: Some(Offset::ZERO), expiry_ms: 5, token: 6 },
@@ -67,42 +67,42 @@ fn every_control_entry_carries_its_content_in_its_extension() {
 }
 
 #[test]
-fn only_the_first_entry_of_a_generation_pays_for_the_previous_one() {
+fn only_first_entry_of_generation_stores_prev_generation() {
     let first = RecordHeader { extension: None, ..sample() };
     let later = RecordHeader { prev_generation: first.generation, ..first };
-    assert_eq!((first.head_bytes(), later.head_bytes()), (128, 64));
+    assert_eq!((first.header_bytes(), later.header_bytes()), (128, 64));
 }
 
 #[test]
-fn every_flipped_bit_is_noticed() {
-    let good = encoded();
-    for bit in 0..good.len() * 8 {
-        let mut bad = good.clone();
-        bad[bit / 8] ^= 1 << (bit % 8);
-        assert!(RecordHeader::decode_record(&bad).is_err(), "bit {bit}");
+fn decode_detects_every_bit_flip() {
+    let intact = encoded();
+    for bit in 0..intact.len() * 8 {
+        let mut corrupt = intact.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(RecordHeader::decode_record(&corrupt).is_err(), "bit {bit}");
     }
 }
 
 #[test]
-fn a_walk_ends_at_the_first_error() {
+fn record_iterator_stops_at_first_error() {
     let mut bytes = encoded();
     bytes.extend(encoded());
     bytes.extend(encoded());
     bytes[192 + 130] ^= 1;
-    let walked: Vec<_> = records(&bytes).collect();
-    assert_eq!(walked.len(), 2);
-    assert!(walked[0].is_ok());
-    assert!(matches!(walked[1], Err(RecordError::PayloadChecksum { .. })));
+    let results: Vec<_> = records(&bytes).collect();
+    assert_eq!(results.len(), 2);
+    assert!(results[0].is_ok());
+    assert!(matches!(results[1], Err(RecordError::PayloadChecksum { .. })));
 }
 
 proptest! {
     #[test]
-    fn any_bytes_give_a_verdict(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn decode_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
         let _ = RecordHeader::decode_record(&bytes);
     }
 
     #[test]
-    fn any_header_comes_back(partition: u64, index: u64, generation: u64, prev: Option<u64>, ts: u64, cluster: u32, len in 0u32..(2 << 20), crc: u32, ext: bool, a: u64, b: u64) {
+    fn arbitrary_header_round_trips(partition: u64, index: u64, generation: u64, prev: Option<u64>, ts: u64, cluster: u32, len in 0u32..(2 << 20), crc: u32, ext: bool, a: u64, b: u64) {
         let header = RecordHeader {
             index: Index(index), generation: Generation(generation), prev_generation: Generation(prev.unwrap_or(generation)),
             timestamp: ReplicatedMs(ts), cluster, payload_len: len, payload_crc: crc,
@@ -112,12 +112,12 @@ proptest! {
         };
         let mut bytes = [0u8; 128];
         header.encode(&mut bytes);
-        prop_assert_eq!(RecordHeader::decode(&bytes[..header.head_bytes()]), Ok(header));
+        prop_assert_eq!(RecordHeader::decode(&bytes[..header.header_bytes()]), Ok(header));
     }
 }
 
 #[test]
-fn a_fence_has_all_bits_of_its_resource() {
+fn fence_preserves_all_resource_id_bits() {
     let fence = Fence { resource: ResourceId::named(5 << 64), token: 9 };
     let meta = EntryMeta { fence: Some(fence), ..RecordHeader::new(RecordKind::Data, PartitionId(1)).meta() };
     let mut bytes = [0; 2 * HEADER_BYTES];
@@ -127,7 +127,7 @@ fn a_fence_has_all_bits_of_its_resource() {
 }
 
 #[test]
-fn a_trusted_header_agrees_with_the_decoder() {
+fn trusted_header_agrees_with_decoder() {
     for (previous, extension) in
         [(5, None), (4, None), (5, Some(Extension([1; 7]))), (4, Some(Extension([1; 7])))]
     {

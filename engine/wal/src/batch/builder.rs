@@ -1,14 +1,15 @@
-//! The growing batch, to which records are added.
+//! The growing batch, which collects records for the next write (group commit).
 //!
-//! Records are copied once, into aligned chunks that go unchanged to the disk and to the peers. Large ones are borrowed
-//! instead (`chunk`). A record never crosses two chunks. If one does not fit, a padding record fills the chunk up to
-//! the next page boundary, where it ends. The first chunk is as large as recent batches were, and later ones double.
-//! `spans` has the lists for the footer.
+//! Records are copied once, into aligned chunks that go unchanged to the disk and to the peers. Large records are
+//! *borrowed* instead, which means that they are written from the caller's memory (see `chunk`). A record never crosses
+//! a chunk boundary. If a record does not fit, a padding record fills the chunk up to the next page boundary, where the
+//! chunk then ends. The first chunk is as large as recent batches were, and later chunks double in size. `spans` builds
+//! the footer's list of the records.
 
 use crate::batch::chunk::Chunk;
-use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch, OffsetPieces};
+use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch, OffsetBuffers};
 use crate::batch::headers::HeadersChecksum;
-use crate::batch::layout::{RecordClass, RecordShape, in_pages, measure};
+use crate::batch::layout::{RecordClass, RecordShape, measure, round_up_to_page};
 use crate::batch::spans::{BatchSpans, ENTRY_SPANS_MAX, EntrySpan, SPANS_MAX};
 use crate::format::{
     BATCH_HEADER_BYTES, BatchHeader, FLAG_DONE, FLAG_MARKER, FLAG_OPEN, Footer, SPAN_BYTES, footer_bytes,
@@ -22,6 +23,7 @@ use tidelog_types::{Lsn, PartitionId, RecordHeader, RecordKind, Ticket, checksum
 
 /// Maximum bytes of a batch that are reserved for control records.
 const CONTROL_BYTES_MAX: usize = 256 << 10;
+/// The size at which chunks stop doubling.
 const CHUNK_DOUBLING_MAX: usize = 1 << 20;
 const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
@@ -29,7 +31,7 @@ const ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordPlacement {
     /// The minimum size of a new chunk that must be added first, if any.
-    chunk: Option<usize>,
+    new_chunk_bytes: Option<usize>,
 }
 
 /// The batch that is being filled.
@@ -38,26 +40,26 @@ pub(crate) struct GrowingBatch {
     pub(crate) lsn: Lsn,
     pub(crate) seq: u64,
     pool: BufferPool,
-    /// Maximum bytes of this batch, footer included.
+    /// The maximum size of this batch, including its footer.
     limit: usize,
-    /// Bytes at the end that entries may not use.
+    /// The bytes at the end that only control records may use.
     reserve: usize,
     chunks: Vec<Chunk>,
     /// The offset of the next record, or 0 while the batch is empty.
-    at: usize,
+    offset: usize,
     records: u32,
     records_crc: HeadersChecksum,
     payload_bytes: u64,
     spans: BatchSpans,
     tickets: Vec<(PartitionId, Ticket)>,
-    /// Empty ticket lists of earlier batches, kept for reuse.
-    ticket_lists: Vec<Vec<(PartitionId, Ticket)>>,
-    /// The size of the next first chunk.
-    predicted: usize,
-    /// Bytes of memory that the batch holds.
-    held: usize,
-    /// Bytes of the batch that are borrowed.
-    borrowed: usize,
+    /// Empty ticket lists of earlier batches, retained for reuse.
+    spare_ticket_lists: Vec<Vec<(PartitionId, Ticket)>>,
+    /// The size of the next batch's first chunk.
+    predicted_bytes: usize,
+    /// The bytes of memory that the batch keeps allocated.
+    memory_bytes: usize,
+    /// The bytes of the batch that are borrowed rather than copied.
+    borrowed_bytes: usize,
 }
 
 impl GrowingBatch {
@@ -69,46 +71,47 @@ impl GrowingBatch {
             limit: 0,
             reserve: 0,
             chunks: Vec::new(),
-            at: 0,
+            offset: 0,
             records: 0,
             records_crc: HeadersChecksum::default(),
             payload_bytes: 0,
             spans: BatchSpans::default(),
             tickets: Vec::new(),
-            ticket_lists: Vec::new(),
-            predicted: 2 * PAGE_BYTES,
-            held: 0,
-            borrowed: 0,
+            spare_ticket_lists: Vec::new(),
+            predicted_bytes: 2 * PAGE_BYTES,
+            memory_bytes: 0,
+            borrowed_bytes: 0,
         }
     }
 
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.at == 0
+        self.offset == 0
     }
 
     /// The batch's length so far, without a footer.
     pub(crate) fn bytes(&self) -> usize {
-        self.at
+        self.offset
     }
 
-    /// Moves the batch, while it is empty, to `lsn`, where it may take `limit` bytes.
-    pub(crate) fn place_at(&mut self, lsn: Lsn, limit: usize) {
-        assert!(self.is_empty(), "the positions of a batch's records are handed out while it grows");
+    /// Positions the empty batch at `lsn`, where it may take up to `limit` bytes.
+    pub(crate) fn start_at(&mut self, lsn: Lsn, limit: usize) {
+        assert!(self.is_empty(), "a batch cannot move once its records have LSNs");
         self.lsn = lsn;
         self.limit = limit;
-        self.reserve = reserve(limit);
+        self.reserve = control_reserve(limit);
     }
 
-    /// Whether a footer with `more` further spans still fits when the records end at `end`.
+    /// Whether a footer with `extra_spans` more spans still fits if the records end at `end`.
     #[inline(always)]
-    fn fits(&self, end: usize, more: usize, class: RecordClass) -> bool {
+    fn fits(&self, end: usize, extra_spans: usize, class: RecordClass) -> bool {
         let (spans_max, reserve) = match class {
-            RecordClass::Bulk | RecordClass::Room => (ENTRY_SPANS_MAX, self.reserve),
+            RecordClass::Bulk | RecordClass::Reclaim => (ENTRY_SPANS_MAX, self.reserve),
             RecordClass::Control => (SPANS_MAX, 0),
         };
-        let footer = in_pages(self.spans.footer_bytes(more));
-        self.spans.own().len() + more <= spans_max && in_pages(end) + footer + reserve <= self.limit
+        let footer = round_up_to_page(self.spans.footer_bytes(extra_spans));
+        self.spans.current().len() + extra_spans <= spans_max
+            && round_up_to_page(end) + footer + reserve <= self.limit
     }
 
     /// Plans the placement of records of these shapes, which add at most `spans` spans. Returns `None` unless all fit.
@@ -119,58 +122,63 @@ impl GrowingBatch {
         spans: usize,
         class: RecordClass,
     ) -> Option<RecordPlacement> {
-        let at = self.at.max(BATCH_HEADER_BYTES);
+        let offset = self.offset.max(BATCH_HEADER_BYTES);
         let (bytes, borrowed) = measure(shapes);
         let (end, chunk) = match self.chunks.last() {
-            None => (at + bytes, Some(at + bytes - borrowed)),
-            Some(chunk) if at + bytes - borrowed <= chunk.end() => (at + bytes, None),
-            Some(_) => (in_pages(at) + bytes, Some(bytes - borrowed)),
+            None => (offset + bytes, Some(offset + bytes - borrowed)),
+            Some(chunk) if offset + bytes - borrowed <= chunk.end() => (offset + bytes, None),
+            Some(_) => (round_up_to_page(offset) + bytes, Some(bytes - borrowed)),
         };
-        self.fits(end, spans, class).then_some(RecordPlacement { chunk })
+        self.fits(end, spans, class).then_some(RecordPlacement { new_chunk_bytes: chunk })
     }
 
     /// The payload size of one record that is guaranteed to fit.
     #[inline]
     pub(crate) fn room(&self) -> usize {
-        let used = in_pages(self.at) + in_pages(self.spans.footer_bytes(1)) + self.reserve + 3 * PAGE_BYTES;
-        if self.spans.own().len() < ENTRY_SPANS_MAX { self.limit.saturating_sub(used) } else { 0 }
+        let used = round_up_to_page(self.offset)
+            + round_up_to_page(self.spans.footer_bytes(1))
+            + self.reserve
+            + 3 * PAGE_BYTES;
+        if self.spans.current().len() < ENTRY_SPANS_MAX { self.limit.saturating_sub(used) } else { 0 }
     }
 
-    /// The record bytes that are guaranteed to fit an empty batch of `limit` bytes, even if the previous batch had the
-    /// maximum number of spans.
-    pub(crate) const fn room_of_empty(limit: usize) -> usize {
-        let most = limit / (HEADER_BYTES + SPAN_BYTES);
-        let spans = if most < SPANS_MAX { most } else { SPANS_MAX };
-        limit.saturating_sub(reserve(limit) + in_pages(footer_bytes(1 + spans)) + 4 * PAGE_BYTES)
+    /// The record bytes that are guaranteed to fit into an empty batch of `limit` bytes, even if its footer must repeat
+    /// the maximum number of spans from the previous batch.
+    pub(crate) const fn room_when_empty(limit: usize) -> usize {
+        let records_max = limit / (HEADER_BYTES + SPAN_BYTES);
+        let spans = if records_max < SPANS_MAX { records_max } else { SPANS_MAX };
+        limit.saturating_sub(
+            control_reserve(limit) + round_up_to_page(footer_bytes(1 + spans)) + 4 * PAGE_BYTES,
+        )
     }
 
     pub(crate) fn limit(&self) -> usize {
         self.limit
     }
 
-    /// Whether the batch, which is empty, has room for its footer.
-    pub(crate) fn takes_marker(&self) -> bool {
+    /// Whether the empty batch has room for its footer, so that it can be written as a sync marker.
+    pub(crate) fn fits_marker(&self) -> bool {
         self.fits(PAGE_BYTES, 0, RecordClass::Control)
     }
 
-    /// Allocates the plan's chunk. The caller must put all records of the plan next.
+    /// Allocates the chunk that the plan needs, if any. The caller must then put all records of the plan.
     #[inline]
-    pub(crate) fn begin(&mut self, plan: RecordPlacement) {
-        if let Some(need) = plan.chunk {
-            self.grow(need);
+    pub(crate) fn apply_plan(&mut self, plan: RecordPlacement) {
+        if let Some(min_bytes) = plan.new_chunk_bytes {
+            self.grow(min_bytes);
         }
     }
 
     #[inline(never)]
-    fn grow(&mut self, need: usize) {
-        if self.at == 0 {
-            self.add_chunk(0, need.max(self.predicted));
-            self.at = BATCH_HEADER_BYTES;
+    fn grow(&mut self, min_bytes: usize) {
+        if self.offset == 0 {
+            self.add_chunk(0, min_bytes.max(self.predicted_bytes));
+            self.offset = BATCH_HEADER_BYTES;
         } else {
-            let start = in_pages(self.at);
-            self.pad(start - self.at);
+            let start = round_up_to_page(self.offset);
+            self.pad(start - self.offset);
             self.close_chunk();
-            self.add_chunk(start, need.max((start - self.borrowed).min(CHUNK_DOUBLING_MAX)));
+            self.add_chunk(start, min_bytes.max((start - self.borrowed_bytes).min(CHUNK_DOUBLING_MAX)));
         }
     }
 
@@ -178,31 +186,31 @@ impl GrowingBatch {
     fn add_chunk(&mut self, start: usize, bytes: usize) {
         // Use a whole size class of the pool, which would allocate that much anyway.
         let buffer = self.pool.take(bytes.next_power_of_two());
-        self.held += buffer.len();
+        self.memory_bytes += buffer.len();
         self.chunks.push(Chunk::new(start, buffer));
     }
 
-    /// Ends the last chunk at the page that `at` has reached.
+    /// Ends the last chunk at the current offset, which must be a page boundary.
     fn close_chunk(&mut self) {
         if let Some(chunk) = self.chunks.last_mut() {
-            chunk.close(self.at);
+            chunk.close(self.offset);
         }
     }
 
-    /// The next `bytes` bytes of the last chunk.
+    /// Returns the next `bytes` bytes of the last chunk, and advances the offset past them.
     #[inline(always)]
-    fn next(&mut self, bytes: usize) -> &mut [u8] {
-        let at = self.at;
-        self.at += bytes;
-        self.chunks.last_mut().expect("a plan made a chunk").slot(at, bytes)
+    fn next_slot(&mut self, bytes: usize) -> &mut [u8] {
+        let offset = self.offset;
+        self.offset += bytes;
+        self.chunks.last_mut().expect("the plan allocated a chunk").slot(offset, bytes)
     }
 
-    /// Counts a record that was put, by its encoded header and the bytes of its payload.
+    /// Accounts for a record that was put, given its encoded header and the length of its payload.
     #[inline(always)]
-    pub(crate) fn count(&mut self, record: &[u8], payload: usize) {
+    pub(crate) fn count_record(&mut self, record: &[u8], payload_len: usize) {
         self.records += 1;
         self.records_crc.add(record);
-        self.payload_bytes += payload as u64;
+        self.payload_bytes += payload_len as u64;
     }
 
     fn pad(&mut self, bytes: usize) {
@@ -215,48 +223,49 @@ impl GrowingBatch {
             payload_crc: checksum(zeros),
             ..RecordHeader::new(RecordKind::Pad, PartitionId(0))
         };
-        self.put_head(&header);
-        self.next(zeros.len()).fill(0);
+        self.put_header(&header);
+        self.next_slot(zeros.len()).fill(0);
         self.exclude_from_payload(zeros.len());
     }
 
-    /// Pads the batch until the offset `ahead` bytes further has the place in its page that `bytes` have in memory.
-    fn pad_for(&mut self, bytes: &Bytes, ahead: usize) {
-        self.pad(bytes.as_ptr().addr().wrapping_sub(self.at + ahead) % PAGE_BYTES);
+    /// Pads the batch so that the offset `ahead` bytes further on has the same alignment within a page as `bytes` has
+    /// in memory.
+    fn pad_to_align(&mut self, bytes: &Bytes, ahead: usize) {
+        self.pad(bytes.as_ptr().addr().wrapping_sub(self.offset + ahead) % PAGE_BYTES);
     }
 
-    fn borrow(&mut self, bytes: &Bytes, pages: usize) {
-        self.chunks.last_mut().expect("a plan made a chunk").borrow(self.at, bytes);
-        self.at += bytes.len();
-        self.borrowed += pages;
-        // The size class of a buffer of the pool.
-        self.held += bytes.len().next_power_of_two();
+    fn borrow(&mut self, bytes: &Bytes, page_bytes: usize) {
+        self.chunks.last_mut().expect("the plan allocated a chunk").borrow(self.offset, bytes);
+        self.offset += bytes.len();
+        self.borrowed_bytes += page_bytes;
+        // The borrowed buffer is accounted with its size class in the pool.
+        self.memory_bytes += bytes.len().next_power_of_two();
     }
 
     /// Encodes a record's header, and returns its offset.
     #[inline(always)]
-    fn put_head(&mut self, header: &RecordHeader) -> usize {
-        let offset = self.at;
-        let head = self.next(header.head_bytes());
+    fn put_header(&mut self, header: &RecordHeader) -> usize {
+        let offset = self.offset;
+        let head = self.next_slot(header.header_bytes());
         header.encode(head);
         let first: [u8; HEADER_BYTES] = *head.first_chunk().expect("a record has a header");
-        self.count(&first, header.payload_len as usize);
+        self.count_record(&first, header.payload_len as usize);
         offset
     }
 
-    /// Ends the record whose payload was put last.
-    fn put_zeros(&mut self) {
-        let zeros = self.at.wrapping_neg() % RECORD_ALIGN;
+    /// Pads the record whose payload was put last with zeros, up to the record alignment.
+    fn finish_record(&mut self) {
+        let zeros = self.offset.wrapping_neg() % RECORD_ALIGN;
         if zeros > 0 {
-            self.next(zeros).fill(0);
+            self.next_slot(zeros).fill(0);
         }
     }
 
     /// Encodes a record into the batch and returns its offset.
     pub(crate) fn put(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
-        let offset = self.put_head(header);
-        self.next(payload.len()).copy_from_slice(payload);
-        self.put_zeros();
+        let offset = self.put_header(header);
+        self.next_slot(payload.len()).copy_from_slice(payload);
+        self.finish_record();
         offset
     }
 
@@ -266,56 +275,56 @@ impl GrowingBatch {
         header: &RecordHeader,
         records: impl Iterator<Item = &'r [u8]>,
     ) -> usize {
-        let (offset, shape) = (self.at, RecordShape::of(header));
-        let payload = &mut self.next(shape.head + shape.payload)[shape.head..];
+        let (offset, shape) = (self.offset, RecordShape::of(header));
+        let payload = &mut self.next_slot(shape.header + shape.payload)[shape.header..];
         tidelog_types::frame_records(payload, records);
         let payload_crc = checksum(payload);
-        self.at = offset;
-        self.put_head(&RecordHeader { payload_crc, ..*header });
-        self.at += shape.payload;
-        self.put_zeros();
+        self.offset = offset;
+        self.put_header(&RecordHeader { payload_crc, ..*header });
+        self.offset += shape.payload;
+        self.finish_record();
         offset
     }
 
-    /// Like [`Self::put`], for a shape that borrows its payload. The payload must begin at a multiple of 64 in memory.
+    /// Like [`Self::put`], but borrows the payload. The payload's address must be a multiple of 64.
     pub(crate) fn put_borrowing(
         &mut self,
         header: &RecordHeader,
         payload: &Bytes,
         shape: RecordShape,
     ) -> usize {
-        self.pad_for(payload, shape.head);
-        let offset = self.put_head(header);
+        self.pad_to_align(payload, shape.header);
+        let offset = self.put_header(header);
         self.borrow(payload, shape.borrowed);
-        self.put_zeros();
+        self.finish_record();
         offset
     }
 
     /// Copies an already encoded record and returns its offset.
     pub(crate) fn put_encoded(&mut self, record: &[u8], shape: RecordShape) -> usize {
-        let offset = self.at;
-        self.next(record.len()).copy_from_slice(record);
-        self.count(record, shape.payload);
+        let offset = self.offset;
+        self.next_slot(record.len()).copy_from_slice(record);
+        self.count_record(record, shape.payload);
         offset
     }
 
-    /// Copies or borrows encoded records, as `shape` says, and returns their offset. The caller must [count](Self::count)
-    /// each of them. Borrowed records must begin at a multiple of 64 in memory.
+    /// Copies or borrows consecutive encoded records, as `shape` specifies, and returns their offset. The caller must
+    /// [count](Self::count) each record. The address of borrowed records must be a multiple of 64.
     #[inline]
-    pub(crate) fn put_run(&mut self, records: &Bytes, shape: RecordShape) -> usize {
+    pub(crate) fn put_records(&mut self, records: &Bytes, shape: RecordShape) -> usize {
         if shape.borrowed > 0 {
-            self.pad_for(records, 0);
+            self.pad_to_align(records, 0);
             self.borrow(records, shape.borrowed);
         } else {
-            self.next(records.len()).copy_from_slice(records);
+            self.next_slot(records.len()).copy_from_slice(records);
         }
-        self.at - records.len()
+        self.offset - records.len()
     }
 
     /// Adds an entry to the footer.
     #[inline(always)]
-    pub(crate) fn span_entry(&mut self, log: &mut PartitionLog, entry: &EntrySpan) {
-        self.spans.entry(self.seq, log, entry);
+    pub(crate) fn add_entry_span(&mut self, log: &mut PartitionLog, entry: &EntrySpan) {
+        self.spans.add_entry(self.seq, log, entry);
     }
 
     /// Puts a control record, with its span.
@@ -327,60 +336,60 @@ impl GrowingBatch {
     pub(crate) fn put_local(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
         let offset = self.put(header, payload);
         self.exclude_from_payload(payload.len());
-        self.spans.control(header, offset);
+        self.spans.add_control(header, offset);
         offset
     }
 
-    /// Excludes `bytes` of the last record from the payload count, because they are not new client data.
+    /// Excludes `bytes` of the last record from the payload statistics, because they are not new client data.
     pub(crate) fn exclude_from_payload(&mut self, bytes: usize) {
         self.payload_bytes -= bytes as u64;
     }
 
-    /// Remembers which ticket becomes durable with this batch.
+    /// Records the ticket that becomes durable for `partition` with this batch.
     #[inline]
-    pub(crate) fn ticket(&mut self, partition: PartitionId, log: &mut PartitionLog, ticket: Ticket) {
-        assert!(ticket > log.ticket, "tickets of a replica increase: durability is told by them");
+    pub(crate) fn record_ticket(&mut self, partition: PartitionId, log: &mut PartitionLog, ticket: Ticket) {
+        assert!(ticket > log.ticket, "a replica's tickets must increase, because they report durability");
         log.ticket = ticket;
-        let (seq, at) = log.ticket_slot;
+        let (seq, slot_index) = log.ticket_slot;
         if seq == self.seq
-            && let Some(slot) = self.tickets.get_mut(at as usize)
+            && let Some(slot) = self.tickets.get_mut(slot_index as usize)
         {
             slot.1 = ticket;
             return;
         }
-        log.ticket_slot = (self.seq, self.tickets.len() as u32); // at most one a record
+        log.ticket_slot = (self.seq, self.tickets.len() as u32); // at most one per record
         self.tickets.push((partition, ticket));
     }
 
-    /// Partitions with tickets in this batch.
-    pub(crate) fn touched(&self) -> impl Iterator<Item = PartitionId> {
+    /// Returns the partitions that have tickets in this batch.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.tickets.iter().map(|t| t.0)
     }
 
-    /// Finishes the batch and begins the next one, which has no position until [`Self::place_at`] is called.
+    /// Finishes the batch and begins the next one, which has no LSN until [`Self::start_at`] is called.
     #[inline(always)]
     pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {
-        if self.at == 0 {
-            let need = PAGE_BYTES + self.spans.footer_bytes(0);
-            self.begin(RecordPlacement { chunk: Some(need) });
+        if self.offset == 0 {
+            let min_bytes = PAGE_BYTES + self.spans.footer_bytes(0);
+            self.apply_plan(RecordPlacement { new_chunk_bytes: Some(min_bytes) });
         }
-        let records_end = self.at;
+        let records_end = self.offset;
         let footer_len = self.spans.footer_bytes(0);
         // The footer is never in the first page, so that one unreadable page cannot erase all evidence of a batch.
         let mut footer_offset = records_end.max(PAGE_BYTES);
         if footer_offset + footer_len > self.chunks.last().map_or(0, Chunk::end) {
-            footer_offset = in_pages(records_end);
-            self.next(footer_offset - records_end).fill(0);
+            footer_offset = round_up_to_page(records_end);
+            self.next_slot(footer_offset - records_end).fill(0);
             self.close_chunk();
             self.add_chunk(footer_offset, footer_len);
         }
-        let total = in_pages(footer_offset + footer_len);
+        let total = round_up_to_page(footer_offset + footer_len);
         assert!(total <= self.limit, "a batch never runs past its segment");
 
         let header = BatchHeader {
             crc: 0,
             flags,
-            store: identity.store,
+            incarnation: identity.incarnation,
             segment_seq: identity.segment_seq,
             epoch: identity.epoch,
             lsn: self.lsn,
@@ -390,7 +399,7 @@ impl GrowingBatch {
             checkpoint: identity.checkpoints.0,
             older_checkpoint: identity.checkpoints.1,
             total_len: total as u32,             // at most BATCH_BYTES_MAX
-            footer_offset: footer_offset as u32, // below it
+            footer_offset: footer_offset as u32, // below `total`
             record_count: self.records,
             records_crc: self.records_crc.take(),
             prev_crc: prev.crc,
@@ -398,67 +407,68 @@ impl GrowingBatch {
         };
         assert!(
             flags & (FLAG_MARKER | FLAG_OPEN | FLAG_DONE) != 0 || self.records > 0,
-            "a batch without records says why it is there"
+            "a batch without records needs a flag that explains it"
         );
-        let crc = header.encode(self.chunks.first_mut().expect("begun above").front());
+        let crc = header.encode(self.chunks.first_mut().expect("a chunk was allocated above").front());
         let footer = Footer {
-            store: identity.store,
+            incarnation: identity.incarnation,
             segment_seq: identity.segment_seq,
             lsn: self.lsn,
             batch_seq: self.seq,
             echo_batch_seq: self.spans.echo_seq(),
             header_crc: crc,
-            own: Vec::new(),
+            current: Vec::new(),
             echo: Vec::new(),
         };
-        let mut last = self.chunks.pop().expect("begun above");
-        last.slot(self.at, total - self.at).fill(0);
-        footer.encode_into(self.spans.own(), self.spans.echo(), last.slot(footer_offset, footer_len));
+        let mut last = self.chunks.pop().expect("a chunk was allocated above");
+        last.slot(self.offset, total - self.offset).fill(0);
+        footer.encode_into(self.spans.current(), self.spans.echo(), last.slot(footer_offset, footer_len));
         last.close(total);
-        let count = self.chunks.iter().map(Chunk::pieces_max).sum::<usize>() + last.pieces_max();
-        let (mut pages, mut pieces) = (Vec::with_capacity(count), OffsetPieces::with_capacity(count));
+        let count = self.chunks.iter().map(Chunk::buffers_max).sum::<usize>() + last.buffers_max();
+        let (mut pages, mut buffers) = (Vec::with_capacity(count), OffsetBuffers::with_capacity(count));
         if !self.chunks.is_empty() {
-            self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut pieces));
+            self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut buffers));
         }
-        last.freeze(&mut pages, &mut pieces);
+        last.freeze(&mut pages, &mut buffers);
 
         let link = BatchLink { lsn: self.lsn, crc, seq: self.seq };
-        self.predicted = (total - self.borrowed).max(self.predicted - self.predicted / 8);
+        self.predicted_bytes =
+            (total - self.borrowed_bytes).max(self.predicted_bytes - self.predicted_bytes / 8);
         self.spans.next_batch(self.seq);
         self.lsn = self.lsn.plus(total as u64);
         self.seq += 1;
-        (self.limit, self.at, self.borrowed) = (0, 0, 0);
+        (self.limit, self.offset, self.borrowed_bytes) = (0, 0, 0);
         FrozenBatch {
             extent: BatchExtent {
                 link,
                 bytes: total as u64,
-                held: std::mem::take(&mut self.held),
+                memory_bytes: std::mem::take(&mut self.memory_bytes),
                 payload_bytes: std::mem::take(&mut self.payload_bytes),
                 records: std::mem::take(&mut self.records),
             },
             pages,
-            pieces,
-            tickets: std::mem::replace(&mut self.tickets, self.ticket_lists.pop().unwrap_or_default()),
+            buffers,
+            tickets: std::mem::replace(&mut self.tickets, self.spare_ticket_lists.pop().unwrap_or_default()),
         }
     }
 
     /// Takes an emptied ticket list back for reuse.
     pub(crate) fn recycle(&mut self, mut tickets: Vec<(PartitionId, Ticket)>) {
         tickets.clear();
-        self.ticket_lists.push(tickets);
+        self.spare_ticket_lists.push(tickets);
     }
 }
 
-/// Bytes of a batch of `limit` bytes that only control records may use.
-const fn reserve(limit: usize) -> usize {
+/// Returns the bytes of a batch of `limit` bytes that only control records may use.
+const fn control_reserve(limit: usize) -> usize {
     let part = limit / 16;
     let part = if part < CONTROL_BYTES_MAX { part } else { CONTROL_BYTES_MAX };
-    in_pages(part)
+    round_up_to_page(part)
 }
 
 const _: () = assert!(
-    GrowingBatch::room_of_empty(BATCH_BYTES_MAX) >= APPEND_BYTES_MAX,
-    "any append message fits an empty batch, whatever the batch before it held"
+    GrowingBatch::room_when_empty(BATCH_BYTES_MAX) >= APPEND_BYTES_MAX,
+    "any append message fits an empty batch, whatever the previous batch held"
 );
 
 #[cfg(test)]
@@ -470,18 +480,18 @@ mod tests {
     use tidelog_types::record::Extension;
     use tidelog_types::{Generation, Incarnation, Index, NodeId, Offset, ReplicatedMs, WallMs};
 
-    const STORE: Incarnation = Incarnation(0x1122_3344_5566_7788);
+    const INCARNATION: Incarnation = Incarnation(0x1122_3344_5566_7788);
 
     fn growing(lsn: u64, seq: u64, limit: usize) -> GrowingBatch {
         let mut growing = GrowingBatch::new(BufferPool::new(1 << 20), Lsn(lsn), seq);
-        growing.place_at(Lsn(lsn), limit);
+        growing.start_at(Lsn(lsn), limit);
         growing
     }
 
     fn identity(durable: u64) -> BatchIdentity {
-        let (store, wall) = (STORE, WallMs(1_790_000_000_123));
+        let (incarnation, wall) = (INCARNATION, WallMs(1_790_000_000_123));
         BatchIdentity {
-            store,
+            incarnation,
             segment_seq: 2,
             epoch: 2,
             durable: Lsn(durable),
@@ -514,33 +524,34 @@ mod tests {
         put_as(growing, log, header, RecordShape::of(header), |growing| growing.put(header, payload))
     }
 
-    /// A copy of `bytes` that begins `at` bytes behind the start of a page.
-    fn placed(bytes: &[u8], at: usize) -> Bytes {
-        let mut buffer = BufferPool::new(0).take(at + bytes.len());
-        buffer[at..][..bytes.len()].copy_from_slice(bytes);
-        buffer.freeze().slice(at..at + bytes.len())
+    /// Returns a copy of `bytes` that begins `page_offset` bytes after the start of a page.
+    fn copy_at_page_offset(bytes: &[u8], page_offset: usize) -> Bytes {
+        let mut buffer = BufferPool::new(0).take(page_offset + bytes.len());
+        buffer[page_offset..][..bytes.len()].copy_from_slice(bytes);
+        buffer.freeze().slice(page_offset..page_offset + bytes.len())
     }
 
-    /// Borrows a payload as a leader does, or the whole record as a follower does. Its memory begins `at` in a page.
+    /// Borrows the whole record, located at `page_offset` within a page, as a follower does. Without an offset, borrows
+    /// only the payload, as a leader does.
     fn borrow(
         growing: &mut GrowingBatch,
         log: &mut PartitionLog,
         header: &RecordHeader,
         payload: &[u8],
-        at: Option<usize>,
+        page_offset: Option<usize>,
     ) -> bool {
-        let Some(at) = at else {
-            let payload = placed(payload, 0);
+        let Some(page_offset) = page_offset else {
+            let payload = copy_at_page_offset(payload, 0);
             let shape = RecordShape { borrowed: whole_pages(&payload).len(), ..RecordShape::of(header) };
             return put_as(growing, log, header, shape, |growing| {
                 growing.put_borrowing(header, &payload, shape)
             });
         };
-        let record = placed(&header.with_payload(payload), at);
-        let shape = RecordShape { head: 0, payload: record.len(), borrowed: whole_pages(&record).len() };
+        let record = copy_at_page_offset(&header.with_payload(payload), page_offset);
+        let shape = RecordShape { header: 0, payload: record.len(), borrowed: whole_pages(&record).len() };
         put_as(growing, log, header, shape, |growing| {
-            let offset = growing.put_run(&record, shape);
-            growing.count(&record, payload.len());
+            let offset = growing.put_records(&record, shape);
+            growing.count_record(&record, payload.len());
             offset
         })
     }
@@ -553,7 +564,7 @@ mod tests {
         put: impl FnOnce(&mut GrowingBatch) -> usize,
     ) -> bool {
         let Some(plan) = growing.plan(std::iter::once(shape), 1, RecordClass::Bulk) else { return false };
-        growing.begin(plan);
+        growing.apply_plan(plan);
         let offset = put(growing);
         let span = EntrySpan {
             partition: header.partition,
@@ -562,15 +573,15 @@ mod tests {
             offset,
             kind: RecordKind::Data,
         };
-        growing.span_entry(log, &span);
+        growing.add_entry_span(log, &span);
         true
     }
 
-    fn bytes(frozen: &FrozenBatch) -> Vec<u8> {
+    fn batch_bytes(frozen: &FrozenBatch) -> Vec<u8> {
         let mut all = Vec::new();
-        for (start, piece) in &frozen.pieces {
+        for (start, buffer) in &frozen.buffers {
             assert_eq!(*start, all.len());
-            all.extend_from_slice(piece);
+            all.extend_from_slice(buffer);
         }
         assert!(frozen.pages.iter().all(|pages| !pages.is_empty() && whole_pages(pages) == (0..pages.len())));
         assert!(frozen.pages.concat() == all, "the disk and the readers get the same bytes");
@@ -580,25 +591,25 @@ mod tests {
 
     /// The encoder writes exactly the example in `docs/formats/batch.md`.
     #[test]
-    fn the_documents_example() {
+    fn encoding_matches_documented_example() {
         let document = include_str!("../../pages/batch.txt");
         let mut growing = growing(0x40_2000, 5, 1 << 20);
         let mut log = PartitionLog::default();
         assert!(put(&mut growing, &mut log, &entry(6, 1, 1, b"", false), b""));
-        let before = growing.freeze(&identity(0x40_2000), BatchLink::default(), FLAG_OPEN | FLAG_DONE);
-        growing.place_at(before.extent.end(), 1 << 20);
+        let previous = growing.freeze(&identity(0x40_2000), BatchLink::default(), FLAG_OPEN | FLAG_DONE);
+        growing.start_at(previous.extent.end(), 1 << 20);
         let hard_state = RecordHeader {
             cluster: 0xc1a5_7e12,
             ..RecordHeader::hard_state(PartitionId(3), Generation(2), Some(NodeId(1)))
         };
         let plan =
             growing.plan(std::iter::once(RecordShape::of(&hard_state)), 1, RecordClass::Control).unwrap();
-        growing.begin(plan);
+        growing.apply_plan(plan);
         growing.put_control(&hard_state);
         assert!(put(&mut growing, &mut log, &entry(7, 2, 1, b"hello", true), b"hello"));
-        let link = BatchLink { crc: 0xb0a7_0001, ..before.extent.link };
-        let got = bytes(&growing.freeze(&identity(0x40_3000), link, 0));
-        crate::worked::pinned(document, 0, &got);
+        let link = BatchLink { crc: 0xb0a7_0001, ..previous.extent.link };
+        let encoded = batch_bytes(&growing.freeze(&identity(0x40_3000), link, 0));
+        crate::worked::assert_matches_example(document, 0, &encoded);
     }
 
     #[test]
@@ -615,53 +626,54 @@ mod tests {
             }
             let frozen = growing.freeze(&identity(8192), BatchLink::default(), 0);
             assert!(frozen.extent.bytes as f64 <= 1.1 * 256.0 * 1024.0, "{} bytes", frozen.extent.bytes);
-            growing.place_at(frozen.extent.end(), 4 << 20);
+            growing.start_at(frozen.extent.end(), 4 << 20);
         }
     }
 
     proptest! {
-        /// Records come out whole and in order, whether copied or borrowed, and the batch keeps its limit.
+        /// Records are read back intact and in order, whether they were copied or borrowed, and the batch stays within
+        /// its limit.
         #[test]
-        fn batches_are_what_was_put(
+        fn records_round_trip_through_batch(
             lens in proptest::collection::vec((prop_oneof![Just(0), 0usize..5000], 0usize..400, any::<bool>()), 1..60),
             limit in 16usize..256,
         ) {
             let limit = limit * PAGE_BYTES;
             let mut growing = growing(8192, 1, limit);
             let mut log = PartitionLog::default();
-            let mut put_in = Vec::new();
-            for (i, (len, way, extended)) in lens.iter().enumerate() {
-                let len = if *way < 150 { len + LARGE_PAYLOAD_BYTES } else { *len };
-                let payload: Vec<u8> = (i..i + len).map(|at| (at % 251) as u8).collect();
+            let mut expected = Vec::new();
+            for (i, (len, mode, extended)) in lens.iter().enumerate() {
+                let len = if *mode < 150 { len + LARGE_PAYLOAD_BYTES } else { *len };
+                let payload: Vec<u8> = (i..i + len).map(|n| (n % 251) as u8).collect();
                 let header = entry(i as u64 + 1, 1, 1, &payload, *extended);
                 let room = growing.room();
-                let fits = match *way {
-                    0..64 => borrow(&mut growing, &mut log, &header, &payload, Some(way * RECORD_ALIGN)),
+                let fits = match *mode {
+                    0..64 => borrow(&mut growing, &mut log, &header, &payload, Some(mode * RECORD_ALIGN)),
                     64..128 => borrow(&mut growing, &mut log, &header, &payload, None),
                     _ => put(&mut growing, &mut log, &header, &payload),
                 };
                 if fits {
-                    put_in.push((header, payload));
+                    expected.push((header, payload));
                 } else {
-                    // A room of zero promises nothing, also for an empty payload.
+                    // Zero room guarantees nothing, not even for an empty payload.
                     prop_assert!(room < len.max(1), "room {} for {}", room, len);
                     break;
                 }
             }
             let frozen = growing.freeze(&identity(8192), BatchLink::default(), FLAG_OPEN);
-            let all = bytes(&frozen);
+            let all = batch_bytes(&frozen);
             prop_assert!(all.len() <= limit);
             let header = BatchHeader::decode(&all).unwrap();
             prop_assert_eq!(crate::scan::scanner::check_records(&all, &header), Ok(()));
-            let mut out = Vec::new();
+            let mut decoded = Vec::new();
             for (_, record, payload, _) in crate::scan::scanner::records_of(&all, &header) {
                 if record.kind == RecordKind::Pad { continue }
-                out.push((record, payload.to_vec()));
+                decoded.push((record, payload.to_vec()));
             }
-            prop_assert_eq!(&out, &put_in);
+            prop_assert_eq!(&decoded, &expected);
             let footer = Footer::decode(&all[header.footer_offset as usize..]).unwrap();
-            let held: u32 = footer.own.iter().map(|s| s.count).sum();
-            prop_assert_eq!((footer.own.len(), held as usize), (usize::from(!put_in.is_empty()), put_in.len()));
+            let listed_entries: u32 = footer.current.iter().map(|s| s.count).sum();
+            prop_assert_eq!((footer.current.len(), listed_entries as usize), (usize::from(!expected.is_empty()), expected.len()));
         }
     }
 }

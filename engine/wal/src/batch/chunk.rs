@@ -1,44 +1,45 @@
 //! A chunk: consecutive pages of the growing batch.
 //!
-//! A chunk has one aligned buffer for the bytes that are copied. Large payloads are *borrowed* instead: their whole pages
-//! stay in their own memory, and take no room in the buffer. The disk gets the pages of both in one vectored write.
+//! A chunk has one aligned buffer for the bytes that are copied. Large payloads are *borrowed* instead: their whole
+//! pages stay in their own memory and take no room in the buffer. One vectored write sends the pages of both kinds to
+//! the disk.
 
-use crate::batch::frozen::OffsetPieces;
+use crate::batch::frozen::OffsetBuffers;
 use crate::batch::layout::whole_pages;
 use bytes::{Buf, Bytes};
-use tidelog_io::{AlignedBuf, PIECES_MAX};
+use tidelog_io::{AlignedBuf, BUFFERS_MAX};
 use tidelog_types::limits::{BATCH_BYTES_MAX, LARGE_PAYLOAD_BYTES, PAGE_BYTES};
 
 const _: () = assert!(
-    3 * (BATCH_BYTES_MAX / LARGE_PAYLOAD_BYTES) <= PIECES_MAX,
-    "one write takes each borrowed payload, the pages between them, and the ends of the chunks"
+    3 * (BATCH_BYTES_MAX / LARGE_PAYLOAD_BYTES) <= BUFFERS_MAX,
+    "one vectored write must hold all borrowed payloads, the pages between them, and the chunk ends"
 );
 
-/// Consecutive pages of a batch. All offsets are those in the batch.
+/// Consecutive pages of a batch. All offsets are relative to the start of the batch.
 #[derive(Debug)]
 pub(super) struct Chunk {
     start: usize,
     buffer: AlignedBuf,
-    /// The borrowed bytes, with their offsets.
-    loans: Vec<(usize, Bytes)>,
-    /// The bytes of their whole pages.
-    borrowed: usize,
+    /// The borrowed buffers, with their offsets.
+    borrowed_buffers: Vec<(usize, Bytes)>,
+    /// The total size of the whole pages in the borrowed buffers.
+    borrowed_bytes: usize,
 }
 
 impl Chunk {
     pub(super) const fn new(start: usize, buffer: AlignedBuf) -> Chunk {
-        Chunk { start, buffer, loans: Vec::new(), borrowed: 0 }
+        Chunk { start, buffer, borrowed_buffers: Vec::new(), borrowed_bytes: 0 }
     }
 
     /// The offset at which the buffer is full.
     pub(super) fn end(&self) -> usize {
-        self.start + self.borrowed + self.buffer.len()
+        self.start + self.borrowed_bytes + self.buffer.len()
     }
 
-    /// The memory of `len` bytes at `at`, which lie behind everything that is borrowed.
+    /// Returns the memory for `len` bytes at `offset`, which must be after all borrowed bytes.
     #[inline]
-    pub(super) fn slot(&mut self, at: usize, len: usize) -> &mut [u8] {
-        &mut self.buffer[at - self.start - self.borrowed..][..len]
+    pub(super) fn slot(&mut self, offset: usize, len: usize) -> &mut [u8] {
+        &mut self.buffer[offset - self.start - self.borrowed_bytes..][..len]
     }
 
     /// The first `N` bytes.
@@ -47,51 +48,59 @@ impl Chunk {
     }
 
     /// Borrows the whole pages of `bytes`, and copies the rest.
-    pub(super) fn borrow(&mut self, at: usize, bytes: &Bytes) {
+    pub(super) fn borrow(&mut self, offset: usize, bytes: &Bytes) {
         let pages = whole_pages(bytes);
-        assert!((at + pages.start).is_multiple_of(PAGE_BYTES), "a page of memory is a page of the batch");
-        self.slot(at, pages.start).copy_from_slice(&bytes[..pages.start]);
-        self.borrowed += pages.len();
-        self.slot(at + pages.end, bytes.len() - pages.end).copy_from_slice(&bytes[pages.end..]);
-        self.loans.push((at, bytes.clone()));
+        assert!(
+            (offset + pages.start).is_multiple_of(PAGE_BYTES),
+            "borrowed pages must align with the batch's pages"
+        );
+        self.slot(offset, pages.start).copy_from_slice(&bytes[..pages.start]);
+        self.borrowed_bytes += pages.len();
+        self.slot(offset + pages.end, bytes.len() - pages.end).copy_from_slice(&bytes[pages.end..]);
+        self.borrowed_buffers.push((offset, bytes.clone()));
     }
 
-    /// Ends the chunk at `at`.
+    /// Ends the chunk at `offset`.
     #[inline]
-    pub(super) fn close(&mut self, at: usize) {
-        assert!(at.is_multiple_of(PAGE_BYTES) && at <= self.end(), "chunks end at pages");
-        self.buffer.truncate(at - self.start - self.borrowed);
+    pub(super) fn close(&mut self, offset: usize) {
+        assert!(offset.is_multiple_of(PAGE_BYTES) && offset <= self.end(), "chunks end at page boundaries");
+        self.buffer.truncate(offset - self.start - self.borrowed_bytes);
     }
 
-    /// The most pieces that [`Self::freeze`] adds to each list.
-    pub(super) fn pieces_max(&self) -> usize {
-        2 * self.loans.len() + 1
+    /// The maximum number of buffers that [`Self::freeze`] adds to each list.
+    pub(super) fn buffers_max(&self) -> usize {
+        2 * self.borrowed_buffers.len() + 1
     }
 
-    /// Appends the chunk's bytes to two lists. `pages` is divided at pages, for the disk. `pieces` is divided only
-    /// before and after borrowed bytes, for readers, and has the offset of each piece.
+    /// Appends the chunk's bytes to two lists. `pages`, for the disk, is split at page boundaries. `buffers`, for
+    /// readers, is split only before and after borrowed bytes, and holds the offset of each buffer.
     #[inline(always)]
-    pub(super) fn freeze(self, pages: &mut Vec<Bytes>, pieces: &mut OffsetPieces) {
-        let mut own = self.buffer.freeze();
-        // The bytes of `own` that each list has, and the offset that its first byte would have without further loans.
-        let (mut written, mut read, mut start) = (0, 0, self.start);
-        for (at, bytes) in self.loans {
-            let (whole, place) = (whole_pages(&bytes), at - start);
-            let parts = [own.slice(written..place + whole.start), bytes.slice(whole.clone())];
+    pub(super) fn freeze(self, pages: &mut Vec<Bytes>, buffers: &mut OffsetBuffers) {
+        let mut copied = self.buffer.freeze();
+        // How much of `copied` each list already has, and the offset that its first byte would have if nothing more
+        // were borrowed.
+        let (mut pages_end, mut buffers_end, mut start) = (0, 0, self.start);
+        for (offset, bytes) in self.borrowed_buffers {
+            let (borrowed_pages, position) = (whole_pages(&bytes), offset - start);
+            let parts = [
+                copied.slice(pages_end..position + borrowed_pages.start),
+                bytes.slice(borrowed_pages.clone()),
+            ];
             pages.extend(parts.into_iter().filter(|part| !part.is_empty()));
-            if read < place {
-                pieces.push((start + read, own.slice(read..place)));
+            if buffers_end < position {
+                buffers.push((start + buffers_end, copied.slice(buffers_end..position)));
             }
-            (written, read) = (place + whole.start, place + bytes.len() - whole.len());
-            start += whole.len();
-            pieces.push((at, bytes));
+            (pages_end, buffers_end) =
+                (position + borrowed_pages.start, position + bytes.len() - borrowed_pages.len());
+            start += borrowed_pages.len();
+            buffers.push((offset, bytes));
         }
-        if written < own.len() {
-            pages.push(own.slice(written..));
+        if pages_end < copied.len() {
+            pages.push(copied.slice(pages_end..));
         }
-        if read < own.len() {
-            own.advance(read);
-            pieces.push((start + read, own));
+        if buffers_end < copied.len() {
+            copied.advance(buffers_end);
+            buffers.push((start + buffers_end, copied));
         }
     }
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use tidelog_types::{Incarnation, Lsn, PartitionId, Ticket, WallMs};
 
-/// Consecutive pieces of a batch, each with its offset in the batch.
-pub(crate) type OffsetPieces = smallvec::SmallVec<[(usize, Bytes); 1]>;
+/// Consecutive buffers of a batch, each with its offset in the batch.
+pub(crate) type OffsetBuffers = smallvec::SmallVec<[(usize, Bytes); 1]>;
 
 /// The identity of a batch, as the next batch refers to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -17,22 +17,23 @@ pub(crate) struct BatchLink {
 /// The header fields of a batch that come from the WAL and not from the batch's content.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchIdentity {
-    pub(crate) store: Incarnation,
+    pub(crate) incarnation: Incarnation,
     pub(crate) segment_seq: u64,
     pub(crate) epoch: u64,
+    /// The LSN up to which the WAL was durable when the batch was finished.
     pub(crate) durable: Lsn,
-    /// The newest checkpoint and the one before it.
+    /// The LSNs of the newest checkpoint and of the one before it.
     pub(crate) checkpoints: (Lsn, Lsn),
     pub(crate) wall: WallMs,
 }
 
-/// The place and the sizes of a finished batch.
+/// The location and the sizes of a finished batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchExtent {
     pub(crate) link: BatchLink,
     pub(crate) bytes: u64,
-    /// Bytes of memory that the pieces hold.
-    pub(crate) held: usize,
+    /// The bytes of memory that the batch's buffers keep allocated.
+    pub(crate) memory_bytes: usize,
     pub(crate) payload_bytes: u64,
     pub(crate) records: u32,
 }
@@ -43,13 +44,13 @@ impl BatchExtent {
     }
 }
 
-/// A finished batch, ready for the disk. Each list goes to another owner.
+/// A finished batch, ready to be written. Each of its lists is handed to a different owner.
 #[derive(Debug)]
 pub(crate) struct FrozenBatch {
     pub(crate) extent: BatchExtent,
-    /// The batch in aligned pieces, for the disk.
+    /// The batch in page-aligned buffers, for the disk.
     pub(crate) pages: Vec<Bytes>,
-    /// The batch for readers. A piece ends between records, or before or after a payload.
-    pub(crate) pieces: OffsetPieces,
+    /// The batch for readers. A buffer ends between records, or before or after a payload.
+    pub(crate) buffers: OffsetBuffers,
     pub(crate) tickets: Vec<(PartitionId, Ticket)>,
 }

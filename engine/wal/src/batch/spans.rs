@@ -1,17 +1,17 @@
-//! The spans of a batch: the lists in its footer.
+//! Builds the *spans* of a batch: the items in its footer that list its contents.
 //!
-//! A footer lists the records of its own batch, and repeats the list of the batch before. There is one span
-//! for each run of entries of a partition and generation, whatever lies between the run's records, and one
-//! for each control record. The caller asks for the footer's length before it puts a record: the spans do not
-//! know how long the batch may be.
+//! A footer lists the records of its own batch, and repeats the list of the previous batch (the *echo*), so that
+//! recovery can identify the contents of a corrupt batch. There is one span for each range of consecutive entries of a
+//! partition and generation, even if other records lie between them, and one for each control record. This module does
+//! not know the batch's size limit, so the caller checks the footer's length before it puts a record.
 
 use crate::format::{Span, footer_bytes};
 use crate::index::partition::PartitionLog;
 use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 
-/// Maximum spans of a batch that entries may use. Control records get the rest up to [`SPANS_MAX`].
+/// The maximum number of spans that entries may use in a batch. Control records get the rest, up to [`SPANS_MAX`].
 pub(crate) const ENTRY_SPANS_MAX: usize = 6144;
-/// Maximum spans of a batch.
+/// The maximum number of spans in a batch.
 pub(crate) const SPANS_MAX: usize = 8192;
 
 /// The fields of an entry that the footer needs.
@@ -24,8 +24,9 @@ pub(crate) struct EntrySpan {
     pub(crate) kind: RecordKind,
 }
 
-/// The `count` of a control record's span. A record that reports lost entries keeps their number in its timestamp.
-fn damaged_count(header: &RecordHeader) -> u32 {
+/// Returns the `count` of a control record's span. A record that reports lost entries stores their number in its
+/// timestamp field.
+fn control_span_count(header: &RecordHeader) -> u32 {
     match header.kind {
         RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration => {
             u32::try_from(header.timestamp.0).unwrap_or(u32::MAX).max(1)
@@ -34,18 +35,18 @@ fn damaged_count(header: &RecordHeader) -> u32 {
     }
 }
 
-/// The spans of the batch that is being filled, and of the one before it.
+/// The spans of the batch that is being filled, and of the previous batch.
 #[derive(Debug, Default)]
 pub(crate) struct BatchSpans {
-    own: Vec<Span>,
+    current: Vec<Span>,
     echo: Vec<Span>,
     echo_seq: u64,
 }
 
 impl BatchSpans {
     /// The spans of this batch.
-    pub(crate) fn own(&self) -> &[Span] {
-        &self.own
+    pub(crate) fn current(&self) -> &[Span] {
+        &self.current
     }
 
     /// The spans of the previous batch.
@@ -53,59 +54,59 @@ impl BatchSpans {
         &self.echo
     }
 
-    /// The number of the previous batch, or 0 if there is none.
+    /// The sequence number of the previous batch, or 0 if there is none.
     pub(crate) const fn echo_seq(&self) -> u64 {
         self.echo_seq
     }
 
-    /// Length of the footer with `more` further spans.
-    pub(crate) fn footer_bytes(&self, more: usize) -> usize {
-        footer_bytes(self.own.len() + self.echo.len() + more)
+    /// The length of the footer with `extra_spans` more spans.
+    pub(crate) fn footer_bytes(&self, extra_spans: usize) -> usize {
+        footer_bytes(self.current.len() + self.echo.len() + extra_spans)
     }
 
-    /// Adds an entry of the batch with number `seq`.
+    /// Adds an entry of the batch with sequence number `seq`.
     #[inline(always)]
-    pub(crate) fn entry(&mut self, seq: u64, log: &mut PartitionLog, entry: &EntrySpan) {
-        let (of, at) = log.footer_span;
-        let is_apart =
+    pub(crate) fn add_entry(&mut self, seq: u64, log: &mut PartitionLog, entry: &EntrySpan) {
+        let (span_seq, slot) = log.footer_span;
+        let needs_own_span =
             matches!(entry.kind, RecordKind::Configuration | RecordKind::LogStart | RecordKind::Delete);
-        if of == seq
-            && !is_apart
-            && let Some(span) = self.own.get_mut(at as usize)
+        if span_seq == seq
+            && !needs_own_span
+            && let Some(span) = self.current.get_mut(slot as usize)
             && span.generation == entry.generation
-            && span.a.0 + u64::from(span.count) == entry.index.0
+            && span.index.0 + u64::from(span.count) == entry.index.0
         {
             span.count += 1;
             return;
         }
-        // The index is at most SPANS_MAX. The span of an entry that stands apart is never extended.
-        log.footer_span = if is_apart { (0, 0) } else { (seq, self.own.len() as u32) };
-        self.own.push(Span {
+        // The slot is at most `SPANS_MAX`. The span of an entry that needs its own span is never extended.
+        log.footer_span = if needs_own_span { (0, 0) } else { (seq, self.current.len() as u32) };
+        self.current.push(Span {
             partition: entry.partition,
             generation: entry.generation,
-            a: entry.index,
+            index: entry.index,
             count: 1,
             offset: entry.offset as u32, // below the batch's length
-            kind: if is_apart { entry.kind } else { RecordKind::Data },
+            kind: if needs_own_span { entry.kind } else { RecordKind::Data },
         });
     }
 
     /// Adds a control record at `offset`.
-    pub(crate) fn control(&mut self, header: &RecordHeader, offset: usize) {
-        self.own.push(Span {
+    pub(crate) fn add_control(&mut self, header: &RecordHeader, offset: usize) {
+        self.current.push(Span {
             partition: header.partition,
             generation: header.generation,
-            a: header.index,
-            count: damaged_count(header),
+            index: header.index,
+            count: control_span_count(header),
             offset: offset as u32, // below the batch's length
             kind: header.kind,
         });
     }
 
-    /// Finishes batch number `seq`, whose spans become the echo of the next batch.
+    /// Finishes the batch with sequence number `seq`, whose spans become the echo of the next batch.
     pub(crate) fn next_batch(&mut self, seq: u64) {
-        std::mem::swap(&mut self.own, &mut self.echo);
-        self.own.clear();
+        std::mem::swap(&mut self.current, &mut self.echo);
+        self.current.clear();
         self.echo_seq = seq;
     }
 }

@@ -1,23 +1,24 @@
-//! The batch header. `docs/formats/batch.md`.
+//! The batch header, as specified in `docs/formats/batch.md`.
 
-use super::{Fields, FormatError, check};
+use super::{FieldReader, FormatError, check_magic_and_crc};
 use bytes::BufMut;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::{Incarnation, Lsn, WallMs};
 
 /// First four bytes of a batch.
 pub const BATCH_MAGIC: [u8; 4] = *b"TLba";
-/// The batch format written now.
+/// The version of the batch format that is currently written.
 pub const BATCH_VERSION: u16 = 1;
-/// Length of the header: the first record follows it.
+/// The length of the header, which the first record follows.
 pub const BATCH_HEADER_BYTES: usize = 128;
-/// Smallest offset of a footer: not in the header's sector, so that one torn sector cannot take both.
+/// The smallest offset of a footer. It is outside the header's sector, so that one torn sector cannot destroy both.
 pub const FOOTER_OFFSET_MIN: usize = 512;
-/// The batch was written during opening, before the epoch was in use.
+/// The batch was written during recovery, before the new WAL epoch was in use.
 pub const FLAG_OPEN: u32 = 1;
-/// The last batch written during opening. The epoch is in use from here on.
+/// The last batch written during recovery. The WAL epoch is in use from here on.
 pub const FLAG_DONE: u32 = 2;
-/// The batch was written while idle, to prove earlier batches durable. It holds no entry, hard state or truncation.
+/// The batch is a sync marker, written while idle to record that earlier batches are durable. It holds no entry, hard
+/// state or truncation.
 pub const FLAG_MARKER: u32 = 4;
 const FLAGS_KNOWN: u32 = FLAG_OPEN | FLAG_DONE | FLAG_MARKER;
 
@@ -32,24 +33,24 @@ pub struct BatchHeader {
     /// `FLAG_*`.
     pub flags: u32,
     /// The incarnation of the data directory.
-    pub store: Incarnation,
+    pub incarnation: Incarnation,
     /// The segment that holds the batch.
     pub segment_seq: u64,
-    /// The epoch that wrote the batch.
+    /// The WAL epoch that wrote the batch.
     pub epoch: u64,
-    /// The batch's position.
+    /// The batch's LSN.
     pub lsn: Lsn,
-    /// The batch's number, without gaps across segments and epochs.
+    /// The batch's sequence number, which has no gaps across segments and WAL epochs.
     pub batch_seq: u64,
-    /// Position of the previous batch, or 0 if there is none.
+    /// The LSN of the previous batch, or 0 if there is none.
     pub prev: Lsn,
-    /// Everything of this epoch before this position was durable when this batch was submitted.
+    /// Everything in this WAL epoch before this LSN was durable when the batch was submitted.
     pub durable: Lsn,
-    /// Position of the batch that ends the newest base checkpoint, or 0 if there is none.
+    /// The LSN of the batch that ends the newest checkpoint, or 0 if there is none.
     pub checkpoint: Lsn,
-    /// Position of the batch that ends the previous checkpoint, which is kept as well, or 0 if there is none.
+    /// The LSN of the batch that ends the previous checkpoint, which is retained as well, or 0 if there is none.
     pub older_checkpoint: Lsn,
-    /// Length, a multiple of the page.
+    /// The length of the batch, a multiple of the page size.
     pub total_len: u32,
     /// Offset of the footer.
     pub footer_offset: u32,
@@ -74,7 +75,7 @@ impl BatchHeader {
         b.put_slice(&(BATCH_HEADER_BYTES as u16).to_le_bytes());
         b.put_slice(&self.flags.to_le_bytes());
         for field in [
-            self.store.0,
+            self.incarnation.0,
             self.segment_seq,
             self.epoch,
             self.lsn.0,
@@ -103,7 +104,7 @@ impl BatchHeader {
     /// # Errors
     /// If the bytes are not a valid batch header.
     pub fn decode(bytes: &[u8]) -> Result<BatchHeader, FormatError> {
-        let mut prefix = Fields::new(bytes);
+        let mut prefix = FieldReader::new(bytes);
         prefix.take::<8>()?;
         let version = prefix.u16()?;
         let header_len = usize::from(prefix.u16()?);
@@ -115,7 +116,8 @@ impl BatchHeader {
                 FormatError::Magic
             });
         }
-        let crc = check(bytes, BATCH_MAGIC, bytes.get(8..header_len).ok_or(FormatError::Short)?)?;
+        let crc =
+            check_magic_and_crc(bytes, BATCH_MAGIC, bytes.get(8..header_len).ok_or(FormatError::Short)?)?;
         if version != BATCH_VERSION {
             return Err(FormatError::Version(u32::from(version)));
         }
@@ -129,7 +131,7 @@ impl BatchHeader {
         let mut header = BatchHeader {
             crc,
             flags,
-            store: Incarnation(prefix.u64()?),
+            incarnation: Incarnation(prefix.u64()?),
             segment_seq: prefix.u64()?,
             epoch: prefix.u64()?,
             lsn: Lsn(prefix.u64()?),
@@ -145,10 +147,10 @@ impl BatchHeader {
             prev_crc: prefix.u32()?,
             wall: WallMs(0),
         };
-        prefix.zero::<4>()?;
+        prefix.expect_zeros::<4>()?;
         header.wall = WallMs(prefix.u64()?);
         header.older_checkpoint = Lsn(prefix.u64()?);
-        prefix.zero::<8>()?;
+        prefix.expect_zeros::<8>()?;
         let (total, footer) = (header.total_len as usize, header.footer_offset as usize);
         if !total.is_multiple_of(PAGE_BYTES) || total == 0 || total > BATCH_BYTES_MAX {
             return Err(FormatError::Field("total_len"));
@@ -181,7 +183,7 @@ mod tests {
         BatchHeader {
             crc: 0,
             flags: FLAG_MARKER,
-            store: Incarnation(1),
+            incarnation: Incarnation(1),
             segment_seq: 2,
             epoch: 3,
             lsn: Lsn(12288),
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn decode_detects_every_bit_flip() {
         let mut good = [0; BATCH_HEADER_BYTES];
         let crc = sample().encode(&mut good);
         assert_eq!(BatchHeader::decode(&good), Ok(BatchHeader { crc, ..sample() }));
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_told_from_damage() {
+    fn newer_version_is_distinguished_from_corruption() {
         let mut bytes = [0; BATCH_HEADER_BYTES];
         sample().encode(&mut bytes);
         bytes[8] = 2;
@@ -223,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_verdict(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), valid: bool) {
+        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), valid: bool) {
             if valid && bytes.len() >= BATCH_HEADER_BYTES {
                 bytes[..4].copy_from_slice(&BATCH_MAGIC);
                 bytes[8..12].copy_from_slice(&[1, 0, 128, 0]);

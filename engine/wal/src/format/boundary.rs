@@ -1,20 +1,21 @@
-//! The offset and the time at a boundary between two entries, as summaries and checkpoints store them.
+//! The record offset and the timestamp at a boundary between two entries, as the WAL's index stores them in summaries
+//! and checkpoints.
 
-use super::{Fields, FormatError, varint};
+use super::{FieldReader, FormatError, varint};
 use tidelog_types::{Offset, RecordHeader, ReplicatedMs};
 
-/// A bound on the entries of a partition before some index: their records lie below `offset`, and their timestamps are
-/// at most `time`. A search may skip these entries if its target lies beyond the bound.
+/// An upper bound on the entries of a partition before some index: their records are below `offset`, and their
+/// timestamps are at most `time`. A search may skip these entries if its target is past the bound.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Boundary {
     /// The next offset after these entries.
     pub offset: Offset,
-    /// The timestamp of the last of them, or a later time.
+    /// The timestamp of the last of these entries, or a later time.
     pub time: ReplicatedMs,
 }
 
 impl Boundary {
-    /// The bound beside damaged entries. It is true of any log, and lets no search skip anything.
+    /// The bound that is used next to corrupt entries. It holds for any log, and lets no search skip anything.
     pub const UNKNOWN: Boundary = Boundary { offset: Offset(u64::MAX), time: ReplicatedMs(u64::MAX) };
 
     /// The boundary before an entry.
@@ -33,7 +34,7 @@ impl Boundary {
         Boundary { offset: self.offset.min(other.offset), time: self.time.min(other.time) }
     }
 
-    /// Appends the differences from `previous`, which then becomes this boundary.
+    /// Appends this boundary as deltas from `previous`, and then stores it in `previous`.
     pub(crate) fn put(self, out: &mut Vec<u8>, previous: &mut Boundary) {
         varint::put_delta(out, self.offset.0, previous.offset.0);
         varint::put_delta(out, self.time.0, previous.time.0);
@@ -41,8 +42,8 @@ impl Boundary {
     }
 }
 
-impl Fields<'_> {
-    /// Decodes the boundary that follows `previous`, and stores it there too.
+impl FieldReader<'_> {
+    /// Decodes a boundary from its deltas to `previous`, and also stores it in `previous`.
     pub(crate) fn boundary(&mut self, previous: &mut Boundary) -> Result<Boundary, FormatError> {
         previous.offset.0 = previous.offset.0.wrapping_add_signed(self.signed()?);
         previous.time.0 = previous.time.0.wrapping_add_signed(self.signed()?);

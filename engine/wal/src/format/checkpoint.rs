@@ -1,40 +1,40 @@
-//! The end record of a base checkpoint, with its identity and the positions of its chunks.
+//! The record that ends a checkpoint, with the checkpoint's identity and the locations of its chunks. See
 //! `docs/formats/checkpoint.md`.
 
-use super::{Fields, FormatError};
+use super::{FieldReader, FormatError};
 use tidelog_types::{Incarnation, Lsn};
 
-/// The checkpoint format written now.
+/// The version of the checkpoint format that is currently written.
 pub const CHECKPOINT_END_VERSION: u32 = 1;
-/// Maximum chunks of a checkpoint.
+/// The maximum number of chunks in a checkpoint.
 const CHUNKS_MAX: usize = 1 << 16;
 
 /// The location of a chunk's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ChunkPlace {
-    /// Position of the record.
+pub struct ChunkLocation {
+    /// The LSN of the record.
     pub lsn: Lsn,
-    /// Length of its payload.
+    /// The length of the record's payload.
     pub len: u32,
 }
 
-/// The end of a checkpoint.
+/// The payload of the record that ends a checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointEnd {
     /// The incarnation of the data directory.
-    pub store: Incarnation,
-    /// The epoch that wrote the checkpoint.
+    pub incarnation: Incarnation,
+    /// The WAL epoch that wrote the checkpoint.
     pub epoch: u64,
-    /// The checkpoint covers everything before this position, and nothing after it.
-    pub at: Lsn,
-    /// Position of the batch that this record lies in.
-    pub batch: Lsn,
+    /// The checkpoint covers everything before this LSN, and nothing after it.
+    pub lsn: Lsn,
+    /// The LSN of the batch that contains this record.
+    pub end_batch: Lsn,
     /// Total length of the chunks' payloads.
     pub bytes: u64,
     /// CRC32C over the concatenated payloads of the chunks.
     pub crc: u32,
-    /// Its chunks, in order.
-    pub chunks: Vec<ChunkPlace>,
+    /// The checkpoint's chunks, in order.
+    pub chunks: Vec<ChunkLocation>,
 }
 
 impl CheckpointEnd {
@@ -43,7 +43,7 @@ impl CheckpointEnd {
         let mut out = Vec::with_capacity(56 + self.chunks.len() * 12);
         out.extend_from_slice(&CHECKPOINT_END_VERSION.to_le_bytes());
         out.extend_from_slice(&(self.chunks.len() as u32).to_le_bytes()); // at most CHUNKS_MAX
-        for field in [self.store.0, self.epoch, self.at.0, self.batch.0, self.bytes] {
+        for field in [self.incarnation.0, self.epoch, self.lsn.0, self.end_batch.0, self.bytes] {
             out.extend_from_slice(&field.to_le_bytes());
         }
         out.extend_from_slice(&self.crc.to_le_bytes());
@@ -60,35 +60,35 @@ impl CheckpointEnd {
     /// # Errors
     /// If the bytes are not a valid end of a checkpoint.
     pub fn decode(payload: &[u8]) -> Result<CheckpointEnd, FormatError> {
-        let mut fields = Fields::new(payload);
+        let mut fields = FieldReader::new(payload);
         let version = fields.u32()?;
         if version != CHECKPOINT_END_VERSION {
             return Err(FormatError::Version(version));
         }
         let count = fields.u32()? as usize;
         let mut end = CheckpointEnd {
-            store: Incarnation(fields.u64()?),
+            incarnation: Incarnation(fields.u64()?),
             epoch: fields.u64()?,
-            at: Lsn(fields.u64()?),
-            batch: Lsn(fields.u64()?),
+            lsn: Lsn(fields.u64()?),
+            end_batch: Lsn(fields.u64()?),
             bytes: fields.u64()?,
             crc: fields.u32()?,
             chunks: Vec::new(),
         };
-        fields.zero::<4>()?;
-        if count == 0 || count > CHUNKS_MAX || fields.left() != count * 12 {
+        fields.expect_zeros::<4>()?;
+        if count == 0 || count > CHUNKS_MAX || fields.remaining() != count * 12 {
             return Err(FormatError::Field("chunks"));
         }
         let mut bytes = 0u64;
         for _ in 0..count {
-            let place = ChunkPlace { lsn: Lsn(fields.u64()?), len: fields.u32()? };
-            if place.lsn < end.at {
+            let location = ChunkLocation { lsn: Lsn(fields.u64()?), len: fields.u32()? };
+            if location.lsn < end.lsn {
                 return Err(FormatError::Field("chunk"));
             }
-            bytes += u64::from(place.len);
-            end.chunks.push(place);
+            bytes += u64::from(location.len);
+            end.chunks.push(location);
         }
-        if bytes != end.bytes || end.at > end.batch {
+        if bytes != end.bytes || end.lsn > end.end_batch {
             return Err(FormatError::Field("bytes"));
         }
         Ok(end)
@@ -101,12 +101,12 @@ mod tests {
     use proptest::prelude::*;
 
     fn sample() -> CheckpointEnd {
-        let chunk = |lsn, len| ChunkPlace { lsn: Lsn(lsn), len };
+        let chunk = |lsn, len| ChunkLocation { lsn: Lsn(lsn), len };
         CheckpointEnd {
-            store: Incarnation(7),
+            incarnation: Incarnation(7),
             epoch: 2,
-            at: Lsn(8192),
-            batch: Lsn(40960),
+            lsn: Lsn(8192),
+            end_batch: Lsn(40960),
             bytes: 300,
             crc: 9,
             chunks: vec![chunk(8320, 200), chunk(20480, 100)],
@@ -114,19 +114,19 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_back_and_what_is_cut_short_does_not() {
+    fn encoding_round_trips_and_rejects_truncated_input() {
         let bytes = sample().encode();
         assert_eq!(CheckpointEnd::decode(&bytes), Ok(sample()));
         for len in 0..bytes.len() {
             assert!(CheckpointEnd::decode(&bytes[..len]).is_err());
         }
-        let wrong = CheckpointEnd { bytes: 301, ..sample() };
-        assert!(CheckpointEnd::decode(&wrong.encode()).is_err());
+        let wrong_length = CheckpointEnd { bytes: 301, ..sample() };
+        assert!(CheckpointEnd::decode(&wrong_length.encode()).is_err());
     }
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_verdict(bytes in proptest::collection::vec(any::<u8>(), 0..120)) {
+        fn decode_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..120)) {
             let _ = CheckpointEnd::decode(&bytes);
         }
     }

@@ -1,6 +1,7 @@
-//! The footer, which lists the contents of its batch and of the previous batch. `docs/formats/batch.md`.
+//! The batch footer, which lists the contents of its batch and of the previous batch, so that recovery can tell what a
+//! corrupt batch held. See `docs/formats/batch.md`.
 
-use super::{Fields, FormatError, check};
+use super::{FieldReader, FormatError, check_magic_and_crc};
 use bytes::BufMut;
 use tidelog_types::limits::BATCH_BYTES_MAX;
 use tidelog_types::{Generation, Incarnation, Index, Lsn, PartitionId, RecordKind};
@@ -17,59 +18,59 @@ pub const fn footer_bytes(spans: usize) -> usize {
     FOOTER_BYTES + spans * SPAN_BYTES
 }
 
-/// An item of a footer. It describes a run of one partition's entries with one generation and consecutive indexes, or
-/// repeats one control record in full.
+/// An item of a footer. It either describes a range of one partition's entries with consecutive indexes and the same
+/// generation, or repeats one control record in full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
     /// The partition.
     pub partition: PartitionId,
-    /// The generation of the entries; otherwise the record's.
+    /// The generation of the entries, or of the control record.
     pub generation: Generation,
-    /// First index of the run; otherwise the record's `index` field, which is the vote of a hard state or the last
-    /// index that a truncation keeps.
-    pub a: Index,
+    /// The first index of the range. For a control record, this is its `index` field, which holds the vote of a hard
+    /// state or the last index that a truncation retains.
+    pub index: Index,
     /// Number of entries; 1 for a control record.
     pub count: u32,
     /// Offset of the span's first record in the batch.
     pub offset: u32,
-    /// [`RecordKind::Data`] for a run of entries; otherwise the record's kind. A membership change, a log start
-    /// and a deletion each have their own span, so that recovery knows whether damage may include one.
+    /// [`RecordKind::Data`] for a range of entries, otherwise the record's kind. A membership change, a log start and a
+    /// deletion each have their own span, so that recovery knows whether corrupt bytes may include such an entry.
     pub kind: RecordKind,
 }
 
 impl Span {
     /// Whether the span describes entries and not a control record.
-    pub const fn is_of_entries(&self) -> bool {
+    pub const fn describes_entries(&self) -> bool {
         self.kind.is_entry()
     }
 
-    /// Last index of a run of entries.
+    /// The last index of a range of entries.
     pub const fn last(&self) -> Index {
-        Index(self.a.0.saturating_add(self.count.saturating_sub(1) as u64))
+        Index(self.index.0.saturating_add(self.count.saturating_sub(1) as u64))
     }
 
     fn encode(&self, out: &mut [u8; SPAN_BYTES]) {
         let mut out = &mut out[..];
         out.put_slice(&self.partition.0.to_le_bytes());
         out.put_slice(&self.generation.0.to_le_bytes());
-        out.put_slice(&self.a.0.to_le_bytes());
+        out.put_slice(&self.index.0.to_le_bytes());
         out.put_slice(&self.count.to_le_bytes());
         out.put_slice(&self.offset.to_le_bytes());
         out.put_slice(&u64::from(self.kind.code()).to_le_bytes());
     }
 
-    fn decode(fields: &mut Fields<'_>) -> Result<Span, FormatError> {
-        let (partition, generation, a) = (fields.u64()?, fields.u64()?, fields.u64()?);
+    fn decode(fields: &mut FieldReader<'_>) -> Result<Span, FormatError> {
+        let (partition, generation, index) = (fields.u64()?, fields.u64()?, fields.u64()?);
         let (count, offset) = (fields.u32()?, fields.u32()?);
         let [code] = fields.take::<1>()?;
-        fields.zero::<7>()?;
-        if count == 0 || a.checked_add(u64::from(count)).is_none() {
+        fields.expect_zeros::<7>()?;
+        if count == 0 || index.checked_add(u64::from(count)).is_none() {
             return Err(FormatError::Field("count"));
         }
         Ok(Span {
             partition: PartitionId(partition),
             generation: Generation(generation),
-            a: Index(a),
+            index: Index(index),
             count,
             offset,
             kind: RecordKind::from_code(code).ok_or(FormatError::Field("kind"))?,
@@ -81,50 +82,50 @@ impl Span {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Footer {
     /// The incarnation of the data directory.
-    pub store: Incarnation,
+    pub incarnation: Incarnation,
     /// The segment that holds the batch.
     pub segment_seq: u64,
-    /// Its batch's position.
+    /// The LSN of the footer's batch.
     pub lsn: Lsn,
-    /// Its batch's number.
+    /// The sequence number of the footer's batch.
     pub batch_seq: u64,
-    /// Number of the batch that `echo` describes, or 0 if there is none.
+    /// The sequence number of the batch that `echo` describes, or 0 if there is none.
     pub echo_batch_seq: u64,
-    /// Checksum of its batch's header.
+    /// The checksum of the batch's header.
     pub header_crc: u32,
-    /// The spans of its batch.
-    pub own: Vec<Span>,
-    /// The spans of the previous batch.
+    /// The spans of the footer's own batch.
+    pub current: Vec<Span>,
+    /// A copy of the previous batch's spans.
     pub echo: Vec<Span>,
 }
 
 impl Footer {
     /// Appends the encoded footer to `out`.
     ///
-    /// The spans come as slices of their own so that a writer need not build a [`Footer`].
-    pub fn encode(&self, own: &[Span], echo: &[Span], out: &mut Vec<u8>) {
+    /// The spans are passed as separate slices, so that a writer need not move them into the [`Footer`].
+    pub fn encode(&self, current: &[Span], echo: &[Span], out: &mut Vec<u8>) {
         let start = out.len();
-        out.resize(start + footer_bytes(own.len() + echo.len()), 0);
-        self.encode_into(own, echo, &mut out[start..]);
+        out.resize(start + footer_bytes(current.len() + echo.len()), 0);
+        self.encode_into(current, echo, &mut out[start..]);
     }
 
-    /// Encodes the footer into `bytes`, which have exactly its length.
+    /// Encodes the footer into `bytes`, which must have exactly the footer's length.
     #[inline(always)]
-    pub(crate) fn encode_into(&self, own: &[Span], echo: &[Span], bytes: &mut [u8]) {
+    pub(crate) fn encode_into(&self, current: &[Span], echo: &[Span], bytes: &mut [u8]) {
         let (mut out, spans) = bytes.split_at_mut(FOOTER_BYTES);
         out.put_slice(&FOOTER_MAGIC);
         out.put_slice(&[0; 4]);
-        for field in [self.store.0, self.segment_seq, self.lsn.0, self.batch_seq] {
+        for field in [self.incarnation.0, self.segment_seq, self.lsn.0, self.batch_seq] {
             out.put_slice(&field.to_le_bytes());
         }
-        out.put_slice(&(own.len() as u32).to_le_bytes());
+        out.put_slice(&(current.len() as u32).to_le_bytes());
         out.put_slice(&(echo.len() as u32).to_le_bytes());
         out.put_slice(&self.echo_batch_seq.to_le_bytes());
         out.put_slice(&self.header_crc.to_le_bytes());
         out.put_slice(&[0; 4]);
-        let (of_own, of_echo) = spans.as_chunks_mut().0.split_at_mut(own.len());
-        own.iter().zip(of_own).for_each(|(span, out)| span.encode(out));
-        echo.iter().zip(of_echo).for_each(|(span, out)| span.encode(out));
+        let (current_slots, echo_slots) = spans.as_chunks_mut().0.split_at_mut(current.len());
+        current.iter().zip(current_slots).for_each(|(span, out)| span.encode(out));
+        echo.iter().zip(echo_slots).for_each(|(span, out)| span.encode(out));
         let crc = tidelog_types::checksum(&bytes[8..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     }
@@ -137,26 +138,30 @@ impl Footer {
         if !bytes.starts_with(&FOOTER_MAGIC) {
             return Err(if bytes.len() < 4 { FormatError::Short } else { FormatError::Magic });
         }
-        let mut fields = Fields::new(bytes);
+        let mut fields = FieldReader::new(bytes);
         fields.take::<8>()?;
-        let (store, segment_seq, lsn, batch_seq) =
+        let (incarnation, segment_seq, lsn, batch_seq) =
             (fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?);
-        let (own, echo) = (fields.u32()? as usize, fields.u32()? as usize);
-        if own > BATCH_BYTES_MAX / SPAN_BYTES || echo > BATCH_BYTES_MAX / SPAN_BYTES {
+        let (current, echo) = (fields.u32()? as usize, fields.u32()? as usize);
+        if current > BATCH_BYTES_MAX / SPAN_BYTES || echo > BATCH_BYTES_MAX / SPAN_BYTES {
             return Err(FormatError::Field("spans"));
         }
-        check(bytes, FOOTER_MAGIC, bytes.get(8..footer_bytes(own + echo)).ok_or(FormatError::Short)?)?;
+        check_magic_and_crc(
+            bytes,
+            FOOTER_MAGIC,
+            bytes.get(8..footer_bytes(current + echo)).ok_or(FormatError::Short)?,
+        )?;
         let (echo_batch_seq, header_crc) = (fields.u64()?, fields.u32()?);
-        fields.zero::<4>()?;
+        fields.expect_zeros::<4>()?;
         let mut spans = |count| (0..count).map(|_| Span::decode(&mut fields)).collect::<Result<Vec<_>, _>>();
         Ok(Footer {
-            store: Incarnation(store),
+            incarnation: Incarnation(incarnation),
             segment_seq,
             lsn: Lsn(lsn),
             batch_seq,
             echo_batch_seq,
             header_crc,
-            own: spans(own)?,
+            current: spans(current)?,
             echo: spans(echo)?,
         })
     }
@@ -167,11 +172,11 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn span(partition: u64, a: u64, count: u32) -> Span {
+    fn span(partition: u64, index: u64, count: u32) -> Span {
         Span {
             partition: PartitionId(partition),
             generation: Generation(9),
-            a: Index(a),
+            index: Index(index),
             count,
             offset: 128,
             kind: RecordKind::Data,
@@ -180,21 +185,21 @@ mod tests {
 
     fn sample() -> Footer {
         Footer {
-            store: Incarnation(1),
+            incarnation: Incarnation(1),
             segment_seq: 2,
             lsn: Lsn(8192),
             batch_seq: 3,
             echo_batch_seq: 2,
             header_crc: 77,
-            own: vec![span(1, 10, 4), span(2, 1, 1)],
+            current: vec![span(1, 10, 4), span(2, 1, 1)],
             echo: vec![span(1, 9, 1)],
         }
     }
 
     #[test]
-    fn round_trip_and_every_flipped_bit_is_noticed() {
+    fn footer_round_trips_and_detects_every_bit_flip() {
         let mut good = Vec::new();
-        sample().encode(&sample().own, &sample().echo, &mut good);
+        sample().encode(&sample().current, &sample().echo, &mut good);
         assert_eq!(good.len(), footer_bytes(3));
         assert_eq!(Footer::decode(&good), Ok(sample()));
         for bit in 0..good.len() * 8 {
@@ -209,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_verdict(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), valid: bool) {
+        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), valid: bool) {
             if valid && bytes.len() >= 104 {
                 bytes[..4].copy_from_slice(&FOOTER_MAGIC);
                 bytes[40..48].copy_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0]);

@@ -1,8 +1,9 @@
-//! The on-disk format of the WAL: segment header, batch header, footer. Records are in [`tidelog_types::record`].
+//! The on-disk format of the WAL: segment header, batch header and footer. The record format is in
+//! [`tidelog_types::record`].
 //!
-//! `docs/formats` describes each field; a test there compares these encoders with the worked examples.
-//! Decoders take any bytes and answer with a typed error. Nothing here does I/O or knows where bytes came
-//! from: identity (store, segment, epoch, position) is compared by the caller.
+//! `docs/formats` specifies each field, and a test compares these encoders with the worked examples there. Decoders
+//! accept arbitrary bytes and return a typed error. Nothing here performs I/O or knows where the bytes came from, so
+//! the caller must verify their identity (incarnation, segment, WAL epoch and LSN).
 
 mod batch;
 mod boundary;
@@ -17,11 +18,12 @@ pub use batch::{
     FOOTER_OFFSET_MIN,
 };
 pub use boundary::Boundary;
-pub use checkpoint::{CHECKPOINT_END_VERSION, CheckpointEnd, ChunkPlace};
+pub use checkpoint::{CHECKPOINT_END_VERSION, CheckpointEnd, ChunkLocation};
 pub use footer::{FOOTER_BYTES, FOOTER_MAGIC, Footer, SPAN_BYTES, Span, footer_bytes};
 pub use segment::{BATCHES_START, SEGMENT_MAGIC, SEGMENT_VERSION, SegmentHeader};
 pub use summary::{
-    PieceStart, SUMMARY_HEAD_BYTES, SUMMARY_VERSION, SummaryHead, SummarySpan, encode_summary, visit_summary,
+    ChunkStart, SUMMARY_HEADER_BYTES, SUMMARY_VERSION, SummaryHeader, SummarySpan, encode_summary,
+    visit_summary,
 };
 pub(crate) use summary::{summary_groups, visit_group};
 
@@ -42,30 +44,30 @@ pub enum FormatError {
         /// The computed checksum.
         computed: u32,
     },
-    /// The checksum is right and the version is not known: written by a newer program.
+    /// The checksum is valid but the version is unknown, so a newer version of Tidelog wrote the bytes.
     #[error("format version {0} is not known to this version")]
     Version(u32),
-    /// The checksum is right and a field is out of its range.
+    /// The checksum is valid but a field is out of range.
     #[error("field `{0}` is out of range")]
     Field(&'static str),
 }
 
 impl FormatError {
-    /// Whether the bytes are intact but too new for this program. Such bytes are neither torn nor damaged.
+    /// Whether the bytes are intact but too new for this version. Such bytes are neither torn nor corrupt.
     pub const fn is_newer(&self) -> bool {
         matches!(self, FormatError::Version(_))
     }
 }
 
-/// Takes fields off the front of a slice.
-pub(crate) struct Fields<'a>(&'a [u8]);
+/// Reads fields from the front of a slice.
+pub(crate) struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    pub(crate) const fn new(bytes: &'a [u8]) -> Fields<'a> {
-        Fields(bytes)
+impl<'a> FieldReader<'a> {
+    pub(crate) const fn new(bytes: &'a [u8]) -> FieldReader<'a> {
+        FieldReader(bytes)
     }
-    /// Bytes that are left.
-    pub(crate) const fn left(&self) -> usize {
+    /// The number of unread bytes.
+    pub(crate) const fn remaining(&self) -> usize {
         self.0.len()
     }
     /// Takes `len` bytes.
@@ -89,15 +91,14 @@ impl<'a> Fields<'a> {
         self.take().map(u64::from_le_bytes)
     }
     /// Takes `N` bytes that must be zero.
-    pub(crate) fn zero<const N: usize>(&mut self) -> Result<(), FormatError> {
+    pub(crate) fn expect_zeros<const N: usize>(&mut self) -> Result<(), FormatError> {
         if self.take::<N>()? == [0; N] { Ok(()) } else { Err(FormatError::Field("reserved")) }
     }
 }
 
-/// Checks magic and CRC of a structure whose first eight bytes are `magic4 crc4` and
-/// whose CRC covers `covered`.
-pub(crate) fn check(bytes: &[u8], magic: [u8; 4], covered: &[u8]) -> Result<u32, FormatError> {
-    let mut fields = Fields::new(bytes);
+/// Verifies a structure that begins with a four-byte magic and a four-byte CRC over `covered`, and returns the CRC.
+pub(crate) fn check_magic_and_crc(bytes: &[u8], magic: [u8; 4], covered: &[u8]) -> Result<u32, FormatError> {
+    let mut fields = FieldReader::new(bytes);
     if fields.take::<4>()? != magic {
         return Err(FormatError::Magic);
     }

@@ -1,6 +1,6 @@
-//! The segment header: page 0 of a WAL file, with a copy in page 1. `docs/formats/segment.md`.
+//! The segment header, which is page 0 of a WAL file and has a copy in page 1. See `docs/formats/segment.md`.
 
-use super::{Fields, FormatError, check};
+use super::{FieldReader, FormatError, check_magic_and_crc};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Incarnation, Lsn, NodeId, ShardId};
 
@@ -17,24 +17,24 @@ pub struct SegmentHeader {
     /// The shard that owns the WAL.
     pub shard: ShardId,
     /// The incarnation of the data directory.
-    pub store: Incarnation,
+    pub incarnation: Incarnation,
     /// The node.
     pub node: NodeId,
-    /// Number of this use of the file, never used twice in one directory.
+    /// The sequence number of this use of the file, which is never reused within a directory.
     pub segment_seq: u64,
     /// LSN of the file's first byte.
     pub base: Lsn,
     /// Length of the file.
     pub bytes: u64,
-    /// The epoch that wrote the segment.
+    /// The WAL epoch that wrote the segment. A new epoch begins each time the WAL is opened.
     pub epoch: u64,
-    /// The end of all earlier epochs, or 0 if there are none. Their data before it is proven durable, and their data
-    /// after it is void.
+    /// The end of all earlier epochs, or 0 if there are none. Their data before this LSN is known to be durable, and
+    /// their data after it is void.
     pub prev_epoch_end: Lsn,
-    /// Whether the file was a segment before. If so, stale data instead of zeros follows the last batch.
+    /// Whether the file was a segment before. If so, the last batch is followed by stale data instead of zeros.
     pub recycled: bool,
-    /// Everything of this epoch before this position was durable when the header was written. 0 means that the epoch
-    /// may not have been in use yet.
+    /// Everything in this epoch before this LSN was durable when the header was written. 0 means that the epoch may not
+    /// have been in use yet.
     pub durable: Lsn,
 }
 
@@ -46,7 +46,7 @@ impl SegmentHeader {
         out.extend_from_slice(&SEGMENT_VERSION.to_le_bytes());
         out.extend_from_slice(&self.shard.0.to_le_bytes());
         for field in [
-            self.store.0,
+            self.incarnation.0,
             self.node.0,
             self.segment_seq,
             self.base.0,
@@ -72,15 +72,15 @@ impl SegmentHeader {
     pub fn decode(bytes: &[u8]) -> Result<SegmentHeader, FormatError> {
         let page: &[u8; PAGE_BYTES] = bytes.first_chunk().ok_or(FormatError::Short)?;
         let (_, covered) = page.split_at(8);
-        check(page, SEGMENT_MAGIC, covered)?;
-        let mut fields = Fields::new(covered);
+        check_magic_and_crc(page, SEGMENT_MAGIC, covered)?;
+        let mut fields = FieldReader::new(covered);
         let version = fields.u32()?;
         if version != SEGMENT_VERSION {
             return Err(FormatError::Version(version));
         }
         let mut header = SegmentHeader {
             shard: ShardId(fields.u32()?),
-            store: Incarnation(fields.u64()?),
+            incarnation: Incarnation(fields.u64()?),
             node: NodeId(fields.u64()?),
             segment_seq: fields.u64()?,
             base: Lsn(fields.u64()?),
@@ -95,9 +95,9 @@ impl SegmentHeader {
             1 => true,
             _ => return Err(FormatError::Field("flags")),
         };
-        fields.zero::<4>()?;
+        fields.expect_zeros::<4>()?;
         header.durable = Lsn(fields.u64()?);
-        fields.zero::<60>()?;
+        fields.expect_zeros::<60>()?;
         let page = PAGE_BYTES as u64;
         if !header.bytes.is_multiple_of(page) || header.bytes <= BATCHES_START {
             return Err(FormatError::Field("size"));
@@ -117,7 +117,7 @@ impl SegmentHeader {
         Ok(header)
     }
 
-    /// Reads the header of a file from its first two pages: the first valid copy.
+    /// Returns the first valid copy of the header in the first two pages of a file.
     ///
     /// # Errors
     /// If neither copy is valid. The error is the first copy's, unless the second reports a newer version.
@@ -149,11 +149,12 @@ mod tests {
     use proptest::prelude::*;
 
     impl SegmentHeader {
-        /// The header of the `nth` segment, from 0, in a first epoch with segments of `bytes`.
+        /// Returns the header of the `nth` segment, counting from 0, in a first epoch whose segments have `bytes`
+        /// bytes.
         pub(crate) fn nth(nth: u64, bytes: u64) -> SegmentHeader {
             SegmentHeader {
                 shard: ShardId(0),
-                store: Incarnation(1),
+                incarnation: Incarnation(1),
                 node: NodeId(1),
                 segment_seq: nth + 1,
                 base: Lsn(nth * bytes),
@@ -169,7 +170,7 @@ mod tests {
     fn sample() -> SegmentHeader {
         SegmentHeader {
             shard: ShardId(0),
-            store: Incarnation(7),
+            incarnation: Incarnation(7),
             node: NodeId(2),
             segment_seq: 5,
             base: Lsn(4 << 20),
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn one_bad_copy_is_survived_and_two_are_not() {
+    fn header_survives_one_corrupt_copy_but_not_two() {
         let mut bytes = vec![0; 2 * PAGE_BYTES];
         let mut page = [0; PAGE_BYTES];
         sample().encode(&mut page);
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_told_from_damage() {
+    fn newer_version_is_distinguished_from_corruption() {
         let mut page = [0; PAGE_BYTES];
         sample().encode(&mut page);
         page[8] = 4;
@@ -209,7 +210,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_verdict(start in proptest::collection::vec(any::<u8>(), 0..128), valid: bool) {
+        fn decode_never_panics(start in proptest::collection::vec(any::<u8>(), 0..128), valid: bool) {
             let mut page = [0u8; PAGE_BYTES];
             page[..start.len()].copy_from_slice(&start);
             if valid {

@@ -1,9 +1,9 @@
 //! Varints of one to ten bytes, with seven bits per byte, lowest first. The high bit says that more bytes follow.
 //! Signed values are zigzag-encoded (0, −1, 1, −2 …). Only the shortest encoding is valid.
 
-use super::{Fields, FormatError};
+use super::{FieldReader, FormatError};
 
-/// Appends a number.
+/// Appends a varint.
 pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80); // the low byte
@@ -18,19 +18,19 @@ pub(crate) fn put_delta(out: &mut Vec<u8>, value: u64, from: u64) {
     put(out, (delta.wrapping_shl(1) ^ (delta >> 63)).cast_unsigned());
 }
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     /// Decodes a varint.
     pub(crate) fn varint(&mut self) -> Result<u64, FormatError> {
         let mut value = 0u64;
-        for at in 0..10 {
+        for i in 0..10 {
             let [byte] = self.take::<1>()?;
             let bits = u64::from(byte & 0x7f);
-            if at == 9 && bits > 1 {
+            if i == 9 && bits > 1 {
                 return Err(FormatError::Field("varint"));
             }
-            value |= bits << (7 * at);
+            value |= bits << (7 * i);
             if byte & 0x80 == 0 {
-                return if byte == 0 && at > 0 { Err(FormatError::Field("varint")) } else { Ok(value) };
+                return if byte == 0 && i > 0 { Err(FormatError::Field("varint")) } else { Ok(value) };
             }
         }
         Err(FormatError::Field("varint"))
@@ -38,8 +38,8 @@ impl Fields<'_> {
 
     /// Decodes a signed difference.
     pub(crate) fn signed(&mut self) -> Result<i64, FormatError> {
-        let folded = self.varint()?;
-        Ok((folded >> 1).cast_signed() ^ -(folded & 1).cast_signed())
+        let zigzag = self.varint()?;
+        Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
     }
 
     /// Decodes a signed difference and adds it to `from`.
@@ -51,7 +51,7 @@ impl Fields<'_> {
     pub(crate) fn count(&mut self) -> Result<usize, FormatError> {
         let count = self.varint()?;
         let count = usize::try_from(count).map_err(|_| FormatError::Field("count"))?;
-        if count > self.left() { Err(FormatError::Field("count")) } else { Ok(count) }
+        if count > self.remaining() { Err(FormatError::Field("count")) } else { Ok(count) }
     }
 }
 
@@ -62,29 +62,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_come_back(value: u64, from: u64, bits in 0u32..64) {
+        fn values_and_deltas_round_trip(value: u64, from: u64, bits in 0u32..64) {
             for value in [value, value >> bits] {
                 let mut out = Vec::new();
                 put(&mut out, value);
-                prop_assert_eq!(Fields::new(&out).varint(), Ok(value));
+                prop_assert_eq!(FieldReader::new(&out).varint(), Ok(value));
                 let (value, from) = (value >> 1, from >> 1);
                 let mut out = Vec::new();
                 put_delta(&mut out, value, from);
-                prop_assert_eq!(Fields::new(&out).delta(from), Ok(value));
+                prop_assert_eq!(FieldReader::new(&out).delta(from), Ok(value));
             }
         }
 
         #[test]
-        fn any_bytes_give_a_verdict(bytes in proptest::collection::vec(any::<u8>(), 0..12)) {
-            let _ = Fields::new(&bytes).varint();
-            let _ = Fields::new(&bytes).delta(77);
+        fn decode_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..12)) {
+            let _ = FieldReader::new(&bytes).varint();
+            let _ = FieldReader::new(&bytes).delta(77);
         }
     }
 
     #[test]
-    fn only_the_shortest_encoding_is_valid() {
-        assert!(Fields::new(&[0x80, 0]).varint().is_err());
-        assert_eq!(Fields::new(&[0]).varint(), Ok(0));
-        assert!(Fields::new(&[0xff; 10]).varint().is_err());
+    fn only_shortest_encoding_is_valid() {
+        assert!(FieldReader::new(&[0x80, 0]).varint().is_err());
+        assert_eq!(FieldReader::new(&[0]).varint(), Ok(0));
+        assert!(FieldReader::new(&[0xff; 10]).varint().is_err());
     }
 }

@@ -1,11 +1,12 @@
 //! The indexes of all partitions of a shard, by id.
 //!
-//! Ids are sparse, and partitions come and go. A table finds each directly, because with thousands of partitions a
-//! search would cost more than the work that follows. Checkpoints and summaries need the order, which a set keeps.
+//! Ids are sparse, and partitions come and go. A table looks each one up directly, because with thousands of partitions
+//! a search would cost more than the work that follows it. Checkpoints and summaries need the partitions in order,
+//! which a separate set provides.
 
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use std::collections::BTreeSet;
-use tidelog_io::Processor;
+use tidelog_io::CpuPrefetcher;
 use tidelog_types::memory::Prefetch;
 use tidelog_types::{PartitionId, PartitionSlots};
 
@@ -28,19 +29,20 @@ impl PartitionIndexes {
         self.logs.get_mut(id).map(|log| &mut **log)
     }
 
-    /// Prefetches the memory that an append touches: at depth 0 the log's own, at depth 1 its newest span.
+    /// Prefetches the memory that an append touches: the `PartitionLog` itself at depth 0, and its newest span at depth
+    /// 1.
     #[inline]
     pub(crate) fn prefetch(&self, id: PartitionId, depth: usize) {
         match (self.get(id), depth) {
-            (Some(log), 0) => Processor::part(log),
-            (Some(log), 1) => log.spans.back().into_iter().for_each(Processor::part),
+            (Some(log), 0) => CpuPrefetcher::prefetch(log),
+            (Some(log), 1) => log.spans.back().into_iter().for_each(CpuPrefetcher::prefetch),
             _ => {}
         }
     }
 
-    /// The log of `id`, which is created if it is missing.
+    /// Returns the log of `id`, creating it if it is missing.
     #[inline]
-    pub(crate) fn of(&mut self, id: PartitionId) -> &mut PartitionLog {
+    pub(crate) fn get_or_create(&mut self, id: PartitionId) -> &mut PartitionLog {
         if self.logs.get(id).is_none() {
             self.add(id);
         }
@@ -54,14 +56,14 @@ impl PartitionIndexes {
     }
 
     pub(crate) fn insert(&mut self, id: PartitionId, log: PartitionLog) {
-        *self.of(id) = log;
+        *self.get_or_create(id) = log;
     }
 
     /// Removes a partition, and releases its segments.
-    pub(crate) fn forget(&mut self, id: PartitionId, holds: &mut impl SegmentRefCounts) {
+    pub(crate) fn remove(&mut self, id: PartitionId, ref_counts: &mut impl SegmentRefCounts) {
         if let Some(mut log) = self.logs.remove(id) {
             self.ids.remove(&id);
-            log.clear(holds);
+            log.clear(ref_counts);
         }
     }
 
@@ -79,17 +81,17 @@ impl PartitionIndexes {
         self.ids.range(first..).filter_map(|id| Some((*id, self.get(*id)?)))
     }
 
-    /// Changes up to `count` partitions from `first` on. Returns the next one, if any is left.
-    pub(crate) fn change_from(
+    /// Applies `update` to at most `count` partitions from `first` on. Returns the next partition, if any is left.
+    pub(crate) fn update_from(
         &mut self,
         first: PartitionId,
         count: usize,
-        mut change: impl FnMut(&mut PartitionLog),
+        mut update: impl FnMut(&mut PartitionLog),
     ) -> Option<PartitionId> {
         let mut ids = self.ids.range(first..);
         for id in ids.by_ref().take(count) {
             if let Some(log) = self.logs.get_mut(*id) {
-                change(log);
+                update(log);
             }
         }
         ids.next().copied()
@@ -113,36 +115,36 @@ mod tests {
     use tidelog_types::Index;
 
     #[test]
-    fn numbers_of_any_size_are_found_and_none_asks_for_memory() {
+    fn sparse_ids_are_found_without_large_allocation() {
         let mut logs = PartitionIndexes::default();
         let ids = [3, 0, 1 << 16, 1 << 48, u64::MAX].map(PartitionId);
-        for (at, id) in ids.into_iter().enumerate() {
+        for (i, id) in ids.into_iter().enumerate() {
             assert!(logs.get(id).is_none() && logs.get_mut(id).is_none());
-            logs.of(id).low_water = Index(at as u64 + 1);
+            logs.get_or_create(id).low_water = Index(i as u64 + 1);
         }
-        for (at, id) in ids.into_iter().enumerate() {
-            assert_eq!(logs.get(id).map(|log| log.low_water), Some(Index(at as u64 + 1)));
+        for (i, id) in ids.into_iter().enumerate() {
+            assert_eq!(logs.get(id).map(|log| log.low_water), Some(Index(i as u64 + 1)));
         }
         assert!(logs.ids().is_sorted() && logs.ids().count() == ids.len());
         assert_eq!(logs.iter_mut().count(), ids.len());
         for first in [0, 1, 3, 4, 1 << 16, 1 << 48, u64::MAX].map(PartitionId) {
             let from: Vec<_> = logs.iter_from(first).map(|(id, _)| id).collect();
-            let mut wanted: Vec<_> = ids.into_iter().filter(|id| *id >= first).collect();
-            wanted.sort_unstable();
-            assert_eq!(from, wanted);
+            let mut expected: Vec<_> = ids.into_iter().filter(|id| *id >= first).collect();
+            expected.sort_unstable();
+            assert_eq!(from, expected);
             let mut changed = 0;
-            assert_eq!(logs.change_from(first, 2, |_| changed += 1), wanted.get(2).copied());
-            assert_eq!(changed, wanted.len().min(2));
+            assert_eq!(logs.update_from(first, 2, |_| changed += 1), expected.get(2).copied());
+            assert_eq!(changed, expected.len().min(2));
         }
         assert!(logs.logs.capacity() < 16);
     }
 
     #[test]
-    fn memory_follows_the_live_partitions() {
+    fn memory_is_proportional_to_live_partitions() {
         let (mut logs, mut files) = (PartitionIndexes::default(), SegmentTable::default());
         for id in 1000..101_000 {
-            logs.of(PartitionId(id));
-            logs.forget(PartitionId(id - 1000), &mut files);
+            logs.get_or_create(PartitionId(id));
+            logs.remove(PartitionId(id - 1000), &mut files);
         }
         assert_eq!((logs.iter_mut().count(), logs.ids.len()), (1000, 1000));
         assert!(logs.logs.capacity() <= 4096);

@@ -1,19 +1,20 @@
-//! The refs of one partition. A checkpoint shares them while it is encoded, and a change meanwhile copies them.
+//! The *refs* of one partition, which say in which old segment each range of its entries is. A checkpoint shares the
+//! list while it is being encoded, and a change during that time copies the list.
 
 use crate::index::span::SegmentRef;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// A short list shares its allocation with its counter.
+/// A short list is stored inline, in the same allocation as its reference count.
 pub(crate) type RefList = SmallVec<[SegmentRef; 3]>;
 
-/// A copy-on-write list, ascending by index. An empty one has no allocation.
+/// A copy-on-write list of refs, ascending by index. An empty list has no allocation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refs(Option<Arc<RefList>>);
 
 impl Refs {
-    /// The list, for a change that does not lengthen it.
-    pub(crate) fn edit(&mut self) -> &mut RefList {
+    /// Returns the list for a change that does not lengthen it, copying it first if it is shared.
+    pub(crate) fn make_mut(&mut self) -> &mut RefList {
         let refs = self.0.get_or_insert_default();
         // A clone would round the capacity up to a power of two.
         if Arc::strong_count(refs) > 1 {
@@ -22,20 +23,20 @@ impl Refs {
         Arc::make_mut(refs)
     }
 
-    /// Inserts a ref. The list grows by an eighth, because refs are most of a large WAL's memory.
-    pub(crate) fn insert(&mut self, at: usize, new: SegmentRef) {
-        let refs = self.edit();
+    /// Inserts a ref. The capacity grows by only an eighth, because refs make up most of a large WAL's memory.
+    pub(crate) fn insert(&mut self, slot: usize, new: SegmentRef) {
+        let refs = self.make_mut();
         if refs.len() == refs.capacity() {
             refs.reserve_exact((refs.len() / 8).max(4));
         }
-        refs.insert(at, new);
+        refs.insert(slot, new);
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |refs| refs.capacity() * size_of::<SegmentRef>())
     }
 
-    /// Gives back the memory of refs that are gone.
+    /// Frees the memory of removed refs.
     pub(crate) fn shrink(&mut self) {
         match self.0.as_mut().and_then(Arc::get_mut) {
             Some(refs) if refs.is_empty() => self.0 = None,
@@ -67,14 +68,14 @@ mod tests {
     use tidelog_types::{Index, Lsn};
 
     #[test]
-    fn a_list_that_checkpoints_share_stays_near_its_length() {
+    fn shared_list_capacity_stays_close_to_length() {
         let (mut refs, mut shared) = (Refs::default(), Refs::default());
-        for at in 0..600 {
-            if at % 50 == 0 {
+        for i in 0..600 {
+            if i % 50 == 0 {
                 shared = refs.clone();
             }
-            let first = Index(at as u64);
-            refs.insert(at, SegmentRef { first, segment: Lsn(0), before: Boundary::UNKNOWN, bytes: 64 });
+            let first = Index(i as u64);
+            refs.insert(i, SegmentRef { first, segment: Lsn(0), before: Boundary::UNKNOWN, bytes: 64 });
         }
         assert_eq!((shared.len(), refs.len()), (550, 600));
         assert!(refs.memory_bytes() <= size_of_val(&*refs) * 9 / 8);

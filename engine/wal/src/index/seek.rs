@@ -1,8 +1,8 @@
 //! The search for an entry by offset or by time.
 //!
-//! Offsets and timestamps never fall within a log. Each span, ref and piece of a summary has the [`Boundary`] before its
-//! first entry, so a search bisects them as it would by index. Beside damaged entries the boundary is unknown, and the
-//! search begins earlier.
+//! Offsets and timestamps never decrease within a log. Each span, ref and summary chunk of the index has the
+//! [`Boundary`] before its first entry, so a binary search works as it does by index. Next to corrupt entries the
+//! boundary is unknown, so the search starts earlier.
 
 use crate::format::Boundary;
 use tidelog_types::{Index, Offset, RecordHeader, ReplicatedMs};
@@ -17,27 +17,28 @@ pub enum Seek {
 }
 
 impl Seek {
-    /// Whether the target lies behind all entries before the boundary.
-    fn is_behind(self, boundary: Boundary) -> bool {
+    /// Whether the target is past all entries before the boundary.
+    fn is_past(self, boundary: Boundary) -> bool {
         match self {
             Seek::Offset(offset) => boundary.offset <= offset,
             Seek::Time(time) => boundary.time < time,
         }
     }
 
-    /// Whether the target lies behind this entry.
+    /// Whether the target is past this entry.
     pub(crate) fn skips(self, entry: &RecordHeader) -> bool {
-        self.is_behind(Boundary::after(entry))
+        self.is_past(Boundary::after(entry))
     }
 
-    /// The highest index at or before the target among `count` ascending starts, or zero if there is none.
+    /// Searches `count` ascending start points, and returns the highest index at or before the target, or zero if there
+    /// is none.
     pub(crate) fn floor(self, count: usize, start: impl Fn(usize) -> Option<(Index, Boundary)>) -> Index {
         let (mut from, mut to, mut floor) = (0, count, Index::ZERO);
         while from < to {
             let middle = from.midpoint(to);
-            let known = |at| Some((at, start(at).filter(|start| start.1 != Boundary::UNKNOWN)?));
+            let known = |i| Some((i, start(i).filter(|start| start.1 != Boundary::UNKNOWN)?));
             match (middle..to).find_map(known) {
-                Some((at, (index, boundary))) if self.is_behind(boundary) => (from, floor) = (at + 1, index),
+                Some((i, (index, boundary))) if self.is_past(boundary) => (from, floor) = (i + 1, index),
                 _ => to = middle,
             }
         }
@@ -50,16 +51,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_boundaries_hide_no_known_one() {
+    fn search_finds_known_boundaries_among_unknown_ones() {
         for unknown in 0u32..1 << 7 {
-            let start = |at: usize| {
-                let known = Boundary { offset: Offset(at as u64 * 10), time: ReplicatedMs(at as u64 * 10) };
-                Some((Index(at as u64 + 1), if unknown >> at & 1 == 1 { Boundary::UNKNOWN } else { known }))
+            let start = |i: usize| {
+                let known = Boundary { offset: Offset(i as u64 * 10), time: ReplicatedMs(i as u64 * 10) };
+                Some((Index(i as u64 + 1), if unknown >> i & 1 == 1 { Boundary::UNKNOWN } else { known }))
             };
-            let floor = |below: u64| (0..below).rfind(|at| unknown >> at & 1 == 0).map_or(0, |at| at + 1);
-            for at in 0..7 {
-                assert_eq!(Seek::Offset(Offset(at * 10)).floor(7, start).0, floor(at + 1));
-                assert_eq!(Seek::Time(ReplicatedMs(at * 10)).floor(7, start).0, floor(at));
+            let floor = |below: u64| (0..below).rfind(|i| unknown >> i & 1 == 0).map_or(0, |i| i + 1);
+            for i in 0..7 {
+                assert_eq!(Seek::Offset(Offset(i * 10)).floor(7, start).0, floor(i + 1));
+                assert_eq!(Seek::Time(ReplicatedMs(i * 10)).floor(7, start).0, floor(i));
             }
         }
     }

@@ -1,30 +1,31 @@
-//! Reading a WAL directory without changing it, for tools, while its node is stopped or running.
+//! Read-only inspection of a WAL directory, for tools. The node may be stopped or running.
 //!
-//! [`walk`] visits segments, batches and records in order, those before the newest checkpoint as well, and
-//! goes on behind damaged ranges. Its report agrees with an opening, because the same code reads the log from
-//! the checkpoint on ([`WalOpener::read`]). For the segments before the checkpoint the index says which damage
-//! counts (`before_checkpoint`). The summaries and the sorted files come last (`sorted`).
+//! [`walk`] visits segments, batches and records in order, including those before the newest checkpoint, and continues
+//! past corrupt ranges. Its report agrees with what recovery would find, because the same code reads the log from the
+//! checkpoint on ([`WalOpener::read`]). For segments before the checkpoint, the index decides whether corruption
+//! affects live entries (see `before_checkpoint`). Summaries (the on-disk indexes of old segments) and sorted segments
+//! (the output of segment rewrites) are visited last (see `record_files`).
 //!
-//! On a running node the end moves. A batch that is being written looks torn or suspect; one that looks
-//! damaged is read again before it is reported.
+//! On a running node, the end of the log moves during the walk. A batch that is being written looks torn or suspect,
+//! and a batch that looks corrupt is read a second time before it is reported.
 
 mod before_checkpoint;
-mod sorted;
+mod record_files;
 mod surviving;
 
 pub use surviving::{FoundEntry, SurvivingEntries, newest_header, replay};
 
-use crate::error::{BatchDefect, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Classification, Finding, OpenError};
 use crate::format::{BatchHeader, Footer, FormatError, SegmentHeader, Span};
-use crate::inspect::before_checkpoint::OldDamage;
+use crate::inspect::before_checkpoint::CorruptionReport;
 use crate::options::Options;
 use crate::recovery::open::{RecoveryReport, ScanResult, WalOpener};
-use crate::scan::directory::{finding, newest_in_use, sources_for_inspection, survey};
+use crate::scan::classify::classify;
+use crate::scan::directory::{build_finding, list_directory, newest_epoch_in_use, sources_for_inspection};
 use crate::scan::disk::BlockingDisk;
-use crate::scan::epochs::kept;
+use crate::scan::epochs::retained_ranges;
 use crate::scan::salvage::LostEntries;
 use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource, footer_of, records_of};
-use crate::scan::verdict::verdict;
 use crate::segment::owner::Owner;
 use crate::state::log_state::ReplayedState;
 use crate::state::replay::Replay;
@@ -36,7 +37,7 @@ use tidelog_types::{
     ShardId,
 };
 
-/// An item that a walk visits.
+/// An item that [`walk`] passes to its visitor.
 #[derive(Debug)]
 pub enum Item<'a> {
     /// A segment of the log; its batches follow.
@@ -46,7 +47,7 @@ pub enum Item<'a> {
         /// Its header.
         header: &'a SegmentHeader,
     },
-    /// A good batch; its records follow.
+    /// A valid batch; its records follow.
     Batch {
         /// The file.
         file: &'a Path,
@@ -54,58 +55,59 @@ pub enum Item<'a> {
         offset: u64,
         /// Its header.
         header: &'a BatchHeader,
-        /// Its footer, if that is good, too.
+        /// Its footer, if that is valid too.
         footer: Option<&'a Footer>,
     },
-    /// A sorted file. Its live entries and the records of its summary follow.
-    SortedFile {
+    /// A sorted segment. Its live entries and the records of its summary follow.
+    SortedSegment {
         /// The file.
         file: &'a Path,
-        /// Its position.
+        /// Its base LSN.
         base: Lsn,
-        /// Bytes of its entries.
+        /// The total size of its entries, in bytes.
         stored_bytes: u64,
-        /// The estimated bytes of its live entries.
+        /// The estimated size of its live entries, in bytes.
         live_bytes: u64,
     },
     /// The summary of a segment. Its records follow.
     Summary {
         /// The file.
         file: &'a Path,
-        /// The base of the segment.
+        /// The base LSN of the segment.
         segment: Lsn,
     },
-    /// A record of a good batch, padding included, or of a sorted file or a summary.
+    /// A record of a valid batch (including padding records), of a sorted segment, or of a summary.
     Record {
         /// The file.
         file: &'a Path,
         /// The byte offset in the file.
         offset: u64,
-        /// Its position.
+        /// Its LSN.
         lsn: Lsn,
         /// Its header.
         header: &'a RecordHeader,
         /// Its payload.
         payload: &'a [u8],
     },
-    /// A bad batch. Whether its damage is superseded is known only at the end: see [`Report::findings`].
-    Bad(&'a Finding),
+    /// An invalid batch. Whether later records supersede it is known only at the end of the walk: see
+    /// [`Report::findings`].
+    Invalid(&'a Finding),
 }
 
 /// The state of a partition's log at the end of the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PartitionEnd {
-    /// First entry that is kept, or 0 if there is none.
+    /// The first retained entry, or 0 if there is none.
     pub first: Index,
-    /// Last entry.
+    /// The last entry.
     pub last: Position,
-    /// The generation of the hard state.
+    /// The generation (Raft's term) in the hard state.
     pub generation: Generation,
-    /// The vote of the hard state.
+    /// The vote in the hard state.
     pub vote: Option<NodeId>,
-    /// High-water hint.
+    /// The last recorded high-water mark (commit index). It is only a hint, so the true mark may be higher.
     pub high_water: Index,
-    /// First index still kept. 0 means that everything is kept.
+    /// The low-water mark: the first index that is still retained. 0 means that nothing was trimmed.
     pub low_water: Index,
     /// The last entry that a snapshot covers.
     pub snapshot: Position,
@@ -114,308 +116,340 @@ pub struct PartitionEnd {
 /// The findings of a walk.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The newest epoch in use, or 0 if there is none.
+    /// The newest WAL epoch whose recovery completed, or 0 if there is none.
     pub epoch: u64,
-    /// Segments of the log.
+    /// The number of segments in the log.
     pub segments: usize,
-    /// Sorted files with live entries.
-    pub sorted_files: usize,
-    /// Good batches.
+    /// The number of sorted segments with live entries.
+    pub sorted_segments: usize,
+    /// The number of valid batches.
     pub batches: u64,
-    /// Their records, padding included.
+    /// The number of records visited, including padding records.
     pub records: u64,
     /// Bytes read.
     pub bytes: u64,
-    /// The partitions.
+    /// The final state of each partition.
     pub partitions: BTreeMap<PartitionId, PartitionEnd>,
-    /// Bad batches, with their final verdicts.
+    /// The invalid batches, with their final classifications.
     pub findings: Vec<Finding>,
-    /// Entries of the log whose bytes are damaged and were not written again.
+    /// The number of log entries that are corrupt and have no newer intact copy.
     pub lost: u64,
-    /// Entries with bad bytes in the unproven tail. They may never have been completely written.
+    /// The number of invalid entries in the tail that is not known to be durable. They may never have been completely
+    /// written.
     pub suspect: u64,
-    /// The first entry of each partition that is damaged or suspect, as an opening would find it.
+    /// The first corrupt or suspect entry of each partition, as recovery would find it.
     pub first_lost: BTreeMap<PartitionId, Index>,
-    /// The error with which opening would fail, if any. `partitions` then shows how far an opening would have come.
-    pub stopped: Option<OpenError>,
-    /// The newest good checkpoint: an opening would begin there.
+    /// The error with which recovery would fail, if any. `partitions` then shows how far recovery would have got.
+    pub open_error: Option<OpenError>,
+    /// The LSN of the newest valid checkpoint, where recovery would start.
     pub checkpoint: Option<Lsn>,
-    /// Damaged checkpoints: the position where each ends, and its defect.
+    /// The corrupt checkpoints: the LSN at which each ends, and what is wrong with it.
     pub bad_checkpoints: Vec<(Lsn, String)>,
-    /// Segments that are not part of the log: leftovers of openings and of tails that were written again.
+    /// Segments that are not part of the log, because they belong to an interrupted recovery or to a tail that was
+    /// rewritten.
     pub left_over: Vec<PathBuf>,
     /// The number of spare segments.
     pub spares: usize,
 }
 
 impl Report {
-    /// Whether the log ends with a write that may have been incomplete or is damaged.
-    pub fn suspect_tail(&self) -> bool {
-        self.findings.iter().any(|f| f.verdict == Verdict::Suspect)
+    /// Whether the log ends with a write that is either incomplete or corrupt.
+    pub fn has_suspect_tail(&self) -> bool {
+        self.findings.iter().any(|f| f.classification == Classification::Suspect)
     }
 
-    /// Whether anything that may have been acknowledged is damaged.
-    pub fn is_damaged(&self) -> bool {
-        self.stopped.is_some()
+    /// Whether any data that may have been acknowledged is corrupt.
+    pub fn is_corrupt(&self) -> bool {
+        self.open_error.is_some()
             || self.lost > 0
-            || self.findings.iter().any(|f| matches!(f.verdict, Verdict::Damaged | Verdict::Unknown))
+            || self
+                .findings
+                .iter()
+                .any(|f| matches!(f.classification, Classification::Corrupt | Classification::Unknown))
     }
 }
 
-/// The node's settings that affect what an opening would do.
+/// The node's settings that affect the outcome of recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct InspectOptions {
     /// The cluster's tag. If `None`, the tag of the first record is used.
     pub cluster_tag: Option<u32>,
-    /// The epoch that its directory's identity knows of ([`Options::epoch_min`]).
+    /// The newest WAL epoch recorded in the data directory's identity file ([`Options::epoch_min`]).
     pub epoch_min: u64,
 }
 
-/// Walks over the log without a visitor.
+/// Walks the log without a visitor, and returns the report.
 ///
 /// # Errors
 /// If the files cannot be read, or a segment's header is not valid.
-pub fn verify(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Result<Report, OpenError> {
-    for _ in 1..VERIFY_TRIES {
-        match walk(io, dir, eyes, &mut |_| {}) {
-            // A running node reclaimed a segment meanwhile.
+pub fn verify(io: &mut dyn Io, dir: &Path, inspect_options: InspectOptions) -> Result<Report, OpenError> {
+    for _ in 1..VERIFY_ATTEMPTS {
+        match walk(io, dir, inspect_options, &mut |_| {}) {
+            // A running node reclaimed a segment during the walk, so start over.
             Err(OpenError::Io(error)) if error.kind == IoErrorKind::NotFound => {}
             result => return result,
         }
     }
-    walk(io, dir, eyes, &mut |_| {})
+    walk(io, dir, inspect_options, &mut |_| {})
 }
 
-/// The number of walks before a missing file counts as an error. A running node may remove files.
-const VERIFY_TRIES: usize = 3;
+/// The number of walks before a missing file counts as an error, because a running node may remove files at any time.
+const VERIFY_ATTEMPTS: usize = 3;
 
-/// Visits everything in a WAL directory, and reports what an opening would find.
+/// Visits everything in a WAL directory, and reports what recovery would find.
 ///
 /// # Errors
 /// If the files cannot be read, or a segment's header is not valid.
 pub fn walk(
     io: &mut dyn Io,
     dir: &Path,
-    eyes: InspectOptions,
+    inspect_options: InspectOptions,
     visit: &mut dyn FnMut(Item<'_>),
 ) -> Result<Report, OpenError> {
     let mut disk = BlockingDisk::new(io);
-    let mut walk =
-        InspectWalk { visit, report: Report::default(), cluster: eyes.cluster_tag, open_ends: Vec::new() };
-    let result = walk.run(&mut disk, dir, eyes);
-    // A tool has its own ring, so there are no completions of other submitters.
+    let mut walk = Inspector {
+        visit,
+        report: Report::default(),
+        cluster_tag: inspect_options.cluster_tag,
+        gap_findings: Vec::new(),
+    };
+    let result = walk.run(&mut disk, dir, inspect_options);
+    // A tool has its own io_uring, so there are no completions of other submitters to pass on.
     drop(disk.finish());
     result.map(|()| walk.report)
 }
 
-/// The damaged entries, as a replica would learn of them during an opening.
+/// Collects the corrupt entries that a replica would learn of during recovery.
 #[derive(Default)]
-struct DamagedEntries {
-    /// For each partition, the runs as (first, last, suspect).
-    runs: BTreeMap<PartitionId, Vec<(Index, Index, bool)>>,
+struct CorruptEntries {
+    /// For each partition, the corrupt index ranges as `(first, last, suspect)`.
+    ranges: BTreeMap<PartitionId, Vec<(Index, Index, bool)>>,
 }
 
-impl DamagedEntries {
-    /// Removes entries that were repaired or are no longer needed.
-    fn without(&mut self, partition: PartitionId, first: Index, last: Index) {
-        let Some(runs) = self.runs.get_mut(&partition) else { return };
-        for (from, to, suspect) in std::mem::take(runs) {
+impl CorruptEntries {
+    /// Removes the entries `first..=last`, which were repaired or are no longer needed.
+    fn remove_range(&mut self, partition: PartitionId, first: Index, last: Index) {
+        let Some(ranges) = self.ranges.get_mut(&partition) else { return };
+        for (from, to, suspect) in std::mem::take(ranges) {
             if from < first {
-                runs.push((from, to.min(first.prev()), suspect));
+                ranges.push((from, to.min(first.prev()), suspect));
             }
             if to > last {
-                runs.push((from.max(last.next()), to, suspect));
+                ranges.push((from.max(last.next()), to, suspect));
             }
         }
     }
 
-    fn count(&self, wanted: bool) -> u64 {
-        let all = self.runs.values().flatten().filter(|run| run.2 == wanted);
-        all.map(|(first, last, _)| last.0 - first.0 + 1).sum()
+    /// The number of entries whose suspect flag equals `suspect`.
+    fn count(&self, suspect: bool) -> u64 {
+        let matching = self.ranges.values().flatten().filter(|range| range.2 == suspect);
+        matching.map(|(first, last, _)| last.0 - first.0 + 1).sum()
     }
 
-    fn is_in(&self, span: &Span) -> bool {
-        span.is_of_entries()
-            && self.runs.get(&span.partition).is_some_and(|runs| {
-                runs.iter().any(|(first, last, _)| span.a <= *last && *first <= span.last())
+    fn overlaps(&self, span: &Span) -> bool {
+        span.describes_entries()
+            && self.ranges.get(&span.partition).is_some_and(|ranges| {
+                ranges.iter().any(|(first, last, _)| span.index <= *last && *first <= span.last())
             })
     }
 }
 
-impl Replay for DamagedEntries {
+impl Replay for CorruptEntries {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn truncate(&mut self, partition: PartitionId, keep: Position) {
-        self.without(partition, keep.index.next(), Index(u64::MAX));
+        self.remove_range(partition, keep.index.next(), Index(u64::MAX));
     }
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
-    fn damaged(&mut self, partition: PartitionId, lost: LostEntries) {
-        self.without(partition, lost.first, lost.last);
-        self.runs.entry(partition).or_default().push((lost.first, lost.last, lost.suspect));
+    fn corrupt(&mut self, partition: PartitionId, lost: LostEntries) {
+        self.remove_range(partition, lost.first, lost.last);
+        self.ranges.entry(partition).or_default().push((lost.first, lost.last, lost.suspect));
     }
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, _: &[u8]) {
-        self.without(partition, meta.position.index, meta.position.index);
+        self.remove_range(partition, meta.position.index, meta.position.index);
     }
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn low_water(&mut self, partition: PartitionId, first: Index) {
-        self.without(partition, Index::ZERO, first.prev());
+        self.remove_range(partition, Index::ZERO, first.prev());
     }
 }
 
-struct InspectWalk<'v> {
+/// The state of one [`walk`].
+struct Inspector<'v> {
     visit: &'v mut dyn FnMut(Item<'_>),
     report: Report,
-    /// The cluster's tag, taken from the first record unless the caller gave one.
-    cluster: Option<u32>,
-    /// The ends of the runs before reclaimed segments. Only the index can tell whether batches are lost there.
-    open_ends: Vec<Finding>,
+    /// The cluster's tag, taken from the first record unless the caller supplied one.
+    cluster_tag: Option<u32>,
+    /// Provisional findings at the end of each contiguous range of segments that is followed by reclaimed segments.
+    /// Only the index can tell whether batches were lost there.
+    gap_findings: Vec<Finding>,
 }
 
-impl InspectWalk<'_> {
+impl Inspector<'_> {
     fn run(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         dir: &Path,
-        eyes: InspectOptions,
+        inspect_options: InspectOptions,
     ) -> Result<(), OpenError> {
-        let directory = survey(disk, dir)?;
-        let (mut sources, headers_bad) = sources_for_inspection(disk, &directory.names)?;
-        // The opening below reports the segments of other WALs.
-        let owner = Owner::of(&options(dir, &sources, 0, eyes));
+        let directory = list_directory(disk, dir)?;
+        let (mut sources, header_findings) = sources_for_inspection(disk, &directory.segments)?;
+        // Skip the segments of other WALs here, because the dry-run recovery below reports them.
+        let owner = Owner::of(&infer_options(dir, &sources, 0, inspect_options));
         sources.retain(|source| owner.mismatch(&source.header).is_none());
         self.report.spares = directory.spares.len();
-        let mut seen = headers_bad;
-        seen.extend(self.visit_all(disk, &sources)?);
-        let options = options(dir, &sources, self.cluster.unwrap_or_default(), eyes);
+        let mut all_findings = header_findings;
+        all_findings.extend(self.visit_all(disk, &sources)?);
+        let options = infer_options(dir, &sources, self.cluster_tag.unwrap_or_default(), inspect_options);
         let report = RecoveryReport::default();
-        let mut damaged = DamagedEntries::default();
-        let mut opening = WalOpener { options: &options, replay: &mut damaged, report, looks_only: true };
-        let mut judged = ScanResult::default();
-        let read = opening.read(disk, &mut judged);
-        let RecoveryReport { checkpoint, bad_checkpoints, findings, .. } = opening.report;
+        let mut corrupt = CorruptEntries::default();
+        let mut opener = WalOpener { options: &options, replay: &mut corrupt, report, dry_run: true };
+        let mut scan_result = ScanResult::default();
+        let scanned = opener.read(disk, &mut scan_result);
+        let RecoveryReport { checkpoint, bad_checkpoints, findings, .. } = opener.report;
         (self.report.checkpoint, self.report.bad_checkpoints) = (checkpoint, bad_checkpoints);
-        let state = &judged.state;
-        let began = checkpoint.unwrap_or(Lsn(0));
-        let mut old: Vec<_> = seen.into_iter().filter(|finding| finding.lsn < began).collect();
-        match read {
-            Ok(read) => {
-                self.report.epoch = read.newest;
-                let left_over = read.chain.left_over.iter().filter_map(|&at| read.sources.get(at));
-                self.report.left_over = left_over.map(|source| source.path.clone()).collect();
-                old.extend(sorted::visit_all(
+        let state = &scan_result.state;
+        let replay_start = checkpoint.unwrap_or(Lsn(0));
+        let mut old_findings: Vec<_> =
+            all_findings.into_iter().filter(|finding| finding.lsn < replay_start).collect();
+        match scanned {
+            Ok(scanned) => {
+                self.report.epoch = scanned.newest_epoch;
+                let leftovers =
+                    scanned.chain.leftovers.iter().filter_map(|&index| scanned.sources.get(index));
+                self.report.left_over = leftovers.map(|source| source.path.clone()).collect();
+                old_findings.extend(record_files::visit_all(
                     disk,
                     &options,
-                    &read.directory,
+                    &scanned.directory,
                     state,
                     &mut self.report,
                     self.visit,
                 )?);
-                let ends = std::mem::take(&mut self.open_ends);
-                let old_damage =
-                    before_checkpoint::judge(disk, &options, &read.directory, state, old, findings, ends)?;
-                self.conclude(state, old_damage, &damaged);
+                let gap_findings = std::mem::take(&mut self.gap_findings);
+                let old_corruption = before_checkpoint::classify_findings(
+                    disk,
+                    &options,
+                    &scanned.directory,
+                    state,
+                    old_findings,
+                    findings,
+                    gap_findings,
+                )?;
+                self.finish_report(state, old_corruption, &corrupt);
             }
             Err(error @ (OpenError::Io(_) | OpenError::SegmentHeader { .. } | OpenError::Foreign { .. })) => {
                 return Err(error);
             }
             Err(error) => {
-                self.report.findings = old;
+                self.report.findings = old_findings;
                 self.report.findings.extend(findings);
-                if let OpenError::Damaged(finding) = &error {
+                if let OpenError::Corrupt(finding) = &error {
                     self.report.findings.push((**finding).clone());
                 }
-                self.report.stopped = Some(error);
+                self.report.open_error = Some(error);
             }
         }
-        self.report.partitions = ends(state);
+        self.report.partitions = partition_ends(state);
         Ok(())
     }
 
-    /// Visits all segments, batches and records, regardless of what an opening would do. Returns the bad batches.
+    /// Visits all segments, batches and records, regardless of what recovery would read. Returns a finding for each
+    /// invalid batch.
     fn visit_all(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         sources: &[SegmentSource],
     ) -> Result<Vec<Finding>, OpenError> {
-        let newest = newest_in_use(disk, sources)?;
-        self.report.epoch = newest;
+        let newest_epoch = newest_epoch_in_use(disk, sources)?;
+        self.report.epoch = newest_epoch;
         let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
-        // Visit every segment that is kept, including those before a checkpoint.
-        let runs = kept(&headers, newest);
-        let mut seen = Vec::new();
-        for (at, part) in runs.iter().enumerate() {
-            // The batch before a run may have been reclaimed.
+        // Visit every retained segment, including those before the checkpoint.
+        let ranges = retained_ranges(&headers, newest_epoch);
+        let mut findings = Vec::new();
+        for (range_index, part) in ranges.iter().enumerate() {
+            // The batch before this range may have been reclaimed, so there is no link to check.
             let mut scanner = Scanner::new(sources, part, None);
-            let (mut segment, mut again) = (None, None);
+            let (mut current_segment, mut reread_lsn) = (None, None);
             loop {
-                let found = match scanner.next(disk) {
-                    Ok(found) => found,
-                    Err(OpenError::Lost { file, offset }) => {
-                        // After lost batches, the chain restarts at the next batch.
+                let event = match scanner.next(disk) {
+                    Ok(event) => event,
+                    Err(OpenError::BatchesLost { file, offset }) => {
+                        // Batches are missing, so restart the chain at the next batch.
                         scanner.link = None;
                         let lsn = scanner.lsn;
-                        seen.push(Finding {
-                            verdict: Verdict::Unknown,
+                        findings.push(Finding {
+                            classification: Classification::Unknown,
                             file,
                             offset,
                             lsn,
                             epoch: part.epoch,
                             bytes: 0,
-                            why: BatchDefect::Length,
+                            reason: BatchDefect::Length,
                             spans: Vec::new(),
                             quarantined: None,
                         });
                         continue;
                     }
-                    // An opening reports this if it gets this far.
-                    Err(OpenError::Newer { .. }) => break,
+                    // Recovery reports this error if it gets this far.
+                    Err(OpenError::NewerVersion { .. }) => break,
                     Err(error) => return Err(error),
                 };
-                if let Some(source) = scanner.here()
-                    && segment != Some(source.header.base)
-                    && !matches!(found, ScanEvent::End)
+                if let Some(source) = scanner.current_source()
+                    && current_segment != Some(source.header.base)
+                    && !matches!(event, ScanEvent::End)
                 {
-                    segment = Some(source.header.base);
+                    current_segment = Some(source.header.base);
                     self.report.segments += 1;
                     (self.visit)(Item::Segment { file: &source.path, header: &source.header });
                 }
-                match found {
+                match event {
                     ScanEvent::End => break,
-                    ScanEvent::Good(header) => self.good(disk, &mut scanner, &header)?,
+                    ScanEvent::Valid(header) => self.visit_batch(disk, &mut scanner, &header)?,
                     ScanEvent::Invalid(invalid) => {
-                        let evidence = scanner.evidence(disk, &invalid)?;
-                        let damaged = matches!(verdict(&evidence), Verdict::Damaged | Verdict::Unknown);
-                        if damaged && again.replace(invalid.lsn).is_none_or(|at| at != invalid.lsn) {
+                        let evidence = scanner.gather_evidence(disk, &invalid)?;
+                        let looks_corrupt =
+                            matches!(classify(&evidence), Classification::Corrupt | Classification::Unknown);
+                        if looks_corrupt
+                            && reread_lsn
+                                .replace(invalid.lsn)
+                                .is_none_or(|range_index| range_index != invalid.lsn)
+                        {
                             scanner.finish(disk)?;
                             continue;
                         }
-                        let Some(finding) = finding(&scanner, &invalid, &evidence, part.epoch) else { break };
-                        if finding.verdict == Verdict::Torn && evidence.leavings.is_empty() {
+                        let Some(finding) = build_finding(&scanner, &invalid, &evidence, part.epoch) else {
+                            break;
+                        };
+                        if finding.classification == Classification::Torn
+                            && evidence.written_ranges.is_empty()
+                        {
                             break;
                         }
-                        (self.visit)(Item::Bad(&finding));
-                        let ends = matches!(finding.verdict, Verdict::Torn | Verdict::Suspect);
-                        seen.push(finding);
+                        (self.visit)(Item::Invalid(&finding));
+                        let is_end_of_log =
+                            matches!(finding.classification, Classification::Torn | Classification::Suspect);
+                        findings.push(finding);
                         match evidence.end {
-                            _ if ends => break,
-                            Some((end, link)) => scanner.step_over(end, link, evidence.next),
-                            None => scanner.skip(evidence.next),
+                            _ if is_end_of_log => break,
+                            Some((end, link)) => scanner.step_over(end, link, evidence.next_header),
+                            None => scanner.skip(evidence.next_header),
                         }
                     }
                 }
             }
             if part.end.is_none()
-                && at + 1 < runs.len()
-                && let Some(source) = scanner.here()
+                && range_index + 1 < ranges.len()
+                && let Some(source) = scanner.current_source()
             {
-                self.open_ends.push(Finding {
-                    verdict: Verdict::Damaged,
+                self.gap_findings.push(Finding {
+                    classification: Classification::Corrupt,
                     file: source.path.clone(),
                     offset: source.offset(scanner.lsn),
                     lsn: scanner.lsn.min(Lsn(source.header.end().0 - 1)),
                     epoch: part.epoch,
                     bytes: source.header.end().0.saturating_sub(scanner.lsn.0),
-                    why: BatchDefect::Header(FormatError::Magic),
+                    reason: BatchDefect::Header(FormatError::Magic),
                     spans: Vec::new(),
                     quarantined: None,
                 });
@@ -423,77 +457,92 @@ impl InspectWalk<'_> {
             scanner.finish(disk)?;
             self.report.bytes += scanner.bytes_read();
         }
-        Ok(seen)
+        Ok(findings)
     }
 
-    fn good(
+    fn visit_batch(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         scanner: &mut Scanner<'_>,
         header: &BatchHeader,
     ) -> Result<(), OpenError> {
-        let Some(source) = scanner.here() else { return Ok(()) };
-        let bytes = scanner.bytes(disk, header)?;
+        let Some(source) = scanner.current_source() else { return Ok(()) };
+        let bytes = scanner.batch_bytes(disk, header)?;
         let (file, offset) = (source.path.as_path(), source.offset(header.lsn));
         let footer = footer_of(bytes.get(header.footer_offset as usize..).unwrap_or_default(), header);
         self.report.batches += 1;
         (self.visit)(Item::Batch { file, offset, header, footer: footer.as_ref() });
-        for (at, record, payload, _) in records_of(bytes, header) {
+        for (record_offset, record, payload, _) in records_of(bytes, header) {
             self.report.records += 1;
             if record.kind != RecordKind::Pad {
-                self.cluster.get_or_insert(record.cluster);
+                self.cluster_tag.get_or_insert(record.cluster);
             }
-            let (lsn, offset) = (header.lsn.plus(at as u64), offset + at as u64);
+            let (lsn, offset) = (header.lsn.plus(record_offset as u64), offset + record_offset as u64);
             (self.visit)(Item::Record { file, offset, lsn, header: &record, payload });
         }
         Ok(())
     }
 
-    /// Fills in the report after a successful opening.
-    fn conclude(&mut self, state: &ReplayedState, old_damage: OldDamage, damaged: &DamagedEntries) {
-        let OldDamage { mut findings, damaged: before } = old_damage;
-        // Entries that *Lost* records mark as suspect were so when the records were written. By now they count as lost.
-        let tail: u64 = match findings.iter().any(|finding| finding.verdict == Verdict::Suspect) {
-            true => damaged.count(true),
-            false => 0,
-        };
-        self.report.suspect = tail;
-        let first = |runs: &Vec<(Index, Index, bool)>| runs.iter().map(|run| run.0).min();
+    /// Completes the report after a successful dry-run recovery.
+    fn finish_report(
+        &mut self,
+        state: &ReplayedState,
+        old_corruption: CorruptionReport,
+        corrupt: &CorruptEntries,
+    ) {
+        let CorruptionReport { mut findings, corrupt_entries: corrupt_before_checkpoint } = old_corruption;
+        // Entries that `BatchesLost` records mark as suspect were suspect when those records were written. By now they
+        // count as lost.
+        let suspect_count: u64 =
+            match findings.iter().any(|finding| finding.classification == Classification::Suspect) {
+                true => corrupt.count(true),
+                false => 0,
+            };
+        self.report.suspect = suspect_count;
+        let first_index = |ranges: &Vec<(Index, Index, bool)>| ranges.iter().map(|range| range.0).min();
         self.report.first_lost =
-            damaged.runs.iter().filter_map(|(id, runs)| Some((*id, first(runs)?))).collect();
-        self.report.lost = before + damaged.count(false) + damaged.count(true) - tail;
-        // Damage no longer counts once a later record has made it obsolete: entries that were truncated, rewritten or
-        // released, or a hard state that a newer one replaced. Truncations and marks are known from the spans, which is
-        // enough.
+            corrupt.ranges.iter().filter_map(|(id, ranges)| Some((*id, first_index(ranges)?))).collect();
+        self.report.lost =
+            corrupt_before_checkpoint + corrupt.count(false) + corrupt.count(true) - suspect_count;
+        // Corruption no longer matters once a later record has made the data obsolete: entries that were truncated,
+        // rewritten or trimmed, or a hard state that a newer one replaced. Truncations and marks never count as lost,
+        // because the spans in the batch footer repeat them.
         for finding in &mut findings {
-            let promised =
-                |span: &Span| span.kind == RecordKind::HardState && state.adopted.contains(&span.partition);
-            let open = finding.spans.iter().any(|span| promised(span) || damaged.is_in(span));
-            let old_damage = matches!(
-                finding.why,
+            let is_current_hard_state = |span: &Span| {
+                span.kind == RecordKind::HardState && state.salvaged_partitions.contains(&span.partition)
+            };
+            let is_still_needed =
+                finding.spans.iter().any(|span| is_current_hard_state(span) || corrupt.overlaps(span));
+            let old_corruption = matches!(
+                finding.reason,
                 BatchDefect::Short { .. }
                     | BatchDefect::Missing
                     | BatchDefect::Foreign
-                    | BatchDefect::Plain(_)
+                    | BatchDefect::UnbatchedRecord(_)
             ) || self.report.checkpoint > Some(finding.lsn);
-            if finding.verdict == Verdict::Damaged && !old_damage && !open {
-                finding.verdict = Verdict::Superseded;
+            if finding.classification == Classification::Corrupt && !old_corruption && !is_still_needed {
+                finding.classification = Classification::Superseded;
             }
         }
         self.report.findings = findings;
     }
 }
 
-/// The options for an opening, as far as the files reveal them.
-fn options(dir: &Path, sources: &[SegmentSource], cluster_tag: u32, eyes: InspectOptions) -> Options {
+/// Derives the options for a dry-run recovery from the segment headers.
+fn infer_options(
+    dir: &Path,
+    sources: &[SegmentSource],
+    cluster_tag: u32,
+    inspect_options: InspectOptions,
+) -> Options {
     let header = sources.last().map(|source| source.header);
     let (node, shard, store) =
-        header.map_or((NodeId(1), ShardId(0), Incarnation(0)), |h| (h.node, h.shard, h.store));
-    Options { cluster_tag, epoch_min: eyes.epoch_min, ..Options::new(dir, node, shard, store) }
+        header.map_or((NodeId(1), ShardId(0), Incarnation(0)), |h| (h.node, h.shard, h.incarnation));
+    Options { cluster_tag, epoch_min: inspect_options.epoch_min, ..Options::new(dir, node, shard, store) }
 }
 
 /// The final state of each partition's log.
-fn ends(state: &ReplayedState) -> BTreeMap<PartitionId, PartitionEnd> {
+fn partition_ends(state: &ReplayedState) -> BTreeMap<PartitionId, PartitionEnd> {
     let end = |log: &crate::index::partition::PartitionLog| {
         let first = log.low_water.max(Index(1));
         PartitionEnd {

@@ -1,19 +1,20 @@
-//! The remains of a WAL: its whole entries and its newest whole checkpoint, whatever else is damaged or missing.
+//! A last-resort search for the intact entries and the newest intact checkpoint of a WAL, whatever else is corrupt or
+//! missing.
 //!
-//! The search needs no segment header and no chain of batches. So it does not know which entries are part of the log: it
-//! also finds those that were cut off. The caller tells them apart by their generations.
+//! The search relies neither on segment headers nor on the chain of batches. It therefore does not know which entries
+//! are part of the log, and also finds entries that were truncated. The caller tells them apart by their generations.
 
-use super::sorted::RecordFile;
+use super::record_files::RecordFile;
 use crate::error::OpenError;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, FOOTER_MAGIC, Footer, SegmentHeader, Span};
 use crate::options::Options;
-use crate::recovery::find_checkpoint::{bytes_at, load};
+use crate::recovery::find_checkpoint::{load, read_at};
 use crate::recovery::open::{RecoveryReport, ScanResult, WalOpener};
-use crate::scan::directory::{NamedSegment, read_header, read_header_of, survey};
+use crate::scan::directory::{SegmentPath, list_directory, read_header, read_header_and_length};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::record_walk::RecordWalk;
-use crate::scan::salvage::{PieceKind, salvaged};
+use crate::scan::salvage::{SalvagedContent, salvage_batch};
 use crate::scan::scanner::{check_records, footer_of, records_of};
 use crate::segment::name;
 use crate::segment::owner::Owner;
@@ -25,7 +26,7 @@ use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Generation, Index, Lsn, PartitionId, Position, RecordHeader};
 
-/// The remains of one WAL. They take about 100 bytes of memory for each entry.
+/// The data that can still be found in one WAL. This takes about 100 bytes of memory for each entry.
 #[derive(Debug)]
 pub struct SurvivingEntries {
     options: Options,
@@ -34,43 +35,45 @@ pub struct SurvivingEntries {
     pub checkpoint: BTreeMap<PartitionId, (Vec<u8>, Vec<Position>)>,
 }
 
-/// An entry that was whole when it was found.
+/// The location of an entry that was intact when the search found it.
 #[derive(Clone, Copy, Debug)]
 pub struct FoundEntry {
-    file: Lsn,
+    file_base: Lsn,
     lsn: Lsn,
-    /// The length of its record.
+    /// The length of its record, in bytes.
     pub bytes: usize,
     /// The generation of the entry before it.
     pub prev_generation: Generation,
 }
 
-/// The statements of batches about other places.
+/// What batch headers and footers reveal about other parts of the WAL.
 #[derive(Default)]
 struct BatchReferences {
+    /// The LSNs of the batches that end a checkpoint.
     checkpoints: BTreeSet<Lsn>,
-    /// The contents of invalid batches, from footers and echoes.
-    invalid: BTreeMap<Lsn, Vec<Span>>,
-    last_good: Lsn,
+    /// The contents of invalid batches by LSN, taken from their own footers or from the echo in the next batch's
+    /// footer.
+    invalid_batches: BTreeMap<Lsn, Vec<Span>>,
+    last_valid_batch: Lsn,
 }
 
 impl SurvivingEntries {
-    /// Reads all files of the WAL, and changes none.
+    /// Reads all files of the WAL without modifying them.
     ///
     /// # Errors
-    /// If a file cannot be opened, or a newer program wrote the checkpoint.
+    /// If a file cannot be opened, or a newer version of Tidelog wrote the checkpoint.
     pub fn find(io: &mut dyn Io, options: &Options) -> Result<SurvivingEntries, OpenError> {
-        let mut remains = SurvivingEntries {
+        let mut survivors = SurvivingEntries {
             options: options.clone(),
             entries: BTreeMap::new(),
             checkpoint: BTreeMap::new(),
         };
-        with_disk(io, |disk| remains.search(disk)).0.map(|()| remains)
+        with_disk(io, |disk| survivors.search(disk)).0.map(|()| survivors)
     }
 
-    /// The entry at this position.
-    pub fn entry(&self, partition: PartitionId, at: Position) -> Option<FoundEntry> {
-        self.entries.get(&(partition, at.index, at.generation)).copied()
+    /// The entry with this index and generation, if the search found it.
+    pub fn entry(&self, partition: PartitionId, position: Position) -> Option<FoundEntry> {
+        self.entries.get(&(partition, position.index, position.generation)).copied()
     }
 
     /// The entries of a partition from `first` on, ascending by index and then by generation.
@@ -79,13 +82,14 @@ impl SurvivingEntries {
         partition: PartitionId,
         first: Index,
     ) -> impl Iterator<Item = (Position, FoundEntry)> {
-        let rest = self.entries.range((partition, first, Generation::ZERO)..);
-        rest.map_while(move |(&(of, index, generation), entry)| {
-            (of == partition).then_some((Position::new(index, generation), *entry))
+        let range = self.entries.range((partition, first, Generation::ZERO)..);
+        range.map_while(move |(&(id, index, generation), entry)| {
+            (id == partition).then_some((Position::new(index, generation), *entry))
         })
     }
 
-    /// Reads and verifies the payloads of `entries`. The completions of other submitters are returned beside them.
+    /// Reads and verifies the payloads of `entries`. Also returns the completions of other submitters that arrived
+    /// meanwhile.
     pub fn read(
         &self,
         io: &mut dyn Io,
@@ -93,14 +97,15 @@ impl SurvivingEntries {
     ) -> (Result<Vec<Vec<u8>>, OpenError>, Vec<Completion>) {
         with_disk(io, |disk| {
             let mut payloads = Vec::new();
-            for run in entries.chunk_by(|a, b| a.file == b.file && a.lsn < b.lsn) {
-                RecordFile::with(disk, &self.options, run[0].file, |disk, file| {
-                    run.iter().try_for_each(|&FoundEntry { lsn, bytes, .. }| {
-                        let mut keep = |_, _: &RecordHeader, payload: &[u8]| payloads.push(payload.to_vec());
+            for same_file in entries.chunk_by(|a, b| a.file_base == b.file_base && a.lsn < b.lsn) {
+                RecordFile::with_open(disk, &self.options, same_file[0].file_base, |disk, file| {
+                    same_file.iter().try_for_each(|&FoundEntry { lsn, bytes, .. }| {
+                        let mut collect =
+                            |_, _: &RecordHeader, payload: &[u8]| payloads.push(payload.to_vec());
                         let walk =
                             RecordWalk::of_entries(Owner::of(&self.options), lsn..lsn.plus(bytes as u64));
-                        match file.walk(disk, walk, &mut keep)?.damage {
-                            Some(_) => Err(OpenError::Missing { dir: self.options.dir.clone(), lsn }),
+                        match file.walk(disk, walk, &mut collect)?.corruption {
+                            Some(_) => Err(OpenError::SegmentMissing { dir: self.options.dir.clone(), lsn }),
                             None => Ok(()),
                         }
                     })
@@ -111,43 +116,48 @@ impl SurvivingEntries {
     }
 
     fn search(&mut self, disk: &mut BlockingDisk<'_>) -> Result<(), OpenError> {
-        let (options, mut leads) = (self.options.clone(), BatchReferences::default());
-        let directory = survey(disk, &options.dir)?;
-        for segment in &directory.names {
-            self.search_segment(disk, segment, &mut leads)?;
+        let (options, mut references) = (self.options.clone(), BatchReferences::default());
+        let directory = list_directory(disk, &options.dir)?;
+        for segment in &directory.segments {
+            self.search_segment(disk, segment, &mut references)?;
         }
-        for (lsn, spans) in leads.invalid {
-            let Some(segment) = directory.names.iter().rfind(|name| name.base <= lsn) else { continue };
-            // An echo may name the last batch of a segment that was replaced by one of another WAL.
-            let header = read_header_of(disk, segment);
+        for (lsn, spans) in references.invalid_batches {
+            let Some(segment) = directory.segments.iter().rfind(|name| name.base <= lsn) else { continue };
+            // An echo may describe the last batch of a segment that a segment of another WAL has replaced.
+            let header = read_header_and_length(disk, segment);
             if header.is_ok_and(|(header, _)| Owner::of(&options).mismatch(&header).is_some()) {
                 continue;
             }
-            self.walk(disk, segment.base, lsn.plus(BATCH_HEADER_BYTES as u64))?;
-            for item in
-                salvaged(&bytes_at(disk, &directory.names, lsn, options.batch_bytes_max)?, &spans, None)
-            {
-                if let PieceKind::Entry { offset, record, .. } = item.what {
-                    self.note(segment.base, lsn.plus(offset as u64), &record);
+            self.collect_records(disk, segment.base, lsn.plus(BATCH_HEADER_BYTES as u64))?;
+            for item in salvage_batch(
+                &read_at(disk, &directory.segments, lsn, options.batch_bytes_max)?,
+                &spans,
+                None,
+            ) {
+                if let SalvagedContent::Entry { offset, record, .. } = item.content {
+                    self.add_if_entry(segment.base, lsn.plus(offset as u64), &record);
                 }
             }
         }
-        let mut listed = BTreeMap::new();
-        for &batch in leads.checkpoints.iter().rev() {
-            if let Ok(Some(loaded)) = load(disk, &directory.names, options.store, batch)? {
+        let mut checkpoint_files = BTreeMap::new();
+        for &batch in references.checkpoints.iter().rev() {
+            if let Ok(Some(loaded)) = load(disk, &directory.segments, options.incarnation, batch)? {
                 let partitions = loaded.content.partitions.into_iter();
                 self.checkpoint.extend(partitions.map(|(id, log, state)| (id, (state, log.generations()))));
-                listed.extend(loaded.content.files);
+                checkpoint_files.extend(loaded.content.files);
                 break;
             }
         }
-        for &base in &directory.sorted {
-            let end = self.walk(disk, base, base)?;
-            // The summary knows further starts behind a destroyed header.
-            if let Some(known) = listed.get(&base).filter(|known| end < known.written) {
-                let mut note = |lsn, record: &RecordHeader, _: &[u8]| self.note(base, lsn, record);
-                RecordFile::with(disk, &options, base, |disk, file| {
-                    file.entries(disk, &options, known, &mut note)
+        for &base in &directory.sorted_segments {
+            let end = self.collect_records(disk, base, base)?;
+            // The summary may locate further records after a corrupt record header.
+            if let Some(sorted_segment) =
+                checkpoint_files.get(&base).filter(|sorted_segment| end < sorted_segment.written_end)
+            {
+                let mut add_entry =
+                    |lsn, record: &RecordHeader, _: &[u8]| self.add_if_entry(base, lsn, record);
+                RecordFile::with_open(disk, &options, base, |disk, file| {
+                    file.visit_entries(disk, &options, sorted_segment, &mut add_entry)
                 })?;
             }
         }
@@ -157,58 +167,63 @@ impl SurvivingEntries {
     fn search_segment(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        segment: &NamedSegment,
-        leads: &mut BatchReferences,
+        segment: &SegmentPath,
+        references: &mut BatchReferences,
     ) -> Result<(), OpenError> {
         let (file, len) = disk.open(&segment.path, OpenMode::Read)?;
-        let (mut window, mut offset, store) = (ReadAhead::new(file, len), 0, self.options.store);
+        let (mut reader, mut offset, store) = (ReadAhead::new(file, len), 0, self.options.incarnation);
         while offset < len {
-            let (lsn, page) = (segment.base.plus(offset), window.view(disk, offset, PAGE_BYTES)?.to_vec());
+            let (lsn, page) = (segment.base.plus(offset), reader.view(disk, offset, PAGE_BYTES)?.to_vec());
             if let Some(header) =
-                BatchHeader::decode(&page).ok().filter(|it| (it.store, it.lsn) == (store, lsn))
+                BatchHeader::decode(&page).ok().filter(|it| (it.incarnation, it.lsn) == (store, lsn))
             {
-                leads.checkpoints.extend([header.checkpoint, header.older_checkpoint]);
-                let bytes = window.view(disk, offset, header.total_len as usize)?;
-                if header.prev != leads.last_good
+                references.checkpoints.extend([header.checkpoint, header.older_checkpoint]);
+                let bytes = reader.view(disk, offset, header.total_len as usize)?;
+                if header.prev != references.last_valid_batch
                     && let Some(footer) =
                         bytes.get(header.footer_offset as usize..).and_then(|it| footer_of(it, &header))
                 {
-                    leads.invalid.entry(header.prev).or_insert(footer.echo);
+                    references.invalid_batches.entry(header.prev).or_insert(footer.echo);
                 }
                 if check_records(bytes, &header).is_ok() {
-                    for (at, record, ..) in records_of(bytes, &header) {
-                        self.note(segment.base, lsn.plus(at as u64), &record);
+                    for (record_offset, record, ..) in records_of(bytes, &header) {
+                        self.add_if_entry(segment.base, lsn.plus(record_offset as u64), &record);
                     }
-                    (leads.last_good, offset) = (lsn, offset + u64::from(header.total_len));
+                    (references.last_valid_batch, offset) = (lsn, offset + u64::from(header.total_len));
                     continue;
                 }
             }
-            for (nth, _) in
+            for (slot, _) in
                 page.chunks(RECORD_ALIGN).enumerate().filter(|(_, it)| it.starts_with(&FOOTER_MAGIC))
             {
-                let bytes = window.view(disk, offset, BATCH_BYTES_MAX)?;
-                if let Ok(footer) = Footer::decode(bytes.get(nth * RECORD_ALIGN..).unwrap_or_default())
-                    && footer.store == store
+                let bytes = reader.view(disk, offset, BATCH_BYTES_MAX)?;
+                if let Ok(footer) = Footer::decode(bytes.get(slot * RECORD_ALIGN..).unwrap_or_default())
+                    && footer.incarnation == store
                     && (segment.base..=lsn).contains(&footer.lsn)
                 {
-                    leads.invalid.insert(footer.lsn, footer.own);
+                    references.invalid_batches.insert(footer.lsn, footer.current);
                 }
             }
             offset += PAGE_BYTES as u64;
         }
-        window.end(disk);
+        reader.drain(disk);
         Ok(disk.close(file)?)
     }
 
-    /// Notes the whole records that lie back to back from `at` on, in the file at `base`. Returns where they end.
-    /// Nothing is noted if they end with the summary of another WAL.
-    fn walk(&mut self, disk: &mut BlockingDisk<'_>, base: Lsn, mut at: Lsn) -> Result<Lsn, OpenError> {
+    /// Adds the intact records that lie back to back from `next_lsn` on, in the file at `base`, and returns the LSN at
+    /// which they end. Adds nothing if they end with the summary of another WAL.
+    fn collect_records(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        base: Lsn,
+        mut next_lsn: Lsn,
+    ) -> Result<Lsn, OpenError> {
         let (file, len) = disk.open(&self.options.dir.join(name::file(base)), OpenMode::Read)?;
-        let (mut window, mut found) = (ReadAhead::new(file, len), Vec::new());
-        while let Some(bytes) = record_bytes(window.view(disk, at.0 - base.0, 2 * HEADER_BYTES)?) {
-            match RecordHeader::decode_record(window.view(disk, at.0 - base.0, bytes)?) {
+        let (mut reader, mut found) = (ReadAhead::new(file, len), Vec::new());
+        while let Some(bytes) = record_bytes(reader.view(disk, next_lsn.0 - base.0, 2 * HEADER_BYTES)?) {
+            match RecordHeader::decode_record(reader.view(disk, next_lsn.0 - base.0, bytes)?) {
                 Ok((record, payload)) if Owner::of(&self.options).owns_record(&record, payload) => {
-                    found.push((at, record))
+                    found.push((next_lsn, record))
                 }
                 Ok(_) => {
                     found.clear();
@@ -216,17 +231,17 @@ impl SurvivingEntries {
                 }
                 Err(_) => {}
             }
-            at = at.plus(bytes as u64);
+            next_lsn = next_lsn.plus(bytes as u64);
         }
-        found.iter().for_each(|(lsn, record)| self.note(base, *lsn, record));
+        found.iter().for_each(|(lsn, record)| self.add_if_entry(base, *lsn, record));
         disk.close(file)?;
-        Ok(at)
+        Ok(next_lsn)
     }
 
-    fn note(&mut self, file: Lsn, lsn: Lsn, record: &RecordHeader) {
+    fn add_if_entry(&mut self, file_base: Lsn, lsn: Lsn, record: &RecordHeader) {
         if record.kind.is_entry() {
             let found = FoundEntry {
-                file,
+                file_base,
                 lsn,
                 bytes: record.record_bytes(),
                 prev_generation: record.prev_generation,
@@ -236,34 +251,34 @@ impl SurvivingEntries {
     }
 }
 
-/// Replays the WAL as an opening would, and changes nothing.
+/// Replays the WAL as recovery would, without modifying it.
 ///
 /// # Errors
 /// As [`crate::Wal::open`].
 pub fn replay(io: &mut dyn Io, options: &Options, replay: &mut dyn Replay) -> Result<(), OpenError> {
-    let mut opening = WalOpener { options, replay, report: RecoveryReport::default(), looks_only: true };
-    with_disk(io, |disk| opening.read(disk, &mut ScanResult::default())).0.map(drop)
+    let mut opener = WalOpener { options, replay, report: RecoveryReport::default(), dry_run: true };
+    with_disk(io, |disk| opener.read(disk, &mut ScanResult::default())).0.map(drop)
 }
 
-/// The header of the newest segment that has a readable one.
+/// Returns the newest segment header that is readable.
 pub fn newest_header(io: &mut dyn Io, dir: &Path) -> Option<SegmentHeader> {
     with_disk(io, |disk| {
-        survey(disk, dir).ok()?.names.iter().rev().find_map(|name| read_header(disk, name).ok())
+        list_directory(disk, dir).ok()?.segments.iter().rev().find_map(|name| read_header(disk, name).ok())
     })
     .0
 }
 
-/// The length of the record that begins with `head`. The checksum finds one flipped bit, which would otherwise hide the
-/// records behind it.
+/// The length of the record that begins with `head`. A single flipped bit in the header is corrected with the help of
+/// the checksum, because it would otherwise hide the records that follow.
 fn record_bytes(head: &[u8]) -> Option<usize> {
-    let flipped = |bit: usize| {
+    let decode_flipped = |bit: usize| {
         let mut head = head.to_vec();
         *head.get_mut(bit / 8)? ^= 1 << (bit % 8);
         RecordHeader::decode(&head).ok()
     };
     RecordHeader::decode(head)
         .ok()
-        .or_else(|| (0..8 * head.len()).find_map(flipped))
+        .or_else(|| (0..8 * head.len()).find_map(decode_flipped))
         .map(|it| it.record_bytes())
 }
 

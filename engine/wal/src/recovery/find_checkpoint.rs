@@ -1,20 +1,21 @@
-//! Finding the checkpoint that an opening begins with.
+//! Finds the checkpoint from which recovery starts.
 //!
-//! Every batch names the two newest checkpoints that had been read back when it was written. The search first reads the
-//! batch headers of the newest written segment, up to the first large gap. One header is not enough: the first may name
-//! a checkpoint that begins before an unreadable range, and the last ones may name two that were begun after it. If
-//! this yields no good checkpoint, the search reads every batch header of the newest segments.
+//! Every batch header references the two newest checkpoints that had been read back and verified when the batch was
+//! written. The search first reads the batch headers of the newest written segment, up to the first large gap. One
+//! header is not enough: the first may reference a checkpoint that begins before an unreadable range, and the last ones
+//! may reference two that were begun after it. If this yields no valid checkpoint, the search reads every batch header
+//! of the newest segments.
 //!
-//! A checkpoint is good if its end and all its chunks are intact and belong together. A named checkpoint was durable
-//! and was read back once, so if none is good, that is damage. The caller decides whether the WAL can be opened without
-//! one.
+//! A checkpoint is valid if its end record and all its chunks are intact and belong together. A referenced checkpoint
+//! was durable and was read back once, so if none is valid, the WAL is corrupt. The caller decides whether the WAL can
+//! be opened without a checkpoint.
 
 use crate::error::OpenError;
 use crate::format::{BatchHeader, CheckpointEnd};
-use crate::scan::directory::{NamedSegment, read_header};
+use crate::scan::directory::{SegmentPath, read_header};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::scanner::{belongs, check_records, records_of};
+use crate::scan::scanner::{check_placement, check_records, records_of};
 use crate::state::checkpoint::StoredCheckpoint;
 use crate::state::checkpoint::{self, CHECKPOINT_BYTES_MAX, CheckpointContent};
 use std::collections::BTreeSet;
@@ -25,86 +26,87 @@ use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Incarnation, Lsn, RecordHeader, RecordKind};
 
 const PAGE: u64 = PAGE_BYTES as u64;
-/// The number of newest written segments that are searched completely if the first search fails.
+/// The number of written segments, newest first, that are searched in full if the first search fails.
 const SEARCHED_SEGMENTS: usize = 3;
-/// The gap without a batch at which the first search stops. It is longer than two invalid batches in a row.
-const GAP_MAX: u64 = 2 * BATCH_BYTES_MAX as u64 + PAGE;
+/// The first search stops after this many bytes without a batch header, which is more than two invalid batches in a
+/// row.
+const GAP_BYTES_MAX: u64 = 2 * BATCH_BYTES_MAX as u64 + PAGE;
 
 /// A checkpoint and its location.
 #[derive(Debug)]
 pub(crate) struct LoadedCheckpoint {
-    pub(crate) kept: StoredCheckpoint,
+    pub(crate) location: StoredCheckpoint,
     pub(crate) content: CheckpointContent,
 }
 
 /// The result of the search for a checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointSearch {
-    /// The newest good checkpoint.
+    /// The newest valid checkpoint.
     pub(crate) loaded: Option<LoadedCheckpoint>,
-    /// Named checkpoints that are damaged, newest first, with the reason.
-    pub(crate) damaged: Vec<(Lsn, String)>,
+    /// The referenced checkpoints that are corrupt, newest first, each with the reason.
+    pub(crate) corrupt: Vec<(Lsn, String)>,
 }
 
-/// Looks for the newest good checkpoint. `names` ascend.
+/// Searches for the newest valid checkpoint. `segments` must be sorted by base LSN.
 pub(crate) fn search(
     disk: &mut BlockingDisk<'_>,
-    names: &[NamedSegment],
+    segments: &[SegmentPath],
     store: Incarnation,
 ) -> Result<CheckpointSearch, OpenError> {
     let mut search = CheckpointSearch::default();
     let mut tried = BTreeSet::new();
-    let mut named = BTreeSet::new();
-    // A segment whose first batch is damaged is still written. The checkpoints that an earlier one names may need files
-    // that are gone.
-    for name in names.iter().rev() {
-        if gather(disk, name, GAP_MAX, &mut named)? {
+    let mut referenced = BTreeSet::new();
+    // A segment counts as written even if its first batch is corrupt. Falling back to an earlier segment would be
+    // wrong, because the checkpoints that it references may need files that have been reclaimed.
+    for segment in segments.iter().rev() {
+        if collect_references(disk, segment, GAP_BYTES_MAX, &mut referenced)? {
             break;
         }
     }
-    search.attempt_all(disk, names, store, &named, &mut tried)?;
+    search.try_load_newest(disk, segments, store, &referenced, &mut tried)?;
     if search.loaded.is_some() {
         return Ok(search);
     }
-    let mut written = 0;
-    for name in names.iter().rev() {
-        if gather(disk, name, u64::MAX, &mut named)? {
-            written += 1;
+    let mut written_segments = 0;
+    for segment in segments.iter().rev() {
+        if collect_references(disk, segment, u64::MAX, &mut referenced)? {
+            written_segments += 1;
         }
-        if written >= SEARCHED_SEGMENTS {
+        if written_segments >= SEARCHED_SEGMENTS {
             break;
         }
     }
-    search.attempt_all(disk, names, store, &named, &mut tried)?;
+    search.try_load_newest(disk, segments, store, &referenced, &mut tried)?;
     Ok(search)
 }
 
 impl CheckpointSearch {
-    /// Tries the named checkpoints, newest first, until one is good.
-    fn attempt_all(
+    /// Tries to load the referenced checkpoints, newest first, until one is valid.
+    fn try_load_newest(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        names: &[NamedSegment],
+        segments: &[SegmentPath],
         store: Incarnation,
-        named: &BTreeSet<Lsn>,
+        referenced: &BTreeSet<Lsn>,
         tried: &mut BTreeSet<Lsn>,
     ) -> Result<(), OpenError> {
-        for &batch in named.iter().rev() {
-            if batch == Lsn(0) || is_gone(names, batch) || !tried.insert(batch) {
+        for &batch in referenced.iter().rev() {
+            if batch == Lsn(0) || is_reclaimed(segments, batch) || !tried.insert(batch) {
                 continue;
             }
-            match load(disk, names, store, batch)? {
+            match load(disk, segments, store, batch)? {
                 Ok(None) => {}
                 Ok(Some(loaded)) => self.loaded = Some(loaded),
-                Err(why) => {
-                    let why = match holder(names, batch) {
-                        Some(name) => {
-                            format!("{}: byte {}: {why}", name.path.display(), batch.0 - name.base.0)
+                Err(reason) => {
+                    let reason = match segment_containing(segments, batch) {
+                        Some(segment) => {
+                            format!("{}: byte {}: {reason}", segment.path.display(), batch.0 - segment.base.0)
                         }
-                        None => why,
+                        None => reason,
                     };
-                    tracing::warn!(lsn = batch.0, %why, "a checkpoint is bad");
-                    self.damaged.push((batch, why));
+                    tracing::warn!(lsn = batch.0, %reason, "a checkpoint is bad");
+                    self.corrupt.push((batch, reason));
                 }
             }
             if self.loaded.is_some() {
@@ -114,92 +116,95 @@ impl CheckpointSearch {
         Ok(())
     }
 
-    /// Attributes an error about missing data to the newest damaged checkpoint, if there is one.
+    /// Attributes an error about missing data to the newest corrupt checkpoint, if there is one.
     pub(crate) fn attribute_to_checkpoint(&self, dir: &Path, error: OpenError) -> OpenError {
-        match (error, self.damaged.first()) {
-            (OpenError::Missing { .. } | OpenError::Lost { .. }, Some((lsn, why))) => {
-                OpenError::Checkpoint { dir: dir.to_path_buf(), lsn: *lsn, why: why.clone() }
+        match (error, self.corrupt.first()) {
+            (OpenError::SegmentMissing { .. } | OpenError::BatchesLost { .. }, Some((lsn, reason))) => {
+                OpenError::Checkpoint { dir: dir.to_path_buf(), lsn: *lsn, reason: reason.clone() }
             }
             (error, _) => error,
         }
     }
 }
 
-/// Collects the checkpoints that a segment's batches name, until `gap` bytes pass without a batch. Returns whether the
-/// segment has a batch.
-fn gather(
+/// Adds the checkpoints that a segment's batch headers reference to `referenced`, and stops after `gap_bytes_max` bytes
+/// without a batch. Returns whether the segment contains a batch.
+fn collect_references(
     disk: &mut BlockingDisk<'_>,
-    name: &NamedSegment,
-    gap: u64,
-    named: &mut BTreeSet<Lsn>,
+    segment: &SegmentPath,
+    gap_bytes_max: u64,
+    referenced: &mut BTreeSet<Lsn>,
 ) -> Result<bool, OpenError> {
-    let header = read_header(disk, name)?;
-    let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
-    let mut window = ReadAhead::ahead(file, bytes.min(header.bytes), None);
-    let (mut at, mut last, mut any) = (header.start(), header.start(), false);
-    while at.0 + PAGE <= header.end().0 && at.0 - last.0 <= gap {
-        match BatchHeader::decode(window.view(disk, at.0 - header.base.0, PAGE_BYTES)?) {
-            Ok(batch) if belongs(&batch, &header, at).is_ok() => {
-                named.extend([batch.checkpoint, batch.older_checkpoint]);
-                any = true;
-                at = batch.end();
-                last = at;
+    let header = read_header(disk, segment)?;
+    let (file, bytes) = disk.open(&segment.path, OpenMode::Read)?;
+    let mut reader = ReadAhead::background(file, bytes.min(header.bytes), None);
+    let (mut lsn, mut last_batch_end, mut has_batch) = (header.start(), header.start(), false);
+    while lsn.0 + PAGE <= header.end().0 && lsn.0 - last_batch_end.0 <= gap_bytes_max {
+        match BatchHeader::decode(reader.view(disk, lsn.0 - header.base.0, PAGE_BYTES)?) {
+            Ok(batch) if check_placement(&batch, &header, lsn).is_ok() => {
+                referenced.extend([batch.checkpoint, batch.older_checkpoint]);
+                has_batch = true;
+                lsn = batch.end();
+                last_batch_end = lsn;
             }
-            _ => at = at.plus(PAGE),
+            _ => lsn = lsn.plus(PAGE),
         }
     }
-    window.end(disk);
+    reader.drain(disk);
     disk.close(file)?;
-    named.remove(&Lsn(0));
-    Ok(any)
+    referenced.remove(&Lsn(0));
+    Ok(has_batch)
 }
 
-/// The file that holds `lsn`.
-fn holder(names: &[NamedSegment], lsn: Lsn) -> Option<&NamedSegment> {
-    names.get(names.partition_point(|n| n.base <= lsn).checked_sub(1)?)
+/// The segment that contains `lsn`.
+fn segment_containing(segments: &[SegmentPath], lsn: Lsn) -> Option<&SegmentPath> {
+    segments.get(segments.partition_point(|n| n.base <= lsn).checked_sub(1)?)
 }
 
-/// Reads `len` bytes at `lsn`, or fewer if they do not exist.
-pub(crate) fn bytes_at(
+/// Reads `len` bytes at `lsn`, or fewer if the segment is missing or ends earlier.
+pub(crate) fn read_at(
     disk: &mut BlockingDisk<'_>,
-    names: &[NamedSegment],
+    segments: &[SegmentPath],
     lsn: Lsn,
     len: usize,
 ) -> Result<Vec<u8>, OpenError> {
-    let Some(name) = holder(names, lsn) else { return Ok(Vec::new()) };
-    let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
-    let mut window = ReadAhead::new(file, bytes);
-    let from = lsn.0 / PAGE * PAGE;
-    let skip = (lsn.0 - from) as usize; // below a page
-    let got = window.view(disk, from - name.base.0, skip + len)?.get(skip..).unwrap_or_default().to_vec();
+    let Some(segment) = segment_containing(segments, lsn) else { return Ok(Vec::new()) };
+    let (file, file_bytes) = disk.open(&segment.path, OpenMode::Read)?;
+    let mut reader = ReadAhead::new(file, file_bytes);
+    let page_start = lsn.0 / PAGE * PAGE;
+    let skip = (lsn.0 - page_start) as usize; // less than a page
+    let data =
+        reader.view(disk, page_start - segment.base.0, skip + len)?.get(skip..).unwrap_or_default().to_vec();
     disk.close(file)?;
-    Ok(got)
+    Ok(data)
 }
 
-/// Whether a position lies in a reclaimed segment. A checkpoint that ends or begins there has two newer ones after it.
-fn is_gone(names: &[NamedSegment], lsn: Lsn) -> bool {
-    names.first().is_none_or(|oldest| lsn < oldest.base)
+/// Whether `lsn` lies in a reclaimed segment. A checkpoint that begins or ends there has been replaced by two newer
+/// ones.
+fn is_reclaimed(segments: &[SegmentPath], lsn: Lsn) -> bool {
+    segments.first().is_none_or(|oldest| lsn < oldest.base)
 }
 
-/// Reads the checkpoint that ends in the batch at `batch`. Returns `None` if it begins in a reclaimed segment.
+/// Reads the checkpoint whose end record is in the batch at `batch`. Returns `None` if it begins in a reclaimed
+/// segment. The inner error describes why the checkpoint is corrupt.
 pub(crate) fn load(
     disk: &mut BlockingDisk<'_>,
-    names: &[NamedSegment],
+    segments: &[SegmentPath],
     store: Incarnation,
     batch: Lsn,
 ) -> Result<Result<Option<LoadedCheckpoint>, String>, OpenError> {
-    let no = |why: &str| Ok(Err(why.to_owned()));
-    let newer = |error| {
-        let file = holder(names, batch).map(|n| n.path.clone()).unwrap_or_default();
-        OpenError::Newer { file, offset: 0, what: format!("checkpoint: {error}") }
+    let invalid = |reason: &str| Ok(Err(reason.to_owned()));
+    let newer_format_error = |error| {
+        let file = segment_containing(segments, batch).map(|n| n.path.clone()).unwrap_or_default();
+        OpenError::NewerVersion { file, offset: 0, description: format!("checkpoint: {error}") }
     };
-    let head = bytes_at(disk, names, batch, PAGE_BYTES)?;
-    let header = match BatchHeader::decode(&head) {
-        Ok(header) if header.lsn == batch && header.store == store => header,
-        Ok(_) => return no("another batch lies where its last one should"),
+    let first_page = read_at(disk, segments, batch, PAGE_BYTES)?;
+    let header = match BatchHeader::decode(&first_page) {
+        Ok(header) if header.lsn == batch && header.incarnation == store => header,
+        Ok(_) => return invalid("another batch lies where its last one should"),
         Err(error) => return Ok(Err(format!("its last batch: {error}"))),
     };
-    let bytes = bytes_at(disk, names, batch, (header.total_len as usize).min(BATCH_BYTES_MAX))?;
+    let bytes = read_at(disk, segments, batch, (header.total_len as usize).min(BATCH_BYTES_MAX))?;
     if let Err(error) = check_records(&bytes, &header) {
         return Ok(Err(format!("its last batch: {error}")));
     }
@@ -208,49 +213,53 @@ pub(crate) fn load(
         .map(|(_, _, payload, _)| CheckpointEnd::decode(payload))
         .next();
     let end = match end {
-        Some(Ok(end)) if end.batch == batch && end.store == store && end.epoch == header.epoch => end,
-        Some(Err(error)) if error.is_newer() => return Err(newer(error)),
+        Some(Ok(end)) if end.end_batch == batch && end.incarnation == store && end.epoch == header.epoch => {
+            end
+        }
+        Some(Err(error)) if error.is_newer() => return Err(newer_format_error(error)),
         Some(Err(error)) => return Ok(Err(format!("its end: {error}"))),
-        Some(Ok(_)) => return no("its end is another one's"),
-        None => return no("its last batch has no end of a checkpoint"),
+        Some(Ok(_)) => return invalid("its end is another one's"),
+        None => return invalid("its last batch has no end of a checkpoint"),
     };
-    // Its chunks may have been reclaimed too, which is not damage.
-    if is_gone(names, end.at) {
+    // Its chunks may have been reclaimed, which is not corruption.
+    if is_reclaimed(segments, end.lsn) {
         return Ok(Ok(None));
     }
     if end.bytes > CHECKPOINT_BYTES_MAX {
-        return no("it is too large");
+        return invalid("it is too large");
     }
     let mut content = Vec::with_capacity(end.bytes as usize);
-    for (at, chunk) in end.chunks.iter().enumerate() {
+    for (chunk_index, chunk) in end.chunks.iter().enumerate() {
         let record =
-            bytes_at(disk, names, chunk.lsn, (HEADER_BYTES + chunk.len as usize).next_multiple_of(64))?;
+            read_at(disk, segments, chunk.lsn, (HEADER_BYTES + chunk.len as usize).next_multiple_of(64))?;
         match RecordHeader::decode_record(&record) {
-            Ok((found, payload))
-                if found.kind == RecordKind::CheckpointChunk
-                    && found.index.0 == at as u64 + 1
-                    && found.generation.0 == end.at.0 =>
+            Ok((chunk_header, payload))
+                if chunk_header.kind == RecordKind::CheckpointChunk
+                    && chunk_header.index.0 == chunk_index as u64 + 1
+                    && chunk_header.generation.0 == end.lsn.0 =>
             {
                 content.extend_from_slice(payload);
             }
-            Ok(_) => return Ok(Err(format!("another record lies where its chunk {} should", at + 1))),
-            Err(error) => return Ok(Err(format!("its chunk {}: {error}", at + 1))),
+            Ok(_) => {
+                return Ok(Err(format!("another record lies where its chunk {} should", chunk_index + 1)));
+            }
+            Err(error) => return Ok(Err(format!("its chunk {}: {error}", chunk_index + 1))),
         }
     }
     if content.len() as u64 != end.bytes || crc32c::crc32c(&content) != end.crc {
-        return no("its chunks are not those of its end");
+        return invalid("its chunks are not those of its end");
     }
     let content = match checkpoint::decode(&content) {
         Ok(content) => content,
-        Err(error) if error.is_newer() => return Err(newer(error)),
+        Err(error) if error.is_newer() => return Err(newer_format_error(error)),
         Err(error) => return Ok(Err(format!("its content: {error}"))),
     };
-    let kept = StoredCheckpoint { at: end.at, batch, bytes: end.bytes };
-    Ok(Ok(Some(LoadedCheckpoint { kept, content })))
+    let location = StoredCheckpoint { lsn: end.lsn, end_batch: batch, bytes: end.bytes };
+    Ok(Ok(Some(LoadedCheckpoint { location, content })))
 }
 
-/// The index of the first file that an opening from the checkpoint at `at` reads. Earlier files are known from the
-/// checkpoint, or are left over.
-pub(crate) fn floor(names: &[NamedSegment], at: Lsn) -> usize {
-    names.partition_point(|n| n.base < at).saturating_sub(1)
+/// The index of the first segment that recovery reads when it starts from the checkpoint at `checkpoint_lsn`. Earlier
+/// segments are either described by the checkpoint or are leftovers.
+pub(crate) fn first_replayed_segment(segments: &[SegmentPath], checkpoint_lsn: Lsn) -> usize {
+    segments.partition_point(|n| n.base < checkpoint_lsn).saturating_sub(1)
 }

@@ -1,4 +1,6 @@
-//! Opening a WAL: reading it, judging its end, and beginning a new epoch.
+//! WAL recovery: reading the log, classifying the invalid batches at its end, and starting a new epoch.
+//!
+//! Every successful open starts a new *epoch*, a numbered period that writes only to new segments.
 
 pub(crate) mod find_checkpoint;
 pub(crate) mod new_epoch;

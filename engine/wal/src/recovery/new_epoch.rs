@@ -1,17 +1,21 @@
-//! Beginning a new epoch: creating its first segment, and rewriting the previous epoch's unproven tail into it.
+//! The last step of recovery: starting a new WAL epoch.
+//!
+//! This creates the epoch's first segment and rewrites the previous epoch's *unconfirmed tail* into it. That tail
+//! consists of the batches that are readable but not known to be durable, so they may exist only in the device's
+//! volatile cache.
 
 use crate::batch::builder::GrowingBatch;
-use crate::error::{Finding, OpenError, Verdict};
+use crate::error::{Classification, Finding, OpenError};
 use crate::format::{BatchHeader, FLAG_DONE, FLAG_OPEN, SegmentHeader};
 use crate::options::Options;
 use crate::recovery::open::{ScanResult, TailBatch, WalOpener};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
-use crate::scan::salvage::{PieceKind, SalvagedItem as Part, damaged_record};
+use crate::scan::salvage::{SalvagedContent, SalvagedItem, lost_entries_record};
 use crate::scan::scanner::{SegmentSource, records_of};
 use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
-use crate::state::log_state::{ReplayedState, is_local};
+use crate::state::log_state::{ReplayedState, is_checkpoint_record};
 use crate::wal::{BadFile, Wal};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,41 +24,49 @@ use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, RecordHeader, RecordKind};
 
 /// The kinds of records that discard a partition's entries.
-const RESETS: [RecordKind; 4] = [RecordKind::Joined, RecordKind::Left, RecordKind::Base, RecordKind::Forget];
+const RESET_KINDS: [RecordKind; 4] =
+    [RecordKind::Joined, RecordKind::Left, RecordKind::SnapshotPoint, RecordKind::Forget];
 
-/// A batch whose content is written again.
-enum Rewrite {
-    Good(BatchHeader),
-    Invalid(Vec<Part>),
+/// A batch of the unconfirmed tail whose records are rewritten into the new epoch.
+enum BatchToRewrite {
+    Valid(BatchHeader),
+    Invalid(Vec<SalvagedItem>),
 }
 
-/// For each partition, the position (batch, record) of its last record of one of these kinds.
-fn last_of(batches: &[(Vec<u8>, Rewrite)], kinds: &[RecordKind]) -> BTreeMap<PartitionId, (usize, usize)> {
-    let is_reset = |kind| kinds.contains(&kind);
-    let mut resets = BTreeMap::new();
-    for (at, (bytes, again)) in batches.iter().enumerate() {
-        match again {
-            Rewrite::Good(header) => {
+/// For each partition, the location of its last record of one of `kinds`, as (batch index, record index).
+fn last_records_of_kinds(
+    batches: &[(Vec<u8>, BatchToRewrite)],
+    kinds: &[RecordKind],
+) -> BTreeMap<PartitionId, (usize, usize)> {
+    let is_match = |kind| kinds.contains(&kind);
+    let mut locations = BTreeMap::new();
+    for (batch_index, (bytes, batch)) in batches.iter().enumerate() {
+        match batch {
+            BatchToRewrite::Valid(header) => {
                 let records = records_of(bytes, header).enumerate();
-                let found = records.filter(|(_, (_, record, _, _))| is_reset(record.kind));
-                resets.extend(found.map(|(nth, (_, record, _, _))| (record.partition, (at, nth))));
+                let matching = records.filter(|(_, (_, record, _, _))| is_match(record.kind));
+                locations.extend(matching.map(|(record_index, (_, record, _, _))| {
+                    (record.partition, (batch_index, record_index))
+                }));
             }
-            Rewrite::Invalid(parts) => {
-                let found = parts.iter().enumerate().filter(|(_, part)| {
-                    matches!(&part.what, PieceKind::Control(record) | PieceKind::Base { record, .. } if is_reset(record.kind))
+            BatchToRewrite::Invalid(items) => {
+                let matching = items.iter().enumerate().filter(|(_, item)| {
+                    matches!(&item.content, SalvagedContent::Control(record) | SalvagedContent::ControlWithPayload { record, .. } if is_match(record.kind))
                 });
-                resets.extend(found.map(|(nth, part)| (part.partition, (at, nth))));
+                locations.extend(
+                    matching.map(|(record_index, item)| (item.partition, (batch_index, record_index))),
+                );
             }
         }
     }
-    resets
+    locations
 }
 
-/// The last entry that a record leaves as it is, with its generation if the record tells it. Returns `None` if the
-/// record affects no entry.
+/// The index of the last entry that `record` leaves unchanged, with its generation if the record states it. Returns
+/// `None` if the record affects no entry.
 fn last_unaffected(record: &RecordHeader) -> Option<(Index, Option<Generation>)> {
     match record.kind {
-        kind if RESETS.contains(&kind) => Some((Index::ZERO, Some(Generation::ZERO))),
+        kind if RESET_KINDS.contains(&kind) => Some((Index::ZERO, Some(Generation::ZERO))),
         RecordKind::Truncate => Some((record.index, Some(record.generation))),
         RecordKind::Lost | RecordKind::LostConfiguration => Some((record.index.prev(), None)),
         kind if kind.is_entry() => Some((record.index.prev(), Some(record.prev_generation))),
@@ -63,51 +75,54 @@ fn last_unaffected(record: &RecordHeader) -> Option<(Index, Option<Generation>)>
 }
 
 impl WalOpener<'_, '_> {
-    /// Creates the new epoch's first segment and the running WAL on it.
+    /// Creates the new epoch's first segment, and returns a WAL that writes to it.
     pub(crate) fn begin_epoch(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         spares: &[u64],
         sources: &[SegmentSource],
-        judged: &ScanResult,
+        scan_result: &ScanResult,
         state: &ReplayedState,
     ) -> Result<Wal, OpenError> {
-        // A checkpoint's segments are older than those that were read.
+        // The segments known only from the checkpoint are older than those that were read, so these headers include the
+        // newest epoch.
         let headers = || sources.iter().map(|s| s.header);
         let epoch = 1 + headers().map(|h| h.epoch).max().unwrap_or(0);
         self.report.epoch = epoch;
-        let ends = state.files.segments().map(|(_, file)| file.end).chain(headers().map(|h| h.end()));
-        let (full, small) = (self.options.segment_bytes, Options::small_bytes(self.options.batch_bytes_max));
-        let mut is_young = self.options.starts_small && headers().all(|header| header.bytes <= small);
-        let upcoming = SegmentHeader {
+        let segment_ends = state.files.segments().map(|(_, file)| file.end).chain(headers().map(|h| h.end()));
+        let (full_bytes, small_bytes) =
+            (self.options.segment_bytes, Options::small_segment_bytes(self.options.batch_bytes_max));
+        let mut starts_small =
+            self.options.starts_small && headers().all(|header| header.bytes <= small_bytes);
+        let first_header = SegmentHeader {
             shard: self.options.shard,
-            store: self.options.store,
+            incarnation: self.options.incarnation,
             node: self.options.node,
             segment_seq: 1 + headers().map(|h| h.segment_seq).max().unwrap_or(0),
-            // Start after the left-over segments too, which still exist.
-            base: ends.max().unwrap_or(Lsn(0)),
-            bytes: full,
+            // Start after the leftover segments too, because they still exist.
+            base: segment_ends.max().unwrap_or(Lsn(0)),
+            bytes: full_bytes,
             epoch,
-            prev_epoch_end: judged.end,
+            prev_epoch_end: scan_result.end,
             recycled: false,
             durable: Lsn(0),
         };
-        let mut free = VecDeque::new();
-        let mut spare_number = 1;
+        let mut usable_spares = VecDeque::new();
+        let mut next_spare_number = 1;
         for &number in spares {
-            spare_number = spare_number.max(number + 1);
+            next_spare_number = next_spare_number.max(number + 1);
             let path = self.options.dir.join(name::spare(number));
             let Ok((file, bytes)) = disk.open(&path, OpenMode::ReadWrite) else {
                 self.discard(disk, &path);
                 continue;
             };
-            is_young &= bytes <= small;
-            let fits = bytes == full || self.options.starts_small && bytes == small;
-            if fits && free.len() <= self.options.spares.max(RESERVED_SEGMENTS) {
+            starts_small &= bytes <= small_bytes;
+            let has_usable_size = bytes == full_bytes || self.options.starts_small && bytes == small_bytes;
+            if has_usable_size && usable_spares.len() <= self.options.spares.max(RESERVED_SEGMENTS) {
                 // A recycled file still has its old segment header.
-                let mut window = ReadAhead::new(file, bytes);
-                let recycled = window.view(disk, 0, PAGE_BYTES)?.iter().any(|b| *b != 0);
-                free.push_back(Spare { file, path, bytes, recycled });
+                let mut reader = ReadAhead::new(file, bytes);
+                let recycled = reader.view(disk, 0, PAGE_BYTES)?.iter().any(|b| *b != 0);
+                usable_spares.push_back(Spare { file, path, bytes, recycled });
             } else {
                 disk.close(file)?;
                 self.discard(disk, &path);
@@ -115,258 +130,285 @@ impl WalOpener<'_, '_> {
         }
         let (pool, clock) = (disk.buffers(), disk.clock());
         let dir = self.options.dir.clone();
-        let mut segments = SegmentAllocator::new(self.options, pool.clone(), upcoming, free, spare_number);
-        if is_young {
-            segments.start_small(small);
+        let mut allocator =
+            SegmentAllocator::new(self.options, pool.clone(), first_header, usable_spares, next_spare_number);
+        if starts_small {
+            allocator.start_small(small_bytes);
         }
-        if let Some(error) = self.make_all(disk, &mut segments, true)? {
-            return Err(OpenError::NoSpace { dir, segment_bytes: full, error });
+        if let Some(error) = self.prepare_segments(disk, &mut allocator, true)? {
+            return Err(OpenError::NoSpace { dir, segment_bytes: full_bytes, error });
         }
-        let Some(active) = segments.roll() else {
-            return Err(OpenError::Missing { dir, lsn: upcoming.base });
+        let Some(active) = allocator.roll() else {
+            return Err(OpenError::SegmentMissing { dir, lsn: first_header.base });
         };
-        let growing = GrowingBatch::new(pool, upcoming.start(), judged.link.seq + 1);
-        Ok(Wal::new(self.options.clone(), epoch, growing, active, segments, judged.link, clock))
+        let growing = GrowingBatch::new(pool, first_header.start(), scan_result.link.seq + 1);
+        Ok(Wal::new(self.options.clone(), epoch, growing, active, allocator, scan_result.link, clock))
     }
 
-    /// Prepares segments synchronously: only the next one, or all. Returns the error if there is not enough space.
-    pub(crate) fn make_all(
+    /// Prepares segments synchronously: only the next one if `next_only`, and otherwise all spares too. Returns `Some`
+    /// with the I/O error if there is not enough disk space.
+    pub(crate) fn prepare_segments(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        segments: &mut SegmentAllocator,
+        allocator: &mut SegmentAllocator,
         next_only: bool,
     ) -> Result<Option<IoError>, OpenError> {
-        let mut full = None;
-        while !(next_only && segments.next.is_some()) {
+        let mut no_space_error = None;
+        while !(next_only && allocator.next.is_some()) {
             let now = disk.clock().now;
-            let Some(op) = segments.operation(now) else { break };
+            let Some(op) = allocator.next_operation(now) else { break };
             let result = disk.run(op);
             if let Ok(Output::Opened { file, .. }) = &result {
-                disk.adopt(*file);
+                disk.track_file(*file);
             }
-            match segments.done(result, now) {
-                JobOutcome::On => {}
-                JobOutcome::NoSpace(error) => full = Some(error),
+            match allocator.on_complete(result, now) {
+                JobOutcome::Continue => {}
+                JobOutcome::NoSpace(error) => no_space_error = Some(error),
                 JobOutcome::Undeletable(path, error) => {
                     self.report.bad_files.push(BadFile::undeletable(path, error))
                 }
                 JobOutcome::Failed(error) => return Err(OpenError::Io(error.error)),
             }
         }
-        Ok(full.filter(|_| !(next_only && segments.next.is_some())))
+        Ok(no_space_error.filter(|_| !(next_only && allocator.next.is_some())))
     }
 
-    /// Rewrites the accepted unproven tail and the adopted hard state to the new epoch, and ends with the DONE batch.
-    pub(crate) fn rewrite(
+    /// Rewrites the accepted part of the unconfirmed tail into the new epoch, followed by the hard state and marks that
+    /// were salvaged from invalid batches. The last batch has the DONE flag, which commits the epoch.
+    pub(crate) fn rewrite_tail(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
-        judged: &mut ScanResult,
+        scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
         let mut batches = Vec::new();
-        for held in std::mem::take(&mut judged.window) {
-            let (source, header) = match held.what {
-                TailBatch::Invalid { bytes, parts, .. } => {
-                    batches.push((bytes, Rewrite::Invalid(parts)));
+        for unconfirmed in std::mem::take(&mut scan_result.tail) {
+            let (source, header) = match unconfirmed.contents {
+                TailBatch::Invalid { bytes, items, .. } => {
+                    batches.push((bytes, BatchToRewrite::Invalid(items)));
                     continue;
                 }
-                TailBatch::Good(source, header) => (source, header),
+                TailBatch::Valid(source, header) => (source, header),
             };
             let (file, bytes) = disk.open(&source.path, OpenMode::Read)?;
-            let mut window = ReadAhead::new(file, bytes);
-            let view = window.view(disk, source.offset(header.lsn), header.total_len as usize)?;
+            let mut reader = ReadAhead::new(file, bytes);
+            let view = reader.view(disk, source.offset(header.lsn), header.total_len as usize)?;
             let bytes = view.to_vec();
             disk.close(file)?;
-            if let Err(why) = crate::scan::scanner::check_records(&bytes, &header) {
-                return Err(OpenError::Damaged(Box::new(Finding {
-                    verdict: Verdict::Suspect,
+            if let Err(reason) = crate::scan::scanner::check_records(&bytes, &header) {
+                return Err(OpenError::Corrupt(Box::new(Finding {
+                    classification: Classification::Suspect,
                     file: source.path.clone(),
                     offset: source.offset(header.lsn),
                     lsn: header.lsn,
                     epoch: header.epoch,
                     bytes: u64::from(header.total_len),
-                    why,
+                    reason,
                     spans: Vec::new(),
                     quarantined: None,
                 })));
             }
-            batches.push((bytes, Rewrite::Good(header)));
+            batches.push((bytes, BatchToRewrite::Valid(header)));
         }
-        // If a replica was replaced within the unproven tail, only its hard state is rewritten. A base restarts the
-        // log, but the replica remains the one that had joined.
-        let resets = last_of(&batches, &RESETS);
-        let members = last_of(&batches, &[RecordKind::Joined, RecordKind::Left]);
-        // Keep the last `Joined` record, so that the WAL still says which replica has left.
-        let joins = last_of(&batches, &[RecordKind::Joined]);
-        let is_past = |batch: usize, record: usize, partition: PartitionId| {
+        // If a replica was replaced within the tail, only its hard state is rewritten. A snapshot point restarts the
+        // log too, but the replica is still the one that joined, so its membership record is preserved.
+        let resets = last_records_of_kinds(&batches, &RESET_KINDS);
+        let membership_changes = last_records_of_kinds(&batches, &[RecordKind::Joined, RecordKind::Left]);
+        // Preserve the last `Joined` record, so that the WAL still says which replica has left.
+        let joins = last_records_of_kinds(&batches, &[RecordKind::Joined]);
+        let is_before_reset = |batch: usize, record: usize, partition: PartitionId| {
             resets.get(&partition).is_some_and(|reset| (batch, record) < *reset)
-                && [&members, &joins].iter().all(|kept| kept.get(&partition) != Some(&(batch, record)))
+                && [&membership_changes, &joins]
+                    .iter()
+                    .all(|locations| locations.get(&partition) != Some(&(batch, record)))
         };
-        let forgets = last_of(&batches, &[RecordKind::Forget]);
-        let is_left_out = |batch: usize, record: usize, partition: PartitionId, kind: Option<RecordKind>| {
-            let forgotten = forgets.get(&partition).map(|forget| (batch, record).cmp(forget));
-            match (kind, forgotten) {
+        let forgets = last_records_of_kinds(&batches, &[RecordKind::Forget]);
+        let is_obsolete = |batch: usize, record: usize, partition: PartitionId, kind: Option<RecordKind>| {
+            let order_to_forget = forgets.get(&partition).map(|forget| (batch, record).cmp(forget));
+            match (kind, order_to_forget) {
                 (Some(RecordKind::CatalogMark), _) | (_, Some(Ordering::Equal)) => false,
                 (_, Some(Ordering::Less)) => true,
                 (Some(RecordKind::HardState | RecordKind::Created), _) => false,
-                _ => is_past(batch, record, partition),
+                _ => is_before_reset(batch, record, partition),
             }
         };
-        // Rewind each partition's index to the first entry that the tail affects. The rewrite indexes the entries
-        // again.
-        let mut before = Vec::new();
+        // Rewind each partition's index to just before the first entry that the tail affects, because the rewrite
+        // indexes these entries again at their new locations.
+        let mut last_entries = Vec::new();
         let mut rewound = BTreeSet::new();
-        for (at, (bytes, again)) in batches.iter().enumerate() {
+        for (batch_index, (bytes, tail_batch)) in batches.iter().enumerate() {
             let mut rewind =
-                |nth: usize, partition: PartitionId, keep: Option<(Index, Option<Generation>)>| {
-                    if let Some((index, generation)) = keep
-                        && !is_past(at, nth, partition)
-                        && wal.knows(partition)
+                |record_index: usize,
+                 partition: PartitionId,
+                 last_retained: Option<(Index, Option<Generation>)>| {
+                    if let Some((index, generation)) = last_retained
+                        && !is_before_reset(batch_index, record_index, partition)
+                        && wal.has_partition(partition)
                         && rewound.insert(partition)
                     {
-                        before.push((partition, wal.last(partition)));
-                        wal.forget_above(partition, index, generation);
+                        last_entries.push((partition, wal.last(partition)));
+                        wal.rewind_index(partition, index, generation);
                     }
                 };
-            match again {
-                Rewrite::Good(header) => {
+            match tail_batch {
+                BatchToRewrite::Valid(header) => {
                     let mut moved = 0;
-                    for (nth, (_, record, _, _)) in records_of(bytes, header).enumerate() {
+                    for (record_index, (_, record, _, _)) in records_of(bytes, header).enumerate() {
                         match record.kind {
                             RecordKind::Moved => moved = record.index.0,
                             kind if kind.is_entry() && moved > 0 => moved -= 1,
-                            _ => rewind(nth, record.partition, last_unaffected(&record)),
+                            _ => rewind(record_index, record.partition, last_unaffected(&record)),
                         }
                     }
                 }
-                Rewrite::Invalid(parts) => {
-                    for (nth, part) in parts.iter().enumerate() {
-                        let keep = match &part.what {
-                            PieceKind::Control(record) | PieceKind::Base { record, .. } => {
-                                last_unaffected(record)
-                            }
-                            PieceKind::Entry { record, moved, .. } => {
+                BatchToRewrite::Invalid(items) => {
+                    for (record_index, item) in items.iter().enumerate() {
+                        let last_retained = match &item.content {
+                            SalvagedContent::Control(record)
+                            | SalvagedContent::ControlWithPayload { record, .. } => last_unaffected(record),
+                            SalvagedContent::Entry { record, moved, .. } => {
                                 last_unaffected(record).filter(|_| !moved)
                             }
-                            PieceKind::Damaged { first, moved, .. } => (!moved).then(|| (first.prev(), None)),
+                            SalvagedContent::Corrupt { first, moved, .. } => {
+                                (!moved).then(|| (first.prev(), None))
+                            }
                         };
-                        rewind(nth, part.partition, keep);
+                        rewind(record_index, item.partition, last_retained);
                     }
                 }
             }
         }
-        for (at, (bytes, again)) in batches.iter().enumerate() {
-            let header = match again {
-                Rewrite::Invalid(parts) => {
-                    for (nth, part) in parts.iter().enumerate() {
-                        let kind = match &part.what {
-                            PieceKind::Control(record) | PieceKind::Base { record, .. } => Some(record.kind),
-                            PieceKind::Entry { .. } | PieceKind::Damaged { .. } => None,
+        for (batch_index, (bytes, tail_batch)) in batches.iter().enumerate() {
+            let header = match tail_batch {
+                BatchToRewrite::Invalid(items) => {
+                    for (record_index, item) in items.iter().enumerate() {
+                        let kind = match &item.content {
+                            SalvagedContent::Control(record)
+                            | SalvagedContent::ControlWithPayload { record, .. } => Some(record.kind),
+                            SalvagedContent::Entry { .. } | SalvagedContent::Corrupt { .. } => None,
                         };
-                        if is_left_out(at, nth, part.partition, kind) {
+                        if is_obsolete(batch_index, record_index, item.partition, kind) {
                             continue;
                         }
-                        self.put_part(disk, wal, bytes, part)?;
+                        self.rewrite_salvaged(disk, wal, bytes, item)?;
                         self.report.rewritten += 1;
                     }
                     continue;
                 }
-                Rewrite::Good(header) => header,
+                BatchToRewrite::Valid(header) => header,
             };
             let mut moved = Vec::new();
-            let mut left = 0;
-            for (nth, (_, record, _, whole)) in records_of(bytes, header).enumerate() {
-                let past = is_left_out(at, nth, record.partition, Some(record.kind));
+            let mut moved_remaining = 0;
+            for (record_index, (_, record, _, encoded)) in records_of(bytes, header).enumerate() {
+                let skip = is_obsolete(batch_index, record_index, record.partition, Some(record.kind));
                 match record.kind {
-                    // These are written afresh when they are next due.
-                    kind if kind == RecordKind::Pad || is_local(kind) => {}
-                    RecordKind::Moved => left = record.index.0,
-                    kind if kind.is_entry() && left > 0 => {
-                        left -= 1;
-                        if !past {
-                            moved.push((record, whole));
+                    // Padding and checkpoint records are not copied, because new ones are written when they are needed.
+                    kind if kind == RecordKind::Pad || is_checkpoint_record(kind) => {}
+                    RecordKind::Moved => moved_remaining = record.index.0,
+                    kind if kind.is_entry() && moved_remaining > 0 => {
+                        moved_remaining -= 1;
+                        if !skip {
+                            moved.push((record, encoded));
                         }
                     }
-                    _ if past => {}
+                    _ if skip => {}
                     _ => {
-                        self.put_again(disk, wal, &record, whole)?;
+                        self.rewrite_record(disk, wal, &record, encoded)?;
                         self.report.rewritten += 1;
                     }
                 }
-                if left == 0 && !moved.is_empty() {
+                if moved_remaining == 0 && !moved.is_empty() {
                     self.report.rewritten += moved.len() as u64;
-                    self.move_again(disk, wal, &std::mem::take(&mut moved))?;
+                    self.rewrite_moved(disk, wal, &std::mem::take(&mut moved))?;
                 }
             }
         }
-        for (partition, last) in before.into_iter().rev() {
+        for (partition, last) in last_entries.into_iter().rev() {
             assert_eq!(
                 wal.last(partition),
                 last,
-                "writing the window again changes where entries lie, not which there are"
+                "rewriting the tail must move entries without adding or removing any"
             );
         }
-        // A log that may have lost acknowledged entries begins a new era, in the same durable step.
-        let eras = self.options.skip_eras;
-        let lost_ends = if eras == 0 { BTreeSet::new() } else { wal.partitions_with_entries() };
-        for partition in lost_ends {
+        // A log that may have lost acknowledged entries starts a new recovery epoch by skipping generations, so that
+        // fencing tokens and session IDs never repeat. This becomes durable together with the new WAL epoch.
+        let recovery_epochs = self.options.skip_recovery_epochs;
+        let partitions_to_advance =
+            if recovery_epochs == 0 { BTreeSet::new() } else { wal.partitions_with_entries() };
+        for partition in partitions_to_advance {
             let (generation, vote) = wal.hard_state(partition);
-            let (generation, vote) =
-                (generation.plus_eras(eras), vote.filter(|vote| *vote == NodeId::NOBODY));
+            let (generation, vote) = (
+                generation.plus_recovery_epochs(recovery_epochs),
+                vote.filter(|vote| *vote == NodeId::NOBODY),
+            );
             wal.set_hard_state(partition, generation, vote);
             self.replay.hard_state(partition, generation, vote);
-            judged.adopted.insert(partition);
+            scan_result.salvaged_partitions.insert(partition);
         }
-        // Write out the state that was known only from the spans of an invalid batch.
-        for partition in std::mem::take(&mut judged.adopted) {
+        // Persist the state that was known only from the footer spans of an invalid batch.
+        for partition in std::mem::take(&mut scan_result.salvaged_partitions) {
             for record in wal.state_records(partition) {
-                self.put_control(disk, wal, &record)?;
-                self.report.adopted += 1;
+                self.rewrite_control(disk, wal, &record)?;
+                self.report.salvaged_state_records += 1;
             }
         }
-        self.write(disk, wal, FLAG_OPEN | FLAG_DONE)?;
-        wal.begin_service(self.report.rewritten + self.report.adopted == 0);
+        self.write_batch(disk, wal, FLAG_OPEN | FLAG_DONE)?;
+        wal.finish_recovery(self.report.rewritten + self.report.salvaged_state_records == 0);
         Ok(())
     }
 
-    /// Rewrites one salvaged part of an invalid batch.
-    fn put_part(
+    /// Rewrites one item that was salvaged from an invalid batch.
+    fn rewrite_salvaged(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         bytes: &[u8],
-        part: &Part,
+        item: &SalvagedItem,
     ) -> Result<(), OpenError> {
-        match &part.what {
-            // Copies get their own markers. A checkpoint is written afresh when it is next due.
-            PieceKind::Control(record) if record.kind == RecordKind::Moved || is_local(record.kind) => Ok(()),
-            PieceKind::Control(record) => self.put_control(disk, wal, record),
-            // If the payload is damaged, the record carries only its position.
-            PieceKind::Base { offset, record } if record.payload_len > 0 => {
-                let whole = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
-                self.put_again(disk, wal, record, whole)
+        match &item.content {
+            // Moved copies get new markers, and a new checkpoint is written when the next one is due.
+            SalvagedContent::Control(record)
+                if record.kind == RecordKind::Moved || is_checkpoint_record(record.kind) =>
+            {
+                Ok(())
             }
-            PieceKind::Base { record, .. } => self.put_control(disk, wal, record),
-            PieceKind::Entry { offset, record, moved } => {
-                let whole = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
+            SalvagedContent::Control(record) => self.rewrite_control(disk, wal, record),
+            // If the payload is corrupt, the record has none and carries only its index and generation.
+            SalvagedContent::ControlWithPayload { offset, record } if record.payload_len > 0 => {
+                let encoded = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
+                self.rewrite_record(disk, wal, record, encoded)
+            }
+            SalvagedContent::ControlWithPayload { record, .. } => self.rewrite_control(disk, wal, record),
+            SalvagedContent::Entry { offset, record, moved } => {
+                let encoded = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
                 match moved {
-                    true => self.move_again(disk, wal, &[(*record, whole)]),
-                    false => self.put_again(disk, wal, record, whole),
+                    true => self.rewrite_moved(disk, wal, &[(*record, encoded)]),
+                    false => self.rewrite_record(disk, wal, record, encoded),
                 }
             }
-            PieceKind::Damaged { first, last, generation, moved: false, kind, .. } => {
+            SalvagedContent::Corrupt { first, last, generation, moved: false, kind, .. } => {
                 let is_configuration = *kind == RecordKind::Configuration;
                 let kind = if is_configuration { RecordKind::LostConfiguration } else { RecordKind::Lost };
-                self.put_control(disk, wal, &damaged_record(kind, part.partition, *first, *last, *generation))
+                self.rewrite_control(
+                    disk,
+                    wal,
+                    &lost_entries_record(kind, item.partition, *first, *last, *generation),
+                )
             }
-            // A damaged copy falls back to an older copy. Without one, record the damage for the next opening too.
-            PieceKind::Damaged { first, last, generation, moved: true, .. } => {
+            // A corrupt copy falls back to an older copy. If there is none, record the corruption so that the next
+            // recovery sees it too.
+            SalvagedContent::Corrupt { first, last, generation, moved: true, .. } => {
                 for index in first.0..=last.0 {
                     let index = Index(index);
-                    if wal.is_damaged(part.partition, index) {
-                        let record =
-                            damaged_record(RecordKind::LostCopies, part.partition, index, index, *generation);
-                        self.put_control(disk, wal, &record)?;
+                    if wal.is_corrupt(item.partition, index) {
+                        let record = lost_entries_record(
+                            RecordKind::LostCopies,
+                            item.partition,
+                            index,
+                            index,
+                            *generation,
+                        );
+                        self.rewrite_control(disk, wal, &record)?;
                     }
                 }
                 Ok(())
@@ -374,7 +416,7 @@ impl WalOpener<'_, '_> {
         }
     }
 
-    fn put_control(
+    fn rewrite_control(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
@@ -383,57 +425,64 @@ impl WalOpener<'_, '_> {
         let header = RecordHeader { cluster: self.options.cluster_tag, ..*header };
         let mut record = [0; tidelog_types::record::HEADER_BYTES];
         header.encode(&mut record);
-        self.put_again(disk, wal, &header, &record)
+        self.rewrite_record(disk, wal, &header, &record)
     }
 
-    fn put_again(
+    fn rewrite_record(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         record: &RecordHeader,
-        whole: &[u8],
+        encoded: &[u8],
     ) -> Result<(), OpenError> {
-        self.put(disk, wal, |wal| wal.put_again(record, whole))
+        self.put_with_retry(disk, wal, |wal| wal.rewrite_record(record, encoded))
     }
 
-    /// Rewrites the moved copies of the unproven tail, again as moves.
-    fn move_again(
+    /// Rewrites copies of moved entries from the tail, and marks them as moved again.
+    fn rewrite_moved(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
         records: &[(RecordHeader, &[u8])],
     ) -> Result<(), OpenError> {
-        for (record, whole) in records {
-            self.put(disk, wal, |wal| wal.move_again(record, whole))?;
+        for (record, encoded) in records {
+            self.put_with_retry(disk, wal, |wal| wal.rewrite_moved(record, encoded))?;
         }
         Ok(())
     }
 
-    /// Runs `put` until it finds room: in this batch, in the next one, or in the next segment.
-    fn put(
+    /// Calls `try_put` until the record fits: in the current batch, in the next batch, or in the next segment.
+    fn put_with_retry(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         wal: &mut Wal,
-        put: impl Fn(&mut Wal) -> bool,
+        try_put: impl Fn(&mut Wal) -> bool,
     ) -> Result<(), OpenError> {
-        while !put(wal) {
-            self.write(disk, wal, FLAG_OPEN)?;
-            if put(wal) {
+        while !try_put(wal) {
+            self.write_batch(disk, wal, FLAG_OPEN)?;
+            if try_put(wal) {
                 break;
             }
-            if let Some(error) = self.make_all(disk, wal.segments(), true)? {
+            if let Some(error) = self.prepare_segments(disk, wal.allocator(), true)? {
                 let (dir, segment_bytes) = (self.options.dir.clone(), self.options.segment_bytes);
                 return Err(OpenError::NoSpace { dir, segment_bytes, error });
             }
-            wal.next_segment().map_err(|lsn| OpenError::Missing { dir: self.options.dir.clone(), lsn })?;
+            wal.roll_segment()
+                .map_err(|lsn| OpenError::SegmentMissing { dir: self.options.dir.clone(), lsn })?;
         }
         Ok(())
     }
 
-    fn write(&mut self, disk: &mut BlockingDisk<'_>, wal: &mut Wal, flags: u32) -> Result<(), OpenError> {
+    /// Finishes the current batch with `flags`, and waits until it is durable.
+    fn write_batch(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        wal: &mut Wal,
+        flags: u32,
+    ) -> Result<(), OpenError> {
         let (frozen, op) = wal.freeze(flags);
         disk.run(op)?;
-        wal.note_written(&frozen);
+        wal.on_recovery_batch_durable(&frozen);
         Ok(())
     }
 }

@@ -1,21 +1,21 @@
-//! The files that an opening does not read: old segments, their summaries, and sorted files.
+//! Reconciles the files that recovery does not read: old segments, their summaries, and sorted segments.
 //!
-//! The checkpoint lists them, and the directory may differ from that list:
-//! - A listed file without live entries was reclaimed since.
-//! - A listed file with live entries is lost. The WAL opens, and reports these entries as damaged.
-//! - A listed file that was replaced by one of another WAL is lost in the same way.
-//! - An unlisted summary is removed, and written again.
-//! - An unlisted sorted file is the output of a pass that this checkpoint does not know. A newer checkpoint may list it,
-//!   so it awaits two further checkpoints like any source. While a listed file is lost, it stays: it may have the only
-//!   copies.
+//! The checkpoint lists these files, but the directory may differ from that list:
+//! - A listed file that is missing and has no live entries was reclaimed after the checkpoint.
+//! - A listed file that is missing and has live entries is lost. The WAL opens, and reports these entries as corrupt.
+//! - A listed file that was replaced by a file of another WAL is lost in the same way.
+//! - An unlisted summary is removed, and is written again later.
+//! - An unlisted sorted segment is the output of a segment rewrite that this checkpoint does not know about. A newer
+//!   checkpoint may list it, so it is reclaimed only after two further checkpoints, like the input of a rewrite. While
+//!   a listed file is lost, it is not reclaimed at all, because it may have the only copies of the lost entries.
 
-use crate::error::{BatchDefect, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Classification, Finding, OpenError};
 use crate::recovery::open::WalOpener;
-use crate::scan::directory::{NamedSegment, WalDirectory, read_header_of};
+use crate::scan::directory::{SegmentPath, WalDirectory, read_header_and_length};
 use crate::scan::disk::BlockingDisk;
-use crate::segment::contents::Health;
 use crate::segment::name::{self, is_sorted};
 use crate::segment::owner::Owner;
+use crate::segment::stats::Health;
 use crate::segment::table::{SegmentFile, SegmentTable};
 use crate::wal::BadFile;
 use std::path::PathBuf;
@@ -24,87 +24,90 @@ use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
 
 impl WalOpener<'_, '_> {
-    /// Compares the replayed table with the directory. The segments from `floor` on were read. There may be thousands of
-    /// others, so a node leaves it to its reads to notice files of another WAL.
+    /// Compares the replayed segment table with the directory. Only the segments from `replayed_from` on were read.
+    /// There may be thousands of older files, so a node does not open them to check their owner, and leaves it to later
+    /// reads to detect files of another WAL.
     pub(super) fn check_old_files(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         directory: &WalDirectory,
-        floor: Lsn,
+        replayed_from: Lsn,
         files: &mut SegmentTable,
     ) -> Result<(), OpenError> {
-        let checks_owner = self.looks_only || !Owner::of(self.options).tags_entries();
-        let old = files.iter_from(Lsn(0)).filter(|(base, _)| *base < floor || is_sorted(*base));
-        for (base, holds, expected, epoch) in
-            Vec::from_iter(old.map(|(base, f)| (base, f.holds, f.end.0 - base.0, f.epoch)))
+        let checks_owner = self.dry_run || !Owner::of(self.options).tags_entries();
+        let old_files = files.iter_from(Lsn(0)).filter(|(base, _)| *base < replayed_from || is_sorted(*base));
+        for (base, ref_count, expected_bytes, epoch) in
+            Vec::from_iter(old_files.map(|(base, f)| (base, f.ref_count, f.end.0 - base.0, f.epoch)))
         {
             let file = self.options.dir.join(name::file(base));
-            let (bytes, why) = match (directory.has(base), holds) {
+            let (bytes, reason) = match (directory.contains(base), ref_count) {
                 (false, 0) => {
                     files.remove(base);
                     continue;
                 }
                 (false, _) => {
-                    files.note_damage(base, Health::Missing);
+                    files.record_corruption(base, Health::Missing);
                     (0, BatchDefect::Missing)
                 }
                 (true, 1..) if checks_owner && self.is_foreign(disk, base, files)? => {
-                    files.note_foreign(base);
+                    files.mark_foreign(base);
                     (0, BatchDefect::Foreign)
                 }
-                (true, 1..) if !is_sorted(base) => {
-                    (self.length_of(disk, base)?.unwrap_or(expected), BatchDefect::Short { expected })
-                }
+                (true, 1..) if !is_sorted(base) => (
+                    self.file_length(disk, base)?.unwrap_or(expected_bytes),
+                    BatchDefect::Short { expected: expected_bytes },
+                ),
                 (true, _) => continue,
             };
-            if bytes >= expected {
+            if bytes >= expected_bytes {
                 continue;
             }
-            files.get_mut(base).into_iter().for_each(|file| file.unfit = true);
-            let (verdict, lsn) = (Verdict::Damaged, base.plus(bytes));
-            let (offset, bytes) = (bytes, expected - bytes);
+            files.get_mut(base).into_iter().for_each(|file| file.is_unrecyclable = true);
+            let (verdict, lsn) = (Classification::Corrupt, base.plus(bytes));
+            let (offset, bytes) = (bytes, expected_bytes - bytes);
             let finding = Finding {
-                verdict,
+                classification: verdict,
                 file,
                 offset,
                 lsn,
                 epoch,
                 bytes,
-                why,
+                reason,
                 spans: Vec::new(),
                 quarantined: None,
             };
-            tracing::error!(%finding, "the WAL is opened without this part of it: the entries that lay there come from other replicas, and are lost if there are none");
+            tracing::error!(%finding, "opening the WAL without this range: its entries will be fetched from other replicas, and are lost if there are none");
             self.report.findings.push(finding);
         }
         Ok(())
     }
 
-    /// Whether the file at `base` cannot be trusted to be the one that the checkpoint lists.
+    /// Whether the file at `base` may be a different file from the one that the checkpoint lists.
     fn is_foreign(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         base: Lsn,
         files: &SegmentTable,
     ) -> Result<bool, OpenError> {
-        let Some(known) = files.get(base) else { return Ok(false) };
+        let Some(listed) = files.get(base) else { return Ok(false) };
         let (owner, path) = (Owner::of(self.options), self.options.dir.join(name::file(base)));
         if is_sorted(base) {
-            // Without tags only the summary names the owner, and an interrupted copy of another WAL's file has none.
+            // Without cluster tags, only the summary at the end of the file identifies its owner, and a partial copy of
+            // another WAL's file has no summary.
             return Ok(!owner.tags_entries()
-                && self.length_of(disk, base)?.is_some_and(|bytes| bytes < known.written.0 - base.0));
+                && self.file_length(disk, base)?.is_some_and(|bytes| bytes < listed.written_end.0 - base.0));
         }
-        match read_header_of(disk, &NamedSegment { base, path }) {
+        match read_header_and_length(disk, &SegmentPath { base, path }) {
             Ok((header, _)) => Ok(owner.mismatch(&header).is_some()
-                || (header.segment_seq, header.epoch) != (known.seq, known.epoch)),
+                || (header.segment_seq, header.epoch) != (listed.seq, listed.epoch)),
             Err(OpenError::Foreign { .. }) => Ok(true),
             // A corrupt or unreadable header says nothing about the owner.
             Err(_) => Ok(false),
         }
     }
 
-    /// Adds the unlisted sorted files to the table, unused, until both checkpoints lie behind `end`. Returns the unlisted
-    /// summaries.
+    /// Adds the unlisted sorted segments to the table as unreferenced files, which are reclaimed once both retained
+    /// checkpoints are past `end`. Returns the paths of the unlisted summaries.
     pub(super) fn adopt_unlisted(
         &mut self,
         disk: &mut BlockingDisk<'_>,
@@ -112,18 +115,18 @@ impl WalOpener<'_, '_> {
         end: Lsn,
         files: &mut SegmentTable,
     ) -> Result<Vec<PathBuf>, OpenError> {
-        let is_complete = !self.report.findings.iter().any(|finding| finding.why.is_file_lost());
-        for &base in &directory.sorted {
+        let no_file_is_lost = !self.report.findings.iter().any(|finding| finding.reason.is_file_lost());
+        for &base in &directory.sorted_segments {
             if files.get(base).is_some() {
                 continue;
             }
-            let bytes = self.length_of(disk, base)?.unwrap_or(self.options.segment_bytes);
+            let bytes = self.file_length(disk, base)?.unwrap_or(self.options.segment_bytes);
             let file_end = base.plus(bytes.max(1).next_multiple_of(PAGE_BYTES as u64));
-            files.use_sorted_until(file_end);
-            if is_complete {
+            files.reserve_sorted_until(file_end);
+            if no_file_is_lost {
                 let file = SegmentFile {
                     end: file_end,
-                    written: base,
+                    written_end: base,
                     needed_until: end.plus(1),
                     ..SegmentFile::default()
                 };
@@ -135,8 +138,9 @@ impl WalOpener<'_, '_> {
         Ok(unlisted.map(|base| self.options.dir.join(name::file(name::summary_of(*base)))).collect())
     }
 
-    /// The length of the file at `base`. Returns `None` if it cannot be opened, which concerns only its own entries.
-    fn length_of(&mut self, disk: &mut BlockingDisk<'_>, base: Lsn) -> Result<Option<u64>, OpenError> {
+    /// The length of the file at `base`, in bytes. Returns `None` if the file cannot be opened, which does not fail
+    /// recovery because it affects only the entries in that file.
+    fn file_length(&mut self, disk: &mut BlockingDisk<'_>, base: Lsn) -> Result<Option<u64>, OpenError> {
         let path = self.options.dir.join(name::file(base));
         match disk.open(&path, OpenMode::Read) {
             Ok((file, bytes)) => {

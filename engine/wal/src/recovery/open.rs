@@ -1,37 +1,44 @@
-//! Opening a WAL: which segments belong to it, what they hold, and what becomes of its unproven tail.
+//! WAL recovery: determines which segments belong to the WAL, replays them, and decides what happens to the tail.
 //!
-//! The WAL is read in order and passed to a [`Replay`]. The proven part of the newest epoch stays in place. Valid
-//! batches after it (the *window*) are accepted, but not trusted in place: their sync may never have happened, and a
-//! late write of the earlier epoch may still reach them. They are rewritten to the new epoch's first segment, in
-//! batches flagged OPEN, the last one DONE. The new epoch counts only when that batch is durable. An earlier crash
-//! leaves an epoch without DONE, which the next opening discards before it judges the same tail again.
+//! Each successful open starts a new *epoch*, which writes only to new segments. A batch is *known durable* if a later
+//! header records that it was fsynced. The WAL is read in order and passed to a [`Replay`], and the known-durable part
+//! of the newest epoch stays in place.
 //!
-//! The verdict on an invalid batch decides how the opening goes on:
-//! - *torn*: the WAL is truncated there.
-//! - *superseded*: the batch held nothing that is needed. It is skipped, but remains a link in the chain of batches.
-//! - *damaged*: the WAL continues after it. Its good entries are kept, its control records are known from its spans,
-//!   and its other entries are reported as damaged.
-//! - *suspect*: like damaged; a copy is quarantined, and everything that it held is written again. Each partition then
-//!   decides about its entries by its own voters.
-//! - *unknown*: the opening ends with an error, and the files stay as they are.
+//! Valid batches after that part (the *unconfirmed tail*) are accepted but not trusted in place, because their fsync
+//! may never have happened, and a delayed write of the previous process may still overwrite them. They are rewritten to
+//! the new epoch's first segment, in batches that have the OPEN flag; the last one also has DONE. The new epoch counts
+//! only when that batch is durable. An earlier crash leaves an epoch without DONE, which the next recovery discards
+//! before it examines the same tail again.
 //!
-//! Whatever one opening accepts, the next must accept too (invariant 51). So every invalid batch that the WAL continues
-//! after goes through the same queue as the good ones, and stays in place only together with the evidence about it.
+//! The classification of an invalid batch decides how recovery continues:
+//! - *torn* (the write never completed): the WAL is truncated there.
+//! - *superseded* (it held nothing that is needed): the batch is skipped, but remains a link in the chain of batches.
+//! - *corrupt* (known durable, with known contents): the WAL continues after it. Its intact entries are salvaged, its
+//!   control records are rebuilt from the spans in its footer, and its other entries are reported as corrupt.
+//! - *suspect* (known contents, but either torn or corrupt): it is treated as corrupt, a copy is quarantined, and
+//!   everything that it held is rewritten. Each partition then decides the outcome of these entries according to its
+//!   own voters.
+//! - *unknown* (contents unknown): recovery fails, and the files are left unchanged.
+//!
+//! Whatever one recovery accepts, the next must accept too (invariant 51). So every invalid batch that the WAL
+//! continues after goes through the same queue as the valid ones, and stays in place only if the evidence about it
+//! stays too.
 
 use crate::batch::frozen::BatchLink;
-use crate::error::{Finding, OpenError, Verdict};
+use crate::error::{Classification, Finding, OpenError};
 use crate::format::BatchHeader;
-use crate::options::{FOLD_BYTES_MAX, Options};
+use crate::options::{Options, SHORT_EPOCH_BYTES_MAX};
 use crate::recovery::find_checkpoint::{self, CheckpointSearch, LoadedCheckpoint};
 use crate::recovery::quarantine;
+use crate::scan::classify::classify;
 use crate::scan::directory::{
-    NamedSegment, WalDirectory, chain_of, finding, foreign, newest_in_use, sources, survey,
+    SegmentPath, WalDirectory, build_epoch_chain, build_finding, foreign_file_error, list_directory,
+    newest_epoch_in_use, read_sources,
 };
 use crate::scan::disk::BlockingDisk;
 use crate::scan::epochs::{EpochChain, ScanStart};
-use crate::scan::salvage::{self, SalvagedItem as Part};
+use crate::scan::salvage::{self, SalvagedItem};
 use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource};
-use crate::scan::verdict::verdict;
 use crate::segment::allocator::RESERVED_SEGMENTS;
 use crate::segment::name::is_sorted;
 use crate::segment::owner::Owner;
@@ -45,44 +52,47 @@ use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Io, IoErrorKind, Op};
 use tidelog_types::{Lsn, PartitionId};
 
-/// The report of an opening.
+/// What recovery found and did when the WAL was opened.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveryReport {
-    /// Whether no earlier opening had completed, so that there was no WAL. If the directory should have one, it has
-    /// lost it.
+    /// Whether the WAL is new, because no earlier recovery had completed. If the directory should have had a WAL, that
+    /// WAL was lost.
     pub fresh: bool,
-    /// The epoch that this opening began.
+    /// The WAL epoch that this recovery started.
     pub epoch: u64,
-    /// The previous completed epoch, and the number of its last batch that this opening took over. 0 if there is none.
-    pub taken: (u64, u64),
-    /// Segments that make up the log.
+    /// The previous completed epoch, and the sequence number of its last batch that this recovery accepted. Both are 0
+    /// if there is none.
+    pub last_recovered_batch: (u64, u64),
+    /// The number of segments that make up the log.
     pub segments: usize,
-    /// Batches read.
+    /// The number of valid batches read.
     pub batches: u64,
-    /// Records read, padding included.
+    /// The number of records read, including padding records.
     pub records: u64,
     /// Bytes read.
     pub bytes: u64,
-    /// Time taken.
+    /// The total duration of recovery.
     pub duration: Duration,
-    /// The part of `duration` in which `bytes` were read and judged. The rest went to finding the checkpoint, preparing
-    /// segments, and the new epoch.
-    pub reading: Duration,
-    /// Bad batches and their verdicts.
+    /// The part of `duration` spent reading and validating `bytes`. The rest went to finding the checkpoint, preparing
+    /// segments, and starting the new epoch.
+    pub read_duration: Duration,
+    /// The invalid batches and their classifications.
     pub findings: Vec<Finding>,
-    /// Records of the previous epoch's unproven tail that were rewritten.
+    /// The number of records that were rewritten from the previous epoch's tail, because they were not known to be
+    /// durable.
     pub rewritten: u64,
-    /// Hard states and marks that were known only from the spans of invalid batches, and were rewritten.
-    pub adopted: u64,
-    /// Leftover files of earlier epochs that were removed.
+    /// The number of hard states and marks that were known only from the footer spans of invalid batches, and were
+    /// rewritten.
+    pub salvaged_state_records: u64,
+    /// The number of leftover files of earlier epochs that were removed.
     pub removed: usize,
-    /// Files that could not be opened or deleted, and that the opening did not need.
+    /// Files that could not be opened or deleted, and that recovery did not need.
     pub bad_files: Vec<BadFile>,
-    /// The disk was too full for all spares.
+    /// Whether the disk was too full to create all spare segments.
     pub no_space: bool,
-    /// The position of the checkpoint that the opening began with. Nothing before it was read.
+    /// The LSN of the checkpoint from which recovery started. Nothing before it was replayed.
     pub checkpoint: Option<Lsn>,
-    /// Damaged checkpoints: the position where each ends, and its defect.
+    /// The corrupt checkpoints: the LSN at which each ends, and what is wrong with it.
     pub bad_checkpoints: Vec<(Lsn, String)>,
 }
 
@@ -90,127 +100,142 @@ pub struct RecoveryReport {
 #[derive(Default)]
 pub(crate) struct ScanResult {
     pub(crate) state: ReplayedState,
-    /// The new end of the earlier epochs.
+    /// The LSN at which the earlier epochs end, as the new epoch will record it.
     pub(crate) end: Lsn,
     /// The last batch before `end`.
     pub(crate) link: BatchLink,
-    /// The batches after the proven end.
-    pub(crate) window: Vec<UnprovenBatch>,
-    /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
-    pub(crate) adopted: BTreeSet<PartitionId>,
-    /// Segments at the end in which nothing was ever written.
-    pub(crate) blank: Vec<PathBuf>,
-    /// Whether the disk was full. Then even the first epoch is rewritten whole if it is small.
-    pub(crate) fold: bool,
-    /// Bytes of the good batches.
+    /// The unconfirmed tail: the batches after `end`, which are rewritten into the new epoch.
+    pub(crate) tail: Vec<UnconfirmedBatch>,
+    /// Partitions whose hard state or marks are known only from the footer spans of an invalid batch.
+    pub(crate) salvaged_partitions: BTreeSet<PartitionId>,
+    /// Trailing segments to which nothing was ever written.
+    pub(crate) unwritten_segments: Vec<PathBuf>,
+    /// Whether the disk was full in the previous run. If so, even the first epoch is rewritten in full if it is small.
+    pub(crate) disk_was_full: bool,
+    /// The total size of the valid batches, in bytes.
     pub(crate) bytes: u64,
 }
 
-/// A batch of the newest epoch that is not proven yet.
-pub(crate) struct UnprovenBatch {
-    /// The batch may stay in place once everything before this position is proven. That covers the batch itself and, if
-    /// only an echo gives its contents, the batch with the echo. The next opening cannot see an echo after the epoch's
-    /// end.
-    until: Lsn,
+/// A batch of the newest epoch that is not yet known to be durable.
+pub(crate) struct UnconfirmedBatch {
+    /// The batch may stay in place once everything before this LSN is known to be durable. That covers the batch itself
+    /// and, if its contents are known only from the echo in the next batch's footer, that next batch too, because the
+    /// next recovery cannot see an echo after the end of the epoch.
+    required_durable_lsn: Lsn,
     link: BatchLink,
     /// Whether the batch has any records.
-    holds: bool,
-    pub(crate) what: TailBatch,
+    has_records: bool,
+    pub(crate) contents: TailBatch,
 }
 
+/// The contents of an [`UnconfirmedBatch`].
 pub(crate) enum TailBatch {
-    /// A good batch, which is read again for the rewrite.
-    Good(SegmentSource, BatchHeader),
-    /// An invalid batch: its bytes as they were found, and its known contents.
-    Invalid { lsn: Lsn, bytes: Vec<u8>, parts: Vec<Part> },
+    /// A valid batch, which is read again when the tail is rewritten.
+    Valid(SegmentSource, BatchHeader),
+    /// An invalid batch: its bytes as they were found, and the items salvaged from it.
+    Invalid { lsn: Lsn, bytes: Vec<u8>, items: Vec<SalvagedItem> },
 }
 
 impl TailBatch {
     fn lsn(&self) -> Lsn {
         match self {
-            TailBatch::Good(_, header) => header.lsn,
+            TailBatch::Valid(_, header) => header.lsn,
             TailBatch::Invalid { lsn, .. } => *lsn,
         }
     }
 }
 
+/// The state of one WAL recovery.
 pub(crate) struct WalOpener<'o, 'r> {
     pub(crate) options: &'o Options,
     pub(crate) replay: &'r mut dyn Replay,
     pub(crate) report: RecoveryReport,
-    /// A dry run, on files that may be in use. Nothing is changed, and a batch that looks damaged is read again.
-    pub(crate) looks_only: bool,
+    /// Whether this is a dry run on files that may be in use. Nothing is modified, and a batch that looks corrupt is
+    /// read a second time.
+    pub(crate) dry_run: bool,
 }
 
-/// A directory as an opening has read it, before it changes anything.
+/// A WAL directory as recovery has read it, before anything is modified.
 pub(crate) struct ScannedDirectory {
     pub(crate) directory: WalDirectory,
     pub(crate) sources: Vec<SegmentSource>,
     pub(crate) chain: EpochChain,
-    /// The newest epoch in use, or 0 if there is none.
-    pub(crate) newest: u64,
-    /// The last batches of the named checkpoints that are damaged.
-    invalid: BTreeSet<Lsn>,
+    /// The newest epoch whose recovery completed, or 0 if there is none.
+    pub(crate) newest_epoch: u64,
+    /// The LSN of the last batch of each referenced checkpoint that is corrupt.
+    corrupt_checkpoints: BTreeSet<Lsn>,
     /// Old files that are not part of the WAL.
-    unknown: Vec<PathBuf>,
+    orphans: Vec<PathBuf>,
 }
 
 impl WalOpener<'_, '_> {
-    /// Reads and judges the WAL, and writes nothing except quarantine copies. `judged` holds the result, which is
-    /// partial after an error.
+    /// Reads and validates the WAL, and writes nothing except quarantine copies. The result goes into `scan_result`,
+    /// which is incomplete after an error.
     pub(crate) fn read(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        judged: &mut ScanResult,
+        scan_result: &mut ScanResult,
     ) -> Result<ScannedDirectory, OpenError> {
         let dir = self.options.dir.clone();
-        let gone = || OpenError::Gone { dir: dir.clone() };
-        let directory = survey(disk, &dir).map_err(|e| match e {
+        let wal_missing_error = || OpenError::WalMissing { dir: dir.clone() };
+        let directory = list_directory(disk, &dir).map_err(|e| match e {
             OpenError::Io(error) if error.kind == IoErrorKind::NotFound && self.options.epoch_min > 0 => {
-                gone()
+                wal_missing_error()
             }
             other => other,
         })?;
-        let search = find_checkpoint::search(disk, &directory.names, self.options.store)?;
-        let (from, floor) = match &search.loaded {
+        let search = find_checkpoint::search(disk, &directory.segments, self.options.incarnation)?;
+        let (scan_start, first_replayed) = match &search.loaded {
             Some(loaded) => {
-                let at = loaded.kept.at;
-                self.report.checkpoint = Some(at);
-                (ScanStart::Checkpoint(at), find_checkpoint::floor(&directory.names, at))
+                let lsn = loaded.location.lsn;
+                self.report.checkpoint = Some(lsn);
+                (
+                    ScanStart::Checkpoint(lsn),
+                    find_checkpoint::first_replayed_segment(&directory.segments, lsn),
+                )
             }
             None => (ScanStart::Beginning, 0),
         };
-        self.report.bad_checkpoints = search.damaged.clone();
-        let (old, read) = directory.names.split_at(floor);
-        let sources = sources(disk, read)?;
+        self.report.bad_checkpoints = search.corrupt.clone();
+        let (old_segments, replayed_segments) = directory.segments.split_at(first_replayed);
+        let sources = read_sources(disk, replayed_segments)?;
         for source in &sources {
-            self.own(source)?;
+            self.check_owner(source)?;
         }
-        let newest = newest_in_use(disk, &sources)?;
-        let chain =
-            chain_of(&dir, &sources, newest, from).map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
-        self.report.fresh = newest == 0;
-        // Check before anything is created, so that the next attempt finds the same state.
-        if newest < self.options.epoch_min {
-            let (found, known) = (newest, self.options.epoch_min);
-            return Err(if newest == 0 { gone() } else { OpenError::Older { dir, found, known } });
+        let newest_epoch = newest_epoch_in_use(disk, &sources)?;
+        let chain = build_epoch_chain(&dir, &sources, newest_epoch, scan_start)
+            .map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
+        self.report.fresh = newest_epoch == 0;
+        // Check this before anything is created, so that the next attempt finds the same state.
+        if newest_epoch < self.options.epoch_min {
+            let (found, known) = (newest_epoch, self.options.epoch_min);
+            return Err(if newest_epoch == 0 {
+                wal_missing_error()
+            } else {
+                OpenError::RolledBack { dir, found, known }
+            });
         }
-        let invalid: BTreeSet<Lsn> = search.damaged.iter().map(|b| b.0).collect();
-        let unknown = self.begin(judged, &directory, old, &sources, &chain, search.loaded);
-        let search = CheckpointSearch { loaded: None, damaged: search.damaged };
-        // Missing spares mean that the disk was full in the last run. Otherwise the first epoch stays in place.
-        judged.fold = directory.spares.len() < RESERVED_SEGMENTS;
-        let began = disk.clock().now;
-        self.judge(disk, &sources, &chain, judged).map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
-        self.report.reading = disk.clock().now.since(began);
-        self.report.taken = (newest, judged.window.last().map_or(judged.link.seq, |held| held.link.seq));
+        let corrupt_checkpoints: BTreeSet<Lsn> =
+            search.corrupt.iter().map(|checkpoint| checkpoint.0).collect();
+        let orphans = self.init_state(scan_result, &directory, old_segments, &sources, &chain, search.loaded);
+        let search = CheckpointSearch { loaded: None, corrupt: search.corrupt };
+        // Missing spares mean that the disk was full in the previous run. Unless it was, the first epoch stays in
+        // place.
+        scan_result.disk_was_full = directory.spares.len() < RESERVED_SEGMENTS;
+        let read_start = disk.clock().now;
+        self.replay_epochs(disk, &sources, &chain, scan_result)
+            .map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
+        self.report.read_duration = disk.clock().now.since(read_start);
+        self.report.last_recovered_batch =
+            (newest_epoch, scan_result.tail.last().map_or(scan_result.link.seq, |batch| batch.link.seq));
         let read_from = sources.first().map_or(Lsn(0), |s| s.header.base);
-        self.check_old_files(disk, &directory, read_from, &mut judged.state.files)?;
-        self.report.segments = judged.state.files.counts().0;
-        Ok(ScannedDirectory { directory, sources, chain, newest, invalid, unknown })
+        self.check_old_files(disk, &directory, read_from, &mut scan_result.state.files)?;
+        self.report.segments = scan_result.state.files.counts().0;
+        Ok(ScannedDirectory { directory, sources, chain, newest_epoch, corrupt_checkpoints, orphans })
     }
 
-    fn run(&mut self, disk: &mut BlockingDisk<'_>) -> Result<Wal, OpenError> {
+    /// Recovers the WAL: reads it, removes leftovers, and starts a new epoch.
+    fn recover(&mut self, disk: &mut BlockingDisk<'_>) -> Result<Wal, OpenError> {
         let dir = self.options.dir.clone();
         if self.options.epoch_min == 0 {
             disk.run(Op::CreateDir { path: dir.clone() })?;
@@ -218,105 +243,111 @@ impl WalOpener<'_, '_> {
                 disk.run(Op::SyncDir { path: parent.to_path_buf() })?;
             }
         }
-        let mut judged = ScanResult::default();
-        let ScannedDirectory { directory, sources, chain, newest, invalid, unknown } =
-            self.read(disk, &mut judged)?;
-        if !self.replay.accepts() {
-            return Err(OpenError::Refused { dir });
+        let mut scan_result = ScanResult::default();
+        let ScannedDirectory { directory, sources, chain, newest_epoch, corrupt_checkpoints, orphans } =
+            self.read(disk, &mut scan_result)?;
+        if !self.replay.allows_recovery() {
+            return Err(OpenError::Rejected { dir });
         }
-        // From here on files change. Leftovers are removed first, because they may be what fills the disk.
-        let summaries = self.adopt_unlisted(disk, &directory, judged.end, &mut judged.state.files)?;
+        // Files are modified from here on. Leftovers are removed first, because they may be what fills the disk.
+        let unlisted_summaries =
+            self.adopt_unlisted(disk, &directory, scan_result.end, &mut scan_result.state.files)?;
         for path in &directory.unfinished {
             self.remove(disk, path)?;
         }
-        summaries.iter().chain(&unknown).for_each(|path| self.discard(disk, path));
-        // Keep for now the tails that the newest epoch has truncated from older ones. That epoch may be readable but
-        // not durable, if its opening failed or crashed before the device confirmed it. The old tail is then the only
-        // copy.
-        let left_over = || chain.left_over.iter().filter_map(|&at| sources.get(at));
-        let (cut, begun): (Vec<_>, Vec<_>) = left_over().partition(|source| source.header.epoch < newest);
-        for path in begun.iter().map(|source| &source.path) {
+        unlisted_summaries.iter().chain(&orphans).for_each(|path| self.discard(disk, path));
+        // The tails that the newest epoch truncated from older epochs must stay for now. That epoch may be readable but
+        // not durable, if its recovery failed or crashed before the device confirmed the write. The old tail is then
+        // the only copy.
+        let leftovers = || chain.leftovers.iter().filter_map(|&index| sources.get(index));
+        let (truncated_tails, aborted_segments): (Vec<_>, Vec<_>) =
+            leftovers().partition(|source| source.header.epoch < newest_epoch);
+        for path in aborted_segments.iter().map(|source| &source.path) {
             self.remove(disk, path)?;
         }
-        // Remove from the highest down, each durably before the next. A gap among them would look like a missing
-        // segment to every later opening.
-        for path in judged.blank.iter().rev() {
+        // Remove the highest segment first, and fsync after each removal, because a gap among them would look like a
+        // missing segment to every later recovery.
+        for path in scan_result.unwritten_segments.iter().rev() {
             self.remove(disk, path)?;
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
         if self.report.removed > 0 {
-            // The removals must be durable, because their positions are reused.
+            // The removals must be durable, because the new epoch reuses their LSNs.
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
-        let mut state = std::mem::take(&mut judged.state);
-        let mut adopted = std::mem::take(&mut state.adopted);
-        let mut wal = self.begin_epoch(disk, &directory.spares, &sources, &judged, &state)?;
-        let kept = state.kept(|batch| invalid.contains(&batch));
-        let behind = wal.adopt(state, kept, judged.end, judged.bytes);
-        judged.adopted = std::mem::take(&mut adopted);
-        self.rewrite(disk, &mut wal, &mut judged)?;
-        let before = self.report.removed;
-        for source in cut {
+        let mut state = std::mem::take(&mut scan_result.state);
+        let mut salvaged_partitions = std::mem::take(&mut state.salvaged_partitions);
+        let mut wal = self.begin_epoch(disk, &directory.spares, &sources, &scan_result, &state)?;
+        let checkpoints = state.retained_checkpoints(|batch| corrupt_checkpoints.contains(&batch));
+        let rewritten_segments = wal.adopt(state, checkpoints, scan_result.end, scan_result.bytes);
+        scan_result.salvaged_partitions = std::mem::take(&mut salvaged_partitions);
+        self.rewrite_tail(disk, &mut wal, &mut scan_result)?;
+        let removed_before = self.report.removed;
+        for source in truncated_tails {
             self.remove(disk, &source.path)?;
         }
-        for base in behind {
+        for base in rewritten_segments {
             if let Some(path) = wal.drop_segment(base)
-                && !judged.blank.contains(&path)
+                && !scan_result.unwritten_segments.contains(&path)
             {
                 self.remove(disk, &path)?;
             }
         }
-        if self.report.removed > before {
-            // Their space may be freed only by the sync, and may be the only space available.
+        if self.report.removed > removed_before {
+            // The file system may free their space only on fsync, and that may be the only space available.
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
-        let made = self.make_all(disk, wal.segments(), false)?;
-        wal.segments().pace(self.options.segment_bytes);
-        wal.adopt_bad_files(&self.report.bad_files);
-        if let Some(error) = made {
-            tracing::warn!(%error, "no space for all spares");
+        let no_space_error = self.prepare_segments(disk, wal.allocator(), false)?;
+        wal.allocator().finish_recovery(self.options.segment_bytes);
+        wal.add_bad_files(&self.report.bad_files);
+        if let Some(error) = no_space_error {
+            tracing::warn!(%error, "not enough disk space to create all spare segments");
             self.report.no_space = true;
-            wal.note_no_space();
+            wal.record_no_space();
         }
         Ok(wal)
     }
 
-    /// Seeds the state with the segments and the checkpoint before the replay. Returns old files that are not part of
-    /// the WAL.
-    fn begin(
+    /// Initializes the state from the segment headers and the checkpoint, before the replay. Returns the old files that
+    /// are not part of the WAL.
+    fn init_state(
         &mut self,
-        judged: &mut ScanResult,
+        scan_result: &mut ScanResult,
         directory: &WalDirectory,
-        old: &[NamedSegment],
+        old_segments: &[SegmentPath],
         sources: &[SegmentSource],
         chain: &EpochChain,
         loaded: Option<LoadedCheckpoint>,
     ) -> Vec<PathBuf> {
-        let state = &mut judged.state;
-        for source in live(sources, chain) {
+        let state = &mut scan_result.state;
+        for source in chain_segments(sources, chain) {
             state.files.insert(source.header.base, SegmentFile::of_header(&source.header));
         }
-        if let (Some(mut loaded), Some(first)) = (loaded, sources.first()) {
+        if let (Some(mut loaded), Some(first_source)) = (loaded, sources.first()) {
             for (base, file) in std::mem::take(&mut loaded.content.files) {
-                if base >= first.header.base && !is_sorted(base) {
-                    state.files.set_written(file.written);
+                if base >= first_source.header.base && !is_sorted(base) {
+                    state.files.set_written_end(file.written_end);
                     continue;
                 }
-                if !directory.has(base) {
-                    state.gone.insert(base);
+                if !directory.contains(base) {
+                    state.missing_files.insert(base);
                 }
                 state.files.insert(base, file);
             }
-            (judged.link, judged.end) = (loaded.content.link, loaded.kept.at);
-            state.load(loaded.kept, loaded.content, self.replay);
+            (scan_result.link, scan_result.end) = (loaded.content.link, loaded.location.lsn);
+            state.load(loaded.location, loaded.content, self.replay);
         }
-        old.iter().filter(|name| state.files.get(name.base).is_none()).map(|name| name.path.clone()).collect()
+        old_segments
+            .iter()
+            .filter(|segment| state.files.get(segment.base).is_none())
+            .map(|segment| segment.path.clone())
+            .collect()
     }
 
-    /// Refuses a segment of another data directory, node or shard.
-    fn own(&self, source: &SegmentSource) -> Result<(), OpenError> {
+    /// Rejects a segment of another data directory, node or shard.
+    fn check_owner(&self, source: &SegmentSource) -> Result<(), OpenError> {
         match Owner::of(self.options).mismatch(&source.header) {
-            Some((field, found, expected)) => Err(foreign(&source.path, field, found, expected)),
+            Some((field, found, expected)) => Err(foreign_file_error(&source.path, field, found, expected)),
             None => Ok(()),
         }
     }
@@ -330,141 +361,173 @@ impl WalOpener<'_, '_> {
         Ok(())
     }
 
-    /// Removes a file that only takes space, so that a failure does not stop the opening.
+    /// Removes a file that only wastes space. A failure is recorded in the report, but does not stop recovery.
     pub(crate) fn discard(&mut self, disk: &mut BlockingDisk<'_>, path: &Path) {
         if let Err(OpenError::Io(error)) = self.remove(disk, path) {
             self.report.bad_files.push(BadFile::undeletable(path.to_path_buf(), error));
         }
     }
 
-    /// Replays the WAL and judges its tail.
-    fn judge(
+    /// Replays the epochs of `chain` in order, classifies their invalid batches, and determines the unconfirmed tail.
+    fn replay_epochs(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         sources: &[SegmentSource],
         chain: &EpochChain,
-        judged: &mut ScanResult,
+        scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
-        // The previous batch is known unless it is invalid.
-        let (mut link, mut link_before_superseded) = (Some(judged.link), None);
+        // The link to the previous batch is known unless that batch is invalid.
+        let (mut link, mut link_before_superseded) = (Some(scan_result.link), None);
         // The batches before a checkpoint are known to have been durable.
-        let checkpoint = judged.end;
+        let checkpoint = scan_result.end;
         for part in &chain.parts {
-            let before = link.unwrap_or(judged.link);
+            let link_before_epoch = link.unwrap_or(scan_result.link);
             let mut scanner = Scanner::new(sources, part, link);
             scanner.link_before_superseded = link_before_superseded;
-            let mut proven = part.start;
-            let mut batches: VecDeque<UnprovenBatch> = VecDeque::new();
-            let mut last_proven = None;
-            let mut proven_records = 0;
-            let mut folded = Vec::new();
-            let worth = part.prev_epoch_end > Lsn(0) || judged.fold;
-            let mut foldable = worth && part.end.is_none() && part.start > checkpoint;
-            let fold_bytes_max =
-                FOLD_BYTES_MAX + if judged.fold { self.options.batch_bytes_max as u64 } else { 0 };
-            let mut bytes_of_part = 0;
-            let mut again = None;
+            let mut known_durable = part.start;
+            let mut unconfirmed: VecDeque<UnconfirmedBatch> = VecDeque::new();
+            let mut last_durable_link = None;
+            let mut durable_nonempty_batches = 0;
+            let mut epoch_batches = Vec::new();
+            // A short newest epoch is rewritten in full, so that its segment can be freed and restarts do not use up
+            // the disk.
+            let is_worth_rewriting = part.prev_epoch_end > Lsn(0) || scan_result.disk_was_full;
+            let mut rewrite_whole_epoch = is_worth_rewriting && part.end.is_none() && part.start > checkpoint;
+            let rewrite_bytes_max = SHORT_EPOCH_BYTES_MAX
+                + if scan_result.disk_was_full { self.options.batch_bytes_max as u64 } else { 0 };
+            let mut epoch_bytes = 0;
+            let mut reread_lsn = None;
             loop {
                 match scanner.next(disk)? {
-                    ScanEvent::Good(header) => {
-                        let Some(source) = scanner.here().cloned() else { break };
-                        let bytes = scanner.bytes(disk, &header)?;
+                    ScanEvent::Valid(header) => {
+                        let Some(source) = scanner.current_source().cloned() else { break };
+                        let bytes = scanner.batch_bytes(disk, &header)?;
                         self.report.batches += 1;
-                        self.report.records += judged.state.apply(&source, &header, bytes, self.replay)?;
-                        bytes_of_part += u64::from(header.total_len);
-                        judged.bytes += u64::from(header.total_len);
-                        foldable &= bytes_of_part <= fold_bytes_max && header.checkpoint < part.start;
-                        if foldable {
+                        self.report.records +=
+                            scan_result.state.apply(&source, &header, bytes, self.replay)?;
+                        epoch_bytes += u64::from(header.total_len);
+                        scan_result.bytes += u64::from(header.total_len);
+                        rewrite_whole_epoch &=
+                            epoch_bytes <= rewrite_bytes_max && header.checkpoint < part.start;
+                        if rewrite_whole_epoch {
                             let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
-                            let what = TailBatch::Good(source.clone(), header);
-                            folded.push(UnprovenBatch { until: header.end(), link, holds: true, what });
+                            let contents = TailBatch::Valid(source.clone(), header);
+                            epoch_batches.push(UnconfirmedBatch {
+                                required_durable_lsn: header.end(),
+                                link,
+                                has_records: true,
+                                contents,
+                            });
                         }
-                        proven = proven.max(header.durable);
+                        known_durable = known_durable.max(header.durable);
                         let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
-                        let (until, holds) = (header.end(), header.record_count > 0);
-                        batches.push_back(UnprovenBatch {
-                            until,
+                        let (required_durable_lsn, has_records) = (header.end(), header.record_count > 0);
+                        unconfirmed.push_back(UnconfirmedBatch {
+                            required_durable_lsn,
                             link,
-                            holds,
-                            what: TailBatch::Good(source, header),
+                            has_records,
+                            contents: TailBatch::Valid(source, header),
                         });
-                        while batches.front().is_some_and(|b| b.until <= proven || part.end.is_some())
-                            && let Some(first) = batches.pop_front()
+                        while unconfirmed.front().is_some_and(|oldest_batch| {
+                            oldest_batch.required_durable_lsn <= known_durable || part.end.is_some()
+                        }) && let Some(confirmed) = unconfirmed.pop_front()
                         {
-                            proven_records += u64::from(first.holds);
-                            last_proven = Some(first.link);
+                            durable_nonempty_batches += u64::from(confirmed.has_records);
+                            last_durable_link = Some(confirmed.link);
                         }
                     }
                     ScanEvent::Invalid(invalid) => {
-                        let evidence = scanner.evidence(disk, &invalid)?;
-                        let damaged = matches!(verdict(&evidence), Verdict::Damaged | Verdict::Unknown);
-                        if self.looks_only
-                            && damaged
-                            && again.replace(invalid.lsn).is_none_or(|at| at != invalid.lsn)
+                        let evidence = scanner.gather_evidence(disk, &invalid)?;
+                        let looks_corrupt =
+                            matches!(classify(&evidence), Classification::Corrupt | Classification::Unknown);
+                        if self.dry_run
+                            && looks_corrupt
+                            && reread_lsn.replace(invalid.lsn).is_none_or(|position| position != invalid.lsn)
                         {
-                            // The batch was already durable, so read it again: damage that is still there is not a
-                            // write in progress.
+                            // The batch was already durable, so read it again. If it is still invalid, it is corrupt
+                            // and not a write in progress.
                             scanner.finish(disk)?;
                             continue;
                         }
-                        let Some(mut finding) = finding(&scanner, &invalid, &evidence, part.epoch) else {
+                        let Some(mut finding) = build_finding(&scanner, &invalid, &evidence, part.epoch)
+                        else {
                             break;
                         };
-                        // A batch that cannot be told from a torn write counts as damaged: its entries keep their
-                        // places, but cannot be read.
-                        let accepts_without_spare =
-                            finding.verdict == Verdict::Suspect || finding.verdict == Verdict::Damaged;
-                        if let Some((end, _)) = evidence.end.filter(|_| finding.verdict != Verdict::Torn) {
-                            judged.state.files.set_written(end);
+                        // A batch that cannot be distinguished from a torn write is treated as corrupt: its entries
+                        // keep their positions in the log, but cannot be read.
+                        let is_salvageable = finding.classification == Classification::Suspect
+                            || finding.classification == Classification::Corrupt;
+                        if let Some((end, _)) =
+                            evidence.end.filter(|_| finding.classification != Classification::Torn)
+                        {
+                            scan_result.state.files.set_written_end(end);
                         }
-                        if let (true, Some((end, link))) = (accepts_without_spare, evidence.end) {
-                            foldable = false;
-                            let suspect = finding.verdict == Verdict::Suspect;
-                            if suspect && !self.looks_only {
+                        if let (true, Some((end, link))) = (is_salvageable, evidence.end) {
+                            rewrite_whole_epoch = false;
+                            let suspect = finding.classification == Classification::Suspect;
+                            if suspect && !self.dry_run {
                                 finding.quarantined =
-                                    quarantine::keep(disk, self.options, &scanner, &invalid, &evidence)?;
+                                    quarantine::save_copy(disk, self.options, &scanner, &invalid, &evidence)?;
                             }
-                            if !self.looks_only {
-                                tracing::error!(%finding, "the WAL goes on behind it");
+                            if !self.dry_run {
+                                tracing::error!(%finding, "invalid batch in the WAL; recovery continues after it");
                             }
                             let bytes = scanner.invalid_bytes(disk, &invalid, end)?.to_vec();
-                            let parts =
-                                salvage::salvaged(&bytes, &finding.spans, Some(self.options.cluster_tag));
+                            let items = salvage::salvage_batch(
+                                &bytes,
+                                &finding.spans,
+                                Some(self.options.cluster_tag),
+                            );
                             let (file, offset) = (&finding.file, finding.offset);
                             let batch =
                                 InvalidBatch { file, offset, lsn: invalid.lsn, bytes: &bytes, suspect };
-                            judged.state.apply_invalid(&batch, &parts, self.replay)?;
-                            let (until, what) =
-                                (evidence.known_by, TailBatch::Invalid { lsn: invalid.lsn, bytes, parts });
-                            batches.push_back(UnprovenBatch { until, link, holds: true, what });
+                            scan_result.state.apply_invalid(&batch, &items, self.replay)?;
+                            let (required_durable_lsn, contents) = (
+                                evidence.evidence_end,
+                                TailBatch::Invalid { lsn: invalid.lsn, bytes, items },
+                            );
+                            unconfirmed.push_back(UnconfirmedBatch {
+                                required_durable_lsn,
+                                link,
+                                has_records: true,
+                                contents,
+                            });
                             self.report.findings.push(finding);
-                            scanner.step_over(end, link, evidence.next);
+                            scanner.step_over(end, link, evidence.next_header);
                             continue;
                         }
-                        match finding.verdict {
-                            Verdict::Damaged | Verdict::Suspect | Verdict::Unknown => {
-                                return Err(OpenError::Damaged(Box::new(finding)));
+                        match finding.classification {
+                            Classification::Corrupt | Classification::Suspect | Classification::Unknown => {
+                                return Err(OpenError::Corrupt(Box::new(finding)));
                             }
-                            Verdict::Superseded => {
-                                foldable = false;
+                            Classification::Superseded => {
+                                rewrite_whole_epoch = false;
                                 let Some((end, link)) = evidence.end else {
-                                    return Err(OpenError::Damaged(Box::new(finding)));
+                                    return Err(OpenError::Corrupt(Box::new(finding)));
                                 };
-                                // The batch holds nothing to rewrite, but it keeps its position in the chain. If it is
-                                // the last one that stays, the new epoch must link to it.
-                                let (lsn, until) = (invalid.lsn, evidence.known_by);
-                                let what = TailBatch::Invalid { lsn, bytes: Vec::new(), parts: Vec::new() };
-                                batches.push_back(UnprovenBatch { until, link, holds: false, what });
-                                scanner.step_over_superseded(end, link, evidence.next);
+                                // The batch has nothing to rewrite, but it keeps its position in the chain. If it is
+                                // the last batch that stays in place, the new epoch must link to it.
+                                let (lsn, required_durable_lsn) = (invalid.lsn, evidence.evidence_end);
+                                let contents =
+                                    TailBatch::Invalid { lsn, bytes: Vec::new(), items: Vec::new() };
+                                unconfirmed.push_back(UnconfirmedBatch {
+                                    required_durable_lsn,
+                                    link,
+                                    has_records: false,
+                                    contents,
+                                });
+                                scanner.step_over_superseded(end, link, evidence.next_header);
                                 self.report.findings.push(finding);
                                 continue;
                             }
-                            Verdict::Torn if evidence.leavings.is_empty() => {}
-                            Verdict::Torn => self.report.findings.push(finding),
+                            Classification::Torn if evidence.written_ranges.is_empty() => {}
+                            Classification::Torn => self.report.findings.push(finding),
                         }
-                        judged.blank = scanner
-                            .behind()
-                            .filter(|(at, _)| evidence.leavings.iter().all(|l| l.0 != *at))
+                        scan_result.unwritten_segments = scanner
+                            .later_sources()
+                            .filter(|(position, _)| {
+                                evidence.written_ranges.iter().all(|range| range.0 != *position)
+                            })
                             .map(|(_, s)| s.path.clone())
                             .collect();
                         break;
@@ -476,83 +539,90 @@ impl WalOpener<'_, '_> {
             self.report.bytes += scanner.bytes_read();
             (link, link_before_superseded) = (scanner.link, scanner.link_before_superseded);
             if part.end.is_some()
-                && let Some(last) = batches.drain(..).next_back()
+                && let Some(last) = unconfirmed.drain(..).next_back()
             {
                 // The epoch ends with an invalid batch, which the next epoch links to.
-                last_proven = Some(last.link);
+                last_durable_link = Some(last.link);
             }
             if part.end.is_none() {
-                // An epoch without proven records is dropped whole. The previous epoch then keeps the end that it
-                // already had.
-                if proven_records > 0 || checkpoint > part.prev_epoch_end {
-                    judged.end = batches.front().map_or(proven, |held| proven.min(held.what.lsn()));
-                    judged.link = last_proven.unwrap_or(before);
+                // An epoch without any record that is known to be durable is dropped entirely. The previous epoch then
+                // keeps the end that it already had.
+                if durable_nonempty_batches > 0 || checkpoint > part.prev_epoch_end {
+                    scan_result.end = unconfirmed
+                        .front()
+                        .map_or(known_durable, |oldest| known_durable.min(oldest.contents.lsn()));
+                    scan_result.link = last_durable_link.unwrap_or(link_before_epoch);
                 } else {
-                    judged.end = part.prev_epoch_end;
-                    judged.link = before;
+                    scan_result.end = part.prev_epoch_end;
+                    scan_result.link = link_before_epoch;
                 }
-                judged.window = batches.into();
-                if foldable && proven_records > 0 {
-                    (judged.end, judged.link) = (part.prev_epoch_end, before);
-                    judged.window = folded;
+                scan_result.tail = unconfirmed.into();
+                if rewrite_whole_epoch && durable_nonempty_batches > 0 {
+                    (scan_result.end, scan_result.link) = (part.prev_epoch_end, link_before_epoch);
+                    scan_result.tail = epoch_batches;
                 }
             } else {
-                judged.link = link.unwrap_or(last_proven.unwrap_or(before));
+                scan_result.link = link.unwrap_or(last_durable_link.unwrap_or(link_before_epoch));
             }
         }
         Ok(())
     }
 }
 
-/// The segments that are read.
-fn live<'s>(sources: &'s [SegmentSource], chain: &'s EpochChain) -> impl Iterator<Item = &'s SegmentSource> {
-    chain.parts.iter().flat_map(|p| &p.segments).filter_map(|&at| sources.get(at))
+/// The segments that belong to `chain`, which recovery replays.
+fn chain_segments<'s>(
+    sources: &'s [SegmentSource],
+    chain: &'s EpochChain,
+) -> impl Iterator<Item = &'s SegmentSource> {
+    chain.parts.iter().flat_map(|part| &part.segments).filter_map(|&index| sources.get(index))
 }
 
 impl Wal {
-    /// Opens the WAL in `options.dir`, or creates one. It replays the WAL from its newest checkpoint into `replay`, and
-    /// begins a new epoch whose first batch is durable when this returns. The call blocks, and returns the completions
-    /// of other submitters that arrive meanwhile.
+    /// Opens the WAL in `options.dir`, or creates one.
+    ///
+    /// Recovery replays the WAL from its newest checkpoint into `replay`, and starts a new epoch whose first batch is
+    /// durable when this call returns. The call blocks, so it also returns the completions that arrived meanwhile for
+    /// other users of `io`.
     ///
     /// # Errors
     /// See [`OpenError`]. After [`OpenError::Io`] and [`OpenError::NoSpace`] the call may be retried. The other errors
-    /// need an operator, and nothing was changed.
+    /// need an operator, and leave the files unchanged.
     pub fn open(
         io: &mut dyn Io,
         options: Options,
         replay: &mut dyn Replay,
     ) -> Result<(Wal, RecoveryReport, Vec<Completion>), OpenError> {
-        let mut others = Vec::new();
-        let (wal, report) = Wal::open_beside(io, options, replay, &mut others)?;
-        Ok((wal, report, others))
+        let mut other_completions = Vec::new();
+        let (wal, report) = Wal::open_collecting_completions(io, options, replay, &mut other_completions)?;
+        Ok((wal, report, other_completions))
     }
 
-    /// Opens the WAL like `open`, but puts the completions of other submitters into `others` even on failure. This is
-    /// for callers that continue without the WAL.
+    /// Opens the WAL like `open`, but appends the completions of other submitters to `other_completions`, even on
+    /// failure. This is for callers that continue without the WAL.
     ///
     /// # Errors
     /// As [`Wal::open`].
-    pub fn open_beside(
+    pub fn open_collecting_completions(
         io: &mut dyn Io,
         options: Options,
         replay: &mut dyn Replay,
-        others: &mut Vec<Completion>,
+        other_completions: &mut Vec<Completion>,
     ) -> Result<(Wal, RecoveryReport), OpenError> {
-        options.check()?;
+        options.validate()?;
         let mut disk = BlockingDisk::new(io);
         let report = RecoveryReport::default();
-        let mut opening = WalOpener { options: &options, replay, report, looks_only: false };
-        let began = disk.clock().now;
-        let result = opening.run(&mut disk);
-        opening.report.duration = disk.clock().now.since(began);
-        let report = opening.report;
+        let mut opener = WalOpener { options: &options, replay, report, dry_run: false };
+        let start = disk.clock().now;
+        let result = opener.recover(&mut disk);
+        opener.report.duration = disk.clock().now.since(start);
+        let report = opener.report;
         if let Ok(wal) = &result {
-            // The window may have taken more than one segment.
+            // The rewritten tail may have taken more than one segment.
             for file in wal.open_files() {
-                disk.keep(file);
+                disk.leave_open(file);
             }
         }
-        others.extend(disk.finish());
+        other_completions.extend(disk.finish());
         let wal = result?;
         tracing::info!(
             epoch = report.epoch,

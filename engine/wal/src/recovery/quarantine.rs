@@ -1,49 +1,51 @@
-//! Copies of suspect batches, made before the WAL is truncated, because an operator may still need the bytes.
+//! Saves copies of suspect batches before the WAL is truncated, because an operator may still need the bytes.
+//!
+//! A batch is *suspect* if recovery cannot tell whether it is a torn write or was corrupted after it became durable.
 
 use crate::error::OpenError;
 use crate::options::Options;
+use crate::scan::classify::Evidence;
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::scanner::{RejectedBatch, Scanner};
-use crate::scan::verdict::Evidence;
-use crate::segment::name::QUARANTINE;
+use crate::segment::name::QUARANTINE_DIR;
 use std::path::PathBuf;
 use tidelog_io::{IoError, IoErrorKind, Op, OpenMode};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
-/// Maximum files kept. A new one replaces the oldest.
+/// The maximum number of quarantine files. A new file replaces the oldest.
 const FILES_MAX: usize = 16;
 
-/// Durably copies a suspect batch, and what follows it, to a file in the quarantine directory. Returns `None` if there
-/// is no space; the truncation is safe without the copy.
-pub(crate) fn keep(
+/// Durably copies a suspect batch, and the data after it, to a file in the quarantine directory. Returns `None` if the
+/// disk is full, because the truncation is safe without the copy.
+pub(crate) fn save_copy(
     disk: &mut BlockingDisk<'_>,
     options: &Options,
     scanner: &Scanner<'_>,
     invalid: &RejectedBatch,
     evidence: &Evidence,
 ) -> Result<Option<PathBuf>, OpenError> {
-    match copy(disk, options, scanner, invalid, evidence) {
+    match create_copy(disk, options, scanner, invalid, evidence) {
         Ok(path) => Ok(Some(path)),
         Err(e) if e.kind == IoErrorKind::NoSpace => {
-            tracing::warn!(lsn = invalid.lsn.0, error = %e, "a suspect batch is truncated without a copy");
+            tracing::warn!(lsn = invalid.lsn.0, error = %e, "no disk space to quarantine a suspect batch; truncating it without a copy");
             Ok(None)
         }
         Err(e) => Err(e.into()),
     }
 }
 
-fn copy(
+fn create_copy(
     disk: &mut BlockingDisk<'_>,
     options: &Options,
     scanner: &Scanner<'_>,
     invalid: &RejectedBatch,
     evidence: &Evidence,
 ) -> Result<PathBuf, IoError> {
-    let dir = options.dir.join(QUARANTINE);
+    let dir = options.dir.join(QUARANTINE_DIR);
     disk.run(Op::CreateDir { path: dir.clone() })?;
     disk.run(Op::SyncDir { path: options.dir.clone() })?;
-    let epoch = scanner.here().map_or(0, |s| s.header.epoch);
+    let epoch = scanner.current_source().map_or(0, |s| s.header.epoch);
     let path = dir.join(format!("{epoch:016x}-{:016x}.bytes", invalid.lsn.0));
     let names = disk.list(&dir)?;
     for name in names.iter().take((names.len() + 1).saturating_sub(FILES_MAX)) {
@@ -51,10 +53,10 @@ fn copy(
     }
     match disk.run(Op::Remove { path: path.clone() }) {
         Err(e) if e.kind != IoErrorKind::NotFound => return Err(e),
-        _ => {} // an interrupted opening may have left a copy
+        _ => {} // an interrupted recovery may have left a copy
     }
     let (target, _) = disk.open(&path, OpenMode::Create)?;
-    let result = fill(disk, scanner, evidence, target);
+    let result = write_ranges(disk, scanner, evidence, target);
     disk.close(target)?;
     if result.is_err() {
         disk.run(Op::Remove { path: path.clone() })?;
@@ -64,28 +66,29 @@ fn copy(
     Ok(path)
 }
 
-fn fill(
+/// Writes the ranges that `evidence` found from the invalid batch on to `target`, and fsyncs it.
+fn write_ranges(
     disk: &mut BlockingDisk<'_>,
     scanner: &Scanner<'_>,
     evidence: &Evidence,
     target: tidelog_io::FileId,
 ) -> Result<(), IoError> {
     let mut written = 0;
-    for &(at, from, to) in &evidence.leavings {
-        let Some(source) = scanner.source(at) else { continue };
+    for &(segment_index, from, to) in &evidence.written_ranges {
+        let Some(source) = scanner.source(segment_index) else { continue };
         let to = to.min(from + 4 * BATCH_BYTES_MAX as u64);
         let (file, bytes) = disk.open(&source.path, OpenMode::Read)?;
-        let mut window = ReadAhead::new(file, bytes);
+        let mut reader = ReadAhead::new(file, bytes);
         let mut offset = from;
         while offset < to {
             let len = (to - offset).min(1 << 20) as usize;
-            let data = window.view(disk, offset, len)?.to_vec();
+            let data = reader.view(disk, offset, len)?.to_vec();
             if data.is_empty() {
                 break;
             }
             let mut buffer = disk.buffers().take_zeroed(data.len().next_multiple_of(PAGE_BYTES));
-            if let Some(start) = buffer.get_mut(..data.len()) {
-                start.copy_from_slice(&data);
+            if let Some(prefix) = buffer.get_mut(..data.len()) {
+                prefix.copy_from_slice(&data);
             }
             let bytes = buffer.len() as u64;
             disk.run(Op::Write { file: target, offset: written, data: vec![buffer.freeze()] })?;

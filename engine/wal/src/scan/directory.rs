@@ -1,15 +1,16 @@
-//! The content of a WAL directory: the headers of its segments, the newest epoch in use, and the segments of
-//! the log.
+//! Reads the structure of a WAL directory: its files, the headers of its segments, the newest epoch in use, and the
+//! segments that make up the log. (Each open of the WAL starts a new *epoch*, which is in use once its recovery has
+//! completed.)
 //!
-//! Opening and inspecting both begin here. Nothing is changed.
+//! Both recovery and inspection start here. Nothing is modified.
 
-use crate::error::{BatchDefect, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Classification, Finding, OpenError};
 use crate::format::{FLAG_DONE, FLAG_OPEN, SegmentHeader};
+use crate::scan::classify::{Evidence, classify};
 use crate::scan::disk::BlockingDisk;
-use crate::scan::epochs::{ChainError, EpochChain, ScanStart, chain};
+use crate::scan::epochs::{ChainError, EpochChain, ScanStart, build_chain};
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::scanner::{RejectedBatch, ScanEvent, Scanner, SegmentSource};
-use crate::scan::verdict::{Evidence, verdict};
 use crate::segment::name::{self, WalFileName};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,9 +18,9 @@ use tidelog_io::{IoError, IoErrorKind, OpenMode};
 use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// A file with a segment's name.
+/// A file that is named like a segment. Its header has not been checked.
 #[derive(Clone, Debug)]
-pub(crate) struct NamedSegment {
+pub(crate) struct SegmentPath {
     pub(crate) base: Lsn,
     pub(crate) path: PathBuf,
 }
@@ -27,71 +28,76 @@ pub(crate) struct NamedSegment {
 /// The files of a WAL directory.
 #[derive(Default)]
 pub(crate) struct WalDirectory {
-    /// Ascending by base.
-    pub(crate) names: Vec<NamedSegment>,
-    /// The positions of the sorted files, and the segments that have a file with a summary.
-    pub(crate) sorted: BTreeSet<Lsn>,
+    /// The segment files, sorted by base LSN.
+    pub(crate) segments: Vec<SegmentPath>,
+    /// The base LSNs of the sorted segments.
+    pub(crate) sorted_segments: BTreeSet<Lsn>,
+    /// The base LSNs of the segments that have a summary file.
     pub(crate) summaries: BTreeSet<Lsn>,
+    /// The numbers of the spare segments.
     pub(crate) spares: Vec<u64>,
+    /// Temporary files whose preparation did not finish.
     pub(crate) unfinished: Vec<PathBuf>,
 }
 
 impl WalDirectory {
-    /// Whether the segment or the sorted file at `base` exists.
-    pub(crate) fn has(&self, base: Lsn) -> bool {
-        self.sorted.contains(&base) || self.names.binary_search_by_key(&base, |name| name.base).is_ok()
+    /// Whether a segment or sorted segment with this base LSN exists.
+    pub(crate) fn contains(&self, base: Lsn) -> bool {
+        self.sorted_segments.contains(&base)
+            || self.segments.binary_search_by_key(&base, |segment| segment.base).is_ok()
     }
 }
 
-/// Lists a directory. No file is opened: an old segment's name says all that opening needs of it.
-pub(crate) fn survey(disk: &mut BlockingDisk<'_>, dir: &Path) -> Result<WalDirectory, OpenError> {
+/// Lists a WAL directory. No file is opened, because recovery needs only the name of an old segment.
+pub(crate) fn list_directory(disk: &mut BlockingDisk<'_>, dir: &Path) -> Result<WalDirectory, OpenError> {
     let mut directory = WalDirectory::default();
     for name in disk.list(dir)? {
         let path = dir.join(&name);
         match name::parse(&name) {
-            WalFileName::Segment(base) => directory.names.push(NamedSegment { base, path }),
+            WalFileName::Segment(base) => directory.segments.push(SegmentPath { base, path }),
             WalFileName::Summary(base) => _ = directory.summaries.insert(base),
-            WalFileName::Sorted(base) => _ = directory.sorted.insert(base),
+            WalFileName::Sorted(base) => _ = directory.sorted_segments.insert(base),
             WalFileName::Spare(number) => directory.spares.push(number),
             WalFileName::Unfinished => directory.unfinished.push(path),
             WalFileName::Other => {}
         }
     }
-    directory.names.sort_by_key(|n| n.base);
+    directory.segments.sort_by_key(|n| n.base);
     Ok(directory)
 }
 
-/// Reads the headers of segments.
-pub(crate) fn sources(
+/// Reads the header of each segment.
+pub(crate) fn read_sources(
     disk: &mut BlockingDisk<'_>,
-    names: &[NamedSegment],
+    segments: &[SegmentPath],
 ) -> Result<Vec<SegmentSource>, OpenError> {
-    names
+    segments
         .iter()
-        .map(|name| Ok(SegmentSource { path: name.path.clone(), header: read_header(disk, name)? }))
+        .map(|segment| Ok(SegmentSource { path: segment.path.clone(), header: read_header(disk, segment)? }))
         .collect()
 }
 
-/// Reads segment headers tolerantly, for inspection. Files that are too short are included, but only the segments after
-/// the last damaged header are returned. An opening may not need the bad files, and reports them if it does.
+/// Reads segment headers leniently, for inspection. Truncated files are included, but only the segments after the last
+/// corrupt header are returned, along with a finding for each corrupt header. Recovery may not need these files, and
+/// reports them if it does.
 pub(crate) fn sources_for_inspection(
     disk: &mut BlockingDisk<'_>,
-    names: &[NamedSegment],
+    segments: &[SegmentPath],
 ) -> Result<(Vec<SegmentSource>, Vec<Finding>), OpenError> {
-    let (mut sources, mut invalid) = (Vec::new(), Vec::new());
-    for name in names {
-        match read_header_of(disk, name) {
-            Ok((header, _)) => sources.push(SegmentSource { path: name.path.clone(), header }),
+    let (mut sources, mut findings) = (Vec::new(), Vec::new());
+    for segment in segments {
+        match read_header_and_length(disk, segment) {
+            Ok((header, _)) => sources.push(SegmentSource { path: segment.path.clone(), header }),
             Err(OpenError::SegmentHeader { file, error }) => {
                 sources.clear();
-                invalid.push(Finding {
-                    verdict: Verdict::Superseded,
+                findings.push(Finding {
+                    classification: Classification::Superseded,
                     file,
                     offset: 0,
-                    lsn: name.base,
+                    lsn: segment.base,
                     epoch: 0,
                     bytes: 2 * PAGE_BYTES as u64,
-                    why: BatchDefect::Header(error),
+                    reason: BatchDefect::Header(error),
                     spans: Vec::new(),
                     quarantined: None,
                 });
@@ -99,41 +105,44 @@ pub(crate) fn sources_for_inspection(
             Err(error) => return Err(error),
         }
     }
-    Ok((sources, invalid))
+    Ok((sources, findings))
 }
 
-/// Reads a segment's header.
+/// Reads a segment's header, and checks that the file is as long as the header says.
 pub(crate) fn read_header(
     disk: &mut BlockingDisk<'_>,
-    name: &NamedSegment,
+    segment: &SegmentPath,
 ) -> Result<SegmentHeader, OpenError> {
-    match read_header_of(disk, name)? {
+    match read_header_and_length(disk, segment)? {
         (header, bytes) if header.bytes > bytes => {
-            Err(OpenError::Missing { dir: name.path.clone(), lsn: header.base.plus(bytes) })
+            Err(OpenError::SegmentMissing { dir: segment.path.clone(), lsn: header.base.plus(bytes) })
         }
         (header, _) => Ok(header),
     }
 }
 
-/// The header and the length of the file.
-pub(crate) fn read_header_of(
+/// Reads a segment's header, and returns it with the actual length of the file in bytes.
+pub(crate) fn read_header_and_length(
     disk: &mut BlockingDisk<'_>,
-    name: &NamedSegment,
+    segment: &SegmentPath,
 ) -> Result<(SegmentHeader, u64), OpenError> {
-    let path = name.path.as_path();
+    let path = segment.path.as_path();
     let (file, bytes) = disk.open(path, OpenMode::Read)?;
-    let mut window = ReadAhead::new(file, bytes.min(2 * PAGE_BYTES as u64));
-    let decoded = SegmentHeader::decode_either(window.view(disk, 0, 2 * PAGE_BYTES)?);
-    let unreadable = window.unreadable(0, 2 * PAGE_BYTES as u64);
+    let mut reader = ReadAhead::new(file, bytes.min(2 * PAGE_BYTES as u64));
+    let decoded = SegmentHeader::decode_either(reader.view(disk, 0, 2 * PAGE_BYTES)?);
+    let unreadable = reader.has_unreadable_page(0, 2 * PAGE_BYTES as u64);
     disk.close(file)?;
     let file = path.to_path_buf();
     match decoded {
-        Ok(header) if header.base != name.base => Err(foreign(path, "base LSN", header.base.0, name.base.0)),
+        Ok(header) if header.base != segment.base => {
+            Err(foreign_file_error(path, "base LSN", header.base.0, segment.base.0))
+        }
         Ok(header) => Ok((header, bytes)),
         Err(error) if error.is_newer() => {
-            Err(OpenError::Newer { file, offset: 0, what: format!("segment header: {error}") })
+            Err(OpenError::NewerVersion { file, offset: 0, description: format!("segment header: {error}") })
         }
-        // Unreadable bytes do not count as damaged: nothing is known about them, and they may become readable again.
+        // Unreadable bytes do not count as corrupt, because nothing is known about them and they may become readable
+        // again.
         Err(_) if unreadable => Err(OpenError::Io(IoError {
             kind: IoErrorKind::Device,
             operation: "read the segment header of",
@@ -144,12 +153,12 @@ pub(crate) fn read_header_of(
     }
 }
 
-pub(crate) fn foreign(file: &Path, field: &'static str, found: u64, expected: u64) -> OpenError {
+pub(crate) fn foreign_file_error(file: &Path, field: &'static str, found: u64, expected: u64) -> OpenError {
     OpenError::Foreign { file: file.to_path_buf(), field, found, expected }
 }
 
-/// The newest epoch whose opening was completed, or 0 if there is none.
-pub(crate) fn newest_in_use(
+/// The newest epoch whose recovery completed, or 0 if there is none.
+pub(crate) fn newest_epoch_in_use(
     disk: &mut BlockingDisk<'_>,
     sources: &[SegmentSource],
 ) -> Result<u64, OpenError> {
@@ -158,27 +167,31 @@ pub(crate) fn newest_in_use(
     epochs.sort_unstable();
     epochs.dedup();
     for epoch in epochs.into_iter().rev() {
-        let only: Vec<_> = headers.iter().filter(|h| h.epoch == epoch).copied().collect();
-        // Such a segment was prepared while the epoch was in use, whatever has become of the earlier segments.
-        if only.iter().any(|h| h.durable > Lsn(0)) {
+        let epoch_headers: Vec<_> = headers.iter().filter(|h| h.epoch == epoch).copied().collect();
+        // A segment with a durable LSN was prepared while the epoch was in use, whatever has happened to the earlier
+        // segments.
+        if epoch_headers.iter().any(|h| h.durable > Lsn(0)) {
             return Ok(epoch);
         }
-        // Only this epoch's own segments matter here, whatever lies before them.
-        let alone: Vec<_> = only.iter().map(|h| SegmentHeader { prev_epoch_end: Lsn(0), ..*h }).collect();
-        let own: Vec<_> = sources.iter().filter(|s| s.header.epoch == epoch).cloned().collect();
-        let Ok(EpochChain { parts, .. }) = chain(&alone, epoch, ScanStart::Beginning) else {
+        // Only this epoch's own segments matter here, so ignore the link to the previous epoch.
+        let detached_headers: Vec<_> =
+            epoch_headers.iter().map(|h| SegmentHeader { prev_epoch_end: Lsn(0), ..*h }).collect();
+        let epoch_sources: Vec<_> = sources.iter().filter(|s| s.header.epoch == epoch).cloned().collect();
+        let Ok(EpochChain { parts, .. }) = build_chain(&detached_headers, epoch, ScanStart::Beginning) else {
             return Ok(epoch);
         };
         let Some(part) = parts.first() else { continue };
-        let mut scanner = Scanner::new(&own, part, None);
+        let mut scanner = Scanner::new(&epoch_sources, part, None);
         let in_use = loop {
             match scanner.next(disk)? {
-                ScanEvent::Good(header) if header.flags & FLAG_DONE != 0 || header.flags & FLAG_OPEN == 0 => {
+                ScanEvent::Valid(header)
+                    if header.flags & FLAG_DONE != 0 || header.flags & FLAG_OPEN == 0 =>
+                {
                     break true;
                 }
-                ScanEvent::Good(_) => {}
+                ScanEvent::Valid(_) => {}
                 ScanEvent::Invalid(invalid) => {
-                    let next = scanner.evidence(disk, &invalid)?.next;
+                    let next = scanner.gather_evidence(disk, &invalid)?.next_header;
                     match next {
                         Some((_, header)) if header.flags & FLAG_OPEN == 0 => break true,
                         Some(_) => scanner.skip(next),
@@ -197,41 +210,42 @@ pub(crate) fn newest_in_use(
 }
 
 /// Builds the chain of epochs, and converts its errors into ones that name a file.
-pub(crate) fn chain_of(
+pub(crate) fn build_epoch_chain(
     dir: &Path,
     sources: &[SegmentSource],
-    newest: u64,
-    from: ScanStart,
+    newest_epoch: u64,
+    scan_start: ScanStart,
 ) -> Result<EpochChain, OpenError> {
     let headers: Vec<_> = sources.iter().map(|s| s.header).collect();
-    chain(&headers, newest, from).map_err(|e| match e {
-        ChainError::Missing(lsn) => OpenError::Missing { dir: dir.to_path_buf(), lsn },
-        ChainError::Contradiction(at) => {
-            OpenError::Lost { file: sources.get(at).map(|s| s.path.clone()).unwrap_or_default(), offset: 0 }
-        }
+    build_chain(&headers, newest_epoch, scan_start).map_err(|e| match e {
+        ChainError::Missing(lsn) => OpenError::SegmentMissing { dir: dir.to_path_buf(), lsn },
+        ChainError::Contradiction(index) => OpenError::BatchesLost {
+            file: sources.get(index).map(|s| s.path.clone()).unwrap_or_default(),
+            offset: 0,
+        },
     })
 }
 
-/// A finding about an invalid batch.
-pub(crate) fn finding(
+/// Builds the finding that describes an invalid batch. Returns `None` if the scanner is past its last segment.
+pub(crate) fn build_finding(
     scanner: &Scanner<'_>,
     invalid: &RejectedBatch,
     evidence: &Evidence,
     epoch: u64,
 ) -> Option<Finding> {
-    let source = scanner.here()?;
+    let source = scanner.current_source()?;
     let offset = source.offset(invalid.lsn);
-    let to_next = evidence.next.map(|(_, next)| next.lsn.0 - invalid.lsn.0);
-    let long = invalid.header.map(|h| u64::from(h.total_len));
-    let left = evidence.leavings.first().map(|l| l.2.saturating_sub(offset));
+    let bytes_to_next = evidence.next_header.map(|(_, next)| next.lsn.0 - invalid.lsn.0);
+    let declared_bytes = invalid.header.map(|h| u64::from(h.total_len));
+    let written_bytes = evidence.written_ranges.first().map(|range| range.2.saturating_sub(offset));
     Some(Finding {
-        verdict: verdict(evidence),
+        classification: classify(evidence),
         file: source.path.clone(),
         offset,
         lsn: invalid.lsn,
         epoch,
-        bytes: long.or(to_next).or(left).unwrap_or(0),
-        why: invalid.why.clone(),
+        bytes: declared_bytes.or(bytes_to_next).or(written_bytes).unwrap_or(0),
+        reason: invalid.reason.clone(),
         spans: evidence.spans.clone().unwrap_or_default(),
         quarantined: None,
     })

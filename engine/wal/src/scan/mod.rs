@@ -1,5 +1,6 @@
-//! Reading the WAL's files and judging them. Nothing here writes.
+//! Reads and validates the WAL's files. Nothing in this module writes to disk.
 
+pub(crate) mod classify;
 pub(crate) mod directory;
 pub(crate) mod disk;
 pub(crate) mod epochs;
@@ -8,4 +9,3 @@ pub(crate) mod record_walk;
 pub(crate) mod salvage;
 pub(crate) mod scanner;
 pub(crate) mod segment_scan;
-pub(crate) mod verdict;

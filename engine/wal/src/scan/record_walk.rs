@@ -1,10 +1,11 @@
-//! A walk over records that lie back to back, as in a sorted file or a summary.
+//! Walks over records that lie back to back without batches, as in a sorted segment (the output of a segment rewrite)
+//! or a summary (the on-disk index of a segment).
 //!
-//! A damaged payload costs one record. A damaged header ends the walk: a search for the next header could find the image
-//! of a record in a payload.
+//! A corrupt payload loses one record. A corrupt header ends the walk, because a search for the next header could find
+//! bytes inside a payload that merely look like a record.
 //!
-//! The walk also ends at an intact record that this WAL cannot have written there: one of another owner, or one that does not
-//! fit the layout that the checkpoint gives for the file. The records before it must then be discarded too.
+//! The walk also ends at an intact record that this WAL cannot have written there, because it has another owner or does
+//! not fit the layout that the checkpoint records for the file. The records before it must then be discarded too.
 
 use crate::segment::owner::{FOREIGN_FILE, Owner};
 use crate::segment::table::SegmentFile;
@@ -15,62 +16,65 @@ use tidelog_types::{Lsn, RecordHeader};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
-/// The state of a walk.
+/// The state of a walk. It does no I/O: the caller reads the ranges that it requests.
 #[derive(Clone, Debug)]
 pub(crate) struct RecordWalk {
     owner: Owner,
-    at: Lsn,
+    lsn: Lsn,
     /// The end of the entries, and of the summary that follows them.
     entries_end: Lsn,
     end: Lsn,
-    /// The bytes that the next step needs.
-    needed: usize,
-    /// The first damaged record, and its defect.
-    pub(crate) damage: Option<(Lsn, String)>,
+    /// The number of bytes that the next step needs in order to make progress.
+    bytes_needed: usize,
+    /// The LSN of the first corrupt record, and what is wrong with it.
+    pub(crate) corruption: Option<(Lsn, String)>,
     /// Whether the file belongs to another WAL.
     pub(crate) is_foreign: bool,
 }
 
 impl RecordWalk {
-    /// A walk over some entries.
+    /// A walk over the entries in a range of LSNs.
     pub(crate) const fn of_entries(owner: Owner, Range { start, end }: Range<Lsn>) -> RecordWalk {
         RecordWalk {
             owner,
-            at: start,
+            lsn: start,
             entries_end: end,
             end,
-            needed: 2 * HEADER_BYTES,
-            damage: None,
+            bytes_needed: 2 * HEADER_BYTES,
+            corruption: None,
             is_foreign: false,
         }
     }
 
-    /// A walk over the summary of the segment or sorted file at `base`.
+    /// A walk over the summary of the segment or sorted segment at `base`.
     pub(crate) fn of_summary(owner: Owner, base: Lsn, file: &SegmentFile) -> RecordWalk {
         let start = file.summary_start(base);
-        let end = file.summary.iter().flatten().last().map_or(start, |piece| piece.end());
+        let end = file.summary.iter().flatten().last().map_or(start, |chunk| chunk.end());
         RecordWalk { end, ..RecordWalk::of_entries(owner, start..start) }
     }
 
-    /// A walk over the entries and the summary of the sorted file at `base`.
-    pub(crate) fn of_sorted_file(owner: Owner, base: Lsn, file: &SegmentFile) -> RecordWalk {
-        RecordWalk { at: base, ..RecordWalk::of_summary(owner, base, file) }
+    /// A walk over the entries and the summary of the sorted segment at `base`.
+    pub(crate) fn of_sorted_segment(owner: Owner, base: Lsn, file: &SegmentFile) -> RecordWalk {
+        RecordWalk { lsn: base, ..RecordWalk::of_summary(owner, base, file) }
     }
 
-    /// The pages to read next: about `most` bytes, or one record. Returns `None` at the end.
-    pub(crate) fn extent(&self, most: usize) -> Option<(Lsn, usize)> {
-        let (from, to) = (self.at.0 / PAGE * PAGE, self.end.min(self.at.plus(most.max(self.needed) as u64)));
-        (self.at < self.end).then(|| (Lsn(from), (to.0 - from).next_multiple_of(PAGE) as usize)) // a record more than `most`
+    /// The LSN and length of the pages to read next: about `bytes_max` bytes, or one record if that is larger. Returns
+    /// `None` at the end of the walk.
+    pub(crate) fn next_read(&self, bytes_max: usize) -> Option<(Lsn, usize)> {
+        let (from, to) =
+            (self.lsn.0 / PAGE * PAGE, self.end.min(self.lsn.plus(bytes_max.max(self.bytes_needed) as u64)));
+        (self.lsn < self.end).then(|| (Lsn(from), (to.0 - from).next_multiple_of(PAGE) as usize)) // exceeds `bytes_max` by at most one record
     }
 
-    /// Visits the whole records in the bytes of [`Self::extent`]. The file may have ended before them.
-    pub(crate) fn take(&mut self, bytes: &[u8], mut visit: impl FnMut(Lsn, &RecordHeader, &[u8])) {
-        let start = self.at;
+    /// Consumes the bytes that [`Self::next_read`] requested, and visits the intact records in them. `bytes` may be
+    /// shorter than requested if the file is truncated.
+    pub(crate) fn consume(&mut self, bytes: &[u8], mut visit: impl FnMut(Lsn, &RecordHeader, &[u8])) {
+        let start = self.lsn;
         let mut rest = bytes.get((start.0 % PAGE) as usize..).unwrap_or_default();
-        while self.at < self.end {
-            let left = usize::try_from(self.end.0 - self.at.0).unwrap_or(usize::MAX);
-            if rest.len() < self.needed.min(left) {
-                if self.at == start {
+        while self.lsn < self.end {
+            let remaining = usize::try_from(self.end.0 - self.lsn.0).unwrap_or(usize::MAX);
+            if rest.len() < self.bytes_needed.min(remaining) {
+                if self.lsn == start {
                     self.stop("the file is cut short".into());
                 }
                 return;
@@ -80,36 +84,36 @@ impl RecordWalk {
                 Ok(_) => return self.stop_at_foreign_record(),
                 Err(error) => return self.stop(error.to_string()),
             };
-            let Some((record, after)) = rest.split_at_checked(len) else { return self.needed = len };
+            let Some((record, after)) = rest.split_at_checked(len) else { return self.bytes_needed = len };
             match RecordHeader::decode_record(record) {
                 Ok((header, payload)) if self.owner.owns_record(&header, payload) => {
-                    visit(self.at, &header, payload)
+                    visit(self.lsn, &header, payload)
                 }
                 Ok(_) => return self.stop_at_foreign_record(),
-                Err(error) => _ = self.damage.get_or_insert((self.at, error.to_string())),
+                Err(error) => _ = self.corruption.get_or_insert((self.lsn, error.to_string())),
             }
-            (self.at, self.needed, rest) = (self.at.plus(len as u64), 2 * HEADER_BYTES, after);
+            (self.lsn, self.bytes_needed, rest) = (self.lsn.plus(len as u64), 2 * HEADER_BYTES, after);
         }
     }
 
     /// Whether the next record lies within the part of the file that holds records of its kind.
     fn fits(&self, header: &RecordHeader) -> bool {
-        let end = self.at.plus(header.record_bytes() as u64);
+        let end = self.lsn.plus(header.record_bytes() as u64);
         if header.kind.is_entry() {
             end <= self.entries_end
         } else {
-            self.at >= self.entries_end && end <= self.end
+            self.lsn >= self.entries_end && end <= self.end
         }
     }
 
     fn stop_at_foreign_record(&mut self) {
-        (self.is_foreign, self.damage) = (true, None);
+        (self.is_foreign, self.corruption) = (true, None);
         self.stop(FOREIGN_FILE.into());
     }
 
-    /// Ends the walk at damage.
-    pub(crate) fn stop(&mut self, why: String) {
-        self.damage.get_or_insert((self.at, why));
-        self.at = self.end;
+    /// Ends the walk because of corruption.
+    pub(crate) fn stop(&mut self, reason: String) {
+        self.corruption.get_or_insert((self.lsn, reason));
+        self.lsn = self.end;
     }
 }

@@ -1,19 +1,20 @@
-//! Salvaging the intact records of an invalid batch.
+//! Salvages the intact records of an invalid batch.
 //!
-//! The spans of the batch (from its footer, or from the echo in the next batch) list its contents. A span repeats a
-//! control record in full. An entry is salvaged if a valid record of its partition, index and generation is found;
-//! otherwise it is damaged, but its header is kept if that is intact. Records are walked only from known starts: the batch's first record and those that spans
-//! point at. They are never searched for, because a payload may contain the image of a record.
+//! The batch's *spans* list its contents. They come from its footer, or from their copy (the *echo*) in the next
+//! batch's footer. The span of a control record repeats that record in full. An entry is salvaged if a valid record
+//! with its partition, index and generation is found. Otherwise the entry is corrupt, but its header is retained if
+//! that is intact. Records are read only from known offsets: that of the batch's first record, and those that the spans
+//! point to. They are never searched for, because a payload may contain bytes that look like a record.
 //!
-//! The pieces come in the order of the spans. A partition's log can be replayed in that order, because a run of entries
-//! never extends over a truncation.
+//! The salvaged items are in the order of the spans. A partition's log can be replayed in that order, because a span of
+//! entries never extends across a truncation.
 
 use crate::format::{BATCH_HEADER_BYTES, Span};
 use std::collections::BTreeMap;
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Generation, Index, PartitionId, Position, RecordHeader, RecordKind, ReplicatedMs};
 
-/// Entries whose bytes are damaged: they are in the log, and cannot be read.
+/// A range of corrupt entries: they are part of the log, but cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LostEntries {
     /// First index.
@@ -22,10 +23,10 @@ pub struct LostEntries {
     pub last: Index,
     /// Their generation.
     pub generation: Generation,
-    /// Whether their write was never proven durable, and so may have been incomplete.
+    /// Whether their write is not known to have become durable, and so may have been incomplete.
     pub suspect: bool,
     /// The kind of a single entry that has [a span of its own](Span::kind), and otherwise `Data`. Among suspect
-    /// entries, only a membership change is sure to keep its kind.
+    /// entries, only a membership change is guaranteed to keep its kind.
     pub kind: RecordKind,
 }
 
@@ -33,20 +34,22 @@ pub struct LostEntries {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SalvagedItem {
     pub(crate) partition: PartitionId,
-    pub(crate) what: PieceKind,
+    pub(crate) content: SalvagedContent,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum PieceKind {
+/// The content of a [`SalvagedItem`].
+pub(crate) enum SalvagedContent {
     /// A control record, rebuilt from its span.
     Control(RecordHeader),
-    /// A log's base or origin, at `offset` in the batch. The record has no payload if the payload is damaged.
-    Base { offset: usize, record: RecordHeader },
+    /// A control record with a payload, at `offset` in the batch: a snapshot point, or the `Created` record of a
+    /// partition. If the payload is corrupt, `record` has none.
+    ControlWithPayload { offset: usize, record: RecordHeader },
     /// An entry at `offset` in the batch. If `moved`, it is the newest copy of an entry that is already in the log.
     Entry { offset: usize, record: RecordHeader, moved: bool },
-    /// Damaged entries, or with `moved` their damaged newer copies. `kind` is that of their span. `headers` has
-    /// the intact headers among them, in order, with their offsets in the batch.
-    Damaged {
+    /// Corrupt entries or, if `moved`, corrupt newer copies of entries. `kind` is the kind of their span. `headers` has
+    /// the record headers that are still intact, in order, with their offsets in the batch.
+    Corrupt {
         first: Index,
         last: Index,
         generation: Generation,
@@ -56,90 +59,111 @@ pub(crate) enum PieceKind {
     },
 }
 
-impl PieceKind {
-    /// The payload of a base in the batch `bytes`. It is empty if it is damaged, or if the piece is not a base.
+impl SalvagedContent {
+    /// The payload of a control record, taken from the batch `bytes`. It is empty if it is corrupt, or if this is
+    /// another kind of item.
     pub(crate) fn payload<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
-        let PieceKind::Base { offset, record } = self else { return &[] };
-        let from = offset + record.head_bytes();
+        let SalvagedContent::ControlWithPayload { offset, record } = self else { return &[] };
+        let from = offset + record.header_bytes();
         bytes.get(from..from + record.payload_len as usize).unwrap_or_default()
     }
 }
 
-/// Salvages the pieces of an invalid batch that is known to have held `spans`. Without `cluster`, entries of any
-/// cluster are accepted, for tools that do not know the tag.
-pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<SalvagedItem> {
-    let found = entry_headers(bytes, spans, cluster);
-    let mut pieces: Vec<SalvagedItem> = Vec::new();
-    let mut moving = 0;
-    for (at, span) in spans.iter().enumerate() {
+/// Salvages the items of an invalid batch whose contents are known to be `spans`. If `cluster` is `None`, entries of
+/// any cluster are accepted, which is for tools that do not know the cluster tag.
+pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<SalvagedItem> {
+    let found_headers = entry_headers(bytes, spans, cluster);
+    let mut items: Vec<SalvagedItem> = Vec::new();
+    let mut moved_remaining = 0;
+    for (span_index, span) in spans.iter().enumerate() {
         let partition = span.partition;
-        if !span.is_of_entries() {
+        if !span.describes_entries() {
             if span.kind == RecordKind::Moved {
-                moving = span.a.0;
+                moved_remaining = span.index.0;
             }
             let control = RecordHeader {
-                index: span.a,
+                index: span.index,
                 generation: span.generation,
-                timestamp: ReplicatedMs(if is_of_lost(span.kind) { u64::from(span.count) } else { 0 }),
+                timestamp: ReplicatedMs(if reports_lost_entries(span.kind) {
+                    u64::from(span.count)
+                } else {
+                    0
+                }),
                 cluster: cluster.unwrap_or_default(),
                 ..RecordHeader::new(span.kind, partition)
             };
-            let what = if matches!(span.kind, RecordKind::Base | RecordKind::KnownBase | RecordKind::Created)
-            {
+            let content = if matches!(
+                span.kind,
+                RecordKind::SnapshotPoint | RecordKind::KnownSnapshotPoint | RecordKind::Created
+            ) {
                 let offset = span.offset as usize;
-                let whole = bytes.get(offset..).and_then(|rest| RecordHeader::decode_record(rest).ok());
-                let same = |found: &RecordHeader| {
-                    (found.kind, found.partition, found.position())
+                let decoded = bytes.get(offset..).and_then(|rest| RecordHeader::decode_record(rest).ok());
+                let matches_span = |found_headers: &RecordHeader| {
+                    (found_headers.kind, found_headers.partition, found_headers.position())
                         == (span.kind, partition, control.position())
-                        && cluster.is_none_or(|cluster| found.cluster == cluster)
+                        && cluster.is_none_or(|cluster| found_headers.cluster == cluster)
                 };
-                let record = whole.map(|(found, _)| found).filter(same).unwrap_or(control);
-                PieceKind::Base { offset, record }
+                let record =
+                    decoded.map(|(found_headers, _)| found_headers).filter(matches_span).unwrap_or(control);
+                SalvagedContent::ControlWithPayload { offset, record }
             } else {
-                PieceKind::Control(control)
+                SalvagedContent::Control(control)
             };
-            pieces.push(SalvagedItem { partition, what });
+            items.push(SalvagedItem { partition, content });
             continue;
         }
         let kind = span.kind;
-        for index in span.a.0..=span.last().0 {
+        for index in span.index.0..=span.last().0 {
             let (index, generation) = (Index(index), span.generation);
-            let moved = moving > 0;
-            moving -= u64::from(moved);
-            let header = found.get(&(at, index)).copied();
+            let moved = moved_remaining > 0;
+            moved_remaining -= u64::from(moved);
+            let header = found_headers.get(&(span_index, index)).copied();
             let is_intact = |(offset, _): &(usize, RecordHeader)| {
                 bytes.get(*offset..).is_some_and(|rest| RecordHeader::decode_record(rest).is_ok())
             };
             if let Some((offset, record)) = header.filter(is_intact) {
-                pieces.push(SalvagedItem { partition, what: PieceKind::Entry { offset, record, moved } });
+                items.push(SalvagedItem {
+                    partition,
+                    content: SalvagedContent::Entry { offset, record, moved },
+                });
                 continue;
             }
             if let Some(SalvagedItem {
-                partition: of,
-                what:
-                    PieceKind::Damaged { last, generation: g, moved: m, kind: RecordKind::Data, headers, .. },
-            }) = pieces.last_mut()
-                && (*of, *g, *m, kind) == (partition, generation, moved, RecordKind::Data)
+                partition: prev_partition,
+                content:
+                    SalvagedContent::Corrupt {
+                        last,
+                        generation: prev_generation,
+                        moved: prev_moved,
+                        kind: RecordKind::Data,
+                        headers,
+                        ..
+                    },
+            }) = items.last_mut()
+                && (*prev_partition, *prev_generation, *prev_moved, kind)
+                    == (partition, generation, moved, RecordKind::Data)
                 && last.next() == index
             {
                 *last = index;
                 headers.extend(header);
             } else {
                 let headers = Vec::from_iter(header);
-                let what = PieceKind::Damaged { first: index, last: index, generation, moved, kind, headers };
-                pieces.push(SalvagedItem { partition, what });
+                let content =
+                    SalvagedContent::Corrupt { first: index, last: index, generation, moved, kind, headers };
+                items.push(SalvagedItem { partition, content });
             }
         }
     }
-    pieces
+    items
 }
 
-/// Whether a record of this kind reports lost entries. Its timestamp holds their number.
-const fn is_of_lost(kind: RecordKind) -> bool {
+/// Whether a record of this kind reports lost entries. Its timestamp field holds the number of entries.
+const fn reports_lost_entries(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration)
 }
 
-/// Finds the valid headers of the entries that the spans name, with their offsets, keyed by (position of the span, index).
+/// Finds the valid headers of the entries that the spans describe, with their offsets in the batch. The key is (index
+/// of the span, index of the entry).
 fn entry_headers(
     bytes: &[u8],
     spans: &[Span],
@@ -150,43 +174,49 @@ fn entry_headers(
     starts.sort_unstable();
     starts.dedup();
     let mut found = BTreeMap::new();
-    let mut walked = 0;
+    let mut walked_to = 0;
     for start in starts {
-        // Skip a start that an earlier walk has passed, because it found the same records.
-        let mut at = start.max(BATCH_HEADER_BYTES);
-        if at < walked {
+        // Skip a start that an earlier walk has passed, because that walk found the same records.
+        let mut offset = start.max(BATCH_HEADER_BYTES);
+        if offset < walked_to {
             continue;
         }
-        while let Some(rest) = bytes.get(at..).filter(|rest| rest.len() >= HEADER_BYTES)
+        while let Some(rest) = bytes.get(offset..).filter(|rest| rest.len() >= HEADER_BYTES)
             && let Ok(record) = RecordHeader::decode(rest)
         {
             let len = record.record_bytes();
             let Position { index, generation } = record.position();
-            // A record belongs to the latest span of its partition that starts at or before it, because an index recurs
-            // after a truncation.
-            let of = |span: &&Span| {
-                span.is_of_entries() && span.partition == record.partition && span.offset as usize <= at
+            // A record belongs to the last span of its partition that starts at or before it, because an index can
+            // occur again after a truncation.
+            let is_candidate = |span: &&Span| {
+                span.describes_entries()
+                    && span.partition == record.partition
+                    && span.offset as usize <= offset
             };
-            let own =
-                spans.iter().enumerate().filter(|(_, span)| of(span)).max_by_key(|(_, span)| span.offset);
-            if let Some((own, span)) = own
+            let owning_span = spans
+                .iter()
+                .enumerate()
+                .filter(|(_, span)| is_candidate(span))
+                .max_by_key(|(_, span)| span.offset);
+            if let Some((owning_span, span)) = owning_span
                 && record.kind.is_entry()
                 && cluster.is_none_or(|cluster| record.cluster == cluster)
                 && span.generation == generation
-                && span.a <= index
+                && span.index <= index
                 && index <= span.last()
             {
-                found.entry((own, index)).or_insert((at, record));
+                found.entry((owning_span, index)).or_insert((offset, record));
             }
-            at += len;
-            walked = at;
+            offset += len;
+            walked_to = offset;
         }
     }
     found
 }
 
-/// The record that reports a damaged run to the next epoch. `index` is its first entry, and the timestamp its length.
-pub(crate) fn damaged_record(
+/// Builds the record that reports a range of corrupt entries in the next epoch. Its `index` is the first entry, and its
+/// timestamp field holds the number of entries.
+pub(crate) fn lost_entries_record(
     kind: RecordKind,
     partition: PartitionId,
     first: Index,
@@ -201,8 +231,8 @@ pub(crate) fn damaged_record(
     }
 }
 
-/// The range of entries that a *Lost* record reports, or `None` if the range is invalid.
-pub(crate) fn damaged_range(record: &RecordHeader) -> Option<(Index, Index)> {
+/// The range of entries that a `Lost` record reports, or `None` if the range is invalid.
+pub(crate) fn lost_entries_range(record: &RecordHeader) -> Option<(Index, Index)> {
     let last = record.index.0.checked_add(record.timestamp.0.checked_sub(1)?)?;
     Some((record.index, Index(last)))
 }
@@ -224,18 +254,19 @@ mod tests {
         header.with_payload(payload)
     }
 
-    fn span(partition: u64, a: u64, count: u32, offset: usize) -> Span {
+    fn span(partition: u64, first: u64, count: u32, offset: usize) -> Span {
         Span {
             partition: PartitionId(partition),
             generation: Generation(2),
-            a: Index(a),
+            index: Index(first),
             count,
             offset: offset as u32,
             kind: RecordKind::Data,
         }
     }
 
-    /// Entries 5..=7 of partition 1 with one of partition 2 between, 128 bytes each, from offset 128.
+    /// Entries 5..=7 of partition 1, interleaved with one entry of partition 2. Each has 128 bytes, starting at offset
+    /// 128.
     fn batch() -> (Vec<u8>, Vec<Span>) {
         let mut bytes = vec![0; BATCH_HEADER_BYTES];
         for (partition, index) in [(1, 5), (2, 1), (1, 6), (1, 7)] {
@@ -245,71 +276,75 @@ mod tests {
         (bytes, vec![span(1, 5, 3, 128), span(2, 1, 1, 256)])
     }
 
-    fn lost(bytes: &[u8], spans: &[Span]) -> Vec<(u64, u64, u64)> {
-        let lost = |piece: &SalvagedItem| match piece.what {
-            PieceKind::Damaged { first, last, .. } => Some((piece.partition.0, first.0, last.0)),
+    fn corrupt_ranges(bytes: &[u8], spans: &[Span]) -> Vec<(u64, u64, u64)> {
+        let corrupt_range = |item: &SalvagedItem| match item.content {
+            SalvagedContent::Corrupt { first, last, .. } => Some((item.partition.0, first.0, last.0)),
             _ => None,
         };
-        salvaged(bytes, spans, Some(TAG)).iter().filter_map(lost).collect()
+        salvage_batch(bytes, spans, Some(TAG)).iter().filter_map(corrupt_range).collect()
     }
 
     #[test]
-    fn what_is_good_is_kept_in_the_order_of_the_spans() {
+    fn intact_entries_are_salvaged_in_span_order() {
         let (bytes, spans) = batch();
-        let order: Vec<_> = salvaged(&bytes, &spans, Some(TAG))
+        let order: Vec<_> = salvage_batch(&bytes, &spans, Some(TAG))
             .iter()
-            .map(|p| match &p.what {
-                PieceKind::Entry { offset, record, moved: false } => {
+            .map(|item| match &item.content {
+                SalvagedContent::Entry { offset, record, moved: false } => {
                     (*offset, record.partition.0, record.index.0)
                 }
                 other => panic!("{other:?}"),
             })
             .collect();
         assert_eq!(order, [(128, 1, 5), (384, 1, 6), (512, 1, 7), (256, 2, 1)]);
-        assert_eq!(lost(&bytes, &spans), []);
+        assert_eq!(corrupt_ranges(&bytes, &spans), []);
     }
 
     #[test]
-    fn a_bad_payload_costs_its_entry_a_bad_header_what_lies_behind_up_to_the_next_known_start() {
+    fn corrupt_payload_loses_one_entry_and_corrupt_header_loses_until_next_span() {
         let (mut bytes, spans) = batch();
         bytes[384 + 70] ^= 1;
-        assert_eq!(lost(&bytes, &spans), [(1, 6, 6)]);
+        assert_eq!(corrupt_ranges(&bytes, &spans), [(1, 6, 6)]);
         bytes[128 + 9] ^= 1;
-        assert_eq!(lost(&bytes, &spans), [(1, 5, 6)], "the span of partition 2 is a start");
+        assert_eq!(
+            corrupt_ranges(&bytes, &spans),
+            [(1, 5, 6)],
+            "the walk resumes at the span of partition 2"
+        );
         bytes[256 + 9] ^= 1;
-        assert_eq!(lost(&bytes, &spans), [(1, 5, 7), (2, 1, 1)]);
+        assert_eq!(corrupt_ranges(&bytes, &spans), [(1, 5, 7), (2, 1, 1)]);
     }
 
     #[test]
-    fn an_image_in_a_payload_is_not_a_record() {
-        let image = record(1, 6, b"forged");
+    fn record_embedded_in_payload_is_not_salvaged() {
+        let embedded = record(1, 6, b"forged");
         let mut bytes = vec![0; BATCH_HEADER_BYTES];
-        bytes.extend(record(1, 5, &image));
+        bytes.extend(record(1, 5, &embedded));
         bytes.extend(record(1, 6, b"true"));
         bytes.resize(4096, 0);
-        bytes[128 + 5] ^= 1; // so the record's length is unknown
-        assert_eq!(lost(&bytes, &[span(1, 5, 2, 128)]), [(1, 5, 6)]);
+        bytes[128 + 5] ^= 1; // corrupt the header, so that the record's length is unknown
+        assert_eq!(corrupt_ranges(&bytes, &[span(1, 5, 2, 128)]), [(1, 5, 6)]);
     }
 
     #[test]
-    fn only_what_the_spans_name_of_this_cluster_counts() {
+    fn salvage_requires_matching_span_and_cluster() {
         let (bytes, mut spans) = batch();
         spans[0].count = 2;
-        assert!(salvaged(&bytes, &spans, Some(TAG)).len() == 3);
+        assert!(salvage_batch(&bytes, &spans, Some(TAG)).len() == 3);
         spans[0].generation = Generation(3);
-        assert_eq!(lost(&bytes, &spans), [(1, 5, 6)]);
-        assert_eq!(salvaged(&bytes, &spans, Some(TAG + 1)).len(), 2, "two lost runs");
+        assert_eq!(corrupt_ranges(&bytes, &spans), [(1, 5, 6)]);
+        assert_eq!(salvage_batch(&bytes, &spans, Some(TAG + 1)).len(), 2, "two corrupt ranges");
     }
 
     #[test]
-    fn copies_are_told_from_entries_by_their_marker() {
+    fn moved_marker_distinguishes_copies_from_new_entries() {
         let (bytes, mut spans) = batch();
-        let marker = Span { a: Index(2), kind: RecordKind::Moved, count: 1, ..spans[0] };
+        let marker = Span { index: Index(2), kind: RecordKind::Moved, count: 1, ..spans[0] };
         spans.insert(0, marker);
-        let moved: Vec<_> = salvaged(&bytes, &spans, Some(TAG))
+        let moved: Vec<_> = salvage_batch(&bytes, &spans, Some(TAG))
             .iter()
-            .filter_map(|p| match p.what {
-                PieceKind::Entry { moved, .. } => Some(moved),
+            .filter_map(|item| match item.content {
+                SalvagedContent::Entry { moved, .. } => Some(moved),
                 _ => None,
             })
             .collect();

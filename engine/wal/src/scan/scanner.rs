@@ -1,8 +1,8 @@
-//! Walking over the batches of one epoch.
+//! Scans the batches of one WAL epoch in order.
 //!
-//! A batch is valid if its header belongs at its position, and its records are intact and match the header's checksum.
-//! `docs/formats/batch.md` has the algorithm. `verdict` says what an invalid batch means. Opening and inspecting both
-//! use the scanner, which never writes.
+//! A batch is valid if its header belongs at its LSN, and its records are intact and match the header's checksum.
+//! `docs/formats/batch.md` describes the algorithm, and the `classify` module decides what an invalid batch means. Both
+//! recovery and inspection use the scanner, which never writes.
 
 use crate::batch::frozen::BatchLink;
 use crate::error::{BatchDefect, OpenError};
@@ -17,10 +17,10 @@ use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Lsn, RecordError, RecordHeader};
 
 const PAGE: u64 = PAGE_BYTES as u64;
-static BLANK: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
-const NO_SEGMENT: OpenError = OpenError::Options { what: "segment" };
+static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+const NO_SEGMENT: OpenError = OpenError::Options { description: "segment" };
 
-/// A segment's file.
+/// A segment to be scanned: its path and its header.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentSource {
     pub(crate) path: PathBuf,
@@ -28,7 +28,7 @@ pub(crate) struct SegmentSource {
 }
 
 impl SegmentSource {
-    /// Offset of a position in the file.
+    /// The file offset of `lsn`.
     pub(crate) fn offset(&self, lsn: Lsn) -> u64 {
         lsn.0 - self.header.base.0
     }
@@ -37,9 +37,9 @@ impl SegmentSource {
 /// The result of one step of the scan.
 #[derive(Debug)]
 pub(crate) enum ScanEvent {
-    /// A good batch. [`Scanner::bytes`] returns its bytes.
-    Good(BatchHeader),
-    /// Anything but a good batch.
+    /// A valid batch. [`Scanner::batch_bytes`] returns its bytes.
+    Valid(BatchHeader),
+    /// A position that does not hold a valid batch.
     Invalid(RejectedBatch),
     /// The epoch's recorded end, or the end of its last segment.
     End,
@@ -49,36 +49,37 @@ pub(crate) enum ScanEvent {
 #[derive(Clone, Debug)]
 pub(crate) struct RejectedBatch {
     pub(crate) lsn: Lsn,
-    pub(crate) why: BatchDefect,
+    pub(crate) reason: BatchDefect,
     /// Its header, if that is valid and belongs at this position.
     pub(crate) header: Option<BatchHeader>,
 }
 
-/// Walks over one epoch's batches.
+/// A cursor over the batches of one epoch.
 pub(crate) struct Scanner<'a> {
     pub(crate) sources: &'a [SegmentSource],
     pub(crate) part: &'a EpochPart,
-    /// Position in the part's list of segments.
-    pub(crate) at: usize,
+    /// The index of the current segment in the epoch's list of segments.
+    pub(crate) segment_index: usize,
     pub(crate) lsn: Lsn,
-    /// The previous batch, or `None` if it is unknown after an invalid one.
+    /// The link to the previous batch, or `None` if that is unknown after an invalid batch.
     pub(crate) link: Option<BatchLink>,
     /// The batch before the superseded batches that the scan has just stepped over. Version 0.2.0 linked a new epoch to
     /// this batch if the previous epoch ended with superseded ones, so the next batch may follow either link.
     pub(crate) link_before_superseded: Option<BatchLink>,
-    window: Option<OpenSegment>,
-    /// Another segment, mostly the next one, which is read ahead.
-    prepared: Option<OpenSegment>,
-    read: u64,
+    current: Option<OpenSegment>,
+    /// A second open segment, usually the next one, which is being prefetched.
+    prefetched: Option<OpenSegment>,
+    /// The number of bytes read from segments that have been closed.
+    closed_bytes_read: u64,
 }
 
 /// A segment that is open for reading.
 #[derive(Debug)]
 struct OpenSegment {
-    /// Its position in the part's list.
-    at: usize,
+    /// Its index in the epoch's list of segments.
+    index: usize,
     file: FileId,
-    window: ReadAhead,
+    reader: ReadAhead,
 }
 
 impl<'a> Scanner<'a> {
@@ -90,146 +91,151 @@ impl<'a> Scanner<'a> {
         Scanner {
             sources,
             part,
-            at: 0,
+            segment_index: 0,
             lsn: part.start,
             link,
             link_before_superseded: None,
-            window: None,
-            prepared: None,
-            read: 0,
+            current: None,
+            prefetched: None,
+            closed_bytes_read: 0,
         }
     }
 
-    /// The segment at a position of the part's list.
-    pub(crate) fn source(&self, at: usize) -> Option<&'a SegmentSource> {
-        self.sources.get(*self.part.segments.get(at)?)
+    /// The segment at `index` in the epoch's list of segments.
+    pub(crate) fn source(&self, index: usize) -> Option<&'a SegmentSource> {
+        self.sources.get(*self.part.segments.get(index)?)
     }
 
-    /// The segment of the current position.
-    pub(crate) fn here(&self) -> Option<&'a SegmentSource> {
-        self.source(self.at)
+    /// The segment that contains the current position.
+    pub(crate) fn current_source(&self) -> Option<&'a SegmentSource> {
+        self.source(self.segment_index)
     }
 
-    /// The part's segments after the current one, with their positions in its list.
-    pub(crate) fn behind(&self) -> impl Iterator<Item = (usize, &'a SegmentSource)> {
-        (self.at + 1..self.part.segments.len()).filter_map(|at| Some((at, self.source(at)?)))
+    /// The epoch's segments after the current one, with their indexes.
+    pub(crate) fn later_sources(&self) -> impl Iterator<Item = (usize, &'a SegmentSource)> {
+        (self.segment_index + 1..self.part.segments.len())
+            .filter_map(|index| Some((index, self.source(index)?)))
     }
 
     /// Bytes read so far.
     pub(crate) fn bytes_read(&self) -> u64 {
-        let opened = self.window.iter().chain(&self.prepared);
-        self.read + opened.map(|opened| opened.window.read).sum::<u64>()
+        let segment = self.current.iter().chain(&self.prefetched);
+        self.closed_bytes_read + segment.map(|segment| segment.reader.bytes_read).sum::<u64>()
     }
 
     /// Closes the open segments.
     pub(crate) fn finish(&mut self, disk: &mut BlockingDisk<'_>) -> Result<(), OpenError> {
-        for opened in [self.window.take(), self.prepared.take()].into_iter().flatten() {
-            self.close(disk, opened)?;
+        for segment in [self.current.take(), self.prefetched.take()].into_iter().flatten() {
+            self.close(disk, segment)?;
         }
         Ok(())
     }
 
-    fn close(&mut self, disk: &mut BlockingDisk<'_>, mut opened: OpenSegment) -> Result<(), OpenError> {
-        opened.window.end(disk);
-        self.read += opened.window.read;
-        Ok(disk.close(opened.file)?)
+    fn close(&mut self, disk: &mut BlockingDisk<'_>, mut segment: OpenSegment) -> Result<(), OpenError> {
+        segment.reader.drain(disk);
+        self.closed_bytes_read += segment.reader.bytes_read;
+        Ok(disk.close(segment.file)?)
     }
 
-    fn open(&self, disk: &mut BlockingDisk<'_>, at: usize) -> Result<OpenSegment, OpenError> {
-        let source = self.source(at).ok_or(NO_SEGMENT)?;
+    fn open(&self, disk: &mut BlockingDisk<'_>, segment_index: usize) -> Result<OpenSegment, OpenError> {
+        let source = self.source(segment_index).ok_or(NO_SEGMENT)?;
         let (file, bytes) = disk.open(&source.path, OpenMode::Read)?;
-        // Inherit the read-ahead only if the scan is about to enter this segment. An earlier probe is short.
-        let before =
-            self.window.as_ref().filter(|before| before.at + 1 == at && before.window.is_fully_issued());
-        let before = before.map(|before| &before.window);
-        let window = ReadAhead::ahead(file, bytes.min(source.header.bytes), before);
-        Ok(OpenSegment { at, file, window })
+        // Inherit the read-ahead size only if the scan is about to enter this segment, because an earlier probe reads
+        // little.
+        let previous = self
+            .current
+            .as_ref()
+            .filter(|previous| previous.index + 1 == segment_index && previous.reader.is_fully_issued());
+        let previous = previous.map(|previous| &previous.reader);
+        let reader = ReadAhead::background(file, bytes.min(source.header.bytes), previous);
+        Ok(OpenSegment { index: segment_index, file, reader })
     }
 
-    /// Opens a second segment beside the current one.
-    fn open_beside(&mut self, disk: &mut BlockingDisk<'_>, at: usize) -> Result<(), OpenError> {
-        if self.prepared.as_ref().is_some_and(|prepared| prepared.at == at) {
+    /// Opens a second segment in addition to the current one.
+    fn open_second(&mut self, disk: &mut BlockingDisk<'_>, segment_index: usize) -> Result<(), OpenError> {
+        if self.prefetched.as_ref().is_some_and(|prefetched| prefetched.index == segment_index) {
             return Ok(());
         }
-        if let Some(other) = self.prepared.take() {
+        if let Some(other) = self.prefetched.take() {
             self.close(disk, other)?;
         }
-        self.prepared = Some(self.open(disk, at)?);
+        self.prefetched = Some(self.open(disk, segment_index)?);
         Ok(())
     }
 
-    pub(crate) fn window(
+    /// Returns the reader of a segment, and opens the segment if necessary.
+    pub(crate) fn reader(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        at: usize,
+        segment_index: usize,
     ) -> Result<&mut ReadAhead, OpenError> {
-        let here = self.window.as_ref().is_some_and(|w| w.at == at);
-        if !here && at != self.at {
-            self.open_beside(disk, at)?;
-            return self.prepared.as_mut().map(|opened| &mut opened.window).ok_or(NO_SEGMENT);
+        let is_open = self.current.as_ref().is_some_and(|it| it.index == segment_index);
+        if !is_open && segment_index != self.segment_index {
+            self.open_second(disk, segment_index)?;
+            return self.prefetched.as_mut().map(|segment| &mut segment.reader).ok_or(NO_SEGMENT);
         }
-        if !here {
-            self.open_beside(disk, at)?;
-            let opened = self.prepared.take();
-            if let Some(before) = std::mem::replace(&mut self.window, opened) {
-                self.close(disk, before)?;
+        if !is_open {
+            self.open_second(disk, segment_index)?;
+            let segment = self.prefetched.take();
+            if let Some(previous) = std::mem::replace(&mut self.current, segment) {
+                self.close(disk, previous)?;
             }
         }
         // Read ahead in the next segment while the rest of this one is scanned.
-        if self.window.as_ref().is_some_and(|w| w.window.is_fully_issued())
-            && let Some(next) = self.source(at + 1)
+        if self.current.as_ref().is_some_and(|it| it.reader.is_fully_issued())
+            && let Some(next) = self.source(segment_index + 1)
         {
-            self.open_beside(disk, at + 1)?;
-            if let (Some(prepared), Some(before)) = (&mut self.prepared, &self.window) {
-                prepared.window.prepare(disk, next.offset(next.header.start()), &before.window);
+            self.open_second(disk, segment_index + 1)?;
+            if let (Some(prefetched), Some(previous)) = (&mut self.prefetched, &self.current) {
+                prefetched.reader.prefetch(disk, next.offset(next.header.start()), &previous.reader);
             }
         }
-        self.window.as_mut().map(|opened| &mut opened.window).ok_or(NO_SEGMENT)
+        self.current.as_mut().map(|segment| &mut segment.reader).ok_or(NO_SEGMENT)
     }
 
-    /// The bytes of a good batch.
-    pub(crate) fn bytes(
+    /// The bytes of a valid batch.
+    pub(crate) fn batch_bytes(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         header: &BatchHeader,
     ) -> Result<&[u8], OpenError> {
-        let at = self.part.segments.iter().position(|s| {
+        let segment_index = self.part.segments.iter().position(|s| {
             self.sources.get(*s).is_some_and(|s| s.header.base <= header.lsn && header.lsn < s.header.end())
         });
-        let at = at.unwrap_or(self.at);
-        let offset = self.source(at).map_or(0, |s| s.offset(header.lsn));
-        Ok(self.window(disk, at)?.view(disk, offset, header.total_len as usize)?)
+        let segment_index = segment_index.unwrap_or(self.segment_index);
+        let offset = self.source(segment_index).map_or(0, |s| s.offset(header.lsn));
+        Ok(self.reader(disk, segment_index)?.view(disk, offset, header.total_len as usize)?)
     }
 
-    /// The header at `lsn` of segment `at`, if it belongs there.
-    pub(crate) fn header(
+    /// Reads the batch header at `lsn` in the given segment. The inner error says why no valid header belongs there.
+    pub(crate) fn read_header(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        at: usize,
+        segment_index: usize,
         lsn: Lsn,
     ) -> Result<Result<BatchHeader, BatchDefect>, OpenError> {
-        let Some(source) = self.source(at) else { return Ok(Err(BatchDefect::Length)) };
+        let Some(source) = self.source(segment_index) else { return Ok(Err(BatchDefect::Length)) };
         let offset = source.offset(lsn);
-        let window = self.window(disk, at)?;
-        let page = window.view(disk, offset, PAGE_BYTES)?;
+        let reader = self.reader(disk, segment_index)?;
+        let page = reader.view(disk, offset, PAGE_BYTES)?;
         let decoded = BatchHeader::decode(page);
-        if window.unreadable(offset, PAGE) {
+        if reader.has_unreadable_page(offset, PAGE) {
             return Ok(Err(BatchDefect::Unreadable));
         }
         Ok(match decoded {
-            Ok(header) => belongs(&header, &source.header, lsn).map(|()| header),
+            Ok(header) => check_placement(&header, &source.header, lsn).map(|()| header),
             Err(FormatError::Version(version)) => {
-                return Err(OpenError::Newer {
+                return Err(OpenError::NewerVersion {
                     file: source.path.clone(),
                     offset,
-                    what: format!("batch version {version}"),
+                    description: format!("batch version {version}"),
                 });
             }
             Err(e) => Err(BatchDefect::Header(e)),
         })
     }
 
-    /// Whether the batch of `header` follows the previous one. True if the previous one is unknown.
+    /// Whether the batch of `header` links to the previous batch. This is `true` if the previous batch is unknown.
     fn follows(&self, header: &BatchHeader) -> bool {
         let follows = |link: BatchLink| {
             header.prev == link.lsn && header.prev_crc == link.crc && header.batch_seq == link.seq + 1
@@ -237,7 +243,7 @@ impl<'a> Scanner<'a> {
         self.link.is_none_or(follows) || self.link_before_superseded.is_some_and(follows)
     }
 
-    /// Examines the current position, and advances past a good batch.
+    /// Examines the current position, and advances past the batch there if it is valid.
     pub(crate) fn next(&mut self, disk: &mut BlockingDisk<'_>) -> Result<ScanEvent, OpenError> {
         loop {
             if let Some(end) = self.part.end
@@ -245,143 +251,169 @@ impl<'a> Scanner<'a> {
             {
                 return Ok(ScanEvent::End);
             }
-            let Some(source) = self.here() else { return Ok(ScanEvent::End) };
-            let full = self.lsn.0 + PAGE > source.header.end().0;
-            let found = if full { Err(BatchDefect::Length) } else { self.header(disk, self.at, self.lsn)? };
-            let why = match found {
+            let Some(source) = self.current_source() else { return Ok(ScanEvent::End) };
+            let is_segment_full = self.lsn.0 + PAGE > source.header.end().0;
+            let found = if is_segment_full {
+                Err(BatchDefect::Length)
+            } else {
+                self.read_header(disk, self.segment_index, self.lsn)?
+            };
+            let reason = match found {
                 Ok(header) => {
                     if !self.follows(&header) {
                         let (file, offset) = (source.path.clone(), source.offset(self.lsn));
-                        return Err(OpenError::Lost { file, offset });
+                        return Err(OpenError::BatchesLost { file, offset });
                     }
-                    return self.body(disk, header);
+                    return self.check_body(disk, header);
                 }
-                Err(why) => why,
+                Err(reason) => reason,
             };
-            // Either the WAL continues in the next segment, or a batch is bad here or at the start of the next segment.
-            let Some(next) = self.source(self.at + 1) else {
-                return if full { Ok(ScanEvent::End) } else { Ok(self.invalid(why, None)) };
+            // Either the WAL continues in the next segment, or there is an invalid batch here or at the start of the
+            // next segment.
+            let Some(next) = self.source(self.segment_index + 1) else {
+                return if is_segment_full { Ok(ScanEvent::End) } else { Ok(self.invalid(reason, None)) };
             };
             let start = next.header.start();
-            let follower = self.header(disk, self.at + 1, start)?;
-            let rolled = follower.as_ref().is_ok_and(|header| self.link.is_some() && self.follows(header));
-            // A valid header there that does not follow means that a batch is missing here. If this position is vacant
-            // and a batch was begun there, the WAL had rolled over, unless that batch is later than the next one.
-            let there = rolled
-                || full
-                || (follower.is_err()
-                    && why != BatchDefect::Unreadable
-                    && self.is_vacant(disk, self.at, self.lsn)?
-                    && self.continued_at(disk, self.at + 1, start)?);
-            if !there {
-                return Ok(self.invalid(why, None));
+            let next_header = self.read_header(disk, self.segment_index + 1, start)?;
+            let rolled = next_header.as_ref().is_ok_and(|header| self.link.is_some() && self.follows(header));
+            // A valid header in the next segment that does not link to the previous batch means that a batch is missing
+            // here. If no batch was started here and one was started there, the WAL had rolled over, unless the
+            // sequence number of that batch shows that it is not the next one.
+            let continues_in_next = rolled
+                || is_segment_full
+                || (next_header.is_err()
+                    && reason != BatchDefect::Unreadable
+                    && self.is_unwritten(disk, self.segment_index, self.lsn)?
+                    && self.continued_at(disk, self.segment_index + 1, start)?);
+            if !continues_in_next {
+                return Ok(self.invalid(reason, None));
             }
-            self.at += 1;
+            self.segment_index += 1;
             self.lsn = start;
         }
     }
 
-    fn invalid(&self, why: BatchDefect, header: Option<BatchHeader>) -> ScanEvent {
-        ScanEvent::Invalid(RejectedBatch { lsn: self.lsn, why, header })
+    fn invalid(&self, reason: BatchDefect, header: Option<BatchHeader>) -> ScanEvent {
+        ScanEvent::Invalid(RejectedBatch { lsn: self.lsn, reason, header })
     }
 
-    pub(crate) fn is_blank(
+    pub(crate) fn is_zero_page(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        at: usize,
+        segment_index: usize,
         lsn: Lsn,
     ) -> Result<bool, OpenError> {
-        let offset = self.source(at).map_or(0, |s| s.offset(lsn));
-        Ok(self.window(disk, at)?.view(disk, offset, PAGE_BYTES)? == BLANK)
+        let offset = self.source(segment_index).map_or(0, |s| s.offset(lsn));
+        Ok(self.reader(disk, segment_index)?.view(disk, offset, PAGE_BYTES)? == ZERO_PAGE)
     }
 
-    /// Whether no batch was begun at `lsn`, which has no valid header. That is so if the page is zero or, in a recycled
-    /// file, if there is neither a footer of a batch at `lsn` nor a batch soon after it.
-    fn is_vacant(&mut self, disk: &mut BlockingDisk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
-        let Some(source) = self.source(at) else { return Ok(true) };
+    /// Whether no batch was ever started at `lsn`, which has no valid header. This is the case if the page is all zeros
+    /// or, in a recycled file, if there is neither a footer of a batch at `lsn` nor another batch shortly after it.
+    fn is_unwritten(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        segment_index: usize,
+        lsn: Lsn,
+    ) -> Result<bool, OpenError> {
+        let Some(source) = self.source(segment_index) else { return Ok(true) };
         if !source.header.recycled {
-            return self.is_blank(disk, at, lsn);
+            return self.is_zero_page(disk, segment_index, lsn);
         }
-        if self.footer_at(disk, at, lsn, u64::MAX)?.is_some() {
+        if self.find_footer(disk, segment_index, lsn, u64::MAX)?.is_some() {
             return Ok(false);
         }
         let end = source.header.end().0.min(lsn.0 + BATCH_BYTES_MAX as u64);
-        let mut behind = lsn.plus(PAGE);
-        while behind.0 + PAGE <= end {
-            if self.header(disk, at, behind)?.is_ok() {
+        let mut probe = lsn.plus(PAGE);
+        while probe.0 + PAGE <= end {
+            if self.read_header(disk, segment_index, probe)?.is_ok() {
                 return Ok(false);
             }
-            behind = behind.plus(PAGE);
+            probe = probe.plus(PAGE);
         }
         Ok(true)
     }
 
-    /// The number of the batch at `lsn` of segment `at`, if the next valid header links to it.
-    fn named(&mut self, disk: &mut BlockingDisk<'_>, at: usize, lsn: Lsn) -> Result<Option<u64>, OpenError> {
-        let Some(source) = self.source(at) else { return Ok(None) };
+    /// The sequence number of the batch at `lsn`, if the next valid header links to it.
+    fn seq_from_successor(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        segment_index: usize,
+        lsn: Lsn,
+    ) -> Result<Option<u64>, OpenError> {
+        let Some(source) = self.source(segment_index) else { return Ok(None) };
         let end = source.header.end().0.min(lsn.0 + BATCH_BYTES_MAX as u64 + PAGE);
-        let mut behind = lsn.plus(PAGE);
-        while behind.0 + PAGE <= end {
-            if let Ok(header) = self.header(disk, at, behind)? {
+        let mut probe = lsn.plus(PAGE);
+        while probe.0 + PAGE <= end {
+            if let Ok(header) = self.read_header(disk, segment_index, probe)? {
                 return Ok((header.prev == lsn).then(|| header.batch_seq.saturating_sub(1)));
             }
-            behind = behind.plus(PAGE);
+            probe = probe.plus(PAGE);
         }
         Ok(None)
     }
 
-    /// Whether the WAL continued at `lsn` of segment `at`, which has no valid header. A batch must have been begun
-    /// there, or the following batch must link to it. If its number shows that it is not the next batch, then the next
-    /// one was among several in flight and never arrived.
-    fn continued_at(&mut self, disk: &mut BlockingDisk<'_>, at: usize, lsn: Lsn) -> Result<bool, OpenError> {
-        let named = self.named(disk, at, lsn)?;
-        if named.is_none() && self.is_vacant(disk, at, lsn)? {
+    /// Whether the WAL continued at `lsn`, which has no valid header. A batch must have been started there, or the
+    /// following batch must link to it. If its sequence number shows that it is not the next batch, then the next batch
+    /// was one of several in flight and never reached the disk.
+    fn continued_at(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        segment_index: usize,
+        lsn: Lsn,
+    ) -> Result<bool, OpenError> {
+        let linked_seq = self.seq_from_successor(disk, segment_index, lsn)?;
+        if linked_seq.is_none() && self.is_unwritten(disk, segment_index, lsn)? {
             return Ok(false);
         }
-        let footer = self.footer_at(disk, at, lsn, u64::MAX)?;
-        let seq = footer.map(|(footer, _)| footer.batch_seq).or(named);
+        let footer = self.find_footer(disk, segment_index, lsn, u64::MAX)?;
+        let seq = footer.map(|(footer, _)| footer.batch_seq).or(linked_seq);
         Ok(self.link.is_none_or(|link| seq.is_none_or(|seq| seq == link.seq + 1)))
     }
 
-    /// Searches `len` bytes for the footer of the batch at `lsn` of segment `at`, whose header is unknown. Returns the
-    /// footer and its end.
-    pub(crate) fn footer_at(
+    /// Searches up to `len` bytes for the footer of the batch at `lsn`, whose header is unknown. Returns the footer and
+    /// the LSN at which it ends.
+    pub(crate) fn find_footer(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        at: usize,
+        segment_index: usize,
         lsn: Lsn,
         len: u64,
     ) -> Result<Option<(Footer, u64)>, OpenError> {
-        let Some(source) = self.source(at) else { return Ok(None) };
+        let Some(source) = self.source(segment_index) else { return Ok(None) };
         let offset = source.offset(lsn);
         let len = len.min(BATCH_BYTES_MAX as u64).min(source.header.bytes.saturating_sub(offset));
-        let identity = source.header;
-        let bytes = self.window(disk, at)?.view(disk, offset, len as usize)?;
+        let segment_header = source.header;
+        let bytes = self.reader(disk, segment_index)?.view(disk, offset, len as usize)?;
         for from in (0..bytes.len()).step_by(RECORD_ALIGN) {
             let rest = bytes.get(from..).unwrap_or_default();
             if rest.starts_with(&FOOTER_MAGIC)
                 && let Ok(footer) = Footer::decode(rest)
-                && footer.store == identity.store
-                && footer.segment_seq == identity.segment_seq
+                && footer.incarnation == segment_header.incarnation
+                && footer.segment_seq == segment_header.segment_seq
                 && footer.lsn == lsn
             {
-                let end = from + crate::format::footer_bytes(footer.own.len() + footer.echo.len());
+                let end = from + crate::format::footer_bytes(footer.current.len() + footer.echo.len());
                 return Ok(Some((footer, lsn.0 + end as u64)));
             }
         }
         Ok(None)
     }
 
-    fn body(&mut self, disk: &mut BlockingDisk<'_>, header: BatchHeader) -> Result<ScanEvent, OpenError> {
-        let Some(source) = self.here() else { return Ok(ScanEvent::End) };
+    /// Validates the records of the batch whose header is valid, and advances past the batch if they are intact.
+    fn check_body(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        header: BatchHeader,
+    ) -> Result<ScanEvent, OpenError> {
+        let Some(source) = self.current_source() else { return Ok(ScanEvent::End) };
         if header.end() > source.header.end() {
             return Ok(self.invalid(BatchDefect::Length, Some(header)));
         }
         let (offset, len) = (source.offset(header.lsn), u64::from(header.total_len));
-        let at = self.at;
-        let window = self.window(disk, at)?;
-        let checked = check_records(window.view(disk, offset, header.total_len as usize)?, &header);
-        if window.unreadable(offset, len) && checked.is_err() {
+        let segment_index = self.segment_index;
+        let reader = self.reader(disk, segment_index)?;
+        let checked = check_records(reader.view(disk, offset, header.total_len as usize)?, &header);
+        if reader.has_unreadable_page(offset, len) && checked.is_err() {
             return Ok(self.invalid(BatchDefect::Unreadable, Some(header)));
         }
         match checked {
@@ -389,70 +421,72 @@ impl<'a> Scanner<'a> {
                 self.lsn = header.end();
                 self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
                 self.link_before_superseded = None;
-                Ok(ScanEvent::Good(header))
+                Ok(ScanEvent::Valid(header))
             }
             Err(BatchDefect::Record {
-                offset: within,
+                offset: record_offset,
                 error: RecordError::Version(_) | RecordError::Kind(_),
-            }) => Err(OpenError::Newer {
+            }) => Err(OpenError::NewerVersion {
                 file: source.path.clone(),
-                offset: offset + u64::from(within),
-                what: "record of an unknown kind or version".into(),
+                offset: offset + u64::from(record_offset),
+                description: "record of an unknown kind or version".into(),
             }),
-            Err(why) => Ok(self.invalid(why, Some(header))),
+            Err(reason) => Ok(self.invalid(reason, Some(header))),
         }
     }
 
-    /// The bytes of an invalid batch that ends at `end`, as far as its segment has them. Unreadable pages are zeros.
+    /// The bytes of an invalid batch that ends at `end`, as far as they lie within its segment. Unreadable pages read
+    /// as zeros.
     pub(crate) fn invalid_bytes(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         invalid: &RejectedBatch,
         end: Lsn,
     ) -> Result<&[u8], OpenError> {
-        let at = self.at;
-        let Some(source) = self.source(at) else { return Ok(&[]) };
+        let segment_index = self.segment_index;
+        let Some(source) = self.source(segment_index) else { return Ok(&[]) };
         let len = end.min(source.header.end()).0.saturating_sub(invalid.lsn.0).min(BATCH_BYTES_MAX as u64);
-        Ok(self.window(disk, at)?.view(disk, source.offset(invalid.lsn), len as usize)?)
+        Ok(self.reader(disk, segment_index)?.view(disk, source.offset(invalid.lsn), len as usize)?)
     }
 
     /// Continues after an invalid batch whose end is known. `next` is the next valid header, if there is one.
     pub(crate) fn step_over(&mut self, end: Lsn, link: BatchLink, next: Option<(usize, BatchHeader)>) {
         (self.link, self.link_before_superseded) = (Some(link), None);
         self.lsn = end;
-        if let Some((at, header)) = next
+        if let Some((segment_index, header)) = next
             && header.lsn == end
         {
-            self.at = at;
+            self.segment_index = segment_index;
         }
     }
 
-    /// Like [`Self::step_over`], for a batch that held nothing that is needed.
+    /// Like [`Self::step_over`], for a superseded batch, which held nothing that is needed.
     pub(crate) fn step_over_superseded(
         &mut self,
         end: Lsn,
         link: BatchLink,
         next: Option<(usize, BatchHeader)>,
     ) {
-        let before = self.link_before_superseded.or(self.link);
+        let previous = self.link_before_superseded.or(self.link);
         self.step_over(end, link, next);
-        self.link_before_superseded = before;
+        self.link_before_superseded = previous;
     }
 
-    /// Continues after an invalid batch, at the next valid header or at the end. The previous batch is then unknown.
+    /// Continues after an invalid batch whose end is unknown: at the next valid header, or else at the end of the
+    /// epoch. The link to the previous batch is then unknown.
     pub(crate) fn skip(&mut self, next: Option<(usize, BatchHeader)>) {
         self.link = None;
         match next {
-            Some((at, header)) => (self.at, self.lsn) = (at, header.lsn),
-            None => self.at = self.part.segments.len(),
+            Some((segment_index, header)) => (self.segment_index, self.lsn) = (segment_index, header.lsn),
+            None => self.segment_index = self.part.segments.len(),
         }
     }
 }
 
-/// The footer that `bytes` begin with, if it is that of `header`.
+/// Decodes the footer at the start of `bytes`, if it is valid and belongs to `header`.
 pub(crate) fn footer_of(bytes: &[u8], header: &BatchHeader) -> Option<Footer> {
     Footer::decode(bytes).ok().filter(|f| {
-        f.store == header.store
+        f.incarnation == header.incarnation
             && f.segment_seq == header.segment_seq
             && f.lsn == header.lsn
             && f.batch_seq == header.batch_seq
@@ -460,10 +494,15 @@ pub(crate) fn footer_of(bytes: &[u8], header: &BatchHeader) -> Option<Footer> {
     })
 }
 
-/// Whether a valid header is that of a batch of this segment at `lsn`.
-pub(crate) fn belongs(header: &BatchHeader, segment: &SegmentHeader, lsn: Lsn) -> Result<(), BatchDefect> {
+/// Checks that a valid header belongs to a batch that was written to this segment at `lsn`, and is not stale or
+/// misdirected.
+pub(crate) fn check_placement(
+    header: &BatchHeader,
+    segment: &SegmentHeader,
+    lsn: Lsn,
+) -> Result<(), BatchDefect> {
     let pairs = [
-        ("store", header.store.0, segment.store.0),
+        ("store", header.incarnation.0, segment.incarnation.0),
         ("segment", header.segment_seq, segment.segment_seq),
         ("epoch", header.epoch, segment.epoch),
         ("lsn", header.lsn.0, lsn.0),
@@ -479,32 +518,32 @@ pub(crate) fn belongs(header: &BatchHeader, segment: &SegmentHeader, lsn: Lsn) -
 /// Verifies the records of a batch against its header.
 pub(crate) fn check_records(bytes: &[u8], header: &BatchHeader) -> Result<(), BatchDefect> {
     let records = bytes.get(..header.footer_offset as usize).ok_or(BatchDefect::Length)?;
-    let (mut at, mut crc) = (BATCH_HEADER_BYTES, 0);
+    let (mut offset, mut crc) = (BATCH_HEADER_BYTES, 0);
     for _ in 0..header.record_count {
-        let rest = records.get(at..).unwrap_or_default();
-        let invalid = |error| BatchDefect::Record { offset: at as u32, error }; // below a batch's length
+        let rest = records.get(offset..).unwrap_or_default();
+        let invalid = |error| BatchDefect::Record { offset: offset as u32, error }; // less than a batch's length
         let (record, _) = RecordHeader::decode_record(rest).map_err(invalid)?;
         crc = crc32c::crc32c_append(crc, rest.get(..HEADER_BYTES).unwrap_or_default());
-        at += record.record_bytes();
+        offset += record.record_bytes();
     }
     if crc == header.records_crc { Ok(()) } else { Err(BatchDefect::Records) }
 }
 
-/// Walks over the records of a good batch: (offset in the batch, header, payload, whole record).
+/// Iterates over the records of a valid batch, as (offset in the batch, header, payload, entire encoded record).
 pub(crate) fn records_of<'b>(
     bytes: &'b [u8],
     header: &BatchHeader,
 ) -> impl Iterator<Item = (usize, RecordHeader, &'b [u8], &'b [u8])> {
-    let mut at = BATCH_HEADER_BYTES;
+    let mut next_offset = BATCH_HEADER_BYTES;
     let end = header.footer_offset as usize;
     (0..header.record_count).map_while(move |_| {
-        let rest = bytes.get(at..end)?;
+        let rest = bytes.get(next_offset..end)?;
         let record = RecordHeader::decode(rest).ok()?;
-        let whole = rest.get(..record.record_bytes())?;
-        let payload = whole.get(record.head_bytes()..)?.get(..record.payload_len as usize)?;
-        let offset = at;
-        at += whole.len();
-        Some((offset, record, payload, whole))
+        let encoded = rest.get(..record.record_bytes())?;
+        let payload = encoded.get(record.header_bytes()..)?.get(..record.payload_len as usize)?;
+        let offset = next_offset;
+        next_offset += encoded.len();
+        Some((offset, record, payload, encoded))
     })
 }
 
@@ -534,7 +573,7 @@ mod tests {
         let header = BatchHeader {
             crc: 0,
             flags: 0,
-            store: Incarnation(1),
+            incarnation: Incarnation(1),
             segment_seq: 1,
             epoch: 1,
             lsn: Lsn(8192),
@@ -555,47 +594,47 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_record_of_another_life_does_not_pass() {
-        let (header, good) = batch(&[entry(1, 7), entry(2, 8)]);
-        assert_eq!(check_records(&good, &header), Ok(()));
-        let mut ghost = good.clone();
-        ghost[256..384].copy_from_slice(&entry(2, 9));
-        assert_eq!(check_records(&ghost, &header), Err(BatchDefect::Records));
-        let mut lost = good;
-        lost[256..384].fill(0);
-        assert!(matches!(check_records(&lost, &header), Err(BatchDefect::Record { offset: 256, .. })));
+    fn stale_but_valid_record_fails_batch_checksum() {
+        let (header, intact) = batch(&[entry(1, 7), entry(2, 8)]);
+        assert_eq!(check_records(&intact, &header), Ok(()));
+        let mut stale = intact.clone();
+        stale[256..384].copy_from_slice(&entry(2, 9));
+        assert_eq!(check_records(&stale, &header), Err(BatchDefect::Records));
+        let mut zeroed = intact;
+        zeroed[256..384].fill(0);
+        assert!(matches!(check_records(&zeroed, &header), Err(BatchDefect::Record { offset: 256, .. })));
     }
 
     #[test]
-    fn a_batch_belongs_to_one_place_and_life() {
+    fn batch_header_must_match_store_segment_epoch_and_lsn() {
         let (header, _) = batch(&[]);
         let segment = SegmentHeader::nth(0, 1 << 20);
-        assert_eq!(belongs(&header, &segment, Lsn(8192)), Ok(()));
+        assert_eq!(check_placement(&header, &segment, Lsn(8192)), Ok(()));
         let others = [
-            (BatchHeader { store: Incarnation(2), ..header }, "store"),
+            (BatchHeader { incarnation: Incarnation(2), ..header }, "store"),
             (BatchHeader { segment_seq: 2, ..header }, "segment"),
             (BatchHeader { epoch: 2, ..header }, "epoch"),
             (BatchHeader { lsn: Lsn(12288), ..header }, "lsn"),
         ];
         for (other, field) in others {
-            match belongs(&other, &segment, Lsn(8192)) {
-                Err(BatchDefect::Misplaced { field: named, .. }) => assert_eq!(named, field),
+            match check_placement(&other, &segment, Lsn(8192)) {
+                Err(BatchDefect::Misplaced { field: reported, .. }) => assert_eq!(reported, field),
                 result => panic!("{field}: {result:?}"),
             }
         }
     }
 
     #[test]
-    fn a_footer_belongs_to_its_header() {
+    fn footer_must_match_its_header() {
         let (header, _) = batch(&[]);
         let footer = Footer {
-            store: header.store,
+            incarnation: header.incarnation,
             segment_seq: 1,
             lsn: header.lsn,
             batch_seq: 1,
             echo_batch_seq: 0,
             header_crc: 0,
-            own: vec![],
+            current: vec![],
             echo: vec![],
         };
         let mut bytes = Vec::new();

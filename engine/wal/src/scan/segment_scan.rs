@@ -1,15 +1,16 @@
-//! Scanning a whole segment or sorted file for its entries, when its summary is damaged.
+//! Scans an entire segment or sorted segment for its entries. This is the fallback when its summary (the on-disk index)
+//! is corrupt or unavailable.
 //!
 //! The segment is read batch by batch, or page by page after a read error. From an invalid batch, the entries that its
-//! footer names are salvaged as in an opening. Pages that hold no batch of the segment are skipped. Their entries are
-//! then not found, which is how damage shows. The scan does not know which entries are still live.
+//! footer lists are salvaged as in recovery. Pages that hold no batch of this segment are skipped, so their entries are
+//! not found, which is how the caller notices corruption. The scan does not know which entries are still live.
 
 use crate::format::{BATCHES_START, BatchHeader, Boundary};
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use crate::index::summary_cache::SegmentSpans;
 use crate::options::Options;
 use crate::scan::record_walk::RecordWalk;
-use crate::scan::salvage::{PieceKind, salvaged};
+use crate::scan::salvage::{SalvagedContent, salvage_batch};
 use crate::scan::scanner::{check_records, footer_of, records_of};
 use crate::segment::name::is_sorted;
 use crate::segment::owner::Owner;
@@ -23,135 +24,138 @@ const PAGE: u64 = PAGE_BYTES as u64;
 struct NoRefCounts;
 
 impl SegmentRefCounts for NoRefCounts {
-    fn hold(&mut self, _: Lsn) {}
-    fn release_hold(&mut self, _: Lsn) {}
+    fn acquire(&mut self, _: Lsn) {}
+    fn release(&mut self, _: Lsn) {}
 }
 
-/// The state of a segment's scan.
+/// The state of a segment scan. It does no I/O: the caller reads the ranges that it requests.
 #[derive(Debug)]
 pub(crate) struct SegmentScan {
     store: Incarnation,
-    seq: u64,
+    segment_seq: u64,
     epoch: u64,
-    cluster: u32,
-    at: Lsn,
+    cluster_tag: u32,
+    lsn: Lsn,
     end: Lsn,
-    /// The walk over a sorted file, which has no batches.
-    records: Option<RecordWalk>,
-    /// The pages read so far, while the extent at `at` is read page by page after a read error.
+    /// The walk over a sorted segment, which has no batches. `None` for an ordinary segment.
+    record_walk: Option<RecordWalk>,
+    /// The pages read so far, while the range at `lsn` is read page by page after a read error.
     pages: Option<Vec<u8>>,
     found: FixedMap<PartitionId, PartitionLog>,
 }
 
 impl SegmentScan {
-    /// A scan of the file at `base`.
+    /// Starts a scan of the file whose base LSN is `base`.
     pub(crate) fn new(options: &Options, base: Lsn, file: &SegmentFile) -> SegmentScan {
-        let records = is_sorted(base).then(|| RecordWalk::of_sorted_file(Owner::of(options), base, file));
+        let record_walk =
+            is_sorted(base).then(|| RecordWalk::of_sorted_segment(Owner::of(options), base, file));
         SegmentScan {
-            store: options.store,
-            seq: file.seq,
+            store: options.incarnation,
+            segment_seq: file.seq,
             epoch: file.epoch,
-            cluster: options.cluster_tag,
-            at: if records.is_some() { base } else { base.plus(BATCHES_START) },
+            cluster_tag: options.cluster_tag,
+            lsn: if record_walk.is_some() { base } else { base.plus(BATCHES_START) },
             end: file.end,
-            records,
+            record_walk,
             pages: None,
             found: FixedMap::default(),
         }
     }
 
-    /// The length of the extent at `at`, which is at most the maximum batch size.
-    fn whole(&self) -> usize {
-        (self.end.0 - self.at.0).min(BATCH_BYTES_MAX as u64) as usize
+    /// The length of the range to process next, which is at most the maximum batch size.
+    fn range_len(&self) -> usize {
+        (self.end.0 - self.lsn.0).min(BATCH_BYTES_MAX as u64) as usize
     }
 
-    /// The position and length of the next read.
-    pub(crate) fn extent(&self) -> (Lsn, usize) {
+    /// The LSN and length of the next read.
+    pub(crate) fn next_read(&self) -> (Lsn, usize) {
         match &self.pages {
-            Some(pages) => (self.at.plus(pages.len() as u64), PAGE_BYTES),
-            None => (self.at, self.whole()),
+            Some(pages) => (self.lsn.plus(pages.len() as u64), PAGE_BYTES),
+            None => (self.lsn, self.range_len()),
         }
     }
 
-    /// Consumes the bytes of [`Self::extent`], which are empty after a read error. Returns whether there is more to
-    /// read.
-    pub(crate) fn take(&mut self, bytes: &[u8]) -> bool {
-        let whole = self.whole();
+    /// Consumes the bytes that [`Self::next_read`] requested, which are empty after a read error. Returns whether there
+    /// is more to read.
+    pub(crate) fn consume(&mut self, bytes: &[u8]) -> bool {
+        let range_len = self.range_len();
         match &mut self.pages {
-            None if bytes.is_empty() => self.pages = Some(Vec::with_capacity(whole)),
-            None => self.walk(bytes),
+            None if bytes.is_empty() => self.pages = Some(Vec::with_capacity(range_len)),
+            None => self.scan_range(bytes),
             Some(pages) => {
-                let behind = pages.len() + PAGE_BYTES;
+                let new_len = pages.len() + PAGE_BYTES;
                 pages.extend_from_slice(bytes.get(..PAGE_BYTES).unwrap_or(bytes));
-                pages.resize(behind, 0);
-                if behind >= whole {
+                pages.resize(new_len, 0);
+                if new_len >= range_len {
                     let pages = std::mem::take(&mut self.pages).unwrap_or_default();
-                    self.walk(&pages);
+                    self.scan_range(&pages);
                 }
             }
         }
-        self.at.0 + PAGE <= self.end.0
+        self.lsn.0 + PAGE <= self.end.0
     }
 
-    fn walk(&mut self, bytes: &[u8]) {
-        let Some(mut walk) = self.records.take() else { return self.walk_batches(bytes) };
-        // A span grows only over adjacent records, because a damaged one may lie between others.
-        let mut end = Lsn(0);
-        walk.take(bytes, |lsn, record, _| {
+    fn scan_range(&mut self, bytes: &[u8]) {
+        let Some(mut walk) = self.record_walk.take() else { return self.scan_batches(bytes) };
+        // A span may grow only over adjacent records, because a corrupt record may lie in a gap.
+        let mut prev_end = Lsn(0);
+        walk.consume(bytes, |lsn, record, _| {
             if !record.kind.is_entry() {
                 return;
             }
-            let is_adjacent = std::mem::replace(&mut end, lsn.plus(record.record_bytes() as u64)) == lsn;
-            let is_last = |log: &PartitionLog| log.spans.iter().rev().take(1).any(|span| span.end() == lsn);
-            let grows = is_adjacent && self.found.get(&record.partition).is_some_and(is_last);
-            self.entry(record, lsn, if grows { Lsn(0) } else { Lsn(u64::MAX) }, true);
+            let is_adjacent = std::mem::replace(&mut prev_end, lsn.plus(record.record_bytes() as u64)) == lsn;
+            let ends_at_record =
+                |log: &PartitionLog| log.spans.iter().rev().take(1).any(|span| span.end() == lsn);
+            let extends_span = is_adjacent && self.found.get(&record.partition).is_some_and(ends_at_record);
+            self.index_entry(record, lsn, if extends_span { Lsn(0) } else { Lsn(u64::MAX) }, true);
         });
         if walk.is_foreign {
             self.found.clear();
         }
-        self.at = walk.extent(0).map_or(self.end, |(at, _)| at);
-        self.records = Some(walk);
+        self.lsn = walk.next_read(0).map_or(self.end, |(next_lsn, _)| next_lsn);
+        self.record_walk = Some(walk);
     }
 
-    fn walk_batches(&mut self, bytes: &[u8]) {
-        let start = self.at;
+    fn scan_batches(&mut self, bytes: &[u8]) {
+        let start = self.lsn;
         loop {
-            let from = (self.at.0 - start.0) as usize; // within the extent
+            let from = (self.lsn.0 - start.0) as usize; // within the range that was read
             let rest = bytes.get(from..).unwrap_or_default();
-            let whole = BatchHeader::decode(rest).ok().filter(|h| {
-                (h.store, h.segment_seq, h.epoch, h.lsn) == (self.store, self.seq, self.epoch, self.at)
+            let decoded = BatchHeader::decode(rest).ok().filter(|h| {
+                (h.incarnation, h.segment_seq, h.epoch, h.lsn)
+                    == (self.store, self.segment_seq, self.epoch, self.lsn)
             });
-            match whole {
+            match decoded {
                 Some(header) if header.total_len as usize <= rest.len() => {
                     if check_records(rest, &header).is_ok() {
-                        self.batch(&header, rest);
+                        self.index_batch(&header, rest);
                     } else {
-                        self.invalid_batch(&header, rest);
+                        self.index_invalid_batch(&header, rest);
                     }
-                    self.at = header.end();
+                    self.lsn = header.end();
                 }
-                // The batch extends past the extent, so the next read starts at this batch.
-                Some(_) if self.at > start => break,
-                _ => self.at = self.at.plus(PAGE),
+                // The batch extends past the range that was read, so the next read starts at this batch.
+                Some(_) if self.lsn > start => break,
+                _ => self.lsn = self.lsn.plus(PAGE),
             }
-            if self.at.0 >= start.0 + bytes.len() as u64 {
+            if self.lsn.0 >= start.0 + bytes.len() as u64 {
                 break;
             }
         }
     }
 
-    fn batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
-        let mut moved = 0;
+    fn index_batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
+        let mut moved_remaining = 0;
         for (offset, record, _, _) in records_of(bytes, batch) {
             let lsn = batch.lsn.plus(offset as u64);
             match record.kind {
-                RecordKind::Moved => moved = record.index.0,
+                RecordKind::Moved => moved_remaining = record.index.0,
                 kind if kind.is_entry() => {
-                    self.entry(&record, lsn, batch.lsn, moved > 0);
-                    moved = moved.saturating_sub(1);
+                    self.index_entry(&record, lsn, batch.lsn, moved_remaining > 0);
+                    moved_remaining = moved_remaining.saturating_sub(1);
                 }
                 RecordKind::Truncate => self.truncate(&record),
-                RecordKind::Joined | RecordKind::Left | RecordKind::Base | RecordKind::Forget => {
+                RecordKind::Joined | RecordKind::Left | RecordKind::SnapshotPoint | RecordKind::Forget => {
                     self.clear(record.partition);
                 }
                 _ => {}
@@ -159,34 +163,41 @@ impl SegmentScan {
         }
     }
 
-    /// Salvages a damaged batch as an opening would. Without a valid footer nothing is salvaged.
-    fn invalid_batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
+    /// Salvages a corrupt batch as recovery would. Nothing is salvaged without a valid footer.
+    fn index_invalid_batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
         let footer = bytes.get(batch.footer_offset as usize..).and_then(|bytes| footer_of(bytes, batch));
         let Some(footer) = footer else { return };
         let bytes = bytes.get(..batch.footer_offset as usize).unwrap_or_default();
-        for piece in salvaged(bytes, &footer.own, Some(self.cluster)) {
-            match piece.what {
-                PieceKind::Entry { offset, record, moved } => {
+        for item in salvage_batch(bytes, &footer.current, Some(self.cluster_tag)) {
+            match item.content {
+                SalvagedContent::Entry { offset, record, moved } => {
                     let lsn = batch.lsn.plus(offset as u64);
-                    // The bytes between two salvaged records may not be records, so each gets its own span.
-                    self.entry(&record, lsn, Lsn(u64::MAX), moved);
-                    self.found.entry(record.partition).or_default().close();
+                    // The bytes between two salvaged records may not be valid records, so each record gets its own
+                    // span.
+                    self.index_entry(&record, lsn, Lsn(u64::MAX), moved);
+                    self.found.entry(record.partition).or_default().close_span();
                 }
-                PieceKind::Control(record) if record.kind == RecordKind::Truncate => self.truncate(&record),
-                PieceKind::Control(record)
+                SalvagedContent::Control(record) if record.kind == RecordKind::Truncate => {
+                    self.truncate(&record)
+                }
+                SalvagedContent::Control(record)
                     if matches!(record.kind, RecordKind::Joined | RecordKind::Left | RecordKind::Forget) =>
                 {
                     self.clear(record.partition);
                 }
-                PieceKind::Base { record, .. } if record.kind == RecordKind::Base => {
+                SalvagedContent::ControlWithPayload { record, .. }
+                    if record.kind == RecordKind::SnapshotPoint =>
+                {
                     self.clear(record.partition)
                 }
-                PieceKind::Control(_) | PieceKind::Base { .. } | PieceKind::Damaged { .. } => {}
+                SalvagedContent::Control(_)
+                | SalvagedContent::ControlWithPayload { .. }
+                | SalvagedContent::Corrupt { .. } => {}
             }
         }
     }
 
-    fn entry(&mut self, record: &RecordHeader, lsn: Lsn, batch: Lsn, moved: bool) {
+    fn index_entry(&mut self, record: &RecordHeader, lsn: Lsn, batch: Lsn, moved: bool) {
         let log = self.found.entry(record.partition).or_default();
         if moved {
             if record.index > log.last.index {
@@ -196,15 +207,15 @@ impl SegmentScan {
             return;
         }
         if record.index <= log.last.index {
-            // An unreadable range in between held a truncation.
-            let before = Position::new(record.index.prev(), record.prev_generation);
-            log.truncate(before, &mut NoRefCounts);
+            // An unreadable range since the previous entry must have contained a truncation.
+            let last_retained = Position::new(record.index.prev(), record.prev_generation);
+            log.truncate(last_retained, &mut NoRefCounts);
         }
         if record.index > log.last.index.next() {
             log.last_time = None; // the previous entry was not found
         }
-        let len = record.record_bytes() as u32; // a record
-        log.note(record.position(), Boundary::before(record), lsn, len, batch, &mut NoRefCounts);
+        let len = record.record_bytes() as u32; // a record's length fits in `u32`
+        log.append(record.position(), Boundary::before(record), lsn, len, batch, &mut NoRefCounts);
     }
 
     fn truncate(&mut self, record: &RecordHeader) {
@@ -215,13 +226,13 @@ impl SegmentScan {
         self.found.entry(partition).or_default().clear(&mut NoRefCounts);
     }
 
-    /// Whether the scan has found a sorted file of another WAL. It then has no spans.
+    /// Whether the file turned out to be a sorted segment of another WAL. The scan then has no spans.
     pub(crate) fn is_foreign(&self) -> bool {
-        self.records.as_ref().is_some_and(|walk| walk.is_foreign)
+        self.record_walk.as_ref().is_some_and(|walk| walk.is_foreign)
     }
 
-    /// The spans that the scan found.
-    pub(crate) fn spans(&mut self) -> SegmentSpans {
+    /// Takes the spans that the scan found.
+    pub(crate) fn take_spans(&mut self) -> SegmentSpans {
         self.found.drain().map(|(id, log)| (id, log.spans.into())).collect()
     }
 }

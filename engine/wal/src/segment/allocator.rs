@@ -1,29 +1,31 @@
-//! The preparation and recycling of segments: the next segment and the spares.
+//! Preallocates and recycles segment files, so that the next segment and some spares are always ready.
 //!
-//! One job with one operation runs at a time, alongside the batches, so that a roll finds the next segment ready. A new
-//! spare is a file of zeros, written in bounded pieces or only allocated ([`super::preparation`]), and synced under a
-//! temporary name. If the zeros are late, the rest is allocated, so that no batch waits for them.
+//! One job runs at a time, with one I/O operation in flight alongside the batch writes, so that the next segment is
+//! ready when the WAL rolls over to it. A new spare is a file of zeros, which are either written in bounded chunks or
+//! only allocated ([`super::allocation_policy`]), and is fsynced under a temporary name. If zero-filling falls behind,
+//! the rest is only allocated, so that no batch has to wait.
 //!
-//! To become a segment, a spare is renamed to a temporary name (so that a late write of an earlier process can never
-//! reach a file in use), given its header, synced and renamed to its base, and the directory is synced. So a file with a
-//! segment's name always has a valid header. Files with temporary names are removed when the WAL is opened.
+//! To become a segment, a spare is renamed to a temporary name (so that a delayed write of an earlier process can never
+//! reach a file in use), given its header, fsynced, and renamed after its base LSN. The directory is then fsynced. A
+//! file with a segment's name therefore always has a valid header. Files with temporary names are removed when the WAL
+//! is opened.
 //!
-//! A reclaimed segment is first renamed to a spare, and the directory is synced. Its old bytes stay, which its next
-//! header records; their segment number marks them as stale. While segments are being reclaimed, no new one is
-//! zero-filled as long as one is left to continue with, because the next reclaimed one saves that writing. For the same
-//! reason a burst of reclaimed segments is kept, within a bound.
+//! A reclaimed segment is first renamed to a spare, and the directory is fsynced. Its old bytes stay in the file: its
+//! next header records that it was recycled, and their segment sequence number marks them as stale. While segments are
+//! being reclaimed, no new one is zero-filled as long as one is left to continue with, because the next reclaimed
+//! segment saves those writes. For the same reason, a burst of reclaimed segments is retained, up to a limit.
 //!
-//! The opening of a young WAL may make short segments, so that an empty one takes little time and space. They are not
-//! recycled.
+//! Opening a new or nearly empty WAL may create short segments, so that an empty WAL takes little time and space. These
+//! are not recycled.
 //!
-//! The jobs are plain state machines. The running WAL drives them over its ring, and an opening runs them to
-//! completion.
+//! The jobs are state machines that do no I/O themselves. The running WAL submits their operations to its io_uring, and
+//! recovery runs them to completion.
 
 use crate::error::WalError;
 use crate::format::SegmentHeader;
 use crate::options::Options;
+use crate::segment::allocation_policy::{AllocationMethod, AllocationPolicy};
 use crate::segment::name;
-use crate::segment::preparation::{AllocationMethod, Preparation};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -32,23 +34,25 @@ use tidelog_io::{BufferPool, FileId, IoError, IoErrorKind, Op, OpenMode, Output}
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Lsn, Monotonic};
 
-/// Bytes of one write of zeros.
+/// The size of one zero-fill write, in bytes.
 const FILL_BYTES: u64 = 1 << 20;
-/// Prepared segments that entries may not use on a full disk. One is for control records or the next epoch. The other
-/// is for the epoch after that, which then reclaims its predecessor's segment.
+/// The number of prepared segments that entries may not use on a full disk. One is for control records or the next WAL
+/// epoch. The other is for the epoch after that, which then reclaims its predecessor's segment.
 pub const RESERVED_SEGMENTS: usize = 2;
-/// For this many rolls after a segment was last reclaimed, the allocator waits for another instead of creating one.
-const ROLLS_PATIENT: usize = 8;
+/// For this many rolls after a segment was last reclaimed, the allocator waits for another reclaimed segment instead of
+/// creating a new one.
+const RECLAIM_WAIT_ROLLS: usize = 8;
 /// With fewer segments ready, a new one is created even if a reclaimed one is expected, so that the roll after next
 /// does not wait.
 const READY_MIN: usize = 2;
-/// Surplus spares are kept for as many rolls as happen between two reclaims. Their limit is `SURPLUS_MIN`, or half of
-/// the WAL's segments and of its budget if that is more: a pass frees that many at once.
+/// The allocator retains as many surplus spares as there are rolls between two reclaims, up to a limit. That limit is
+/// `SURPLUS_MIN`, or half of the WAL's segments (counted up to its size budget) if that is more, because a segment
+/// rewrite frees that many at once.
 const SURPLUS_MIN: usize = 4;
 /// The absolute limit on surplus spares.
 const SURPLUS_MAX: usize = 32;
-/// Maximum pause between two writes of zeros.
-const REST_MAX: Duration = Duration::from_millis(200);
+/// The maximum pause between two zero-fill writes.
+const FILL_PAUSE_MAX: Duration = Duration::from_millis(200);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -76,26 +80,28 @@ pub(crate) struct Spare {
     pub(crate) recycled: bool,
 }
 
-/// A reclaimed file.
+/// A file that the WAL no longer needs, which is either recycled or deleted.
 #[derive(Debug)]
 pub(crate) struct ReclaimedSegment {
     pub(crate) path: PathBuf,
     pub(crate) file: Option<FileId>,
-    /// Whether it may become a spare.
-    pub(crate) fits: bool,
+    /// Whether it may be recycled as a spare.
+    pub(crate) is_reusable: bool,
 }
 
-/// The facts about the WAL and its disk that decide how many spares there are.
+/// The state of the WAL and its disk that determines how many spares the allocator maintains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Pressure {
-    /// The number of segments in the WAL, up to its budget.
-    pub(crate) live: usize,
-    /// Whether space is tight. Then no surplus is kept, and no reclaimed segment is waited for.
-    pub(crate) tight: bool,
-    /// The number of ready segments that is kept in any case.
-    pub(crate) least: usize,
+pub(crate) struct SpareDemand {
+    /// The number of segments in the WAL, capped at its size budget.
+    pub(crate) live_segments: usize,
+    /// Whether the disk is nearly full. The allocator then retains no surplus, and does not wait for reclaimed
+    /// segments.
+    pub(crate) is_tight: bool,
+    /// The minimum number of prepared segments.
+    pub(crate) ready_min: usize,
 }
 
+/// The current step of a job. Each step is one I/O operation, and `number` is the number in a spare's file name.
 #[derive(Debug)]
 enum AllocatorJob {
     Create {
@@ -104,25 +110,25 @@ enum AllocatorJob {
     Allocate {
         number: u64,
         file: FileId,
-        way: AllocationMethod,
+        method: AllocationMethod,
     },
     Fill {
         number: u64,
         file: FileId,
         written: u64,
     },
-    /// After a short write of zeros, its last page is written again to learn the cause.
+    /// After a short zero-fill write, its last page is written again to learn the cause.
     Probe {
         number: u64,
         file: FileId,
-        at: u64,
-        short: IoError,
+        offset: u64,
+        short_write: IoError,
     },
-    SyncFilled {
+    SyncSpare {
         number: u64,
         file: FileId,
     },
-    NameFilled {
+    RenameToSpare {
         number: u64,
         file: FileId,
     },
@@ -130,15 +136,15 @@ enum AllocatorJob {
         number: u64,
         file: FileId,
     },
-    Claim {
+    ClaimSpare {
         spare: Spare,
         header: SegmentHeader,
     },
-    Head {
+    WriteHeader {
         file: FileId,
         header: SegmentHeader,
     },
-    NameHeaded {
+    RenameToSegment {
         file: FileId,
         header: SegmentHeader,
     },
@@ -146,25 +152,25 @@ enum AllocatorJob {
         file: FileId,
         header: SegmentHeader,
     },
-    CloseReturned {
+    CloseReclaimed {
         path: PathBuf,
         file: FileId,
-        fits: bool,
+        is_reusable: bool,
     },
-    NameReturned {
+    RenameReclaimed {
         number: u64,
         path: PathBuf,
     },
-    SyncReturned {
+    SyncReclaimedName {
         number: u64,
     },
-    DropReturned {
+    RemoveReclaimed {
         path: PathBuf,
     },
-    SyncDropped {
+    SyncRemoval {
         path: PathBuf,
     },
-    OpenReturned {
+    OpenRecycled {
         number: u64,
     },
     CloseDiscarded {
@@ -179,11 +185,11 @@ enum AllocatorJob {
 /// The outcome of a job's operation.
 #[derive(Debug)]
 pub(crate) enum JobOutcome {
-    /// Go on: there is a further operation, or the job is done.
-    On,
+    /// The job has a further operation or is finished, and there is nothing to report.
+    Continue,
     /// The disk is full. The partial file is being removed.
     NoSpace(IoError),
-    /// A file that nothing needs could not be deleted. Only its space is lost.
+    /// A file that is no longer needed could not be deleted. Only its space is lost.
     Undeletable(PathBuf, IoError),
     /// An error that fails the WAL until it is reopened.
     Failed(WalError),
@@ -194,38 +200,39 @@ pub(crate) enum JobOutcome {
 pub(crate) struct SegmentAllocator {
     dir: PathBuf,
     pool: BufferPool,
-    /// Header of the next segment to be made. Its length is that of new files.
-    upcoming: SegmentHeader,
-    /// Everything of the epoch before this position is durable. 0 means that the epoch is not in use yet.
+    /// The header of the next segment to be prepared. Its length is also the length of new files.
+    next_header: SegmentHeader,
+    /// Everything in this epoch before this LSN is durable. 0 means that the epoch is not in use yet.
     durable: Lsn,
-    spares: usize,
-    preparation: Preparation,
-    /// The middle of the active segment. From there on the next roll has to be possible.
-    middle: Lsn,
+    spares_target: usize,
+    allocation_policy: AllocationPolicy,
+    /// The midpoint of the active segment. Once the WAL has passed it, the next segment must be ready.
+    active_midpoint: Lsn,
     pub(crate) next: Option<Segment>,
-    pub(crate) free: VecDeque<Spare>,
-    spare_number: u64,
-    /// Bytes taken from the file system since the last call of `taken`.
-    taken: u64,
-    returned: VecDeque<ReclaimedSegment>,
-    /// Rolls since a reusable segment was last reclaimed.
-    rolls: usize,
+    pub(crate) spares: VecDeque<Spare>,
+    next_spare_number: u64,
+    /// The bytes allocated from the file system since the last call of `take_allocated_bytes`.
+    allocated_bytes: u64,
+    reclaimed: VecDeque<ReclaimedSegment>,
+    /// The number of rolls since a reusable segment was last reclaimed.
+    rolls_since_reclaim: usize,
     /// The recent number of rolls between two reclaims.
-    burst: usize,
-    pressure: Pressure,
-    /// Reclaimed summaries. Their removal need not be durable.
+    rolls_per_reclaim: usize,
+    demand: SpareDemand,
+    /// Reclaimed summaries that are waiting to be deleted. Their removal need not be durable.
     discarded: Vec<(PathBuf, Option<FileId>)>,
     job: Option<AllocatorJob>,
-    /// Whether the job's operation is under way, and since when.
-    running: bool,
-    began: Monotonic,
+    /// Whether the job's operation is in flight, and since when.
+    in_flight: bool,
+    started_at: Monotonic,
     /// Whether zero-filling is limited to a share of the disk's time.
-    paced: bool,
-    /// Whether this is the opening of a young WAL, which waits for no zeros.
-    is_young: bool,
-    /// The earliest time of the next write of zeros.
+    is_throttled: bool,
+    /// Whether a new or nearly empty WAL is being opened, in which case files are only allocated and not zero-filled.
+    starts_small: bool,
+    /// The earliest time of the next zero-fill write.
     fill_at: Monotonic,
-    retry: Option<Monotonic>,
+    /// The time at which to try again after the disk was full.
+    retry_at: Option<Monotonic>,
     backoff: Duration,
     zeros: Option<Bytes>,
 }
@@ -234,34 +241,34 @@ impl SegmentAllocator {
     pub(crate) fn new(
         options: &Options,
         pool: BufferPool,
-        upcoming: SegmentHeader,
-        free: VecDeque<Spare>,
-        spare_number: u64,
+        next_header: SegmentHeader,
+        spares: VecDeque<Spare>,
+        next_spare_number: u64,
     ) -> SegmentAllocator {
         SegmentAllocator {
             dir: options.dir.clone(),
             pool,
-            upcoming,
+            next_header,
             durable: Lsn(0),
-            spares: options.spares.max(RESERVED_SEGMENTS),
-            preparation: Preparation::new(options.allocate_from),
-            middle: Lsn(0),
+            spares_target: options.spares.max(RESERVED_SEGMENTS),
+            allocation_policy: AllocationPolicy::new(options.allocate_from),
+            active_midpoint: Lsn(0),
             next: None,
-            free,
-            spare_number,
-            taken: 0,
-            returned: VecDeque::new(),
-            rolls: ROLLS_PATIENT,
-            burst: 0,
-            pressure: Pressure::default(),
+            spares,
+            next_spare_number,
+            allocated_bytes: 0,
+            reclaimed: VecDeque::new(),
+            rolls_since_reclaim: RECLAIM_WAIT_ROLLS,
+            rolls_per_reclaim: 0,
+            demand: SpareDemand::default(),
             discarded: Vec::new(),
             job: None,
-            running: false,
-            began: Monotonic::default(),
-            paced: false,
-            is_young: false,
+            in_flight: false,
+            started_at: Monotonic::default(),
+            is_throttled: false,
+            starts_small: false,
             fill_at: Monotonic::default(),
-            retry: None,
+            retry_at: None,
             backoff: BACKOFF_MIN,
             zeros: None,
         }
@@ -272,59 +279,68 @@ impl SegmentAllocator {
     }
 
     /// Records that a batch was written, and that the epoch is in use and durable up to `durable`.
-    pub(crate) fn note_durable(&mut self, durable: Lsn) {
+    pub(crate) fn on_batch_durable(&mut self, durable: Lsn) {
         self.durable = durable;
-        self.preparation.note_batch();
+        self.allocation_policy.record_batch();
     }
 
     /// The number of prepared segments: the next one and the spares.
-    pub(crate) fn ready(&self) -> usize {
-        usize::from(self.next.is_some()) + self.free.len()
+    pub(crate) fn ready_count(&self) -> usize {
+        usize::from(self.next.is_some()) + self.spares.len()
     }
 
-    /// The bytes of the prepared segments.
+    /// The total size of the prepared segments, in bytes.
     pub(crate) fn ready_bytes(&self) -> u64 {
-        self.next.iter().map(|next| next.header.bytes).chain(self.free.iter().map(|spare| spare.bytes)).sum()
+        self.next
+            .iter()
+            .map(|next| next.header.bytes)
+            .chain(self.spares.iter().map(|spare| spare.bytes))
+            .sum()
     }
 
-    /// Bytes that new spares took from the file system since the last call.
-    pub(crate) fn taken(&mut self) -> u64 {
-        std::mem::take(&mut self.taken)
+    /// Returns the bytes that new spares have allocated from the file system since the last call.
+    pub(crate) fn take_allocated_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.allocated_bytes)
     }
 
-    /// The time of the next retry or paced write, if one is waiting.
-    pub(crate) fn retry_at(&self) -> Option<Monotonic> {
+    /// The time of the next retry or throttled write, if one is waiting.
+    pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         match self.job {
-            None => self.retry,
-            Some(AllocatorJob::Fill { .. }) if !self.running => Some(self.fill_at),
+            None => self.retry_at,
+            Some(AllocatorJob::Fill { .. }) if !self.in_flight => Some(self.fill_at),
             Some(_) => None,
         }
     }
 
-    /// Makes the files of this opening short, and only allocates them.
+    /// Makes the files that recovery creates `bytes` long, and only allocates them without zero-filling.
     pub(crate) fn start_small(&mut self, bytes: u64) {
-        (self.upcoming.bytes, self.is_young) = (bytes, true);
+        (self.next_header.bytes, self.starts_small) = (bytes, true);
     }
 
-    /// Ends the opening. New files get `segment_bytes`, and their zeros are paced, so that they do not delay traffic.
-    pub(crate) fn pace(&mut self, segment_bytes: u64) {
-        debug_assert!(self.job.is_none(), "an opening runs its jobs to completion");
-        (self.paced, self.is_young, self.upcoming.bytes, self.zeros) = (true, false, segment_bytes, None);
+    /// Ends recovery mode. New files get `segment_bytes`, and zero-filling is throttled, so that it does not delay
+    /// appends.
+    pub(crate) fn finish_recovery(&mut self, segment_bytes: u64) {
+        debug_assert!(self.job.is_none(), "recovery must run its jobs to completion");
+        (self.is_throttled, self.starts_small, self.next_header.bytes, self.zeros) =
+            (true, false, segment_bytes, None);
     }
 
-    /// The pause after a write of zeros, as a multiple of that write's duration. Traffic has the disk meanwhile.
+    /// The pause after a zero-fill write, as a multiple of that write's duration. Appends have the disk to themselves
+    /// meanwhile.
     fn pause_factor(&self) -> u32 {
-        match self.ready() {
-            _ if !self.paced => 0,
+        match self.ready_count() {
+            _ if !self.is_throttled => 0,
             0 => 0,
             1 => 1,
             _ => 3,
         }
     }
 
-    /// Whether batches would soon have to wait for the spare that is being made.
+    /// Whether batches would soon have to wait for the spare that is being prepared.
     fn is_urgent(&self) -> bool {
-        self.paced && self.durable >= self.middle && (self.next.is_none() || self.ready() < READY_MIN)
+        self.is_throttled
+            && self.durable >= self.active_midpoint
+            && (self.next.is_none() || self.ready_count() < READY_MIN)
     }
 
     /// Whether the current job writes zeros.
@@ -332,140 +348,146 @@ impl SegmentAllocator {
         matches!(self.job, Some(AllocatorJob::Fill { .. }))
     }
 
-    /// The files that are open.
+    /// The files that the allocator has open.
     pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
-        let job = self.job.as_ref().and_then(|job| self.leftovers(job).1);
-        let returned =
-            self.returned.iter().filter_map(|r| r.file).chain(self.discarded.iter().filter_map(|d| d.1));
-        self.free.iter().map(|s| s.file).chain(self.next.iter().map(|s| s.file)).chain(returned).chain(job)
+        let job = self.job.as_ref().and_then(|job| self.job_file(job).1);
+        let reclaimed = self
+            .reclaimed
+            .iter()
+            .filter_map(|segment| segment.file)
+            .chain(self.discarded.iter().filter_map(|entry| entry.1));
+        self.spares.iter().map(|s| s.file).chain(self.next.iter().map(|s| s.file)).chain(reclaimed).chain(job)
     }
 
-    /// Accepts a reclaimed segment, which becomes a spare, or is removed if there are enough.
-    pub(crate) fn give_back(&mut self, returned: ReclaimedSegment) {
-        if returned.fits && self.rolls > 0 {
-            self.burst = self.rolls.max(self.burst - self.burst.div_ceil(8));
-            self.rolls = 0;
+    /// Accepts a reclaimed segment, which becomes a spare, or is deleted if there are enough spares.
+    pub(crate) fn recycle(&mut self, reclaimed: ReclaimedSegment) {
+        if reclaimed.is_reusable && self.rolls_since_reclaim > 0 {
+            self.rolls_per_reclaim =
+                self.rolls_since_reclaim.max(self.rolls_per_reclaim - self.rolls_per_reclaim.div_ceil(8));
+            self.rolls_since_reclaim = 0;
         }
-        self.returned.push_back(returned);
+        self.reclaimed.push_back(reclaimed);
     }
 
-    /// Accepts a file that is only removed.
+    /// Accepts a file that is to be deleted and never recycled.
     pub(crate) fn discard(&mut self, path: PathBuf, file: Option<FileId>) {
         self.discarded.push((path, file));
     }
 
-    /// The number of reclaimed files that wait for their jobs.
+    /// The number of reclaimed files that are waiting for a job.
     pub(crate) fn backlog(&self) -> usize {
-        self.returned.len() + self.discarded.len()
+        self.reclaimed.len() + self.discarded.len()
     }
 
-    /// Whether a reclaimed file has not given its space back yet.
+    /// Whether a reclaimed segment is still waiting to be recycled or deleted, so that its space is not available yet.
     pub(crate) fn is_recycling(&self) -> bool {
         use AllocatorJob::{
-            CloseReturned, DropReturned, NameReturned, OpenReturned, SyncDropped, SyncReturned,
+            CloseReclaimed, OpenRecycled, RemoveReclaimed, RenameReclaimed, SyncReclaimedName, SyncRemoval,
         };
-        !self.returned.is_empty()
+        !self.reclaimed.is_empty()
             || matches!(
                 self.job,
                 Some(
-                    CloseReturned { .. }
-                        | NameReturned { .. }
-                        | SyncReturned { .. }
-                        | OpenReturned { .. }
-                        | DropReturned { .. }
-                        | SyncDropped { .. }
+                    CloseReclaimed { .. }
+                        | RenameReclaimed { .. }
+                        | SyncReclaimedName { .. }
+                        | OpenRecycled { .. }
+                        | RemoveReclaimed { .. }
+                        | SyncRemoval { .. }
                 )
             )
     }
 
-    pub(crate) const fn set_pressure(&mut self, pressure: Pressure) {
-        self.pressure = pressure;
+    pub(crate) const fn set_demand(&mut self, demand: SpareDemand) {
+        self.demand = demand;
     }
 
-    /// Whether no job pauses, and [`Self::set_pressure`] has been told these values.
-    pub(crate) fn may_idle(&self, pressure: Pressure) -> bool {
-        (self.running || self.job.is_none()) && self.pressure == pressure
+    /// Whether housekeeping may skip the allocator: no job is waiting to submit its next operation, and `demand` is
+    /// what [`Self::set_demand`] last received.
+    pub(crate) fn may_idle(&self, demand: SpareDemand) -> bool {
+        (self.in_flight || self.job.is_none()) && self.demand == demand
     }
 
-    /// The number of ready segments without a surplus.
-    fn usual(&self) -> usize {
-        self.pressure.least.max(self.spares + 1)
+    /// The normal number of prepared segments, without a surplus.
+    fn ready_baseline(&self) -> usize {
+        self.demand.ready_min.max(self.spares_target + 1)
     }
 
-    /// The number of ready segments at which no further one is created.
-    fn wanted(&self) -> usize {
-        let waits = self.rolls < ROLLS_PATIENT && !self.pressure.tight && self.retry.is_none();
-        if waits { READY_MIN.max(self.pressure.least) } else { self.usual() }
+    /// The number of prepared segments at which no further one is created.
+    fn ready_target(&self) -> usize {
+        let awaits_reclaim =
+            self.rolls_since_reclaim < RECLAIM_WAIT_ROLLS && !self.demand.is_tight && self.retry_at.is_none();
+        if awaits_reclaim { READY_MIN.max(self.demand.ready_min) } else { self.ready_baseline() }
     }
 
-    /// The number of ready segments at which reclaimed ones are removed.
-    fn kept(&self) -> usize {
-        let most = (self.pressure.live / 2).clamp(SURPLUS_MIN, SURPLUS_MAX);
-        self.usual() + if self.pressure.tight { 0 } else { self.burst.min(most) }
+    /// The number of prepared segments at which reclaimed segments are deleted instead of recycled.
+    fn ready_max(&self) -> usize {
+        let surplus_max = (self.demand.live_segments / 2).clamp(SURPLUS_MIN, SURPLUS_MAX);
+        self.ready_baseline() + if self.demand.is_tight { 0 } else { self.rolls_per_reclaim.min(surplus_max) }
     }
 
-    /// Whether more segments are ready than a WAL without traffic needs.
+    /// Whether more segments are prepared than an idle WAL needs.
     pub(crate) fn has_surplus(&self) -> bool {
-        self.ready() > self.usual()
+        self.ready_count() > self.ready_baseline()
     }
 
-    /// Removes the surplus, and keeps none until the WAL rolls again.
+    /// Deletes the surplus spares, and retains none until the WAL rolls again.
     pub(crate) fn drop_surplus(&mut self) {
-        (self.burst, self.rolls) = (0, 0);
+        (self.rolls_per_reclaim, self.rolls_since_reclaim) = (0, 0);
         while self.has_surplus()
-            && let Some(Spare { file, path, .. }) = self.free.pop_back()
+            && let Some(Spare { file, path, .. }) = self.spares.pop_back()
         {
-            self.returned.push_back(ReclaimedSegment { path, file: Some(file), fits: false });
+            self.reclaimed.push_back(ReclaimedSegment { path, file: Some(file), is_reusable: false });
         }
     }
 
-    /// Takes the next segment, which then has to be replaced.
+    /// Takes the prepared next segment, which a later job replaces with a spare.
     pub(crate) fn roll(&mut self) -> Option<Segment> {
-        self.rolls = self.rolls.saturating_add(1);
+        self.rolls_since_reclaim = self.rolls_since_reclaim.saturating_add(1);
         let next = self.next.take()?;
-        self.preparation.note_roll(next.header.bytes);
-        self.middle = next.base().plus(next.header.bytes / 2);
+        self.allocation_policy.record_roll(next.header.bytes);
+        self.active_midpoint = next.base().plus(next.header.bytes / 2);
         Some(next)
     }
 
     /// Returns the next operation, if there is work that is due at `now` and no operation is in flight.
-    pub(crate) fn operation(&mut self, now: Monotonic) -> Option<Op> {
-        if self.running {
+    pub(crate) fn next_operation(&mut self, now: Monotonic) -> Option<Op> {
+        if self.in_flight {
             return None;
         }
         if self.job.is_none() {
-            self.job = Some(self.begin(now)?);
+            self.job = Some(self.next_job(now)?);
         }
         if let Some(AllocatorJob::Fill { number, file, .. }) = self.job {
-            match self.preparation.way(self.is_urgent()) {
-                way @ AllocationMethod::Allocated => {
-                    self.job = Some(AllocatorJob::Allocate { number, file, way })
+            match self.allocation_policy.choose_method(self.is_urgent()) {
+                method @ AllocationMethod::Allocated => {
+                    self.job = Some(AllocatorJob::Allocate { number, file, method })
                 }
                 _ if now < self.fill_at => return None,
                 _ => {}
             }
         }
-        let op = self.job.as_ref().map(|job| self.op(job))?;
-        (self.running, self.began) = (true, now);
+        let op = self.job.as_ref().map(|job| self.operation_for(job))?;
+        (self.in_flight, self.started_at) = (true, now);
         Some(op)
     }
 
-    fn begin(&mut self, now: Monotonic) -> Option<AllocatorJob> {
+    fn next_job(&mut self, now: Monotonic) -> Option<AllocatorJob> {
         if self.next.is_none()
-            && let Some(spare) = self.free.pop_front()
+            && let Some(spare) = self.spares.pop_front()
         {
             let Spare { bytes, recycled, .. } = spare;
-            let header = SegmentHeader { bytes, recycled, durable: self.durable, ..self.upcoming };
-            self.upcoming.base = header.end();
-            self.upcoming.segment_seq += 1;
-            return Some(AllocatorJob::Claim { spare, header });
+            let header = SegmentHeader { bytes, recycled, durable: self.durable, ..self.next_header };
+            self.next_header.base = header.end();
+            self.next_header.segment_seq += 1;
+            return Some(AllocatorJob::ClaimSpare { spare, header });
         }
-        // Removing the files of a large log takes long, and the next roll does not wait for it.
-        let is_starved = self.ready() < READY_MIN && self.retry.is_none();
-        if let Some(at) = self.returned.iter().position(|returned| returned.fits || !is_starved)
-            && let Some(returned) = self.returned.remove(at)
+        // Deleting the files of a large log takes a long time, so it must not delay the next roll.
+        let is_starved = self.ready_count() < READY_MIN && self.retry_at.is_none();
+        if let Some(index) = self.reclaimed.iter().position(|reclaimed| reclaimed.is_reusable || !is_starved)
+            && let Some(reclaimed) = self.reclaimed.remove(index)
         {
-            return Some(self.take_back(returned));
+            return Some(self.reclaim_job(reclaimed));
         }
         if !is_starved && let Some((path, file)) = self.discarded.pop() {
             return Some(match file {
@@ -473,74 +495,78 @@ impl SegmentAllocator {
                 None => AllocatorJob::RemoveDiscarded { path },
             });
         }
-        let missing = self.ready() < self.wanted();
-        // Reclaimed segments may have replaced the missing spare. A retry that stayed due would keep the shard awake.
-        self.retry.take_if(|at| now >= *at);
-        if missing && self.retry.is_none() {
-            let number = self.spare_number;
-            self.spare_number += 1;
+        let needs_spare = self.ready_count() < self.ready_target();
+        // Reclaimed segments may have replaced the missing spare, so always clear an expired retry. Otherwise it would
+        // keep the shard awake.
+        self.retry_at.take_if(|index| now >= *index);
+        if needs_spare && self.retry_at.is_none() {
+            let number = self.next_spare_number;
+            self.next_spare_number += 1;
             return Some(AllocatorJob::Create { number });
         }
-        if !missing {
+        if !needs_spare {
             self.zeros = None;
         }
         None
     }
 
-    fn take_back(&mut self, ReclaimedSegment { path, file, fits }: ReclaimedSegment) -> AllocatorJob {
+    fn reclaim_job(
+        &mut self,
+        ReclaimedSegment { path, file, is_reusable }: ReclaimedSegment,
+    ) -> AllocatorJob {
         match file {
-            Some(file) => AllocatorJob::CloseReturned { path, file, fits },
-            None if fits && self.ready() < self.kept() => {
-                let number = self.spare_number;
-                self.spare_number += 1;
-                AllocatorJob::NameReturned { number, path }
+            Some(file) => AllocatorJob::CloseReclaimed { path, file, is_reusable },
+            None if is_reusable && self.ready_count() < self.ready_max() => {
+                let number = self.next_spare_number;
+                self.next_spare_number += 1;
+                AllocatorJob::RenameReclaimed { number, path }
             }
-            None => AllocatorJob::DropReturned { path },
+            None => AllocatorJob::RemoveReclaimed { path },
         }
     }
 
-    /// The job that gives the empty `file` its length.
-    fn prepare(&mut self, number: u64, file: FileId) -> AllocatorJob {
-        let way = self.preparation.way(self.is_young || self.is_urgent());
-        if way != AllocationMethod::Filled {
-            return AllocatorJob::Allocate { number, file, way };
+    /// The job step that extends the empty `file` to its full length.
+    fn allocation_job(&mut self, number: u64, file: FileId) -> AllocatorJob {
+        let method = self.allocation_policy.choose_method(self.starts_small || self.is_urgent());
+        if method != AllocationMethod::Filled {
+            return AllocatorJob::Allocate { number, file, method };
         }
         self.zeros = Some(self.zeros());
         AllocatorJob::Fill { number, file, written: 0 }
     }
 
     fn zeros(&self) -> Bytes {
-        self.zeros
-            .clone()
-            .unwrap_or_else(|| self.pool.take_zeroed(FILL_BYTES.min(self.upcoming.bytes) as usize).freeze())
+        self.zeros.clone().unwrap_or_else(|| {
+            self.pool.take_zeroed(FILL_BYTES.min(self.next_header.bytes) as usize).freeze()
+        })
     }
 
-    fn op(&self, job: &AllocatorJob) -> Op {
-        let at = |name: String| self.dir.join(name);
+    fn operation_for(&self, job: &AllocatorJob) -> Op {
+        let offset = |name: String| self.dir.join(name);
         match job {
             AllocatorJob::Create { number } => {
-                Op::Open { path: at(name::filling(*number)), mode: OpenMode::Create }
+                Op::Open { path: offset(name::filling(*number)), mode: OpenMode::Create }
             }
-            AllocatorJob::Allocate { file, way, .. } => Op::Allocate {
+            AllocatorJob::Allocate { file, method, .. } => Op::Allocate {
                 file: *file,
-                bytes: self.upcoming.bytes,
-                zeroed: *way == AllocationMethod::Zeroed,
+                bytes: self.next_header.bytes,
+                zeroed: *method == AllocationMethod::Zeroed,
             },
             AllocatorJob::Fill { file, written, .. } => {
-                let bytes = FILL_BYTES.min(self.upcoming.bytes - written) as usize;
+                let bytes = FILL_BYTES.min(self.next_header.bytes - written) as usize;
                 Op::Write { file: *file, offset: *written, data: vec![self.zeros().slice(..bytes)] }
             }
-            AllocatorJob::Probe { file, at, .. } => {
-                Op::Write { file: *file, offset: *at, data: vec![self.zeros().slice(..PAGE_BYTES)] }
+            AllocatorJob::Probe { file, offset, .. } => {
+                Op::Write { file: *file, offset: *offset, data: vec![self.zeros().slice(..PAGE_BYTES)] }
             }
-            AllocatorJob::SyncFilled { file, .. } => Op::Sync { file: *file },
-            AllocatorJob::NameFilled { number, .. } => {
-                Op::Rename { from: at(name::filling(*number)), to: at(name::spare(*number)) }
+            AllocatorJob::SyncSpare { file, .. } => Op::Sync { file: *file },
+            AllocatorJob::RenameToSpare { number, .. } => {
+                Op::Rename { from: offset(name::filling(*number)), to: offset(name::spare(*number)) }
             }
-            AllocatorJob::Claim { spare, header } => {
-                Op::Rename { from: spare.path.clone(), to: at(name::unfinished(header.base)) }
+            AllocatorJob::ClaimSpare { spare, header } => {
+                Op::Rename { from: spare.path.clone(), to: offset(name::unfinished(header.base)) }
             }
-            AllocatorJob::Head { file, header } => {
+            AllocatorJob::WriteHeader { file, header } => {
                 let mut pages = self.pool.take(2 * PAGE_BYTES);
                 let mut page = [0; PAGE_BYTES];
                 header.encode(&mut page);
@@ -549,141 +575,162 @@ impl SegmentAllocator {
                 copy.copy_from_slice(&page);
                 Op::WriteDurable { file: *file, offset: 0, data: vec![pages.freeze()] }
             }
-            AllocatorJob::NameHeaded { header, .. } => {
-                Op::Rename { from: at(name::unfinished(header.base)), to: at(name::file(header.base)) }
+            AllocatorJob::RenameToSegment { header, .. } => Op::Rename {
+                from: offset(name::unfinished(header.base)),
+                to: offset(name::file(header.base)),
+            },
+            AllocatorJob::RenameReclaimed { number, path } => {
+                Op::Rename { from: path.clone(), to: offset(name::spare(*number)) }
             }
-            AllocatorJob::NameReturned { number, path } => {
-                Op::Rename { from: path.clone(), to: at(name::spare(*number)) }
+            AllocatorJob::OpenRecycled { number } => {
+                Op::Open { path: offset(name::spare(*number)), mode: OpenMode::ReadWrite }
             }
-            AllocatorJob::OpenReturned { number } => {
-                Op::Open { path: at(name::spare(*number)), mode: OpenMode::ReadWrite }
-            }
-            // Sync before the next segment is reclaimed, so that the remaining segments are contiguous after any crash.
+            // Fsync the directory before the next segment is reclaimed, so that the remaining segments are contiguous
+            // after any crash.
             AllocatorJob::SyncSpareName { .. }
             | AllocatorJob::SyncSegmentName { .. }
-            | AllocatorJob::SyncReturned { .. }
-            | AllocatorJob::SyncDropped { .. } => Op::SyncDir { path: self.dir.clone() },
-            AllocatorJob::CloseReturned { file, .. } | AllocatorJob::CloseDiscarded { file, .. } => {
+            | AllocatorJob::SyncReclaimedName { .. }
+            | AllocatorJob::SyncRemoval { .. } => Op::SyncDir { path: self.dir.clone() },
+            AllocatorJob::CloseReclaimed { file, .. } | AllocatorJob::CloseDiscarded { file, .. } => {
                 Op::CloseFile { file: *file }
             }
-            AllocatorJob::RemoveDiscarded { path } | AllocatorJob::DropReturned { path } => {
+            AllocatorJob::RemoveDiscarded { path } | AllocatorJob::RemoveReclaimed { path } => {
                 Op::Remove { path: path.clone() }
             }
         }
     }
 
-    /// The current path of the job's file, and the file if it is open. A failure would leave these behind.
-    fn leftovers(&self, job: &AllocatorJob) -> (PathBuf, Option<FileId>) {
+    /// The current path of the job's file, and its handle if it is open. A failure would leave these behind.
+    fn job_file(&self, job: &AllocatorJob) -> (PathBuf, Option<FileId>) {
         match job {
             AllocatorJob::Create { number } => (self.dir.join(name::filling(*number)), None),
             AllocatorJob::Allocate { number, file, .. }
             | AllocatorJob::Fill { number, file, .. }
             | AllocatorJob::Probe { number, file, .. }
-            | AllocatorJob::SyncFilled { number, file }
-            | AllocatorJob::NameFilled { number, file } => {
+            | AllocatorJob::SyncSpare { number, file }
+            | AllocatorJob::RenameToSpare { number, file } => {
                 (self.dir.join(name::filling(*number)), Some(*file))
             }
             AllocatorJob::SyncSpareName { number, file } => {
                 (self.dir.join(name::spare(*number)), Some(*file))
             }
-            AllocatorJob::Claim { spare, .. } => (spare.path.clone(), Some(spare.file)),
-            AllocatorJob::Head { file, header } | AllocatorJob::NameHeaded { file, header } => {
+            AllocatorJob::ClaimSpare { spare, .. } => (spare.path.clone(), Some(spare.file)),
+            AllocatorJob::WriteHeader { file, header } | AllocatorJob::RenameToSegment { file, header } => {
                 (self.dir.join(name::unfinished(header.base)), Some(*file))
             }
             AllocatorJob::SyncSegmentName { file, header } => {
                 (self.dir.join(name::file(header.base)), Some(*file))
             }
-            AllocatorJob::NameReturned { path, .. } => (path.clone(), None),
-            AllocatorJob::SyncReturned { number } | AllocatorJob::OpenReturned { number } => {
+            AllocatorJob::RenameReclaimed { path, .. } => (path.clone(), None),
+            AllocatorJob::SyncReclaimedName { number } | AllocatorJob::OpenRecycled { number } => {
                 (self.dir.join(name::spare(*number)), None)
             }
-            AllocatorJob::CloseReturned { file, path, .. } | AllocatorJob::CloseDiscarded { file, path } => {
+            AllocatorJob::CloseReclaimed { file, path, .. } | AllocatorJob::CloseDiscarded { file, path } => {
                 (path.clone(), Some(*file))
             }
             AllocatorJob::RemoveDiscarded { path }
-            | AllocatorJob::DropReturned { path }
-            | AllocatorJob::SyncDropped { path } => (path.clone(), None),
+            | AllocatorJob::RemoveReclaimed { path }
+            | AllocatorJob::SyncRemoval { path } => (path.clone(), None),
         }
     }
 
     /// Advances the job with its operation's result.
-    pub(crate) fn done(&mut self, result: Result<Output, IoError>, now: Monotonic) -> JobOutcome {
-        self.running = false;
-        let Some(job) = self.job.take() else { return JobOutcome::On };
+    pub(crate) fn on_complete(&mut self, result: Result<Output, IoError>, now: Monotonic) -> JobOutcome {
+        self.in_flight = false;
+        let Some(job) = self.job.take() else { return JobOutcome::Continue };
         let output = match result {
             Ok(output) => output,
-            Err(short) if short.kind == IoErrorKind::ShortWrite => match job {
+            Err(short_write) if short_write.kind == IoErrorKind::ShortWrite => match job {
                 // The cause may be the disk, a quota or the file size limit. A further write reports which.
                 AllocatorJob::Fill { number, file, written } => {
-                    let end = written + FILL_BYTES.min(self.upcoming.bytes - written);
-                    self.job = Some(AllocatorJob::Probe { number, file, at: end - PAGE_BYTES as u64, short });
-                    return JobOutcome::On;
+                    let end = written + FILL_BYTES.min(self.next_header.bytes - written);
+                    self.job = Some(AllocatorJob::Probe {
+                        number,
+                        file,
+                        offset: end - PAGE_BYTES as u64,
+                        short_write,
+                    });
+                    return JobOutcome::Continue;
                 }
-                job => return self.failed(&job, short, now),
+                job => return self.on_error(&job, short_write, now),
             },
             Err(error) => match job {
-                AllocatorJob::Allocate { number, file, way } if error.kind == IoErrorKind::Unsupported => {
-                    tracing::debug!(dir = %self.dir.display(), ?way, "segments cannot be prepared in this way");
-                    self.preparation.note_refused(way);
-                    self.job = Some(self.prepare(number, file));
-                    return JobOutcome::On;
+                AllocatorJob::Allocate { number, file, method } if error.kind == IoErrorKind::Unsupported => {
+                    tracing::debug!(dir = %self.dir.display(), ?method, "this segment allocation method is not supported");
+                    self.allocation_policy.mark_unsupported(method);
+                    self.job = Some(self.allocation_job(number, file));
+                    return JobOutcome::Continue;
                 }
-                AllocatorJob::DropReturned { path } | AllocatorJob::RemoveDiscarded { path } => {
+                AllocatorJob::RemoveReclaimed { path } | AllocatorJob::RemoveDiscarded { path } => {
                     return match error.kind {
-                        IoErrorKind::NotFound => JobOutcome::On,
+                        IoErrorKind::NotFound => JobOutcome::Continue,
                         _ => JobOutcome::Undeletable(path, error),
                     };
                 }
-                job => return self.failed(&job, error, now),
+                job => return self.on_error(&job, error, now),
             },
         };
         self.job = match job {
             AllocatorJob::Create { number } => match output {
-                Output::Opened { file, .. } => Some(self.prepare(number, file)),
+                Output::Opened { file, .. } => Some(self.allocation_job(number, file)),
                 _ => None,
             },
-            AllocatorJob::Allocate { number, file, .. } => Some(AllocatorJob::SyncFilled { number, file }),
+            AllocatorJob::Allocate { number, file, .. } => Some(AllocatorJob::SyncSpare { number, file }),
             AllocatorJob::Fill { number, file, written } => {
-                self.fill_at = now.after((now.since(self.began) * self.pause_factor()).min(REST_MAX));
-                let written = written + FILL_BYTES.min(self.upcoming.bytes - written);
-                if written < self.upcoming.bytes {
+                self.fill_at =
+                    now.after((now.since(self.started_at) * self.pause_factor()).min(FILL_PAUSE_MAX));
+                let written = written + FILL_BYTES.min(self.next_header.bytes - written);
+                if written < self.next_header.bytes {
                     Some(AllocatorJob::Fill { number, file, written })
                 } else {
-                    Some(AllocatorJob::SyncFilled { number, file })
+                    Some(AllocatorJob::SyncSpare { number, file })
                 }
             }
-            AllocatorJob::Probe { number, file, at, short } => {
-                let job = AllocatorJob::Probe { number, file, at, short: short.clone() };
-                return self.failed(&job, short, now);
+            AllocatorJob::Probe { number, file, offset, short_write } => {
+                let job = AllocatorJob::Probe { number, file, offset, short_write: short_write.clone() };
+                return self.on_error(&job, short_write, now);
             }
-            AllocatorJob::SyncFilled { number, file } => Some(AllocatorJob::NameFilled { number, file }),
-            AllocatorJob::NameFilled { number, file } => Some(AllocatorJob::SyncSpareName { number, file }),
+            AllocatorJob::SyncSpare { number, file } => Some(AllocatorJob::RenameToSpare { number, file }),
+            AllocatorJob::RenameToSpare { number, file } => {
+                Some(AllocatorJob::SyncSpareName { number, file })
+            }
             AllocatorJob::SyncSpareName { number, file } => {
                 self.backoff = BACKOFF_MIN;
-                self.taken += self.upcoming.bytes;
+                self.allocated_bytes += self.next_header.bytes;
                 let path = self.dir.join(name::spare(number));
-                self.free.push_back(Spare { file, path, bytes: self.upcoming.bytes, recycled: false });
+                self.spares.push_back(Spare { file, path, bytes: self.next_header.bytes, recycled: false });
                 None
             }
-            AllocatorJob::CloseReturned { path, fits, .. } => {
-                Some(self.take_back(ReclaimedSegment { path, file: None, fits }))
+            AllocatorJob::CloseReclaimed { path, is_reusable, .. } => {
+                Some(self.reclaim_job(ReclaimedSegment { path, file: None, is_reusable }))
             }
-            AllocatorJob::NameReturned { number, .. } => Some(AllocatorJob::SyncReturned { number }),
-            AllocatorJob::DropReturned { path } => Some(AllocatorJob::SyncDropped { path }),
-            AllocatorJob::SyncDropped { .. } => None,
-            AllocatorJob::SyncReturned { number } => Some(AllocatorJob::OpenReturned { number }),
-            AllocatorJob::OpenReturned { number } => {
+            AllocatorJob::RenameReclaimed { number, .. } => Some(AllocatorJob::SyncReclaimedName { number }),
+            AllocatorJob::RemoveReclaimed { path } => Some(AllocatorJob::SyncRemoval { path }),
+            AllocatorJob::SyncRemoval { .. } => None,
+            AllocatorJob::SyncReclaimedName { number } => Some(AllocatorJob::OpenRecycled { number }),
+            AllocatorJob::OpenRecycled { number } => {
                 if let Output::Opened { file, .. } = output {
                     self.backoff = BACKOFF_MIN;
-                    self.retry = None;
+                    self.retry_at = None;
                     let path = self.dir.join(name::spare(number));
-                    self.free.push_back(Spare { file, path, bytes: self.upcoming.bytes, recycled: true });
+                    self.spares.push_back(Spare {
+                        file,
+                        path,
+                        bytes: self.next_header.bytes,
+                        recycled: true,
+                    });
                 }
                 None
             }
-            AllocatorJob::Claim { spare, header } => Some(AllocatorJob::Head { file: spare.file, header }),
-            AllocatorJob::Head { file, header } => Some(AllocatorJob::NameHeaded { file, header }),
-            AllocatorJob::NameHeaded { file, header } => Some(AllocatorJob::SyncSegmentName { file, header }),
+            AllocatorJob::ClaimSpare { spare, header } => {
+                Some(AllocatorJob::WriteHeader { file: spare.file, header })
+            }
+            AllocatorJob::WriteHeader { file, header } => {
+                Some(AllocatorJob::RenameToSegment { file, header })
+            }
+            AllocatorJob::RenameToSegment { file, header } => {
+                Some(AllocatorJob::SyncSegmentName { file, header })
+            }
             AllocatorJob::SyncSegmentName { file, header } => {
                 self.next = Some(Segment { file, path: self.dir.join(name::file(header.base)), header });
                 None
@@ -691,66 +738,70 @@ impl SegmentAllocator {
             AllocatorJob::CloseDiscarded { path, .. } => Some(AllocatorJob::RemoveDiscarded { path }),
             AllocatorJob::RemoveDiscarded { .. } => None,
         };
-        JobOutcome::On
+        JobOutcome::Continue
     }
 
-    /// Gives the position of a segment that `job` failed to make to the next one, because an epoch's segments are contiguous.
-    fn release_position(&mut self, job: &AllocatorJob) {
-        if let AllocatorJob::Claim { header, .. }
-        | AllocatorJob::Head { header, .. }
-        | AllocatorJob::NameHeaded { header, .. } = job
+    /// Passes the LSN range of a segment that `job` failed to create on to the next segment, because an epoch's
+    /// segments must be contiguous.
+    fn release_lsn_range(&mut self, job: &AllocatorJob) {
+        if let AllocatorJob::ClaimSpare { header, .. }
+        | AllocatorJob::WriteHeader { header, .. }
+        | AllocatorJob::RenameToSegment { header, .. } = job
         {
-            self.upcoming = SegmentHeader { bytes: self.upcoming.bytes, recycled: false, ..*header };
+            self.next_header = SegmentHeader { bytes: self.next_header.bytes, recycled: false, ..*header };
         }
     }
 
-    fn failed(&mut self, job: &AllocatorJob, error: IoError, now: Monotonic) -> JobOutcome {
-        let (path, file) = self.leftovers(job);
+    fn on_error(&mut self, job: &AllocatorJob, error: IoError, now: Monotonic) -> JobOutcome {
+        let (path, file) = self.job_file(job);
         if matches!(job, AllocatorJob::CloseDiscarded { .. }) {
-            // Nothing depends on it: opening removes what is left.
-            return JobOutcome::On;
+            // Nothing depends on this file, and the next recovery removes it.
+            return JobOutcome::Continue;
         }
-        // A file that cannot be reused is deleted, and a new one takes its place.
+        // A file that cannot be reused is deleted, and a new one replaces it.
         let is_reused = matches!(
             job,
-            AllocatorJob::NameReturned { .. }
-                | AllocatorJob::OpenReturned { .. }
-                | AllocatorJob::Claim { .. }
+            AllocatorJob::RenameReclaimed { .. }
+                | AllocatorJob::OpenRecycled { .. }
+                | AllocatorJob::ClaimSpare { .. }
         );
         if is_reused && matches!(error.kind, IoErrorKind::Denied | IoErrorKind::NotFound) {
-            tracing::warn!(%error, "a file cannot be reused as a segment, and is deleted");
-            self.release_position(job);
-            self.returned.push_back(ReclaimedSegment { path, file, fits: false });
-            return JobOutcome::On;
+            tracing::warn!(%error, "cannot reuse a file as a segment; deleting it");
+            self.release_lsn_range(job);
+            self.reclaimed.push_back(ReclaimedSegment { path, file, is_reusable: false });
+            return JobOutcome::Continue;
         }
         // A short write to a new spare that the probe does not explain most likely means a full disk.
-        let short = error.kind == IoErrorKind::ShortWrite && matches!(job, AllocatorJob::Probe { .. });
-        if (short || error.kind == IoErrorKind::NoSpace)
+        let is_unexplained_short_write =
+            error.kind == IoErrorKind::ShortWrite && matches!(job, AllocatorJob::Probe { .. });
+        if (is_unexplained_short_write || error.kind == IoErrorKind::NoSpace)
             && !matches!(job, AllocatorJob::SyncSegmentName { .. })
         {
-            self.retry = Some(now.after(self.backoff));
+            self.retry_at = Some(now.after(self.backoff));
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
             self.zeros = None;
-            self.release_position(job);
+            self.release_lsn_range(job);
             self.job = file.map(|file| AllocatorJob::CloseDiscarded { file, path });
             return JobOutcome::NoSpace(error);
         }
-        let what = match job {
-            AllocatorJob::Fill { .. } | AllocatorJob::Probe { .. } | AllocatorJob::SyncFilled { .. } => {
+        let operation = match job {
+            AllocatorJob::Fill { .. } | AllocatorJob::Probe { .. } | AllocatorJob::SyncSpare { .. } => {
                 "filling a spare segment"
             }
             AllocatorJob::Allocate { .. } => "allocating a spare segment",
-            AllocatorJob::Head { .. } => "writing a segment header",
+            AllocatorJob::WriteHeader { .. } => "writing a segment header",
             AllocatorJob::SyncSpareName { .. } | AllocatorJob::SyncSegmentName { .. } => {
                 "syncing the directory"
             }
-            AllocatorJob::CloseReturned { .. }
-            | AllocatorJob::NameReturned { .. }
-            | AllocatorJob::OpenReturned { .. } => "recycling a segment",
-            AllocatorJob::SyncReturned { .. } | AllocatorJob::SyncDropped { .. } => "syncing the directory",
+            AllocatorJob::CloseReclaimed { .. }
+            | AllocatorJob::RenameReclaimed { .. }
+            | AllocatorJob::OpenRecycled { .. } => "recycling a segment",
+            AllocatorJob::SyncReclaimedName { .. } | AllocatorJob::SyncRemoval { .. } => {
+                "syncing the directory"
+            }
             _ => "making a segment",
         };
-        JobOutcome::Failed(WalError { file: path, offset: 0, what, error })
+        JobOutcome::Failed(WalError { file: path, offset: 0, operation, error })
     }
 }
 
@@ -762,43 +813,45 @@ mod tests {
 
     const SEGMENT_BYTES: u64 = 4 * FILL_BYTES;
 
-    /// An allocator on a file system that supports some ways, and the operations that gave files their length.
-    struct Bench {
+    /// An allocator on a fake file system that supports only some allocation methods. `methods` records the operations
+    /// that extended files.
+    struct Harness {
         allocator: SegmentAllocator,
         supported: &'static [AllocationMethod],
-        ways: Vec<AllocationMethod>,
+        methods: Vec<AllocationMethod>,
     }
 
-    impl Bench {
-        /// The allocator after an opening, with the segment that is written.
-        fn opened(allocate_from: u64, supported: &'static [AllocationMethod]) -> (Bench, Segment) {
+    impl Harness {
+        /// Returns an allocator as it is after recovery, with the active segment.
+        fn opened(allocate_from: u64, supported: &'static [AllocationMethod]) -> (Harness, Segment) {
             let (node, shard, store) = (NodeId(1), ShardId(0), Incarnation(1));
             let options = Options { allocate_from, ..Options::new("wal", node, shard, store) };
             let header = SegmentHeader::nth(0, SEGMENT_BYTES);
-            let pool = tidelog_sim::World::new(1).node(1).buffers();
+            let pool = tidelog_sim::World::new(1).boot(1).buffers();
             let allocator = SegmentAllocator::new(&options, pool, header, VecDeque::new(), 1);
-            let mut bench = Bench { allocator, supported, ways: Vec::new() };
-            bench.run();
-            let active = bench.allocator.roll().unwrap();
-            bench.run();
-            bench.allocator.pace(SEGMENT_BYTES);
-            (bench, active)
+            let mut harness = Harness { allocator, supported, methods: Vec::new() };
+            harness.run();
+            let active = harness.allocator.roll().unwrap();
+            harness.run();
+            harness.allocator.finish_recovery(SEGMENT_BYTES);
+            (harness, active)
         }
 
-        /// Runs the operations that are due at time 0. Each takes a moment, so paced zeros pause after one write.
+        /// Runs the operations that are due at time 0. Each takes a moment, so throttled zero-filling pauses after one
+        /// write.
         fn run(&mut self) {
-            while let Some(op) = self.allocator.operation(Monotonic(0)) {
-                let way = match op {
+            while let Some(op) = self.allocator.next_operation(Monotonic(0)) {
+                let method = match op {
                     Op::Allocate { zeroed, .. } => {
                         Some(if zeroed { AllocationMethod::Zeroed } else { AllocationMethod::Allocated })
                     }
                     Op::Write { .. } => Some(AllocationMethod::Filled),
                     _ => None,
                 };
-                self.ways.extend(way);
+                self.methods.extend(method);
                 let result = match op {
                     Op::Open { .. } => Ok(Output::Opened { file: FileId(1), bytes: 0 }),
-                    Op::Allocate { .. } if !self.supported.contains(&way.unwrap()) => Err(IoError {
+                    Op::Allocate { .. } if !self.supported.contains(&method.unwrap()) => Err(IoError {
                         kind: IoErrorKind::Unsupported,
                         operation: "allocate",
                         subject: String::new(),
@@ -806,64 +859,80 @@ mod tests {
                     }),
                     _ => Ok(Output::Done),
                 };
-                let now = Monotonic(self.allocator.paced.into());
-                assert!(matches!(self.allocator.done(result, now), JobOutcome::On));
+                let now = Monotonic(self.allocator.is_throttled.into());
+                assert!(matches!(self.allocator.on_complete(result, now), JobOutcome::Continue));
             }
         }
 
-        /// Writes `active` in so many batches, and rolls.
-        fn write(&mut self, active: &Segment, batches: u64) -> Segment {
-            (0..batches).for_each(|_| self.allocator.note_durable(active.header.end()));
+        /// Fills `active` with `batches` batches, and rolls to the next segment.
+        fn fill_and_roll(&mut self, active: &Segment, batches: u64) -> Segment {
+            (0..batches).for_each(|_| self.allocator.on_batch_durable(active.header.end()));
             let next = self.allocator.roll().unwrap();
-            self.ways.clear();
+            self.methods.clear();
             self.run();
             next
         }
     }
 
     #[test]
-    fn a_way_that_is_refused_is_tried_once() {
-        let (bench, _) = Bench::opened(0, &[]);
+    fn unsupported_allocation_method_is_tried_only_once() {
+        let (harness, _) = Harness::opened(0, &[]);
         assert_eq!(
-            bench.ways,
+            harness.methods,
             [&[AllocationMethod::Zeroed, AllocationMethod::Allocated][..], &[AllocationMethod::Filled; 16]]
                 .concat()
         );
-        assert_eq!(bench.allocator.ready(), 3);
+        assert_eq!(harness.allocator.ready_count(), 3);
     }
 
     #[test]
-    fn no_zeros_are_written_if_the_device_makes_them() {
-        let (bench, _) = Bench::opened(u64::MAX, &[AllocationMethod::Zeroed]);
-        assert_eq!((bench.ways, bench.allocator.ready()), (vec![AllocationMethod::Zeroed; 4], 3));
+    fn zero_fill_is_skipped_if_device_zeroes_blocks() {
+        let (harness, _) = Harness::opened(u64::MAX, &[AllocationMethod::Zeroed]);
+        assert_eq!(
+            (harness.methods, harness.allocator.ready_count()),
+            (vec![AllocationMethod::Zeroed; 4], 3)
+        );
     }
 
     #[test]
-    fn large_batches_get_no_zeros_and_small_ones_never_wait_for_them() {
-        let (mut bench, active) = Bench::opened(FILL_BYTES, &[AllocationMethod::Allocated]);
-        let active = bench.write(&active, 4);
-        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[AllocationMethod::Allocated][..], 3));
-        let active = bench.write(&active, 5);
-        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[AllocationMethod::Filled][..], 2));
-        let active = bench.write(&active, 5);
-        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[][..], 1), "there is still time");
-        bench.allocator.note_durable(active.base().plus(SEGMENT_BYTES / 2));
-        bench.run();
-        assert_eq!((&bench.ways[..], bench.allocator.ready()), (&[AllocationMethod::Allocated][..], 2));
-        assert!(bench.allocator.next.is_some());
+    fn large_batches_skip_zero_fill_and_small_batches_never_wait() {
+        let (mut harness, active) = Harness::opened(FILL_BYTES, &[AllocationMethod::Allocated]);
+        let active = harness.fill_and_roll(&active, 4);
+        assert_eq!(
+            (&harness.methods[..], harness.allocator.ready_count()),
+            (&[AllocationMethod::Allocated][..], 3)
+        );
+        let active = harness.fill_and_roll(&active, 5);
+        assert_eq!(
+            (&harness.methods[..], harness.allocator.ready_count()),
+            (&[AllocationMethod::Filled][..], 2)
+        );
+        let active = harness.fill_and_roll(&active, 5);
+        assert_eq!(
+            (&harness.methods[..], harness.allocator.ready_count()),
+            (&[][..], 1),
+            "there is still time"
+        );
+        harness.allocator.on_batch_durable(active.base().plus(SEGMENT_BYTES / 2));
+        harness.run();
+        assert_eq!(
+            (&harness.methods[..], harness.allocator.ready_count()),
+            (&[AllocationMethod::Allocated][..], 2)
+        );
+        assert!(harness.allocator.next.is_some());
     }
 
-    /// Seed 5153: the retry stayed due, so the shard never slept.
+    /// Regression test for simulation seed 5153: an expired retry was never cleared, so the shard never slept.
     #[test]
-    fn a_retry_ends_when_reclaimed_segments_have_made_it_needless() {
+    fn retry_is_cleared_once_reclaimed_segments_suffice() {
         let header = SegmentHeader::nth(0, 1 << 20);
         let spare = |n| Spare { file: FileId(n), path: PathBuf::new(), bytes: header.bytes, recycled: true };
-        let free = (1..=4).map(spare).collect();
-        let options = Options::new("wal", header.node, header.shard, header.store);
-        let mut segments = SegmentAllocator::new(&options, BufferPool::new(0), header, free, 5);
-        segments.next = Some(Segment { file: FileId(0), path: PathBuf::new(), header });
-        segments.retry = Some(Monotonic(10));
-        assert!(segments.operation(Monotonic(10)).is_none());
-        assert_eq!(segments.retry_at(), None);
+        let spares = (1..=4).map(spare).collect();
+        let options = Options::new("wal", header.node, header.shard, header.incarnation);
+        let mut allocator = SegmentAllocator::new(&options, BufferPool::new(0), header, spares, 5);
+        allocator.next = Some(Segment { file: FileId(0), path: PathBuf::new(), header });
+        allocator.retry_at = Some(Monotonic(10));
+        assert!(allocator.next_operation(Monotonic(10)).is_none());
+        assert_eq!(allocator.next_deadline(), None);
     }
 }

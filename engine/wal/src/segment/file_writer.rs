@@ -1,8 +1,10 @@
-//! The writing of immutable files: summaries and sorted files.
+//! Writes the WAL's immutable files: summaries (the on-disk indexes of old segments) and sorted segments (the output of
+//! segment rewrites).
 //!
-//! A file is written from its start under a temporary name, synced, and then renamed. One operation runs at a time, in
-//! the order of the calls. After an error the writer removes all files since the last [`FileWriter::keep`]. Nothing
-//! depends on these files before a checkpoint lists them, so an error fails the WAL only if it concerns the directory.
+//! A file is written sequentially under a temporary name, fsynced, and then renamed. One operation runs at a time, in
+//! the order of the calls. After an error, the writer removes all files created since the last [`FileWriter::commit`].
+//! Nothing depends on these files until a checkpoint lists them, so an error fails the WAL only if it concerns the
+//! directory.
 
 use crate::error::WalError;
 use crate::segment::allocator::Spare;
@@ -29,94 +31,96 @@ enum Step {
 struct NewFile {
     path: PathBuf,
     file: Option<FileId>,
-    /// The bytes that have their writes, in whole pages, and the part of a page behind them.
-    queued: u64,
+    /// The number of bytes whose writes are queued, which is a multiple of the page size, and the partial page after
+    /// them.
+    queued_bytes: u64,
     tail: Vec<u8>,
 }
 
-/// A queue of operations on new files, which are known by their positions.
+/// A queue of operations on new files, which are identified by their base LSNs.
 #[derive(Debug)]
 pub(crate) struct FileWriter {
     dir: PathBuf,
     pool: BufferPool,
     files: BTreeMap<Lsn, NewFile>,
     steps: VecDeque<Step>,
-    running: Option<Step>,
+    in_flight: Option<Step>,
     /// The first error since the last [`Self::take_error`].
     error: Option<IoError>,
 }
 
 impl FileWriter {
     pub(crate) const fn new(dir: PathBuf, pool: BufferPool) -> FileWriter {
-        FileWriter { dir, pool, files: BTreeMap::new(), steps: VecDeque::new(), running: None, error: None }
+        FileWriter { dir, pool, files: BTreeMap::new(), steps: VecDeque::new(), in_flight: None, error: None }
     }
 
-    /// Begins a new file.
+    /// Starts a new file.
     pub(crate) fn create(&mut self, base: Lsn) {
         let path = self.dir.join(name::unfinished(base));
-        self.files.insert(base, NewFile { path, file: None, queued: 0, tail: Vec::new() });
+        self.files.insert(base, NewFile { path, file: None, queued_bytes: 0, tail: Vec::new() });
         self.steps.push_back(Step::Create(base));
     }
 
-    /// Begins a file in the space of a spare. Its new name is durable first, because a spare holds zeros or a header.
+    /// Starts a new file that reuses the space of a spare. The rename is made durable first, because a file named like
+    /// a spare must contain zeros or a segment header.
     pub(crate) fn overwrite(&mut self, base: Lsn, Spare { file, path, .. }: Spare) {
-        self.files.insert(base, NewFile { path, file: Some(file), queued: 0, tail: Vec::new() });
+        self.files.insert(base, NewFile { path, file: Some(file), queued_bytes: 0, tail: Vec::new() });
         self.steps.extend([Step::Rename(base, self.dir.join(name::unfinished(base))), Step::SyncDir]);
     }
 
-    /// Appends `pieces` to a file, with one write.
-    pub(crate) fn append<'p>(&mut self, base: Lsn, pieces: impl Iterator<Item = &'p [u8]> + Clone) {
-        let Some(new) = self.files.get_mut(&base) else { return };
-        let mut end = new.tail.len();
-        let mut buffer = self.pool.take(end + pieces.clone().map(<[u8]>::len).sum::<usize>());
-        buffer[..end].copy_from_slice(&new.tail);
-        for piece in pieces {
-            buffer[end..end + piece.len()].copy_from_slice(piece);
-            end += piece.len();
+    /// Appends `chunks` to a file with a single write.
+    pub(crate) fn append<'p>(&mut self, base: Lsn, chunks: impl Iterator<Item = &'p [u8]> + Clone) {
+        let Some(new_file) = self.files.get_mut(&base) else { return };
+        let mut end = new_file.tail.len();
+        let mut buffer = self.pool.take(end + chunks.clone().map(<[u8]>::len).sum::<usize>());
+        buffer[..end].copy_from_slice(&new_file.tail);
+        for chunk in chunks {
+            buffer[end..end + chunk.len()].copy_from_slice(chunk);
+            end += chunk.len();
         }
-        let whole = end / PAGE_BYTES * PAGE_BYTES;
-        new.tail = buffer[whole..end].to_vec();
-        if whole > 0 {
-            buffer.truncate(whole);
-            self.steps.push_back(Step::Write(base, new.queued, buffer.freeze()));
-            new.queued += whole as u64;
+        let aligned_len = end / PAGE_BYTES * PAGE_BYTES;
+        new_file.tail = buffer[aligned_len..end].to_vec();
+        if aligned_len > 0 {
+            buffer.truncate(aligned_len);
+            self.steps.push_back(Step::Write(base, new_file.queued_bytes, buffer.freeze()));
+            new_file.queued_bytes += aligned_len as u64;
         }
     }
 
-    /// Appends `last` and zeros up to the end of a page, syncs the file and gives it its name.
-    pub(crate) fn finish(&mut self, base: Lsn, last: &[u8]) {
-        let Some(new) = self.files.get(&base) else { return };
-        let end = new.tail.len() + last.len();
+    /// Appends `trailer`, pads the file with zeros to a page boundary, fsyncs it, and renames it to its final name.
+    pub(crate) fn finish(&mut self, base: Lsn, trailer: &[u8]) {
+        let Some(new_file) = self.files.get(&base) else { return };
+        let end = new_file.tail.len() + trailer.len();
         let zeros = &[0; PAGE_BYTES][..end.next_multiple_of(PAGE_BYTES) - end];
-        self.append(base, [last, zeros].into_iter());
+        self.append(base, [trailer, zeros].into_iter());
         let path = self.dir.join(name::file(base));
         self.steps.extend([Step::Sync(base), Step::Close(base), Step::Rename(base, path)]);
     }
 
     /// Makes the names of the finished files durable.
-    pub(crate) fn sync_names(&mut self) {
+    pub(crate) fn sync_directory(&mut self) {
         self.steps.push_back(Step::SyncDir);
     }
 
-    /// Hands the finished files over to the caller.
-    pub(crate) fn keep(&mut self) {
+    /// Hands the finished files over to the caller, so that a later error no longer removes them.
+    pub(crate) fn commit(&mut self) {
         self.files.clear();
     }
 
-    /// Gives up because of `error`, and removes the files that were not kept.
+    /// Aborts because of `error`, and removes the files that were not committed.
     pub(crate) fn abandon(&mut self, error: IoError) {
         if self.error.is_none() {
             self.error = Some(error);
             self.steps =
                 self.files.keys().flat_map(|base| [Step::Close(*base), Step::Remove(*base)]).collect();
-            // Their space may be freed only by the sync.
+            // The file system may free their space only on fsync.
             self.steps.push_back(Step::SyncDir);
         }
     }
 
-    /// The number of operations that have not ended.
+    /// The number of operations that are queued or in flight.
     pub(crate) fn backlog(&self) -> usize {
-        self.steps.len() + usize::from(self.running.is_some())
+        self.steps.len() + usize::from(self.in_flight.is_some())
     }
 
     /// Whether an operation has failed. The caller must queue nothing until it has taken the error.
@@ -124,7 +128,7 @@ impl FileWriter {
         self.error.is_some()
     }
 
-    /// Takes the error, once its files are removed.
+    /// Takes the error, once the uncommitted files have been removed.
     pub(crate) fn take_error(&mut self) -> Option<IoError> {
         let error = if self.backlog() == 0 { self.error.take() } else { None };
         error.inspect(|_| self.files.clear())
@@ -132,28 +136,28 @@ impl FileWriter {
 
     /// The files that are open.
     pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
-        self.files.values().filter_map(|new| new.file)
+        self.files.values().filter_map(|new_file| new_file.file)
     }
 
-    /// Whether an operation waits, and none is in flight.
+    /// Whether an operation is queued and none is in flight.
     pub(crate) fn has_next(&self) -> bool {
-        self.running.is_none() && !self.steps.is_empty()
+        self.in_flight.is_none() && !self.steps.is_empty()
     }
 
     /// Returns the next operation, unless one is in flight.
-    pub(crate) fn operation(&mut self) -> Option<Op> {
-        while self.running.is_none() {
+    pub(crate) fn next_operation(&mut self) -> Option<Op> {
+        while self.in_flight.is_none() {
             let step = self.steps.pop_front()?;
-            if let Some(op) = self.op(&step) {
-                self.running = Some(step);
+            if let Some(op) = self.operation_for(&step) {
+                self.in_flight = Some(step);
                 return Some(op);
             }
         }
         None
     }
 
-    fn op(&mut self, step: &Step) -> Option<Op> {
-        let path = |base| self.files.get(base).map(|new| new.path.clone());
+    fn operation_for(&mut self, step: &Step) -> Option<Op> {
+        let path = |base| self.files.get(base).map(|new_file| new_file.path.clone());
         let file = |base| self.files.get(base)?.file;
         Some(match step {
             Step::Create(base) => Op::Open { path: path(base)?, mode: OpenMode::Create },
@@ -168,25 +172,25 @@ impl FileWriter {
         })
     }
 
-    /// Handles the result of the operation in flight. The error fails the WAL: a failed sync of the directory may have
-    /// lost the name of a segment too.
-    pub(crate) fn done(&mut self, result: Result<Output, IoError>) -> Result<(), WalError> {
-        match (self.running.take(), result) {
+    /// Handles the result of the operation in flight. A returned error fails the WAL, because a failed fsync of the
+    /// directory may also have lost the name of a segment.
+    pub(crate) fn on_complete(&mut self, result: Result<Output, IoError>) -> Result<(), WalError> {
+        match (self.in_flight.take(), result) {
             (Some(Step::SyncDir), Err(error)) if error.kind != IoErrorKind::NoSpace => {
                 return Err(WalError {
                     file: self.dir.clone(),
                     offset: 0,
-                    what: "syncing the directory",
+                    operation: "syncing the directory",
                     error,
                 });
             }
-            // An opening removes the files that this leaves behind.
+            // The next recovery removes any files that this leaves behind.
             (_, Err(error)) => self.abandon(error),
             (Some(Step::Create(base)), Ok(Output::Opened { file, .. })) => {
-                self.files.entry(base).and_modify(|new| new.file = Some(file));
+                self.files.entry(base).and_modify(|new_file| new_file.file = Some(file));
             }
             (Some(Step::Rename(base, to)), Ok(_)) => {
-                _ = self.files.entry(base).and_modify(|new| new.path = to)
+                _ = self.files.entry(base).and_modify(|new_file| new_file.path = to)
             }
             _ => {}
         }

@@ -1,10 +1,10 @@
-//! The files of the WAL: their names, their table, and their preparation.
+//! The files of the WAL: their names, the table that tracks them, and their preallocation.
 
+pub(crate) mod allocation_policy;
 pub(crate) mod allocator;
-pub(crate) mod contents;
 pub(crate) mod file_writer;
 pub(crate) mod name;
 pub(crate) mod open_files;
 pub(crate) mod owner;
-pub(crate) mod preparation;
+pub(crate) mod stats;
 pub(crate) mod table;

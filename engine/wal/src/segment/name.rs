@@ -1,44 +1,44 @@
-//! Names and positions of the files in a WAL directory.
+//! The names and LSN ranges of the files in a WAL directory.
 //!
-//! One number names any byte. The positions of segments come first, then those of their summaries, and then those of
-//! sorted files.
+//! A single LSN identifies any byte of any file. Segments use the lowest range of LSNs, their summaries (on-disk
+//! indexes) the next one, and sorted segments (the output of segment rewrites) the highest.
 
 use tidelog_types::Lsn;
 
 /// The directory for copies of suspect batches.
-pub(crate) const QUARANTINE: &str = "quarantine";
+pub(crate) const QUARANTINE_DIR: &str = "quarantine";
 
-/// The distance from a segment's position to that of its summary.
+/// The distance from a segment's base LSN to that of its summary.
 const SUMMARIES_START: u64 = 1 << 61;
-/// The position of the first sorted file.
+/// The base LSN of the first sorted segment.
 pub(crate) const SORTED_START: Lsn = Lsn(1 << 62);
 
-/// Whether a position lies in a sorted file.
+/// Whether `lsn` lies in a sorted segment.
 #[inline]
 pub(crate) const fn is_sorted(lsn: Lsn) -> bool {
     lsn.0 >= SORTED_START.0
 }
 
-/// The position of the file with the summary of the segment at `base`.
+/// The base LSN of the summary file of the segment at `base`.
 pub(crate) const fn summary_of(base: Lsn) -> Lsn {
     Lsn(base.0 | SUMMARIES_START)
 }
 
-/// The segment of the summary at `base`, or `base` itself for any other file.
-pub(crate) const fn owner(base: Lsn) -> Lsn {
+/// The base LSN of the segment that the summary at `base` describes, or `base` itself for any other file.
+pub(crate) const fn segment_of(base: Lsn) -> Lsn {
     if is_sorted(base) { base } else { Lsn(base.0 & !SUMMARIES_START) }
 }
 
 /// The kind of file that a name denotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WalFileName {
-    /// A segment, by its base.
+    /// A segment, with its base LSN.
     Segment(Lsn),
-    /// The summary of the segment with this base.
+    /// The summary of the segment with this base LSN.
     Summary(Lsn),
-    /// A sorted file, by its position.
+    /// A sorted segment, with its base LSN.
     Sorted(Lsn),
-    /// A finished spare, by its number.
+    /// A finished spare, with its number.
     Spare(u64),
     /// A file whose preparation did not finish. It holds nothing of value.
     Unfinished,
@@ -46,26 +46,26 @@ pub(crate) enum WalFileName {
     Other,
 }
 
-/// The segment, summary or sorted file at a position.
+/// The file name of the segment, summary or sorted segment whose base LSN is `base`.
 pub(crate) fn file(base: Lsn) -> String {
     let extension = match () {
         () if is_sorted(base) => "sorted",
-        () if owner(base) != base => "summary",
+        () if segment_of(base) != base => "summary",
         () => "wal",
     };
-    format!("{:016x}.{extension}", owner(base).0)
+    format!("{:016x}.{extension}", segment_of(base).0)
 }
 
 pub(crate) fn spare(number: u64) -> String {
     format!("free-{number}.wal")
 }
 
-/// A spare that is being filled.
+/// The temporary name of a spare while it is being filled.
 pub(crate) fn filling(number: u64) -> String {
     format!("free-{number}.tmp")
 }
 
-/// The file at a position while it is written. For a segment that is its header.
+/// The temporary name of the file at `base` while it is being written or, for a segment, while its header is.
 pub(crate) fn unfinished(base: Lsn) -> String {
     format!("{:016x}.tmp", base.0)
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back_and_others_are_left_alone() {
+    fn file_names_round_trip_and_unknown_names_are_ignored() {
         assert_eq!(parse(&file(Lsn(0xabc000))), WalFileName::Segment(Lsn(0xabc000)));
         assert_eq!(parse(&file(summary_of(Lsn(0xabc000)))), WalFileName::Summary(Lsn(0xabc000)));
         assert_eq!(parse(&file(SORTED_START)), WalFileName::Sorted(SORTED_START));

@@ -1,60 +1,62 @@
-//! The files that are open for reading, and the operations that use them. Cold files are closed, and reopened by the
-//! next read.
+//! An LRU cache of open file handles. Operations pin the files that they use. Cold files are closed, and are reopened
+//! by the next read.
 
 use std::collections::BTreeMap;
 use tidelog_io::FileId;
 use tidelog_types::Lsn;
 
-/// Maximum files kept open, including the active segment but not those that are being read.
+/// The maximum number of files that stay open, including the active segment but not the files that are being read.
 const FILES_OPEN_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 struct OpenFile {
     /// `None` while it is being opened.
     file: Option<FileId>,
-    users: u32,
-    used: u64,
+    pins: u32,
+    last_used: u64,
 }
 
-/// The files that are open or in use, by position.
+/// The files that are open or in use, by base LSN.
 #[derive(Debug, Default)]
 pub(crate) struct OpenFiles {
     by_base: BTreeMap<Lsn, OpenFile>,
+    /// A logical clock for the LRU order.
     clock: u64,
 }
 
 impl OpenFiles {
-    /// Keeps the file at `base` from being closed or reclaimed, until [`Self::unpin`].
+    /// Prevents the file at `base` from being closed or reclaimed, until [`Self::unpin`].
     pub(crate) fn pin(&mut self, base: Lsn) {
         self.clock += 1;
         let entry = self.by_base.entry(base).or_default();
-        (entry.users, entry.used) = (entry.users + 1, self.clock);
+        (entry.pins, entry.last_used) = (entry.pins + 1, self.clock);
     }
 
     pub(crate) fn unpin(&mut self, base: Lsn) {
         let entry = self.by_base.get_mut(&base).expect("a file is unpinned as often as it was pinned");
-        entry.users -= 1;
-        if entry.users == 0 && entry.file.is_none() {
+        entry.pins -= 1;
+        if entry.pins == 0 && entry.file.is_none() {
             self.by_base.remove(&base);
         }
     }
 
     pub(crate) fn is_pinned(&self, base: Lsn) -> bool {
-        self.by_base.get(&base).is_some_and(|entry| entry.users > 0)
+        self.by_base.get(&base).is_some_and(|entry| entry.pins > 0)
     }
 
     pub(crate) fn get(&self, base: Lsn) -> Option<FileId> {
         self.by_base.get(&base)?.file
     }
 
-    /// Notes that the file at `base` is open. Returns `file` if it was open already.
+    /// Records that the file at `base` is open. If it was open already, returns the redundant `file` for the caller to
+    /// close.
     pub(crate) fn insert(&mut self, base: Lsn, file: FileId) -> Option<FileId> {
         let entry = self.by_base.entry(base).or_default();
-        entry.used = self.clock;
+        entry.last_used = self.clock;
         (*entry.file.get_or_insert(file) != file).then_some(file)
     }
 
-    /// Forgets a file that is not pinned. The caller closes it.
+    /// Removes a file that is not pinned, and returns its handle for the caller to close.
     pub(crate) fn remove(&mut self, base: Lsn) -> Option<FileId> {
         self.by_base.remove(&base)?.file
     }
@@ -64,13 +66,14 @@ impl OpenFiles {
         self.by_base.len() > FILES_OPEN_MAX
     }
 
-    /// Picks a file to close if too many are open: the least recently used one, other than `keep`.
-    pub(crate) fn surplus(&mut self, keep: Lsn) -> Option<FileId> {
+    /// If too many files are open, removes the least recently used one other than `active`, and returns its handle for
+    /// the caller to close.
+    pub(crate) fn evict(&mut self, active: Lsn) -> Option<FileId> {
         if !self.has_surplus() {
             return None;
         }
-        let unused = self.by_base.iter().filter(|(base, entry)| **base != keep && entry.users == 0);
-        let (base, _) = unused.min_by_key(|(_, entry)| entry.used)?;
+        let unused = self.by_base.iter().filter(|(base, entry)| **base != active && entry.pins == 0);
+        let (base, _) = unused.min_by_key(|(_, entry)| entry.last_used)?;
         self.remove(*base)
     }
 

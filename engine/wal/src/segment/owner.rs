@@ -1,25 +1,27 @@
-//! The checks that tell this WAL's files from those of another data directory.
+//! Checks that distinguish this WAL's files from those of another data directory.
 //!
-//! All WALs use the same file names, and often the same partitions, indexes and generations. After a wrong restore or `rsync`,
-//! a file of another WAL therefore has valid checksums and the entries that the index expects. It counts as corrupt.
+//! All WALs use the same file names, and often the same partitions, indexes and generations. After a wrong restore or
+//! `rsync`, a file of another WAL can therefore have valid checksums and the entries that the index expects. Such a
+//! file is treated as corrupt.
 //!
-//! | Bytes | Name their owner by |
+//! | Data | Identifies its owner by |
 //! |---|---|
 //! | a segment's header | the data directory, the node and the shard |
-//! | a summary, also that at the end of a sorted file | the data directory |
+//! | a summary, including the one at the end of a sorted segment | the data directory |
 //! | an entry | the cluster tag |
 //!
-//! Within one cluster, partition, index and generation determine the bytes of an entry (invariant 3), so the tag is enough
-//! for each record that is read. A `LocalLog` has no cluster and the tag 0. It relies on the headers and the summaries.
+//! Within one cluster, the partition, index and generation determine the bytes of an entry (invariant 3), so checking
+//! the cluster tag of each record that is read is enough. A `LocalLog` belongs to no cluster and has the tag 0, so it
+//! relies on the segment headers and the summaries.
 
-use crate::format::{SegmentHeader, SummaryHead};
+use crate::format::{SegmentHeader, SummaryHeader};
 use crate::options::Options;
 use tidelog_types::{Incarnation, NodeId, RecordHeader, RecordKind, ShardId};
 
 /// The description of a file that fails these checks.
 pub(crate) const FOREIGN_FILE: &str = "the file is not the one that this data directory wrote";
 
-/// The identity of a WAL, as its files repeat it.
+/// The identity of a WAL, as recorded in its files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {
     store: Incarnation,
@@ -30,11 +32,12 @@ pub(crate) struct Owner {
 
 impl Owner {
     pub(crate) const fn of(options: &Options) -> Owner {
-        let Options { store, node, shard, cluster_tag, .. } = *options;
+        let Options { incarnation: store, node, shard, cluster_tag, .. } = *options;
         Owner { store, node, shard, cluster_tag }
     }
 
-    /// Whether each entry shows by itself that it belongs here. Otherwise a file must be checked before it is read.
+    /// Whether each entry carries a cluster tag that shows where it belongs. Otherwise a file must be checked before it
+    /// is read.
     pub(crate) const fn tags_entries(&self) -> bool {
         self.cluster_tag != 0
     }
@@ -44,10 +47,12 @@ impl Owner {
         header.cluster == self.cluster_tag
     }
 
-    /// Whether an intact entry or piece of a summary may have been written by this WAL.
+    /// Whether an intact entry or summary chunk may have been written by this WAL.
     pub(crate) fn owns_record(&self, header: &RecordHeader, payload: &[u8]) -> bool {
         match header.kind {
-            RecordKind::Summary => SummaryHead::decode(payload).is_ok_and(|head| head.store == self.store),
+            RecordKind::Summary => {
+                SummaryHeader::decode(payload).is_ok_and(|head| head.incarnation == self.store)
+            }
             _ => self.owns_entry(header),
         }
     }
@@ -55,7 +60,7 @@ impl Owner {
     /// The first field in which a segment's header names another owner, as (field, found, expected).
     pub(crate) fn mismatch(&self, header: &SegmentHeader) -> Option<(&'static str, u64, u64)> {
         let fields = [
-            ("data directory", header.store.0, self.store.0),
+            ("data directory", header.incarnation.0, self.store.0),
             ("node", header.node.0, self.node.0),
             ("shard", u64::from(header.shard.0), u64::from(self.shard.0)),
         ];

@@ -1,36 +1,41 @@
-//! The table of the WAL's segments and sorted files: the live entries of each, and the location of its summary.
+//! The table of the WAL's segments and sorted segments (the output of segment rewrites). It records how much of each
+//! file is live, and where its summary (the on-disk index) is.
 //!
-//! The table is ordered by position, and has gaps where files were reclaimed. A file's `holds` counts the spans and refs
-//! into it; the table does not know which they are.
+//! The table is ordered by LSN, and has gaps where files were reclaimed. The partition indexes point into a file with
+//! *spans* (exact locations, for recent segments) and *refs* (which only name the file, for older ones). A file's
+//! `ref_count` counts both kinds, but the table does not know which ones they are.
 
-use crate::format::{PieceStart, SegmentHeader};
+use crate::format::{ChunkStart, SegmentHeader};
 use crate::index::partition::SegmentRefCounts;
 use crate::index::span::SegmentRef;
-use crate::segment::contents::{Contents, Health, Totals};
 use crate::segment::name::{self, SORTED_START, is_sorted};
+use crate::segment::stats::{Health, SegmentStats, Totals};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::Lsn;
 use tidelog_types::record::record_bytes;
 
-/// A record of a summary: its first span and its location.
+/// One record of a summary: the start of its first span, and its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct SummaryPiece {
-    pub(crate) first: PieceStart,
+pub(crate) struct SummaryChunk {
+    pub(crate) first: ChunkStart,
     pub(crate) lsn: Lsn,
-    /// Length of its payload.
+    /// The length of its payload, in bytes.
     pub(crate) len: u32,
 }
 
-impl SummaryPiece {
-    /// Locates pieces that lie back to back from `start` on.
-    pub(crate) fn all(start: Lsn, pieces: impl Iterator<Item = (PieceStart, u32)>) -> Box<[SummaryPiece]> {
+impl SummaryChunk {
+    /// Computes the locations of chunks that lie back to back from `start` on.
+    pub(crate) fn lay_out(
+        start: Lsn,
+        chunks: impl Iterator<Item = (ChunkStart, u32)>,
+    ) -> Box<[SummaryChunk]> {
         let mut lsn = start;
         let locate = |(first, len)| {
-            let piece = SummaryPiece { first, lsn, len };
-            lsn = piece.end();
-            piece
+            let chunk = SummaryChunk { first, lsn, len };
+            lsn = chunk.end();
+            chunk
         };
-        pieces.map(locate).collect()
+        chunks.map(locate).collect()
     }
 
     pub(crate) const fn end(&self) -> Lsn {
@@ -38,79 +43,82 @@ impl SummaryPiece {
     }
 }
 
-/// The bookkeeping of one segment or sorted file.
+/// The metadata of one segment or sorted segment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SegmentFile {
     pub(crate) end: Lsn,
-    /// The end of a segment's batches, or of a sorted file's entries.
-    pub(crate) written: Lsn,
-    /// The number of a segment, or 0 for a sorted file.
+    /// The end of a segment's batches, or of a sorted segment's entries.
+    pub(crate) written_end: Lsn,
+    /// The sequence number of a segment, or 0 for a sorted segment.
     pub(crate) seq: u64,
     pub(crate) epoch: u64,
-    /// Spans and refs into it.
-    pub(crate) holds: u64,
-    /// A checkpoint before this position needs the file, even if it has no live entries now.
+    /// The number of index spans and refs that point into the file.
+    pub(crate) ref_count: u64,
+    /// A checkpoint before this LSN needs the file, even if it has no live entries now.
     pub(crate) needed_until: Lsn,
-    /// Whether part of the file was unreadable. Such a file is not recycled, because an unreadable page after the WAL's
-    /// end would look like one that may have been acknowledged.
-    pub(crate) unfit: bool,
-    /// Whether a file of [another WAL](super::owner) has taken its place. Nothing is read from it then.
+    /// Whether part of the file was unreadable. Such a file is not recycled, because an unreadable page after the end
+    /// of the WAL would look like a write that may have been acknowledged.
+    pub(crate) is_unrecyclable: bool,
+    /// Whether a file of [another WAL](super::owner) has replaced it. Nothing is read from it then.
     pub(crate) is_foreign: bool,
-    /// The pieces of its durable summary, in order, or `None` while its spans are in memory. There are none if no
+    /// The chunks of its durable summary, in order, or `None` while its spans are in memory. The list is empty if no
     /// summary could be written.
-    pub(crate) summary: Option<Box<[SummaryPiece]>>,
-    /// The batch since which nothing needs it. That batch must be durable before the file is reclaimed.
+    pub(crate) summary: Option<Box<[SummaryChunk]>>,
+    /// The sequence number of the batch since which nothing needs the file. That batch must be durable before the file
+    /// is reclaimed.
     pub(crate) unused_since: Option<u64>,
-    /// It changes only through [`SegmentTable::change`].
-    pub(crate) contents: Contents,
+    /// Modified only through [`SegmentTable::update_stats`], which keeps the totals up to date.
+    pub(crate) stats: SegmentStats,
 }
 
 impl SegmentFile {
-    /// A segment without batches.
+    /// The metadata of a segment that has no batches yet.
     pub(crate) fn of_header(header: &SegmentHeader) -> SegmentFile {
         SegmentFile {
             end: header.end(),
-            written: header.start(),
+            written_end: header.start(),
             seq: header.segment_seq,
             epoch: header.epoch,
-            // An opening starts in the segment that holds the checkpoint's position, even if that is at its very end.
+            // Recovery starts in the segment that contains the checkpoint's LSN, even if that LSN is at its very end.
             needed_until: header.end().plus(1),
             ..SegmentFile::default()
         }
     }
 
-    /// The position at which the summary of this file at `base` begins.
+    /// The LSN at which the summary of this file begins. `base` is the file's base LSN.
     pub(crate) const fn summary_start(&self, base: Lsn) -> Lsn {
-        if is_sorted(base) { self.written } else { name::summary_of(base) }
+        if is_sorted(base) { self.written_end } else { name::summary_of(base) }
     }
 }
 
-/// All segments and sorted files of the WAL.
+/// All segments and sorted segments of the WAL.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentTable {
-    /// The segments are apart from the sorted files, so that an append finds the newest one without a search.
+    /// Ordinary segments have their own map, so that an append finds the newest one without a search.
     segments: BTreeMap<Lsn, SegmentFile>,
     sorted: BTreeMap<Lsn, SegmentFile>,
-    /// The positions of sorted files that were ever used, in bytes from [`SORTED_START`].
-    sorted_used: u64,
-    /// The files without holds.
-    dead: BTreeSet<Lsn>,
-    /// The files that a pass may have to copy.
+    /// How much of the LSN range for sorted segments has ever been used, in bytes from [`SORTED_START`].
+    sorted_used_bytes: u64,
+    /// The files whose `ref_count` is 0.
+    unreferenced: BTreeSet<Lsn>,
+    /// The files that a segment rewrite may have to copy.
     candidates: BTreeSet<Lsn>,
     totals: Totals,
-    /// Bytes of all files.
+    /// The total size of all files, in bytes.
     bytes: u64,
     /// Segments whose spans are in memory, oldest first, the active one last.
     resident: VecDeque<Lsn>,
     version: TableVersion,
 }
 
-/// Counts of a table's changes. A choice of sources stays right while they stay the same.
+/// Counters of the changes to a table. The inputs chosen for a segment rewrite stay valid while the counters are
+/// unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct TableVersion {
-    /// Files that got a summary, or were removed.
+    /// The number of times that a file got a summary or was removed.
     pub(crate) files: u64,
-    pub(crate) contents: u64,
+    /// The number of times that a file's statistics changed.
+    pub(crate) stats: u64,
 }
 
 impl SegmentTable {
@@ -122,36 +130,36 @@ impl SegmentTable {
         if is_sorted(lsn) { &mut self.sorted } else { &mut self.segments }
     }
 
-    /// Adds a file that nothing holds yet.
+    /// Adds a file that nothing references yet.
     pub(crate) fn insert(&mut self, base: Lsn, file: SegmentFile) {
         self.bytes += file.end.0 - base.0;
         self.map_mut(base).insert(base, file);
-        self.dead.insert(base);
+        self.unreferenced.insert(base);
     }
 
     /// Adds the new active segment.
-    pub(crate) fn begin(&mut self, header: &SegmentHeader) {
+    pub(crate) fn add_active(&mut self, header: &SegmentHeader) {
         self.insert(header.base, SegmentFile::of_header(header));
         self.resident.push_back(header.base);
     }
 
-    /// Takes over the files of a replayed WAL, which precede this table's segments. Those before `end` without a
-    /// summary have their spans in memory.
+    /// Merges in the files of a replayed WAL, which precede this table's segments. Replayed segments before `end` that
+    /// have no summary have their spans in memory.
     pub(crate) fn adopt(&mut self, replayed: SegmentTable, end: Lsn) {
-        let own = std::mem::replace(self, replayed);
+        let new_segments = std::mem::replace(self, replayed);
         let resident = self.segments().filter(|(base, file)| *base < end && file.summary.is_none());
-        self.resident = resident.map(|(base, _)| base).chain(own.resident).collect();
-        own.segments.into_iter().for_each(|(base, file)| self.insert(base, file));
+        self.resident = resident.map(|(base, _)| base).chain(new_segments.resident).collect();
+        new_segments.segments.into_iter().for_each(|(base, file)| self.insert(base, file));
     }
 
-    /// The position of the next sorted file.
+    /// The base LSN of the next sorted segment.
     pub(crate) const fn next_sorted(&self) -> Lsn {
-        SORTED_START.plus(self.sorted_used)
+        SORTED_START.plus(self.sorted_used_bytes)
     }
 
-    /// Marks the positions of sorted files before `end` as used.
-    pub(crate) fn use_sorted_until(&mut self, end: Lsn) {
-        self.sorted_used = self.sorted_used.max(end.0.saturating_sub(SORTED_START.0));
+    /// Marks the LSNs of sorted segments before `end` as used.
+    pub(crate) fn reserve_sorted_until(&mut self, end: Lsn) {
+        self.sorted_used_bytes = self.sorted_used_bytes.max(end.0.saturating_sub(SORTED_START.0));
     }
 
     /// Segments whose spans are in memory, oldest first, the active one last.
@@ -159,29 +167,31 @@ impl SegmentTable {
         &self.resident
     }
 
-    /// The spans of the segment at `base` need not be in memory any more.
-    pub(crate) fn release(&mut self, base: Lsn) {
+    /// Records that the spans of the segment at `base` no longer need to be in memory.
+    pub(crate) fn remove_resident(&mut self, base: Lsn) {
         self.resident.retain(|b| *b != base);
     }
 
-    /// Forgets a file that nothing holds.
+    /// Removes a file that nothing references.
     pub(crate) fn remove(&mut self, base: Lsn) -> Option<SegmentFile> {
         let removed = self.map_mut(base).remove(&base)?;
-        assert_eq!(removed.holds, 0, "a file with live entries stays");
-        self.dead.remove(&base);
+        assert_eq!(removed.ref_count, 0, "a file with live entries stays");
+        self.unreferenced.remove(&base);
         self.bytes -= removed.end.0 - base.0;
         self.version.files += 1;
-        self.release(base);
+        self.remove_resident(base);
         Some(removed)
     }
 
-    /// Bytes of memory, if the nodes of the maps are half full.
+    /// The estimated memory use in bytes, assuming that the nodes of the maps are half full.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let pieces = |file: &SegmentFile| file.summary.as_deref().map_or(0, size_of_val);
-        self.iter_from(Lsn(0)).map(|(_, file)| 2 * size_of::<(Lsn, SegmentFile)>() + pieces(file)).sum()
+        let summary_bytes = |file: &SegmentFile| file.summary.as_deref().map_or(0, size_of_val);
+        self.iter_from(Lsn(0))
+            .map(|(_, file)| 2 * size_of::<(Lsn, SegmentFile)>() + summary_bytes(file))
+            .sum()
     }
 
-    /// Bytes of all files.
+    /// The total size of all files, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -195,7 +205,7 @@ impl SegmentTable {
         self.version
     }
 
-    /// The numbers of segments and of sorted files.
+    /// The number of segments, and the number of sorted segments.
     #[inline]
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.segments.len(), self.sorted.len())
@@ -206,47 +216,51 @@ impl SegmentTable {
         self.segments.iter().map(|(base, file)| (*base, file))
     }
 
-    /// The files from `first` on, ascending. The sorted files come last.
+    /// The files from `first` on, in LSN order, so the sorted segments come last.
     pub(crate) fn iter_from(&self, first: Lsn) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
         self.segments.range(first..).chain(self.sorted.range(first..)).map(|(base, file)| (*base, file))
     }
 
     /// The files without live entries, except the segments from `active` on.
-    pub(crate) fn dead(&self, active: Lsn) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
-        let dead = self.dead.range(..active).chain(self.dead.range(SORTED_START..));
-        dead.filter_map(|base| Some((*base, self.get(*base)?)))
+    pub(crate) fn unreferenced(&self, active: Lsn) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
+        let unreferenced = self.unreferenced.range(..active).chain(self.unreferenced.range(SORTED_START..));
+        unreferenced.filter_map(|base| Some((*base, self.get(*base)?)))
     }
 
-    /// The files that a pass may have to copy, ascending.
-    pub(crate) fn candidates(&self) -> impl Iterator<Item = (Lsn, Contents)> {
-        self.candidates.iter().filter_map(|base| Some((*base, self.get(*base)?.contents)))
+    /// The files that a segment rewrite may have to copy, in LSN order.
+    pub(crate) fn candidates(&self) -> impl Iterator<Item = (Lsn, SegmentStats)> {
+        self.candidates.iter().filter_map(|base| Some((*base, self.get(*base)?.stats)))
     }
 
-    /// All files that a pass can copy, ascending. This visits the whole table.
-    pub(crate) fn movable(&self) -> impl Iterator<Item = (Lsn, Contents)> {
-        self.iter_from(Lsn(0)).map(|(base, file)| (base, file.contents)).filter(|(_, file)| file.is_movable())
+    /// All files that a segment rewrite can copy, in LSN order. This visits the whole table.
+    pub(crate) fn rewritable(&self) -> impl Iterator<Item = (Lsn, SegmentStats)> {
+        self.iter_from(Lsn(0)).map(|(base, file)| (base, file.stats)).filter(|(_, file)| file.is_rewritable())
     }
 
-    /// Gives the segment at `base` its summary. Its refs follow.
-    pub(crate) fn set_summary(&mut self, base: Lsn, summary: Box<[SummaryPiece]>, contents: Contents) {
+    /// Sets the summary of the segment at `base`. The caller then replaces the segment's spans with refs.
+    pub(crate) fn set_summary(&mut self, base: Lsn, summary: Box<[SummaryChunk]>, stats: SegmentStats) {
         self.version.files += 1;
-        self.release(base);
+        self.remove_resident(base);
         if let Some(file) = self.get_mut(base) {
             file.summary = Some(summary);
         }
-        self.change(base, |old| {
-            *old = Contents { health: old.health, stored: old.stored.max(contents.stored), ..contents }
+        self.update_stats(base, |old| {
+            *old = SegmentStats {
+                health: old.health,
+                stored_bytes: old.stored_bytes.max(stats.stored_bytes),
+                ..stats
+            }
         });
     }
 
-    /// Changes the contents of the file at `base`.
-    pub(crate) fn change(&mut self, base: Lsn, change: impl FnOnce(&mut Contents)) {
+    /// Modifies the statistics of the file at `base`, and updates the totals and the set of candidates.
+    pub(crate) fn update_stats(&mut self, base: Lsn, update: impl FnOnce(&mut SegmentStats)) {
         let Some(file) = self.get_mut(base) else { return };
-        let old = file.contents;
-        change(&mut file.contents);
-        let new = file.contents;
+        let old = file.stats;
+        update(&mut file.stats);
+        let new = file.stats;
         self.totals.replace(old.totals(), new.totals());
-        self.version.contents += u64::from(new != old);
+        self.version.stats += u64::from(new != old);
         match (old.is_candidate(), new.is_candidate()) {
             (false, true) => _ = self.candidates.insert(base),
             (true, false) => _ = self.candidates.remove(&base),
@@ -254,34 +268,34 @@ impl SegmentTable {
         }
     }
 
-    /// Notes that a reader has found the file at `base`, or its summary, damaged or missing.
-    pub(crate) fn note_damage(&mut self, base: Lsn, health: Health) {
-        self.change(base, |contents| {
-            if matches!(contents.health, Health::Whole | Health::Damaged) {
-                contents.health = health;
+    /// Records that a reader has found the file at `base`, or its summary, to be corrupt or missing.
+    pub(crate) fn record_corruption(&mut self, base: Lsn, health: Health) {
+        self.update_stats(base, |stats| {
+            if matches!(stats.health, Health::Intact | Health::Corrupt) {
+                stats.health = health;
             }
         });
-        self.get_mut(base).into_iter().for_each(|file| file.unfit = true);
+        self.get_mut(base).into_iter().for_each(|file| file.is_unrecyclable = true);
     }
 
-    /// Records that a file of another WAL has taken the place of the file at `base`, which is therefore missing.
-    pub(crate) fn note_foreign(&mut self, base: Lsn) {
-        self.note_damage(base, Health::Missing);
+    /// Records that a file of another WAL has replaced the file at `base`, which is therefore missing.
+    pub(crate) fn mark_foreign(&mut self, base: Lsn) {
+        self.record_corruption(base, Health::Missing);
         self.get_mut(base).into_iter().for_each(|file| file.is_foreign = true);
     }
 
     /// Records that the batches of a segment end at `end`.
     #[inline]
-    pub(crate) fn set_written(&mut self, end: Lsn) {
-        change_at(&mut self.segments, Lsn(end.0.saturating_sub(1)), |base, file| {
+    pub(crate) fn set_written_end(&mut self, end: Lsn) {
+        update_file_at(&mut self.segments, Lsn(end.0.saturating_sub(1)), |base, file| {
             if base < end && end <= file.end {
-                file.written = end;
+                file.written_end = end;
             }
         });
     }
 
-    /// The file that holds `lsn`, as (base, end).
-    pub(crate) fn holding(&self, lsn: Lsn) -> Option<(Lsn, Lsn)> {
+    /// The file that contains `lsn`, as (base LSN, end LSN).
+    pub(crate) fn file_containing(&self, lsn: Lsn) -> Option<(Lsn, Lsn)> {
         let (base, file) = self.map(lsn).range(..=lsn).next_back()?;
         (lsn < file.end).then_some((*base, file.end))
     }
@@ -295,49 +309,57 @@ impl SegmentTable {
     }
 }
 
-/// Changes the last file that begins at or before `lsn`. That is mostly the newest one, which needs no search.
+/// Modifies the last file that begins at or before `lsn`. That is usually the newest file, which needs no search.
 #[inline(always)]
-fn change_at(by_base: &mut BTreeMap<Lsn, SegmentFile>, lsn: Lsn, change: impl FnOnce(Lsn, &mut SegmentFile)) {
+fn update_file_at(
+    by_base: &mut BTreeMap<Lsn, SegmentFile>,
+    lsn: Lsn,
+    update: impl FnOnce(Lsn, &mut SegmentFile),
+) {
     let found = match by_base.last_entry() {
         Some(newest) if *newest.key() <= lsn => Some((*newest.key(), newest.into_mut())),
         _ => by_base.range_mut(..=lsn).next_back().map(|(base, file)| (*base, file)),
     };
     if let Some((base, file)) = found {
-        change(base, file);
+        update(base, file);
     }
 }
 
 impl SegmentRefCounts for SegmentTable {
     #[inline]
-    fn hold(&mut self, lsn: Lsn) {
-        change_at(if is_sorted(lsn) { &mut self.sorted } else { &mut self.segments }, lsn, |base, file| {
-            file.holds += 1;
-            if file.holds == 1 {
-                self.dead.remove(&base);
-            }
-        });
+    fn acquire(&mut self, lsn: Lsn) {
+        update_file_at(
+            if is_sorted(lsn) { &mut self.sorted } else { &mut self.segments },
+            lsn,
+            |base, file| {
+                file.ref_count += 1;
+                if file.ref_count == 1 {
+                    self.unreferenced.remove(&base);
+                }
+            },
+        );
     }
 
-    fn release_hold(&mut self, lsn: Lsn) {
+    fn release(&mut self, lsn: Lsn) {
         if let Some((&base, file)) = self.map_mut(lsn).range_mut(..=lsn).next_back() {
-            assert!(file.holds > 0, "a segment is let go as often as it was held");
-            file.holds -= 1;
-            if file.holds == 0 {
-                self.dead.insert(base);
+            assert!(file.ref_count > 0, "a segment's reference count must not become negative");
+            file.ref_count -= 1;
+            if file.ref_count == 0 {
+                self.unreferenced.insert(base);
             }
         }
     }
 
     fn add_ref(&mut self, new: &SegmentRef, is_estimated: bool) {
-        self.hold(new.segment);
-        self.change(new.segment, |contents| {
-            contents.live += u64::from(new.bytes);
-            contents.is_estimated |= is_estimated;
+        self.acquire(new.segment);
+        self.update_stats(new.segment, |stats| {
+            stats.live_bytes += u64::from(new.bytes);
+            stats.is_estimated |= is_estimated;
         });
     }
 
     fn remove_ref(&mut self, old: &SegmentRef) {
-        self.change(old.segment, |contents| contents.live -= u64::from(old.bytes));
-        self.release_hold(old.segment);
+        self.update_stats(old.segment, |stats| stats.live_bytes -= u64::from(old.bytes));
+        self.release(old.segment);
     }
 }

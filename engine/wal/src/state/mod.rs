@@ -1,4 +1,4 @@
-//! The state of a shard's WAL at one position: replayed from records, or loaded from a checkpoint.
+//! The state of a shard's WAL at one LSN, which is replayed from records or loaded from a checkpoint.
 
 pub(crate) mod checkpoint;
 pub(crate) mod log_state;

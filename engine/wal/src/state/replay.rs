@@ -1,66 +1,74 @@
-//! The replay: events from which a caller rebuilds its state while a WAL is opened.
+//! The callbacks through which a caller rebuilds its state while the WAL is recovered.
 
 use crate::scan::salvage::LostEntries;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
 
-/// A receiver of the WAL's contents, in LSN order, during an opening.
+/// Receives the WAL's contents in LSN order during recovery.
 pub trait Replay {
-    /// An entry that follows the partition's last one.
+    /// An entry that follows the partition's last entry.
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
     /// A truncation, which removes every entry above `keep`.
     fn truncate(&mut self, partition: PartitionId, keep: Position);
-    /// A hard state: generation and vote.
+    /// A hard state: the generation (Raft's term) and the vote.
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
-    /// The bytes of entries are damaged. Either they follow the partition's last one, or they are in the log
-    /// already and only their newest copies are damaged.
-    fn damaged(&mut self, partition: PartitionId, lost: LostEntries);
-    /// The intact header of a durable entry that follows the partition's last one, and whose payload is corrupt. The
-    /// header holds all effects of the entry, so this is never a configuration. [`Self::damaged`] reports the entry next.
+    /// A range of corrupt entries. Either they follow the partition's last entry, or they are already in the log and
+    /// only their newest copies are corrupt.
+    fn corrupt(&mut self, partition: PartitionId, lost: LostEntries);
+    /// The intact header of a durable entry that follows the partition's last entry, and whose payload is corrupt. The
+    /// header holds all effects of the entry, so this is never called for a configuration entry. [`Self::corrupt`]
+    /// reports the entry next.
     fn header_of_corrupt_entry(&mut self, partition: PartitionId, meta: &EntryMeta) {
         let _ = (partition, meta);
     }
-    /// A good copy of an entry that is already in the log. It repairs the entry if that was damaged.
+    /// An intact copy of an entry that is already in the log. It repairs the entry if that was corrupt.
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
-    /// A lower bound of the high-water mark.
+    /// A lower bound on the high-water mark (the commit index).
     fn high_water(&mut self, partition: PartitionId, mark: Index);
-    /// The state of a partition that the caller of [`crate::Wal::flush_saving`] saved. All partitions of a checkpoint
-    /// come first, and then only the records after it.
+    /// The state of a partition, as the caller of [`crate::Wal::flush_with_checkpoint`] saved it in a checkpoint. All
+    /// partitions of the checkpoint are reported first, followed by only the records after it.
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]);
-    /// Entries below `first` are not kept any more.
+    /// A low-water mark: the entries below `first` are no longer retained.
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         let _ = (partition, first);
     }
-    /// The start of a new replica, which the entry `added` added to the partition. Everything earlier is discarded,
-    /// except the hard state.
+    /// The start of a new replica, which the configuration entry at `added` added to the partition. All earlier state
+    /// is discarded, except the hard state.
     fn joined(&mut self, partition: PartitionId, added: Position) {
         let _ = added;
         self.truncate(partition, Position::ZERO);
     }
-    /// The end of the replica that the entry `added` had added. Everything is discarded, except the hard state.
+    /// The end of the replica that the configuration entry at `added` had added. All state is discarded, except the
+    /// hard state.
     fn left(&mut self, partition: PartitionId, added: Position) {
         let _ = added;
         self.truncate(partition, Position::ZERO);
     }
-    /// The removal of the replica that the entry `added` had added. Its entries stay in the WAL, and their marks,
-    /// copies and damage are still replayed.
+    /// The replica that the configuration entry at `added` had added is no longer a member. Its entries stay in the
+    /// WAL, and their marks, copies and corruption are still replayed.
     fn removed(&mut self, partition: PartitionId, added: Position) {
         let _ = (partition, added);
     }
-    /// The origin given to [`crate::Wal::append_created`], or `None` if it is damaged. It discards nothing, and may be
-    /// repeated.
-    fn created(&mut self, partition: PartitionId, origin: Option<&[u8]>) {
-        let _ = (partition, origin);
+    /// The creation metadata that was passed to [`crate::Wal::append_created`], or `None` if it is corrupt. This
+    /// discards nothing, and may be reported more than once.
+    fn created(&mut self, partition: PartitionId, metadata: Option<&[u8]>) {
+        let _ = (partition, metadata);
     }
-    /// The end of a deleted partition. Everything is discarded, including the hard state.
+    /// The end of a deleted partition. All state is discarded, including the hard state.
     fn forgotten(&mut self, partition: PartitionId) {
         self.truncate(partition, Position::ZERO);
     }
-    /// The log now begins after the entry `start`. If `keeps`, the log has that entry and keeps the later ones;
-    /// otherwise everything earlier is discarded, except the hard state. `base` is the payload given to
-    /// [`crate::Wal::append_base`], or `None` if it is damaged.
-    fn base(&mut self, partition: PartitionId, start: Position, keeps: bool, base: Option<&[u8]>) {
-        let _ = base;
-        if !keeps {
+    /// A snapshot point: the log now begins after the entry `start`. If `retains_entries`, the log contains that entry
+    /// and retains the later ones; otherwise all earlier state is discarded, except the hard state. `snapshot_point` is
+    /// what was passed to [`crate::Wal::append_snapshot_point`], or `None` if it is corrupt.
+    fn snapshot_point(
+        &mut self,
+        partition: PartitionId,
+        start: Position,
+        retains_entries: bool,
+        payload: Option<&[u8]>,
+    ) {
+        let _ = payload;
+        if !retains_entries {
             self.truncate(partition, Position::ZERO);
         }
         self.low_water(partition, start.index.next());
@@ -69,9 +77,10 @@ pub trait Replay {
     fn snapshot_mark(&mut self, partition: PartitionId, covered: Position) {
         let _ = (partition, covered);
     }
-    /// Whether the opening may go on. It asks once, after the last record and before it changes the WAL. Its rewrite can
-    /// turn damaged entries into suspect ones, so a caller without peers must refuse here if it needs them.
-    fn accepts(&mut self) -> bool {
+    /// Whether recovery may continue. This is called once, after the last record and before the WAL is modified.
+    /// Rewriting the tail can turn corrupt entries into suspect ones (possibly torn writes), so a caller without peers
+    /// must return `false` here if it needs those entries.
+    fn allows_recovery(&mut self) -> bool {
         true
     }
 }

@@ -1,6 +1,7 @@
-//! The WAL's append calls, which admit records to the growing batch.
+//! The WAL's append API, which adds records to the growing batch (the next batch to be written).
 //!
-//! The assertions here keep a caller's bug from becoming wrong data on disk, so they stay on in release builds.
+//! The assertions here prevent a bug in the caller from putting wrong data on disk, so they stay enabled in release
+//! builds.
 
 use crate::batch::builder::GrowingBatch;
 use crate::batch::layout::{RecordClass, RecordShape, whole_pages};
@@ -18,20 +19,21 @@ use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind, Ticket,
 };
 
-/// A leader's message of this size is borrowed even if its records are small. A smaller one is copied faster than the
-/// disk writes the padding before it.
-const BORROWED_RUN_BYTES_MIN: usize = 256 << 10;
+/// Entries from a leader that total at least this many bytes are borrowed (written without a copy) even if each is
+/// small. Copying less than this is faster than writing the alignment padding that borrowing needs.
+const BORROW_BYTES_MIN: usize = 256 << 10;
 
 impl Wal {
-    /// Puts one entry that this node leads into the growing batch: encodes it, and copies the payload. The caller must
-    /// have verified `header.payload_crc`.
+    /// Appends one entry that this node creates as the leader: encodes it into the growing batch, and copies the
+    /// payload. The caller must have verified `header.payload_crc`.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the entry now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the entry does not follow the partition's last one, its generation is above that of the hard state, the
-    /// ticket does not rise, or the payload's length is not that of `header`. Each would make wrong data durable.
+    /// If the entry does not follow the partition's last entry, its generation is above that of the hard state, the
+    /// ticket does not increase, or the payload's length does not match `header`. Any of these would make wrong data
+    /// durable.
     pub fn append_entry(
         &mut self,
         ticket: Ticket,
@@ -39,14 +41,17 @@ impl Wal {
         payload: &[u8],
     ) -> Result<(), Busy> {
         check_payload(header, payload)?;
-        self.append_entry_as(ticket, header, RecordShape::of(header), |growing| growing.put(header, payload))
+        self.append_entry_with(ticket, header, RecordShape::of(header), |growing| {
+            growing.put(header, payload)
+        })
     }
 
-    /// Like [`Self::append_entry`], but a payload of at least [`LARGE_PAYLOAD_BYTES`] that begins on a page is borrowed.
-    /// Only its last page is copied, if it is not full. The WAL keeps the payload while its batch is in the tail cache.
+    /// Like [`Self::append_entry`], but a page-aligned payload of at least [`LARGE_PAYLOAD_BYTES`] is borrowed instead
+    /// of copied. Only a partial last page is copied. The WAL holds on to the payload while its batch is in the tail
+    /// cache.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the entry now. The WAL is then unchanged.
     ///
     /// # Panics
     /// As [`Self::append_entry`].
@@ -62,13 +67,13 @@ impl Wal {
         }
         let shape = RecordShape { borrowed: whole_pages(payload).len(), ..RecordShape::of(header) };
         check_payload(header, payload)?;
-        self.append_entry_as(ticket, header, shape, |growing| growing.put_borrowing(header, payload, shape))
+        self.append_entry_with(ticket, header, shape, |growing| growing.put_borrowing(header, payload, shape))
     }
 
     /// Like [`Self::append_entry`], but the payload is the framed batch of `records`. The WAL computes its checksum.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the entry now. The WAL is then unchanged.
     ///
     /// # Panics
     /// As [`Self::append_entry`].
@@ -78,35 +83,35 @@ impl Wal {
         header: RecordHeader,
         records: impl Iterator<Item = &'r [u8]>,
     ) -> Result<(), Busy> {
-        refuse_oversized(header.payload_len as usize)?;
-        self.append_entry_as(ticket, &header, RecordShape::of(&header), |growing| {
+        reject_oversized(header.payload_len as usize)?;
+        self.append_entry_with(ticket, &header, RecordShape::of(&header), |growing| {
             growing.put_framed(&header, records)
         })
     }
 
-    /// Appends an entry that `put` encodes.
-    fn append_entry_as(
+    /// Appends an entry, which `encode` writes into the growing batch.
+    fn append_entry_with(
         &mut self,
         ticket: Ticket,
         header: &RecordHeader,
         shape: RecordShape,
-        put: impl FnOnce(&mut GrowingBatch) -> usize,
+        encode: impl FnOnce(&mut GrowingBatch) -> usize,
     ) -> Result<(), Busy> {
         let core = &mut self.core;
         assert!(header.kind.is_entry(), "only entries are appended");
         let class = class_of(header.kind, shape.payload);
         core.admit_entries(class, header.partition)?;
-        let plan = core.place(std::iter::once(shape), 1, class)?;
-        let log = core.partitions.of(header.partition);
-        follows(log, header.position(), header.prev_generation);
-        core.growing.begin(plan);
-        let offset = put(&mut core.growing);
+        let plan = core.plan_records(std::iter::once(shape), 1, class)?;
+        let log = core.partitions.get_or_create(header.partition);
+        assert_follows(log, header.position(), header.prev_generation);
+        core.growing.apply_plan(plan);
+        let offset = encode(&mut core.growing);
         let lsn = core.growing.lsn;
-        let place = lsn.plus(offset as u64);
-        log.note(
+        let record_lsn = lsn.plus(offset as u64);
+        log.append(
             header.position(),
             Boundary::before(header),
-            place,
+            record_lsn,
             shape.bytes() as u32,
             lsn,
             &mut core.files,
@@ -118,23 +123,23 @@ impl Wal {
             offset,
             kind: header.kind,
         };
-        core.growing.span_entry(log, &span);
-        core.growing.ticket(header.partition, log, ticket);
+        core.growing.add_entry_span(log, &span);
+        core.growing.record_ticket(header.partition, log, ticket);
         core.stats.records += u64::from(header.batch.count.saturating_sub(1));
         core.stats.copied_bytes += (shape.payload - shape.borrowed) as u64;
         Ok(())
     }
 
-    /// Puts entries received from a leader into the growing batch unchanged, either all or none. `records` holds them
-    /// back to back, each verified by [`RecordHeader::decode_record`], and `metas` describes them. Large or many
-    /// entries are borrowed if they begin at a multiple of 64 in memory, as in [`Self::append_entry_in_place`].
+    /// Appends entries that were received from a leader, unchanged and atomically. `records` holds them back to back,
+    /// each verified by [`RecordHeader::decode_record`], and `metas` describes them. Large or numerous entries are
+    /// borrowed, as in [`Self::append_entry_in_place`], if `records` is 64-byte aligned in memory.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the entries now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the entries do not follow the partition's last one or do not match `metas`, their generation is above that of
-    /// the hard state, or the ticket does not rise.
+    /// If the entries do not follow the partition's last entry or do not match `metas`, their generation is above that
+    /// of the hard state, or the ticket does not increase.
     #[inline]
     pub fn append_records(
         &mut self,
@@ -143,14 +148,15 @@ impl Wal {
         records: &Bytes,
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
-        self.append_records_as(ticket, partition, records, metas, RecordClass::Bulk)
+        self.append_records_in_class(ticket, partition, records, metas, RecordClass::Bulk)
     }
 
-    /// Like `append_records`, for entries that lead to a log start. On a full disk they may use the space reserved for
-    /// work that frees space.
+    /// Like `append_records`, for entries that lead up to a trim (an entry that moves the log start). On a full disk
+    /// they may use the space reserved for work that frees space, because a full follower would otherwise never receive
+    /// the trim.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the entries now. The WAL is then unchanged.
     ///
     /// # Panics
     /// As [`Self::append_records`].
@@ -161,10 +167,10 @@ impl Wal {
         records: &Bytes,
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
-        self.append_records_as(ticket, partition, records, metas, self.core.class_of_moves())
+        self.append_records_in_class(ticket, partition, records, metas, self.core.reclaim_class())
     }
 
-    fn append_records_as(
+    fn append_records_in_class(
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
@@ -173,63 +179,65 @@ impl Wal {
         class: RecordClass,
     ) -> Result<(), Busy> {
         let core = &mut self.core;
-        assert!(!metas.is_empty(), "an append has entries");
+        assert!(!metas.is_empty(), "an append must have entries");
         let mut rest = &records[..];
-        let bare = metas.iter().all(|meta| {
+        let are_control = metas.iter().all(|meta| {
             meta.kind.has_reserved_space()
                 && class_of(meta.kind, next_record(&mut rest).0.payload().len()) == RecordClass::Control
         });
-        // Entries without payload may use the batch's reserve, within the same bound as all control records.
-        let class = if bare { RecordClass::Control } else { class };
+        // Entries without a payload may use the batch's reserved space, within the same limit as all control records.
+        let class = if are_control { RecordClass::Control } else { class };
         core.admit_entries(class, partition)?;
-        let mut runs = 1;
+        let mut span_count = 1;
         for pair in metas.windows(2) {
-            runs += usize::from(pair[0].position.generation != pair[1].position.generation);
+            span_count += usize::from(pair[0].position.generation != pair[1].position.generation);
         }
         let is_large = |meta: &EntryMeta| meta.record_bytes as usize > LARGE_PAYLOAD_BYTES;
-        let borrows = (records.len() >= BORROWED_RUN_BYTES_MIN || metas.iter().any(is_large))
+        let borrows = (records.len() >= BORROW_BYTES_MIN || metas.iter().any(is_large))
             && records.as_ptr().addr().is_multiple_of(RECORD_ALIGN);
         let pages = if borrows { whole_pages(records) } else { 0..0 };
-        let shape = RecordShape { head: 0, payload: records.len(), borrowed: pages.len() };
-        let plan = core.place(std::iter::once(shape), runs, class)?;
-        let log = core.partitions.of(partition);
-        core.growing.begin(plan);
+        let shape = RecordShape { header: 0, payload: records.len(), borrowed: pages.len() };
+        let plan = core.plan_records(std::iter::once(shape), span_count, class)?;
+        let log = core.partitions.get_or_create(partition);
+        core.growing.apply_plan(plan);
         let lsn = core.growing.lsn;
-        let start = core.growing.put_run(records, shape);
+        let start = core.growing.put_records(records, shape);
         let mut rest = &records[..];
         for meta in metas {
-            let at = records.len() - rest.len();
+            let record_start = records.len() - rest.len();
             let (header, record) = next_record(&mut rest);
             let payload = header.payload();
-            assert!(header.is_entry_at(partition, meta.position), "the metas are the records'");
-            follows(log, meta.position, meta.prev_generation);
+            assert!(header.is_entry_at(partition, meta.position), "the metas must match the records");
+            assert_follows(log, meta.position, meta.prev_generation);
             core.stats.records += u64::from(meta.batch.count.saturating_sub(1));
-            core.growing.count(record, payload.len());
-            let offset = start + at;
-            let place = lsn.plus(offset as u64);
+            core.growing.count_record(record, payload.len());
+            let offset = start + record_start;
+            let record_lsn = lsn.plus(offset as u64);
             let before = Boundary { offset: meta.offset, time: meta.timestamp };
-            log.note(meta.position, before, place, record.len() as u32, lsn, &mut core.files);
+            log.append(meta.position, before, record_lsn, record.len() as u32, lsn, &mut core.files);
             let (generation, index) = (meta.position.generation, meta.position.index);
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };
-            core.growing.span_entry(log, &span);
+            core.growing.add_entry_span(log, &span);
             core.stats.copied_bytes += payload.len() as u64;
             if borrows {
-                let borrowed = (at + payload.start).max(pages.start)..(at + payload.end).min(pages.end);
+                let borrowed = (record_start + payload.start).max(pages.start)
+                    ..(record_start + payload.end).min(pages.end);
                 core.stats.copied_bytes -= borrowed.len() as u64;
             }
         }
-        assert!(rest.is_empty(), "there are as many metas as records");
-        core.growing.ticket(partition, log, ticket);
+        assert!(rest.is_empty(), "there must be as many metas as records");
+        core.growing.record_ticket(partition, log, ticket);
         Ok(())
     }
 
-    /// Puts a hard state into the growing batch. There is room for it beside any amount of bulk data.
+    /// Appends a hard state (generation and vote). A batch reserves room for it regardless of how much entry data it
+    /// holds.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the generation goes back, or it is a second vote in one generation, or the ticket does not rise.
+    /// If the generation decreases, this is a second vote in the same generation, or the ticket does not increase.
     pub fn append_hard_state(
         &mut self,
         ticket: Ticket,
@@ -245,28 +253,28 @@ impl Wal {
             assert!(
                 generation > log.generation
                     || (generation == log.generation && (log.vote.is_none() || log.vote == vote)),
-                "a hard state never goes back, and a generation has one vote"
+                "the generation must not decrease, and a generation must have only one vote"
             );
             log.generation = generation;
             log.vote = vote;
         })
     }
 
-    /// Puts a truncation into the growing batch, which removes the entries above `keep`.
+    /// Appends a truncation, which removes the entries above `keep`.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If `keep` is not an entry of the log, or below the partition's high-water mark, or
-    /// the ticket does not rise.
+    /// If `keep` is not an entry of the log or is below the partition's high-water mark, or the ticket does not
+    /// increase.
     pub fn append_truncation(
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
         keep: Position,
     ) -> Result<(), Busy> {
-        let header = self.header_at(RecordKind::Truncate, partition, keep);
+        let header = self.control_header(RecordKind::Truncate, partition, keep);
         self.append_control(ticket, &header, |log, files| {
             assert!(keep.index <= log.last.index, "a truncation keeps an entry of the log");
             assert_eq!(
@@ -276,7 +284,7 @@ impl Wal {
             );
             assert!(
                 keep.index.next() >= log.low_water,
-                "what is not kept any more was never to be truncated"
+                "a truncation must not reach below the low-water mark"
             );
             assert!(
                 keep.index >= log.high_water,
@@ -286,15 +294,15 @@ impl Wal {
         })
     }
 
-    /// Puts a low-water mark into the growing batch, which releases the entries below `first`. Their space can be
-    /// reclaimed once the mark is durable. The partition's hint precedes it, so that an opening knows the commit of the
-    /// entry that has released them.
+    /// Appends a low-water mark, which releases the entries below `first`. Their space can be reclaimed once the mark
+    /// is durable. The partition's high-water hint is written before it, so that recovery knows that the entry which
+    /// released them was committed.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the mark goes back or beyond the log's end, or the ticket does not rise.
+    /// If the mark decreases or is past the end of the log, or the ticket does not increase.
     pub fn append_low_water(
         &mut self,
         ticket: Ticket,
@@ -302,7 +310,7 @@ impl Wal {
         first: Index,
     ) -> Result<(), Busy> {
         self.core.admit(RecordClass::Control)?;
-        super::hints::put_hint(&mut self.core, partition, RecordClass::Control)?;
+        super::hints::append_hint(&mut self.core, partition, RecordClass::Control)?;
         let header = RecordHeader {
             index: first,
             cluster: self.core.options.cluster_tag,
@@ -310,26 +318,26 @@ impl Wal {
         };
         self.append_control(ticket, &header, |log, files| {
             assert!(first >= log.low_water, "a low-water mark never goes back (invariant 2)");
-            assert!(first <= log.last.index.next(), "a low-water mark is at most behind the last entry");
+            assert!(first <= log.last.index.next(), "a low-water mark is at most one past the last entry");
             log.trim(first, files);
         })
     }
 
-    /// Puts a snapshot mark into the growing batch. The snapshot counts once the mark is durable. The caller must
-    /// already have made the snapshot durable and read it back.
+    /// Appends a snapshot mark, which records that a snapshot covers the entries up to `covered`. The snapshot takes
+    /// effect once the mark is durable. The caller must already have made the snapshot durable and read it back.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the mark goes back or names no entry of the log, or the ticket does not rise.
+    /// If the mark decreases or is not an entry of the log, or the ticket does not increase.
     pub fn append_snapshot_mark(
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
         covered: Position,
     ) -> Result<(), Busy> {
-        let header = self.header_at(RecordKind::SnapshotMark, partition, covered);
+        let header = self.control_header(RecordKind::SnapshotMark, partition, covered);
         self.append_control(ticket, &header, |log, _| {
             assert!(covered >= log.snapshot, "a snapshot mark never goes back");
             assert!(covered.index <= log.last.index, "a snapshot of this node covers entries of its log");
@@ -337,28 +345,29 @@ impl Wal {
         })
     }
 
-    /// Begins the log of a replica that the entry `added` added to the partition. An earlier replica's data is
-    /// discarded, except the hard state. Returns this step's ticket, which the new replica's tickets must follow.
+    /// Starts the log of a replica that the configuration entry at `added` added to the partition. An earlier replica's
+    /// data is discarded, except the hard state. Returns the ticket of this write; the new replica's tickets must be
+    /// higher.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     pub fn append_joined(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
         self.append_membership(RecordKind::Joined, partition, added)
     }
 
-    /// Ends the log of the replica that the entry `added` added. Only its hard state is kept.
+    /// Ends the log of the replica that the configuration entry at `added` added. Only its hard state is retained.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     pub fn append_left(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
         self.append_membership(RecordKind::Left, partition, added)
     }
 
-    /// Notes that the replica which the entry `added` added is no member any more. Its entries stay until
-    /// [`Self::append_left`] or [`Self::append_joined`].
+    /// Records that the replica which the configuration entry at `added` added is no longer a member. Its entries stay
+    /// until [`Self::append_left`] or [`Self::append_joined`].
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     pub fn append_removed(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
         self.append_membership(RecordKind::Removed, partition, added)
     }
@@ -369,8 +378,8 @@ impl Wal {
         partition: PartitionId,
         added: Position,
     ) -> Result<Ticket, Busy> {
-        let ticket = Ticket(self.core.partitions.of(partition).ticket.0 + 1);
-        let header = self.header_at(kind, partition, added);
+        let ticket = Ticket(self.core.partitions.get_or_create(partition).ticket.0 + 1);
+        let header = self.control_header(kind, partition, added);
         self.append_control(ticket, &header, |log, files| {
             if kind != RecordKind::Removed {
                 log.clear(files);
@@ -379,62 +388,66 @@ impl Wal {
         Ok(ticket)
     }
 
-    /// Begins the log of an initial replica of a created partition. An opening replays `origin`
-    /// ([`crate::Replay::created`]). Returns this step's ticket, which the new replica's tickets must follow.
+    /// Starts the log of an initial replica of a newly created partition. `metadata` describes the partition and is
+    /// opaque to the WAL; recovery passes it to [`crate::Replay::created`]. Returns the ticket of this write; the new
+    /// replica's tickets must be higher.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If `origin` is longer than a page.
-    pub fn append_created(&mut self, partition: PartitionId, origin: &[u8]) -> Result<Ticket, Busy> {
-        self.append_origin(partition, origin)?;
-        let log = self.core.partitions.of(partition);
+    /// If `metadata` is longer than a page.
+    pub fn append_created(&mut self, partition: PartitionId, metadata: &[u8]) -> Result<Ticket, Busy> {
+        self.append_creation_metadata(partition, metadata)?;
+        let log = self.core.partitions.get_or_create(partition);
         let ticket = Ticket(log.ticket.0 + 1);
-        self.core.growing.ticket(partition, log, ticket);
+        self.core.growing.record_ticket(partition, log, ticket);
         Ok(ticket)
     }
 
     /// Writes the record of [`Self::append_created`] without a ticket, for a replica that exists already.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If `origin` is longer than a page.
-    pub fn append_origin(&mut self, partition: PartitionId, origin: &[u8]) -> Result<(), Busy> {
-        assert!(origin.len() <= PAGE_BYTES, "an origin fits the reserve for control records");
+    /// If `metadata` is longer than a page.
+    pub fn append_creation_metadata(&mut self, partition: PartitionId, metadata: &[u8]) -> Result<(), Busy> {
+        assert!(
+            metadata.len() <= PAGE_BYTES,
+            "creation metadata must fit the space reserved for control records"
+        );
         let header = RecordHeader {
-            payload_len: origin.len() as u32, // at most a page
-            payload_crc: tidelog_types::checksum(origin),
+            payload_len: metadata.len() as u32, // at most a page
+            payload_crc: tidelog_types::checksum(metadata),
             ..RecordHeader::new(RecordKind::Created, partition)
         };
-        self.append_unticketed(header, origin)?;
-        self.core.partitions.of(partition);
+        self.append_unticketed(header, metadata)?;
+        self.core.partitions.get_or_create(partition);
         Ok(())
     }
 
-    /// Forgets a deleted partition entirely, including its hard state. The step is durable with the growing batch
-    /// ([`Self::growing_batch`]). Earlier tickets of the partition may still be reported.
+    /// Removes all state of a deleted partition, including its hard state. The removal becomes durable with the growing
+    /// batch ([`Self::growing_batch`]). Earlier tickets of the partition may still be reported.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     pub fn append_forget(&mut self, partition: PartitionId) -> Result<(), Busy> {
-        if self.knows(partition) {
+        if self.has_partition(partition) {
             self.append_unticketed(RecordHeader::new(RecordKind::Forget, partition), &[])?;
-            self.core.partitions.forget(partition, &mut self.core.files);
+            self.core.partitions.remove(partition, &mut self.core.files);
         }
         Ok(())
     }
 
-    /// Records how far the shard has followed the catalog. The WAL keeps the last mark and does not interpret it. The
-    /// mark is durable with the growing batch ([`Self::growing_batch`]).
+    /// Records how far the shard has followed the catalog of logs and partitions. The WAL retains the last mark and
+    /// does not interpret it. The mark becomes durable with the growing batch ([`Self::growing_batch`]).
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the mark's index is the largest number, which a footer cannot hold.
+    /// If the mark's index is `u64::MAX`, which a batch footer cannot represent.
     pub fn append_catalog_mark(&mut self, mark: Position) -> Result<(), Busy> {
         let Position { index, generation } = mark;
         assert!(index.0 < u64::MAX, "a span's index and count do not overflow");
@@ -449,17 +462,22 @@ impl Wal {
         self.core.catalog_mark
     }
 
-    /// The partitions of which this WAL has any state, ascending.
+    /// The partitions for which this WAL has any state, in ascending order.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.core.partitions.ids()
     }
 
-    /// The header of a control record that names the entry `at`.
-    const fn header_at(&self, kind: RecordKind, partition: PartitionId, at: Position) -> RecordHeader {
+    /// The header of a control record that refers to the entry at `position`.
+    const fn control_header(
+        &self,
+        kind: RecordKind,
+        partition: PartitionId,
+        position: Position,
+    ) -> RecordHeader {
         let cluster = self.core.options.cluster_tag;
         RecordHeader {
-            index: at.index,
-            generation: at.generation,
+            index: position.index,
+            generation: position.generation,
             cluster,
             ..RecordHeader::new(kind, partition)
         }
@@ -469,49 +487,51 @@ impl Wal {
         let core = &mut self.core;
         core.admit(RecordClass::Control)?;
         let header = RecordHeader { cluster: core.options.cluster_tag, ..header };
-        let plan = core.place(std::iter::once(RecordShape::of(&header)), 1, RecordClass::Control)?;
-        core.growing.begin(plan);
+        let plan = core.plan_records(std::iter::once(RecordShape::of(&header)), 1, RecordClass::Control)?;
+        core.growing.apply_plan(plan);
         core.growing.put_local(&header, payload);
         Ok(())
     }
 
-    /// Begins the log after the entry `start`. If `keeps`, the log has that entry and keeps the later ones; otherwise
-    /// everything earlier is discarded, except the hard state. An opening replays `base` ([`crate::Replay::base`]). If
-    /// `snapshot`, a snapshot mark for `start` ([`Self::append_snapshot_mark`]) goes into the same batch.
+    /// Appends a snapshot point, so that the log begins after the entry `start`.
+    ///
+    /// If `retains_entries`, the log contains that entry and retains the later ones; otherwise all earlier state is
+    /// discarded, except the hard state. Recovery passes `payload` to [`crate::Replay::snapshot_point`]. If
+    /// `has_snapshot`, a snapshot mark for `start` ([`Self::append_snapshot_mark`]) goes into the same batch.
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If a log that keeps its entries has no such entry, if committed ones would be replaced, or
-    /// the ticket does not rise.
-    pub fn append_base(
+    /// If `retains_entries` is set but the log has no such entry, if committed entries would be replaced, or if the
+    /// ticket does not increase.
+    pub fn append_snapshot_point(
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
         start: Position,
-        keeps: bool,
-        snapshot: bool,
-        base: &[u8],
+        retains_entries: bool,
+        has_snapshot: bool,
+        payload: &[u8],
     ) -> Result<(), Busy> {
-        refuse_oversized(base.len())?;
-        let kind = if keeps { RecordKind::KnownBase } else { RecordKind::Base };
+        reject_oversized(payload.len())?;
+        let kind = if retains_entries { RecordKind::KnownSnapshotPoint } else { RecordKind::SnapshotPoint };
         let header = RecordHeader {
-            payload_len: u32::try_from(base.len()).expect("a base is no longer than a record may be"),
-            payload_crc: tidelog_types::checksum(base),
-            ..self.header_at(kind, partition, start)
+            payload_len: u32::try_from(payload.len()).expect("a snapshot point fits in one record"),
+            payload_crc: tidelog_types::checksum(payload),
+            ..self.control_header(kind, partition, start)
         };
-        let mark = self.header_at(RecordKind::SnapshotMark, partition, start);
-        let mark = snapshot.then_some(&mark);
-        self.append_local(ticket, &header, base, mark, |log, files| {
-            if keeps {
+        let mark = self.control_header(RecordKind::SnapshotMark, partition, start);
+        let mark = has_snapshot.then_some(&mark);
+        self.append_control_with_payload(ticket, &header, payload, mark, |log, files| {
+            if retains_entries {
                 assert_eq!(log.generation_at(start.index), Some(start.generation), "the log has the entry");
-                log.start_after_own_entry(start.index, files);
+                log.trim_through(start.index, files);
             } else {
                 assert!(start.index > log.high_water, "nothing at or below the high-water mark is replaced");
                 log.restart_after(start, files);
             }
-            if snapshot {
+            if has_snapshot {
                 assert!(start >= log.snapshot, "a snapshot mark never goes back");
                 log.snapshot = start;
             }
@@ -529,43 +549,45 @@ impl Wal {
         header: &RecordHeader,
         change: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
     ) -> Result<(), Busy> {
-        self.append_local(ticket, header, &[], None, change)
+        self.append_control_with_payload(ticket, header, &[], None, change)
     }
 
-    fn append_local(
+    fn append_control_with_payload(
         &mut self,
         ticket: Ticket,
         header: &RecordHeader,
         payload: &[u8],
-        also: Option<&RecordHeader>,
+        extra: Option<&RecordHeader>,
         change: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
     ) -> Result<(), Busy> {
         let core = &mut self.core;
         core.admit(RecordClass::Control)?;
-        let shapes = std::iter::once(header).chain(also).map(RecordShape::of);
-        let plan = core.place(shapes, 1 + usize::from(also.is_some()), RecordClass::Control)?;
-        let log = core.partitions.of(header.partition);
+        let shapes = std::iter::once(header).chain(extra).map(RecordShape::of);
+        let plan = core.plan_records(shapes, 1 + usize::from(extra.is_some()), RecordClass::Control)?;
+        let log = core.partitions.get_or_create(header.partition);
         change(log, &mut core.files);
-        core.growing.begin(plan);
+        core.growing.apply_plan(plan);
         core.growing.put_local(header, payload);
-        if let Some(also) = also {
-            core.growing.put_control(also);
+        if let Some(extra) = extra {
+            core.growing.put_control(extra);
         }
-        core.growing.ticket(header.partition, log, ticket);
+        core.growing.record_ticket(header.partition, log, ticket);
         Ok(())
     }
 
-    /// Rewrites entries that the log already has, by index and generation, unchanged at the WAL's end. They are a
-    /// peer's replacements for damaged copies. `records` holds them back to back, each verified by
-    /// [`RecordHeader::decode_record`], and `metas` describes them. Entries that are no longer in the log are skipped.
-    /// Returns the number written. The index points to the new copies at once, and they become durable with the batch
-    /// ([`Self::growing_batch`], [`Self::durable_batch`]).
+    /// Writes new copies of entries that the log already has (by index and generation) at the end of the WAL,
+    /// unchanged. They come from a peer, and replace corrupt copies.
+    ///
+    /// `records` holds them back to back, each verified by [`RecordHeader::decode_record`], and `metas` describes them.
+    /// Entries that are no longer in the log are skipped. Returns the number of entries written. The index points to
+    /// the new copies immediately, and they become durable with the batch ([`Self::growing_batch`],
+    /// [`Self::durable_batch`]).
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the entries now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the records are not those of `metas`.
+    /// If the records do not match `metas`.
     pub fn append_moved(
         &mut self,
         partition: PartitionId,
@@ -573,48 +595,47 @@ impl Wal {
         metas: &[EntryMeta],
     ) -> Result<usize, Busy> {
         let core = &mut self.core;
-        let class = core.class_of_moves();
+        let class = core.reclaim_class();
         core.admit(class)?;
         let mut live = Vec::new();
-        let mut given = metas.iter();
-        for (header, whole) in records_in(records) {
-            let meta = given.next().expect("there are as many metas as records");
+        let mut remaining_metas = metas.iter();
+        for (header, encoded) in records_in(records) {
+            let meta = remaining_metas.next().expect("there are as many metas as records");
             assert!(
                 header.partition == partition && header.position() == meta.position,
-                "the metas are the records'"
+                "the metas must match the records"
             );
-            let there = core.partitions.get(partition).is_some_and(|log| {
+            let is_in_log = core.partitions.get(partition).is_some_and(|log| {
                 log.find(header.index).is_some() && log.generation_at(header.index) == Some(header.generation)
             });
-            if there {
-                live.push((header, whole));
+            if is_in_log {
+                live.push((header, encoded));
             }
         }
-        assert!(given.next().is_none(), "there are as many records as metas");
+        assert!(remaining_metas.next().is_none(), "there are as many records as metas");
         if live.is_empty() {
             return Ok(0);
         }
         let marker = core.moved_marker(live.len());
         let shapes =
             std::iter::once(RecordShape::of(&marker)).chain(live.iter().map(|(h, _)| RecordShape::of(h)));
-        let plan = core.place(shapes, 1 + live.len(), class)?;
-        core.growing.begin(plan);
+        let plan = core.plan_records(shapes, 1 + live.len(), class)?;
+        core.growing.apply_plan(plan);
         core.growing.put_control(&marker);
-        for (header, whole) in &live {
-            core.put_moved(header, whole);
+        for (header, encoded) in &live {
+            core.put_moved(header, encoded);
         }
         Ok(live.len())
     }
 
-    /// Writes good copies of damaged entries at the WAL's end, either all or none. Once the ticket is durable they are
+    /// Atomically writes intact copies of corrupt entries at the end of the WAL. Once the ticket is durable, they are
     /// read from there. `records` and `metas` are as for [`Self::append_moved`].
     ///
     /// # Errors
-    /// [`Busy`] if the WAL cannot take them now. Nothing has changed then.
+    /// [`Busy`] if the WAL cannot accept the entries now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If the records are not those of `metas`, an entry is not one of the log's, or
-    /// the ticket does not rise.
+    /// If the records do not match `metas`, an entry is not in the log, or the ticket does not increase.
     pub fn append_repair(
         &mut self,
         ticket: Ticket,
@@ -622,31 +643,34 @@ impl Wal {
         records: &[u8],
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
-        let taken = self.append_moved(partition, records, metas)?;
-        assert!(taken == metas.len() && taken > 0, "a repair gives bytes to entries that the log has");
+        let written = self.append_moved(partition, records, metas)?;
+        assert!(
+            written == metas.len() && written > 0,
+            "a repair must only replace entries that are in the log"
+        );
         let core = &mut self.core;
-        let log = core.partitions.of(partition);
-        core.growing.ticket(partition, log, ticket);
+        let log = core.partitions.get_or_create(partition);
+        core.growing.record_ticket(partition, log, ticket);
         Ok(())
     }
 
-    /// Number of the growing batch.
+    /// The sequence number of the growing batch.
     pub fn growing_batch(&self) -> u64 {
         self.core.growing.seq
     }
 
-    /// Number of the last batch that is durable with all before it.
+    /// The sequence number of the last batch that is durable along with all batches before it.
     pub fn durable_batch(&self) -> u64 {
         self.core.durable_seq
     }
 
-    /// Number of the last durable batch of this epoch with content that was reported durable, or 0 if there is none
-    /// yet. An opening that finds less has lost data that others may rely on.
+    /// The sequence number of the last batch of this epoch for which a ticket was reported durable, or 0 if there is
+    /// none yet. A recovery that finds fewer batches has lost data that other nodes may rely on.
     pub fn reported_batch(&self) -> u64 {
         self.core.reported_seq
     }
 
-    /// The payload size of one entry that is guaranteed to fit the growing batch.
+    /// The largest payload, in bytes, with which one entry is guaranteed to fit the growing batch.
     #[inline]
     pub fn room(&self) -> usize {
         self.core.room()
@@ -654,37 +678,40 @@ impl Wal {
 
     /// Like `room`, for entries of [`Self::append_records_to_log_start`].
     pub fn room_to_log_start(&self) -> usize {
-        self.core.room_of(self.core.class_of_moves())
+        self.core.room_for(self.core.reclaim_class())
     }
 
-    /// The record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
+    /// The number of record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
     pub fn message_bytes_max(&self) -> usize {
         self.core.message_bytes_max()
     }
 
-    /// Prefetches the memory that an append to `partition` touches. Depth 1 follows the pointers that depth 0 fetches.
+    /// Prefetches the memory that an append to `partition` touches into the CPU cache. Depth 1 follows the pointers
+    /// that depth 0 fetches.
     #[inline]
     pub fn prefetch(&self, partition: PartitionId, depth: usize) {
         self.core.partitions.prefetch(partition, depth);
     }
 
-    /// Gives back memory that the index of an idle partition does not use.
+    /// Frees the unused memory in the index of an idle partition.
     pub fn shrink(&mut self, partition: PartitionId) {
         if let Some(log) = self.core.partitions.get_mut(partition) {
             log.spans.shrink_to_fit();
         }
     }
 
-    /// Notes a high-water mark, as far as it lies within the log; it is written as a hint now and then.
-    pub fn note_high_water(&mut self, partition: PartitionId, mark: Index) {
-        self.hints.note(&mut self.core, partition, mark);
+    /// Records a high-water mark, capped at the log's last index. It is written periodically as a hint for recovery.
+    pub fn record_high_water(&mut self, partition: PartitionId, mark: Index) {
+        self.hints.record(&mut self.core, partition, mark);
     }
 }
 
-/// Maximum bytes of a configuration: 9 old and 9 new voters and 64 learners, all of them added by entries.
+/// The maximum size of a configuration entry, in bytes: 9 old voters, 9 new voters and 64 learners, none of them an
+/// initial member.
 const CONFIGURATION_BYTES_MAX: usize = 4096;
 
-/// Entries that a node with a full disk needs in order to lead or to free space count as control records.
+/// The class of an entry. Entries that a node with a full disk needs in order to lead or to free space count as control
+/// records.
 fn class_of(kind: RecordKind, payload_bytes: usize) -> RecordClass {
     let payload_max = if matches!(kind, RecordKind::Configuration) { CONFIGURATION_BYTES_MAX } else { 0 };
     if kind.has_reserved_space() && payload_bytes <= payload_max {
@@ -696,34 +723,37 @@ fn class_of(kind: RecordKind, payload_bytes: usize) -> RecordClass {
 
 #[inline]
 fn check_payload(header: &RecordHeader, payload: &[u8]) -> Result<(), Busy> {
-    refuse_oversized(payload.len())?;
-    debug_assert_eq!(header.check(payload), Ok(()), "the caller has verified the payload");
-    assert_eq!(header.payload_len as usize, payload.len(), "the header is the payload's");
+    reject_oversized(payload.len())?;
+    debug_assert_eq!(header.verify_payload(payload), Ok(()), "the caller has verified the payload");
+    assert_eq!(header.payload_len as usize, payload.len(), "the header must match the payload");
     Ok(())
 }
 
-/// Refuses a payload that would fit a batch, but whose record would be invalid.
-fn refuse_oversized(bytes: usize) -> Result<(), Busy> {
-    if bytes > PAYLOAD_BYTES_MAX { Err(Busy { why: WalBusyReason::TooLarge, room: 0 }) } else { Ok(()) }
+/// Rejects a payload that would fit a batch, but whose record would be invalid.
+fn reject_oversized(bytes: usize) -> Result<(), Busy> {
+    if bytes > PAYLOAD_BYTES_MAX { Err(Busy { reason: WalBusyReason::TooLarge, room: 0 }) } else { Ok(()) }
 }
 
-/// Asserts that an entry follows the last one, in a generation that the hard state has reached.
+/// Asserts that an entry follows the log's last entry, in a generation that the hard state has reached.
 #[inline(always)]
-fn follows(log: &PartitionLog, position: Position, prev_generation: Generation) {
+fn assert_follows(log: &PartitionLog, position: Position, prev_generation: Generation) {
     assert_eq!(
         position.index,
         log.last.index.next(),
-        "a gap in the log is taken for a lost batch when it is opened"
+        "the log must have no gap, which recovery would mistake for a lost batch"
     );
-    assert_eq!(prev_generation, log.last.generation, "an entry names the one before it");
-    assert!(position.generation >= log.last.generation, "generations do not fall within a log");
+    assert_eq!(
+        prev_generation, log.last.generation,
+        "an entry must record the generation of the previous entry"
+    );
+    assert!(position.generation >= log.last.generation, "generations must not decrease within a log");
     assert!(
         position.generation <= log.generation,
-        "a generation is promised in the WAL before its first entry"
+        "the hard state must reach a generation before its first entry is appended"
     );
 }
 
-/// Takes the first record off `records`, which were verified already.
+/// Splits the first record off `records`, which have been verified already.
 #[inline(always)]
 fn next_record<'a>(records: &mut &'a [u8]) -> (TrustedHeader<'a>, &'a [u8]) {
     let record = TrustedHeader::at(records)

@@ -1,4 +1,4 @@
-//! High-water marks, written now and then as hints for the next opening.
+//! Periodically writes the high-water marks (commit indexes) of the partitions, as hints for the next recovery.
 
 use super::wal_core::WalCore;
 use crate::Busy;
@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use tidelog_types::{Index, Monotonic, PartitionId, RecordHeader, RecordKind};
 
 /// The interval at which hints are written.
-const HINTS_EVERY: Duration = Duration::from_millis(100);
-/// Maximum hints in one batch.
+const HINT_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum number of hints in one batch.
 const HINTS_MAX: usize = 1024;
 
-/// The partitions whose high-water mark is to be written.
+/// The partitions whose high-water mark has yet to be written.
 #[derive(Debug)]
 pub(super) struct Hints {
     partitions: VecDeque<PartitionId>,
@@ -21,7 +21,7 @@ pub(super) struct Hints {
 
 impl Hints {
     pub(super) fn new(now: Monotonic) -> Hints {
-        Hints { partitions: VecDeque::new(), next_at: now.after(HINTS_EVERY) }
+        Hints { partitions: VecDeque::new(), next_at: now.after(HINT_INTERVAL) }
     }
 
     #[inline]
@@ -34,8 +34,8 @@ impl Hints {
         self.next_at
     }
 
-    /// Notes a partition's high-water mark, capped at its last index.
-    pub(super) fn note(&mut self, core: &mut WalCore, partition: PartitionId, mark: Index) {
+    /// Records a partition's high-water mark, capped at its last index.
+    pub(super) fn record(&mut self, core: &mut WalCore, partition: PartitionId, mark: Index) {
         let Some(log) = core.partitions.get_mut(partition) else { return };
         log.high_water = log.high_water.max(mark.min(log.last.index));
         if log.high_water > log.high_water_written && !log.high_water_dirty {
@@ -45,11 +45,11 @@ impl Hints {
     }
 
     /// Puts as many hints as fit into the growing batch.
-    pub(super) fn put(&mut self, core: &mut WalCore) {
-        self.next_at = core.clock.now.after(HINTS_EVERY);
+    pub(super) fn append_pending(&mut self, core: &mut WalCore) {
+        self.next_at = core.clock.now.after(HINT_INTERVAL);
         for _ in 0..HINTS_MAX.min(self.partitions.len()) {
             let Some(&partition) = self.partitions.front() else { break };
-            if put_hint(core, partition, RecordClass::Bulk).is_err() {
+            if append_hint(core, partition, RecordClass::Bulk).is_err() {
                 break;
             }
             self.partitions.pop_front();
@@ -60,8 +60,12 @@ impl Hints {
     }
 }
 
-/// Puts a partition's hint into the growing batch, unless it is written already or the partition is forgotten.
-pub(super) fn put_hint(core: &mut WalCore, partition: PartitionId, class: RecordClass) -> Result<(), Busy> {
+/// Puts a partition's hint into the growing batch, unless it has been written already or the partition was deleted.
+pub(super) fn append_hint(
+    core: &mut WalCore,
+    partition: PartitionId,
+    class: RecordClass,
+) -> Result<(), Busy> {
     let Some(log) = core.partitions.get(partition) else { return Ok(()) };
     // A mark must not exceed the entries that precede the hint in the WAL.
     let mark = log.high_water.min(log.last.index);
@@ -73,8 +77,8 @@ pub(super) fn put_hint(core: &mut WalCore, partition: PartitionId, class: Record
         cluster: core.options.cluster_tag,
         ..RecordHeader::new(RecordKind::HighWater, partition)
     };
-    let plan = core.place(std::iter::once(RecordShape::of(&header)), 1, class)?;
-    core.growing.begin(plan);
+    let plan = core.plan_records(std::iter::once(RecordShape::of(&header)), 1, class)?;
+    core.growing.apply_plan(plan);
     core.growing.put_control(&header);
     if let Some(log) = core.partitions.get_mut(partition) {
         log.high_water_written = mark;

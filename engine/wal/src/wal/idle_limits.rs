@@ -1,37 +1,38 @@
-//! The rest of the WAL's housekeeping: the time in which turns skip it.
+//! The idle period of the WAL's housekeeping, during which event-loop ticks skip it.
 //!
-//! Entries, hints, batches and their completions change only the time and the WAL's end, so a rest has a limit for each.
-//! Every other change ends it. Without a rest, housekeeping runs in every turn, which is always correct.
+//! Entries, hints, batches and their completions change only the time and the end of the WAL, so an idle period has a
+//! limit for each of these two. Every other change ends it. Outside an idle period, housekeeping runs in every tick,
+//! which is always correct.
 
 use tidelog_types::{Lsn, Monotonic};
 
-/// The limits within which housekeeping has nothing to do. The default is no rest.
+/// The limits within which housekeeping has nothing to do. The default has already expired.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct IdleLimits {
-    /// The time at which the rest ends.
+    /// The time at which the idle period ends.
     pub(super) until: Monotonic,
-    /// The rest ends with the batch that reaches this position.
+    /// The idle period ends with the batch that reaches this LSN.
     pub(super) until_lsn: Lsn,
     /// The deadline of housekeeping while the WAL is idle.
     pub(super) idle_deadline: Option<Monotonic>,
-    /// Its deadline while records wait for the disk.
+    /// The deadline of housekeeping while records are waiting for the disk.
     pub(super) busy_deadline: Option<Monotonic>,
 }
 
 impl IdleLimits {
     #[inline]
-    pub(super) fn is_over(&self, now: Monotonic) -> bool {
+    pub(super) fn has_expired(&self, now: Monotonic) -> bool {
         now >= self.until
     }
 
-    pub(super) const fn end(&mut self) {
+    pub(super) const fn expire(&mut self) {
         self.until = Monotonic(0);
     }
 
-    /// Notes a batch that ends at `end`.
-    pub(super) fn note_batch(&mut self, end: Lsn) {
+    /// Ends the idle period if a batch that ends at `end` has reached the LSN limit.
+    pub(super) fn on_batch(&mut self, end: Lsn) {
         if end >= self.until_lsn {
-            self.end();
+            self.expire();
         }
     }
 }
@@ -41,12 +42,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rest_ends_at_either_limit() {
-        assert!(IdleLimits::default().is_over(Monotonic(0)));
-        let mut rest = IdleLimits { until: Monotonic(10), until_lsn: Lsn(100), ..IdleLimits::default() };
-        rest.note_batch(Lsn(99));
-        assert!(!rest.is_over(Monotonic(9)) && rest.is_over(Monotonic(10)));
-        rest.note_batch(Lsn(100));
-        assert!(rest.is_over(Monotonic(0)));
+    fn idle_period_ends_at_either_limit() {
+        assert!(IdleLimits::default().has_expired(Monotonic(0)));
+        let mut limits = IdleLimits { until: Monotonic(10), until_lsn: Lsn(100), ..IdleLimits::default() };
+        limits.on_batch(Lsn(99));
+        assert!(!limits.has_expired(Monotonic(9)) && limits.has_expired(Monotonic(10)));
+        limits.on_batch(Lsn(100));
+        assert!(limits.has_expired(Monotonic(0)));
     }
 }

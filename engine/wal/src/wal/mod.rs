@@ -1,12 +1,17 @@
-//! One shard's running WAL: sequencing, group commit, durability, sync markers and failure.
+//! The running WAL of one shard: sequencing, group commit, durability, sync markers and failure handling.
 //!
-//! Records go into the growing batch. [`Wal::flush`] submits it as one durable write when fewer batches are in flight
-//! than allowed. A batch is reported durable after all batches before it. An error in a batch's write, or a device
-//! error while segments are prepared, fails the WAL: nothing more is reported until it is reopened.
+//! Records go into the *growing batch*, which [`Wal::flush`] submits as one durable write whenever fewer batches are in
+//! flight than allowed. A batch is reported durable only after all batches before it. Each batch header records how far
+//! the WAL was durable, so that recovery can tell corruption from a torn write. An idle WAL writes a *sync marker*, a
+//! batch without entries, to record this for its last batch.
 //!
-//! [`Wal`] has the public calls and the order of a turn. Its core (`wal_core`) is the state that all parts
-//! need. Each other mechanism has its own private state and is handed the core: reads (`read`), checkpoints,
-//! summaries, sorting and reclaiming (`background`), scrubbing (`scrub`). `housekeeping` runs them when they have work.
+//! An error in a batch's write, or a device error while segments are prepared, fails the WAL: nothing more is reported
+//! until it is reopened.
+//!
+//! [`Wal`] has the public API and determines the order of the work in each event-loop tick. Its core (`wal_core`) is
+//! the state that all components need. Every other component has its own private state and is passed the core: reads
+//! (`read`); checkpoints, summaries, segment rewrites and space reclamation (`background`); and scrubbing (`scrub`).
+//! `housekeeping` runs them when they have work.
 
 pub(crate) mod append;
 pub(crate) mod background;
@@ -16,10 +21,10 @@ pub(crate) mod epoch;
 pub(crate) mod hints;
 mod housekeeping;
 mod idle_limits;
-mod last_checkpoint;
 pub(crate) mod operations;
 pub(crate) mod read;
 pub(crate) mod scrub;
+mod shutdown_checkpoint;
 pub(crate) mod slow;
 pub(crate) mod space;
 pub(crate) mod wal_core;
@@ -30,7 +35,7 @@ pub use scrub::ScrubStats;
 pub use slow::{SlowBatchStats, SlowCause};
 
 use crate::batch::builder::GrowingBatch;
-use crate::batch::frozen::{BatchExtent, BatchLink, FrozenBatch, OffsetPieces};
+use crate::batch::frozen::{BatchExtent, BatchLink, FrozenBatch, OffsetBuffers};
 use crate::batch::layout::RecordClass;
 use crate::error::WalError;
 use crate::event::{CloseOutcome, Stats, WalEvent};
@@ -40,7 +45,7 @@ use crate::segment::allocator::{JobOutcome, Segment, SegmentAllocator};
 use crate::segment::file_writer::FileWriter;
 use background::checkpoint::Checkpoints;
 use background::reclaim;
-use background::sort::Sorter;
+use background::rewrite::Rewriter;
 use background::summary::Summaries;
 use core::time::Duration;
 use hints::Hints;
@@ -51,14 +56,14 @@ use tidelog_io::{Completion, FileId, Io, IoError, IoErrorKind, Op, Output, Wait}
 use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
 use wal_core::WalCore;
 
-/// The retry delay of a sync marker that found no room.
+/// The delay before a sync marker is retried after it found no room.
 const MARKER_RETRY: Duration = Duration::from_millis(100);
-/// The time for which closing waits for abandoned reads.
+/// How long closing waits for reads in flight before it abandons them.
 const READS_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Maximum wake-ups without a completion that [`Wal::close`] tolerates.
-const SPURIOUS_MAX: u32 = 10_000;
+/// The maximum number of wake-ups without a completion that [`Wal::close`] tolerates.
+const SPURIOUS_WAKEUPS_MAX: u32 = 10_000;
 
-/// A callback that appends the shard's saved state of a partition.
+/// A callback that appends a partition's replica state to a checkpoint buffer.
 type SaveCallback<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
 
 /// One shard's write-ahead log.
@@ -69,74 +74,78 @@ pub struct Wal {
     reader: WalReader,
     checkpoints: Checkpoints,
     summaries: Summaries,
-    sorter: Sorter,
+    rewriter: Rewriter,
     scrubber: Scrubber,
-    /// Whether everything before the end is proven.
-    proven: bool,
+    /// Whether the WAL already records that all its data is durable, so that no sync marker is needed.
+    is_tail_confirmed: bool,
     /// The time at which an idle WAL writes a sync marker.
     marker_at: Monotonic,
 }
 
 impl Wal {
-    /// A WAL about to be written at the start of `active`.
+    /// Creates a WAL that writes from the start of the segment `active`.
     pub(crate) fn new(
         options: Options,
         epoch: u64,
         growing: GrowingBatch,
         active: Segment,
-        segments: SegmentAllocator,
+        allocator: SegmentAllocator,
         link: BatchLink,
         clock: Clock,
     ) -> Wal {
-        let writer = || FileWriter::new(options.dir.clone(), segments.pool());
+        let writer = || FileWriter::new(options.dir.clone(), allocator.pool());
         Wal {
             hints: Hints::new(clock.now),
             reader: WalReader::new(options.cache_bytes_max),
             checkpoints: Checkpoints::default(),
             summaries: Summaries::new(writer()),
-            sorter: Sorter::new(writer(), clock.now),
+            rewriter: Rewriter::new(writer(), clock.now),
             scrubber: Scrubber::new(clock.now),
-            proven: false,
+            is_tail_confirmed: false,
             marker_at: clock.now,
-            core: WalCore::new(options, epoch, growing, active, segments, link, clock),
+            core: WalCore::new(options, epoch, growing, active, allocator, link, clock),
         }
     }
 
-    /// Submits the growing batch if fewer than `in_flight_max` are in flight. Called
-    /// at the end of every turn.
+    /// Submits the growing batch if fewer than `in_flight_max` batches are in flight. Call this at the end of every
+    /// event-loop tick.
     #[inline]
     pub fn flush(&mut self, io: &mut dyn Io) {
-        self.flush_or_save(io, None);
+        self.flush_inner(io, None);
     }
 
-    /// Like [`Self::flush`], and begins a checkpoint if one is due. `save` appends a partition's state, which
-    /// [`crate::Replay::checkpoint`] later receives. That state must reflect exactly what this WAL has been given, so
-    /// no partition may have steps that it has not submitted.
+    /// Like [`Self::flush`], but also starts a checkpoint if one is due. `save` appends a partition's state, which
+    /// [`crate::Replay::checkpoint`] later receives. That state must reflect exactly what has been appended to this
+    /// WAL, so no partition may have writes that it has not submitted yet.
     #[inline]
-    pub fn flush_saving(&mut self, io: &mut dyn Io, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
-        self.flush_or_save(io, Some(save));
+    pub fn flush_with_checkpoint(
+        &mut self,
+        io: &mut dyn Io,
+        save: &mut dyn FnMut(PartitionId, &mut Vec<u8>),
+    ) {
+        self.flush_inner(io, Some(save));
     }
 
     #[inline]
-    fn flush_or_save(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
+    fn flush_inner(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
         self.core.clock = io.clock();
         let now = self.core.clock.now;
         if self.is_ready() {
             if now >= self.hints.next_at() {
-                self.hints.put(&mut self.core);
+                self.hints.append_pending(&mut self.core);
             }
             self.submit(io, 0);
         }
-        if self.core.idle_limits.is_over(now) {
-            self.keep_house(io, save);
+        if self.core.idle_limits.has_expired(now) {
+            self.run_housekeeping(io, save);
         } else if cfg!(debug_assertions) {
-            self.check_rest(io, save);
+            self.assert_housekeeping_idle(io, save);
         }
         if !self.core.is_idle() && !self.core.failed {
             if !self.core.growing.is_empty() {
-                self.core.writes.note_growing(now);
+                self.core.writes.mark_growing(now);
             }
-            self.core.slow.note_turn(now, io.moment());
+            self.core.slow.record_tick(now, io.precise_now());
         }
     }
 
@@ -152,12 +161,12 @@ impl Wal {
         self.core.sequenced(partition)
     }
 
-    /// The partition's last entry, sequenced or not.
+    /// The partition's last entry, whether or not its batch has been submitted.
     pub fn last(&self, partition: PartitionId) -> Position {
         self.core.last(partition)
     }
 
-    /// The partition's first readable index. A new low-water mark shows here before it is durable.
+    /// The partition's first readable index. A new low-water mark is visible here before it is durable.
     pub fn low_water(&self, partition: PartitionId) -> Index {
         self.core.partitions.get(partition).map_or(Index::ZERO, |log| log.low_water)
     }
@@ -175,27 +184,27 @@ impl Wal {
         self.core.partitions.get(partition).map(|log| log.generations()).unwrap_or_default()
     }
 
-    /// The file of the segment that is written.
+    /// The file of the active segment, to which batches are written.
     #[inline]
     pub const fn active_file(&self) -> FileId {
         self.core.active.file
     }
 
-    /// The current epoch.
+    /// The current WAL epoch, which increases each time the WAL is opened.
     pub const fn epoch(&self) -> u64 {
         self.core.epoch
     }
 
-    /// Whether no operation of this log is in flight any more.
+    /// Whether this WAL has no I/O operation in flight.
     pub fn is_drained(&self) -> bool {
         self.core.operations.is_empty()
     }
 
-    /// The time since which the oldest record that is not durable has waited. This reveals a disk that stalls without
-    /// an error, or is so slow that a batch grows for long while the previous one is written.
+    /// The time since which the oldest record that is not yet durable has been waiting. This reveals a disk that stalls
+    /// without an error, or is so slow that a batch grows for a long time while the previous one is written.
     #[inline]
     pub fn writing_since(&self) -> Option<Monotonic> {
-        self.core.writes.waits_since()
+        self.core.writes.waiting_since()
     }
 
     /// Whether [`Self::flush`] would submit a batch.
@@ -204,39 +213,39 @@ impl Wal {
         !self.core.growing.is_empty() && self.may_submit() && !self.core.failed
     }
 
-    /// Bytes of records that the next batch holds so far.
+    /// The size of the records in the growing batch so far, in bytes.
     #[inline]
     pub fn growing_bytes(&self) -> usize {
         self.core.growing.bytes()
     }
 
-    /// Bytes of submitted batches since this opening.
+    /// The total size of the batches submitted since the WAL was opened, in bytes.
     pub const fn written_bytes(&self) -> u64 {
         self.core.stats.bytes
     }
 
     /// The duration of the last completed batch write, from submission to completion.
-    pub const fn last_write(&self) -> Duration {
-        self.core.writes.last()
+    pub const fn last_write_duration(&self) -> Duration {
+        self.core.writes.last_duration()
     }
 
-    /// The number of completed durable writes. When it rises, [`Self::last_write`] has a new duration.
-    pub const fn writes(&self) -> u64 {
+    /// The number of completed durable writes. Whenever it increases, [`Self::last_write_duration`] has a new value.
+    pub const fn write_count(&self) -> u64 {
         self.core.stats.syncs
     }
 
     /// Counters and gauges.
     #[inline]
     pub fn stats(&self) -> Stats {
-        let ((segments, sorted_files), totals) = (self.core.files.counts(), self.core.files.totals());
+        let ((segments, sorted_segments), totals) = (self.core.files.counts(), self.core.files.totals());
         Stats {
             segments,
-            sorted_files,
-            is_passing: self.sorter.is_passing(),
-            live_bytes: totals.live,
-            garbage_bytes: totals.garbage,
-            unsorted_bytes: totals.unsorted,
-            spares: self.core.segments.ready(),
+            sorted_segments,
+            is_rewriting: self.rewriter.is_rewriting(),
+            live_bytes: totals.live_bytes,
+            garbage_bytes: totals.garbage_bytes,
+            unsorted_bytes: totals.unsorted_bytes,
+            spares: self.core.allocator.ready_count(),
             in_flight: self.core.writes.len(),
             reads: self.reader.in_flight(),
             cache_bytes: self.reader.cached_bytes(),
@@ -244,61 +253,61 @@ impl Wal {
         }
     }
 
-    /// The slow batches since this opening, by their likely cause.
+    /// The slow batches since the WAL was opened, by their likely cause.
     pub fn slow_batches(&self) -> impl Iterator<Item = (SlowCause, SlowBatchStats)> {
         self.core.slow.counts()
     }
 
-    /// The findings of scrubbing.
-    pub fn scrubbed(&self) -> &ScrubStats {
+    /// Statistics and findings of the background scrubber.
+    pub fn scrub_stats(&self) -> &ScrubStats {
         self.scrubber.stats()
     }
 
-    /// Handles a completion of this WAL. Completions from an earlier opening are ignored.
+    /// Handles an I/O completion of this WAL. Completions from an earlier WAL epoch are ignored.
     pub fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<WalEvent>) {
         self.core.clock = io.clock();
         let result = completion.result;
-        if let Some(pending) = self.core.operations.end(completion.tag.value) {
-            self.core.note_work(&pending);
+        if let Some(pending) = self.core.operations.take(completion.tag.value) {
+            self.core.record_activity(&pending);
             match pending {
-                PendingOp::Batch(seq) => self.written(seq, result.map(|_| ()), events),
-                PendingOp::Making => self.made(io, result),
+                PendingOp::Batch(seq) => self.on_batch_written(seq, result.map(|_| ()), events),
+                PendingOp::Allocator => self.on_allocator_complete(io, result),
                 PendingOp::Read(job) => {
-                    self.core.note_read(job.base, &result);
-                    let (reader, cx) = &mut self.reads(io);
-                    reader.read_done(cx, *job, result);
+                    self.core.record_read_result(job.base, &result);
+                    let (reader, cx) = &mut self.reader_with_context(io);
+                    reader.on_read_complete(cx, *job, result);
                     reader.resume_reads(cx);
                 }
                 PendingOp::OpenForRead(job) => {
-                    self.core.note_read(job.base, &result);
-                    let (reader, cx) = &mut self.reads(io);
-                    reader.opened_for_read(cx, *job, result);
+                    self.core.record_read_result(job.base, &result);
+                    let (reader, cx) = &mut self.reader_with_context(io);
+                    reader.on_file_opened(cx, *job, result);
                     reader.resume_reads(cx);
                 }
                 PendingOp::ReadExtent(read, extent) => {
-                    let (reader, cx) = &mut self.reads(io);
-                    reader.extent_read(cx, read, extent, result);
+                    let (reader, cx) = &mut self.reader_with_context(io);
+                    reader.on_extent_read(cx, read, extent, result);
                     reader.resume_reads(cx);
                 }
                 PendingOp::WriteSummary => {
-                    let written = self.summaries.written(&mut self.core, io, result);
-                    self.check_written(written);
+                    let write_result = self.summaries.on_write_complete(&mut self.core, io, result);
+                    self.fail_on_error(write_result);
                 }
                 PendingOp::WriteSorted => {
-                    let written = self.sorter.written(&mut self.core, io, result);
-                    self.check_written(written);
+                    let write_result = self.rewriter.on_write_complete(&mut self.core, io, result);
+                    self.fail_on_error(write_result);
                 }
-                PendingOp::Verify => {
-                    if self.checkpoints.verified(&mut self.core, io, result) {
-                        // A batch has to name the checkpoint, also if there is no traffic.
-                        (self.proven, self.marker_at) = (false, self.marker_time());
+                PendingOp::VerifyCheckpoint => {
+                    if self.checkpoints.on_verify_read(&mut self.core, io, result) {
+                        // A batch header must reference the checkpoint, so write a sync marker if there is no traffic.
+                        (self.is_tail_confirmed, self.marker_at) = (false, self.marker_time());
                     }
                 }
-                PendingOp::OpenHeader => self.scrubber.header_opened(&mut self.core, io, result),
-                PendingOp::WriteHeader => self.scrubber.header_written(&mut self.core, io, result),
-                PendingOp::Check(file) => self.checked(file, result),
-                PendingOp::Retry => self.core.bad_file_retried(io, &result),
-                PendingOp::Closing => {}
+                PendingOp::OpenHeader => self.scrubber.on_header_file_opened(&mut self.core, io, result),
+                PendingOp::WriteHeader => self.scrubber.on_header_written(&mut self.core, io, result),
+                PendingOp::CheckSegment(file) => self.on_segment_checked(file, result),
+                PendingOp::RetryBadFile => self.core.on_bad_file_retried(io, &result),
+                PendingOp::CloseFile => {}
             }
         }
         if !self.core.events.is_empty() {
@@ -307,29 +316,32 @@ impl Wal {
     }
 
     #[cold]
-    fn check_written(&mut self, written: Result<(), WalError>) {
-        if let Err(error) = written
+    fn fail_on_error(&mut self, result: Result<(), WalError>) {
+        if let Err(error) = result
             && !self.core.failed
         {
             self.fail(error);
         }
     }
 
-    /// Checks that the active segment was not deleted, at most once a second. The kernel would go on accepting writes and
-    /// syncs for it. Each batch calls this; the owner of an idle WAL may do so too.
+    /// Checks, at most once a second, that the active segment has not been deleted, because the kernel would keep
+    /// accepting writes and fsyncs for a deleted file. This runs for each batch, and the owner of an idle WAL may call
+    /// it too.
     #[inline]
     pub fn check_segment(&mut self, io: &mut dyn Io) {
-        const EVERY: Duration = Duration::from_secs(1);
+        const CHECK_INTERVAL: Duration = Duration::from_secs(1);
         let core = &mut self.core;
-        if !core.failed && core.checked_at.take_if(|at| core.clock.now >= at.after(EVERY)).is_some() {
+        if !core.failed
+            && core.segment_checked_at.take_if(|at| core.clock.now >= at.after(CHECK_INTERVAL)).is_some()
+        {
             let file = core.active.file;
-            core.submit(io, PendingOp::Check(file), Op::Locate { file });
+            core.submit(io, PendingOp::CheckSegment(file), Op::Identify { file });
         }
     }
 
     #[cold]
-    fn checked(&mut self, file: FileId, result: Result<Output, IoError>) {
-        self.core.checked_at = Some(self.core.clock.now);
+    fn on_segment_checked(&mut self, file: FileId, result: Result<Output, IoError>) {
+        self.core.segment_checked_at = Some(self.core.clock.now);
         // The WAL itself may have removed a segment that is no longer active.
         if let Err(error) = result
             && error.kind == IoErrorKind::NotFound
@@ -339,7 +351,7 @@ impl Wal {
             self.fail(WalError {
                 file: self.core.active.path.clone(),
                 offset: 0,
-                what: WalError::CHECK,
+                operation: WalError::DELETION_CHECK,
                 error,
             });
         }
@@ -354,10 +366,10 @@ impl Wal {
         }
     }
 
-    /// Whether housekeeping does not rest, or events wait.
+    /// Whether housekeeping is due, or events are waiting to be delivered.
     #[inline]
     fn needs_attention(&self) -> bool {
-        self.core.idle_limits.is_over(self.core.clock.now) || !self.core.events.is_empty()
+        self.core.idle_limits.has_expired(self.core.clock.now) || !self.core.events.is_empty()
     }
 
     #[cold]
@@ -368,17 +380,17 @@ impl Wal {
             }
             self.update_fullness();
             self.reclaim_files();
-            self.make_segments(io);
+            self.drive_allocator(io);
         }
         events.append(&mut self.core.events);
     }
 
-    /// The time of the next sync marker. Between two batches of a busy WAL, hints wait for the next batch.
+    /// The time of the next sync marker. A busy WAL needs no marker, and its high-water hints wait for the next batch.
     #[inline]
     fn marker_deadline(&self) -> Option<Monotonic> {
         match () {
             () if !self.core.is_idle() => None,
-            () if !self.proven => Some(self.marker_at),
+            () if !self.is_tail_confirmed => Some(self.marker_at),
             () => (!self.hints.is_empty()).then(|| self.hints.next_at().max(self.marker_at)),
         }
     }
@@ -392,169 +404,179 @@ impl Wal {
     #[inline]
     pub fn deadline(&self) -> Option<Monotonic> {
         if self.needs_attention() {
-            return self.find_deadline();
+            return self.compute_deadline();
         }
         let deadline = match self.core.is_idle() {
             true => Monotonic::earliest([self.marker_deadline(), self.core.idle_limits.idle_deadline]),
             false => self.core.idle_limits.busy_deadline,
         };
-        debug_assert_eq!(deadline, self.find_deadline(), "a rest keeps the deadline");
+        debug_assert_eq!(
+            deadline,
+            self.compute_deadline(),
+            "the deadline must not change while housekeeping is idle"
+        );
         deadline
     }
 
-    /// Whether a failed WAL has nothing in flight that [`Self::close`] would wait for. A shard polls this, so that it
-    /// can serve clients and peers while the disk is slow. `failed_at` is the start of its wait; reads are abandoned
-    /// after a while.
-    pub fn has_ended(&self, failed_at: Monotonic, now: Monotonic) -> bool {
+    /// Whether a failed WAL has nothing in flight that [`Self::close`] would wait for. A shard polls this instead of
+    /// blocking, so that it can serve clients and peers while the disk is slow. `failed_at` is the start of its wait,
+    /// because reads are abandoned after a timeout.
+    pub fn is_ready_to_close(&self, failed_at: Monotonic, now: Monotonic) -> bool {
         let operations = &self.core.operations;
-        operations.is_empty() || operations.are_reads() && now >= Self::gives_up_reads_at(failed_at)
+        operations.is_empty() || operations.has_only_reads() && now >= Self::abandon_reads_at(failed_at)
     }
 
     /// The time at which a failed WAL abandons its unfinished reads.
-    pub fn gives_up_reads_at(failed_at: Monotonic) -> Monotonic {
+    pub fn abandon_reads_at(failed_at: Monotonic) -> Monotonic {
         failed_at.after(READS_WAIT_MAX)
     }
 
-    /// Writes what is left and a sync marker, and waits for everything in flight. A failed WAL only waits.
+    /// Writes the remaining records and a sync marker, and waits for all operations in flight. A failed WAL only waits.
     pub fn close(&mut self, io: &mut dyn Io) -> CloseOutcome {
         self.close_until(io, None)
     }
 
-    /// Like [`Self::close`], but waits only until `until`. [`CloseOutcome::unfinished`] counts the operations that the disk
-    /// has not finished by then.
+    /// Like [`Self::close`], but waits only until the deadline `until`. [`CloseOutcome::unfinished`] counts the
+    /// operations that the disk has not finished by then.
     pub fn close_until(&mut self, io: &mut dyn Io, until: Option<Monotonic>) -> CloseOutcome {
-        let mut closed = CloseOutcome { events: Vec::new(), others: Vec::new(), unfinished: 0 };
+        let mut outcome = CloseOutcome { events: Vec::new(), other_completions: Vec::new(), unfinished: 0 };
         loop {
             self.core.clock = io.clock();
             if !self.core.failed {
                 if self.core.writes.is_empty() && !self.core.growing.is_empty() {
-                    self.hints.put(&mut self.core);
+                    self.hints.append_pending(&mut self.core);
                     self.submit(io, 0);
                 } else if self.core.is_idle()
-                    && (!self.proven || !self.hints.is_empty())
+                    && (!self.is_tail_confirmed || !self.hints.is_empty())
                     && !self.write_marker(io)
                 {
-                    break; // no room for a sync marker: the last batch stays unproven, which is safe
+                    break; // no room for a sync marker: nothing records that the last batch is durable, which is safe
                 }
             }
             let busy = !self.core.failed && !self.core.is_idle();
-            if !busy || !self.wait(io, &mut closed, until) {
+            if !busy || !self.wait(io, &mut outcome, until) {
                 break;
             }
         }
         self.core.stop();
-        // Writes are waited for, but reads only briefly, because their results are no longer needed. A read's buffer
-        // belongs to the ring until it ends, and no later epoch reuses its token.
-        let reads_until = io.clock().now.after(READS_WAIT_MAX);
+        // Wait for writes to finish, but only briefly for reads, because their results are no longer needed. Abandoning
+        // a read is safe because the ring owns its buffer until it completes, and no later epoch reuses its token.
+        let reads_deadline = io.clock().now.after(READS_WAIT_MAX);
         while !self.core.operations.is_empty() {
-            let more = match self.core.operations.are_reads() {
-                true => self.wait_until(io, &mut closed, reads_until),
-                false => self.wait(io, &mut closed, until),
+            let has_progressed = match self.core.operations.has_only_reads() {
+                true => self.wait_until(io, &mut outcome, reads_deadline),
+                false => self.wait(io, &mut outcome, until),
             };
-            if !more {
+            if !has_progressed {
                 break;
             }
         }
-        closed.unfinished = self.core.operations.changes();
-        if until.is_some() && closed.unfinished > 0 {
-            return closed;
+        outcome.unfinished = self.core.operations.write_count();
+        if until.is_some() && outcome.unfinished > 0 {
+            return outcome;
         }
         if let Some(reads) = self.core.operations.abandon_reads() {
-            tracing::warn!(reads, "reads that do not end are left to the disk");
+            tracing::warn!(reads, "abandoning reads that did not complete while closing the WAL");
         }
-        let mut files = self.core.open.close_all();
-        files.extend(self.core.segments.files().chain(self.summaries.files()).chain(self.sorter.files()));
+        let mut files = self.core.open_files.close_all();
+        files.extend(self.core.allocator.files().chain(self.summaries.files()).chain(self.rewriter.files()));
         for file in files {
-            self.core.submit(io, PendingOp::Closing, Op::CloseFile { file });
+            self.core.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
         }
-        // A file that is still read is closed when that ends.
+        // A file with a read in flight is closed only when that read completes.
         let until = io.clock().now.after(READS_WAIT_MAX);
-        while !self.core.operations.is_empty() && self.wait_until(io, &mut closed, until) {}
+        while !self.core.operations.is_empty() && self.wait_until(io, &mut outcome, until) {}
         self.core.operations.clear();
-        closed
+        outcome
     }
 
-    /// Waits for a completion. Returns `false` if none came before `until`.
-    fn wait_until(&mut self, io: &mut dyn Io, closed: &mut CloseOutcome, until: Monotonic) -> bool {
-        let mut got = Vec::new();
-        while io.poll(Wait::Until(until), &mut got) == 0 {
+    /// Waits for completions and handles them. Returns `false` if none arrived before `until`.
+    fn wait_until(&mut self, io: &mut dyn Io, outcome: &mut CloseOutcome, until: Monotonic) -> bool {
+        let mut completions = Vec::new();
+        while io.poll(Wait::Until(until), &mut completions) == 0 {
             if io.clock().now >= until {
                 return false;
             }
         }
-        self.absorb_completions(io, closed, got);
+        self.dispatch_completions(io, outcome, completions);
         true
     }
 
-    fn wait(&mut self, io: &mut dyn Io, closed: &mut CloseOutcome, until: Option<Monotonic>) -> bool {
+    fn wait(&mut self, io: &mut dyn Io, outcome: &mut CloseOutcome, until: Option<Monotonic>) -> bool {
         if let Some(until) = until {
-            return self.wait_until(io, closed, until);
+            return self.wait_until(io, outcome, until);
         }
-        let mut got = Vec::new();
-        let mut spurious = 0;
-        while io.poll(Wait::Forever, &mut got) == 0 {
-            spurious += 1;
-            if spurious > SPURIOUS_MAX {
+        let mut completions = Vec::new();
+        let mut spurious_wakeups = 0;
+        while io.poll(Wait::Forever, &mut completions) == 0 {
+            spurious_wakeups += 1;
+            if spurious_wakeups > SPURIOUS_WAKEUPS_MAX {
                 return false;
             }
         }
-        self.absorb_completions(io, closed, got);
+        self.dispatch_completions(io, outcome, completions);
         true
     }
 
-    fn absorb_completions(&mut self, io: &mut dyn Io, closed: &mut CloseOutcome, got: Vec<Completion>) {
-        for completion in got {
-            if self.core.operations.has(completion.tag.value)
+    fn dispatch_completions(
+        &mut self,
+        io: &mut dyn Io,
+        outcome: &mut CloseOutcome,
+        completions: Vec<Completion>,
+    ) {
+        for completion in completions {
+            if self.core.operations.contains(completion.tag.value)
                 && completion.tag.class == tidelog_io::IoClass::Wal
             {
-                self.complete(io, completion, &mut closed.events);
+                self.complete(io, completion, &mut outcome.events);
             } else {
-                closed.others.push(completion);
+                outcome.other_completions.push(completion);
             }
         }
     }
 
-    /// Finishes the growing batch of an opening; returns it with its write.
+    /// Finishes the growing batch during recovery, and returns it with the operation that writes it.
     pub(crate) fn freeze(&mut self, flags: u32) -> (BatchExtent, Op) {
-        let frozen = self.core.freeze(self.checkpoints.named(), flags);
-        (frozen.extent, self.register(&frozen.extent, frozen.pages, frozen.pieces))
+        let frozen = self.core.freeze(self.checkpoints.references(), flags);
+        (frozen.extent, self.register(&frozen.extent, frozen.pages, frozen.buffers))
     }
 
-    /// Makes the batch that was just finished the WAL's last one, and returns its write.
+    /// Makes the batch that was just finished the WAL's last batch, and returns the operation that writes it.
     #[inline(always)]
-    fn register(&mut self, frozen: &BatchExtent, pages: Vec<bytes::Bytes>, pieces: OffsetPieces) -> Op {
-        self.checkpoints.note_named(self.checkpoints.named(), frozen.link, &self.core.active);
-        self.reader.keep(frozen, pieces, self.core.durable, self.core.clock.now);
-        self.core.advance(frozen, pages)
+    fn register(&mut self, extent: &BatchExtent, pages: Vec<bytes::Bytes>, buffers: OffsetBuffers) -> Op {
+        self.checkpoints.record_references(self.checkpoints.references(), extent.link, &self.core.active);
+        self.reader.cache_batch(extent, buffers, self.core.durable, self.core.clock.now);
+        self.core.advance(extent, pages)
     }
 
     fn submit(&mut self, io: &mut dyn Io, flags: u32) {
-        let FrozenBatch { extent, pages, pieces, tickets } =
-            self.core.freeze(self.checkpoints.named(), flags);
-        let op = self.register(&extent, pages, pieces);
+        let FrozenBatch { extent, pages, buffers, tickets } =
+            self.core.freeze(self.checkpoints.references(), flags);
+        let op = self.register(&extent, pages, buffers);
         let (seq, bytes, now) = (extent.link.seq, extent.bytes, self.core.clock.now);
-        if self.core.writes.submitted(&extent, tickets, now) {
-            self.sorter.note_traffic(bytes, now);
+        if self.core.writes.register(&extent, tickets, now) {
+            self.rewriter.record_traffic(bytes, now);
         }
-        self.proven = flags & FLAG_MARKER != 0;
+        self.is_tail_confirmed = flags & FLAG_MARKER != 0;
         self.check_segment(io);
         self.core.submit(io, PendingOp::Batch(seq), op);
         if self.reader.has_waiting() {
-            let (reader, cx) = &mut self.reads(io);
+            let (reader, cx) = &mut self.reader_with_context(io);
             reader.resume_reads(cx);
         }
     }
 
-    /// Writes a batch that is empty or holds only hints, to prove the batches before it. Returns `false` if there is no
-    /// room for it.
+    /// Writes a sync marker: a batch that is empty or holds only hints, and whose header records that the batches
+    /// before it are durable. Returns `false` if there is no room for it.
     fn write_marker(&mut self, io: &mut dyn Io) -> bool {
-        self.hints.put(&mut self.core);
-        // A marker may use the segments reserved for later openings only if it names a checkpoint that frees a segment.
+        self.hints.append_pending(&mut self.core);
+        // A marker may use the segments reserved for later recoveries only if it references a checkpoint that frees a
+        // segment.
         let core = &mut self.core;
-        let makes_room = core.is_full() && reclaim::waits_for_names(core, &self.checkpoints);
-        let class = if core.is_tight() && !makes_room { RecordClass::Bulk } else { RecordClass::Control };
-        let rolls = core.may_roll(class);
-        if core.growing.is_empty() && !core.growing.takes_marker() && !(rolls && core.roll()) {
+        let frees_space = core.is_full() && reclaim::waits_for_references(core, &self.checkpoints);
+        let class = if core.is_tight() && !frees_space { RecordClass::Bulk } else { RecordClass::Control };
+        let may_roll = core.may_roll(class);
+        if core.growing.is_empty() && !core.growing.fits_marker() && !(may_roll && core.roll()) {
             self.marker_at = core.clock.now.after(MARKER_RETRY);
             return false;
         }
@@ -567,61 +589,61 @@ impl Wal {
         self.core.clock.now.after(self.core.options.marker_after)
     }
 
-    fn make_segments(&mut self, io: &mut dyn Io) {
-        if let Some(op) = self.core.segments.operation(self.core.clock.now) {
-            self.core.submit(io, PendingOp::Making, op);
+    fn drive_allocator(&mut self, io: &mut dyn Io) {
+        if let Some(op) = self.core.allocator.next_operation(self.core.clock.now) {
+            self.core.submit(io, PendingOp::Allocator, op);
         }
     }
 
     #[cold]
-    fn made(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
+    fn on_allocator_complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let core = &mut self.core;
         if core.failed {
             if let Ok(Output::Opened { file, .. }) = result {
-                core.submit(io, PendingOp::Closing, Op::CloseFile { file });
+                core.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
             }
             return;
         }
-        match core.segments.done(result, core.clock.now) {
-            JobOutcome::On => {}
+        match core.allocator.on_complete(result, core.clock.now) {
+            JobOutcome::Continue => {}
             JobOutcome::NoSpace(error) => {
-                if core.space.note_exhausted() {
+                if core.space.mark_exhausted() {
                     tracing::warn!(dir = %core.options.dir.display(), %error, "no space for a spare segment");
                 }
             }
-            JobOutcome::Undeletable(path, error) => core.note_bad_file(BadFile::undeletable(path, error)),
+            JobOutcome::Undeletable(path, error) => core.record_bad_file(BadFile::undeletable(path, error)),
             JobOutcome::Failed(error) => return self.fail(error),
         }
-        core.space.deduct(core.segments.taken());
+        core.space.deduct(core.allocator.take_allocated_bytes());
         self.update_fullness();
-        self.make_segments(io);
+        self.drive_allocator(io);
     }
 
-    fn written(&mut self, seq: u64, result: Result<(), IoError>, events: &mut Vec<WalEvent>) {
+    fn on_batch_written(&mut self, seq: u64, result: Result<(), IoError>, events: &mut Vec<WalEvent>) {
         let core = &mut self.core;
         if core.failed {
             return;
         }
         if let Err(mut error) = result {
-            let Some(lsn) = core.writes.position(seq) else { return };
+            let Some(lsn) = core.writes.lsn_of(seq) else { return };
             // A short write means a full disk if the file system reports almost no free space.
-            let scarce = core.space.is_below(core.options.segment_bytes);
-            if error.kind == IoErrorKind::ShortWrite && scarce {
+            let is_nearly_full = core.space.is_below(core.options.segment_bytes);
+            if error.kind == IoErrorKind::ShortWrite && is_nearly_full {
                 error.kind = IoErrorKind::NoSpace;
             }
-            let base = core.files.holding(lsn).map_or(lsn, |(base, _)| base);
+            let base = core.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
             let file = core.path_of(base);
-            return self.fail(WalError { file, offset: lsn.0 - base.0, what: "writing a batch", error });
+            return self.fail(WalError { file, offset: lsn.0 - base.0, operation: "writing a batch", error });
         }
-        if !core.writes.succeeded(seq, core.clock.now) {
+        if !core.writes.mark_succeeded(seq, core.clock.now) {
             return;
         }
         core.stats.syncs += 1;
-        while let Some(batch) = core.writes.next_durable() {
+        while let Some(batch) = core.writes.pop_durable() {
             assert!(batch.end > core.durable, "batches become durable in order");
             core.durable = batch.end;
             core.durable_seq = batch.seq;
-            core.slow.end(batch.begun, core.clock.now);
+            core.slow.record_batch(batch.waiting_since, core.clock.now);
             if !batch.tickets.is_empty() {
                 core.reported_seq = batch.seq;
             }
@@ -630,9 +652,9 @@ impl Wal {
             );
             core.growing.recycle(batch.tickets);
         }
-        core.segments.note_durable(core.durable);
+        core.allocator.on_batch_durable(core.durable);
         if !core.has_background_room(RecordClass::Bulk) && !core.is_tight() {
-            core.slow.note_no_segment();
+            core.slow.record_no_segment();
         }
         if self.core.is_idle() {
             self.marker_at = self.marker_time();
@@ -642,7 +664,7 @@ impl Wal {
     #[cold]
     fn fail(&mut self, error: WalError) {
         if error.error.kind == IoErrorKind::NoSpace {
-            tracing::warn!(%error, "no space for a batch: what of it is on the disk is not known, so the WAL is opened again");
+            tracing::warn!(%error, "no space for a batch; it may be partly written, so the WAL will be reopened");
         } else {
             tracing::error!(%error, "the WAL has failed");
         }

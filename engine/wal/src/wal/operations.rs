@@ -1,4 +1,4 @@
-//! The WAL's operations in flight.
+//! Tracks the WAL's I/O operations in flight.
 
 use super::read::job::{ReadJob, ReadPurpose};
 use super::slow::SlowCause;
@@ -8,60 +8,64 @@ use tidelog_types::Lsn;
 /// The kind of an operation, which decides how its completion is handled.
 #[derive(Debug)]
 pub(super) enum PendingOp {
-    /// The write of the batch with this number.
+    /// The write of the batch with this sequence number.
     Batch(u64),
-    /// A step of preparing segments.
-    Making,
-    /// A job is large, and each batch moves a value of this type.
+    /// A step of the segment allocator.
+    Allocator,
+    /// A read of entries. The job is boxed because it is large, and a value of this type is moved for every batch.
     Read(Box<ReadJob>),
     OpenForRead(Box<ReadJob>),
-    /// One of several extents of the read with this number.
+    /// One of several extents of the read with this ID.
     ReadExtent(u64, Lsn),
     /// A step of writing a segment's summary.
     WriteSummary,
-    /// A step of writing sorted files.
+    /// A step of writing sorted segments.
     WriteSorted,
-    /// The read-back of a part of a checkpoint.
-    Verify,
-    /// The opening of a segment whose header has a damaged copy.
+    /// Reading back part of a checkpoint to verify it.
+    VerifyCheckpoint,
+    /// Opening a segment in which one copy of the header is corrupt.
     OpenHeader,
-    /// The write that repairs the damaged copy.
+    /// The write that repairs the corrupt copy.
     WriteHeader,
-    /// The check that this file, the active segment, still has a name.
-    Check(FileId),
-    /// Another attempt to open or delete a bad file.
-    Retry,
-    Closing,
+    /// The check that this file, the active segment, has not been deleted.
+    CheckSegment(FileId),
+    /// Another attempt to open or delete an inaccessible file.
+    RetryBadFile,
+    CloseFile,
 }
 
 impl PendingOp {
-    /// The cause of a batch that is slow beside this operation. `filling` says whether a spare gets zeros.
-    pub(super) const fn cause(&self, filling: bool) -> Option<SlowCause> {
+    /// The cause to blame if a batch is slow while this operation runs. `is_filling` says whether a spare is being
+    /// zero-filled.
+    pub(super) const fn slow_cause(&self, is_filling: bool) -> Option<SlowCause> {
         Some(match self {
-            PendingOp::Batch(_) | PendingOp::Check(_) | PendingOp::Retry | PendingOp::Closing => return None,
-            PendingOp::Making if filling => SlowCause::ZeroFill,
-            PendingOp::Making => SlowCause::Roll,
-            PendingOp::Verify | PendingOp::WriteSummary => SlowCause::Checkpoint,
-            PendingOp::WriteSorted => SlowCause::Sorting,
+            PendingOp::Batch(_)
+            | PendingOp::CheckSegment(_)
+            | PendingOp::RetryBadFile
+            | PendingOp::CloseFile => return None,
+            PendingOp::Allocator if is_filling => SlowCause::ZeroFill,
+            PendingOp::Allocator => SlowCause::Roll,
+            PendingOp::VerifyCheckpoint | PendingOp::WriteSummary => SlowCause::Checkpoint,
+            PendingOp::WriteSorted => SlowCause::Rewrite,
             PendingOp::ReadExtent(..) => SlowCause::Read,
             PendingOp::OpenHeader | PendingOp::WriteHeader => SlowCause::Scrub,
             PendingOp::Read(job) | PendingOp::OpenForRead(job) => match job.purpose {
                 ReadPurpose::Caller => SlowCause::Read,
-                ReadPurpose::Sort => SlowCause::Sorting,
+                ReadPurpose::Rewrite => SlowCause::Rewrite,
                 ReadPurpose::Scrub => SlowCause::Scrub,
             },
         })
     }
 
-    /// Whether it changes nothing on the disk.
+    /// Whether the operation leaves the disk unchanged.
     const fn is_read(&self) -> bool {
         matches!(
             self,
             PendingOp::Read(_)
                 | PendingOp::OpenForRead(_)
                 | PendingOp::ReadExtent(..)
-                | PendingOp::Verify
-                | PendingOp::Check(_)
+                | PendingOp::VerifyCheckpoint
+                | PendingOp::CheckSegment(_)
         )
     }
 }
@@ -69,37 +73,38 @@ impl PendingOp {
 /// The operations in flight, by token.
 #[derive(Debug)]
 pub(super) struct Operations {
-    /// In no order. There are few, because reads are bounded.
+    /// Unordered. A linear search is fine, because the number of reads is bounded.
     pending: Vec<(u64, PendingOp)>,
-    next: u64,
+    next_token: u64,
 }
 
 impl Operations {
-    /// Tokens include the epoch, so that those of an earlier epoch on the same ring are never mistaken for these.
+    /// Tokens include the WAL epoch, so that completions of an earlier epoch on the same ring are never mistaken for
+    /// this epoch's.
     pub(super) fn new(epoch: u64) -> Operations {
-        Operations { pending: Vec::new(), next: (epoch & 0xffff) << 40 }
+        Operations { pending: Vec::new(), next_token: (epoch & 0xffff) << 40 }
     }
 
     /// Registers an operation that is about to be submitted, and returns its token.
     #[inline]
-    pub(super) fn begin(&mut self, pending: PendingOp) -> IoTag {
-        let value = self.next;
-        self.next += 1;
+    pub(super) fn register(&mut self, pending: PendingOp) -> IoTag {
+        let value = self.next_token;
+        self.next_token += 1;
         self.pending.push((value, pending));
         IoTag::wal(value)
     }
 
-    /// Removes and returns the operation of a completed token, or `None` if it is not one of this WAL's.
-    pub(super) fn end(&mut self, tag: u64) -> Option<PendingOp> {
-        let at = self.pending.iter().rposition(|(token, _)| *token == tag)?;
-        Some(self.pending.swap_remove(at).1)
+    /// Removes and returns the operation with this token, or `None` if it does not belong to this WAL.
+    pub(super) fn take(&mut self, completed_token: u64) -> Option<PendingOp> {
+        let index = self.pending.iter().rposition(|(token, _)| *token == completed_token)?;
+        Some(self.pending.swap_remove(index).1)
     }
 
     pub(super) const fn next_token(&self) -> u64 {
-        self.next
+        self.next_token
     }
 
-    pub(super) fn has(&self, tag: u64) -> bool {
+    pub(super) fn contains(&self, tag: u64) -> bool {
         self.pending.iter().any(|(token, _)| *token == tag)
     }
 
@@ -108,16 +113,16 @@ impl Operations {
     }
 
     /// Whether all operations in flight are reads.
-    pub(super) fn are_reads(&self) -> bool {
+    pub(super) fn has_only_reads(&self) -> bool {
         self.pending.iter().all(|(_, pending)| pending.is_read())
     }
 
     /// The number of operations in flight that may change the disk.
-    pub(super) fn changes(&self) -> usize {
+    pub(super) fn write_count(&self) -> usize {
         self.pending.iter().filter(|(_, pending)| !pending.is_read()).count()
     }
 
-    /// Forgets the reads; returns how many operations there were, if any of them was a read.
+    /// Stops tracking the reads. If there were any, returns the number of operations that were in flight before.
     pub(super) fn abandon_reads(&mut self) -> Option<usize> {
         let before = self.pending.len();
         self.pending.retain(|(_, pending)| !pending.is_read());

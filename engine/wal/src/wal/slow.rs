@@ -1,65 +1,67 @@
-//! Slow batches, counted by their likely cause.
+//! Counts slow batches by their likely cause.
 //!
-//! A batch is timed from its first record, or from the end of the batch before it if that is later, so that a stall
-//! counts once. It is slow if it takes several times as long as recent batches. The cause is a coincidence and no proof:
-//! it is the first [`SlowCause`] that was present during this batch or the one before, whose leftovers a flush also
-//! writes.
+//! A batch is timed from its first record, or from the completion of the previous batch if that is later, so that a
+//! stall counts only once. It is slow if it takes several times as long as recent batches. The cause is a correlation
+//! and not a proof: it is the first [`SlowCause`] that was present during this batch or the previous one. The previous
+//! one counts because an fsync also flushes data that was written then.
 
 use core::time::Duration;
 use tidelog_types::Monotonic;
 
-/// A slow batch takes more than this many times the usual time.
-const TIMES_USUAL: u64 = 3;
-/// A slow batch also loses at least this many nanoseconds.
-const LOST_MIN: u64 = 500_000;
-/// One batch makes up one part in this many of the usual time.
-const USUAL_PART: u64 = 16;
+/// A slow batch takes more than this many times the typical duration.
+const SLOW_FACTOR: u64 = 3;
+/// A slow batch also exceeds the typical duration by at least this many nanoseconds.
+const EXCESS_NANOS_MIN: u64 = 500_000;
+/// Each batch has a weight of one over this number in the moving average of the durations.
+const AVERAGE_WINDOW: u64 = 16;
 
 /// The likely cause of a slow batch. If several are present, the first one counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SlowCause {
     /// The next segment was not ready.
     NoSegment,
-    /// One turn of the shard took half of the lost time or more. The thread was busy, or the scheduler preempted it.
-    LongTurn,
+    /// One event-loop tick of the shard took at least half of the excess time, because the thread was busy or was
+    /// preempted.
+    LongTick,
     /// Zeros were written to a new segment.
     ZeroFill,
-    /// A segment file was created, allocated, synced, renamed or removed.
+    /// A segment file was created, allocated, fsynced, renamed or removed.
     Roll,
     /// A checkpoint or the summary of a segment was written or read.
     Checkpoint,
-    /// A pass read its sources or wrote sorted files.
-    Sorting,
+    /// A segment rewrite read its inputs or wrote sorted segments.
+    Rewrite,
     /// Scrubbing read or repaired a segment.
     Scrub,
     /// Entries were read from the disk for a client or a peer.
     Read,
-    /// Nothing of this WAL: the device or its other users, an unusually large batch, or a late wake-up of a thread.
+    /// Nothing in this WAL explains it: the cause may be the device or its other users, an unusually large batch, or a
+    /// late wake-up of a thread.
     Device,
 }
 
 impl SlowCause {
     const ALL: [SlowCause; 9] = [
         Self::NoSegment,
-        Self::LongTurn,
+        Self::LongTick,
         Self::ZeroFill,
         Self::Roll,
         Self::Checkpoint,
-        Self::Sorting,
+        Self::Rewrite,
         Self::Scrub,
         Self::Read,
         Self::Device,
     ];
 
-    /// The cause as a word for programs.
+    /// The cause as a stable, machine-readable name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NoSegment => "no_segment",
-            Self::LongTurn => "long_turn",
+            Self::LongTick => "long_turn",
             Self::ZeroFill => "zero_fill",
             Self::Roll => "roll",
             Self::Checkpoint => "checkpoint",
-            Self::Sorting => "sorting",
+            Self::Rewrite => "sorting",
             Self::Scrub => "scrub",
             Self::Read => "read",
             Self::Device => "device",
@@ -71,78 +73,81 @@ impl SlowCause {
     }
 }
 
-/// The slow batches of one cause.
+/// Statistics of the slow batches with one cause.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SlowBatchStats {
-    /// Their number.
+    /// The number of slow batches.
     pub batches: u64,
-    /// The time that they took beyond the usual time of a batch.
+    /// The total time by which they exceeded the typical duration of a batch.
     pub lost: Duration,
 }
 
 /// Times the batches, and counts the slow ones. Durations are in nanoseconds.
 #[derive(Debug, Default)]
 pub(super) struct SlowBatches {
-    /// The moving mean of the batches' times, or `None` before the first batch.
-    usual: Option<u64>,
-    /// The end of the last batch.
-    ended: Monotonic,
-    /// The causes that were present since then, and during that batch, as sets of bits.
-    present: u16,
-    before: u16,
-    /// The longest turn since then.
-    longest_turn: u64,
-    /// Whether that batch left no room for the next one.
-    lacks_segment: bool,
+    /// The moving average of the batch durations, or `None` before the first batch.
+    typical: Option<u64>,
+    /// The time at which the last batch completed.
+    last_completed_at: Monotonic,
+    /// Bit sets of the causes that have been present since the last batch completed, and that were present during that
+    /// batch.
+    current_causes: u16,
+    previous_causes: u16,
+    /// The longest event-loop tick since the last batch completed.
+    longest_tick: u64,
+    /// Whether the last batch left no room for the next one.
+    awaits_segment: bool,
     counts: [SlowBatchStats; SlowCause::ALL.len()],
 }
 
 impl SlowBatches {
-    /// Notes work that may delay a batch.
-    pub(super) const fn note(&mut self, cause: SlowCause) {
-        self.present |= cause.bit();
+    /// Records work that may delay a batch.
+    pub(super) const fn record_cause(&mut self, cause: SlowCause) {
+        self.current_causes |= cause.bit();
     }
 
-    /// Notes the time from the start of a turn to its flush.
+    /// Records the time from the start of an event-loop tick to its flush.
     #[inline]
-    pub(super) fn note_turn(&mut self, start: Monotonic, flush: Monotonic) {
-        self.longest_turn = self.longest_turn.max(flush.0.saturating_sub(start.0));
+    pub(super) fn record_tick(&mut self, start: Monotonic, flush: Monotonic) {
+        self.longest_tick = self.longest_tick.max(flush.0.saturating_sub(start.0));
     }
 
-    /// Notes that the batch which just ended left no room for the next one. Refused records wait from now on.
-    pub(super) const fn note_no_segment(&mut self) {
-        self.lacks_segment = true;
+    /// Records that the batch which just completed left no room for the next one, so rejected records are waiting from
+    /// now on.
+    pub(super) const fn record_no_segment(&mut self) {
+        self.awaits_segment = true;
     }
 
-    /// Ends a batch that got its first record at `begun`.
-    pub(super) fn end(&mut self, begun: Monotonic, now: Monotonic) {
-        let since = if self.lacks_segment { self.ended } else { begun.max(self.ended) };
-        let took = now.0.saturating_sub(since.0);
-        let usual = self.usual.unwrap_or(took);
-        let lost = took.saturating_sub(usual);
-        if lost >= LOST_MIN && took > usual * TIMES_USUAL {
-            let count = &mut self.counts[self.cause(lost) as usize];
+    /// Records the completion of a batch that got its first record at `started_at`.
+    pub(super) fn record_batch(&mut self, started_at: Monotonic, now: Monotonic) {
+        let since =
+            if self.awaits_segment { self.last_completed_at } else { started_at.max(self.last_completed_at) };
+        let duration = now.0.saturating_sub(since.0);
+        let typical = self.typical.unwrap_or(duration);
+        let excess = duration.saturating_sub(typical);
+        if excess >= EXCESS_NANOS_MIN && duration > typical * SLOW_FACTOR {
+            let count = &mut self.counts[self.cause(excess) as usize];
             count.batches += 1;
-            count.lost += Duration::from_nanos(lost);
+            count.lost += Duration::from_nanos(excess);
         }
-        // A stall must not hide the slow batches after it.
-        let counted = took.min((usual * TIMES_USUAL).max(LOST_MIN));
-        self.usual = Some((usual * (USUAL_PART - 1) + counted) / USUAL_PART);
-        self.before = std::mem::take(&mut self.present);
-        (self.ended, self.longest_turn, self.lacks_segment) = (now, 0, false);
+        // Cap the sample, because a stall must not raise the average so far that it hides the slow batches after it.
+        let sample = duration.min((typical * SLOW_FACTOR).max(EXCESS_NANOS_MIN));
+        self.typical = Some((typical * (AVERAGE_WINDOW - 1) + sample) / AVERAGE_WINDOW);
+        self.previous_causes = std::mem::take(&mut self.current_causes);
+        (self.last_completed_at, self.longest_tick, self.awaits_segment) = (now, 0, false);
     }
 
     #[cold]
-    fn cause(&self, lost: u64) -> SlowCause {
+    fn cause(&self, excess: u64) -> SlowCause {
         let is_present = |cause: &SlowCause| match cause {
-            SlowCause::NoSegment => self.lacks_segment,
-            SlowCause::LongTurn => self.longest_turn * 2 >= lost,
-            _ => (self.present | self.before) & cause.bit() != 0,
+            SlowCause::NoSegment => self.awaits_segment,
+            SlowCause::LongTick => self.longest_tick * 2 >= excess,
+            _ => (self.current_causes | self.previous_causes) & cause.bit() != 0,
         };
         SlowCause::ALL.into_iter().find(is_present).unwrap_or(SlowCause::Device)
     }
 
-    /// The causes that had slow batches.
+    /// The statistics of each cause that has had slow batches.
     pub(super) fn counts(&self) -> impl Iterator<Item = (SlowCause, SlowBatchStats)> {
         let count = |cause| (cause, self.counts[cause as usize]);
         SlowCause::ALL.into_iter().map(count).filter(|(_, slow)| slow.batches > 0)
@@ -155,57 +160,57 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Ends a batch that begins `idle` ms after the last one and takes `took` ms.
-    fn batch(slow: &mut SlowBatches, idle: u32, took: u32) {
-        let begun = slow.ended.after(MS * idle);
-        slow.end(begun, begun.after(MS * took));
+    /// Completes a batch that starts `idle_ms` after the previous one and takes `duration_ms`.
+    fn run_batch(slow: &mut SlowBatches, idle_ms: u32, duration_ms: u32) {
+        let started_at = slow.last_completed_at.after(MS * idle_ms);
+        slow.record_batch(started_at, started_at.after(MS * duration_ms));
     }
 
-    /// The counts after a batch of 1 ms and then `steps`, as name, batches and whole lost milliseconds.
+    /// The statistics after one batch of 1 ms followed by `steps`, as (cause, batches, excess in whole milliseconds).
     fn counts(steps: impl FnOnce(&mut SlowBatches)) -> Vec<(&'static str, u64, u128)> {
         let mut slow = SlowBatches::default();
-        batch(&mut slow, 0, 1);
+        run_batch(&mut slow, 0, 1);
         steps(&mut slow);
         slow.counts().map(|(cause, slow)| (cause.name(), slow.batches, slow.lost.as_millis())).collect()
     }
 
     #[test]
-    fn a_stall_counts_once_and_idle_time_does_not() {
+    fn stall_counts_once_and_idle_time_is_ignored() {
         let stall = counts(|slow| {
-            batch(slow, 500, 41);
-            slow.end(Monotonic::default(), slow.ended.after(MS));
+            run_batch(slow, 500, 41);
+            slow.record_batch(Monotonic::default(), slow.last_completed_at.after(MS));
         });
         assert_eq!(stall, [("device", 1, 40)]);
     }
 
     #[test]
-    fn work_is_blamed_for_its_own_batch_and_the_next() {
-        for (between, cause) in [(0, "zero_fill"), (1, "zero_fill"), (2, "device")] {
+    fn cause_is_blamed_for_current_and_next_batch() {
+        for (batches_between, cause) in [(0, "zero_fill"), (1, "zero_fill"), (2, "device")] {
             let found = counts(|slow| {
-                slow.note(SlowCause::Scrub);
-                slow.note(SlowCause::ZeroFill);
-                (0..between).for_each(|_| batch(slow, 0, 1));
-                batch(slow, 0, 11);
+                slow.record_cause(SlowCause::Scrub);
+                slow.record_cause(SlowCause::ZeroFill);
+                (0..batches_between).for_each(|_| run_batch(slow, 0, 1));
+                run_batch(slow, 0, 11);
             });
             assert_eq!(found, [(cause, 1, 10)]);
         }
     }
 
     #[test]
-    fn a_missing_segment_and_a_long_turn_come_first() {
+    fn missing_segment_and_long_tick_take_precedence() {
         let found = counts(|slow| {
-            slow.note(SlowCause::ZeroFill);
-            slow.note_no_segment();
-            batch(slow, 30, 1);
-            slow.note_turn(slow.ended, slow.ended.after(MS * 5));
-            batch(slow, 0, 11);
+            slow.record_cause(SlowCause::ZeroFill);
+            slow.record_no_segment();
+            run_batch(slow, 30, 1);
+            slow.record_tick(slow.last_completed_at, slow.last_completed_at.after(MS * 5));
+            run_batch(slow, 0, 11);
         });
         assert_eq!(found, [("no_segment", 1, 30), ("long_turn", 1, 9)]);
     }
 
     #[test]
-    fn a_lasting_change_becomes_usual() {
-        let found = counts(|slow| (0..1000).for_each(|_| batch(slow, 0, 10)));
+    fn lasting_slowdown_becomes_the_new_baseline() {
+        let found = counts(|slow| (0..1000).for_each(|_| run_batch(slow, 0, 10)));
         assert!(matches!(found[..], [(_, 1..20, _)]), "{found:?}");
     }
 }

@@ -1,15 +1,15 @@
-//! The core of a shard's WAL: the state that every mechanism works on.
+//! The core of a shard's WAL: the state that all its components share.
 //!
-//! The core holds the growing batch, the list of segments, the index and the position up to which
-//! everything is durable. It finds places for records, moves on to the next segment and finishes batches.
-//! Reads, checkpoints, summaries, sorting and scrubbing keep their own state and are handed the core;
-//! the core does not know them.
+//! The core holds the growing batch (the next batch to be written), the segment table, the index, and the LSN up to
+//! which everything is durable. It places records in batches, rolls to the next segment, and finishes batches. Reads,
+//! checkpoints, summaries, segment rewrites and scrubbing keep their own state and are passed the core, which does not
+//! depend on them.
 
 use super::bad_files::BadFiles;
 use super::idle_limits::IdleLimits;
 use super::operations::{Operations, PendingOp};
 use super::slow::SlowBatches;
-use super::space::SpaceLevel;
+use super::space::SpaceState;
 use super::writes::BatchWrites;
 use crate::batch::builder::{GrowingBatch, RecordPlacement};
 use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch};
@@ -39,77 +39,77 @@ pub(crate) struct WalCore {
     pub(super) clock: Clock,
     /// The index of each partition.
     pub(super) partitions: PartitionIndexes,
-    /// The last catalog mark of the shard.
+    /// The last record of how far the shard has followed the catalog of logs and partitions.
     pub(super) catalog_mark: Position,
-    /// All segments and sorted files of the WAL, and those that are open.
+    /// All segments and sorted segments of the WAL.
     pub(super) files: SegmentTable,
-    pub(super) open: OpenFiles,
+    pub(super) open_files: OpenFiles,
     pub(super) bad_files: BadFiles,
-    /// The segment that is written.
+    /// The segment to which batches are written.
     pub(super) active: Segment,
-    /// The payload bytes of this opening before the active segment.
-    rolled_at: u64,
-    /// The segments that are prepared.
-    pub(super) segments: SegmentAllocator,
+    /// The payload bytes written in this epoch before the active segment.
+    payload_bytes_at_roll: u64,
+    /// Prepares the next segment and the spares.
+    pub(super) allocator: SegmentAllocator,
     pub(super) growing: GrowingBatch,
     /// The last finished batch.
     pub(super) link: BatchLink,
-    /// Everything before this position is durable.
+    /// Everything before this LSN is durable.
     pub(super) durable: Lsn,
-    /// Number of the last batch before that position.
+    /// The sequence number of the last batch before `durable`.
     pub(super) durable_seq: u64,
-    /// The number of the last durable batch whose tickets were reported.
+    /// The sequence number of the last durable batch whose tickets were reported.
     pub(super) reported_seq: u64,
     pub(super) writes: BatchWrites,
     pub(super) operations: Operations,
-    pub(super) space: SpaceLevel,
-    pub(super) turns: BatchArbiter,
+    pub(super) space: SpaceState,
+    pub(super) arbiter: BatchArbiter,
     pub(super) idle_limits: IdleLimits,
-    /// Whether a write or a sync failed. Nothing is reported after that.
+    /// Whether a write or an fsync failed, or the WAL was closed. Nothing is reported after that.
     pub(super) failed: bool,
-    /// Whether new entries wait for a pass.
-    pub(super) holds_appends: bool,
+    /// Whether new entries are stalled until a segment rewrite catches up.
+    pub(super) stalls_appends: bool,
     /// The time of the last check that the active segment exists, or `None` while one is in flight.
-    pub(super) checked_at: Option<Monotonic>,
+    pub(super) segment_checked_at: Option<Monotonic>,
     pub(super) events: Vec<WalEvent>,
     pub(super) stats: Stats,
     pub(super) slow: SlowBatches,
 }
 
-/// The arbitration between background work and traffic for the next batch.
+/// Shares batches between background work and appends, so that background work cannot starve appends.
 #[derive(Debug, Default)]
 pub(super) struct BatchArbiter {
     /// Whether the growing batch begins with background work.
-    background: bool,
-    /// Whether a record found no room beside background work. The next batch is then left to the traffic.
-    crowded: bool,
+    has_background: bool,
+    /// Whether a record found no room after the background work. The next batch is then left to appends.
+    has_blocked_append: bool,
 }
 
 impl BatchArbiter {
-    /// Whether background work may begin the batch that is empty now.
-    pub(super) fn may_begin(&mut self) -> bool {
-        !std::mem::take(&mut self.crowded)
+    /// Whether background work may go at the front of the growing batch, which is empty.
+    pub(super) fn admit_background(&mut self) -> bool {
+        !std::mem::take(&mut self.has_blocked_append)
     }
 
     /// Whether nothing is left to arbitrate.
     pub(super) const fn may_idle(&self) -> bool {
-        !self.background && !self.crowded
+        !self.has_background && !self.has_blocked_append
     }
 
     /// Records whether the growing batch begins with background work.
-    pub(super) fn begun(&mut self, background: bool) {
-        self.background = background;
+    pub(super) fn set_has_background(&mut self, has_background: bool) {
+        self.has_background = has_background;
     }
 }
 
 impl WalCore {
-    /// A WAL about to be written at the start of `active`.
+    /// Creates the core of a WAL that writes from the start of the segment `active`.
     pub(super) fn new(
         options: Options,
         epoch: u64,
         growing: GrowingBatch,
         active: Segment,
-        segments: SegmentAllocator,
+        allocator: SegmentAllocator,
         link: BatchLink,
         clock: Clock,
     ) -> WalCore {
@@ -121,11 +121,11 @@ impl WalCore {
             partitions: PartitionIndexes::default(),
             catalog_mark: Position::ZERO,
             files: SegmentTable::default(),
-            open: OpenFiles::default(),
+            open_files: OpenFiles::default(),
             bad_files: BadFiles::default(),
             active,
-            rolled_at: 0,
-            segments,
+            payload_bytes_at_roll: 0,
+            allocator,
             durable: growing.lsn,
             durable_seq: growing.seq.saturating_sub(1),
             reported_seq: 0,
@@ -133,12 +133,12 @@ impl WalCore {
             link,
             writes: BatchWrites::default(),
             operations: Operations::new(epoch),
-            space: SpaceLevel::default(),
-            turns: BatchArbiter::default(),
+            space: SpaceState::default(),
+            arbiter: BatchArbiter::default(),
             idle_limits: IdleLimits::default(),
             failed: false,
-            holds_appends: false,
-            checked_at: Some(clock.now),
+            stalls_appends: false,
+            segment_checked_at: Some(clock.now),
             events: Vec::new(),
             stats: Stats::default(),
             slow: SlowBatches::default(),
@@ -150,22 +150,22 @@ impl WalCore {
     /// The partition's last index in a submitted batch.
     #[inline]
     pub(super) fn sequenced(&self, partition: PartitionId) -> Index {
-        self.partitions.get(partition).map_or(Index::ZERO, |log| log.sequenced)
+        self.partitions.get(partition).map_or(Index::ZERO, |log| log.last_submitted)
     }
 
-    /// The partition's last entry, sequenced or not.
+    /// The partition's last entry, whether or not its batch has been submitted.
     #[inline]
     pub(super) fn last(&self, partition: PartitionId) -> Position {
         self.partitions.get(partition).map_or(Position::ZERO, |log| log.last)
     }
 
-    /// Ends the service. Nothing more is reported.
+    /// Stops the WAL after a failure or on close. Nothing more is reported.
     pub(super) const fn stop(&mut self) {
         self.failed = true;
-        self.idle_limits.end();
+        self.idle_limits.expire();
     }
 
-    /// Whether nothing waits for the disk.
+    /// Whether no records are waiting for the disk.
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.growing.is_empty() && self.writes.is_empty()
@@ -173,34 +173,34 @@ impl WalCore {
 
     #[inline(always)]
     pub(super) fn submit(&mut self, io: &mut dyn Io, pending: PendingOp, op: Op) {
-        self.note_work(&pending);
-        let tag = self.operations.begin(pending);
+        self.record_activity(&pending);
+        let tag = self.operations.register(pending);
         io.submit(tag, op);
     }
 
-    /// Notes an operation that begins or ends, because it may delay a batch, or make work for housekeeping.
+    /// Records that an operation starts or completes, because it may delay a batch or create work for housekeeping.
     #[inline(always)]
-    pub(super) fn note_work(&mut self, pending: &PendingOp) {
+    pub(super) fn record_activity(&mut self, pending: &PendingOp) {
         if !matches!(pending, PendingOp::Batch(_)) {
-            self.idle_limits.end();
+            self.idle_limits.expire();
         }
-        if let Some(cause) = pending.cause(self.segments.is_filling()) {
-            self.slow.note(cause);
+        if let Some(cause) = pending.slow_cause(self.allocator.is_filling()) {
+            self.slow.record_cause(cause);
         }
     }
 
-    /// Admits records other than new entries. They may make work for housekeeping.
+    /// Checks that records other than new entries are admitted now. They may create work for housekeeping.
     pub(super) fn admit(&mut self, class: RecordClass) -> Result<(), Busy> {
-        self.idle_limits.end();
+        self.idle_limits.expire();
         self.admit_class(class)
     }
 
-    /// Admits new entries. Those of the consistent core never wait for a pass.
+    /// Checks that new entries are admitted now. Entries of the consistent core never wait for a segment rewrite.
     #[inline(always)]
     pub(super) fn admit_entries(&self, class: RecordClass, partition: PartitionId) -> Result<(), Busy> {
         self.admit_class(class)?;
-        if self.holds_appends && class == RecordClass::Bulk && partition != PartitionId::CORE {
-            return Err(Busy { why: WalBusyReason::Sorting, room: 0 });
+        if self.stalls_appends && class == RecordClass::Bulk && partition != PartitionId::CORE {
+            return Err(Busy { reason: WalBusyReason::RewriteLagging, room: 0 });
         }
         Ok(())
     }
@@ -208,47 +208,46 @@ impl WalCore {
     #[inline(always)]
     fn admit_class(&self, class: RecordClass) -> Result<(), Busy> {
         match class {
-            _ if self.failed => Err(Busy { why: WalBusyReason::Failed, room: 0 }),
-            RecordClass::Bulk if self.is_full() => Err(Busy { why: WalBusyReason::Space, room: 0 }),
+            _ if self.failed => Err(Busy { reason: WalBusyReason::Failed, room: 0 }),
+            RecordClass::Bulk if self.is_full() => Err(Busy { reason: WalBusyReason::DiskFull, room: 0 }),
             _ => Ok(()),
         }
     }
 
-    /// Whether a batch of this class may begin the next segment. Bulk data leaves one prepared
-    /// segment for control records and for the next opening, which begins with a segment of its own
-    /// on a disk that may be full.
+    /// Whether a batch of this class may roll to the next segment. Bulk data leaves one prepared segment for control
+    /// records and for the next recovery, which needs a segment of its own on a disk that may be full.
     pub(super) fn may_roll(&self, class: RecordClass) -> bool {
-        let least = match class {
-            // A full or nearly full disk may yield no further spare, so the reserve stays.
+        let ready_min = match class {
+            // A full or nearly full disk may yield no further spare, so the reserve must remain.
             RecordClass::Bulk if self.is_tight() => 1 + self.space.reserve(),
             RecordClass::Bulk => 2,
-            // These entries may turn out to free no space, so one segment is left for votes and the next opening.
-            RecordClass::Room => RESERVED_SEGMENTS,
+            // These entries may turn out to free no space, so one segment is left for votes and the next recovery.
+            RecordClass::Reclaim => RESERVED_SEGMENTS,
             RecordClass::Control => 1,
         };
-        self.segments.next.is_some() && self.segments.ready() >= least
+        self.allocator.next.is_some() && self.allocator.ready_count() >= ready_min
     }
 
     /// Whether there is room for a batch of background work, in this segment or in the next one.
-    pub(super) fn has_background_room(&self, roll: RecordClass) -> bool {
-        self.growing.limit() >= self.options.batch_bytes_max || self.may_roll(roll)
+    pub(super) fn has_background_room(&self, roll_class: RecordClass) -> bool {
+        self.growing.limit() >= self.options.batch_bytes_max || self.may_roll(roll_class)
     }
 
-    /// The class of batches that free space. On a full disk they may use some of the segments that are reserved for
-    /// control records.
-    pub(super) fn class_of_moves(&self) -> RecordClass {
-        if self.is_full() { RecordClass::Room } else { RecordClass::Bulk }
+    /// The class of records whose purpose is to free space. On a full disk they may use some of the segments that are
+    /// reserved for control records.
+    pub(super) fn reclaim_class(&self) -> RecordClass {
+        if self.is_full() { RecordClass::Reclaim } else { RecordClass::Bulk }
     }
 
-    /// The payload size of one entry that is guaranteed to fit the growing batch.
+    /// The largest payload, in bytes, with which one entry is guaranteed to fit the growing batch.
     #[inline]
     pub(super) fn room(&self) -> usize {
-        if self.is_full() { 0 } else { self.room_of(RecordClass::Bulk) }
+        if self.is_full() { 0 } else { self.room_for(RecordClass::Bulk) }
     }
 
-    /// The guaranteed room for a class of records, even while entries are refused for a full disk.
+    /// The guaranteed room for a class of records in bytes, even while entries are rejected because the disk is full.
     #[inline(always)]
-    pub(super) fn room_of(&self, class: RecordClass) -> usize {
+    pub(super) fn room_for(&self, class: RecordClass) -> usize {
         if self.failed {
             return 0;
         }
@@ -263,163 +262,164 @@ impl WalCore {
         room
     }
 
-    /// The record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
+    /// The number of record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
     pub(super) fn message_bytes_max(&self) -> usize {
-        GrowingBatch::room_of_empty(self.options.batch_bytes_max)
+        GrowingBatch::room_when_empty(self.options.batch_bytes_max)
     }
 
-    /// Plans a placement in the growing batch. An empty batch rolls to the next segment if this one is full.
+    /// Plans where records go in the growing batch. An empty batch rolls to the next segment if the active one is full.
     #[inline(always)]
-    pub(super) fn place(
+    pub(super) fn plan_records(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
         spans: usize,
         class: RecordClass,
     ) -> Result<RecordPlacement, Busy> {
-        self.place_rolling(shapes, spans, class, class)
+        self.plan_with_roll_class(shapes, spans, class, class)
     }
 
-    /// Like [`Self::place`], with one class for the last bytes of the batch and another one,
-    /// `roll`, for the next segment.
+    /// Like [`Self::plan_records`], but `class` decides only about the reserved space in the batch, and `roll_class`
+    /// decides whether the batch may roll to the next segment.
     #[inline(always)]
-    pub(super) fn place_rolling(
+    pub(super) fn plan_with_roll_class(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
         spans: usize,
         class: RecordClass,
-        roll: RecordClass,
+        roll_class: RecordClass,
     ) -> Result<RecordPlacement, Busy> {
         if let Some(plan) = self.growing.plan(shapes.clone(), spans, class) {
             return Ok(plan);
         }
-        self.place_in_next_segment(shapes, spans, class, roll)
+        self.plan_in_next_segment(shapes, spans, class, roll_class)
     }
 
     #[cold]
-    fn place_in_next_segment(
+    fn plan_in_next_segment(
         &mut self,
         shapes: impl Iterator<Item = RecordShape>,
         spans: usize,
         class: RecordClass,
-        roll: RecordClass,
+        roll_class: RecordClass,
     ) -> Result<RecordPlacement, Busy> {
-        let mut why = WalBusyReason::Batch;
+        let mut reason = WalBusyReason::BatchFull;
         if self.growing.is_empty() && self.growing.limit() < self.options.batch_bytes_max {
-            if self.may_roll(roll) && self.roll() {
+            if self.may_roll(roll_class) && self.roll() {
                 if let Some(plan) = self.growing.plan(shapes, spans, class) {
                     return Ok(plan);
                 }
             } else {
-                why = WalBusyReason::Segment;
+                reason = WalBusyReason::SegmentNotReady;
             }
         }
-        self.turns.crowded = self.turns.background;
-        Err(Busy { why, room: self.room() })
+        self.arbiter.has_blocked_append = self.arbiter.has_background;
+        Err(Busy { reason, room: self.room() })
     }
 
-    /// Moves on to the next segment, if it is ready.
+    /// Rolls to the next segment. Returns `false` if that is not ready.
     pub(super) fn roll(&mut self) -> bool {
-        self.idle_limits.end();
-        let Some(next) = self.segments.roll() else { return false };
-        let stored =
-            self.stats.payload_bytes - std::mem::replace(&mut self.rolled_at, self.stats.payload_bytes);
-        self.files.change(self.active.base(), |contents| contents.stored = stored);
-        self.growing.place_at(next.header.start(), 0);
+        self.idle_limits.expire();
+        let Some(next) = self.allocator.roll() else { return false };
+        let stored = self.stats.payload_bytes
+            - std::mem::replace(&mut self.payload_bytes_at_roll, self.stats.payload_bytes);
+        self.files.update_stats(self.active.base(), |contents| contents.stored_bytes = stored);
+        self.growing.start_at(next.header.start(), 0);
         self.activate(next);
         true
     }
 
-    /// Makes `segment` the one that is written.
+    /// Makes `segment` the active segment.
     fn activate(&mut self, segment: Segment) {
-        self.files.begin(&segment.header);
-        self.open.insert(segment.base(), segment.file);
+        self.files.add_active(&segment.header);
+        self.open_files.insert(segment.base(), segment.file);
         self.active = segment;
-        self.retarget();
+        self.reset_batch_limit();
     }
 
     /// Sets the size limit of the empty growing batch.
-    fn retarget(&mut self) {
+    fn reset_batch_limit(&mut self) {
         let lsn = self.growing.lsn;
-        let left = self.active.header.end().0 - lsn.0;
-        self.growing.place_at(lsn, (left as usize).min(self.options.batch_bytes_max));
+        let remaining = self.active.header.end().0 - lsn.0;
+        self.growing.start_at(lsn, (remaining as usize).min(self.options.batch_bytes_max));
     }
 
-    /// Finishes the growing batch, whose header names `checkpoints`. [`Self::advance`] must follow.
+    /// Finishes the growing batch, whose header references `checkpoints`. The caller must call [`Self::advance`] next.
     #[inline(always)]
     pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> FrozenBatch {
         let identity = BatchIdentity {
-            store: self.options.store,
+            incarnation: self.options.incarnation,
             segment_seq: self.active.header.segment_seq,
             epoch: self.epoch,
             durable: self.durable,
             checkpoints,
             wall: self.clock.wall,
         };
-        for partition in self.growing.touched() {
+        for partition in self.growing.partitions() {
             if let Some(log) = self.partitions.get_mut(partition) {
-                log.sequenced = log.last.index;
+                log.last_submitted = log.last.index;
             }
         }
         self.stats.markers += u64::from(flags & FLAG_MARKER != 0);
         self.growing.freeze(&identity, self.link, flags)
     }
 
-    /// Moves the WAL's end behind the batch that was just finished, and returns its write.
+    /// Advances the end of the WAL past the batch that was just finished, and returns the operation that writes it.
     #[inline(always)]
-    pub(super) fn advance(&mut self, frozen: &BatchExtent, pages: Vec<Bytes>) -> Op {
-        self.turns.begun(false);
-        self.link = frozen.link;
-        self.idle_limits.note_batch(frozen.end());
-        self.files.set_written(frozen.end());
+    pub(super) fn advance(&mut self, extent: &BatchExtent, pages: Vec<Bytes>) -> Op {
+        self.arbiter.set_has_background(false);
+        self.link = extent.link;
+        self.idle_limits.on_batch(extent.end());
+        self.files.set_written_end(extent.end());
         self.stats.batches += 1;
-        self.stats.records += u64::from(frozen.records);
-        self.stats.bytes += frozen.bytes;
-        self.stats.payload_bytes += frozen.payload_bytes;
+        self.stats.records += u64::from(extent.records);
+        self.stats.bytes += extent.bytes;
+        self.stats.payload_bytes += extent.payload_bytes;
         let op = Op::WriteDurable {
             file: self.active.file,
-            offset: frozen.link.lsn.0 - self.active.base().0,
+            offset: extent.link.lsn.0 - self.active.base().0,
             data: pages,
         };
-        self.retarget();
+        self.reset_batch_limit();
         op
     }
 
-    /// The files that nothing but a checkpoint or a read may need, ascending.
+    /// The files without live entries, in LSN order. Only a checkpoint or a read in flight may still need them.
     pub(super) fn unused_files(&self) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
-        self.files.dead(self.active.base())
+        self.files.unreferenced(self.active.base())
     }
 
-    /// The path of the segment, the summary or the sorted file at `base`.
+    /// The path of the segment, summary or sorted segment whose base LSN is `base`.
     pub(super) fn path_of(&self, base: Lsn) -> PathBuf {
         self.options.dir.join(name::file(base))
     }
 
     /// Closes the least recently used segments if too many are open.
-    pub(super) fn close_cold(&mut self, io: &mut dyn Io) {
-        while let Some(file) = self.open.surplus(self.active.base()) {
-            self.submit(io, PendingOp::Closing, Op::CloseFile { file });
+    pub(super) fn close_cold_files(&mut self, io: &mut dyn Io) {
+        while let Some(file) = self.open_files.evict(self.active.base()) {
+            self.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
         }
     }
 
-    // Rewritten records.
+    // Copies of existing entries, and repeated control records.
 
-    /// Puts copies of entries after their own marker. Returns `false` if there is no room for them.
-    pub(super) fn put_moves(&mut self, records: &[(RecordHeader, Bytes)]) -> bool {
+    /// Puts copies of entries into the growing batch, after their own `Moved` marker. Returns `false` if there is no
+    /// room for them.
+    pub(super) fn put_moved_entries(&mut self, records: &[(RecordHeader, Bytes)]) -> bool {
         let marker = self.moved_marker(records.len());
         let shapes =
             std::iter::once(RecordShape::of(&marker)).chain(records.iter().map(|(h, _)| RecordShape::of(h)));
-        let Ok(plan) = self.place(shapes, 1 + records.len(), RecordClass::Bulk) else {
+        let Ok(plan) = self.plan_records(shapes, 1 + records.len(), RecordClass::Bulk) else {
             return false;
         };
-        self.growing.begin(plan);
+        self.growing.apply_plan(plan);
         self.growing.put_control(&marker);
-        for (header, whole) in records {
-            self.put_moved(header, whole);
+        for (header, encoded) in records {
+            self.put_moved(header, encoded);
         }
         true
     }
 
-    /// The marker in front of `count` copies.
+    /// The `Moved` marker that precedes `count` copies.
     pub(super) fn moved_marker(&self, count: usize) -> RecordHeader {
         RecordHeader {
             index: Index(count as u64),
@@ -428,21 +428,21 @@ impl WalCore {
         }
     }
 
-    /// Puts one copy, whose marker has been put already.
-    pub(super) fn put_moved(&mut self, header: &RecordHeader, whole: &[u8]) {
-        let offset = self.growing.put_encoded(whole, RecordShape::of(header));
+    /// Puts one copy into the growing batch. Its marker must be there already.
+    pub(super) fn put_moved(&mut self, header: &RecordHeader, encoded: &[u8]) {
+        let offset = self.growing.put_encoded(encoded, RecordShape::of(header));
         self.growing.exclude_from_payload(header.payload_len as usize);
         let lsn = self.growing.lsn;
-        let log = self.partitions.of(header.partition);
+        let log = self.partitions.get_or_create(header.partition);
         log.relocate(header, lsn.plus(offset as u64), lsn, &mut self.files);
-        // Copies and new entries never share a span, because a damaged batch is replayed by its spans.
+        // Copies and new entries never share a footer span, because a corrupt batch is replayed from its spans.
         log.footer_span = (0, 0);
         let (partition, generation, index) = (header.partition, header.generation, header.index);
         let span = EntrySpan { partition, generation, index, offset, kind: header.kind };
-        self.growing.span_entry(log, &span);
+        self.growing.add_entry_span(log, &span);
         log.footer_span = (0, 0);
         self.stats.moved_records += 1;
-        self.stats.moved_bytes += whole.len() as u64;
+        self.stats.moved_bytes += encoded.len() as u64;
     }
 
     /// Control records that repeat a partition's hard state and marks.
@@ -468,10 +468,10 @@ impl WalCore {
     }
 }
 
-/// Iterates over already verified records, with their bytes.
+/// Iterates over records that have been verified already, as (header, entire encoded record).
 pub(super) fn records_in(bytes: &[u8]) -> impl Iterator<Item = (RecordHeader, &[u8])> {
     record::records(bytes).map_while(|item| {
-        let (at, header, _) = item.ok()?;
-        Some((header, bytes.get(at..at + header.record_bytes())?))
+        let (offset, header, _) = item.ok()?;
+        Some((header, bytes.get(offset..offset + header.record_bytes())?))
     })
 }

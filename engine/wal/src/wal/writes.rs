@@ -1,4 +1,5 @@
-//! The batch writes in flight. They may complete in any order, but count as durable in the order of their numbers.
+//! Tracks the batch writes in flight. They may complete in any order, but count as durable only in the order of their
+//! sequence numbers.
 
 use crate::batch::frozen::BatchExtent;
 use core::time::Duration;
@@ -9,13 +10,13 @@ use tidelog_types::{Lsn, Monotonic, PartitionId, Ticket};
 #[derive(Debug)]
 pub(super) struct BatchWrite {
     pub(super) seq: u64,
-    /// The batch's start and end.
+    /// The batch's start and end LSNs.
     pub(super) lsn: Lsn,
     pub(super) end: Lsn,
     pub(super) tickets: Vec<(PartitionId, Ticket)>,
-    submitted: Monotonic,
-    /// The time since which its first record has waited.
-    pub(super) begun: Monotonic,
+    submitted_at: Monotonic,
+    /// The time since which its first record has been waiting.
+    pub(super) waiting_since: Monotonic,
     done: bool,
 }
 
@@ -23,10 +24,10 @@ pub(super) struct BatchWrite {
 #[derive(Debug, Default)]
 pub(super) struct BatchWrites {
     in_flight: VecDeque<BatchWrite>,
-    /// The time of the turn in which the growing batch got its first record.
+    /// The time of the event-loop tick in which the growing batch got its first record.
     growing_since: Option<Monotonic>,
-    /// Nanoseconds of the write that completed last.
-    last: u64,
+    /// The duration of the write that completed last, in nanoseconds.
+    last_duration_nanos: u64,
 }
 
 impl BatchWrites {
@@ -41,65 +42,66 @@ impl BatchWrites {
     }
 
     #[inline]
-    pub(super) const fn last(&self) -> Duration {
-        Duration::from_nanos(self.last)
+    pub(super) const fn last_duration(&self) -> Duration {
+        Duration::from_nanos(self.last_duration_nanos)
     }
 
-    /// The time since which the oldest record that is not durable has waited.
+    /// The time since which the oldest record that is not yet durable has been waiting.
     #[inline]
-    pub(super) fn waits_since(&self) -> Option<Monotonic> {
-        self.in_flight.front().map(|write| write.begun).or(self.growing_since)
+    pub(super) fn waiting_since(&self) -> Option<Monotonic> {
+        self.in_flight.front().map(|write| write.waiting_since).or(self.growing_since)
     }
 
-    /// Notes that the growing batch is not empty.
+    /// Records that the growing batch is not empty.
     #[inline]
-    pub(super) fn note_growing(&mut self, now: Monotonic) {
+    pub(super) fn mark_growing(&mut self, now: Monotonic) {
         self.growing_since.get_or_insert(now);
     }
 
     /// Registers a submitted batch. Returns whether it carries a ticket.
     #[inline(always)]
-    pub(super) fn submitted(
+    pub(super) fn register(
         &mut self,
-        frozen: &BatchExtent,
+        extent: &BatchExtent,
         tickets: Vec<(PartitionId, Ticket)>,
         now: Monotonic,
     ) -> bool {
-        let awaited = !tickets.is_empty();
+        let has_tickets = !tickets.is_empty();
         self.in_flight.push_back(BatchWrite {
-            seq: frozen.link.seq,
-            lsn: frozen.link.lsn,
-            end: frozen.end(),
+            seq: extent.link.seq,
+            lsn: extent.link.lsn,
+            end: extent.end(),
             tickets,
-            submitted: now,
-            begun: self.growing_since.take().unwrap_or(now),
+            submitted_at: now,
+            waiting_since: self.growing_since.take().unwrap_or(now),
             done: false,
         });
-        awaited
+        has_tickets
     }
 
-    /// The write of batch number `seq`, if it is in flight. The numbers have no gaps.
+    /// The write of the batch `seq`, if it is in flight. This relies on sequence numbers having no gaps.
     #[inline(always)]
     fn find(&mut self, seq: u64) -> Option<&mut BatchWrite> {
-        let at = seq.checked_sub(self.in_flight.front()?.seq)?;
-        self.in_flight.get_mut(at as usize).filter(|write| write.seq == seq)
+        let index = seq.checked_sub(self.in_flight.front()?.seq)?;
+        self.in_flight.get_mut(index as usize).filter(|write| write.seq == seq)
     }
 
-    /// The position of batch number `seq`, if it is in flight.
-    pub(super) fn position(&mut self, seq: u64) -> Option<Lsn> {
+    /// The LSN of the batch `seq`, if it is in flight.
+    pub(super) fn lsn_of(&mut self, seq: u64) -> Option<Lsn> {
         self.find(seq).map(|write| write.lsn)
     }
 
-    /// Marks the write of batch number `seq` as successful. Returns whether it was in flight.
-    pub(super) fn succeeded(&mut self, seq: u64, now: Monotonic) -> bool {
+    /// Marks the write of the batch `seq` as successful. Returns whether it was in flight.
+    pub(super) fn mark_succeeded(&mut self, seq: u64, now: Monotonic) -> bool {
         let Some(write) = self.find(seq) else { return false };
         write.done = true;
-        self.last = now.0.saturating_sub(write.submitted.0);
+        self.last_duration_nanos = now.0.saturating_sub(write.submitted_at.0);
         true
     }
 
-    /// Removes and returns the oldest batch if its write has succeeded. It and all before it are then durable.
-    pub(super) fn next_durable(&mut self) -> Option<BatchWrite> {
+    /// Removes and returns the oldest batch if its write has succeeded. That batch and all earlier ones are then
+    /// durable.
+    pub(super) fn pop_durable(&mut self) -> Option<BatchWrite> {
         if self.in_flight.front()?.done { self.in_flight.pop_front() } else { None }
     }
 

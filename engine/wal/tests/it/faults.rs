@@ -1,46 +1,46 @@
-//! Disks that fail and disks that are full: nothing is acknowledged that is not there, and
-//! control records get through.
+//! Failing disks and full disks: nothing is acknowledged unless it is durable, and control records can still be
+//! written.
 
-use crate::common::{DIR, NODE, Rig, allocating, tiny, whole};
+use crate::common::{DIR, ModelHarness, NODE, allocating_options, no_checkpoint_options, tiny_options};
 use std::time::Duration;
 use tidelog_io::Wait;
 use tidelog_sim::{DiskFault, Random};
 use tidelog_wal::{OpenError, Options, SlowBatchStats, SlowCause, Wal, WalBusyReason};
 
-fn script(rig: &mut Rig) {
+fn script(harness: &mut ModelHarness) {
     for i in 0..18u8 {
-        if !rig.works() {
+        if !harness.is_running() {
             return;
         }
-        let _ = rig.entry(u64::from(i % 2), &vec![i; 16_000]);
+        let _ = harness.append_entry(u64::from(i % 2), &vec![i; 16_000]);
         if i % 3 == 2 {
-            rig.drain();
+            harness.drain();
         }
         if i == 5 {
-            rig.rest(Duration::from_millis(8));
+            harness.idle_for(Duration::from_millis(8));
         }
     }
-    rig.drain();
+    harness.drain();
 }
 
-/// Every operation fails once, in each way. The WAL fails or does not open. Reopened in the same process or after a
-/// power loss, it has everything that was acknowledged.
+/// Every disk operation fails once, in each possible way, so that the WAL fails or does not open. When it is reopened,
+/// in the same process or after a power loss, it has everything that was acknowledged.
 #[test]
 #[ignore = "a search: `cargo xtask sim` runs it"]
 fn wal_survives_a_fault_at_every_operation() {
-    fail_each_operation(&tiny());
-    fail_each_operation(&allocating());
+    fail_each_operation(&tiny_options());
+    fail_each_operation(&allocating_options());
 }
 
 fn fail_each_operation(options: &Options) {
     let operations = {
-        let mut rig = Rig::opened(1, options.clone());
-        script(&mut rig);
-        assert!(rig.wal().stats().segments >= 2, "a segment is among the operations");
-        rig.world.disk_ops(NODE)
+        let mut harness = ModelHarness::opened(1, options.clone());
+        script(&mut harness);
+        assert!(harness.wal().stats().segments >= 2, "the script rolls to a new segment");
+        harness.world.disk_ops(NODE)
     };
-    let (mut failed, mut refused) = (0, 0);
-    for number in 0..operations {
+    let (mut failed, mut rejected) = (0, 0);
+    for failing_op in 0..operations {
         for fault in [
             DiskFault::WriteError,
             DiskFault::ShortWrite,
@@ -48,434 +48,444 @@ fn fail_each_operation(options: &Options) {
             DiskFault::NoSpace,
             DiskFault::NameError,
         ] {
-            let mut rig = Rig::new(number, options.clone());
-            rig.world.fail_at(NODE, number, fault);
-            match rig.open() {
-                Ok(_) => script(&mut rig),
-                Err(OpenError::Io(_) | OpenError::NoSpace { .. }) => refused += 1,
-                Err(e) => panic!("{fault:?} at {number}: {e}"),
+            let mut harness = ModelHarness::new(failing_op, options.clone());
+            harness.world.fail_at(NODE, failing_op, fault);
+            match harness.open() {
+                Ok(_) => script(&mut harness),
+                Err(OpenError::Io(_) | OpenError::NoSpace { .. }) => rejected += 1,
+                Err(e) => panic!("{fault:?} at {failing_op}: {e}"),
             }
-            if let Some(error) = &rig.failed {
+            if let Some(error) = &harness.failed {
                 failed += 1;
                 let text = error.to_string();
                 assert!(text.contains(DIR), "`{text}` names a file");
-                assert!(rig.entry(0, b"late").is_err());
-                assert_eq!(rig.wal().deadline(), None, "a failed WAL asks for nothing");
+                assert!(harness.append_entry(0, b"late").is_err());
+                assert_eq!(harness.wal().deadline(), None, "a failed WAL has no deadline");
             }
-            if rig.wal.is_some() {
-                rig.close();
+            if harness.wal.is_some() {
+                harness.close();
             }
-            if number % 2 == 0 {
-                rig.world.crash(NODE);
+            if failing_op % 2 == 0 {
+                harness.world.crash(NODE);
             }
-            rig.open().unwrap_or_else(|e| panic!("{fault:?} at {number}: {e}"));
-            assert!(rig.check_all());
-            script(&mut rig);
-            assert!(rig.failed.is_none());
-            assert!(rig.check_all());
+            harness.open().unwrap_or_else(|e| panic!("{fault:?} at {failing_op}: {e}"));
+            assert!(harness.check_all());
+            script(&mut harness);
+            assert!(harness.failed.is_none());
+            assert!(harness.check_all());
         }
     }
-    assert!(failed > 20 && refused > 20, "{failed} failed, {refused} refused");
+    assert!(failed > 20 && rejected > 20, "{failed} failed, {rejected} rejected");
 }
 
 #[test]
-fn nothing_is_durable_after_a_failed_sync_and_the_tail_is_written_again() {
-    let mut rig = Rig::opened(2, tiny());
-    rig.write(0, &[1; 100]);
-    rig.world.fail_next(NODE, DiskFault::SyncError);
-    rig.entry(0, &[2; 100]).unwrap();
-    rig.flush();
-    let told = rig.durable_events;
-    while rig.failed.is_none() {
-        rig.poll(tidelog_io::Wait::Forever);
-        rig.tick();
+fn failed_fsync_stops_acks_and_recovery_rewrites_tail() {
+    let mut harness = ModelHarness::opened(2, tiny_options());
+    harness.write(0, &[1; 100]);
+    harness.world.fail_next(NODE, DiskFault::SyncError);
+    harness.append_entry(0, &[2; 100]).unwrap();
+    harness.flush();
+    let events_before = harness.durable_events;
+    while harness.failed.is_none() {
+        harness.poll(tidelog_io::Wait::Forever);
+        harness.tick();
     }
-    rig.rest(Duration::from_millis(50));
-    assert_eq!(rig.durable_events, told);
-    rig.close();
+    harness.idle_for(Duration::from_millis(50));
+    assert_eq!(harness.durable_events, events_before);
+    harness.close();
     // The same process reopens the WAL. The tail that it reads may not be durable, so it is rewritten.
-    let report = rig.open().unwrap();
-    if rig.now[&0].entries.len() == 2 {
+    let report = harness.open().unwrap();
+    if harness.model[&0].entries.len() == 2 {
         assert!(report.rewritten >= 1);
     }
-    let kept = rig.now.clone();
-    rig.crash_and_reopen();
-    assert_eq!(rig.now, kept, "what an opening accepted stays");
+    let recovered = harness.model.clone();
+    harness.crash_and_reopen();
+    assert_eq!(harness.model, recovered, "the state that recovery accepted is durable");
 }
 
 #[test]
-fn a_full_disk_refuses_entries_and_takes_promises() {
-    fill_and_promise(&tiny());
-    fill_and_promise(&allocating());
+fn full_disk_rejects_entries_but_accepts_hard_state() {
+    fill_disk_and_vote(&tiny_options());
+    fill_disk_and_vote(&allocating_options());
 }
 
-fn fill_and_promise(options: &Options) {
-    let mut rig = Rig::opened(3, options.clone());
-    rig.entry(0, &[1; 100]).unwrap();
-    rig.hard_state(1, 1, 0).unwrap();
-    rig.drain();
-    rig.leave_space(64 * 1024);
+fn fill_disk_and_vote(options: &Options) {
+    let mut harness = ModelHarness::opened(3, options.clone());
+    harness.append_entry(0, &[1; 100]).unwrap();
+    harness.append_hard_state(1, 1, 0).unwrap();
+    harness.drain();
+    harness.set_free_space(64 * 1024);
     // Append entries until the WAL would have to roll into its reserve.
-    rig.fill(&[2; 30_000], 200);
-    assert!(rig.failed.is_none());
-    assert_eq!(rig.entry(0, &[3; 10]).unwrap_err().why, WalBusyReason::Space);
-    assert_eq!(rig.wal().room(), 0);
-    (0..6).for_each(|_| rig.vote_again(1));
-    let left = rig.world.files(NODE).into_iter().filter(|f| f.0.ends_with(".tmp")).count();
-    assert!(left <= 1, "what does not fit is removed");
+    harness.fill_disk(&[2; 30_000], 200);
+    assert!(harness.failed.is_none());
+    assert_eq!(harness.append_entry(0, &[3; 10]).unwrap_err().reason, WalBusyReason::DiskFull);
+    assert_eq!(harness.wal().room(), 0);
+    (0..6).for_each(|_| harness.vote_in_next_generation(1));
+    let temp_files = harness.world.files(NODE).into_iter().filter(|f| f.0.ends_with(".tmp")).count();
+    assert!(temp_files <= 1, "files that do not fit are removed");
 
-    // A restart on the full disk still votes.
-    let report = rig.crash_and_reopen();
+    // After a restart on the full disk, the node can still vote.
+    let report = harness.crash_and_reopen();
     assert!(report.no_space);
-    rig.tick();
-    assert!(rig.full);
-    assert_eq!(rig.now[&1].hard_state, (7, 1));
-    rig.hard_state(1, 50, 2).unwrap();
-    rig.drain();
-    assert!(rig.check_all());
+    harness.tick();
+    assert!(harness.is_full);
+    assert_eq!(harness.model[&1].hard_state, (7, 1));
+    harness.append_hard_state(1, 50, 2).unwrap();
+    harness.drain();
+    assert!(harness.check_all());
 
-    resume_with_space(&mut rig);
+    resume_with_space(&mut harness);
 }
 
 /// Space comes back, and the WAL resumes by itself.
-fn resume_with_space(rig: &mut Rig) {
-    rig.world.set_capacity(NODE, None);
-    assert!(rig.await_space(), "writing never resumed");
-    rig.write(0, &[4; 30_000]);
-    rig.reopen();
-    assert!(rig.check_all());
+fn resume_with_space(harness: &mut ModelHarness) {
+    harness.world.set_capacity(NODE, None);
+    assert!(harness.await_space(), "writing never resumed");
+    harness.write(0, &[4; 30_000]);
+    harness.reopen();
+    assert!(harness.check_all());
 }
 
-/// Entries that lead to a log start may use the reserve for work that frees space, but leave a segment for hard state.
+/// Entries that lead up to a new log start may use the reserve for work that frees space, but must leave a segment for
+/// hard state.
 #[test]
-fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
-    let mut rig = Rig::opened(5, tiny());
-    rig.write(0, &[1; 100]);
-    rig.world.set_capacity(NODE, Some(rig.world.disk_used(NODE)));
-    rig.fill(&[2; 30_000], 200);
+fn full_disk_accepts_entries_leading_to_log_start() {
+    let mut harness = ModelHarness::opened(5, tiny_options());
+    harness.write(0, &[1; 100]);
+    harness.world.set_capacity(NODE, Some(harness.world.disk_used(NODE)));
+    harness.fill_disk(&[2; 30_000], 200);
     let entries = [(1, vec![3; 20_000])];
-    assert_eq!(rig.records(0, &entries).unwrap_err().why, WalBusyReason::Space);
-    let mut taken = 0;
-    while rig.wal().room_to_log_start() > 30_000 {
-        rig.records_by(Wal::append_records_to_log_start, 0, &entries).unwrap();
-        rig.drain();
-        taken += 1;
-        assert!(taken < 100, "the disk is full");
+    assert_eq!(harness.append_records(0, &entries).unwrap_err().reason, WalBusyReason::DiskFull);
+    let mut accepted = 0;
+    while harness.wal().room_to_log_start() > 30_000 {
+        harness.append_records_with(Wal::append_records_to_log_start, 0, &entries).unwrap();
+        harness.drain();
+        accepted += 1;
+        assert!(accepted < 100, "a full disk accepts only a bounded number of entries");
     }
-    assert!(taken > 0 && rig.full);
+    assert!(accepted > 0 && harness.is_full);
     for generation in 2..8 {
-        rig.hard_state(1, generation, 1).unwrap();
-        rig.drain();
+        harness.append_hard_state(1, generation, 1).unwrap();
+        harness.drain();
     }
-    rig.crash_and_reopen();
-    assert_eq!(rig.now[&1].hard_state, (7, 1));
-    assert!(rig.check_all());
+    harness.crash_and_reopen();
+    assert_eq!(harness.model[&1].hard_state, (7, 1));
+    assert!(harness.check_all());
 }
 
-/// Any number of restarts on a disk that stays full: each can vote, and none needs more space than the one before.
+/// A node can restart any number of times on a disk that stays full. It can vote each time, and no restart needs more
+/// space than the previous one.
 #[test]
-fn a_full_disk_is_opened_again_and_again() {
-    reopen_when_full(&tiny());
-    reopen_when_full(&allocating());
+fn full_disk_survives_repeated_restarts() {
+    reopen_when_full(&tiny_options());
+    reopen_when_full(&allocating_options());
 }
 
 fn reopen_when_full(options: &Options) {
-    let mut rig = Rig::opened(13, options.clone());
+    let mut harness = ModelHarness::opened(13, options.clone());
     for partition in 0..3 {
-        rig.entry(partition, &[1; 100]).unwrap();
+        harness.append_entry(partition, &[1; 100]).unwrap();
     }
-    // Too much for the epoch to be rewritten whole.
+    // Write too much for recovery to rewrite the entire WAL epoch.
     for _ in 0..60 {
-        rig.write(2, &[1; 20_000]);
-        rig.rest(Duration::from_millis(1));
+        harness.write(2, &[1; 20_000]);
+        harness.idle_for(Duration::from_millis(1));
     }
-    rig.leave_space(64 * 1024);
-    rig.fill(&[2; 20_000], 200);
-    let entries = rig.now[&0].entries.len();
-    for life in 1..=12 {
-        match life % 3 {
-            0 => rig.close(),
-            1 => rig.world.kill(NODE),
-            _ => rig.world.crash(NODE),
+    harness.set_free_space(64 * 1024);
+    harness.fill_disk(&[2; 20_000], 200);
+    let entries = harness.model[&0].entries.len();
+    for restart in 1..=12 {
+        match restart % 3 {
+            0 => harness.close(),
+            1 => harness.world.kill(NODE),
+            _ => harness.world.crash(NODE),
         }
-        let report = rig.open().unwrap_or_else(|e| panic!("life {life}: {e}"));
-        assert!(report.no_space, "life {life}: {report:?}");
-        assert!(rig.check_all());
-        rig.vote_again(1);
-        rig.tick();
-        assert!(rig.full, "life {life}");
+        let report = harness.open().unwrap_or_else(|e| panic!("restart {restart}: {e}"));
+        assert!(report.no_space, "restart {restart}: {report:?}");
+        assert!(harness.check_all());
+        harness.vote_in_next_generation(1);
+        harness.tick();
+        assert!(harness.is_full, "restart {restart}");
     }
-    assert_eq!(rig.now[&0].entries.len(), entries);
-    resume_with_space(&mut rig);
+    assert_eq!(harness.model[&0].entries.len(), entries);
+    resume_with_space(&mut harness);
 }
 
-/// Regression test. A node restarted on a full disk refused entries for ever after one segment's space had come back.
-/// Its active segment was empty, but all of it was reserved for votes.
+/// Regression test. A node that restarted on a full disk rejected entries forever, even after one segment's worth of
+/// space was freed. Its active segment was empty, but all of it was reserved for votes.
 #[test]
-fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
-    let mut rig = Rig::opened(14, Options { segment_bytes: 1 << 20, ..whole() });
-    // A checkpoint of the model has all payloads.
-    rig.saves = false;
-    rig.hard_state(1, 1, 0).unwrap();
-    // Too much for the epoch to be rewritten whole.
+fn active_segment_is_usable_when_little_space_is_freed() {
+    let mut harness = ModelHarness::opened(14, Options { segment_bytes: 1 << 20, ..no_checkpoint_options() });
+    // The model's checkpoints would contain all payloads.
+    harness.allows_checkpoints = false;
+    harness.append_hard_state(1, 1, 0).unwrap();
+    // Write too much for recovery to rewrite the entire WAL epoch.
     for _ in 0..120 {
-        rig.write(0, &[1; 20_000]);
-        rig.rest(Duration::from_millis(1));
+        harness.write(0, &[1; 20_000]);
+        harness.idle_for(Duration::from_millis(1));
     }
-    rig.leave_space(64 << 10);
-    rig.fill(&[2; 20_000], 1000);
-    for life in 0..4 {
-        rig.world.crash(NODE);
-        let report = rig.open().unwrap_or_else(|e| panic!("life {life}: {e}"));
-        // The reserve is prepared anew.
-        rig.rest(Duration::from_secs(1));
-        // The first epoch is too long to be rewritten. A later one that was rewritten has freed its segment.
-        assert!(rig.full || life > 0 && report.rewritten > 10, "life {life}: {report:?}");
-        rig.fill(&[2; 20_000], 1000);
-        let before = rig.part(0).entries.len();
-        // The reserve grows with the WAL, and is filled first. A pass may take a further segment.
-        let reserve = |rig: &mut Rig| 2 + (rig.wal().disk_bytes() as usize >> 22).min(2);
-        let missing = reserve(&mut rig) + 2 - rig.wal().stats().spares;
-        rig.leave_space(((missing as u64) << 20) + (64 << 10));
-        rig.rest(Duration::from_secs(3));
-        assert!(!rig.full, "life {life}: {:?}", rig.wal().stats());
-        rig.fill(&[2; 20_000], 1000);
-        assert!(rig.part(0).entries.len() > before + 10, "life {life}");
+    harness.set_free_space(64 << 10);
+    harness.fill_disk(&[2; 20_000], 1000);
+    for restart in 0..4 {
+        harness.world.crash(NODE);
+        let report = harness.open().unwrap_or_else(|e| panic!("restart {restart}: {e}"));
+        // The reserve is prepared again.
+        harness.idle_for(Duration::from_secs(1));
+        // The first WAL epoch is too long to be rewritten. A later epoch that was rewritten has freed its segment.
+        assert!(harness.is_full || restart > 0 && report.rewritten > 10, "restart {restart}: {report:?}");
+        harness.fill_disk(&[2; 20_000], 1000);
+        let before = harness.partition(0).entries.len();
+        // The reserve grows with the WAL, and is refilled first. A segment rewrite may take one more segment.
+        let reserve = |harness: &mut ModelHarness| 2 + (harness.wal().disk_bytes() as usize >> 22).min(2);
+        let missing = reserve(&mut harness) + 2 - harness.wal().stats().spares;
+        harness.set_free_space(((missing as u64) << 20) + (64 << 10));
+        harness.idle_for(Duration::from_secs(3));
+        assert!(!harness.is_full, "restart {restart}: {:?}", harness.wal().stats());
+        harness.fill_disk(&[2; 20_000], 1000);
+        assert!(harness.partition(0).entries.len() > before + 10, "restart {restart}");
         // One segment always remains for this epoch's votes, and one for the next epoch.
-        assert!((2..=reserve(&mut rig)).contains(&rig.wal().stats().spares), "life {life}");
+        assert!((2..=reserve(&mut harness)).contains(&harness.wal().stats().spares), "restart {restart}");
         for _ in 0..3 {
-            rig.vote_again(1);
+            harness.vote_in_next_generation(1);
         }
-        assert!(rig.check_all());
+        assert!(harness.check_all());
     }
 }
 
-/// A batch that finds no space is not acknowledged. The reopened WAL refuses entries until the time that its caller
-/// sets, but accepts hard state.
+/// A batch that finds no space is not acknowledged. The reopened WAL rejects entries until a time that its caller sets,
+/// but accepts hard state.
 #[test]
-fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
+fn wal_reopened_after_enospc_rejects_entries_temporarily() {
     let mut batches = 0;
     for at in 0..40 {
-        let mut rig = Rig::opened(at, tiny());
-        let number = rig.world.disk_ops(NODE) + at;
-        rig.world.fail_at(NODE, number, DiskFault::NoSpace);
+        let mut harness = ModelHarness::opened(at, tiny_options());
+        let failing_op = harness.world.disk_ops(NODE) + at;
+        harness.world.fail_at(NODE, failing_op, DiskFault::NoSpace);
         for i in 0..30u8 {
-            if rig.failed.is_some() || rig.entry(0, &vec![i; 16_000]).is_err() {
+            if harness.failed.is_some() || harness.append_entry(0, &vec![i; 16_000]).is_err() {
                 break;
             }
-            rig.drain();
+            harness.drain();
         }
         // An operation other than a write fails with another error.
         let no_space = |error: &tidelog_wal::WalError| error.error.kind == tidelog_io::IoErrorKind::NoSpace;
-        if !rig.failed.as_ref().is_some_and(no_space) {
+        if !harness.failed.as_ref().is_some_and(no_space) {
             continue;
         }
         batches += 1;
-        rig.reopen();
-        assert!(rig.check_all());
-        let until = rig.time().after(Duration::from_secs(2));
-        rig.wal().refuse_entries_until(until);
-        rig.tick();
-        assert!(rig.full);
-        assert_eq!(rig.entry(0, b"later").unwrap_err().why, WalBusyReason::Space);
-        rig.vote_again(1);
-        rig.rest(Duration::from_secs(3));
-        assert!(!rig.full, "the doubt is over");
-        rig.write(0, b"now");
-        assert!(rig.check_all());
+        harness.reopen();
+        assert!(harness.check_all());
+        let until = harness.time().after(Duration::from_secs(2));
+        harness.wal().reject_entries_until(until);
+        harness.tick();
+        assert!(harness.is_full);
+        assert_eq!(harness.append_entry(0, b"later").unwrap_err().reason, WalBusyReason::DiskFull);
+        harness.vote_in_next_generation(1);
+        harness.idle_for(Duration::from_secs(3));
+        assert!(!harness.is_full, "entries are accepted again after the deadline");
+        harness.write(0, b"now");
+        assert!(harness.check_all());
     }
     assert!(batches > 5, "{batches}");
 }
 
 /// A short write of zeros counts as a full disk, not as a device failure.
 #[test]
-fn a_short_write_of_zeros_is_no_failure() {
-    let mut shorts = 0;
+fn short_write_of_zeros_does_not_fail_wal() {
+    let mut short_writes = 0;
     for at in 0..120 {
-        let mut rig = Rig::opened(at, tiny());
-        rig.world.fail_at(NODE, rig.world.disk_ops(NODE) + at, DiskFault::ShortWrite);
+        let mut harness = ModelHarness::opened(at, tiny_options());
+        harness.world.fail_at(NODE, harness.world.disk_ops(NODE) + at, DiskFault::ShortWrite);
         for i in 0..60u8 {
-            if rig.failed.is_some() {
+            if harness.failed.is_some() {
                 break;
             }
-            let _ = rig.entry(0, &vec![i; 16_000]);
-            rig.drain();
-            rig.rest(Duration::from_millis(2));
+            let _ = harness.append_entry(0, &vec![i; 16_000]);
+            harness.drain();
+            harness.idle_for(Duration::from_millis(2));
         }
-        match &rig.failed {
+        match &harness.failed {
             Some(error) if error.error.kind == tidelog_io::IoErrorKind::ShortWrite => {
-                assert_ne!(error.what, "filling a spare segment", "{error}");
+                assert_ne!(error.operation, "filling a spare segment", "{error}");
             }
             Some(_) => {}
-            None => shorts += u64::from(rig.world.fault_counts()["short write"] > 0),
+            None => short_writes += u64::from(harness.world.fault_counts()["short write"] > 0),
         }
-        if rig.failed.is_none() {
-            rig.rest(Duration::from_secs(2));
-            assert!(!rig.full, "it is made again");
+        if harness.failed.is_none() {
+            harness.idle_for(Duration::from_secs(2));
+            assert!(!harness.is_full, "the spare is created again");
         }
     }
-    assert!(shorts > 2, "{shorts}");
+    assert!(short_writes > 2, "{short_writes}");
 }
 
 #[test]
-fn a_disk_too_small_for_a_log_says_so() {
-    let mut rig = Rig::new(4, tiny());
-    rig.world.set_capacity(NODE, Some(100 << 10));
-    let error = rig.open().unwrap_err();
+fn open_reports_no_space_on_too_small_disk() {
+    let mut harness = ModelHarness::new(4, tiny_options());
+    harness.world.set_capacity(NODE, Some(100 << 10));
+    let error = harness.open().unwrap_err();
     assert!(matches!(&error, OpenError::NoSpace { .. }), "{error}");
-    rig.world.set_capacity(NODE, None);
-    rig.open().unwrap();
+    harness.world.set_capacity(NODE, None);
+    harness.open().unwrap();
 }
 
 #[test]
-fn control_records_fit_beside_any_bulk() {
-    let mut rig = Rig::opened(5, tiny());
-    rig.hard_state(0, 1, 0).unwrap();
-    rig.hard_state(1, 1, 0).unwrap();
+fn control_records_fit_in_batch_full_of_entries() {
+    let mut harness = ModelHarness::opened(5, tiny_options());
+    harness.append_hard_state(0, 1, 0).unwrap();
+    harness.append_hard_state(1, 1, 0).unwrap();
     let mut random = Random::new(5);
     let mut batches = 0;
     while batches < 40 {
         let len = random.below(9000) as usize;
-        match rig.entry(0, &vec![7; len]) {
+        match harness.append_entry(0, &vec![7; len]) {
             Ok(()) => {}
             Err(busy) => {
-                assert!(busy.room < len + 1 || busy.why != WalBusyReason::Batch);
-                let generation = rig.part(1).hard_state.0 + 1;
-                rig.hard_state(1, generation, 0).expect("there is room for a hard state");
-                rig.flush();
-                rig.drain();
-                // The next segment needs some operations of its own.
-                rig.rest(Duration::from_millis(1));
+                assert!(busy.room < len + 1 || busy.reason != WalBusyReason::BatchFull);
+                let generation = harness.partition(1).hard_state.0 + 1;
+                harness.append_hard_state(1, generation, 0).expect("there is room for a hard state");
+                harness.flush();
+                harness.drain();
+                // Preparing the next segment takes some disk operations.
+                harness.idle_for(Duration::from_millis(1));
                 batches += 1;
             }
         }
     }
-    assert!(rig.wal().stats().segments > 5);
-    let stats = rig.wal().stats();
+    assert!(harness.wal().stats().segments > 5);
+    let stats = harness.wal().stats();
     assert_eq!(stats.copied_bytes, stats.payload_bytes, "each payload byte is copied once");
 }
 
 #[test]
-fn rolls_never_wait_in_the_steady_state() {
-    let mut rig = Rig::opened(6, Options { spares: 2, ..tiny() });
+fn segment_rolls_never_wait_in_steady_state() {
+    let mut harness = ModelHarness::opened(6, Options { spares: 2, ..tiny_options() });
     for i in 0..200u32 {
-        rig.entry(0, &vec![i as u8; 9000]).expect("the next segment is ready");
-        rig.drain();
+        harness.append_entry(0, &vec![i as u8; 9000]).expect("the next segment is ready");
+        harness.drain();
     }
-    assert!(rig.wal().stats().segments > 10);
-    let spares = rig.wal().stats().spares;
+    assert!(harness.wal().stats().segments > 10);
+    let spares = harness.wal().stats().spares;
     assert!(spares >= 1, "{spares}");
 }
 
 #[test]
-fn an_idle_wal_writes_a_sync_marker_and_is_then_quiet() {
-    let mut rig = Rig::opened(7, tiny());
-    rig.write(0, &[1; 10]);
-    rig.rest(Duration::from_millis(20));
-    assert_eq!(rig.wal().stats().markers, 1);
-    assert_eq!(rig.wal().deadline(), None);
-    rig.mark(0, 1);
-    rig.rest(Duration::from_millis(300));
-    let stats = rig.wal().stats();
-    assert_eq!(stats.markers, 2, "a hint is written in an idle WAL, too");
-    rig.rest(Duration::from_secs(5));
-    assert_eq!(rig.wal().stats(), stats, "and then nothing more");
-    let report = rig.crash_and_reopen();
-    assert_eq!(rig.marks.get(&0), Some(&1));
-    assert_eq!(report.rewritten, 1, "only the hint was not proven");
+fn idle_wal_writes_sync_marker_and_then_nothing() {
+    let mut harness = ModelHarness::opened(7, tiny_options());
+    harness.write(0, &[1; 10]);
+    harness.idle_for(Duration::from_millis(20));
+    assert_eq!(harness.wal().stats().markers, 1);
+    assert_eq!(harness.wal().deadline(), None);
+    harness.set_high_water(0, 1);
+    harness.idle_for(Duration::from_millis(300));
+    let stats = harness.wal().stats();
+    assert_eq!(stats.markers, 2, "an idle WAL also writes the high-water mark");
+    harness.idle_for(Duration::from_secs(5));
+    assert_eq!(harness.wal().stats(), stats, "nothing more is written");
+    let report = harness.crash_and_reopen();
+    assert_eq!(harness.high_water_marks.get(&0), Some(&1));
+    assert_eq!(report.rewritten, 1, "only the batch with the high-water mark was not known durable");
 }
 
 /// A write fails while a read hangs. The WAL is reopened without waiting for the read, however late it ends.
 #[test]
-fn a_fenced_log_does_not_wait_for_a_read_that_hangs() {
-    let mut rig = Rig::opened(7, Options { cache_bytes_max: 0, ..tiny() });
-    rig.write_many(0, 30, 3000);
-    rig.rest(Duration::from_millis(20));
-    rig.world.slow_disk(NODE, 10_000_000);
-    rig.start_read(0, 1, 1, 1 << 20);
-    rig.world.slow_disk(NODE, 1);
-    rig.world.fail_next(NODE, DiskFault::WriteError);
-    rig.entry(0, &[9; 100]).unwrap();
-    rig.flush();
-    let before = rig.time();
-    while rig.failed.is_none() {
-        rig.poll(Wait::Forever);
+fn failed_wal_reopens_without_waiting_for_hung_read() {
+    let mut harness = ModelHarness::opened(7, Options { cache_bytes_max: 0, ..tiny_options() });
+    harness.write_many(0, 30, 3000);
+    harness.idle_for(Duration::from_millis(20));
+    harness.world.slow_disk(NODE, 10_000_000);
+    harness.start_read(0, 1, 1, 1 << 20);
+    harness.world.slow_disk(NODE, 1);
+    harness.world.fail_next(NODE, DiskFault::WriteError);
+    harness.append_entry(0, &[9; 100]).unwrap();
+    harness.flush();
+    let before = harness.time();
+    while harness.failed.is_none() {
+        harness.poll(Wait::Forever);
     }
-    rig.close();
-    let took = rig.time().since(before);
-    assert!(took < Duration::from_secs(5), "{took:?}");
-    rig.open().unwrap();
-    assert!(rig.check_all());
-    // The read ends while a later epoch uses the ring.
-    rig.rest(Duration::from_secs(3_000));
-    rig.write(0, &[10; 100]);
-    assert!(rig.check_all());
-    rig.reopen();
+    harness.close();
+    let elapsed = harness.time().since(before);
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
+    harness.open().unwrap();
+    assert!(harness.check_all());
+    // The read completes while a later WAL epoch is using the I/O ring.
+    harness.idle_for(Duration::from_secs(3_000));
+    harness.write(0, &[10; 100]);
+    assert!(harness.check_all());
+    harness.reopen();
 }
 
-/// Regression test (simulator seed 143). One failed read of intact bytes was taken for damage, and a single voter
-/// stopped taking appends.
+/// Regression test (simulator seed 143). A single failed read of intact bytes was mistaken for corruption, and a sole
+/// voter stopped accepting appends.
 #[test]
-fn a_read_that_fails_once_is_no_damage() {
-    let mut rig = Rig::opened(6, whole());
-    rig.write(0, &[1; 100]);
-    rig.reopen();
-    rig.reopen();
-    rig.world.fail_next(NODE, DiskFault::ReadError);
-    assert!(rig.check_all());
-    assert_eq!(rig.world.fault_counts()["read error"], 1);
+fn transient_read_error_is_not_corruption() {
+    let mut harness = ModelHarness::opened(6, no_checkpoint_options());
+    harness.write(0, &[1; 100]);
+    harness.reopen();
+    harness.reopen();
+    harness.world.fail_next(NODE, DiskFault::ReadError);
+    assert!(harness.check_all());
+    assert_eq!(harness.world.fault_counts()["read error"], 1);
 }
 
 #[test]
 fn allocated_segments_take_their_space_without_being_written() {
     let opened = |options| {
-        let rig = Rig::opened(4, options);
-        (rig.world.disk_used(NODE), rig.world.disk_written(NODE))
+        let harness = ModelHarness::opened(4, options);
+        (harness.world.disk_used(NODE), harness.world.disk_written(NODE))
     };
-    let ((used, written), (reserved, little)) = (opened(tiny()), opened(allocating()));
+    let ((used, written), (reserved, written_allocating)) =
+        (opened(tiny_options()), opened(allocating_options()));
     assert_eq!(reserved, used);
-    assert!(written >= used && little < used / 10, "{written} and {little} bytes written for {used}");
+    assert!(
+        written >= used && written_allocating < used / 10,
+        "{written} and {written_allocating} bytes written for {used}"
+    );
 }
 
 #[test]
-fn a_growing_wal_writes_zeros_only_for_small_batches() {
+fn growing_wal_zero_fills_only_for_small_batches() {
     let amplification = |payload_bytes| {
-        let mut rig = Rig::opened(4, Options { allocate_from: 32 << 10, ..whole() });
-        let before = rig.world.disk_written(NODE);
-        while rig.wal().stats().segments < 8 {
-            rig.entry_when_ready(0, &vec![1; payload_bytes]);
-            rig.drain();
+        let mut harness =
+            ModelHarness::opened(4, Options { allocate_from: 32 << 10, ..no_checkpoint_options() });
+        let before = harness.world.disk_written(NODE);
+        while harness.wal().stats().segments < 8 {
+            harness.append_when_ready(0, &vec![1; payload_bytes]);
+            harness.drain();
         }
-        assert!(rig.check_all());
-        (rig.world.disk_written(NODE) - before) as f64 / rig.wal().stats().bytes as f64
+        assert!(harness.check_all());
+        (harness.world.disk_written(NODE) - before) as f64 / harness.wal().stats().bytes as f64
     };
     let (small, large) = (amplification(10_000), amplification(50_000));
     assert!(small > 1.7 && large < 1.1, "{small} and {large}");
 }
 
 #[test]
-fn a_batch_that_waits_for_the_disk_is_counted_as_slow() {
-    let mut rig = Rig::opened(4, whole());
+fn batch_stalled_by_disk_is_counted_as_slow() {
+    let mut harness = ModelHarness::opened(4, no_checkpoint_options());
     for stalls in [false, false, false, true] {
-        rig.entry(0, b"x").unwrap();
+        harness.append_entry(0, b"x").unwrap();
         if stalls {
-            rig.world.fail_next(NODE, DiskFault::Stall(50_000_000));
+            harness.world.fail_next(NODE, DiskFault::Stall(50_000_000));
         }
-        rig.drain();
+        harness.drain();
     }
-    let slow: Vec<_> = rig.wal().slow_batches().collect();
+    let slow: Vec<_> = harness.wal().slow_batches().collect();
     let [(SlowCause::Device, SlowBatchStats { batches: 1, lost })] = slow[..] else { panic!("{slow:?}") };
     assert!(lost > Duration::from_millis(45), "{lost:?}");
 }
 
 #[test]
-fn a_payload_above_the_limit_of_a_record_is_refused() {
-    let options = Options { segment_bytes: 16 << 20, batch_bytes_max: 4 << 20, ..tiny() };
-    let mut rig = Rig::opened(1, options);
+fn payload_above_record_limit_is_rejected() {
+    let options = Options { segment_bytes: 16 << 20, batch_bytes_max: 4 << 20, ..tiny_options() };
+    let mut harness = ModelHarness::opened(1, options);
     let largest = tidelog_types::limits::PAYLOAD_BYTES_MAX;
-    assert_eq!(rig.entry(0, &vec![1; largest + 1]).unwrap_err().why, WalBusyReason::TooLarge);
-    assert_eq!(rig.begin(0, 5, false, &vec![1; largest + 1]).unwrap_err().why, WalBusyReason::TooLarge);
-    rig.entry(0, &vec![2; largest]).unwrap();
-    rig.reopen();
-    assert_eq!(rig.wal().last(tidelog_types::PartitionId(0)).index.0, 1);
+    assert_eq!(harness.append_entry(0, &vec![1; largest + 1]).unwrap_err().reason, WalBusyReason::TooLarge);
+    assert_eq!(
+        harness.append_snapshot_point(0, 5, false, &vec![1; largest + 1]).unwrap_err().reason,
+        WalBusyReason::TooLarge
+    );
+    harness.append_entry(0, &vec![2; largest]).unwrap();
+    harness.reopen();
+    assert_eq!(harness.wal().last(tidelog_types::PartitionId(0)).index.0, 1);
 }

@@ -1,107 +1,111 @@
-//! Partitions come and go. A forgotten one leaves nothing, and the catalog mark survives with the records around it.
+//! Creating and deleting partitions. A deleted (*forgotten*) partition leaves nothing behind, and the catalog mark is
+//! as durable as the records around it.
 
-use crate::common::{NODE, Naming, ReplayRecorder, Rig, batches, seeds, tiny, whole};
+use crate::common::{
+    ModelHarness, NODE, ReplayRecorder, SeedGuard, batches, no_checkpoint_options, seeds, tiny_options,
+};
 use std::time::Duration;
 use tidelog_sim::{CrashPoint, Random};
 use tidelog_types::{Index, PartitionId};
 use tidelog_wal::{Options, Wal};
 
-fn known(rig: &mut Rig) -> Vec<u64> {
-    rig.wal().partitions().map(|id| id.0).collect()
+fn partition_ids(harness: &mut ModelHarness) -> Vec<u64> {
+    harness.wal().partitions().map(|id| id.0).collect()
 }
 
 #[test]
-fn checkpoints_and_segments_stay_flat_while_partitions_come_and_go() {
-    let mut rig = Rig::opened(1, tiny());
+fn checkpoints_and_segments_stay_bounded_under_partition_churn() {
+    let mut harness = ModelHarness::opened(1, tiny_options());
     let mut sizes = Vec::new();
     for round in 1..=120 {
         let ids = |round: u64| (0..20).map(move |n| 1 << 48 | (round * 20 + n));
         for (new, old) in ids(round).zip(ids(round - 1)) {
-            while rig.entry(new, &[1; 100]).and_then(|()| rig.forget(old)).is_err() {
-                rig.rest(Duration::from_millis(1));
+            while harness.append_entry(new, &[1; 100]).and_then(|()| harness.forget(old)).is_err() {
+                harness.idle_for(Duration::from_millis(1));
             }
-            rig.mark(new, 1);
+            harness.set_high_water(new, 1);
         }
-        rig.rest(Duration::from_millis(10));
-        let stats = rig.wal().stats();
+        harness.idle_for(Duration::from_millis(10));
+        let stats = harness.wal().stats();
         sizes.push((stats.checkpoint_bytes, stats.segments));
     }
     assert!(sizes.iter().all(|(bytes, segments)| *bytes < 8000 && *segments <= 5), "{sizes:?}");
-    // Unused segments and surplus spares go first.
-    rig.rest(Duration::from_secs(8));
-    assert_eq!(rig.wal().deadline(), None, "no hint waits for a forgotten partition");
-    assert!(rig.crash_and_reopen().checkpoint.is_some());
-    assert_eq!(known(&mut rig).len(), 20);
+    // Wait until unused segments and surplus spares have been removed.
+    harness.idle_for(Duration::from_secs(8));
+    assert_eq!(harness.wal().deadline(), None, "no high-water mark is pending for a forgotten partition");
+    assert!(harness.crash_and_reopen().checkpoint.is_some());
+    assert_eq!(partition_ids(&mut harness).len(), 20);
 }
 
-/// The mark is written as a record of partition 0, and must outlive that partition.
+/// The catalog mark is written as a record of partition 0, and must outlive that partition.
 #[test]
-fn an_opening_rewrites_the_mark_and_nothing_of_a_forgotten_partition() {
-    let mut rig = Rig::opened(1, whole());
-    rig.write(0, &[1; 100]);
-    rig.hard_state(0, 2, 1).unwrap();
-    rig.catalog_mark(7).unwrap();
-    rig.forget(0).unwrap();
-    rig.drain();
+fn recovery_rewrites_catalog_mark_but_not_forgotten_partition() {
+    let mut harness = ModelHarness::opened(1, no_checkpoint_options());
+    harness.write(0, &[1; 100]);
+    harness.append_hard_state(0, 2, 1).unwrap();
+    harness.append_catalog_mark(7).unwrap();
+    harness.forget(0).unwrap();
+    harness.drain();
     for _ in 0..3 {
-        rig.crash_and_reopen();
-        assert_eq!((known(&mut rig), rig.wal().catalog_mark().index), (vec![], Index(7)));
+        harness.crash_and_reopen();
+        assert_eq!((partition_ids(&mut harness), harness.wal().catalog_mark().index), (vec![], Index(7)));
     }
 }
 
 #[test]
-fn damage_loses_neither_a_mark_nor_a_deletion_nor_the_fact_of_a_creation() {
-    for damaged in [false, true] {
-        let mut rig = Rig::opened(2, whole());
-        rig.write(0, &[1; 100]);
-        rig.catalog_mark(7).unwrap();
-        rig.forget(0).unwrap();
-        rig.wal().append_origin(PartitionId(9), b"origin").unwrap();
-        rig.drain();
-        rig.close();
-        if damaged {
-            let (file, offset, _) = batches(&mut rig)[2].clone();
-            rig.world.write_raw(NODE, &file, offset, &[0; 8192]);
+fn catalog_mark_deletion_and_creation_survive_corruption() {
+    for corrupt in [false, true] {
+        let mut harness = ModelHarness::opened(2, no_checkpoint_options());
+        harness.write(0, &[1; 100]);
+        harness.append_catalog_mark(7).unwrap();
+        harness.forget(0).unwrap();
+        harness.wal().append_creation_metadata(PartitionId(9), b"origin").unwrap();
+        harness.drain();
+        harness.close();
+        if corrupt {
+            let (file, offset, _) = batches(&mut harness)[2].clone();
+            harness.world.write_raw(NODE, &file, offset, &[0; 8192]);
         }
         for _ in 0..3 {
-            rig.io = None;
-            let (mut io, mut told) = (rig.world.node(NODE), ReplayRecorder::default());
-            let (mut wal, ..) = Wal::open(&mut io, whole(), &mut told).unwrap();
+            harness.io = None;
+            let (mut io, mut replayed) = (harness.world.boot(NODE), ReplayRecorder::default());
+            let (mut wal, ..) = Wal::open(&mut io, no_checkpoint_options(), &mut replayed).unwrap();
             assert_eq!(wal.partitions().collect::<Vec<_>>(), [PartitionId(9)]);
             assert_eq!(wal.catalog_mark().index, Index(7));
-            assert_eq!(told.origins, [(9, (!damaged).then(|| b"origin".to_vec()))].into());
+            assert_eq!(replayed.creation_payloads, [(9, (!corrupt).then(|| b"origin".to_vec()))].into());
             wal.close(&mut io);
         }
     }
 }
 
 #[test]
-fn random_lives_with_forgotten_partitions() {
+fn random_runs_with_forgotten_partitions_recover() {
     for seed in seeds(40) {
-        let _naming = Naming(seed);
+        let _seed_guard = SeedGuard(seed);
         let mut random = Random::new(seed);
-        let mut rig = Rig::new(seed, Options { in_flight_max: 1 + seed as usize % 3, ..tiny() });
-        for life in 0..8 {
-            rig.world.crash_at(NODE, random.below(150), CrashPoint::Inside);
-            if rig.open().is_err() {
-                rig.open().unwrap();
+        let mut harness =
+            ModelHarness::new(seed, Options { in_flight_max: 1 + seed as usize % 3, ..tiny_options() });
+        for run in 0..8 {
+            harness.world.crash_at(NODE, random.below(150), CrashPoint::Inside);
+            if harness.open().is_err() {
+                harness.open().unwrap();
             }
-            let known = known(&mut rig);
-            assert!(known.iter().all(|id| rig.now.contains_key(id)), "{known:?}");
-            if !rig.check_all() {
+            let known = partition_ids(&mut harness);
+            assert!(known.iter().all(|id| harness.model.contains_key(id)), "{known:?}");
+            if !harness.check_all() {
                 continue;
             }
             for step in 0..random.below(150) {
-                if !rig.works() {
+                if !harness.is_running() {
                     break;
                 }
                 match random.below(15) {
-                    0 => _ = rig.forget(random.below(3)),
-                    1 => _ = rig.catalog_mark(life * 1000 + step),
-                    _ => rig.random_step(&mut random, 3, 3000),
+                    0 => _ = harness.forget(random.below(3)),
+                    1 => _ = harness.append_catalog_mark(run * 1000 + step),
+                    _ => harness.random_step(&mut random, 3, 3000),
                 }
             }
-            rig.world.crash(NODE);
+            harness.world.crash(NODE);
         }
     }
 }

@@ -1,16 +1,17 @@
-//! The worked examples of `docs/formats`: encoders give exactly these bytes, and a small decoder, written
-//! from the documents and sharing no code with the crate, reads from them what the documents say.
+//! Golden tests for the worked examples in `docs/formats`. The encoders must produce exactly these bytes, and a small
+//! decoder, which was written from the documents and shares no code with the crate, must read the documented values
+//! from them.
 
 use tidelog_types::{
     Generation, Incarnation, Index, Lsn, NodeId, Offset, PartitionId, RecordHeader, RecordKind, ReplicatedMs,
     Sequence, SessionId, SessionRef, ShardId, record::Extension,
 };
 use tidelog_wal::format::{
-    BatchHeader, Boundary, CheckpointEnd, ChunkPlace, Footer, SegmentHeader, SummaryHead, SummarySpan,
+    BatchHeader, Boundary, CheckpointEnd, ChunkLocation, Footer, SegmentHeader, SummaryHeader, SummarySpan,
     encode_summary, visit_summary,
 };
 
-use crate::worked::{crc, example, number, pinned};
+use crate::worked::{assert_matches_example, crc, example, read_le};
 
 const RECORD: &str = include_str!("../../../../docs/formats/record.md");
 const BATCH: &str = include_str!("../../../../docs/formats/batch.md");
@@ -42,38 +43,38 @@ fn hard_state() -> RecordHeader {
     }
 }
 
-/// The record at the start of `b`, from record.md alone: its fields by name, and its length.
+/// Decodes the record at the start of `b` using only record.md. Returns its fields by name, its payload and its length.
 fn decode_record(b: &[u8]) -> (Vec<(&'static str, u64)>, Vec<u8>, usize) {
-    let extended = number(b, 14, 1) != 0;
-    let head = if extended { 128 } else { 64 };
-    let len = number(b, 8, 4) as usize;
-    assert_eq!(number(b, 0, 4), u64::from(crc(&b[4..head])), "header_crc");
-    assert_eq!(number(b, 4, 4), u64::from(crc(&b[head..head + len])), "payload_crc");
+    let extended = read_le(b, 14, 1) != 0;
+    let header_len = if extended { 128 } else { 64 };
+    let len = read_le(b, 8, 4) as usize;
+    assert_eq!(read_le(b, 0, 4), u64::from(crc(&b[4..header_len])), "header_crc");
+    assert_eq!(read_le(b, 4, 4), u64::from(crc(&b[header_len..header_len + len])), "payload_crc");
     let mut fields = vec![
-        ("kind", number(b, 12, 1)),
-        ("version", number(b, 13, 1)),
-        ("flags", number(b, 14, 1)),
-        ("partition", number(b, 16, 8)),
-        ("index", number(b, 24, 8)),
-        ("generation", number(b, 32, 8)),
-        ("offset", number(b, 40, 8)),
-        ("timestamp", number(b, 48, 8)),
-        ("cluster", number(b, 56, 4)),
-        ("format", number(b, 15, 1)),
-        ("count", number(b, 60, 4)),
+        ("kind", read_le(b, 12, 1)),
+        ("version", read_le(b, 13, 1)),
+        ("flags", read_le(b, 14, 1)),
+        ("partition", read_le(b, 16, 8)),
+        ("index", read_le(b, 24, 8)),
+        ("generation", read_le(b, 32, 8)),
+        ("offset", read_le(b, 40, 8)),
+        ("timestamp", read_le(b, 48, 8)),
+        ("cluster", read_le(b, 56, 4)),
+        ("format", read_le(b, 15, 1)),
+        ("count", read_le(b, 60, 4)),
     ];
     if extended {
-        fields.push(("a", number(b, 64, 8)));
-        fields.push(("b", number(b, 72, 8)));
-        fields.push(("prev_generation", number(b, 120, 8)));
+        fields.push(("a", read_le(b, 64, 8)));
+        fields.push(("b", read_le(b, 72, 8)));
+        fields.push(("prev_generation", read_le(b, 120, 8)));
     }
-    (fields, b[head..head + len].to_vec(), (head + len).div_ceil(64) * 64)
+    (fields, b[header_len..header_len + len].to_vec(), (header_len + len).div_ceil(64) * 64)
 }
 
 #[test]
-fn record() {
+fn record_matches_documented_example() {
     let (header, payload) = session_entry();
-    pinned(RECORD, 0, &header.with_payload(&payload));
+    assert_matches_example(RECORD, 0, &header.with_payload(&payload));
 
     let (fields, payload, len) = decode_record(&example(RECORD, 0));
     assert_eq!(len, 192);
@@ -101,9 +102,9 @@ fn record() {
     assert_eq!(header.session(), Some(SessionRef { session: SessionId(4), sequence: Sequence(9) }));
 }
 
-/// The record that stands for entries whose bytes are lost: kind 74.
+/// The record that stands in for entries whose bytes are lost (kind 74).
 #[test]
-fn lost() {
+fn lost_record_matches_documented_example() {
     let header = RecordHeader {
         index: Index(7),
         generation: Generation(2),
@@ -111,7 +112,7 @@ fn lost() {
         cluster: 0xc1a5_7e12,
         ..RecordHeader::new(RecordKind::Lost, PartitionId(3))
     };
-    pinned(RECORD, 1, &header.with_payload(&[]));
+    assert_matches_example(RECORD, 1, &header.with_payload(&[]));
 
     let (fields, payload, len) = decode_record(&example(RECORD, 1));
     assert_eq!((payload.len(), len), (0, 64));
@@ -137,10 +138,10 @@ fn lost() {
 }
 
 #[test]
-fn segment() {
+fn segment_header_matches_documented_example() {
     let header = SegmentHeader {
         shard: ShardId(0),
-        store: Incarnation(0x1122_3344_5566_7788),
+        incarnation: Incarnation(0x1122_3344_5566_7788),
         node: NodeId(1),
         segment_seq: 3,
         base: Lsn(0x80_0000),
@@ -152,44 +153,44 @@ fn segment() {
     };
     let mut page = [0; 4096];
     header.encode(&mut page);
-    pinned(SEGMENT, 0, &page);
+    assert_matches_example(SEGMENT, 0, &page);
 
     let b = example(SEGMENT, 0);
     assert_eq!(&b[0..4], b"TLsg");
-    assert_eq!(number(&b, 4, 4), u64::from(crc(&b[8..4096])));
-    let fields: Vec<_> = [16, 24, 32, 40, 48, 56, 64, 80].iter().map(|at| number(&b, *at, 8)).collect();
-    assert_eq!((number(&b, 8, 4), number(&b, 12, 4)), (3, 0), "version, shard");
+    assert_eq!(read_le(&b, 4, 4), u64::from(crc(&b[8..4096])));
+    let fields: Vec<_> = [16, 24, 32, 40, 48, 56, 64, 80].iter().map(|at| read_le(&b, *at, 8)).collect();
+    assert_eq!((read_le(&b, 8, 4), read_le(&b, 12, 4)), (3, 0), "version, shard");
     assert_eq!(fields, [0x1122_3344_5566_7788, 1, 3, 0x80_0000, 0x40_0000, 2, 0x3000, 0x40_4000]);
     assert!(b[72..80].iter().chain(&b[88..]).all(|b| *b == 0));
 }
 
 #[test]
-fn checkpoint_end() {
+fn checkpoint_end_matches_documented_example() {
     let end = CheckpointEnd {
-        store: Incarnation(0x1122_3344_5566_7788),
+        incarnation: Incarnation(0x1122_3344_5566_7788),
         epoch: 2,
-        at: Lsn(0x2000),
-        batch: Lsn(0x4000),
+        lsn: Lsn(0x2000),
+        end_batch: Lsn(0x4000),
         bytes: 300,
         crc: 0xdead_beef,
-        chunks: vec![ChunkPlace { lsn: Lsn(0x2080), len: 300 }],
+        chunks: vec![ChunkLocation { lsn: Lsn(0x2080), len: 300 }],
     };
-    pinned(CHECKPOINT, 0, &end.encode());
+    assert_matches_example(CHECKPOINT, 0, &end.encode());
     assert_eq!(CheckpointEnd::decode(&example(CHECKPOINT, 0)), Ok(end));
     let b = example(CHECKPOINT, 0);
-    let long: Vec<_> = [8, 16, 24, 32, 40, 56].iter().map(|at| number(&b, *at, 8)).collect();
-    assert_eq!(long, [0x1122_3344_5566_7788, 2, 0x2000, 0x4000, 300, 0x2080]);
-    assert_eq!((number(&b, 0, 4), number(&b, 4, 4), number(&b, 64, 4)), (1, 1, 300));
+    let u64_fields: Vec<_> = [8, 16, 24, 32, 40, 56].iter().map(|at| read_le(&b, *at, 8)).collect();
+    assert_eq!(u64_fields, [0x1122_3344_5566_7788, 2, 0x2000, 0x4000, 300, 0x2080]);
+    assert_eq!((read_le(&b, 0, 4), read_le(&b, 4, 4), read_le(&b, 64, 4)), (1, 1, 300));
 }
 
 #[test]
-fn summary() {
-    let head = SummaryHead {
-        store: Incarnation(0x1122_3344_5566_7788),
+fn summary_matches_documented_example() {
+    let head = SummaryHeader {
+        incarnation: Incarnation(0x1122_3344_5566_7788),
         segment_seq: 2,
         base: Lsn(0x40_0000),
-        piece: 0,
-        pieces: 1,
+        chunk: 0,
+        chunk_count: 1,
     };
     let span = SummarySpan {
         first: Index(7),
@@ -197,33 +198,35 @@ fn summary() {
         generation: Generation(2),
         offset: 0x2080,
         bytes: 192,
-        held: 192,
-        pure: true,
+        record_bytes: 192,
+        is_contiguous: true,
         before: Boundary { offset: Offset(5), time: ReplicatedMs(1000) },
     };
     let spans = [span];
     let groups = [(PartitionId(3), spans.as_slice())];
-    let pieces = encode_summary(&head, groups.into_iter(), 1000);
-    assert_eq!(pieces.len(), 1);
-    pinned(SUMMARY, 0, &pieces[0].1);
-    let mut got = Vec::new();
-    let found = visit_summary(&example(SUMMARY, 0), &mut |partition, span| got.push((partition, span)));
-    assert_eq!((found, got), (Ok(head), vec![(PartitionId(3), span)]));
+    let chunks = encode_summary(&head, groups.into_iter(), 1000);
+    assert_eq!(chunks.len(), 1);
+    assert_matches_example(SUMMARY, 0, &chunks[0].1);
+    let mut decoded_spans = Vec::new();
+    let decoded_head =
+        visit_summary(&example(SUMMARY, 0), &mut |partition, span| decoded_spans.push((partition, span)));
+    assert_eq!((decoded_head, decoded_spans), (Ok(head), vec![(PartitionId(3), span)]));
 }
 
 #[test]
-fn batch() {
+fn batch_matches_documented_example() {
     let b = example(BATCH, 0);
     assert_eq!(b.len(), 8192);
     assert_eq!(&b[0..4], b"TLba");
-    assert_eq!(number(&b, 4, 4), u64::from(crc(&b[8..128])));
-    assert_eq!((number(&b, 8, 2), number(&b, 10, 2), number(&b, 12, 4)), (1, 128, 0));
-    let long: Vec<_> = (16..80).step_by(8).map(|at| number(&b, at, 8)).collect();
-    assert_eq!(long, [0x1122_3344_5566_7788, 2, 2, 0x40_4000, 6, 0x40_2000, 0x40_3000, 0]);
-    let short: Vec<_> = (80..104).step_by(4).map(|at| number(&b, at, 4)).collect();
-    let (total, footer, count, records_crc) = (short[0], short[1] as usize, short[2], short[3]);
-    assert_eq!((total, footer, count, short[5]), (8192, 4096, 2, 0));
-    assert_eq!(number(&b, 104, 8), 1_790_000_000_123);
+    assert_eq!(read_le(&b, 4, 4), u64::from(crc(&b[8..128])));
+    assert_eq!((read_le(&b, 8, 2), read_le(&b, 10, 2), read_le(&b, 12, 4)), (1, 128, 0));
+    let u64_fields: Vec<_> = (16..80).step_by(8).map(|at| read_le(&b, at, 8)).collect();
+    assert_eq!(u64_fields, [0x1122_3344_5566_7788, 2, 2, 0x40_4000, 6, 0x40_2000, 0x40_3000, 0]);
+    let u32_fields: Vec<_> = (80..104).step_by(4).map(|at| read_le(&b, at, 4)).collect();
+    let (total, footer, count, records_crc) =
+        (u32_fields[0], u32_fields[1] as usize, u32_fields[2], u32_fields[3]);
+    assert_eq!((total, footer, count, u32_fields[5]), (8192, 4096, 2, 0));
+    assert_eq!(read_le(&b, 104, 8), 1_790_000_000_123);
 
     let (mut at, mut headers, mut records) = (128, Vec::new(), Vec::new());
     for _ in 0..count {
@@ -236,30 +239,31 @@ fn batch() {
     assert_eq!(records, [(128, 64, 1, vec![]), (192, 2, 7, b"hello".to_vec())]);
 
     assert_eq!(&b[footer..footer + 4], b"TLfo");
-    let (own, echo) = (number(&b, footer + 40, 4) as usize, number(&b, footer + 44, 4) as usize);
-    let end = footer + 64 + 40 * (own + echo);
-    assert_eq!(number(&b, footer + 4, 4), u64::from(crc(&b[footer + 8..end])));
-    assert_eq!(number(&b, footer + 8, 8), 0x1122_3344_5566_7788);
+    let (own_spans, echo_spans) =
+        (read_le(&b, footer + 40, 4) as usize, read_le(&b, footer + 44, 4) as usize);
+    let end = footer + 64 + 40 * (own_spans + echo_spans);
+    assert_eq!(read_le(&b, footer + 4, 4), u64::from(crc(&b[footer + 8..end])));
+    assert_eq!(read_le(&b, footer + 8, 8), 0x1122_3344_5566_7788);
     assert_eq!(
-        (number(&b, footer + 16, 8), number(&b, footer + 24, 8), number(&b, footer + 32, 8)),
+        (read_le(&b, footer + 16, 8), read_le(&b, footer + 24, 8), read_le(&b, footer + 32, 8)),
         (2, 0x40_4000, 6)
     );
-    assert_eq!(number(&b, footer + 48, 8), 5, "echo_batch_seq");
-    assert_eq!(number(&b, footer + 56, 4), number(&b, 4, 4), "header_crc");
+    assert_eq!(read_le(&b, footer + 48, 8), 5, "echo_batch_seq");
+    assert_eq!(read_le(&b, footer + 56, 4), read_le(&b, 4, 4), "header_crc");
     let span = |n: usize| {
         let at = footer + 64 + 40 * n;
-        let long: Vec<_> = [0, 8, 16].iter().map(|o| number(&b, at + o, 8)).collect();
-        (long, number(&b, at + 24, 4), number(&b, at + 28, 4), number(&b, at + 32, 1))
+        let u64_fields: Vec<_> = [0, 8, 16].iter().map(|o| read_le(&b, at + o, 8)).collect();
+        (u64_fields, read_le(&b, at + 24, 4), read_le(&b, at + 28, 4), read_le(&b, at + 32, 1))
     };
-    assert_eq!((own, echo), (2, 1));
-    assert_eq!(span(0), (vec![3, 2, 1], 1, 128, 64), "own: the promise");
+    assert_eq!((own_spans, echo_spans), (2, 1));
+    assert_eq!(span(0), (vec![3, 2, 1], 1, 128, 64), "own: the hard state");
     assert_eq!(span(1), (vec![3, 2, 7], 1, 192, 2), "own: the entry");
     assert_eq!(span(2), (vec![3, 1, 6], 1, 128, 2), "echo: the entry of the batch before");
     assert!(b[end..].iter().all(|b| *b == 0));
 
-    // The crate reads the same.
+    // The crate's own decoder reads the same values.
     let header = BatchHeader::decode(&b).unwrap();
     let footer = Footer::decode(&b[header.footer_offset as usize..]).unwrap();
-    assert_eq!((header.lsn, footer.lsn, footer.own.len()), (Lsn(0x40_4000), header.lsn, 2));
+    assert_eq!((header.lsn, footer.lsn, footer.current.len()), (Lsn(0x40_4000), header.lsn, 2));
     assert_eq!(hard_state().with_payload(&[]), b[128..192]);
 }

@@ -1,4 +1,4 @@
-//! The WAL on the machine's own kernel and disk, over both back-ends. Data loss is tested in the simulator.
+//! Runs the WAL on the real kernel and disk, with both I/O backends. Data loss is tested in the simulator instead.
 
 use crate::common::ReplayRecorder;
 use std::path::Path;
@@ -11,9 +11,9 @@ use tidelog_wal::{Options, ReadId, Wal, WalEvent, inspect};
 const PARTITION: PartitionId = PartitionId(3);
 
 fn wait(wal: &mut Wal, io: &mut dyn Io) -> Vec<WalEvent> {
-    let (mut got, mut events) = (Vec::new(), Vec::new());
-    io.poll(Wait::Forever, &mut got);
-    for completion in got {
+    let (mut completions, mut events) = (Vec::new(), Vec::new());
+    io.poll(Wait::Forever, &mut completions);
+    for completion in completions {
         wal.complete(io, completion, &mut events);
     }
     events
@@ -41,22 +41,22 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
     assert!(report.fresh);
     wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
     let count = 600;
-    let (mut told, mut durable) = (0, 0);
+    let (mut appended, mut durable) = (0, 0);
     while durable < count {
-        while told < count && told < durable + 24 {
-            let payload = payload(told + 1);
+        while appended < count && appended < durable + 24 {
+            let payload = payload(appended + 1);
             let header = RecordHeader {
-                index: Index(told + 1),
+                index: Index(appended + 1),
                 generation: Generation(1),
-                prev_generation: Generation(u64::from(told > 0)),
+                prev_generation: Generation(u64::from(appended > 0)),
                 payload_len: payload.len() as u32,
                 payload_crc: crc32c::crc32c(&payload),
                 ..RecordHeader::new(RecordKind::Data, PARTITION)
             };
-            if wal.append_entry(Ticket(told + 2), &header, &payload).is_err() {
+            if wal.append_entry(Ticket(appended + 2), &header, &payload).is_err() {
                 break;
             }
-            told += 1;
+            appended += 1;
         }
         wal.flush(io);
         for event in wait(&mut wal, io) {
@@ -68,35 +68,35 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
     }
     assert!(wal.stats().segments >= 2);
     wal.read(io, ReadId(1), PARTITION, Index(1), Index(600), 200 << 10);
-    let run = loop {
+    let range = loop {
         if let Some(WalEvent::Read { result, .. }) = wait(&mut wal, io).pop() {
             break result.unwrap();
         }
     };
-    assert_eq!(run.first, Index(1));
-    assert!(run.last > Index(10));
+    assert_eq!(range.first, Index(1));
+    assert!(range.last > Index(10));
     wal.close(io);
 
     let report = inspect::verify(io, &options(dir.path()).dir, Default::default()).unwrap();
-    assert!(!report.is_damaged() && report.findings.is_empty(), "{report:?}");
-    let mut entries = ReplayRecorder::default();
-    let (mut wal, report, _) = Wal::open(io, options(dir.path()), &mut entries).unwrap();
+    assert!(!report.is_corrupt() && report.findings.is_empty(), "{report:?}");
+    let mut replayed = ReplayRecorder::default();
+    let (mut wal, report, _) = Wal::open(io, options(dir.path()), &mut replayed).unwrap();
     assert_eq!((report.findings.len(), report.rewritten), (0, 0));
-    assert!(entries.lost.is_empty() && entries.state.len() == 1);
-    let part = &entries.state[&PARTITION.0];
-    assert_eq!(part.hard_state, (1, 0));
-    assert_eq!(part.entries, (1..=count).map(|i| (1, payload(i))).collect::<Vec<_>>());
+    assert!(replayed.lost.is_empty() && replayed.state.len() == 1);
+    let state = &replayed.state[&PARTITION.0];
+    assert_eq!(state.hard_state, (1, 0));
+    assert_eq!(state.entries, (1..=count).map(|i| (1, payload(i))).collect::<Vec<_>>());
     wal.close(io);
 }
 
 #[test]
-fn over_io_uring() {
+fn write_and_read_back_with_io_uring() {
     write_and_read_back(BackEnd::Uring, u64::MAX);
     write_and_read_back(BackEnd::Uring, 0);
 }
 
 #[test]
-fn over_blocking_calls() {
+fn write_and_read_back_with_blocking_io() {
     write_and_read_back(BackEnd::Blocking, u64::MAX);
     write_and_read_back(BackEnd::Blocking, 0);
 }

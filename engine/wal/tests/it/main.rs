@@ -1,25 +1,26 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They are a single binary, because each test binary is compiled and linked
+//! separately.
 
 mod bad_files;
 mod cold;
 mod common;
-mod cycles;
-mod damage;
-mod evidence;
+mod corruption;
+mod crash_cycles;
+mod crash_points;
+mod false_corruption;
 mod faults;
 mod foreign_files;
 mod forget;
 mod golden;
 mod kernel;
-mod longlog;
-mod many;
+mod long_running;
+mod many_partitions;
+mod missing_segments;
 mod moves;
-mod points;
 mod reads;
 mod reclaim;
 mod restarts;
+mod rewrite;
 mod scrub;
 mod seek;
-mod sorting;
-mod suspicions;
 mod worked;

@@ -1,10 +1,10 @@
 //! Reads come from memory while a batch is in flight and from the disk afterwards, and never return truncated entries.
 
 use crate::common;
-use crate::common::{Rig, tiny};
+use crate::common::{ModelHarness, tiny_options};
 use tidelog_io::Wait;
 use tidelog_types::{Index, PartitionId};
-use tidelog_wal::{Options, ReadError, ReadId, Sweep, Wal};
+use tidelog_wal::{Options, ReadError, ReadId, ReadLocality, Wal};
 
 fn cached(
     wal: &Wal,
@@ -12,201 +12,208 @@ fn cached(
     first: u64,
     last: u64,
     bytes_max: usize,
-) -> Option<tidelog_wal::RecordRun> {
+) -> Option<tidelog_wal::RecordRange> {
     wal.cached(PartitionId(partition), Index(first), Index(last), bytes_max)
 }
 
 #[test]
-fn batches_in_flight_are_served_whatever_the_budget() {
-    let mut rig = Rig::opened(1, Options { in_flight_max: 4, cache_bytes_max: 0, ..tiny() });
-    rig.entry(0, &[9; 200]).unwrap();
-    assert!(cached(rig.wal(), 0, 1, 1, 1 << 20).is_none(), "not in a submitted batch yet");
+fn batches_in_flight_are_cached_regardless_of_budget() {
+    let mut harness =
+        ModelHarness::opened(1, Options { in_flight_max: 4, cache_bytes_max: 0, ..tiny_options() });
+    harness.append_entry(0, &[9; 200]).unwrap();
+    assert!(cached(harness.wal(), 0, 1, 1, 1 << 20).is_none(), "not in a submitted batch yet");
     for i in 0..4u8 {
-        rig.entry(0, &[i; 3000]).unwrap();
-        rig.entry(1, &[i; 30]).unwrap();
-        rig.flush();
+        harness.append_entry(0, &[i; 3000]).unwrap();
+        harness.append_entry(1, &[i; 30]).unwrap();
+        harness.flush();
     }
-    assert_eq!(rig.wal().stats().in_flight, 4);
+    assert_eq!(harness.wal().stats().in_flight, 4);
     for (partition, last) in [(0, 5), (1, 4)] {
-        let run = cached(rig.wal(), partition, 1, 99, 1 << 20).expect("in flight");
-        assert_eq!((run.first, run.last), (Index(1), Index(last)));
-        rig.check_run(partition, &run);
+        let range = cached(harness.wal(), partition, 1, 99, 1 << 20).expect("in flight");
+        assert_eq!((range.first, range.last), (Index(1), Index(last)));
+        harness.check_records(partition, &range);
     }
-    rig.drain();
-    rig.write(2, b"x");
-    assert!(cached(rig.wal(), 0, 1, 99, 1 << 20).is_none(), "nothing is kept beyond the budget");
-    assert!(rig.check_all(), "then the disk has it");
+    harness.drain();
+    harness.write(2, b"x");
+    assert!(cached(harness.wal(), 0, 1, 99, 1 << 20).is_none(), "nothing is cached beyond the budget");
+    assert!(harness.check_all(), "evicted entries are read from disk");
 }
 
 #[test]
-fn runs_respect_bounds_and_give_at_least_one() {
-    let mut rig = Rig::opened(2, Options { cache_bytes_max: 1 << 20, ..tiny() });
+fn cached_reads_respect_bounds_and_return_at_least_one_entry() {
+    let mut harness = ModelHarness::opened(2, Options { cache_bytes_max: 1 << 20, ..tiny_options() });
     for i in 0..60u64 {
-        rig.entry(i % 3, &vec![i as u8; 10 + (i as usize * 97) % 2000]).unwrap();
+        harness.append_entry(i % 3, &vec![i as u8; 10 + (i as usize * 97) % 2000]).unwrap();
         if i % 7 == 0 {
-            rig.drain();
+            harness.drain();
         }
     }
-    rig.drain();
+    harness.drain();
     for first in 1..=20 {
         for last in first..=20 {
             for bytes_max in [0, 64, 1000, 5000, 1 << 20] {
-                let run = cached(rig.wal(), 1, first, last, bytes_max).unwrap();
-                assert_eq!(run.first, Index(first));
-                assert!(run.last <= Index(last));
-                assert!(run.bytes <= bytes_max || run.first == run.last, "{run:?}");
-                rig.check_run(1, &run);
-                if run.last < Index(last) {
-                    let more = cached(rig.wal(), 1, first, run.last.0 + 1, 1 << 20).unwrap();
-                    assert!(more.bytes > bytes_max, "it stopped too early");
+                let range = cached(harness.wal(), 1, first, last, bytes_max).unwrap();
+                assert_eq!(range.first, Index(first));
+                assert!(range.last <= Index(last));
+                assert!(range.bytes <= bytes_max || range.first == range.last, "{range:?}");
+                harness.check_records(1, &range);
+                if range.last < Index(last) {
+                    let more = cached(harness.wal(), 1, first, range.last.0 + 1, 1 << 20).unwrap();
+                    assert!(more.bytes > bytes_max, "the read stopped too early");
                 }
             }
         }
     }
-    assert!(cached(rig.wal(), 1, 0, 5, 100).is_none());
-    assert!(cached(rig.wal(), 1, 21, 25, 100).is_none());
-    assert!(cached(rig.wal(), 9, 1, 1, 100).is_none());
+    assert!(cached(harness.wal(), 1, 0, 5, 100).is_none());
+    assert!(cached(harness.wal(), 1, 21, 25, 100).is_none());
+    assert!(cached(harness.wal(), 9, 1, 1, 100).is_none());
 }
 
 #[test]
-fn a_cut_that_races_a_read_wins() {
-    let mut rig = Rig::opened(
+fn read_racing_truncation_returns_no_truncated_entries() {
+    let mut harness = ModelHarness::opened(
         3,
-        Options { cache_bytes_max: 0, batch_bytes_max: 128 << 10, segment_bytes: 1 << 20, ..tiny() },
+        Options { cache_bytes_max: 0, batch_bytes_max: 128 << 10, segment_bytes: 1 << 20, ..tiny_options() },
     );
     for i in 0..20u8 {
-        rig.entry(0, &[i; 2000]).unwrap();
+        harness.append_entry(0, &[i; 2000]).unwrap();
     }
-    rig.drain();
-    rig.write(1, b"evicts it");
-    assert!(cached(rig.wal(), 0, 1, 1, 100).is_none());
-    let (all, gone) = (rig.start_read(0, 1, 20, 1 << 20), rig.start_read(0, 8, 12, 1 << 20));
-    assert_eq!(rig.wal().stats().reads, 2);
-    rig.hard_state(0, 2, 0).unwrap();
-    rig.truncate(0, 5).unwrap();
+    harness.drain();
+    harness.write(1, b"evicts it");
+    assert!(cached(harness.wal(), 0, 1, 1, 100).is_none());
+    let (full_read, truncated_read) =
+        (harness.start_read(0, 1, 20, 1 << 20), harness.start_read(0, 8, 12, 1 << 20));
+    assert_eq!(harness.wal().stats().reads, 2);
+    harness.append_hard_state(0, 2, 0).unwrap();
+    harness.truncate(0, 5).unwrap();
     for i in 0..3u8 {
-        rig.entry(0, &[100 + i; 50]).unwrap();
+        harness.append_entry(0, &[100 + i; 50]).unwrap();
     }
-    while rig.reads.len() < 2 {
-        rig.poll(Wait::Forever);
-        rig.tick();
+    while harness.reads.len() < 2 {
+        harness.poll(Wait::Forever);
+        harness.tick();
     }
-    let run = rig.reads.remove(&all).unwrap().unwrap();
-    assert_eq!(run.last, Index(5), "what was truncated is not given");
-    rig.check_run(0, &run);
-    match rig.reads.remove(&gone).unwrap() {
-        Err(ReadError::NotHere { first, .. }) => assert_eq!(first, Index(8)),
+    let range = harness.reads.remove(&full_read).unwrap().unwrap();
+    assert_eq!(range.last, Index(5), "truncated entries are not returned");
+    harness.check_records(0, &range);
+    match harness.reads.remove(&truncated_read).unwrap() {
+        Err(ReadError::NotInLog { first, .. }) => assert_eq!(first, Index(8)),
         other => panic!("{other:?}"),
     }
-    // Once they are in a submitted batch, the new entries are there under their indexes.
-    rig.drain();
-    assert!(rig.check_all());
+    // Once they are in a submitted batch, the new entries are readable at their indexes.
+    harness.drain();
+    assert!(harness.check_all());
 }
 
 /// A lagging peer needs the same part of the WAL for every partition. The interleaved entries are read about once, not
 /// once for each partition.
 #[test]
 fn entries_of_many_partitions_are_read_together() {
-    let times = amplification(48);
-    assert!(times < 2, "{times} bytes were read for each one");
+    let ratio = amplification(48);
+    assert!(ratio < 2, "{ratio} bytes were read for each requested byte");
 }
 
 /// Regression test: 48 MB were read to move a partition of 250 KB to another node.
 #[test]
-fn a_partition_that_moves_does_not_read_the_entries_of_all_others() {
-    let times = amplification(1);
-    assert!(times <= 6, "{times} bytes were read for each one");
+fn moving_one_partition_does_not_read_all_others() {
+    let ratio = amplification(1);
+    assert!(ratio <= 6, "{ratio} bytes were read for each requested byte");
 }
 
 /// Bytes read from the disk per requested byte, when `readers` of 48 partitions are read.
 fn amplification(readers: u64) -> u64 {
     const PARTITIONS: u64 = 48;
     const ENTRIES: u64 = 100;
-    let mut rig = Rig::opened(
+    let mut harness = ModelHarness::opened(
         9,
-        Options { cache_bytes_max: 2 << 20, batch_bytes_max: 128 << 10, segment_bytes: 4 << 20, ..tiny() },
+        Options {
+            cache_bytes_max: 2 << 20,
+            batch_bytes_max: 128 << 10,
+            segment_bytes: 4 << 20,
+            ..tiny_options()
+        },
     );
     for round in 0..ENTRIES {
         for partition in 0..PARTITIONS {
             let payload = vec![(round + partition) as u8; 1000];
-            while rig.entry(partition, &payload).is_err() {
-                rig.drain();
+            while harness.append_entry(partition, &payload).is_err() {
+                harness.drain();
             }
         }
-        rig.drain();
+        harness.drain();
     }
     let mut next = vec![1; readers as usize];
     let mut from_disk = 0;
-    let sweep = Sweep { others: readers as usize - 1 };
+    let locality = ReadLocality { nearby_partitions: readers as usize - 1 };
     while next.iter().any(|next| *next <= ENTRIES) {
-        let behind = (0..readers).filter(|partition| next[*partition as usize] <= ENTRIES);
-        let reads: Vec<u64> = behind
+        let lagging = (0..readers).filter(|partition| next[*partition as usize] <= ENTRIES);
+        let reads: Vec<u64> = lagging
             .inspect(|&partition| {
                 let (first, last) = (Index(next[partition as usize]), Index(ENTRIES));
-                let wal = rig.wal.as_mut().unwrap();
-                wal.read_in_sweep(
-                    rig.io.as_mut().unwrap(),
+                let wal = harness.wal.as_mut().unwrap();
+                wal.read_with_locality(
+                    harness.io.as_mut().unwrap(),
                     ReadId(partition),
                     PartitionId(partition),
                     first,
                     last,
                     1 << 20,
-                    sweep,
+                    locality,
                 );
             })
             .collect();
-        rig.tick(); // cached results are ready at once
-        while rig.reads.len() < reads.len() {
-            rig.poll(Wait::Forever);
-            rig.tick();
+        harness.tick(); // cached results are ready at once
+        while harness.reads.len() < reads.len() {
+            harness.poll(Wait::Forever);
+            harness.tick();
         }
         for partition in reads {
-            let run = rig.reads.remove(&partition).unwrap().unwrap();
-            rig.check_run(partition, &run);
-            next[partition as usize] = run.last.0 + 1;
-            from_disk += run.read_bytes as u64;
+            let range = harness.reads.remove(&partition).unwrap().unwrap();
+            harness.check_records(partition, &range);
+            next[partition as usize] = range.last.0 + 1;
+            from_disk += range.read_bytes as u64;
         }
     }
-    assert!(rig.check_all());
+    assert!(harness.check_all());
     from_disk / (readers * ENTRIES * 1000)
 }
 
 #[test]
-fn a_read_from_the_disk_ends_in_front_of_what_is_in_flight() {
-    let mut rig = Rig::opened(5, Options { cache_bytes_max: 0, ..tiny() });
-    rig.write_many(0, 4, 500);
-    rig.world.fail_next(common::NODE, tidelog_sim::DiskFault::Stall(1_000_000_000));
-    rig.entry(0, &[9; 500]).unwrap();
-    rig.flush();
-    assert!(cached(rig.wal(), 0, 1, 5, 1 << 20).is_none(), "the first ones are on the disk only");
-    let all = rig.start_read(0, 1, 5, 1 << 20);
-    while rig.reads.is_empty() {
-        rig.poll(Wait::Forever);
-        rig.tick();
+fn disk_read_stops_before_entries_in_flight() {
+    let mut harness = ModelHarness::opened(5, Options { cache_bytes_max: 0, ..tiny_options() });
+    harness.write_many(0, 4, 500);
+    harness.world.fail_next(common::NODE, tidelog_sim::DiskFault::Stall(1_000_000_000));
+    harness.append_entry(0, &[9; 500]).unwrap();
+    harness.flush();
+    assert!(cached(harness.wal(), 0, 1, 5, 1 << 20).is_none(), "the first ones are on the disk only");
+    let full_read = harness.start_read(0, 1, 5, 1 << 20);
+    while harness.reads.is_empty() {
+        harness.poll(Wait::Forever);
+        harness.tick();
     }
-    assert_eq!(rig.wal().stats().in_flight, 1, "the fifth is still on its way");
-    let run = rig.reads.remove(&all).unwrap().expect("nothing is damaged");
-    assert_eq!((run.first, run.last), (Index(1), Index(4)));
-    rig.check_run(0, &run);
-    rig.drain();
-    assert!(rig.check_all());
+    assert_eq!(harness.wal().stats().in_flight, 1, "the fifth entry is still in flight");
+    let range = harness.reads.remove(&full_read).unwrap().expect("nothing is corrupt");
+    assert_eq!((range.first, range.last), (Index(1), Index(4)));
+    harness.check_records(0, &range);
+    harness.drain();
+    assert!(harness.check_all());
 }
 
 #[test]
 fn reads_in_flight_are_bounded() {
-    let mut rig = Rig::opened(4, Options { cache_bytes_max: 0, ..tiny() });
-    rig.write_many(0, 4, 500);
+    let mut harness = ModelHarness::opened(4, Options { cache_bytes_max: 0, ..tiny_options() });
+    harness.write_many(0, 4, 500);
     for _ in 0..200 {
-        rig.start_read(0, 1, 2, 1 << 20);
+        harness.start_read(0, 1, 2, 1 << 20);
     }
-    assert_eq!(rig.wal().stats().reads, 64);
-    while rig.reads.len() < 200 {
-        rig.poll(Wait::Until(rig.time()));
-        rig.tick();
+    assert_eq!(harness.wal().stats().reads, 64);
+    while harness.reads.len() < 200 {
+        harness.poll(Wait::Until(harness.time()));
+        harness.tick();
     }
-    let busy = rig.reads.values().filter(|r| matches!(r, Err(ReadError::Busy))).count();
+    let busy = harness.reads.values().filter(|r| matches!(r, Err(ReadError::Busy))).count();
     assert_eq!(busy, 200 - 64);
-    assert_eq!(rig.wal().stats().reads, 0);
-    assert!(matches!(rig.read(0, 9, 9, 1), Err(ReadError::NotHere { .. })));
-    assert!(matches!(rig.read(0, 0, 9, 1), Err(ReadError::NotHere { .. })));
+    assert_eq!(harness.wal().stats().reads, 0);
+    assert!(matches!(harness.read(0, 9, 9, 1), Err(ReadError::NotInLog { .. })));
+    assert!(matches!(harness.read(0, 0, 9, 1), Err(ReadError::NotInLog { .. })));
 }

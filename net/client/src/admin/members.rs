@@ -1,10 +1,11 @@
-//! Nodes that join, leave, are replaced and are drained.
+//! Adding, removing, replacing and draining nodes.
 //!
-//! Each call gives the consistent core an order, and then only watches. The core carries the order out, also if the caller
-//! is gone. Giving the same order again changes nothing, so an interrupted call is simply repeated.
+//! Each call submits a request to the consistent core, and then only polls its progress. The core carries out the
+//! request even if the caller goes away. Submitting the same request again changes nothing, so an interrupted call can
+//! simply be repeated.
 
-use super::{Admin, Nodes, names, numbers};
-use crate::consistent_core::refused;
+use super::{Admin, Nodes, format_nodes, node_set};
+use crate::consistent_core::rejection_error;
 use crate::placement::NodeProgress;
 use crate::reads::Target;
 use crate::status::NodeStatus;
@@ -18,22 +19,22 @@ use tidelog_protocol::ReplicaRole;
 use tidelog_types::{Address, Monotonic};
 
 /// The interval between two polls of a change in progress.
-const POLL_EVERY: Duration = Duration::from_millis(100);
-/// The shortest and longest time of a single request.
-const REQUEST: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum and maximum timeout of a single request.
+const REQUEST_TIMEOUT_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
-/// The state of a change that has not ended.
+/// The state of a membership change or drain that has not finished.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ChangeProgress {
-    /// The obstacle, in words.
-    pub why: String,
+    /// A description of what the change is waiting for.
+    pub reason: String,
     /// The number of replicas and leaderships that have yet to move, if it is known.
-    pub left: Option<u64>,
+    pub remaining: Option<u64>,
     /// The bytes of those replicas, or 0 if they are small or not known.
-    pub left_bytes: u64,
+    pub remaining_bytes: u64,
     /// The progress of a drain, if it is known.
-    pub drained: Option<DrainProgress>,
+    pub drain: Option<DrainProgress>,
 }
 
 /// The progress of a drain.
@@ -41,42 +42,42 @@ pub struct ChangeProgress {
 #[non_exhaustive]
 pub struct DrainProgress {
     /// The number of partitions that the node leads.
-    pub leads: u64,
-    /// The number of its replicas that other nodes can take. `None` if its replicas stay.
-    pub holds: Option<u64>,
-    /// The number of its replicas that no other node can take. `None` if its replicas stay.
-    pub keeps: Option<u64>,
+    pub leaderships: u64,
+    /// The number of its replicas that other nodes can take. `None` if the drain does not move replicas.
+    pub movable_replicas: Option<u64>,
+    /// The number of its replicas that no other node can take. `None` if the drain does not move replicas.
+    pub unmovable_replicas: Option<u64>,
 }
 
 /// Whether a node can leave its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Removal {
+pub enum RemovalCheck {
     /// The other nodes can take all of its replicas.
     Possible,
-    /// It is no member, and holds nothing. This is the version of the partition map.
-    NoMember(u64),
+    /// The node is not a member and hosts no replicas. Contains the version of the partition map.
+    NotMember(u64),
     /// It is the last node that is not drained.
-    Last,
-    /// Some partitions would have fewer replicas than their logs ask for.
+    LastNode,
+    /// Some partitions would have fewer replicas than their logs are configured for.
     TooFewNodes {
-        /// The most replicas that one of its partitions asks for.
+        /// The highest replication factor among the node's partitions.
         replicas: usize,
-        /// One node of each host that has another node which is not drained.
+        /// The nodes that could host the replicas: one other undrained node per host.
         others: Nodes,
     },
 }
 
-impl Removal {
-    /// Describes why `node` cannot leave, with or without `force`. Returns `None` if nothing keeps it.
+impl RemovalCheck {
+    /// Describes why `node` cannot leave, taking `force` into account. Returns `None` if it can leave.
     pub fn obstacle(&self, node: NodeId, force: bool) -> Option<String> {
         match self {
-            Removal::Last => {
+            RemovalCheck::LastNode => {
                 Some(format!("node {node} is the last node that is not drained, and cannot leave"))
             }
-            Removal::TooFewNodes { replicas, others } if !force => Some(format!(
+            RemovalCheck::TooFewNodes { replicas, others } if !force => Some(format!(
                 "a partition of node {node} has {replicas} replicas, and only {} on different hosts could hold them without node {node}: {}",
-                count(others.len() as u64, "node"),
-                names(others)
+                pluralize(others.len() as u64, "node"),
+                format_nodes(others)
             )),
             _ => None,
         }
@@ -84,270 +85,293 @@ impl Removal {
 }
 
 impl Admin {
-    /// Admits a new node that waits at `address` with `Config::joins` set. Returns when it is a
-    /// member. It then gets its share of the partitions by itself.
+    /// Admits a new node that is waiting at `address` with `Config::joins` set. Resolves when the node is a member. It
+    /// then gets its share of the partitions automatically.
     pub fn add(&self, node: NodeId, address: Address) -> Pending<NodeProgress> {
-        Pending::from_future(self.change().admit(node, address, false))
+        Pending::from_future(self.start_call().admit(node, address, false))
     }
 
-    /// Admits a node that waits at `address` with an empty data directory, in place of the one that it has lost. Returns
-    /// when all of its replicas vote again.
+    /// Admits a node that is waiting at `address` with an empty data directory, in place of the directory that it has
+    /// lost. Resolves when all of its replicas are voters again.
     pub fn replace(&self, node: NodeId, address: Address) -> Pending<NodeProgress> {
-        Pending::from_future(self.change().admit(node, address, true))
+        Pending::from_future(self.start_call().admit(node, address, true))
     }
 
-    /// Finds out whether a node could leave, and changes nothing.
-    pub fn removal(&self, node: NodeId) -> Pending<Removal> {
-        let change = self.change();
-        Pending::from_future(async move { change.removal(node).await })
+    /// Checks whether a node could be removed, without changing anything.
+    pub fn check_removal(&self, node: NodeId) -> Pending<RemovalCheck> {
+        let call = self.start_call();
+        Pending::from_future(async move { call.check_removal(node).await })
     }
 
-    /// Moves the replicas of a node to other nodes, and returns when it has left the cluster. It may be down. With `force`,
-    /// partitions go on with fewer replicas if there are too few nodes. Returns the version of the partition map.
+    /// Moves the replicas of a node to other nodes, and resolves when the node has left the cluster. The node may be
+    /// down. With `force`, partitions continue with fewer replicas if there are too few nodes. Returns the version of
+    /// the partition map.
     pub fn remove(&self, node: NodeId, force: bool) -> Pending<u64> {
-        Pending::from_future(self.change().remove(node, force))
+        Pending::from_future(self.start_call().remove(node, force))
     }
 
-    /// Returns when a node leads nothing and holds nothing that another node can take. With `keeps_replicas` it only stops
-    /// leading, until it is restarted. The last node that is not drained is refused.
+    /// Drains a node, and resolves when it leads no partition and hosts no replica that another node can take. With
+    /// `keeps_replicas`, the node only gives up its leaderships, until it is restarted. Draining the last undrained
+    /// node is rejected.
     pub fn drain(&self, node: NodeId, keeps_replicas: bool) -> Pending<DrainProgress> {
-        Pending::from_future(self.change().drain(node, true, !keeps_replicas))
+        Pending::from_future(self.start_call().drain(node, true, !keeps_replicas))
     }
 
-    /// Lets a drained node lead and hold partitions again.
+    /// Lets a drained node lead and host partitions again.
     pub fn undrain(&self, node: NodeId) -> Pending<DrainProgress> {
-        Pending::from_future(self.change().drain(node, false, true))
+        Pending::from_future(self.start_call().drain(node, false, true))
     }
 
-    fn change(&self) -> AdminCall {
-        AdminCall { admin: self.clone(), until: self.client.shared.clock.now().after(self.time_max) }
+    fn start_call(&self) -> AdminCall {
+        AdminCall { admin: self.clone(), deadline: self.client.shared.clock.now().after(self.timeout) }
     }
 }
 
 /// The reason why a step is not done.
 enum StepFailure {
-    Later(ChangeProgress),
-    Never(Error),
+    Retry(ChangeProgress),
+    Fatal(Error),
 }
 
 impl From<Error> for StepFailure {
     fn from(error: Error) -> StepFailure {
         match error {
-            Error::Refused(RequestError::MembersUnchanged { again: true, why, .. }) => later(why),
-            Error::Refused(RequestError::MembersUnchanged { why, .. }) => StepFailure::Never(refused(why)),
-            Error::Refused(RequestError::Invalid { .. } | RequestError::Denied { .. }) => {
-                StepFailure::Never(error)
+            Error::Rejected(RequestError::MembersUnchanged { retryable: true, reason, .. }) => {
+                retry_later(reason)
             }
-            error => later(format!("the consistent core does not answer: {error}")),
+            Error::Rejected(RequestError::MembersUnchanged { reason, .. }) => {
+                StepFailure::Fatal(rejection_error(reason))
+            }
+            Error::Rejected(RequestError::Invalid { .. } | RequestError::Denied { .. }) => {
+                StepFailure::Fatal(error)
+            }
+            error => retry_later(format!("the consistent core does not answer: {error}")),
         }
     }
 }
 
-fn later(why: String) -> StepFailure {
-    StepFailure::Later(ChangeProgress { why, left: None, left_bytes: 0, drained: None })
+fn retry_later(reason: String) -> StepFailure {
+    StepFailure::Retry(ChangeProgress { reason, remaining: None, remaining_bytes: 0, drain: None })
 }
 
-fn moving(left: u64, left_bytes: u64, why: String) -> StepFailure {
-    StepFailure::Later(ChangeProgress { why, left: Some(left), left_bytes, drained: None })
+fn still_moving(remaining: u64, remaining_bytes: u64, reason: String) -> StepFailure {
+    StepFailure::Retry(ChangeProgress { reason, remaining: Some(remaining), remaining_bytes, drain: None })
 }
 
-fn count(number: u64, noun: &str) -> String {
+fn pluralize(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// The members of the consistent core, which are the nodes of the cluster.
 struct CoreMembers {
-    voting: Nodes,
+    voters: Nodes,
     all: Nodes,
-    /// The replicas of a partition of the first log.
+    /// The replication factor of the cluster's first log.
     replication: usize,
 }
 
-/// The requests of one call, which share its time.
+/// One call of an `Admin` method. All of its requests share one deadline.
 struct AdminCall {
     admin: Admin,
-    until: Monotonic,
+    deadline: Monotonic,
 }
 
 impl AdminCall {
-    /// Returns a client whose requests end with the call. They get a second in any case, so every call asks once.
+    /// Returns a client whose requests time out by the call's deadline. Each request gets at least one second, so every
+    /// call makes at least one attempt.
     fn client(&self) -> Client {
         let client = &self.admin.client;
-        client.with_timeout(self.until.since(client.shared.clock.now()).clamp(REQUEST.0, REQUEST.1))
+        client.with_timeout(
+            self.deadline
+                .since(client.shared.clock.now())
+                .clamp(REQUEST_TIMEOUT_BOUNDS.0, REQUEST_TIMEOUT_BOUNDS.1),
+        )
     }
 
-    async fn ask(&self, request: ClientRequest) -> Result<Reply, Error> {
+    async fn request(&self, request: ClientRequest) -> Result<Reply, Error> {
         self.client().request(request).await
     }
 
-    /// Repeats a step until it is done or refused, or the time is up.
-    async fn until<T, F: Future<Output = Result<T, StepFailure>>>(
+    /// Repeats a step until it succeeds, fails fatally, or the deadline passes.
+    async fn retry<T, F: Future<Output = Result<T, StepFailure>>>(
         &self,
         step: impl Fn() -> F,
     ) -> Result<T, Error> {
         let clock = &self.admin.client.shared.clock;
         loop {
-            let waiting = match step().await {
-                Ok(done) => return Ok(done),
-                Err(StepFailure::Never(error)) => return Err(error),
-                Err(StepFailure::Later(waiting)) => waiting,
+            let progress = match step().await {
+                Ok(value) => return Ok(value),
+                Err(StepFailure::Fatal(error)) => return Err(error),
+                Err(StepFailure::Retry(progress)) => progress,
             };
-            (self.admin.report)(&waiting);
-            if clock.now() >= self.until {
-                return Err(Error::Unknown { why: waiting.why });
+            (self.admin.on_progress)(&progress);
+            if clock.now() >= self.deadline {
+                return Err(Error::Unknown { reason: progress.reason });
             }
-            clock.sleep(POLL_EVERY).await;
+            clock.sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Gives a command to the core. It is not repeated after an unknown outcome, because that could undo a later command.
-    async fn order(&self, command: Command) -> Result<u64, Error> {
-        self.until(|| async {
+    /// Submits a command to the core. It is not retried after an unknown outcome, because a retry could undo a later
+    /// command.
+    async fn submit(&self, command: Command) -> Result<u64, Error> {
+        self.retry(|| async {
             match self.client().consistent_core().command(command.clone()).await {
-                Err(unknown @ Error::Unknown { .. }) => Err(StepFailure::Never(unknown)),
+                Err(unknown @ Error::Unknown { .. }) => Err(StepFailure::Fatal(unknown)),
                 version => Ok(version?),
             }
         })
         .await
     }
 
-    /// Gives a command for a node, and for all that go with it.
-    async fn order_all(&self, node: NodeId, command: impl Fn(NodeId) -> Command) -> Result<u64, Error> {
+    /// Submits a command for `node`, and for every other node in the admin's group.
+    async fn submit_for_group(
+        &self,
+        node: NodeId,
+        command: impl Fn(NodeId) -> Command,
+    ) -> Result<u64, Error> {
         for other in self.admin.group.iter().filter(|other| **other != node) {
-            self.order(command(*other)).await?;
+            self.submit(command(*other)).await?;
         }
-        self.order(command(node)).await
+        self.submit(command(node)).await
     }
 
     async fn progress(&self, node: NodeId) -> Result<NodeProgress, StepFailure> {
         Ok(self.client().consistent_core().progress(node).await?)
     }
 
-    /// Returns the wanted number of replicas of each partition that a node holds or is about to get.
-    async fn replicas_wanted(&self, node: NodeId) -> Result<Vec<usize>, StepFailure> {
+    /// Returns the replication factor of each partition that a node hosts or is about to get.
+    async fn replication_factors(&self, node: NodeId) -> Result<Vec<usize>, StepFailure> {
         let mut views = self.client().consistent_core().partitions().await?;
         views.retain(|view| {
-            view.members.has(node) || view.order.as_ref().is_some_and(|order| order.to.has(node))
+            view.members.contains(node)
+                || view.move_request.as_ref().is_some_and(|request| request.to.contains(node))
         });
         Ok(views.iter().map(|view| view.replicas as usize).collect())
     }
 
-    /// Returns the status, with the core's replica, of each node that answers. It may stop at one for which `is_enough` holds.
+    /// Returns the status of each node that responds, starting at its replica of the core. May stop early once a status
+    /// satisfies `is_enough`.
     async fn statuses(&self, is_enough: fn(&NodeStatus) -> bool) -> Vec<NodeStatus> {
-        let client = self.admin.client.with_timeout(REQUEST.0);
-        let ask = |target| client.status_from(target, PartitionId::CORE);
+        let client = self.admin.client.with_timeout(REQUEST_TIMEOUT_BOUNDS.0);
+        let request_status = |target| client.status_from(target, PartitionId::CORE);
         let known = client.nodes();
-        let contacts =
-            client.contacts.iter().filter(|contact| !known.values().any(|address| address == *contact));
-        let targets = contacts.cloned().map(Target::Address).chain(known.keys().copied().map(Target::Node));
-        let (mut asked, mut found): (Vec<_>, Vec<NodeStatus>) = (targets.map(ask).collect(), Vec::new());
+        let seeds = client.seeds.iter().filter(|seed| !known.values().any(|address| address == *seed));
+        let targets = seeds.cloned().map(Target::Address).chain(known.keys().copied().map(Target::Node));
+        let (mut pending, mut statuses): (Vec<_>, Vec<NodeStatus>) =
+            (targets.map(request_status).collect(), Vec::new());
         // A node that is down must not delay the others.
         std::future::poll_fn(|cx| {
-            let mut at = 0;
-            while let Some(answer) = asked.get_mut(at) {
-                let Poll::Ready(answer) = Pin::new(answer).poll(cx) else {
-                    at += 1;
+            let mut index = 0;
+            while let Some(response) = pending.get_mut(index) {
+                let Poll::Ready(response) = Pin::new(response).poll(cx) else {
+                    index += 1;
                     continue;
                 };
-                drop(asked.swap_remove(at));
-                let Some(status) = answer.ok().filter(|new| found.iter().all(|old| old.node != new.node))
+                drop(pending.swap_remove(index));
+                let Some(status) =
+                    response.ok().filter(|new| statuses.iter().all(|old| old.node != new.node))
                 else {
                     continue;
                 };
                 let leader = status.partitions.first().and_then(|core| core.leader);
-                asked.extend(leader.filter(|leader| !known.contains_key(leader)).map(Target::Node).map(ask));
-                found.push(status);
+                pending.extend(
+                    leader.filter(|leader| !known.contains_key(leader)).map(Target::Node).map(request_status),
+                );
+                statuses.push(status);
             }
-            if asked.is_empty() || found.iter().any(is_enough) { Poll::Ready(()) } else { Poll::Pending }
+            if pending.is_empty() || statuses.iter().any(is_enough) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
-        found
+        statuses
     }
 
-    async fn core(&self) -> Result<CoreMembers, StepFailure> {
-        let leads = |status: &NodeStatus| {
+    async fn core_members(&self) -> Result<CoreMembers, StepFailure> {
+        let is_leader = |status: &NodeStatus| {
             status.partitions.first().is_some_and(|core| core.role == ReplicaRole::Leader)
         };
-        let Some(leader) = self.statuses(leads).await.into_iter().find(leads) else {
-            return Err(later("no node that answers leads the consistent core".into()));
+        let Some(leader) = self.statuses(is_leader).await.into_iter().find(is_leader) else {
+            return Err(retry_later("no node that answers leads the consistent core".into()));
         };
         let core = &leader.partitions[0];
-        let voting = numbers(core.voters.iter().chain(&core.outgoing));
+        let voters = node_set(core.voters.iter().chain(&core.outgoing));
         Ok(CoreMembers {
-            all: &voting | &numbers(&core.learners),
-            voting,
+            all: &voters | &node_set(&core.learners),
+            voters,
             replication: leader.replication as usize,
         })
     }
 
-    /// Returns one of the other nodes that are not drained for each host, or `None` if the node is no member and holds nothing.
-    async fn others(&self, node: NodeId) -> Result<Option<Nodes>, StepFailure> {
-        let mut others = self.core().await?.all;
-        // After a recovery of the core, a lost node is no member and still holds partitions.
-        if !others.remove(&node.get()) && self.progress(node).await?.holds == 0 {
+    /// Returns one other undrained node per host, or `None` if `node` is not a member and hosts no replicas.
+    async fn other_hosts(&self, node: NodeId) -> Result<Option<Nodes>, StepFailure> {
+        let mut others = self.core_members().await?.all;
+        // After a recovery of the core, a lost node is no longer a member, but still has replicas assigned to it.
+        if !others.remove(&node.get()) && self.progress(node).await?.partitions == 0 {
             return Ok(None);
         }
         let nodes = self.client().consistent_core().nodes().await?;
         let mut hosts = std::collections::BTreeSet::new();
-        for it in &nodes {
-            let goes = it.drained
-                || it.leaves
-                || self.admin.group.contains(&it.node)
-                || !others.contains(&it.node.get());
-            if goes || !it.site.host.is_empty() && !hosts.insert(&it.site.host) {
-                others.remove(&it.node.get());
+        for view in &nodes {
+            let is_ineligible = view.drained
+                || view.leaving
+                || self.admin.group.contains(&view.node)
+                || !others.contains(&view.node.get());
+            if is_ineligible || !view.topology.host.is_empty() && !hosts.insert(&view.topology.host) {
+                others.remove(&view.node.get());
             }
         }
         Ok(Some(others))
     }
 
     async fn admit(self, node: NodeId, address: Address, replaces: bool) -> Result<NodeProgress, Error> {
-        self.until(|| async {
+        self.retry(|| async {
             // The admission is repeated at each poll, because the new directory may be lost as well.
-            self.ask(ClientRequest::admit(node, address.clone(), replaces)).await?;
+            self.request(ClientRequest::admit(node, address.clone(), replaces)).await?;
             match self.progress(node).await? {
-                progress @ NodeProgress { lost: 0, .. } => Ok(progress),
-                NodeProgress { lost, holds, lost_bytes, .. } => Err(moving(
-                    lost,
-                    lost_bytes,
-                    format!("node {node} lacks {lost} of its {}", count(holds, "replica")),
-                )),
+                progress @ NodeProgress { lost_partitions: 0, .. } => Ok(progress),
+                NodeProgress { lost_partitions: lost, partitions: total, lost_bytes, .. } => {
+                    Err(still_moving(
+                        lost,
+                        lost_bytes,
+                        format!("node {node} lacks {lost} of its {}", pluralize(total, "replica")),
+                    ))
+                }
             }
         })
         .await
     }
 
-    async fn removal(&self, node: NodeId) -> Result<Removal, Error> {
-        self.until(|| async {
-            let Some(others) = self.others(node).await? else {
-                return Ok(Removal::NoMember(self.progress(node).await?.version));
+    async fn check_removal(&self, node: NodeId) -> Result<RemovalCheck, Error> {
+        self.retry(|| async {
+            let Some(others) = self.other_hosts(node).await? else {
+                return Ok(RemovalCheck::NotMember(self.progress(node).await?.version));
             };
-            Ok(match self.replicas_wanted(node).await?.into_iter().max() {
-                _ if others.is_empty() => Removal::Last,
-                Some(replicas) if replicas > others.len() => Removal::TooFewNodes { replicas, others },
-                _ => Removal::Possible,
+            Ok(match self.replication_factors(node).await?.into_iter().max() {
+                _ if others.is_empty() => RemovalCheck::LastNode,
+                Some(replicas) if replicas > others.len() => RemovalCheck::TooFewNodes { replicas, others },
+                _ => RemovalCheck::Possible,
             })
         })
         .await
     }
 
     async fn remove(self, node: NodeId, force: bool) -> Result<u64, Error> {
-        match self.removal(node).await? {
-            Removal::NoMember(version) => return Ok(version),
-            removal => removal.obstacle(node, force).map_or(Ok(()), |why| Err(refused(why)))?,
+        match self.check_removal(node).await? {
+            RemovalCheck::NotMember(version) => return Ok(version),
+            check => check.obstacle(node, force).map_or(Ok(()), |reason| Err(rejection_error(reason)))?,
         }
-        let version = self.order_all(node, |node| Command::Remove { node, force }).await?;
-        self.until(|| async {
-            let NodeProgress { holds, holds_bytes, .. } = self.progress(node).await?;
-            match holds {
-                0 if self.core().await?.all.contains(&node.get()) => {
-                    Err(moving(0, 0, format!("node {node} is still a member of the consistent core")))
+        let version = self.submit_for_group(node, |node| Command::Remove { node, force }).await?;
+        self.retry(|| async {
+            let NodeProgress { partitions: replicas, bytes: replica_bytes, .. } = self.progress(node).await?;
+            match replicas {
+                0 if self.core_members().await?.all.contains(&node.get()) => {
+                    Err(still_moving(0, 0, format!("node {node} is still a member of the consistent core")))
                 }
                 0 => Ok(version),
-                holds => Err(moving(
-                    holds,
-                    holds_bytes,
-                    format!("node {node} still holds {}", count(holds, "partition")),
+                replicas => Err(still_moving(
+                    replicas,
+                    replica_bytes,
+                    format!("node {node} still holds {}", pluralize(replicas, "partition")),
                 )),
             }
         })
@@ -355,70 +379,78 @@ impl AdminCall {
     }
 
     /// Drains or undrains a node. A node that restarts meanwhile is drained again.
-    async fn drain(self, node: NodeId, drained: bool, moves: bool) -> Result<DrainProgress, Error> {
-        let others = self.until(|| self.count_successors(node, moves)).await?;
-        if drained && others == 0 {
-            return Err(refused(format!(
+    async fn drain(self, node: NodeId, drained: bool, moves_replicas: bool) -> Result<DrainProgress, Error> {
+        let successors = self.retry(|| self.count_successors(node, moves_replicas)).await?;
+        if drained && successors == 0 {
+            return Err(rejection_error(format!(
                 "node {node} is not drained: no other node could take over its partitions"
             )));
-        } else if moves {
-            self.order_all(node, |node| Command::Drain { node, drained }).await?;
+        } else if moves_replicas {
+            self.submit_for_group(node, |node| Command::Drain { node, drained }).await?;
         }
-        self.until(|| async {
-            let leads = match self.ask(ClientRequest::drain(node, drained)).await {
-                Ok(Reply::Admin(AdminReply::Drained { leads })) => leads,
-                Ok(_) => return Err(StepFailure::Never(Error::mismatched())),
-                Err(error) if error.is_denied() => return Err(StepFailure::Never(error)),
+        self.retry(|| async {
+            let leaderships = match self.request(ClientRequest::drain(node, drained)).await {
+                Ok(Reply::Admin(AdminReply::Drained { partitions_led: leaderships })) => leaderships,
+                Ok(_) => return Err(StepFailure::Fatal(Error::unexpected_reply())),
+                Err(error) if error.is_denied() => return Err(StepFailure::Fatal(error)),
                 // A node that is down leads nothing.
-                Err(_) if moves => 0,
-                Err(error) => return Err(later(error.to_string())),
+                Err(_) if moves_replicas => 0,
+                Err(error) => return Err(retry_later(error.to_string())),
             };
-            let (mut progress, mut left_bytes) = (DrainProgress { leads, holds: None, keeps: None }, 0);
-            if moves && drained {
+            let (mut progress, mut remaining_bytes) =
+                (DrainProgress { leaderships, movable_replicas: None, unmovable_replicas: None }, 0);
+            if moves_replicas && drained {
                 // A replica stays if its partition has more replicas than there are hosts for them.
-                let keeps =
-                    self.replicas_wanted(node).await?.iter().filter(|wanted| **wanted > others).count()
-                        as u64;
-                let NodeProgress { holds, holds_bytes, .. } = self.progress(node).await?;
-                (progress.holds, progress.keeps) = (Some(holds.saturating_sub(keeps)), Some(keeps));
-                left_bytes = if keeps == 0 { holds_bytes } else { 0 };
+                let unmovable = self
+                    .replication_factors(node)
+                    .await?
+                    .iter()
+                    .filter(|factor| **factor > successors)
+                    .count() as u64;
+                let NodeProgress { partitions: replicas, bytes: replica_bytes, .. } =
+                    self.progress(node).await?;
+                (progress.movable_replicas, progress.unmovable_replicas) =
+                    (Some(replicas.saturating_sub(unmovable)), Some(unmovable));
+                remaining_bytes = if unmovable == 0 { replica_bytes } else { 0 };
             }
-            let why = match progress.holds {
+            let reason = match progress.movable_replicas {
                 _ if !drained => return Ok(progress),
-                Some(holds @ 1..) => format!("node {node} still holds {}", count(holds, "replica")),
-                _ if leads > 0 => format!("node {node} still leads {}", count(leads, "partition")),
-                _ if moves && self.has_spare_vote(node, others).await? => {
+                Some(replicas @ 1..) => format!("node {node} still holds {}", pluralize(replicas, "replica")),
+                _ if leaderships > 0 => {
+                    format!("node {node} still leads {}", pluralize(leaderships, "partition"))
+                }
+                _ if moves_replicas && self.has_transferable_vote(node, successors).await? => {
                     format!("node {node} still has a vote in the consistent core")
                 }
                 _ => return Ok(progress),
             };
-            Err(StepFailure::Later(ChangeProgress {
-                why,
-                left: Some(leads + progress.holds.unwrap_or(0)),
-                left_bytes,
-                drained: Some(progress),
+            Err(StepFailure::Retry(ChangeProgress {
+                reason,
+                remaining: Some(leaderships + progress.movable_replicas.unwrap_or(0)),
+                remaining_bytes,
+                drain: Some(progress),
             }))
         })
         .await
     }
 
-    /// Counts the nodes that could take the leaderships of a node, or with `moves` its replicas.
-    async fn count_successors(&self, node: NodeId, moves: bool) -> Result<usize, StepFailure> {
-        if moves {
-            let others = self.others(node).await?;
+    /// Counts the nodes that could take over the leaderships of `node`, or its replicas if `moves_replicas` is set.
+    async fn count_successors(&self, node: NodeId, moves_replicas: bool) -> Result<usize, StepFailure> {
+        if moves_replicas {
+            let others = self.other_hosts(node).await?;
             return Ok(others
-                .ok_or_else(|| refused(format!("node {node} is no member of the cluster")))?
+                .ok_or_else(|| rejection_error(format!("node {node} is no member of the cluster")))?
                 .len());
         }
         match &self.statuses(|_| false).await[..] {
-            [] => Err(later("no node of the cluster answers".into())),
+            [] => Err(retry_later("no node of the cluster answers".into())),
             nodes => Ok(nodes.iter().filter(|other| other.node != node && !other.drained).count()),
         }
     }
 
-    /// Whether a node has a vote in the core that one of `others` nodes could take.
-    async fn has_spare_vote(&self, node: NodeId, others: usize) -> Result<bool, StepFailure> {
-        let core = self.core().await?;
-        Ok(others >= core.replication.clamp(3, 5) && core.voting.contains(&node.get()))
+    /// Whether `node` is a voter of the core although its `successors` are enough to fill all voter seats.
+    async fn has_transferable_vote(&self, node: NodeId, successors: usize) -> Result<bool, StepFailure> {
+        let core = self.core_members().await?;
+        Ok(successors >= core.replication.clamp(3, 5) && core.voters.contains(&node.get()))
     }
 }

@@ -1,18 +1,19 @@
-//! [`Recovery`] carries out an accepted plan. The logs record each step, so a later plan resumes where this one
-//! stopped.
+//! [`Recovery`] carries out an accepted plan for partitions that have lost their quorum. The logs record each step, so
+//! a later plan resumes where an interrupted one stopped.
 //!
-//! 1. Every surviving replica confirms that it has long had no leader, and that its log matches the plan.
+//! 1. Every surviving replica confirms that it has had no leader for a long time, and that its log matches the plan.
 //! 2. All survivors persist a higher generation, the chosen replica first. The others then wait for that replica.
-//! 3. The chosen replica continues as the only voter. Members whose logs are not newer keep them and become its
+//! 3. The chosen replica continues as the only voter. Members whose logs are not newer keep their logs and become its
 //!    learners.
 //! 4. The other nodes with a replica become learners too, and start from an empty log.
-//! 5. The learners become voters. The consistent core chooses its own voters.
+//! 5. The learners are promoted to voters, except in the consistent core, which chooses its own voters.
 //!
-//! Each step follows from the present status of the nodes, so a lost request or answer only costs time. This module does no I/O.
+//! Each step is derived from the current status of the nodes, so a lost request or response only costs time. This
+//! module does no I/O.
 
-use super::plan::{end, has, keeps};
+use super::plan::{has_member, log_end, usable_end};
 use super::replicas::ReplicaIndex;
-use super::{Nodes, PartitionPlan, RecoveryError, RecoveryOutlook, numbers};
+use super::{Nodes, PartitionPlan, RecoveryError, RecoveryOutlook, node_set};
 use crate::ClientRequest;
 use crate::status::{NodeStatus, PartitionStatus};
 use std::collections::BTreeMap;
@@ -35,108 +36,110 @@ impl RecoveryStep {
     }
 }
 
-/// Returns the generation that a replica at `generation` must persist next. A recovery unknown to the replica is at
-/// most one era above `generation`, and the result is one era above that.
-fn promise_above(generation: Generation) -> Generation {
-    generation.plus_eras(2)
+/// Returns the generation that a replica at `generation` must persist next. A recovery that the replica does not know
+/// of is at most one recovery epoch above `generation`, and the result is one epoch above that.
+fn recovery_generation_above(generation: Generation) -> Generation {
+    generation.plus_recovery_epochs(2)
 }
 
-/// The number of generations by which a promise is raised after an election has overtaken it. Elections cannot reach it
-/// before the next request, and it stays in the era that the chosen replica has already persisted.
-const ELECTIONS_AHEAD: u64 = 64;
+/// The margin, in generations, by which the target generation is raised after an election has overtaken it. Elections
+/// cannot use up this margin before the next request, and the target stays in the recovery epoch that the chosen
+/// replica has already persisted.
+const ELECTION_MARGIN: u64 = 64;
 
-/// The replica chosen to continue the partition. The choice is final: if its node stops answering, no second replica
-/// may continue as well.
+/// The replica chosen to continue the partition. The choice is final, even if its node stops responding, because
+/// otherwise two replicas could continue independently.
 #[derive(Clone, Debug)]
 struct ChosenReplica {
     node: u64,
     end: Position,
-    /// The nodes with a replica, and the last entry that each could keep when the plan was made.
-    planned: BTreeMap<u64, Option<Position>>,
+    /// The nodes with a replica, and the last entry that each could retain when the plan was made.
+    planned_ends: BTreeMap<u64, Option<Position>>,
     /// The generation that all survivors must persist.
-    promise: Generation,
+    target_generation: Generation,
     /// Whether the node was sent the request to recover.
-    told: bool,
+    recover_sent: bool,
 }
 
 impl ChosenReplica {
-    /// The next step of a partition that has no leader.
-    fn next(&mut self, id: u64, nodes: &ReplicaIndex<'_>) -> Result<RecoveryStep, RecoveryError> {
-        let mut replicas = nodes.of(id);
-        replicas.retain(|(node, _)| self.planned.contains_key(node));
-        let find = |node: u64| replicas.iter().find(|(there, _)| *there == node).map(|(_, p)| *p);
+    /// Returns the next step for the partition while it has no leader.
+    fn next_step(&mut self, id: u64, nodes: &ReplicaIndex<'_>) -> Result<RecoveryStep, RecoveryError> {
+        let mut replicas = nodes.active(id);
+        replicas.retain(|(node, _)| self.planned_ends.contains_key(node));
+        let find = |node: u64| replicas.iter().find(|(candidate, _)| *candidate == node).map(|(_, p)| *p);
         let wait =
             |node: u64, event: &str| Ok(RecoveryStep::new(format!("node {node} has yet to {event}"), []));
-        let Some(own) = find(self.node) else { return wait(self.node, "answer") };
-        if own.promised < own.generation
-            || self.told
-                && is_before_recovery(self.end.generation, end(own).generation)
-                && own.damage.is_none()
+        let Some(chosen_status) = find(self.node) else { return wait(self.node, "answer") };
+        if chosen_status.durable_generation < chosen_status.generation
+            || self.recover_sent
+                && is_before_recovery(self.end.generation, log_end(chosen_status).generation)
+                && chosen_status.corruption.is_none()
         {
             return wait(self.node, "make it durable");
         }
-        for (&node, planned) in &self.planned {
+        for (&node, planned_end) in &self.planned_ends {
             let Some(replica) = find(node) else { return wait(node, "answer") };
             if !replica.leaderless {
                 return wait(node, "be without a leader for ten election time-outs");
             }
-            if keeps(replica) != *planned {
-                let why = format!(
+            if usable_end(replica) != *planned_end {
+                let reason = format!(
                     "partition {}: the log of node {node} has changed since the plan was made",
                     PartitionId(id)
                 );
-                return Err(RecoveryError::new(why, "read the new plan with `tidelog recover plan`"));
+                return Err(RecoveryError::new(reason, "read the new plan with `tidelog recover plan`"));
             }
         }
         // A reachable majority keeps holding elections, which may overtake the chosen generation.
         let highest = replicas.iter().map(|(_, p)| p.generation).max().unwrap_or_default();
-        if self.promise == Generation::ZERO || is_before_recovery(self.promise, highest) {
-            self.promise = promise_above(highest);
-        } else if highest > self.promise {
-            self.promise = Generation(highest.get().saturating_add(ELECTIONS_AHEAD));
+        if self.target_generation == Generation::ZERO || is_before_recovery(self.target_generation, highest) {
+            self.target_generation = recovery_generation_above(highest);
+        } else if highest > self.target_generation {
+            self.target_generation = Generation(highest.get().saturating_add(ELECTION_MARGIN));
         }
-        let (partition, chosen, promise) = (PartitionId(id), NodeId(self.node), self.promise);
-        let prepare = |node: u64| ClientRequest::prepare_recovery(partition, NodeId(node), promise, chosen);
-        // The chosen replica enters the new era first. Within that era all are asked at once, because with thousands of
-        // partitions the others would hold another election between two steps, every time.
-        if is_before_recovery(own.promised, promise) {
+        let (partition, chosen, generation) = (PartitionId(id), NodeId(self.node), self.target_generation);
+        let prepare =
+            |node: u64| ClientRequest::prepare_recovery(partition, NodeId(node), generation, chosen);
+        // The chosen replica enters the new recovery epoch first. Within that epoch, all replicas are prepared at once,
+        // because with thousands of partitions the others would always hold another election between two steps.
+        if is_before_recovery(chosen_status.durable_generation, generation) {
             return Ok(RecoveryStep::new(
                 format!("node {chosen} has yet to promise a generation"),
                 [prepare(self.node)],
             ));
         }
         let is_ready = |node: u64, p: &PartitionStatus| {
-            (node == self.node || p.awaits_recovery) && p.promised >= promise
+            (node == self.node || p.awaits_recovery) && p.durable_generation >= generation
         };
         let unprepared: Vec<_> =
             replicas.iter().filter(|(node, p)| !is_ready(*node, p)).map(|(node, _)| prepare(*node)).collect();
         if !unprepared.is_empty() {
             return Ok(RecoveryStep::new("the other nodes have yet to promise a generation", unprepared));
         }
-        // The new leader truncates a damaged tail that is not known to be committed, like any other tail.
-        let fits = |p: &PartitionStatus| keeps(p).unwrap_or(end(p)) <= self.end;
-        replicas.retain(|(node, p)| *node != self.node && fits(p));
-        replicas.sort_by_key(|(node, _)| !own.voters.contains(&NodeId(*node)));
-        let kept = replicas.iter().take(LEARNERS_MAX).map(|(node, _)| NodeId(*node)).collect();
-        self.told = true;
-        let recover = ClientRequest::recover(partition, chosen, self.end, promise, kept);
+        // The new leader truncates a corrupt tail that is not known to be committed, like any other tail.
+        let is_not_newer = |p: &PartitionStatus| usable_end(p).unwrap_or(log_end(p)) <= self.end;
+        replicas.retain(|(node, p)| *node != self.node && is_not_newer(p));
+        replicas.sort_by_key(|(node, _)| !chosen_status.voters.contains(&NodeId(*node)));
+        let retained = replicas.iter().take(LEARNERS_MAX).map(|(node, _)| NodeId(*node)).collect();
+        self.recover_sent = true;
+        let recover = ClientRequest::recover(partition, chosen, self.end, generation, retained);
         Ok(RecoveryStep::new(format!("node {chosen} has yet to go on"), [recover]))
     }
 }
 
-/// The work that is left in one partition.
+/// The remaining recovery work for one partition.
 #[derive(Clone, Debug)]
 enum RecoveryTask {
-    /// One replica continues alone, and the others then become members.
-    GoOn(ChosenReplica),
-    /// The partition has recovered. These nodes are not members yet.
-    Finish(Nodes),
+    /// One replica continues as the sole voter, and the others then become members.
+    ContinueAlone(ChosenReplica),
+    /// The partition has recovered, and these nodes must still rejoin it.
+    Rejoin(Nodes),
     /// These replicas wait for a recovery that has not taken place. Each must persist a generation above that recovery,
     /// in case a lost node carried it out.
     Release(BTreeMap<u64, Generation>),
 }
 
-/// A recovery under way. [The module](super) has an example.
+/// A recovery in progress. [The module](super) has an example.
 #[derive(Clone, Debug)]
 pub struct Recovery {
     tasks: BTreeMap<u64, RecoveryTask>,
@@ -147,23 +150,25 @@ impl Recovery {
     pub(super) fn new(partitions: &[PartitionPlan], nodes: &[NodeStatus], lost: &Nodes) -> Recovery {
         let index = ReplicaIndex::new(nodes);
         let task = |p: &PartitionPlan| {
-            let replicas = index.of(p.partition).into_iter();
+            let replicas = index.active(p.partition).into_iter();
             if !p.stranded.is_empty() {
                 let stranded = replicas.filter(|(node, _)| p.stranded.contains(node));
                 return Some(RecoveryTask::Release(
-                    stranded.map(|(node, of)| (node, promise_above(of.generation))).collect(),
+                    stranded
+                        .map(|(node, status)| (node, recovery_generation_above(status.generation)))
+                        .collect(),
                 ));
             }
             if !p.continues_alone() {
-                let back = &(&p.left_behind | &p.unpromoted) - lost;
-                return (!back.is_empty()).then_some(RecoveryTask::Finish(back));
+                let rejoining = &(&p.left_behind | &p.unpromoted) - lost;
+                return (!rejoining.is_empty()).then_some(RecoveryTask::Rejoin(rejoining));
             }
-            Some(RecoveryTask::GoOn(ChosenReplica {
+            Some(RecoveryTask::ContinueAlone(ChosenReplica {
                 node: p.node?,
                 end: Position::new(Index(p.kept_to), Generation(p.kept_to_generation)),
-                planned: replicas.map(|(node, of)| (node, keeps(of))).collect(),
-                promise: Generation::ZERO,
-                told: false,
+                planned_ends: replicas.map(|(node, status)| (node, usable_end(status))).collect(),
+                target_generation: Generation::ZERO,
+                recover_sent: false,
             }))
         };
         let tasks = partitions
@@ -174,7 +179,7 @@ impl Recovery {
         Recovery { tasks: tasks.collect(), nodes: nodes.collect() }
     }
 
-    /// The nodes whose status [`Self::next`] needs.
+    /// Returns the nodes whose status [`Self::next`] needs.
     pub fn nodes(&self) -> Nodes {
         self.nodes.clone()
     }
@@ -187,67 +192,78 @@ impl Recovery {
     /// Returns the next step, given the current status of the reachable nodes, or `None` if the recovery is finished.
     ///
     /// # Errors
-    /// If a log is not the one in the plan any more.
+    /// If a replica's log has changed since the plan was made.
     pub fn next(&mut self, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
-        let (nodes, mut all, mut finished) = (ReplicaIndex::new(nodes), None, Vec::new());
+        let (nodes, mut combined, mut finished) = (ReplicaIndex::new(nodes), None, Vec::new());
         for (&id, task) in &mut self.tasks {
-            let Some(step) = task.next(id, &nodes)? else {
+            let Some(step) = task.next_step(id, &nodes)? else {
                 finished.push(id);
                 continue;
             };
-            let first =
+            let new_step =
                 || RecoveryStep::new(format!("partition {}: {}", PartitionId(id), step.waits_for), []);
-            all.get_or_insert_with(first).requests.extend(step.requests);
+            combined.get_or_insert_with(new_step).requests.extend(step.requests);
         }
         finished.iter().for_each(|id| _ = self.tasks.remove(id));
-        Ok(all)
+        Ok(combined)
     }
 }
 
 impl RecoveryTask {
-    fn next(&mut self, id: u64, nodes: &ReplicaIndex<'_>) -> Result<Option<RecoveryStep>, RecoveryError> {
-        let now = PartitionPlan::new(id, nodes, None);
+    fn next_step(
+        &mut self,
+        id: u64,
+        nodes: &ReplicaIndex<'_>,
+    ) -> Result<Option<RecoveryStep>, RecoveryError> {
+        let current = PartitionPlan::new(id, nodes, None);
         match self {
-            RecoveryTask::GoOn(chosen) if now.outcome != RecoveryOutlook::Works => {
-                chosen.next(id, nodes).map(Some)
+            RecoveryTask::ContinueAlone(chosen) if current.outcome != RecoveryOutlook::Works => {
+                chosen.next_step(id, nodes).map(Some)
             }
-            // The missing nodes have come back, or the damage was repaired.
-            RecoveryTask::GoOn(chosen) if !chosen.told => Ok(None),
-            RecoveryTask::GoOn(chosen) => {
-                *self = RecoveryTask::Finish(chosen.planned.keys().copied().collect());
-                self.next(id, nodes)
+            // The missing nodes have come back, or the corruption was repaired.
+            RecoveryTask::ContinueAlone(chosen) if !chosen.recover_sent => Ok(None),
+            RecoveryTask::ContinueAlone(chosen) => {
+                *self = RecoveryTask::Rejoin(chosen.planned_ends.keys().copied().collect());
+                self.next_step(id, nodes)
             }
-            RecoveryTask::Finish(back) => Ok(finish(&now, nodes, back)),
-            RecoveryTask::Release(promises) => {
-                for (node, replica) in nodes.of(id) {
-                    if !replica.awaits_recovery && replica.promised == replica.generation {
-                        promises.remove(&node);
+            RecoveryTask::Rejoin(rejoining) => Ok(rejoin_step(&current, nodes, rejoining)),
+            RecoveryTask::Release(generations) => {
+                for (node, replica) in nodes.active(id) {
+                    if !replica.awaits_recovery && replica.durable_generation == replica.generation {
+                        generations.remove(&node);
                     }
                 }
-                let release = |(node, promise): (&u64, &Generation)| {
-                    ClientRequest::prepare_recovery(PartitionId(id), NodeId(*node), *promise, NodeId(*node))
+                let release = |(node, generation): (&u64, &Generation)| {
+                    ClientRequest::prepare_recovery(
+                        PartitionId(id),
+                        NodeId(*node),
+                        *generation,
+                        NodeId(*node),
+                    )
                 };
                 let step = RecoveryStep::new(
                     "nodes have yet to stop waiting for a recovery",
-                    promises.iter().map(release),
+                    generations.iter().map(release),
                 );
-                Ok((!promises.is_empty()).then_some(step))
+                Ok((!generations.is_empty()).then_some(step))
             }
         }
     }
 }
 
-/// Returns the next step that adds the nodes `back` to a recovered partition, as far as its configuration has room.
-fn finish(now: &PartitionPlan, nodes: &ReplicaIndex<'_>, back: &Nodes) -> Option<RecoveryStep> {
-    let partition = PartitionId(now.partition);
-    let leads = |(node, _): &(u64, _)| now.outcome == RecoveryOutlook::Works && now.node == Some(*node);
-    let Some((_, leader)) = nodes.of(now.partition).into_iter().find(leads) else {
+/// Returns the next step that adds the `rejoining` nodes to a recovered partition, as far as its configuration has
+/// room, or `None` if there is nothing left to do.
+fn rejoin_step(current: &PartitionPlan, nodes: &ReplicaIndex<'_>, rejoining: &Nodes) -> Option<RecoveryStep> {
+    let partition = PartitionId(current.partition);
+    let is_leader =
+        |(node, _): &(u64, _)| current.outcome == RecoveryOutlook::Works && current.node == Some(*node);
+    let Some((_, leader)) = nodes.active(current.partition).into_iter().find(is_leader) else {
         return Some(RecoveryStep::new("no node that answers leads it", []));
     };
     if !leader.outgoing.is_empty() || leader.high_water < leader.configuration {
         return Some(RecoveryStep::new("a change of its members is under way", []));
     }
-    let (voters, learners) = (numbers(&leader.voters), numbers(&leader.learners));
+    let (voters, learners) = (node_set(&leader.voters), node_set(&leader.learners));
     let change = |waits_for: &str, voters: Nodes, learners: Nodes| {
         let ids = |nodes: Nodes| nodes.into_iter().map(NodeId).collect::<Vec<_>>();
         let expect = leader.configuration;
@@ -256,20 +272,20 @@ fn finish(now: &PartitionPlan, nodes: &ReplicaIndex<'_>, back: &Nodes) -> Option
             [ClientRequest::change_members(partition, expect, ids(voters), ids(learners))],
         ))
     };
-    let strangers = back.iter().copied().filter(|node| !has(leader, *node));
-    let strangers: Nodes = strangers.take(LEARNERS_MAX.saturating_sub(learners.len())).collect();
-    if !strangers.is_empty() {
-        return change("the other nodes have yet to become learners", voters, &learners | &strangers);
+    let non_members = rejoining.iter().copied().filter(|node| !has_member(leader, *node));
+    let non_members: Nodes = non_members.take(LEARNERS_MAX.saturating_sub(learners.len())).collect();
+    if !non_members.is_empty() {
+        return change("the other nodes have yet to become learners", voters, &learners | &non_members);
     }
-    // A replica that was kept refuses this request, and soon follows its leader.
-    let forget = |node: &u64| ClientRequest::forget(partition, NodeId(*node));
-    let stale: Vec<_> = now.left_behind.intersection(back).map(forget).collect();
+    // A replica that was retained rejects this request, and soon follows its leader.
+    let forget = |node: &u64| ClientRequest::forget_replica(partition, NodeId(*node));
+    let stale: Vec<_> = current.left_behind.intersection(rejoining).map(forget).collect();
     if !stale.is_empty() {
         return Some(RecoveryStep::new("the other nodes have yet to learn that it went on", stale));
     }
-    let is_core = nodes.is_core(now.partition);
-    let room = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };
-    let promoted: Nodes = learners.intersection(back).copied().take(room).collect();
+    let is_core = nodes.is_core(current.partition);
+    let free_seats = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };
+    let promoted: Nodes = learners.intersection(rejoining).copied().take(free_seats).collect();
     if promoted.is_empty() {
         return None;
     }

@@ -1,13 +1,13 @@
-//! [`ReplicaIndex`]: the replicas in the statuses of the nodes, by partition.
+//! [`ReplicaIndex`] groups the replicas in the nodes' statuses by partition.
 //!
-//! A recovery compares the replicas of every partition about ten times a second. Searching the statuses for each
-//! partition would take a time that grows with the square of their number.
+//! A recovery compares the replicas of every partition about ten times a second. Without an index, searching the
+//! statuses for each partition would take quadratic time.
 
 use crate::status::{NodeStatus, PartitionStatus};
 use std::collections::BTreeMap;
 use tidelog_types::PartitionId;
 
-/// The replicas of the nodes that have answered.
+/// The replicas on the nodes that have responded, by partition.
 pub(super) struct ReplicaIndex<'a> {
     nodes: Vec<&'a NodeStatus>,
     by_partition: BTreeMap<u64, Vec<(u64, &'a PartitionStatus)>>,
@@ -24,22 +24,22 @@ impl<'a> ReplicaIndex<'a> {
         ReplicaIndex { nodes, by_partition }
     }
 
-    /// The partitions that have a replica, in ascending order.
+    /// Returns the partitions that have a replica, in ascending order.
     pub(super) fn partitions(&self) -> impl Iterator<Item = u64> {
         self.by_partition.keys().copied()
     }
 
-    /// All replicas of a partition with their nodes, including excluded ones.
+    /// Returns all replicas of a partition with their node IDs, including excluded replicas.
     pub(super) fn all(&self, partition: u64) -> &[(u64, &'a PartitionStatus)] {
         self.by_partition.get(&partition).map_or(&[], Vec::as_slice)
     }
 
-    /// The replicas of a partition that take part in it, with their nodes.
-    pub(super) fn of(&self, partition: u64) -> Vec<(u64, &'a PartitionStatus)> {
+    /// Returns the replicas of a partition that are not excluded, with their node IDs.
+    pub(super) fn active(&self, partition: u64) -> Vec<(u64, &'a PartitionStatus)> {
         self.all(partition).iter().filter(|(_, replica)| !replica.excluded).copied().collect()
     }
 
-    pub(super) fn has_answered(&self, node: u64) -> bool {
+    pub(super) fn has_responded(&self, node: u64) -> bool {
         self.nodes.iter().any(|status| status.node.get() == node)
     }
 

@@ -1,51 +1,54 @@
 use super::*;
 use tidelog_metadata::PartitionLifecycle;
 use tidelog_protocol::ReplicaRole::{self, Candidate, Follower, Leader};
-use tidelog_protocol::{Admin, DamageStatus, PartitionStatus, Request};
+use tidelog_protocol::{Admin, CorruptionStatus, PartitionStatus, Request};
 use tidelog_types::{Generation, Index, filled};
 
 fn ids(nodes: &[u64]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, damaged: u64) -> NodeStatus {
+/// Returns the status of a node with one replica of five voters. `last` is the generation and index of its last entry,
+/// and `corrupt` is its number of corrupt entries.
+fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, corrupt: u64) -> NodeStatus {
     let (last_generation, last, high_water) = (Generation(last.0), Index(last.1), Index(high_water));
     let (node, voters) = (NodeId(node), ids(&[1, 2, 3, 4, 5]));
     let generation = last_generation;
-    let damage = (damaged > 0).then(|| filled!(DamageStatus { index: high_water, generation }));
+    let corruption = (corrupt > 0).then(|| filled!(CorruptionStatus { index: high_water, generation }));
     let replica = filled!(PartitionStatus {
         role,
         generation,
-        promised: generation,
+        durable_generation: generation,
         last_generation,
         last,
         high_water,
-        damaged,
-        damage,
+        corrupt_entries: corrupt,
+        corruption,
         voters
     });
     filled!(NodeStatus { node, partitions: vec![replica] })
 }
 
-fn plan_among(nodes: &[NodeStatus]) -> RecoveryPlan {
-    RecoveryPlan::new(Survey { answered: nodes.to_vec(), ..Survey::default() }, None).unwrap()
+fn plan_for(nodes: &[NodeStatus]) -> RecoveryPlan {
+    RecoveryPlan::new(Survey { statuses: nodes.to_vec(), ..Survey::default() }, None).unwrap()
 }
 
-fn found_among(nodes: &[NodeStatus]) -> PartitionPlan {
-    plan_among(nodes).partitions.remove(0)
+fn partition_plan_for(nodes: &[NodeStatus]) -> PartitionPlan {
+    plan_for(nodes).partitions.remove(0)
 }
 
-/// A replica of these voters that has had no leader for long. Its entries are committed up to 90.
+/// Returns a node whose replica has these voters and has had no leader for a long time. Its entries are committed up to
+/// index 90.
 fn survivor(id: u64, voters: &[u64], last: u64) -> NodeStatus {
     let mut survivor = node(id, Follower, (2, last), 90, 0);
     (survivor.partitions[0].voters, survivor.partitions[0].leaderless) = (ids(voters), true);
     survivor
 }
 
-/// Like `survivor`, but the log ends with a damaged entry 91.
+/// Like `survivor`, but the log ends with a corrupt entry at index 91.
 fn torn(id: u64, voters: &[u64]) -> NodeStatus {
     let mut torn = survivor(id, voters, 91);
-    torn.partitions[0].damage = Some(filled!(DamageStatus {
+    torn.partitions[0].corruption = Some(filled!(CorruptionStatus {
         index: Index(91),
         generation: Generation(2),
         generation_before: Some(Generation(2))
@@ -54,229 +57,239 @@ fn torn(id: u64, voters: &[u64]) -> NodeStatus {
 }
 
 impl RecoveryPlan {
-    fn accept_losing(&self, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryError> {
+    fn accept_with_lost(&self, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryError> {
         self.accept(&Consent { lost: lost.into(), plan: Some(self.id.clone()) })
     }
 }
 
-/// Lets the nodes persist the generations that a recovery asks for. Returns its `Recover` request.
+/// Makes the nodes persist the generations that a recovery requests, and returns its `Recover` request.
 fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
     for _ in 0..3 {
-        for asked in recovery.next(nodes).unwrap().unwrap().requests {
-            let Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) = asked.request else {
-                return asked.request;
+        for request in recovery.next(nodes).unwrap().unwrap().requests {
+            let Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) = request.request else {
+                return request.request;
             };
-            let node = nodes.iter_mut().find(|node| asked.target == Target::Node(node.node)).unwrap();
+            let node = nodes.iter_mut().find(|node| request.target == Target::Node(node.node)).unwrap();
             let p = &mut node.partitions[0];
-            (p.generation, p.promised, p.awaits_recovery) = (generation, generation, chosen != node.node);
+            (p.generation, p.durable_generation, p.awaits_recovery) =
+                (generation, generation, chosen != node.node);
         }
     }
-    panic!("no node is told to go on");
+    panic!("the recovery sent no Recover request");
 }
 
-/// Regression: the plan said that a majority answered, and that nothing had to be done.
+/// Regression test: the plan said that a majority responded, and that nothing had to be done.
 #[test]
-fn a_barred_replica_is_no_voter_that_is_left() {
+fn excluded_replica_does_not_count_as_surviving_voter() {
     let mut nodes = [1, 2, 3].map(|id| node(id, Follower, (2, 90 + id), 90, 0));
-    assert_eq!(found_among(&nodes).outcome, RecoveryOutlook::Waits);
+    assert_eq!(partition_plan_for(&nodes).outcome, RecoveryOutlook::Waits);
     nodes[2].partitions[0].excluded = true;
-    let found = found_among(&nodes);
+    let plan = partition_plan_for(&nodes);
     assert_eq!(
-        (found.outcome, found.node, found.missing),
+        (plan.outcome, plan.node, plan.missing),
         (RecoveryOutlook::Recoverable, Some(2), [3, 4, 5].into())
     );
 }
 
-/// Regression: a learner that was paused during the recovery stayed behind for ever, and so did the grants of the
+/// Regression test: a learner that was paused during the recovery lagged forever, and so did the grants of the
 /// consistent core.
 #[test]
-fn silent_learners_are_asked_for() {
-    let mut left = node(5, Follower, (2, 90), 90, 0);
-    left.partitions[0].learners = ids(&[6, 7]);
-    let found = found_among(&[left]);
-    assert_eq!(found.outcome, RecoveryOutlook::Recoverable);
-    assert_eq!(found.silent, Nodes::from([1, 2, 3, 4, 6, 7]));
+fn unreachable_learners_must_be_declared_lost() {
+    let mut surviving = node(5, Follower, (2, 90), 90, 0);
+    surviving.partitions[0].learners = ids(&[6, 7]);
+    let plan = partition_plan_for(&[surviving]);
+    assert_eq!(plan.outcome, RecoveryOutlook::Recoverable);
+    assert_eq!(plan.unreachable, Nodes::from([1, 2, 3, 4, 6, 7]));
 }
 
-/// Regression: the target of a move had no replica yet. It counted as silent, but could not be declared lost.
+/// Regression test: the target of a move had no replica yet. It counted as unreachable, but could not be declared lost.
 #[test]
-fn a_member_that_answers_without_a_replica_is_not_waited_for() {
-    let left = node(1, Follower, (2, 90), 90, 0);
-    let open = filled!(NodeStatus { node: NodeId(2), shards: 1, scrub: vec![Default::default()] });
-    let opening = filled!(NodeStatus { node: NodeId(3), shards: 2, scrub: vec![Default::default()] });
-    assert_eq!(found_among(&[left, open, opening]).silent, Nodes::from([3, 4, 5]));
+fn responding_member_without_replica_is_not_unreachable() {
+    let surviving = node(1, Follower, (2, 90), 90, 0);
+    let serving = filled!(NodeStatus { node: NodeId(2), shards: 1, scrub: vec![Default::default()] });
+    let starting = filled!(NodeStatus { node: NodeId(3), shards: 2, scrub: vec![Default::default()] });
+    assert_eq!(partition_plan_for(&[surviving, serving, starting]).unreachable, Nodes::from([3, 4, 5]));
 }
 
-/// Regression: an interrupted recovery was repeated for another node. The first node came back, and the plan reported
-/// no problem.
+/// Regression test: an interrupted recovery was repeated for another node. The first node came back, and the plan
+/// reported no problem.
 #[test]
-fn two_nodes_that_each_went_on_alone_are_named() {
-    let alone = |id| {
-        let mut alone = node(id, Leader, (Generation::ERA + id, 91), 91, 0);
-        alone.partitions[0].generation = Generation(Generation::ERA + id);
-        alone.partitions[0].voters = ids(&[id]);
-        alone
+fn plan_reports_two_independently_recovered_leaders() {
+    let sole_voter = |id| {
+        let mut sole_voter = node(id, Leader, (Generation::PER_RECOVERY_EPOCH + id, 91), 91, 0);
+        sole_voter.partitions[0].generation = Generation(Generation::PER_RECOVERY_EPOCH + id);
+        sole_voter.partitions[0].voters = ids(&[id]);
+        sole_voter
     };
-    let found = found_among(&[alone(1), alone(2)]);
-    assert_eq!((found.node, found.also_led_by), (Some(2), Some(1)));
-    // The lost majority runs again, and has learned the generation through a node that had not got the recovery's entry.
-    let mut old = alone(3);
+    let plan = partition_plan_for(&[sole_voter(1), sole_voter(2)]);
+    assert_eq!((plan.node, plan.also_led_by), (Some(2), Some(1)));
+    // The lost majority runs again, and has learned the generation through a node that had not received the recovery's
+    // entry.
+    let mut old = sole_voter(3);
     old.partitions[0].voters = ids(&[1, 2, 3, 4, 5]);
-    assert_eq!(found_among(&[alone(2), old.clone()]).also_led_by, Some(2));
-    // The two leaders depose each other in turn.
-    let mut deposed = alone(2);
+    assert_eq!(partition_plan_for(&[sole_voter(2), old.clone()]).also_led_by, Some(2));
+    // The two leaders keep deposing each other.
+    let mut deposed = sole_voter(2);
     deposed.partitions[0].role = Follower;
-    assert_eq!(found_among(&[deposed, old]).also_led_by, Some(2));
+    assert_eq!(partition_plan_for(&[deposed, old]).also_led_by, Some(2));
 }
 
-/// The newest log has the highest generation, and need not be the longest. A damaged log cannot be chosen.
+/// The newest log has the highest generation, and need not be the longest. A corrupt log cannot be chosen.
 #[test]
-fn the_newest_whole_log_goes_on() {
-    let look = |nodes: &[NodeStatus]| {
-        let found = found_among(nodes);
-        (found.outcome, found.node, found.kept_to, found.committed_to)
+fn plan_chooses_newest_intact_log() {
+    let summary = |nodes: &[NodeStatus]| {
+        let plan = partition_plan_for(nodes);
+        (plan.outcome, plan.node, plan.kept_to, plan.committed_to)
     };
     let (long, newer) = (node(1, Follower, (2, 90), 70, 0), node(2, Candidate, (3, 80), 75, 0));
-    let damaged = node(3, Follower, (3, 95), 95, 1);
-    assert_eq!(look(&[long.clone(), newer.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 75));
-    assert_eq!(look(&[newer.clone(), damaged.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 95));
-    assert_eq!(look(std::slice::from_ref(&damaged)).0, RecoveryOutlook::Damaged);
+    let corrupt = node(3, Follower, (3, 95), 95, 1);
+    assert_eq!(summary(&[long.clone(), newer.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 75));
+    assert_eq!(summary(&[newer.clone(), corrupt.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 95));
+    assert_eq!(summary(std::slice::from_ref(&corrupt)).0, RecoveryOutlook::Corrupt);
     for (applied, skips) in [(None, true), (Some(Index(3)), false)] {
-        let mut damaged = damaged.clone();
-        damaged.partitions[0].applied = applied;
-        let found = found_among(&[damaged]);
-        assert_eq!((found.continues_alone(), found.kept_to), (skips, if skips { 95 } else { 0 }));
+        let mut corrupt = corrupt.clone();
+        corrupt.partitions[0].applied = applied;
+        let plan = partition_plan_for(&[corrupt]);
+        assert_eq!((plan.continues_alone(), plan.kept_to), (skips, if skips { 95 } else { 0 }));
     }
-    assert!(found_among(&[damaged.clone(), node(2, Follower, (3, 95), 95, 1)]).skips_corrupt_entries);
-    assert!(!found_among(&[damaged.clone(), node(2, Follower, (3, 94), 94, 1)]).skips_corrupt_entries);
-    let mut only = damaged.clone();
-    (only.partitions[0].voters, only.partitions[0].leaderless) = (ids(&[3]), false);
-    assert_eq!(look(&[only]).0, RecoveryOutlook::Damaged, "a single node does not wait for an election");
-    assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, RecoveryOutlook::Waits);
-    assert_eq!(look(&[long, node(2, Leader, (3, 80), 75, 0)]).0, RecoveryOutlook::Works);
-    // A replica that continues alone leads once the recovery's entry is durable.
-    let mut alone = node(1, Leader, (70_000, 91), 90, 0);
-    alone.partitions[0].voters = ids(&[1]);
-    alone.partitions[0].configuration = Index(91);
-    assert_eq!(look(std::slice::from_ref(&alone)).0, RecoveryOutlook::Waits);
-    alone.partitions[0].high_water = Index(91);
-    assert_eq!(look(&[alone]).0, RecoveryOutlook::Works);
+    assert!(partition_plan_for(&[corrupt.clone(), node(2, Follower, (3, 95), 95, 1)]).skips_corrupt_entries);
+    assert!(!partition_plan_for(&[corrupt.clone(), node(2, Follower, (3, 94), 94, 1)]).skips_corrupt_entries);
+    let mut single_node = corrupt.clone();
+    (single_node.partitions[0].voters, single_node.partitions[0].leaderless) = (ids(&[3]), false);
     assert_eq!(
-        look(&[filled!(NodeStatus { node: NodeId(1), cluster_partitions: 1 })]).0,
+        summary(&[single_node]).0,
+        RecoveryOutlook::Corrupt,
+        "a single node does not wait for an election"
+    );
+    assert_eq!(summary(&[long.clone(), newer.clone(), corrupt]).0, RecoveryOutlook::Waits);
+    assert_eq!(summary(&[long, node(2, Leader, (3, 80), 75, 0)]).0, RecoveryOutlook::Works);
+    // A replica that continues as the sole voter leads once the recovery's entry is durable.
+    let mut sole_voter = node(1, Leader, (70_000, 91), 90, 0);
+    sole_voter.partitions[0].voters = ids(&[1]);
+    sole_voter.partitions[0].configuration = Index(91);
+    assert_eq!(summary(std::slice::from_ref(&sole_voter)).0, RecoveryOutlook::Waits);
+    sole_voter.partitions[0].high_water = Index(91);
+    assert_eq!(summary(&[sole_voter]).0, RecoveryOutlook::Works);
+    assert_eq!(
+        summary(&[filled!(NodeStatus { node: NodeId(1), cluster_partitions: 1 })]).0,
         RecoveryOutlook::Gone
     );
     // The nodes that were declared lost run again, and have their own leader.
-    let again = [node(1, Leader, (70_000, 91), 91, 0), node(2, Leader, (3, 91), 91, 0)];
-    let mut again = again.to_vec();
+    let split_brain = [node(1, Leader, (70_000, 91), 91, 0), node(2, Leader, (3, 91), 91, 0)];
+    let mut split_brain = split_brain.to_vec();
     // They have held an election since.
-    (again[0].partitions[0].generation, again[1].partitions[0].generation) =
-        (Generation(1 + Generation::ERA), Generation(2));
-    let found = found_among(&again);
-    assert_eq!((found.node, found.also_led_by), (Some(1), Some(2)));
-    assert_eq!(found_among(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
+    (split_brain[0].partitions[0].generation, split_brain[1].partitions[0].generation) =
+        (Generation(1 + Generation::PER_RECOVERY_EPOCH), Generation(2));
+    let plan = partition_plan_for(&split_brain);
+    assert_eq!((plan.node, plan.also_led_by), (Some(1), Some(2)));
+    assert_eq!(partition_plan_for(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
 }
 
-/// The chosen node may be one that does not answer, and may have carried out the recovery.
+/// The chosen node may be one that does not respond, and it may have carried out the recovery.
 #[test]
-fn a_replica_that_waits_in_vain_is_released_only_when_all_nodes_are_heard() {
+fn stranded_replica_is_released_only_when_all_nodes_respond() {
     let mut nodes = [1, 2, 3, 5].map(|id| node(id, Follower, (2, 90), 90, 0));
-    let waits = &mut nodes[3].partitions[0];
-    (waits.awaits_recovery, waits.generation) = (true, Generation(2).plus_eras(2));
-    let found = found_among(&nodes);
-    assert_eq!((&found.stranded, &found.silent), (&Nodes::from([5]), &Nodes::from([4])));
+    let stranded = &mut nodes[3].partitions[0];
+    (stranded.awaits_recovery, stranded.generation) = (true, Generation(2).plus_recovery_epochs(2));
+    let plan = partition_plan_for(&nodes);
+    assert_eq!((&plan.stranded, &plan.unreachable), (&Nodes::from([5]), &Nodes::from([4])));
     // Node 4 carried out the recovery, and has just restarted.
     let mut all = nodes.to_vec();
-    all.push(node(4, Follower, (2 + 3 * Generation::ERA, 91), 90, 0));
-    assert_eq!(found_among(&all).stranded, Nodes::new());
+    all.push(node(4, Follower, (2 + 3 * Generation::PER_RECOVERY_EPOCH, 91), 90, 0));
+    assert_eq!(partition_plan_for(&all).stranded, Nodes::new());
 }
 
 /// Regression: the plan reported no problem while only one of two diverged logs had a leader.
 #[test]
-fn a_replica_that_contradicts_its_leader_is_named() {
+fn plan_reports_replica_that_contradicts_its_leader() {
     let mut nodes = [node(1, Leader, (2, 90), 90, 0), node(2, Follower, (2, 90), 90, 0)];
-    assert!(found_among(&nodes).is_healthy());
+    assert!(partition_plan_for(&nodes).is_healthy());
     nodes[1].partitions[0].contradicted = true;
-    let found = found_among(&nodes);
-    assert_eq!((found.is_healthy(), found.contradicted), (false, Nodes::from([2])));
+    let plan = partition_plan_for(&nodes);
+    assert_eq!((plan.is_healthy(), plan.contradicted), (false, Nodes::from([2])));
 }
 
-/// Regression: the plan said that the partition works, and named the leader of the lost majority.
+/// Regression test: the plan said that the partition was working, and named the leader of the lost majority.
 #[test]
-fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
-    let mut left = node(1, Follower, (2 + 3 * Generation::ERA, 95), 95, 0);
-    left.partitions[0].voters = ids(&[1, 2]);
-    let found = found_among(&[left, node(3, Follower, (3, 99), 99, 0), node(5, Leader, (3, 99), 99, 0)]);
-    assert_eq!(
-        (found.outcome, found.node, found.also_led_by),
-        (RecoveryOutlook::Recoverable, Some(1), Some(5))
-    );
+fn stale_majority_leader_does_not_hide_leaderless_recovered_log() {
+    let mut surviving = node(1, Follower, (2 + 3 * Generation::PER_RECOVERY_EPOCH, 95), 95, 0);
+    surviving.partitions[0].voters = ids(&[1, 2]);
+    let plan =
+        partition_plan_for(&[surviving, node(3, Follower, (3, 99), 99, 0), node(5, Leader, (3, 99), 99, 0)]);
+    assert_eq!((plan.outcome, plan.node, plan.also_led_by), (RecoveryOutlook::Recoverable, Some(1), Some(5)));
 }
 
-/// Regression: the plan said that a majority answered, and that the partition needed no recovery.
+/// Regression test: the plan said that a majority responded, and that the partition needed no recovery.
 #[test]
-fn an_entry_that_nobody_has_or_can_deny_is_named() {
+fn plan_reports_undecidable_corrupt_entry() {
     let mut nodes = [torn(1, &[1, 2, 3]), survivor(2, &[1, 2, 3], 90)];
-    let found = found_among(&nodes);
-    assert_eq!((found.outcome, found.node, found.kept_to), (RecoveryOutlook::Undecidable, Some(2), 90));
-    assert_eq!(found.damaged, Some(DamagedEntry { node: 1, index: 91, generation: 2 }));
+    let plan = partition_plan_for(&nodes);
+    assert_eq!((plan.outcome, plan.node, plan.kept_to), (RecoveryOutlook::Undecidable, Some(2), 90));
+    assert_eq!(plan.corrupt_entry, Some(CorruptEntry { node: 1, index: 91, generation: 2 }));
     assert!(
-        plan_among(&nodes)
+        plan_for(&nodes)
             .accept(&Consent::default())
             .unwrap_err()
-            .why
+            .reason
             .contains("the members 3 do not answer")
     );
-    let mut recovery = plan_among(&nodes).accept_losing([3]).unwrap();
+    let mut recovery = plan_for(&nodes).accept_with_lost([3]).unwrap();
     assert!(
-        matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { kept, .. }) if kept == [NodeId(1)])
+        matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { retained: kept, .. }) if kept == [NodeId(1)])
     );
 }
 
 #[test]
-fn plan_names_the_given_up_entries_and_whether_one_is_known_to_be_committed() {
+fn plan_reports_discarded_entries_and_whether_known_committed() {
     let voters = [1, 2, 3];
-    let given_up =
-        |nodes: &[NodeStatus]| found_among(nodes).given_up.map(|it| (it.first, it.last, it.known_committed));
+    let discarded = |nodes: &[NodeStatus]| {
+        partition_plan_for(nodes).given_up.map(|it| (it.first, it.last, it.known_committed))
+    };
     let mut nodes = [torn(1, &voters), torn(2, &voters), survivor(3, &voters, 90)];
-    assert_eq!(given_up(&nodes), Some((91, 91, false)));
+    assert_eq!(discarded(&nodes), Some((91, 91, false)));
 
-    let id = plan_among(&nodes).id;
+    let id = plan_for(&nodes).id;
     nodes[1].partitions[0].last = Index(95);
-    assert_eq!(given_up(&nodes), Some((91, 95, false)), "the entries after a torn one go with it");
-    assert_ne!(plan_among(&nodes).id, id, "the operator has not accepted these");
+    assert_eq!(discarded(&nodes), Some((91, 95, false)), "the entries after a torn one are discarded too");
+    assert_ne!(plan_for(&nodes).id, id, "the operator has not accepted the loss of these entries");
 
     let committed = &mut nodes[1].partitions[0];
-    (committed.high_water, committed.damage.as_mut().unwrap().generation_before) = (Index(92), None);
-    assert_eq!(given_up(&nodes), Some((91, 95, true)));
+    (committed.high_water, committed.corruption.as_mut().unwrap().generation_before) = (Index(92), None);
+    assert_eq!(discarded(&nodes), Some((91, 95, true)));
 
     let stale = node(2, Follower, (1, 99), 80, 0);
-    assert_eq!(given_up(&[survivor(1, &[1, 2, 3, 4, 5], 90), stale]), None, "no leader would keep that tail");
+    assert_eq!(
+        discarded(&[survivor(1, &[1, 2, 3, 4, 5], 90), stale]),
+        None,
+        "no leader would keep that tail"
+    );
 }
 
-/// Regression: with many partitions an election came between any two steps, and each attempt skipped two more eras.
+/// Regression test: with many partitions, an election happened between any two steps, and each attempt skipped two more
+/// recovery epochs.
 #[test]
-fn recovery_ends_although_elections_overtake_its_generation() {
+fn recovery_finishes_although_elections_overtake_its_generation() {
     let voters = [1, 2, 3];
     let mut nodes = [torn(1, &voters), torn(2, &voters), survivor(3, &voters, 90)];
-    let mut recovery = plan_among(&nodes).accept_losing([]).unwrap();
+    let mut recovery = plan_for(&nodes).accept_with_lost([]).unwrap();
     assert_eq!(recovery.next(&nodes).unwrap().unwrap().requests.len(), 1, "the chosen replica is first");
-    let overtaking = Generation(2).plus_eras(2).next();
+    let overtaking = Generation(2).plus_recovery_epochs(2).next();
     for replica in nodes.iter_mut().map(|node| &mut node.partitions[0]) {
-        (replica.generation, replica.promised) = (overtaking, overtaking);
+        (replica.generation, replica.durable_generation) = (overtaking, overtaking);
     }
     assert_eq!(recovery.next(&nodes).unwrap().unwrap().requests.len(), 3);
     assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { .. })));
-    assert!(nodes.iter().all(|node| node.partitions[0].promised.era() == overtaking.era()));
+    assert!(nodes.iter().all(|node| node.partitions[0].durable_generation.recovery_epoch() == overtaking.recovery_epoch()));
 }
 
 #[test]
-fn no_entry_is_given_up_while_the_partition_can_help_itself() {
+fn no_entry_is_discarded_while_partition_can_recover_itself() {
     let voters = [1, 2, 3];
-    let outcome = |others: &[NodeStatus]| found_among(&[&[torn(1, &voters)], others].concat()).outcome;
+    let outcome = |others: &[NodeStatus]| partition_plan_for(&[&[torn(1, &voters)], others].concat()).outcome;
     assert_eq!(
         outcome(&[survivor(2, &voters, 90), survivor(3, &voters, 90)]),
         RecoveryOutlook::Waits,
-        "two elect one"
+        "the two intact replicas can elect a leader"
     );
     assert_eq!(
         outcome(&[torn(2, &voters), survivor(3, &voters, 91)]),
@@ -286,89 +299,100 @@ fn no_entry_is_given_up_while_the_partition_can_help_itself() {
     assert_eq!(outcome(&[torn(2, &voters), survivor(3, &voters, 90)]), RecoveryOutlook::Undecidable);
     let mut other = torn(2, &voters);
     other.partitions[0].leaderless = false;
-    assert_eq!(outcome(&[other.clone()]), RecoveryOutlook::Waits, "it is too early to say");
+    assert_eq!(outcome(&[other.clone()]), RecoveryOutlook::Waits, "an election may still succeed");
     other.partitions[0].leaderless = true;
-    other.partitions[0].damage.as_mut().unwrap().index = Index(85);
-    assert_eq!(outcome(&[other]), RecoveryOutlook::Waits, "each has what the other one lacks");
+    other.partitions[0].corruption.as_mut().unwrap().index = Index(85);
+    assert_eq!(outcome(&[other]), RecoveryOutlook::Waits, "each replica can repair the other");
 }
 
 #[test]
-fn an_entry_is_dropped_only_by_the_plan_that_was_shown() {
+fn discarding_entries_requires_consent_to_unchanged_plan() {
     let nodes = [1, 2, 3].map(|id| torn(id, &[1, 2, 3]));
-    let plan = plan_among(&nodes);
+    let plan = plan_for(&nodes);
     assert!(plan.accept(&Consent::default()).unwrap_err().advice.contains("--plan"));
-    let shown = Consent { lost: Nodes::new(), plan: Some(plan.id.clone()) };
-    assert_eq!(plan.accept(&shown).unwrap().partitions(), [0]);
+    let consent = Consent { lost: Nodes::new(), plan: Some(plan.id.clone()) };
+    assert_eq!(plan.accept(&consent).unwrap().partitions(), [0]);
     let mut later = nodes.clone();
-    later.iter_mut().for_each(|node| node.partitions[0].damage.as_mut().unwrap().index = Index(90));
-    assert!(plan_among(&later).accept(&shown).unwrap_err().why.contains("has changed"));
-    assert!(plan.accept(&shown).unwrap().next(&later).unwrap_err().why.contains("has changed"));
+    later.iter_mut().for_each(|node| node.partitions[0].corruption.as_mut().unwrap().index = Index(90));
+    assert!(plan_for(&later).accept(&consent).unwrap_err().reason.contains("has changed"));
+    assert!(plan.accept(&consent).unwrap().next(&later).unwrap_err().reason.contains("has changed"));
 }
 
 #[test]
-fn nothing_is_asked_before_every_survivor_has_been_without_a_leader_for_long() {
+fn recovery_waits_until_every_survivor_is_leaderless() {
     let voters = [1, 2, 3, 4, 5];
     let mut nodes = [survivor(1, &voters, 95), survivor(2, &voters, 90)];
     nodes[1].partitions[0].leaderless = false;
-    let mut recovery = plan_among(&nodes).accept_losing([3, 4, 5]).unwrap();
+    let mut recovery = plan_for(&nodes).accept_with_lost([3, 4, 5]).unwrap();
     assert!(recovery.next(&nodes).unwrap().unwrap().requests.is_empty());
     assert!(recovery.next(&nodes[..1]).unwrap().unwrap().requests.is_empty());
     nodes[1].partitions[0].leaderless = true;
     assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { .. })));
 }
 
-/// A core of five voters and the most learners loses three voters.
+/// A core with five voters and the maximum number of learners loses three voters.
 #[test]
-fn no_more_replicas_are_kept_than_a_configuration_has_learners() {
-    let (voters, most) = ([201, 202, 203, 204, 205], tidelog_types::limits::LEARNERS_MAX);
-    let mut nodes: Vec<_> = (1..=most as u64).chain([201, 202]).map(|id| survivor(id, &voters, 90)).collect();
-    let mut recovery = plan_among(&nodes).accept_losing([203, 204, 205]).unwrap();
-    let Request::Admin(Admin::Recover { kept, .. }) = prepare(&mut recovery, &mut nodes) else { panic!() };
-    assert!(kept.len() == most && kept.contains(&NodeId(201)), "{kept:?}");
+fn retained_replicas_are_capped_at_learner_limit() {
+    let (voters, learners_max) = ([201, 202, 203, 204, 205], tidelog_types::limits::LEARNERS_MAX);
+    let mut nodes: Vec<_> =
+        (1..=learners_max as u64).chain([201, 202]).map(|id| survivor(id, &voters, 90)).collect();
+    let mut recovery = plan_for(&nodes).accept_with_lost([203, 204, 205]).unwrap();
+    let Request::Admin(Admin::Recover { retained: kept, .. }) = prepare(&mut recovery, &mut nodes) else {
+        panic!()
+    };
+    assert!(kept.len() == learners_max && kept.contains(&NodeId(201)), "{kept:?}");
 }
 
 #[test]
-fn a_node_that_was_not_asked_holds_a_recovery_up() {
-    let mut left = survivor(1, &[1, 2, 3], 90);
-    let nameless =
-        Survey { answered: vec![left.clone()], nameless: vec!["10.0.0.4:7101".into()], ..Survey::default() };
-    let refused = RecoveryPlan::new(nameless, None).unwrap().accept_losing([2, 3]).unwrap_err();
-    assert!(refused.why.contains("nobody answers at 10.0.0.4:7101"), "{refused}");
-    left.connected = ids(&[4]);
-    let refused = plan_among(&[left]).accept_losing([2, 3]).unwrap_err();
-    assert!(refused.why.contains("node 4 is connected to node 1"), "{refused}");
+fn unsurveyed_node_blocks_recovery() {
+    let mut surviving = survivor(1, &[1, 2, 3], 90);
+    let survey = Survey {
+        statuses: vec![surviving.clone()],
+        unidentified_addresses: vec!["10.0.0.4:7101".into()],
+        ..Survey::default()
+    };
+    let error = RecoveryPlan::new(survey, None).unwrap().accept_with_lost([2, 3]).unwrap_err();
+    assert!(error.reason.contains("nobody answers at 10.0.0.4:7101"), "{error}");
+    surviving.connected = ids(&[4]);
+    let error = plan_for(&[surviving]).accept_with_lost([2, 3]).unwrap_err();
+    assert!(error.reason.contains("node 4 is connected to node 1"), "{error}");
 }
 
-/// A node that was away has a replica of a deleted partition, and one of a partition whose creation the core has lost.
+/// A node that was offline has a replica of a deleted partition, and a replica of a partition whose creation the core
+/// has lost.
 #[test]
-fn a_deleted_partition_is_not_recovered_and_an_orphan_is_listed() {
-    let mut left = survivor(1, &[1, 2, 3], 90);
+fn plan_skips_deleted_partition_and_lists_orphan() {
+    let mut surviving = survivor(1, &[1, 2, 3], 90);
     for id in [7, 8] {
-        let mut replica = left.partitions[0].clone();
+        let mut replica = surviving.partitions[0].clone();
         (replica.partition, replica.log) = (PartitionId(id), format!("log-{id}"));
-        left.partitions.push(replica);
+        surviving.partitions.push(replica);
     }
-    let fates =
+    let lifecycles =
         [(0, PartitionLifecycle::Live), (7, PartitionLifecycle::Deleted), (8, PartitionLifecycle::Orphan)]
             .into();
-    let plan = RecoveryPlan::new(Survey { answered: vec![left], fates, ..Survey::default() }, None).unwrap();
+    let plan = RecoveryPlan::new(Survey { statuses: vec![surviving], lifecycles, ..Survey::default() }, None)
+        .unwrap();
     assert_eq!(
         plan.orphans,
         [Orphan { partition: 8, log: "log-8".into(), nodes: [1].into(), ..Orphan::default() }]
     );
-    assert_eq!(plan.accept_losing([2, 3]).unwrap().partitions(), [0, 8]);
+    assert_eq!(plan.accept_with_lost([2, 3]).unwrap().partitions(), [0, 8]);
 }
 
 #[test]
-fn a_recovery_chooses_a_log_with_which_the_state_survives() {
-    let plain = |last, low_water| {
-        let mut plain = survivor(2, &[1, 2, 3, 4, 5], last);
-        (plain.partitions[0].lacks_state, plain.partitions[0].low_water) = (true, Index(low_water));
-        plain
+fn plan_prefers_log_that_preserves_state_machine_state() {
+    let log_only = |last, low_water| {
+        let mut log_only = survivor(2, &[1, 2, 3, 4, 5], last);
+        (log_only.partitions[0].missing_state, log_only.partitions[0].low_water) = (true, Index(low_water));
+        log_only
     };
     for (last, low_water, chosen) in [(100, 50, 1), (200, 101, 2), (200, 102, 1)] {
-        let found = found_among(&[survivor(1, &[1, 2, 3, 4, 5], 100), plain(last, low_water)]);
-        assert_eq!((found.node, found.loses_state), (Some(chosen), false));
+        let plan = partition_plan_for(&[survivor(1, &[1, 2, 3, 4, 5], 100), log_only(last, low_water)]);
+        assert_eq!((plan.node, plan.loses_state), (Some(chosen), false));
     }
-    assert_eq!([1, 2].map(|low_water| found_among(&[plain(100, low_water)]).loses_state), [false, true]);
+    assert_eq!(
+        [1, 2].map(|low_water| partition_plan_for(&[log_only(100, low_water)]).loses_state),
+        [false, true]
+    );
 }

@@ -1,125 +1,130 @@
-//! Connections: their completions, their frames, their time-outs.
+//! The client's connections: I/O completions, received frames, the hello exchange, and timeouts.
 
-use super::{CHECK, ClientCore, SWEEP};
+use super::{ClientCore, DEADLINE_SWEEP_INTERVAL, LINK_CHECK_INTERVAL};
 use crate::link::LinkState;
 use crate::route::{AddressId, RouteKey};
 use bytes::Bytes;
 use core::time::Duration;
 use std::num::NonZeroU64;
-use tidelog_connection::{Inbound, NetOp, Pipe, SlabKey, close_stray, of_tag};
+use tidelog_connection::{Inbound, NetOp, Pipe, SlabKey, close_stray, parse_io_tag};
 use tidelog_io::{Completion, Io, IoError, Output};
-use tidelog_protocol::RUN_APPENDS_MAX;
-use tidelog_protocol::frame::{self, Answer, FrameHeader, FrameKind, Refusal, ServerHello, WireError};
+use tidelog_protocol::COALESCED_APPENDS_MAX;
+use tidelog_protocol::frame::{
+    self, DecodedResponse, FrameHeader, FrameKind, Rejection, ServerHello, WireError,
+};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Monotonic, NodeId};
 
-/// Smallest and largest receive buffer.
-const BUFFER: (usize, usize) = (PAGE_BYTES, 256 << 10);
+/// The minimum and maximum size of a receive buffer, in bytes.
+const RECV_BUFFER_BOUNDS: (usize, usize) = (PAGE_BYTES, 256 << 10);
 
 impl ClientCore {
-    /// Takes a completion of class `Net` from the client's back-end.
+    /// Handles a completion of class `Net` from the client's I/O backend.
     pub fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
-        let Some((op, key)) = of_tag(completion.tag) else { return };
+        let Some((op, key)) = parse_io_tag(completion.tag) else { return };
         match op {
-            NetOp::Recv => self.received(io, key, completion),
-            NetOp::Send => self.sent(io, key, completion),
-            NetOp::Connect => self.connected(io, key.0, completion.result),
+            NetOp::Recv => self.on_receive_complete(io, key, completion),
+            NetOp::Send => self.on_send_complete(io, key, completion),
+            NetOp::Connect => self.on_connect_complete(io, key.0, completion.result),
             NetOp::Close => {
                 if let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) {
-                    pipe.closed();
+                    pipe.complete_close();
                 }
             }
-            NetOp::Accept | NetOp::Forget => {}
+            NetOp::Accept | NetOp::Detached => {}
         }
-        if self.links.get(key).and_then(|l| l.pipe.as_ref()).is_some_and(Pipe::is_gone) {
+        if self.links.get(key).and_then(|l| l.pipe.as_ref()).is_some_and(Pipe::is_finished) {
             self.links.remove(key);
         }
     }
 
-    fn connected(&mut self, io: &mut dyn Io, attempt: u64, result: Result<Output, IoError>) {
-        let key = self.dials.remove(&attempt);
-        self.abandoned_ended(attempt, result.is_ok());
-        let link = key.and_then(|k| self.links.get_mut(k)).filter(|l| l.state == LinkState::Dialling);
+    fn on_connect_complete(&mut self, io: &mut dyn Io, attempt: u64, result: Result<Output, IoError>) {
+        let key = self.pending_connects.remove(&attempt);
+        self.on_abandoned_connect_done(attempt, result.is_ok());
+        let link = key.and_then(|k| self.links.get_mut(k)).filter(|l| l.state == LinkState::Connecting);
         match (result, link, key) {
             (Ok(Output::Connected { conn, .. }), Some(link), Some(key)) => {
-                let inbound = Inbound::new(io.buffers(), BUFFER.0, BUFFER.1);
+                let inbound = Inbound::new(io.buffers(), RECV_BUFFER_BOUNDS.0, RECV_BUFFER_BOUNDS.1);
                 let mut pipe = Pipe::new(conn, key, inbound, io.clock().now);
-                self.options.tls.iter().for_each(|tls| pipe.set_layer(io, tls.dialled()));
+                self.options.tls.iter().for_each(|tls| pipe.set_layer(io, tls.client_layer()));
                 let mut hello = Vec::new();
                 frame::put_client_hello(&mut hello, &self.options.cluster);
                 pipe.send(io, [Bytes::from(hello)].into());
                 pipe.receive(io);
                 link.pipe = Some(pipe);
-                link.state = LinkState::Greeting;
-                link.since = io.clock().now;
+                link.state = LinkState::AwaitingHello;
+                link.state_since = io.clock().now;
             }
             (Ok(Output::Connected { conn, .. }), _, _) => close_stray(io, conn),
-            (Err(error), Some(_), Some(key)) => self.lost(io, key, &error.message),
+            (Err(error), Some(_), Some(key)) => self.on_link_lost(io, key, &error.message),
             _ => {}
         }
-        self.dial(io);
+        self.start_connects(io);
     }
 
-    fn sent(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
+    fn on_send_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
         let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
-        match pipe.sent(io, completion) {
-            Ok(_) => self.mark(key),
-            Err(error) => self.lost(io, key, &error.message),
+        match pipe.complete_send(io, completion) {
+            Ok(_) => self.mark_dirty(key),
+            Err(error) => self.on_link_lost(io, key, &error.message),
         }
     }
 
-    fn received(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
+    fn on_receive_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
         let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
-        match pipe.received(io, completion) {
-            Ok(0) => self.lost(io, key, "the node closed the connection"),
+        match pipe.complete_receive(io, completion) {
+            Ok(0) => self.on_link_lost(io, key, "the node closed the connection"),
             Ok(_) => {
                 if let Some((address, LinkState::Up)) = self.links.get(key).map(|l| (l.address, l.state)) {
-                    self.heard(address);
+                    self.clear_suspicion(address);
                 }
-                if let Err(error) = self.read(io, key) {
-                    self.lost(io, key, &error);
+                if let Err(error) = self.process_received(io, key) {
+                    self.on_link_lost(io, key, &error);
                 }
             }
-            Err(error) => self.lost(io, key, &error.message),
+            Err(error) => self.on_link_lost(io, key, &error.message),
         }
     }
 
-    /// Handles the complete frames of a connection, then receives more. Answers before an invalid frame are kept.
-    fn read(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), String> {
-        let mut answers = std::mem::take(&mut self.answers);
-        let outcome = self.frames(key, &mut answers);
+    /// Handles the complete frames of a connection, and then starts the next receive. Responses that precede an invalid
+    /// frame are still processed.
+    fn process_received(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), String> {
+        let mut responses = std::mem::take(&mut self.response_buffer);
+        let outcome = self.decode_frames(key, &mut responses);
         if outcome.is_ok()
             && let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut())
         {
             pipe.receive(io);
         }
-        for answer in answers.drain(..) {
-            self.answered(io, key, answer);
+        for response in responses.drain(..) {
+            self.on_response(io, key, response);
         }
-        self.answers = answers;
-        self.mark(key);
+        self.response_buffer = responses;
+        self.mark_dirty(key);
         outcome
     }
 
-    fn frames(&mut self, key: SlabKey, answers: &mut Vec<Answer>) -> Result<(), String> {
-        let text = |error: WireError| error.to_string();
+    fn decode_frames(&mut self, key: SlabKey, responses: &mut Vec<DecodedResponse>) -> Result<(), String> {
+        let to_message = |error: WireError| error.to_string();
         while let Some(link) = self.links.get_mut(key) {
             let state = link.state;
             let Some(inbound) = link.pipe.as_mut().map(|p| &mut p.inbound) else { break };
-            let Some(header) = inbound.frame().map_err(text)? else { break };
+            let Some(header) = inbound.frame().map_err(to_message)? else { break };
             match (state, header.kind) {
                 (_, FrameKind::Keepalive) => {}
-                (_, FrameKind::Refused) => {
-                    let refusal = Refusal::decode(&header, inbound.meta()).map_err(text)?;
-                    link.is_denied = refusal.code == Some(frame::RefusalCode::Denied);
-                    return Err(refusal.reason);
+                (_, FrameKind::Rejected) => {
+                    let rejection = Rejection::decode(&header, inbound.meta()).map_err(to_message)?;
+                    link.is_denied = rejection.code == Some(frame::RejectionCode::Denied);
+                    return Err(rejection.reason);
                 }
-                (LinkState::Greeting, FrameKind::ServerHello) => {
-                    let hello = ServerHello::decode(&header, inbound.meta()).map_err(text)?;
+                (LinkState::AwaitingHello, FrameKind::ServerHello) => {
+                    let hello = ServerHello::decode(&header, inbound.meta()).map_err(to_message)?;
                     self.on_hello(key, &hello)?;
                 }
-                (LinkState::Up, kind) => answers_of(kind, inbound, &header, answers).map_err(text)?,
-                (_, kind) => return Err(text(WireError::Unexpected(kind))),
+                (LinkState::Up, kind) => {
+                    decode_frame_responses(kind, inbound, &header, responses).map_err(to_message)?
+                }
+                (_, kind) => return Err(to_message(WireError::Unexpected(kind))),
             }
             if let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) {
                 pipe.inbound.advance();
@@ -128,67 +133,73 @@ impl ClientCore {
         Ok(())
     }
 
-    /// Notes that the cluster has named `node` for an address. The given addresses may lead to any node.
-    pub(super) fn expect(&mut self, address: AddressId, node: NodeId) {
-        if self.options.tls.is_some() && !self.given().contains(&address) {
-            self.sites.entry(address).or_default().named = Some(node);
+    /// Records that the cluster has named `node` for an address, so that its TLS certificate can be checked. Seed
+    /// addresses are exempt, because they may lead to any node.
+    pub(super) fn expect_node(&mut self, address: AddressId, node: NodeId) {
+        if self.options.tls.is_some() && !self.seed_addresses().contains(&address) {
+            self.address_states.entry(address).or_default().expected_node = Some(node);
         }
     }
 
     fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), String> {
         if let Some(link) = self.links.get(key)
-            && let Some(proven) = link.pipe.as_ref().and_then(Pipe::proven)
-            && let named = self.sites.get(&link.address).and_then(|site| site.named)
+            && let Some(identity) = link.pipe.as_ref().and_then(Pipe::peer_identity)
+            && let expected = self.address_states.get(&link.address).and_then(|state| state.expected_node)
             && let Some(node) =
-                named.into_iter().chain([hello.node]).find(|node| proven.node() != Some(*node))
+                expected.into_iter().chain([hello.node]).find(|node| identity.node() != Some(*node))
         {
-            return Err(format!("has the certificate of {}, and should be node {node}", proven.principal));
+            return Err(format!("has the certificate of {}, and should be node {node}", identity.principal));
         }
         // The first cluster may be found at an address named by a seed that is not bootstrapped yet.
         let address = self.links.get(key).map(|link| link.address);
-        if let Some(address) = address.filter(|at| self.seeds.are_unknown() || self.given().contains(at)) {
-            self.seeds.on_seed_hello(&self.met[address], hello);
+        if let Some(address) = address.filter(|node_address| {
+            self.seeds.is_cluster_unknown() || self.seed_addresses().contains(node_address)
+        }) {
+            self.seeds.on_seed_hello(&self.address_table[address], hello);
         }
-        if let (Some(ours), Some(theirs)) = (self.cluster, hello.cluster)
+        if let (Some(ours), Some(theirs)) = (self.cluster_tag, hello.cluster)
             && ours != theirs
         {
             return Err(format!("node {} belongs to another cluster than the nodes met before", hello.node));
         }
-        self.cluster = self.cluster.or(hello.cluster);
-        self.partitions =
-            self.partitions.or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
+        self.cluster_tag = self.cluster_tag.or(hello.cluster);
+        self.bootstrap_partitions = self
+            .bootstrap_partitions
+            .or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
         let Some(link) = self.links.get_mut(key) else { return Ok(()) };
         link.state = LinkState::Up;
         link.is_bootstrapped = hello.cluster.is_some();
-        // A node does not read from a connection at its limit, so long polls leave room for their cancellations.
-        let spare = u32::from(link.lane >= self.options.connections_per_node.max(1));
+        // A node stops reading from a connection that is at its in-flight limit, so a long-poll connection reserves one
+        // slot for its cancellations.
+        let reserved = u32::from(link.lane >= self.options.connections_per_node.max(1));
         link.in_flight_max =
-            usize::try_from(hello.in_flight_max.saturating_sub(spare)).unwrap_or(usize::MAX).max(1);
-        // A run waits until all of it fits, so it must not need the places of slow requests.
-        self.run_appends_max = link.in_flight_max.div_ceil(8).min(RUN_APPENDS_MAX);
+            usize::try_from(hello.in_flight_max.saturating_sub(reserved)).unwrap_or(usize::MAX).max(1);
+        // A coalesced request is sent only when all of its appends fit, so it must be small enough not to need the
+        // slots that slow requests occupy.
+        self.coalesced_appends_max = link.in_flight_max.div_ceil(8).min(COALESCED_APPENDS_MAX);
         let address = link.address;
-        self.sites.entry(address).or_default().denies = false;
-        // The reconnect back-off keeps growing for a node without a cluster.
+        self.address_states.entry(address).or_default().denies_client = false;
+        // The reconnect backoff keeps growing for a node without a cluster.
         if hello.cluster.is_some() {
-            self.sites.entry(address).or_default().note_success();
+            self.address_states.entry(address).or_default().record_success();
         }
-        self.note(address, format!("answers as node {}", hello.node));
-        self.heard(address);
+        self.record_outcome(address, format!("answers as node {}", hello.node));
+        self.clear_suspicion(address);
         // The address of a node is that of its shard 0.
         if hello.shard == 0 {
             self.nodes.insert(hello.node, address);
         }
-        for (node, at) in &hello.nodes {
-            let Ok(at) = at.parse() else { continue };
-            let at = self.met.resolve_wildcard(at, address);
-            self.learn_node(*node, at);
+        for (node, node_address) in &hello.nodes {
+            let Ok(node_address) = node_address.parse() else { continue };
+            let node_address = self.address_table.resolve_wildcard(node_address, address);
+            self.learn_node(*node, node_address);
         }
-        self.mark(key);
-        self.refuse_unknown();
-        // Requests that waited for the address of a node can go on.
+        self.mark_dirty(key);
+        self.reject_requests_to_unknown_nodes();
+        // Requests that were waiting for the address of a node can now proceed.
         for node in self.nodes.keys() {
             if let Some(route) = self.routes.get_mut(&RouteKey::Node(*node)) {
-                (route.hold_until, self.pump_at) = (Monotonic(0), Monotonic(0));
+                (route.backoff_until, self.dispatch_at) = (Monotonic(0), Monotonic(0));
             }
         }
         Ok(())
@@ -196,86 +207,97 @@ impl ClientCore {
 
     /// Handles a request that was held back because the node had no cluster at its hello. The node may have joined
     /// another cluster since, which only the hello of a new connection can show.
-    pub(super) fn repeat_hello(&mut self, io: &mut dyn Io, link: SlabKey, request: SlabKey) {
-        const WHY: &str = "the cluster is not bootstrapped yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
-        let (Some(found), Some(asked)) = (self.links.get(link), self.requests.get(request)) else { return };
-        if found.in_flight == 0 {
-            return self.lost(io, link, WHY);
+    pub(super) fn retry_after_unbootstrapped_hello(
+        &mut self,
+        io: &mut dyn Io,
+        link_key: SlabKey,
+        request: SlabKey,
+    ) {
+        const REASON: &str = "the cluster is not bootstrapped yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
+        let (Some(link), Some(pending)) = (self.links.get(link_key), self.requests.get(request)) else {
+            return;
+        };
+        if link.in_flight == 0 {
+            return self.on_link_lost(io, link_key, REASON);
         }
-        let (address, route) = (found.address, self.routes.entry(asked.route).or_default());
-        route.note_miss(address, &self.addresses);
-        route.hold(io.clock().now, self.options.back_off, Duration::ZERO, io.random());
-        self.note(address, WHY);
-        self.wait(request);
+        let (address, route) = (link.address, self.routes.entry(pending.route).or_default());
+        route.record_miss(address, &self.addresses);
+        route.start_backoff(io.clock().now, self.options.back_off, Duration::ZERO, io.random());
+        self.record_outcome(address, REASON);
+        self.requeue(request);
     }
 
-    /// Refuses requests to nodes that the cluster does not have.
-    fn refuse_unknown(&mut self) {
-        let named = |key: &SlabKey| match self.requests.get(*key)?.route {
-            RouteKey::Node(node) => self.unknown(node),
+    /// Rejects the requests to nodes that are not in the cluster.
+    fn reject_requests_to_unknown_nodes(&mut self) {
+        let error_for = |key: &SlabKey| match self.requests.get(*key)?.route {
+            RouteKey::Node(node) => self.unknown_node_error(node),
             _ => None,
         };
-        let refused: Vec<_> =
-            self.requests.keys().into_iter().filter_map(|key| Some((key, named(&key)?))).collect();
-        for (key, error) in refused {
+        let rejected: Vec<_> =
+            self.requests.keys().into_iter().filter_map(|key| Some((key, error_for(&key)?))).collect();
+        for (key, error) in rejected {
             self.finish(key, Err(error));
         }
     }
 
     /// Returns the time at which [`Self::tick`] must be called next, or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Monotonic> {
-        let held = (!self.waiting.is_empty()).then_some(self.pump_at);
-        let check = (!self.links.is_empty()).then(|| self.last_check.after(CHECK));
-        [self.sweep_at, held, check, self.doubt_at, self.seeds.deadline()].into_iter().flatten().min()
+        let dispatch = (!self.waiting_routes.is_empty()).then_some(self.dispatch_at);
+        let check = (!self.links.is_empty()).then(|| self.last_link_check.after(LINK_CHECK_INTERVAL));
+        [self.sweep_at, dispatch, check, self.suspicion_check_at, self.seeds.deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Handles all timers that are due.
     pub fn tick(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
         if self.sweep_at.is_some_and(|at| at <= now) {
-            let late: Vec<SlabKey> =
-                self.requests.iter().filter(|(_, a)| a.deadline <= now).map(|(k, _)| k).collect();
-            for key in late {
+            let expired: Vec<SlabKey> =
+                self.requests.iter().filter(|(_, pending)| pending.deadline <= now).map(|(k, _)| k).collect();
+            for key in expired {
                 self.suspect_after_timeout(key, io);
                 self.time_out(key, now);
             }
-            let soonest = self.requests.iter().map(|(_, a)| a.deadline).min();
-            self.sweep_at = soonest.map(|at| at.max(now.after(SWEEP)));
+            let earliest_deadline = self.requests.iter().map(|(_, pending)| pending.deadline).min();
+            self.sweep_at = earliest_deadline.map(|at| at.max(now.after(DEADLINE_SWEEP_INTERVAL)));
         }
-        if now >= self.last_check.after(CHECK) {
-            self.check(io, now);
+        if now >= self.last_link_check.after(LINK_CHECK_INTERVAL) {
+            self.check_links(io, now);
         }
         self.compare_seeds(io);
         self.detect_silent_nodes(now);
-        self.pump(io);
+        self.dispatch_waiting(io);
     }
 
-    fn check(&mut self, io: &mut dyn Io, now: Monotonic) {
-        let slept = now.since(self.last_check) > CHECK * 4;
-        self.last_check = now;
+    /// Closes the connections that have timed out, and sends keepalives on idle ones.
+    fn check_links(&mut self, io: &mut dyn Io, now: Monotonic) {
+        let was_suspended = now.since(self.last_link_check) > LINK_CHECK_INTERVAL * 4;
+        self.last_link_check = now;
         for key in self.links.keys() {
             let Some(link) = self.links.get_mut(key) else { continue };
-            if slept {
-                link.since = now;
+            if was_suspended {
+                link.state_since = now;
                 link.pipe.iter_mut().for_each(|p| p.reset_timeouts(now));
             }
-            let (in_flight, since) = (link.in_flight, now.since(link.since));
-            let heard = |p: &Pipe| now.since(p.last_received.max(link.asked_since));
-            let silent = link.pipe.as_ref().map_or(Duration::ZERO, heard);
+            let (in_flight, elapsed) = (link.in_flight, now.since(link.state_since));
+            let silence_of = |p: &Pipe| now.since(p.last_received.max(link.in_flight_since));
+            let silence = link.pipe.as_ref().map_or(Duration::ZERO, silence_of);
             let timeout = self.options.link_timeout;
             match link.state {
-                LinkState::Idle | LinkState::Dialling if since >= timeout => {
-                    let why = format!("did not accept the connection within {} ms", since.as_millis());
-                    self.lost(io, key, &why);
+                LinkState::Idle | LinkState::Connecting if elapsed >= timeout => {
+                    let reason = format!("did not accept the connection within {} ms", elapsed.as_millis());
+                    self.on_link_lost(io, key, &reason);
                 }
-                LinkState::Greeting if since >= timeout => {
-                    let after = since.as_millis();
-                    let why = format!("accepted the connection, and did not greet within {after} ms");
-                    self.lost(io, key, &why);
+                LinkState::AwaitingHello if elapsed >= timeout => {
+                    let elapsed_ms = elapsed.as_millis();
+                    let reason = format!("accepted the connection, and did not greet within {elapsed_ms} ms");
+                    self.on_link_lost(io, key, &reason);
                 }
-                LinkState::Up if in_flight > 0 && silent >= timeout => {
-                    let why = format!("took requests and has said nothing for {} ms", silent.as_millis());
-                    self.lost(io, key, &why);
+                LinkState::Up if in_flight > 0 && silence >= timeout => {
+                    let reason = format!("took requests and has said nothing for {} ms", silence.as_millis());
+                    self.on_link_lost(io, key, &reason);
                 }
                 LinkState::Up => {
                     if let Some(pipe) = &mut link.pipe
@@ -293,24 +315,24 @@ impl ClientCore {
     }
 }
 
-/// Appends the answers in the current frame to `out`.
-fn answers_of(
+/// Appends the responses in the current frame to `out`.
+fn decode_frame_responses(
     kind: FrameKind,
     inbound: &mut Inbound,
     header: &FrameHeader,
-    out: &mut Vec<Answer>,
+    out: &mut Vec<DecodedResponse>,
 ) -> Result<(), WireError> {
     match kind {
-        FrameKind::Answers => {
-            for answer in frame::answers(inbound.meta()) {
-                out.push(answer?);
+        FrameKind::Responses => {
+            for response in frame::decode_responses(inbound.meta()) {
+                out.push(response?);
             }
         }
         FrameKind::Records => {
             let payload = inbound.payload();
             out.push(frame::decode_records(header, inbound.meta(), payload)?);
         }
-        FrameKind::StatusAnswer => out.push(frame::decode_status(header, inbound.meta())?),
+        FrameKind::StatusResponse => out.push(frame::decode_status(header, inbound.meta())?),
         other => return Err(WireError::Unexpected(other)),
     }
     Ok(())

@@ -1,14 +1,15 @@
 //! Long polls: the requests of tails and watches, which wait at a node until there is new data.
 //!
 //! Long polls have their own in-flight limit and their own connections, so appends and reads never wait behind them.
-//! The client tells the node of each long poll that it cancels. The node answers it at once, which frees its place.
+//! The client notifies the node of each long poll that it cancels. The node then responds immediately, which frees the
+//! request's slot.
 
 use super::{ClientCore, RequestLocation};
 use crate::Error;
 use std::collections::BTreeSet;
 
-/// The most cancellations in one send.
-pub(super) const CANCELS_AT_ONCE: usize = 1024;
+/// The maximum number of cancellations in one send.
+pub(super) const CANCELS_PER_SEND_MAX: usize = 1024;
 
 impl ClientCore {
     pub(crate) fn has_long_polls(&self) -> bool {
@@ -24,16 +25,16 @@ impl ClientCore {
         self.long_polls < self.options.in_flight_max
     }
 
-    /// Ends the reads with these tags. Nobody waits for their results.
+    /// Cancels the reads with these tags, because no caller waits for their results.
     pub(crate) fn cancel_reads(&mut self, tags: &BTreeSet<u64>) {
         let cancelled =
-            self.requests.iter().filter(|(_, asked)| !asked.question && tags.contains(&asked.tag));
-        for (key, place) in cancelled.map(|(key, asked)| (key, asked.place)).collect::<Vec<_>>() {
-            if let RequestLocation::Sent(link) = place {
+            self.requests.iter().filter(|(_, pending)| !pending.is_internal && tags.contains(&pending.tag));
+        for (key, location) in cancelled.map(|(key, pending)| (key, pending.location)).collect::<Vec<_>>() {
+            if let RequestLocation::Sent(link) = location {
                 self.links.get_mut(link).into_iter().for_each(|link| link.cancelled.push(key));
-                self.mark(link);
+                self.mark_dirty(link);
             }
-            self.finish(key, Err(Error::Unavailable { why: "the request was cancelled".into() }));
+            self.finish(key, Err(Error::Unavailable { reason: "the request was cancelled".into() }));
         }
     }
 }

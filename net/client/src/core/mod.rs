@@ -1,42 +1,47 @@
-//! The client without a thread. The crate's documentation lists its guarantees.
+//! `ClientCore` is the client without a thread: a state machine that routes, sends and retries requests. The crate's
+//! documentation lists its guarantees.
+//!
+//! A request waits in its *route* (the queue for one destination, such as a partition's leader) until the client has an
+//! address to try. It is then queued on a *link*, which is the connection to that address for the request's *lane*, and
+//! is sent with the next flush.
 
-mod doubts;
+mod coalescing;
 mod links;
 mod long_polls;
 mod outcomes;
 mod routing;
-mod runs;
 mod seeds;
+mod suspicion;
 mod wait_policy;
 
-pub use routing::Routing;
+pub use routing::RoutingStats;
 
 use super::link::{Link, LinkState};
 use super::request::URGENT_LANE;
 use super::route::{AddressId, AddressState, Addresses, Route, RouteKey};
 use super::{ClientOptions, ClientRequest, Error};
 use crate::reads::Target;
+use coalescing::{CoalescedAppend, CoalescedAppends, WireRequestId};
 use core::time::Duration;
-use runs::{AppendRun, RequestNumber, RunAppend};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
-use tidelog_connection::{NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, SlabKey, io_tag};
+use tidelog_connection::{NetOp, SEND_BUFFERS_MAX, SEND_BYTES_MAX, Slab, SlabKey, io_tag};
 use tidelog_io::{Io, Op};
 use tidelog_protocol::frame::{
-    Answer, FrameKind, is_waitable_read, request_head, request_meta, request_payload,
+    DecodedResponse, FrameKind, is_waitable_read, request_head, request_meta, request_payload,
 };
 use tidelog_protocol::{
-    BusyReason, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Write,
+    BusyReason, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError, Write,
 };
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{Address, FixedMap, Index, Monotonic, NodeId, PartitionId, Sequence, SessionId};
 
-/// The most connects in flight.
-const DIALS_MAX: usize = 64;
+/// The maximum number of connects in flight.
+const CONNECTS_MAX: usize = 64;
 /// The interval between checks of request deadlines.
-const SWEEP: Duration = Duration::from_millis(10);
+const DEADLINE_SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval between checks of the connections.
-const CHECK: Duration = Duration::from_millis(250);
+const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RequestLocation {
@@ -44,7 +49,7 @@ enum RequestLocation {
     Waiting,
     /// The request waits in the queue of a connection.
     Queued(SlabKey),
-    /// The request was sent and is unanswered.
+    /// The request was sent on this connection and has no response yet.
     Sent(SlabKey),
 }
 
@@ -52,30 +57,32 @@ enum RequestLocation {
 struct PendingRequest {
     tag: u64,
     request: Request,
-    /// All appends, if others have joined `request`.
-    run: Option<Box<AppendRun>>,
+    /// All appends in the request, if other appends were coalesced with `request`.
+    coalesced: Option<Box<CoalescedAppends>>,
     route: RouteKey,
     lane: u32,
-    order: u64,
+    /// The position of the request in submission order.
+    submit_order: u64,
     deadline: Monotonic,
-    place: RequestLocation,
+    location: RequestLocation,
     /// The total time allowed for the request.
     timeout: Duration,
     /// The time of the latest send.
     sent_at: Monotonic,
-    /// Slow connections that carried earlier attempts. They may still answer.
-    earlier: Vec<SlabKey>,
-    /// Whether this is an internal request to find leaders; see [`doubts`] and [`routing`].
-    question: bool,
-    /// An earlier try was sent and its outcome is unknown.
-    ambiguous: bool,
-    /// See [`ClientRequest::once`].
-    once: bool,
+    /// Slow connections that carried earlier attempts, and may still deliver a response.
+    earlier_links: Vec<SlabKey>,
+    /// Whether this is an internal request to find leaders; see [`suspicion`] and [`routing`].
+    is_internal: bool,
+    /// Whether an earlier attempt was sent and its outcome is unknown.
+    is_ambiguous: bool,
+    /// See [`ClientRequest::no_retry`].
+    no_retry: bool,
     redirects: u32,
-    /// The shard to which its node has just redirected it. Other requests to that node may be for other shards.
-    shard: Option<AddressId>,
-    /// The reason of the last answer, if that was *busy*.
-    busy: Option<BusyReason>,
+    /// The shard to which the target node has just redirected this request. It is stored per request, because other
+    /// requests to that node may be for other shards.
+    redirect_shard: Option<AddressId>,
+    /// The reason in the last response, if that response was *busy*.
+    busy_reason: Option<BusyReason>,
 }
 
 impl PendingRequest {
@@ -92,10 +99,10 @@ impl PendingRequest {
         }
     }
 
-    /// Whether there must be no second try after an unknown outcome: it might append the record twice.
-    fn is_plain_append(&self) -> bool {
+    /// Whether the request must not be retried after an unknown outcome, because a retry might append its record twice.
+    fn is_non_idempotent(&self) -> bool {
         match &self.request {
-            Request::Write(Write::Append { .. }) if self.once => true,
+            Request::Write(Write::Append { .. }) if self.no_retry => true,
             // At most one append can match an expected end.
             Request::Write(Write::Append { session: None, conditions, .. }) => {
                 conditions.is_none_or(|conditions| conditions.expected.is_none())
@@ -105,65 +112,66 @@ impl PendingRequest {
         }
     }
 
-    /// Builds the message for an unknown outcome from the event `what` and advice.
-    fn unknown(&self, what: &str) -> String {
+    /// Builds the error message for an unknown outcome from its `cause`, with advice.
+    fn unknown_outcome_message(&self, cause: &str) -> String {
         match &self.request {
             Request::Write(Write::OpenSession { .. }) => {
                 format!(
-                    "the session may or may not be open: {what}. Open it again under the same key: it is opened once"
+                    "the session may or may not be open: {cause}. Open it again under the same key: it is opened once"
                 )
             }
             Request::Write(Write::Operate { .. } | Write::Import { .. }) => {
-                format!("the partition may or may not have carried it out: {what}. It is safe to ask again")
+                format!("the partition may or may not have carried it out: {cause}. It is safe to ask again")
             }
             Request::Write(Write::Command { .. }) => {
                 format!(
-                    "the consistent core may or may not have carried the command out: {what}. Look at its state to tell"
+                    "the consistent core may or may not have carried the command out: {cause}. Look at its state to tell"
                 )
             }
             Request::Write(Write::Append { session: Some(_), .. }) => format!(
-                "the record may or may not be in the log: {what}. Send it again under the same session and sequence: it is in the log once"
+                "the record may or may not be in the log: {cause}. Send it again under the same session and sequence: it is in the log once"
             ),
             _ => format!(
-                "the record may or may not be in the log: {what}. Read the log to tell, or append within a session: its records can be sent again"
+                "the record may or may not be in the log: {cause}. Read the log to tell, or append within a session: its records can be sent again"
             ),
         }
     }
 
-    /// Builds the message for a request that was not carried out, from the event `what` and advice.
-    fn not_done(&self, what: &str) -> String {
-        let nothing = if self.is_write() { "nothing was appended; " } else { "" };
-        let advice = match (self.busy, self.route) {
+    /// Builds the error message for a request that was not carried out from its `cause`, with advice.
+    fn failure_message(&self, cause: &str) -> String {
+        let prefix = if self.is_write() { "nothing was appended; " } else { "" };
+        let advice = match (self.busy_reason, self.route) {
             (Some(_), _) => "Try again later, or allow more time",
             (None, RouteKey::Leader(_)) => {
                 "Check with `tidelog status` that a majority of the nodes runs and is connected, and that no quota slows this client. Then try again, or allow more time"
             }
             (None, _) => "Check that the node runs and can be reached. Then try again, or allow more time",
         };
-        format!("{nothing}{what}. {advice}")
+        format!("{prefix}{cause}. {advice}")
     }
 
-    /// Returns the send time of the request if only a leader can give this answer.
-    fn answered_by_leader(&self, answer: &Result<Reply, RequestError>) -> Option<Monotonic> {
-        let of_leader = matches!(self.route, RouteKey::Leader(_)) && !is_waitable_read(&self.request);
-        let linearizable = of_leader
-            && matches!(self.request, Request::Read(Read::Records { level, .. }) if level.is_linearizable());
-        let leads = match answer {
+    /// Returns the send time of the request if only a leader can give this response.
+    fn leadership_confirmed_at(&self, response: &Result<Reply, RequestError>) -> Option<Monotonic> {
+        let is_for_leader = matches!(self.route, RouteKey::Leader(_)) && !is_waitable_read(&self.request);
+        let linearizable = is_for_leader
+            && matches!(self.request, Request::Read(Read::Records { consistency, .. }) if consistency.is_linearizable());
+        let is_leader = match response {
             Ok(reply) => self.is_write() || linearizable || matches!(reply, Reply::Described(_)),
             Err(RequestError::BeyondEnd { .. } | RequestError::Truncated { .. }) => linearizable,
             Err(_) => false,
         };
-        leads.then_some(self.sent_at)
+        is_leader.then_some(self.sent_at)
     }
 
-    /// Whether this refusal holds for all attempts of the request, including unanswered ones. A sequence gap is checked
-    /// separately.
-    fn settles(&self, error: &RequestError) -> bool {
+    /// Whether this rejection holds for all attempts of the request, including those without a response. A sequence gap
+    /// is checked separately.
+    fn is_definitive_rejection(&self, error: &RequestError) -> bool {
         let Request::Write(Write::Append { session, conditions, .. }) = &self.request else { return false };
         let expected = conditions.and_then(|conditions| conditions.expected);
         match error {
             RequestError::SequenceReused { .. } | RequestError::SequenceGap { .. } => true,
-            // The log lacks the sequence, and a seal, an outdated expected end and an outdated token are final.
+            // The sequence number is not in the log, and a seal, an outdated expected end and an outdated fencing token
+            // are all permanent.
             RequestError::TokenTooOld { .. } | RequestError::Sealed { .. } => session.is_some(),
             RequestError::Mismatch { end } => {
                 session.is_some() && expected.is_some_and(|expected| *end > expected.offset)
@@ -172,17 +180,21 @@ impl PendingRequest {
         }
     }
 
-    /// Whether a read with a token has waited at a node that has committed only up to `high_water`, and has time left
-    /// to try another node.
-    fn may_find_token(&self, high_water: Index, now: Monotonic) -> bool {
-        let Request::Read(Read::Records { level, wait_policy, .. } | Read::Query { level, wait_policy, .. }) =
-            &self.request
+    /// Whether a session read has waited for its position at a node that has committed only up to `high_water`, and has
+    /// enough time left to try another node.
+    fn may_retry_session_read(&self, high_water: Index, now: Monotonic) -> bool {
+        let Request::Read(
+            Read::Records { consistency, wait_policy, .. } | Read::Query { consistency, wait_policy, .. },
+        ) = &self.request
         else {
             return false;
         };
-        let lacks = matches!(level, Level::Session(token) if token.position.index > high_water);
-        let enough = wait_policy::AT_ONE_NODE.0 / 2;
-        lacks && wait_policy.time.is_zero() && now.since(self.sent_at).min(self.deadline.since(now)) >= enough
+        let is_lagging =
+            matches!(consistency, ConsistencyLevel::Session(token) if token.position.index > high_water);
+        let wait_min = wait_policy::PER_NODE_WAIT_BOUNDS.0 / 2;
+        is_lagging
+            && wait_policy.time.is_zero()
+            && now.since(self.sent_at).min(self.deadline.since(now)) >= wait_min
     }
 
     fn session(&self) -> Option<((PartitionId, SessionId), Sequence)> {
@@ -205,7 +217,7 @@ pub struct FinishedRequest {
     pub result: Result<Reply, Error>,
 }
 
-/// A client without a thread. The caller drives it together with a back-end of `tidelog-io`.
+/// A client without a thread. The caller drives it together with a `tidelog-io` backend.
 ///
 /// # Examples
 /// One request, from its submission to its result:
@@ -234,99 +246,103 @@ pub struct FinishedRequest {
 #[derive(Debug)]
 pub struct ClientCore {
     options: ClientOptions,
-    seeds: seeds::Seeds,
-    cluster: Option<u32>,
+    seeds: seeds::SeedCheck,
+    cluster_tag: Option<u32>,
     /// The number of partitions that the bootstrap created.
-    partitions: Option<NonZeroU64>,
-    met: Addresses,
+    bootstrap_partitions: Option<NonZeroU64>,
+    address_table: Addresses,
     /// The addresses that the client tries when it knows no leader.
     addresses: Vec<AddressId>,
-    sites: BTreeMap<AddressId, AddressState>,
+    address_states: BTreeMap<AddressId, AddressState>,
     nodes: BTreeMap<NodeId, AddressId>,
     routes: FixedMap<RouteKey, Route>,
-    /// The number of routes at which the unused ones are dropped.
+    /// The number of routes at which unused routes are dropped.
     routes_max: usize,
     /// The newest version of the partition map that came with routes, and its arrival time.
-    map: (u64, Monotonic),
+    map_version: (u64, Monotonic),
     redirects: u64,
-    /// The time of the next route refresh without a redirect; `None` before the first answer.
+    /// The time of the next periodic route refresh, or `None` before the first response.
     refresh_at: Option<Monotonic>,
     /// Routes on which requests wait.
-    waiting: BTreeSet<RouteKey>,
-    /// No route in `waiting` opens before this time.
-    pump_at: Monotonic,
+    waiting_routes: BTreeSet<RouteKey>,
+    /// No route in `waiting_routes` becomes ready before this time.
+    dispatch_at: Monotonic,
     links: Slab<Link>,
-    by_place: BTreeMap<(AddressId, u32), SlabKey>,
-    to_dial: VecDeque<SlabKey>,
-    dials: BTreeMap<u64, SlabKey>,
+    links_by_lane: BTreeMap<(AddressId, u32), SlabKey>,
+    connect_queue: VecDeque<SlabKey>,
+    /// The connects in flight, by attempt number.
+    pending_connects: BTreeMap<u64, SlabKey>,
     /// Abandoned connects that have not completed yet.
-    abandoned: BTreeMap<u64, AddressId>,
-    attempts: u64,
-    dirty: Vec<SlabKey>,
+    abandoned_connects: BTreeMap<u64, AddressId>,
+    connect_attempts: u64,
+    dirty_links: Vec<SlabKey>,
     requests: Slab<PendingRequest>,
     /// The number of submitted requests without a result.
     in_flight: usize,
-    /// The newest request of each partition and lane since the last flush. Appends may join it in a [run](runs).
-    newest: FixedMap<(PartitionId, u32), SlabKey>,
-    /// The most appends of a run. It follows the limit of requests in the latest hello.
-    run_appends_max: usize,
+    /// The newest request of each partition and lane since the last flush. Later appends may be [coalesced](coalescing)
+    /// with it.
+    newest_requests: FixedMap<(PartitionId, u32), SlabKey>,
+    /// The maximum number of appends in a coalesced request. It is derived from the in-flight limit in the latest
+    /// hello.
+    coalesced_appends_max: usize,
     /// The internal requests in `requests`.
-    questions: BTreeMap<RouteKey, SlabKey>,
+    internal_requests: BTreeMap<RouteKey, SlabKey>,
     /// The number of [long polls](long_polls) in `requests`.
     long_polls: usize,
     request_bytes: usize,
-    /// The sequences of each session that are in flight.
+    /// The sequence numbers in flight for each session.
     sessions: BTreeMap<(PartitionId, SessionId), BTreeSet<Sequence>>,
-    orders: u64,
-    done: Vec<FinishedRequest>,
-    /// An empty list for the answers of a receive.
-    answers: Vec<Answer>,
+    last_submit_order: u64,
+    finished: Vec<FinishedRequest>,
+    /// A reusable buffer for the responses of one receive.
+    response_buffer: Vec<DecodedResponse>,
+    /// The time of the next scan for requests that have passed their deadline.
     sweep_at: Option<Monotonic>,
-    last_check: Monotonic,
+    last_link_check: Monotonic,
     /// The time of the next check for silent connections.
-    doubt_at: Option<Monotonic>,
+    suspicion_check_at: Option<Monotonic>,
 }
 
 impl ClientCore {
     /// Creates a client without connections. It connects on the first request.
     pub fn new(options: ClientOptions) -> ClientCore {
-        let mut met = Addresses::default();
+        let mut address_table = Addresses::default();
         ClientCore {
-            seeds: seeds::Seeds::default(),
-            cluster: None,
-            partitions: None,
-            addresses: options.addresses.iter().map(|address| met.id(address.clone())).collect(),
-            met,
-            sites: BTreeMap::new(),
+            seeds: seeds::SeedCheck::default(),
+            cluster_tag: None,
+            bootstrap_partitions: None,
+            addresses: options.addresses.iter().map(|address| address_table.id(address.clone())).collect(),
+            address_table,
+            address_states: BTreeMap::new(),
             nodes: BTreeMap::new(),
             routes: FixedMap::default(),
             routes_max: routing::ROUTES_MIN,
-            map: (0, Monotonic(0)),
+            map_version: (0, Monotonic(0)),
             redirects: 0,
             refresh_at: None,
-            waiting: BTreeSet::new(),
-            pump_at: Monotonic(u64::MAX),
+            waiting_routes: BTreeSet::new(),
+            dispatch_at: Monotonic(u64::MAX),
             links: Slab::new(),
-            by_place: BTreeMap::new(),
-            to_dial: VecDeque::new(),
-            dials: BTreeMap::new(),
-            abandoned: BTreeMap::new(),
-            attempts: 0,
-            dirty: Vec::new(),
+            links_by_lane: BTreeMap::new(),
+            connect_queue: VecDeque::new(),
+            pending_connects: BTreeMap::new(),
+            abandoned_connects: BTreeMap::new(),
+            connect_attempts: 0,
+            dirty_links: Vec::new(),
             requests: Slab::new(),
             in_flight: 0,
-            newest: FixedMap::default(),
-            run_appends_max: 1,
-            questions: BTreeMap::new(),
+            newest_requests: FixedMap::default(),
+            coalesced_appends_max: 1,
+            internal_requests: BTreeMap::new(),
             long_polls: 0,
             request_bytes: 0,
             sessions: BTreeMap::new(),
-            orders: 0,
-            done: Vec::new(),
-            answers: Vec::new(),
+            last_submit_order: 0,
+            finished: Vec::new(),
+            response_buffer: Vec::new(),
             sweep_at: None,
-            last_check: Monotonic(0),
-            doubt_at: None,
+            last_link_check: Monotonic(0),
+            suspicion_check_at: None,
             options,
         }
     }
@@ -343,352 +359,387 @@ impl ClientCore {
             && (bytes == 0 || bytes + payload_bytes <= self.options.in_flight_bytes_max)
     }
 
-    /// The nodes of the cluster and their addresses, as far as the client has learned them.
+    /// Returns the nodes of the cluster and their addresses, as far as the client has discovered them.
     pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
-        self.nodes.iter().map(|(node, site)| (*node, self.met[*site].clone())).collect()
+        self.nodes.iter().map(|(node, address)| (*node, self.address_table[*address].clone())).collect()
     }
 
     /// Returns the cluster's tag, or `None` until a node has reported it.
     pub fn cluster(&self) -> Option<u32> {
-        self.cluster
+        self.cluster_tag
     }
 
-    /// Keeps to the cluster that another thread of the same client has met.
-    pub(crate) fn keep_to(&mut self, cluster: u32) {
-        self.cluster.get_or_insert(cluster);
+    /// Pins this worker to the cluster that another thread of the same client has connected to.
+    pub(crate) fn pin_cluster(&mut self, cluster: u32) {
+        self.cluster_tag.get_or_insert(cluster);
     }
 
     /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once.
     ///
     /// # Errors
     /// Returns the request if the in-flight limits of the options are reached.
-    #[allow(clippy::result_large_err)] // the request itself, given back
-    pub fn submit(&mut self, io: &mut dyn Io, asked: ClientRequest, tag: u64) -> Result<(), ClientRequest> {
-        let bytes = asked.bytes();
-        let is_long_poll = asked.is_long_poll();
+    #[allow(clippy::result_large_err)] // the error returns the request itself to the caller
+    pub fn submit(
+        &mut self,
+        io: &mut dyn Io,
+        submitted: ClientRequest,
+        tag: u64,
+    ) -> Result<(), ClientRequest> {
+        let bytes = submitted.payload_bytes();
+        let is_long_poll = submitted.is_long_poll();
         let has_room = if is_long_poll { self.has_room_for_long_poll() } else { self.has_room(bytes) };
-        if !has_room && asked.lane != Some(URGENT_LANE) {
-            return Err(asked);
+        if !has_room && submitted.lane != Some(URGENT_LANE) {
+            return Err(submitted);
         }
         let now = io.clock().now;
-        let partition = asked.partition();
-        let route = match (asked.target, &asked.request) {
+        let partition = submitted.partition();
+        let route = match (submitted.target, &submitted.request) {
             (Target::Leader, Request::Read(Read::Routes { around })) => RouteKey::Leader(*around),
             (Target::Leader, request) if request.partition().is_none() => {
-                let why = "a status is of a node or an address, and so is a drain";
-                let error = RequestError::invalid(InvalidReason::Other, why);
-                self.done.push(FinishedRequest { tag, result: Err(Error::Refused(error)) });
+                let reason = "a status is of a node or an address, and so is a drain";
+                let error = RequestError::invalid(InvalidReason::Other, reason);
+                self.finished.push(FinishedRequest { tag, result: Err(Error::Rejected(error)) });
                 return Ok(());
             }
             (Target::Leader, _) => RouteKey::Leader(partition),
             (Target::Node(node), _) => {
-                if let Some(error) = self.unknown(node) {
-                    self.done.push(FinishedRequest { tag, result: Err(error) });
+                if let Some(error) = self.unknown_node_error(node) {
+                    self.finished.push(FinishedRequest { tag, result: Err(error) });
                     return Ok(());
                 }
                 RouteKey::Node(node)
             }
-            (Target::Address(address), _) => RouteKey::Address(self.met.id(address)),
+            (Target::Address(address), _) => RouteKey::Address(self.address_table.id(address)),
         };
-        // A node closes the connection at a frame that is longer than its kind allows.
-        let (size, limit) = match &asked.request {
+        // Reject an oversized request here, because a node closes the connection when a frame is longer than its kind
+        // allows.
+        let (size, limit) = match &submitted.request {
             Request::Write(Write::Append { .. }) => (bytes, PAYLOAD_BYTES_MAX),
             other => (request_payload(other).len(), request_head(0, other).0.limits().1 as usize),
         };
         if size > limit {
             let error = RequestError::TooLarge { bytes: size as u64, limit: limit as u64 };
-            self.done.push(FinishedRequest { tag, result: Err(Error::Refused(error)) });
+            self.finished.push(FinishedRequest { tag, result: Err(Error::Rejected(error)) });
             return Ok(());
         }
         let lanes = u64::from(self.options.connections_per_node.max(1));
-        let lane = asked.lane.map_or(partition.0, u64::from) % lanes + if is_long_poll { lanes } else { 0 };
-        let lane = asked.lane.filter(|lane| *lane == URGENT_LANE).unwrap_or(u32::try_from(lane).unwrap_or(0));
-        let timeout = asked.timeout.unwrap_or(self.options.timeout);
+        let lane =
+            submitted.lane.map_or(partition.0, u64::from) % lanes + if is_long_poll { lanes } else { 0 };
+        let lane =
+            submitted.lane.filter(|lane| *lane == URGENT_LANE).unwrap_or(u32::try_from(lane).unwrap_or(0));
+        let timeout = submitted.timeout.unwrap_or(self.options.timeout);
         let deadline = now.after(timeout);
-        self.orders += 1;
+        self.last_submit_order += 1;
         self.in_flight += 1;
         self.request_bytes += bytes;
-        let order = self.orders;
-        if let Some(run) = self.run_for(&asked.request, (partition, lane), (route, timeout, deadline))
-            && let Request::Write(Write::Append { batch, .. }) = asked.request
+        let submit_order = self.last_submit_order;
+        if let Some(coalesced) =
+            self.coalesce_target(&submitted.request, (partition, lane), (route, timeout, deadline))
+            && let Request::Write(Write::Append { batch, .. }) = submitted.request
         {
-            run.push(RunAppend { tag, order, record: batch.into_payload() });
+            coalesced.push(CoalescedAppend { tag, submit_order, record: batch.into_payload() });
             return Ok(());
         }
-        let asked = PendingRequest {
+        let submitted = PendingRequest {
             tag,
-            request: asked.request,
-            run: None,
+            request: submitted.request,
+            coalesced: None,
             route,
             lane,
-            order,
+            submit_order,
             deadline,
-            place: RequestLocation::Waiting,
+            location: RequestLocation::Waiting,
             timeout,
             sent_at: now,
-            earlier: Vec::new(),
-            question: false,
-            ambiguous: false,
-            once: asked.once,
+            earlier_links: Vec::new(),
+            is_internal: false,
+            is_ambiguous: false,
+            no_retry: submitted.no_retry,
             redirects: 0,
-            shard: None,
-            busy: None,
+            redirect_shard: None,
+            busy_reason: None,
         };
-        if let Some((session, sequence)) = asked.session() {
+        if let Some((session, sequence)) = submitted.session() {
             self.sessions.entry(session).or_default().insert(sequence);
         }
         self.long_polls += usize::from(is_long_poll);
         self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
-        let key = self.requests.insert(asked);
-        self.newest.insert((partition, lane), key);
+        let key = self.requests.insert(submitted);
+        self.newest_requests.insert((partition, lane), key);
         if self.routes.len() >= self.routes_max {
             self.drop_unused_routes(now);
         }
         let route = self.routes.entry(route).or_default();
         route.used_at = now;
-        if !route.is_open(now) || !self.place(io, key, now) {
-            self.wait(key);
+        if !route.is_ready(now) || !self.dispatch(io, key, now) {
+            self.requeue(key);
         }
         Ok(())
     }
 
-    /// Returns the refusal for a request to a node that is not in the cluster. Refuses nothing until the cluster's
+    /// Returns the error for a request to a node that is not in the cluster. Always returns `None` until the cluster's
     /// nodes are known.
-    pub(super) fn unknown(&self, node: NodeId) -> Option<Error> {
+    pub(super) fn unknown_node_error(&self, node: NodeId) -> Option<Error> {
         if self.nodes.is_empty() || self.nodes.contains_key(&node) {
             return None;
         }
         let known: Vec<String> = self.nodes.keys().map(ToString::to_string).collect();
-        let why = format!("this cluster has no node {node}; its nodes are {}", known.join(", "));
-        Some(Error::Refused(RequestError::invalid(InvalidReason::UnknownNode, why)))
+        let reason = format!("this cluster has no node {node}; its nodes are {}", known.join(", "));
+        Some(Error::Rejected(RequestError::invalid(InvalidReason::UnknownNode, reason)))
     }
 
     /// Moves the available results to `out`.
     pub fn drain(&mut self, out: &mut Vec<FinishedRequest>) {
-        out.append(&mut self.done);
+        out.append(&mut self.finished);
     }
 
-    // --- placing -----------------------------------------------------------------------------------------
+    // --- dispatch ----------------------------------------------------------------------------------------
 
-    /// Puts a request back into its route, in the order in which requests were submitted.
-    fn wait(&mut self, key: SlabKey) {
-        if let Some(asked) = self.requests.get_mut(key) {
-            asked.place = RequestLocation::Waiting;
-            let route = self.routes.entry(asked.route).or_default();
-            route.waiting.insert(asked.order, key);
-            self.pump_at = self.pump_at.min(route.opens_at());
-            self.waiting.insert(asked.route);
+    /// Puts a request into the wait queue of its route, in submission order.
+    fn requeue(&mut self, key: SlabKey) {
+        if let Some(pending) = self.requests.get_mut(key) {
+            pending.location = RequestLocation::Waiting;
+            let route = self.routes.entry(pending.route).or_default();
+            route.waiting.insert(pending.submit_order, key);
+            self.dispatch_at = self.dispatch_at.min(route.ready_at());
+            self.waiting_routes.insert(pending.route);
         }
     }
 
     /// Queues a request on a connection. Returns `false` if the route has to wait.
-    fn place(&mut self, io: &mut dyn Io, key: SlabKey, now: Monotonic) -> bool {
+    fn dispatch(&mut self, io: &mut dyn Io, key: SlabKey, now: Monotonic) -> bool {
         let Some((route, lane, shard)) =
-            self.requests.get_mut(key).map(|a| (a.route, a.lane, a.shard.take()))
+            self.requests.get_mut(key).map(|it| (it.route, it.lane, it.redirect_shard.take()))
         else {
             return true;
         };
-        let shard = shard.filter(|shard| !self.sites.get(shard).is_some_and(AddressState::is_silent));
-        let Some(address) = shard.or_else(|| self.choose(io, route, now)) else { return false };
-        let link = self.link(io, address, lane, now);
-        if let (Some(found), Some(asked)) = (self.links.get_mut(link), self.requests.get_mut(key)) {
-            found.queue.push_back(key);
-            asked.place = RequestLocation::Queued(link);
-            if matches!(asked.request, Request::Write(Write::Append { .. } | Write::Command { .. })) {
+        let shard =
+            shard.filter(|shard| !self.address_states.get(shard).is_some_and(AddressState::is_unreachable));
+        let Some(address) = shard.or_else(|| self.choose_address(io, route, now)) else { return false };
+        let link_key = self.get_or_open_link(io, address, lane, now);
+        if let (Some(link), Some(pending)) = (self.links.get_mut(link_key), self.requests.get_mut(key)) {
+            link.queue.push_back(key);
+            pending.location = RequestLocation::Queued(link_key);
+            if matches!(pending.request, Request::Write(Write::Append { .. } | Write::Command { .. })) {
                 self.routes.entry(route).or_default().newest_append = Some(key);
             }
-            if found.state != LinkState::Up && matches!(route, RouteKey::Leader(_)) {
-                let deadline = asked.deadline;
-                self.watch(link, deadline, now);
+            if link.state != LinkState::Up && matches!(route, RouteKey::Leader(_)) {
+                let deadline = pending.deadline;
+                self.start_suspicion_timer(link_key, deadline, now);
             }
         }
-        self.mark(link);
+        self.mark_dirty(link_key);
         true
     }
 
     /// Returns the address to try for a route, or `None` if the route has to wait.
-    fn choose(&mut self, io: &mut dyn Io, key: RouteKey, now: Monotonic) -> Option<AddressId> {
+    fn choose_address(&mut self, io: &mut dyn Io, key: RouteKey, now: Monotonic) -> Option<AddressId> {
         let back_off = self.options.back_off;
         let route = self.routes.entry(key).or_default();
-        let (sites, known) = (&self.sites, self.addresses.len());
-        let dial_at = |a: &AddressId| sites.get(a).map_or(Monotonic(0), |s| s.dial_at(now, back_off, known));
-        let trusted = |a: &AddressId| sites.get(a).is_none_or(|s| !s.doubted);
+        let (states, address_count) = (&self.address_states, self.addresses.len());
+        let connect_at = |a: &AddressId| {
+            states.get(a).map_or(Monotonic(0), |s| s.next_connect_at(now, back_off, address_count))
+        };
+        let is_trusted = |a: &AddressId| states.get(a).is_none_or(|s| !s.is_suspected);
         if let Some(leader) = route.leader
-            && sites.get(&leader).is_none_or(|s| !s.doubted && s.dial_at(now, back_off, known) <= now)
+            && states
+                .get(&leader)
+                .is_none_or(|s| !s.is_suspected && s.next_connect_at(now, back_off, address_count) <= now)
         {
             return Some(leader);
         }
-        let named = match key {
+        let fixed_address = match key {
             RouteKey::Leader(_) => None,
             RouteKey::Address(address) => Some(address),
             RouteKey::Node(node) => self.nodes.get(&node).copied(),
         };
-        let mut candidates: Vec<AddressId> = match named {
+        let mut candidates: Vec<AddressId> = match fixed_address {
             Some(address) => vec![address],
             None => route.candidates(&self.addresses).collect(),
         };
-        if let (RouteKey::Node(_), None) = (key, named) {
-            // The hello of any node names all nodes; then the request is sent or refused. The client connects
-            // to several nodes side by side, because the first one may hang.
-            route.hold(now, back_off, Duration::ZERO, io.random());
-            let next =
-                candidates.into_iter().find(|a| dial_at(a) <= now && !self.by_place.contains_key(&(*a, 0)));
+        if let (RouteKey::Node(_), None) = (key, fixed_address) {
+            // The target node's address is not known yet. The hello of any node lists all nodes, and the request is
+            // then sent or rejected. The client connects to several nodes concurrently, because the first one may hang.
+            route.start_backoff(now, back_off, Duration::ZERO, io.random());
+            let next = candidates
+                .into_iter()
+                .find(|a| connect_at(a) <= now && !self.links_by_lane.contains_key(&(*a, 0)));
             if let Some(address) = next {
                 route.rotate_past(address, &self.addresses);
-                self.link(io, address, 0, now);
+                self.get_or_open_link(io, address, 0, now);
             }
             return None;
         }
-        // A node in doubt is tried only if all nodes are in doubt. Any other node can be tried after at most one
-        // back-off.
-        if candidates.iter().any(trusted) {
-            candidates.retain(trusted);
+        // A suspected node is tried only if all nodes are suspected. Any other node can be tried after at most one
+        // backoff.
+        if candidates.iter().any(is_trusted) {
+            candidates.retain(is_trusted);
         }
-        let found = candidates.iter().copied().find(|a| dial_at(a) <= now);
-        if found.is_none() {
-            let soonest = candidates.iter().map(dial_at).min().unwrap_or(now);
-            route.hold_until = route.hold_until.max(soonest).max(now.after(Duration::from_millis(1)));
+        let chosen = candidates.iter().copied().find(|a| connect_at(a) <= now);
+        if chosen.is_none() {
+            let soonest = candidates.iter().map(connect_at).min().unwrap_or(now);
+            route.backoff_until = route.backoff_until.max(soonest).max(now.after(Duration::from_millis(1)));
         }
-        found
+        chosen
     }
 
-    /// Returns the connection of a lane to an address, and opens one if there is none.
-    fn link(&mut self, io: &mut dyn Io, address: AddressId, lane: u32, now: Monotonic) -> SlabKey {
-        if let Some(key) = self.by_place.get(&(address, lane)) {
+    /// Returns the connection to an address for a lane, and opens it if there is none.
+    fn get_or_open_link(
+        &mut self,
+        io: &mut dyn Io,
+        address: AddressId,
+        lane: u32,
+        now: Monotonic,
+    ) -> SlabKey {
+        if let Some(key) = self.links_by_lane.get(&(address, lane)) {
             return *key;
         }
         let key = self.links.insert(Link::new(address, lane, now));
-        self.by_place.insert((address, lane), key);
-        self.to_dial.push_back(key);
-        self.dial(io);
+        self.links_by_lane.insert((address, lane), key);
+        self.connect_queue.push_back(key);
+        self.start_connects(io);
         key
     }
 
-    fn dial(&mut self, io: &mut dyn Io) {
-        while self.dials.len() < DIALS_MAX {
-            let Some(key) = self.to_dial.pop_front() else { return };
+    fn start_connects(&mut self, io: &mut dyn Io) {
+        while self.pending_connects.len() < CONNECTS_MAX {
+            let Some(key) = self.connect_queue.pop_front() else { return };
             let Some(link) = self.links.get_mut(key).filter(|l| l.state == LinkState::Idle) else { continue };
-            self.attempts += 1;
-            link.state = LinkState::Dialling;
-            link.since = io.clock().now;
-            self.dials.insert(self.attempts, key);
+            self.connect_attempts += 1;
+            link.state = LinkState::Connecting;
+            link.state_since = io.clock().now;
+            self.pending_connects.insert(self.connect_attempts, key);
             io.submit(
-                io_tag(NetOp::Connect, SlabKey(self.attempts)),
-                Op::Connect { address: self.met[link.address].clone() },
+                io_tag(NetOp::Connect, SlabKey(self.connect_attempts)),
+                Op::Connect { address: self.address_table[link.address].clone() },
             );
         }
     }
 
-    fn mark(&mut self, key: SlabKey) {
+    /// Adds a connection to the list that the next flush processes.
+    fn mark_dirty(&mut self, key: SlabKey) {
         if let Some(link) = self.links.get_mut(key)
             && !std::mem::replace(&mut link.dirty, true)
         {
-            self.dirty.push(key);
+            self.dirty_links.push(key);
         }
     }
 
-    /// Places the requests of routes that need not wait any longer.
-    fn pump(&mut self, io: &mut dyn Io) {
+    /// Dispatches the waiting requests of all routes that have become ready.
+    fn dispatch_waiting(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
-        if now < self.pump_at {
+        if now < self.dispatch_at {
             return;
         }
-        for key in self.waiting.clone() {
-            self.keep_gathering(key, now);
+        for key in self.waiting_routes.clone() {
+            self.extend_barrier(key, now);
             while let Some(route) = self.routes.get_mut(&key) {
-                if route.opens_at() > now {
+                if route.ready_at() > now {
                     break;
                 }
-                let Some((order, request)) = route.waiting.pop_first() else {
-                    self.waiting.remove(&key);
+                let Some((submit_order, request)) = route.waiting.pop_first() else {
+                    self.waiting_routes.remove(&key);
                     break;
                 };
-                if !self.place(io, request, now) {
+                if !self.dispatch(io, request, now) {
                     if let Some(route) = self.routes.get_mut(&key) {
-                        route.waiting.insert(order, request);
+                        route.waiting.insert(submit_order, request);
                     }
                     break;
                 }
             }
         }
-        let held = self.waiting.iter().filter_map(|key| self.routes.get(key));
-        self.pump_at = held.map(Route::opens_at).min().unwrap_or(Monotonic(u64::MAX));
+        let still_waiting = self.waiting_routes.iter().filter_map(|key| self.routes.get(key));
+        self.dispatch_at = still_waiting.map(Route::ready_at).min().unwrap_or(Monotonic(u64::MAX));
     }
 
-    /// Sends queued requests, all of one connection in one send.
+    /// Sends the queued requests, with one send for each connection.
     pub fn flush(&mut self, io: &mut dyn Io) {
-        self.newest.clear();
+        self.newest_requests.clear();
         self.compare_seeds(io);
-        self.pump(io);
+        self.dispatch_waiting(io);
         let now = io.clock().now;
         let mut unbootstrapped = Vec::new();
-        for at in 0..self.dirty.len() {
-            let key = self.dirty[at];
+        for index in 0..self.dirty_links.len() {
+            let key = self.dirty_links[index];
             let Some(link) = self.links.get_mut(key) else { continue };
             link.dirty = false;
-            if !link.is_ready() || link.is_bootstrapped && !self.seeds.agree() {
-                continue; // it is marked again when it becomes ready
+            if !link.is_ready() || link.is_bootstrapped && !self.seeds.has_passed() {
+                continue; // it is marked dirty again when it becomes ready
             }
-            let gather = &mut link.gather;
-            let cancels = link.cancelled.len().min(long_polls::CANCELS_AT_ONCE);
-            for number in link.cancelled.drain(..cancels) {
-                gather.frame(FrameKind::Cancel, [RequestNumber::new(number, 1).0, 0, 0, 0, 0], &[]);
+            let send_buffer = &mut link.send_buffer;
+            let cancels = link.cancelled.len().min(long_polls::CANCELS_PER_SEND_MAX);
+            for cancelled_key in link.cancelled.drain(..cancels) {
+                send_buffer.frame(
+                    FrameKind::Cancel,
+                    [WireRequestId::new(cancelled_key, 1).0, 0, 0, 0, 0],
+                    &[],
+                );
             }
-            let mut soonest = Monotonic(u64::MAX);
+            let mut earliest_deadline = Monotonic(u64::MAX);
             if link.in_flight == 0 {
-                link.asked_since = now;
-                link.watched = None;
+                link.in_flight_since = now;
+                link.suspicion_timer = None;
             }
-            while gather.bytes() < SEND_BYTES_MAX
-                && gather.pieces() < SEND_PIECES_MAX
+            while send_buffer.bytes() < SEND_BYTES_MAX
+                && send_buffer.buffer_count() < SEND_BUFFERS_MAX
                 && link.in_flight < link.in_flight_max
             {
                 let Some(request) = link.queue.pop_front() else { break };
-                let Some(asked) =
-                    self.requests.get_mut(request).filter(|a| a.place == RequestLocation::Queued(key))
+                let Some(pending) =
+                    self.requests.get_mut(request).filter(|a| a.location == RequestLocation::Queued(key))
                 else {
                     continue; // the request has timed out
                 };
-                if !link.is_bootstrapped && asked.request.partition().is_some() {
+                if !link.is_bootstrapped && pending.request.partition().is_some() {
                     unbootstrapped.push((key, request));
                     continue;
                 }
-                let requests = asked.requests();
-                if link.in_flight > 0 && link.in_flight + requests > link.in_flight_max {
+                let request_count = pending.request_count();
+                if link.in_flight > 0 && link.in_flight + request_count > link.in_flight_max {
                     link.queue.push_front(request);
                     break;
                 }
-                let sent = match &asked.run {
-                    Some(run) => Some(run.request()),
-                    None => wait_policy::fitted(&asked.request, asked.route, asked.deadline.since(now)),
+                let wire_request = match &pending.coalesced {
+                    Some(run) => Some(run.to_request()),
+                    None => wait_policy::fit_to_deadline(
+                        &pending.request,
+                        pending.route,
+                        pending.deadline.since(now),
+                    ),
                 };
-                asked.place = RequestLocation::Sent(key);
-                asked.sent_at = now;
-                link.in_flight += requests;
-                if matches!(asked.route, RouteKey::Leader(_)) {
-                    soonest = soonest.min(asked.deadline);
+                pending.location = RequestLocation::Sent(key);
+                pending.sent_at = now;
+                link.in_flight += request_count;
+                if matches!(pending.route, RouteKey::Leader(_)) {
+                    earliest_deadline = earliest_deadline.min(pending.deadline);
                 }
-                let sent = sent.as_ref().unwrap_or(&asked.request);
-                let (kind, fields) = request_head(RequestNumber::new(request, requests).0, sent);
-                let meta = request_meta(sent);
-                match sent {
+                let wire_request = wire_request.as_ref().unwrap_or(&pending.request);
+                let (kind, fields) = request_head(WireRequestId::new(request, request_count).0, wire_request);
+                let meta = request_meta(wire_request);
+                match wire_request {
                     Request::Write(Write::Append { batch, .. }) => {
-                        gather.frame_copying(kind, fields, meta.as_slice().as_flattened(), batch.payload());
+                        send_buffer.frame_copying(
+                            kind,
+                            fields,
+                            meta.as_slice().as_flattened(),
+                            batch.payload(),
+                        );
                     }
-                    request => gather.frame_copying(kind, fields, &[], &request_payload(request)),
+                    request => send_buffer.frame_copying(kind, fields, &[], &request_payload(request)),
                 }
             }
-            let frames = gather.finish();
+            let frames = send_buffer.finish();
             if let Some(pipe) = &mut link.pipe {
                 pipe.send(io, frames);
             }
-            if soonest < Monotonic(u64::MAX) {
-                self.watch(key, soonest, now);
+            if earliest_deadline < Monotonic(u64::MAX) {
+                self.start_suspicion_timer(key, earliest_deadline, now);
             }
         }
-        self.dirty.clear();
+        self.dirty_links.clear();
         for (link, request) in unbootstrapped {
-            self.repeat_hello(io, link, request);
+            self.retry_after_unbootstrapped_hello(io, link, request);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! The outcomes of requests: answered, refused, retried or unknown.
+//! Handling of responses, timeouts and broken connections. Each request either succeeds, is rejected, is retried, or
+//! ends with an unknown outcome.
 
+use super::coalescing::WireRequestId;
 use super::routing::may_exist;
-use super::runs::RequestNumber;
 use super::{ClientCore, FinishedRequest, RequestLocation};
 use crate::Error;
 use crate::link::LinkState;
@@ -12,20 +13,21 @@ use core::time::Duration;
 use std::collections::BTreeSet;
 use tidelog_connection::{Pipe, SlabKey};
 use tidelog_io::Io;
-use tidelog_protocol::frame::Answer;
+use tidelog_protocol::frame::DecodedResponse;
 use tidelog_protocol::{Read, Reply, Request, RequestError};
 use tidelog_types::Monotonic;
 
-/// The number of redirects that a request follows without back-off.
+/// The number of redirects that a request follows without backoff.
 const REDIRECTS_MAX: u32 = 3;
-/// The wait for the answers to a node's other appends, after it has said that it is not the leader. It repeats while the node is heard.
-const GATHER_FOR: Duration = Duration::from_millis(250);
+/// How long a route's ordering barrier waits for the responses to a node's other appends, after that node has responded
+/// that it is not the leader. The wait is repeated as long as the node is not suspected.
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl ClientCore {
     pub(super) fn finish(&mut self, key: SlabKey, result: Result<Reply, Error>) {
-        let Some(asked) = self.requests.remove(key) else { return };
-        self.long_polls -= usize::from(is_long_poll(&asked.request));
-        if let Some((session, sequence)) = asked.session()
+        let Some(pending) = self.requests.remove(key) else { return };
+        self.long_polls -= usize::from(is_long_poll(&pending.request));
+        if let Some((session, sequence)) = pending.session()
             && let Some(sequences) = self.sessions.get_mut(&session)
         {
             sequences.remove(&sequence);
@@ -33,147 +35,156 @@ impl ClientCore {
                 self.sessions.remove(&session);
             }
         }
-        if asked.place == RequestLocation::Waiting
-            && let Some(route) = self.routes.get_mut(&asked.route)
+        if pending.location == RequestLocation::Waiting
+            && let Some(route) = self.routes.get_mut(&pending.route)
         {
-            route.waiting.remove(&asked.order);
+            route.waiting.remove(&pending.submit_order);
             if route.waiting.is_empty() {
-                self.waiting.remove(&asked.route);
+                self.waiting_routes.remove(&pending.route);
             }
         }
-        if asked.question {
-            self.questions.remove(&asked.route);
+        if pending.is_internal {
+            self.internal_requests.remove(&pending.route);
             return;
         }
-        self.in_flight -= asked.requests();
-        if let Some(run) = asked.run {
-            self.finish_run(*run, result);
+        self.in_flight -= pending.request_count();
+        if let Some(coalesced) = pending.coalesced {
+            self.finish_coalesced(*coalesced, result);
         } else {
-            self.request_bytes -= asked.request.written_bytes();
-            self.done.push(FinishedRequest { tag: asked.tag, result });
+            self.request_bytes -= pending.request.written_bytes();
+            self.finished.push(FinishedRequest { tag: pending.tag, result });
         }
     }
 
-    /// Ends a request without an answer. `what` describes the cause.
-    pub(super) fn give_up(&mut self, key: SlabKey, what: &str) {
-        let Some(asked) = self.requests.get(key) else { return };
-        let sent = asked.ambiguous || matches!(asked.place, RequestLocation::Sent(_));
-        let error = if asked.is_write() && sent {
-            Error::Unknown { why: asked.unknown(what) }
+    /// Fails a request that got no conclusive response. `cause` describes the reason.
+    pub(super) fn give_up(&mut self, key: SlabKey, cause: &str) {
+        let Some(pending) = self.requests.get(key) else { return };
+        let was_sent = pending.is_ambiguous || matches!(pending.location, RequestLocation::Sent(_));
+        let error = if pending.is_write() && was_sent {
+            Error::Unknown { reason: pending.unknown_outcome_message(cause) }
         } else {
-            let why = asked.not_done(what);
-            match asked.busy {
-                Some(reason) => Error::Busy { reason, why },
-                None => Error::Unavailable { why },
+            let message = pending.failure_message(cause);
+            match pending.busy_reason {
+                Some(reason) => Error::Busy { reason, message },
+                None => Error::Unavailable { reason: message },
             }
         };
         self.finish(key, Err(error));
     }
 
-    /// Ends a request whose time is up.
+    /// Fails a request whose deadline has passed.
     pub(super) fn time_out(&mut self, key: SlabKey, now: Monotonic) {
-        let Some(asked) = self.requests.get(key) else { return };
-        let within = asked.timeout.as_millis();
-        let out = match asked.place {
+        let Some(pending) = self.requests.get(key) else { return };
+        let timeout_ms = pending.timeout.as_millis();
+        let sent_to = match pending.location {
             RequestLocation::Sent(link) => self.links.get(link).map(|l| l.address),
             RequestLocation::Waiting | RequestLocation::Queued(_) => None,
         };
-        let named = match asked.route {
+        let fixed_address = match pending.route {
             RouteKey::Leader(_) => None,
             RouteKey::Node(node) => self.nodes.get(&node).copied(),
             RouteKey::Address(address) => Some(address),
         };
-        let what = match (out, named) {
+        let cause = match (sent_to, fixed_address) {
             (Some(address), Some(_)) => {
-                format!("{} received the request and did not answer within {within} ms", self.met[address])
+                format!(
+                    "{} received the request and did not answer within {timeout_ms} ms",
+                    self.address_table[address]
+                )
             }
             (Some(address), None) => {
-                let (others, address) = (self.tried(Some(address), now), &self.met[address]);
-                format!("it had {within} ms; {address} received the request and has not answered; {others}")
+                let (others, address) =
+                    (self.describe_attempts(Some(address), now), &self.address_table[address]);
+                format!(
+                    "it had {timeout_ms} ms; {address} received the request and has not answered; {others}"
+                )
             }
             (None, Some(address)) => {
-                let (last, address) = (self.last_of(address, now), &self.met[address]);
-                format!("it had {within} ms; {address}: {last}")
+                let (last_outcome, address) =
+                    (self.describe_last_outcome(address, now), &self.address_table[address]);
+                format!("it had {timeout_ms} ms; {address}: {last_outcome}")
             }
-            (None, None) => format!("it had {within} ms; {}", self.tried(None, now)),
+            (None, None) => format!("it had {timeout_ms} ms; {}", self.describe_attempts(None, now)),
         };
-        self.give_up(key, &what);
+        self.give_up(key, &cause);
     }
 
-    pub(super) fn answered(&mut self, io: &mut dyn Io, link: SlabKey, answer: Answer) {
-        let number = RequestNumber(answer.number);
-        let Some(from) = self.links.get_mut(link) else { return };
-        from.in_flight = from.in_flight.saturating_sub(number.requests());
-        let address = from.address;
-        // Late answers to requests that have ended are dropped.
-        let Some(key) = self.request_of(number, link) else { return };
-        let Some(asked) = self.requests.get_mut(key) else { return };
-        if asked.place != RequestLocation::Sent(link) {
-            // This node was slow, and another one was asked as well. A successful reply is valid from either node.
-            if let Ok(reply) = answer.response
-                && asked.earlier.contains(&link)
+    pub(super) fn on_response(&mut self, io: &mut dyn Io, link: SlabKey, decoded: DecodedResponse) {
+        let request_id = WireRequestId(decoded.request_id);
+        let Some(source_link) = self.links.get_mut(link) else { return };
+        source_link.in_flight = source_link.in_flight.saturating_sub(request_id.request_count());
+        let address = source_link.address;
+        // Late responses to requests that have already finished are dropped.
+        let Some(key) = self.resolve_request(request_id, link) else { return };
+        let Some(pending) = self.requests.get_mut(key) else { return };
+        if pending.location != RequestLocation::Sent(link) {
+            // This node was slow, so the request was also sent to another node. A successful reply is valid from either
+            // node.
+            if let Ok(reply) = decoded.response
+                && pending.earlier_links.contains(&link)
             {
                 self.finish(key, Ok(reply));
             }
             return;
         }
-        if let Some(sent_at) = asked.answered_by_leader(&answer.response) {
-            let route = asked.route;
-            self.leader_answered(route, address, sent_at);
+        if let Some(sent_at) = pending.leadership_confirmed_at(&decoded.response) {
+            let route = pending.route;
+            self.on_leader_confirmed(route, address, sent_at);
         }
-        if let Err(RequestError::NotLeader { hint: Some(node), address: Some(at) }) = &answer.response
+        if let Err(RequestError::NotLeader { hint: Some(node), address: Some(redirect_to) }) =
+            &decoded.response
             && self.options.tls.is_some()
-            && let Ok(at) = at.parse()
+            && let Ok(redirect_to) = redirect_to.parse()
         {
-            let at = self.met.resolve_wildcard(at, address);
-            self.expect(at, *node);
+            let redirect_to = self.address_table.resolve_wildcard(redirect_to, address);
+            self.expect_node(redirect_to, *node);
         }
-        let Some(asked) = self.requests.get_mut(key) else { return };
-        // Only a refusal leads to a back-off, and random bits cost a system call now and then.
-        let (now, random) = (io.clock().now, if answer.response.is_err() { io.random() } else { 0 });
+        let Some(pending) = self.requests.get_mut(key) else { return };
+        // Only a rejection leads to a backoff, and drawing random bits occasionally costs a system call.
+        let (now, random) = (io.clock().now, if decoded.response.is_err() { io.random() } else { 0 });
         let back_off = self.options.back_off;
-        let leads = matches!(asked.route, RouteKey::Leader(_));
-        let route = self.routes.entry(asked.route).or_default();
-        if route.newest_append == Some(key) && route.gathers_until != Monotonic(0) {
-            (route.gathers_until, self.pump_at) = (Monotonic(0), Monotonic(0));
+        let is_for_leader = matches!(pending.route, RouteKey::Leader(_));
+        let route = self.routes.entry(pending.route).or_default();
+        if route.newest_append == Some(key) && route.barrier_until != Monotonic(0) {
+            (route.barrier_until, self.dispatch_at) = (Monotonic(0), Monotonic(0));
         }
-        asked.busy = match &answer.response {
+        pending.busy_reason = match &decoded.response {
             Err(RequestError::Busy { reason, .. }) => Some(*reason),
             _ => None,
         };
-        match answer.response {
+        match decoded.response {
             Ok(reply) => {
-                route.note_success();
-                if leads && route.leader.is_none() {
+                route.record_success();
+                if is_for_leader && route.leader.is_none() {
                     route.leader = Some(address);
                 }
-                let route = asked.route;
+                let route = pending.route;
                 match &reply {
-                    Reply::Routes(routes) => self.follow(routes, address, now),
-                    _ => self.note_answer(link, route, now),
+                    Reply::Routes(routes) => self.apply_routes(routes, address, now),
+                    _ => self.refresh_routes_if_due(link, route, now),
                 }
                 self.finish(key, Ok(reply));
             }
             // The node redirects to another of its shards.
-            Err(RequestError::NotLeader { hint: Some(node), address: Some(at) })
-                if asked.route == RouteKey::Node(node)
-                    && asked.redirects < REDIRECTS_MAX
-                    && let Ok(at) = at.parse() =>
+            Err(RequestError::NotLeader { hint: Some(node), address: Some(redirect_to) })
+                if pending.route == RouteKey::Node(node)
+                    && pending.redirects < REDIRECTS_MAX
+                    && let Ok(redirect_to) = redirect_to.parse() =>
             {
-                asked.redirects += 1;
-                route.leader = Some(self.met.resolve_wildcard(at, address));
-                asked.shard = route.leader;
-                self.wait(key);
+                pending.redirects += 1;
+                route.leader = Some(self.address_table.resolve_wildcard(redirect_to, address));
+                pending.redirect_shard = route.leader;
+                self.requeue(key);
             }
-            Err(RequestError::NotLeader { hint, address: at }) if leads => {
-                let leader = at
+            Err(RequestError::NotLeader { hint, address: redirect_to }) if is_for_leader => {
+                let leader = redirect_to
                     .and_then(|a| a.parse().ok())
-                    .map(|a| self.met.resolve_wildcard(a, address))
+                    .map(|a| self.address_table.resolve_wildcard(a, address))
                     .or_else(|| hint.and_then(|n| self.nodes.get(&n).copied()))
                     .filter(|a| *a != address);
-                let said = match (leader, hint) {
+                let description = match (leader, hint) {
                     (Some(leader), _) => {
-                        format!("does not lead, and names {} as the leader", self.met[leader])
+                        format!("does not lead, and names {} as the leader", self.address_table[leader])
                     }
                     (None, Some(hint)) => {
                         format!("does not lead, and names node {hint}, whose address is not known")
@@ -182,138 +193,147 @@ impl ClientCore {
                         "does not lead, and knows no leader: an election may be in progress".into()
                     }
                 };
-                let sites = &self.sites;
-                let doubted = |a: &AddressId| sites.get(a).is_some_and(|site| site.doubted);
-                // Nodes without a replica may redirect to each other for ever, so past the limit every address is tried
-                // in turn.
-                match leader.filter(|a| !doubted(a) && asked.redirects < REDIRECTS_MAX) {
+                let states = &self.address_states;
+                let is_suspected = |a: &AddressId| states.get(a).is_some_and(|state| state.is_suspected);
+                // Nodes without a replica may redirect to each other forever, so after the redirect limit the client
+                // tries all addresses round-robin.
+                match leader.filter(|a| !is_suspected(a) && pending.redirects < REDIRECTS_MAX) {
                     Some(leader) => {
                         // Forget an earlier leader that is unreachable now.
-                        let away = |known: &AddressId| sites.get(known).is_some_and(|s| s.retry_at > now);
-                        route.leader = route.leader.filter(|known| !away(known));
-                        route.redirected(address, leader);
-                        asked.redirects += 1;
+                        let is_backing_off =
+                            |known: &AddressId| states.get(known).is_some_and(|s| s.retry_at > now);
+                        route.leader = route.leader.filter(|known| !is_backing_off(known));
+                        route.record_redirect(address, leader);
+                        pending.redirects += 1;
                     }
                     None => {
-                        route.note_miss(address, &self.addresses);
-                        route.hold(now, back_off, Duration::ZERO, random);
+                        route.record_miss(address, &self.addresses);
+                        route.start_backoff(now, back_off, Duration::ZERO, random);
                     }
                 }
-                let route = asked.route;
-                self.note_redirect(link, route, now);
-                self.note(address, said);
-                self.wait(key);
-                self.gather(route, link, now);
+                let route = pending.route;
+                self.on_redirect(link, route, now);
+                self.record_outcome(address, description);
+                self.requeue(key);
+                self.raise_barrier(route, link, now);
             }
             Err(error @ (RequestError::Busy { .. } | RequestError::Unavailable { .. })) => {
-                let at_least = match &error {
+                let delay_min = match &error {
                     RequestError::Busy { retry_after, .. } => *retry_after,
                     _ => {
-                        route.note_miss(address, &self.addresses);
+                        route.record_miss(address, &self.addresses);
                         Duration::ZERO
                     }
                 };
-                route.hold(now, back_off, at_least.min(back_off.1), random);
-                self.note(address, error.to_string());
-                self.wait(key);
+                route.start_backoff(now, back_off, delay_min.min(back_off.1), random);
+                self.record_outcome(address, error.to_string());
+                self.requeue(key);
             }
-            // This node timed out waiting for the token's entry. Another node may have it.
+            // This node timed out waiting for the entry that the session read requires. Another node may have it.
             Err(error @ RequestError::Ahead { high_water, .. })
-                if leads && asked.may_find_token(high_water, now) =>
+                if is_for_leader && pending.may_retry_session_read(high_water, now) =>
             {
-                route.note_miss(address, &self.addresses);
-                self.note(address, error.to_string());
-                self.wait(key);
+                route.record_miss(address, &self.addresses);
+                self.record_outcome(address, error.to_string());
+                self.requeue(key);
             }
-            // This node has no replica of the partition; another one may, which the client may not know yet.
+            // This node has no replica of the partition. Another node may have one, possibly a node that the client
+            // does not know yet.
             Err(error @ RequestError::NoSuchPartition(partition))
-                if leads && may_exist(self.partitions, partition) =>
+                if is_for_leader && may_exist(self.bootstrap_partitions, partition) =>
             {
-                asked.redirects += 1;
-                route.note_miss(address, &self.addresses);
-                if asked.redirects as usize >= self.addresses.len() {
-                    route.hold(now, back_off, Duration::ZERO, random);
+                pending.redirects += 1;
+                route.record_miss(address, &self.addresses);
+                if pending.redirects as usize >= self.addresses.len() {
+                    route.start_backoff(now, back_off, Duration::ZERO, random);
                 }
-                let route = asked.route;
-                self.ask_routes(link, route, now);
-                self.note(address, error.to_string());
-                self.wait(key);
+                let route = pending.route;
+                self.request_routes(link, route, now);
+                self.record_outcome(address, error.to_string());
+                self.requeue(key);
             }
             Err(RequestError::Unknown) => {
-                if asked.is_plain_append() {
-                    let why = format!("{} stopped leading before it was committed", self.met[address]);
-                    return self.give_up(key, &why);
+                if pending.is_non_idempotent() {
+                    let reason =
+                        format!("{} stopped leading before it was committed", self.address_table[address]);
+                    return self.give_up(key, &reason);
                 }
-                asked.ambiguous = true;
-                route.note_miss(address, &self.addresses);
-                route.hold(now, back_off, Duration::ZERO, random);
-                self.note(address, "stopped leading before it was committed");
-                self.wait(key);
+                pending.is_ambiguous = true;
+                route.record_miss(address, &self.addresses);
+                route.start_backoff(now, back_off, Duration::ZERO, random);
+                self.record_outcome(address, "stopped leading before it was committed");
+                self.requeue(key);
             }
-            // An earlier attempt may be in the log, or may still get there. Only some refusals rule that out.
-            Err(error) if asked.ambiguous && asked.is_write() && !asked.settles(&error) => {
-                let why = format!(
+            // An earlier attempt may be in the log, or may still get there. Only some rejections rule that out.
+            Err(error)
+                if pending.is_ambiguous && pending.is_write() && !pending.is_definitive_rejection(&error) =>
+            {
+                let reason = format!(
                     "the outcome of an earlier attempt is unknown; the next one, at {}, failed: {error}",
-                    self.met[address]
+                    self.address_table[address]
                 );
-                self.give_up(key, &why);
+                self.give_up(key, &reason);
             }
             Err(error @ RequestError::SequenceGap { .. }) => {
-                let earlier = asked.session().is_some_and(|(session, sequence)| {
+                let has_earlier_in_flight = pending.session().is_some_and(|(session, sequence)| {
                     self.sessions.get(&session).and_then(BTreeSet::first).is_some_and(|s| *s < sequence)
                 });
-                if !earlier && asked.ambiguous {
-                    let why = format!(
+                if !has_earlier_in_flight && pending.is_ambiguous {
+                    let reason = format!(
                         "the outcome of an earlier attempt is unknown; the next one, at {}, failed: {error}",
-                        self.met[address]
+                        self.address_table[address]
                     );
-                    return self.give_up(key, &why);
+                    return self.give_up(key, &reason);
                 }
-                if !earlier {
-                    return self.finish(key, Err(Error::Refused(error)));
+                if !has_earlier_in_flight {
+                    return self.finish(key, Err(Error::Rejected(error)));
                 }
-                // An earlier sequence was refused temporarily and is being retried.
-                route.hold(now, back_off, Duration::ZERO, random);
-                self.note(address, error.to_string());
-                self.wait(key);
+                // An earlier sequence number was rejected temporarily and is being retried.
+                route.start_backoff(now, back_off, Duration::ZERO, random);
+                self.record_outcome(address, error.to_string());
+                self.requeue(key);
             }
-            Err(error) => self.finish(key, Err(Error::Refused(error))),
+            Err(error) => self.finish(key, Err(Error::Rejected(error))),
         }
     }
 
-    /// Makes the route wait for the appends still pending on `link`, whose node is not the leader.
-    fn gather(&mut self, route: RouteKey, link: SlabKey, now: Monotonic) {
+    /// Raises the route's ordering barrier if its newest append is still pending on `link`, whose node is not the
+    /// leader. Otherwise retried and new requests could overtake the appends that the node has yet to reject.
+    fn raise_barrier(&mut self, route: RouteKey, link: SlabKey, now: Monotonic) {
         let route = self.routes.entry(route).or_default();
         let newest = route.newest_append.and_then(|key| self.requests.get(key));
-        if newest.is_some_and(|asked| {
-            asked.place == RequestLocation::Queued(link) || asked.place == RequestLocation::Sent(link)
+        if newest.is_some_and(|pending| {
+            pending.location == RequestLocation::Queued(link)
+                || pending.location == RequestLocation::Sent(link)
         }) {
-            route.gathers_until = now.after(GATHER_FOR);
+            route.barrier_until = now.after(BARRIER_TIMEOUT);
         }
     }
 
-    /// Repeats the wait of [`Self::gather`], unless the node is silent. A node that throttles this client redirects slowly.
-    pub(super) fn keep_gathering(&mut self, key: RouteKey, now: Monotonic) {
-        let Some(route) = self.routes.get_mut(&key).filter(|it| (1..=now.0).contains(&it.gathers_until.0))
+    /// Renews an expired barrier of [`Self::raise_barrier`] unless the node is suspected, because a node that throttles
+    /// this client is slow to redirect.
+    pub(super) fn extend_barrier(&mut self, key: RouteKey, now: Monotonic) {
+        let Some(route) = self.routes.get_mut(&key).filter(|it| (1..=now.0).contains(&it.barrier_until.0))
         else {
             return;
         };
-        route.gathers_until = Monotonic(0);
+        route.barrier_until = Monotonic(0);
         if let Some(newest) = route.newest_append.and_then(|key| self.requests.get(key))
-            && let RequestLocation::Queued(link) | RequestLocation::Sent(link) = newest.place
+            && let RequestLocation::Queued(link) | RequestLocation::Sent(link) = newest.location
             && self.links.get(link).is_some_and(|link| !self.is_suspected(link.address))
         {
-            self.gather(key, link, now);
+            self.raise_barrier(key, link, now);
         }
     }
 
-    /// Handles a connection that broke or could not be made. Its requests are rerouted, or end as unknown.
-    pub(super) fn lost(&mut self, io: &mut dyn Io, key: SlabKey, why: &str) {
+    /// Handles a connection that broke or could not be established. Its requests are rerouted, or end with an unknown
+    /// outcome.
+    pub(super) fn on_link_lost(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) {
         let Some(link) = self.links.get_mut(key).filter(|l| l.state != LinkState::Closed) else { return };
         let (address, lane) = (link.address, link.lane);
-        let dialling = link.state == LinkState::Dialling;
-        let denies = link.state == LinkState::Greeting
-            && (link.is_denied || link.pipe.as_ref().is_some_and(Pipe::has_failed));
+        let was_connecting = link.state == LinkState::Connecting;
+        let is_denied = link.state == LinkState::AwaitingHello
+            && (link.is_denied || link.pipe.as_ref().is_some_and(Pipe::has_layer_failed));
         link.state = LinkState::Closed;
         link.queue.clear();
         match &mut link.pipe {
@@ -322,55 +342,64 @@ impl ClientCore {
                 self.links.remove(key);
             }
         }
-        self.by_place.remove(&(address, lane));
-        if dialling {
-            self.abandon_dial(key, address);
+        self.links_by_lane.remove(&(address, lane));
+        if was_connecting {
+            self.abandon_connect(key, address);
         }
         let (now, random) = (io.clock().now, io.random());
-        let site = self.sites.entry(address).or_default();
-        site.failed(now, self.options.back_off, random);
-        (site.doubted, site.denies) = (false, denies);
-        why.clone_into(&mut site.said);
-        let held: Vec<SlabKey> = self
+        let state = self.address_states.entry(address).or_default();
+        state.record_failure(now, self.options.back_off, random);
+        (state.is_suspected, state.denies_client) = (false, is_denied);
+        reason.clone_into(&mut state.last_outcome);
+        let affected: Vec<SlabKey> = self
             .requests
             .iter()
             .filter(
-                |(_, a)| matches!(a.place, RequestLocation::Queued(l) | RequestLocation::Sent(l) if l == key),
+                |(_, pending)| matches!(pending.location, RequestLocation::Queued(l) | RequestLocation::Sent(l) if l == key),
             )
             .map(|(k, _)| k)
             .collect();
-        let why = format!("the request was sent to {}, which did not answer: {why}", self.met[address]);
-        for request in held {
-            let Some(asked) = self.requests.get_mut(request) else { continue };
-            let sent = matches!(asked.place, RequestLocation::Sent(_));
-            self.routes.entry(asked.route).or_default().note_miss(address, &self.addresses);
-            // An answer with routes may have broken the connection, so it is not retried. Later redirects ask again.
-            let asks_for_routes =
-                asked.question && matches!(asked.request, Request::Read(Read::Routes { .. }));
-            if asks_for_routes || sent && asked.is_plain_append() {
-                self.give_up(request, &why);
+        let reason = format!(
+            "the request was sent to {}, which did not answer: {reason}",
+            self.address_table[address]
+        );
+        for request in affected {
+            let Some(pending) = self.requests.get_mut(request) else { continue };
+            let was_sent = matches!(pending.location, RequestLocation::Sent(_));
+            self.routes.entry(pending.route).or_default().record_miss(address, &self.addresses);
+            // A response with routes may itself have broken the connection, so a routes request is not retried. Later
+            // redirects trigger a new one.
+            let is_routes_request =
+                pending.is_internal && matches!(pending.request, Request::Read(Read::Routes { .. }));
+            if is_routes_request || was_sent && pending.is_non_idempotent() {
+                self.give_up(request, &reason);
             } else {
-                asked.busy = None;
-                asked.ambiguous |= sent;
-                self.wait(request);
+                pending.busy_reason = None;
+                pending.is_ambiguous |= was_sent;
+                self.requeue(request);
             }
         }
-        if denies {
-            self.end_denied(address);
+        if is_denied {
+            self.fail_denied_requests(address);
         }
     }
 
-    /// Ends the requests that only nodes which deny this client could answer. A retry would not help them.
-    fn end_denied(&mut self, address: AddressId) {
-        let why = format!("{}: {}", self.met[address], self.sites[&address].said);
-        let all_deny = self.addresses.iter().all(|at| self.sites.get(at).is_some_and(|site| site.denies))
+    /// Fails the requests that could only go to nodes that deny this client access, because a retry would not help
+    /// them.
+    fn fail_denied_requests(&mut self, address: AddressId) {
+        let reason =
+            format!("{}: {}", self.address_table[address], self.address_states[&address].last_outcome);
+        let all_deny = self
+            .addresses
+            .iter()
+            .all(|known| self.address_states.get(known).is_some_and(|state| state.denies_client))
             && self.links.iter().all(|(_, link)| link.state != LinkState::Up);
         for key in self.requests.keys() {
             match self.requests.get(key).filter(|it| {
-                all_deny || it.route == RouteKey::Address(address) && it.place == RequestLocation::Waiting
+                all_deny || it.route == RouteKey::Address(address) && it.location == RequestLocation::Waiting
             }) {
-                Some(asked) if asked.ambiguous && asked.is_write() => self.give_up(key, &why),
-                Some(_) => self.finish(key, Err(RequestError::Denied { why: why.clone() }.into())),
+                Some(pending) if pending.is_ambiguous && pending.is_write() => self.give_up(key, &reason),
+                Some(_) => self.finish(key, Err(RequestError::Denied { reason: reason.clone() }.into())),
                 None => {}
             }
         }

@@ -1,9 +1,11 @@
-//! The nodes of the cluster and the leaders of many partitions, learned in one answer (`docs/design/clients.md`).
+//! Route discovery: a single response tells the client the nodes of the cluster and the leaders of many partitions
+//! (`docs/design/clients.md`).
 //!
-//! A redirect corrects the route of one partition. After a few of them the client asks the shard that sent them for
-//! all its routes. No request waits for that answer.
+//! A redirect corrects the route of one partition. After a few redirects, the client requests all routes from the shard
+//! that sent them. No other request waits for that response.
 //!
-//! A client that is never redirected also asks periodically, because all nodes that it knows may be replaced over time.
+//! A client that is never redirected also refreshes its routes periodically, because all nodes that it knows may be
+//! replaced over time.
 
 use super::{ClientCore, RequestLocation};
 use crate::route::AddressId;
@@ -15,106 +17,121 @@ use tidelog_protocol::{PartitionRoute, Read, Request, Routes};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{FixedSet, Monotonic, NodeId, PartitionId};
 
-/// The number of redirects from one shard after which the client asks it for its routes.
-const REDIRECTS: u32 = 4;
+/// The number of redirects from one shard after which the client requests its routes.
+const REDIRECTS_BEFORE_REFRESH: u32 = 4;
 /// The shortest interval between two requests for routes to one shard.
-const ASK_EVERY: Duration = Duration::from_millis(100);
-/// Time after which a client that gets answers asks for the routes again.
-const REFRESH_EVERY: Duration = Duration::from_secs(10);
-/// The time-out of a request for routes.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// How long a version of the map outranks lower ones. The time is bounded because a recovery of the core may lower the
-/// version.
-const VERSION_HOLDS: Duration = Duration::from_secs(10);
-/// Most addresses that the client tries when it knows no leader.
+const ROUTES_REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The interval at which a client that is receiving responses refreshes its routes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// The timeout of a request for routes.
+const ROUTES_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a version of the partition map takes precedence over lower versions. The time is bounded because a recovery
+/// of the core may lower the version.
+const MAP_VERSION_TTL: Duration = Duration::from_secs(10);
+/// The maximum number of addresses that the client tries when it knows no leader.
 const ADDRESSES_MAX: usize = 64;
 
-/// The number of routes up to which none is dropped.
+/// No route is dropped while there are fewer than this many.
 pub(super) const ROUTES_MIN: usize = 4096;
-/// The time for which an unused route is kept in any case.
-const ROUTE_LASTS: Duration = Duration::from_secs(30);
+/// The minimum time for which an unused route is retained.
+const UNUSED_ROUTE_TTL: Duration = Duration::from_secs(30);
 
-/// Whether a partition can exist in a cluster whose first log began with `first` ones. Later ids begin at the limit.
-pub(super) fn may_exist(first: Option<NonZeroU64>, partition: PartitionId) -> bool {
-    first.is_none_or(|count| partition.0 < count.get() || partition.0 >= PARTITIONS_MAX)
+/// Whether a partition can exist in a cluster that was bootstrapped with `bootstrap_count` partitions. The IDs of
+/// partitions that are created later begin at `PARTITIONS_MAX`.
+pub(super) fn may_exist(bootstrap_count: Option<NonZeroU64>, partition: PartitionId) -> bool {
+    bootstrap_count.is_none_or(|count| partition.0 < count.get() || partition.0 >= PARTITIONS_MAX)
 }
 
 /// Statistics of a client's routing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub struct Routing {
-    /// The version of the partition map that the routes follow; 0 before the client has asked for routes.
+pub struct RoutingStats {
+    /// The version of the partition map that the routes are based on, or 0 before the client has requested routes.
     pub map_version: u64,
-    /// The number of answers that redirected a request to another node or shard.
+    /// The number of responses that redirected a request to another node or shard.
     pub redirects: u64,
 }
 
 impl ClientCore {
     /// Returns the routing statistics so far.
-    pub fn routing(&self) -> Routing {
-        Routing { map_version: self.map.0, redirects: self.redirects }
+    pub fn routing(&self) -> RoutingStats {
+        RoutingStats { map_version: self.map_version.0, redirects: self.redirects }
     }
 
-    /// Counts a redirect from the shard behind `link`, and asks it for routes after several.
-    pub(super) fn note_redirect(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
+    /// Counts a redirect from the shard at the other end of `link`, and requests its routes after several redirects.
+    pub(super) fn on_redirect(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
         self.redirects += 1;
         let Some(address) = self.links.get(link).map(|link| link.address) else { return };
-        let site = self.sites.entry(address).or_default();
-        site.redirects = site.redirects.saturating_add(1);
-        if site.redirects >= REDIRECTS {
-            self.ask_routes(link, route, now);
+        let state = self.address_states.entry(address).or_default();
+        state.redirects = state.redirects.saturating_add(1);
+        if state.redirects >= REDIRECTS_BEFORE_REFRESH {
+            self.request_routes(link, route, now);
         }
     }
 
-    /// Refreshes the routes, if that is due, after the shard behind `link` has answered a request.
-    pub(super) fn note_answer(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
-        if now >= *self.refresh_at.get_or_insert_with(|| now.after(REFRESH_EVERY)) {
-            self.ask_routes(link, route, now);
+    /// Refreshes the routes, if a refresh is due, after the shard at the other end of `link` has responded to a
+    /// request.
+    pub(super) fn refresh_routes_if_due(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
+        if now >= *self.refresh_at.get_or_insert_with(|| now.after(REFRESH_INTERVAL)) {
+            self.request_routes(link, route, now);
         }
     }
 
-    /// Asks the shard behind `link` for the nodes, and for its routes around the partition of `route`.
-    pub(super) fn ask_routes(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
+    /// Requests the nodes, and the routes around the partition of `route`, from the shard at the other end of `link`.
+    pub(super) fn request_routes(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
         let Some(link) = self.links.get(link) else { return };
         let RouteKey::Leader(around) = route else { return };
-        let (to, lane, site) =
-            (RouteKey::Address(link.address), link.lane, self.sites.entry(link.address).or_default());
-        if now >= site.routes_at {
-            (site.redirects, site.routes_at) = (0, now.after(ASK_EVERY));
-            self.refresh_at = Some(now.after(REFRESH_EVERY));
-            self.ask(to, lane, Request::Read(Read::Routes { around }), now.after(ANSWER_WITHIN));
+        let (to, lane, state) = (
+            RouteKey::Address(link.address),
+            link.lane,
+            self.address_states.entry(link.address).or_default(),
+        );
+        if now >= state.next_routes_request_at {
+            (state.redirects, state.next_routes_request_at) = (0, now.after(ROUTES_REQUEST_INTERVAL_MIN));
+            self.refresh_at = Some(now.after(REFRESH_INTERVAL));
+            self.submit_internal(
+                to,
+                lane,
+                Request::Read(Read::Routes { around }),
+                now.after(ROUTES_REQUEST_TIMEOUT),
+            );
         }
     }
 
-    /// Follows the routes that the shard at `from` has sent.
-    pub(super) fn follow(&mut self, routes: &Routes, from: AddressId, now: Monotonic) {
-        let is_newest = routes.map_version >= self.map.0 || now.since(self.map.1) >= VERSION_HOLDS;
+    /// Applies the routes that the shard at `from` has sent.
+    pub(super) fn apply_routes(&mut self, routes: &Routes, from: AddressId, now: Monotonic) {
+        let is_newest =
+            routes.map_version >= self.map_version.0 || now.since(self.map_version.1) >= MAP_VERSION_TTL;
         if is_newest {
-            self.map = (routes.map_version, now);
+            self.map_version = (routes.map_version, now);
             for host in &routes.hosts {
-                let address = self.met.resolve_wildcard(host.address.clone(), from);
+                let address = self.address_table.resolve_wildcard(host.address.clone(), from);
                 self.learn_node(host.node, address);
             }
         }
-        // A route with requests under way stays as it is: later requests would overtake them.
-        let placed = self.requests.iter().filter(|(_, asked)| asked.place != RequestLocation::Waiting);
-        let in_use: FixedSet<RouteKey> = placed.map(|(_, asked)| asked.route).collect();
-        let first = self.partitions;
-        for (partition, way, address) in routes.known().filter(|(partition, ..)| may_exist(first, *partition))
+        // A route with requests in flight is not changed, because later requests would overtake them.
+        let dispatched =
+            self.requests.iter().filter(|(_, pending)| pending.location != RequestLocation::Waiting);
+        let in_use: FixedSet<RouteKey> = dispatched.map(|(_, pending)| pending.route).collect();
+        let bootstrap_count = self.bootstrap_partitions;
+        for (partition, partition_route, address) in
+            routes.known().filter(|(partition, ..)| may_exist(bootstrap_count, *partition))
         {
-            let (key, address) = (RouteKey::Leader(partition), self.met.resolve_wildcard(address, from));
-            if let PartitionRoute::Replica(host) | PartitionRoute::Leader(host) = way {
-                self.expect(address, routes.hosts[usize::from(host)].node);
+            let (key, address) =
+                (RouteKey::Leader(partition), self.address_table.resolve_wildcard(address, from));
+            if let PartitionRoute::Replica(host) | PartitionRoute::Leader(host) = partition_route {
+                self.expect_node(address, routes.hosts[usize::from(host)].node);
             }
-            let is_silent =
-                |address: &AddressId| self.sites.get(address).is_some_and(AddressState::is_silent);
-            if in_use.contains(&key) || is_silent(&address) {
+            let is_unreachable = |address: &AddressId| {
+                self.address_states.get(address).is_some_and(AddressState::is_unreachable)
+            };
+            if in_use.contains(&key) || is_unreachable(&address) {
                 continue;
             }
             let route = self.routes.entry(key).or_default();
             route.used_at = now;
-            let is_lost = route.leader.is_none_or(|known| known == from || is_silent(&known));
-            if is_lost || is_newest && matches!(way, PartitionRoute::Leader(_)) {
+            let needs_leader = route.leader.is_none_or(|known| known == from || is_unreachable(&known));
+            if needs_leader || is_newest && matches!(partition_route, PartitionRoute::Leader(_)) {
                 route.leader = Some(address);
             }
         }
@@ -123,12 +140,13 @@ impl ClientCore {
         }
     }
 
-    /// Drops the routes that no request has used for a while: their logs may be deleted. A dropped route costs one
-    /// redirect. If more remain than partitions can exist, all without a request go.
+    /// Drops the routes that no request has used for a while, because their logs may have been deleted. A dropped route
+    /// only costs one redirect. If more routes remain than partitions can exist, all routes without a request are
+    /// dropped.
     #[cold]
     pub(super) fn drop_unused_routes(&mut self, now: Monotonic) {
-        let in_use: FixedSet<RouteKey> = self.requests.iter().map(|(_, asked)| asked.route).collect();
-        self.routes.retain(|key, route| in_use.contains(key) || now.since(route.used_at) < ROUTE_LASTS);
+        let in_use: FixedSet<RouteKey> = self.requests.iter().map(|(_, pending)| pending.route).collect();
+        self.routes.retain(|key, route| in_use.contains(key) || now.since(route.used_at) < UNUSED_ROUTE_TTL);
         if self.routes.len() as u64 > PARTITIONS_MAX + ROUTES_MIN as u64 {
             self.routes.retain(|key, _| in_use.contains(key));
         }
@@ -136,13 +154,14 @@ impl ClientCore {
         self.routes.shrink_to(self.routes_max);
     }
 
-    /// Records a node's address, as reported by another node. A known address that works is kept.
+    /// Records a node's address, as reported by another node. A known address is not replaced as long as it works.
     pub(super) fn learn_node(&mut self, node: NodeId, address: AddressId) {
-        self.expect(address, node);
-        let is_silent = |address: &AddressId| self.sites.get(address).is_some_and(AddressState::is_silent);
-        let is_given = |address: &AddressId| self.options.addresses.contains(&self.met[*address]);
+        self.expect_node(address, node);
+        let is_unreachable =
+            |address: &AddressId| self.address_states.get(address).is_some_and(AddressState::is_unreachable);
+        let is_seed = |address: &AddressId| self.options.addresses.contains(&self.address_table[*address]);
         let known = self.nodes.entry(node).or_insert(address);
-        if is_silent(known) && !is_silent(&address) {
+        if is_unreachable(known) && !is_unreachable(&address) {
             *known = address;
         }
         if self.addresses.contains(known) {
@@ -150,7 +169,7 @@ impl ClientCore {
         }
         if self.addresses.len() < ADDRESSES_MAX {
             self.addresses.push(*known);
-        } else if let Some(old) = self.addresses.iter_mut().find(|old| is_silent(old) && !is_given(old)) {
+        } else if let Some(old) = self.addresses.iter_mut().find(|old| is_unreachable(old) && !is_seed(old)) {
             *old = *known;
         }
     }
@@ -163,17 +182,24 @@ mod tests {
     use tidelog_protocol::Host;
 
     #[test]
-    fn the_routes_of_partitions_that_come_and_go_are_bounded() {
+    fn route_table_stays_bounded_under_partition_churn() {
         let address: tidelog_types::Address = "127.0.0.1:7101".parse().unwrap();
-        for (pause, bound) in [(ROUTE_LASTS, 2 * ROUTES_MIN), (Duration::ZERO, 2 * PARTITIONS_MAX as usize)] {
+        for (pause, bound) in
+            [(UNUSED_ROUTE_TTL, 2 * ROUTES_MIN), (Duration::ZERO, 2 * PARTITIONS_MAX as usize)]
+        {
             let mut client = ClientCore::new(ClientOptions::at(vec![address.clone()]));
-            client.partitions = NonZeroU64::new(1);
+            client.bootstrap_partitions = NonZeroU64::new(1);
             let (from, mut now) = (client.addresses[0], Monotonic(0));
             for round in 0..150 {
                 let hosts = vec![Host { node: NodeId(1), address: address.clone(), ports: Vec::new() }];
                 let first = PartitionId(1 << 48 | round << 10);
-                client.follow(
-                    &Routes { map_version: round, hosts, first, ways: vec![PartitionRoute::Leader(0); 1024] },
+                client.apply_routes(
+                    &Routes {
+                        map_version: round,
+                        hosts,
+                        first,
+                        partitions: vec![PartitionRoute::Leader(0); 1024],
+                    },
                     from,
                     now,
                 );

@@ -1,37 +1,38 @@
-//! The end of a client.
+//! Closing and dropping a client.
 
 use std::time::Duration;
 use tidelog_client::{Client, ClientOptions};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const MOMENT: Duration = Duration::from_millis(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+const SHORT_WAIT: Duration = Duration::from_millis(20);
 
-/// A command that gave up on the consistent core after one second ended only with the client's own time-out.
+/// Regression test: a command that gave up on the consistent core after one second exited only after the client's own
+/// timeout.
 #[test]
-fn a_closed_client_does_not_wait_for_a_read_that_was_given_up() {
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let options = ClientOptions::new(vec![silent.local_addr().unwrap()]).timeout(PATIENCE * 60);
+fn close_does_not_wait_for_abandoned_read() {
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let options = ClientOptions::new(vec![unresponsive.local_addr().unwrap()]).timeout(TEST_TIMEOUT * 60);
     let client = Client::connect(options).unwrap();
-    assert!(client.cluster().open_log("orders").wait_timeout(MOMENT).is_err());
-    let (dropped, seen) = std::sync::mpsc::channel();
+    assert!(client.cluster().open_log("orders").wait_timeout(SHORT_WAIT).is_err());
+    let (done_tx, done_rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         client.close();
-        dropped.send(())
+        done_tx.send(())
     });
-    seen.recv_timeout(PATIENCE).expect("the client has ended");
+    done_rx.recv_timeout(TEST_TIMEOUT).expect("closing the client returns");
 }
 
-/// The drop blocked an executor's thread until the append's time-out.
+/// Regression test: the drop blocked an executor's thread until the append timed out.
 #[test]
 fn dropping_a_client_does_not_wait_for_an_append() {
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let options = ClientOptions::new(vec![silent.local_addr().unwrap()]).timeout(PATIENCE * 60);
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let options = ClientOptions::new(vec![unresponsive.local_addr().unwrap()]).timeout(TEST_TIMEOUT * 60);
     let client = Client::connect(options).unwrap();
     drop(client.partition_by_id(tidelog_client::PartitionId(0)).append("given up"));
-    let (dropped, seen) = std::sync::mpsc::channel();
+    let (done_tx, done_rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         drop(client);
-        dropped.send(())
+        done_tx.send(())
     });
-    seen.recv_timeout(PATIENCE).expect("the drop has returned");
+    done_rx.recv_timeout(TEST_TIMEOUT).expect("the drop has returned");
 }

@@ -1,11 +1,12 @@
-//! The coordinators of a node: one for each partition of the groups' log that it leads.
+//! The group coordinators of a node: one for each partition of `__consumer_offsets` that the node leads.
 //!
-//! A coordinator takes its partition over, replays it, and then has the only writer. Memory is ahead of the log by the rows in
-//! flight. After any failure of the writer, the coordinator is dropped and loaded again.
+//! A coordinator acquires its partition's exclusive writer, which fences any previous coordinator, and then replays the
+//! partition. Its in-memory state is ahead of the log by the records in flight, so after any failure of the writer, the
+//! coordinator is dropped and loaded again.
 
 use super::group::{Context, Group};
-use super::rows::{PARTITIONS, Row, StoredGroup, partition_of_group, read_groups};
-use crate::gateway::{Catalog, Gateway, leadership};
+use super::records::{GroupRecord, PARTITIONS, StoredGroup, partition_of_group, read_groups};
+use crate::gateway::{Catalog, Gateway, leader_generation};
 use crate::lock;
 use crate::wire::Code;
 use futures_util::future::join_all;
@@ -17,62 +18,65 @@ use tidelog::{Error, LocalReplica, Offset, Writer};
 use tidelog_types::{Generation, LogName, PrincipalId};
 
 const TICK: Duration = Duration::from_millis(100);
-const WRITE_TIME: Duration = Duration::from_secs(10);
-/// The most bytes of a coordinator's groups. A client with a certificate gets no more than it leaves free.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum total size of a coordinator's groups. A client with a certificate may use no more than it leaves free.
 const BYTES_MAX: usize = 32 << 20;
-/// The log is written anew when it has grown by this many rows, and by as many as are live, or by `BYTES_MAX`.
-const REWRITE_ROWS: u64 = 16 << 10;
-/// The time for which an empty group without offsets is listed, and between the searches for expired offsets.
-const EMPTY_KEPT_MS: u64 = 600_000;
+/// The live records are rewritten when the log has grown by this many records plus the number of live ones, or by
+/// `BYTES_MAX` bytes.
+const REWRITE_AFTER_RECORDS: u64 = 16 << 10;
+/// How long an empty group without offsets is retained. This is also the longest interval between sweeps for expired
+/// offsets.
+const EMPTY_RETENTION_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(crate) struct Coordinators([Mutex<Weak<Coordinator>>; PARTITIONS as usize]);
 
-fn led_replica(gateway: &Gateway, number: u32) -> Option<(LocalReplica, Generation)> {
+fn leader_replica(gateway: &Gateway, index: u32) -> Option<(LocalReplica, Generation)> {
     let id = gateway
         .catalog()
-        .partition(LogName::GROUPS, number.cast_signed())
+        .partition(LogName::GROUPS, index.cast_signed())
         .filter(|(log, _)| !log.settings.is_restoring())?
         .1;
     let replica = gateway.handles.replica(id);
-    leadership(&replica).map(|generation| (replica, generation))
+    leader_generation(&replica).map(|generation| (replica, generation))
 }
 
 impl Coordinators {
-    pub(super) fn at(&self, gateway: &Gateway, number: u32) -> Result<Arc<Coordinator>, Code> {
-        let loaded = lock(&self.0[number as usize]).upgrade().filter(|it| it.is_in_office());
+    pub(super) fn for_partition(&self, gateway: &Gateway, index: u32) -> Result<Arc<Coordinator>, Code> {
+        let loaded = lock(&self.0[index as usize]).upgrade().filter(|it| it.is_active());
         loaded.ok_or_else(|| {
-            led_replica(gateway, number).map_or(Code::NOT_COORDINATOR, |_| Code::COORDINATOR_LOADING)
+            leader_replica(gateway, index).map_or(Code::NOT_COORDINATOR, |_| Code::COORDINATOR_LOADING)
         })
     }
 
-    /// A load is usually short, and some clients pause for seconds after hearing of it.
-    pub(super) async fn of(&self, gateway: &Gateway, group: &str) -> Result<Arc<Coordinator>, Code> {
+    /// Returns the coordinator of a group, waiting briefly if it is loading. A load is usually short, whereas some
+    /// clients back off for seconds after `COORDINATOR_LOADING`.
+    pub(super) async fn for_group(&self, gateway: &Gateway, group: &str) -> Result<Arc<Coordinator>, Code> {
         let deadline = gateway.now().after(3 * TICK);
         loop {
-            match self.at(gateway, partition_of_group(group)) {
+            match self.for_partition(gateway, partition_of_group(group)) {
                 Err(Code::COORDINATOR_LOADING) if gateway.now() < deadline => {
                     gateway.time.sleep(TICK / 10).await
                 }
-                found => return found,
+                result => return result,
             }
         }
     }
 
     pub(crate) async fn run(&self, gateway: &Gateway) {
-        let run = async |(number, slot)| loop {
+        let run = async |(index, slot)| loop {
             gateway.time.sleep(TICK).await;
-            let Some((replica, generation)) = led_replica(gateway, number) else { continue };
+            let Some((replica, generation)) = leader_replica(gateway, index) else { continue };
             match Coordinator::load(gateway, replica, generation).await {
                 Ok(coordinator) => {
                     *lock(slot) = Arc::downgrade(&coordinator);
                     _ = coordinator.serve(gateway).await;
-                    // This answers the members that wait.
+                    // Dropping the groups wakes the waiting members, which then get `NOT_COORDINATOR`.
                     *lock(&coordinator.table) = None;
                 }
                 Err(error) if error.retry() == tidelog::Retry::No => {
-                    tracing::warn!(partition = number, %error, "the consumer groups cannot be loaded");
-                    gateway.time.sleep(WRITE_TIME).await;
+                    tracing::warn!(partition = index, %error, "the consumer groups cannot be loaded");
+                    gateway.time.sleep(WRITE_TIMEOUT).await;
                 }
                 Err(_) => {}
             }
@@ -89,24 +93,25 @@ pub(super) struct Coordinator {
 
 struct GroupTable {
     groups: BTreeMap<String, Group>,
-    /// The bytes of the groups by their owners.
+    /// The bytes that the groups use, by owner.
     usage: BTreeMap<PrincipalId, usize>,
-    log: RowLog,
+    log: GroupLog,
 }
 
-/// The writer, and the extent of its partition once all rows are in.
-struct RowLog {
+/// The partition's writer, and the partition's bounds once all records in flight are appended.
+struct GroupLog {
     writer: Writer,
     start: Offset,
     end: Offset,
-    new_bytes: usize,
+    /// The bytes appended since the last rewrite or load.
+    appended_bytes: usize,
 }
 
-impl RowLog {
-    fn append(&mut self, group: &str, rows: &mut dyn Iterator<Item = Row>) -> Result<(), Error> {
-        for row in rows.map(|row| row.encode(group)) {
-            (self.end, self.new_bytes) = (self.end.next(), self.new_bytes + row.len());
-            drop(self.writer.try_send(row)?);
+impl GroupLog {
+    fn append(&mut self, group: &str, records: &mut dyn Iterator<Item = GroupRecord>) -> Result<(), Error> {
+        for record in records.map(|record| record.encode(group)) {
+            (self.end, self.appended_bytes) = (self.end.next(), self.appended_bytes + record.len());
+            drop(self.writer.try_send(record)?);
         }
         Ok(())
     }
@@ -119,10 +124,14 @@ impl Coordinator {
         generation: Generation,
     ) -> Result<Arc<Coordinator>, Error> {
         let writer = replica
-            .writer_with(WriterOptions::take_over().timeout(WRITE_TIME).buffer_bytes(8 * BYTES_MAX))
+            .writer_with(WriterOptions::exclusive().timeout(WRITE_TIMEOUT).buffer_bytes(8 * BYTES_MAX))
             .await?;
-        let log =
-            RowLog { start: replica.describe().await?.bounds.start, end: writer.end(), writer, new_bytes: 0 };
+        let log = GroupLog {
+            start: replica.describe().await?.bounds.start,
+            end: writer.end(),
+            writer,
+            appended_bytes: 0,
+        };
         let groups = read_groups(&replica)
             .await?
             .into_iter()
@@ -131,31 +140,32 @@ impl Coordinator {
         Ok(Arc::new(Coordinator { replica, generation, table: Mutex::new(Some(table)) }))
     }
 
-    fn is_in_office(&self) -> bool {
-        leadership(&self.replica) == Some(self.generation) && lock(&self.table).is_some()
+    fn is_active(&self) -> bool {
+        leader_generation(&self.replica) == Some(self.generation) && lock(&self.table).is_some()
     }
 
-    /// A failure ends the coordinator, because its memory may then have what its log lacks.
-    fn with_table<T>(&self, change: impl FnOnce(&mut GroupTable) -> Result<T, Error>) -> Result<T, Code> {
+    /// Calls `f` with the group table. A failure deactivates the coordinator, because its memory may then hold changes
+    /// that are missing from its log.
+    fn with_table<T>(&self, f: impl FnOnce(&mut GroupTable) -> Result<T, Error>) -> Result<T, Code> {
         let mut table = lock(&self.table);
-        change(table.as_mut().ok_or(Code::NOT_COORDINATOR)?)
+        f(table.as_mut().ok_or(Code::NOT_COORDINATOR)?)
             .inspect_err(|_| *table = None)
             .or(Err(Code::NOT_COORDINATOR))
     }
 
     async fn serve(&self, gateway: &Gateway) -> Result<(), Code> {
-        let mut swept_ms = gateway.time.wall_ms();
-        while self.is_in_office() {
-            let cx = Context { now: gateway.now(), wall_ms: gateway.time.wall_ms(), room: 0 };
-            let sweeps = cx.wall_ms.abs_diff(swept_ms)
-                >= EMPTY_KEPT_MS.min(gateway.options.offsets_retention.as_millis() as u64);
-            let catalog = if sweeps {
-                swept_ms = cx.wall_ms;
+        let mut last_sweep_ms = gateway.time.wall_ms();
+        while self.is_active() {
+            let cx = Context { now: gateway.now(), wall_ms: gateway.time.wall_ms(), available_bytes: 0 };
+            let is_sweep_due = cx.wall_ms.abs_diff(last_sweep_ms)
+                >= EMPTY_RETENTION_MS.min(gateway.options.offsets_retention.as_millis() as u64);
+            let catalog = if is_sweep_due {
+                last_sweep_ms = cx.wall_ms;
                 Some(gateway.fresh_catalog().await)
             } else {
                 None
             };
-            let obsolete = self.with_table(|table| {
+            let trim_before = self.with_table(|table| {
                 catalog.iter().for_each(|catalog| {
                     table
                         .groups
@@ -166,8 +176,8 @@ impl Coordinator {
                 table.rewrite()
             })?;
             self.flush().await?;
-            if let Some(before) = obsolete {
-                // A backup may hold the records. The next trim then removes them.
+            if let Some(before) = trim_before {
+                // The result is ignored, because a backup may be holding the records. The next trim then removes them.
                 drop(self.with_table(|table| Ok(table.log.writer.trim(before)))?);
             }
             gateway.time.sleep(TICK).await;
@@ -175,41 +185,42 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Calls `change` with a group, and sends its rows. One that does not exist is dead, and stays only if that changes.
+    /// Calls `f` with a group, and appends the records that it produces. A group that does not exist is created in the
+    /// `Dead` state, and is retained only if `f` changes that.
     pub(super) fn with_group<T>(
         &self,
         gateway: &Gateway,
         name: &str,
-        by: PrincipalId,
-        change: impl FnOnce(&mut Group, Context) -> Result<T, Code>,
+        principal: PrincipalId,
+        f: impl FnOnce(&mut Group, Context) -> Result<T, Code>,
     ) -> Result<T, Code> {
-        let (mut change, mut result) = (Some(change), Err(Code::NOT_COORDINATOR));
+        let (mut f, mut result) = (Some(f), Err(Code::NOT_COORDINATOR));
         self.with_table(|table| {
-            table.change(gateway, name, by, &mut |group, cx| {
-                change.take().into_iter().for_each(|change| result = change(group, cx))
+            table.update_group(gateway, name, principal, &mut |group, cx| {
+                f.take().into_iter().for_each(|f| result = f(group, cx))
             })
         })?;
         result
     }
 
-    pub(super) fn visit(&self, mut visit: impl FnMut(&str, &Group)) -> Result<(), Code> {
+    pub(super) fn for_each_group(&self, mut f: impl FnMut(&str, &Group)) -> Result<(), Code> {
         self.with_table(|table| {
-            table.groups.iter().for_each(|(name, group)| visit(name, group));
+            table.groups.iter().for_each(|(name, group)| f(name, group));
             Ok(())
         })
     }
 
-    /// Waits until all rows so far are durable.
+    /// Waits until all records appended so far are durable.
     pub(super) async fn flush(&self) -> Result<(), Code> {
         let flushed = self.with_table(|table| Ok(table.log.writer.flush()))?.await;
         flushed.or_else(|error| self.with_table(|_| Err(error)))
     }
 
-    /// Confirms that what was read so far is durable, and that no other coordinator had taken over.
+    /// Confirms that the state read so far is durable, and that no other coordinator has acquired the writer.
     pub(super) async fn confirm(&self, gateway: &Gateway) -> Result<(), Code> {
         self.flush().await?;
         let token = gateway
-            .within(WRITE_TIME, self.replica.describe())
+            .with_timeout(WRITE_TIMEOUT, self.replica.describe())
             .await
             .and_then(Result::ok)
             .ok_or(Code::NOT_COORDINATOR)?
@@ -223,27 +234,27 @@ impl Coordinator {
 }
 
 impl GroupTable {
-    fn change(
+    fn update_group(
         &mut self,
         gateway: &Gateway,
         name: &str,
-        by: PrincipalId,
-        change: &mut dyn FnMut(&mut Group, Context),
+        principal: PrincipalId,
+        f: &mut dyn FnMut(&mut Group, Context),
     ) -> Result<(), Error> {
         let group = self.groups.entry(name.into()).or_insert_with(|| {
             let mut stored = StoredGroup::default();
-            stored.membership.owner = by;
+            stored.membership.owner = principal;
             Group::new(stored, gateway.now())
         });
-        let (owner, before, free) = (
+        let (owner, old_bytes, free) = (
             group.stored.membership.owner,
             group.bytes(),
             BYTES_MAX.saturating_sub(self.usage.values().sum()),
         );
         let used = self.usage.entry(owner).or_default();
-        let room = if owner == PrincipalId::NONE { free } else { free.saturating_sub(*used) / 2 };
-        change(group, Context { now: gateway.now(), wall_ms: gateway.time.wall_ms(), room });
-        *used = (*used + group.bytes()).saturating_sub(before);
+        let available_bytes = if owner == PrincipalId::NONE { free } else { free.saturating_sub(*used) / 2 };
+        f(group, Context { now: gateway.now(), wall_ms: gateway.time.wall_ms(), available_bytes });
+        *used = (*used + group.bytes()).saturating_sub(old_bytes);
         self.log.append(name, &mut std::mem::take(&mut group.unwritten).into_iter())?;
         if group.is_dead() {
             self.groups.remove(name);
@@ -262,37 +273,41 @@ impl GroupTable {
         Ok(())
     }
 
-    /// Sends all live rows again, if the log is mostly garbage. Returns the offset of the first one.
+    /// Appends all live records again if the log is mostly garbage. Returns the offset of the first rewritten record,
+    /// before which the log can be trimmed.
     fn rewrite(&mut self) -> Result<Option<Offset>, Error> {
         let live: u64 = self.groups.values().map(|group| 1 + group.stored.offsets.len() as u64).sum();
-        if self.log.end.0 - self.log.start.0 < 2 * live + REWRITE_ROWS && self.log.new_bytes < BYTES_MAX {
+        if self.log.end.0 - self.log.start.0 < 2 * live + REWRITE_AFTER_RECORDS
+            && self.log.appended_bytes < BYTES_MAX
+        {
             return Ok(None);
         }
         self.log.start = self.log.end;
         for (name, group) in &self.groups {
-            self.log.append(name, &mut group.stored.rows())?;
+            self.log.append(name, &mut group.stored.records())?;
         }
-        self.log.new_bytes = 0;
+        self.log.appended_bytes = 0;
         Ok(Some(self.log.start))
     }
 }
 
-/// Drops the offsets of deleted topics, and a group that has had no member and no commit for `retention`.
+/// Deletes the group if it has had no members and no commits for `retention`, and otherwise drops its offsets of
+/// deleted topics.
 fn expire(group: &mut Group, cx: Context, catalog: &Catalog, retention: Duration) {
     let (age, stored) = (|time_ms| cx.wall_ms.saturating_sub(time_ms), &group.stored);
-    let used_ms = stored.offsets.values().map(|it| it.time_ms).fold(stored.membership.time_ms, u64::max);
+    let last_used_ms = stored.offsets.values().map(|it| it.time_ms).fold(stored.membership.time_ms, u64::max);
     if group.is_empty()
-        && age(used_ms)
-            >= if stored.offsets.is_empty() { EMPTY_KEPT_MS } else { retention.as_millis() as u64 }
+        && age(last_used_ms)
+            >= if stored.offsets.is_empty() { EMPTY_RETENTION_MS } else { retention.as_millis() as u64 }
     {
         return group.delete();
     }
     let orphans = stored.offsets.iter().filter(|((topic, _), commit)| {
         catalog.is_fresh
-            && age(commit.time_ms) >= EMPTY_KEPT_MS
+            && age(commit.time_ms) >= EMPTY_RETENTION_MS
             && catalog.topic(topic).is_none_or(|log| log.topic_id() != commit.topic)
     });
-    Vec::from_iter(orphans.map(|(key, _)| Row::Offset(key.clone(), None)))
+    Vec::from_iter(orphans.map(|(key, _)| GroupRecord::Offset(key.clone(), None)))
         .into_iter()
-        .for_each(|row| group.write(row));
+        .for_each(|record| group.write(record));
 }

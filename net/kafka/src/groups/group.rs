@@ -1,9 +1,9 @@
-//! [`Group`]: Kafka's classic rebalance protocol with static members (KIP-345), without I/O.
+//! [`Group`] implements Kafka's classic rebalance protocol with static membership (KIP-345), without any I/O.
 //!
-//! A change that must last leaves a row in [`Group::unwritten`]. The caller makes the rows durable before it passes on an
-//! assignment or confirms a commit.
+//! A change that must be persisted adds a record to [`Group::unwritten`]. The caller makes these records durable before
+//! it returns an assignment or acknowledges a commit.
 
-use super::rows::{Membership, Row, StoredGroup, StoredMember};
+use super::records::{GroupRecord, Membership, StoredGroup, StoredMember};
 use crate::millis;
 use crate::wire::Code;
 use crate::wire::messages::{describe_groups, join_group, sync_group};
@@ -13,73 +13,76 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
-/// The most bytes of all members, so that they fit one row.
+/// The maximum total size of a group's members, so that they fit into one record.
 const MEMBER_BYTES_MAX: usize = 1900 << 10;
-/// The memory of an id that was handed out.
-const INVITATION_BYTES: usize = 512;
+/// The memory charged for a pending member, whose ID has been handed out but has not joined yet.
+const PENDING_MEMBER_BYTES: usize = 512;
 
-/// The time, and the bytes by which a group may grow.
+/// The current time, and the number of bytes by which a group may still grow.
 #[derive(Clone, Copy)]
 pub(super) struct Context {
     pub(super) now: Monotonic,
     pub(super) wall_ms: u64,
-    pub(super) room: usize,
+    pub(super) available_bytes: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Without members, the group is empty.
+    /// No rebalance is in progress. Without members, this is Kafka's `Empty` state.
     Stable,
-    /// The members join. A new group waits for further ones until `not_before`.
-    Joining { not_before: Monotonic, deadline: Monotonic },
-    /// The leader assigns.
-    Syncing { deadline: Monotonic },
+    /// Waiting for the members to join. A new group waits for more members until `not_before`.
+    PreparingRebalance { not_before: Monotonic, deadline: Monotonic },
+    /// Waiting for the group leader's assignment.
+    CompletingRebalance { deadline: Monotonic },
 }
 
+/// The sender for a member's pending JoinGroup or SyncGroup response, if there is one.
 type Waiter<T> = Option<Sender<Result<T, Code>>>;
-pub(super) type Promise<T> = Receiver<Result<T, Code>>;
+pub(super) type ResponseReceiver<T> = Receiver<Result<T, Code>>;
 
-fn resolve<T>(waiter: &mut Waiter<T>, answer: Result<T, Code>) {
+fn resolve<T>(waiter: &mut Waiter<T>, response: Result<T, Code>) {
     if let Some(waiter) = waiter.take() {
-        drop(waiter.send(answer));
+        drop(waiter.send(response));
     }
 }
 
-fn wait<T>(waiter: &mut Waiter<T>) -> Promise<T> {
+/// Registers a new waiter. A request that was already waiting fails with `REBALANCE_IN_PROGRESS`.
+fn register_waiter<T>(waiter: &mut Waiter<T>) -> ResponseReceiver<T> {
     resolve(waiter, Err(Code::REBALANCE_IN_PROGRESS));
-    let (sender, promise) = channel();
+    let (sender, receiver) = channel();
     *waiter = Some(sender);
-    promise
+    receiver
 }
 
 #[derive(Default)]
 struct Member {
-    facts: StoredMember,
-    heard: Monotonic,
-    joining: Waiter<join_group::Response>,
-    syncing: Waiter<sync_group::Response>,
+    info: StoredMember,
+    last_heartbeat: Monotonic,
+    join_waiter: Waiter<join_group::Response>,
+    sync_waiter: Waiter<sync_group::Response>,
 }
 
-/// A request to join.
-pub(super) struct Candidate {
-    /// The id that it has sent, or a new one.
+/// A member's request to join the group.
+pub(super) struct JoinRequest {
+    /// The member ID from the request, or a newly generated one.
     pub(super) id: String,
     pub(super) is_new: bool,
-    /// Whether it learns its id first, so that a lost answer leaves no member behind (KIP-394).
-    pub(super) takes_invitation: bool,
+    /// Whether a new member must first learn its ID and then join again, so that a lost response leaves no orphaned
+    /// member (KIP-394).
+    pub(super) requires_member_id: bool,
     pub(super) protocol_type: String,
-    pub(super) facts: StoredMember,
+    pub(super) info: StoredMember,
 }
 
 pub(super) struct Group {
     pub(super) stored: StoredGroup,
-    pub(super) unwritten: Vec<Row>,
+    pub(super) unwritten: Vec<GroupRecord>,
     phase: Phase,
-    /// The present generation, without its members.
+    /// The current generation. Its `members` field is unused, because the live members are in `Group::members`.
     current: Membership,
     members: BTreeMap<String, Member>,
-    /// The ids that were handed out and have not joined, with their expiry.
-    invited: BTreeMap<String, Monotonic>,
+    /// The member IDs that were handed out but have not joined yet, with their expiry times.
+    pending_members: BTreeMap<String, Monotonic>,
 }
 
 impl Group {
@@ -87,14 +90,14 @@ impl Group {
         let mut current = stored.membership.clone();
         let members = std::mem::take(&mut current.members)
             .into_iter()
-            .map(|(id, facts)| (id, Member { facts, heard: now, ..Default::default() }));
+            .map(|(id, info)| (id, Member { info, last_heartbeat: now, ..Default::default() }));
         Group {
             stored,
             unwritten: Vec::new(),
             phase: Phase::Stable,
             current,
             members: members.collect(),
-            invited: BTreeMap::new(),
+            pending_members: BTreeMap::new(),
         }
     }
 
@@ -102,10 +105,10 @@ impl Group {
         self.members.is_empty()
     }
 
-    /// Whether there is nothing to remember.
+    /// Whether the group has no state worth retaining, which is Kafka's `Dead` state.
     pub(super) fn is_dead(&self) -> bool {
         self.is_empty()
-            && self.invited.is_empty()
+            && self.pending_members.is_empty()
             && self.stored.offsets.is_empty()
             && self.stored.membership.time_ms == 0
     }
@@ -115,8 +118,8 @@ impl Group {
             _ if self.is_dead() => "Dead",
             Phase::Stable if self.is_empty() => "Empty",
             Phase::Stable => "Stable",
-            Phase::Joining { .. } => "PreparingRebalance",
-            Phase::Syncing { .. } => "CompletingRebalance",
+            Phase::PreparingRebalance { .. } => "PreparingRebalance",
+            Phase::CompletingRebalance { .. } => "CompletingRebalance",
         }
     }
 
@@ -125,8 +128,8 @@ impl Group {
     }
 
     fn member_bytes(&self) -> usize {
-        self.members.values().map(|it| it.facts.bytes()).sum::<usize>()
-            + INVITATION_BYTES * self.invited.len()
+        self.members.values().map(|it| it.info.bytes()).sum::<usize>()
+            + PENDING_MEMBER_BYTES * self.pending_members.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -134,45 +137,56 @@ impl Group {
         if self.is_dead() { 0 } else { 1024 + self.member_bytes().max(stored) + self.stored.offset_bytes }
     }
 
-    fn check_room(&self, cx: Context, more: usize) -> Result<(), Code> {
-        (more <= cx.room && self.member_bytes() + more <= MEMBER_BYTES_MAX)
+    fn check_capacity(&self, cx: Context, additional: usize) -> Result<(), Code> {
+        (additional <= cx.available_bytes && self.member_bytes() + additional <= MEMBER_BYTES_MAX)
             .then_some(())
             .ok_or(Code::GROUP_MAX_SIZE_REACHED)
     }
 
-    pub(super) fn write(&mut self, row: Row) {
-        self.unwritten.push(row.clone());
-        self.stored.apply(row);
+    pub(super) fn write(&mut self, record: GroupRecord) {
+        self.unwritten.push(record.clone());
+        self.stored.apply(record);
     }
 
     pub(super) fn write_membership(&mut self, cx: Context) {
-        let members = self.members.iter().map(|(id, it)| (id.clone(), it.facts.clone())).collect();
-        self.write(Row::Membership(Membership { members, time_ms: cx.wall_ms, ..self.current.clone() }));
+        let members = self.members.iter().map(|(id, it)| (id.clone(), it.info.clone())).collect();
+        self.write(GroupRecord::Membership(Membership {
+            members,
+            time_ms: cx.wall_ms,
+            ..self.current.clone()
+        }));
     }
 
     /// Removes a group without members.
     pub(super) fn delete(&mut self) {
-        self.invited.clear();
-        self.write(Row::Deleted);
+        self.pending_members.clear();
+        self.write(GroupRecord::Deleted);
     }
 
-    fn holder(&self, instance: Option<&str>) -> Option<&String> {
+    /// Returns the member ID that currently holds a static instance ID.
+    fn static_member_id(&self, instance: Option<&str>) -> Option<&String> {
         instance?;
-        self.members.iter().find(|(_, it)| it.facts.instance.as_deref() == instance).map(|(id, _)| id)
+        self.members.iter().find(|(_, it)| it.info.instance.as_deref() == instance).map(|(id, _)| id)
     }
 
     fn member(&mut self, id: &str, instance: Option<&str>) -> Result<&mut Member, Code> {
-        if instance.is_some() && self.holder(instance).ok_or(Code::UNKNOWN_MEMBER_ID)? != id {
+        if instance.is_some() && self.static_member_id(instance).ok_or(Code::UNKNOWN_MEMBER_ID)? != id {
             return Err(Code::FENCED_INSTANCE_ID);
         }
         self.members.get_mut(id).ok_or(Code::UNKNOWN_MEMBER_ID)
     }
 
     /// Checks that a request is from a member of this generation, and renews its session.
-    fn hear(&mut self, cx: Context, id: &str, instance: Option<&str>, generation: i32) -> Result<(), Code> {
+    fn renew_session(
+        &mut self,
+        cx: Context,
+        id: &str,
+        instance: Option<&str>,
+        generation: i32,
+    ) -> Result<(), Code> {
         let is_current = generation == self.current.generation;
         let member = self.member(id, instance)?;
-        is_current.then(|| member.heard = cx.now).ok_or(Code::ILLEGAL_GENERATION)
+        is_current.then(|| member.last_heartbeat = cx.now).ok_or(Code::ILLEGAL_GENERATION)
     }
 
     pub(super) fn heartbeat(
@@ -182,11 +196,15 @@ impl Group {
         instance: Option<&str>,
         generation: i32,
     ) -> Result<(), Code> {
-        self.hear(cx, id, instance, generation)?;
-        if let Phase::Joining { .. } = self.phase { Err(Code::REBALANCE_IN_PROGRESS) } else { Ok(()) }
+        self.renew_session(cx, id, instance, generation)?;
+        if let Phase::PreparingRebalance { .. } = self.phase {
+            Err(Code::REBALANCE_IN_PROGRESS)
+        } else {
+            Ok(())
+        }
     }
 
-    pub(super) fn may_commit(
+    pub(super) fn validate_commit(
         &mut self,
         cx: Context,
         id: &str,
@@ -196,126 +214,139 @@ impl Group {
         if generation < 0 && self.is_empty() {
             return Ok(());
         }
-        self.hear(cx, id, instance, generation)?;
-        if let Phase::Syncing { .. } = self.phase { Err(Code::REBALANCE_IN_PROGRESS) } else { Ok(()) }
+        self.renew_session(cx, id, instance, generation)?;
+        if let Phase::CompletingRebalance { .. } = self.phase {
+            Err(Code::REBALANCE_IN_PROGRESS)
+        } else {
+            Ok(())
+        }
     }
 
-    /// A group that was empty waits for further members until none has come for `delay`.
+    /// Handles JoinGroup. A group that was empty delays its rebalance until no new member has joined for `delay`.
     pub(super) fn join(
         &mut self,
         cx: Context,
-        candidate: Candidate,
+        request: JoinRequest,
         delay: Duration,
-    ) -> Result<Promise<join_group::Response>, Code> {
-        let Candidate { id, is_new, takes_invitation, protocol_type, mut facts } = candidate;
-        let known = if is_new || self.invited.contains_key(&id) {
-            self.holder(facts.instance.as_deref()).cloned()
+    ) -> Result<ResponseReceiver<join_group::Response>, Code> {
+        let JoinRequest { id, is_new, requires_member_id, protocol_type, mut info } = request;
+        let existing_id = if is_new || self.pending_members.contains_key(&id) {
+            self.static_member_id(info.instance.as_deref()).cloned()
         } else {
-            facts.instance = self.member(&id, facts.instance.as_deref())?.facts.instance.clone();
+            info.instance = self.member(&id, info.instance.as_deref())?.info.instance.clone();
             Some(id.clone())
         };
-        let others = || self.members.iter().filter(|(id, _)| known.as_ref() != Some(id));
-        let is_common =
-            facts.protocols.iter().any(|(name, _)| others().all(|(_, it)| it.facts.metadata(name).is_some()));
-        if !is_common
+        let other_members = || self.members.iter().filter(|(id, _)| existing_id.as_ref() != Some(id));
+        let has_common_protocol = info
+            .protocols
+            .iter()
+            .any(|(name, _)| other_members().all(|(_, it)| it.info.metadata(name).is_some()));
+        if !has_common_protocol
             || protocol_type.is_empty()
             || !self.is_empty() && protocol_type != self.current.protocol_type
         {
             return Err(Code::INCONSISTENT_GROUP_PROTOCOL);
         }
-        if is_new && takes_invitation && facts.instance.is_none() {
-            self.check_room(cx, INVITATION_BYTES)?;
-            self.invited.insert(id, cx.now.after(millis(facts.session_ms)));
+        if is_new && requires_member_id && info.instance.is_none() {
+            self.check_capacity(cx, PENDING_MEMBER_BYTES)?;
+            self.pending_members.insert(id, cx.now.after(millis(info.session_timeout_ms)));
             return Err(Code::MEMBER_ID_REQUIRED);
         }
-        self.invited.remove(&id);
-        let before = known.as_ref().map(|id| &self.members[id].facts);
-        facts.assignment = before.map(|it| it.assignment.clone()).unwrap_or_default();
-        self.check_room(cx, facts.bytes().saturating_sub(before.map_or(0, StoredMember::bytes)))?;
+        self.pending_members.remove(&id);
+        let previous = existing_id.as_ref().map(|id| &self.members[id].info);
+        info.assignment = previous.map(|it| it.assignment.clone()).unwrap_or_default();
+        self.check_capacity(cx, info.bytes().saturating_sub(previous.map_or(0, StoredMember::bytes)))?;
 
-        let (was_empty, is_successor) = (self.is_empty(), known.as_ref().is_some_and(|known| *known != id));
-        let keeps_generation = before.is_some_and(|before| match self.phase {
-            Phase::Stable if is_successor => {
-                facts.metadata(&self.current.protocol).is_some() && facts.topics() == before.topics()
+        let (was_empty, replaces_static_member) =
+            (self.is_empty(), existing_id.as_ref().is_some_and(|existing_id| *existing_id != id));
+        let keeps_generation = previous.is_some_and(|previous| match self.phase {
+            Phase::Stable if replaces_static_member => {
+                info.metadata(&self.current.protocol).is_some() && info.topics() == previous.topics()
             }
-            Phase::Stable => before.protocols == facts.protocols && id != self.current.leader,
-            Phase::Syncing { .. } => before.protocols == facts.protocols && !is_successor,
-            Phase::Joining { .. } => false,
+            Phase::Stable => previous.protocols == info.protocols && id != self.current.leader,
+            Phase::CompletingRebalance { .. } => {
+                previous.protocols == info.protocols && !replaces_static_member
+            }
+            Phase::PreparingRebalance { .. } => false,
         });
-        known.iter().for_each(|known| {
+        existing_id.iter().for_each(|existing_id| {
             self.remove(
-                known,
-                if is_successor { Code::FENCED_INSTANCE_ID } else { Code::REBALANCE_IN_PROGRESS },
+                existing_id,
+                if replaces_static_member { Code::FENCED_INSTANCE_ID } else { Code::REBALANCE_IN_PROGRESS },
             )
         });
-        let promise = wait(
+        let receiver = register_waiter(
             &mut self
                 .members
                 .entry(id.clone())
-                .or_insert(Member { facts, heard: cx.now, ..Default::default() })
-                .joining,
+                .or_insert(Member { info, last_heartbeat: cx.now, ..Default::default() })
+                .join_waiter,
         );
         self.current.protocol_type = protocol_type;
-        // The next coordinator would fence an id that it does not know.
-        if let Some(old) = known.as_ref().filter(|_| is_successor && !keeps_generation) {
+        // Persist the new member ID now, because the next coordinator would fence an ID that it does not know.
+        if let Some(old_id) = existing_id.as_ref().filter(|_| replaces_static_member && !keeps_generation) {
             let mut stored = self.stored.membership.clone();
-            if let Some(facts) = stored.members.remove(old) {
-                stored.members.insert(id.clone(), facts);
-                self.write(Row::Membership(stored));
+            if let Some(info) = stored.members.remove(old_id) {
+                stored.members.insert(id.clone(), info);
+                self.write(GroupRecord::Membership(stored));
             }
         }
         if keeps_generation {
-            // The leader's successor is told the old id as the leader's, so that it does not assign.
-            self.answer_join(cx, &id);
-            if known.as_ref() == Some(&self.current.leader) {
+            // A member that replaces the leader receives the old ID as the leader's ID, so that it does not compute an
+            // assignment.
+            self.respond_to_join(cx, &id);
+            if existing_id.as_ref() == Some(&self.current.leader) {
                 self.current.leader = id;
             }
-            if is_successor {
+            if replaces_static_member {
                 self.write_membership(cx);
             }
-            return Ok(promise);
+            return Ok(receiver);
         }
-        self.rebalance(cx);
-        if let Phase::Joining { not_before, .. } = &mut self.phase
-            && (was_empty || known.is_none() && cx.now < *not_before)
+        self.start_rebalance(cx);
+        if let Phase::PreparingRebalance { not_before, .. } = &mut self.phase
+            && (was_empty || existing_id.is_none() && cx.now < *not_before)
         {
             *not_before = cx.now.after(delay);
         }
-        self.end_joining(cx);
-        Ok(promise)
+        self.try_complete_join(cx);
+        Ok(receiver)
     }
 
     fn remove(&mut self, id: &str, code: Code) {
         if let Some(mut member) = self.members.remove(id) {
-            resolve(&mut member.joining, Err(code));
-            resolve(&mut member.syncing, Err(code));
+            resolve(&mut member.join_waiter, Err(code));
+            resolve(&mut member.sync_waiter, Err(code));
         }
     }
 
-    fn deadline(&self, cx: Context) -> Monotonic {
-        cx.now.after(millis(self.members.values().map(|it| it.facts.rebalance_ms).max().unwrap_or(0)))
+    fn rebalance_deadline(&self, cx: Context) -> Monotonic {
+        cx.now.after(millis(self.members.values().map(|it| it.info.rebalance_timeout_ms).max().unwrap_or(0)))
     }
 
-    fn rebalance(&mut self, cx: Context) {
-        if !matches!(self.phase, Phase::Joining { .. }) {
-            self.phase = Phase::Joining { not_before: cx.now, deadline: self.deadline(cx) };
-            for member in self.members.values_mut().filter(|it| it.syncing.is_some()) {
-                resolve(&mut member.syncing, Err(Code::REBALANCE_IN_PROGRESS));
-                member.heard = cx.now;
+    fn start_rebalance(&mut self, cx: Context) {
+        if !matches!(self.phase, Phase::PreparingRebalance { .. }) {
+            self.phase =
+                Phase::PreparingRebalance { not_before: cx.now, deadline: self.rebalance_deadline(cx) };
+            for member in self.members.values_mut().filter(|it| it.sync_waiter.is_some()) {
+                resolve(&mut member.sync_waiter, Err(Code::REBALANCE_IN_PROGRESS));
+                member.last_heartbeat = cx.now;
             }
         }
     }
 
-    /// Begins the next generation if all have joined, or the time is up. A static member stays until its session ends.
-    fn end_joining(&mut self, cx: Context) {
-        let Phase::Joining { not_before, deadline } = self.phase else { return };
-        let have_joined = self.invited.is_empty() && self.members.values().all(|it| it.joining.is_some());
-        if !(have_joined && cx.now >= not_before || cx.now >= deadline || self.is_empty()) {
+    /// Starts the next generation if all members have joined or the deadline has passed. A static member that has not
+    /// joined remains until its session expires.
+    fn try_complete_join(&mut self, cx: Context) {
+        let Phase::PreparingRebalance { not_before, deadline } = self.phase else { return };
+        let all_joined =
+            self.pending_members.is_empty() && self.members.values().all(|it| it.join_waiter.is_some());
+        if !(all_joined && cx.now >= not_before || cx.now >= deadline || self.is_empty()) {
             return;
         }
-        self.members.retain(|_, it| it.joining.is_some() || it.facts.instance.is_some());
+        self.members.retain(|_, it| it.join_waiter.is_some() || it.info.instance.is_some());
         let joined = Vec::from_iter(
-            self.members.iter().filter(|(_, it)| it.joining.is_some()).map(|(id, _)| id.clone()),
+            self.members.iter().filter(|(_, it)| it.join_waiter.is_some()).map(|(id, _)| id.clone()),
         );
         if joined.is_empty() && !self.is_empty() {
             return;
@@ -325,18 +356,19 @@ impl Group {
         }
         (self.current.generation, self.current.protocol) =
             (self.current.generation.checked_add(1).unwrap_or(1), self.elect_protocol());
-        self.phase = Phase::Syncing { deadline: self.deadline(cx) };
-        self.members.values_mut().for_each(|it| it.facts.assignment = Vec::new());
-        joined.iter().for_each(|id| self.answer_join(cx, id));
+        self.phase = Phase::CompletingRebalance { deadline: self.rebalance_deadline(cx) };
+        self.members.values_mut().for_each(|it| it.info.assignment = Vec::new());
+        joined.iter().for_each(|id| self.respond_to_join(cx, id));
         if self.is_empty() {
             self.phase = Phase::Stable;
             self.write_membership(cx);
         }
     }
 
-    /// Each member votes for its first assignor that all have.
+    /// Selects the group's protocol (assignor). Each member votes for its most preferred protocol among those that all
+    /// members support.
     fn elect_protocol(&self) -> String {
-        let members = || self.members.values().map(|it| &it.facts);
+        let members = || self.members.values().map(|it| &it.info);
         let offered = members().take(1).flat_map(|it| &it.protocols).map(|(name, _)| name);
         let common = Vec::from_iter(offered.filter(|name| members().all(|it| it.metadata(name).is_some())));
         let votes =
@@ -350,16 +382,16 @@ impl Group {
             .unwrap_or_default()
     }
 
-    fn answer_join(&mut self, cx: Context, id: &str) {
+    fn respond_to_join(&mut self, cx: Context, id: &str) {
         let Membership { generation, protocol_type, protocol, leader, .. } = self.current.clone();
-        let members = self.members.iter().take_while(|_| id == leader).map(|(id, Member { facts, .. })| {
+        let members = self.members.iter().take_while(|_| id == leader).map(|(id, Member { info, .. })| {
             join_group::Member {
                 id: id.clone(),
-                instance: facts.instance.clone(),
-                metadata: Bytes::copy_from_slice(facts.metadata(&protocol).unwrap_or_default()),
+                instance: info.instance.clone(),
+                metadata: Bytes::copy_from_slice(info.metadata(&protocol).unwrap_or_default()),
             }
         });
-        let answer = join_group::Response {
+        let response = join_group::Response {
             members: members.collect(),
             generation,
             protocol_type: Some(protocol_type),
@@ -369,8 +401,8 @@ impl Group {
             ..Default::default()
         };
         if let Some(member) = self.members.get_mut(id) {
-            resolve(&mut member.joining, Ok(answer));
-            member.heard = cx.now;
+            resolve(&mut member.join_waiter, Ok(response));
+            member.last_heartbeat = cx.now;
         }
     }
 
@@ -378,7 +410,7 @@ impl Group {
         &mut self,
         cx: Context,
         request: &sync_group::Request,
-    ) -> Result<Promise<sync_group::Response>, Code> {
+    ) -> Result<ResponseReceiver<sync_group::Response>, Code> {
         self.heartbeat(cx, &request.member, request.instance.as_deref(), request.generation)?;
         let (protocol_type, protocol) =
             (Some(self.current.protocol_type.clone()), Some(self.current.protocol.clone()));
@@ -388,84 +420,87 @@ impl Group {
             return Err(Code::INCONSISTENT_GROUP_PROTOCOL);
         }
         if self.phase != Phase::Stable && request.member == self.current.leader {
-            self.check_room(cx, request.assignments.iter().map(|it| it.assignment.len()).sum())?;
-            for given in &request.assignments {
+            self.check_capacity(cx, request.assignments.iter().map(|it| it.assignment.len()).sum())?;
+            for assigned in &request.assignments {
                 self.members
-                    .get_mut(&given.member)
+                    .get_mut(&assigned.member)
                     .into_iter()
-                    .for_each(|it| it.facts.assignment = given.assignment.to_vec());
+                    .for_each(|it| it.info.assignment = assigned.assignment.to_vec());
             }
             self.phase = Phase::Stable;
             self.write_membership(cx);
         }
-        let (promise, answer) = (
-            wait(&mut self.member(&request.member, None)?.syncing),
+        let (receiver, response) = (
+            register_waiter(&mut self.member(&request.member, None)?.sync_waiter),
             sync_group::Response { protocol_type, protocol, ..Default::default() },
         );
         for member in
-            self.members.values_mut().filter(|it| self.phase == Phase::Stable && it.syncing.is_some())
+            self.members.values_mut().filter(|it| self.phase == Phase::Stable && it.sync_waiter.is_some())
         {
             resolve(
-                &mut member.syncing,
+                &mut member.sync_waiter,
                 Ok(sync_group::Response {
-                    assignment: member.facts.assignment.clone().into(),
-                    ..answer.clone()
+                    assignment: member.info.assignment.clone().into(),
+                    ..response.clone()
                 }),
             );
-            member.heard = cx.now;
+            member.last_heartbeat = cx.now;
         }
-        Ok(promise)
+        Ok(receiver)
     }
 
-    /// An operator may name a static member without its id.
+    /// Removes a member. An operator may identify a static member by its instance ID alone.
     pub(super) fn leave(&mut self, cx: Context, id: &str, instance: Option<&str>) -> Result<(), Code> {
-        let id = self.holder(instance).filter(|_| id.is_empty()).map_or(id.into(), String::clone);
-        if self.invited.remove(&id).is_none() {
+        let id = self.static_member_id(instance).filter(|_| id.is_empty()).map_or(id.into(), String::clone);
+        if self.pending_members.remove(&id).is_none() {
             self.member(&id, instance)?;
             self.remove(&id, Code::UNKNOWN_MEMBER_ID);
-            self.rebalance(cx);
+            self.start_rebalance(cx);
         }
-        self.end_joining(cx);
+        self.try_complete_join(cx);
         Ok(())
     }
 
-    /// Ends the sessions and the phases whose time is up. A member that waits for an answer cannot send heartbeats.
+    /// Expires sessions and rebalance phases whose deadlines have passed. A member that is waiting for a response does
+    /// not expire, because it cannot send heartbeats.
     pub(super) fn tick(&mut self, cx: Context) {
-        let (before, is_late) =
-            (self.members.len(), matches!(self.phase, Phase::Syncing { deadline } if cx.now >= deadline));
-        self.invited.retain(|_, until| cx.now < *until);
+        let (count_before, sync_timed_out) = (
+            self.members.len(),
+            matches!(self.phase, Phase::CompletingRebalance { deadline } if cx.now >= deadline),
+        );
+        self.pending_members.retain(|_, expires_at| cx.now < *expires_at);
         self.members.retain(|_, it| {
-            it.joining.is_some()
-                || it.syncing.is_some()
-                || !is_late && cx.now.since(it.heard) < millis(it.facts.session_ms)
+            it.join_waiter.is_some()
+                || it.sync_waiter.is_some()
+                || !sync_timed_out && cx.now.since(it.last_heartbeat) < millis(it.info.session_timeout_ms)
         });
-        if self.members.len() < before {
-            self.rebalance(cx);
+        if self.members.len() < count_before {
+            self.start_rebalance(cx);
         }
-        self.end_joining(cx);
+        self.try_complete_join(cx);
     }
 
-    /// The topics of the members, or `None` if they are no consumers.
+    /// Returns the topics that the members subscribe to, or `None` if the members are not consumers.
     pub(super) fn subscriptions(&self) -> Option<Vec<String>> {
-        let each =
-            self.members.values().map(|it| it.facts.topics().filter(|_| self.protocol_type() == "consumer"));
-        Some(each.collect::<Option<Vec<_>>>()?.concat())
+        let per_member =
+            self.members.values().map(|it| it.info.topics().filter(|_| self.protocol_type() == "consumer"));
+        Some(per_member.collect::<Option<Vec<_>>>()?.concat())
     }
 
-    pub(super) fn describe(&self) -> describe_groups::Answer {
+    pub(super) fn describe(&self) -> describe_groups::DescribedGroup {
         let if_stable =
             |bytes: &[u8]| Bytes::copy_from_slice(if self.phase == Phase::Stable { bytes } else { &[] });
         let protocol =
             if self.phase == Phase::Stable { self.current.protocol.clone() } else { String::new() };
-        let members = self.members.iter().map(|(id, Member { facts, .. })| describe_groups::Member {
+        let members = self.members.iter().map(|(id, Member { info, .. })| describe_groups::Member {
             id: id.clone(),
-            instance: facts.instance.clone(),
-            client_id: facts.client_id.clone(),
-            host: format!("/{}", facts.host),
-            metadata: if_stable(facts.metadata(&protocol).unwrap_or_default()),
-            assignment: if_stable(&facts.assignment),
+            instance: info.instance.clone(),
+            client_id: info.client_id.clone(),
+            host: format!("/{}", info.host),
+            metadata: if_stable(info.metadata(&protocol).unwrap_or_default()),
+            assignment: if_stable(&info.assignment),
         });
-        describe_groups::Answer {
+        describe_groups::DescribedGroup {
             state: self.state().into(),
             protocol_type: self.protocol_type().into(),
             members: members.collect(),

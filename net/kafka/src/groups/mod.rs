@@ -1,41 +1,45 @@
-//! Consumer groups: the requests about their members. [`commits`] has those about their offsets.
+//! Consumer groups: the APIs for finding a coordinator and for group membership. [`commits`] has the APIs for committed
+//! offsets.
 
 pub(crate) mod commits;
 mod coordinator;
 mod group;
-pub(crate) mod rows;
+pub(crate) mod records;
 
 pub(crate) use coordinator::Coordinators;
 
 use crate::client::Client;
-use crate::topics::operations;
+use crate::topics::authorized_operations;
 use crate::wire::messages::{
     self as m, delete_groups, describe_groups, join_group, leave_group, list_groups, sync_group,
 };
-use crate::wire::{Code, Refusal};
+use crate::wire::{Code, Rejection};
 use coordinator::Coordinator;
 use futures_util::future::LocalBoxFuture;
-use group::{Candidate, Context, Group, Promise};
-use rows::{PARTITIONS, StoredMember, partition_of_group};
+use group::{Context, Group, JoinRequest, ResponseReceiver};
+use records::{PARTITIONS, StoredMember, partition_of_group};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_metadata::{Command, LogSpec, Right};
+use tidelog_metadata::{Command, LogSpec, PermissionKind};
 use tidelog_types::{LogId, LogName, LogSettings};
 
-const USE: &[Right] = &[Right::WriteResources];
-const SEE: &[Right] = &[Right::ReadResources, Right::WriteResources, Right::Observe];
-/// Kafka's operations as bits: read, delete and configure; describe.
-const OPERATIONS: &[(i32, &[Right])] = &[(1 << 3 | 1 << 6 | 1 << 11, USE), (1 << 8 | 1 << 10, SEE)];
-/// Kafka's default bounds of a session.
-const SESSION_MS: std::ops::RangeInclusive<i32> = 6_000..=1_800_000;
+const WRITE_GROUP: &[PermissionKind] = &[PermissionKind::WriteResources];
+const DESCRIBE_GROUP: &[PermissionKind] =
+    &[PermissionKind::ReadResources, PermissionKind::WriteResources, PermissionKind::Observe];
+/// Kafka's ACL operations on a group as bit masks. In order: Read, Delete and AlterConfigs; Describe and
+/// DescribeConfigs.
+const OPERATIONS: &[(i32, &[PermissionKind])] =
+    &[(1 << 3 | 1 << 6 | 1 << 11, WRITE_GROUP), (1 << 8 | 1 << 10, DESCRIBE_GROUP)];
+/// Kafka's default range of session timeouts.
+const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 6_000..=1_800_000;
 const NAME_BYTES_MAX: usize = 512;
 const PROTOCOLS_MAX: usize = 16;
-/// The most members that one request removes. Each takes a search of the group.
-const LEAVERS_MAX: usize = 4096;
-const CREATION_TIME: Duration = Duration::from_secs(5);
+/// The maximum number of members that one LeaveGroup request removes, because each costs a scan of the group.
+const LEAVING_MEMBERS_MAX: usize = 4096;
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A client's way to one group.
+/// A client's authorized access to one group at its coordinator.
 struct GroupHandle<'a> {
     client: &'a Client<'a>,
     name: &'a str,
@@ -46,29 +50,29 @@ impl<'a> GroupHandle<'a> {
     fn open(
         client: &'a Client<'a>,
         name: &'a str,
-        rights: &'a [Right],
+        permissions: &'a [PermissionKind],
     ) -> LocalBoxFuture<'a, Result<GroupHandle<'a>, Code>> {
         Box::pin(async move {
-            client.require(rights, name)?;
+            client.require(permissions, name)?;
             if name.is_empty() || name.len() > NAME_BYTES_MAX {
                 return Err(Code::INVALID_GROUP_ID);
             }
             Ok(GroupHandle {
                 client,
                 name,
-                coordinator: client.gateway.coordinators.of(client.gateway, name).await?,
+                coordinator: client.gateway.coordinators.for_group(client.gateway, name).await?,
             })
         })
     }
 
-    fn with<T>(&self, change: impl FnOnce(&mut Group, Context) -> Result<T, Code>) -> Result<T, Code> {
-        self.coordinator.with_group(self.client.gateway, self.name, self.client.id(), change)
+    fn with_group<T>(&self, f: impl FnOnce(&mut Group, Context) -> Result<T, Code>) -> Result<T, Code> {
+        self.coordinator.with_group(self.client.gateway, self.name, self.client.id(), f)
     }
 
-    /// Waits for an answer, and for the rows that it depends on.
-    async fn durable<T>(&self, promise: Promise<T>) -> Result<T, Code> {
-        let answer = promise.await.or(Err(Code::NOT_COORDINATOR))??;
-        self.coordinator.flush().await.map(|()| answer)
+    /// Waits for a response, and then until the records that it depends on are durable.
+    async fn await_durable<T>(&self, receiver: ResponseReceiver<T>) -> Result<T, Code> {
+        let response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
+        self.coordinator.flush().await.map(|()| response)
     }
 }
 
@@ -80,11 +84,12 @@ pub(crate) async fn find_coordinator(
     let find = async {
         if request.key_type != 0 {
             return Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-                .because("Tidelog has no transactions: leave transactional.id out"));
+                .with_message("Tidelog has no transactions: leave transactional.id out"));
         }
-        client.require(SEE, &request.key)?;
+        client.require(DESCRIBE_GROUP, &request.key)?;
         if gateway.catalog().topic(LogName::GROUPS).is_none() {
-            // It is created only now, because a restore needs a cluster without logs. Its policy bars a retention.
+            // The offsets topic is created on first use, because a restore needs a cluster without logs. Its cleanup
+            // policy prevents anyone from setting a retention.
             let spec = LogSpec {
                 partitions: PARTITIONS,
                 replicas: None,
@@ -96,12 +101,12 @@ pub(crate) async fn find_coordinator(
                 log,
                 name: LogName::GROUPS.into(),
                 spec,
-                sites: Default::default(),
+                placement_nodes: Default::default(),
                 properties,
             };
-            let created = gateway.cluster.clone().within(CREATION_TIME).command_log(command).await;
+            let created = gateway.cluster.clone().within(CREATE_TIMEOUT).execute_log_command(command).await;
             if gateway.fresh_catalog().await.topic(LogName::GROUPS).is_none() {
-                created.map_err(|error| Code::COORDINATOR_NOT_AVAILABLE.because(error))?;
+                created.map_err(|error| Code::COORDINATOR_NOT_AVAILABLE.with_message(error))?;
             }
         }
         let catalog = gateway.catalog();
@@ -115,7 +120,7 @@ pub(crate) async fn find_coordinator(
         Ok(m::metadata::Broker { id: node, host, port, .. }) => {
             m::find_coordinator::Response { node, host, port, ..Default::default() }
         }
-        Err(Refusal { code, message }) => {
+        Err(Rejection { code, message }) => {
             m::find_coordinator::Response { code, message, ..Default::default() }
         }
     }
@@ -127,8 +132,15 @@ pub(crate) async fn join(
     version: i16,
     client_id: &str,
 ) -> join_group::Response {
-    let join_group::Request { group, session_ms, rebalance_ms, member, instance, protocol_type, protocols } =
-        request;
+    let join_group::Request {
+        group,
+        session_timeout_ms,
+        rebalance_timeout_ms,
+        member,
+        instance,
+        protocol_type,
+        protocols,
+    } = request;
     let is_new = member.is_empty();
     let id = if is_new {
         format!("{:.100}-{:032x}", instance.as_deref().unwrap_or(client_id), client.gateway.random())
@@ -136,27 +148,31 @@ pub(crate) async fn join(
         member.clone()
     };
     let join = async {
-        let group = GroupHandle::open(client, &group, USE).await?;
-        if !SESSION_MS.contains(&session_ms) {
+        let group = GroupHandle::open(client, &group, WRITE_GROUP).await?;
+        if !SESSION_TIMEOUT_RANGE_MS.contains(&session_timeout_ms) {
             return Err(Code::INVALID_SESSION_TIMEOUT);
         } else if protocols.len() > PROTOCOLS_MAX || protocol_type.len() > NAME_BYTES_MAX {
             return Err(Code::INCONSISTENT_GROUP_PROTOCOL);
         }
-        let facts = StoredMember {
+        let info = StoredMember {
             instance,
             client_id: client_id.into(),
             host: client.remote.ip().to_string(),
-            session_ms,
-            rebalance_ms: if rebalance_ms < 0 { session_ms } else { rebalance_ms },
+            session_timeout_ms,
+            rebalance_timeout_ms: if rebalance_timeout_ms < 0 {
+                session_timeout_ms
+            } else {
+                rebalance_timeout_ms
+            },
             protocols: protocols.into_iter().map(|it| (it.name, it.metadata.to_vec())).collect(),
             assignment: Vec::new(),
         };
-        let candidate =
-            Candidate { id: id.clone(), is_new, takes_invitation: version >= 4, protocol_type, facts };
+        let join_request =
+            JoinRequest { id: id.clone(), is_new, requires_member_id: version >= 4, protocol_type, info };
         group
-            .durable(
-                group.with(|group, cx| group.join(cx, candidate, client.gateway.options.rebalance_delay))?,
-            )
+            .await_durable(group.with_group(|group, cx| {
+                group.join(cx, join_request, client.gateway.options.rebalance_delay)
+            })?)
             .await
     };
     let joined = join.await;
@@ -170,24 +186,24 @@ pub(crate) async fn join(
 pub(crate) async fn sync(client: &Client<'_>, request: sync_group::Request) -> sync_group::Response {
     let sync = async {
         let name = request.group.clone();
-        let group = GroupHandle::open(client, &name, USE).await?;
-        group.durable(group.with(move |group, cx| group.sync(cx, &request))?).await
+        let group = GroupHandle::open(client, &name, WRITE_GROUP).await?;
+        group.await_durable(group.with_group(move |group, cx| group.sync(cx, &request))?).await
     };
-    // Clients do not expect to hear of a load here.
-    let known = |code| if code == Code::COORDINATOR_LOADING { Code::REBALANCE_IN_PROGRESS } else { code };
-    sync.await.unwrap_or_else(|code| sync_group::Response { code: known(code), ..Default::default() })
+    // Clients do not expect `COORDINATOR_LOADING` in a SyncGroup response.
+    let map_code = |code| if code == Code::COORDINATOR_LOADING { Code::REBALANCE_IN_PROGRESS } else { code };
+    sync.await.unwrap_or_else(|code| sync_group::Response { code: map_code(code), ..Default::default() })
 }
 
 pub(crate) async fn heartbeat(client: &Client<'_>, request: m::heartbeat::Request) -> m::heartbeat::Response {
-    let group = GroupHandle::open(client, &request.group, USE).await;
-    let heard = group.and_then(|it| {
-        it.with(|group, cx| {
+    let group = GroupHandle::open(client, &request.group, WRITE_GROUP).await;
+    let result = group.and_then(|it| {
+        it.with_group(|group, cx| {
             group.heartbeat(cx, &request.member, request.instance.as_deref(), request.generation)
         })
     });
-    // Sessions begin anew after a load.
+    // A heartbeat succeeds while the coordinator is loading, because all session timers restart after the load.
     m::heartbeat::Response {
-        code: heard.err().filter(|code| *code != Code::COORDINATOR_LOADING).unwrap_or_default(),
+        code: result.err().filter(|code| *code != Code::COORDINATOR_LOADING).unwrap_or_default(),
         throttle_ms: 0,
     }
 }
@@ -200,18 +216,21 @@ pub(crate) async fn leave(
     let leave = |group: &mut Group, cx| {
         if version < 3 {
             group.leave(cx, &request.member, None)?;
-        } else if request.members.len() > LEAVERS_MAX {
+        } else if request.members.len() > LEAVING_MEMBERS_MAX {
             return Err(Code::INVALID_REQUEST);
         }
         Ok(Vec::from_iter(request.members.into_iter().map(|leave_group::Member { id, instance }| {
-            leave_group::Answer {
+            leave_group::MemberResponse {
                 code: group.leave(cx, &id, instance.as_deref()).err().unwrap_or_default(),
                 id,
                 instance,
             }
         })))
     };
-    match GroupHandle::open(client, &request.group, USE).await.and_then(|group| group.with(leave)) {
+    match GroupHandle::open(client, &request.group, WRITE_GROUP)
+        .await
+        .and_then(|group| group.with_group(leave))
+    {
         Ok(members) => leave_group::Response { members, ..Default::default() },
         Err(code) => leave_group::Response { code, ..Default::default() },
     }
@@ -223,14 +242,20 @@ pub(crate) async fn describe(
 ) -> describe_groups::Response {
     let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
-        let found = GroupHandle::open(client, name, SEE)
+        let result = GroupHandle::open(client, name, DESCRIBE_GROUP)
             .await
-            .and_then(|it| it.with(|group, _| Ok(group.describe())));
-        let answer = found.unwrap_or_else(|code| describe_groups::Answer { code, ..Default::default() });
-        groups.push(describe_groups::Answer {
+            .and_then(|it| it.with_group(|group, _| Ok(group.describe())));
+        let described =
+            result.unwrap_or_else(|code| describe_groups::DescribedGroup { code, ..Default::default() });
+        groups.push(describe_groups::DescribedGroup {
             group: name.clone(),
-            operations: operations(client, request.with_operations, OPERATIONS, Some(name)),
-            ..answer
+            authorized_operations: authorized_operations(
+                client,
+                request.include_authorized_operations,
+                OPERATIONS,
+                Some(name),
+            ),
+            ..described
         });
     }
     describe_groups::Response { groups, throttle_ms: 0 }
@@ -241,22 +266,27 @@ pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> 
         list_groups::Response::default(),
         BTreeSet::from_iter(request.states.iter().map(|it| it.to_lowercase())),
     );
-    for number in 0..PARTITIONS {
+    for index in 0..PARTITIONS {
         let add = |name: &str, group: &Group| {
-            response.groups.push(list_groups::Answer {
+            response.groups.push(list_groups::ListedGroup {
                 group: name.into(),
                 protocol_type: group.protocol_type().into(),
                 state: group.state().into(),
             })
         };
-        if client.gateway.coordinators.at(client.gateway, number).and_then(|it| it.visit(add))
+        if client
+            .gateway
+            .coordinators
+            .for_partition(client.gateway, index)
+            .and_then(|it| it.for_each_group(add))
             == Err(Code::COORDINATOR_LOADING)
         {
             response.code = Code::COORDINATOR_LOADING;
         }
     }
     response.groups.retain(|it| {
-        client.has(SEE, Some(&it.group)) && (states.is_empty() || states.contains(&it.state.to_lowercase()))
+        client.has_permission(DESCRIBE_GROUP, Some(&it.group))
+            && (states.is_empty() || states.contains(&it.state.to_lowercase()))
     });
     response
 }
@@ -265,9 +295,9 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
     let mut groups = Vec::new();
     for name in request.groups {
         let delete = async {
-            let group = GroupHandle::open(client, &name, USE).await?;
-            group.with(|group, cx| {
-                // A session may have ended since the last tick.
+            let group = GroupHandle::open(client, &name, WRITE_GROUP).await?;
+            group.with_group(|group, cx| {
+                // A session may have expired since the last tick.
                 group.tick(cx);
                 if group.is_dead() {
                     Err(Code::GROUP_ID_NOT_FOUND)
@@ -278,7 +308,7 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
             group.coordinator.flush().await
         };
         let code = delete.await.err().unwrap_or_default();
-        groups.push(delete_groups::Answer { code, group: name });
+        groups.push(delete_groups::GroupResult { code, group: name });
     }
     delete_groups::Response { groups, throttle_ms: 0 }
 }

@@ -1,10 +1,10 @@
-//! Kafka's error codes, and the one that stands for each error of the engine.
+//! Kafka's error codes, and the mapping from the engine's errors to them.
 
 use super::{Decoder, Encoder, Wire};
-use tidelog::errors::{BusyReason, LogRefusal, UnavailableReason};
+use tidelog::errors::{BusyReason, LogRejection, UnavailableReason};
 use tidelog::{Error, Outcome, RequestError};
 
-/// An error code of the protocol.
+/// A Kafka error code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Code(pub i16);
 
@@ -58,11 +58,11 @@ impl Code {
     pub const INVALID_RECORD: Code = Code(87);
     pub const UNKNOWN_TOPIC_ID: Code = Code(100);
 
-    pub(crate) fn because(self, why: impl ToString) -> Refusal {
-        Refusal { code: self, message: Some(why.to_string()) }
+    pub(crate) fn with_message(self, reason: impl ToString) -> Rejection {
+        Rejection { code: self, message: Some(reason.to_string()) }
     }
 
-    /// Whether a producer sends its batch again.
+    /// Whether a producer retries its batch after this error.
     pub(crate) fn is_retriable(self) -> bool {
         matches!(self.0, 2..=7 | 19 | 56)
     }
@@ -77,22 +77,22 @@ impl Wire for Code {
     }
 }
 
-/// A code with its explanation. The default is no error.
+/// An error code with an optional message. The default value means success.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Refusal {
+pub(crate) struct Rejection {
     pub(crate) code: Code,
     pub(crate) message: Option<String>,
 }
 
-impl From<Code> for Refusal {
-    fn from(code: Code) -> Refusal {
-        Refusal { code, message: None }
+impl From<Code> for Rejection {
+    fn from(code: Code) -> Rejection {
+        Rejection { code, message: None }
     }
 }
 
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Refusal {
-        Code::from(error.clone()).because(error)
+impl From<Error> for Rejection {
+    fn from(error: Error) -> Rejection {
+        Code::from(error.clone()).with_message(error)
     }
 }
 
@@ -100,9 +100,9 @@ impl From<Error> for Code {
     fn from(error: Error) -> Code {
         use RequestError as E;
         match error {
-            // All other codes tell a producer that its batch is not stored.
+            // The batch may have been stored, and every other code would tell the producer that it was not.
             _ if error.outcome() != Outcome::NotDone => Code::REQUEST_TIMED_OUT,
-            Error::Refused(refusal) => match refusal {
+            Error::Rejected(rejection) => match rejection {
                 E::Busy { reason: BusyReason::DiskFull, .. }
                 | E::Unavailable { reason: UnavailableReason::Unreadable, .. } => Code::STORAGE_ERROR,
                 E::SessionsFull { .. } => Code::NOT_ENOUGH_REPLICAS,
@@ -118,16 +118,19 @@ impl From<Error> for Code {
                 | E::Invalid { .. } => Code::POLICY_VIOLATION,
                 _ => Code::NOT_LEADER,
             },
-            // `LogDeleted` and `NotFound` concern an id, which the gateway may have taken from an outdated catalog. The topic
-            // may have been created again, so these get retriable codes, and the retry looks the name up again.
+            // `LogDeleted` and `NotFound` refer to a log ID, which the gateway may have taken from an outdated catalog.
+            // The topic may have been recreated, so these errors get retriable codes, and the retry looks up the name
+            // again.
             Error::NoSuchLog { .. } => Code::UNKNOWN_TOPIC_OR_PARTITION,
-            Error::InvalidName(_) | Error::Log(LogRefusal::BadName(_)) => Code::INVALID_TOPIC,
-            Error::Log(LogRefusal::Exists { .. } | LogRefusal::Deleting { .. }) => Code::TOPIC_ALREADY_EXISTS,
-            Error::Log(LogRefusal::TooFewNodes { .. }) => Code::INVALID_REPLICATION_FACTOR,
-            Error::Log(LogRefusal::TooManyPartitions { .. } | LogRefusal::Sealed { .. }) => {
+            Error::InvalidName(_) | Error::Log(LogRejection::BadName(_)) => Code::INVALID_TOPIC,
+            Error::Log(LogRejection::Exists { .. } | LogRejection::Deleting { .. }) => {
+                Code::TOPIC_ALREADY_EXISTS
+            }
+            Error::Log(LogRejection::TooFewNodes { .. }) => Code::INVALID_REPLICATION_FACTOR,
+            Error::Log(LogRejection::TooManyPartitions { .. } | LogRejection::Sealed { .. }) => {
                 Code::POLICY_VIOLATION
             }
-            Error::Log(LogRefusal::Invalid(_)) => Code::INVALID_CONFIG,
+            Error::Log(LogRejection::Invalid(_)) => Code::INVALID_CONFIG,
             _ => Code::REQUEST_TIMED_OUT,
         }
     }
@@ -138,8 +141,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deleted_log_id_does_not_make_its_topic_unknown() {
-        for error in [Error::from(RequestError::LogDeleted), Error::Log(LogRefusal::NotFound)] {
+    fn deleted_log_id_maps_to_retriable_code() {
+        for error in [Error::from(RequestError::LogDeleted), Error::Log(LogRejection::NotFound)] {
             let code = Code::from(error);
             assert!(code.is_retriable() && code != Code::UNKNOWN_TOPIC_OR_PARTITION);
         }

@@ -1,10 +1,11 @@
-//! The requests that are served, and their answers. A field has its versions in brackets, and then its value in the others.
+//! The supported requests and their responses. A field is declared as `name: Type [versions] = default`: it is on the
+//! wire only in the versions in brackets, and has the default value in the others.
 #![allow(missing_docs, reason = "Kafka's own pages describe the fields")]
 
-use super::{Api, Call, Code, Decoder, Encoder, Topic, Wire};
+use super::{Api, ApiRequest, Code, Decoder, Encoder, Topic, Wire};
 use bytes::Bytes;
 
-/// The element of an array that the gateway always leaves empty.
+/// The element type of an array that the gateway always leaves empty.
 #[derive(Clone, Debug)]
 pub enum Absent {}
 
@@ -35,7 +36,7 @@ macro_rules! messages {
 
             pub const KEY: i16 = $key;
 
-            impl Call for Request {
+            impl ApiRequest for Request {
                 const API: Api = Api { key: KEY, versions: $versions, flexible_from: $flexible };
                 type Response = Response;
             }
@@ -67,7 +68,7 @@ macro_rules! messages {
                         $(if true $(&& matches!(out.version, $within))? {
                             self.$field.write(out);
                         })*
-                        out.no_tags();
+                        out.write_empty_tags();
                     }
                 }
             )*
@@ -88,10 +89,10 @@ messages! {
             records: Option<Bytes>,
         }
         Response {
-            topics: Vec<Topic<Answer>>,
+            topics: Vec<Topic<PartitionResponse>>,
             throttle_ms: i32,
         }
-        Answer {
+        PartitionResponse {
             index: i32,
             code: Code,
             base_offset: i64 = -1,
@@ -101,7 +102,7 @@ messages! {
             message: Option<String> [8..],
         }
         RecordError {
-            number: i32,
+            batch_index: i32,
             message: Option<String>,
         }
     }
@@ -116,14 +117,14 @@ messages! {
             session: i32 [7..],
             session_epoch: i32 [7..] = -1,
             topics: Vec<Topic<Partition>>,
-            forgotten: Vec<Topic<i32>> [7..],
+            forgotten_topics: Vec<Topic<i32>> [7..],
             rack: String [11..],
         }
         Partition {
             index: i32,
             leader_epoch: i32 [9..] = -1,
             offset: i64,
-            last_epoch: i32 [12..] = -1,
+            last_fetched_epoch: i32 [12..] = -1,
             start_offset: i64 [5..] = -1,
             max_bytes: i32,
         }
@@ -131,15 +132,15 @@ messages! {
             throttle_ms: i32,
             code: Code [7..],
             session: i32 [7..],
-            topics: Vec<Topic<Answer>>,
+            topics: Vec<Topic<PartitionData>>,
         }
-        Answer {
+        PartitionData {
             index: i32,
             code: Code,
-            end_offset: i64 = -1,
-            stable_offset: i64 = -1,
+            high_watermark: i64 = -1,
+            last_stable_offset: i64 = -1,
             start_offset: i64 [5..] = -1,
-            aborted: Vec<Absent>,
+            aborted_transactions: Vec<Absent>,
             preferred_replica: i32 [11..] = -1,
             records: Bytes,
         }
@@ -158,9 +159,9 @@ messages! {
         }
         Response {
             throttle_ms: i32 [2..],
-            topics: Vec<Topic<Answer>>,
+            topics: Vec<Topic<PartitionOffset>>,
         }
-        Answer {
+        PartitionOffset {
             index: i32,
             code: Code,
             timestamp: i64 = -1,
@@ -171,12 +172,12 @@ messages! {
 
     metadata = 3, versions 0..=11, flexible from 9 {
         Request {
-            topics: Option<Vec<Wanted>>,
-            may_create: bool [4..] = true,
-            with_cluster_operations: bool [8..=10],
-            with_operations: bool [8..],
+            topics: Option<Vec<TopicRequest>>,
+            allow_auto_topic_creation: bool [4..] = true,
+            include_cluster_authorized_operations: bool [8..=10],
+            include_topic_authorized_operations: bool [8..],
         }
-        Wanted {
+        TopicRequest {
             id: u128 [10..],
             name: Option<String>,
         }
@@ -185,8 +186,8 @@ messages! {
             brokers: Vec<Broker>,
             cluster: Option<String> [2..],
             controller: i32 [1..],
-            topics: Vec<Answer>,
-            operations: i32 [8..=10] = i32::MIN,
+            topics: Vec<TopicMetadata>,
+            authorized_operations: i32 [8..=10] = i32::MIN,
         }
         Broker {
             id: i32,
@@ -194,13 +195,13 @@ messages! {
             port: i32,
             rack: Option<String> [1..],
         }
-        Answer {
+        TopicMetadata {
             code: Code,
             name: String,
             id: u128 [10..],
             is_internal: bool [1..],
             partitions: Vec<Partition>,
-            operations: i32 [8..] = i32::MIN,
+            authorized_operations: i32 [8..] = i32::MIN,
         }
         Partition {
             code: Code,
@@ -230,9 +231,9 @@ messages! {
         }
         Response {
             throttle_ms: i32 [3..],
-            topics: Vec<Topic<Answer>>,
+            topics: Vec<Topic<CommitResult>>,
         }
-        Answer {
+        CommitResult {
             index: i32,
             code: Code,
         }
@@ -246,10 +247,10 @@ messages! {
         }
         Response {
             throttle_ms: i32 [3..],
-            topics: Vec<Topic<Answer>>,
+            topics: Vec<Topic<CommittedOffset>>,
             code: Code [2..],
         }
-        Answer {
+        CommittedOffset {
             index: i32,
             offset: i64 = -1,
             leader_epoch: i32 [5..] = -1,
@@ -276,8 +277,8 @@ messages! {
     join_group = 11, versions 0..=7, flexible from 6 {
         Request {
             group: String,
-            session_ms: i32,
-            rebalance_ms: i32 [1..] = -1,
+            session_timeout_ms: i32,
+            rebalance_timeout_ms: i32 [1..] = -1,
             member: String,
             instance: Option<String> [5..],
             protocol_type: String,
@@ -330,9 +331,9 @@ messages! {
         Response {
             throttle_ms: i32 [1..],
             code: Code,
-            members: Vec<Answer> [3..],
+            members: Vec<MemberResponse> [3..],
         }
-        Answer {
+        MemberResponse {
             id: String,
             instance: Option<String>,
             code: Code,
@@ -365,20 +366,20 @@ messages! {
     describe_groups = 15, versions 0..=5, flexible from 5 {
         Request {
             groups: Vec<String>,
-            with_operations: bool [3..],
+            include_authorized_operations: bool [3..],
         }
         Response {
             throttle_ms: i32 [1..],
-            groups: Vec<Answer>,
+            groups: Vec<DescribedGroup>,
         }
-        Answer {
+        DescribedGroup {
             code: Code,
             group: String,
             state: String,
             protocol_type: String,
             protocol: String,
             members: Vec<Member>,
-            operations: i32 [3..] = i32::MIN,
+            authorized_operations: i32 [3..] = i32::MIN,
         }
         Member {
             id: String,
@@ -397,9 +398,9 @@ messages! {
         Response {
             throttle_ms: i32 [1..],
             code: Code,
-            groups: Vec<Answer>,
+            groups: Vec<ListedGroup>,
         }
-        Answer {
+        ListedGroup {
             group: String,
             protocol_type: String,
             state: String [4..],
@@ -425,11 +426,11 @@ messages! {
 
     create_topics = 19, versions 2..=7, flexible from 5 {
         Request {
-            topics: Vec<Wanted>,
+            topics: Vec<CreatableTopic>,
             timeout_ms: i32,
             validate_only: bool,
         }
-        Wanted {
+        CreatableTopic {
             name: String,
             partitions: i32 = -1,
             replicas: i16 = -1,
@@ -446,9 +447,9 @@ messages! {
         }
         Response {
             throttle_ms: i32,
-            topics: Vec<Answer>,
+            topics: Vec<TopicResult>,
         }
-        Answer {
+        TopicResult {
             name: String,
             id: u128 [7..],
             code: Code,
@@ -468,19 +469,19 @@ messages! {
 
     delete_topics = 20, versions 1..=6, flexible from 4 {
         Request {
-            topics: Vec<Wanted> [6..],
+            topics: Vec<DeletableTopic> [6..],
             names: Vec<String> [0..=5],
             timeout_ms: i32,
         }
-        Wanted {
+        DeletableTopic {
             name: Option<String>,
             id: u128,
         }
         Response {
             throttle_ms: i32,
-            topics: Vec<Answer>,
+            topics: Vec<DeletableTopicResult>,
         }
-        Answer {
+        DeletableTopicResult {
             name: Option<String>,
             id: u128 [6..],
             code: Code,
@@ -499,9 +500,9 @@ messages! {
         }
         Response {
             throttle_ms: i32,
-            topics: Vec<Topic<Answer>>,
+            topics: Vec<Topic<PartitionResult>>,
         }
-        Answer {
+        PartitionResult {
             index: i32,
             start_offset: i64,
             code: Code,
@@ -536,9 +537,9 @@ messages! {
         }
         Response {
             throttle_ms: i32,
-            resources: Vec<Answer>,
+            resources: Vec<ResourceResult>,
         }
-        Answer {
+        ResourceResult {
             code: Code,
             message: Option<String>,
             kind: i8,
@@ -559,11 +560,11 @@ messages! {
 
     create_partitions = 37, versions 0..=3, flexible from 2 {
         Request {
-            topics: Vec<Wanted>,
+            topics: Vec<CreatePartitionsTopic>,
             timeout_ms: i32,
             validate_only: bool,
         }
-        Wanted {
+        CreatePartitionsTopic {
             name: String,
             count: i32,
             assignments: Option<Vec<Assignment>>,
@@ -573,9 +574,9 @@ messages! {
         }
         Response {
             throttle_ms: i32,
-            topics: Vec<Answer>,
+            topics: Vec<CreatePartitionsResult>,
         }
-        Answer {
+        CreatePartitionsResult {
             name: String,
             code: Code,
             message: Option<String>,
@@ -588,9 +589,9 @@ messages! {
         }
         Response {
             throttle_ms: i32,
-            groups: Vec<Answer>,
+            groups: Vec<GroupResult>,
         }
-        Answer {
+        GroupResult {
             group: String,
             code: Code,
         }
@@ -613,9 +614,9 @@ messages! {
         }
         Response {
             throttle_ms: i32,
-            resources: Vec<Answer>,
+            resources: Vec<ResourceResponse>,
         }
-        Answer {
+        ResourceResponse {
             code: Code,
             message: Option<String>,
             kind: i8,
@@ -631,13 +632,13 @@ messages! {
         Response {
             code: Code,
             throttle_ms: i32,
-            topics: Vec<Topic<offset_commit::Answer>>,
+            topics: Vec<Topic<offset_commit::CommitResult>>,
         }
     }
 
     describe_cluster = 60, versions 0..=0, flexible from 0 {
         Request {
-            with_operations: bool,
+            include_authorized_operations: bool,
         }
         Response {
             throttle_ms: i32,
@@ -646,7 +647,7 @@ messages! {
             cluster: String,
             controller: i32,
             brokers: Vec<Broker>,
-            operations: i32 = i32::MIN,
+            authorized_operations: i32 = i32::MIN,
         }
         Broker {
             id: i32,

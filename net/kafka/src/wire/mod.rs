@@ -1,62 +1,64 @@
-//! [Kafka's wire format](https://kafka.apache.org/protocol), in both directions. Memory never follows a received count.
+//! Encoding and decoding of [Kafka's wire format](https://kafka.apache.org/protocol), for both requests and responses.
+//! The decoder never preallocates memory based on a received count.
 
 mod code;
 pub mod messages;
 
 pub use code::Code;
-pub(crate) use code::Refusal;
+pub(crate) use code::Rejection;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::ops::RangeInclusive;
 
-/// The most elements of all arrays in one message. The largest cluster has a quarter as many partitions.
+/// The maximum total number of array elements in one message. The largest cluster has a quarter as many partitions.
 const ELEMENTS_MAX: usize = 1 << 18;
-/// Bytes of this length are sent from where they lie.
-const SHARED_FROM: usize = 4096;
+/// Byte strings of at least this length are sent without being copied.
+const ZERO_COPY_BYTES_MIN: usize = 4096;
 
-/// A kind of request.
+/// A Kafka API, that is, a type of request.
 #[derive(Clone, Debug)]
 pub struct Api {
-    /// Its number.
+    /// The API key.
     pub key: i16,
-    /// The versions that are served.
+    /// The supported versions.
     pub versions: RangeInclusive<i16>,
     /// The first version with compact lengths and tagged fields.
     pub flexible_from: i16,
 }
 
-/// A request.
-pub trait Call: Wire {
-    /// Its kind.
+/// A request message of a Kafka API.
+pub trait ApiRequest: Wire {
+    /// The API that this request belongs to.
     const API: Api;
-    /// Its answer.
+    /// The response message.
     type Response: Wire;
 }
 
-/// A value with an encoding.
+/// A value that can be encoded and decoded in Kafka's wire format.
 pub trait Wire: Sized {
-    /// Returns `None` if the bytes are no such value.
+    /// Decodes a value. Returns `None` if the input is malformed.
     fn read(input: &mut Decoder) -> Option<Self>;
-    /// Appends the value.
+    /// Appends the encoded value to `out`.
     fn write(&self, out: &mut Encoder);
 }
 
-/// The rest of a received message.
+/// A decoder for a received message.
 #[derive(Clone, Debug)]
 pub struct Decoder {
-    rest: Bytes,
+    remaining: Bytes,
     version: i16,
     is_flexible: bool,
+    /// The number of elements decoded so far, which bounds the memory and CPU time that a message can cost.
     pub(crate) elements: usize,
 }
 
 impl Decoder {
-    /// Begins with the fixed fields of a header.
-    pub fn new(rest: Bytes) -> Decoder {
-        Decoder { rest, version: 0, is_flexible: false, elements: 0 }
+    /// Creates a decoder that starts with the fixed-width fields of a header.
+    pub fn new(remaining: Bytes) -> Decoder {
+        Decoder { remaining, version: 0, is_flexible: false, elements: 0 }
     }
 
-    /// Reads the end of the header, and the message behind it.
+    /// Reads the header's tagged fields, and then the message body in the given version.
     pub fn body<T: Wire>(&mut self, api: &Api, version: i16) -> Option<T> {
         (self.version, self.is_flexible) = (version, version >= api.flexible_from);
         self.skip_tags()?;
@@ -64,13 +66,13 @@ impl Decoder {
     }
 
     fn take(&mut self, length: usize) -> Option<Bytes> {
-        (length <= self.rest.len()).then(|| self.rest.split_to(length))
+        (length <= self.remaining.len()).then(|| self.remaining.split_to(length))
     }
 
     fn varint(&mut self) -> Option<usize> {
         let mut number = 0;
         for shift in [0, 7, 14, 21, 28] {
-            let byte = self.rest.try_get_u8().ok()?;
+            let byte = self.remaining.try_get_u8().ok()?;
             number |= usize::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Some(number);
@@ -79,7 +81,7 @@ impl Decoder {
         None
     }
 
-    /// Reads a length whose fixed form has `width` bytes. The inner `None` is null.
+    /// Reads a length, which has `width` bytes unless the version is flexible. The inner `None` means null.
     fn length(&mut self, width: usize) -> Option<Option<usize>> {
         Some(match width {
             _ if self.is_flexible => self.varint()?.checked_sub(1),
@@ -88,7 +90,7 @@ impl Decoder {
         })
     }
 
-    fn count(&mut self, elements: usize) -> Option<()> {
+    fn count_elements(&mut self, elements: usize) -> Option<()> {
         self.elements += elements;
         (self.elements <= ELEMENTS_MAX).then_some(())
     }
@@ -96,48 +98,49 @@ impl Decoder {
     fn skip_tags(&mut self) -> Option<()> {
         for _ in 0..if self.is_flexible { self.varint()? } else { 0 } {
             let (_tag, length) = (self.varint()?, self.varint()?);
-            self.take(length).and(self.count(1))?;
+            self.take(length).and(self.count_elements(1))?;
         }
         Some(())
     }
 }
 
-/// A frame that is being written.
+/// An encoder for one outgoing frame.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    pieces: Vec<Bytes>,
-    open: BytesMut,
+    chunks: Vec<Bytes>,
+    current_chunk: BytesMut,
     version: i16,
     is_flexible: bool,
 }
 
 impl Encoder {
-    /// Ends the header, and adds a message. Returns the frame with its length, in pieces.
+    /// Finishes the header and appends `message`. Returns the length-prefixed frame as a list of chunks.
     pub fn frame(mut self, api: &Api, version: i16, message: &impl Wire) -> Vec<Bytes> {
         (self.version, self.is_flexible) = (version, version >= api.flexible_from);
-        // A client reads this answer before it knows the versions.
+        // The ApiVersions response header never has tagged fields, because a client reads it before it knows the
+        // supported versions.
         if api.key != messages::api_versions::Request::API.key {
-            self.no_tags();
+            self.write_empty_tags();
         }
         message.write(&mut self);
-        self.pieces.push(self.open.freeze());
-        let length = self.pieces.iter().map(Bytes::len).sum::<usize>() as u32;
-        self.pieces.insert(0, Bytes::copy_from_slice(&length.to_be_bytes()));
-        self.pieces
+        self.chunks.push(self.current_chunk.freeze());
+        let length = self.chunks.iter().map(Bytes::len).sum::<usize>() as u32;
+        self.chunks.insert(0, Bytes::copy_from_slice(&length.to_be_bytes()));
+        self.chunks
     }
 
     fn length(&mut self, length: Option<usize>, width: usize) {
         let length = length.map_or(-1, |length| length as i64);
         if self.is_flexible {
-            put_varint(&mut self.open, (length + 1) as u64)
+            put_varint(&mut self.current_chunk, (length + 1) as u64)
         } else {
-            self.open.put_int(length, width)
+            self.current_chunk.put_int(length, width)
         }
     }
 
-    fn no_tags(&mut self) {
+    fn write_empty_tags(&mut self) {
         if self.is_flexible {
-            self.open.put_u8(0);
+            self.current_chunk.put_u8(0);
         }
     }
 }
@@ -154,12 +157,12 @@ macro_rules! numbers {
     ($($number:ty),*) => {$(
         impl Wire for $number {
             fn read(input: &mut Decoder) -> Option<Self> {
-                let bytes = *input.rest.first_chunk()?;
-                input.rest.advance(size_of::<Self>());
+                let bytes = *input.remaining.first_chunk()?;
+                input.remaining.advance(size_of::<Self>());
                 Some(Self::from_be_bytes(bytes))
             }
             fn write(&self, out: &mut Encoder) {
-                out.open.put_slice(&self.to_be_bytes());
+                out.current_chunk.put_slice(&self.to_be_bytes());
             }
         }
     )*};
@@ -176,14 +179,14 @@ impl Wire for bool {
     }
 }
 
-/// A value that follows its length, and may be null.
+/// A value that is prefixed with its length, and may be null.
 pub trait LengthPrefixed: Sized {
-    /// The bytes of the length in its fixed form.
+    /// The size of the length prefix in bytes, in non-flexible versions.
     const WIDTH: usize = 4;
     /// Reads a value of this length.
     fn read_content(input: &mut Decoder, length: usize) -> Option<Self>;
     /// Appends the value with its length.
-    fn write_counted(&self, out: &mut Encoder);
+    fn write_with_length(&self, out: &mut Encoder);
 }
 
 impl<T: LengthPrefixed> Wire for T {
@@ -191,7 +194,7 @@ impl<T: LengthPrefixed> Wire for T {
         Option::read(input)?
     }
     fn write(&self, out: &mut Encoder) {
-        self.write_counted(out);
+        self.write_with_length(out);
     }
 }
 
@@ -201,7 +204,7 @@ impl<T: LengthPrefixed> Wire for Option<T> {
     }
     fn write(&self, out: &mut Encoder) {
         match self {
-            Some(value) => value.write_counted(out),
+            Some(value) => value.write_with_length(out),
             None => out.length(None, T::WIDTH),
         }
     }
@@ -210,14 +213,14 @@ impl<T: LengthPrefixed> Wire for Option<T> {
 impl LengthPrefixed for String {
     const WIDTH: usize = 2;
     fn read_content(input: &mut Decoder, length: usize) -> Option<String> {
-        // A text is copied, so a long one counts as several elements.
-        i16::try_from(length).ok().and(input.count(length / 128))?;
+        // A string is copied, so a long one counts as several elements.
+        i16::try_from(length).ok().and(input.count_elements(length / 128))?;
         str::from_utf8(&input.take(length)?).ok().map(String::from)
     }
-    fn write_counted(&self, out: &mut Encoder) {
+    fn write_with_length(&self, out: &mut Encoder) {
         let text = &self[..self.floor_char_boundary(i16::MAX as usize)];
         out.length(Some(text.len()), Self::WIDTH);
-        out.open.put_slice(text.as_bytes());
+        out.current_chunk.put_slice(text.as_bytes());
     }
 }
 
@@ -225,26 +228,26 @@ impl LengthPrefixed for Bytes {
     fn read_content(input: &mut Decoder, length: usize) -> Option<Bytes> {
         input.take(length)
     }
-    fn write_counted(&self, out: &mut Encoder) {
+    fn write_with_length(&self, out: &mut Encoder) {
         out.length(Some(self.len()), Self::WIDTH);
-        if self.len() < SHARED_FROM {
-            out.open.put_slice(self)
+        if self.len() < ZERO_COPY_BYTES_MIN {
+            out.current_chunk.put_slice(self)
         } else {
-            out.pieces.extend([out.open.split().freeze(), self.clone()])
+            out.chunks.extend([out.current_chunk.split().freeze(), self.clone()])
         }
     }
 }
 
 impl<T: Wire> LengthPrefixed for Vec<T> {
     fn read_content(input: &mut Decoder, length: usize) -> Option<Vec<T>> {
-        input.count(length)?;
-        let mut all = Vec::new();
+        input.count_elements(length)?;
+        let mut elements = Vec::new();
         for _ in 0..length {
-            all.push(T::read(input)?);
+            elements.push(T::read(input)?);
         }
-        Some(all)
+        Some(elements)
     }
-    fn write_counted(&self, out: &mut Encoder) {
+    fn write_with_length(&self, out: &mut Encoder) {
         out.length(Some(self.len()), Self::WIDTH);
         self.iter().for_each(|element| element.write(out));
     }
@@ -253,28 +256,32 @@ impl<T: Wire> LengthPrefixed for Vec<T> {
 /// The part of a message that concerns one topic.
 #[derive(Clone, Debug)]
 pub struct Topic<P> {
-    /// The topic.
+    /// The topic's name.
     pub name: String,
     /// An element for each partition.
     pub partitions: Vec<P>,
 }
 
 impl<P> Topic<P> {
-    /// Returns the answer to this part.
-    pub(crate) fn map<A>(&self, answer: impl FnMut(&P) -> A) -> Topic<A> {
-        Topic { name: self.name.clone(), partitions: self.partitions.iter().map(answer).collect() }
+    /// Maps each partition's element, for example from a request to its response.
+    pub(crate) fn map<A>(&self, f: impl FnMut(&P) -> A) -> Topic<A> {
+        Topic { name: self.name.clone(), partitions: self.partitions.iter().map(f).collect() }
     }
 }
 
-/// The partitions of all topics, each with the name of its own.
+/// Iterates over the partitions of all topics, each with the name of its topic.
 pub(crate) fn flatten<P>(topics: &[Topic<P>]) -> impl Iterator<Item = (&str, &P)> {
     topics.iter().flat_map(|topic| topic.partitions.iter().map(|partition| (&*topic.name, partition)))
 }
 
-/// Gives one answer for each [flattened](flatten) partition the shape of the request.
-pub(crate) fn regroup<P, A>(topics: &[Topic<P>], answers: impl IntoIterator<Item = A>) -> Vec<Topic<A>> {
-    let mut answers = answers.into_iter();
-    topics.iter().map(|topic| topic.map(|_| answers.next().expect("each partition has an answer"))).collect()
+/// Groups responses by topic in the same way as the request. `responses` must have one item for each
+/// [flattened](flatten) partition.
+pub(crate) fn regroup<P, A>(topics: &[Topic<P>], responses: impl IntoIterator<Item = A>) -> Vec<Topic<A>> {
+    let mut responses = responses.into_iter();
+    topics
+        .iter()
+        .map(|topic| topic.map(|_| responses.next().expect("each partition has a response")))
+        .collect()
 }
 
 impl<P: Wire> Wire for Topic<P> {
@@ -285,6 +292,6 @@ impl<P: Wire> Wire for Topic<P> {
     fn write(&self, out: &mut Encoder) {
         self.name.write(out);
         self.partitions.write(out);
-        out.no_tags();
+        out.write_empty_tags();
     }
 }

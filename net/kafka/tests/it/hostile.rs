@@ -1,56 +1,63 @@
-//! Bytes that are no request. `TIDELOG_TEST_ROUNDS` multiplies their number.
+//! Tests with malformed requests. `TIDELOG_TEST_ROUNDS` multiplies the number of requests.
 
 use crate::faults::{Random, rounds};
-use crate::rig::*;
+use crate::harness::*;
 use futures_util::StreamExt;
 
-/// Returns the answers up to the end of the connection.
-fn send(rig: &mut Rig, bytes: &[u8]) -> Vec<bytes::Bytes> {
-    let Connection { requests, answers } = rig.net.connect(1);
+/// Sends raw bytes, and returns all responses until the connection closes.
+fn send(harness: &mut Harness, bytes: &[u8]) -> Vec<bytes::Bytes> {
+    let Connection { requests, responses: answers } = harness.net.connect(1);
     requests.unbounded_send(bytes.to_vec().into()).unwrap();
     drop(requests);
-    rig.run(answers.collect())
+    harness.run(answers.collect())
 }
 
 #[test]
-fn a_newer_client_learns_the_versions_in_the_oldest_layout() {
-    let answer = send(&mut Rig::new(1, 1, &[]), &frame(&api_versions::Request::default(), 9)).remove(0);
-    assert_eq!((&answer[8..20], answer.len()), (&[0, 35, 0, 0, 0, 24, 0, 0, 0, 0, 0, 9][..], 14 + 24 * 6));
+fn unsupported_api_versions_request_gets_version_0_response() {
+    let response =
+        send(&mut Harness::new(1, 1, &[]), &encode_request(&api_versions::Request::default(), 9)).remove(0);
+    assert_eq!(
+        (&response[8..20], response.len()),
+        (&[0, 35, 0, 0, 0, 24, 0, 0, 0, 0, 0, 9][..], 14 + 24 * 6)
+    );
 }
 
 #[test]
-fn changed_requests_and_batches_harm_no_other_client_and_leave_no_memory_taken() {
-    let (mut rig, mut random) =
-        (Rig::new(1, 1, &[("kafka.memory", "16MiB"), ("kafka.connections", "2")]), Random::new(1));
-    rig.coordinator();
-    fn all<C: Call>(request: C) -> Vec<Vec<u8>> {
-        C::API.versions.map(|version| frame(&request, version)).collect()
+fn fuzzed_requests_harm_no_client_and_leak_no_memory() {
+    let (mut harness, mut random) =
+        (Harness::new(1, 1, &[("kafka.memory", "16MiB"), ("kafka.connections", "2")]), Random::new(1));
+    harness.coordinator();
+    fn all_versions<C: ApiRequest>(request: C) -> Vec<Vec<u8>> {
+        C::API.versions.map(|version| encode_request(&request, version)).collect()
     }
-    let nobody = &Default::default();
-    let lookup = list_offsets::Request { topics: one(Default::default()), ..Default::default() };
+    let non_member = &Default::default();
+    let lookup = list_offsets::Request { topics: single_partition(Default::default()), ..Default::default() };
     let frames = [
-        all(producing(batch((1, 0, 0), &["a"]))),
-        all(fetch::Request { min_bytes: 0, ..fetching(0, 100) }),
-        all(metadata_of(TOPIC)),
-        all(lookup),
-        all(joining("a", None)),
-        all(syncing(nobody)),
-        all(committing(nobody, 1)),
+        all_versions(produce_request(batch((1, 0, 0), &["a"]))),
+        all_versions(fetch::Request { min_bytes: 0, ..fetch_request(0, 100) }),
+        all_versions(metadata_request(TOPIC)),
+        all_versions(lookup),
+        all_versions(join_request("a", None)),
+        all_versions(sync_request(non_member)),
+        all_versions(commit_request(non_member, 1)),
     ]
     .concat();
-    let (mut answered, mut stored, tries) = (0, 0, 1500 * rounds() as usize);
-    for _ in 0..tries {
-        let [frame, records] =
-            [frames[random.below(frames.len())].clone(), records(&["one", "two"])].map(|mut bytes| {
+    let (mut response_count, mut stored, attempts) = (0, 0, 1500 * rounds() as usize);
+    for _ in 0..attempts {
+        let [frame, records] = [frames[random.below(frames.len())].clone(), encode_records(&["one", "two"])]
+            .map(|mut bytes| {
                 let at = random.below(bytes.len());
                 bytes[at] = [0, 1, 0x7f, 0x80, 0xff][random.below(5)];
                 bytes
             });
-        answered += send(&mut rig, &frame).len();
-        stored += usize::from(rig.produce(1, seal(NOBODY, random.below(5) as u8, 2, &records)).is_ok());
+        response_count += send(&mut harness, &frame).len();
+        stored += usize::from(
+            harness.produce(1, encode_batch(NO_PRODUCER, random.below(5) as u8, 2, &records)).is_ok(),
+        );
     }
-    assert!((1..tries).contains(&answered) && (1..tries).contains(&stored));
-    let (log, last) = (rig.log(), rig.produce(1, batch(NOBODY, &[&"x".repeat(1 << 20)])).unwrap());
-    assert_eq!(fetched(rig.call(1, &fetching(last, 1))).unwrap().len(), 1);
-    assert_eq!(rig.run(log.read(..).all()).unwrap().len() as i64, last + 1);
+    assert!((1..attempts).contains(&response_count) && (1..attempts).contains(&stored));
+    let (log, last) =
+        (harness.log(), harness.produce(1, batch(NO_PRODUCER, &[&"x".repeat(1 << 20)])).unwrap());
+    assert_eq!(fetched_records(harness.call(1, &fetch_request(last, 1))).unwrap().len(), 1);
+    assert_eq!(harness.run(log.read(..).all()).unwrap().len() as i64, last + 1);
 }

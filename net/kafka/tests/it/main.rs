@@ -1,8 +1,8 @@
-//! Gateways on a simulated cluster.
+//! Integration tests of the Kafka gateway on a simulated cluster.
 
 mod faults;
 mod groups;
+mod harness;
 mod hostile;
 mod records;
-mod rig;
 mod topics;

@@ -1,4 +1,5 @@
-//! A job in parts, done by any number of processes. Stop, kill and start some of them: every part is done once.
+//! A job that is split into parts and processed by any number of worker processes. Stop, kill and start some of them:
+//! every part still gets exactly one result.
 //!
 //! `cargo run --release -p tidelog-net --example worker_pool -- 127.0.0.1:7101 JOB [PARTS]`
 
@@ -16,12 +17,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let parts = args.get(2).map_or(Ok(20), |parts| parts.parse())?;
     let addresses = cluster.split(',').map(str::parse).collect::<Result<_, _>>()?;
     let client = Client::connect(ClientOptions::new(addresses))?;
-    let patience = Duration::from_secs(5);
-    let job = Job { name: name.clone(), parts, partition: PartitionId(0), patience };
-    let own = work(&client, &job, |part| {
+    let timeout = Duration::from_secs(5);
+    let job = Job { name: name.clone(), parts, partition: PartitionId(0), timeout };
+    let completed = work(&client, &job, |part| {
         println!("part {part}");
         std::thread::park_timeout(Duration::from_millis(500)); // the work
     })?;
-    println!("all parts are done, {} of them here: {own:?}", own.len());
+    println!("all parts are done, {} of them here: {completed:?}", completed.len());
     Ok(())
 }

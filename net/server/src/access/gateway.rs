@@ -1,16 +1,17 @@
-//! The rights, accounts and audit of the clients of another protocol. Its gateway uses the node's own handles, which have all rights.
+//! Permissions, resource accounts and audit logging for the clients of another protocol, such as Kafka's. The gateway
+//! for that protocol uses the node's own handles, which have all permissions, so it must check its clients here.
 
-use super::{AccessGate, Caller, CallerRights, Rank, not_yet, quoted};
+use super::{AccessGate, Caller, CallerPermissions, Rank, metadata_not_ready, truncated_name};
 use crate::accounts::{AccountId, Accounts, Pool, PoolUsage};
 use crate::audit::Audit;
 use std::net::SocketAddr;
 use tidelog::internal::engine::CatalogView;
-use tidelog_connection::ProvenIdentity;
-use tidelog_metadata::Right;
+use tidelog_connection::VerifiedIdentity;
+use tidelog_metadata::PermissionKind;
 use tidelog_protocol::{Cost, Request, RequestError};
 use tidelog_types::{Monotonic, PrincipalId};
 
-/// The gate of one port.
+/// Access control and resource accounting for one gateway port.
 #[derive(Debug)]
 pub struct PortGate {
     gate: AccessGate,
@@ -18,7 +19,7 @@ pub struct PortGate {
     audit: Audit,
 }
 
-/// A connection that has entered.
+/// A client connection that the gate has admitted.
 #[derive(Debug)]
 pub struct PortClient {
     caller: Caller,
@@ -26,14 +27,14 @@ pub struct PortClient {
 }
 
 impl PortClient {
-    /// The client as the owner of what it creates.
+    /// The id under which the client owns what it creates.
     pub fn id(&self) -> PrincipalId {
         self.caller.id
     }
 }
 
 impl PortGate {
-    /// `bytes_max` bounds the memory of all requests and answers.
+    /// Creates a gate. `bytes_max` bounds the memory of all requests and responses.
     pub fn new(admins: Vec<String>, bytes_max: usize) -> PortGate {
         PortGate {
             gate: AccessGate::new(admins),
@@ -42,110 +43,120 @@ impl PortGate {
         }
     }
 
-    /// Takes the time and the node's rights.
-    pub fn follow(&mut self, now: Monotonic, view: CatalogView) {
-        (self.accounts.now, self.gate.map, self.gate.roster.access_version) =
+    /// Updates the gate's clock and its copy of the permissions.
+    pub fn update(&mut self, now: Monotonic, view: CatalogView) {
+        (self.accounts.now, self.gate.map, self.gate.allowlist.access_version) =
             (now, view.map, view.access_version);
         self.audit.tick(now);
     }
 
-    /// Admits a connection. A client that is no admin may have as many as the port has `free`.
+    /// Admits a connection. A non-admin client may have at most as many connections as the port has left, which is
+    /// `free_connections`.
     ///
     /// # Errors
-    /// The reason why it must end.
-    pub fn enter(
+    /// The reason why the connection must be closed.
+    pub fn connect(
         &mut self,
-        proven: Option<ProvenIdentity>,
+        identity: Option<VerifiedIdentity>,
         remote: SocketAddr,
-        free: u64,
+        free_connections: u64,
     ) -> Result<PortClient, String> {
-        let caller = self.gate.enter(proven, remote)?;
-        let mut terms = self.gate.terms(&caller);
-        if terms.rank < Rank::Admin {
-            terms.connections = Some(terms.connections.unwrap_or(free).min(free));
+        let caller = self.gate.admit_caller(identity, remote)?;
+        let mut limits = self.gate.account_limits(&caller);
+        if limits.rank < Rank::Admin {
+            limits.connections = Some(limits.connections.unwrap_or(free_connections).min(free_connections));
         }
-        let client = PortClient { account: self.accounts.connect(caller.name(), terms), caller };
+        let client = PortClient { account: self.accounts.connect(caller.name(), limits), caller };
         let Some(limit) = self.accounts.exceeded_connections(client.account) else { return Ok(client) };
-        self.leave(&client);
+        self.disconnect(&client);
         Err(format!(
             "{} has reached its limit of {limit} connections",
             client.caller.name().unwrap_or_default()
         ))
     }
 
-    /// Counts that a connection has ended.
-    pub fn leave(&mut self, client: &PortClient) {
+    /// Records that a connection was closed.
+    pub fn disconnect(&mut self, client: &PortClient) {
         self.accounts.disconnect(client.account);
-        self.accounts.forget_unused();
+        self.accounts.remove_unused();
     }
 
-    /// Logs why a connection or a request was refused.
-    pub fn refused(&mut self, client: Option<&PortClient>, remote: SocketAddr, why: &str) {
-        self.audit.refused(client.and_then(|it| it.caller.principal()), remote, why);
+    /// Writes to the audit log why a connection or a request was rejected.
+    pub fn audit_rejection(&mut self, client: Option<&PortClient>, remote: SocketAddr, reason: &str) {
+        self.audit.log_rejection(client.and_then(|it| it.caller.principal()), remote, reason);
     }
 
-    /// Brings a client's rights and quotas up to date.
+    /// Brings a client's permissions and quotas up to date.
     ///
     /// # Errors
-    /// The reason why its connection must end.
-    pub fn review(&mut self, client: &mut PortClient) -> Result<(), String> {
-        self.gate.review(&mut client.caller)?;
-        self.accounts.set_terms(client.account, self.gate.terms(&client.caller));
-        match (&client.caller.standing, self.gate.current_map()) {
-            (CallerRights::Trusted, _) | (_, Some(_)) => Ok(()),
-            _ => Err(not_yet("the newest rights of clients").to_string()),
+    /// The reason why its connection must be closed.
+    pub fn refresh(&mut self, client: &mut PortClient) -> Result<(), String> {
+        self.gate.refresh(&mut client.caller)?;
+        self.accounts.set_limits(client.account, self.gate.account_limits(&client.caller));
+        match (&client.caller.permissions, self.gate.current_map()) {
+            (CallerPermissions::Trusted, _) | (_, Some(_)) => Ok(()),
+            _ => Err(metadata_not_ready("the newest rights of clients").to_string()),
         }
     }
 
-    /// Whether a client has a right on a name, or on any.
-    pub fn has(&self, client: &PortClient, right: Right, name: Option<&str>) -> bool {
+    /// Whether a client has a permission on `name`, or on any name if `name` is `None`.
+    pub fn has_permission(
+        &self,
+        client: &PortClient,
+        permission: PermissionKind,
+        name: Option<&str>,
+    ) -> bool {
         client.caller.rank() == Rank::Admin
-            || matches!(&client.caller.standing, CallerRights::Client(it) if it.has(right, name.map(str::as_bytes)))
+            || matches!(&client.caller.permissions, CallerPermissions::Client(it) if it.has_permission(permission, name.map(str::as_bytes)))
     }
 
-    /// Logs that a client lacks a right.
-    pub fn denied(&mut self, client: &PortClient, right: Right, name: &str) {
-        let grant = tidelog_metadata::Grant::exact(right, quoted(name.as_bytes()));
-        self.refused(Some(client), client.caller.remote, &format!("a Kafka request needs the right {grant}"));
+    /// Writes to the audit log that a client is missing a permission.
+    pub fn audit_denial(&mut self, client: &PortClient, permission: PermissionKind, name: &str) {
+        let grant = tidelog_metadata::Grant::exact(permission, truncated_name(name.as_bytes()));
+        self.audit_rejection(
+            Some(client),
+            client.caller.remote,
+            &format!("a Kafka request needs the right {grant}"),
+        );
     }
 
-    /// Lets a request pass as the native port does, and charges its work.
+    /// Authorizes a request in the same way as the native port, and charges its CPU time.
     ///
     /// # Errors
-    /// The answer to the request.
-    pub fn pass(&mut self, client: &mut PortClient, request: &mut Request) -> Result<(), RequestError> {
-        let cost = self.gate.pass(&mut client.caller, request, &mut self.audit);
-        if let Err(RequestError::Denied { why }) = &cost {
-            self.refused(Some(client), client.caller.remote, why);
+    /// The error to send in response to the request.
+    pub fn authorize(&mut self, client: &mut PortClient, request: &mut Request) -> Result<(), RequestError> {
+        let cost = self.gate.authorize(&mut client.caller, request, &mut self.audit);
+        if let Err(RequestError::Denied { reason }) = &cost {
+            self.audit_rejection(Some(client), client.caller.remote, reason);
         }
-        cost.map(|cost| self.spend(client, cost.work_ns, 0))
+        cost.map(|cost| self.charge(client, cost.work_ns, 0))
     }
 
-    /// Whether a client has paid its debts, and has memory for a further request.
-    pub fn admits(&mut self, client: &PortClient) -> bool {
+    /// Whether a client is within its rate limits, and has memory for another request.
+    pub fn admits_request(&mut self, client: &PortClient) -> bool {
         self.accounts.admit(client.account, &Cost::call(0), || 0).is_ok()
     }
 
-    /// Whether a client has to wait for its share of the time, or for its rate.
-    pub fn owes(&mut self, client: &PortClient) -> bool {
+    /// Whether a client has to wait because it has exceeded its share of CPU time or its byte rate.
+    pub fn is_throttled(&mut self, client: &PortClient) -> bool {
         let now = self.accounts.now;
-        self.accounts.pace(client.account).is_some_and(|pace| pace.check(now).is_err())
+        self.accounts.limiter(client.account).is_some_and(|limiter| limiter.check(now).is_err())
     }
 
-    /// Charges work, and bytes on the wire.
-    pub fn spend(&mut self, client: &PortClient, work_ns: u64, bytes: usize) {
-        self.accounts.spend(client.account, work_ns, bytes);
+    /// Charges CPU time and bytes on the wire to a client's account.
+    pub fn charge(&mut self, client: &PortClient, work_ns: u64, bytes: usize) {
+        self.accounts.charge(client.account, work_ns, bytes);
     }
 
-    /// Whether a client may take so much more of a pool.
+    /// Whether a client may take `bytes` more from a pool.
     pub fn has_room(&self, client: &PortClient, pool: Pool, bytes: usize) -> bool {
-        self.accounts.check(client.account, pool, bytes).is_ok()
+        self.accounts.check_pool(client.account, pool, bytes).is_ok()
     }
 
-    /// Records that a part of a client's memory has changed from the first size to the second.
-    pub fn hold(&mut self, client: &PortClient, pool: Pool, sizes: [usize; 2]) {
-        let [mut before, mut now] = [PoolUsage::default(); 2];
-        [before[pool], now[pool]] = sizes;
-        self.accounts.change(client.account, &before, &now);
+    /// Records that one of a client's allocations in a pool has changed from `sizes[0]` to `sizes[1]` bytes.
+    pub fn update_usage(&mut self, client: &PortClient, pool: Pool, sizes: [usize; 2]) {
+        let [mut before, mut after] = [PoolUsage::default(); 2];
+        [before[pool], after[pool]] = sizes;
+        self.accounts.update_usage(client.account, &before, &after);
     }
 }

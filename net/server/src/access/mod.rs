@@ -1,90 +1,96 @@
-//! The gate that every client and every request passes: rights, revocations and the audit.
+//! Access control for every client connection and request: permissions, revocations and audit logging.
 //!
-//! The shard that has the connection decides, by its node's copy of the consistent core. It writes the principal into
-//! the request, where that matters later. So the principal travels with the request to other shards and into the log.
+//! The shard that owns the connection decides, based on its node's copy of the consistent core (the cluster's
+//! replicated metadata). Where the principal matters later, the shard writes it into the request, so that it travels
+//! with the request to other shards and into the log.
 //!
-//! A caller without TLS may do everything. The listener accepts one only where the configuration allows that.
+//! A caller without TLS has all permissions. The listener accepts such a caller only if the configuration allows
+//! plaintext.
 
 pub(crate) mod gateway;
-mod needs;
+mod requirements;
 
 use crate::accounts::{AccountLimits, Rank};
 use crate::audit::{self, Audit};
 use core::time::Duration;
-use needs::{GrantSubject, Requirement};
+use requirements::{GrantSubject, Requirement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tidelog::internal::roster::Roster;
-use tidelog_connection::ProvenIdentity;
+use tidelog::internal::peer_allowlist::PeerAllowlist;
+use tidelog_connection::VerifiedIdentity;
 use tidelog_metadata::{
-    Account, AccountChange, Command, Grant, PartitionLifecycle, PartitionMap, Query, Quota, Right,
+    Account, AccountChange, Command, Grant, PartitionLifecycle, PartitionMap, PermissionKind, Query, Quota,
 };
 use tidelog_protocol::{
     AuditPolicy, BusyReason, Cost, Operation, Read, Request, RequestError, UnavailableReason, Write,
 };
 use tidelog_types::{DirectoryKey, Principal, PrincipalId};
 
-/// The longest command of a client that is no admin. The core would refuse a longer one, after every node has stored it.
+/// The maximum size of a command from a non-admin client. The consistent core would reject a larger command, but only
+/// after every node had stored it.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
-const AUDIT_IS_FULL: RequestError =
+const AUDIT_BUSY: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(200), reason: BusyReason::Audit };
-/// The most acts that a connection remembers to have logged.
-const LOGGED_MAX: usize = 256;
-/// The most bytes of a name in a message, and the most characters of a request in an audit line.
+/// The maximum number of audited actions that a connection remembers for deduplication.
+const AUDITED_ACTIONS_MAX: usize = 256;
+/// The maximum bytes of a name quoted in a message, and the maximum characters of a request's details in an audit line.
 const QUOTED_BYTES_MAX: usize = 256;
-const DETAILS_MAX: usize = 2048;
+const DETAILS_CHARS_MAX: usize = 2048;
 
-/// The other end of a client connection.
+/// The identity and permissions of the other end of a client connection.
 #[derive(Debug)]
 pub(crate) struct Caller {
-    proven: Option<ProvenIdentity>,
+    identity: Option<VerifiedIdentity>,
     remote: SocketAddr,
     id: PrincipalId,
-    standing: CallerRights,
-    logged: BTreeSet<String>,
+    permissions: CallerPermissions,
+    audited_actions: BTreeSet<String>,
 }
 
 impl Caller {
-    /// The name of its account, or `None` without TLS.
+    /// The name of the caller's account, or `None` without TLS.
     pub(crate) fn name(&self) -> Option<String> {
         self.principal().map(Principal::to_string)
     }
 
     fn principal(&self) -> Option<&Principal> {
-        self.proven.as_ref().map(|proven| &proven.principal)
+        self.identity.as_ref().map(|identity| &identity.principal)
     }
 
     fn rank(&self) -> Rank {
-        match &self.standing {
-            CallerRights::Trusted => Rank::Admin,
-            CallerRights::Client(account) if account.has(Right::Admin, None) => Rank::Admin,
-            CallerRights::Client(account) if account.grants.is_empty() => Rank::Guest,
-            CallerRights::Client(_) | CallerRights::Unknown => Rank::Client,
+        match &self.permissions {
+            CallerPermissions::Trusted => Rank::Admin,
+            CallerPermissions::Client(account) if account.has_permission(PermissionKind::Admin, None) => {
+                Rank::Admin
+            }
+            CallerPermissions::Client(account) if account.grants.is_empty() => Rank::Guest,
+            CallerPermissions::Client(_) | CallerPermissions::Unknown => Rank::Client,
         }
     }
 }
 
-/// The permissions of a caller, as of the gate's last review.
+/// The permissions of a caller, as of the last time the gate refreshed them.
 #[derive(Debug)]
-enum CallerRights {
-    /// No right and no quota restricts it: a member, a client in `security.admins`, or anybody without TLS.
+enum CallerPermissions {
+    /// Not restricted by permissions or quotas: a cluster member, a client in `security.admins`, or any caller without
+    /// TLS.
     Trusted,
-    /// The node's copy of the rights is older than one that it has heard of.
+    /// The node knows that its copy of the permissions is out of date.
     Unknown,
     Client(Arc<Account>),
 }
 
-/// The judge of a shard's clients.
+/// Authorizes the clients of a shard and their requests.
 #[derive(Debug, Default)]
 pub(crate) struct AccessGate {
     admins: Vec<String>,
-    /// The key of this node, whose program forwards requests as a client.
-    pub(crate) own_key: Option<DirectoryKey>,
-    roster: Roster,
+    /// This node's directory key. It identifies the node when it forwards the application's requests as a client.
+    pub(crate) local_key: Option<DirectoryKey>,
+    allowlist: PeerAllowlist,
     map: Option<Arc<PartitionMap>>,
-    /// Whether the callers' standings may be outdated.
-    has_news: bool,
+    /// Whether the callers' cached permissions may be out of date.
+    needs_refresh: bool,
 }
 
 impl AccessGate {
@@ -92,86 +98,91 @@ impl AccessGate {
         AccessGate { admins, ..AccessGate::default() }
     }
 
-    // --- the node's knowledge ------------------------------------------------------------------------------
+    // --- the node's copy of the metadata -------------------------------------------------------------------
 
-    pub(crate) fn follow_map(&mut self, map: &Arc<PartitionMap>) {
-        let before = self.current_map().map(|map| map.access().version());
+    pub(crate) fn set_map(&mut self, map: &Arc<PartitionMap>) {
+        let old_version = self.current_map().map(|map| map.access().version());
         self.map = Some(Arc::clone(map));
-        self.has_news |= self.own_key.is_some() && before != Some(map.access().version());
+        self.needs_refresh |= self.local_key.is_some() && old_version != Some(map.access().version());
     }
 
-    pub(crate) fn follow_roster(&mut self, roster: &Roster) {
-        self.has_news |= self.own_key.is_some() && self.roster != *roster;
-        self.roster.clone_from(roster);
+    pub(crate) fn set_allowlist(&mut self, allowlist: &PeerAllowlist) {
+        self.needs_refresh |= self.local_key.is_some() && self.allowlist != *allowlist;
+        self.allowlist.clone_from(allowlist);
     }
 
-    /// The node's copy of the map, however old it is.
+    /// The node's copy of the partition map, however stale it is.
     pub(crate) fn map(&self) -> Option<&PartitionMap> {
         self.map.as_deref()
     }
 
+    /// The node's copy of the partition map, unless newer permissions are known to exist.
     fn current_map(&self) -> Option<&PartitionMap> {
-        self.map.as_deref().filter(|map| map.version() >= self.roster.access_version)
+        self.map.as_deref().filter(|map| map.version() >= self.allowlist.access_version)
     }
 
-    /// Whether every caller must be [reviewed](Self::review) before the next request.
+    /// Whether every caller must be [refreshed](Self::refresh) before the next request.
     #[inline]
-    pub(crate) fn has_news(&self) -> bool {
-        self.has_news
+    pub(crate) fn needs_refresh(&self) -> bool {
+        self.needs_refresh
     }
 
-    /// Like [`Self::has_news`], and counts the review as done.
-    pub(crate) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    /// Like [`Self::needs_refresh`], but also clears the flag.
+    pub(crate) fn take_needs_refresh(&mut self) -> bool {
+        std::mem::take(&mut self.needs_refresh)
     }
 
-    // --- connections: each error is the reason why the connection must end ---------------------------------
+    // --- connections: each error is the reason why the connection must be closed ---------------------------
 
-    pub(crate) fn enter(&self, proven: Option<ProvenIdentity>, remote: SocketAddr) -> Result<Caller, String> {
-        let standing = self.rights_of(proven.as_ref())?;
-        let id = match &proven {
-            Some(ProvenIdentity { principal: Principal::Client(name), .. }) => PrincipalId::of(name),
+    pub(crate) fn admit_caller(
+        &self,
+        identity: Option<VerifiedIdentity>,
+        remote: SocketAddr,
+    ) -> Result<Caller, String> {
+        let permissions = self.permissions_of(identity.as_ref())?;
+        let id = match &identity {
+            Some(VerifiedIdentity { principal: Principal::Client(name), .. }) => PrincipalId::of(name),
             _ => PrincipalId::NONE,
         };
-        Ok(Caller { proven, remote, id, standing, logged: BTreeSet::new() })
+        Ok(Caller { identity, remote, id, permissions, audited_actions: BTreeSet::new() })
     }
 
-    /// Brings a caller's standing up to date.
-    pub(crate) fn review(&self, caller: &mut Caller) -> Result<(), String> {
-        match (&caller.standing, self.rights_of(caller.proven.as_ref())?) {
-            // Its requests wait meanwhile, and the next review compares the rights.
-            (_, CallerRights::Unknown) => return Ok(()),
-            // Reads that wait would outlast their right.
-            (CallerRights::Client(old), CallerRights::Client(account))
+    /// Brings a caller's cached permissions up to date.
+    pub(crate) fn refresh(&self, caller: &mut Caller) -> Result<(), String> {
+        match (&caller.permissions, self.permissions_of(caller.identity.as_ref())?) {
+            // The caller's requests wait in the meantime, and the next refresh compares the permissions.
+            (_, CallerPermissions::Unknown) => return Ok(()),
+            // Disconnect, because otherwise a pending read would outlive the permission that allowed it.
+            (CallerPermissions::Client(old), CallerPermissions::Client(account))
                 if !old.grants.is_subset(&account.grants) =>
             {
                 return Err(format!("client {} has lost a right: connect again", account.name));
             }
-            (_, standing) => caller.standing = standing,
+            (_, permissions) => caller.permissions = permissions,
         }
         Ok(())
     }
 
-    fn rights_of(&self, proven: Option<&ProvenIdentity>) -> Result<CallerRights, String> {
-        let name = match proven {
-            None => return Ok(CallerRights::Trusted),
-            Some(&ProvenIdentity { principal: Principal::Node(node), key }) => {
+    fn permissions_of(&self, identity: Option<&VerifiedIdentity>) -> Result<CallerPermissions, String> {
+        let name = match identity {
+            None => return Ok(CallerPermissions::Trusted),
+            Some(&VerifiedIdentity { principal: Principal::Node(node), key }) => {
                 let is_member =
-                    key.is_some() && (key == self.own_key || self.roster.directory(node, key).is_some());
-                return is_member.then_some(CallerRights::Trusted).ok_or_else(|| {
+                    key.is_some() && (key == self.local_key || self.allowlist.directory(node, key).is_some());
+                return is_member.then_some(CallerPermissions::Trusted).ok_or_else(|| {
                     format!("the certificate of node {node} counts only for the running member with that id: use that of a client")
                 });
             }
-            Some(ProvenIdentity { principal: Principal::Client(name), .. }) => name,
+            Some(VerifiedIdentity { principal: Principal::Client(name), .. }) => name,
         };
         let account = self.map.as_ref().and_then(|map| map.access().account(name));
         if account.is_some_and(|account| account.revoked) {
             return Err(format!("client {name} is revoked"));
         }
         Ok(match self.current_map() {
-            _ if self.admins.contains(name) => CallerRights::Trusted,
-            None => CallerRights::Unknown,
-            Some(_) => CallerRights::Client(
+            _ if self.admins.contains(name) => CallerPermissions::Trusted,
+            None => CallerPermissions::Unknown,
+            Some(_) => CallerPermissions::Client(
                 account
                     .cloned()
                     .unwrap_or_else(|| Arc::new(tidelog_types::filled!(Account { name: name.clone() }))),
@@ -179,9 +190,9 @@ impl AccessGate {
         })
     }
 
-    /// The terms of a caller's account.
-    pub(crate) fn terms(&self, caller: &Caller) -> AccountLimits {
-        let map = self.map.as_ref().filter(|_| !matches!(caller.standing, CallerRights::Trusted));
+    /// Returns the rank and the quotas of a caller's account.
+    pub(crate) fn account_limits(&self, caller: &Caller) -> AccountLimits {
+        let map = self.map.as_ref().filter(|_| !matches!(caller.permissions, CallerPermissions::Trusted));
         let limit = |quota| map?.access().limit(caller.id, quota);
         AccountLimits {
             rank: caller.rank(),
@@ -192,12 +203,12 @@ impl AccessGate {
 
     // --- requests ------------------------------------------------------------------------------------------
 
-    /// Lets a request pass, writes its principal into it, and returns its cost.
+    /// Authorizes and audits a request, writes the caller's principal into it, and returns its cost.
     ///
     /// # Errors
-    /// The answer to the request.
+    /// The error to send in response to the request.
     #[inline(never)]
-    pub(crate) fn pass(
+    pub(crate) fn authorize(
         &self,
         caller: &mut Caller,
         request: &mut Request,
@@ -212,33 +223,48 @@ impl AccessGate {
                 limit: COMMAND_BYTES_MAX as u64,
             });
         }
-        let (need, cost) =
-            needs::of_request(request, self.map(), matches!(caller.principal(), Some(Principal::Node(_))));
-        let is_admin = match (&caller.standing, self.current_map()) {
-            _ if need.rights.is_empty() && caller.proven.is_some() => {
-                return Err(RequestError::Denied { why: format!("no client may {}", need.verb) });
+        let (requirement, cost) = requirements::for_request(
+            request,
+            self.map(),
+            matches!(caller.principal(), Some(Principal::Node(_))),
+        );
+        let is_admin = match (&caller.permissions, self.current_map()) {
+            _ if requirement.permissions.is_empty() && caller.identity.is_some() => {
+                return Err(RequestError::Denied { reason: format!("no client may {}", requirement.verb) });
             }
-            (CallerRights::Trusted, _) => true,
-            (CallerRights::Unknown, _) | (_, None) => return Err(not_yet("the newest rights of clients")),
-            (CallerRights::Client(account), _) if account.has(Right::Admin, None) => true,
-            (CallerRights::Client(account), Some(map)) => check(account, &need, map).map(|()| false)?,
+            (CallerPermissions::Trusted, _) => true,
+            (CallerPermissions::Unknown, _) | (_, None) => {
+                return Err(metadata_not_ready("the newest rights of clients"));
+            }
+            (CallerPermissions::Client(account), _)
+                if account.has_permission(PermissionKind::Admin, None) =>
+            {
+                true
+            }
+            (CallerPermissions::Client(account), Some(map)) => {
+                check_permissions(account, &requirement, map).map(|()| false)?
+            }
         };
-        match need.audited {
+        match requirement.audit_policy {
             AuditPolicy::Never => {}
             AuditPolicy::ForAdmins if !is_admin || caller.id == PrincipalId::NONE => {}
-            _ if is_admin => self.audit_admin(caller, &need, request),
-            _ if audit
-                .admit(caller.principal(), caller.remote, &self.act(&need), || details(request).concat()) => {
-            }
-            _ => return Err(AUDIT_IS_FULL),
+            _ if is_admin => self.audit_admin(caller, &requirement, request),
+            _ if audit.admit(
+                caller.principal(),
+                caller.remote,
+                &self.describe_action(&requirement),
+                || audit_details(request).concat(),
+            ) => {}
+            _ => return Err(AUDIT_BUSY),
         }
         match request {
             _ if caller.id == PrincipalId::NONE => {}
-            Request::Write(Write::Append { by, .. }) => *by = caller.id,
+            Request::Write(Write::Append { principal, .. }) => *principal = caller.id,
             Request::Write(Write::OpenSession { key, .. }) => *key = caller.id.session_key(*key),
-            Request::Write(Write::Operate { operation, by, .. }) => {
-                *by = caller.id;
-                if let Operation::TakeOver { key, .. } | Operation::CloseSession { key, .. } = operation {
+            Request::Write(Write::Operate { operation, principal, .. }) => {
+                *principal = caller.id;
+                if let Operation::AcquireWriter { key, .. } | Operation::CloseSession { key, .. } = operation
+                {
                     *key = caller.id.session_key(*key);
                 }
             }
@@ -250,50 +276,57 @@ impl AccessGate {
         Ok(cost)
     }
 
-    /// The words for a request in the audit.
-    fn act(&self, need: &Requirement) -> String {
-        let name = self.map.as_ref().and_then(|map| name_of(&need.subject, map));
-        name.map_or(need.verb.into(), |name| format!("{} ({})", need.verb, quoted(name)))
+    /// Describes the action of a request for the audit log.
+    fn describe_action(&self, requirement: &Requirement) -> String {
+        let name = self.map.as_ref().and_then(|map| subject_name(&requirement.subject, map));
+        name.map_or(requirement.verb.into(), |name| {
+            format!("{} ({})", requirement.verb, truncated_name(name))
+        })
     }
 
     #[cold]
-    fn audit_admin(&self, caller: &mut Caller, need: &Requirement, request: &Request) {
-        for details in details(request) {
-            let what = format!("{}: {details}", self.act(need));
-            if caller.logged.len() >= LOGGED_MAX {
-                caller.logged.clear();
+    fn audit_admin(&self, caller: &mut Caller, requirement: &Requirement, request: &Request) {
+        for detail in audit_details(request) {
+            let line = format!("{}: {detail}", self.describe_action(requirement));
+            if caller.audited_actions.len() >= AUDITED_ACTIONS_MAX {
+                caller.audited_actions.clear();
             }
-            if need.audited != AuditPolicy::Once || caller.logged.insert(what.clone()) {
-                audit::allowed(caller.principal(), caller.remote, &what);
+            if requirement.audit_policy != AuditPolicy::Once || caller.audited_actions.insert(line.clone()) {
+                audit::allowed(caller.principal(), caller.remote, &line);
             }
         }
     }
 }
 
-/// Describes a request in one text for each audit line. Each grant has its own, so that no filler can push one out of a line.
-fn details(request: &Request) -> Vec<String> {
+/// Describes a request, with one string per audit line. Each grant gets its own line, so that padding cannot hide a
+/// grant by getting the line truncated.
+fn audit_details(request: &Request) -> Vec<String> {
     let text = match request {
         Request::Write(Write::Command { command }) => match Command::decode(command) {
             Some(Command::Account { name, change }) => {
-                let name = quoted(name.as_bytes());
-                let each = |verb, grants: Vec<Grant>| {
+                let name = truncated_name(name.as_bytes());
+                let line_per_grant = |verb, grants: Vec<Grant>| {
                     grants
                         .iter()
                         .map(|it| {
-                            format!("client {name} {verb} {:?}: {:.DETAILS_MAX$}", it.right, it.to_string())
+                            format!(
+                                "client {name} {verb} {:?}: {:.DETAILS_CHARS_MAX$}",
+                                it.permission,
+                                it.to_string()
+                            )
                         })
                         .collect()
                 };
                 match change {
-                    AccountChange::Grant(grants) => return each("gets", grants),
-                    AccountChange::Withdraw(grants) => return each("loses", grants),
+                    AccountChange::Grant(grants) => return line_per_grant("gets", grants),
+                    AccountChange::Withdraw(grants) => return line_per_grant("loses", grants),
                     AccountChange::Limit(limits) => {
                         format!("client {name}: Limit({:?})", BTreeMap::from_iter(limits))
                     }
                     other => format!("client {name}: {other:?}"),
                 }
             }
-            // The audit must not have the value.
+            // The value must not appear in the audit log.
             Some(Command::RestoreKey { .. }) => "keys".into(),
             other => other.iter().map(|it| format!("{it:?}")).collect(),
         },
@@ -309,63 +342,71 @@ fn details(request: &Request) -> Vec<String> {
         Request::Read(read) => format!("{read:?}"),
         Request::Admin(admin) => format!("{admin:?}"),
     };
-    vec![format!("{text:.DETAILS_MAX$}")]
+    vec![format!("{text:.DETAILS_CHARS_MAX$}")]
 }
 
-/// Checks the rights of a client that is no admin.
-fn check(account: &Account, need: &Requirement, map: &PartitionMap) -> Result<(), RequestError> {
-    // For a log that this node does not know, any grant is enough. The core checks commands again, and only those who
-    // could open the log have its random id.
-    let name = name_of(&need.subject, map);
-    let is_allowed = need.rights.iter().any(|right| match &need.subject {
-        GrantSubject::Prefix(prefix) => account.has_all(*right, prefix),
-        _ => account.has(*right, name),
+/// Checks the permissions of a non-admin client.
+fn check_permissions(
+    account: &Account,
+    requirement: &Requirement,
+    map: &PartitionMap,
+) -> Result<(), RequestError> {
+    // For a log that this node does not know, a grant for any name is enough. The consistent core checks commands
+    // again, and only clients that were allowed to open the log know its random id.
+    let name = subject_name(&requirement.subject, map);
+    let is_allowed = requirement.permissions.iter().any(|permission| match &requirement.subject {
+        GrantSubject::Prefix(prefix) => account.has_prefix_permission(*permission, prefix),
+        _ => account.has_permission(*permission, name),
     });
-    let right = match need.subject {
+    let permission = match requirement.subject {
         GrantSubject::Partition(id) if name.is_none() && is_allowed => match map.lifecycle(id) {
             PartitionLifecycle::Deleted => return Err(RequestError::LogDeleted),
-            PartitionLifecycle::Live => Right::Admin, // the core's own log
-            _ => return Err(not_yet("the log of this partition")),
+            PartitionLifecycle::Live => PermissionKind::Admin, // the consistent core's own log
+            _ => return Err(metadata_not_ready("the log of this partition")),
         },
         _ if is_allowed => return Ok(()),
-        _ => need.rights[0],
+        _ => requirement.permissions[0],
     };
-    // The name behind an id is told only to those who may know it.
-    let may_know = matches!(need.subject, GrantSubject::Name(_) | GrantSubject::Prefix(_))
-        || needs::SEE_LOG.iter().any(|it| account.has(*it, name));
-    let is_exact = !matches!(need.subject, GrantSubject::Prefix(_));
-    let grant = Grant { right, name: name.filter(|_| may_know).map_or("NAME".into(), quoted), is_exact };
-    let place = if let GrantSubject::Partition(id) = need.subject {
+    // Reveal the name that belongs to an id only to clients that are allowed to see it.
+    let may_see_name = matches!(requirement.subject, GrantSubject::Name(_) | GrantSubject::Prefix(_))
+        || requirements::SEE_LOG.iter().any(|it| account.has_permission(*it, name));
+    let is_exact = !matches!(requirement.subject, GrantSubject::Prefix(_));
+    let grant = Grant {
+        permission,
+        name: name.filter(|_| may_see_name).map_or("NAME".into(), truncated_name),
+        is_exact,
+    };
+    let partition_suffix = if let GrantSubject::Partition(id) = requirement.subject {
         format!(" (partition {id})")
     } else {
         String::new()
     };
-    let others = if need.rights.len() > 1 { ", and the others that would do" } else { "" };
-    let why = format!(
-        "client {} may not {}{place}: it lacks the right {grant}{others}. An admin can give it with `tidelog acl grant`",
-        account.name, need.verb
+    let alternatives = if requirement.permissions.len() > 1 { ", and the others that would do" } else { "" };
+    let reason = format!(
+        "client {} may not {}{partition_suffix}: it lacks the right {grant}{alternatives}. An admin can give it with `tidelog acl grant`",
+        account.name, requirement.verb
     );
-    Err(RequestError::Denied { why })
+    Err(RequestError::Denied { reason })
 }
 
-fn name_of<'a>(subject: &'a GrantSubject, map: &'a PartitionMap) -> Option<&'a [u8]> {
+fn subject_name<'a>(subject: &'a GrantSubject, map: &'a PartitionMap) -> Option<&'a [u8]> {
     let log = match subject {
         GrantSubject::Any => return None,
         GrantSubject::Name(name) | GrantSubject::Prefix(name) => return Some(name),
-        GrantSubject::Partition(id) => map.held(*id)?.log,
+        GrantSubject::Partition(id) => map.entry(*id)?.log,
         GrantSubject::Log(id) => *id,
     };
     Some(map.log(log)?.name.as_bytes())
 }
 
-fn quoted(bytes: &[u8]) -> String {
+fn truncated_name(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(QUOTED_BYTES_MAX)]).into_owned()
 }
 
-fn not_yet(what: &str) -> RequestError {
+fn metadata_not_ready(missing: &str) -> RequestError {
     RequestError::unavailable(
         UnavailableReason::Other,
-        format!("it has not learned {what} from the consistent core yet"),
+        format!("it has not learned {missing} from the consistent core yet"),
     )
 }
 
@@ -374,15 +415,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_filler_pushes_a_grant_out_of_the_audit() {
-        let filler = (0..40).map(|n| Grant::prefix(Right::ReadLogs, format!("{n:0120}")));
-        let grants = Vec::from_iter(filler.chain([Grant::prefix(Right::Admin, "")]));
+    fn padding_cannot_hide_grant_from_audit_log() {
+        let filler = (0..40).map(|n| Grant::prefix(PermissionKind::ReadLogs, format!("{n:0120}")));
+        let grants = Vec::from_iter(filler.chain([Grant::prefix(PermissionKind::Admin, "")]));
         for (change, verb) in
             [(AccountChange::Grant(grants.clone()), "gets"), (AccountChange::Withdraw(grants), "loses")]
         {
             let command = Command::Account { name: "friend".into(), change }.encode().into();
             assert_eq!(
-                details(&Request::Write(Write::Command { command }))[40],
+                audit_details(&Request::Write(Write::Command { command }))[40],
                 format!("client friend {verb} Admin: admin")
             );
         }

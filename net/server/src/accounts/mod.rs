@@ -1,35 +1,39 @@
-//! One account for each principal of a shard. Everything that a request holds or costs is charged to it first.
+//! Per-principal resource accounts of a shard. The memory, slots and CPU time of a request are charged to its
+//! principal's account before the shard sees the request.
 //!
-//! - **Guarantees.** The sum of all accounts is bounded. No account can take the rest of a [`Pool`], or more than half of the
-//!   shard's time beside others. An account lasts while it holds or owes anything, so a new connection gains nothing.
-//! - **Not known here.** Frames, sockets and the meaning of requests. The caller keeps the requests that have to wait.
+//! - **Guarantees.** The total usage of all accounts is bounded. No account can exhaust a [`Pool`], or take more than
+//!   half of the shard's time while other accounts are active. An account exists as long as it holds resources or has
+//!   rate-limit debt, so a client gains nothing by reconnecting.
+//! - **Out of scope.** Frames, sockets and the meaning of requests. The caller queues the requests that have to wait.
 //!
-//! Connections without TLS have no principal. They share [`AccountId::OPEN`], which only the totals bound.
-//! `docs/design/accounts.md` gives the reasons.
+//! Connections without TLS have no principal. They share [`AccountId::ANONYMOUS`], which is limited only by the
+//! shard-wide totals. `docs/design/accounts.md` explains the design.
 
-mod pace;
 mod pools;
+mod rate_limiter;
 
 pub use pools::Pool;
 pub(crate) use pools::PoolUsage;
 
 use core::time::Duration;
-use pace::Pace;
 use pools::Pools;
+use rate_limiter::RateLimiter;
 use std::collections::BTreeMap;
 use tidelog_connection::{Slab, SlabKey};
-use tidelog_protocol::{Cost, Place};
+use tidelog_protocol::{AdmissionPool, Cost};
 use tidelog_types::Monotonic;
 
 /// An account counts as active for this time after its last request.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
-/// An unused account keeps its counts of throttles for this time, so that a scrape sees them.
-const COUNTS_KEPT: Duration = Duration::from_secs(600);
-/// The most counts that a report names.
-const NAMED_MAX: usize = 64;
-/// The largest request that may use an account's reserve. A renewal of all leases that fit one command is smaller.
+/// An unused account keeps its throttle counters for this long, so that a metrics scrape sees them.
+const THROTTLE_COUNTS_RETENTION: Duration = Duration::from_secs(600);
+/// The maximum number of per-principal throttle counters in a report.
+const TOP_THROTTLED_MAX: usize = 64;
+/// The largest request that may use an account's reserve for urgent requests. A command that renews the maximum number
+/// of leases is smaller.
 const URGENT_BYTES_MAX: usize = 16 << 10;
-/// A longer call, such as the creation of a log, makes work for other shards. These may have other clients.
+/// A more expensive request, such as creating a log, also causes work on other shards. Those may have other clients, so
+/// the request is always charged as if the shard were contended.
 const LOCAL_WORK_NS_MAX: u64 = 2_000_000;
 
 /// The key of an account.
@@ -38,21 +42,21 @@ pub(crate) struct AccountId(SlabKey);
 
 impl AccountId {
     /// The account of all connections without TLS.
-    pub(crate) const OPEN: AccountId = AccountId(SlabKey(0));
+    pub(crate) const ANONYMOUS: AccountId = AccountId(SlabKey(0));
 }
 
 /// The rank of a principal, lowest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) enum Rank {
-    /// A client without any right.
+    /// A client without any permission.
     Guest,
     Client,
-    /// An admin or a node. It may use the reserves.
+    /// An admin or a node. It may use the reserved part of each pool.
     #[default]
     Admin,
 }
 
-/// The standing of a principal, as its rights and quotas give it.
+/// The rank and the limits of a principal, derived from its permissions and quotas.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AccountLimits {
     pub(crate) rank: Rank,
@@ -60,26 +64,26 @@ pub(crate) struct AccountLimits {
     pub(crate) bytes_per_second: Option<u64>,
 }
 
-/// A limit of an account.
+/// The kind of limit that throttles an account.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Limit {
     Connections,
     Memory,
-    Places,
-    Work,
+    Slots,
+    CpuTime,
     Writes,
-    Rate,
+    ByteRate,
     Audit,
 }
 
-/// The labels of the limits in the metrics.
-const LIMITS: [&str; 7] = ["connections", "memory", "places", "work", "writes", "rate", "audit"];
+/// The metric label of each `Limit`, in the order of its variants.
+const LIMIT_LABELS: [&str; 7] = ["connections", "memory", "places", "work", "writes", "rate", "audit"];
 
 /// The reason why a request has to wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Throttle {
     pub(crate) limit: Limit,
-    /// The time of the next attempt, if time alone can end the wait.
+    /// The time at which to retry, if the passage of time alone can end the wait.
     pub(crate) until: Option<Monotonic>,
 }
 
@@ -91,60 +95,61 @@ impl From<Limit> for Throttle {
 
 #[derive(Debug, Default)]
 struct Account {
-    terms: AccountLimits,
+    limits: AccountLimits,
     connections: u64,
-    held: PoolUsage,
-    pace: Pace,
-    throttles: [u64; LIMITS.len()],
-    kept_until: Monotonic,
+    usage: PoolUsage,
+    limiter: RateLimiter,
+    throttle_counts: [u64; LIMIT_LABELS.len()],
+    retained_until: Monotonic,
 }
 
 /// The accounts of a shard.
 #[derive(Debug)]
 pub(crate) struct Accounts {
-    /// The time of the current turn.
+    /// The time of the current event-loop iteration.
     pub(crate) now: Monotonic,
     pools: Pools,
     accounts: Slab<Account>,
     by_name: BTreeMap<String, AccountId>,
-    /// The last account that has made a request, and the end of its activity.
+    /// The account that made the latest request, and the time until which it counts as active.
     last_active: (AccountId, Monotonic),
-    /// The end of the activity of all other accounts.
-    others_active: Monotonic,
-    throttles: [u64; LIMITS.len()],
+    /// The time until which any other account counts as active.
+    others_active_until: Monotonic,
+    throttle_counts: [u64; LIMIT_LABELS.len()],
 }
 
 impl Accounts {
-    /// `bytes_max` bounds the memory of all requests and answers.
+    /// Creates the accounts of a shard. `bytes_max` bounds the memory of all requests and responses.
     pub(crate) fn new(bytes_max: usize) -> Accounts {
         let mut accounts = Slab::new();
-        assert_eq!(AccountId(accounts.insert(Account::default())), AccountId::OPEN);
+        assert_eq!(AccountId(accounts.insert(Account::default())), AccountId::ANONYMOUS);
         Accounts {
             now: Monotonic(0),
             pools: Pools::new(bytes_max),
             accounts,
             by_name: BTreeMap::new(),
-            last_active: (AccountId::OPEN, Monotonic(0)),
-            others_active: Monotonic(0),
-            throttles: Default::default(),
+            last_active: (AccountId::ANONYMOUS, Monotonic(0)),
+            others_active_until: Monotonic(0),
+            throttle_counts: Default::default(),
         }
     }
 
     fn get(&self, id: AccountId) -> &Account {
-        self.accounts.get(id.0).expect("an account lasts while it is in use")
+        self.accounts.get(id.0).expect("an account exists while it is in use")
     }
 
     fn get_mut(&mut self, id: AccountId) -> &mut Account {
-        self.accounts.get_mut(id.0).expect("an account lasts while it is in use")
+        self.accounts.get_mut(id.0).expect("an account exists while it is in use")
     }
 
     // --- connections -------------------------------------------------------------------------------------
 
-    /// Counts a connection of the principal with this name.
-    pub(crate) fn connect(&mut self, name: Option<String>, terms: AccountLimits) -> AccountId {
-        let open = || AccountId(self.accounts.insert(Account::default()));
-        let id = name.map_or(AccountId::OPEN, |name| *self.by_name.entry(name).or_insert_with(open));
-        self.set_terms(id, terms);
+    /// Counts a new connection of the named principal, creating its account if necessary.
+    pub(crate) fn connect(&mut self, name: Option<String>, limits: AccountLimits) -> AccountId {
+        let create_account = || AccountId(self.accounts.insert(Account::default()));
+        let id = name
+            .map_or(AccountId::ANONYMOUS, |name| *self.by_name.entry(name).or_insert_with(create_account));
+        self.set_limits(id, limits);
         self.get_mut(id).connections += 1;
         id
     }
@@ -153,92 +158,102 @@ impl Accounts {
         self.get_mut(id).connections -= 1;
     }
 
-    pub(crate) fn set_terms(&mut self, id: AccountId, terms: AccountLimits) {
+    pub(crate) fn set_limits(&mut self, id: AccountId, limits: AccountLimits) {
         let account = self.get_mut(id);
-        account.terms = terms;
-        account.pace.set_rate(terms.bytes_per_second);
+        account.limits = limits;
+        account.limiter.set_rate(limits.bytes_per_second);
     }
 
-    /// The account's quota of connections, if it has more.
+    /// Returns the account's connection quota if the account exceeds it.
     pub(crate) fn exceeded_connections(&self, id: AccountId) -> Option<u64> {
-        self.get(id).terms.connections.filter(|limit| self.get(id).connections > *limit)
+        self.get(id).limits.connections.filter(|limit| self.get(id).connections > *limit)
     }
 
-    /// Whether a new connection of `id`, which is counted already, may replace one of `other`. A lower result goes first.
-    pub(crate) fn may_displace(
+    /// Decides whether a new connection of `id`, which is already counted, may evict a connection of `other`. If so,
+    /// returns a sort key: the candidate with the lowest key is evicted first.
+    pub(crate) fn eviction_priority(
         &self,
         id: AccountId,
         other: AccountId,
         is_idle: bool,
     ) -> Option<impl Ord + use<>> {
         let (new, old) = (self.get(id), self.get(other));
-        let may = match (new.terms.rank, old.terms.rank) {
+        let may_evict = match (new.limits.rank, old.limits.rank) {
             (Rank::Guest, Rank::Client | Rank::Admin) => false,
             (Rank::Client | Rank::Admin, Rank::Guest) => true,
             (Rank::Admin, Rank::Client) if new.connections <= 4 => true,
             _ if is_idle => old.connections + 1 >= new.connections,
             _ => old.connections > new.connections,
         };
-        may.then_some((old.terms.rank != Rank::Guest, core::cmp::Reverse(old.connections), !is_idle))
+        may_evict.then_some((old.limits.rank != Rank::Guest, core::cmp::Reverse(old.connections), !is_idle))
     }
 
-    /// Forgets the accounts that hold and owe nothing.
-    pub(crate) fn forget_unused(&mut self) {
+    /// Removes the accounts that have no connections, usage, debt or recent throttle counts.
+    pub(crate) fn remove_unused(&mut self) {
         let now = self.now;
         let is_used = |it: &Account| {
-            it.connections > 0 || it.held != PoolUsage::default() || it.pace.owes(now) || now < it.kept_until
+            it.connections > 0
+                || it.usage != PoolUsage::default()
+                || it.limiter.has_debt(now)
+                || now < it.retained_until
         };
         self.by_name.retain(|_, id| {
             self.accounts.get(id.0).is_some_and(is_used) || self.accounts.remove(id.0).is_none()
         });
     }
 
-    // --- memory and places -------------------------------------------------------------------------------
+    // --- memory and slots --------------------------------------------------------------------------------
 
-    /// The holdings of all accounts.
-    pub(crate) fn total(&self) -> &PoolUsage {
+    /// The total usage of all accounts.
+    pub(crate) fn total_usage(&self) -> &PoolUsage {
         &self.pools.used
     }
 
-    /// Whether an account holds at least as much memory as another. That of [`AccountId::OPEN`] is not counted, so it does.
-    pub(crate) fn holds_as_much(&self, id: AccountId, other: AccountId) -> bool {
-        let bytes = |id: AccountId| self.accounts.get(id.0).map_or(0, |account| account.held.bytes());
-        id == AccountId::OPEN || bytes(id) >= bytes(other)
+    /// Whether account `id` uses at least as much memory as `other`. This is always true for [`AccountId::ANONYMOUS`],
+    /// whose usage is not tracked.
+    pub(crate) fn uses_at_least_as_much(&self, id: AccountId, other: AccountId) -> bool {
+        let bytes = |id: AccountId| self.accounts.get(id.0).map_or(0, |account| account.usage.bytes());
+        id == AccountId::ANONYMOUS || bytes(id) >= bytes(other)
     }
 
-    /// Records that a part of an account holds `now` instead of `before`.
+    /// Records that one part of an account's usage has changed from `before` to `after`.
     #[inline(always)]
-    pub(crate) fn change(&mut self, id: AccountId, before: &PoolUsage, now: &PoolUsage) {
-        self.pools.used.change(before, now);
-        if id != AccountId::OPEN {
-            self.get_mut(id).held.change(before, now);
+    pub(crate) fn update_usage(&mut self, id: AccountId, before: &PoolUsage, after: &PoolUsage) {
+        self.pools.used.update(before, after);
+        if id != AccountId::ANONYMOUS {
+            self.get_mut(id).usage.update(before, after);
         }
     }
 
-    /// Checks that an account may take `amount` more of a pool.
+    /// Checks that an account may take `amount` more from a pool.
     #[inline]
-    pub(crate) fn check(&self, id: AccountId, pool: Pool, amount: usize) -> Result<(), Throttle> {
-        let takes = match id {
-            AccountId::OPEN => self.pools.has_room(pool, amount),
-            _ => self.pools.is_fair(&self.get(id).held, self.get(id).terms.rank, pool, amount),
+    pub(crate) fn check_pool(&self, id: AccountId, pool: Pool, amount: usize) -> Result<(), Throttle> {
+        let is_allowed = match id {
+            AccountId::ANONYMOUS => self.pools.has_room(pool, amount),
+            _ => self.pools.is_within_share(&self.get(id).usage, self.get(id).limits.rank, pool, amount),
         };
-        if takes { Ok(()) } else { Err(if pool.is_memory() { Limit::Memory } else { Limit::Places }.into()) }
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(if pool.is_memory() { Limit::Memory } else { Limit::Slots }.into())
+        }
     }
 
-    /// Whether the memory of all accounts has room for `bytes` more of this one, whatever its share is.
+    /// Whether the shard's total client memory has room for `bytes` more from this account, ignoring its fair share.
     pub(crate) fn fits(&self, id: AccountId, bytes: usize) -> bool {
-        self.pools.fits(self.get(id).terms.rank, bytes)
+        self.pools.fits(self.get(id).limits.rank, bytes)
     }
 
-    /// The bytes that an account's small answers may take beyond its share.
+    /// The bytes that an account's small responses may use beyond its fair share.
     #[inline]
-    pub(crate) fn room(&self, id: AccountId) -> usize {
-        self.pools.room((id != AccountId::OPEN).then(|| &self.get(id).held))
+    pub(crate) fn headroom(&self, id: AccountId) -> usize {
+        self.pools.headroom((id != AccountId::ANONYMOUS).then(|| &self.get(id).usage))
     }
 
-    // --- requests and their work -------------------------------------------------------------------------
+    // --- requests and their CPU time ---------------------------------------------------------------------
 
-    /// Admits a request whose frames have `wire_bytes`, and charges its work. The caller then records its holdings.
+    /// Admits a request whose frames take `wire_bytes`, and charges its CPU time. The caller must then record the
+    /// request's pool usage.
     #[inline(always)]
     pub(crate) fn admit(
         &mut self,
@@ -247,82 +262,89 @@ impl Accounts {
         wire_bytes: impl FnOnce() -> usize,
     ) -> Result<(), Throttle> {
         match id {
-            AccountId::OPEN => self.check(id, Pool::Requests, cost.bytes),
+            AccountId::ANONYMOUS => self.check_pool(id, Pool::Requests, cost.bytes),
             _ => self.admit_principal(id, *cost, wire_bytes()),
         }
     }
 
     #[inline(never)]
     fn admit_principal(&mut self, id: AccountId, cost: Cost, wire_bytes: usize) -> Result<(), Throttle> {
-        let (now, is_shared) = (self.now, self.is_shared(id));
-        let pace = &self.get(id).pace;
-        let verdict = pace.check(now).and(self.check(id, Pool::Requests, cost.bytes)).and(match cost.place {
-            Place::Write => pace.check_writes(now, is_shared),
-            Place::Call => self.check(id, Pool::Calls, 1),
-            Place::Wait => Ok(()), // the caller refuses it, because the wait for a place would be long
-        });
-        if let Err(throttle) = verdict {
-            let is_small = cost.is_urgent && wire_bytes <= URGENT_BYTES_MAX && cost.bytes <= self.room(id);
-            if !(is_small && self.get_mut(id).pace.take_reserve(now)) {
+        let (now, is_contended) = (self.now, self.is_contended(id));
+        let limiter = &self.get(id).limiter;
+        let result =
+            limiter.check(now).and(self.check_pool(id, Pool::Requests, cost.bytes)).and(match cost.pool {
+                AdmissionPool::Write => limiter.check_writes(now, is_contended),
+                AdmissionPool::Call => self.check_pool(id, Pool::Calls, 1),
+                AdmissionPool::Wait => Ok(()), // the caller rejects it if the pool is full, because a slot may not free up for long
+            });
+        if let Err(throttle) = result {
+            let may_use_reserve =
+                cost.is_urgent && wire_bytes <= URGENT_BYTES_MAX && cost.bytes <= self.headroom(id);
+            if !(may_use_reserve && self.get_mut(id).limiter.take_reserve(now)) {
                 return Err(throttle);
             }
         }
         if cost.bytes > 0 {
             let (last, until) = std::mem::replace(&mut self.last_active, (id, now.after(ACTIVE_FOR)));
-            self.others_active = if last == id { self.others_active } else { until };
+            self.others_active_until = if last == id { self.others_active_until } else { until };
         }
-        let pace = &mut self.get_mut(id).pace;
-        let reaches_others = cost.place == Place::Call && cost.work_ns > LOCAL_WORK_NS_MAX;
-        pace.spend(now, is_shared || reaches_others, cost.work_ns, wire_bytes);
-        if cost.place == Place::Write {
-            pace.begin_write(now, cost.bytes);
+        let limiter = &mut self.get_mut(id).limiter;
+        let affects_other_shards = cost.pool == AdmissionPool::Call && cost.work_ns > LOCAL_WORK_NS_MAX;
+        limiter.charge(now, is_contended || affects_other_shards, cost.work_ns, wire_bytes);
+        if cost.pool == AdmissionPool::Write {
+            limiter.begin_write(now, cost.bytes);
         }
         Ok(())
     }
 
-    /// Whether another account is active.
-    fn is_shared(&self, id: AccountId) -> bool {
-        self.now < if self.last_active.0 == id { self.others_active } else { self.last_active.1 }
+    /// Whether any other account is active on this shard.
+    fn is_contended(&self, id: AccountId) -> bool {
+        self.now < if self.last_active.0 == id { self.others_active_until } else { self.last_active.1 }
     }
 
-    /// Charges work that is done or allowed already, and bytes that are sent.
+    /// Charges CPU time that has already been used or allowed, and bytes that are being sent.
     #[inline]
-    pub(crate) fn spend(&mut self, id: AccountId, work_ns: u64, wire_bytes: usize) {
-        let (now, is_shared) = (self.now, self.is_shared(id));
-        self.pace(id).into_iter().for_each(|pace| pace.spend(now, is_shared, work_ns, wire_bytes));
+    pub(crate) fn charge(&mut self, id: AccountId, work_ns: u64, wire_bytes: usize) {
+        let (now, is_contended) = (self.now, self.is_contended(id));
+        self.limiter(id)
+            .into_iter()
+            .for_each(|limiter| limiter.charge(now, is_contended, work_ns, wire_bytes));
     }
 
-    /// The debts of an account. [`AccountId::OPEN`] has none.
+    /// The rate limiter of an account. [`AccountId::ANONYMOUS`] has none.
     #[inline]
-    pub(crate) fn pace(&mut self, id: AccountId) -> Option<&mut Pace> {
-        (id != AccountId::OPEN).then(|| &mut self.get_mut(id).pace)
+    pub(crate) fn limiter(&mut self, id: AccountId) -> Option<&mut RateLimiter> {
+        (id != AccountId::ANONYMOUS).then(|| &mut self.get_mut(id).limiter)
     }
 
     // --- metrics -----------------------------------------------------------------------------------------
 
-    /// Counts that an account has met a limit.
-    pub(crate) fn note(&mut self, id: AccountId, limit: Limit) {
-        self.throttles[limit as usize] += 1;
-        self.get_mut(id).throttles[limit as usize] += 1;
-        self.get_mut(id).kept_until = self.now.after(COUNTS_KEPT);
+    /// Counts that an account was throttled by a limit.
+    pub(crate) fn record_throttle(&mut self, id: AccountId, limit: Limit) {
+        self.throttle_counts[limit as usize] += 1;
+        self.get_mut(id).throttle_counts[limit as usize] += 1;
+        self.get_mut(id).retained_until = self.now.after(THROTTLE_COUNTS_RETENTION);
     }
 
-    /// The counts of all accounts, by limit.
-    pub(crate) fn throttles(&self) -> Vec<(&'static str, u64)> {
-        LIMITS.into_iter().zip(self.throttles).collect()
+    /// The throttle counts by limit, summed over all accounts.
+    pub(crate) fn throttle_counts(&self) -> Vec<(&'static str, u64)> {
+        LIMIT_LABELS.into_iter().zip(self.throttle_counts).collect()
     }
 
-    /// The highest counts by principal and limit.
-    pub(crate) fn throttled(&self) -> Vec<(String, &'static str, u64)> {
+    /// The highest throttle counts by principal and limit.
+    pub(crate) fn top_throttled(&self) -> Vec<(String, &'static str, u64)> {
         let counts = self.by_name.iter().flat_map(|(name, id)| {
-            LIMITS.into_iter().zip(self.get(*id).throttles).map(move |(limit, count)| (count, name, limit))
+            LIMIT_LABELS
+                .into_iter()
+                .zip(self.get(*id).throttle_counts)
+                .map(move |(limit, count)| (count, name, limit))
         });
         let mut counts = Vec::from_iter(counts.filter(|(count, ..)| *count > 0));
         counts.sort_unstable();
         counts
             .into_iter()
             .rev()
-            .take(NAMED_MAX)
+            .take(TOP_THROTTLED_MAX)
             .map(|(count, name, limit)| (name.clone(), limit, count))
             .collect()
     }
@@ -336,64 +358,72 @@ mod tests {
         accounts.connect(Some(name.into()), AccountLimits { rank, ..AccountLimits::default() })
     }
 
-    /// Takes all that an account may of a pool, in steps, and returns the amount.
+    /// Takes as much of a pool as the account is allowed, `step` at a time, and returns the amount.
     fn fill(accounts: &mut Accounts, id: AccountId, pool: Pool, step: usize) -> usize {
-        let mut more = PoolUsage::default();
-        more[pool] = step;
-        while accounts.check(id, pool, step).is_ok() {
-            accounts.change(id, &PoolUsage::default(), &more);
+        let mut increment = PoolUsage::default();
+        increment[pool] = step;
+        while accounts.check_pool(id, pool, step).is_ok() {
+            accounts.update_usage(id, &PoolUsage::default(), &increment);
         }
-        accounts.get(id).held[pool]
+        accounts.get(id).usage[pool]
     }
 
-    fn admitted(accounts: &mut Accounts, id: AccountId, cost: Cost) -> usize {
+    fn count_admitted(accounts: &mut Accounts, id: AccountId, cost: Cost) -> usize {
         (0..100_000).take_while(|_| accounts.admit(id, &cost, || 0).is_ok()).count()
     }
 
     #[test]
-    fn a_client_gets_most_of_an_idle_pool_and_no_number_of_clients_gets_the_reserve() {
+    fn clients_get_most_of_idle_pool_but_never_admin_reserve() {
         let mut accounts = Accounts::new(16 << 20);
         let ids = Vec::from_iter((0..200).map(|n| connect(&mut accounts, &n.to_string(), Rank::Client)));
         let calls = Vec::from_iter(ids.iter().map(|id| fill(&mut accounts, *id, Pool::Calls, 1)));
         assert_eq!(calls[..3], [1440, 360, 90]);
-        ids.iter().for_each(|id| _ = fill(&mut accounts, *id, Pool::Answers, 1024));
-        assert_eq!(accounts.total().bytes(), 15 << 20);
+        ids.iter().for_each(|id| _ = fill(&mut accounts, *id, Pool::Responses, 1024));
+        assert_eq!(accounts.total_usage().bytes(), 15 << 20);
         let admin = connect(&mut accounts, "admin", Rank::Admin);
         assert!(
             fill(&mut accounts, admin, Pool::Calls, 1) >= 96
-                && fill(&mut accounts, admin, Pool::Answers, 1024) > 256 << 10
+                && fill(&mut accounts, admin, Pool::Responses, 1024) > 256 << 10
         );
     }
 
     #[test]
-    fn a_burst_is_short_beside_another_client_and_a_renewal_has_a_bounded_reserve() {
+    fn burst_shrinks_under_contention_and_urgent_reserve_is_bounded() {
         let mut accounts = Accounts::new(16 << 20);
         let [first, second] = ["a", "b"].map(|name| connect(&mut accounts, name, Rank::Client));
-        assert_eq!([first, second].map(|id| admitted(&mut accounts, id, Cost::call(10))), [801, 51]);
-        assert_eq!(admitted(&mut accounts, second, Cost { is_urgent: true, ..Cost::call(10) }), 33);
+        assert_eq!([first, second].map(|id| count_admitted(&mut accounts, id, Cost::call(10))), [801, 51]);
+        assert_eq!(count_admitted(&mut accounts, second, Cost { is_urgent: true, ..Cost::call(10) }), 33);
     }
 
     #[test]
-    fn a_debt_outlives_its_connection_and_then_the_account_ends() {
+    fn account_outlives_connection_until_debt_is_paid() {
         let mut accounts = Accounts::new(16 << 20);
         for (seconds, expected) in [(0, 801), (0, 0), (2, 801)] {
             accounts.now = Monotonic(0).after(Duration::from_secs(seconds));
-            accounts.forget_unused();
+            accounts.remove_unused();
             assert_eq!(accounts.by_name.is_empty(), expected > 0);
             let id = connect(&mut accounts, "a", Rank::Client);
-            assert_eq!(admitted(&mut accounts, id, Cost::call(10)), expected);
+            assert_eq!(count_admitted(&mut accounts, id, Cost::call(10)), expected);
             accounts.disconnect(id);
         }
     }
 
     #[test]
-    fn connections_go_from_the_client_that_has_most_and_never_to_a_guest() {
+    fn eviction_targets_greediest_client_and_never_favours_guests() {
         let mut accounts = Accounts::new(16 << 20);
         let [.., greedy] = [(); 9].map(|()| connect(&mut accounts, "greedy", Rank::Client));
         let [guest, modest, admin] = [Rank::Guest, Rank::Client, Rank::Admin]
             .map(|rank| connect(&mut accounts, &format!("{rank:?}"), rank));
-        let may = |new, old, is_idle| accounts.may_displace(new, old, is_idle).is_some();
-        assert!(may(modest, greedy, false) && may(greedy, guest, false) && may(admin, modest, false));
-        assert!(!may(greedy, modest, true) && !may(guest, greedy, true) && !may(greedy, greedy, false));
+        let may_evict = |new, old, is_idle| accounts.eviction_priority(new, old, is_idle).is_some();
+        assert!(
+            may_evict(modest, greedy, false)
+                && may_evict(greedy, guest, false)
+                && may_evict(admin, modest, false)
+        );
+        assert!(
+            !may_evict(greedy, modest, true)
+                && !may_evict(guest, greedy, true)
+                && !may_evict(greedy, greedy, false)
+        );
     }
 }

@@ -1,43 +1,44 @@
-//! The memory and the places that the clients of a shard share.
+//! The pools of memory and request slots that the clients of a shard share.
 //!
-//! The memory has three pools, so that no kind of request takes what the others need. An empty pool of requests or answers
-//! takes one of any size. A bound that is too small therefore slows clients down, and never stops them.
+//! Memory is split into three pools, so that one kind of request cannot starve the others. An empty memory pool admits
+//! one request or response of any size. A limit that is too small therefore slows clients down, but never blocks them
+//! permanently.
 
 use super::Rank;
 use core::ops::{Index, IndexMut};
-use tidelog_metadata::Share;
+use tidelog_metadata::FairShare;
 use tidelog_protocol::Cost;
 
-/// The places of the principals. Together they fit the 16,384 reads that may wait at one partition.
-const WAITS_MAX: usize = 12 << 10;
+/// The request slots available to principals. Together they fit the 16,384 reads that may wait at one partition.
+const LONG_POLLS_MAX: usize = 12 << 10;
 const CALLS_MAX: usize = 2 << 10;
-const HOPS_MAX: usize = 2 << 10;
+const FORWARDS_MAX: usize = 2 << 10;
 
-/// Something that requests hold, and give back.
+/// A resource that requests hold while they are in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Pool {
-    /// Bytes of the large requests that are arriving.
+    /// Bytes of large requests that are still being received.
     Uploads,
-    /// Bytes of large answers, from the start of their reads on.
-    Answers,
-    /// Bytes of requests and small answers.
+    /// Bytes of large responses, reserved from the moment their reads start.
+    Responses,
+    /// Bytes of requests and small responses.
     Requests,
-    /// Bytes of tails and watches.
-    Waits,
-    /// Other requests, except writes of records.
+    /// Bytes of long-polling requests: tails and watches.
+    LongPolls,
+    /// Slots for short requests, that is, all except long polls and writes of records.
     Calls,
-    /// Places of requests at other shards.
-    Hops,
+    /// Slots for requests that are forwarded to other shards of this node.
+    Forwards,
 }
 
 impl Pool {
-    /// Whether it is a part of `limits.client_bytes`.
+    /// Whether the pool counts against `limits.client_bytes`.
     pub(super) const fn is_memory(self) -> bool {
-        matches!(self, Pool::Uploads | Pool::Answers | Pool::Requests)
+        matches!(self, Pool::Uploads | Pool::Responses | Pool::Requests)
     }
 }
 
-/// An amount of each pool. Bounds keep the sums small, so they need no checks.
+/// An amount for each pool. The limits keep the sums small, so they need no overflow checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PoolUsage([usize; 6]);
 
@@ -45,13 +46,13 @@ impl PoolUsage {
     /// The bytes that count against `limits.client_bytes`.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
-        self[Pool::Uploads].wrapping_add(self[Pool::Answers]).wrapping_add(self[Pool::Requests])
+        self[Pool::Uploads].wrapping_add(self[Pool::Responses]).wrapping_add(self[Pool::Requests])
     }
 
-    /// Replaces the part `before` by `now`.
+    /// Subtracts `before` and adds `after`.
     #[inline(always)]
-    pub(crate) fn change(&mut self, before: &PoolUsage, now: &PoolUsage) {
-        self.0 = core::array::from_fn(|at| self.0[at].wrapping_sub(before.0[at]).wrapping_add(now.0[at]));
+    pub(crate) fn update(&mut self, before: &PoolUsage, after: &PoolUsage) {
+        self.0 = core::array::from_fn(|i| self.0[i].wrapping_sub(before.0[i]).wrapping_add(after.0[i]));
     }
 }
 
@@ -86,60 +87,71 @@ impl Pools {
     fn capacity(&self, pool: Pool) -> usize {
         match pool {
             Pool::Uploads | Pool::Requests => self.bytes_max / 4,
-            Pool::Answers => self.bytes_max / 2,
-            Pool::Waits => WAITS_MAX * Cost::CALL_BYTES,
+            Pool::Responses => self.bytes_max / 2,
+            Pool::LongPolls => LONG_POLLS_MAX * Cost::CALL_BYTES,
             Pool::Calls => CALLS_MAX,
-            Pool::Hops => HOPS_MAX,
+            Pool::Forwards => FORWARDS_MAX,
         }
     }
 
-    /// Whether the whole memory has room for `bytes`.
+    /// Whether the memory pools together have room for `bytes` more.
     #[inline]
     pub(super) fn fits(&self, rank: Rank, bytes: usize) -> bool {
-        (self.used.bytes() + bytes) as u64 <= usable(rank, self.bytes_max)
+        (self.used.bytes() + bytes) as u64 <= usable_capacity(rank, self.bytes_max)
     }
 
-    /// The free memory, of which a principal that holds `own` gets no more than the whole pool of requests.
+    /// The free memory. For a principal with the usage `client_usage`, the result is capped so that it cannot exceed
+    /// the capacity of the whole request pool.
     #[inline]
-    pub(super) fn room(&self, own: Option<&PoolUsage>) -> usize {
+    pub(super) fn headroom(&self, client_usage: Option<&PoolUsage>) -> usize {
         let free = self.bytes_max.saturating_sub(self.used.bytes());
-        own.map_or(free, |own| free.min(self.capacity(Pool::Requests).saturating_sub(own[Pool::Requests])))
+        client_usage.map_or(free, |client_usage| {
+            free.min(self.capacity(Pool::Requests).saturating_sub(client_usage[Pool::Requests]))
+        })
     }
 
-    /// Whether a caller without a principal may take `amount`. The shard's own queues bound its calls and hops.
+    /// Whether a caller without a principal may take `amount`. Its calls and forwarded requests are bounded by the
+    /// shard's own queues instead.
     #[inline(always)]
     pub(super) fn has_room(&self, pool: Pool, amount: usize) -> bool {
         let used = self.used[pool];
         match pool {
             Pool::Requests => used == 0 || self.fits(Rank::Admin, amount),
-            Pool::Uploads | Pool::Answers => {
+            Pool::Uploads | Pool::Responses => {
                 used == 0 || self.fits(Rank::Admin, amount) && used + amount <= self.capacity(pool)
             }
-            Pool::Waits => used + amount <= self.bytes_max,
-            Pool::Calls | Pool::Hops => true,
+            Pool::LongPolls => used + amount <= self.bytes_max,
+            Pool::Calls | Pool::Forwards => true,
         }
     }
 
-    /// Whether a principal that holds `own` may take `amount`.
-    pub(super) fn is_fair(&self, own: &PoolUsage, rank: Rank, pool: Pool, amount: usize) -> bool {
-        let (own, used, capacity) = (own[pool], self.used[pool], self.capacity(pool));
-        let share = Share {
-            own: (own + amount) as u64,
-            used: (used + amount) as u64,
-            capacity: usable(rank, capacity),
+    /// Whether a principal with the usage `client_usage` may take `amount` within its fair share.
+    pub(super) fn is_within_share(
+        &self,
+        client_usage: &PoolUsage,
+        rank: Rank,
+        pool: Pool,
+        amount: usize,
+    ) -> bool {
+        let (client_usage, used, capacity) = (client_usage[pool], self.used[pool], self.capacity(pool));
+        let share = FairShare {
+            client_usage: (client_usage + amount) as u64,
+            total_usage: (used + amount) as u64,
+            capacity: usable_capacity(rank, capacity),
         };
-        // One request can exceed a share of the memory. It must not wait until the others hold nothing.
-        let holds_little = own <= capacity / 16;
+        // A single request can be larger than a fair share of the memory. It must not have to wait until all other
+        // clients hold nothing.
+        let holds_little = client_usage <= capacity / 16;
         match pool.is_memory() {
-            true => used == 0 || self.fits(rank, amount) && (holds_little || share.may_borrow()),
-            false => share.may_borrow(),
+            true => used == 0 || self.fits(rank, amount) && (holds_little || share.allows_temporary_use()),
+            false => share.allows_temporary_use(),
         }
     }
 }
 
 #[inline]
-fn usable(rank: Rank, capacity: usize) -> u64 {
-    if rank == Rank::Admin { capacity as u64 } else { Share::unreserved(capacity as u64) }
+fn usable_capacity(rank: Rank, capacity: usize) -> u64 {
+    if rank == Rank::Admin { capacity as u64 } else { FairShare::unreserved(capacity as u64) }
 }
 
 #[cfg(test)]
@@ -147,13 +159,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_pool_takes_what_another_needs() {
-        let most = |[uploads, answers, requests]: [usize; 3], pool| {
-            let pools = Pools { bytes_max: 1000, used: PoolUsage([uploads, answers, requests, 0, 0, 0]) };
+    fn one_pool_cannot_starve_another() {
+        let max_allowed = |[uploads, responses, requests]: [usize; 3], pool| {
+            let pools = Pools { bytes_max: 1000, used: PoolUsage([uploads, responses, requests, 0, 0, 0]) };
             (1..=5000).take_while(|bytes| pools.has_room(pool, *bytes)).count()
         };
-        assert_eq!([Pool::Answers, Pool::Requests].map(|pool| most([0; 3], pool)), [5000; 2]);
-        assert_eq!([Pool::Uploads, Pool::Answers].map(|pool| most([50, 400, 0], pool)), [200, 100]);
-        assert_eq!(most([250, 500, 200], Pool::Requests), 50);
+        assert_eq!([Pool::Responses, Pool::Requests].map(|pool| max_allowed([0; 3], pool)), [5000; 2]);
+        assert_eq!([Pool::Uploads, Pool::Responses].map(|pool| max_allowed([50, 400, 0], pool)), [200, 100]);
+        assert_eq!(max_allowed([250, 500, 200], Pool::Requests), 50);
     }
 }

@@ -1,30 +1,31 @@
-//! The server for clients of Tidelog's own protocol: it turns their frames into requests, and sends the answers.
+//! The server for clients of Tidelog's native protocol. It decodes their frames into requests for the shard, and sends
+//! the responses.
 //!
-//! - **Guarantees.** No request reaches the shard before its [account](Accounts) has admitted it, and it counts there until
-//!   its answer has left, or until the shard has answered it in vain. A client that waits for its account is not read from.
-//!   A client that sends invalid frames loses its connection and nothing else.
-//! - **Not known here.** Peers, partitions, and the meaning of requests. The [`AccessGate`] judges their rights.
+//! - **Guarantees.** No request reaches the shard before the client's resource [account](Accounts) has admitted it. The
+//!   request counts against the account until its response has been sent or, if the client has disconnected, until the
+//!   shard has responded. The server does not read from a client that its account throttles. A client that sends
+//!   invalid frames loses its connection, and nothing else is affected.
+//! - **Out of scope.** Peers, partitions, and the meaning of requests. The [`AccessGate`] checks permissions.
 
 mod connection;
-mod lines;
+mod counters;
 mod pending;
-mod tally;
+mod wait_queues;
 
 use crate::access::{AccessGate, Caller};
 use crate::accounts::{AccountId, Accounts, Limit, Pool, PoolUsage, Throttle};
 use crate::connections::{CLIENT_BUFFER, Connections, NetContext, Outgoing};
 use crate::options::Limits;
 use crate::wire::{
-    self, APPENDED_BYTES, ClientCall, FrameHeader, FrameKind, HEADER_BYTES, RefusalCode, ServerHello,
+    self, APPENDED_BYTES, DecodedRequest, FrameHeader, FrameKind, HEADER_BYTES, RejectionCode, ServerHello,
     WireError,
 };
 use bytes::Bytes;
 use connection::ClientConnection;
 use core::time::Duration;
-use lines::{Line, Lines, Waiter};
+use counters::ClientCounters;
 use pending::{Cancelled, PendingRequest};
 use std::collections::BTreeMap;
-use tally::ClientCounters;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{ClientRef, QueueLevel, TransportEvent, Work};
@@ -32,25 +33,26 @@ use tidelog_connection::{KeyMap, Pipe, SlabKey};
 use tidelog_metadata::{Outcome, Quota};
 use tidelog_protocol::frame::padded;
 use tidelog_protocol::{
-    BusyReason, Cost, Operation, Place, Reply, Request, RequestError, Response, STATUS_CHARGE, SessionScope,
-    UnavailableReason, Write,
+    AdmissionPool, BusyReason, Cost, Operation, Reply, Request, RequestError, Response,
+    STATUS_RESPONSE_BYTES, SessionScope, UnavailableReason, Write,
 };
-use tidelog_types::{Address, At, Monotonic};
+use tidelog_types::{Address, Monotonic, OffsetAndEpoch};
+use wait_queues::{WaitKind, WaitQueue, WaitQueues};
 
 /// The cost of a keepalive or a cancellation.
-const CONTROL: Cost = Cost { place: Place::Wait, bytes: 0, is_urgent: true, ..Cost::call(2) };
-/// The cost of a request that the server itself refuses.
-const REFUSAL: Cost = Cost::call(10);
-/// The work of one evaluation of a read or a query, without the bytes of its answer.
+const CONTROL_COST: Cost = Cost { pool: AdmissionPool::Wait, bytes: 0, is_urgent: true, ..Cost::call(2) };
+/// The cost of a request that the server rejects without passing it to the shard.
+const REJECTION_COST: Cost = Cost::call(10);
+/// The CPU time of one evaluation of a read or a query, excluding the cost of its response bytes.
 const EVALUATION_NS: u64 = 5000;
-/// The answers of one connection may take this part of the memory.
-const ANSWERS_PART: usize = 32;
-/// The unsent bytes of a connection that the kernel takes. Its account cannot count those.
+/// The responses of one connection may take at most `1 / RESPONSE_SHARE_DIVISOR` of the client memory.
+const RESPONSE_SHARE_DIVISOR: usize = 32;
+/// The maximum unsent bytes that the kernel buffers for a connection, which the client's account cannot track.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
-const NO_PLACE: RequestError =
+const TOO_MANY_LONG_POLLS: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(200), reason: BusyReason::Waits };
 
-/// The owner of the clients' connections.
+/// Owns the client connections of a shard.
 #[derive(Debug)]
 pub(crate) struct ClientServer {
     limits: Limits,
@@ -58,85 +60,88 @@ pub(crate) struct ClientServer {
     port: u16,
     clients: KeyMap<ClientState>,
     pub(crate) accounts: Accounts,
-    lines: Lines,
-    /// The requests of closed connections that the shard still has.
+    wait_queues: WaitQueues,
+    /// The requests of closed connections that the shard has not responded to yet.
     orphans: BTreeMap<ClientRef, (AccountId, PendingRequest)>,
-    /// Clients whose large request is arriving, oldest first. The first one may always proceed.
+    /// The clients whose large request is still being received, oldest first. The first may always proceed.
     uploads: BTreeMap<u64, (AccountId, SlabKey)>,
-    uploads_begun: u64,
-    pub(crate) tally: ClientCounters,
+    last_upload_id: u64,
+    pub(crate) counters: ClientCounters,
     pub(crate) gate: AccessGate,
 }
 
-/// A client's requests, and its standing in its account.
+/// A client's requests in flight, and its throttling state.
 #[derive(Debug)]
 struct ClientState {
     requests: ClientConnection,
     caller: Caller,
     account: AccountId,
-    hold: PauseReason,
-    /// The time that it has stood in lines of requests, and the moment up to which that is counted.
+    pause_reason: PauseReason,
+    /// The total time that the client's requests have spent in wait queues, and the moment up to which that time is
+    /// counted.
     throttled: (Duration, Monotonic),
-    /// The request that waits for the account.
-    next: Option<Box<JudgedCall>>,
-    /// Whether the client is in a line of [`Waiter::Read`].
-    reads_wait: bool,
-    /// The holdings that the account knows of.
+    /// The request that is waiting for the account to admit it.
+    blocked_request: Option<Box<CheckedRequest>>,
+    /// Whether the client is in a wait queue of kind [`WaitKind::Read`].
+    is_in_read_queue: bool,
+    /// The usage that has been charged to the account so far.
     charged: PoolUsage,
-    /// The client's key in `uploads`, from the first bytes of a large request to its admission.
-    upload: Option<u64>,
+    /// The client's key in `uploads`, from the first bytes of a large request until it is admitted.
+    upload_id: Option<u64>,
 }
 
-/// A request that has passed the gate.
+/// A request that the access gate has checked. `rejection` is set if the gate rejected it.
 #[derive(Debug)]
-struct JudgedCall {
-    call: ClientCall,
+struct CheckedRequest {
+    decoded: DecodedRequest,
     frame_bytes: usize,
     cost: Cost,
-    refusal: Option<RequestError>,
+    rejection: Option<RequestError>,
 }
 
-/// The reason why the node does not read from a client.
+/// The reason why the node has stopped reading from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PauseReason {
-    No,
+    NotPaused,
     /// The connection has reached its own in-flight limit.
-    Own,
-    /// It stands in a line.
-    Account,
-    /// There is no memory for a larger buffer for the request that is arriving.
-    Upload,
+    InFlightLimit,
+    /// The connection is in a wait queue, because its account is throttled.
+    Throttled,
+    /// There is no memory to grow the buffer for the request that is being received.
+    UploadMemory,
 }
 
 impl ClientState {
-    /// Brings the account up to date with the client's holdings.
+    /// Brings the account up to date with the connection's current usage.
     #[inline(always)]
-    fn charge(&mut self, accounts: &mut Accounts) {
-        accounts.change(self.account, &self.charged, &self.requests.pending.held);
-        self.charged = self.requests.pending.held;
+    fn sync_usage(&mut self, accounts: &mut Accounts) {
+        accounts.update_usage(self.account, &self.charged, &self.requests.pending.usage);
+        self.charged = self.requests.pending.usage;
     }
 
-    /// Takes the request that waits for the account, and counts its wait so far.
-    fn take_next(&mut self, now: Monotonic) -> Option<Box<JudgedCall>> {
+    /// Takes the request that is waiting for the account, and adds its wait so far to the throttled time.
+    fn take_blocked(&mut self, now: Monotonic) -> Option<Box<CheckedRequest>> {
         self.throttled = (self.throttled.0 + now.since(self.throttled.1), now);
-        self.next.take()
+        self.blocked_request.take()
     }
 
-    /// Ends an upload. The client's next one takes its turn behind those of the others.
+    /// Ends an upload. The client's next upload queues after those of the other clients.
     #[inline]
     fn end_upload(&mut self, uploads: &mut BTreeMap<u64, (AccountId, SlabKey)>) {
-        if let Some(upload) = self.upload.take() {
+        if let Some(upload) = self.upload_id.take() {
             uploads.remove(&upload);
-            self.requests.pending.held[Pool::Uploads] = 0;
+            self.requests.pending.usage[Pool::Uploads] = 0;
         }
     }
 
-    /// Whether a read is aside for which the connection itself has room. If it has none, its next sent answer makes some.
+    /// Whether the first parked read fits within the connection's own share of response memory. If it does not, sending
+    /// the next response will free some.
     fn can_resume(&self, limits: &Limits) -> bool {
-        let held = self.requests.pending.held[Pool::Answers];
-        let first = self.requests.pending.first_aside();
+        let response_bytes = self.requests.pending.usage[Pool::Responses];
+        let first = self.requests.pending.first_parked();
         first.is_some_and(|read| {
-            held == 0 || held + read.answer_bytes <= limits.client_bytes_max / ANSWERS_PART
+            response_bytes == 0
+                || response_bytes + read.response_bytes <= limits.client_bytes_max / RESPONSE_SHARE_DIVISOR
         })
     }
 }
@@ -148,11 +153,11 @@ impl ClientServer {
             limits,
             port: 0,
             clients: KeyMap::default(),
-            lines: Lines::default(),
+            wait_queues: WaitQueues::default(),
             orphans: BTreeMap::new(),
             uploads: BTreeMap::new(),
-            uploads_begun: 0,
-            tally: ClientCounters::default(),
+            last_upload_id: 0,
+            counters: ClientCounters::default(),
             gate,
         }
     }
@@ -161,12 +166,12 @@ impl ClientServer {
         self.port = port;
     }
 
-    /// Bytes of the requests and answers of all clients.
+    /// The memory held by the requests and responses of all clients, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.accounts.total().bytes()
+        self.accounts.total_usage().bytes()
     }
 
-    /// The fill levels of the connections and of the memory.
+    /// The fill levels of the connection table and of the client memory.
     pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         [
             QueueLevel::new("client_connections", self.clients.len(), self.limits.client_connections_max),
@@ -174,152 +179,171 @@ impl ClientServer {
         ]
     }
 
-    // --- arrival and departure ---------------------------------------------------------------------------
+    // --- connecting and disconnecting --------------------------------------------------------------------
 
-    /// Takes over a connection whose client expects the cluster `expects`, and greets or refuses the client.
+    /// Takes ownership of a connection from the listener, and either sends the server hello or rejects the client. An
+    /// empty `expected_cluster` accepts any cluster.
     #[cold]
     #[inline(never)]
     pub(crate) fn adopt(
         &mut self,
         cx: &mut NetContext<'_>,
         key: SlabKey,
-        expects: &str,
-        own: &Hello,
-        book: &AddressBook,
+        expected_cluster: &str,
+        local_hello: &Hello,
+        addresses: &AddressBook,
     ) {
-        if !expects.is_empty() && expects != own.cluster_name {
-            let reason = format!("this is cluster {:?}, not {expects:?}", own.cluster_name);
-            cx.connections.refuse(cx.io, key, RefusalCode::ClusterName, &reason);
+        if !expected_cluster.is_empty() && expected_cluster != local_hello.cluster_name {
+            let reason = format!("this is cluster {:?}, not {expected_cluster:?}", local_hello.cluster_name);
+            cx.connections.reject(cx.io, key, RejectionCode::ClusterName, &reason);
             return;
         }
         let Some(connection) = cx.connections.get(key) else { return };
-        let caller = match self.gate.enter(connection.pipe.proven().cloned(), connection.remote()) {
-            Ok(caller) => caller,
-            Err(why) => {
-                cx.connections.deny(cx.io, key, &why);
-                return;
-            }
-        };
-        let account = self.accounts.connect(caller.name(), self.gate.terms(&caller));
-        let mut refusal =
-            self.accounts.exceeded_connections(account).map(|limit| Quota::Connections.reached(limit));
-        refusal.iter().for_each(|why| cx.connections.audit(key, why));
-        if refusal.is_none()
+        let caller =
+            match self.gate.admit_caller(connection.pipe.peer_identity().cloned(), connection.remote()) {
+                Ok(caller) => caller,
+                Err(reason) => {
+                    cx.connections.deny(cx.io, key, &reason);
+                    return;
+                }
+            };
+        let account = self.accounts.connect(caller.name(), self.gate.account_limits(&caller));
+        let mut rejection = self
+            .accounts
+            .exceeded_connections(account)
+            .map(|limit| Quota::Connections.exceeded_message(limit));
+        rejection.iter().for_each(|reason| cx.connections.audit_rejection(key, reason));
+        if rejection.is_none()
             && self.clients.len() >= self.limits.client_connections_max
-            && !self.displace(cx, account)
+            && !self.evict(cx, account)
         {
-            refusal = Some(format!(
+            rejection = Some(format!(
                 "node {} has reached its limit of {} client connections (limits.client_connections), and none of them is idle or beyond its client's share",
-                own.node,
+                local_hello.node,
                 self.clients.len()
             ));
         }
-        if let Some(why) = refusal {
-            self.accounts.note(account, Limit::Connections);
+        if let Some(reason) = rejection {
+            self.accounts.record_throttle(account, Limit::Connections);
             self.accounts.disconnect(account);
-            cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &why);
+            cx.connections.reject(cx.io, key, RejectionCode::TooManyConnections, &reason);
             return;
         }
-        let mut answer = Vec::new();
-        self.server_hello(own, book).put(&mut answer);
+        let mut hello_frame = Vec::new();
+        self.server_hello(local_hello, addresses).put(&mut hello_frame);
         let Some(connection) = cx.connections.get_mut(key) else { return };
         connection.become_client();
-        if account != AccountId::OPEN {
+        if account != AccountId::ANONYMOUS {
             connection.pipe.limit_unsent(cx.io, UNSENT_BYTES_MAX);
         }
         // This is the first send of the connection.
-        connection.pipe.send(cx.io, [Bytes::from(answer)].into());
+        connection.pipe.send(cx.io, [Bytes::from(hello_frame)].into());
         let requests = ClientConnection::new(cx.io.clock().now);
         let client = ClientState {
             requests,
             caller,
             account,
-            hold: PauseReason::No,
+            pause_reason: PauseReason::NotPaused,
             throttled: (Duration::ZERO, Monotonic(0)),
-            next: None,
-            reads_wait: false,
+            blocked_request: None,
+            is_in_read_queue: false,
             charged: PoolUsage::default(),
-            upload: None,
+            upload_id: None,
         };
         self.clients.insert(key, client);
         self.read(cx, key);
     }
 
-    fn server_hello(&self, own: &Hello, book: &AddressBook) -> ServerHello {
-        // A node that listens on any free port names its own address once it has stated one.
-        let text = |address: &Address| match address.port() {
-            0 => (own.shard == 0).then(|| address.with_port(self.port).to_string()),
+    fn server_hello(&self, local_hello: &Hello, addresses: &AddressBook) -> ServerHello {
+        // A node that listens on port 0 (any free port) reports the bound port, until it has registered its own
+        // address.
+        let format_address = |address: &Address| match address.port() {
+            0 => (local_hello.shard == 0).then(|| address.with_port(self.port).to_string()),
             _ => Some(address.to_string()),
         };
         ServerHello {
-            node: own.node,
-            cluster: own.bootstrapped.as_ref().map(|f| f.cluster.tag()),
-            partitions: self.gate.map().map_or(0, |map| map.first_partitions()),
-            shard: own.shard,
-            shard_count: own.shard_count,
+            node: local_hello.node,
+            cluster: local_hello.bootstrapped.as_ref().map(|f| f.cluster.tag()),
+            partitions: self.gate.map().map_or(0, |map| map.first_log_partition_count()),
+            shard: local_hello.shard,
+            shard_count: local_hello.shard_count,
             in_flight_max: u32::try_from(self.limits.requests_in_flight_max).unwrap_or(u32::MAX),
-            // Clients do not need the name before bootstrap, and with it a stranger could pose as an initial member.
-            cluster_name: own.bootstrapped.as_ref().map_or_else(String::new, |_| own.cluster_name.clone()),
-            nodes: book.iter().filter_map(|(node, address)| Some((node, text(address)?))).collect(),
+            // Clients do not need the name before bootstrap, and it would let an unknown node pose as an initial
+            // member.
+            cluster_name: local_hello
+                .bootstrapped
+                .as_ref()
+                .map_or_else(String::new, |_| local_hello.cluster_name.clone()),
+            nodes: addresses
+                .iter()
+                .filter_map(|(node, address)| Some((node, format_address(address)?)))
+                .collect(),
         }
     }
 
-    /// Closes a connection to make room for one of `account`. Returns `false` if none has to give way.
-    fn displace(&mut self, cx: &mut NetContext<'_>, account: AccountId) -> bool {
+    /// Evicts a connection to make room for a new connection of `account`. Returns `false` if none may be evicted.
+    fn evict(&mut self, cx: &mut NetContext<'_>, account: AccountId) -> bool {
         let now = cx.io.clock().now;
         let candidates = self.clients.iter().filter_map(|(key, client)| {
-            let is_quiet =
-                cx.connections.get(key)?.pipe.partial_since().is_none() && client.hold == PauseReason::No;
-            let idle = client
+            let is_inactive = cx.connections.get(key)?.pipe.partial_since().is_none()
+                && client.pause_reason == PauseReason::NotPaused;
+            let idle_since = client
                 .requests
                 .idle_since()
-                .filter(|since| is_quiet && now.since(*since) >= self.limits.idle_min);
+                .filter(|since| is_inactive && now.since(*since) >= self.limits.idle_eviction_after);
             Some((
-                (self.accounts.may_displace(account, client.account, idle.is_some())?, idle, key),
+                (
+                    self.accounts.eviction_priority(account, client.account, idle_since.is_some())?,
+                    idle_since,
+                    key,
+                ),
                 client.account,
             ))
         });
-        let Some(((_, idle, key), loser)) = candidates.min_by(|a, b| a.0.cmp(&b.0)) else { return false };
-        let why = match idle {
+        let Some(((_, idle_since, key), evicted_account)) = candidates.min_by(|a, b| a.0.cmp(&b.0)) else {
+            return false;
+        };
+        let reason = match idle_since {
             Some(since) => format!("closed for a new connection, because it was idle for the longest time ({} s)", now.since(since).as_secs()),
             None => "closed for a new connection, because this client has more than its share of limits.client_connections".into(),
         };
-        self.accounts.note(loser, Limit::Connections);
-        cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &why);
+        self.accounts.record_throttle(evicted_account, Limit::Connections);
+        cx.connections.reject(cx.io, key, RejectionCode::TooManyConnections, &reason);
         self.remove(cx, key);
         true
     }
 
-    /// Ends a client's connection at once.
+    /// Closes a client's connection immediately.
     pub(crate) fn close(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         cx.connections.close(cx.io, key);
         self.remove(cx, key);
     }
 
-    /// Forgets a client whose connection has ended, and tells the shard. Its account keeps the requests that the shard has.
+    /// Removes a client whose connection was closed, and notifies the shard. Requests that the shard still has stay
+    /// charged to the account.
     fn remove(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(mut client) = self.clients.remove(key) else { return };
-        let mut kept = PoolUsage::default();
-        for (request, asked) in client.requests.pending.at_shard() {
-            kept.change(&PoolUsage::default(), &asked.held());
-            self.orphans.insert(ClientRef { connection: key.0, request }, (client.account, asked));
+        let mut orphan_usage = PoolUsage::default();
+        for (request, pending) in client.requests.pending.at_shard() {
+            orphan_usage.update(&PoolUsage::default(), &pending.usage());
+            self.orphans.insert(ClientRef { connection: key.0, request }, (client.account, pending));
         }
-        self.accounts.change(client.account, &client.charged, &kept);
+        self.accounts.update_usage(client.account, &client.charged, &orphan_usage);
         self.accounts.disconnect(client.account);
-        self.lines.leave(key);
+        self.wait_queues.remove_connection(key);
         client.end_upload(&mut self.uploads);
-        cx.events.push(TransportEvent::ClientGone { connection: key.0 });
+        cx.events.push(TransportEvent::ClientDisconnected { connection: key.0 });
     }
 
-    /// Applies changed rights and quotas to the open connections.
-    fn review(&mut self, cx: &mut NetContext<'_>) {
+    /// Applies changed permissions and quotas to the open connections.
+    fn refresh_permissions(&mut self, cx: &mut NetContext<'_>) {
         for key in self.clients.keys() {
             let Some(client) = self.clients.get_mut(key) else { continue };
-            let denial = self.gate.review(&mut client.caller).err();
-            self.accounts.set_terms(client.account, self.gate.terms(&client.caller));
+            let denial = self.gate.refresh(&mut client.caller).err();
+            self.accounts.set_limits(client.account, self.gate.account_limits(&client.caller));
             let excess = self.accounts.exceeded_connections(client.account);
-            if let Some(why) = denial.or(excess.map(|limit| Quota::Connections.reached(limit))) {
-                cx.connections.deny(cx.io, key, &why);
+            if let Some(reason) = denial.or(excess.map(|limit| Quota::Connections.exceeded_message(limit))) {
+                cx.connections.deny(cx.io, key, &reason);
                 self.remove(cx, key);
             }
         }
@@ -327,73 +351,77 @@ impl ClientServer {
 
     // --- requests ----------------------------------------------------------------------------------------
 
-    /// Takes the complete frames of a client as far as the limits allow, then receives more.
+    /// Processes the complete frames of a client as far as the limits allow, then receives more.
     pub(crate) fn read(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         self.accounts.now = cx.io.clock().now;
-        // No request is judged by outdated rights.
-        if self.gate.has_news() {
+        // Apply permission changes first, so that no request is checked against stale permissions.
+        if self.gate.needs_refresh() {
             self.resume_waiting(cx);
         }
-        if let Err(error) = self.take_frames(cx, key) {
-            cx.connections.refuse_invalid(cx.io, key, "client", &error);
+        if let Err(error) = self.process_frames(cx, key) {
+            cx.connections.reject_invalid(cx.io, key, "client", &error);
             self.remove(cx, key);
         }
     }
 
-    fn take_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
+    fn process_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
         while let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get_mut(key))
         {
             let (pipe, in_flight) = (&mut connection.pipe, client.requests.in_flight());
             if in_flight >= self.limits.requests_in_flight_max
                 || client.requests.in_flight_bytes() >= self.limits.request_bytes_in_flight_max
             {
-                client.hold = PauseReason::Own;
+                client.pause_reason = PauseReason::InFlightLimit;
                 break;
             }
             let Some(header) = pipe.inbound.frame()? else {
                 self.receive(cx, key);
                 break;
             };
-            // A run waits until all its appends fit.
-            let requests = wire::requests_in(&header);
+            // A coalesced append waits until all the appends in it fit.
+            let requests = wire::request_count(&header);
             if in_flight > 0 && in_flight + requests > self.limits.requests_in_flight_max {
-                client.hold = PauseReason::Own;
+                client.pause_reason = PauseReason::InFlightLimit;
                 break;
             }
             if matches!(header.kind, FrameKind::Keepalive | FrameKind::Cancel) {
                 pipe.inbound.advance();
-                match self.take_control(cx, key, &header)? {
+                match self.process_control_frame(cx, key, &header)? {
                     true => continue,
                     false => break,
                 }
             }
-            let mut call = take_request(&header, pipe)?;
-            self.tally.asked(header.kind, requests);
-            // This is the short way of an append that needs no right and does not wait.
-            if client.account == AccountId::OPEN
-                && let Request::Write(Write::Append { .. }) = call.request
-                && let cost = call.request.profile().cost
-                && self.accounts.admit(AccountId::OPEN, &cost, || 0).is_ok()
+            let mut decoded = take_request(&header, pipe)?;
+            self.counters.record_request(header.kind, requests);
+            // Fast path for an append that needs no permission check and is not throttled.
+            if client.account == AccountId::ANONYMOUS
+                && let Request::Write(Write::Append { .. }) = decoded.request
+                && let cost = decoded.request.profile().cost
+                && self.accounts.admit(AccountId::ANONYMOUS, &cost, || 0).is_ok()
             {
-                let request = client.requests.ask(&call, &cost, self.accounts.now);
+                let request = client.requests.add_request(&decoded, &cost, self.accounts.now);
                 client.end_upload(&mut self.uploads);
-                client.charge(&mut self.accounts);
+                client.sync_usage(&mut self.accounts);
                 cx.events.push(TransportEvent::Request {
                     client: ClientRef { connection: key.0, request },
-                    request: call.request,
+                    request: decoded.request,
                 });
                 continue;
             }
-            let verdict = self.gate.pass(&mut client.caller, &mut call.request, &mut cx.connections.audit);
+            let authorization =
+                self.gate.authorize(&mut client.caller, &mut decoded.request, &mut cx.connections.audit);
             let frame_bytes = header.frame_bytes();
-            let refused = Cost { work_ns: REFUSAL.work_ns + frame_bytes as u64, ..REFUSAL };
-            let cost = *verdict.as_ref().unwrap_or(&refused);
-            if let Err(throttle) =
-                self.admit(cx, key, JudgedCall { call, frame_bytes, cost, refusal: verdict.err() })
-            {
+            let rejection_cost =
+                Cost { work_ns: REJECTION_COST.work_ns + frame_bytes as u64, ..REJECTION_COST };
+            let cost = *authorization.as_ref().unwrap_or(&rejection_cost);
+            if let Err(throttle) = self.admit(
+                cx,
+                key,
+                CheckedRequest { decoded, frame_bytes, cost, rejection: authorization.err() },
+            ) {
                 self.pause(
                     key,
-                    if cost.place == Place::Write { Waiter::Write } else { Waiter::Call },
+                    if cost.pool == AdmissionPool::Write { WaitKind::Write } else { WaitKind::Call },
                     throttle,
                 );
                 break;
@@ -402,62 +430,69 @@ impl ClientServer {
         Ok(())
     }
 
-    /// Handles a keepalive or a cancellation. Returns whether the connection goes on.
+    /// Handles a keepalive or a cancellation. Returns whether to keep reading from the connection.
     #[cold]
-    fn take_control(
+    fn process_control_frame(
         &mut self,
         cx: &mut NetContext<'_>,
         key: SlabKey,
         header: &FrameHeader,
     ) -> Result<bool, WireError> {
         let Some(client) = self.clients.get_mut(key) else { return Ok(false) };
-        let (account, of) = (client.account, |request| ClientRef { connection: key.0, request });
+        let (account, client_ref) = (client.account, |request| ClientRef { connection: key.0, request });
         if header.kind == FrameKind::Cancel {
-            let [number, 0, 0, 0, 0] = header.fields else {
+            let [request_id, 0, 0, 0, 0] = header.fields else {
                 return Err(WireError::Field("unused fields of a cancel"));
             };
-            match client.requests.pending.cancel(number) {
+            match client.requests.pending.cancel(request_id) {
                 Some(Cancelled::AtShard(request)) => {
-                    cx.events.push(TransportEvent::Cancelled { client: of(request) })
+                    cx.events.push(TransportEvent::Cancelled { client: client_ref(request) })
                 }
-                Some(Cancelled::Aside(request)) => {
-                    let error = RequestError::unavailable(UnavailableReason::Late, "the read was cancelled");
-                    self.respond(cx.connections, of(request), Err(error));
+                Some(Cancelled::Parked(request)) => {
+                    let error =
+                        RequestError::unavailable(UnavailableReason::TimedOut, "the read was cancelled");
+                    self.respond(cx.connections, client_ref(request), Err(error));
                 }
                 None => {}
             }
         }
-        let admitted = self.accounts.admit(account, &CONTROL, || HEADER_BYTES);
-        Ok(admitted.map_err(|throttle| self.pause(key, Waiter::Call, throttle)).is_ok())
+        let admitted = self.accounts.admit(account, &CONTROL_COST, || HEADER_BYTES);
+        Ok(admitted.map_err(|throttle| self.pause(key, WaitKind::Call, throttle)).is_ok())
     }
 
-    /// Charges a request, and passes it to the shard or refuses it. A request that has to wait stays with its client.
+    /// Charges a request to its account, and then passes it to the shard or rejects it. A throttled request is stored
+    /// in `blocked_request`.
     #[inline(never)]
-    fn admit(&mut self, cx: &mut NetContext<'_>, key: SlabKey, judged: JudgedCall) -> Result<(), Throttle> {
+    fn admit(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        checked: CheckedRequest,
+    ) -> Result<(), Throttle> {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let (account, now) = (client.account, self.accounts.now);
-        // A run counts against a rate like its single appends.
-        let wire_bytes = || match judged.call.request.as_run() {
-            Some(run) => run
+        // A coalesced append counts against the byte rate as if its appends were sent separately.
+        let wire_bytes = || match checked.decoded.request.as_coalesced() {
+            Some(batch) => batch
                 .records()
                 .map(|record| HEADER_BYTES + padded(record.len()))
                 .sum::<usize>()
-                .max(judged.frame_bytes),
-            None => judged.frame_bytes,
+                .max(checked.frame_bytes),
+            None => checked.frame_bytes,
         };
-        if let Err(throttle) = self.accounts.admit(account, &judged.cost, wire_bytes) {
-            client.next = Some(Box::new(judged));
+        if let Err(throttle) = self.accounts.admit(account, &checked.cost, wire_bytes) {
+            client.blocked_request = Some(Box::new(checked));
             return Err(throttle);
         }
-        let JudgedCall { call, cost, mut refusal, .. } = judged;
-        match (&refusal, &call.request) {
-            (Some(RequestError::Busy { .. }), _) => self.accounts.note(account, Limit::Audit),
+        let CheckedRequest { decoded, cost, mut rejection, .. } = checked;
+        match (&rejection, &decoded.request) {
+            (Some(RequestError::Busy { .. }), _) => self.accounts.record_throttle(account, Limit::Audit),
             (Some(_), _) => {}
-            _ if cost.place == Place::Wait
-                && self.accounts.check(account, Pool::Waits, cost.bytes).is_err() =>
+            _ if cost.pool == AdmissionPool::Wait
+                && self.accounts.check_pool(account, Pool::LongPolls, cost.bytes).is_err() =>
             {
-                self.accounts.note(account, Limit::Places);
-                refusal = Some(NO_PLACE);
+                self.accounts.record_throttle(account, Limit::Slots);
+                rejection = Some(TOO_MANY_LONG_POLLS);
             }
             (
                 _,
@@ -470,174 +505,186 @@ impl ClientServer {
                 client.requests.close_session(partition, key);
             }
             (_, &Request::Write(Write::OpenSession { partition, key, .. })) => {
-                let (max, within) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
+                let (max, expiry) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
                 let (scope, limit) = (SessionScope::Connection, max as u64);
-                let full = client.requests.may_open(partition, key, now, max, within).err();
-                refusal = full.map(|retry_after| RequestError::SessionsFull { scope, limit, retry_after });
+                let retry_after = client.requests.try_open_session(partition, key, now, max, expiry).err();
+                rejection =
+                    retry_after.map(|retry_after| RequestError::SessionsFull { scope, limit, retry_after });
             }
             _ => {}
         }
-        let from = ClientRef { connection: key.0, request: client.requests.ask(&call, &cost, now) };
+        let client_ref =
+            ClientRef { connection: key.0, request: client.requests.add_request(&decoded, &cost, now) };
         client.end_upload(&mut self.uploads);
-        client.charge(&mut self.accounts);
-        match refusal {
-            Some(error) => self.respond(cx.connections, from, Err(error)),
-            None if cost.answer_bytes == 0 => {
-                cx.events.push(TransportEvent::Request { client: from, request: call.request })
+        client.sync_usage(&mut self.accounts);
+        match rejection {
+            Some(error) => self.respond(cx.connections, client_ref, Err(error)),
+            None if cost.response_bytes == 0 => {
+                cx.events.push(TransportEvent::Request { client: client_ref, request: decoded.request })
             }
             None => self.resume_reads(cx, key),
         }
         Ok(())
     }
 
-    /// Receives more, unless that takes a larger buffer and there is no memory for it.
+    /// Starts the next receive, unless that needs a larger buffer for which there is no memory.
     #[inline]
     fn receive(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get_mut(key))
         else {
             return;
         };
-        connection.pipe.note_partial(self.accounts.now);
-        let (account, wants) = (client.account, connection.pipe.inbound.lends());
-        let has_waited = std::mem::replace(&mut client.hold, PauseReason::No) == PauseReason::Upload;
-        if wants > CLIENT_BUFFER.1 {
-            client.upload.get_or_insert_with(|| {
-                self.uploads_begun += 1;
-                self.uploads.insert(self.uploads_begun, (account, key));
-                self.uploads_begun
+        connection.pipe.track_partial_frame(self.accounts.now);
+        let (account, buffer_bytes) = (client.account, connection.pipe.inbound.next_buffer_bytes());
+        let was_paused =
+            std::mem::replace(&mut client.pause_reason, PauseReason::NotPaused) == PauseReason::UploadMemory;
+        if buffer_bytes > CLIENT_BUFFER.1 {
+            client.upload_id.get_or_insert_with(|| {
+                self.last_upload_id += 1;
+                self.uploads.insert(self.last_upload_id, (account, key));
+                self.last_upload_id
             });
-            let (more, own) = (wants.saturating_sub(client.charged[Pool::Uploads]), Some(&(account, key)));
-            // Uploads hold memory while they wait for more, so the oldest of each account need not keep to its share.
-            let proceeds = more == 0
-                || self.accounts.check(account, Pool::Uploads, more).is_ok()
-                || self.uploads.values().next() == own
-                || self.accounts.fits(account, more)
-                    && self.uploads.values().find(|(of, _)| *of == account) == own;
-            if !proceeds {
-                client.hold = PauseReason::Upload;
-                if !has_waited {
-                    self.accounts.note(account, Limit::Memory);
+            let (extra_bytes, this_upload) =
+                (buffer_bytes.saturating_sub(client.charged[Pool::Uploads]), Some(&(account, key)));
+            // Uploads hold memory while they wait for more and could deadlock, so the oldest upload of each account may
+            // exceed the account's share.
+            let may_proceed = extra_bytes == 0
+                || self.accounts.check_pool(account, Pool::Uploads, extra_bytes).is_ok()
+                || self.uploads.values().next() == this_upload
+                || self.accounts.fits(account, extra_bytes)
+                    && self.uploads.values().find(|(owner, _)| *owner == account) == this_upload;
+            if !may_proceed {
+                client.pause_reason = PauseReason::UploadMemory;
+                if !was_paused {
+                    self.accounts.record_throttle(account, Limit::Memory);
                 }
                 return;
             }
-            client.requests.pending.held[Pool::Uploads] = wants;
-            client.charge(&mut self.accounts);
+            client.requests.pending.usage[Pool::Uploads] = buffer_bytes;
+            client.sync_usage(&mut self.accounts);
         }
         connection.pipe.receive(cx.io);
     }
 
     /// See [`Transport::charge`](tidelog::internal::transport::Transport::charge).
-    pub(crate) fn charge(&mut self, of: ClientRef, work: Work) -> bool {
-        let (key, now) = (SlabKey(of.connection), self.accounts.now);
+    pub(crate) fn charge(&mut self, client_ref: ClientRef, work: Work) -> bool {
+        let (key, now) = (SlabKey(client_ref.connection), self.accounts.now);
         let Some(client) = self.clients.get_mut(key) else {
-            // Nobody waits for the answer to an orphan.
-            return matches!(work, Work::Hop(_)) || !self.end_orphan(of);
+            // The client has disconnected, so nobody is waiting for the response.
+            return matches!(work, Work::Forward(_)) || !self.release_orphan(client_ref);
         };
         let (account, pending) = (client.account, &mut client.requests.pending);
-        if let Work::Hop(places) = work {
-            let is_allowed = self.accounts.check(account, Pool::Hops, places).is_ok();
-            pending.hop(of.request, places);
-            client.charge(&mut self.accounts);
+        if let Work::Forward(slots) = work {
+            let is_allowed = self.accounts.check_pool(account, Pool::Forwards, slots).is_ok();
+            pending.record_forward(client_ref.request, slots);
+            client.sync_usage(&mut self.accounts);
             return is_allowed;
         }
-        let Some((pace, read)) = self.accounts.pace(account).zip(pending.read(of.request)) else {
+        let Some((limiter, read)) = self.accounts.limiter(account).zip(pending.read_mut(client_ref.request))
+        else {
             return true;
         };
-        let has_turn = std::mem::take(&mut read.has_turn) || read.is_repeat;
-        let Some(throttle) = pace.check_begun(now).err().filter(|_| !has_turn) else {
-            self.accounts.spend(account, EVALUATION_NS, 0);
+        let is_preapproved = std::mem::take(&mut read.is_preapproved) || read.is_retry;
+        let Some(throttle) = limiter.check_admitted(now).err().filter(|_| !is_preapproved) else {
+            self.accounts.charge(account, EVALUATION_NS, 0);
             return true;
         };
         match work {
-            Work::Read(from) => pending.repeat(of.request, Some(from)),
-            _ => pending.put_back(of.request),
+            Work::Read(from) => pending.park_for_retry(client_ref.request, Some(from)),
+            _ => pending.park(client_ref.request),
         }
         self.queue_reader(key, throttle);
         false
     }
 
-    // --- answers -----------------------------------------------------------------------------------------
+    // --- responses ---------------------------------------------------------------------------------------
 
-    /// Queues an answer, unless its client is gone or its account cannot afford it yet.
+    /// Queues a response, unless the client has disconnected, or it is a read's response that the account cannot afford
+    /// yet.
     pub(crate) fn respond(&mut self, connections: &mut Connections, to: ClientRef, mut response: Response) {
         let key = SlabKey(to.connection);
         if connections.tls.is_some() {
-            self.note_denial(connections, to, &mut response);
+            self.audit_denial(connections, to, &mut response);
         }
         let is_append = matches!(response, Ok(Reply::Appended { .. }));
-        if !is_append && self.repeats(to, &response) {
+        if !is_append && self.park_if_over_budget(to, &response) {
             return;
         }
         let Some(client) = self.clients.get_mut(key) else {
-            self.end_orphan(to);
+            self.release_orphan(to);
             return;
         };
-        let (account, asked) = (client.account, client.requests.pending.remove(to.request));
+        let (account, pending) = (client.account, client.requests.pending.remove(to.request));
         match &response {
-            Err(error) => self.tally.refused(error, asked.requests),
-            Ok(_) if is_append => self.tally.appended(asked.arrived, asked.requests),
+            Err(error) => self.counters.record_error(error, pending.request_count),
+            Ok(_) if is_append => self.counters.record_append(pending.arrived_at, pending.request_count),
             Ok(_) => {}
         }
-        let bytes = client.requests.answer(&asked, response, || self.accounts.room(account));
-        client.charge(&mut self.accounts);
-        if let Some(pace) = self.accounts.pace(account) {
-            pace.end_write(asked.arrived, if asked.place == Place::Write { asked.bytes } else { 0 });
-            self.accounts.spend(account, bytes as u64, bytes + (asked.requests - 1) * APPENDED_BYTES);
+        let bytes = client.requests.respond(&pending, response, || self.accounts.headroom(account));
+        client.sync_usage(&mut self.accounts);
+        if let Some(limiter) = self.accounts.limiter(account) {
+            limiter.end_write(
+                pending.arrived_at,
+                if pending.admission_pool == AdmissionPool::Write { pending.bytes } else { 0 },
+            );
+            self.accounts.charge(account, bytes as u64, bytes + (pending.request_count - 1) * APPENDED_BYTES);
         }
-        connections.mark(key);
+        connections.mark_dirty(key);
     }
 
-    /// Drops the answer to a read if the account cannot afford it, and repeats the read later. Returns whether it does.
+    /// Parks a read to be retried later if the account cannot afford its response. Returns `true` in that case, and the
+    /// caller drops the response.
     #[inline(never)]
-    fn repeats(&mut self, to: ClientRef, response: &Response) -> bool {
+    fn park_if_over_budget(&mut self, to: ClientRef, response: &Response) -> bool {
         let (key, now) = (SlabKey(to.connection), self.accounts.now);
         let Some(client) = self.clients.get_mut(key) else { return false };
-        let (account, Some(read)) = (client.account, client.requests.pending.read(to.request)) else {
+        let (account, Some(read)) = (client.account, client.requests.pending.read_mut(to.request)) else {
             return false;
         };
-        if read.is_repeat {
-            self.accounts.pace(account).into_iter().for_each(|pace| pace.end_repeat());
+        if read.is_retry {
+            self.accounts.limiter(account).into_iter().for_each(|limiter| limiter.end_retry());
             return false;
         }
-        let (pool, bytes, found) = match response {
+        let (pool, bytes, first_record) = match response {
             Ok(Reply::Records(it)) => {
-                let first = At::new(it.offsets.start, it.bounds.era);
-                (Pool::Answers, it.records.iter().map(Bytes::len).sum(), Some(first.into()))
+                let first = OffsetAndEpoch::new(it.offsets.start, it.bounds.recovery_epoch);
+                (Pool::Responses, it.records.iter().map(Bytes::len).sum(), Some(first.into()))
             }
-            Ok(Reply::Status(_)) => (Pool::Answers, STATUS_CHARGE, None),
-            Ok(Reply::Answer { answer }) => (Pool::Requests, answer.len(), None),
+            Ok(Reply::Status(_)) => (Pool::Responses, STATUS_RESPONSE_BYTES, None),
+            Ok(Reply::QueryResult { result }) => (Pool::Requests, result.len(), None),
             _ => return false,
         };
-        let debt = self.accounts.pace(account).map_or(Ok(()), |pace| pace.check_begun(now));
-        let throttle = match bytes.saturating_sub(read.answer_bytes) {
+        let debt = self.accounts.limiter(account).map_or(Ok(()), |limiter| limiter.check_admitted(now));
+        let throttle = match bytes.saturating_sub(read.response_bytes) {
             _ if bytes <= Cost::CALL_BYTES => None,
-            // Its work is done, and its memory is reserved.
-            0 => debt.err().filter(|throttle| throttle.limit == Limit::Rate),
-            more => debt.and(self.accounts.check(account, pool, more)).err(),
+            // The CPU time is already spent and the memory is reserved, so only the byte rate can delay the response.
+            0 => debt.err().filter(|throttle| throttle.limit == Limit::ByteRate),
+            extra_bytes => debt.and(self.accounts.check_pool(account, pool, extra_bytes)).err(),
         };
         let Some(throttle) = throttle else { return false };
-        client.requests.pending.repeat(to.request, found);
+        client.requests.pending.park_for_retry(to.request, first_record);
         self.queue_reader(key, Throttle { until: throttle.until.or(Some(now)), ..throttle });
         true
     }
 
-    /// Releases a request of a closed connection. Returns whether there was one.
+    /// Releases a request of a closed connection. Returns whether there was such a request.
     #[cold]
-    fn end_orphan(&mut self, of: ClientRef) -> bool {
-        let (request, nth) = ClientRef::parts(of.request);
-        let whole = ClientRef { request, ..of };
-        let Some((account, asked)) = self.orphans.get_mut(&whole) else { return false };
-        let (part, is_all) = asked.split(nth);
-        self.accounts.change(*account, &part.held(), &PoolUsage::default());
-        if is_all {
-            self.orphans.remove(&whole);
+    fn release_orphan(&mut self, client_ref: ClientRef) -> bool {
+        let (request, nth) = ClientRef::parts(client_ref.request);
+        let parent = ClientRef { request, ..client_ref };
+        let Some((account, pending)) = self.orphans.get_mut(&parent) else { return false };
+        let (part, is_complete) = pending.split(nth);
+        self.accounts.update_usage(*account, &part.usage(), &PoolUsage::default());
+        if is_complete {
+            self.orphans.remove(&parent);
         }
         true
     }
 
-    /// Audits an answer that is a denial. That of the consistent core becomes an error like the others.
+    /// Audits a response that denies access. A denial by the consistent core arrives as a command's result, and is
+    /// converted to an error like any other denial.
     #[inline(never)]
-    fn note_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
+    fn audit_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
         let key = SlabKey(to.connection);
         if let Ok(Reply::Appended { result: Ok(result), .. }) = response
             && self
@@ -645,215 +692,232 @@ impl ClientServer {
                 .get(key)
                 .and_then(|it| it.requests.pending.get(to.request))
                 .is_some_and(|it| it.is_command)
-            && let Some(Outcome::Denied(why)) = Outcome::decode(result)
+            && let Some(Outcome::Denied(reason)) = Outcome::decode(result)
         {
-            *response = Err(RequestError::Denied { why });
+            *response = Err(RequestError::Denied { reason });
         }
-        if let Err(RequestError::Denied { why }) = response {
-            connections.audit(key, why);
+        if let Err(RequestError::Denied { reason }) = response {
+            connections.audit_rejection(key, reason);
         }
     }
 
     /// Takes the frames of a client's next send.
     pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Outgoing {
         let Some(client) = self.clients.get_mut(key) else { return Outgoing::default() };
-        let frames = client.requests.take();
-        let is_awaited = client.hold != PauseReason::No
-            || client.requests.has_answers()
-            || client.requests.pending.has_aside();
-        Outgoing { frames, is_quiet: !is_awaited }
+        let frames = client.requests.take_send();
+        let needs_wakeup = client.pause_reason != PauseReason::NotPaused
+            || client.requests.has_responses()
+            || client.requests.pending.has_parked();
+        Outgoing { frames, is_quiet: !needs_wakeup }
     }
 
-    /// Releases the answers of a completed send, and resumes the client if it waited for that.
-    pub(crate) fn sent(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
+    /// Releases the responses of a completed send, and resumes the client if it was waiting for that.
+    pub(crate) fn on_sent(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
-        client.requests.sent();
-        client.charge(&mut self.accounts);
-        if client.requests.has_answers() {
-            cx.connections.mark(key);
+        client.requests.on_sent();
+        client.sync_usage(&mut self.accounts);
+        if client.requests.has_responses() {
+            cx.connections.mark_dirty(key);
         }
-        let resumes = client.hold == PauseReason::Own;
-        if client.requests.pending.has_aside() {
+        let should_resume = client.pause_reason == PauseReason::InFlightLimit;
+        if client.requests.pending.has_parked() {
             self.accounts.now = cx.io.clock().now;
             self.resume_reads(cx, key);
         }
-        if resumes {
+        if should_resume {
             self.read(cx, key);
         }
     }
 
-    // --- waits for accounts ------------------------------------------------------------------------------
+    // --- throttling --------------------------------------------------------------------------------------
 
     /// See [`Transport::throttled_for`](tidelog::internal::transport::Transport::throttled_for).
     pub(crate) fn throttled_for(&self, key: SlabKey) -> Duration {
         self.clients.get(key).map_or(Duration::ZERO, |client| client.throttled.0)
     }
 
-    /// Stops reading from a client until its line moves.
+    /// Stops reading from a client, and puts it in a wait queue.
     #[cold]
-    fn pause(&mut self, key: SlabKey, waiter: Waiter, throttle: Throttle) {
+    fn pause(&mut self, key: SlabKey, kind: WaitKind, throttle: Throttle) {
         let Some(client) = self.clients.get_mut(key) else { return };
-        (client.hold, client.throttled.1) = (PauseReason::Account, self.accounts.now);
-        self.accounts.note(client.account, throttle.limit);
-        self.lines.join(client.account, waiter, throttle, key);
+        (client.pause_reason, client.throttled.1) = (PauseReason::Throttled, self.accounts.now);
+        self.accounts.record_throttle(client.account, throttle.limit);
+        self.wait_queues.push(client.account, kind, throttle, key);
     }
 
-    /// Lets a client's reads wait in their line.
+    /// Puts a client in the wait queue for parked reads, unless it is already there.
     fn queue_reader(&mut self, key: SlabKey, throttle: Throttle) {
         let Some(client) = self.clients.get_mut(key) else { return };
-        client.charge(&mut self.accounts);
-        if !std::mem::replace(&mut client.reads_wait, true) {
-            self.accounts.note(client.account, throttle.limit);
-            self.lines.join(client.account, Waiter::Read, throttle, key);
+        client.sync_usage(&mut self.accounts);
+        if !std::mem::replace(&mut client.is_in_read_queue, true) {
+            self.accounts.record_throttle(client.account, throttle.limit);
+            self.wait_queues.push(client.account, WaitKind::Read, throttle, key);
         }
     }
 
-    /// Passes a client's reads to the shard as far as its account allows, unless other reads of the account wait.
+    /// Passes a client's parked reads to the shard as far as its account allows, unless other reads of the account are
+    /// queued ahead of them.
     #[inline(never)]
     fn resume_reads(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         while let Some(client) =
-            self.clients.get(key).filter(|it| !it.reads_wait && it.can_resume(&self.limits))
+            self.clients.get(key).filter(|it| !it.is_in_read_queue && it.can_resume(&self.limits))
         {
-            let ahead = self.lines.throttle_of(client.account, Waiter::Read);
-            if let Some(throttle) = ahead.or_else(|| self.resume_read(cx, key).err()) {
+            let queue_throttle = self.wait_queues.throttle_of(client.account, WaitKind::Read);
+            if let Some(throttle) = queue_throttle.or_else(|| self.resume_read(cx, key).err()) {
                 self.queue_reader(key, throttle);
             }
         }
     }
 
-    /// Passes a client's first read that is aside to the shard. Returns whether there was one with room on its connection.
+    /// Passes a client's first parked read to the shard. Returns `false` if there is no parked read, or its connection
+    /// has no room for it.
     fn resume_read(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<bool, Throttle> {
         let Some(client) = self.clients.get_mut(key) else { return Ok(false) };
-        let Some(read) = client.requests.pending.first_aside().filter(|_| client.can_resume(&self.limits))
+        let Some(read) = client.requests.pending.first_parked().filter(|_| client.can_resume(&self.limits))
         else {
-            client.reads_wait = false;
+            client.is_in_read_queue = false;
             return Ok(false);
         };
         let (account, now) = (client.account, self.accounts.now);
-        self.accounts.check(account, Pool::Answers, read.answer_bytes)?;
-        // The answer to a repeated query is small, and needs room among the requests. These may all be such queries.
-        let has_answers =
-            client.requests.in_flight() > client.requests.pending.len() || client.charged[Pool::Answers] > 0;
-        if read.is_repeat && read.is_query() && has_answers && self.accounts.room(account) < read.answer_bytes
+        self.accounts.check_pool(account, Pool::Responses, read.response_bytes)?;
+        // The response to a retried query is small and needs room in the request pool. That pool may be full of such
+        // queries, so wait only if other responses are pending that will free memory.
+        let has_responses = client.requests.in_flight() > client.requests.pending.len()
+            || client.charged[Pool::Responses] > 0;
+        if read.is_retry
+            && read.is_query()
+            && has_responses
+            && self.accounts.headroom(account) < read.response_bytes
         {
             return Err(Limit::Memory.into());
         }
-        if let Some(pace) = self.accounts.pace(account) {
-            if read.is_repeat || read.is_query() {
-                pace.check(now)?
+        if let Some(limiter) = self.accounts.limiter(account) {
+            if read.is_retry || read.is_query() {
+                limiter.check(now)?
             } else {
-                pace.check_begun(now)?
+                limiter.check_admitted(now)?
             }
-            if read.is_repeat {
-                pace.begin_repeat(now)?;
+            if read.is_retry {
+                limiter.begin_retry(now)?;
             }
         }
-        self.accounts.spend(account, EVALUATION_NS, 0);
+        self.accounts.charge(account, EVALUATION_NS, 0);
         if let Some((request, read)) = client.requests.pending.resume(now) {
             cx.events.push(TransportEvent::Request {
                 client: ClientRef { connection: key.0, request },
                 request: read,
             });
         }
-        client.charge(&mut self.accounts);
+        client.sync_usage(&mut self.accounts);
         Ok(true)
     }
 
     /// Whether [`Self::resume_waiting`] may have work.
     #[inline]
     pub(crate) fn has_waiting(&self) -> bool {
-        self.gate.has_news() || !self.lines.is_empty() || !self.uploads.is_empty()
+        self.gate.needs_refresh() || !self.wait_queues.is_empty() || !self.uploads.is_empty()
     }
 
-    /// The time at which [`Self::resume_waiting`] has work, unless an answer leaves earlier.
+    /// The time at which [`Self::resume_waiting`] has work, unless a completed send frees memory earlier.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        if self.gate.has_news() { Some(Monotonic(0)) } else { self.lines.deadline }
+        if self.gate.needs_refresh() { Some(Monotonic(0)) } else { self.wait_queues.deadline }
     }
 
-    /// Applies changed rights, and resumes the clients whose accounts allow it.
+    /// Applies changed permissions, and resumes the clients whose accounts allow it.
     #[inline(never)]
     pub(crate) fn resume_waiting(&mut self, cx: &mut NetContext<'_>) {
-        if self.gate.take_news() {
-            self.review(cx);
+        if self.gate.take_needs_refresh() {
+            self.refresh_permissions(cx);
         }
-        let mut lines = self.lines.take();
-        let moved = Vec::from_iter(lines.extract_if(.., |line| self.advance(cx, line)));
-        lines.extend(moved.into_iter().filter(|line| !line.connections.is_empty()));
-        self.lines.put_back(lines);
-        let mut stuck = Vec::new();
+        let mut queues = self.wait_queues.take();
+        let advanced = Vec::from_iter(queues.extract_if(.., |queue| self.serve_queue(cx, queue)));
+        queues.extend(advanced.into_iter().filter(|queue| !queue.connections.is_empty()));
+        self.wait_queues.put_back(queues);
+        let mut blocked_accounts = Vec::new();
         for (account, key) in Vec::from_iter(self.uploads.values().copied()) {
-            if !stuck.contains(&account) && self.upload_waits(key) {
+            if !blocked_accounts.contains(&account) && self.is_upload_paused(key) {
                 self.receive(cx, key);
-                stuck.extend(self.upload_waits(key).then_some(account));
+                blocked_accounts.extend(self.is_upload_paused(key).then_some(account));
             }
         }
     }
 
-    /// Serves a line until its first connection has to wait. Returns whether it has moved.
-    fn advance(&mut self, cx: &mut NetContext<'_>, line: &mut Line) -> bool {
-        let mut has_moved = false;
-        while let Some(&key) = line.connections.front() {
-            let stays = match (line.waiter, self.clients.get_mut(key)) {
-                (Waiter::Read, _) | (_, None) => self.resume_read(cx, key),
-                (_, Some(client)) => match client.take_next(self.accounts.now) {
-                    Some(judged) => self.admit(cx, key, *judged),
-                    None => self.accounts.admit(line.account, &CONTROL, || HEADER_BYTES),
+    /// Serves a wait queue until its first connection is throttled. Returns whether it made progress.
+    fn serve_queue(&mut self, cx: &mut NetContext<'_>, queue: &mut WaitQueue) -> bool {
+        let mut made_progress = false;
+        while let Some(&key) = queue.connections.front() {
+            let stays_queued = match (queue.kind, self.clients.get_mut(key)) {
+                (WaitKind::Read, _) | (_, None) => self.resume_read(cx, key),
+                (_, Some(client)) => match client.take_blocked(self.accounts.now) {
+                    Some(checked) => self.admit(cx, key, *checked),
+                    None => self.accounts.admit(queue.account, &CONTROL_COST, || HEADER_BYTES),
                 }
                 .map(|()| self.read(cx, key))
                 .map(|()| false),
             };
-            match stays {
-                Ok(true) => line.connections.rotate_left(1),
-                Ok(false) => _ = line.connections.pop_front(),
+            match stays_queued {
+                Ok(true) => queue.connections.rotate_left(1),
+                Ok(false) => _ = queue.connections.pop_front(),
                 Err(throttle) => {
-                    line.throttle = throttle;
+                    queue.throttle = throttle;
                     break;
                 }
             }
-            has_moved = true;
+            made_progress = true;
         }
-        has_moved
+        made_progress
     }
 
-    fn upload_waits(&self, key: SlabKey) -> bool {
-        self.clients.get(key).is_some_and(|client| client.hold == PauseReason::Upload)
+    fn is_upload_paused(&self, key: SlabKey) -> bool {
+        self.clients.get(key).is_some_and(|client| client.pause_reason == PauseReason::UploadMemory)
     }
 
-    // --- time-outs ---------------------------------------------------------------------------------------
+    // --- timeouts ----------------------------------------------------------------------------------------
 
-    /// Returns the reason if a client's connection has to end. Otherwise sends a keepalive if one is due.
+    /// Returns the reason if a client's connection must be closed. Otherwise sends a keepalive if one is due.
     pub(crate) fn check_timeouts(
         &self,
         cx: &mut NetContext<'_>,
         key: SlabKey,
         now: Monotonic,
     ) -> Option<&'static str> {
-        let ClientState { requests, hold, account, .. } = self.clients.get(key)?;
+        let ClientState { requests, pause_reason, account, .. } = self.clients.get(key)?;
         let (pipe, limits) = (&cx.connections.get(key)?.pipe, &self.limits);
-        let (silent, unsent) = (now.since(pipe.last_received), now.since(pipe.last_sent));
-        if *hold != PauseReason::No && !pipe.is_receiving() && pipe.is_abandoned(cx.io) {
-            return Some("the client went away while nothing could be received from it");
+        let (since_received, since_sent) = (now.since(pipe.last_received), now.since(pipe.last_sent));
+        if *pause_reason != PauseReason::NotPaused && !pipe.is_receiving() && pipe.is_peer_closed(cx.io) {
+            return Some("the client disconnected while reading from it was paused");
         }
-        let half = pipe.partial_since().is_some_and(|since| now.since(since) >= limits.frame_timeout);
-        // A connection that waits for memory has this time-out as well: the clients that hold the memory may be stuck,
-        // too.
-        if half && (pipe.is_receiving() || *hold == PauseReason::Upload) {
-            return Some("half a frame");
+        let is_frame_overdue =
+            pipe.partial_since().is_some_and(|since| now.since(since) >= limits.frame_timeout);
+        // This timeout also applies to a connection that is waiting for memory, because the clients that hold the
+        // memory may be stuck too.
+        if is_frame_overdue && (pipe.is_receiving() || *pause_reason == PauseReason::UploadMemory) {
+            return Some("a frame was not completed in time");
         }
-        if silent >= limits.idle_timeout && requests.in_flight() == 0 && *hold == PauseReason::No {
+        if since_received >= limits.idle_timeout
+            && requests.in_flight() == 0
+            && *pause_reason == PauseReason::NotPaused
+        {
             return Some("idle");
         }
-        if unsent >= limits.send_timeout && pipe.is_sending() {
-            return Some("the client does not read its answers");
+        if since_sent >= limits.send_timeout && pipe.is_sending() {
+            return Some("the client does not read its responses");
         }
-        let is_needed = || self.lines.pressed().any(|other| self.accounts.holds_as_much(*account, other));
-        if unsent >= limits.pressed_send_timeout && pipe.is_sending() && is_needed() {
-            return Some("the client does not read its answers, and the memory is needed for other clients");
+        let is_memory_needed = || {
+            self.wait_queues
+                .starved_accounts()
+                .any(|other| self.accounts.uses_at_least_as_much(*account, other))
+        };
+        if since_sent >= limits.memory_pressure_send_timeout && pipe.is_sending() && is_memory_needed() {
+            return Some(
+                "the client does not read its responses, and the memory is needed for other clients",
+            );
         }
-        // A client that waits for memory gets a keepalive too. The write also shows whether it is still there.
-        if unsent >= limits.client_keepalive
-            && (requests.pending.len() > 0 || *hold != PauseReason::No)
-            && !requests.has_answers()
+        // A client that is waiting for memory gets a keepalive too. The write also detects whether it is still
+        // connected.
+        if since_sent >= limits.client_keepalive
+            && (requests.pending.len() > 0 || *pause_reason != PauseReason::NotPaused)
+            && !requests.has_responses()
             && !pipe.is_sending()
         {
             cx.connections.send_keepalive(cx.io, key);
@@ -863,105 +927,110 @@ impl ClientServer {
 }
 
 /// Decodes the current frame of a pipe, and advances to the next one.
-fn take_request(header: &FrameHeader, pipe: &mut Pipe) -> Result<ClientCall, WireError> {
+fn take_request(header: &FrameHeader, pipe: &mut Pipe) -> Result<DecodedRequest, WireError> {
     let payload = pipe.inbound.payload();
-    let call = wire::decode_request(header, pipe.inbound.meta(), payload);
+    let decoded = wire::decode_request(header, pipe.inbound.meta(), payload);
     pipe.inbound.advance();
-    call
+    decoded
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rig::Rig;
+    use crate::harness::Harness;
     use tidelog_protocol::Admin;
     use tidelog_types::NodeId;
 
-    fn connect(rig: &mut Rig, server: &mut ClientServer) -> (SlabKey, FrameKind) {
-        let key = rig.open();
-        let book = AddressBook::new(NodeId(1), Vec::<(NodeId, Address)>::new());
-        server.adopt(&mut rig.cx(), key, "", &Hello::default(), &book);
-        (key, rig.complete_send(key))
+    fn connect(harness: &mut Harness, server: &mut ClientServer) -> (SlabKey, FrameKind) {
+        let key = harness.open();
+        let addresses = AddressBook::new(NodeId(1), Vec::<(NodeId, Address)>::new());
+        server.adopt(&mut harness.cx(), key, "", &Hello::default(), &addresses);
+        (key, harness.complete_send(key))
     }
 
-    fn ask(rig: &mut Rig, server: &mut ClientServer, key: SlabKey, requests: u64) {
+    fn send_requests(harness: &mut Harness, server: &mut ClientServer, key: SlabKey, requests: u64) {
         let mut frames = Vec::new();
         for number in 1..=requests {
-            frames.extend(wire::encode_request(number, &Request::Admin(Admin::Raise)));
+            frames.extend(wire::encode_request(number, &Request::Admin(Admin::RaiseFeatureLevel)));
         }
-        rig.receive(key, &frames);
-        server.read(&mut rig.cx(), key);
+        harness.receive(key, &frames);
+        server.read(&mut harness.cx(), key);
     }
 
-    /// Takes the requests that the shard has got.
-    fn requests(rig: &mut Rig) -> Vec<ClientRef> {
+    /// Drains the requests that were passed to the shard.
+    fn drain_requests(harness: &mut Harness) -> Vec<ClientRef> {
         let client =
             |event| if let TransportEvent::Request { client, .. } = event { Some(client) } else { None };
-        rig.events.drain(..).filter_map(client).collect()
+        harness.events.drain(..).filter_map(client).collect()
     }
 
     #[test]
-    fn a_client_at_its_limit_resumes_when_an_answer_has_left() {
-        let mut rig = Rig::new();
+    fn client_at_in_flight_limit_resumes_after_response_is_sent() {
+        let mut harness = Harness::new();
         let mut server =
             ClientServer::new(Limits { requests_in_flight_max: 2, ..Limits::default() }, Default::default());
-        let (key, _) = connect(&mut rig, &mut server);
-        ask(&mut rig, &mut server, key, 3);
-        let taken = requests(&mut rig);
-        assert_eq!(taken.len(), 2);
-        server.respond(&mut rig.connections, taken[0], Err(RequestError::TokenTooOld { newest: 1 }));
-        rig.connections.flush(&mut rig.io, |key, _| server.take_outgoing(key));
+        let (key, _) = connect(&mut harness, &mut server);
+        send_requests(&mut harness, &mut server, key, 3);
+        let admitted = drain_requests(&mut harness);
+        assert_eq!(admitted.len(), 2);
+        server.respond(&mut harness.connections, admitted[0], Err(RequestError::TokenTooOld { newest: 1 }));
+        harness.connections.flush(&mut harness.io, |key, _| server.take_outgoing(key));
         assert!(
-            matches!(rig.io.submitted.last(), Some((_, tidelog_io::Op::Send { .. }))),
-            "its end starts a turn"
+            matches!(harness.io.submitted.last(), Some((_, tidelog_io::Op::Send { .. }))),
+            "the completion of the send must wake the event loop"
         );
-        assert_eq!((rig.complete_send(key), requests(&mut rig).len()), (FrameKind::Answers, 0));
-        server.sent(&mut rig.cx(), key);
-        assert_eq!(requests(&mut rig).len(), 1);
+        assert_eq!(
+            (harness.complete_send(key), drain_requests(&mut harness).len()),
+            (FrameKind::Responses, 0)
+        );
+        server.on_sent(&mut harness.cx(), key);
+        assert_eq!(drain_requests(&mut harness).len(), 1);
     }
 
     #[test]
-    fn the_memory_of_a_closed_client_goes_to_the_one_that_waited_longest() {
-        let mut rig = Rig::new();
+    fn memory_of_closed_client_goes_to_longest_waiter() {
+        let mut harness = Harness::new();
         let mut server =
             ClientServer::new(Limits { client_bytes_max: 1, ..Limits::default() }, Default::default());
-        let keys = [(); 3].map(|()| connect(&mut rig, &mut server).0);
+        let keys = [(); 3].map(|()| connect(&mut harness, &mut server).0);
         for key in [keys[0], keys[2], keys[1]] {
-            ask(&mut rig, &mut server, key, 1);
+            send_requests(&mut harness, &mut server, key, 1);
         }
         for key in [keys[0], keys[2], keys[1]] {
-            let [from] = requests(&mut rig)[..] else { panic!("one request fits") };
+            let [from] = drain_requests(&mut harness)[..] else { panic!("one request fits") };
             assert_eq!(from.connection, key.0);
-            server.close(&mut rig.cx(), key);
-            server.resume_waiting(&mut rig.cx());
-            assert_eq!(requests(&mut rig), [], "the shard still has the request");
-            server.respond(&mut rig.connections, from, Err(RequestError::Unknown));
-            server.resume_waiting(&mut rig.cx());
+            server.close(&mut harness.cx(), key);
+            server.resume_waiting(&mut harness.cx());
+            assert_eq!(drain_requests(&mut harness), [], "the shard still has the request");
+            server.respond(&mut harness.connections, from, Err(RequestError::Unknown));
+            server.resume_waiting(&mut harness.cx());
         }
         assert_eq!(server.bytes(), 0);
     }
 
     #[test]
-    fn an_answer_that_nothing_waits_for_is_sent_quietly() {
-        let (mut rig, mut server) = (Rig::new(), ClientServer::new(Limits::default(), Default::default()));
-        let (key, _) = connect(&mut rig, &mut server);
-        ask(&mut rig, &mut server, key, 1);
-        let asked = requests(&mut rig)[0];
-        server.respond(&mut rig.connections, asked, Err(RequestError::Unknown));
+    fn response_is_sent_quietly_if_nothing_awaits_completion() {
+        let (mut harness, mut server) =
+            (Harness::new(), ClientServer::new(Limits::default(), Default::default()));
+        let (key, _) = connect(&mut harness, &mut server);
+        send_requests(&mut harness, &mut server, key, 1);
+        let client_ref = drain_requests(&mut harness)[0];
+        server.respond(&mut harness.connections, client_ref, Err(RequestError::Unknown));
         assert!(server.take_outgoing(key).is_quiet && !server.has_waiting());
     }
 
     #[test]
-    fn a_new_client_replaces_only_an_idle_one() {
+    fn new_client_evicts_only_idle_connection() {
         let limits = Limits { client_connections_max: 2, ..Limits::default() };
-        let (mut rig, mut server) = (Rig::new(), ClientServer::new(limits.clone(), Default::default()));
-        let [busy, idle] = [(); 2].map(|()| connect(&mut rig, &mut server).0);
-        ask(&mut rig, &mut server, busy, 1);
-        assert_eq!(connect(&mut rig, &mut server).1, FrameKind::Refused);
-        rig.io.clock.now = Monotonic(0).after(limits.idle_min);
-        assert_eq!(connect(&mut rig, &mut server).1, FrameKind::ServerHello);
+        let (mut harness, mut server) =
+            (Harness::new(), ClientServer::new(limits.clone(), Default::default()));
+        let [busy, idle] = [(); 2].map(|()| connect(&mut harness, &mut server).0);
+        send_requests(&mut harness, &mut server, busy, 1);
+        assert_eq!(connect(&mut harness, &mut server).1, FrameKind::Rejected);
+        harness.io.clock.now = Monotonic(0).after(limits.idle_eviction_after);
+        assert_eq!(connect(&mut harness, &mut server).1, FrameKind::ServerHello);
         assert!(
-            matches!(rig.events.last(), Some(TransportEvent::ClientGone { connection }) if *connection == idle.0)
+            matches!(harness.events.last(), Some(TransportEvent::ClientDisconnected { connection }) if *connection == idle.0)
         );
     }
 }

@@ -1,99 +1,108 @@
-//! [`PendingRequests`]: the unanswered requests of one connection, and what they hold.
+//! [`PendingRequests`]: the requests of one connection that have no response yet, and the resources that they hold.
 //!
-//! A read is either at the shard or *aside*, where it waits for its account. Later requests do not wait for it. The size of an
-//! answer is not known in advance, so a read at the shard can be put back aside. It is then *repeated*, with memory for its
-//! largest answer. A read has no effect, so nobody can tell that from a late arrival.
+//! A read is either at the shard or *parked*, which means that it waits here for its account. Later requests do not
+//! wait for a parked read. The size of a response is not known in advance, so a read that is already at the shard can
+//! be parked again. It is then *retried*, with memory reserved for its largest possible response. A read has no side
+//! effects, so a retry is indistinguishable from a read that arrived late.
 
 use crate::accounts::{Pool, PoolUsage};
-use crate::wire::ClientCall;
+use crate::wire::DecodedRequest;
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog::internal::transport::ClientRef;
 use tidelog_connection::{Slab, SlabKey};
-use tidelog_protocol::{Batch, Cost, Place, Read, Request, Start, Until, Write};
+use tidelog_protocol::{AdmissionPool, Batch, Cost, Read, Request, Start, Until, Write};
 use tidelog_types::Monotonic;
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::record::record_bytes;
 
-/// A request without an answer.
+/// A request that has no response yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingRequest {
-    /// The client's number.
-    pub(super) number: u64,
-    /// The unanswered appends of a run, or else 1.
-    pub(super) requests: usize,
+    /// The id that the client gave the request.
+    pub(super) request_id: u64,
+    /// The number of pending appends in a coalesced append, or 1 for any other request.
+    pub(super) request_count: usize,
     pub(super) bytes: usize,
-    pub(super) arrived: Monotonic,
-    /// The memory that is reserved for its answer.
-    answer_bytes: u32,
-    hops: u16,
-    pub(super) place: Place,
+    pub(super) arrived_at: Monotonic,
+    /// The memory that is reserved for the response.
+    response_bytes: u32,
+    /// The slots that the request occupies at the shard to which it was forwarded.
+    forward_slots: u16,
+    pub(super) admission_pool: AdmissionPool,
     pub(super) is_command: bool,
 }
 
 impl PendingRequest {
     #[inline(always)]
-    pub(super) fn held(&self) -> PoolUsage {
-        let mut held = PoolUsage::default();
-        held[if self.place == Place::Wait { Pool::Waits } else { Pool::Requests }] = self.bytes;
-        held[Pool::Answers] = self.answer_bytes as usize;
-        held[Pool::Calls] = usize::from(self.place == Place::Call);
-        held[Pool::Hops] = self.hops.into();
-        held
+    pub(super) fn usage(&self) -> PoolUsage {
+        let mut usage = PoolUsage::default();
+        usage[if self.admission_pool == AdmissionPool::Wait { Pool::LongPolls } else { Pool::Requests }] =
+            self.bytes;
+        usage[Pool::Responses] = self.response_bytes as usize;
+        usage[Pool::Calls] = usize::from(self.admission_pool == AdmissionPool::Call);
+        usage[Pool::Forwards] = self.forward_slots.into();
+        usage
     }
 
-    /// Returns the part that the `nth` answer of [`ClientRef::parts`] is for, and whether that is all of the request.
+    /// Splits off the part of the request that the `nth` response belongs to (see [`ClientRef::parts`]). Also returns
+    /// whether that completes the request.
     #[inline(always)]
     pub(super) fn split(&mut self, nth: u64) -> (PendingRequest, bool) {
-        let whole = PendingRequest { number: self.number.wrapping_add(nth), ..*self };
-        if nth == 0 || self.requests == 1 {
-            return (whole, true);
+        let full = PendingRequest { request_id: self.request_id.wrapping_add(nth), ..*self };
+        if nth == 0 || self.request_count == 1 {
+            return (full, true);
         }
-        let part = PendingRequest { requests: 1, bytes: self.bytes / self.requests, hops: 0, ..whole };
+        let part = PendingRequest {
+            request_count: 1,
+            bytes: self.bytes / self.request_count,
+            forward_slots: 0,
+            ..full
+        };
         self.bytes -= part.bytes;
-        self.requests -= 1;
+        self.request_count -= 1;
         (part, false)
     }
 }
 
-/// A read, as the shard would get it again.
+/// A copy of a read, retained so that it can be submitted to the shard again.
 #[derive(Debug)]
-pub(super) struct KeptRead {
+pub(super) struct RetainedRead {
     read: Read,
-    /// The memory that it reserves for its answer while it is at the shard.
-    pub(super) answer_bytes: usize,
-    /// Whether it is repeated, and so is not put back again.
-    pub(super) is_repeat: bool,
-    /// Whether its next evaluation is allowed already.
-    pub(super) has_turn: bool,
-    is_aside: bool,
-    /// The end of its wait.
-    until: Monotonic,
+    /// The memory that the read reserves for its response while it is at the shard.
+    pub(super) response_bytes: usize,
+    /// Whether this is a retry, which is never parked again.
+    pub(super) is_retry: bool,
+    /// Whether the read's next evaluation has already been allowed.
+    pub(super) is_preapproved: bool,
+    is_parked: bool,
+    /// The time at which the read's long poll ends.
+    deadline: Monotonic,
 }
 
-impl KeptRead {
+impl RetainedRead {
     pub(super) fn is_query(&self) -> bool {
         matches!(self.read, Read::Query { .. })
     }
 }
 
-/// The place of a read that its client cancels.
+/// Where a read was when its client cancelled it.
 pub(super) enum Cancelled {
     AtShard(u64),
-    Aside(u64),
+    Parked(u64),
 }
 
-/// The unanswered requests of a connection, by this node's numbers.
+/// The pending requests of a connection, by the ids that this node gave them.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
-    asked: Slab<PendingRequest>,
-    /// Their number. Each append of a run counts.
+    requests: Slab<PendingRequest>,
+    /// The number of pending requests. Each append in a coalesced append counts separately.
     count: usize,
-    /// The holdings of the whole connection. Its owner adds those of answers and buffers.
-    pub(super) held: PoolUsage,
-    reads: BTreeMap<SlabKey, KeptRead>,
-    aside: VecDeque<SlabKey>,
-    /// The reads that may wait, and so can be cancelled, by the client's numbers.
+    /// The usage of the whole connection. `ClientConnection` and `ClientServer` add the usage of responses and buffers.
+    pub(super) usage: PoolUsage,
+    reads: BTreeMap<SlabKey, RetainedRead>,
+    parked: VecDeque<SlabKey>,
+    /// The long-polling reads, which can be cancelled, by the client's request id.
     cancellable: BTreeMap<u64, SlabKey>,
 }
 
@@ -103,160 +112,185 @@ impl PendingRequests {
     }
 
     pub(super) fn get(&self, request: u64) -> Option<&PendingRequest> {
-        self.asked.get(SlabKey(request))
+        self.requests.get(SlabKey(request))
     }
 
-    /// Accepts a request and returns its number on this node. A read that reserves an answer begins aside.
+    /// Registers a request, and returns the id by which this node refers to it. A read that reserves response memory
+    /// starts out parked.
     #[inline(always)]
-    pub(super) fn insert(&mut self, call: &ClientCall, cost: &Cost, now: Monotonic) -> u64 {
-        let asked = PendingRequest {
-            number: call.number,
-            requests: call.request.as_run().map_or(1, Batch::len),
+    pub(super) fn insert(&mut self, decoded: &DecodedRequest, cost: &Cost, now: Monotonic) -> u64 {
+        let pending = PendingRequest {
+            request_id: decoded.request_id,
+            request_count: decoded.request.as_coalesced().map_or(1, Batch::len),
             bytes: cost.bytes,
-            arrived: now,
-            answer_bytes: 0,
-            hops: 0,
-            place: cost.place,
-            is_command: matches!(call.request, Request::Write(Write::Command { .. })),
+            arrived_at: now,
+            response_bytes: 0,
+            forward_slots: 0,
+            admission_pool: cost.pool,
+            is_command: matches!(decoded.request, Request::Write(Write::Command { .. })),
         };
-        self.count += asked.requests;
-        let key = self.asked.insert(asked);
-        match cost.place {
-            Place::Write => self.held[Pool::Requests] += cost.bytes,
-            Place::Call | Place::Wait => self.insert_other(key, asked, &call.request, cost.answer_bytes),
+        self.count += pending.request_count;
+        let key = self.requests.insert(pending);
+        match cost.pool {
+            AdmissionPool::Write => self.usage[Pool::Requests] += cost.bytes,
+            AdmissionPool::Call | AdmissionPool::Wait => {
+                self.insert_slow(key, pending, &decoded.request, cost.response_bytes)
+            }
         }
         key.0
     }
 
     #[inline(never)]
-    fn insert_other(&mut self, key: SlabKey, asked: PendingRequest, request: &Request, answer_bytes: usize) {
-        self.held.change(&PoolUsage::default(), &asked.held());
+    fn insert_slow(
+        &mut self,
+        key: SlabKey,
+        pending: PendingRequest,
+        request: &Request,
+        response_bytes: usize,
+    ) {
+        self.usage.update(&PoolUsage::default(), &pending.usage());
         let Request::Read(read) = request else { return };
-        let (is_aside, mut until) = (answer_bytes > 0, asked.arrived);
+        let (is_parked, mut deadline) = (response_bytes > 0, pending.arrived_at);
         if let Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. } = read
             && !wait_policy.time.is_zero()
         {
-            self.cancellable.insert(asked.number, key);
-            until = until.after(wait_policy.time);
+            self.cancellable.insert(pending.request_id, key);
+            deadline = deadline.after(wait_policy.time);
         }
-        self.aside.extend(is_aside.then_some(key));
+        self.parked.extend(is_parked.then_some(key));
         self.reads.insert(
             key,
-            KeptRead { read: read.clone(), answer_bytes, is_repeat: false, has_turn: false, is_aside, until },
+            RetainedRead {
+                read: read.clone(),
+                response_bytes,
+                is_retry: false,
+                is_preapproved: false,
+                is_parked,
+                deadline,
+            },
         );
     }
 
-    /// Removes a request, or one append of a run.
+    /// Removes a request, or one append of a coalesced append.
     ///
     /// # Panics
-    /// If the request is not in flight: each request is answered exactly once (R20).
+    /// If the request is not in flight, because each request gets exactly one response (R20).
     #[inline(always)]
     pub(super) fn remove(&mut self, request: u64) -> PendingRequest {
         let (key, nth) = ClientRef::parts(request);
         let key = SlabKey(key);
-        let (taken, is_all) =
-            self.asked.get_mut(key).expect("each request is answered exactly once").split(nth);
-        if is_all {
-            self.asked.remove(key);
+        let (removed, is_complete) =
+            self.requests.get_mut(key).expect("each request gets exactly one response").split(nth);
+        if is_complete {
+            self.requests.remove(key);
         }
-        self.count -= taken.requests;
-        match (taken.place, taken.hops) {
-            (Place::Write, 0) => self.held[Pool::Requests] -= taken.bytes,
-            _ => self.remove_other(key, taken),
+        self.count -= removed.request_count;
+        match (removed.admission_pool, removed.forward_slots) {
+            (AdmissionPool::Write, 0) => self.usage[Pool::Requests] -= removed.bytes,
+            _ => self.remove_slow(key, removed),
         }
-        taken
+        removed
     }
 
     #[inline(never)]
-    fn remove_other(&mut self, key: SlabKey, taken: PendingRequest) {
-        self.held.change(&taken.held(), &PoolUsage::default());
+    fn remove_slow(&mut self, key: SlabKey, removed: PendingRequest) {
+        self.usage.update(&removed.usage(), &PoolUsage::default());
         let Some(read) = self.reads.remove(&key) else { return };
-        self.cancellable.remove(&taken.number);
-        if read.is_aside {
-            self.aside.retain(|other| *other != key);
+        self.cancellable.remove(&removed.request_id);
+        if read.is_parked {
+            self.parked.retain(|other| *other != key);
         }
     }
 
     fn update(&mut self, key: SlabKey, change: impl FnOnce(&mut PendingRequest)) {
-        if let Some(asked) = self.asked.get_mut(key) {
-            let before = asked.held();
-            change(asked);
-            self.held.change(&before, &asked.held());
+        if let Some(pending) = self.requests.get_mut(key) {
+            let before = pending.usage();
+            change(pending);
+            self.usage.update(&before, &pending.usage());
         }
     }
 
-    /// Records that a request takes places at another shard.
-    pub(super) fn hop(&mut self, request: u64, places: usize) {
-        self.update(SlabKey(request), |asked| asked.hops = u16::try_from(places).unwrap_or(u16::MAX));
+    /// Records that a request occupies slots at another shard.
+    pub(super) fn record_forward(&mut self, request: u64, slots: usize) {
+        self.update(SlabKey(request), |pending| {
+            pending.forward_slots = u16::try_from(slots).unwrap_or(u16::MAX)
+        });
     }
 
-    /// Finds the read that the client cancels, unless it is answered or cancelled.
-    pub(super) fn cancel(&mut self, number: u64) -> Option<Cancelled> {
-        let key = self.cancellable.remove(&number)?;
-        Some(if self.reads.get(&key)?.is_aside { Cancelled::Aside(key.0) } else { Cancelled::AtShard(key.0) })
+    /// Finds the read that the client is cancelling, unless it has already completed or been cancelled.
+    pub(super) fn cancel(&mut self, request_id: u64) -> Option<Cancelled> {
+        let key = self.cancellable.remove(&request_id)?;
+        Some(if self.reads.get(&key)?.is_parked {
+            Cancelled::Parked(key.0)
+        } else {
+            Cancelled::AtShard(key.0)
+        })
     }
 
-    /// The requests that the shard still has to answer.
+    /// The requests that the shard has yet to respond to.
     pub(super) fn at_shard(&self) -> impl Iterator<Item = (u64, PendingRequest)> {
-        let asked =
-            self.asked.iter().filter(|(key, _)| !self.reads.get(key).is_some_and(|read| read.is_aside));
-        asked.map(|(key, asked)| (key.0, *asked))
+        let pending =
+            self.requests.iter().filter(|(key, _)| !self.reads.get(key).is_some_and(|read| read.is_parked));
+        pending.map(|(key, pending)| (key.0, *pending))
     }
 
     // --- reads -------------------------------------------------------------------------------------------
 
     #[inline]
-    pub(super) fn read(&mut self, request: u64) -> Option<&mut KeptRead> {
+    pub(super) fn read_mut(&mut self, request: u64) -> Option<&mut RetainedRead> {
         self.reads.get_mut(&SlabKey(request))
     }
 
-    /// Takes a read back from the shard, as it is.
-    pub(super) fn put_back(&mut self, request: u64) {
-        self.read(request).into_iter().for_each(|kept| kept.is_aside = true);
-        self.aside.push_back(SlabKey(request));
-        self.update(SlabKey(request), |asked| (asked.answer_bytes, asked.hops) = (0, 0));
+    /// Takes a read back from the shard and parks it unchanged.
+    pub(super) fn park(&mut self, request: u64) {
+        self.read_mut(request).into_iter().for_each(|retained| retained.is_parked = true);
+        self.parked.push_back(SlabKey(request));
+        self.update(SlabKey(request), |pending| (pending.response_bytes, pending.forward_slots) = (0, 0));
     }
 
-    /// Takes a read back that has an answer, so that its repetition need not wait for one. `found` is its first record.
-    pub(super) fn repeat(&mut self, request: u64, found: Option<Start>) {
-        let Some(kept) = self.read(request) else { return };
-        kept.is_repeat = true;
-        match &mut kept.read {
+    /// Parks a read whose response is already available, and adjusts it so that the retry does not long-poll.
+    /// `first_record` is the first record that the read found.
+    pub(super) fn park_for_retry(&mut self, request: u64, first_record: Option<Start>) {
+        let Some(retained) = self.read_mut(request) else { return };
+        retained.is_retry = true;
+        match &mut retained.read {
             Read::Records { from, bytes_max, wait_policy, .. } => {
-                *from = found.filter(|_| *from == Start::End).unwrap_or(*from);
+                *from = first_record.filter(|_| *from == Start::End).unwrap_or(*from);
                 wait_policy.until = Until::Fresh;
-                kept.answer_bytes =
+                retained.response_bytes =
                     (*bytes_max as usize).clamp(record_bytes(PAYLOAD_BYTES_MAX, true), APPEND_BYTES_MAX);
             }
             Read::Query { wait_policy, .. } => {
-                (wait_policy.until, kept.answer_bytes) = (Until::Applied, RESULT_BYTES_MAX)
+                (wait_policy.until, retained.response_bytes) = (Until::Applied, RESULT_BYTES_MAX)
             }
             Read::Export { .. } | Read::Routes { .. } | Read::Status { .. } => {}
         }
-        self.put_back(request);
+        self.park(request);
     }
 
     #[inline]
-    pub(super) fn has_aside(&self) -> bool {
-        !self.aside.is_empty()
+    pub(super) fn has_parked(&self) -> bool {
+        !self.parked.is_empty()
     }
 
-    pub(super) fn first_aside(&self) -> Option<&KeptRead> {
-        self.reads.get(self.aside.front()?)
+    pub(super) fn first_parked(&self) -> Option<&RetainedRead> {
+        self.reads.get(self.parked.front()?)
     }
 
-    /// Takes the first read that is aside, and reserves its answer.
+    /// Unparks the first parked read, and reserves memory for its response.
     pub(super) fn resume(&mut self, now: Monotonic) -> Option<(u64, Request)> {
-        let key = self.aside.pop_front()?;
-        let kept = self.reads.get_mut(&key)?;
-        kept.is_aside = false;
-        if let Read::Query { wait_policy, .. } = &mut kept.read {
-            kept.has_turn = true;
-            // A query without any wait would be for the leader.
-            wait_policy.time = wait_policy.time.min(kept.until.since(now).max(Duration::from_millis(50)));
+        let key = self.parked.pop_front()?;
+        let retained = self.reads.get_mut(&key)?;
+        retained.is_parked = false;
+        if let Read::Query { wait_policy, .. } = &mut retained.read {
+            retained.is_preapproved = true;
+            // Keep a minimum wait, because only the leader serves a query with no wait at all.
+            wait_policy.time =
+                wait_policy.time.min(retained.deadline.since(now).max(Duration::from_millis(50)));
         }
-        let (read, bytes) = (kept.read.clone(), u32::try_from(kept.answer_bytes).unwrap_or(u32::MAX));
-        self.update(key, |asked| asked.answer_bytes = bytes);
+        let (read, bytes) =
+            (retained.read.clone(), u32::try_from(retained.response_bytes).unwrap_or(u32::MAX));
+        self.update(key, |pending| pending.response_bytes = bytes);
         Some((key.0, Request::Read(read)))
     }
 }

@@ -1,63 +1,65 @@
-//! The send queue of one peer: urgent messages go in front of bulk data (R7). Both are bounded (R8).
+//! The send queue of one peer. It has two priority *lanes*: urgent messages are sent ahead of bulk data (R7). Both
+//! lanes are bounded (R8).
 //!
-//! Every message without records is urgent. It takes 64 bytes, and all queued ones leave in one frame. Shard heartbeats
-//! keep their place among them, because a heartbeat describes the state after the messages before it. Bulk frames
-//! follow, as many as fit one bounded send. Each message is encoded once, into its frame's array.
+//! Every message without records is urgent. Each takes 64 bytes, and all queued urgent messages are sent in one frame.
+//! Shard heartbeats keep their position among them, because a heartbeat describes the state after the messages that
+//! precede it. Bulk frames follow, as many as fit into one bounded send. Each message is encoded only once, directly
+//! into its lane's slot array.
 //!
-//! Small appends that follow each other share a frame, whatever their partitions are. A shared frame stays below the size
-//! of a large payload, for which the receiver would take an aligned buffer.
+//! Consecutive small appends share a frame, even if they belong to different partitions. A shared frame stays below the
+//! size of a large payload, for which the receiver would allocate an aligned buffer.
 
 use crate::wire::{
-    FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, encode_ends, encode_message, encode_shard_heartbeat,
-    set_share, shard_heartbeat_fields,
+    FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, encode_message, encode_replica_pair,
+    encode_shard_heartbeat, set_share, shard_heartbeat_fields,
 };
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
-use tidelog_connection::{SEND_BYTES_MAX, SEND_PIECES_MAX, SendBuffer};
-use tidelog_io::Pieces;
+use tidelog_connection::{SEND_BUFFERS_MAX, SEND_BYTES_MAX, SendBuffer};
+use tidelog_io::BufferList;
 use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
-use tidelog_types::memory::QUEUE_KEPT;
+use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 
-/// The most messages in one frame, allowing for a slot of replica names with each.
+/// The maximum number of messages in one frame, allowing each an extra slot for its replica pair.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
-/// A queued frame, and its part of its lane's arrays.
+/// A queued frame, described by how much of its lane's arrays it covers.
 #[derive(Clone, Copy, Debug)]
 struct QueuedFrame {
     kind: FrameKind,
     messages: usize,
     slots: usize,
-    pieces: usize,
+    buffers: usize,
     record_bytes: usize,
     /// The bytes of the last message's records.
-    last_share: usize,
+    last_record_bytes: usize,
 }
 
 impl QueuedFrame {
     fn new(kind: FrameKind) -> QueuedFrame {
-        QueuedFrame { kind, messages: 0, slots: 0, pieces: 0, record_bytes: 0, last_share: 0 }
+        QueuedFrame { kind, messages: 0, slots: 0, buffers: 0, record_bytes: 0, last_record_bytes: 0 }
     }
 
-    /// Whether a further message may share the frame.
-    fn takes(&self, kind: FrameKind, record_bytes: usize) -> bool {
+    /// Whether another message may be added to the frame.
+    fn can_add(&self, kind: FrameKind, record_bytes: usize) -> bool {
         self.kind == kind
             && kind != FrameKind::Fetched
             && self.messages < FRAME_MESSAGES_MAX
             && self.record_bytes + record_bytes < LARGE_PAYLOAD_BYTES
     }
 
-    /// The bytes of its messages, each in a frame of its own.
+    /// The size of the frame's messages in bytes, counted as if each had a frame of its own.
     fn bytes(&self) -> usize {
         self.messages * HEADER_BYTES + self.slots * SLOT_BYTES + self.record_bytes
     }
 }
 
-/// Frames in their order. The last one may still grow.
+/// A queue of frames in send order. The last frame may still grow.
 #[derive(Debug, Default)]
 struct Lane {
     frames: VecDeque<QueuedFrame>,
-    /// The encoded messages of all frames, each behind the names of its replicas if it has any.
+    /// The encoded messages of all frames. A message is preceded by a slot for its replica pair if it needs one.
     slots: Vec<[u8; SLOT_BYTES]>,
     messages: usize,
 }
@@ -66,18 +68,18 @@ impl Lane {
     /// Encodes a message into the last frame or a new one, and returns that frame.
     #[inline(always)]
     fn push(&mut self, kind: FrameKind, message: &PeerMessage, record_bytes: usize) -> &mut QueuedFrame {
-        if !self.frames.back().is_some_and(|last| last.takes(kind, record_bytes)) {
+        if !self.frames.back().is_some_and(|last| last.can_add(kind, record_bytes)) {
             self.frames.push_back(QueuedFrame::new(kind));
         }
         let frame = self.frames.back_mut().expect("there is a frame");
         if record_bytes > 0 {
-            if let Some(before) = self.slots.last_mut().filter(|_| frame.messages > 0) {
-                set_share(before, frame.last_share as u32);
+            if let Some(previous) = self.slots.last_mut().filter(|_| frame.messages > 0) {
+                set_share(previous, frame.last_record_bytes as u32);
             }
-            (frame.record_bytes, frame.last_share) = (frame.record_bytes + record_bytes, record_bytes);
+            (frame.record_bytes, frame.last_record_bytes) = (frame.record_bytes + record_bytes, record_bytes);
         }
-        if let Some(names) = encode_ends(message.partition, message.ends) {
-            self.slots.push(names);
+        if let Some(replica_slot) = encode_replica_pair(message.partition, message.replicas) {
+            self.slots.push(replica_slot);
             frame.slots += 1;
         }
         self.slots.push(encode_message(message.partition, &message.message));
@@ -88,8 +90,8 @@ impl Lane {
     }
 
     fn shrink(&mut self) {
-        self.frames.shrink_to(QUEUE_KEPT);
-        self.slots.shrink_to(2 * QUEUE_KEPT);
+        self.frames.shrink_to(RETAINED_QUEUE_CAPACITY);
+        self.slots.shrink_to(2 * RETAINED_QUEUE_CAPACITY);
     }
 }
 
@@ -102,7 +104,7 @@ fn drop_front<T>(items: &mut Vec<T>, count: usize) {
     }
 }
 
-/// The queue of one channel.
+/// The send queue of one channel.
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
     control: Vec<u8>,
@@ -112,15 +114,15 @@ pub(crate) struct Lanes {
     bulk: Lane,
     /// The records of all frames in `bulk`.
     records: Vec<Bytes>,
-    gather: SendBuffer,
-    /// The shard heartbeat that is being encoded.
+    send_buffer: SendBuffer,
+    /// A scratch buffer for encoding shard heartbeats.
     meta: Vec<u8>,
     /// Bytes of bulk frames queued or being sent.
     bulk_bytes: usize,
     /// The part of `bulk_bytes` that is being sent.
-    sending: usize,
-    /// Counts sends. The queues give memory back when it wraps.
-    sends: u8,
+    sending_bytes: usize,
+    /// Counts sends. The queues release excess capacity each time the counter wraps.
+    send_count: u8,
     bytes_max: usize,
     messages_max: usize,
 }
@@ -131,7 +133,7 @@ impl Lanes {
     }
 
     /// Returns the buffer for the channel's own control frames, which are sent before everything else.
-    pub(crate) fn control(&mut self) -> &mut Vec<u8> {
+    pub(crate) fn control_buffer(&mut self) -> &mut Vec<u8> {
         &mut self.control
     }
 
@@ -141,14 +143,17 @@ impl Lanes {
 
     /// Queues a message. Returns `false` if its lane is full.
     pub(crate) fn push(&mut self, mut message: PeerMessage) -> bool {
-        let records: usize = message.records.iter().map(Bytes::len).sum();
-        assert!(records <= APPEND_BYTES_MAX, "an append message of {records} bytes is over the limit");
-        if records == 0 {
-            let room = self.urgent.messages < self.messages_max;
-            if room {
+        let record_bytes: usize = message.records.iter().map(Bytes::len).sum();
+        assert!(
+            record_bytes <= APPEND_BYTES_MAX,
+            "an append message of {record_bytes} bytes is over the limit"
+        );
+        if record_bytes == 0 {
+            let has_room = self.urgent.messages < self.messages_max;
+            if has_room {
                 self.urgent.push(FrameKind::Messages, &message, 0);
             }
-            return room;
+            return has_room;
         }
         let kind = match message.message {
             PeerBody::Repair(_)
@@ -158,27 +163,27 @@ impl Lanes {
             | PeerBody::Copy { .. } => FrameKind::Fetched,
             PeerBody::Raft(_) => FrameKind::Append,
         };
-        let slots = 1 + usize::from(message.ends != Default::default());
-        let bytes = HEADER_BYTES + slots * SLOT_BYTES + records;
-        // A single message larger than the budget may still go when nothing else is queued.
-        let room = self.bulk.messages < self.messages_max
+        let slots = 1 + usize::from(message.replicas != Default::default());
+        let bytes = HEADER_BYTES + slots * SLOT_BYTES + record_bytes;
+        // A single message that is larger than the budget is still accepted when nothing else is queued.
+        let has_room = self.bulk.messages < self.messages_max
             && (self.bulk_bytes == 0 || self.bulk_bytes + bytes <= self.bytes_max);
-        if room {
+        if has_room {
             self.bulk_bytes += bytes;
-            self.bulk.push(kind, &message, records).pieces += message.records.len();
+            self.bulk.push(kind, &message, record_bytes).buffers += message.records.len();
             self.records.extend(message.records.iter_mut().map(std::mem::take));
         }
-        room
+        has_room
     }
 
-    /// Queues a shard heartbeat behind all messages so far.
+    /// Queues a shard heartbeat after all urgent messages queued so far.
     pub(crate) fn push_shard_heartbeat(&mut self, shard_heartbeat: ShardHeartbeat) {
         self.shard_heartbeats.push_back(shard_heartbeat);
         self.urgent.frames.push_back(QueuedFrame::new(FrameKind::ShardHeartbeat));
     }
 
     /// Returns the number of queued shard heartbeats. The caller must bound it.
-    pub(crate) fn shard_heartbeats(&self) -> usize {
+    pub(crate) fn shard_heartbeat_count(&self) -> usize {
         self.shard_heartbeats.len()
     }
 
@@ -188,7 +193,7 @@ impl Lanes {
     }
 
     /// Bytes of bulk data that may still be queued.
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn remaining_capacity(&self) -> usize {
         if self.bulk.messages >= self.messages_max {
             0
         } else {
@@ -196,11 +201,11 @@ impl Lanes {
         }
     }
 
-    /// Returns the bytes of the next send; call [`Self::sent`] when it completes. `durable` is the epoch of this node's
-    /// WAL and its last durable batch.
-    pub(crate) fn take(&mut self, established: bool, durable: [u64; 2]) -> Pieces {
+    /// Takes the buffers of the next send; call [`Self::on_sent`] when it completes. `durable` holds the epoch of this
+    /// node's WAL and its last durable batch. Until the channel is established, only control frames are sent.
+    pub(crate) fn take_send(&mut self, established: bool, durable: [u64; 2]) -> BufferList {
         if !self.control.is_empty() {
-            self.gather.encoded(&std::mem::take(&mut self.control));
+            self.send_buffer.push_encoded(&std::mem::take(&mut self.control));
         }
         if established && !self.urgent.frames.is_empty() {
             self.take_urgent(durable);
@@ -208,14 +213,15 @@ impl Lanes {
         if established && !self.bulk.frames.is_empty() {
             self.take_bulk(durable);
         }
-        self.gather.finish()
+        self.send_buffer.finish()
     }
 
     fn take_urgent(&mut self, durable @ [epoch, batch]: [u64; 2]) {
         let mut slots = 0;
-        while let Some(frame) = self.urgent.frames.pop_front_if(|_| self.gather.bytes() < SEND_BYTES_MAX) {
+        while let Some(frame) = self.urgent.frames.pop_front_if(|_| self.send_buffer.bytes() < SEND_BYTES_MAX)
+        {
             if frame.kind == FrameKind::Messages {
-                self.gather.frame(
+                self.send_buffer.frame(
                     FrameKind::Messages,
                     [epoch, batch, 0, 0, 0],
                     self.urgent.slots[slots..][..frame.slots].as_flattened(),
@@ -225,7 +231,7 @@ impl Lanes {
             } else if let Some(heartbeat) = self.shard_heartbeats.pop_front() {
                 self.meta.clear();
                 encode_shard_heartbeat(&heartbeat, &mut self.meta);
-                self.gather.frame(frame.kind, shard_heartbeat_fields(durable, &heartbeat), &self.meta);
+                self.send_buffer.frame(frame.kind, shard_heartbeat_fields(durable, &heartbeat), &self.meta);
             }
         }
         drop_front(&mut self.urgent.slots, slots);
@@ -233,34 +239,37 @@ impl Lanes {
 
     fn take_bulk(&mut self, [epoch, batch]: [u64; 2]) {
         let fits = |frame: &QueuedFrame, send: &SendBuffer| {
-            send.bytes() + frame.bytes() <= SEND_BYTES_MAX && send.pieces() + frame.pieces < SEND_PIECES_MAX
+            send.bytes() + frame.bytes() <= SEND_BYTES_MAX
+                && send.buffer_count() + frame.buffers < SEND_BUFFERS_MAX
         };
-        let (mut slots, mut pieces) = (0, 0);
-        // The first frame goes in any case.
-        while let Some(frame) = self.bulk.frames.pop_front_if(|next| slots == 0 || fits(next, &self.gather)) {
+        let (mut slots, mut buffers) = (0, 0);
+        // The first frame is always sent, whatever its size.
+        while let Some(frame) =
+            self.bulk.frames.pop_front_if(|next| slots == 0 || fits(next, &self.send_buffer))
+        {
             let meta = self.bulk.slots[slots..][..frame.slots].as_flattened();
-            self.gather.frame_with(
+            self.send_buffer.frame_with(
                 frame.kind,
                 [epoch, batch, 0, 0, 0],
                 meta,
-                &self.records[pieces..][..frame.pieces],
+                &self.records[buffers..][..frame.buffers],
             );
-            (slots, pieces) = (slots + frame.slots, pieces + frame.pieces);
+            (slots, buffers) = (slots + frame.slots, buffers + frame.buffers);
             self.bulk.messages -= frame.messages;
-            self.sending += frame.bytes();
+            self.sending_bytes += frame.bytes();
         }
         drop_front(&mut self.bulk.slots, slots);
-        drop_front(&mut self.records, pieces);
+        drop_front(&mut self.records, buffers);
     }
 
-    /// Releases the taken bytes, which the kernel has now accepted.
-    pub(crate) fn sent(&mut self) {
-        self.bulk_bytes -= std::mem::take(&mut self.sending);
-        self.sends = self.sends.wrapping_add(1);
-        if self.sends == 0 {
+    /// Releases the bytes of the completed send, which the kernel has now accepted.
+    pub(crate) fn on_sent(&mut self) {
+        self.bulk_bytes -= std::mem::take(&mut self.sending_bytes);
+        self.send_count = self.send_count.wrapping_add(1);
+        if self.send_count == 0 {
             self.urgent.shrink();
             self.bulk.shrink();
-            self.records.shrink_to(QUEUE_KEPT);
+            self.records.shrink_to(RETAINED_QUEUE_CAPACITY);
         }
     }
 }
@@ -269,7 +278,7 @@ impl Lanes {
 mod tests {
     use super::*;
     use crate::wire::{FrameHeader, decode_appends};
-    use tidelog_consensus::{Append, FreeMessage, Message};
+    use tidelog_consensus::{Append, ImmediateMessage, Message};
     use tidelog_types::{Generation, Index, PartitionId, Position};
 
     fn append(partition: u64, bytes: usize) -> PeerMessage {
@@ -279,12 +288,12 @@ mod tests {
             count: 1,
             high_water: Index(0),
             round: 0,
-            frees: false,
+            frees_space: false,
         };
         PeerMessage {
             partition: PartitionId(partition),
-            ends: Default::default(),
-            message: PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
+            replicas: Default::default(),
+            message: PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(append))),
             records: [Bytes::from(vec![0u8; bytes])].into(),
         }
     }
@@ -292,41 +301,45 @@ mod tests {
     fn heartbeat(partition: u64) -> PeerMessage {
         PeerMessage {
             partition: PartitionId(partition),
-            ends: Default::default(),
-            message: PeerBody::Raft(Message::Free(FreeMessage::Heartbeat {
+            replicas: Default::default(),
+            message: PeerBody::Raft(Message::Immediate(ImmediateMessage::Heartbeat {
                 generation: Generation(1),
                 high_water: Index(0),
                 round: 0,
             })),
-            records: Pieces::new(),
+            records: BufferList::new(),
         }
     }
 
     fn kinds(send: &[Bytes]) -> Vec<FrameKind> {
         let all = send.concat();
-        let (mut at, mut out) = (0, Vec::new());
-        while let Some(header) = FrameHeader::decode(&all[at..]).unwrap() {
+        let (mut offset, mut out) = (0, Vec::new());
+        while let Some(header) = FrameHeader::decode(&all[offset..]).unwrap() {
             out.push(header.kind);
-            at += header.frame_bytes();
+            offset += header.frame_bytes();
         }
         out
     }
 
     #[test]
-    fn heartbeats_overtake_bulk_and_wait_for_one_bounded_send_at_most() {
+    fn heartbeats_overtake_bulk_after_at_most_one_send() {
         let mut lanes = Lanes::new(64 << 20, 1000);
         for _ in 0..10 {
             assert!(lanes.push(append(1, 300 << 10)));
         }
-        let first = lanes.take(true, [0; 2]);
+        let first = lanes.take_send(true, [0; 2]);
         assert!(first.iter().map(Bytes::len).sum::<usize>() <= SEND_BYTES_MAX);
         assert!(lanes.push(heartbeat(1)) && lanes.push(heartbeat(2)));
-        lanes.sent();
-        let second = lanes.take(true, [0; 2]);
-        assert_eq!(kinds(&second), [FrameKind::Messages, FrameKind::Append], "merged, and in front");
+        lanes.on_sent();
+        let second = lanes.take_send(true, [0; 2]);
+        assert_eq!(
+            kinds(&second),
+            [FrameKind::Messages, FrameKind::Append],
+            "the heartbeats share a frame, ahead of the bulk data"
+        );
     }
 
-    /// Returns the partitions and the bytes of records of each *Append* frame.
+    /// Returns, for each *Append* frame, the partition and the record bytes of each of its messages.
     fn appends(send: &[Bytes]) -> Vec<Vec<(u64, usize)>> {
         let (mut all, mut frames) = (Bytes::from(send.concat()), Vec::new());
         while let Some(header) = FrameHeader::decode(&all).unwrap() {
@@ -339,28 +352,28 @@ mod tests {
     }
 
     #[test]
-    fn small_appends_of_many_partitions_share_frames_and_a_large_one_has_its_own() {
+    fn small_appends_share_frames_and_large_appends_do_not() {
         let mut lanes = Lanes::new(64 << 20, 1000);
         let (half, large) = (LARGE_PAYLOAD_BYTES / 2, LARGE_PAYLOAD_BYTES);
         let frames = [vec![(1, 64), (2, 192), (1, half)], vec![(3, half)], vec![(4, large)], vec![(5, 64)]];
         frames.iter().flatten().for_each(|&(partition, bytes)| assert!(lanes.push(append(partition, bytes))));
-        assert_eq!(appends(&lanes.take(true, [0; 2])), frames);
-        lanes.sent();
+        assert_eq!(appends(&lanes.take_send(true, [0; 2])), frames);
+        lanes.on_sent();
         assert_eq!(lanes.bulk_bytes(), 0);
     }
 
     #[test]
-    fn a_send_of_shared_frames_keeps_its_bounds_and_the_order() {
+    fn shared_frames_respect_send_limits_and_order() {
         for bytes in [64, 4096] {
             let mut lanes = Lanes::new(64 << 20, 3000);
             let queued: Vec<_> = (0..3000).map(|partition| (partition, bytes)).collect();
             queued.iter().for_each(|&(partition, bytes)| assert!(lanes.push(append(partition, bytes))));
             let mut arrived = Vec::new();
             while !lanes.is_empty() {
-                let send = lanes.take(true, [0; 2]);
-                assert!(send.len() <= SEND_PIECES_MAX && send.concat().len() <= SEND_BYTES_MAX);
+                let send = lanes.take_send(true, [0; 2]);
+                assert!(send.len() <= SEND_BUFFERS_MAX && send.concat().len() <= SEND_BYTES_MAX);
                 arrived.extend(appends(&send).concat());
-                lanes.sent();
+                lanes.on_sent();
             }
             assert_eq!(arrived, queued);
         }
@@ -368,51 +381,51 @@ mod tests {
 
     /// A shard heartbeat describes the state after the messages before it, so it must not overtake them.
     #[test]
-    fn beats_keep_their_place_among_messages() {
+    fn shard_heartbeats_keep_their_order_among_messages() {
         let shard_heartbeat = |number| ShardHeartbeat {
-            opening: 1,
+            wal_epoch: 1,
             number,
-            answers: 0,
+            acked_number: 0,
             wall: Default::default(),
             disk: Default::default(),
             ended: vec![],
-            marks: vec![],
+            watermarks: vec![],
             lease_promise: Default::default(),
         };
         let mut lanes = Lanes::new(64 << 20, 2);
         assert!(lanes.push(heartbeat(1)));
         lanes.push_shard_heartbeat(shard_heartbeat(1));
-        assert!(lanes.push(heartbeat(2)), "shard heartbeats take nobody's room");
+        assert!(lanes.push(heartbeat(2)), "shard heartbeats do not count against the message limit");
         lanes.push_shard_heartbeat(shard_heartbeat(2));
-        let frames = kinds(&lanes.take(true, [0; 2]));
+        let frames = kinds(&lanes.take_send(true, [0; 2]));
         assert_eq!(
             frames,
             [FrameKind::Messages, FrameKind::ShardHeartbeat, FrameKind::Messages, FrameKind::ShardHeartbeat]
         );
-        assert!(lanes.is_empty() && lanes.shard_heartbeats() == 0);
+        assert!(lanes.is_empty() && lanes.shard_heartbeat_count() == 0);
     }
 
     #[test]
-    fn a_full_lane_refuses_and_the_other_does_not() {
+    fn full_lane_rejects_without_blocking_other_lane() {
         let mut lanes = Lanes::new(1 << 20, 100);
-        let taken = (0..1000).filter(|_| lanes.push(append(1, 100 << 10))).count();
-        assert_eq!(taken, 10);
-        assert!(lanes.room() < 100 << 10);
+        let accepted = (0..1000).filter(|_| lanes.push(append(1, 100 << 10))).count();
+        assert_eq!(accepted, 10);
+        assert!(lanes.remaining_capacity() < 100 << 10);
         assert!(lanes.push(heartbeat(1)));
         assert_eq!((0..1000).filter(|_| lanes.push(heartbeat(1))).count(), 99);
-        let before = lanes.room();
-        lanes.take(true, [0; 2]);
-        assert_eq!(lanes.room(), before, "what is being sent still counts");
-        lanes.sent();
-        assert!(lanes.room() > before);
+        let before = lanes.remaining_capacity();
+        lanes.take_send(true, [0; 2]);
+        assert_eq!(lanes.remaining_capacity(), before, "bytes that are being sent still count");
+        lanes.on_sent();
+        assert!(lanes.remaining_capacity() > before);
     }
 
     #[test]
-    fn nothing_but_control_frames_before_the_channel_is_up() {
+    fn only_control_frames_are_sent_before_channel_is_up() {
         let mut lanes = Lanes::new(1 << 20, 100);
         lanes.push(heartbeat(1));
-        crate::wire::put_frame(lanes.control(), FrameKind::Keepalive, [0; 5], &[]);
-        assert_eq!(kinds(&lanes.take(false, [0; 2])), [FrameKind::Keepalive]);
-        assert_eq!(kinds(&lanes.take(true, [0; 2])), [FrameKind::Messages]);
+        crate::wire::put_frame(lanes.control_buffer(), FrameKind::Keepalive, [0; 5], &[]);
+        assert_eq!(kinds(&lanes.take_send(false, [0; 2])), [FrameKind::Keepalive]);
+        assert_eq!(kinds(&lanes.take_send(true, [0; 2])), [FrameKind::Messages]);
     }
 }

@@ -1,114 +1,121 @@
-//! The channels of a shard to the shards of other nodes: dialling, hellos, messages and time-outs.
+//! The peer network of a shard: dialling, hellos, messages and timeouts.
 //!
-//! - **Guarantees.** Messages flow only over a channel on which both nodes accepted each other's identity. There is one
-//!   channel for each shard of another node that may hold a partition in common. Every queue is bounded, and a full
-//!   queue refuses. A peer that sends invalid frames loses its connection and nothing else.
-//! - **Not done here.** No message is repeated: the replicas know what to send again. Clients and the meaning of
-//!   messages are not known here.
+//! A *peer* is a shard of another node, and a *channel* is the connection to it. A channel starts with an exchange of
+//! *hellos*, in which each node identifies itself, its process and the history of its WAL epochs.
+//!
+//! - **Guarantees.** Messages flow only over a channel on which both nodes have accepted each other's identity. There
+//!   is one channel for each shard of another node that may have a partition in common with this shard. Every queue is
+//!   bounded, and a full queue rejects further messages. A peer that sends invalid frames loses its connection, and
+//!   nothing else is affected.
+//! - **Out of scope.** Retransmission, because the replicas know what to resend. This module also knows nothing about
+//!   clients or the meaning of messages.
 
 mod lanes;
 mod peer;
-mod searches;
+mod probes;
 mod trust;
 
 use crate::connections::{Connection, ConnectionRole, Connections, NetContext, Outgoing};
 use crate::options::{CHANNEL_TIMEOUT_HEARTBEATS, NetOptions};
-use crate::wire::{self, FrameKind, NODES_MAX, PeerHello, Refusal, RefusalCode, WireError};
+use crate::wire::{self, FrameKind, NODES_MAX, PeerHello, Rejection, RejectionCode, WireError};
 use core::time::Duration;
-use peer::{CHECKS_MAX, Channel, Peer, PeerEndpoint};
-use searches::{AGAIN, AGAIN_CONNECTED, SearchPurpose, Searches, not_found};
+use peer::{Channel, LIVENESS_CHECKS_MAX, Peer, PeerEndpoint};
+use probes::{PROBE_INTERVAL, PROBE_INTERVAL_CONNECTED, ProbePurpose, Probes, on_probe_failed};
 use std::collections::BTreeMap;
 use std::iter::once_with;
 use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::{Hello, HelloRefused, HelloVerdict, judge, judge_joined_node};
-use tidelog::internal::openings::{Contradiction, PeerOpenings};
+use tidelog::internal::bootstrap::{
+    Hello, HelloOutcome, HelloRejected, validate_hello, validate_introduction,
+};
 use tidelog::internal::transport::{
-    AddressUpdate, DiscoveredNode, ExpulsionReason, NotFound, PeerMessage, PeerShard, QueueLevel,
+    AddressUpdate, DiscoveredNode, NotFound, PeerMessage, PeerShard, QueueLevel, ReportedExclusion,
     ShardHeartbeat, TransportEvent, owner, share_partition,
 };
-use tidelog_connection::{Inbound, KeyMap, NetOp, ProvenIdentity, SlabKey, close_stray, io_tag};
-use tidelog_io::{Io, IoError, IoErrorKind, Op, Output, Pieces};
+use tidelog::internal::wal_epochs::{Contradiction, PeerEpochs};
+use tidelog_connection::{Inbound, KeyMap, NetOp, SlabKey, VerifiedIdentity, close_stray, io_tag};
+use tidelog_io::{BufferList, Io, IoError, IoErrorKind, Op, Output};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, ShardId};
 use trust::Trust;
 
-/// Most shards of other nodes that a shard knows.
+/// The maximum number of peers that a shard tracks.
 const PEERS_MAX: usize = 4 * NODES_MAX;
-/// Shortest time after which a second connect is tried beside one that does not end.
-const CONNECT_PATIENCE_MIN: Duration = Duration::from_secs(1);
-/// The most shard heartbeats that may be queued for a peer that does not read.
+/// The minimum time to wait for a hanging connect before another one is started in parallel.
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The maximum number of shard heartbeats that may be queued for a peer that does not read.
 const SHARD_HEARTBEATS_MAX: usize = 1000;
-/// Longest heartbeat interval that a peer's hello can claim.
+/// The longest heartbeat interval that is honoured in a peer's hello.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
 
-/// The owner of the connections to other nodes.
+/// Owns a shard's connections to other nodes.
 pub(crate) struct PeerNetwork {
     options: NetOptions,
-    /// This node's hello, from the start on.
+    /// This node's hello, or `None` until the network has started.
     hello: Option<Hello>,
-    book: AddressBook,
-    /// The remembered openings of the peers' WALs.
-    openings: PeerOpenings,
+    addresses: AddressBook,
+    /// The WAL epochs that the peers have reported. They reveal a peer whose data directory was rolled back.
+    peer_epochs: PeerEpochs,
     /// The epoch of this node's WAL, and its last durable batch.
-    durable: [u64; 2],
+    durable_position: [u64; 2],
     peers: BTreeMap<PeerEndpoint, Peer>,
     /// The state of each connection that the peer network owns.
     channels: KeyMap<Channel>,
     /// The connects to peers that are in flight, by attempt number.
     dials: BTreeMap<u64, PeerEndpoint>,
-    searches: Searches,
+    probes: Probes,
     trust: Trust,
-    /// The number of the last connect, to a peer or for a search.
-    attempts: u64,
-    /// Events that the shard gets with the next completion or tick.
-    deferred: Vec<TransportEvent>,
+    /// The attempt number of the latest connect, to a peer or for a probe.
+    last_attempt: u64,
+    /// Events that are delivered to the shard with the next completion or tick.
+    deferred_events: Vec<TransportEvent>,
 }
 
 impl PeerNetwork {
     pub(crate) fn new(options: NetOptions) -> PeerNetwork {
         PeerNetwork {
-            book: AddressBook::new(options.node, options.nodes.iter().cloned()),
+            addresses: AddressBook::new(options.node, options.nodes.iter().cloned()),
             trust: Trust::new(options.security.tls.as_ref().and_then(|tls| tls.vouch_for)),
             options,
             hello: None,
-            openings: PeerOpenings::default(),
-            durable: [0; 2],
+            peer_epochs: PeerEpochs::default(),
+            durable_position: [0; 2],
             peers: BTreeMap::new(),
             channels: KeyMap::default(),
             dials: BTreeMap::new(),
-            searches: Searches::default(),
-            attempts: 0,
-            deferred: Vec::new(),
+            probes: Probes::default(),
+            last_attempt: 0,
+            deferred_events: Vec::new(),
         }
     }
 
-    /// Restores the stored openings of the peers, before the start.
-    pub(crate) fn remember(&mut self, known: PeerOpenings) {
-        self.openings = known;
+    /// Restores the stored WAL epochs of the peers. Call it before `start`.
+    pub(crate) fn restore_peer_epochs(&mut self, epochs: PeerEpochs) {
+        self.peer_epochs = epochs;
     }
 
-    /// Begins to dial, with this node's `hello`.
+    /// Starts dialling the peers, identifying this node with `hello`.
     pub(crate) fn start(&mut self, io: &mut dyn Io, connections: &mut Connections, hello: Hello) {
         self.hello = Some(hello);
-        let book = self.book.clone();
-        self.follow(io, connections, &book);
+        let addresses = self.addresses.clone();
+        self.set_addresses(io, connections, &addresses);
     }
 
     pub(crate) fn hello(&self) -> Option<&Hello> {
         self.hello.as_ref()
     }
 
-    pub(crate) fn book(&self) -> &AddressBook {
-        &self.book
+    pub(crate) fn addresses(&self) -> &AddressBook {
+        &self.addresses
     }
 
-    /// The node of a connection for log messages, or `None` if the connection has another owner.
+    /// The node at the other end of a connection, for log messages. Returns `None` if the peer network does not own the
+    /// connection.
     pub(crate) fn node_of(&self, key: SlabKey) -> Option<NodeId> {
-        self.channels.get(key).map(|channel| channel.node().or(channel.expected).unwrap_or_default())
+        self.channels.get(key).map(|channel| channel.node().or(channel.dialled_node).unwrap_or_default())
     }
 
-    /// The fill levels of the table of peers and of the longest send queue.
+    /// The fill levels of the peer table and of the longest send queue.
     pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         let unsent = self.channels.iter().map(|(_, channel)| channel.lanes.bulk_bytes()).max();
         [
@@ -118,35 +125,35 @@ impl PeerNetwork {
     }
 
     pub(crate) fn has_deferred(&self) -> bool {
-        !self.deferred.is_empty()
+        !self.deferred_events.is_empty()
     }
 
     pub(crate) fn take_deferred(&mut self, events: &mut Vec<TransportEvent>) {
         if self.has_deferred() {
-            events.append(&mut self.deferred);
+            events.append(&mut self.deferred_events);
         }
     }
 
     // --- messages ----------------------------------------------------------------------------------------
 
-    pub(crate) fn note_durable(&mut self, epoch: u64, batch: u64) {
-        self.durable = [epoch, batch];
+    pub(crate) fn set_durable_position(&mut self, epoch: u64, batch: u64) {
+        self.durable_position = [epoch, batch];
     }
 
-    /// The shard of a node that holds a partition.
-    fn holder(&self, node: NodeId, partition: PartitionId) -> PeerEndpoint {
-        (node, self.book.host(node).map_or(ShardId(0), |host| owner(partition, host.shards)))
+    /// The shard of `node` that hosts a partition.
+    fn endpoint_for(&self, node: NodeId, partition: PartitionId) -> PeerEndpoint {
+        (node, self.addresses.shards(node).map_or(ShardId(0), |host| owner(partition, host.shards)))
     }
 
     /// Queues a message. Returns `false` if the channel is down or its queue is full.
     pub(crate) fn send(&mut self, connections: &mut Connections, to: NodeId, message: PeerMessage) -> bool {
-        let Some(key) = self.key_of(self.holder(to, message.partition)) else { return false };
+        let Some(key) = self.channel_key(self.endpoint_for(to, message.partition)) else { return false };
         let Some(channel) = self.channels.get_mut(key) else { return false };
-        let taken = channel.established && channel.lanes.push(message);
-        if taken {
-            connections.mark(key);
+        let is_queued = channel.established && channel.lanes.push(message);
+        if is_queued {
+            connections.mark_dirty(key);
         }
-        taken
+        is_queued
     }
 
     /// Queues a shard heartbeat if the channel is up.
@@ -156,57 +163,58 @@ impl PeerNetwork {
         to: PeerShard,
         heartbeat: ShardHeartbeat,
     ) {
-        let Some(key) = self.key_of((to.node, to.shard)) else { return };
+        let Some(key) = self.channel_key((to.node, to.shard)) else { return };
         if let Some(channel) = self.channels.get_mut(key).filter(|channel| channel.established) {
             channel.lanes.push_shard_heartbeat(heartbeat);
-            connections.mark(key);
+            connections.mark_dirty(key);
         }
     }
 
-    /// Bytes of bulk data about a partition that may still be queued to a node.
-    pub(crate) fn room(&self, to: NodeId, partition: PartitionId) -> usize {
-        let channel = self.channel_to(self.holder(to, partition));
-        channel.filter(|channel| channel.established).map_or(0, |channel| channel.lanes.room())
+    /// The bytes of bulk data for a partition that may still be queued to a node.
+    pub(crate) fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        let channel = self.channel_to(self.endpoint_for(to, partition));
+        channel.filter(|channel| channel.established).map_or(0, |channel| channel.lanes.remaining_capacity())
     }
 
-    /// The key of the connection that is kept to a peer.
-    fn key_of(&self, at: PeerEndpoint) -> Option<SlabKey> {
-        self.peers.get(&at)?.channel
+    /// The key of the connection that is registered as the channel to a peer.
+    fn channel_key(&self, endpoint: PeerEndpoint) -> Option<SlabKey> {
+        self.peers.get(&endpoint)?.channel
     }
 
-    fn channel_to(&self, at: PeerEndpoint) -> Option<&Channel> {
-        self.channels.get(self.key_of(at)?)
+    fn channel_to(&self, endpoint: PeerEndpoint) -> Option<&Channel> {
+        self.channels.get(self.channel_key(endpoint)?)
     }
 
     /// Takes the frames of a connection's next send.
     pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Outgoing {
         let Some(channel) = self.channels.get_mut(key) else { return Outgoing::default() };
-        // With less room, a replica may wait for the bytes that this send releases.
-        let has_room = channel.lanes.room() >= APPEND_BYTES_MAX;
-        let frames = channel.lanes.take(channel.established, self.durable);
+        // With less capacity, a replica may be waiting for the bytes that this send releases, so the send must not be
+        // quiet.
+        let has_room = channel.lanes.remaining_capacity() >= APPEND_BYTES_MAX;
+        let frames = channel.lanes.take_send(channel.established, self.durable_position);
         Outgoing { frames, is_quiet: has_room && channel.established && channel.lanes.is_empty() }
     }
 
     /// Releases the messages of a completed send.
-    pub(crate) fn sent(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
+    pub(crate) fn on_sent(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(channel) = self.channels.get_mut(key) else { return };
-        channel.lanes.sent();
+        channel.lanes.on_sent();
         if !channel.lanes.is_empty() {
-            cx.connections.mark(key);
+            cx.connections.mark_dirty(key);
         }
     }
 
-    /// Takes the complete frames of a connection, then receives more.
+    /// Processes the complete frames of a connection, then receives more.
     pub(crate) fn read(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
-        if let Err(error) = self.take_frames(cx, key) {
+        if let Err(error) = self.process_frames(cx, key) {
             let node = self.channels.get(key).and_then(Channel::node);
             let sender = node.map_or("peer".into(), |node| format!("node {node}"));
-            let jitter = cx.connections.refuse_invalid(cx.io, key, &sender, &error);
+            let jitter = cx.connections.reject_invalid(cx.io, key, &sender, &error);
             self.remove(cx, key, jitter);
         }
     }
 
-    fn take_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
+    fn process_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
         while let (Some(channel), Some(connection)) = (self.channels.get(key), cx.connections.get_mut(key)) {
             let inbound = &mut connection.pipe.inbound;
             let Some(header) = inbound.frame()? else {
@@ -218,7 +226,7 @@ impl PeerNetwork {
                 FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::ShardHeartbeat
                     if !channel.established =>
                 {
-                    // The peer considers the channel established and this node does not: a hello was lost.
+                    // The peer considers the channel established but this node does not, so a hello was lost.
                     tracing::debug!(
                         node = channel.node().map(NodeId::get),
                         "message before the channel is up; connection closed"
@@ -228,13 +236,13 @@ impl PeerNetwork {
                 }
                 kind @ (FrameKind::Messages | FrameKind::Append | FrameKind::Fetched) => {
                     if let Some(from) = channel.peer() {
-                        self.openings.note_durable((from.node, from.shard), epoch, batch);
+                        self.peer_epochs.record_durable((from.node, from.shard), epoch, batch);
                         deliver_messages(channel, from, kind, inbound, cx.events)?;
                     }
                 }
                 FrameKind::ShardHeartbeat => {
                     if let Some(from) = channel.peer() {
-                        self.openings.note_durable((from.node, from.shard), epoch, batch);
+                        self.peer_epochs.record_durable((from.node, from.shard), epoch, batch);
                         let heartbeat = wire::decode_shard_heartbeat(&header, inbound.meta())?;
                         cx.events.push(TransportEvent::ShardHeartbeat { from, heartbeat });
                     }
@@ -246,10 +254,10 @@ impl PeerNetwork {
                     self.on_hello(cx, key, hello);
                     continue;
                 }
-                FrameKind::Refused => {
-                    let refusal = Refusal::decode(&header, inbound.meta())?;
+                FrameKind::Rejected => {
+                    let rejection = Rejection::decode(&header, inbound.meta())?;
                     inbound.advance();
-                    self.on_refusal(cx, key, &refusal);
+                    self.on_rejection(cx, key, &rejection);
                     continue;
                 }
                 kind => return Err(WireError::Unexpected(kind)),
@@ -261,246 +269,264 @@ impl PeerNetwork {
 
     // --- changes of this node and of the address book ----------------------------------------------------
 
-    /// Sends a changed hello of this node on every connection.
-    pub(crate) fn introduce(&mut self, io: &mut dyn Io, connections: &mut Connections, hello: Hello) {
-        let Some(own) = self.hello.as_mut().filter(|own| **own != hello) else { return };
-        if own.openings != hello.openings {
-            self.channels.values_mut().for_each(|channel| channel.outdated = true);
+    /// Updates this node's hello and, if it has changed, sends it on every connection.
+    pub(crate) fn update_hello(&mut self, io: &mut dyn Io, connections: &mut Connections, hello: Hello) {
+        let Some(local) = self.hello.as_mut().filter(|local| **local != hello) else { return };
+        if local.epoch_history != hello.epoch_history {
+            self.channels.values_mut().for_each(|channel| channel.has_sent_stale_hello = true);
         }
-        *own = hello;
+        *local = hello;
         self.recheck_hellos(io, connections, true);
     }
 
-    /// Ends every connection and allows no new one, because this node is excluded.
+    /// Closes every connection and allows no new ones, because this node is excluded from the cluster.
     pub(crate) fn exclude_self(&mut self, io: &mut dyn Io, connections: &mut Connections) {
-        let Some(own) = &mut self.hello else { return };
-        own.excluded = true;
-        let reason = HelloRefused::Excluded { node: own.node }.to_string();
+        let Some(local) = &mut self.hello else { return };
+        local.excluded = true;
+        let reason = HelloRejected::Excluded { node: local.node }.to_string();
         let cx = &mut NetContext { io, connections, events: &mut Vec::new() };
         for key in self.channels.keys() {
-            self.end_with(cx, key, RefusalCode::Identity, &reason);
+            self.close_with_reason(cx, key, RejectionCode::Identity, &reason);
         }
-        self.deferred.append(cx.events);
+        self.deferred_events.append(cx.events);
     }
 
-    /// Ends the channel to a peer that violated the protocol for a partition, and tells it why.
+    /// Closes the channel to a peer that violated the protocol for a partition, and sends it the reason.
     pub(crate) fn report_violation(
         &mut self,
         io: &mut dyn Io,
         connections: &mut Connections,
         node: NodeId,
         partition: PartitionId,
-        why: &str,
+        reason: &str,
     ) {
-        let at = self.holder(node, partition);
-        let Some(key) = self.key_of(at) else { return };
+        let endpoint = self.endpoint_for(node, partition);
+        let Some(key) = self.channel_key(endpoint) else { return };
         let cx = &mut NetContext { io, connections, events: &mut Vec::new() };
-        self.end_with(
+        self.close_with_reason(
             cx,
             key,
-            RefusalCode::Impossible,
-            &format!("a message that no correct node sends: {why}"),
+            RejectionCode::ProtocolViolation,
+            &format!("a message that no correct node sends: {reason}"),
         );
         let (now, random) = (cx.io.clock().now, cx.io.random());
-        if let Some(peer) = self.peers.get_mut(&at) {
-            peer.refused(now, random);
+        if let Some(peer) = self.peers.get_mut(&endpoint) {
+            peer.back_off_fully(now, random);
         }
-        self.deferred.append(cx.events);
+        self.deferred_events.append(cx.events);
     }
 
-    /// Applies an address book, and dials the peers that are missing.
-    pub(crate) fn follow(&mut self, io: &mut dyn Io, connections: &mut Connections, book: &AddressBook) {
-        // Tell the peers of new addresses and members, because they may have no other way to learn them.
-        let says = self.hello.as_ref().is_some_and(|own| own.shard == 0)
-            && !(self.book.iter().eq(book.iter()) && self.book.roster() == book.roster());
-        self.book = book.clone();
-        // The hellos on this shard's own channels may be newer than those that the node has heard.
+    /// Applies a new address book, and dials the peers that are not connected.
+    pub(crate) fn set_addresses(
+        &mut self,
+        io: &mut dyn Io,
+        connections: &mut Connections,
+        addresses: &AddressBook,
+    ) {
+        // Announce new addresses and members to the peers, because they may have no other way to learn about them.
+        let resend_hello = self.hello.as_ref().is_some_and(|local| local.shard == 0)
+            && !(self.addresses.iter().eq(addresses.iter())
+                && self.addresses.allowlist() == addresses.allowlist());
+        self.addresses = addresses.clone();
+        // The hellos on this shard's own channels may be newer than those in the node's address book.
         for (_, channel) in self.channels.iter() {
-            channel.hello.iter().filter(|_| channel.present).for_each(|hello| _ = self.book.hears(hello));
+            channel
+                .hello
+                .iter()
+                .filter(|_| channel.is_live)
+                .for_each(|hello| _ = self.addresses.record_shards(hello));
         }
         let now = io.clock().now;
-        let mut wanted: BTreeMap<PeerEndpoint, Vec<Address>> =
-            book.peers().flat_map(|node| self.shards_of(node)).collect();
-        wanted.keys().for_each(|at| _ = self.ensure_peer(io, *at));
-        self.peers.retain(|at, peer| {
-            peer.set_addresses(wanted.remove(at).unwrap_or_default(), now, io.random());
-            !peer.is_gone()
+        let mut desired_peers: BTreeMap<PeerEndpoint, Vec<Address>> =
+            addresses.peers().flat_map(|node| self.shards_of(node)).collect();
+        desired_peers.keys().for_each(|endpoint| _ = self.ensure_peer(io, *endpoint));
+        self.peers.retain(|endpoint, peer| {
+            peer.set_addresses(desired_peers.remove(endpoint).unwrap_or_default(), now, io.random());
+            !peer.is_unused()
         });
-        self.recheck_hellos(io, connections, says);
+        self.recheck_hellos(io, connections, resend_hello);
         self.dial(io, now);
     }
 
-    /// Checks every peer's last hello against the current state. If `says` is set, also sends this node's hello again.
-    fn recheck_hellos(&mut self, io: &mut dyn Io, connections: &mut Connections, says: bool) {
+    /// Checks every peer's last hello against the current state. If `resend_hello` is set, also sends this node's hello
+    /// again.
+    fn recheck_hellos(&mut self, io: &mut dyn Io, connections: &mut Connections, resend_hello: bool) {
         let now = io.clock().now;
         let cx = &mut NetContext { io, connections, events: &mut Vec::new() };
         for key in self.channels.keys() {
-            let Some(own) = &self.hello else { return };
+            let Some(local) = &self.hello else { return };
             let Some(channel) = self.channels.get_mut(key) else { continue };
-            if channel.search.is_some() {
-                continue; // the other end may be a stranger
+            if channel.probe.is_some() {
+                continue; // the other end may be an unknown node
             }
-            if says || !channel.established {
-                channel.send_hello(own, &self.book, now);
+            if resend_hello || !channel.established {
+                channel.send_hello(local, &self.addresses, now);
             }
-            if let Some(theirs) = &channel.hello {
-                let node = theirs.node;
+            if let Some(peer_hello) = &channel.hello {
+                let node = peer_hello.node;
                 match check_hello(
-                    own,
-                    &self.book,
-                    &self.openings,
-                    theirs,
-                    (&self.trust, cx.connections.proven(key)),
+                    local,
+                    &self.addresses,
+                    &self.peer_epochs,
+                    peer_hello,
+                    (&self.trust, cx.connections.identity(key)),
                 ) {
-                    Ok(_) if !channel.present => {}
-                    Ok(verdict) => self.apply_verdict(cx, key, node, &verdict),
-                    // This verdict makes the peer exclude itself permanently, so only a fresh hello may lead to it.
-                    Err(HelloRefused::Older { .. } | HelloRefused::Outdated { .. }) => self.close(cx, key),
-                    Err(refused) => {
-                        let reason = refused.to_string();
-                        self.refuse(cx, key, node, code_of(&refused), &reason);
+                    Ok(_) if !channel.is_live => {}
+                    Ok(outcome) => self.apply_hello_outcome(cx, key, node, &outcome),
+                    // This rejection makes the peer exclude itself permanently, so it must be based only on a fresh
+                    // hello.
+                    Err(HelloRejected::RolledBack { .. } | HelloRejected::Outdated { .. }) => {
+                        self.close(cx, key)
+                    }
+                    Err(rejection) => {
+                        let reason = rejection.to_string();
+                        self.reject(cx, key, node, rejection_code(&rejection), &reason);
                     }
                 }
             }
-            cx.connections.mark(key);
+            cx.connections.mark_dirty(key);
         }
-        self.deferred.append(cx.events);
+        self.deferred_events.append(cx.events);
     }
 
-    /// Adds a peer unless it is known. Returns `false` if there are too many.
-    fn ensure_peer(&mut self, io: &mut dyn Io, at: PeerEndpoint) -> bool {
-        if !self.peers.contains_key(&at) {
+    /// Adds a peer unless it is already known. Returns `false` if the peer table is full.
+    fn ensure_peer(&mut self, io: &mut dyn Io, endpoint: PeerEndpoint) -> bool {
+        if !self.peers.contains_key(&endpoint) {
             if self.peers.len() >= PEERS_MAX {
                 return false;
             }
-            let node = at.0;
-            let (own, heartbeat, process) = (self.options.node, self.options.heartbeat, io.random());
-            self.peers.insert(at, Peer::new(own, node, heartbeat, io.clock().now, process));
+            let node = endpoint.0;
+            let (local_node, heartbeat, nonce) = (self.options.node, self.options.heartbeat, io.random());
+            self.peers.insert(endpoint, Peer::new(local_node, node, heartbeat, io.clock().now, nonce));
         }
         true
     }
 
-    /// The shards of a node that this one connects to, and their addresses. Shard 0 of each node connects to
-    /// shard 0 of all others, and learns from its hello how many there are.
+    /// The shards of `node` that this shard connects to, and their addresses. Shard 0 of each node connects to shard 0
+    /// of every other node, and learns from its hello how many shards that node has.
     fn shards_of(&self, node: NodeId) -> Vec<(PeerEndpoint, Vec<Address>)> {
-        let Some(own) = &self.hello else { return Vec::new() };
-        let first = (own.shard == 0).then(|| ((node, ShardId(0)), self.book.candidates(node)));
-        let Some((host, base)) = self.book.host(node).zip(self.book.get(&node)) else {
-            return first.into_iter().collect();
+        let Some(local) = &self.hello else { return Vec::new() };
+        let shard_zero = (local.shard == 0).then(|| ((node, ShardId(0)), self.addresses.candidates(node)));
+        let Some((host, node_address)) = self.addresses.shards(node).zip(self.addresses.get(&node)) else {
+            return shard_zero.into_iter().collect();
         };
-        let this = (ShardId(own.shard), own.shard_count);
-        let shared = (u32::from(own.shard == 0)..host.shards).map(ShardId);
-        let shared = shared.filter(|shard| share_partition(this, (*shard, host.shards)));
-        first
+        let local_shard = (ShardId(local.shard), local.shard_count);
+        let shared = (u32::from(local.shard == 0)..host.shards).map(ShardId);
+        let shared = shared.filter(|shard| share_partition(local_shard, (*shard, host.shards)));
+        shard_zero
             .into_iter()
-            .chain(shared.filter_map(|shard| Some(((node, shard), vec![host.address(base, shard)?]))))
+            .chain(shared.filter_map(|shard| Some(((node, shard), vec![host.address(node_address, shard)?]))))
             .collect()
     }
 
-    /// Records the number of a peer's shards and their ports from its hello.
-    fn note_host(&mut self, cx: &mut NetContext<'_>, hello: &Hello) {
-        if self.book.hears(hello) {
-            let book = self.book.clone();
-            self.follow(cx.io, cx.connections, &book);
+    /// Records a peer node's shard count and ports from its hello.
+    fn record_host(&mut self, cx: &mut NetContext<'_>, hello: &Hello) {
+        if self.addresses.record_shards(hello) {
+            let addresses = self.addresses.clone();
+            self.set_addresses(cx.io, cx.connections, &addresses);
         }
     }
 
     // --- dialling ----------------------------------------------------------------------------------------
 
-    /// Whether the connection that will be kept to this peer exists.
-    fn is_connected(&self, at: PeerEndpoint) -> bool {
-        self.channel_to(at).zip(self.hello.as_ref()).is_some_and(|(channel, own)| channel.suffices(own))
+    /// Whether there is a connection to this peer that will not be replaced by another one.
+    fn is_connected(&self, endpoint: PeerEndpoint) -> bool {
+        self.channel_to(endpoint)
+            .zip(self.hello.as_ref())
+            .is_some_and(|(channel, local)| channel.is_sufficient(local))
     }
 
     pub(crate) fn is_fully_connected(&self) -> bool {
-        self.peers.keys().all(|at| self.is_connected(*at))
+        self.peers.keys().all(|endpoint| self.is_connected(*endpoint))
     }
 
-    /// Connects to the missing peers whose back-off has ended.
+    /// Dials the unconnected peers whose backoff has expired.
     fn dial(&mut self, io: &mut dyn Io, now: Monotonic) {
-        if self.hello.as_ref().is_some_and(|own| own.excluded) {
+        if self.hello.as_ref().is_some_and(|local| local.excluded) {
             return;
         }
-        let patience = self.options.channel_timeout.max(CONNECT_PATIENCE_MIN);
+        let timeout = self.options.channel_timeout.max(CONNECT_TIMEOUT_MIN);
         let missing: Vec<PeerEndpoint> =
-            self.peers.keys().copied().filter(|at| !self.is_connected(*at)).collect();
-        for at in missing {
-            if self.peers.get(&at).is_some_and(|peer| peer.wants_dial(now)) {
-                self.connect(io, at, patience);
+            self.peers.keys().copied().filter(|endpoint| !self.is_connected(*endpoint)).collect();
+        for endpoint in missing {
+            if self.peers.get(&endpoint).is_some_and(|peer| peer.is_dial_due(now)) {
+                self.connect(io, endpoint, timeout);
             }
         }
     }
 
-    /// Connects to a peer whose channel broke. If its host refuses the connection, the peer's process has ended.
-    fn check_process(&mut self, io: &mut dyn Io, at: PeerEndpoint) {
-        if self.is_connected(at) || self.hello.as_ref().is_none_or(|own| own.excluded) {
+    /// Reconnects immediately to a peer whose channel broke. If its host refuses the connection, the peer's process has
+    /// exited.
+    fn check_liveness(&mut self, io: &mut dyn Io, endpoint: PeerEndpoint) {
+        if self.is_connected(endpoint) || self.hello.as_ref().is_none_or(|local| local.excluded) {
             return;
         }
-        let Some(peer) = self.peers.get_mut(&at) else { return };
-        if peer.checks > 0 && peer.can_dial() {
-            (peer.checks, peer.turn) = (peer.checks - 1, 0);
-            self.connect(io, at, self.options.channel_timeout.max(CONNECT_PATIENCE_MIN));
+        let Some(peer) = self.peers.get_mut(&endpoint) else { return };
+        if peer.liveness_checks > 0 && peer.can_dial() {
+            (peer.liveness_checks, peer.next_address) = (peer.liveness_checks - 1, 0);
+            self.connect(io, endpoint, self.options.channel_timeout.max(CONNECT_TIMEOUT_MIN));
         }
     }
 
-    fn connect(&mut self, io: &mut dyn Io, at: PeerEndpoint, patience: Duration) {
-        if let Some(peer) = self.peers.get_mut(&at)
-            && let Some(address) = peer.dial(self.attempts + 1, io.clock().now, patience)
+    fn connect(&mut self, io: &mut dyn Io, endpoint: PeerEndpoint, timeout: Duration) {
+        if let Some(peer) = self.peers.get_mut(&endpoint)
+            && let Some(address) = peer.dial(self.last_attempt + 1, io.clock().now, timeout)
         {
-            self.attempts += 1;
-            self.dials.insert(self.attempts, at);
-            io.submit(io_tag(NetOp::Connect, SlabKey(self.attempts)), Op::Connect { address });
+            self.last_attempt += 1;
+            self.dials.insert(self.last_attempt, endpoint);
+            io.submit(io_tag(NetOp::Connect, SlabKey(self.last_attempt)), Op::Connect { address });
         }
     }
 
     /// Handles a completed connect.
     #[cold]
     #[inline(never)]
-    pub(crate) fn connected(
+    pub(crate) fn on_connect(
         &mut self,
         cx: &mut NetContext<'_>,
         attempt: u64,
         result: Result<Output, IoError>,
     ) {
-        if let Some(search) = self.searches.connected(attempt) {
-            return self.reached(cx, attempt, search, result);
+        if let Some(probe) = self.probes.take_connecting(attempt) {
+            return self.on_probe_connect(cx, attempt, probe, result);
         }
-        let Some(at) = self.dials.remove(&attempt) else { return };
-        let (node, to_shard) = at;
-        let connected = self.is_connected(at);
-        let Some(peer) = self.peers.get_mut(&at) else { return };
+        let Some(endpoint) = self.dials.remove(&attempt) else { return };
+        let (node, to_shard) = endpoint;
+        let is_connected = self.is_connected(endpoint);
+        let Some(peer) = self.peers.get_mut(&endpoint) else { return };
         let address = peer.dials.remove(&attempt);
-        let process = peer.process;
+        let process = peer.local_nonce;
         match result {
-            Ok(Output::Connected { conn, .. }) if connected || peer.greeting.is_some() => {
+            Ok(Output::Connected { conn, .. }) if is_connected || peer.awaiting_hello.is_some() => {
                 close_stray(cx.io, conn);
             }
             Ok(Output::Connected { conn, peer: remote }) => {
                 let mut channel = Channel::new(attempt, &self.options.limits);
-                (channel.expected, channel.to_shard) = (Some(node), to_shard);
-                (channel.process, channel.address) = (process, address);
-                if let Some(own) = &self.hello {
-                    channel.send_hello(own, &self.book, cx.io.clock().now);
+                (channel.dialled_node, channel.dialled_shard) = (Some(node), to_shard);
+                (channel.local_nonce, channel.address) = (process, address);
+                if let Some(local) = &self.hello {
+                    channel.send_hello(local, &self.addresses, cx.io.clock().now);
                 }
                 let key = cx.connections.open(cx.io, conn, remote, ConnectionRole::Peer);
                 self.channels.insert(key, channel);
-                if let Some(peer) = self.peers.get_mut(&at) {
-                    peer.greeting = Some(key);
+                if let Some(peer) = self.peers.get_mut(&endpoint) {
+                    peer.awaiting_hello = Some(key);
                 }
-                cx.connections.mark(key);
+                cx.connections.mark_dirty(key);
             }
             Err(error) => {
-                tracing::debug!(%node, %error, "peer is not reached");
-                peer.failed(cx.io.clock().now, cx.io.random());
-                // Only the first address counts: an outdated one refuses connections whether or not the process runs.
-                if error.kind == IoErrorKind::Refused
-                    && !connected
+                tracing::debug!(%node, %error, "cannot connect to peer");
+                peer.back_off(cx.io.clock().now, cx.io.random());
+                // Only the first address counts, because a stale address refuses connections whether or not the process
+                // is running.
+                if error.kind == IoErrorKind::ConnectionRefused
+                    && !is_connected
                     && address.as_ref() == peer.addresses.first()
                 {
-                    peer.checks = 0;
-                    if let Some((ended, _)) = peer.last.take() {
-                        tracing::info!(%node, "the process of the peer has ended: its host refuses connections");
-                        cx.events.push(TransportEvent::Ended(ended));
+                    peer.liveness_checks = 0;
+                    if let Some((exited_peer, _)) = peer.last_process.take() {
+                        tracing::info!(%node, "the peer's process has exited: its host refuses connections");
+                        cx.events.push(TransportEvent::ProcessExited(exited_peer));
                     }
                 }
             }
@@ -508,9 +534,9 @@ impl PeerNetwork {
         }
     }
 
-    // --- hellos and refusals -----------------------------------------------------------------------------
+    // --- hellos and rejections ---------------------------------------------------------------------------
 
-    /// Takes over an accepted connection whose first frame was `hello`.
+    /// Takes ownership of an accepted connection whose first frame was `hello`.
     #[cold]
     #[inline(never)]
     pub(crate) fn adopt(&mut self, cx: &mut NetContext<'_>, key: SlabKey, hello: PeerHello) {
@@ -523,196 +549,226 @@ impl PeerNetwork {
 
     #[cold]
     #[inline(never)]
-    fn on_hello(&mut self, cx: &mut NetContext<'_>, key: SlabKey, heard: PeerHello) {
-        let Some(own) = &self.hello else { return };
+    fn on_hello(&mut self, cx: &mut NetContext<'_>, key: SlabKey, received: PeerHello) {
+        let Some(local) = &self.hello else { return };
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let Some(channel) = self.channels.get_mut(key) else { return };
-        let node = heard.hello.node;
-        if let Some(proven) = cx.connections.proven(key).filter(|proven| proven.node() != Some(node)) {
-            let why = format!("the certificate names {}, and the hello node {node}", proven.principal);
-            let jitter = cx.connections.deny(cx.io, key, &why);
+        let node = received.hello.node;
+        if let Some(identity) = cx.connections.identity(key).filter(|identity| identity.node() != Some(node))
+        {
+            let reason = format!("the certificate names {}, and the hello node {node}", identity.principal);
+            let jitter = cx.connections.deny(cx.io, key, &reason);
             return self.remove(cx, key, jitter);
         }
-        if channel.search.is_some() {
-            return self.end_search(cx, key, Ok(heard));
+        if channel.probe.is_some() {
+            return self.finish_probe(cx, key, Ok(received));
         }
-        if heard.introduces {
-            return self.answer_search(cx, key);
+        if received.is_introduction {
+            return self.respond_to_probe(cx, key);
         }
-        let other = channel.node().or(channel.expected).filter(|other| *other != node);
+        let other = channel.node().or(channel.dialled_node).filter(|other| *other != node);
         if let Some(other) = other {
             let reason = format!(
                 "node {other} is looked for at {remote}, but node {node} answers there. If this lasts, correct [cluster] nodes"
             );
-            // The nodes may have got each other's addresses.
-            if heard.hello.shard == 0
-                && heard.hello.cluster_name == own.cluster_name
+            // The two nodes may have swapped addresses.
+            if received.hello.shard == 0
+                && received.hello.cluster_name == local.cluster_name
                 && cx
                     .connections
-                    .proven(key)
-                    .is_none_or(|proven| self.trust.is_member(self.book.roster(), proven))
+                    .identity(key)
+                    .is_none_or(|identity| self.trust.is_member(self.addresses.allowlist(), identity))
             {
-                let lead = channel.address.clone().map(|address| (node, address));
-                self.note_address_hints(cx, lead.into_iter().collect());
+                let hint = channel.address.clone().map(|address| (node, address));
+                self.report_address_hints(cx, hint.into_iter().collect());
             }
-            return self.refuse(cx, key, other, RefusalCode::Identity, &reason);
+            return self.reject(cx, key, other, RejectionCode::Identity, &reason);
         }
-        if heard.to_shard != own.shard {
-            let reason = format!("this is shard {} of node {}, not {}", own.shard, own.node, heard.to_shard);
-            return self.refuse(cx, key, node, RefusalCode::WrongShard, &reason);
+        if received.to_shard != local.shard {
+            let reason =
+                format!("this is shard {} of node {}, not {}", local.shard, local.node, received.to_shard);
+            return self.reject(cx, key, node, RejectionCode::WrongShard, &reason);
         }
-        let shard = ShardId(heard.hello.shard);
-        if channel.expected.is_some() && channel.to_shard != shard {
-            let reason = format!("{remote} answers as shard {shard}, not {}", channel.to_shard);
-            return self.refuse(cx, key, node, RefusalCode::WrongShard, &reason);
+        let shard = ShardId(received.hello.shard);
+        if channel.dialled_node.is_some() && channel.dialled_shard != shard {
+            let reason = format!("{remote} answers as shard {shard}, not {}", channel.dialled_shard);
+            return self.reject(cx, key, node, RejectionCode::WrongShard, &reason);
         }
-        let at = (node, shard);
-        let verdict = match check_hello(
-            own,
-            &self.book,
-            &self.openings,
-            &heard.hello,
-            (&self.trust, cx.connections.proven(key)),
+        let endpoint = (node, shard);
+        let outcome = match check_hello(
+            local,
+            &self.addresses,
+            &self.peer_epochs,
+            &received.hello,
+            (&self.trust, cx.connections.identity(key)),
         ) {
-            Ok(verdict) => verdict,
-            // The connection may have waited in the listener's queue, while its process ended and another one began.
-            Err(refused @ HelloRefused::Outdated { .. }) if channel.expected.is_none() => {
-                tracing::debug!(%remote, %refused, "hello refused");
-                return self.end_with(cx, key, RefusalCode::Older, &refused.to_string());
+            Ok(outcome) => outcome,
+            // The connection may have waited in the listener's backlog while its process exited and a new one started,
+            // so the hello may simply be stale.
+            Err(rejection @ HelloRejected::Outdated { .. }) if channel.dialled_node.is_none() => {
+                tracing::debug!(%remote, %rejection, "hello rejected");
+                return self.close_with_reason(cx, key, RejectionCode::RolledBack, &rejection.to_string());
             }
-            Err(refused) => {
-                return self.refuse(cx, key, node, code_of(&refused), &refused.to_string());
+            Err(rejection) => {
+                return self.reject(cx, key, node, rejection_code(&rejection), &rejection.to_string());
             }
         };
         let now = cx.io.clock().now;
-        let other_life = channel.hello.as_ref().is_some_and(|before| before.process != heard.hello.process)
-            || heard.to_process != 0 && heard.to_process != channel.process;
-        if other_life {
+        let is_other_process = channel
+            .hello
+            .as_ref()
+            .is_some_and(|previous| previous.process_nonce != received.hello.process_nonce)
+            || received.to_process != 0 && received.to_process != channel.local_nonce;
+        if is_other_process {
             let reason = format!(
                 "this hello was said to an earlier process of node {}, or by one of node {node}",
-                own.node
+                local.node
             );
-            return self.refuse(cx, key, node, RefusalCode::Identity, &reason);
+            return self.reject(cx, key, node, RejectionCode::Identity, &reason);
         }
-        channel.present |= heard.to_process != 0;
-        channel.holds = heard.holds;
-        let before = channel.hello.replace(heard.hello.clone());
-        let first = before.is_none();
-        let bootstrapped_now =
-            heard.hello.bootstrapped.is_some() && before.is_none_or(|hello| hello.bootstrapped.is_none());
+        channel.is_live |= received.to_process != 0;
+        channel.known_registration_version = received.known_registration_version;
+        let previous = channel.hello.replace(received.hello.clone());
+        let is_first_hello = previous.is_none();
+        let bootstrapped_now = received.hello.bootstrapped.is_some()
+            && previous.is_none_or(|hello| hello.bootstrapped.is_none());
         // A peer that repeats its hello over an established channel has missed this node's hello.
-        let missed = channel.established && now.since(channel.hello_at) >= self.options.channel_timeout;
-        if missed {
-            channel.send_hello(own, &self.book, now);
-            cx.connections.mark(key);
+        let peer_missed_hello =
+            channel.established && now.since(channel.hello_sent_at) >= self.options.channel_timeout;
+        if peer_missed_hello {
+            channel.send_hello(local, &self.addresses, now);
+            cx.connections.mark_dirty(key);
         }
-        if first && !self.register(cx, key, at) {
+        if is_first_hello && !self.register(cx, key, endpoint) {
             return;
         }
-        if (first || bootstrapped_now) && !self.is_connected(at) {
+        if (is_first_hello || bootstrapped_now) && !self.is_connected(endpoint) {
             let (now, random) = (cx.io.clock().now, cx.io.random());
-            self.peers.get_mut(&at).into_iter().for_each(|peer| peer.dial_soon(now, random));
+            self.peers.get_mut(&endpoint).into_iter().for_each(|peer| peer.dial_soon(now, random));
         }
-        let Some(own) = &self.hello else { return };
+        let Some(local) = &self.hello else { return };
         let Some(channel) = self.channels.get_mut(key) else { return };
-        let dialled = channel.expected.is_some();
-        let present = channel.present;
-        if !channel.greeted {
-            channel.send_hello(own, &self.book, now);
-            cx.connections.mark(key);
+        let dialled = channel.dialled_node.is_some();
+        let is_live = channel.is_live;
+        if !channel.has_echoed_nonce {
+            channel.send_hello(local, &self.addresses, now);
+            cx.connections.mark_dirty(key);
         }
-        // A hello that names no process of this node may be a replay, so it must not change durable state.
-        if present {
-            let is_believed =
-                cx.connections.proven(key).is_some() && (dialled || verdict == HelloVerdict::Established);
-            if is_believed && heard.roster.replaces(self.book.roster()) {
-                cx.events.push(TransportEvent::Learned(AddressUpdate::Roster(heard.roster)));
+        // A hello that does not echo this process's nonce may be a replay, so it must not change durable state.
+        if is_live {
+            let is_trusted =
+                cx.connections.identity(key).is_some() && (dialled || outcome == HelloOutcome::Established);
+            if is_trusted && received.allowlist.replaces(self.addresses.allowlist()) {
+                cx.events
+                    .push(TransportEvent::AddressUpdate(AddressUpdate::PeerAllowlist(received.allowlist)));
             }
-            self.note_host(cx, &heard.hello);
+            self.record_host(cx, &received.hello);
             cx.events.push(TransportEvent::Hello {
-                hello: Box::new(heard.hello),
+                hello: Box::new(received.hello),
                 dialled,
-                admitted: heard.admitted,
+                admitted: received.admitted,
             });
-            self.apply_verdict(cx, key, node, &verdict);
-            if verdict == HelloVerdict::Established {
-                self.note_address_hints(cx, heard.known);
-                self.check_statement(cx, node);
+            self.apply_hello_outcome(cx, key, node, &outcome);
+            if outcome == HelloOutcome::Established {
+                self.report_address_hints(cx, received.known_nodes);
+                self.check_registration(cx, node);
             }
         }
     }
 
-    /// Handles the first hello of a connection: makes it the only connection to the peer, or ends it. Returns whether
-    /// the connection is kept.
-    fn register(&mut self, cx: &mut NetContext<'_>, key: SlabKey, at: PeerEndpoint) -> bool {
-        let node = at.0;
-        if !self.ensure_peer(cx.io, at) {
+    /// Handles the first hello on a connection: either makes the connection the only channel to the peer, or closes it.
+    /// Returns whether the connection is kept.
+    fn register(&mut self, cx: &mut NetContext<'_>, key: SlabKey, endpoint: PeerEndpoint) -> bool {
+        let node = endpoint.0;
+        if !self.ensure_peer(cx.io, endpoint) {
             let reason = format!("node {} knows as many nodes as it can", self.options.node);
-            self.refuse(cx, key, node, RefusalCode::TooMany, &reason);
+            self.reject(cx, key, node, RejectionCode::TooManyConnections, &reason);
             return false;
         }
-        let Some(old_key) = self.peers.get(&at).map(|p| p.channel) else { return false };
-        let Some(own) = self.hello.as_ref() else { return false };
+        let Some(old_key) = self.peers.get(&endpoint).map(|p| p.channel) else { return false };
+        let Some(local) = self.hello.as_ref() else { return false };
         let now = cx.io.clock().now;
-        let with_silence = |key: SlabKey| {
+        let channel_and_silence = |key: SlabKey| {
             Some((self.channels.get(key)?, now.since(cx.connections.get(key)?.pipe.last_received)))
         };
-        if let (Some(old_key), Some((new, _))) = (old_key, with_silence(key)) {
-            let patience = self.options.election_timeout;
-            let old =
-                with_silence(old_key).filter(|(old, silent)| !new.replaces(old, own, *silent, patience));
-            let process = |channel: &Channel| channel.hello.as_ref().map(|hello| hello.process);
+        if let (Some(old_key), Some((new, _))) = (old_key, channel_and_silence(key)) {
+            let timeout = self.options.election_timeout;
+            let old = channel_and_silence(old_key)
+                .filter(|(old, silent_for)| !new.replaces(old, local, *silent_for, timeout));
+            let process = |channel: &Channel| channel.hello.as_ref().map(|hello| hello.process_nonce);
             if let Some((old, _)) = old {
                 if process(old) == process(new) {
-                    self.end_with(cx, key, RefusalCode::Duplicate, "another connection of this pair stays");
+                    self.close_with_reason(
+                        cx,
+                        key,
+                        RejectionCode::Duplicate,
+                        "another connection of this pair stays",
+                    );
                 } else {
                     let reason = format!(
                         "node {} has a working connection to another process of node {node}, and refuses this one. If two processes run on the same data directory or on copies of it, stop one of them. After a restart of node {node} the old connection expires in {} ms",
                         self.options.node,
-                        patience.as_millis()
+                        timeout.as_millis()
                     );
-                    self.refuse(cx, key, node, RefusalCode::Doubled, &reason);
+                    self.reject(cx, key, node, RejectionCode::DuplicateProcess, &reason);
                 }
                 return false;
             }
-            self.end_with(cx, old_key, RefusalCode::Duplicate, "another connection of this pair stays");
+            self.close_with_reason(
+                cx,
+                old_key,
+                RejectionCode::Duplicate,
+                "another connection of this pair stays",
+            );
         }
-        if let Some(peer) = self.peers.get_mut(&at) {
+        if let Some(peer) = self.peers.get_mut(&endpoint) {
             peer.channel = Some(key);
-            if peer.greeting == Some(key) {
-                peer.greeting = None;
+            if peer.awaiting_hello == Some(key) {
+                peer.awaiting_hello = None;
             }
-            let process = peer.process;
+            let process = peer.local_nonce;
             if let Some(channel) = self.channels.get_mut(key) {
-                channel.process = process;
+                channel.local_nonce = process;
             }
         }
         true
     }
 
-    /// Applies the verdict on a live peer's hello, on its arrival or after this node's state has changed.
-    fn apply_verdict(&mut self, cx: &mut NetContext<'_>, key: SlabKey, node: NodeId, verdict: &HelloVerdict) {
+    /// Applies the outcome of checking a live peer's hello, either when it arrives or after this node's state has
+    /// changed.
+    fn apply_hello_outcome(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        node: NodeId,
+        outcome: &HelloOutcome,
+    ) {
         let Some(connection) = cx.connections.get(key) else { return };
         let Some(channel) = self.channels.get_mut(key) else { return };
-        if *verdict != HelloVerdict::Established {
+        if *outcome != HelloOutcome::Established {
             return;
         }
         if let Some(hello) = &channel.hello
-            // A data directory that the core has not admitted is not remembered, because it may be a stranger's.
-            && (!hello.joined || self.book.admits(node, hello.incarnation))
-            && self.openings.note(((node, ShardId(hello.shard)), hello.incarnation), &hello.openings)
+            // Do not record the epochs of a data directory that the consistent core has not admitted, because it may
+            // belong to an unknown node.
+            && (!hello.joined || self.addresses.admits(node, hello.incarnation))
+            && self.peer_epochs.record(((node, ShardId(hello.shard)), hello.incarnation), &hello.epoch_history)
         {
-            cx.events.push(TransportEvent::Remember(self.openings.clone()));
+            cx.events.push(TransportEvent::PeerEpochsChanged(self.peer_epochs.clone()));
         }
         if !std::mem::replace(&mut channel.established, true) {
-            let (remote, tls) = (connection.remote(), connection.pipe.is_layered());
+            let (remote, tls) = (connection.remote(), connection.pipe.has_layer());
             tracing::info!(%node, %remote, tls, "channel up");
             let Some(shard) = channel.peer() else { return };
-            let process = channel.hello.as_ref().map_or(0, |hello| hello.process);
-            let before =
-                self.peers.get_mut(&(node, shard.shard)).and_then(|peer| peer.last.replace((shard, process)));
+            let process = channel.hello.as_ref().map_or(0, |hello| hello.process_nonce);
+            let previous = self
+                .peers
+                .get_mut(&(node, shard.shard))
+                .and_then(|peer| peer.last_process.replace((shard, process)));
             cx.events.extend(
-                before.filter(|(_, before)| *before != process).map(|(peer, _)| TransportEvent::Ended(peer)),
+                previous
+                    .filter(|(_, previous)| *previous != process)
+                    .map(|(peer, _)| TransportEvent::ProcessExited(peer)),
             );
             cx.events.push(TransportEvent::Up(shard));
         }
@@ -720,167 +776,187 @@ impl PeerNetwork {
 
     #[cold]
     #[inline(never)]
-    fn on_refusal(&mut self, cx: &mut NetContext<'_>, key: SlabKey, refusal: &Refusal) {
+    fn on_rejection(&mut self, cx: &mut NetContext<'_>, key: SlabKey, rejection: &Rejection) {
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let Some(channel) = self.channels.get(key) else { return };
-        let at = channel.at();
-        let node = at.map(|(node, _)| node);
-        let is_own = channel.expected.is_some();
+        let endpoint = channel.endpoint();
+        let node = endpoint.map(|(node, _)| node);
+        let is_outbound = channel.dialled_node.is_some();
         // Shards other than shard 0 are never dialled at an unconfirmed address.
-        let is_vouched =
-            |(node, address)| channel.to_shard != ShardId(0) || self.book.vouches_for(node, address);
-        let dialled = channel.expected.zip(channel.address.as_ref()).is_some_and(is_vouched);
-        // Only a member's word may lead to the exclusion of this node.
-        let is_member = |proven: &ProvenIdentity| {
-            proven.node() == node && self.trust.is_member(self.book.roster(), proven)
+        let is_confirmed_address = |(node, address)| {
+            channel.dialled_shard != ShardId(0) || self.addresses.is_trusted_address(node, address)
         };
-        let dialled = dialled && cx.connections.proven(key).is_none_or(is_member);
-        // The peer may have learned of the newer WAL opening over another connection, and compared the earlier hello
-        // with it. The next connection carries the current hello.
-        let is_stale = channel.outdated && refusal.code == Some(RefusalCode::Older);
-        if channel.search.is_some() {
-            return self.end_search(cx, key, Err(format!("it refuses this node: {}", refusal.reason)));
+        let dialled = channel.dialled_node.zip(channel.address.as_ref()).is_some_and(is_confirmed_address);
+        // Only a rejection from a cluster member may lead to the exclusion of this node.
+        let is_member = |identity: &VerifiedIdentity| {
+            identity.node() == node && self.trust.is_member(self.addresses.allowlist(), identity)
+        };
+        let dialled = dialled && cx.connections.identity(key).is_none_or(is_member);
+        // The peer may have learned of this node's newer WAL epoch over another connection, and compared the earlier
+        // hello against it. The next connection carries the current hello.
+        let is_stale = channel.has_sent_stale_hello && rejection.code == Some(RejectionCode::RolledBack);
+        if channel.probe.is_some() {
+            return self.finish_probe(cx, key, Err(format!("it refuses this node: {}", rejection.reason)));
         }
         self.close(cx, key);
-        if is_stale || refusal.code == Some(RefusalCode::Duplicate) {
+        if is_stale || rejection.code == Some(RejectionCode::Duplicate) {
             return;
         }
         let (now, random) = (cx.io.clock().now, cx.io.random());
-        if let Some(peer) = at.and_then(|at| self.peers.get_mut(&at)) {
-            match refusal.code {
-                // The peer has no room at the moment.
-                Some(RefusalCode::TooMany) => peer.failed(now, random),
-                // Ask again over a connection that this node dials, on which no impostor can answer.
-                Some(RefusalCode::Older | RefusalCode::Replaced) if !is_own => peer.dial_soon(now, random),
+        if let Some(peer) = endpoint.and_then(|endpoint| self.peers.get_mut(&endpoint)) {
+            match rejection.code {
+                // The peer is at its connection limit for now.
+                Some(RejectionCode::TooManyConnections) => peer.back_off(now, random),
+                // Confirm this over a connection that this node dials, on which no impostor can respond.
+                Some(RejectionCode::RolledBack | RejectionCode::Replaced) if !is_outbound => {
+                    peer.dial_soon(now, random)
+                }
                 // This node is about to be admitted.
-                Some(RefusalCode::NotAdmitted) => peer.failed(now, random),
+                Some(RejectionCode::NotAdmitted) => peer.back_off(now, random),
                 // The peer accepts this node once it notices that the older process's channel is dead.
-                Some(RefusalCode::Doubled) => peer.failed(now, random),
-                _ => peer.refused(now, random),
+                Some(RejectionCode::DuplicateProcess) => peer.back_off(now, random),
+                _ => peer.back_off_fully(now, random),
             }
         }
-        let verdict = match refusal.code {
-            Some(RefusalCode::Replaced) => Some(ExpulsionReason::Replaced),
-            Some(RefusalCode::Older) => Some(ExpulsionReason::Older),
+        let exclusion = match rejection.code {
+            Some(RejectionCode::Replaced) => Some(ReportedExclusion::Replaced),
+            Some(RejectionCode::RolledBack) => Some(ReportedExclusion::RolledBack),
             _ => None,
         };
         if let Some(node) = node
-            && (verdict.is_some()
+            && (exclusion.is_some()
                 || matches!(
-                    refusal.code,
-                    Some(RefusalCode::Identity | RefusalCode::Doubled | RefusalCode::Denied)
+                    rejection.code,
+                    Some(RejectionCode::Identity | RejectionCode::DuplicateProcess | RejectionCode::Denied)
                 ))
         {
-            let reason = format!("it refuses this node: {}", refusal.reason);
-            cx.events.push(TransportEvent::Refused { node, reason, verdict: verdict.filter(|_| dialled) });
+            let reason = format!("it refuses this node: {}", rejection.reason);
+            cx.events.push(TransportEvent::Rejected {
+                node,
+                reason,
+                exclusion: exclusion.filter(|_| dialled),
+            });
         }
-        let about = node.map_or(remote.to_string(), |n| format!("node {n}"));
-        if cx.connections.is_new_warning(about.clone(), &refusal.reason) {
-            tracing::warn!(%remote, reason = refusal.reason, "{about} refuses this node");
+        let subject = node.map_or(remote.to_string(), |n| format!("node {n}"));
+        if cx.connections.is_new_warning(subject.clone(), &rejection.reason) {
+            tracing::warn!(%remote, reason = rejection.reason, "{subject} rejects this node");
         }
     }
 
-    /// Refuses a peer.
-    fn refuse(
+    /// Rejects a peer, logs the reason, and backs off if this node dialled it.
+    fn reject(
         &mut self,
         cx: &mut NetContext<'_>,
         key: SlabKey,
-        about: NodeId,
-        code: RefusalCode,
+        peer_node: NodeId,
+        code: RejectionCode,
         reason: &str,
     ) {
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
-        let expected = self.channels.get(key).and_then(|channel| Some((channel.expected?, channel.to_shard)));
-        if cx.connections.is_new_warning(format!("node {about}"), reason) {
+        let dialled_endpoint =
+            self.channels.get(key).and_then(|channel| Some((channel.dialled_node?, channel.dialled_shard)));
+        if cx.connections.is_new_warning(format!("node {peer_node}"), reason) {
             tracing::warn!(%remote, reason, "peer refused");
         }
-        if expected.is_none() && cx.connections.proven(key).is_some() {
-            cx.connections.audit(key, reason);
+        if dialled_endpoint.is_none() && cx.connections.identity(key).is_some() {
+            cx.connections.audit_rejection(key, reason);
         }
-        self.end_with(cx, key, code, reason);
-        if matches!(code, RefusalCode::Identity | RefusalCode::Replaced | RefusalCode::Older) {
+        self.close_with_reason(cx, key, code, reason);
+        if matches!(code, RejectionCode::Identity | RejectionCode::Replaced | RejectionCode::RolledBack) {
             let reason = format!("this node refuses it: {reason}");
-            cx.events.push(TransportEvent::Refused { node: about, reason, verdict: None });
+            cx.events.push(TransportEvent::Rejected { node: peer_node, reason, exclusion: None });
         }
         let (now, random) = (cx.io.clock().now, cx.io.random());
-        if let Some(peer) = expected.and_then(|at| self.peers.get_mut(&at)) {
-            peer.refused(now, random);
+        if let Some(peer) = dialled_endpoint.and_then(|endpoint| self.peers.get_mut(&endpoint)) {
+            peer.back_off_fully(now, random);
         }
     }
 
-    // --- the end of a connection -------------------------------------------------------------------------
+    // --- closing connections -----------------------------------------------------------------------------
 
-    /// Ends a connection at once.
+    /// Closes a connection immediately.
     pub(crate) fn close(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let jitter = cx.connections.close(cx.io, key);
         self.remove(cx, key, jitter);
     }
 
-    /// Ends a connection and sends the reason.
-    fn end_with(&mut self, cx: &mut NetContext<'_>, key: SlabKey, code: RefusalCode, reason: &str) {
-        let jitter = cx.connections.refuse(cx.io, key, code, reason);
+    /// Closes a connection after sending the reason.
+    fn close_with_reason(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        code: RejectionCode,
+        reason: &str,
+    ) {
+        let jitter = cx.connections.reject(cx.io, key, code, reason);
         self.remove(cx, key, jitter);
     }
 
     /// Handles a connection that the other end closed, or that broke.
-    pub(crate) fn lost(&mut self, cx: &mut NetContext<'_>, key: SlabKey, error: Option<&IoError>) {
+    pub(crate) fn on_disconnect(&mut self, cx: &mut NetContext<'_>, key: SlabKey, error: Option<&IoError>) {
         let Some(channel) = self.channels.get(key) else { return };
-        let (at, established) = (channel.at(), channel.established);
-        if let Some(error) = error.filter(|_| cx.connections.get(key).is_some_and(|it| it.pipe.has_failed()))
+        let (endpoint, established) = (channel.endpoint(), channel.established);
+        if let Some(error) =
+            error.filter(|_| cx.connections.get(key).is_some_and(|it| it.pipe.has_layer_failed()))
         {
-            if channel.search.is_some() {
-                return self.end_search(cx, key, Err(error.message.clone()));
+            if channel.probe.is_some() {
+                return self.finish_probe(cx, key, Err(error.message.clone()));
             }
-            let (node, reason) = (at.unwrap_or_default().0, error.message.clone());
+            let (node, reason) = (endpoint.unwrap_or_default().0, error.message.clone());
             if cx.connections.is_new_warning(format!("node {node}"), &reason) {
                 tracing::warn!(%node, reason, "no connection to a peer");
             }
-            cx.events.push(TransportEvent::Refused { node, reason, verdict: None });
+            cx.events.push(TransportEvent::Rejected { node, reason, exclusion: None });
         }
-        if let (Some(at), true) = (at, established) {
-            let node = at.0;
-            let why = error.map_or("closed by the peer".to_owned(), ToString::to_string);
-            tracing::info!(%node, why, "channel down");
-            if let Some(peer) = self.peers.get_mut(&at).filter(|peer| peer.channel == Some(key)) {
-                peer.checks = CHECKS_MAX;
+        if let (Some(endpoint), true) = (endpoint, established) {
+            let node = endpoint.0;
+            let reason = error.map_or("closed by the peer".to_owned(), ToString::to_string);
+            tracing::info!(%node, reason, "channel down");
+            if let Some(peer) = self.peers.get_mut(&endpoint).filter(|peer| peer.channel == Some(key)) {
+                peer.liveness_checks = LIVENESS_CHECKS_MAX;
             }
         }
         self.close(cx, key);
-        if let Some(at) = at {
-            self.check_process(cx.io, at);
+        if let Some(endpoint) = endpoint {
+            self.check_liveness(cx.io, endpoint);
         }
     }
 
-    /// Drops the state of a connection that has ended, schedules the next connect, and tells the shard.
+    /// Drops the state of a closed connection, schedules the next connect, and notifies the shard.
     fn remove(&mut self, cx: &mut NetContext<'_>, key: SlabKey, jitter: Option<u64>) {
         let (Some(channel), Some(random)) = (self.channels.remove(key), jitter) else { return };
-        if let Some((search, address)) = channel.search.zip(channel.address.as_ref()) {
-            return not_found(cx, search, address, "the connection ended before the node said who it is");
+        if let Some((probe, address)) = channel.probe.zip(channel.address.as_ref()) {
+            return on_probe_failed(
+                cx,
+                probe,
+                address,
+                "the connection ended before the node said who it is",
+            );
         }
         let now = cx.io.clock().now;
-        let Some(at) = channel.at() else { return };
-        let Some(peer) = self.peers.get_mut(&at) else { return };
-        if peer.greeting == Some(key) {
-            peer.greeting = None;
-            peer.failed(now, random);
+        let Some(endpoint) = channel.endpoint() else { return };
+        let Some(peer) = self.peers.get_mut(&endpoint) else { return };
+        if peer.awaiting_hello == Some(key) {
+            peer.awaiting_hello = None;
+            peer.back_off(now, random);
         }
         if peer.channel == Some(key) {
             peer.channel = None;
             if channel.established {
-                peer.turn = 0;
+                peer.next_address = 0;
                 peer.dial_soon(now, random);
             } else {
-                peer.failed(now, random);
+                peer.back_off(now, random);
             }
-            if let Some(peer) = channel.peer().filter(|_| channel.present) {
+            if let Some(peer) = channel.peer().filter(|_| channel.is_live) {
                 cx.events.push(TransportEvent::Down(peer));
             }
         }
     }
 
-    // --- time --------------------------------------------------------------------------------------------
+    // --- timers ------------------------------------------------------------------------------------------
 
-    /// Returns the reason if a connection has to end. Otherwise sends a hello or a keepalive if one is due.
+    /// Returns the reason if a connection must be closed. Otherwise sends a hello or a keepalive if one is due.
     pub(crate) fn check_timeouts(
         &mut self,
         cx: &mut NetContext<'_>,
@@ -889,24 +965,25 @@ impl PeerNetwork {
     ) -> Option<&'static str> {
         let (channel, connection) = (self.channels.get_mut(key)?, cx.connections.get(key)?);
         let (pipe, timeout) = (&connection.pipe, self.options.channel_timeout);
-        if channel.search.is_some() {
-            return (connection.age(now) >= timeout).then_some("it did not say who it is");
+        if channel.probe.is_some() {
+            return (connection.age(now) >= timeout).then_some("no hello was received in time");
         }
-        let theirs = channel.hello.as_ref().map_or(0, |h| h.heartbeat_ms);
-        let stated = CHANNEL_TIMEOUT_HEARTBEATS * Duration::from_millis(u64::from(theirs)).min(HEARTBEAT_MAX);
-        if now.since(pipe.last_received) >= timeout.max(stated) {
-            return Some("silent for its time-out");
+        let peer_heartbeat_ms = channel.hello.as_ref().map_or(0, |h| h.heartbeat_ms);
+        let peer_timeout = CHANNEL_TIMEOUT_HEARTBEATS
+            * Duration::from_millis(u64::from(peer_heartbeat_ms)).min(HEARTBEAT_MAX);
+        if now.since(pipe.last_received) >= timeout.max(peer_timeout) {
+            return Some("nothing was received within the channel timeout");
         }
-        if channel.lanes.shard_heartbeats() > SHARD_HEARTBEATS_MAX {
-            return Some("it does not take what is sent to it");
+        if channel.lanes.shard_heartbeat_count() > SHARD_HEARTBEATS_MAX {
+            return Some("the peer does not read its messages");
         }
         if !channel.established
             && channel.hello.is_some()
-            && now.since(channel.hello_at) >= timeout
-            && let Some(own) = &self.hello
+            && now.since(channel.hello_sent_at) >= timeout
+            && let Some(local) = &self.hello
         {
-            channel.send_hello(own, &self.book, now);
-            cx.connections.mark(key);
+            channel.send_hello(local, &self.addresses, now);
+            cx.connections.mark_dirty(key);
         } else if now.since(pipe.last_sent) >= self.options.heartbeat
             && channel.hello.is_some()
             && channel.lanes.is_empty()
@@ -917,208 +994,247 @@ impl PeerNetwork {
         None
     }
 
-    /// Dials the missing peers, asks the seeds, and checks the addresses that the peers state.
+    /// Dials the unconnected peers, probes the seeds, and verifies the addresses that the peers advertise.
     pub(crate) fn tick(&mut self, cx: &mut NetContext<'_>) {
         // Peers are removed here rather than when a connection ends, because another connection may be about to replace
         // it.
-        self.peers.retain(|_, peer| !peer.is_gone());
+        self.peers.retain(|_, peer| !peer.is_unused());
         let now = cx.io.clock().now;
-        if self.trust.tick(self.book.roster(), now) {
+        if self.trust.expire_invitation(self.addresses.allowlist(), now) {
             self.recheck_hellos(cx.io, cx.connections, false);
         }
         self.dial(cx.io, now);
-        self.ask_seeds(cx.io);
+        self.probe_seeds(cx.io);
         let mut from = Bound::Unbounded;
         while let Some((&(node, _), _)) = self.peers.range((from, Bound::Unbounded)).next() {
-            self.check_statement(cx, node);
+            self.check_registration(cx, node);
             from = Bound::Excluded((node, ShardId(u32::MAX)));
         }
     }
 
-    // --- searches ----------------------------------------------------------------------------------------
+    // --- probes ------------------------------------------------------------------------------------------
 
-    fn search(&mut self, io: &mut dyn Io, search: SearchPurpose, address: Address) {
-        self.attempts += 1;
-        self.searches.begin(self.attempts, search, address.clone());
-        io.submit(io_tag(NetOp::Connect, SlabKey(self.attempts)), Op::Connect { address });
+    fn start_probe(&mut self, io: &mut dyn Io, purpose: ProbePurpose, address: Address) {
+        self.last_attempt += 1;
+        self.probes.begin(self.last_attempt, purpose, address.clone());
+        io.submit(io_tag(NetOp::Connect, SlabKey(self.last_attempt)), Op::Connect { address });
     }
 
-    /// Looks for a node that is to be admitted.
-    pub(crate) fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: Address, stated: bool) {
-        if !self.searches.has_room_for_admission() {
-            let found = Err(NotFound { again: true, why: "too many nodes are being looked for".into() });
-            return self.deferred.push(TransportEvent::Sought { node, found });
+    /// Probes the address of a node that is to be admitted to the cluster. `is_advertised` is set if the address is the
+    /// one that the node itself advertises.
+    pub(crate) fn probe_for_admission(
+        &mut self,
+        io: &mut dyn Io,
+        node: NodeId,
+        address: Address,
+        is_advertised: bool,
+    ) {
+        if !self.probes.has_room_for_admission() {
+            let found =
+                Err(NotFound { is_retryable: true, reason: "too many nodes are being looked for".into() });
+            return self.deferred_events.push(TransportEvent::Probed { node, result: found });
         }
-        self.search(io, SearchPurpose::Admission { node, stated }, address);
+        self.start_probe(io, ProbePurpose::Admission { node, is_advertised }, address);
     }
 
-    /// Asks the seeds for the other nodes, as long as any peer is not connected.
-    fn ask_seeds(&mut self, io: &mut dyn Io) {
+    /// Probes the seeds for the addresses of other nodes, as long as any peer is not connected.
+    fn probe_seeds(&mut self, io: &mut dyn Io) {
         if self.options.seeds.is_empty()
-            || self.hello.as_ref().is_none_or(|own| own.shard != 0 || own.excluded)
+            || self.hello.as_ref().is_none_or(|local| local.shard != 0 || local.excluded)
         {
             return;
         }
-        let up = self.book.peers().filter(|node| self.channel_of(*node).is_some()).count();
-        if up > 0 && up == self.book.peers().count() {
+        let connected_nodes =
+            self.addresses.peers().filter(|node| self.shard_zero_channel(*node).is_some()).count();
+        if connected_nodes > 0 && connected_nodes == self.addresses.peers().count() {
             return;
         }
-        let again = if up > 0 { AGAIN_CONNECTED } else { AGAIN };
-        for (place, seed) in self.options.seeds.clone().into_iter().enumerate() {
-            if self.searches.is_due(SearchPurpose::Seed(place), io.clock().now, again) {
-                self.search(io, SearchPurpose::Seed(place), seed);
+        let interval = if connected_nodes > 0 { PROBE_INTERVAL_CONNECTED } else { PROBE_INTERVAL };
+        for (index, seed) in self.options.seeds.clone().into_iter().enumerate() {
+            if self.probes.is_due(ProbePurpose::Seed(index), io.clock().now, interval) {
+                self.start_probe(io, ProbePurpose::Seed(index), seed);
             }
         }
     }
 
-    /// The established channel between the first shards of this node and of another one.
-    fn channel_of(&self, node: NodeId) -> Option<&Channel> {
-        let is_first = self.hello.as_ref()?.shard == 0;
-        self.channel_to((node, ShardId(0))).filter(|channel| is_first && channel.established)
+    /// The established channel between shard 0 of this node and shard 0 of `node`. Returns `None` on any other shard.
+    fn shard_zero_channel(&self, node: NodeId) -> Option<&Channel> {
+        let is_shard_zero = self.hello.as_ref()?.shard == 0;
+        self.channel_to((node, ShardId(0))).filter(|channel| is_shard_zero && channel.established)
     }
 
-    /// Compares the hello on a node's channel with the address book. Only that hello counts, so a second process under
-    /// the node's id changes nothing while the channel is up.
-    fn check_statement(&mut self, cx: &mut NetContext<'_>, node: NodeId) {
-        let Some(channel) = self.channel_of(node) else { return };
-        let own = self.hello.as_ref().and_then(|own| own.statement.as_ref());
-        if own.is_some_and(|own| own.number < channel.holds) {
-            cx.events.push(TransportEvent::Learned(AddressUpdate::Held(channel.holds)));
+    /// Compares a node's registration (its advertised address and topology) in the hello on its channel with the
+    /// address book. Only that hello counts, so a second process with the same node id changes nothing while the
+    /// channel is up.
+    fn check_registration(&mut self, cx: &mut NetContext<'_>, node: NodeId) {
+        let Some(channel) = self.shard_zero_channel(node) else { return };
+        let local = self.hello.as_ref().and_then(|local| local.registration.as_ref());
+        if local.is_some_and(|local| local.version < channel.known_registration_version) {
+            cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::KnownVersion(
+                channel.known_registration_version,
+            )));
         }
         let Some(hello) = &channel.hello else { return };
-        if hello.statement.as_ref() == self.book.statement(node, hello.incarnation) {
+        if hello.registration.as_ref() == self.addresses.registration(node, hello.incarnation) {
             return;
         }
-        let Some(stated) = hello.stated().filter(|stated| self.book.news(stated).is_some()) else { return };
-        let address = &stated.statement.address;
-        if channel.address.as_ref() == Some(address) || self.book.get(&node) == Some(address) {
-            cx.events.push(TransportEvent::Learned(AddressUpdate::Statement(stated)));
-        } else if self.searches.is_due(SearchPurpose::DialBack(node), cx.io.clock().now, AGAIN) {
-            self.search(cx.io, SearchPurpose::DialBack(node), stated.statement.address);
+        let Some(advertised) = hello
+            .directory_registration()
+            .filter(|advertised| self.addresses.registration_update(advertised).is_some())
+        else {
+            return;
+        };
+        let address = &advertised.registration.address;
+        if channel.address.as_ref() == Some(address) || self.addresses.get(&node) == Some(address) {
+            cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::Registration(advertised)));
+        } else if self.probes.is_due(ProbePurpose::DialBack(node), cx.io.clock().now, PROBE_INTERVAL) {
+            self.start_probe(cx.io, ProbePurpose::DialBack(node), advertised.registration.address);
         }
     }
 
-    /// Reports the addresses in `named` that are new to this node.
-    fn note_address_hints(&self, cx: &mut NetContext<'_>, mut named: Vec<(NodeId, Address)>) {
-        named.retain(|(node, address)| self.book.is_new_hint(*node, address));
-        if !named.is_empty() {
-            cx.events.push(TransportEvent::Learned(AddressUpdate::Leads(named)));
+    /// Reports the addresses in `hints` that are new to this node.
+    fn report_address_hints(&self, cx: &mut NetContext<'_>, mut hints: Vec<(NodeId, Address)>) {
+        hints.retain(|(node, address)| self.addresses.is_new_hint(*node, address));
+        if !hints.is_empty() {
+            cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::Hints(hints)));
         }
     }
 
-    /// Handles the result of a search's connect.
-    fn reached(
+    /// Handles the result of a probe's connect.
+    fn on_probe_connect(
         &mut self,
         cx: &mut NetContext<'_>,
         attempt: u64,
-        (search, address): (SearchPurpose, Address),
+        (purpose, address): (ProbePurpose, Address),
         result: Result<Output, IoError>,
     ) {
         match result {
             Ok(Output::Connected { conn, peer: remote }) => {
                 let mut channel = Channel::new(attempt, &self.options.limits);
-                (channel.search, channel.address) = (Some(search), Some(address));
+                (channel.probe, channel.address) = (Some(purpose), Some(address));
                 self.introduction(attempt, false)
                     .into_iter()
-                    .for_each(|hello| hello.put(channel.lanes.control()));
+                    .for_each(|hello| hello.put(channel.lanes.control_buffer()));
                 let key = cx.connections.open(cx.io, conn, remote, ConnectionRole::Peer);
                 self.channels.insert(key, channel);
-                cx.connections.mark(key);
+                cx.connections.mark_dirty(key);
             }
             Ok(_) => {}
-            Err(error) => not_found(cx, search, &address, &format!("nobody answers there: {error}")),
+            Err(error) => on_probe_failed(cx, purpose, &address, &format!("nobody answers there: {error}")),
         }
     }
 
-    /// Builds this node's introduction, for a probe or for the answer to one. An answer also lists the known nodes,
-    /// which every client is told anyway.
-    fn introduction(&self, attempt: u64, answers: bool) -> Option<PeerHello> {
-        let own = self.hello.as_ref()?;
-        let names = answers && own.bootstrapped.is_some();
-        let known = self.book.iter().filter(|_| names).map(|(node, at)| (node, at.clone())).collect();
-        let (hello, to_shard) = (own.introduction(), own.shard);
-        Some(PeerHello { hello, attempt, to_shard, introduces: true, known, ..PeerHello::default() })
+    /// Builds this node's introduction (a reduced hello) for a probe or for the response to a probe. A response also
+    /// lists the known nodes, which every client learns anyway.
+    fn introduction(&self, attempt: u64, is_response: bool) -> Option<PeerHello> {
+        let local = self.hello.as_ref()?;
+        let lists_nodes = is_response && local.bootstrapped.is_some();
+        let known_nodes = self
+            .addresses
+            .iter()
+            .filter(|_| lists_nodes)
+            .map(|(node, address)| (node, address.clone()))
+            .collect();
+        let (hello, to_shard) = (local.introduction(), local.shard);
+        Some(PeerHello {
+            hello,
+            attempt,
+            to_shard,
+            is_introduction: true,
+            known_nodes,
+            ..PeerHello::default()
+        })
     }
 
-    /// Answers a probe with this node's introduction, and ends the connection.
-    fn answer_search(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
-        let mut answer = Vec::new();
-        self.introduction(0, true).into_iter().for_each(|hello| hello.put(&mut answer));
-        let jitter = cx.connections.linger(cx.io, key, answer);
+    /// Responds to a probe with this node's introduction, and closes the connection.
+    fn respond_to_probe(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
+        let mut response = Vec::new();
+        self.introduction(0, true).into_iter().for_each(|hello| hello.put(&mut response));
+        let jitter = cx.connections.linger(cx.io, key, response);
         self.remove(cx, key, jitter);
     }
 
-    /// Ends the connection of a search. `answer` is the introduction, or the reason why none came.
-    fn end_search(&mut self, cx: &mut NetContext<'_>, key: SlabKey, answer: Result<PeerHello, String>) {
+    /// Closes a probe's connection and handles its result. `response` is the introduction, or the reason why none was
+    /// received.
+    fn finish_probe(&mut self, cx: &mut NetContext<'_>, key: SlabKey, response: Result<PeerHello, String>) {
         let Some(channel) = self.channels.get_mut(key) else { return };
-        let Some((search, address)) = channel.search.take().zip(channel.address.take()) else { return };
-        let proven = cx.connections.proven(key).cloned();
-        let stranger = proven.filter(|proven| !self.trust.is_member(self.book.roster(), proven));
+        let Some((purpose, address)) = channel.probe.take().zip(channel.address.take()) else { return };
+        let identity = cx.connections.identity(key).cloned();
+        let non_member =
+            identity.filter(|identity| !self.trust.is_member(self.addresses.allowlist(), identity));
         self.close(cx, key);
-        let PeerHello { hello, mut known, .. } = match answer {
-            Ok(answer) => answer,
-            Err(why) => return not_found(cx, search, &address, &why),
+        let PeerHello { hello, mut known_nodes, .. } = match response {
+            Ok(response) => response,
+            Err(reason) => return on_probe_failed(cx, purpose, &address, &reason),
         };
-        match search {
-            SearchPurpose::Admission { node, stated } => {
-                let is_former =
-                    !hello.joined && hello.node == node && !self.book.roster().members.contains_key(&node);
-                stranger
-                    .filter(|_| is_former)
+        match purpose {
+            ProbePurpose::Admission { node, is_advertised: advertised } => {
+                let is_former_member = !hello.joined
+                    && hello.node == node
+                    && !self.addresses.allowlist().members.contains_key(&node);
+                non_member
+                    .filter(|_| is_former_member)
                     .into_iter()
                     .for_each(|former| self.trust.invite(former, cx.io.clock().now));
-                self.found(cx, (node, stated), &address, &hello);
+                self.on_admission_response(cx, (node, advertised), &address, &hello);
             }
-            _ if stranger.is_some() => {
-                not_found(cx, search, &address, "the node that answers there is no member");
+            _ if non_member.is_some() => {
+                on_probe_failed(cx, purpose, &address, "the node that answers there is no member");
             }
-            SearchPurpose::DialBack(node) => {
-                let Some(theirs) = self.channel_of(node).and_then(|channel| channel.hello.as_ref()) else {
+            ProbePurpose::DialBack(node) => {
+                let Some(peer_hello) =
+                    self.shard_zero_channel(node).and_then(|channel| channel.hello.as_ref())
+                else {
                     return;
                 };
-                let is_same = (hello.node, hello.shard, &hello.cluster_name, &hello.statement)
-                    == (node, 0, &theirs.cluster_name, &theirs.statement);
-                match theirs.stated().filter(|stated| is_same && stated.statement.address == address) {
-                    Some(stated) => cx.events.push(TransportEvent::Learned(AddressUpdate::Statement(stated))),
-                    None => not_found(cx, search, &address, "another process answers there"),
+                let is_same = (hello.node, hello.shard, &hello.cluster_name, &hello.registration)
+                    == (node, 0, &peer_hello.cluster_name, &peer_hello.registration);
+                match peer_hello
+                    .directory_registration()
+                    .filter(|advertised| is_same && advertised.registration.address == address)
+                {
+                    Some(advertised) => {
+                        cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::Registration(advertised)))
+                    }
+                    None => on_probe_failed(cx, purpose, &address, "another process answers there"),
                 }
             }
-            SearchPurpose::Seed(_) => {
-                // A node of another cluster is dialled all the same: its refusal tells the operator what is wrong.
-                if self.hello.as_ref().is_none_or(|own| own.cluster_name != hello.cluster_name) {
-                    known.clear();
+            ProbePurpose::Seed(_) => {
+                // A node of another cluster is dialled anyway, because its rejection tells the operator what is wrong.
+                if self.hello.as_ref().is_none_or(|local| local.cluster_name != hello.cluster_name) {
+                    known_nodes.clear();
                 }
-                known.extend((hello.shard == 0).then_some((hello.node, address)));
-                self.note_address_hints(cx, known);
+                known_nodes.extend((hello.shard == 0).then_some((hello.node, address)));
+                self.report_address_hints(cx, known_nodes);
             }
         }
     }
 
-    /// Handles the introduction that a search for a node to admit has received from `address`.
-    fn found(
+    /// Handles the introduction that an admission probe has received from `address`.
+    fn on_admission_response(
         &mut self,
         cx: &mut NetContext<'_>,
-        (node, stated): (NodeId, bool),
+        (node, is_advertised): (NodeId, bool),
         address: &Address,
         hello: &Hello,
     ) {
-        let Some(own) = &self.hello else { return };
-        let found = match (judge_joined_node(own, hello), hello.statement.clone()) {
+        let Some(local) = &self.hello else { return };
+        let result = match (validate_introduction(local, hello), hello.registration.clone()) {
             _ if node != hello.node => Err(format!("node {} answers there, not node {node}", hello.node)),
-            (Err(refused), _) => Err(refused.to_string()),
-            (Ok(waits), Some(statement)) if statement.address == *address && hello.shard == 0 => {
-                Ok(DiscoveredNode { waits, statement })
+            (Err(rejection), _) => Err(rejection.to_string()),
+            (Ok(waits), Some(registration)) if registration.address == *address && hello.shard == 0 => {
+                Ok(DiscoveredNode { pending_directory: waits, registration })
             }
-            (Ok(_), Some(statement)) if !stated && statement.is_dialable() => {
-                return self.seek(cx.io, node, statement.address, true);
+            (Ok(_), Some(registration)) if !is_advertised && registration.is_dialable() => {
+                return self.probe_for_admission(cx.io, node, registration.address, true);
             }
             (Ok(_), _) => {
                 Err(format!("node {node} states no address at which it answers: set its node.advertise"))
             }
         };
-        cx.events.push(TransportEvent::Sought {
+        cx.events.push(TransportEvent::Probed {
             node,
-            found: found.map_err(|why| NotFound { again: false, why }),
+            result: result.map_err(|reason| NotFound { is_retryable: false, reason }),
         });
     }
 }
@@ -1132,104 +1248,104 @@ fn deliver_messages(
     inbound: &mut Inbound,
     events: &mut Vec<TransportEvent>,
 ) -> Result<(), WireError> {
-    let event = |(partition, ends, message), records| TransportEvent::Peer {
+    let event = |(partition, replicas, message), records| TransportEvent::Peer {
         from,
-        message: PeerMessage { partition, ends, message, records },
+        message: PeerMessage { partition, replicas, message, records },
     };
     if kind == FrameKind::Messages {
-        for told in wire::decode_messages(inbound.meta()) {
-            let told = told?;
-            channel.check_sender(told.0, told.1)?;
-            events.extend(once_with(|| event(told, Pieces::new())));
+        for addressed in wire::decode_messages(inbound.meta()) {
+            let addressed = addressed?;
+            channel.check_sender(addressed.0, addressed.1)?;
+            events.extend(once_with(|| event(addressed, BufferList::new())));
         }
     } else if kind == FrameKind::Append {
         let payload = inbound.payload();
         for append in wire::decode_appends(inbound.meta(), payload) {
-            let (told, records) = append?;
-            channel.check_sender(told.0, told.1)?;
-            events.extend(once_with(|| event(told, Pieces::from_buf([records]))));
+            let (addressed, records) = append?;
+            channel.check_sender(addressed.0, addressed.1)?;
+            events.extend(once_with(|| event(addressed, BufferList::from_buf([records]))));
         }
     } else {
-        let told = wire::decode_fetched(inbound.meta())?;
-        channel.check_sender(told.0, told.1)?;
-        events.push(event(told, Pieces::from_buf([inbound.payload()])));
+        let addressed = wire::decode_fetched(inbound.meta())?;
+        channel.check_sender(addressed.0, addressed.1)?;
+        events.push(event(addressed, BufferList::from_buf([inbound.payload()])));
     }
     Ok(())
 }
 
-/// The code that goes with the reason of a refusal.
-fn code_of(refused: &HelloRefused) -> RefusalCode {
-    match refused {
-        HelloRefused::NotAdmitted { .. } | HelloRefused::NoMember { .. } => RefusalCode::NotAdmitted,
-        HelloRefused::Replaced { .. } => RefusalCode::Replaced,
-        HelloRefused::Older { .. } | HelloRefused::Outdated { .. } => RefusalCode::Older,
-        _ => RefusalCode::Identity,
+/// The wire code for the rejection of a hello.
+fn rejection_code(rejection: &HelloRejected) -> RejectionCode {
+    match rejection {
+        HelloRejected::NotAdmitted { .. } | HelloRejected::NotMember { .. } => RejectionCode::NotAdmitted,
+        HelloRejected::Replaced { .. } => RejectionCode::Replaced,
+        HelloRejected::RolledBack { .. } | HelloRejected::Outdated { .. } => RejectionCode::RolledBack,
+        _ => RejectionCode::Identity,
     }
 }
 
-/// Checks a peer's hello against the cluster's identity, the roster, and the peer's remembered WAL openings.
+/// Checks a peer's hello against the cluster's identity, the peer allowlist, and the peer's recorded WAL epochs.
 fn check_hello(
-    own: &Hello,
-    book: &AddressBook,
-    openings: &PeerOpenings,
+    local: &Hello,
+    addresses: &AddressBook,
+    peer_epochs: &PeerEpochs,
     peer: &Hello,
-    (trust, proven): (&Trust, Option<&ProvenIdentity>),
-) -> Result<HelloVerdict, HelloRefused> {
-    let verdict = judge(own, book, peer)?;
-    proven.map_or(Ok(()), |proven| trust.judge(book.roster(), proven, peer))?;
-    openings.judge(((peer.node, ShardId(peer.shard)), peer.incarnation), &peer.openings).map_err(|why| {
-        match why {
-            Contradiction::Earlier { .. } => HelloRefused::Outdated { node: peer.node, why },
-            _ => HelloRefused::Older { node: peer.node, why },
-        }
-    })?;
-    Ok(verdict)
+    (trust, identity): (&Trust, Option<&VerifiedIdentity>),
+) -> Result<HelloOutcome, HelloRejected> {
+    let outcome = validate_hello(local, addresses, peer)?;
+    identity.map_or(Ok(()), |identity| trust.check_hello(addresses.allowlist(), identity, peer))?;
+    peer_epochs.validate(((peer.node, ShardId(peer.shard)), peer.incarnation), &peer.epoch_history).map_err(
+        |reason| match reason {
+            Contradiction::StaleHistory { .. } => HelloRejected::Outdated { node: peer.node, reason },
+            _ => HelloRejected::RolledBack { node: peer.node, reason },
+        },
+    )?;
+    Ok(outcome)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rig::{Rig, connected};
+    use crate::harness::{Harness, connected_output};
 
     /// Starts node 1 of two, and completes its connect to node 2.
-    fn dialled() -> (Rig, PeerNetwork, SlabKey) {
+    fn dialled_network() -> (Harness, PeerNetwork, SlabKey) {
         let nodes = [1, 2].map(|node| (NodeId(node), format!("db{node}:1").parse::<Address>().unwrap()));
         let mut peers =
             PeerNetwork::new(NetOptions::new(NodeId(1), nodes.to_vec(), Duration::from_millis(50)));
-        let mut rig = Rig::new();
+        let mut harness = Harness::new();
         let hello = Hello { node: NodeId(1), shard_count: 1, ..Hello::default() };
-        peers.start(&mut rig.io, &mut rig.connections, hello);
-        rig.take(NetOp::Connect, SlabKey(1)).expect("the node with the lower id dials at once");
-        peers.connected(&mut rig.cx(), 1, Ok(connected()));
-        let key = rig.connections.keys()[0];
-        rig.connections.flush(&mut rig.io, |key, _| peers.take_outgoing(key));
-        assert_eq!(rig.complete_send(key), FrameKind::Hello);
-        (rig, peers, key)
+        peers.start(&mut harness.io, &mut harness.connections, hello);
+        harness.take_op(NetOp::Connect, SlabKey(1)).expect("the node with the lower id dials at once");
+        peers.on_connect(&mut harness.cx(), 1, Ok(connected_output()));
+        let key = harness.connections.keys()[0];
+        harness.connections.flush(&mut harness.io, |key, _| peers.take_outgoing(key));
+        assert_eq!(harness.complete_send(key), FrameKind::Hello);
+        (harness, peers, key)
     }
 
-    fn dials_again(rig: &mut Rig, peers: &mut PeerNetwork, after: Duration) -> bool {
-        rig.io.clock.now = rig.io.clock.now.after(after);
-        peers.tick(&mut rig.cx());
-        rig.take(NetOp::Connect, SlabKey(2)).is_some()
+    fn dials_again(harness: &mut Harness, peers: &mut PeerNetwork, after: Duration) -> bool {
+        harness.io.clock.now = harness.io.clock.now.after(after);
+        peers.tick(&mut harness.cx());
+        harness.take_op(NetOp::Connect, SlabKey(2)).is_some()
     }
 
     #[test]
-    fn a_message_before_the_hello_ends_the_connection_and_the_next_one_backs_off() {
-        let (mut rig, mut peers, key) = dialled();
+    fn message_before_hello_closes_connection_with_backoff() {
+        let (mut harness, mut peers, key) = dialled_network();
         let mut frame = Vec::new();
         wire::put_frame(&mut frame, FrameKind::Messages, [0; 5], &[0; wire::SLOT_BYTES]);
-        rig.receive(key, &frame);
-        peers.read(&mut rig.cx(), key);
-        assert_eq!((rig.connections.role(key), rig.events.len()), (Some(ConnectionRole::Closed), 0));
-        assert!(!dials_again(&mut rig, &mut peers, Duration::ZERO));
-        assert!(dials_again(&mut rig, &mut peers, Duration::from_secs(1)));
+        harness.receive(key, &frame);
+        peers.read(&mut harness.cx(), key);
+        assert_eq!((harness.connections.role(key), harness.events.len()), (Some(ConnectionRole::Closed), 0));
+        assert!(!dials_again(&mut harness, &mut peers, Duration::ZERO));
+        assert!(dials_again(&mut harness, &mut peers, Duration::from_secs(1)));
     }
 
     #[test]
-    fn an_excluded_node_refuses_its_peers_and_dials_no_more() {
-        let (mut rig, mut peers, key) = dialled();
-        peers.exclude_self(&mut rig.io, &mut rig.connections);
-        assert_eq!(rig.complete_send(key), FrameKind::Refused);
-        assert!(!dials_again(&mut rig, &mut peers, Duration::from_secs(60)));
+    fn excluded_node_rejects_peers_and_stops_dialling() {
+        let (mut harness, mut peers, key) = dialled_network();
+        peers.exclude_self(&mut harness.io, &mut harness.connections);
+        assert_eq!(harness.complete_send(key), FrameKind::Rejected);
+        assert!(!dials_again(&mut harness, &mut peers, Duration::from_secs(60)));
     }
 }

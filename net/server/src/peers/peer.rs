@@ -1,8 +1,8 @@
-//! The peers of a shard: when to connect to them, and which of two connections stays. A peer is a shard of
-//! another node that may hold a partition in common with this one.
+//! The state of each peer: when to dial it, and which of two connections to keep. A peer is a shard of another node
+//! that may have a partition in common with this shard.
 
 use super::lanes::Lanes;
-use super::searches::SearchPurpose;
+use super::probes::ProbePurpose;
 use crate::options::Limits;
 use crate::wire::{PeerHello, WireError};
 use core::time::Duration;
@@ -13,17 +13,17 @@ use tidelog::internal::transport::{PeerShard, ReplicaPair};
 use tidelog_connection::{SlabKey, jittered};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, Position, ShardId};
 
-/// Most connects in flight to the first address of a peer. One that gets no answer must not delay the next one. Each
-/// of its other addresses has one.
-const DIALS_MAX: usize = 4;
-/// Most connects in flight to a peer, whose addresses may change meanwhile.
-const ALL_DIALS_MAX: usize = 3 * DIALS_MAX;
-/// Most connects at once after a channel broke. The kernel may still accept connections for a process that has
-/// just ended.
-pub(crate) const CHECKS_MAX: u32 = 8;
-/// Longest time between two connects.
-const BACK_OFF_MAX: Duration = Duration::from_secs(3);
-/// Most doublings of the back-off.
+/// The maximum number of connects in flight to a peer's first address, so that a hanging connect does not delay the
+/// next one. Each of the peer's other addresses has at most one connect in flight.
+const FIRST_ADDRESS_DIALS_MAX: usize = 4;
+/// The maximum number of connects in flight to a peer in total, because its addresses may change in the meantime.
+const ALL_DIALS_MAX: usize = 3 * FIRST_ADDRESS_DIALS_MAX;
+/// The maximum number of immediate reconnects after a channel breaks. One is not enough, because the kernel may still
+/// accept connections for a process that has just exited.
+pub(crate) const LIVENESS_CHECKS_MAX: u32 = 8;
+/// The maximum time between two connects.
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// The maximum number of times that the backoff doubles.
 const DOUBLINGS_MAX: u32 = 6;
 
 /// The endpoint of a connection: a shard of a node.
@@ -32,60 +32,77 @@ pub(crate) type PeerEndpoint = (NodeId, ShardId);
 /// A shard of another node.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
-    /// The addresses that are tried in turn, the likeliest first. Empty if the peer is known only because it connected
-    /// to this node.
+    /// The addresses that are tried round-robin, the most likely first. Empty if the peer is known only because it
+    /// connected to this node.
     pub(crate) addresses: Vec<Address>,
     /// The index of the address that is tried next.
-    pub(crate) turn: usize,
-    /// This process's number for the peer.
-    pub(crate) process: u64,
-    /// The connection that is kept to the peer, over which its hello arrived.
+    pub(crate) next_address: usize,
+    /// The random nonce by which this process identifies itself to the peer. The peer echoes it to prove that its hello
+    /// is not a replay.
+    pub(crate) local_nonce: u64,
+    /// The connection that serves as the channel to the peer. The peer's hello arrived over it.
     pub(crate) channel: Option<SlabKey>,
-    /// The connection that this node made and that the peer has not answered yet.
-    pub(crate) greeting: Option<SlabKey>,
-    /// The peer process of the latest channel, unless it is known to have ended.
-    pub(crate) last: Option<(PeerShard, u64)>,
-    /// The number of immediate connects left after a channel broke. They check whether the process in `last` has ended.
-    pub(crate) checks: u32,
-    /// Connects in flight, by their numbers.
+    /// The connection that this node dialled, while it is waiting for the peer's hello.
+    pub(crate) awaiting_hello: Option<SlabKey>,
+    /// The peer and its process nonce on the latest channel, unless that process is known to have exited.
+    pub(crate) last_process: Option<(PeerShard, u64)>,
+    /// The number of immediate reconnects remaining after a channel broke. They check whether the process in
+    /// `last_process` has exited.
+    pub(crate) liveness_checks: u32,
+    /// The connects in flight, by attempt number.
     pub(crate) dials: BTreeMap<u64, Address>,
-    dial_at: Monotonic,
+    next_dial_at: Monotonic,
     failures: u32,
-    /// Additional wait of one of the two nodes, so that mostly only the other one connects.
-    handicap: Duration,
+    /// An extra delay for the node with the higher id, so that usually only the other node dials.
+    extra_delay: Duration,
     heartbeat: Duration,
 }
 
 impl Peer {
-    pub(crate) fn new(own: NodeId, node: NodeId, heartbeat: Duration, now: Monotonic, process: u64) -> Peer {
-        let handicap = if own > node { 2 * heartbeat } else { Duration::ZERO };
-        // 0 means that the number is not known yet.
-        let process = process.max(1);
-        Peer { process, dial_at: now.after(handicap), handicap, heartbeat, ..Peer::default() }
+    pub(crate) fn new(
+        local_node: NodeId,
+        node: NodeId,
+        heartbeat: Duration,
+        now: Monotonic,
+        nonce: u64,
+    ) -> Peer {
+        let extra_delay = if local_node > node { 2 * heartbeat } else { Duration::ZERO };
+        // 0 is reserved for a nonce that is not known yet.
+        let nonce = nonce.max(1);
+        Peer {
+            local_nonce: nonce,
+            next_dial_at: now.after(extra_delay),
+            extra_delay,
+            heartbeat,
+            ..Peer::default()
+        }
     }
 
-    /// Whether to connect now, if a connection is missing.
-    pub(crate) fn wants_dial(&self, now: Monotonic) -> bool {
-        self.can_dial() && now >= self.dial_at
+    /// Whether to dial now, assuming that the peer is not connected.
+    pub(crate) fn is_dial_due(&self, now: Monotonic) -> bool {
+        self.can_dial() && now >= self.next_dial_at
     }
 
     /// Whether the peer has a known address, and few enough connects are in flight.
     pub(crate) fn can_dial(&self) -> bool {
-        self.greeting.is_none() && self.dials.len() < ALL_DIALS_MAX && self.next_address_index().is_some()
+        self.awaiting_hello.is_none()
+            && self.dials.len() < ALL_DIALS_MAX
+            && self.next_address_index().is_some()
     }
 
     fn next_address_index(&self) -> Option<usize> {
-        let mut places = (0..self.addresses.len()).map(|step| (self.turn + step) % self.addresses.len());
-        places.find(|place| {
-            let under_way = self.dials.values().filter(|to| **to == self.addresses[*place]).count();
-            under_way < if *place == 0 { DIALS_MAX } else { 1 }
+        let mut indices =
+            (0..self.addresses.len()).map(|step| (self.next_address + step) % self.addresses.len());
+        indices.find(|index| {
+            let in_flight = self.dials.values().filter(|to| **to == self.addresses[*index]).count();
+            in_flight < if *index == 0 { FIRST_ADDRESS_DIALS_MAX } else { 1 }
         })
     }
 
     /// Replaces the peer's addresses. A new address is tried soon.
     pub(crate) fn set_addresses(&mut self, addresses: Vec<Address>, now: Monotonic, random: u64) {
         if let Some(new) = addresses.iter().position(|address| !self.addresses.contains(address)) {
-            self.turn = new;
+            self.next_address = new;
             // The first address of a peer is dialled at once.
             if !self.addresses.is_empty() {
                 self.dial_soon(now, random);
@@ -94,104 +111,123 @@ impl Peer {
         self.addresses = addresses;
     }
 
-    /// Whether the peer has no address and no connection left.
-    pub(crate) fn is_gone(&self) -> bool {
+    /// Whether the peer has no address and no connection left, and so can be removed.
+    pub(crate) fn is_unused(&self) -> bool {
         self.addresses.is_empty()
             && self.channel.is_none()
-            && self.greeting.is_none()
+            && self.awaiting_hello.is_none()
             && self.dials.is_empty()
     }
 
-    /// Records a new connect and returns its address. Another connect follows if it takes longer than `patience`.
-    pub(crate) fn dial(&mut self, attempt: u64, now: Monotonic, patience: Duration) -> Option<Address> {
-        let place = self.next_address_index()?;
-        (self.turn, self.dial_at) = (place + 1, now.after(patience));
-        self.dials.insert(attempt, self.addresses[place].clone());
-        Some(self.addresses[place].clone())
+    /// Records a new connect and returns its address. Another connect follows if it takes longer than `timeout`.
+    pub(crate) fn dial(&mut self, attempt: u64, now: Monotonic, timeout: Duration) -> Option<Address> {
+        let index = self.next_address_index()?;
+        (self.next_address, self.next_dial_at) = (index + 1, now.after(timeout));
+        self.dials.insert(attempt, self.addresses[index].clone());
+        Some(self.addresses[index].clone())
     }
 
-    /// Schedules a connect soon, after an established channel has ended, or when the peer has connected and this node
-    /// must connect as well.
+    /// Resets the backoff and schedules a connect soon. This happens after an established channel has closed, or when
+    /// the peer has connected and this node must dial as well.
     pub(crate) fn dial_soon(&mut self, now: Monotonic, random: u64) {
         self.failures = 0;
-        self.dial_at = now.after(self.delay(random));
+        self.next_dial_at = now.after(self.delay(random));
     }
 
     /// Backs off after a failed connect.
-    pub(crate) fn failed(&mut self, now: Monotonic, random: u64) {
+    pub(crate) fn back_off(&mut self, now: Monotonic, random: u64) {
         self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
-        self.dial_at = now.after(self.delay(random));
+        self.next_dial_at = now.after(self.delay(random));
     }
 
-    /// Applies the longest back-off after the peer has refused this node.
-    pub(crate) fn refused(&mut self, now: Monotonic, random: u64) {
+    /// Applies the maximum backoff after a rejection.
+    pub(crate) fn back_off_fully(&mut self, now: Monotonic, random: u64) {
         self.failures = DOUBLINGS_MAX;
-        self.dial_at = now.after(self.delay(random));
+        self.next_dial_at = now.after(self.delay(random));
     }
 
-    /// Returns the back-off: the heartbeat interval, doubled with every failure, with jitter.
+    /// Returns the backoff: the heartbeat interval, doubled with every failure, with jitter.
     fn delay(&self, random: u64) -> Duration {
-        let whole = (self.heartbeat * (1 << self.failures)).min(BACK_OFF_MAX);
-        jittered(whole, random) + self.handicap
+        let backoff = (self.heartbeat * (1 << self.failures)).min(BACKOFF_MAX);
+        jittered(backoff, random) + self.extra_delay
     }
 }
 
 /// A connection to a peer.
 #[derive(Debug, Default)]
 pub(crate) struct Channel {
-    /// The node that this node connected to, or `None` if the peer connected.
-    pub(crate) expected: Option<NodeId>,
-    /// The shard that this node connected to.
-    pub(crate) to_shard: ShardId,
-    /// The number that the connecting node gave this connection.
+    /// The node that this node dialled, or `None` if the peer dialled.
+    pub(crate) dialled_node: Option<NodeId>,
+    /// The shard that this node dialled.
+    pub(crate) dialled_shard: ShardId,
+    /// The attempt number that the dialling node gave this connection.
     pub(crate) attempt: u64,
-    /// The address that this node connected to.
+    /// The address that this node dialled.
     pub(crate) address: Option<Address>,
     /// Set if the connection only probes which node listens at `address`.
-    pub(crate) search: Option<SearchPurpose>,
-    /// The number of this node's statement that the peer holds.
-    pub(crate) holds: u64,
+    pub(crate) probe: Option<ProbePurpose>,
+    /// The version of this node's registration (its advertised address and topology) that the peer has.
+    pub(crate) known_registration_version: u64,
     /// The peer's last hello.
     pub(crate) hello: Option<Hello>,
-    /// This process's number for the peer; 0 while the peer is not known.
-    pub(crate) process: u64,
-    /// Whether this node's last hello named the peer's process.
-    pub(crate) greeted: bool,
-    /// Whether the peer's hello named this process, which proves that it is not a replay.
-    pub(crate) present: bool,
-    /// Whether this node's WAL was opened after its first hello on this connection. A refusal may answer that earlier
-    /// hello.
-    pub(crate) outdated: bool,
+    /// The nonce by which this process identifies itself to the peer, or 0 while the peer is not known.
+    pub(crate) local_nonce: u64,
+    /// Whether this node's last hello echoed the peer's process nonce.
+    pub(crate) has_echoed_nonce: bool,
+    /// Whether the peer's hello echoed this process's nonce, which proves that the hello is not a replay.
+    pub(crate) is_live: bool,
+    /// Whether this node has started a new WAL epoch since its first hello on this connection. If so, a rejection may
+    /// refer to that earlier hello.
+    pub(crate) has_sent_stale_hello: bool,
     /// The time of this node's last hello.
-    pub(crate) hello_at: Monotonic,
+    pub(crate) hello_sent_at: Monotonic,
     /// Whether both nodes are bootstrapped and accept each other, so that messages may flow.
     pub(crate) established: bool,
     pub(crate) lanes: Lanes,
 }
 
 impl Channel {
-    /// A connection over which nothing was said yet.
+    /// Creates the state of a connection over which no hello has been exchanged yet.
     pub(crate) fn new(attempt: u64, limits: &Limits) -> Channel {
         let lanes = Lanes::new(limits.peer_bytes_max, limits.peer_messages_max);
         Channel { attempt, lanes, ..Channel::default() }
     }
 
     /// Queues this node's hello.
-    pub(crate) fn send_hello(&mut self, own: &Hello, book: &AddressBook, now: Monotonic) {
-        self.hello_at = now;
-        let to_shard = self.to_shard.get();
-        let (to_shard, to_process) = self.hello.as_ref().map_or((to_shard, 0), |h| (h.shard, h.process));
-        self.greeted = to_process != 0;
-        let hello = Hello { process: self.process, ..own.clone() };
-        let admitted = self.hello.as_ref().is_some_and(|theirs| book.admits(theirs.node, theirs.incarnation));
+    pub(crate) fn send_hello(&mut self, local: &Hello, addresses: &AddressBook, now: Monotonic) {
+        self.hello_sent_at = now;
+        let to_shard = self.dialled_shard.get();
+        let (to_shard, to_process) =
+            self.hello.as_ref().map_or((to_shard, 0), |h| (h.shard, h.process_nonce));
+        self.has_echoed_nonce = to_process != 0;
+        let hello = Hello { process_nonce: self.local_nonce, ..local.clone() };
+        let admitted = self
+            .hello
+            .as_ref()
+            .is_some_and(|peer_hello| addresses.admits(peer_hello.node, peer_hello.incarnation));
         let attempt = self.attempt;
-        let theirs = self.hello.as_ref().filter(|theirs| own.shard == 0 && theirs.shard == 0);
-        let held = theirs.and_then(|theirs| book.statement(theirs.node, theirs.incarnation));
-        let holds = held.map_or(0, |held| held.number);
-        let known = book.iter().filter(|_| theirs.is_some()).map(|(node, at)| (node, at.clone())).collect();
-        let roster = theirs.map(|_| book.roster().clone()).unwrap_or_default();
-        PeerHello { hello, attempt, to_shard, to_process, admitted, introduces: false, holds, known, roster }
-            .put(self.lanes.control());
+        let peer_hello = self.hello.as_ref().filter(|peer_hello| local.shard == 0 && peer_hello.shard == 0);
+        let registration =
+            peer_hello.and_then(|peer_hello| addresses.registration(peer_hello.node, peer_hello.incarnation));
+        let known_registration_version = registration.map_or(0, |registration| registration.version);
+        let known_nodes = addresses
+            .iter()
+            .filter(|_| peer_hello.is_some())
+            .map(|(node, address)| (node, address.clone()))
+            .collect();
+        let allowlist = peer_hello.map(|_| addresses.allowlist().clone()).unwrap_or_default();
+        PeerHello {
+            hello,
+            attempt,
+            to_shard,
+            to_process,
+            admitted,
+            is_introduction: false,
+            known_registration_version,
+            known_nodes,
+            allowlist,
+        }
+        .put(self.lanes.control_buffer());
     }
 
     /// The node at the other end.
@@ -199,17 +235,21 @@ impl Channel {
         self.hello.as_ref().map(|h| h.node)
     }
 
-    /// The shard at the other end, or the one that this node connected to.
-    pub(crate) fn at(&self) -> Option<PeerEndpoint> {
-        let expected = || self.expected.map(|node| (node, self.to_shard));
-        self.hello.as_ref().map(|hello| (hello.node, ShardId(hello.shard))).or_else(expected)
+    /// The endpoint at the other end, according to the peer's hello or else to what this node dialled.
+    pub(crate) fn endpoint(&self) -> Option<PeerEndpoint> {
+        let dialled = || self.dialled_node.map(|node| (node, self.dialled_shard));
+        self.hello.as_ref().map(|hello| (hello.node, ShardId(hello.shard))).or_else(dialled)
     }
 
     /// Checks that the peer may send as this replica. A node that joined later cannot hold an initial replica of the
     /// consistent core.
-    pub(crate) fn check_sender(&self, partition: PartitionId, ends: ReplicaPair) -> Result<(), WireError> {
+    pub(crate) fn check_sender(
+        &self,
+        partition: PartitionId,
+        replicas: ReplicaPair,
+    ) -> Result<(), WireError> {
         let joined = self.hello.as_ref().is_some_and(|hello| hello.joined);
-        match joined && ends.from == Position::ZERO && partition == PartitionId::CORE {
+        match joined && replicas.from == Position::ZERO && partition == PartitionId::CORE {
             true => Err(WireError::Field("sending replica")),
             false => Ok(()),
         }
@@ -221,40 +261,51 @@ impl Channel {
         self.hello.as_ref().map(peer)
     }
 
-    /// Whether this connection replaces `old`, an older one of node `own` to the same peer that has been silent for
-    /// `silent`. The rules are in `docs/formats/wire.md`. A connection of another process does not replace a live one,
-    /// except that a node before bootstrap prefers the process at the peer's configured address.
-    pub(crate) fn replaces(&self, old: &Channel, own: &Hello, silent: Duration, patience: Duration) -> bool {
+    /// Whether this connection replaces `old`, an older connection between the node `local` and the same peer, which
+    /// has been silent for `silent_for`. The rules are in `docs/formats/wire.md`. A connection from another process
+    /// does not replace a live connection, except that a node that is not yet bootstrapped prefers the process at the
+    /// peer's configured address.
+    pub(crate) fn replaces(
+        &self,
+        old: &Channel,
+        local: &Hello,
+        silent_for: Duration,
+        timeout: Duration,
+    ) -> bool {
         let (Some(new_hello), Some(old_hello)) = (&self.hello, &old.hello) else { return true };
-        if silent >= patience {
+        if silent_for >= timeout {
             return true;
         }
-        if new_hello.process != old_hello.process {
-            let configured = self.expected.is_some() && old.expected.is_none();
-            return !old.present || own.bootstrapped.is_none() && configured;
+        if new_hello.process_nonce != old_hello.process_nonce {
+            let is_at_configured_address = self.dialled_node.is_some() && old.dialled_node.is_none();
+            return !old.is_live || local.bootstrapped.is_none() && is_at_configured_address;
         }
-        match (self.expected.is_some(), old.expected.is_some()) {
-            (mine, theirs) if mine == theirs => self.attempt > old.attempt,
-            (mine, _) => mine == keeps_own_connection(own, new_hello),
+        match (self.dialled_node.is_some(), old.dialled_node.is_some()) {
+            (new_is_outbound, old_is_outbound) if new_is_outbound == old_is_outbound => {
+                self.attempt > old.attempt
+            }
+            (new_is_outbound, _) => new_is_outbound == keeps_outbound_connection(local, new_hello),
         }
     }
 
-    /// Whether this connection is kept, so that no other one is needed. Before bootstrap a node trusts only peers that
-    /// it reached at their configured addresses. It therefore connects even to a peer that has connected to it, if its
-    /// own connection would be the one kept.
-    pub(crate) fn suffices(&self, own: &Hello) -> bool {
+    /// Whether this connection will be kept, so that no other is needed. Before bootstrap, a node trusts only peers
+    /// that it has reached at their configured addresses. It therefore dials even a peer that has already connected to
+    /// it, if its own connection would be the one that is kept.
+    pub(crate) fn is_sufficient(&self, local: &Hello) -> bool {
         let Some(peer) = &self.hello else { return true };
-        own.bootstrapped.is_some() || self.expected.is_some() || !keeps_own_connection(own, peer)
+        local.bootstrapped.is_some() || self.dialled_node.is_some() || !keeps_outbound_connection(local, peer)
     }
 }
 
-/// Whether this node's connection is kept when two nodes have connected to each other. If only one of them is
-/// bootstrapped, the other needs its own connection, to adopt the cluster over it. Otherwise the node with the lower id
-/// keeps its own.
-fn keeps_own_connection(own: &Hello, peer: &Hello) -> bool {
-    match (own.bootstrapped.is_some(), peer.bootstrapped.is_some()) {
-        (own_bootstrapped, peer_bootstrapped) if own_bootstrapped != peer_bootstrapped => peer_bootstrapped,
-        _ => own.node < peer.node,
+/// Whether this node's outbound connection is kept when two nodes have dialled each other. If only one of them is
+/// bootstrapped, the other needs its outbound connection in order to adopt the cluster's identity over it. Otherwise
+/// the node with the lower id keeps its outbound connection.
+fn keeps_outbound_connection(local: &Hello, peer: &Hello) -> bool {
+    match (local.bootstrapped.is_some(), peer.bootstrapped.is_some()) {
+        (local_bootstrapped, peer_bootstrapped) if local_bootstrapped != peer_bootstrapped => {
+            peer_bootstrapped
+        }
+        _ => local.node < peer.node,
     }
 }
 
@@ -264,15 +315,15 @@ mod tests {
     use tidelog::internal::bootstrap::BootstrapRecord;
     use tidelog_types::{ClusterId, Incarnation};
 
-    const ET: Duration = Duration::from_millis(500);
-    const NOW: Duration = Duration::ZERO;
+    const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+    const NO_SILENCE: Duration = Duration::ZERO;
 
     fn hello(node: u64, process: u64, bootstrapped: bool) -> Hello {
         Hello {
             cluster_name: "c".into(),
             node: NodeId(node),
             incarnation: Incarnation(1),
-            process,
+            process_nonce: process,
             shard_count: 1,
             key_hash: 1,
             payload_bytes_max: 1,
@@ -285,108 +336,127 @@ mod tests {
 
     fn channel(dialled: bool, attempt: u64, process: u64, peer: u64) -> Channel {
         Channel {
-            expected: dialled.then_some(NodeId(peer)),
-            to_shard: ShardId(0),
+            dialled_node: dialled.then_some(NodeId(peer)),
+            dialled_shard: ShardId(0),
             attempt,
             address: None,
-            search: None,
-            holds: 0,
+            probe: None,
+            known_registration_version: 0,
             hello: Some(hello(peer, process, true)),
-            process: 1,
-            greeted: true,
-            present: true,
-            outdated: false,
-            hello_at: Monotonic(0),
+            local_nonce: 1,
+            has_echoed_nonce: true,
+            is_live: true,
+            has_sent_stale_hello: false,
+            hello_sent_at: Monotonic(0),
             established: true,
             lanes: Lanes::new(1, 1),
         }
     }
 
     #[test]
-    fn of_two_connections_both_ends_keep_the_same() {
-        // Node 1 and node 2 connected to each other. Each has `expected` set for the connection that it made.
+    fn both_ends_keep_same_connection_after_simultaneous_dial() {
+        // Node 1 and node 2 have dialled each other. Each has `dialled_node` set on the connection that it dialled.
         let (by_1_on_1, by_2_on_1) = (channel(true, 7, 20, 2), channel(false, 3, 20, 2));
         let (by_1_on_2, by_2_on_2) = (channel(false, 7, 10, 1), channel(true, 3, 10, 1));
         let (one, two) = (&hello(1, 10, true), &hello(2, 20, true));
         assert!(
-            by_1_on_1.replaces(&by_2_on_1, one, NOW, ET) && !by_2_on_1.replaces(&by_1_on_1, one, NOW, ET)
+            by_1_on_1.replaces(&by_2_on_1, one, NO_SILENCE, ELECTION_TIMEOUT)
+                && !by_2_on_1.replaces(&by_1_on_1, one, NO_SILENCE, ELECTION_TIMEOUT)
         );
         assert!(
-            by_1_on_2.replaces(&by_2_on_2, two, NOW, ET) && !by_2_on_2.replaces(&by_1_on_2, two, NOW, ET)
+            by_1_on_2.replaces(&by_2_on_2, two, NO_SILENCE, ELECTION_TIMEOUT)
+                && !by_2_on_2.replaces(&by_1_on_2, two, NO_SILENCE, ELECTION_TIMEOUT)
         );
     }
 
     #[test]
-    fn newer_replaces_older() {
-        let own = &hello(1, 10, true);
-        assert!(channel(true, 8, 20, 2).replaces(&channel(true, 7, 20, 2), own, NOW, ET));
+    fn newer_connection_replaces_older_unless_other_process_is_live() {
+        let local = &hello(1, 10, true);
+        assert!(channel(true, 8, 20, 2).replaces(
+            &channel(true, 7, 20, 2),
+            local,
+            NO_SILENCE,
+            ELECTION_TIMEOUT
+        ));
         assert!(
-            !channel(false, 7, 20, 2).replaces(&channel(false, 8, 20, 2), own, NOW, ET),
-            "delayed on the way"
+            !channel(false, 7, 20, 2).replaces(
+                &channel(false, 8, 20, 2),
+                local,
+                NO_SILENCE,
+                ELECTION_TIMEOUT
+            ),
+            "an older attempt that arrives late"
         );
-        let again = channel(false, 1, 21, 2);
-        assert!(!again.replaces(&channel(true, 9, 20, 2), own, NOW, ET), "two processes on one directory");
-        assert!(again.replaces(&channel(true, 9, 20, 2), own, ET, ET), "the peer was restarted");
-        let unproven = Channel { present: false, ..channel(false, 9, 20, 2) };
+        let second_process = channel(false, 1, 21, 2);
         assert!(
-            again.replaces(&unproven, own, NOW, ET),
-            "the first one may be a repetition of an earlier life's"
+            !second_process.replaces(&channel(true, 9, 20, 2), local, NO_SILENCE, ELECTION_TIMEOUT),
+            "two processes on one directory"
+        );
+        assert!(
+            second_process.replaces(&channel(true, 9, 20, 2), local, ELECTION_TIMEOUT, ELECTION_TIMEOUT),
+            "the peer was restarted"
+        );
+        let unconfirmed = Channel { is_live: false, ..channel(false, 9, 20, 2) };
+        assert!(
+            second_process.replaces(&unconfirmed, local, NO_SILENCE, ELECTION_TIMEOUT),
+            "the first hello may be a replay from an earlier process"
         );
     }
 
-    /// An impostor of an initial member must neither keep that member out nor be mistaken for it.
+    /// An impostor of an initial member must neither lock that member out nor be mistaken for it.
     #[test]
-    fn an_unformed_node_wants_the_peer_at_its_configured_address() {
-        let own = &hello(1, 10, false);
+    fn unbootstrapped_node_prefers_peer_at_configured_address() {
+        let local = &hello(1, 10, false);
         let unbootstrapped = |dialled, process, peer| Channel {
             hello: Some(hello(peer, process, false)),
             ..channel(dialled, 1, process, peer)
         };
-        let (stranger, initial_member) = (unbootstrapped(false, 66, 3), unbootstrapped(true, 30, 3));
-        assert!(!stranger.suffices(own) && initial_member.suffices(own));
+        let (impostor, initial_member) = (unbootstrapped(false, 66, 3), unbootstrapped(true, 30, 3));
+        assert!(!impostor.is_sufficient(local) && initial_member.is_sufficient(local));
         assert!(
-            initial_member.replaces(&stranger, own, NOW, ET)
-                && !stranger.replaces(&initial_member, own, NOW, ET)
+            initial_member.replaces(&impostor, local, NO_SILENCE, ELECTION_TIMEOUT)
+                && !impostor.replaces(&initial_member, local, NO_SILENCE, ELECTION_TIMEOUT)
         );
         // Node 3 keeps the connection of node 1 until node 1 is bootstrapped. Then it needs its own.
-        let own = &hello(3, 30, false);
+        let local = &hello(3, 30, false);
         let (by_1, by_1_bootstrapped) = (unbootstrapped(false, 10, 1), channel(false, 1, 10, 1));
-        assert!(by_1.suffices(own) && !by_1_bootstrapped.suffices(own));
-        assert!(channel(true, 1, 10, 1).replaces(&by_1_bootstrapped, own, NOW, ET));
+        assert!(by_1.is_sufficient(local) && !by_1_bootstrapped.is_sufficient(local));
+        assert!(channel(true, 1, 10, 1).replaces(&by_1_bootstrapped, local, NO_SILENCE, ELECTION_TIMEOUT));
         let (bootstrapped, by_3) = (&hello(1, 10, true), unbootstrapped(false, 30, 3));
         assert!(
-            by_3.replaces(&unbootstrapped(true, 30, 3), bootstrapped, NOW, ET),
-            "node 1 sees it in the same way"
+            by_3.replaces(&unbootstrapped(true, 30, 3), bootstrapped, NO_SILENCE, ELECTION_TIMEOUT),
+            "node 1 reaches the same decision"
         );
     }
 
-    /// Connects to an address that drops packets last for minutes.
+    /// A connect to an address that drops packets hangs for minutes.
     #[test]
-    fn a_silent_address_does_not_keep_a_new_one_waiting() {
-        let (now, at) = (Monotonic(0), |port: u16| format!("db:{port}").parse::<Address>().unwrap());
+    fn unreachable_address_does_not_delay_new_address() {
+        let (now, address) = (Monotonic(0), |port: u16| format!("db:{port}").parse::<Address>().unwrap());
         let mut peer = Peer::new(NodeId(1), NodeId(2), Duration::from_millis(50), now, 9);
-        peer.set_addresses(vec![at(1), at(2)], now, 0);
-        let ports: Vec<u16> = (0..9).map_while(|attempt| Some(peer.dial(attempt, now, ET)?.port())).collect();
+        peer.set_addresses(vec![address(1), address(2)], now, 0);
+        let ports: Vec<u16> =
+            (0..9).map_while(|attempt| Some(peer.dial(attempt, now, ELECTION_TIMEOUT)?.port())).collect();
         assert_eq!(ports, [1, 2, 1, 1, 1]);
-        peer.set_addresses(vec![at(1), at(2), at(3)], now, 0);
-        assert!(peer.wants_dial(now.after(Duration::from_millis(50))));
-        assert_eq!(peer.dial(9, now, ET), Some(at(3)));
+        peer.set_addresses(vec![address(1), address(2), address(3)], now, 0);
+        assert!(peer.is_dial_due(now.after(Duration::from_millis(50))));
+        assert_eq!(peer.dial(9, now, ELECTION_TIMEOUT), Some(address(3)));
     }
 
     #[test]
-    fn back_off_is_bounded_and_jittered() {
+    fn backoff_is_bounded_and_jittered() {
         let now = Monotonic(0);
         let mut peer = Peer::new(NodeId(1), NodeId(2), Duration::from_millis(50), now, 9);
         peer.set_addresses(vec!["db:1".parse().unwrap()], now, 0);
-        assert!(peer.wants_dial(now));
+        assert!(peer.is_dial_due(now));
         for i in 0..20 {
             peer.dial(i, now, Duration::from_secs(1));
             peer.dials.clear();
-            peer.failed(now, u64::wrapping_mul(i, 0x9E37_79B9_7F4A_7C15));
-            assert!(!peer.wants_dial(now.after(Duration::from_millis(20))));
-            assert!(peer.wants_dial(now.after(BACK_OFF_MAX)));
+            peer.back_off(now, u64::wrapping_mul(i, 0x9E37_79B9_7F4A_7C15));
+            assert!(!peer.is_dial_due(now.after(Duration::from_millis(20))));
+            assert!(peer.is_dial_due(now.after(BACKOFF_MAX)));
         }
         peer.dial_soon(now, u64::MAX);
-        assert!(peer.wants_dial(now.after(Duration::from_millis(50))));
+        assert!(peer.is_dial_due(now.after(Duration::from_millis(50))));
     }
 }

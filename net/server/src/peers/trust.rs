@@ -1,21 +1,23 @@
-//! The judgement whether the other end of a TLS connection is the member that it claims to be.
+//! Decides whether the other end of a TLS connection is the cluster member that it claims to be, based on the peer
+//! allowlist.
 
 use core::time::Duration;
-use tidelog::internal::bootstrap::{Hello, HelloRefused};
-use tidelog::internal::roster::Roster;
-use tidelog_connection::ProvenIdentity;
+use tidelog::internal::bootstrap::{Hello, HelloRejected};
+use tidelog::internal::peer_allowlist::PeerAllowlist;
+use tidelog_connection::VerifiedIdentity;
 use tidelog_types::{Monotonic, NodeId};
 
-/// The time for which an invitation holds. A refused node dials again within seconds.
-const INVITED_FOR: Duration = Duration::from_secs(30);
+/// How long an invitation is valid. A rejected node dials again within seconds.
+const INVITATION_TTL: Duration = Duration::from_secs(30);
 
-/// The exceptions to the roster. An admin makes each.
+/// The exceptions to the peer allowlist. Each requires an action by an admin.
 #[derive(Debug)]
 pub(super) struct Trust {
-    /// The node of `security.vouch_for`.
+    /// The node named in `security.vouch_for`, which is trusted on its certificate alone.
     vouched: Option<NodeId>,
-    /// A former member that is being added again. The core admits it only when it is connected.
-    invited: Option<(ProvenIdentity, Monotonic)>,
+    /// A former member that is being added again, and the expiry of its invitation. The consistent core admits such a
+    /// node only once it is connected.
+    invited: Option<(VerifiedIdentity, Monotonic)>,
 }
 
 impl Trust {
@@ -23,41 +25,41 @@ impl Trust {
         Trust { vouched, invited: None }
     }
 
-    pub(super) fn invite(&mut self, proven: ProvenIdentity, now: Monotonic) {
-        self.invited = Some((proven, now.after(INVITED_FOR)));
+    pub(super) fn invite(&mut self, identity: VerifiedIdentity, now: Monotonic) {
+        self.invited = Some((identity, now.after(INVITATION_TTL)));
     }
 
-    /// Ends an invitation that is used or too old. Returns whether it did.
-    pub(super) fn tick(&mut self, roster: &Roster, now: Monotonic) -> bool {
-        let is_used = |proven: &ProvenIdentity| {
-            proven.node().and_then(|node| roster.directory(node, proven.key)).is_some()
+    /// Removes an invitation that has been used or has expired. Returns whether it removed one.
+    pub(super) fn expire_invitation(&mut self, allowlist: &PeerAllowlist, now: Monotonic) -> bool {
+        let is_used = |identity: &VerifiedIdentity| {
+            identity.node().and_then(|node| allowlist.directory(node, identity.key)).is_some()
         };
-        self.invited.take_if(|(proven, until)| now >= *until || is_used(proven)).is_some()
+        self.invited.take_if(|(identity, until)| now >= *until || is_used(identity)).is_some()
     }
 
-    /// Whether the other end is a member. A node that has no roster yet has only the certificate to go by.
-    pub(super) fn is_member(&self, roster: &Roster, proven: &ProvenIdentity) -> bool {
-        proven.node().filter(|_| proven.key.is_some()).is_some_and(|node| {
-            roster.members.is_empty()
+    /// Whether the other end is a member. A node that has no allowlist yet can rely only on the certificate.
+    pub(super) fn is_member(&self, allowlist: &PeerAllowlist, identity: &VerifiedIdentity) -> bool {
+        identity.node().filter(|_| identity.key.is_some()).is_some_and(|node| {
+            allowlist.members.is_empty()
                 || self.vouched == Some(node)
-                || roster.directory(node, proven.key).is_some()
-                || self.invited.as_ref().is_some_and(|(invited, _)| invited == proven)
+                || allowlist.directory(node, identity.key).is_some()
+                || self.invited.as_ref().is_some_and(|(invited, _)| invited == identity)
         })
     }
 
-    /// Checks a hello whose node is that of the certificate.
-    pub(super) fn judge(
+    /// Checks a hello against the allowlist. The caller has verified that the hello's node id matches the certificate.
+    pub(super) fn check_hello(
         &self,
-        roster: &Roster,
-        proven: &ProvenIdentity,
+        allowlist: &PeerAllowlist,
+        identity: &VerifiedIdentity,
         hello: &Hello,
-    ) -> Result<(), HelloRefused> {
-        let is_own_directory =
-            roster.directory(hello.node, proven.key).is_none_or(|it| it == hello.incarnation);
-        if self.is_member(roster, proven) && (is_own_directory || self.vouched == Some(hello.node)) {
+    ) -> Result<(), HelloRejected> {
+        let directory_matches =
+            allowlist.directory(hello.node, identity.key).is_none_or(|it| it == hello.incarnation);
+        if self.is_member(allowlist, identity) && (directory_matches || self.vouched == Some(hello.node)) {
             Ok(())
         } else {
-            Err(HelloRefused::NoMember { node: hello.node })
+            Err(HelloRejected::NotMember { node: hello.node })
         }
     }
 }

@@ -1,41 +1,48 @@
-//! The frame of a shard heartbeat.
+//! The encoding of a shard heartbeat, which is the single heartbeat that two shards exchange for all partitions that
+//! they have in common.
 
-use super::message::{health_code, health_of};
+use super::message::{decode_health, health_code};
 use core::time::Duration;
-use tidelog::internal::transport::{ENDED_MAX, LeaderMarks, MARKS_MAX, ShardHeartbeat};
+use tidelog::internal::transport::{
+    ENDED_LEADERSHIPS_MAX, LEADER_WATERMARKS_MAX, LeaderWatermarks, ShardHeartbeat,
+};
 use tidelog_consensus::DiskState;
 use tidelog_protocol::frame::{FrameHeader, META_BYTES_MAX, Reader, WireError};
 use tidelog_types::{Generation, Index, PartitionId, WallMs};
 
-/// Bytes of the metadata in front of the leaderships that have ended.
+/// The bytes of metadata before the list of ended leaderships.
 const FIXED_BYTES: usize = 40;
-/// Bytes of one ended leadership.
+/// The bytes of one ended leadership.
 const ENDED_BYTES: usize = 16;
-/// Bytes of one partition's marks. The marks follow the ended leaderships.
+/// The bytes of one partition's `LeaderWatermarks`. These follow the ended leaderships.
 const MARK_BYTES: usize = 32;
 
-const _: () =
-    assert!(FIXED_BYTES + ENDED_BYTES * ENDED_MAX + MARK_BYTES * MARKS_MAX <= META_BYTES_MAX as usize);
+const _: () = assert!(
+    FIXED_BYTES + ENDED_BYTES * ENDED_LEADERSHIPS_MAX + MARK_BYTES * LEADER_WATERMARKS_MAX
+        <= META_BYTES_MAX as usize
+);
 
-/// Returns the fields of the frame. The first two are common to all frames between replicas.
+/// Returns the header fields of the frame. The first two, the sender's WAL epoch and last durable batch, are common to
+/// all frames between replicas.
 pub fn shard_heartbeat_fields(durable: [u64; 2], heartbeat: &ShardHeartbeat) -> [u64; 5] {
-    [durable[0], durable[1], heartbeat.opening, heartbeat.number, heartbeat.answers]
+    [durable[0], durable[1], heartbeat.wal_epoch, heartbeat.number, heartbeat.acked_number]
 }
 
 /// Writes the metadata of the frame to `meta`.
 ///
 /// # Panics
-/// If the heartbeat names more than [`ENDED_MAX`] leaderships or [`MARKS_MAX`] marks.
+/// If the heartbeat has more than [`ENDED_LEADERSHIPS_MAX`] ended leaderships or more than [`LEADER_WATERMARKS_MAX`]
+/// marks.
 pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
     assert!(
-        heartbeat.ended.len() <= ENDED_MAX && heartbeat.marks.len() <= MARKS_MAX,
-        "whoever makes a shard heartbeat bounds it"
+        heartbeat.ended.len() <= ENDED_LEADERSHIPS_MAX && heartbeat.watermarks.len() <= LEADER_WATERMARKS_MAX,
+        "the sender of a shard heartbeat must bound its size"
     );
-    let bytes = FIXED_BYTES + ENDED_BYTES * heartbeat.ended.len() + MARK_BYTES * heartbeat.marks.len();
+    let bytes = FIXED_BYTES + ENDED_BYTES * heartbeat.ended.len() + MARK_BYTES * heartbeat.watermarks.len();
     meta.reserve(bytes);
     let mut put = |word: u64| meta.extend_from_slice(&word.to_le_bytes());
     put(heartbeat.wall.0);
-    put(heartbeat.disk.oldest_ms);
+    put(heartbeat.disk.oldest_write_age_ms);
     put(health_code(heartbeat.disk.health));
     put(u64::try_from(heartbeat.lease_promise.as_micros()).unwrap_or(0));
     put(heartbeat.ended.len() as u64);
@@ -43,7 +50,7 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
         put(partition.0);
         put(generation.0);
     }
-    for LeaderMarks { partition, generation, high_water, replicated } in &heartbeat.marks {
+    for LeaderWatermarks { partition, generation, high_water, replicated } in &heartbeat.watermarks {
         put(partition.0);
         put(generation.0);
         put(high_water.0);
@@ -51,34 +58,46 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
     }
 }
 
-/// Reads the frame.
+/// Decodes a shard heartbeat frame.
 ///
 /// # Errors
 /// If the frame is not a valid shard heartbeat.
 pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<ShardHeartbeat, WireError> {
-    let [_, _, opening, number, answers] = header.fields;
-    let mut r = Reader::new(meta);
-    let (wall, disk) = (WallMs(r.u64()?), DiskState { oldest_ms: r.u64()?, health: health_of(r.u64()?)? });
-    let lease_promise = Duration::from_micros(r.u64()?);
-    let ends = usize::try_from(r.u64()?).unwrap_or(usize::MAX);
-    if ends > ENDED_MAX {
+    let [_, _, wal_epoch, number, response_to] = header.fields;
+    let mut reader = Reader::new(meta);
+    let (wall, disk) = (
+        WallMs(reader.u64()?),
+        DiskState { oldest_write_age_ms: reader.u64()?, health: decode_health(reader.u64()?)? },
+    );
+    let lease_promise = Duration::from_micros(reader.u64()?);
+    let ended_count = usize::try_from(reader.u64()?).unwrap_or(usize::MAX);
+    if ended_count > ENDED_LEADERSHIPS_MAX {
         return Err(WireError::Field("leaderships of a shard heartbeat"));
     }
-    let mut ended = Vec::with_capacity(ends.min(meta.len() / ENDED_BYTES));
-    for _ in 0..ends {
-        ended.push((PartitionId(r.u64()?), Generation(r.u64()?)));
+    let mut ended = Vec::with_capacity(ended_count.min(meta.len() / ENDED_BYTES));
+    for _ in 0..ended_count {
+        ended.push((PartitionId(reader.u64()?), Generation(reader.u64()?)));
     }
     let mut marks = Vec::new();
-    while !r.is_empty() {
-        marks.push(LeaderMarks {
-            partition: PartitionId(r.u64()?),
-            generation: Generation(r.u64()?),
-            high_water: Index(r.u64()?),
-            replicated: Index(r.u64()?),
+    while !reader.is_empty() {
+        marks.push(LeaderWatermarks {
+            partition: PartitionId(reader.u64()?),
+            generation: Generation(reader.u64()?),
+            high_water: Index(reader.u64()?),
+            replicated: Index(reader.u64()?),
         });
     }
-    if marks.len() > MARKS_MAX {
+    if marks.len() > LEADER_WATERMARKS_MAX {
         return Err(WireError::Field("marks of a shard heartbeat"));
     }
-    Ok(ShardHeartbeat { opening, number, answers, wall, disk, ended, marks, lease_promise })
+    Ok(ShardHeartbeat {
+        wal_epoch,
+        number,
+        acked_number: response_to,
+        wall,
+        disk,
+        ended,
+        watermarks: marks,
+        lease_promise,
+    })
 }

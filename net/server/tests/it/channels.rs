@@ -1,44 +1,44 @@
-//! Channels between nodes: identities, replacement, liveness, bounds.
+//! Tests of the channels between nodes: identity checks, connection replacement, failure detection and limits.
 
 use crate::common::*;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::openings::WalOpening;
 use tidelog::internal::transport::{PeerBody, Transport};
-use tidelog_consensus::{FreeMessage, Message};
+use tidelog::internal::wal_epochs::WalEpoch;
+use tidelog_consensus::{ImmediateMessage, Message};
 use tidelog_net::internal::wire;
 use tidelog_sim::{NetFaults, Rate};
 use tidelog_types::{Incarnation, NodeId, PartitionId, ShardId};
 
 #[test]
-fn both_dial_and_one_connection_a_pair_stays() {
+fn simultaneous_dials_leave_one_connection_per_pair() {
     for seed in 0..20 {
         let mut cluster = Cluster::connected(seed);
         cluster.run(3 * SECOND);
-        assert!(cluster.all_up(), "seed {seed}: it stays up");
+        assert!(cluster.all_up(), "seed {seed}: all channels stay up");
         for node in cluster.nodes.values() {
             assert_eq!(node.net.connections(), 2, "seed {seed}");
-            assert_eq!(node.ups - node.downs, 2);
+            assert_eq!(node.up_count - node.down_count, 2);
         }
     }
 }
 
 #[test]
-fn messages_arrive_whole_and_in_their_lane_s_order() {
+fn messages_arrive_intact_and_in_order_per_lane() {
     let mut cluster = Cluster::connected(3);
     for round in 0..100 {
         assert!(cluster.send(1, 2, append(round, 64 * (1 + round as usize * 37))));
         assert!(cluster.send(1, 2, heartbeat(1000 + round)));
         assert!(cluster.send(2, 1, heartbeat(round)));
     }
-    cluster.until(5 * SECOND, |c| c.nodes[&2].heard.len() == 200 && c.nodes[&1].heard.len() == 100);
+    cluster.until(5 * SECOND, |c| c.nodes[&2].received.len() == 200 && c.nodes[&1].received.len() == 100);
     let appends: Vec<_> =
-        cluster.nodes[&2].heard.iter().filter(|(_, m)| !m.records.is_empty()).map(|(_, m)| m).collect();
+        cluster.nodes[&2].received.iter().filter(|(_, m)| !m.records.is_empty()).map(|(_, m)| m).collect();
     assert_eq!(appends.len(), 100);
     for (round, message) in appends.iter().enumerate() {
-        assert_eq!(message.records.len(), 1, "received in one piece");
+        assert_eq!(message.records.len(), 1, "received in one buffer");
         assert_eq!(message.records[0], append(round as u64, 64 * (1 + round * 37)).records[0]);
         assert!(crate::common::is_aligned_if_large(&message.records[0]));
     }
@@ -46,138 +46,160 @@ fn messages_arrive_whole_and_in_their_lane_s_order() {
 }
 
 #[test]
-fn unformed_nodes_say_hello_and_nothing_else_until_both_are_formed() {
-    let mut cluster = Cluster::new(5).with_nodes(unbootstrapped);
-    let greeters = |node: &Node| BTreeSet::from_iter(node.hellos.iter().map(|hello| hello.node));
-    cluster.until(2 * SECOND, |c| c.nodes.values().all(|node| greeters(node).len() == 2));
+fn nodes_exchange_only_hellos_until_both_are_bootstrapped() {
+    let mut cluster = Cluster::new(5).with_nodes(unbootstrapped_hello);
+    let hello_senders = |node: &Node| BTreeSet::from_iter(node.hellos.iter().map(|hello| hello.node));
+    cluster.until(2 * SECOND, |c| c.nodes.values().all(|node| hello_senders(node).len() == 2));
     cluster.run(3 * SECOND);
-    assert!(cluster.nodes.values().all(|n| n.ups == 0));
-    assert!(!cluster.send(1, 2, heartbeat(1)), "nothing flows");
-    let bootstrapped = bootstrapped(&[1, 2, 3]);
+    assert!(cluster.nodes.values().all(|n| n.up_count == 0));
+    assert!(!cluster.send(1, 2, heartbeat(1)), "no messages flow before bootstrap");
+    let bootstrapped = bootstrap_record(&[1, 2, 3]);
     cluster.bootstrap(1, &bootstrapped);
     cluster.run(SECOND);
-    assert!(cluster.nodes.values().all(|n| n.ups == 0));
-    let told = |c: &Cluster, n: u64| c.nodes[&n].hellos.iter().any(|h| h.bootstrapped.is_some());
-    assert!(told(&cluster, 2) && told(&cluster, 3));
+    assert!(cluster.nodes.values().all(|n| n.up_count == 0));
+    let saw_bootstrapped_hello =
+        |c: &Cluster, n: u64| c.nodes[&n].hellos.iter().any(|h| h.bootstrapped.is_some());
+    assert!(saw_bootstrapped_hello(&cluster, 2) && saw_bootstrapped_hello(&cluster, 3));
     cluster.bootstrap(2, &bootstrapped);
-    cluster.until(SECOND, |c| c.nodes[&1].up == [2] && c.nodes[&2].up == [1]);
+    cluster.until(SECOND, |c| c.nodes[&1].connected_peers == [2] && c.nodes[&2].connected_peers == [1]);
     assert!(cluster.send(1, 2, heartbeat(1)) && cluster.send(2, 1, heartbeat(2)));
     assert!(!cluster.send(1, 3, heartbeat(1)));
     cluster.bootstrap(3, &bootstrapped);
     cluster.until(SECOND, Cluster::all_up);
     cluster.until(SECOND, |c| c.nodes[&1].rounds() == [2] && c.nodes[&2].rounds() == [1]);
-    assert!(cluster.nodes.values().all(|n| n.downs == 0), "the connections stayed");
+    assert!(cluster.nodes.values().all(|n| n.down_count == 0), "no connection was closed");
 }
 
-/// Regression: a paused node read a peer's hello from before a restart after the new one, and advised to empty that peer.
+/// Regression: a paused node read a peer's pre-restart hello after its newer hello, and advised the operator to wipe
+/// that peer.
 #[test]
-fn a_delayed_hello_accuses_nobody() {
-    use crate::common::strangers::{STRANGER, refusal, said_to};
-    let opened = |names: &[u64]| Hello {
-        openings: (1..).zip(names).map(|(epoch, &name)| WalOpening { epoch, name, taken: 0 }).collect(),
+fn delayed_hello_is_not_reported_as_rollback() {
+    use crate::common::raw_endpoint::{RAW_ENDPOINT, encode_hello_to, rejection};
+    let hello_with_epochs = |names: &[u64]| Hello {
+        epoch_history: (1..)
+            .zip(names)
+            .map(|(epoch, &name)| WalEpoch { epoch, nonce: name, recovered_batch: 0 })
+            .collect(),
         ..hello(2)
     };
     let mut cluster =
-        Cluster::new(1).with_nodes(|node| if node == 2 { opened(&[7, 8]) } else { hello(node) });
+        Cluster::new(1).with_nodes(|node| if node == 2 { hello_with_epochs(&[7, 8]) } else { hello(node) });
     cluster.until(2 * SECOND, Cluster::all_up);
-    cluster.stranger(STRANGER, 2);
+    cluster.add_raw_endpoint(RAW_ENDPOINT, 2);
     for (n, names, is_fork) in [(1, &[7][..], false), (2, &[7, 9], true)] {
-        cluster.stranger_mut(STRANGER).say(n, &said_to(0, Hello { process: 5, ..opened(names) }));
-        cluster.until(SECOND, |c| c.ended(STRANGER, n));
-        let refusal = refusal(&cluster, n).unwrap();
-        assert_eq!(refusal.code, Some(wire::RefusalCode::Older), "a sender that still runs excludes itself");
-        assert_eq!(refusal.reason.contains("member replace"), is_fork, "{}", refusal.reason);
-        assert_eq!(cluster.nodes[&1].refusals.len(), usize::from(is_fork));
+        cluster
+            .raw_endpoint_mut(RAW_ENDPOINT)
+            .send(n, &encode_hello_to(0, Hello { process_nonce: 5, ..hello_with_epochs(names) }));
+        cluster.until(SECOND, |c| c.is_closed(RAW_ENDPOINT, n));
+        let rejected = rejection(&cluster, n).unwrap();
+        assert_eq!(
+            rejected.code,
+            Some(wire::RejectionCode::RolledBack),
+            "a sender that is still running must exclude itself"
+        );
+        assert_eq!(rejected.reason.contains("member replace"), is_fork, "{}", rejected.reason);
+        assert_eq!(cluster.nodes[&1].rejections.len(), usize::from(is_fork));
     }
     assert!(cluster.all_up());
 }
 
-/// Regression: a hello received before bootstrap was checked again afterwards, but its WAL openings were not
-/// remembered. An older state of that peer's directory was then accepted.
+/// Regression: a hello received before bootstrap was checked again afterwards, but its WAL epochs were not recorded. A
+/// rolled-back copy of that peer's data directory was then accepted.
 #[test]
-fn openings_told_before_formation_are_remembered() {
+fn wal_epochs_received_before_bootstrap_are_recorded() {
     for seed in 0..10 {
-        let mut cluster = Cluster::new(seed).with_nodes(unbootstrapped);
+        let mut cluster = Cluster::new(seed).with_nodes(unbootstrapped_hello);
         cluster.run(SECOND);
-        let opening = |name| vec![WalOpening { epoch: 1, name, taken: 0 }];
+        let wal_epochs = |name| vec![WalEpoch { epoch: 1, nonce: name, recovered_batch: 0 }];
         for node in 1..=3 {
             // A node opens its WAL as soon as it is bootstrapped.
-            cluster.node(node).own.openings = opening(node);
-            cluster.bootstrap(node, &bootstrapped(&[1, 2, 3]));
+            cluster.node(node).local_hello.epoch_history = wal_epochs(node);
+            cluster.bootstrap(node, &bootstrap_record(&[1, 2, 3]));
             cluster.run(SECOND / 10);
         }
         cluster.until(SECOND, Cluster::all_up);
-        for (own, node) in &cluster.nodes {
-            for peer in (1..=3).filter(|peer| peer != own) {
+        for (node_id, node) in &cluster.nodes {
+            for peer in (1..=3).filter(|peer| peer != node_id) {
                 let directory = ((NodeId(peer), ShardId(0)), hello(peer).incarnation);
-                assert!(node.remembered.judge(directory, &opening(peer)).is_ok());
-                let other = node.remembered.judge(directory, &opening(99));
-                assert!(other.is_err(), "seed {seed}: node {own} knows the opening of node {peer}");
+                assert!(node.persisted_epochs.validate(directory, &wal_epochs(peer)).is_ok());
+                let forked = node.persisted_epochs.validate(directory, &wal_epochs(99));
+                assert!(forked.is_err(), "seed {seed}: node {node_id} knows the WAL epoch of node {peer}");
             }
         }
     }
 }
 
 #[test]
-fn a_node_with_a_wrong_identity_is_refused_and_the_others_do_not_mind() {
-    let wrong: [fn(&mut tidelog::internal::bootstrap::Hello); 5] = [
+fn node_with_wrong_identity_is_rejected_without_affecting_others() {
+    let mutations: [fn(&mut tidelog::internal::bootstrap::Hello); 5] = [
         |h| h.cluster_name = "other".into(),
         |h| h.incarnation = Incarnation(999),
         |h| h.key_hash = 9,
         |h| h.bootstrapped.as_mut().unwrap().cluster = tidelog_types::ClusterId(78),
         |h| h.shard = 1,
     ];
-    for (i, spoil) in wrong.into_iter().enumerate() {
+    for (i, mutate) in mutations.into_iter().enumerate() {
         let mut hellos = [1, 2, 3].map(hello);
-        spoil(&mut hellos[2]);
+        mutate(&mut hellos[2]);
         let mut cluster = Cluster::new(i as u64).with_nodes(|node| hellos[node as usize - 1].clone());
         assert!(
-            cluster.run_until(2 * SECOND, |c| c.nodes[&1].up == [2] && c.nodes[&2].up == [1]),
+            cluster.run_until(2 * SECOND, |c| c.nodes[&1].connected_peers == [2]
+                && c.nodes[&2].connected_peers == [1]),
             "case {i}"
         );
         cluster.run(10 * SECOND);
-        assert_eq!([1, 2, 3].map(|node| cluster.nodes[&node].ups), [1, 1, 0], "case {i}");
-        assert!(cluster.nodes.values().all(|n| n.net.connections() <= 4), "case {i}: nothing piles up");
+        assert_eq!([1, 2, 3].map(|node| cluster.nodes[&node].up_count), [1, 1, 0], "case {i}");
+        assert!(
+            cluster.nodes.values().all(|n| n.net.connections() <= 4),
+            "case {i}: connections do not accumulate"
+        );
     }
 }
 
 #[test]
-fn two_nodes_under_one_id_are_told_apart() {
+fn impostor_with_same_node_id_gets_no_channel() {
     let mut cluster = Cluster::connected(8);
-    // A fourth process claims to be node 2, with another directory.
+    // A fourth process claims to be node 2, with a different data directory.
     let impostor = Hello { incarnation: Incarnation(55), ..hello(2) };
-    let (_, heard) = Double::start(&cluster, 4, &[1, 2, 3], impostor).run(&mut cluster, 2000);
-    assert!(heard.is_empty(), "{heard:?}");
+    let (_, events) = Impostor::start(&cluster, 4, &[1, 2, 3], impostor).run(&mut cluster, 2000);
+    assert!(events.is_empty(), "{events:?}");
     assert!(cluster.all_up());
-    assert!(cluster.nodes.values().all(|n| n.downs == n.ups - 2 && n.downs <= 2));
+    assert!(cluster.nodes.values().all(|n| n.down_count == n.up_count - 2 && n.down_count <= 2));
 }
 
-/// Two processes on one directory, or on copies of it, used to take the channel from each other in turn, and
-/// both counted.
+/// Regression: two processes on the same data directory, or on copies of it, took the channel from each other
+/// alternately, and both were accepted as the node.
 #[test]
-fn a_second_process_on_one_directory_is_not_heard_while_the_first_one_is_alive() {
+fn duplicate_process_is_rejected_while_first_is_alive() {
     let mut cluster = Cluster::connected(9);
-    let mut second = Double::start(&cluster, 4, &[1, 2, 3], Hello { process: 4242, ..hello(2) });
-    let ups = cluster.nodes[&1].ups;
-    let (reasons, heard) = second.run(&mut cluster, 3000);
-    assert!(heard.is_empty() && cluster.all_up(), "the second one never has a channel");
+    let mut second = Impostor::start(&cluster, 4, &[1, 2, 3], Hello { process_nonce: 4242, ..hello(2) });
+    let ups = cluster.nodes[&1].up_count;
+    let (reasons, events) = second.run(&mut cluster, 3000);
+    assert!(events.is_empty() && cluster.all_up(), "the second process never gets a channel");
     for peer in [1, 3] {
-        let told = reasons.iter().find(|(node, _)| *node == peer).expect("each peer says why it refuses");
+        let rejection = reasons
+            .iter()
+            .find(|(node, _)| *node == peer)
+            .expect("each peer sends the reason for its rejection");
         for part in ["a working connection to another process of node 2", "stop one of them"] {
-            assert!(told.1.contains(part), "{told:?}");
+            assert!(rejection.1.contains(part), "{rejection:?}");
         }
     }
-    assert_eq!(cluster.nodes[&1].ups, ups, "the first one's does not flap");
-    // The first process ends, so the second one is accepted.
+    assert_eq!(cluster.nodes[&1].up_count, ups, "the first process's channel does not flap");
+    // Once the first process exits, the second is accepted.
     cluster.kill(2);
-    let (_, heard) = second.run(&mut cluster, 5000);
-    assert!(!heard.is_empty() && cluster.nodes[&1].up.contains(&2) && cluster.nodes[&3].up.contains(&2));
+    let (_, events) = second.run(&mut cluster, 5000);
+    assert!(
+        !events.is_empty()
+            && cluster.nodes[&1].connected_peers.contains(&2)
+            && cluster.nodes[&3].connected_peers.contains(&2)
+    );
 }
 
-/// A machine that lost power cannot close its connections. Its next process is accepted soon after the old channel has
-/// been silent for an election time-out.
+/// A host that has lost power cannot close its connections. Its next process is accepted soon after the old channel has
+/// been silent for an election timeout.
 #[test]
-fn a_machine_that_lost_power_is_let_in_again_soon() {
+fn node_reconnects_soon_after_power_loss() {
     for seed in 0..10 {
         let mut cluster = Cluster::connected(seed);
         cluster.world.crash(2);
@@ -188,12 +210,12 @@ fn a_machine_that_lost_power_is_let_in_again_soon() {
 }
 
 #[test]
-fn a_restarted_process_replaces_the_channel_of_the_old_one() {
+fn restarted_process_replaces_old_channel() {
     for seed in 0..10 {
         let mut cluster = Cluster::connected(seed);
         cluster.kill(2);
         assert!(
-            cluster.run_until(2 * SECOND, |c| c.nodes.values().all(|n| !n.up.contains(&2))),
+            cluster.run_until(2 * SECOND, |c| c.nodes.values().all(|n| !n.connected_peers.contains(&2))),
             "seed {seed}"
         );
         cluster.start(hello(2));
@@ -203,32 +225,36 @@ fn a_restarted_process_replaces_the_channel_of_the_old_one() {
     }
 }
 
-/// The end of a process is seen at once. A broken connection alone proves nothing, and neither does silence.
+/// A process exit is detected immediately, because its host refuses connections. A broken connection alone proves
+/// nothing, and neither does silence.
 #[test]
-fn only_a_host_that_refuses_connections_shows_that_a_process_has_ended() {
+fn only_refused_connection_proves_process_exit() {
     for seed in 0..10 {
         let mut cluster = Cluster::connected(seed);
-        // A network partition: the host does not answer.
+        // In a network partition, the host does not respond at all.
         cluster.world.partition(1, 3);
-        cluster.until(5 * SECOND, |c| !c.nodes[&1].up.contains(&3));
+        cluster.until(5 * SECOND, |c| !c.nodes[&1].connected_peers.contains(&3));
         cluster.run(2 * SECOND);
         cluster.world.heal_all();
         cluster.until(10 * SECOND, Cluster::all_up);
-        assert!(cluster.nodes.values().all(|node| node.ended.is_empty()), "seed {seed}: nobody has ended");
+        assert!(
+            cluster.nodes.values().all(|node| node.exited_peers.is_empty()),
+            "seed {seed}: no process has exited"
+        );
         cluster.kill(3);
-        let told = |c: &Cluster| [1, 2].iter().all(|node| c.nodes[node].ended == [3]);
-        assert!(cluster.run_until(20 * MS, told), "seed {seed}: long before a time-out");
-        // The next process is a new one, and its end is reported as well.
+        let exit_reported = |c: &Cluster| [1, 2].iter().all(|node| c.nodes[node].exited_peers == [3]);
+        assert!(cluster.run_until(20 * MS, exit_reported), "seed {seed}: long before a timeout");
+        // The exit of the restarted process is reported as well.
         cluster.start(hello(3));
         cluster.until(10 * SECOND, Cluster::all_up);
-        assert!(told(&cluster), "seed {seed}: each process ends once");
+        assert!(exit_reported(&cluster), "seed {seed}: each exit is reported once");
         cluster.kill(3);
-        cluster.until(SECOND, |c| c.nodes[&1].ended == [3, 3]);
+        cluster.until(SECOND, |c| c.nodes[&1].exited_peers == [3, 3]);
     }
 }
 
 #[test]
-fn a_silent_peer_is_down_after_ten_intervals_and_up_again_after_healing() {
+fn unreachable_peer_times_out_and_reconnects_after_partition_heals() {
     for seed in 0..10 {
         let mut cluster = Cluster::connected(seed);
         cluster.run(2 * SECOND);
@@ -238,10 +264,12 @@ fn a_silent_peer_is_down_after_ten_intervals_and_up_again_after_healing() {
             cluster.world.partition_one_way(1, 3);
         }
         let before = cluster.world.now();
-        assert!(cluster.run_until(3 * SECOND, |c| !c.nodes[&3].up.contains(&1)), "seed {seed}");
-        let took = cluster.world.now() - before;
-        assert!((400 * MS..700 * MS).contains(&took), "seed {seed}: {took}");
-        assert!(cluster.nodes[&2].up.len() == 2 && cluster.nodes[&3].up.contains(&2));
+        assert!(cluster.run_until(3 * SECOND, |c| !c.nodes[&3].connected_peers.contains(&1)), "seed {seed}");
+        let elapsed = cluster.world.now() - before;
+        assert!((400 * MS..700 * MS).contains(&elapsed), "seed {seed}: {elapsed}");
+        assert!(
+            cluster.nodes[&2].connected_peers.len() == 2 && cluster.nodes[&3].connected_peers.contains(&2)
+        );
         cluster.run(5 * SECOND);
         cluster.world.heal_all();
         assert!(cluster.run_until(8 * SECOND, Cluster::all_up), "seed {seed}");
@@ -251,74 +279,84 @@ fn a_silent_peer_is_down_after_ten_intervals_and_up_again_after_healing() {
 }
 
 #[test]
-fn a_node_that_slept_does_not_blame_its_peers() {
+fn suspended_node_does_not_time_out_its_peers() {
     let mut cluster = Cluster::connected(4);
     cluster.run(2 * SECOND);
-    let before: Vec<usize> = cluster.nodes.values().map(|n| n.downs).collect();
+    let before: Vec<usize> = cluster.nodes.values().map(|n| n.down_count).collect();
     for node in 1..=3 {
         cluster.world.pause(node, Duration::from_secs(7));
     }
     cluster.run(12 * SECOND);
-    let after: Vec<usize> = cluster.nodes.values().map(|n| n.downs).collect();
+    let after: Vec<usize> = cluster.nodes.values().map(|n| n.down_count).collect();
     assert_eq!(before, after);
     assert!(cluster.all_up());
 }
 
 #[test]
-fn a_stalled_peer_costs_flat_memory_and_its_heartbeats_do_not_wait_for_bulk() {
+fn stalled_peer_uses_bounded_memory_and_heartbeats_overtake_bulk() {
     let mut cluster = Cluster::new(6);
     cluster.channel_timeout = Duration::from_secs(3600);
     let mut cluster = cluster.with_nodes(hello);
     cluster.until(2 * SECOND, Cluster::all_up);
     cluster.world.pause(2, Duration::from_secs(20));
-    let (mut taken, mut bytes) = (0u64, 0);
+    let (mut accepted, mut bytes) = (0u64, 0);
     let budget = cluster.limits.peer_bytes_max;
     for round in 0..10_000u64 {
         if cluster.send(1, 2, append(round, 256 << 10)) {
-            taken += 1;
+            accepted += 1;
             bytes += 256 << 10;
         }
         if round % 100 == 0 {
             cluster.run(10 * MS);
         }
     }
-    assert!(bytes <= budget + (2 << 20), "{bytes} bytes taken: the budget, and what the connection holds");
-    assert!(cluster.node(1).net.room(NodeId(2), PartitionId(0)) < 256 << 10);
-    assert!(cluster.node(1).net.room(NodeId(3), PartitionId(0)) == budget, "the other peer is not affected");
-    assert!(cluster.send(1, 2, heartbeat(77_777)), "the urgent lane has its own room");
-    cluster.until(60 * SECOND, |c| c.nodes[&2].heard.len() as u64 == taken + 1);
-    let rounds = cluster.nodes[&2].rounds();
-    let heard_at = rounds.iter().position(|r| *r == 77_777).unwrap();
     assert!(
-        heard_at <= 4,
-        "behind one bounded send and what the connection held, not behind all: {heard_at}"
+        bytes <= budget + (2 << 20),
+        "{bytes} bytes accepted, but only the budget plus the socket buffers may be"
+    );
+    assert!(cluster.node(1).net.send_capacity(NodeId(2), PartitionId(0)) < 256 << 10);
+    assert!(
+        cluster.node(1).net.send_capacity(NodeId(3), PartitionId(0)) == budget,
+        "the other peer is not affected"
+    );
+    assert!(cluster.send(1, 2, heartbeat(77_777)), "the urgent lane has its own capacity");
+    cluster.until(60 * SECOND, |c| c.nodes[&2].received.len() as u64 == accepted + 1);
+    let rounds = cluster.nodes[&2].rounds();
+    let heartbeat_position = rounds.iter().position(|r| *r == 77_777).unwrap();
+    assert!(
+        heartbeat_position <= 4,
+        "the heartbeat waits only for one bounded send and the socket buffers: {heartbeat_position}"
     );
     let bulk: Vec<u64> = rounds.into_iter().filter(|r| *r != 77_777).collect();
-    assert!(bulk.is_sorted(), "bulk in order");
-    cluster.turn(1); // it reaps the last send
-    assert_eq!(cluster.node(1).net.room(NodeId(2), PartitionId(0)), budget, "all given back");
+    assert!(bulk.is_sorted(), "bulk messages arrive in order");
+    cluster.tick(1); // reap the completion of the last send
+    assert_eq!(
+        cluster.node(1).net.send_capacity(NodeId(2), PartitionId(0)),
+        budget,
+        "the whole budget is released"
+    );
 }
 
 #[test]
-fn the_largest_append_passes() {
+fn largest_append_is_delivered() {
     let mut cluster = Cluster::connected(9);
     let mut message = append(1, 0);
     message.records = (0..48).map(|i| Bytes::from(vec![i as u8; 64 << 10])).collect();
-    let want = message.records.concat();
-    assert_eq!(want.len(), tidelog_types::limits::APPEND_BYTES_MAX);
+    let expected = message.records.concat();
+    assert_eq!(expected.len(), tidelog_types::limits::APPEND_BYTES_MAX);
     assert!(cluster.send(1, 2, message));
-    cluster.until(5 * SECOND, |c| c.nodes[&2].heard.len() == 1);
-    let heard = &cluster.nodes[&2].heard[0].1;
-    assert!(matches!(heard.message, PeerBody::Raft(Message::Free(FreeMessage::Append(_)))));
-    assert_eq!(heard.records.len(), 1);
-    assert!(heard.records[0] == want);
+    cluster.until(5 * SECOND, |c| c.nodes[&2].received.len() == 1);
+    let received = &cluster.nodes[&2].received[0].1;
+    assert!(matches!(received.message, PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(_)))));
+    assert_eq!(received.records.len(), 1);
+    assert!(received.records[0] == expected);
 }
 
 #[test]
-fn channels_come_back_whatever_the_network_did() {
+fn channels_recover_after_network_faults() {
     for seed in 0..20 {
         let mut cluster = Cluster::of_three(seed);
-        cluster.world.frames(&[1, 2, 3], wire::frame_length);
+        cluster.world.set_framing(&[1, 2, 3], wire::frame_length);
         cluster.world.set_net_faults(NetFaults {
             drop: Rate::per_million(20_000),
             duplicate: Rate::per_million(20_000),
@@ -332,7 +370,7 @@ fn channels_come_back_whatever_the_network_did() {
             }
             cluster.run(10 * MS);
         }
-        cluster.world.calm();
+        cluster.world.clear_faults();
         assert!(cluster.run_until(8 * SECOND, Cluster::all_up), "seed {seed}");
         cluster.run(2 * SECOND);
         assert!(cluster.all_up(), "seed {seed}");
@@ -343,13 +381,13 @@ fn channels_come_back_whatever_the_network_did() {
 }
 
 #[test]
-fn a_hello_that_went_astray_is_said_again() {
+fn lost_hello_is_resent() {
     let cluster = Cluster::new(12);
-    cluster.world.frames(&[1, 2, 3], wire::frame_length);
-    let mut cluster = cluster.with_nodes(unbootstrapped);
+    cluster.world.set_framing(&[1, 2, 3], wire::frame_length);
+    let mut cluster = cluster.with_nodes(unbootstrapped_hello);
     cluster.run(2 * SECOND);
     let before: Vec<usize> = cluster.nodes.values().map(|n| n.net.connections()).collect();
-    let bootstrapped = bootstrapped(&[1, 2, 3]);
+    let bootstrapped = bootstrap_record(&[1, 2, 3]);
     for node in 1..=3 {
         cluster.world.set_net_faults(NetFaults { drop: Rate::ALWAYS, ..NetFaults::NONE });
         cluster.bootstrap(node, &bootstrapped);

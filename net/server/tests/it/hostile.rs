@@ -1,8 +1,8 @@
-//! Connections that send garbage, too much, too slowly or nothing are closed, within
-//! bounds, and nobody else notices.
+//! Tests with hostile connections that send garbage, too much, too slowly or nothing at all. The node must close them
+//! within bounded time and memory, without affecting other clients or peers.
 
+use crate::common::raw_endpoint::*;
 use crate::common::requests::{CLIENT, P, call};
-use crate::common::strangers::*;
 use crate::common::*;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -10,27 +10,31 @@ use std::time::Duration;
 use tidelog_net::client::ClientOptions;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::internal::Limits;
-use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, RefusalCode};
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, RejectionCode};
 use tidelog_protocol::{Read, Request};
 use tidelog_types::NodeId;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
-/// Asserts that connection `n` ends within a second, with the refusal `code` or without a refusal.
+/// Asserts that connection `n` is closed within a second, with the rejection `code` or, for `None`, without a
+/// rejection.
 #[track_caller]
-fn is_ended(cluster: &mut Cluster, n: u64, code: Option<RefusalCode>) {
-    cluster.until(SECOND, |c| c.ended(STRANGER, n));
-    assert_eq!(refusal(cluster, n).and_then(|r| r.code), code, "connection {n}");
-    works(cluster);
+fn assert_closed(cluster: &mut Cluster, n: u64, code: Option<RejectionCode>) {
+    cluster.until(SECOND, |c| c.is_closed(RAW_ENDPOINT, n));
+    assert_eq!(rejection(cluster, n).and_then(|r| r.code), code, "connection {n}");
+    assert_healthy(cluster);
     cluster.run(50 * MS);
     let node = &cluster.nodes[&1];
-    assert!(node.net.connections() <= 3 + cluster.strangers[&STRANGER].conns.len(), "nothing is left of it");
+    assert!(
+        node.net.connections() <= 3 + cluster.raw_endpoints[&RAW_ENDPOINT].conns.len(),
+        "the connection is not leaked"
+    );
 }
 
-/// Asserts that these bytes end connection `n` as a violation of the protocol.
+/// Asserts that sending these bytes gets connection `n` closed for a protocol violation.
 #[track_caller]
-fn is_refused(cluster: &mut Cluster, n: u64, bytes: &[u8]) {
-    cluster.stranger_mut(STRANGER).say(n, bytes);
-    is_ended(cluster, n, Some(RefusalCode::Protocol));
+fn assert_rejected(cluster: &mut Cluster, n: u64, bytes: &[u8]) {
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, bytes);
+    assert_closed(cluster, n, Some(RejectionCode::Protocol));
 }
 
 /// A read of 1 MiB.
@@ -39,104 +43,108 @@ fn default_read() -> ClientRequest {
 }
 
 #[test]
-fn silence_is_closed_after_its_time() {
+fn silent_connection_is_closed_after_timeout() {
     let limits = Limits::default();
     let mut cluster = cluster_with(1, limits.clone());
     cluster.run((limits.first_frame_timeout - Duration::from_millis(300)).as_nanos() as u64);
-    assert!(!cluster.ended(STRANGER, 1));
-    is_ended(&mut cluster, 1, None);
+    assert!(!cluster.is_closed(RAW_ENDPOINT, 1));
+    assert_closed(&mut cluster, 1, None);
 }
 
 #[test]
-fn garbage_is_told_so_and_closed() {
+fn garbage_is_rejected_and_connection_closed() {
     let mut cluster = cluster_with(3, Limits::default());
-    is_refused(&mut cluster, 1, b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nUser-Agent: x\r\n\r\n");
-    let mut later = client_hello();
-    later[8] += 1;
-    is_refused(&mut cluster, 2, &later);
+    assert_rejected(
+        &mut cluster,
+        1,
+        b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nUser-Agent: x\r\n\r\n",
+    );
+    let mut newer_version = client_hello();
+    newer_version[8] += 1;
+    assert_rejected(&mut cluster, 2, &newer_version);
     // The format is still enforced after the client's hello.
-    cluster.stranger_mut(STRANGER).say(3, &client_hello());
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(3, &client_hello());
     cluster.run(100 * MS);
-    is_refused(&mut cluster, 3, &[0x5a; 64]);
-    assert_eq!(cluster.nodes[&1].gone, 1, "the shard was told that the client is gone");
+    assert_rejected(&mut cluster, 3, &[0x5a; 64]);
+    assert_eq!(cluster.nodes[&1].client_disconnects, 1, "the shard is notified of the disconnect");
 }
 
 #[test]
-fn lengths_over_the_limit_are_closed_without_waiting_for_them() {
+fn oversized_frame_is_rejected_by_its_header() {
     let mut cluster = cluster_with(5, Limits::default());
-    is_refused(&mut cluster, 1, &forged(FrameKind::ClientHello, u32::MAX, 0));
-    is_refused(&mut cluster, 2, &forged(FrameKind::AppendRequest, 0, u32::MAX));
-    is_refused(&mut cluster, 3, &forged(FrameKind::Append, 64, u32::MAX));
-    is_refused(&mut cluster, 4, &forged(FrameKind::Fetched, 64, u32::MAX));
-    let over = forged(FrameKind::AppendRequest, 0, PAYLOAD_BYTES_MAX as u32 + 1);
-    is_refused(&mut cluster, 5, &[client_hello(), over].concat());
+    assert_rejected(&mut cluster, 1, &forged_header(FrameKind::ClientHello, u32::MAX, 0));
+    assert_rejected(&mut cluster, 2, &forged_header(FrameKind::AppendRequest, 0, u32::MAX));
+    assert_rejected(&mut cluster, 3, &forged_header(FrameKind::Append, 64, u32::MAX));
+    assert_rejected(&mut cluster, 4, &forged_header(FrameKind::Fetched, 64, u32::MAX));
+    let oversized = forged_header(FrameKind::AppendRequest, 0, PAYLOAD_BYTES_MAX as u32 + 1);
+    assert_rejected(&mut cluster, 5, &[client_hello(), oversized].concat());
 }
 
 #[test]
-fn half_a_frame_and_one_byte_a_second_are_closed_after_their_time() {
+fn partial_and_trickled_frames_time_out() {
     let mut cluster = cluster_with(3, Limits::default());
-    // Half a header; half a payload; a header a byte at a time.
-    cluster.stranger_mut(STRANGER).say(1, &client_hello()[..30]);
-    let half = [client_hello(), forged(FrameKind::AppendRequest, 0, 1 << 20), vec![1; 1000]].concat();
-    cluster.stranger_mut(STRANGER).say(2, &half);
-    cluster.stranger_mut(STRANGER).say(3, &client_hello());
+    // The three connections send half a header, part of a payload, and a header one byte at a time.
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &client_hello()[..30]);
+    let half = [client_hello(), forged_header(FrameKind::AppendRequest, 0, 1 << 20), vec![1; 1000]].concat();
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(2, &half);
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(3, &client_hello());
     cluster.run(100 * MS);
-    let slow = forged(FrameKind::AppendRequest, 0, 3);
+    let slow = forged_header(FrameKind::AppendRequest, 0, 3);
     for byte in &slow[..20] {
-        if cluster.ended(STRANGER, 3) {
+        if cluster.is_closed(RAW_ENDPOINT, 3) {
             break;
         }
-        cluster.stranger_mut(STRANGER).say(3, &[*byte]);
+        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(3, &[*byte]);
         cluster.run(SECOND);
     }
     for n in 1..=3 {
-        assert!(cluster.ended(STRANGER, n), "connection {n}");
+        assert!(cluster.is_closed(RAW_ENDPOINT, n), "connection {n}");
     }
-    works(&mut cluster);
+    assert_healthy(&mut cluster);
     assert_eq!(cluster.nodes[&1].net.connections(), 3);
-    cluster.turn(1); // it reaps the last send
+    cluster.tick(1); // reap the completion of the last send
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
 #[test]
-fn frames_that_do_not_belong_are_closed() {
+fn unexpected_frame_kinds_are_rejected() {
     let mut cluster = cluster_with(5, Limits::default());
     let keepalive = FrameHeader::new(FrameKind::Keepalive, [0; 5]).encode().to_vec();
-    let answers = FrameHeader::new(FrameKind::Answers, [0; 5]).encode().to_vec();
-    is_refused(&mut cluster, 1, &keepalive);
-    is_refused(&mut cluster, 2, &answers);
-    is_refused(&mut cluster, 3, &message_frame([0; 64]));
-    is_refused(&mut cluster, 4, &[client_hello(), answers].concat());
-    is_refused(&mut cluster, 5, &[client_hello(), client_hello()].concat());
+    let responses = FrameHeader::new(FrameKind::Responses, [0; 5]).encode().to_vec();
+    assert_rejected(&mut cluster, 1, &keepalive);
+    assert_rejected(&mut cluster, 2, &responses);
+    assert_rejected(&mut cluster, 3, &message_frame([0; 64]));
+    assert_rejected(&mut cluster, 4, &[client_hello(), responses].concat());
+    assert_rejected(&mut cluster, 5, &[client_hello(), client_hello()].concat());
 }
 
 #[test]
-fn a_flood_of_silent_connections_does_not_keep_others_out() {
-    let mut cluster = cluster_with(0, Limits { fresh_connections_max: 20, ..Limits::default() });
+fn flood_of_silent_connections_does_not_lock_out_clients() {
+    let mut cluster = cluster_with(0, Limits { unidentified_connections_max: 20, ..Limits::default() });
     for round in 1..=5u64 {
-        cluster.dial(STRANGER, 30);
-        // Refused connections linger for a moment, so that the refusal arrives.
+        cluster.dial(RAW_ENDPOINT, 30);
+        // Rejected connections linger briefly, so that the rejection is delivered.
         cluster.run(600 * MS);
         assert!(cluster.nodes[&1].net.connections() <= 3 + 20, "{}", cluster.nodes[&1].net.connections());
         let id = 20 + round;
-        cluster.plain_client(id);
+        cluster.add_default_client(id);
         call(&mut cluster, id, ClientRequest::append(P, "x"), SECOND).unwrap();
         cluster.world.kill(id);
         cluster.clients.remove(&id);
     }
-    works(&mut cluster);
+    assert_healthy(&mut cluster);
 }
 
-/// Silent connections and clients have used up their limits, and a node that was down dials this one.
+/// Clients and silent connections have reached their limits, and then a node that was down dials this node.
 #[test]
-fn peers_have_places_that_neither_clients_nor_silent_connections_take() {
-    let limits = Limits { client_connections_max: 2, fresh_connections_max: 4, ..Limits::default() };
+fn peer_connects_when_other_connection_limits_are_reached() {
+    let limits = Limits { client_connections_max: 2, unidentified_connections_max: 4, ..Limits::default() };
     let mut cluster = cluster_with(1, limits.clone());
     cluster.kill(3);
-    cluster.until(2 * SECOND, |c| c.nodes[&1].up == [2]);
-    cluster.stranger_mut(STRANGER).say(1, &client_hello());
+    cluster.until(2 * SECOND, |c| c.nodes[&1].connected_peers == [2]);
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &client_hello());
     cluster.run(100 * MS);
-    cluster.dial(STRANGER, 4);
+    cluster.dial(RAW_ENDPOINT, 4);
     // Node 3 listens on a port that no peer knows, so it gets a channel only if its own connection is accepted.
     let nodes = (1..=3).map(|n| (NodeId(n), cluster.address(n))).collect();
     let mut options = tidelog_net::internal::NetOptions::new(NodeId(3), nodes, HEARTBEAT);
@@ -144,270 +152,283 @@ fn peers_have_places_that_neither_clients_nor_silent_connections_take() {
     options.limits = limits;
     cluster.start_with(hello(3), options);
     cluster.until(2 * SECOND, Cluster::all_up);
-    assert!(!cluster.ended(STRANGER, 1), "the client keeps its place");
+    assert!(!cluster.is_closed(RAW_ENDPOINT, 1), "the client keeps its connection");
 }
 
 #[test]
-fn of_many_that_connect_at_once_each_is_answered_or_refused() {
-    let mut cluster = cluster_with(0, Limits { fresh_connections_max: 40, ..Limits::default() });
-    cluster.dial(STRANGER, 100);
+fn every_connection_in_burst_is_accepted_or_rejected() {
+    let mut cluster = cluster_with(0, Limits { unidentified_connections_max: 40, ..Limits::default() });
+    cluster.dial(RAW_ENDPOINT, 100);
     cluster.run(100 * MS);
     for n in 1..=100 {
-        if !cluster.ended(STRANGER, n) {
-            cluster.stranger_mut(STRANGER).say(n, &client_hello());
+        if !cluster.is_closed(RAW_ENDPOINT, n) {
+            cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &client_hello());
         }
     }
     cluster.run(SECOND);
-    let (mut greeted, mut refused) = (0, 0);
+    let (mut accepted, mut rejected) = (0, 0);
     for n in 1..=100 {
-        match refusal(&cluster, n) {
-            Some(why) => {
-                assert_eq!(why.code, Some(RefusalCode::TooMany));
-                assert!(why.reason.contains("limits.unspoken_connections"), "{}", why.reason);
-                refused += 1;
+        match rejection(&cluster, n) {
+            Some(frame) => {
+                assert_eq!(frame.code, Some(RejectionCode::TooManyConnections));
+                assert!(frame.reason.contains("limits.unspoken_connections"), "{}", frame.reason);
+                rejected += 1;
             }
             None => {
-                assert!(!cluster.strangers[&STRANGER].conns[&n].1.is_empty(), "{n} heard nothing");
-                greeted += 1;
+                assert!(!cluster.raw_endpoints[&RAW_ENDPOINT].conns[&n].1.is_empty(), "{n} received nothing");
+                accepted += 1;
             }
         }
     }
-    assert_eq!((greeted, refused), (40, 60));
-    works(&mut cluster);
+    assert_eq!((accepted, rejected), (40, 60));
+    assert_healthy(&mut cluster);
 }
 
 #[test]
-fn the_client_that_is_idle_longest_makes_place_for_a_newcomer() {
+fn longest_idle_client_is_evicted_for_new_client() {
     let mut cluster = cluster_with(6, Limits { client_connections_max: 4, ..Limits::default() });
     for n in 1..=3 {
-        cluster.stranger_mut(STRANGER).say(n, &client_hello());
+        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &client_hello());
         cluster.run(100 * MS);
     }
-    // All places are taken, and all clients were busy within the last second.
-    cluster.stranger_mut(STRANGER).say(4, &client_hello());
+    // The connection limit is reached, and all clients were active within the last second.
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(4, &client_hello());
     cluster.run(100 * MS);
-    let reason = refusal(&cluster, 4).expect("no place is free").reason;
+    let reason = rejection(&cluster, 4).expect("the connection limit is reached").reason;
     assert!(reason.contains("none of them is idle"), "{reason}");
     cluster.run(1500 * MS);
     let keepalive = FrameHeader::new(FrameKind::Keepalive, [0; 5]).encode();
     let status = wire::encode_request(1, &Request::Read(Read::Status { first: P, partitions_max: 1 }));
-    cluster.stranger_mut(STRANGER).say(1, &status);
-    cluster.stranger_mut(STRANGER).say(2, &keepalive);
-    works(&mut cluster);
-    cluster.stranger_mut(STRANGER).say(5, &client_hello());
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &status);
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(2, &keepalive);
+    assert_healthy(&mut cluster);
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(5, &client_hello());
     cluster.run(SECOND);
-    let reason = refusal(&cluster, 2).expect("it only says that it is there").reason;
+    let reason = rejection(&cluster, 2).expect("a keepalive does not count as activity").reason;
     assert!(reason.contains("closed for a new connection"), "{reason}");
-    let stays = |n: u64| refusal(&cluster, n).is_none() && !cluster.ended(STRANGER, n);
-    assert!(stays(1) && stays(3) && stays(5));
-    works(&mut cluster);
+    let is_open = |n: u64| rejection(&cluster, n).is_none() && !cluster.is_closed(RAW_ENDPOINT, n);
+    assert!(is_open(1) && is_open(3) && is_open(5));
+    assert_healthy(&mut cluster);
 }
 
 #[test]
-fn uploads_that_do_not_come_keep_nobody_else_waiting() {
+fn stalled_uploads_do_not_block_other_clients() {
     let limits = Limits { client_bytes_max: 4 << 20, ..Limits::default() };
     let mut cluster = cluster_with(60, limits.clone());
-    // Sixty clients announce 2 MB each; some send nothing of it, some the half, none the rest.
-    let announced = forged(FrameKind::AppendRequest, 0, PAYLOAD_BYTES_MAX as u32);
+    // Sixty clients announce 2 MB each. They send nothing, a little or half of it, and none sends the rest.
+    let announced = forged_header(FrameKind::AppendRequest, 0, PAYLOAD_BYTES_MAX as u32);
     for n in 1..=60u64 {
-        let some = vec![1; [0, 70 << 10, 1 << 20][n as usize % 3]];
-        cluster.stranger_mut(STRANGER).say(n, &[client_hello(), announced.clone(), some].concat());
+        let partial_payload = vec![1; [0, 70 << 10, 1 << 20][n as usize % 3]];
+        cluster
+            .raw_endpoint_mut(RAW_ENDPOINT)
+            .send(n, &[client_hello(), announced.clone(), partial_payload].concat());
     }
     for _ in 0..8 {
         cluster.run(500 * MS);
-        let held = cluster.nodes[&1].net.client_bytes();
-        assert!(held <= limits.client_bytes_max + PAYLOAD_BYTES_MAX + 256, "{held} bytes are held");
-        works(&mut cluster);
+        let used_bytes = cluster.nodes[&1].net.client_bytes();
+        assert!(
+            used_bytes <= limits.client_bytes_max + PAYLOAD_BYTES_MAX + 256,
+            "{used_bytes} bytes are in use"
+        );
+        assert_healthy(&mut cluster);
     }
-    // A half frame is given up after its time, also where the rest of it is not received for lack of memory.
+    // A partial frame times out even if the node has stopped receiving it because it is out of memory.
     cluster.run(limits.frame_timeout.as_nanos() as u64);
-    assert!((1..=60).all(|n| cluster.ended(STRANGER, n)), "half frames are closed, held or not");
+    assert!(
+        (1..=60).all(|n| cluster.is_closed(RAW_ENDPOINT, n)),
+        "partial frames time out, whether or not they are paused"
+    );
     assert_eq!((cluster.nodes[&1].net.client_bytes(), cluster.nodes[&1].net.connections()), (0, 3));
-    works(&mut cluster);
+    assert_healthy(&mut cluster);
 }
 
 #[test]
-fn a_client_that_goes_away_while_its_reads_wait_is_noticed_at_once() {
+fn disconnect_is_detected_promptly_while_reads_are_parked() {
     let mut cluster = cluster_with(8, Limits { client_bytes_max: 4 << 20, ..Limits::default() });
     cluster.node(1).reads_hang = true;
     let read = wire::encode_request(1, &READ);
-    for said in [&client_hello()[..], &read] {
-        (1..=8).for_each(|n| cluster.stranger_mut(STRANGER).say(n, said));
+    for frame in [&client_hello()[..], &read] {
+        (1..=8).for_each(|n| cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, frame));
         cluster.run(100 * MS);
     }
-    assert!(cluster.nodes[&1].unanswered.len() < 8, "some reads wait for memory");
+    assert!(cluster.nodes[&1].pending_requests.len() < 8, "some reads wait for memory");
     let before = cluster.nodes[&1].net.connections();
-    (1..=8).for_each(|n| cluster.stranger_mut(STRANGER).hang_up(n));
-    // The node notices sooner than a keepalive to the waiting client would reveal it.
+    (1..=8).for_each(|n| cluster.raw_endpoint_mut(RAW_ENDPOINT).close(n));
+    // The node detects the disconnects sooner than a keepalive to the waiting client would.
     cluster.until(100 * MS, |c| c.nodes[&1].net.connections() == before - 8);
-    assert!(cluster.nodes[&1].unanswered.is_empty(), "the shard is told of those that it knows");
+    assert!(cluster.nodes[&1].pending_requests.is_empty(), "the shard is notified for the reads that it has");
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
-    works(&mut cluster);
+    assert_healthy(&mut cluster);
 }
 
 #[test]
-fn a_client_that_goes_away_while_its_upload_waits_is_noticed_at_once() {
+fn disconnect_is_detected_promptly_while_upload_is_paused() {
     let mut cluster = cluster_with(20, Limits { client_bytes_max: 4 << 20, ..Limits::default() });
-    let announced = forged(FrameKind::AppendRequest, 0, PAYLOAD_BYTES_MAX as u32);
+    let announced = forged_header(FrameKind::AppendRequest, 0, PAYLOAD_BYTES_MAX as u32);
     for n in 1..=20 {
         // Half of the payload is sent, and the rest never is.
         let half = vec![1; PAYLOAD_BYTES_MAX / 2];
-        cluster.stranger_mut(STRANGER).say(n, &[client_hello(), announced.clone(), half].concat());
+        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &[client_hello(), announced.clone(), half].concat());
     }
     cluster.run(500 * MS);
     let before = cluster.nodes[&1].net.connections();
-    // Nothing is received from most of them, and the others hold the memory.
-    (2..=20).for_each(|n| cluster.stranger_mut(STRANGER).hang_up(n));
+    // The node has stopped reading from most of these connections, because the others hold the memory.
+    (2..=20).for_each(|n| cluster.raw_endpoint_mut(RAW_ENDPOINT).close(n));
     cluster.until(200 * MS, |c| c.nodes[&1].net.connections() == before - 19);
-    works(&mut cluster);
+    assert_healthy(&mut cluster);
 }
 
 #[test]
-fn slow_uploads_over_the_bound_all_arrive_the_oldest_first() {
+fn uploads_exceeding_memory_limit_all_complete() {
     let mut cluster = cluster_with(0, Limits { client_bytes_max: 4 << 20, ..Limits::default() });
     let payload = Bytes::from(vec![7u8; PAYLOAD_BYTES_MAX]);
     for id in 20..30 {
         let timeout = Duration::from_secs(60);
-        cluster.client(id, ClientOptions::new(vec![cluster.address(1)]).timeout(timeout));
-        cluster.ask(id, 1, ClientRequest::append(P, payload.clone()));
+        cluster.add_client(id, ClientOptions::new(vec![cluster.address(1)]).timeout(timeout));
+        cluster.submit(id, 1, ClientRequest::append(P, payload.clone()));
     }
-    let all = |c: &Cluster| (20..30).all(|id| c.done(id).len() == 1);
-    cluster.until(30 * SECOND, all);
-    assert!((20..30).all(|id| cluster.done(id)[0].result.is_ok()));
-    cluster.turn(1); // it reaps the last send
+    let all_completed = |c: &Cluster| (20..30).all(|id| c.finished(id).len() == 1);
+    cluster.until(30 * SECOND, all_completed);
+    assert!((20..30).all(|id| cluster.finished(id)[0].result.is_ok()));
+    cluster.tick(1); // reap the completion of the last send
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
 #[test]
-fn clients_that_do_not_read_hold_up_the_others_for_seconds_at_most() {
+fn clients_that_never_read_delay_others_only_briefly() {
     let limits = Limits { client_bytes_max: 8 << 20, ..Limits::default() };
     let mut cluster = cluster_with(12, limits.clone());
-    cluster.stranger_mut(STRANGER).reads = false;
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).is_reading = false;
     let reads: Vec<u8> =
         (0..100).flat_map(|number| wire::encode_request(number, &default_read().request)).collect();
     for n in 1..=12 {
-        cluster.stranger_mut(STRANGER).say(n, &[client_hello(), reads.clone()].concat());
+        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &[client_hello(), reads.clone()].concat());
     }
     cluster.run(SECOND);
-    works(&mut cluster);
+    assert_healthy(&mut cluster);
     assert!(cluster.nodes[&1].net.client_bytes() <= limits.client_bytes_max);
-    // A client that reads its answers gets its turn.
-    let rounds = 5 * limits.pressed_send_timeout.as_nanos() as u64;
-    call(&mut cluster, CLIENT, default_read().within(Duration::from_secs(30)), rounds).unwrap();
-    works(&mut cluster);
+    // A client that does read its responses is eventually served.
+    let timeout_ns = 5 * limits.memory_pressure_send_timeout.as_nanos() as u64;
+    call(&mut cluster, CLIENT, default_read().within(Duration::from_secs(30)), timeout_ns).unwrap();
+    assert_healthy(&mut cluster);
 }
 
-/// Reads wait for memory that is held by reads on a hanging disk, from other connections or their own. Later requests
-/// on the same connection are still served, and each read is answered in the end.
+/// Reads wait for memory that is held by reads on a stalled disk, from other connections or from their own. Later
+/// requests on the same connection are still served, and every read eventually completes.
 #[test]
-fn reads_that_wait_hold_up_nothing_behind_them() {
+fn parked_reads_do_not_block_later_requests() {
     let limits = Limits { client_bytes_max: 8 << 20, ..Limits::default() };
-    for others in [0, 8] {
-        let mut cluster = cluster_with(others, limits.clone());
+    for other_connections in [0, 8] {
+        let mut cluster = cluster_with(other_connections, limits.clone());
         cluster.node(1).reads_hang = true;
-        for n in 1..=others {
+        for n in 1..=other_connections {
             let read = wire::encode_request(n, &READ);
-            cluster.stranger_mut(STRANGER).say(n, &[client_hello(), read.to_vec()].concat());
+            cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &[client_hello(), read.to_vec()].concat());
         }
         cluster.run(SECOND);
-        let room = if others == 0 { 1 } else { 4 };
-        let before = cluster.done(CLIENT).len();
+        let reads_max = if other_connections == 0 { 1 } else { 4 };
+        let before = cluster.finished(CLIENT).len();
         let read = ClientRequest::new(READ).within(Duration::from_secs(60));
         for n in 0..40 {
-            cluster.ask(CLIENT, 100 + n, read.clone());
+            cluster.submit(CLIENT, 100 + n, read.clone());
         }
         for _ in 0..20 {
-            works(&mut cluster);
+            assert_healthy(&mut cluster);
         }
-        assert!(cluster.nodes[&1].unanswered.len() <= room, "reads keep to their bounds");
+        assert!(cluster.nodes[&1].pending_requests.len() <= reads_max, "reads stay within their limit");
         assert!(cluster.nodes[&1].net.client_bytes() <= limits.client_bytes_max);
-        cluster.node(1).answer_reads();
-        assert!(cluster.run_until(30 * SECOND, |c| c.done(CLIENT).len() == before + 20 + 40), "{others}");
-        assert!(cluster.done(CLIENT).iter().all(|done| done.result.is_ok()));
+        cluster.node(1).resume_reads();
+        assert!(
+            cluster.run_until(30 * SECOND, |c| c.finished(CLIENT).len() == before + 20 + 40),
+            "{other_connections}"
+        );
+        assert!(cluster.finished(CLIENT).iter().all(|done| done.result.is_ok()));
         cluster.run(SECOND);
         assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
     }
 }
 
 #[test]
-fn a_connection_that_opens_session_after_session_is_told_its_bound() {
+fn sessions_beyond_connection_limit_are_rejected() {
     let mut cluster = cluster_with(0, Limits { sessions_per_connection_max: 5, ..Limits::default() });
     for key in 0..8u128 {
         let open = ClientRequest::open_session(P, tidelog_types::SessionKey(key));
-        cluster.ask(CLIENT, 100 + key as u64, open);
+        cluster.submit(CLIENT, 100 + key as u64, open);
     }
-    let before = cluster.done(CLIENT).len();
-    cluster.until(SECOND, |c| c.done(CLIENT).len() == before + 8);
-    let refused: Vec<_> = cluster.done(CLIENT).iter().filter_map(|d| d.result.as_ref().err()).collect();
-    assert_eq!(refused.len(), 3);
-    for error in refused {
-        let said = error.to_string();
-        assert!(said.contains("this connection has reached the limit of 5"), "{said}");
+    let before = cluster.finished(CLIENT).len();
+    cluster.until(SECOND, |c| c.finished(CLIENT).len() == before + 8);
+    let rejected: Vec<_> = cluster.finished(CLIENT).iter().filter_map(|d| d.result.as_ref().err()).collect();
+    assert_eq!(rejected.len(), 3);
+    for error in rejected {
+        let message = error.to_string();
+        assert!(message.contains("this connection has reached the limit of 5"), "{message}");
     }
 }
 
 #[test]
-fn one_client_too_many_is_told_so() {
+fn clients_beyond_connection_limit_are_rejected() {
     let mut cluster = cluster_with(6, Limits { client_connections_max: 4, ..Limits::default() });
     for n in 1..=6 {
-        cluster.stranger_mut(STRANGER).say(n, &client_hello());
+        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &client_hello());
         cluster.run(20 * MS);
     }
     cluster.run(2 * SECOND);
-    let ended: Vec<u64> = (1..=6).filter(|n| cluster.ended(STRANGER, *n)).collect();
-    assert_eq!(ended, [4, 5, 6], "one client was there before");
-    is_ended(&mut cluster, 6, Some(RefusalCode::TooMany));
+    let closed: Vec<u64> = (1..=6).filter(|n| cluster.is_closed(RAW_ENDPOINT, *n)).collect();
+    assert_eq!(closed, [4, 5, 6], "one client was already connected");
+    assert_closed(&mut cluster, 6, Some(RejectionCode::TooManyConnections));
 }
 
 #[test]
-fn a_client_that_asks_and_does_not_read_costs_flat_memory() {
+fn client_that_never_reads_responses_uses_bounded_memory() {
     let mut cluster = cluster_with(1, Limits::default());
-    cluster.stranger_mut(STRANGER).reads = false;
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).is_reading = false;
     let mut requests = client_hello();
     for number in 0..20_000 {
         requests.extend_from_slice(&wire::encode_request(number, &default_read().request));
     }
-    cluster.stranger_mut(STRANGER).say(1, &requests);
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &requests);
     for _ in 0..20 {
         cluster.run(500 * MS);
         let limit = cluster.limits.request_bytes_in_flight_max + (2 << 20);
         assert!(cluster.nodes[&1].net.client_bytes() <= limit);
     }
-    assert!(cluster.nodes[&1].asked < 50, "{} requests were read", cluster.nodes[&1].asked);
-    works(&mut cluster);
-    // In the end the node closes the connection.
+    assert!(cluster.nodes[&1].request_count < 50, "{} requests were read", cluster.nodes[&1].request_count);
+    assert_healthy(&mut cluster);
+    // Eventually the node closes the connection.
     cluster.run(70 * SECOND);
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
     assert_eq!(cluster.nodes[&1].net.connections(), 3);
-    works(&mut cluster);
+    assert_healthy(&mut cluster);
 }
 
 #[test]
-fn all_clients_together_stay_within_the_total() {
+fn total_client_memory_stays_within_limit() {
     let mut cluster = cluster_with(0, Limits { client_bytes_max: 4 << 20, ..Limits::default() });
-    cluster.node(1).mood = Mood::Silent;
+    cluster.node(1).mode = StubMode::Unresponsive;
     for id in 20..30 {
-        cluster.client(id, ClientOptions::new(vec![cluster.address(1)]).timeout(Duration::from_secs(60)));
+        cluster.add_client(id, ClientOptions::new(vec![cluster.address(1)]).timeout(Duration::from_secs(60)));
         for tag in 0..100 {
             let payload = Bytes::from(vec![0u8; 60 << 10]);
-            cluster.ask(id, tag, ClientRequest::append(P, payload));
+            cluster.submit(id, tag, ClientRequest::append(P, payload));
         }
     }
     cluster.run(SECOND);
-    let held = cluster.nodes[&1].net.client_bytes();
-    assert!((3 << 20..=5 << 20).contains(&held), "{held}");
-    // As answers leave, the others have their turn, and all are answered.
+    let used_bytes = cluster.nodes[&1].net.client_bytes();
+    assert!((3 << 20..=5 << 20).contains(&used_bytes), "{used_bytes}");
+    // As responses are sent, memory is freed for the other clients, until all requests have completed.
     for _ in 0..2000 {
-        cluster.node(1).answer_all();
+        cluster.node(1).respond_to_all();
         cluster.run(20 * MS);
-        if (20..30).all(|id| cluster.done(id).len() == 100) {
+        if (20..30).all(|id| cluster.finished(id).len() == 100) {
             break;
         }
     }
     assert!(
-        (20..30).all(|id| cluster.done(id).len() == 100 && cluster.done(id).iter().all(|d| d.result.is_ok()))
+        (20..30)
+            .all(|id| cluster.finished(id).len() == 100
+                && cluster.finished(id).iter().all(|d| d.result.is_ok()))
     );
-    cluster.turn(1); // it reaps the last send
+    cluster.tick(1); // reap the completion of the last send
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
@@ -415,27 +436,27 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn no_bytes_do_harm(
-        says in prop::collection::vec((0u8..6, prop::collection::vec(any::<u8>(), 0..500)), 1..8),
+    fn arbitrary_bytes_do_not_harm_node(
+        chunks in prop::collection::vec((0u8..6, prop::collection::vec(any::<u8>(), 0..500)), 1..8),
     ) {
         let mut cluster = cluster_with(1, Limits::default());
-        for (prefix, bytes) in says {
-            let mut said = match prefix {
+        for (prefix, bytes) in chunks {
+            let mut input = match prefix {
                 0 => client_hello(),
-                1 => forged(FrameKind::AppendRequest, 0, bytes.len() as u32),
-                2 => forged(FrameKind::Read, 0, 0),
-                3 => [client_hello(), forged(FrameKind::OpenSession, 0, 0)].concat(),
-                4 => forged(FrameKind::Hello, bytes.len() as u32, 0),
+                1 => forged_header(FrameKind::AppendRequest, 0, bytes.len() as u32),
+                2 => forged_header(FrameKind::Read, 0, 0),
+                3 => [client_hello(), forged_header(FrameKind::OpenSession, 0, 0)].concat(),
+                4 => forged_header(FrameKind::Hello, bytes.len() as u32, 0),
                 _ => vec![],
             };
-            said.extend_from_slice(&bytes);
-            if !cluster.ended(STRANGER, 1) && !said.is_empty() {
-                cluster.stranger_mut(STRANGER).say(1, &said);
+            input.extend_from_slice(&bytes);
+            if !cluster.is_closed(RAW_ENDPOINT, 1) && !input.is_empty() {
+                cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &input);
             }
             cluster.run(50 * MS);
         }
         cluster.run(12 * SECOND);
-        works(&mut cluster);
+        assert_healthy(&mut cluster);
         prop_assert!(cluster.nodes[&1].net.connections() <= 4);
     }
 }

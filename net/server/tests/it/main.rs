@@ -1,23 +1,24 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form a single binary, because each test binary is compiled and linked
+//! separately.
 
+mod bootstrap;
 mod channels;
 mod clients;
+mod coalescing;
 mod common;
-mod formation;
 mod handles;
 mod hostile;
 mod impostors;
+mod joining;
 mod logs;
-mod newcomers;
 mod nodes;
 #[path = "../../../../engine/protocol/tests/it/reader.rs"]
 mod reader;
 mod reads;
-mod real;
 mod retries;
-mod runs;
 mod shards;
 mod slow_nodes;
 mod snapshots;
+mod threaded_client;
 mod trust;
 mod wire;

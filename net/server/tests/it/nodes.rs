@@ -1,7 +1,7 @@
 //! Real nodes in this process, with threads, files and loopback sockets.
 //!
-//! Prefer `TestCluster`. These nodes are for what it does not have: the kernel's back-ends, calls that block, several
-//! shards, a clean stop, and the forwarding of an embedded node.
+//! Prefer `TestCluster`. These nodes are for what it cannot simulate: the kernel I/O backends, blocking calls, multiple
+//! shards, a clean shutdown, and request forwarding by an embedded node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,19 +15,19 @@ use tidelog_types::{Address, NodeId, PartitionId};
 
 pub(crate) const P: PartitionId = PartitionId(0);
 
-/// The time-out of a test's wait. It is long because the machine may be busy.
-pub(crate) const LONG: Duration = Duration::from_secs(120);
+/// The timeout for waits in tests. It is long because the host may be busy.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Polls `seen` until it returns a value.
-pub(crate) fn wait_for<T>(what: &str, mut seen: impl FnMut() -> Option<T>) -> T {
+/// Polls `value` until it returns `Some`, and panics after `LONG_TIMEOUT`.
+pub(crate) fn wait_for<T>(description: &str, mut value: impl FnMut() -> Option<T>) -> T {
     let step = Duration::from_millis(50);
-    for _ in 0..LONG.as_millis() / step.as_millis() {
-        if let Some(seen) = seen() {
-            return seen;
+    for _ in 0..LONG_TIMEOUT.as_millis() / step.as_millis() {
+        if let Some(value) = value() {
+            return value;
         }
         std::thread::park_timeout(step);
     }
-    panic!("after {LONG:?} still waiting for {what}");
+    panic!("after {LONG_TIMEOUT:?} still waiting for {description}");
 }
 
 /// Returns an address that no other node and no outgoing connection uses: each test process has its own loopback
@@ -42,17 +42,18 @@ pub(crate) struct Nodes {
     dir: tempfile::TempDir,
     initial_members: Vec<InitialMember>,
     nodes: BTreeMap<u64, Engine>,
-    /// Changes the configuration of each node that starts. Without a change, the cluster has one partition.
+    /// Adjusts the configuration of each node before it starts. By default, the cluster has one partition.
     adjust: Box<dyn Fn(&mut Config) + Send>,
 }
 
 impl Nodes {
-    /// Configures one node for each number of addresses, and starts none of them.
-    pub(crate) fn new(addresses: &[usize], adjust: impl Fn(&mut Config) + Send + 'static) -> Nodes {
-        let free = |count| Vec::from_iter((0..count).map(|_| free_address()));
-        let member = |(id, count): (u64, &usize)| InitialMember::new(NodeId(id), free(*count));
+    /// Configures one node for each element of `address_counts`, with that many listen addresses, and starts none of
+    /// them.
+    pub(crate) fn new(address_counts: &[usize], adjust: impl Fn(&mut Config) + Send + 'static) -> Nodes {
+        let free_addresses = |count| Vec::from_iter((0..count).map(|_| free_address()));
+        let member = |(id, count): (u64, &usize)| InitialMember::new(NodeId(id), free_addresses(*count));
         let (dir, initial_members) =
-            (tempfile::tempdir().unwrap(), (1..).zip(addresses).map(member).collect());
+            (tempfile::tempdir().unwrap(), (1..).zip(address_counts).map(member).collect());
         Nodes { dir, initial_members, nodes: BTreeMap::new(), adjust: Box::new(adjust) }
     }
 
@@ -61,11 +62,14 @@ impl Nodes {
         Nodes::start_with(&vec![1; count], |_| {})
     }
 
-    /// Starts one node for each number of addresses.
-    pub(crate) fn start_with(addresses: &[usize], adjust: impl Fn(&mut Config) + Send + 'static) -> Nodes {
-        let mut nodes = Nodes::new(addresses, adjust);
-        (1..=addresses.len() as u64).for_each(|id| nodes.open(id));
-        nodes.nodes.keys().for_each(|id| nodes.wait(*id));
+    /// Starts one node for each element of `address_counts`, with that many listen addresses.
+    pub(crate) fn start_with(
+        address_counts: &[usize],
+        adjust: impl Fn(&mut Config) + Send + 'static,
+    ) -> Nodes {
+        let mut nodes = Nodes::new(address_counts, adjust);
+        (1..=address_counts.len() as u64).for_each(|id| nodes.open(id));
+        nodes.nodes.keys().for_each(|id| nodes.wait_until_ready(*id));
         nodes
     }
 
@@ -77,23 +81,23 @@ impl Nodes {
         self.open_with(id, no_machines());
     }
 
-    pub(crate) fn open_with(&mut self, id: u64, machines: MachineFactory) {
+    pub(crate) fn open_with(&mut self, id: u64, state_machines: MachineFactory) {
         let mut config = Config::single(self.dir.path().join(format!("n{id}")));
         config.apply_profile("tiny").unwrap();
-        // A slow sync of a busy host does not change the leader.
+        // A slow fsync on a busy host must not cause a leader change.
         config.replication.stall_timeout = Duration::from_secs(10);
         config.node.id = NodeId(id);
         config.cluster.name = "test".into();
         config.cluster.nodes = self.initial_members.clone();
         (config.cluster.partitions, config.cluster.replication) = (1, self.initial_members.len());
         (self.adjust)(&mut config);
-        self.nodes.insert(id, tidelog_net::open_with(config, machines).unwrap());
+        self.nodes.insert(id, tidelog_net::open_with(config, state_machines).unwrap());
     }
 
-    /// Waits until a node serves, and knows a leader.
-    pub(crate) fn wait(&self, id: u64) {
-        self.nodes[&id].wait_serving(|_| {}).wait_timeout(LONG).unwrap();
-        self.partition(id).wait_for_leader().wait_timeout(LONG).unwrap();
+    /// Waits until a node is serving and knows a leader.
+    pub(crate) fn wait_until_ready(&self, id: u64) {
+        self.nodes[&id].wait_serving(|_| {}).wait_timeout(LONG_TIMEOUT).unwrap();
+        self.partition(id).wait_for_leader().wait_timeout(LONG_TIMEOUT).unwrap();
     }
 
     pub(crate) fn stop(&mut self, id: u64) {
@@ -108,15 +112,15 @@ impl Nodes {
         &self.nodes[&id]
     }
 
-    /// The node that leads, as one of them knows it.
+    /// Returns the leader, as seen by the first running node.
     pub(crate) fn leader(&self) -> u64 {
         let (id, _) = self.nodes.first_key_value().unwrap();
-        self.partition(*id).wait_for_leader().wait_timeout(LONG).unwrap().get()
+        self.partition(*id).wait_for_leader().wait_timeout(LONG_TIMEOUT).unwrap().get()
     }
 
     pub(crate) fn client_options(&self) -> ClientOptions {
         let seeds = self.initial_members.iter().map(|member| member.addresses[0].clone());
-        ClientOptions::at(seeds.collect()).cluster("test").timeout(LONG)
+        ClientOptions::at(seeds.collect()).cluster("test").timeout(LONG_TIMEOUT)
     }
 
     pub(crate) fn client(&self) -> Client {

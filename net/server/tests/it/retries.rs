@@ -1,17 +1,17 @@
-//! A retry in a session gets the position and the result of its first attempt, through a client.
+//! Tests, through a client, that a retry in a session returns the position and result of its first attempt.
 
 use crate::nodes::P;
 use std::io::Cursor;
 use tidelog::embedded::no_machines;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog_client::{Error, Level, Outcome, RequestError};
+use tidelog_client::{ConsistencyLevel, Error, Outcome, RequestError};
 use tidelog_testing::TestCluster;
 use tidelog_types::{PartitionId, Sequence, SessionKey, SessionRef};
 
 /// A state machine that returns the previous payload.
-struct Previous(Vec<u8>);
+struct PreviousPayload(Vec<u8>);
 
-impl StateMachine for Previous {
+impl StateMachine for PreviousPayload {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
         for entry in batch {
             results.set(entry, std::mem::replace(&mut self.0, entry.records().flatten().copied().collect()));
@@ -28,45 +28,45 @@ impl StateMachine for Previous {
 }
 
 #[test]
-fn a_client_gets_the_results_of_a_state_machine() {
-    let machines = |_| tidelog::machines(|name| (name.id == P).then(|| Previous(Vec::new())));
-    let mut cluster = TestCluster::with(1, 1, &[("cluster.partitions", "2")], machines);
+fn client_receives_state_machine_results() {
+    let state_machines = |_| tidelog::machines(|name| (name.id == P).then(|| PreviousPayload(Vec::new())));
+    let mut cluster = TestCluster::with(1, 1, &[("cluster.partitions", "2")], state_machines);
     let log = cluster.client().partition_by_id(P);
     let mut result = |payload: &'static [u8]| cluster.run(log.append(payload)).unwrap().result;
-    assert_eq!(result(b"first").as_deref(), Ok(&b""[..]), "an empty result is not none");
+    assert_eq!(result(b"first").as_deref(), Ok(&b""[..]), "an empty result differs from no result");
     assert_eq!(result(b"second").as_deref(), Ok(&b"first"[..]));
     let session = cluster.run(log.open_session(SessionKey(7))).unwrap();
-    let once = SessionRef { session, sequence: Sequence(1) };
-    let third = cluster.run(log.append_once(once, "third")).unwrap();
-    let again = cluster.run(log.append_once(once, "third")).unwrap();
+    let session_ref = SessionRef { session, sequence: Sequence(1) };
+    let third = cluster.run(log.append_once(session_ref, "third")).unwrap();
+    let retry = cluster.run(log.append_once(session_ref, "third")).unwrap();
     assert_eq!(third.result.as_deref(), Ok(&b"second"[..]));
     assert_eq!(
-        (again.position, again.result),
+        (retry.position, retry.result),
         (third.position, third.result),
         "the retry came after the entry was applied"
     );
-    let plain = cluster.run(cluster.client().partition_by_id(PartitionId(1)).append("a")).unwrap();
-    assert_eq!(plain.result, Err(tidelog::NoResult::NoStateMachine));
+    let log_only = cluster.run(cluster.client().partition_by_id(PartitionId(1)).append("a")).unwrap();
+    assert_eq!(log_only.result, Err(tidelog::NoResult::NoStateMachine));
 }
 
 #[test]
-fn a_client_appends_and_reads_through_a_node() {
+fn client_appends_idempotently_and_reads_back() {
     let mut cluster = TestCluster::new(1, |_| no_machines());
     let log = cluster.client().partition_by_id(P);
     let first = cluster.run(log.append("first")).unwrap();
     let session = cluster.run(log.open_session(SessionKey(7))).unwrap();
-    let once = SessionRef { session, sequence: Sequence(1) };
-    let second = cluster.run(log.append_once(once, "second")).unwrap();
-    let again = cluster.run(log.append_once(once, "second")).unwrap();
-    assert_eq!(again, second, "a retry finds the record that is there");
+    let session_ref = SessionRef { session, sequence: Sequence(1) };
+    let second = cluster.run(log.append_once(session_ref, "second")).unwrap();
+    let retry = cluster.run(log.append_once(session_ref, "second")).unwrap();
+    assert_eq!(retry, second, "a retry returns the existing record");
 
-    for level in [Level::Linearizable, Level::Local] {
-        let read = cluster.run(log.read_page(.., level)).unwrap();
+    for consistency in [ConsistencyLevel::Linearizable, ConsistencyLevel::Local] {
+        let read = cluster.run(log.read_page(.., consistency)).unwrap();
         let found: Vec<_> = read.records.iter().map(|r| (r.index, &r.payload[..])).collect();
         assert_eq!(found, [(first.index, &b"first"[..]), (second.index, b"second")]);
     }
 
-    let other = cluster.run(log.append_once(once, "another")).unwrap_err();
-    assert_eq!(other, Error::Refused(RequestError::SequenceReused { offset: second.offsets.start }));
-    assert_eq!(other.outcome(), Outcome::NotDone);
+    let error = cluster.run(log.append_once(session_ref, "another")).unwrap_err();
+    assert_eq!(error, Error::Rejected(RequestError::SequenceReused { offset: second.offsets.start }));
+    assert_eq!(error.outcome(), Outcome::NotDone);
 }

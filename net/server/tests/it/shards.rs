@@ -1,6 +1,6 @@
 //! Nodes with different numbers of shards, in one cluster and over real connections.
 
-use crate::nodes::{LONG, Nodes, wait_for};
+use crate::nodes::{LONG_TIMEOUT, Nodes, wait_for};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::PartitionId;
@@ -8,15 +8,15 @@ use tidelog::config::Config;
 use tidelog::status::NodeStatus;
 use tidelog_client::reads::Target;
 use tidelog_client::wire::ClientRequest;
-use tidelog_client::{Client, ClientOptions, Level};
+use tidelog_client::{Client, ClientOptions, ConsistencyLevel};
 use tidelog_protocol::{AdminReply, Read, Reply, Request, Until, WaitPolicy};
 use tidelog_types::{Index, NodeId, Offset};
 
 const PARTITIONS: u64 = 12;
 
-/// Repeats `ask` until the status covers all shards. A node answers without the shards that are late.
-fn of_all_shards(ask: impl Fn() -> NodeStatus) -> NodeStatus {
-    wait_for("the status of all shards", || Some(ask()).filter(NodeStatus::has_all_shards))
+/// Calls `get_status` until the status covers all shards, because a node omits the shards that respond late.
+fn complete_status(get_status: impl Fn() -> NodeStatus) -> NodeStatus {
+    wait_for("the status of all shards", || Some(get_status()).filter(NodeStatus::has_all_shards))
 }
 
 /// Starts nodes with these numbers of shards.
@@ -28,26 +28,26 @@ fn start(shards: &'static [usize], adjust: fn(&mut Config)) -> Nodes {
     })
 }
 
-fn append(client: &Client, round: u64, kept: &mut BTreeMap<u64, Vec<String>>) {
+fn append(client: &Client, round: u64, acknowledged: &mut BTreeMap<u64, Vec<String>>) {
     for partition in 0..PARTITIONS {
         let payload = format!("{round}/{partition}");
         let appended = client.partition_by_id(PartitionId(partition)).append(payload.clone()).wait();
         // A leader that was killed leaves some outcomes unknown.
         if appended.is_ok() {
-            kept.entry(partition).or_default().push(payload);
+            acknowledged.entry(partition).or_default().push(payload);
         }
     }
 }
 
 #[test]
-fn a_client_with_several_threads_keeps_the_order_of_each_partition() {
+fn multithreaded_client_preserves_order_per_partition() {
     let nodes = start(&[2], |_| {});
-    let options = ClientOptions::at(nodes.addresses(1)[..1].to_vec()).timeout(LONG);
+    let options = ClientOptions::at(nodes.addresses(1)[..1].to_vec()).timeout(LONG_TIMEOUT);
     let client = Client::connect(options.threads(5)).unwrap();
     let send =
         |number: u64| client.partition_by_id(PartitionId(number % PARTITIONS)).append(number.to_string());
-    for (number, answer) in (0..).zip(Vec::from_iter((0..50 * PARTITIONS).map(send))) {
-        assert_eq!(answer.wait().unwrap().offsets.start, Offset(number / PARTITIONS));
+    for (number, pending) in (0..).zip(Vec::from_iter((0..50 * PARTITIONS).map(send))) {
+        assert_eq!(pending.wait().unwrap().offsets.start, Offset(number / PARTITIONS));
     }
     assert_eq!(Vec::from_iter(client.nodes().into_keys()), [NodeId(1)]);
     // `close` waits for the requests of every thread.
@@ -63,113 +63,119 @@ fn a_client_with_several_threads_keeps_the_order_of_each_partition() {
 }
 
 #[test]
-fn nodes_with_one_two_and_four_shards_are_one_cluster() {
+fn nodes_with_different_shard_counts_form_one_cluster() {
     let mut nodes = start(&[1, 2, 4], |_| {});
     for node in [1, 2, 3].map(|id| nodes.engine(id)) {
         for partition in (0..PARTITIONS).map(PartitionId) {
-            node.replica(partition).wait_for_leader().wait_timeout(LONG).unwrap();
+            node.replica(partition).wait_for_leader().wait_timeout(LONG_TIMEOUT).unwrap();
         }
     }
     let client = nodes.client();
-    let mut kept = BTreeMap::new();
-    (0..5).for_each(|round| append(&client, round, &mut kept));
-    assert_eq!(kept.values().map(Vec::len).sum::<usize>() as u64, 5 * PARTITIONS, "nothing was in the way");
+    let mut acknowledged = BTreeMap::new();
+    (0..5).for_each(|round| append(&client, round, &mut acknowledged));
+    assert_eq!(
+        acknowledged.values().map(Vec::len).sum::<usize>() as u64,
+        5 * PARTITIONS,
+        "all appends succeed while no node is down"
+    );
 
     for id in 1..=3 {
         nodes.stop(id);
-        append(&client, 10 + id, &mut kept);
+        append(&client, 10 + id, &mut acknowledged);
         nodes.open(id);
-        nodes.engine(id).wait_serving(|_| {}).wait_timeout(LONG).unwrap();
-        append(&client, 20 + id, &mut kept);
+        nodes.engine(id).wait_serving(|_| {}).wait_timeout(LONG_TIMEOUT).unwrap();
+        append(&client, 20 + id, &mut acknowledged);
     }
 
-    // A client may ask any node for any partition, and each node has everything.
+    // A client may read any partition from any node, and every node has all acknowledged records.
     for (partition, id) in (0..PARTITIONS).flat_map(|partition| (1..=3).map(move |id| (partition, id))) {
         let (mut found, mut next, mut end) = (Vec::new(), Offset(0), Offset(1));
         while next < end {
             let read = client
                 .partition_by_id(PartitionId(partition))
                 .at(Target::Node(NodeId(id)))
-                .read_page(next.., Level::Linearizable);
+                .read_page(next.., ConsistencyLevel::Linearizable);
             let read = read.wait().unwrap();
             (next, end) = (read.next.offset, read.bounds.end);
             found.extend(read.records.into_iter().map(|record| record.payload));
         }
-        let missing = kept[&partition].iter().filter(|p| !found.iter().any(|f| f == p.as_bytes()));
+        let missing = acknowledged[&partition].iter().filter(|p| !found.iter().any(|f| f == p.as_bytes()));
         assert_eq!(missing.count(), 0, "partition {partition} on node {id}");
     }
     for id in 1..=3 {
-        let status = of_all_shards(|| nodes.engine(id).status().wait().unwrap());
+        let status = complete_status(|| nodes.engine(id).status().wait().unwrap());
         assert_eq!(status.core_partition, Some(PartitionId::CORE));
         assert_eq!(status.partitions.len() as u64, PARTITIONS + 1, "node {id}");
         assert!(status.partitions.iter().take(12).all(|partition| partition.high_water >= Index(5)));
     }
 
-    // A request for a whole node goes to all of its shards. It is refused until the other nodes have connected to the
-    // restarted one.
-    let raise = || client.request(ClientRequest::raise(NodeId(3))).wait();
+    // A node-wide request goes to all of the node's shards. This one is rejected until the other nodes have reconnected
+    // to the restarted node.
+    let raise = || client.request(ClientRequest::raise_feature_level(NodeId(3))).wait();
     let raised = wait_for("the feature level", || raise().ok());
-    assert!(matches!(raised, Reply::Admin(AdminReply::Raised { .. })), "{raised:?}");
-    let leads = |drained| match client.request(ClientRequest::drain(NodeId(3), drained)).wait().unwrap() {
-        Reply::Admin(AdminReply::Drained { leads }) => leads,
-        other => panic!("{other:?}"),
-    };
-    wait_for("a drained node to lead nothing", || (leads(true) == 0).then_some(()));
+    assert!(matches!(raised, Reply::Admin(AdminReply::FeatureLevelRaised { .. })), "{raised:?}");
+    let partitions_led =
+        |drained| match client.request(ClientRequest::drain(NodeId(3), drained)).wait().unwrap() {
+            Reply::Admin(AdminReply::Drained { partitions_led }) => partitions_led,
+            other => panic!("{other:?}"),
+        };
+    wait_for("a drained node to lead nothing", || (partitions_led(true) == 0).then_some(()));
     drop(client);
     nodes.close();
 }
 
 #[test]
-fn any_shard_answers_clients_for_its_node() {
+fn any_shard_serves_requests_for_entire_node() {
     let nodes = start(&[3], |_| {});
     for address in nodes.addresses(1) {
         let client = Client::connect(ClientOptions::at(vec![address.clone()])).unwrap();
         for partition in (0..PARTITIONS).map(PartitionId) {
-            let at = client.partition_by_id(partition).append("here").wait().unwrap();
+            let appended = client.partition_by_id(partition).append("here").wait().unwrap();
             let read = client
                 .partition_by_id(partition)
                 .at(Target::Address(address.clone()))
-                .read_page(at.offsets.start.., Level::Linearizable);
+                .read_page(appended.offsets.start.., ConsistencyLevel::Linearizable);
             assert_eq!(read.wait().unwrap().records[0].payload, "here");
         }
-        let status = of_all_shards(|| client.status(Target::Address(address.clone())).wait().unwrap());
+        let status = complete_status(|| client.status(Target::Address(address.clone())).wait().unwrap());
         assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS + 1), "{address}");
         assert!(status.partitions.iter().all(|partition| partition.high_water > Index(0)));
     }
     nodes.close();
 }
 
-/// Regression: tails that waited at the wrong shard used up all slots for forwarding between shards. Appends and status
-/// requests were refused as busy.
+/// Regression test: tail reads that waited at the wrong shard used up all slots for forwarding between shards, so
+/// appends and status requests were rejected as busy.
 #[test]
-fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
+fn reads_waiting_at_wrong_shard_do_not_block_others() {
     const READS: usize = 4400;
     let nodes = start(&[2], |config| config.limits = Config::single(&config.node.data_dir).limits);
     let (partition, address) = (PartitionId(1), nodes.addresses(1)[0].socket().unwrap());
-    let connect =
-        || Client::connect(ClientOptions::new(vec![address]).timeout(LONG).in_flight_max(READS)).unwrap();
+    let connect = || {
+        Client::connect(ClientOptions::new(vec![address]).timeout(LONG_TIMEOUT).in_flight_max(READS)).unwrap()
+    };
     let from = connect().partition_by_id(partition).append("before").wait().unwrap().offsets.end;
-    let wait_policy = WaitPolicy { time: LONG, until: Until::FirstRecord };
+    let wait_policy = WaitPolicy { time: LONG_TIMEOUT, until: Until::FirstRecord };
     let read = Request::Read(Read::Records {
         partition,
         from: from.into(),
         to: None,
         bytes_max: 1,
-        level: Level::Local,
+        consistency: ConsistencyLevel::Local,
         wait_policy,
     });
     let readers = [Target::Leader, Target::Node(NodeId(1))].map(|target| (connect(), target));
-    let ask = |(client, target): &(Client, Target)| {
+    let send_read = |(client, target): &(Client, Target)| {
         client.request(ClientRequest::new(read.clone()).at(target.clone()))
     };
-    let waiting: Vec<_> = readers.iter().cycle().take(READS).map(ask).collect();
-    let other = connect();
-    let all_wait = (0..1_000_000).any(|_| {
-        let status = other.status(Target::Address(address.into())).wait().unwrap();
+    let waiting: Vec<_> = readers.iter().cycle().take(READS).map(send_read).collect();
+    let other_client = connect();
+    let all_parked = (0..1_000_000).any(|_| {
+        let status = other_client.status(Target::Address(address.into())).wait().unwrap();
         status.bounds.iter().any(|queue| queue.name == "parked_reads" && queue.used == READS as u64)
     });
-    assert!(all_wait);
-    other.partition_by_id(partition).append("after").wait().unwrap();
+    assert!(all_parked);
+    other_client.partition_by_id(partition).append("after").wait().unwrap();
     for read in waiting {
         assert!(matches!(read.wait(), Ok(Reply::Records(read)) if read.offsets.end == from.next()));
     }
@@ -178,22 +184,23 @@ fn reads_that_wait_at_the_wrong_shard_keep_nobody_out() {
 
 /// Without routes, each partition would cost a redirect.
 #[test]
-fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
-    const MANY: u64 = 300;
+fn client_learns_all_leaders_after_few_redirects() {
+    const PARTITION_COUNT: u64 = 300;
     let nodes = start(&[1, 2, 3], |config| {
-        config.cluster.partitions = MANY;
-        // On a busy host, short time-outs would change leaders while redirects are counted.
+        config.cluster.partitions = PARTITION_COUNT;
+        // On a busy host, a short election timeout would change leaders while the redirects are being counted.
         config.replication.election_timeout = Duration::from_secs(2);
     });
-    let partitions = || (0..MANY).map(PartitionId);
-    let connect = || Client::connect(ClientOptions::at(nodes.addresses(1).to_vec()).timeout(LONG)).unwrap();
+    let partitions = || (0..PARTITION_COUNT).map(PartitionId);
+    let connect =
+        || Client::connect(ClientOptions::at(nodes.addresses(1).to_vec()).timeout(LONG_TIMEOUT)).unwrap();
     let operator = connect();
-    // Node 1 leads nothing, and knows every leader.
+    // Drain node 1, so that it leads no partition but knows every leader.
     operator.request(ClientRequest::drain(NodeId(1), true)).wait().unwrap();
     for partition in partitions().map(|id| nodes.engine(1).replica(id)) {
         let is_led_elsewhere = (0..1_000_000).any(|_| {
-            partition.read_barrier(Level::Linearizable).wait().ok();
-            partition.wait_for_leader().wait_timeout(LONG).unwrap() != NodeId(1)
+            partition.read_barrier(ConsistencyLevel::Linearizable).wait().ok();
+            partition.wait_for_leader().wait_timeout(LONG_TIMEOUT).unwrap() != NodeId(1)
         });
         assert!(is_led_elsewhere);
     }
@@ -205,6 +212,6 @@ fn a_client_learns_the_leaders_of_all_partitions_after_a_few_redirects() {
         client.partition_by_id(partition).append("record").wait().unwrap();
     }
     let routing = client.routing();
-    assert!((4..MANY / 5).contains(&routing.redirects) && routing.map_version > 0, "{routing:?}");
+    assert!((4..PARTITION_COUNT / 5).contains(&routing.redirects) && routing.map_version > 0, "{routing:?}");
     nodes.close();
 }

@@ -1,27 +1,27 @@
-//! Clients against nodes that hang. Such a node costs only its share of a request's time, and causes no duplicate
-//! append.
+//! Tests of clients against nodes that hang. A hung node uses up only its share of a request's timeout, and causes no
+//! duplicate append.
 
 use crate::common::requests::*;
 use crate::common::*;
 use std::time::Duration;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
-use tidelog_protocol::{Level, Reply};
+use tidelog_protocol::{ConsistencyLevel, Reply};
 use tidelog_types::{Index, Offset};
 
-/// A client that knows all three nodes, in this order.
+/// Starts three nodes, and a client that knows their addresses in the given order.
 fn cluster(seed: u64, leader: u64, order: [u64; 3]) -> Cluster {
     let mut cluster = Cluster::of_three(seed);
     cluster.elect(leader, 1..=3);
     let addresses = order.map(|node| cluster.address(node)).to_vec();
-    cluster.client(CLIENT, ClientOptions::new(addresses));
+    cluster.add_client(CLIENT, ClientOptions::new(addresses));
     cluster.until(2 * SECOND, Cluster::all_up);
     cluster
 }
 
 /// Returns the outcome of each request, without records.
-fn ends(cluster: &Cluster) -> Vec<(u64, Result<(), &Error>)> {
-    cluster.done(CLIENT).iter().map(|d| (d.tag, d.result.as_ref().map(drop))).collect()
+fn outcomes(cluster: &Cluster) -> Vec<(u64, Result<(), &Error>)> {
+    cluster.finished(CLIENT).iter().map(|d| (d.tag, d.result.as_ref().map(drop))).collect()
 }
 
 fn hang(cluster: &mut Cluster, node: u64, black_hole: bool) {
@@ -32,129 +32,143 @@ fn hang(cluster: &mut Cluster, node: u64, black_hole: bool) {
     }
 }
 
-/// Regression: the first address had three seconds to send its hello, whatever the request's time-out.
+/// Regression test: the first address had three seconds to send its hello, regardless of the request's timeout.
 #[test]
-fn a_first_address_that_hangs_takes_a_share_of_a_short_time() {
+fn hung_first_address_uses_only_part_of_short_timeout() {
     for (seed, black_hole) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         for millis in [300, 500, 1000, 5000] {
             let mut cluster = cluster(seed, 2, [1, 2, 3]);
             hang(&mut cluster, 1, black_hole);
-            cluster.ask(CLIENT, 1, plain(1).within(Duration::from_millis(millis)));
-            let done = cluster.run_until(millis * MS, |c| !c.done(CLIENT).is_empty());
-            assert!(done && of(&cluster, 1).unwrap().is_ok(), "{millis} ms: {:?}", ends(&cluster));
+            cluster.submit(CLIENT, 1, non_idempotent_append(1).within(Duration::from_millis(millis)));
+            let done = cluster.run_until(millis * MS, |c| !c.finished(CLIENT).is_empty());
+            assert!(done && result_of(&cluster, 1).unwrap().is_ok(), "{millis} ms: {:?}", outcomes(&cluster));
             assert_eq!(cluster.nodes[&2].log.len(), 1);
         }
     }
 }
 
-/// With two of three addresses hanging, the last one still gets its share.
+/// With two of three addresses hanging, the last one still gets its share of the timeout.
 #[test]
-fn two_addresses_that_hang_leave_a_share_for_the_third() {
+fn two_hung_addresses_leave_time_for_third() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 3, [1, 2, 3]);
         hang(&mut cluster, 1, true);
         hang(&mut cluster, 2, false);
-        call(&mut cluster, CLIENT, plain(1).within(Duration::from_millis(500)), 500 * MS).unwrap();
+        call(&mut cluster, CLIENT, non_idempotent_append(1).within(Duration::from_millis(500)), 500 * MS)
+            .unwrap();
     }
 }
 
-/// Regression: the old leader's silence blocked all later requests for the three seconds of the connection time-out.
+/// Regression test: an unreachable old leader blocked all later requests for the three seconds of the connection
+/// timeout.
 #[test]
-fn the_next_leader_is_learned_long_before_the_silent_one_is_given_up() {
+fn client_finds_new_leader_before_old_connection_times_out() {
     for (seed, black_hole) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut cluster = cluster(seed, 1, [1, 2, 3]);
-        call(&mut cluster, CLIENT, once(1), SECOND).unwrap();
+        call(&mut cluster, CLIENT, idempotent_append(1), SECOND).unwrap();
         hang(&mut cluster, 1, black_hole);
-        cluster.ask(CLIENT, 1, plain(100));
-        cluster.ask(CLIENT, 2, once(2));
-        cluster.ask(CLIENT, 3, ClientRequest::read(P, Offset(0).., Level::Linearizable));
+        cluster.submit(CLIENT, 1, non_idempotent_append(100));
+        cluster.submit(CLIENT, 2, idempotent_append(2));
+        cluster.submit(CLIENT, 3, ClientRequest::read(P, Offset(0).., ConsistencyLevel::Linearizable));
         cluster.run(400 * MS);
         // The new leader has replicated the old leader's log.
         let copied = cluster.nodes[&1].log.clone();
         cluster.node(2).log = copied;
         cluster.elect(2, [3]);
         cluster.run(500 * MS);
-        cluster.ask(CLIENT, 4, plain(101));
-        let all = |c: &Cluster| (2..=4).all(|tag| of(c, tag).is_some_and(|r| r.is_ok()));
-        assert!(cluster.run_until(600 * MS, all), "seed {seed}: {:?}", ends(&cluster));
-        // The plain append may be in the log, so it was not sent to another node. Waiting longer is pointless.
-        assert!(matches!(of(&cluster, 1), Some(Err(Error::Unknown { .. }))), "{:?}", ends(&cluster));
+        cluster.submit(CLIENT, 4, non_idempotent_append(101));
+        let all_succeeded = |c: &Cluster| (2..=4).all(|tag| result_of(c, tag).is_some_and(|r| r.is_ok()));
+        assert!(cluster.run_until(600 * MS, all_succeeded), "seed {seed}: {:?}", outcomes(&cluster));
+        // The non-idempotent append may be in the log, so it was not resent to another node. Waiting longer is
+        // pointless.
+        assert!(
+            matches!(result_of(&cluster, 1), Some(Err(Error::Unknown { .. }))),
+            "{:?}",
+            outcomes(&cluster)
+        );
         let log = &cluster.nodes[&2].log;
-        assert!(!log.iter().any(|(_, p)| *p == payload(100)), "a plain append was sent again");
+        assert!(!log.iter().any(|(_, p)| *p == payload(100)), "a non-idempotent append was resent");
         assert_eq!(log.len(), 3);
     }
 }
 
-/// Regression: with every record in flight, no request was left to send to another node. The client now probes for the
-/// leader itself.
+/// Regression test: with every append in flight, no request was left to discover the new leader with. The client now
+/// probes for the leader itself.
 #[test]
-fn plain_appends_that_a_deposed_leader_took_are_unknown_when_the_next_one_leads() {
+fn non_idempotent_appends_at_deposed_leader_end_as_unknown() {
     let orders = [[1, 2, 3], [1, 3, 2]];
     for (seed, black_hole) in (0..20).flat_map(|seed| [(seed, false), (seed, true)]) {
         let mut cluster = cluster(seed, 1, orders[seed as usize % 2]);
-        call(&mut cluster, CLIENT, plain(0), SECOND).unwrap();
+        call(&mut cluster, CLIENT, non_idempotent_append(0), SECOND).unwrap();
         hang(&mut cluster, 1, black_hole);
         for n in 1..=50 {
-            cluster.ask(CLIENT, n, plain(n).within(Duration::from_secs(15)));
+            cluster.submit(CLIENT, n, non_idempotent_append(n).within(Duration::from_secs(15)));
         }
         cluster.run(1000 * MS);
-        assert_eq!(cluster.done(CLIENT).len(), 1, "nobody else leads yet: they wait");
+        assert_eq!(cluster.finished(CLIENT).len(), 1, "the appends wait while there is no new leader");
         cluster.elect(2, [3]);
-        assert!(cluster.run_until(500 * MS, |c| c.done(CLIENT).len() == 51), "{:?}", ends(&cluster));
+        assert!(cluster.run_until(500 * MS, |c| c.finished(CLIENT).len() == 51), "{:?}", outcomes(&cluster));
         for n in 1..=50 {
-            let Some(Err(error @ Error::Unknown { .. })) = of(&cluster, n) else {
-                panic!("{n}: {:?}", ends(&cluster))
+            let Some(Err(error @ Error::Unknown { .. })) = result_of(&cluster, n) else {
+                panic!("{n}: {:?}", outcomes(&cluster))
             };
             let (text, old, new) = (error.to_string(), cluster.address(1), cluster.address(2));
             assert!(text.contains(&old.to_string()) && text.contains(&format!("{new} leads")), "{text}");
         }
         assert_eq!(cluster.nodes[&2].log, [], "nothing was sent again");
         assert_eq!(cluster.clients[&CLIENT].core.in_flight(), 0);
-        call(&mut cluster, CLIENT, plain(51), 100 * MS).unwrap();
+        call(&mut cluster, CLIENT, non_idempotent_append(51), 100 * MS).unwrap();
     }
 }
 
-/// The client tried other nodes meanwhile, but the slow node led all along. Its answers count, and nothing is appended
-/// twice.
+/// The client tries other nodes in the meantime, but the slow node remains the leader. Its responses are accepted, and
+/// nothing is appended twice.
 #[test]
-fn a_leader_that_was_only_slow_is_believed() {
+fn late_responses_from_slow_leader_are_accepted() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 1, [1, 2, 3]);
-        call(&mut cluster, CLIENT, once(1), SECOND).unwrap();
+        call(&mut cluster, CLIENT, idempotent_append(1), SECOND).unwrap();
         cluster.world.pause(1, Duration::from_millis(1500));
         for n in 2..=20 {
-            cluster.ask(CLIENT, n, once(n));
+            cluster.submit(CLIENT, n, idempotent_append(n));
         }
-        cluster.ask(CLIENT, 100, plain(100));
-        assert!(cluster.run_until(2 * SECOND, |c| c.done(CLIENT).len() == 21), "{:?}", ends(&cluster));
-        for done in &cluster.done(CLIENT)[1..] {
-            let Ok(Reply::Appended { position, .. }) = &done.result else { panic!("{done:?}") };
-            assert!(done.tag == 100 || position.index == Index(done.tag), "{done:?}");
+        cluster.submit(CLIENT, 100, non_idempotent_append(100));
+        assert!(
+            cluster.run_until(2 * SECOND, |c| c.finished(CLIENT).len() == 21),
+            "{:?}",
+            outcomes(&cluster)
+        );
+        for finished in &cluster.finished(CLIENT)[1..] {
+            let Ok(Reply::Appended { position, .. }) = &finished.result else { panic!("{finished:?}") };
+            assert!(finished.tag == 100 || position.index == Index(finished.tag), "{finished:?}");
         }
         assert_eq!(cluster.nodes[&1].log.len(), 21);
-        let elsewhere = cluster.nodes[&2].asked + cluster.nodes[&3].asked;
-        assert!((1..2000).contains(&elsewhere), "others were asked, with pauses between: {elsewhere}");
+        let requests_to_followers = cluster.nodes[&2].request_count + cluster.nodes[&3].request_count;
+        assert!(
+            (1..2000).contains(&requests_to_followers),
+            "the other nodes are tried, with backoff: {requests_to_followers}"
+        );
     }
 }
 
-/// Regression: idle time before a request counted as silence. A node that paused briefly was given up if the request
-/// came after a long idle period.
+/// Regression test: the idle time before a request counted as time without a response, so the client gave up on a
+/// briefly paused node if the request followed a long idle period.
 #[test]
-fn an_idle_connection_is_not_a_silent_node() {
+fn idle_connection_does_not_count_as_unreachable_node() {
     for pause in [260, 400, 700, 2000] {
         let mut cluster = cluster(3, 1, [1, 2, 3]);
-        call(&mut cluster, CLIENT, plain(0), SECOND).unwrap();
+        call(&mut cluster, CLIENT, non_idempotent_append(0), SECOND).unwrap();
         cluster.run(20 * SECOND);
         cluster.world.pause(1, Duration::from_millis(pause));
-        cluster.ask(CLIENT, 1, plain(1));
-        cluster.until(3 * SECOND, |c| of(c, 1).is_some());
-        assert!(of(&cluster, 1).unwrap().is_ok(), "{pause} ms: {:?}", ends(&cluster));
+        cluster.submit(CLIENT, 1, non_idempotent_append(1));
+        cluster.until(3 * SECOND, |c| result_of(c, 1).is_some());
+        assert!(result_of(&cluster, 1).unwrap().is_ok(), "{pause} ms: {:?}", outcomes(&cluster));
     }
 }
 
-/// A node named by its number is found through whichever address answers.
+/// A node that is addressed by its ID is found through whichever address responds.
 #[test]
-fn a_named_node_is_found_though_the_first_address_hangs() {
+fn node_is_found_by_id_despite_hung_first_address() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 2, [1, 2, 3]);
         hang(&mut cluster, 1, seed % 2 == 0);
@@ -164,29 +178,30 @@ fn a_named_node_is_found_though_the_first_address_hangs() {
     }
 }
 
-/// Addresses that never answer a connect do not use up the connects for other addresses.
+/// Connection attempts that never complete must not use up the limit on attempts to other addresses.
 #[test]
-fn connects_that_never_end_are_bounded_and_leave_room_for_others() {
+fn hung_connects_are_bounded_and_do_not_block_others() {
     let mut cluster = cluster(5, 2, [1, 2, 3]);
     (1..=3).for_each(|node| cluster.world.partition(CLIENT, node));
     for n in 0..100 {
-        cluster.ask(CLIENT, n, plain(n).within(Duration::from_secs(2)));
+        cluster.submit(CLIENT, n, non_idempotent_append(n).within(Duration::from_secs(2)));
         cluster.run(3 * SECOND);
     }
-    assert!(cluster.done(CLIENT).iter().all(|d| d.result.is_err()));
+    assert!(cluster.finished(CLIENT).iter().all(|d| d.result.is_err()));
     cluster.world.heal_all();
-    call(&mut cluster, CLIENT, plain(200), 5 * SECOND).unwrap();
+    call(&mut cluster, CLIENT, non_idempotent_append(200), 5 * SECOND).unwrap();
 }
 
-/// The error message says what each node did.
 #[test]
-fn a_request_that_failed_says_what_each_node_did() {
+fn error_message_describes_failure_of_each_node() {
     let mut cluster = cluster(6, 1, [1, 2, 3]);
     for node in 1..=3 {
-        cluster.node(node).mood = Mood::Follows(None);
+        cluster.node(node).mode = StubMode::Follower(None);
     }
     hang(&mut cluster, 1, false);
-    let error = call(&mut cluster, CLIENT, plain(1).within(Duration::from_secs(1)), 2 * SECOND).unwrap_err();
+    let error =
+        call(&mut cluster, CLIENT, non_idempotent_append(1).within(Duration::from_secs(1)), 2 * SECOND)
+            .unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let text = error.to_string();
     for node in 1..=3 {

@@ -6,7 +6,7 @@ use glommio::net::UdpSocket;
 use std::io::Error;
 use std::rc::Rc;
 
-fn main() -> server::Outcome {
+fn main() -> server::ServerResult {
     server::main(|shard, opening, address| {
         glommio::LocalExecutor::default().run(async {
             let number = shard.number();
@@ -15,10 +15,11 @@ fn main() -> server::Outcome {
             let socket = Rc::new(UdpSocket::bind(address).map_err(Error::from)?);
             let mut buffer = vec![0; server::DATAGRAM_BYTES];
             loop {
-                let (bytes, from) = socket.recv_from(&mut buffer).await.map_err(Error::from)?;
-                let (record, replica, socket) = (buffer[..bytes].to_vec(), replica.clone(), socket.clone());
-                let serve =
-                    async move { socket.send_to(&server::answer(&replica, record).await, from).await };
+                let (len, from) = socket.recv_from(&mut buffer).await.map_err(Error::from)?;
+                let (record, replica, socket) = (buffer[..len].to_vec(), replica.clone(), socket.clone());
+                let serve = async move {
+                    socket.send_to(&server::append_and_respond(&replica, record).await, from).await
+                };
                 glommio::spawn_local(serve).detach();
             }
         })

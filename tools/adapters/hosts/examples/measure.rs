@@ -1,7 +1,9 @@
-//! Measures hosted shards against the threaded engine, in interleaved rounds. Arguments: DIRECTORY SECONDS ROUNDS
-//! [TIDELOG]. With the path of the program `tidelog`, its `bench append --inline` takes part.
+//! Benchmarks hosted shards (driven by the application's async runtime) against the threaded engine, in interleaved
+//! rounds. Arguments: DIRECTORY SECONDS ROUNDS [TIDELOG]. If the path of the `tidelog` binary is given, its
+//! `bench append --inline` is measured too.
 //!
-//! The writers are tasks of one thread, and each waits for its record of 128 bytes. No writers means an idle node.
+//! The writers are tasks on one thread, and each waits for its 128-byte record before it sends the next. Zero writers
+//! measures an idle node.
 #![allow(clippy::disallowed_methods)] // it measures real time
 
 use nix::time::{ClockId, clock_gettime};
@@ -13,99 +15,108 @@ use tidelog::{Engine, PartitionId, config::Config, embedded::no_machines};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).expect("the clock").into()
 }
 
-/// Records a second, the median latency in µs, processor µs for a record, and percent of a core.
-type Figures = [f64; 4];
+/// Records per second, median latency in µs, CPU time per record in µs, and CPU usage in percent of a core.
+type Metrics = [f64; 4];
 
-/// Loads the node for `time`, and stops it.
-async fn load(engine: Engine, writers: usize, time: Duration, sleep: impl AsyncFn(Duration)) -> Figures {
+/// Runs the workload on the node for `duration`, and then stops the node.
+async fn run_workload(
+    engine: Engine,
+    writers: usize,
+    duration: Duration,
+    sleep: impl AsyncFn(Duration),
+) -> Metrics {
     let replica = engine.replica(PartitionId(0));
-    sleep(time.min(Duration::from_secs(2))).await; // the node prepares its spare segments
-    let (began, used) = (Instant::now(), processor_time());
+    sleep(duration.min(Duration::from_secs(2))).await; // the node prepares its spare segments
+    let (started_at, cpu) = (Instant::now(), cpu_time());
     let write = async |_| {
         let mut latencies = Vec::new();
-        while began.elapsed() < time {
-            let sent = Instant::now();
+        while started_at.elapsed() < duration {
+            let sent_at = Instant::now();
             replica.append(&[7; 128][..]).await.expect("an append");
-            latencies.push(sent.elapsed());
+            latencies.push(sent_at.elapsed());
         }
         latencies
     };
     let mut latencies = futures_util::future::join_all((0..writers).map(write)).await.concat();
-    sleep(time.saturating_sub(began.elapsed())).await;
-    let (used, passed) = (processor_time() - used, began.elapsed());
+    sleep(duration.saturating_sub(started_at.elapsed())).await;
+    let (cpu, elapsed) = (cpu_time() - cpu, started_at.elapsed());
     engine.stop();
-    engine.ended().await.expect("a clean end");
+    engine.ended().await.expect("a clean shutdown");
     latencies.sort();
-    let (records, used, passed) = (latencies.len() as f64, used.as_secs_f64(), passed.as_secs_f64());
+    let (records, cpu, elapsed) = (latencies.len() as f64, cpu.as_secs_f64(), elapsed.as_secs_f64());
     let p50 = latencies.get(latencies.len() / 2).map_or(f64::NAN, Duration::as_secs_f64);
-    [records / passed, p50 * 1e6, used * 1e6 / records, used * 100.0 / passed]
+    [records / elapsed, p50 * 1e6, cpu * 1e6 / records, cpu * 100.0 / elapsed]
 }
 
-/// The same load on a shard that is called directly, without an executor and without futures.
-fn inline(program: &str, dir: &Path, writers: usize, time: Duration) -> Result<Figures> {
-    let load = format!("--closed {writers} --payload 128 --warmup 2 --seconds {}", time.as_secs_f64());
-    let words = format!("bench append --inline {load} --rounds 1 --no-device --quiet --output json --dir");
-    let output = Command::new(program).args(words.split(' ')).arg(dir).stderr(Stdio::inherit()).output()?;
+/// Runs the same workload on a shard that is called directly, without an executor or futures.
+fn run_inline(executable: &str, dir: &Path, writers: usize, duration: Duration) -> Result<Metrics> {
+    let workload_flags =
+        format!("--closed {writers} --payload 128 --warmup 2 --seconds {}", duration.as_secs_f64());
+    let args =
+        format!("bench append --inline {workload_flags} --rounds 1 --no-device --quiet --output json --dir");
+    let output = Command::new(executable).args(args.split(' ')).arg(dir).stderr(Stdio::inherit()).output()?;
     let round = &serde_json::from_slice::<serde_json::Value>(&output.stdout)?["rounds"][0];
-    let figure =
+    let metric =
         |path| round.pointer(path).and_then(|value| value.as_f64()).ok_or("the report lacks a figure");
-    let (rate, used) = (figure("/records_per_s")?, figure("/cpu_us_per_record")?);
-    Ok([rate, figure("/latency_us/p50")?, used, rate * used / 1e4])
+    let (rate, cpu_us_per_record) = (metric("/records_per_s")?, metric("/cpu_us_per_record")?);
+    Ok([rate, metric("/latency_us/p50")?, cpu_us_per_record, rate * cpu_us_per_record / 1e4])
 }
 
-fn round(host: &str, config: Config, writers: usize, time: Duration) -> Figures {
+fn run_round(host: &str, config: Config, writers: usize, duration: Duration) -> Metrics {
     if host == "threaded" {
         let engine = Engine::open(config).expect("a node");
-        return tokio_uring::start(load(engine, writers, time, tokio::time::sleep));
+        return tokio_uring::start(run_workload(engine, writers, duration, tokio::time::sleep));
     }
     let (opening, mut shards) = Engine::hosted(config, no_machines()).expect("a node");
     let shard = shards.remove(0).start().expect("a shard");
     if host == "glommio" {
         return glommio::LocalExecutor::default().run(async {
             glommio::spawn_local(tidelog_hosts::glommio::run(shard)).detach();
-            load(opening.await.expect("a node"), writers, time, glommio::timer::sleep).await
+            run_workload(opening.await.expect("a node"), writers, duration, glommio::timer::sleep).await
         });
     }
     tokio_uring::start(async {
         tokio_uring::spawn(tidelog_hosts::tokio::run(shard));
-        load(opening.await.expect("a node"), writers, time, tokio::time::sleep).await
+        run_workload(opening.await.expect("a node"), writers, duration, tokio::time::sleep).await
     })
 }
 
 fn main() -> Result<()> {
-    let words: Vec<_> = std::env::args().collect();
-    let [_, dir, seconds, rounds, program @ ..] = &words[..] else {
+    let args: Vec<_> = std::env::args().collect();
+    let [_, dir, seconds, rounds, executable @ ..] = &args[..] else {
         return Err("give a directory, the seconds of a round, and the number of rounds".into());
     };
-    let time = Duration::try_from_secs_f64(seconds.parse()?)?;
-    let mut all = BTreeMap::<_, Vec<Figures>>::new();
+    let duration = Duration::try_from_secs_f64(seconds.parse()?)?;
+    let mut results = BTreeMap::<_, Vec<Metrics>>::new();
     for _ in 0..rounds.parse::<u32>()? {
         for writers in [0, 1, 256] {
             for host in ["threaded", "tokio-uring", "glommio", "inline"] {
                 let dir = tempfile::tempdir_in(dir)?;
-                let figures = match (host, program) {
-                    ("inline", [program]) if writers > 0 => inline(program, dir.path(), writers, time)?,
+                let metrics = match (host, executable) {
+                    ("inline", [executable]) if writers > 0 => {
+                        run_inline(executable, dir.path(), writers, duration)?
+                    }
                     ("inline", _) => continue,
                     _ => {
                         let mut config = Config::single(dir.path());
                         config.wal.start_small = tidelog::config::Switch::Off; // as `tidelog bench` does
-                        round(host, config, writers, time)
+                        run_round(host, config, writers, duration)
                     }
                 };
-                all.entry((writers, host)).or_default().push(figures);
+                results.entry((writers, host)).or_default().push(metrics);
             }
         }
     }
     println!("| Writers | Host | Records/s | p50 µs | Processor µs | % of a core |\n{}|", "|---".repeat(6));
-    for ((writers, host), mut rounds) in all {
-        let cells = [(0, 0), (1, 0), (2, 2), (3, 2)].map(|(at, digits)| {
-            rounds.sort_by(|a, b| a[at].total_cmp(&b[at]));
-            let [low, median, high] = [0, rounds.len() / 2, rounds.len() - 1].map(|nth| rounds[nth][at]);
-            let is_shown = (writers == 0) == (at == 3);
+    for ((writers, host), mut rounds) in results {
+        let cells = [(0, 0), (1, 0), (2, 2), (3, 2)].map(|(column, digits)| {
+            rounds.sort_by(|a, b| a[column].total_cmp(&b[column]));
+            let [low, median, high] = [0, rounds.len() / 2, rounds.len() - 1].map(|nth| rounds[nth][column]);
+            let is_shown = (writers == 0) == (column == 3);
             if is_shown {
                 format!("{median:.digits$} ({low:.digits$} to {high:.digits$})")
             } else {

@@ -5,7 +5,7 @@ mod server;
 use std::rc::Rc;
 use tokio_uring::net::UdpSocket;
 
-fn main() -> server::Outcome {
+fn main() -> server::ServerResult {
     server::main(|shard, opening, address| {
         tokio_uring::start(async {
             let number = shard.number();
@@ -16,10 +16,10 @@ fn main() -> server::Outcome {
             loop {
                 let received;
                 (received, buffer) = socket.recv_from(buffer).await;
-                let (bytes, from) = received?;
-                let (record, replica, socket) = (buffer[..bytes].to_vec(), replica.clone(), socket.clone());
+                let (len, from) = received?;
+                let (record, replica, socket) = (buffer[..len].to_vec(), replica.clone(), socket.clone());
                 tokio_uring::spawn(async move {
-                    socket.send_to(server::answer(&replica, record).await, from).await
+                    socket.send_to(server::append_and_respond(&replica, record).await, from).await
                 });
             }
         })

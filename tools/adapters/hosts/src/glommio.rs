@@ -1,4 +1,5 @@
-//! The host for glommio 0.9. That version cannot poll a foreign descriptor, so this host reads from it as from a file.
+//! Runs a shard on glommio 0.9. That version cannot poll a foreign file descriptor, so this module reads from the
+//! shard's descriptor as if it were a file.
 
 use glommio::io::BufferedFile;
 use glommio::timer::Timer;
@@ -10,54 +11,56 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 use tidelog::hosting::{Next, Shard};
 
-/// Turns the shard until it has ended.
+/// Drives the shard's event loop until the shard has stopped.
 ///
 /// # Errors
 /// If the executor cannot read the shard's descriptor. The shard is then dropped.
 pub async fn run(shard: Shard) -> std::io::Result<()> {
-    run_with(shard, |shard| shard.turn(crate::BUDGET)).await
+    run_with(shard, |shard| shard.tick(crate::BUDGET)).await
 }
 
-/// Like [`run`], with a function that runs each turn: for another budget, or to count turns.
+/// Like [`run`], but calls `tick` for each event-loop iteration, for example to use a different time slice or to count
+/// ticks.
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
-    let task = Rc::new(Cell::new(None));
-    let mut watcher = glommio::spawn_local(watch(shard.readiness_as()?, Rc::clone(&task)));
-    let _alarm = glommio::spawn_local(limit_sleep());
-    let (mut timer, mut due) = (Timer::new(Duration::ZERO), Instant::now());
+pub async fn run_with(mut shard: Shard, mut tick: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
+    let waker_slot = Rc::new(Cell::new(None));
+    let mut watcher = glommio::spawn_local(watch_readiness(shard.readiness_as()?, Rc::clone(&waker_slot)));
+    let _sleep_limiter = glommio::spawn_local(limit_sleep());
+    let (mut timer, mut timer_deadline) = (Timer::new(Duration::ZERO), Instant::now());
     loop {
-        // Each poll is a turn, because the requests of this thread wake only the task.
-        let busy = poll_fn(|cx| {
+        // Tick on every poll, because requests from this thread only wake the task and do not signal the descriptor.
+        let until_not_idle = poll_fn(|cx| {
             shard.wake_through(cx.waker());
-            task.set(Some(cx.waker().clone()));
+            waker_slot.set(Some(cx.waker().clone()));
             if let Poll::Ready(error) = Pin::new(&mut watcher).poll(cx) {
                 return Poll::Ready(Err(error));
             }
-            let time = match turn(&mut shard) {
-                Next::IdleUntil(time) => time,
+            let deadline = match tick(&mut shard) {
+                Next::IdleUntil(deadline) => deadline,
                 next => return Poll::Ready(std::io::Result::Ok(next)),
             };
-            // A timer that is early costs one turn, which is less than moving it each time.
+            // A timer that fires early costs one extra tick, which is cheaper than resetting the timer every time.
             let now = Instant::now();
-            if due <= now || time < due {
-                due = time;
-                timer.reset(time.saturating_duration_since(now));
+            if timer_deadline <= now || deadline < timer_deadline {
+                timer_deadline = deadline;
+                timer.reset(deadline.saturating_duration_since(now));
             }
             Pin::new(&mut timer).poll(cx).map(|_| Ok(Next::Again))
         });
-        if busy.await? == Next::Ended {
+        if until_not_idle.await? == Next::Ended {
             return Ok(());
         }
         glommio::executor().yield_task_queue_now().await;
     }
 }
 
-/// Ends each sleep of the executor after a second, without a turn of the shard.
+/// Wakes the executor at least once a second, without ticking the shard.
 ///
-/// On a starved thread, glommio 0.9 has slept while the shard's descriptor was readable, until a signal interrupted it. Its loop
-/// can park with runnable tasks when its time slice ends before the first one. The second timer serves if this task is among them.
+/// On a CPU-starved thread, glommio 0.9 has been seen to sleep while the shard's descriptor was readable, until a
+/// signal interrupted it. Its loop can park with runnable tasks if its time slice ends before the first task runs. The
+/// second timer is the fallback for when this task is one of those runnable tasks.
 async fn limit_sleep() {
     loop {
         let mut timers = [1, 5].map(|seconds| Timer::new(Duration::from_secs(seconds)));
@@ -65,18 +68,18 @@ async fn limit_sleep() {
     }
 }
 
-/// Wakes `task` at each signal, until a read fails. One read is always in flight, because a cancelled one could take a
-/// signal with it.
+/// Wakes the task in `waker` whenever the shard's descriptor is signalled, until a read fails. One read always
+/// stays in flight, because a cancelled read could consume a notification.
 ///
-/// The reads need a task of their own. A pending read keeps the waker of every poll, and glommio panics at the 32,768th
-/// copy of a waker. Requests of the host's thread cause any number of turns without a signal.
-async fn watch(readiness: BufferedFile, task: Rc<Cell<Option<Waker>>>) -> std::io::Error {
+/// The reads need their own task, because a pending read retains the waker of every poll, and glommio panics at the
+/// 32,768th clone of a waker. Requests from the host's thread can cause any number of ticks without a notification.
+async fn watch_readiness(readiness: BufferedFile, waker: Rc<Cell<Option<Waker>>>) -> std::io::Error {
     loop {
         if let Err(error) = readiness.read_at(0, size_of::<u64>()).await {
             return error.into();
         }
-        if let Some(task) = task.take() {
-            task.wake();
+        if let Some(waker) = waker.take() {
+            waker.wake();
         }
     }
 }

@@ -1,10 +1,13 @@
-//! Tidelog's shards as tasks of an async runtime, on the thread that also runs the program's requests.
+//! Runs Tidelog's shards as tasks of an async runtime (the *host*), on the same threads that issue the application's
+//! requests.
 //!
-//! [`tidelog::Engine::hosted`] returns the shards of a node. Start each on its thread, and spawn the `run` of that
-//! thread's runtime as a local task. A task that is dropped before its end drops its [`tidelog::hosting::Shard`].
+//! [`tidelog::Engine::hosted`] returns the shards of a node. Start each shard on its own thread, and spawn the `run`
+//! function for that thread's runtime as a local task. Dropping the task before it finishes also drops its
+//! [`tidelog::hosting::Shard`].
 //!
-//! **Stop the node and await the task before the executor ends.** An executor of glommio never drops a detached task that
-//! waits. Such a shard keeps the data directory locked until the process ends, and `Engine::close` would wait for ever.
+//! **Stop the node and await the task before the executor exits.** A glommio executor never drops a detached task that
+//! is still pending. The shard of that task keeps the data directory locked until the process exits, and
+//! `Engine::close` would wait forever.
 #![allow(clippy::disallowed_methods)] // a host has its own clock
 
 #[cfg(feature = "glommio")]
@@ -12,5 +15,5 @@ pub mod glommio;
 #[cfg(feature = "tokio")]
 pub mod tokio;
 
-/// The time after which a busy shard lets the other tasks of its thread run.
+/// The time slice after which a busy shard yields to the other tasks of its thread.
 pub const BUDGET: std::time::Duration = std::time::Duration::from_micros(500);

@@ -1,4 +1,4 @@
-//! The host for tokio and tokio-uring. The runtime needs its I/O driver and its timers.
+//! Runs a shard on tokio or tokio-uring. The runtime must have its I/O driver and its timers enabled.
 
 use std::future::poll_fn;
 use std::os::fd::OwnedFd;
@@ -7,7 +7,7 @@ use std::task::Poll;
 use tidelog::hosting::{Next, Shard};
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// Turns the shard until it has ended.
+/// Drives the shard's event loop until the shard has stopped.
 ///
 /// # Errors
 /// If the runtime cannot watch the shard's descriptor. The shard is then dropped.
@@ -32,35 +32,36 @@ use tokio::io::{Interest, unix::AsyncFd};
 /// # }
 /// ```
 pub async fn run(shard: Shard) -> std::io::Result<()> {
-    run_with(shard, |shard| shard.turn(crate::BUDGET)).await
+    run_with(shard, |shard| shard.tick(crate::BUDGET)).await
 }
 
-/// Like [`run`], with a function that runs each turn: for another budget, or to count turns.
+/// Like [`run`], but calls `tick` for each event-loop iteration, for example to use a different time slice or to count
+/// ticks.
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
+pub async fn run_with(mut shard: Shard, mut tick: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
     #[allow(deprecated)] // it is unsound only for a descriptor that its value does not own
     let readiness = AsyncFd::with_interest(shard.readiness_as::<OwnedFd>()?, Interest::READABLE)?;
     let mut timer = pin!(tokio::time::sleep(std::time::Duration::ZERO));
     loop {
-        // Each poll is a turn, because the requests of this thread wake only the task.
-        let busy = poll_fn(|cx| {
+        // Tick on every poll, because requests from this thread only wake the task and do not signal the descriptor.
+        let until_not_idle = poll_fn(|cx| {
             shard.wake_through(cx.waker());
             while let Poll::Ready(ready) = readiness.poll_read_ready(cx) {
                 ready?.clear_ready();
             }
-            let time = match turn(&mut shard) {
-                Next::IdleUntil(time) => time.into(),
+            let deadline = match tick(&mut shard) {
+                Next::IdleUntil(deadline) => deadline.into(),
                 next => return Poll::Ready(std::io::Result::Ok(next)),
             };
-            // A timer that is early costs one turn, which is less than moving it each time.
-            if timer.is_elapsed() || time < timer.deadline() {
-                timer.as_mut().reset(time);
+            // A timer that fires early costs one extra tick, which is cheaper than resetting the timer every time.
+            if timer.is_elapsed() || deadline < timer.deadline() {
+                timer.as_mut().reset(deadline);
             }
             timer.as_mut().poll(cx).map(|()| Ok(Next::Again))
         });
-        if busy.await? == Next::Ended {
+        if until_not_idle.await? == Next::Ended {
             return Ok(());
         }
         tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Three processes in a temporary directory.
+//! A cluster of three node processes in a temporary directory, and a client for it.
 
 use crate::network::{Peer, Request};
 use crate::{Record, Result};
@@ -8,24 +8,25 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 pub const NODES: [u64; 3] = [1, 2, 3];
-/// The pause before a failed request is repeated.
+/// The delay before a failed request is retried.
 pub const RETRY_AFTER: Duration = Duration::from_millis(20);
-/// Only a cluster that is broken makes no progress for this long.
-pub const PATIENCE: Duration = Duration::from_secs(180);
-/// A deposed leader may never answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+/// Only a broken cluster makes no progress for this long.
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
+/// Requests need a timeout, because a deposed leader may never respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Cluster {
-    program: PathBuf,
+    executable: PathBuf,
     store: String,
     nodes: Vec<Child>,
     dir: TempDir,
 }
 
 impl Cluster {
-    pub fn start(program: &Path, parent: &Path, store: &str) -> Result<Cluster> {
+    pub fn start(executable: &Path, parent: &Path, store: &str) -> Result<Cluster> {
         let dir = tempfile::tempdir_in(parent)?;
-        let mut cluster = Cluster { program: program.into(), store: store.into(), nodes: Vec::new(), dir };
+        let mut cluster =
+            Cluster { executable: executable.into(), store: store.into(), nodes: Vec::new(), dir };
         for node in NODES {
             cluster.nodes.push(cluster.spawn(node)?);
         }
@@ -37,12 +38,12 @@ impl Cluster {
     }
 
     fn spawn(&self, node: u64) -> Result<Child> {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.executable);
         command.arg("node").arg(self.dir()).args([&node.to_string(), &self.store]);
         Ok(command.stdin(Stdio::piped()).spawn()?)
     }
 
-    /// Sends SIGKILL to a node. It is an error if the node has ended by itself.
+    /// Sends SIGKILL to a node. Fails if the node has already exited on its own.
     pub fn kill(&mut self, node: u64) -> Result<()> {
         let process = &mut self.nodes[node as usize - 1];
         match process.try_wait()? {
@@ -66,10 +67,10 @@ impl Drop for Cluster {
     }
 }
 
-/// A client that finds the leader by trying.
+/// A client that finds the leader by trying the nodes round-robin.
 pub struct Client {
     peers: [Peer; 3],
-    /// The node that is asked first.
+    /// The presumed leader, which is tried first.
     pub leader: u64,
 }
 
@@ -82,11 +83,11 @@ impl Client {
         &mut self.peers[node as usize - 1]
     }
 
-    /// Repeats a record until it is acknowledged. Returns its writer's count.
+    /// Retries a record until it is acknowledged. Returns the state machine's record count for the record's writer.
     pub async fn write(&mut self, record: Record) -> u64 {
         loop {
             let call = self.peer(self.leader).call(Request::Write(record.clone()));
-            if let Ok(Ok(count)) = tokio::time::timeout(ANSWER_WAIT, call).await {
+            if let Ok(Ok(count)) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
                 return count;
             }
             self.leader = self.leader % 3 + 1;

@@ -1,12 +1,13 @@
-//! A small replicated service on openraft, as real processes. The tests kill them, and `compare` measures them.
+//! A small replicated service built on openraft, whose nodes run as real processes. The tests kill these processes, and
+//! the `compare` command benchmarks them with different log stores.
 
 pub mod cluster;
-pub mod machine;
 pub mod network;
 pub mod node;
-mod rival;
+mod raft_log_store;
 #[cfg(feature = "rocksdb")]
 mod rocks;
+pub mod state_machine;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

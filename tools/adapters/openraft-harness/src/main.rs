@@ -1,6 +1,6 @@
-//! Runs a node, or compares the stores.
+//! Runs a node, or benchmarks the log stores against each other.
 
-use openraft_harness::cluster::{Client, Cluster, PATIENCE};
+use openraft_harness::cluster::{Client, Cluster, PROGRESS_TIMEOUT};
 use openraft_harness::network::Request;
 use openraft_harness::node::{self, Round};
 use openraft_harness::{Record, Result, block_on};
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// By default `raft-log` collects writes for a millisecond before a sync. `raft-log-no-wait` does not.
+/// By default `raft-log` batches writes for a millisecond before an fsync. `raft-log-no-wait` disables that delay.
 const STORES: &[&str] = &[
     "tidelog",
     "raft-log",
@@ -18,15 +18,15 @@ const STORES: &[&str] = &[
 ];
 
 fn main() -> ExitCode {
-    let words: Vec<_> = std::env::args().skip(1).collect();
-    let result = block_on(run(&words.iter().map(String::as_str).collect::<Vec<_>>()));
+    let args: Vec<_> = std::env::args().skip(1).collect();
+    let result = block_on(run(&args.iter().map(String::as_str).collect::<Vec<_>>()));
     result.inspect_err(|error| eprintln!("error: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-async fn run(words: &[&str]) -> Result<()> {
-    match *words {
+async fn run(args: &[&str]) -> Result<()> {
+    match *args {
         ["node", dir, id, store] => {
-            // The pipe closes when the parent ends, in whatever way.
+            // The pipe closes when the parent exits, even if it is killed.
             std::thread::spawn(|| {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 std::process::exit(1)
@@ -41,24 +41,27 @@ async fn run(words: &[&str]) -> Result<()> {
     }
 }
 
-/// Prints the median round of each store and load.
-async fn compare(dir: &Path, time: Duration, rounds: usize) -> Result<()> {
+/// Prints the median round for each store and number of writers.
+async fn compare(dir: &Path, duration: Duration, rounds: usize) -> Result<()> {
     println!(
         "| Writers | Store | Records/s | Lowest to highest | p50 µs | p99 µs | Tidelog ÷ it |\n{}|",
         "|---".repeat(7)
     );
     for writers in [1, 16, 256] {
-        let mut all: Vec<_> = STORES.iter().map(|_| Vec::new()).collect();
+        let mut results: Vec<_> = STORES.iter().map(|_| Vec::new()).collect();
         for round in 0..rounds {
-            for at in (0..STORES.len()).map(|nth| (nth + round) % STORES.len()) {
-                all[at].push(turn(dir, STORES[at], writers, time).await?);
+            for rank in (0..STORES.len()).map(|nth| (nth + round) % STORES.len()) {
+                results[rank].push(run_round(dir, STORES[rank], writers, duration).await?);
             }
         }
-        all.iter_mut().for_each(|own| own.sort_by(|a, b| a.records_per_s.total_cmp(&b.records_per_s)));
-        for (store, own) in STORES.iter().zip(&all) {
-            let [low, rate, high] = [0, rounds / 2, rounds - 1].map(|at| own[at].records_per_s);
-            let (p50, p99) = (own[rounds / 2].p50.as_micros(), own[rounds / 2].p99.as_micros());
-            let ratio = all[0][rounds / 2].records_per_s / rate;
+        results.iter_mut().for_each(|store_results| {
+            store_results.sort_by(|a, b| a.records_per_s.total_cmp(&b.records_per_s))
+        });
+        for (store, store_results) in STORES.iter().zip(&results) {
+            let [low, rate, high] = [0, rounds / 2, rounds - 1].map(|rank| store_results[rank].records_per_s);
+            let (p50, p99) =
+                (store_results[rounds / 2].p50.as_micros(), store_results[rounds / 2].p99.as_micros());
+            let ratio = results[0][rounds / 2].records_per_s / rate;
             println!(
                 "| {writers} | {store} | {rate:.0} | {low:.0} to {high:.0} | {p50} | {p99} | {ratio:.2} |"
             );
@@ -67,14 +70,14 @@ async fn compare(dir: &Path, time: Duration, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-async fn turn(dir: &Path, store: &str, writers: u64, time: Duration) -> Result<Round> {
+async fn run_round(dir: &Path, store: &str, writers: u64, duration: Duration) -> Result<Round> {
     let cluster = Cluster::start(&std::env::current_exe()?, dir, store)?;
     let mut client = Client::new(cluster.dir());
     let round = async {
         client.write(Record { writer: u64::MAX, number: 1, payload: Default::default() }).await;
-        client.peer(client.leader).call(Request::Measure { writers, time }).await
+        client.peer(client.leader).call(Request::Measure { writers, time: duration }).await
     };
-    Ok(tokio::time::timeout(PATIENCE + time, round)
+    Ok(tokio::time::timeout(PROGRESS_TIMEOUT + duration, round)
         .await
         .map_err(|_| format!("the cluster on {store} hangs"))??)
 }

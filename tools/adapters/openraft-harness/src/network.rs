@@ -1,6 +1,6 @@
-//! Requests and their answers over Unix sockets. A frame is a length of four bytes and a value.
+//! Requests and responses over Unix sockets. A frame is a four-byte length followed by a MessagePack value.
 
-use crate::machine::Counts;
+use crate::state_machine::Counts;
 use crate::{Record, Types};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -22,24 +22,24 @@ pub enum Request {
     Append(AppendEntriesRequest<Types>),
     Vote(VoteRequest<Types>),
     Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, Counts),
-    /// The answer is the writer's count.
+    /// The response is the writer's record count.
     Write(Record),
-    /// The answer is the node's [`Counts`].
+    /// The response is the node's [`Counts`].
     Counts,
-    /// The answer is a [`Round`](crate::node::Round).
+    /// The response is a [`Round`](crate::node::Round).
     Measure {
         writers: u64,
         time: Duration,
     },
 }
 
-pub fn socket(dir: &Path, node: u64) -> PathBuf {
+pub fn socket_path(dir: &Path, node: u64) -> PathBuf {
     dir.join(format!("{node}.socket"))
 }
 
-pub fn frame(value: &impl Serialize) -> Vec<u8> {
+pub fn encode_frame(value: &impl Serialize) -> Vec<u8> {
     let mut frame = vec![0; 4];
-    rmp_serde::encode::write_named(&mut frame, value).expect("a vector takes any value");
+    rmp_serde::encode::write_named(&mut frame, value).expect("encoding into a vector cannot fail");
     let len = u32::try_from(frame.len() - 4).expect("a frame is small");
     frame[..4].copy_from_slice(&len.to_be_bytes());
     frame
@@ -51,7 +51,7 @@ pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result
     rmp_serde::from_slice(&bytes).map_err(io::Error::other)
 }
 
-/// A connection to a node, which is made again after an error.
+/// A connection to a node, which is re-established after an error.
 pub struct Peer {
     socket: PathBuf,
     stream: Option<UnixStream>,
@@ -59,19 +59,19 @@ pub struct Peer {
 
 impl Peer {
     pub fn new(dir: &Path, node: u64) -> Peer {
-        Peer { socket: socket(dir, node), stream: None }
+        Peer { socket: socket_path(dir, node), stream: None }
     }
 
     pub async fn call<T: DeserializeOwned>(&mut self, request: Request) -> io::Result<T> {
-        // A call that fails or is dropped takes its connection with it.
+        // Take the stream out of `self`, so that a call that fails or is cancelled also closes its connection.
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => UnixStream::connect(&self.socket).await?,
         };
-        stream.write_all(&frame(&request)).await?;
-        let answer: Result<T, String> = receive(&mut stream).await?;
+        stream.write_all(&encode_frame(&request)).await?;
+        let response: Result<T, String> = receive(&mut stream).await?;
         self.stream = Some(stream);
-        answer.map_err(io::Error::other)
+        response.map_err(io::Error::other)
     }
 }
 

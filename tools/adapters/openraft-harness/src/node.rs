@@ -1,8 +1,8 @@
-//! One node of three.
+//! One node of the three-node cluster.
 
-use crate::machine::Machine;
-use crate::network::{Network, Request, frame, receive, socket};
-use crate::rival::Rival;
+use crate::network::{Network, Request, encode_frame, receive, socket_path};
+use crate::raft_log_store::RaftLogStore;
+use crate::state_machine::StateMachine;
 use crate::{Record, Result, Types};
 use bytes::Bytes;
 use openraft::storage::RaftLogStorage;
@@ -17,7 +17,7 @@ use tidelog_openraft::{LocalLog, LogStore, Options};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 
-type Raft = openraft::Raft<Types, Machine>;
+type Raft = openraft::Raft<Types, StateMachine>;
 
 const WARM_UP: Duration = Duration::from_millis(300);
 
@@ -29,7 +29,7 @@ pub struct Round {
     pub p99: Duration,
 }
 
-/// Runs the node `id` in `dir`. The store `tidelog-small` changes its files and purges its log all the time.
+/// Runs node `id` in `dir`. The store `tidelog-small` constantly rolls segments and purges its log.
 pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
     let mut options = Options::new(dir.join(format!("{id}.log")));
     let mut config = Config {
@@ -38,7 +38,8 @@ pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
         election_timeout_max: 2000,
         install_snapshot_timeout: 5000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(50_000),
-        // With the default, this version of openraft loses acknowledged writes. The store's README says how.
+        // With the default setting, this version of openraft loses acknowledged writes. The README of
+        // `tidelog-openraft` explains how.
         enable_leader_restore: Some(false),
         ..Config::default()
     };
@@ -50,80 +51,86 @@ pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
             (config.snapshot_policy, config.max_in_snapshot_log_to_keep) =
                 (SnapshotPolicy::LogsSinceLast(200), 50);
         }
-        "raft-log" => return serve(dir, id, config, Rival::open(&options.dir, None)?).await,
+        "raft-log" => return serve(dir, id, config, RaftLogStore::open(&options.dir, None)?).await,
         "raft-log-no-wait" => {
-            return serve(dir, id, config, Rival::open(&options.dir, Some(Duration::ZERO))?).await;
+            return serve(dir, id, config, RaftLogStore::open(&options.dir, Some(Duration::ZERO))?).await;
         }
         #[cfg(feature = "rocksdb")]
-        "rocksdb" => return serve(dir, id, config, crate::rocks::Rocks::open(&options.dir)?).await,
+        "rocksdb" => return serve(dir, id, config, crate::rocks::RocksStore::open(&options.dir)?).await,
         _ => return Err(format!("there is no store {store:?}").into()),
     }
     serve(dir, id, config, LogStore::new(LocalLog::open(options)?, 1)).await
 }
 
 async fn serve(dir: &Path, id: u64, config: Config, store: impl RaftLogStorage<Types>) -> Result<()> {
-    let machine = Machine::open(dir.join(format!("{id}.snapshot")))?;
+    let machine = StateMachine::open(dir.join(format!("{id}.snapshot")))?;
     let raft =
         Raft::new(id, Arc::new(config.validate()?), Network(dir.into()), store, machine.clone()).await?;
     if id == 1 && !raft.is_initialized().await? {
         raft.initialize(BTreeSet::from([1, 2, 3])).await?;
     }
-    let _ = std::fs::remove_file(socket(dir, id));
-    let (listener, watch) = (UnixListener::bind(socket(dir, id))?, raft.wait(None));
+    let _ = std::fs::remove_file(socket_path(dir, id));
+    let (listener, watch) = (UnixListener::bind(socket_path(dir, id))?, raft.wait(None));
     let mut failed = std::pin::pin!(watch.metrics(|metrics| metrics.running_state.is_err(), "a failure"));
     loop {
         tokio::select! {
-            accepted = listener.accept() => drop(tokio::spawn(converse(accepted?.0, raft.clone(), machine.clone()))),
+            accepted = listener.accept() => drop(tokio::spawn(serve_connection(accepted?.0, raft.clone(), machine.clone()))),
             metrics = &mut failed => return Err(format!("openraft has stopped: {metrics:?}").into()),
         }
     }
 }
 
-async fn converse(mut stream: UnixStream, raft: Raft, machine: Machine) -> Result<()> {
-    fn answer(result: std::result::Result<impl Serialize, impl ToString>) -> Vec<u8> {
-        frame(&result.map_err(|error| error.to_string()))
+async fn serve_connection(mut stream: UnixStream, raft: Raft, machine: StateMachine) -> Result<()> {
+    fn encode_response(result: std::result::Result<impl Serialize, impl ToString>) -> Vec<u8> {
+        encode_frame(&result.map_err(|error| error.to_string()))
     }
     loop {
-        let answer = match receive(&mut stream).await? {
-            Request::Append(request) => answer(raft.append_entries(request).await),
-            Request::Vote(request) => answer(raft.vote(request).await),
-            Request::Snapshot(vote, meta, snapshot) => {
-                answer(raft.install_full_snapshot(vote, SnapshotOf::<Types, _> { meta, snapshot }).await)
+        let response = match receive(&mut stream).await? {
+            Request::Append(request) => encode_response(raft.append_entries(request).await),
+            Request::Vote(request) => encode_response(raft.vote(request).await),
+            Request::Snapshot(vote, meta, snapshot) => encode_response(
+                raft.install_full_snapshot(vote, SnapshotOf::<Types, _> { meta, snapshot }).await,
+            ),
+            Request::Write(record) => {
+                encode_response(raft.client_write(record).await.map(|written| written.data))
             }
-            Request::Write(record) => answer(raft.client_write(record).await.map(|written| written.data)),
-            Request::Counts => answer(Result::Ok(machine.counts())),
-            Request::Measure { writers, time } => answer(measure(&raft, writers, time).await),
+            Request::Counts => encode_response(Result::Ok(machine.counts())),
+            Request::Measure { writers, time } => encode_response(measure(&raft, writers, time).await),
         };
-        stream.write_all(&answer).await?;
+        stream.write_all(&response).await?;
     }
 }
 
-/// Measures a closed loop of records of 1 KiB.
-async fn measure(raft: &Raft, writers: u64, time: Duration) -> Result<Round> {
-    let (begin, payload) = (Instant::now() + WARM_UP, Bytes::from(vec![7; 1024]));
-    let write = |writer| {
+/// Measures a closed-loop workload of 1 KiB records.
+async fn measure(raft: &Raft, writers: u64, duration: Duration) -> Result<Round> {
+    let (measure_from, payload) = (Instant::now() + WARM_UP, Bytes::from(vec![7; 1024]));
+    let spawn_writer = |writer| {
         let (raft, payload) = (raft.clone(), payload.clone());
         tokio::spawn(async move {
             let (mut latencies, mut number) = (Vec::new(), 0);
             loop {
-                let sent = Instant::now();
+                let sent_at = Instant::now();
                 number += 1;
                 raft.client_write(Record { writer, number, payload: payload.clone() }).await?;
                 match Instant::now() {
-                    now if now >= begin + time => return Result::Ok(latencies),
-                    now if now >= begin => latencies.push(now - sent),
+                    now if now >= measure_from + duration => return Result::Ok(latencies),
+                    now if now >= measure_from => latencies.push(now - sent_at),
                     _ => {}
                 }
             }
         })
     };
     let mut latencies = Vec::new();
-    for task in (0..writers).map(write).collect::<Vec<_>>() {
+    for task in (0..writers).map(spawn_writer).collect::<Vec<_>>() {
         latencies.extend(task.await??);
     }
     latencies.sort_unstable();
-    let at = |percent: usize| {
+    let percentile = |percent: usize| {
         latencies.get(latencies.len() * percent / 100).copied().ok_or("nothing was acknowledged")
     };
-    Ok(Round { records_per_s: latencies.len() as f64 / time.as_secs_f64(), p50: at(50)?, p99: at(99)? })
+    Ok(Round {
+        records_per_s: latencies.len() as f64 / duration.as_secs_f64(),
+        p50: percentile(50)?,
+        p99: percentile(99)?,
+    })
 }

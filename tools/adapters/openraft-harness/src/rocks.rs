@@ -1,9 +1,10 @@
-//! A store on RocksDB, for the comparison. It syncs at the same calls as `LogStore`, and has the same encoding.
+//! A log store built on RocksDB, as a competitor in the benchmark. It fsyncs in the same calls as `LogStore`, and uses
+//! the same encoding.
 //!
-//! A write goes into RocksDB's WAL at once. One thread syncs that WAL for all callers that wait.
+//! A write goes into RocksDB's WAL immediately. A single thread fsyncs that WAL for all waiting callers (group commit).
 
 use crate::Types;
-use crate::rival::indexes;
+use crate::raft_log_store::half_open_range;
 use openraft::RaftLogReader;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -16,34 +17,36 @@ use std::ops::RangeBounds;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-/// The key of an entry is its index in big-endian order. These keys come after all of them.
+/// The key of an entry is its big-endian index. These metadata keys sort after all entry keys.
 const VOTE: &[u8] = b"\xffvote";
 const COMMITTED: &[u8] = b"\xffcommitted";
 const PURGED: &[u8] = b"\xffpurged";
-const END: u64 = u64::MAX >> 8;
+const INDEX_END: u64 = u64::MAX >> 8;
 
 #[derive(Clone)]
-pub(crate) struct Rocks {
+pub(crate) struct RocksStore {
     db: Arc<DB>,
-    syncs: mpsc::Sender<IOFlushed<Types>>,
+    sync_requests: mpsc::Sender<IOFlushed<Types>>,
 }
 
-impl Rocks {
-    pub(crate) fn open(dir: &Path) -> io::Result<Rocks> {
+impl RocksStore {
+    pub(crate) fn open(dir: &Path) -> io::Result<RocksStore> {
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
         options.set_compression_type(rocksdb::DBCompressionType::None);
         let db = Arc::new(DB::open(&options, dir).map_err(io::Error::other)?);
-        let (syncs, waiting) = mpsc::channel::<IOFlushed<Types>>();
-        let shared = Arc::clone(&db);
+        let (sync_requests, receiver) = mpsc::channel::<IOFlushed<Types>>();
+        let shared_db = Arc::clone(&db);
         std::thread::spawn(move || {
-            while let Ok(first) = waiting.recv() {
-                let all: Vec<_> = std::iter::once(first).chain(waiting.try_iter()).collect();
-                let result = shared.flush_wal(true);
-                all.into_iter().for_each(|one| one.io_completed(result.clone().map_err(io::Error::other)));
+            while let Ok(first) = receiver.recv() {
+                let callbacks: Vec<_> = std::iter::once(first).chain(receiver.try_iter()).collect();
+                let result = shared_db.flush_wal(true);
+                callbacks
+                    .into_iter()
+                    .for_each(|callback| callback.io_completed(result.clone().map_err(io::Error::other)));
             }
         });
-        Ok(Rocks { db, syncs })
+        Ok(RocksStore { db, sync_requests })
     }
 
     fn get<T: DeserializeOwned>(&self, key: &[u8]) -> io::Result<Option<T>> {
@@ -52,7 +55,7 @@ impl Rocks {
 
     fn write(&self, batch: WriteBatch, callback: IOFlushed<Types>) -> io::Result<()> {
         self.db.write(batch).map_err(io::Error::other)?;
-        self.syncs.send(callback).map_err(|_| io::Error::other("the thread that syncs has ended"))
+        self.sync_requests.send(callback).map_err(|_| io::Error::other("the thread that syncs has ended"))
     }
 
     async fn write_durably(&self, fill: impl FnOnce(&mut WriteBatch)) -> io::Result<()> {
@@ -64,17 +67,17 @@ impl Rocks {
 
     fn entries(&self, end: u64, mode: IteratorMode<'_>) -> impl Iterator<Item = io::Result<EntryOf<Types>>> {
         let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(end.min(END).to_be_bytes());
+        options.set_iterate_upper_bound(end.min(INDEX_END).to_be_bytes());
         self.db.iterator_opt(mode, options).map(|pair| decode(&pair.map_err(io::Error::other)?.1))
     }
 }
 
-impl RaftLogReader<Types> for Rocks {
+impl RaftLogReader<Types> for RocksStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Send>(
         &mut self,
         range: R,
     ) -> io::Result<Vec<EntryOf<Types>>> {
-        let range = indexes(&range);
+        let range = half_open_range(&range);
         self.entries(range.end, IteratorMode::From(&range.start.to_be_bytes(), Direction::Forward)).collect()
     }
 
@@ -83,15 +86,16 @@ impl RaftLogReader<Types> for Rocks {
     }
 }
 
-impl RaftLogStorage<Types> for Rocks {
-    type LogReader = Rocks;
+impl RaftLogStorage<Types> for RocksStore {
+    type LogReader = RocksStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let (purged, last) = (self.get(PURGED)?, self.entries(END, IteratorMode::End).next().transpose()?);
+        let (purged, last) =
+            (self.get(PURGED)?, self.entries(INDEX_END, IteratorMode::End).next().transpose()?);
         Ok(LogState { last_purged_log_id: purged, last_log_id: last.map(|entry| entry.log_id).or(purged) })
     }
 
-    async fn get_log_reader(&mut self) -> Rocks {
+    async fn get_log_reader(&mut self) -> RocksStore {
         self.clone()
     }
 
@@ -121,7 +125,7 @@ impl RaftLogStorage<Types> for Rocks {
 
     async fn truncate_after(&mut self, last: Option<LogIdOf<Types>>) -> io::Result<()> {
         let from = last.map_or(0, |id| id.index() + 1);
-        self.write_durably(|batch| batch.delete_range(from.to_be_bytes(), END.to_be_bytes())).await
+        self.write_durably(|batch| batch.delete_range(from.to_be_bytes(), INDEX_END.to_be_bytes())).await
     }
 
     async fn purge(&mut self, last: LogIdOf<Types>) -> io::Result<()> {

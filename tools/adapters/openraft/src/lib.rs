@@ -18,13 +18,13 @@ pub use tidelog_local::{Error, LocalLog, Options};
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
-/// Maximum bytes of entries that replication reads at once, unless the first is larger.
+/// Maximum bytes of entries in one read for replication. A single larger entry is still returned.
 const REPLICATION_BYTES_MAX: usize = 4 << 20;
-/// The memory that a store keeps for encoding.
-const ENCODED_BYTES_KEPT: usize = 256 << 10;
+/// The capacity of the encoding buffer that a store retains between appends.
+const ENCODE_BUFFER_BYTES_RETAINED: usize = 256 << 10;
 
-/// The log of one Raft group. Each of its `io::Error`s holds an [`Error`], or says which value could not be encoded or
-/// decoded.
+/// The log store of one Raft group. Every `io::Error` that it returns either wraps an [`Error`], or says which value
+/// could not be encoded or decoded.
 ///
 /// # Examples
 /// ```
@@ -39,13 +39,13 @@ const ENCODED_BYTES_KEPT: usize = 256 << 10;
 #[derive(Debug)]
 pub struct LogStore<C: RaftTypeConfig> {
     reader: LogReader<C>,
-    /// The encoded committed log id, while it waits for the next write.
-    committed: Option<Vec<u8>>,
-    /// The entries of an append. It is kept for its memory.
-    encoded: Vec<u8>,
+    /// The encoded committed log id that has not been written yet. It is piggybacked on the next write.
+    pending_committed: Option<Vec<u8>>,
+    /// Scratch buffer for encoding the entries of an append, reused to avoid allocations.
+    encode_buffer: Vec<u8>,
 }
 
-/// A reader of the log of one Raft group. It sees every write of the group's [`LogStore`] at once.
+/// A reader of the log of one Raft group. It sees every write of the group's [`LogStore`] immediately.
 #[derive(Clone, Debug)]
 pub struct LogReader<C: RaftTypeConfig> {
     log: LocalLog,
@@ -54,33 +54,33 @@ pub struct LogReader<C: RaftTypeConfig> {
 }
 
 impl<C: RaftTypeConfig> LogStore<C> {
-    /// The store of `group`, which is any number that no other store of `log` uses.
+    /// Creates the store for `group`, which can be any number that no other store on `log` uses.
     pub fn new(log: LocalLog, group: u64) -> LogStore<C> {
         LogStore {
             reader: LogReader { log, group, types: PhantomData },
-            committed: None,
-            encoded: Vec::new(),
+            pending_committed: None,
+            encode_buffer: Vec::new(),
         }
     }
 
-    /// Writes the changes that `fill` makes to the group, together with the committed log id.
+    /// Writes the changes that `fill` adds to the batch, together with the pending committed log id.
     async fn write(&mut self, fill: impl FnOnce(&mut Batch, u64) -> &mut Batch) -> io::Result<Durable> {
         let LogReader { log, group, .. } = &self.reader;
         let mut batch = Batch::new();
-        if let Some(committed) = &self.committed {
+        if let Some(committed) = &self.pending_committed {
             batch.put(*group, COMMITTED, committed.clone());
         }
         fill(&mut batch, *group);
         let durable = log.write_async(batch).await.map_err(io::Error::other)?;
-        self.committed = None;
+        self.pending_committed = None;
         Ok(durable)
     }
 }
 
 impl<C: RaftTypeConfig> Drop for LogStore<C> {
-    /// Writes the committed log id if the log has room for it at once.
+    /// Writes the pending committed log id, if the log can accept it without waiting.
     fn drop(&mut self) {
-        if self.committed.is_some() {
+        if self.pending_committed.is_some() {
             let write = std::pin::pin!(self.write(|batch, _| batch));
             let _ = write.poll(&mut Context::from_waker(Waker::noop()));
         }
@@ -107,14 +107,15 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         self.write(|batch, group| batch.put(group, VOTE, vote)).await?.await.map_err(io::Error::other)
     }
 
-    /// A write of its own would take a sync, for which the next append would have to wait.
+    /// Defers the value to the next write, because a separate write would cost an fsync that the next append would have
+    /// to wait for.
     async fn save_committed(&mut self, committed: Option<LogIdOf<C>>) -> io::Result<()> {
-        self.committed = Some(encode(&committed)?);
+        self.pending_committed = Some(encode(&committed)?);
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogIdOf<C>>> {
-        match &self.committed {
+        match &self.pending_committed {
             Some(committed) => decode(committed),
             None => self.reader.get(COMMITTED).map(Option::flatten),
         }
@@ -125,28 +126,30 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         I: IntoIterator<Item = C::Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut first, mut places) = (None, Vec::new());
-        self.encoded.clear();
+        let (mut first_index, mut ranges) = (None, Vec::new());
+        self.encode_buffer.clear();
         for entry in entries {
-            let (index, start) = (entry.index(), self.encoded.len());
-            if index.checked_sub(*first.get_or_insert(index)) != Some(places.len() as u64) {
+            let (index, start) = (entry.index(), self.encode_buffer.len());
+            if index.checked_sub(*first_index.get_or_insert(index)) != Some(ranges.len() as u64) {
                 let message = format!("the entry with index {index} does not follow the one before it");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
-            encode_into(&mut self.encoded, &entry)?;
-            places.push(start..self.encoded.len());
+            encode_into(&mut self.encode_buffer, &entry)?;
+            ranges.push(start..self.encode_buffer.len());
         }
-        // The entries share one allocation of the exact length, because the log's limits count only lengths.
-        let all = Bytes::copy_from_slice(&self.encoded);
-        self.encoded.clear();
-        self.encoded.shrink_to(ENCODED_BYTES_KEPT);
-        let encoded = places.into_iter().map(|place| all.slice(place));
-        let durable = self.write(|batch, group| batch.append(group, first.unwrap_or(0), encoded)).await?;
+        // The entries share one allocation of exactly their total length, because the log's limits count lengths and
+        // not capacities.
+        let buffer = Bytes::copy_from_slice(&self.encode_buffer);
+        self.encode_buffer.clear();
+        self.encode_buffer.shrink_to(ENCODE_BUFFER_BYTES_RETAINED);
+        let encoded = ranges.into_iter().map(|range| buffer.slice(range));
+        let durable =
+            self.write(|batch, group| batch.append(group, first_index.unwrap_or(0), encoded)).await?;
         durable.then(move |result| callback.io_completed(result.map_err(io::Error::other)));
         Ok(())
     }
 
-    /// The call waits for the disk, because openraft may next install a snapshot, which is stored elsewhere.
+    /// Waits until the truncation is durable, because openraft may next install a snapshot, which is stored elsewhere.
     async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<C>>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |id| id.index().saturating_add(1));
         self.write(|batch, group| batch.truncate_from(group, from)).await?.await.map_err(io::Error::other)
@@ -167,7 +170,7 @@ impl<C: RaftTypeConfig> LogReader<C> {
         self.log.get(self.group, key).map_err(io::Error::other)?.map(|value| decode(&value)).transpose()
     }
 
-    /// Reads the entries of `range` that the log has.
+    /// Reads the entries in `range` that the log still contains, skipping any purged prefix.
     async fn read(&self, mut range: Range<u64>, bytes_max: usize) -> io::Result<Vec<C::Entry>> {
         loop {
             match self.log.read(self.group, range.clone(), bytes_max).await {
@@ -206,9 +209,10 @@ impl<C: RaftTypeConfig> RaftLogReader<C> for LogReader<C> {
     }
 }
 
-/// The format describes itself. A more compact one would store some types of serde that it cannot read back.
+/// Encodes `value` as MessagePack with field names, which is self-describing. A more compact format would write some
+/// serde types that it cannot read back.
 fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, value: &T) -> io::Result<()> {
-    rmp_serde::encode::write_named(bytes, value).map_err(|error| invalid::<T>("encoded", &error))
+    rmp_serde::encode::write_named(bytes, value).map_err(|error| codec_error::<T>("encoded", &error))
 }
 
 fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
@@ -217,10 +221,10 @@ fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    rmp_serde::from_slice(bytes).map_err(|error| invalid::<T>("decoded", &error))
+    rmp_serde::from_slice(bytes).map_err(|error| codec_error::<T>("decoded", &error))
 }
 
-fn invalid<T>(verb: &str, error: &dyn std::error::Error) -> io::Error {
+fn codec_error<T>(verb: &str, error: &dyn std::error::Error) -> io::Error {
     let message = format!("a value of the type {} cannot be {verb}: {error}", std::any::type_name::<T>());
     io::Error::new(io::ErrorKind::InvalidData, message)
 }

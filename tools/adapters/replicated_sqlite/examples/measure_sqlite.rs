@@ -1,4 +1,5 @@
-//! Measures the replicated database on three nodes in this process. Arguments: DIRECTORY [MEBIBYTES of the large state].
+//! Benchmarks the replicated database on three nodes in this process. Arguments: DIRECTORY [MEBIBYTES], where MEBIBYTES
+//! is the database size for the large-state benchmark.
 #![allow(clippy::disallowed_methods)] // it measures real time
 
 use replicated_sqlite::Database;
@@ -10,20 +11,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tidelog_net::client::{Admin, Client, ClientOptions};
 use tidelog_net::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
-use tidelog_net::{Engine, Level, NodeId, Partition, PartitionId, config::Config};
+use tidelog_net::{ConsistencyLevel, Engine, NodeId, Partition, PartitionId, config::Config};
 
-const P: PartitionId = PartitionId(0);
+const PARTITION: PartitionId = PartitionId(0);
 const WRITERS: usize = 64;
-const ROUND: Duration = Duration::from_secs(2);
-const TABLE: &str = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, value)";
+const ROUND_DURATION: Duration = Duration::from_secs(2);
+const CREATE_TABLE_SQL: &str = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, value)";
 
-/// The milliseconds that each call of `apply` waits. The batches and entries that all nodes have applied.
+/// How long each call of `apply` sleeps, in milliseconds.
 static DELAY_MS: AtomicU64 = AtomicU64::new(0);
+/// The numbers of batches and of entries that have been applied, summed over all nodes.
 static APPLIED: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
 
-struct Delayed(Database);
+struct DelayedDatabase(Database);
 
-impl StateMachine for Delayed {
+impl StateMachine for DelayedDatabase {
     fn open(&mut self) -> state_machine::Result<Stored> {
         self.0.open()
     }
@@ -32,7 +34,7 @@ impl StateMachine for Delayed {
         APPLIED
             .iter()
             .zip([1, batch.len()])
-            .for_each(|(count, more)| _ = count.fetch_add(more as u64, Relaxed));
+            .for_each(|(count, increment)| _ = count.fetch_add(increment as u64, Relaxed));
         self.0.apply(batch, results)
     }
     fn flush(&mut self) -> state_machine::Result<()> {
@@ -41,11 +43,11 @@ impl StateMachine for Delayed {
     fn snapshot(&mut self) -> io::Result<Snapshot> {
         self.0.snapshot()
     }
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
-        self.0.install(at, snapshot)
+    fn install(&mut self, applied: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
+        self.0.install(applied, snapshot)
     }
-    fn query(&self, sql: &[u8], answer: &mut Vec<u8>) -> bool {
-        self.0.query(sql, answer)
+    fn query(&self, sql: &[u8], response: &mut Vec<u8>) -> bool {
+        self.0.query(sql, response)
     }
 }
 
@@ -56,40 +58,45 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Partition 0 has the database, and partition 1 no state machine.
-    fn start(&self, at: usize, joins: bool) -> Engine {
-        let dir = self.dir.join(at.to_string());
+    /// Starts the node with the given index. Partition 0 holds the database, and partition 1 has no state machine.
+    fn start(&self, index: usize, joins: bool) -> Engine {
+        let dir = self.dir.join(index.to_string());
         let builder =
-            Config::builder("measure").node(at as u64 + 1, dir.join("log")).set("node.create", true);
+            Config::builder("measure").node(index as u64 + 1, dir.join("log")).set("node.create", true);
         let builder =
             (1..).zip(&self.addresses).fold(builder, |it, (id, address)| it.initial_member(id, *address));
         let builder = builder.set("retention.follower_bytes", "0B").set("replication.balance_after", "0s");
         let mut config = builder.set("cluster.partitions", 2).set("node.shards", 1).build().unwrap();
         config.joins = joins;
-        let machine = move |name: &tidelog_net::embedded::PartitionName| {
-            (name.id == P).then(|| Delayed(Database::new(&dir.join("state"))))
+        let machine_factory = move |name: &tidelog_net::embedded::PartitionName| {
+            (name.id == PARTITION).then(|| DelayedDatabase(Database::new(&dir.join("state"))))
         };
-        tidelog_net::open_with(config, tidelog_net::machines(machine)).unwrap()
+        tidelog_net::open_with(config, tidelog_net::machines(machine_factory)).unwrap()
     }
 
-    /// The handle of a partition on node 1, which then leads it.
-    fn led(&self, id: PartitionId) -> Partition {
+    /// Transfers the leadership of a partition to node 1, and returns the partition's handle on that node.
+    fn lead_on_first_node(&self, id: PartitionId) -> Partition {
         while self.nodes[0].replica(id).wait_for_leader().wait().unwrap() != NodeId(1) {
             drop(self.nodes[0].partition_by_id(id).transfer_leadership(Some(NodeId(1))).wait());
         }
         self.nodes[0].partition_by_id(id)
     }
 
-    /// Replaces node 3. Returns the seconds until it answers a query.
+    /// Replaces node 3 with an empty node. Returns the seconds until the new node serves a query.
     fn replace(&mut self) -> f64 {
         self.nodes.pop().unwrap().close().unwrap();
         std::fs::remove_dir_all(self.dir.join("2")).unwrap();
         self.nodes.push(self.start(2, true));
-        let (began, client) =
+        let (started_at, client) =
             (Instant::now(), Client::connect(ClientOptions::new(self.addresses[..2].to_vec())).unwrap());
         Admin::new(client).replace(NodeId(3), self.addresses[2].into()).wait().unwrap();
-        while self.nodes[2].replica(P).query("SELECT 1", Level::Linearizable).wait().is_err() {}
-        began.elapsed().as_secs_f64()
+        while self.nodes[2]
+            .replica(PARTITION)
+            .query("SELECT 1", ConsistencyLevel::Linearizable)
+            .wait()
+            .is_err()
+        {}
+        started_at.elapsed().as_secs_f64()
     }
 }
 
@@ -97,14 +104,14 @@ fn statement(number: usize) -> String {
     format!("REPLACE INTO t VALUES ({}, '{number:>100}')", number * 7919 % 100_000)
 }
 
-/// Keeps `writers` statements in flight while `goes_on`. Returns their sorted latencies.
-fn write(log: &Partition, writers: usize, goes_on: impl Fn(Duration) -> bool) -> Vec<Duration> {
-    let (began, mut in_flight, mut latencies) = (Instant::now(), VecDeque::new(), Vec::new());
-    for number in (0..).take_while(|_| goes_on(began.elapsed())) {
+/// Keeps `writers` statements in flight while `should_continue` returns true. Returns their sorted latencies.
+fn write(log: &Partition, writers: usize, should_continue: impl Fn(Duration) -> bool) -> Vec<Duration> {
+    let (started_at, mut in_flight, mut latencies) = (Instant::now(), VecDeque::new(), Vec::new());
+    for number in (0..).take_while(|_| should_continue(started_at.elapsed())) {
         in_flight.push_back((Instant::now(), log.append(statement(number))));
         if in_flight.len() == writers {
-            let (sent, append) = in_flight.pop_front().unwrap();
-            latencies.extend(append.wait().ok().map(|_| sent.elapsed()));
+            let (sent_at, append) = in_flight.pop_front().unwrap();
+            latencies.extend(append.wait().ok().map(|_| sent_at.elapsed()));
         }
     }
     latencies.sort();
@@ -115,100 +122,117 @@ fn p99(latencies: &[Duration]) -> f64 {
     latencies[latencies.len() * 99 / 100].as_secs_f64()
 }
 
-/// Statements a second of each of three SQLites that run at once, with a full sync for each `batch`.
+/// Baseline: the mean statements per second of three concurrent standalone SQLite databases, with one fsync per `batch`
+/// statements.
 fn standalone(dir: &Path, batch: usize) -> f64 {
-    let one = |name: usize| {
-        let db = rusqlite::Connection::open(dir.join(format!("alone-{name}"))).unwrap();
-        db.execute_batch(&format!("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; {TABLE}")).unwrap();
-        let (began, mut done) = (Instant::now(), 0);
-        while began.elapsed() < ROUND {
+    let run_instance = |instance: usize| {
+        let db = rusqlite::Connection::open(dir.join(format!("alone-{instance}"))).unwrap();
+        db.execute_batch(&format!(
+            "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; {CREATE_TABLE_SQL}"
+        ))
+        .unwrap();
+        let (started_at, mut executed) = (Instant::now(), 0);
+        while started_at.elapsed() < ROUND_DURATION {
             let transaction = db.unchecked_transaction().unwrap();
-            (done..done + batch).for_each(|number| _ = db.execute(&statement(number), []).unwrap());
+            (executed..executed + batch).for_each(|number| _ = db.execute(&statement(number), []).unwrap());
             transaction.commit().unwrap();
-            done += batch;
+            executed += batch;
         }
-        done as f64 / ROUND.as_secs_f64() / 3.0
+        executed as f64 / ROUND_DURATION.as_secs_f64() / 3.0
     };
     std::thread::scope(|scope| {
-        [0, 1, 2].map(|name| scope.spawn(move || one(name))).map(|it| it.join().unwrap()).iter().sum()
+        [0, 1, 2]
+            .map(|instance| scope.spawn(move || run_instance(instance)))
+            .map(|it| it.join().unwrap())
+            .iter()
+            .sum()
     })
 }
 
-fn show(name: &str, mut ratios: Vec<f64>) {
+fn print_ratios(name: &str, mut ratios: Vec<f64>) {
     ratios.sort_by(f64::total_cmp);
     println!("{name}: {:.2} ({:.2} to {:.2})", ratios[ratios.len() / 2], ratios[0], ratios[ratios.len() - 1]);
 }
 
-fn throughput(cluster: &Cluster) {
+fn measure_throughput(cluster: &Cluster) {
     let round = |_| {
         APPLIED.iter().for_each(|count| count.store(0, Relaxed));
-        let rate = write(&cluster.led(P), WRITERS, |time| time < ROUND).len() as f64 / ROUND.as_secs_f64();
+        let rate = write(&cluster.lead_on_first_node(PARTITION), WRITERS, |elapsed| elapsed < ROUND_DURATION)
+            .len() as f64
+            / ROUND_DURATION.as_secs_f64();
         let batch = (APPLIED[1].load(Relaxed) as f64 / APPLIED[0].load(Relaxed) as f64).round() as usize;
-        let alone = standalone(&cluster.dir, batch);
-        println!("  {rate:.0} statements a second in batches of {batch}; standalone {alone:.0}");
-        rate / alone
+        let standalone_rate = standalone(&cluster.dir, batch);
+        println!("  {rate:.0} statements a second in batches of {batch}; standalone {standalone_rate:.0}");
+        rate / standalone_rate
     };
-    show("64 writers, replicated ÷ standalone", (0..5).map(round).collect());
+    print_ratios("64 writers, replicated ÷ standalone", (0..5).map(round).collect());
 }
 
-fn slow_machine(cluster: &Cluster) {
-    let (slow, other) = (cluster.led(P), cluster.led(PartitionId(1)));
+fn measure_slow_state_machine(cluster: &Cluster) {
+    let (slow, other) = (cluster.lead_on_first_node(PARTITION), cluster.lead_on_first_node(PartitionId(1)));
     let generations =
         || [0, 1].map(|id| cluster.nodes[0].replica(PartitionId(id)).leadership().unwrap().generation);
     let before = generations();
     let round = |_| {
-        let quiet = p99(&write(&other, 1, |time| time < ROUND));
+        let baseline_p99 = p99(&write(&other, 1, |elapsed| elapsed < ROUND_DURATION));
         DELAY_MS.store(50, Relaxed);
-        let beside = std::thread::scope(|scope| {
-            scope.spawn(|| write(&slow, WRITERS, |time| time < ROUND));
-            p99(&write(&other, 1, |time| time < ROUND))
+        let contended_p99 = std::thread::scope(|scope| {
+            scope.spawn(|| write(&slow, WRITERS, |elapsed| elapsed < ROUND_DURATION));
+            p99(&write(&other, 1, |elapsed| elapsed < ROUND_DURATION))
         });
         DELAY_MS.store(0, Relaxed);
-        beside / quiet
+        contended_p99 / baseline_p99
     };
-    show("p99 of another partition, beside calls of 50 ms ÷ alone", (0..5).map(round).collect());
+    print_ratios("p99 of another partition, beside calls of 50 ms ÷ alone", (0..5).map(round).collect());
     println!("  elections: {}", if generations() == before { "none" } else { "some" });
 }
 
-fn large_state(cluster: &mut Cluster, mebibytes: u64) {
-    let log = cluster.led(P);
+fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
+    let log = cluster.lead_on_first_node(PARTITION);
     for id in 0..mebibytes / 4 {
         log.append(format!("INSERT INTO t VALUES ({}, zeroblob({}))", 1_000_000 + id, 4 << 20))
             .wait()
             .unwrap();
     }
-    for replica in cluster.nodes.iter().map(|node| node.replica(P)) {
-        replica.read_barrier(Level::Linearizable).wait().and_then(|_| replica.snapshot().wait()).unwrap();
+    for replica in cluster.nodes.iter().map(|node| node.replica(PARTITION)) {
+        replica
+            .read_barrier(ConsistencyLevel::Linearizable)
+            .wait()
+            .and_then(|_| replica.snapshot().wait())
+            .unwrap();
     }
     cluster.nodes.pop().unwrap().close().unwrap();
-    let began = Instant::now();
+    let started_at = Instant::now();
     cluster.nodes.push(cluster.start(2, false));
-    cluster.nodes[2].replica(P).query("SELECT 1", Level::Linearizable).wait().unwrap();
+    cluster.nodes[2].replica(PARTITION).query("SELECT 1", ConsistencyLevel::Linearizable).wait().unwrap();
     println!(
         "{mebibytes} MiB, from a restart to a linearizable read: {:.2} s",
-        began.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
 
-    let (began, copy) = (Instant::now(), cluster.dir.join("copy"));
+    let (started_at, copy) = (Instant::now(), cluster.dir.join("copy"));
     std::fs::copy(cluster.dir.join("0/state/db"), &copy)
         .and_then(|_| std::fs::File::open(&copy)?.sync_all())
         .unwrap();
-    let plain = began.elapsed().as_secs_f64();
+    let copy_secs = started_at.elapsed().as_secs_f64();
     std::fs::remove_file(copy).unwrap();
-    let idle = cluster.replace();
-    println!("a plain copy: {plain:.1} s; a replacement: {idle:.1} s, {:.2} of its rate", plain / idle);
-    let (log, is_done) = (cluster.led(P), AtomicBool::new(false));
-    let quiet = p99(&write(&log, 1, |time| time < 3 * ROUND));
-    let (loaded, meanwhile) = std::thread::scope(|scope| {
+    let idle_replace_secs = cluster.replace();
+    println!(
+        "a plain copy: {copy_secs:.1} s; a replacement: {idle_replace_secs:.1} s, {:.2} of its rate",
+        copy_secs / idle_replace_secs
+    );
+    let (log, is_done) = (cluster.lead_on_first_node(PARTITION), AtomicBool::new(false));
+    let baseline_p99 = p99(&write(&log, 1, |elapsed| elapsed < 3 * ROUND_DURATION));
+    let (loaded_replace_secs, p99_during_replace) = std::thread::scope(|scope| {
         let load = scope.spawn(|| p99(&write(&log, 1, |_| !is_done.load(Relaxed))));
-        let took = cluster.replace();
+        let replace_secs = cluster.replace();
         is_done.store(true, Relaxed);
-        (took, load.join().unwrap())
+        (replace_secs, load.join().unwrap())
     });
     println!(
-        "beside one writer: {loaded:.1} s, {:.2} of its rate; p99 {:.2} × that before",
-        plain / loaded,
-        meanwhile / quiet
+        "beside one writer: {loaded_replace_secs:.1} s, {:.2} of its rate; p99 {:.2} × that before",
+        copy_secs / loaded_replace_secs,
+        p99_during_replace / baseline_p99
     );
 }
 
@@ -218,9 +242,9 @@ fn main() {
     let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let addresses = listeners.map(|it| it.local_addr().unwrap()).to_vec();
     let mut cluster = Cluster { dir: dir.path().into(), addresses, nodes: Vec::new() };
-    cluster.nodes = (0..3).map(|at| cluster.start(at, false)).collect();
-    cluster.led(P).append(TABLE).wait().unwrap();
-    throughput(&cluster);
-    slow_machine(&cluster);
-    large_state(&mut cluster, args.next().map_or(5120, |size| size.parse().unwrap()));
+    cluster.nodes = (0..3).map(|index| cluster.start(index, false)).collect();
+    cluster.lead_on_first_node(PARTITION).append(CREATE_TABLE_SQL).wait().unwrap();
+    measure_throughput(&cluster);
+    measure_slow_state_machine(&cluster);
+    measure_large_state(&mut cluster, args.next().map_or(5120, |size| size.parse().unwrap()));
 }

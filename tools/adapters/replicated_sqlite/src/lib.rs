@@ -1,4 +1,4 @@
-//! SQLite as a state machine on disk. Each record of the log is one SQL statement.
+//! SQLite as an on-disk replicated state machine. Each record of the log is one SQL statement.
 
 use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::{Connection, Error, ErrorCode, OpenFlags, OptionalExtension, types::Value};
@@ -11,25 +11,25 @@ use tidelog_net::state_machine::{
 };
 use tidelog_net::state_machine::{files, unpack};
 
-/// A commit needs no sync, because the log has its entries until the next flush.
-const SET_UP: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA foreign_keys = OFF;
+/// Commits need no fsync, because the log retains their entries until the next flush.
+const SETUP_SQL: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA foreign_keys = OFF;
     CREATE TABLE IF NOT EXISTS _tidelog (id INTEGER PRIMARY KEY, applied BLOB)";
-/// These functions would give each replica another value.
-const FORBIDDEN: &str = "random randomblob changes total_changes last_insert_rowid date time datetime julianday \
+/// These SQL functions are forbidden because they would return a different value on each replica.
+const NONDETERMINISTIC_FUNCTIONS: &str = "random randomblob changes total_changes last_insert_rowid date time datetime julianday \
     strftime unixepoch timediff current_date current_time current_timestamp";
 
 /// One replica of the database.
 pub struct Database {
     dir: PathBuf,
     db: Option<Connection>,
-    /// Whether the current statement is a client's.
-    is_foreign: Arc<AtomicBool>,
+    /// Whether the statement being executed came from a client.
+    is_client_statement: Arc<AtomicBool>,
 }
 
 impl Database {
-    /// The database in `dir`. It is opened later, on an apply thread.
+    /// Creates the replica in `dir`. The database is opened later, on an apply thread.
     pub fn new(dir: &Path) -> Database {
-        Database { dir: dir.into(), db: None, is_foreign: Arc::default() }
+        Database { dir: dir.into(), db: None, is_client_statement: Arc::default() }
     }
 
     /// The connection of the open database.
@@ -40,45 +40,48 @@ impl Database {
     fn connect(&mut self) -> rusqlite::Result<Option<Vec<u8>>> {
         let db = self.db.insert(Connection::open(self.dir.join("db"))?);
         db.busy_timeout(Duration::ZERO)?;
-        db.execute_batch(SET_UP)?;
-        for name in FORBIDDEN.split_whitespace() {
+        db.execute_batch(SETUP_SQL)?;
+        for name in NONDETERMINISTIC_FUNCTIONS.split_whitespace() {
             let error = move || Error::UserFunctionError(format!("{name} is not deterministic").into());
             db.create_scalar_function(name, -1, Default::default(), move |_| Err::<i64, _>(error()))?;
         }
-        let is_foreign = Arc::clone(&self.is_foreign);
-        db.authorizer(Some(move |asked: AuthContext<'_>| judge(asked, is_foreign.load(Relaxed))))?;
+        let is_client_statement = Arc::clone(&self.is_client_statement);
+        db.authorizer(Some(move |context: AuthContext<'_>| {
+            authorize(context, is_client_statement.load(Relaxed))
+        }))?;
         db.query_row("SELECT applied FROM _tidelog", [], |row| row.get(0)).optional()
     }
 
-    /// Runs a client's statement. Returns its rows, or for a write the number of rows that it has changed.
-    pub fn run(&self, sql: &[u8], writes: bool) -> rusqlite::Result<String> {
-        let (db, before) = (self.db(), self.db().total_changes());
-        self.is_foreign.store(true, Relaxed);
+    /// Executes a client's statement. Returns the rows of a query, or the number of rows that a write changed.
+    pub fn run(&self, sql: &[u8], is_write: bool) -> rusqlite::Result<String> {
+        let (db, changes_before) = (self.db(), self.db().total_changes());
+        self.is_client_statement.store(true, Relaxed);
         let rows = db.prepare(&String::from_utf8_lossy(sql)).and_then(|mut statement| {
-            if statement.readonly() == writes {
+            if statement.readonly() == is_write {
                 return Err(Error::InvalidQuery);
             }
-            let columns = if writes { 0 } else { statement.column_count() };
-            let values = |row: &rusqlite::Row| (0..columns).map(|at| row.get(at).map(text)).collect();
+            let columns = if is_write { 0 } else { statement.column_count() };
+            let values =
+                |row: &rusqlite::Row| (0..columns).map(|column| row.get(column).map(format_value)).collect();
             statement.query_map([], values)?.map(|row| row.map(|row: Vec<_>| row.join("|"))).collect()
         });
-        self.is_foreign.store(false, Relaxed);
+        self.is_client_statement.store(false, Relaxed);
         let rows: Vec<_> = rows?;
-        Ok(if writes { (db.total_changes() - before).to_string() } else { rows.join(" ; ") })
+        Ok(if is_write { (db.total_changes() - changes_before).to_string() } else { rows.join(" ; ") })
     }
 }
 
-/// A client must not control the connection, nor keep anything outside of the replicated tables.
-fn judge(asked: AuthContext<'_>, is_foreign: bool) -> Authorization {
-    let action = format!("{:?}", asked.action);
-    let controls = ["Transaction", "Savepoint", "Pragma", "Attach", "Analyze", "CreateVtable"];
-    let is_off_limits = controls.iter().any(|name| action.starts_with(name))
-        || action.starts_with("Create") && asked.database_name == Some("temp")
+/// Denies client statements that would control the connection, or store anything outside the replicated tables.
+fn authorize(context: AuthContext<'_>, is_client_statement: bool) -> Authorization {
+    let action = format!("{:?}", context.action);
+    let control_actions = ["Transaction", "Savepoint", "Pragma", "Attach", "Analyze", "CreateVtable"];
+    let is_restricted = control_actions.iter().any(|name| action.starts_with(name))
+        || action.starts_with("Create") && context.database_name == Some("temp")
         || ["\"_tidelog\"", "\"sqlite_sequence\""].iter().any(|table| action.contains(table));
-    if is_foreign && is_off_limits { Authorization::Deny } else { Authorization::Allow }
+    if is_client_statement && is_restricted { Authorization::Deny } else { Authorization::Allow }
 }
 
-fn text(value: Value) -> String {
+fn format_value(value: Value) -> String {
     match value {
         Value::Integer(number) => number.to_string(),
         Value::Text(text) => text.escape_debug().to_string(),
@@ -86,8 +89,9 @@ fn text(value: Value) -> String {
     }
 }
 
-/// Returns the failure of this node behind an error. Any other error is the statement's, and the same on every replica.
-fn failure(error: &Error) -> Option<MachineError> {
+/// Classifies an error that is a local failure of this node. Any other error is caused by the statement, so it is the
+/// same on every replica and yields `None`.
+fn local_failure(error: &Error) -> Option<MachineError> {
     use ErrorCode::*;
     match error.sqlite_error_code()? {
         DatabaseCorrupt | NotADatabase => Some(MachineError::Rebuild(error.to_string())),
@@ -97,48 +101,53 @@ fn failure(error: &Error) -> Option<MachineError> {
     }
 }
 
-fn fatal(error: Error) -> MachineError {
-    failure(&error).unwrap_or_else(|| error.into())
+fn to_machine_error(error: Error) -> MachineError {
+    local_failure(&error).unwrap_or_else(|| error.into())
 }
 
 impl StateMachine for Database {
     fn open(&mut self) -> Result<Stored> {
         std::fs::create_dir_all(&self.dir)?;
-        let Some(at) = self.connect().map_err(fatal)? else { return Ok(Stored::Empty) };
-        Applied::from_bytes(&at).map(Stored::At)
+        let Some(applied) = self.connect().map_err(to_machine_error)? else { return Ok(Stored::Empty) };
+        Applied::from_bytes(&applied).map(Stored::At)
     }
 
-    /// One transaction has the whole batch and its position.
+    /// Commits the entire batch and its applied position in one transaction.
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         let mut skipped = Vec::new();
         'again: loop {
-            let transaction = self.db().unchecked_transaction().map_err(fatal)?;
+            let transaction = self.db().unchecked_transaction().map_err(to_machine_error)?;
             let statements = batch.iter().flat_map(|entry| entry.records().map(move |sql| (entry, sql)));
-            for (at, (entry, sql)) in statements.enumerate().filter(|(at, _)| !skipped.contains(at)) {
+            for (index, (entry, sql)) in statements.enumerate().filter(|(index, _)| !skipped.contains(index))
+            {
                 match self.run(sql, true) {
                     Ok(changes) => results.set(entry, format!("OK {changes}")),
-                    Err(error) if failure(&error).is_some() => return Err(fatal(error)),
+                    Err(error) if local_failure(&error).is_some() => return Err(to_machine_error(error)),
                     Err(error) => results.set(entry, format!("ERROR {error}")),
                 }
-                // A conflict with `OR ROLLBACK` has also undone the earlier statements.
+                // A conflict with `OR ROLLBACK` has also undone the earlier statements, so redo the batch without this
+                // statement.
                 if transaction.is_autocommit() {
-                    skipped.push(at);
+                    skipped.push(index);
                     continue 'again;
                 }
             }
             let applied = batch[batch.len() - 1].applied().to_bytes();
-            transaction.execute("REPLACE INTO _tidelog VALUES (1, ?)", [&applied[..]]).map_err(fatal)?;
-            return transaction.commit().map_err(fatal);
+            transaction
+                .execute("REPLACE INTO _tidelog VALUES (1, ?)", [&applied[..]])
+                .map_err(to_machine_error)?;
+            return transaction.commit().map_err(to_machine_error);
         }
     }
 
-    /// A commit with a sync makes all earlier commits durable.
+    /// One commit with an fsync makes all earlier commits durable.
     fn flush(&mut self) -> Result<()> {
         let sql = "PRAGMA synchronous = FULL; PRAGMA user_version = 1; PRAGMA synchronous = NORMAL";
-        self.db().execute_batch(sql).map_err(fatal)
+        self.db().execute_batch(sql).map_err(to_machine_error)
     }
 
-    /// After a checkpoint the database's file has everything. A reader keeps further checkpoints from changing it.
+    /// After a SQLite checkpoint, the database file contains all data. An open read transaction then prevents later
+    /// checkpoints from changing the file.
     fn snapshot(&mut self) -> io::Result<Snapshot> {
         let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
         let freeze = || {
@@ -148,30 +157,32 @@ impl StateMachine for Database {
             Ok::<_, Error>((!is_busy).then_some(reader))
         };
         let reader = freeze().map_err(io::Error::other)?.ok_or(io::ErrorKind::ResourceBusy)?;
-        Ok(Box::new(Frozen(files([self.dir.join("db")])?, reader)))
+        Ok(Box::new(PinnedSnapshot(files([self.dir.join("db")])?, reader)))
     }
 
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, applied: Applied, snapshot: &mut dyn Read) -> Result<()> {
         unpack(snapshot, &self.dir.join("incoming"))?;
-        // The snapshot of a backup has the position in another cluster.
+        // A snapshot from a backup contains the applied position of another cluster, so overwrite that position.
         let incoming = Connection::open(self.dir.join("incoming/db"))?;
-        incoming.execute("REPLACE INTO _tidelog VALUES (1, ?)", [&at.to_bytes()[..]])?;
+        incoming.execute("REPLACE INTO _tidelog VALUES (1, ?)", [&applied.to_bytes()[..]])?;
         incoming.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?;
         drop(incoming);
         self.db = None;
-        for name in ["db-wal", "db-shm"].map(|name| self.dir.join(name)).iter().filter(|path| path.exists()) {
-            std::fs::remove_file(name)?;
+        for wal_file in
+            ["db-wal", "db-shm"].map(|wal_file| self.dir.join(wal_file)).iter().filter(|path| path.exists())
+        {
+            std::fs::remove_file(wal_file)?;
         }
-        // The old database's WAL must be gone for good before the new database takes its name.
+        // The removal of the old database's WAL must be durable before the new database takes over its file name.
         std::fs::File::open(&self.dir)?.sync_all()?;
         std::fs::rename(self.dir.join("incoming/db"), self.dir.join("db"))?;
         std::fs::File::open(&self.dir)?.sync_all()?;
         Ok(self.connect().map(drop)?)
     }
 
-    fn query(&self, sql: &[u8], answer: &mut Vec<u8>) -> bool {
+    fn query(&self, sql: &[u8], response: &mut Vec<u8>) -> bool {
         let rows = self.run(sql, false);
-        answer.extend(rows.map_or_else(|error| format!("ERROR {error}"), |it| format!("OK {it}")).bytes());
+        response.extend(rows.map_or_else(|error| format!("ERROR {error}"), |it| format!("OK {it}")).bytes());
         true
     }
 
@@ -181,9 +192,12 @@ impl StateMachine for Database {
     }
 }
 
-struct Frozen(Snapshot, #[expect(dead_code, reason = "its transaction keeps the file unchanged")] Connection);
+struct PinnedSnapshot(
+    Snapshot,
+    #[expect(dead_code, reason = "its transaction keeps the file unchanged")] Connection,
+);
 
-impl Read for Frozen {
+impl Read for PinnedSnapshot {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         self.0.read(out)
     }

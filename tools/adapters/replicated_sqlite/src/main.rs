@@ -1,34 +1,35 @@
-//! One of three nodes of a replicated SQLite. README.md shows how to run them.
+//! One node of a three-node replicated SQLite. README.md shows how to run the nodes.
 
 use replicated_sqlite::Database;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
-use tidelog_net::{Client, ClientOptions, Cluster, Config, Level, NodeId, Outcome, client::Admin};
+use tidelog_net::{Client, ClientOptions, Cluster, Config, ConsistencyLevel, NodeId, Outcome, client::Admin};
 
-/// The database follows the first partition of this log. The cluster may have other logs.
+/// The database applies the first partition of this log. The cluster may have other logs.
 const LOG: &str = "default";
 const USAGE: &str = "usage: replicated_sqlite new|start|replace DIR NODE [BASE_PORT]";
 
-/// Answers each line, which is a statement, with one line. Any node takes reads and writes.
+/// Reads one SQL statement per line, and responds to each with one line. Every node accepts both reads and writes.
 fn serve(mut socket: &TcpStream, cluster: &Cluster) -> std::io::Result<()> {
-    let (mut lines, mut sql, mut opened) = (BufReader::new(socket), String::new(), None);
+    let (mut lines, mut sql, mut cached_log) = (BufReader::new(socket), String::new(), None);
     while lines.by_ref().take(1 << 20).read_line(&mut sql)? > 0 && sql.ends_with('\n') {
         let sql = std::mem::take(&mut sql);
-        // A restore replaces the log by one with other ids. So it is opened by its name, and again after an error.
-        let log = opened.take().map_or_else(|| Ok(cluster.open_log(LOG).wait()?.partition(0)), Ok);
+        // A restore replaces the log with one that has different ids, so the log is opened by name, and reopened after
+        // an error.
+        let log = cached_log.take().map_or_else(|| Ok(cluster.open_log(LOG).wait()?.partition(0)), Ok);
         let is_query = sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
-        let answer = log.clone().and_then(|log| match is_query {
-            true => log.query(sql, Level::Linearizable).wait(),
-            false => log.append(sql).wait().map(|done| done.result.unwrap_or("DONE".into())),
+        let response = log.clone().and_then(|log| match is_query {
+            true => log.query(sql, ConsistencyLevel::Linearizable).wait(),
+            false => log.append(sql).wait().map(|appended| appended.result.unwrap_or("DONE".into())),
         });
-        opened = log.ok().filter(|_| answer.is_ok());
-        let answer = match answer {
-            Ok(answer) => String::from_utf8_lossy(&answer).into_owned(),
+        cached_log = log.ok().filter(|_| response.is_ok());
+        let response = match response {
+            Ok(response) => String::from_utf8_lossy(&response).into_owned(),
             Err(error) if error.outcome() == Outcome::Unknown => format!("UNKNOWN {error}"),
             Err(error) => format!("RETRY {error}"),
         };
-        socket.write_all((answer.replace('\n', " ") + "\n").as_bytes())?;
+        socket.write_all((response.replace('\n', " ") + "\n").as_bytes())?;
     }
     Ok(())
 }
@@ -37,28 +38,30 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let mode = args.next().filter(|mode| ["new", "start", "replace"].contains(&&mode[..])).ok_or(USAGE)?;
     let (dir, id) = (PathBuf::from(args.next().ok_or(USAGE)?), args.next().ok_or(USAGE)?.parse::<u16>()?);
-    let base = args.next().map_or(Ok(7100), |port| port.parse())?;
-    let address = move |offset: u16| SocketAddr::from(([127, 0, 0, 1], base + offset));
+    let base_port = args.next().map_or(Ok(7100), |port| port.parse())?;
+    let address = move |offset: u16| SocketAddr::from(([127, 0, 0, 1], base_port + offset));
 
     let builder =
         Config::builder("sqlite").node(id.into(), dir.join("log")).set("node.create", mode == "new");
     let builder = (1..=3).fold(builder, |builder, node| builder.initial_member(node.into(), address(node)));
-    // The database has everything, so the log keeps only its newest statements, and those that are not flushed.
+    // The database holds the complete state, so the log retains only the newest statements and those that are not
+    // flushed yet.
     let builder = builder.set("retention.bytes", "1MiB");
     let mut config = builder.set("cluster.partitions", 1).set("node.shards", 1).build()?;
     config.joins = mode == "replace";
-    // The id is never used twice, so the state of a deleted log is not taken for that of its successor.
-    let machines = tidelog_net::machines(move |name| {
+    // A partition id is never reused, so the state of a deleted log cannot be mistaken for the state of its successor.
+    let state_machines = tidelog_net::machines(move |name| {
         (name.log.as_str() == LOG && name.number == 0)
             .then(|| Database::new(&dir.join(format!("state/{}", name.id))))
     });
-    let engine = tidelog_net::open_with(config, machines)?;
+    let engine = tidelog_net::open_with(config, state_machines)?;
 
     let (listener, cluster) = (TcpListener::bind(address(10 + id))?, engine.cluster());
     std::thread::spawn(move || {
         if mode == "replace" {
-            let others = ClientOptions::new((1..=3).filter(|node| *node != id).map(address).collect());
-            let admin = Admin::new(Client::connect(others).expect("a client"));
+            let client_options =
+                ClientOptions::new((1..=3).filter(|node| *node != id).map(address).collect());
+            let admin = Admin::new(Client::connect(client_options).expect("a client"));
             if let Err(error) = admin.replace(NodeId(id.into()), address(id).into()).wait() {
                 eprintln!("node {id} has not taken the place of its old directory: {error}");
                 std::process::exit(1);

@@ -1,5 +1,5 @@
-//! The database in the simulator: as it is, and with five planted mistakes.
-#![allow(clippy::disallowed_types)] // one mistake is the order of a hash map
+//! Runs the database in the simulator, both unmodified and with five injected bugs that the simulator must detect.
+#![allow(clippy::disallowed_types)] // one injected bug depends on hash map iteration order
 
 use replicated_sqlite::Database;
 use rusqlite::functions::FunctionFlags;
@@ -11,20 +11,20 @@ use tidelog_net::state_machine::{self, Applied, Entry, Result, Results, Snapshot
 use tidelog_testing::{Random, Subject, simulate};
 
 #[derive(Clone, Copy, PartialEq)]
-enum Mistake {
+enum Bug {
     None,
     HashOrder,
     WallClock,
-    SnapshotMissesATable,
-    PositionOutsideTheTransaction,
-    FlushLies,
+    SnapshotMissingTable,
+    PositionOutsideTransaction,
+    FlushNotDurable,
 }
 
-impl Subject for Mistake {
-    type Machine = Planted;
+impl Subject for Bug {
+    type Machine = BuggyDatabase;
 
-    fn machine(&self, dir: &Path) -> Planted {
-        Planted { database: Database::new(dir), mistake: *self, dir: dir.into() }
+    fn machine(&self, dir: &Path) -> BuggyDatabase {
+        BuggyDatabase { database: Database::new(dir), bug: *self, dir: dir.into() }
     }
 
     fn record(&self, random: &mut Random) -> Vec<u8> {
@@ -49,7 +49,7 @@ impl Subject for Mistake {
         .into()
     }
 
-    fn describe(&self, machine: &Planted) -> String {
+    fn describe(&self, machine: &BuggyDatabase) -> String {
         let rows = |table| {
             let rows = machine.database.run(format!("SELECT * FROM {table}").as_bytes(), false);
             let rows = rows.unwrap_or_else(|error| error.to_string());
@@ -58,70 +58,70 @@ impl Subject for Mistake {
         rows("accounts") + &rows("notes")
     }
 
-    /// A database that gets the statements one by one must be the same.
-    fn check(&self, machine: &Planted, records: &[&[u8]]) -> std::result::Result<(), String> {
+    /// The state must equal that of a standalone database that executes the statements one by one.
+    fn check(&self, machine: &BuggyDatabase, records: &[&[u8]]) -> std::result::Result<(), String> {
         let dir = tempfile::tempdir().unwrap();
-        let mut alone = Mistake::None.machine(dir.path());
-        alone.open().unwrap();
-        records.iter().for_each(|sql| drop(alone.database.run(sql, true)));
-        let is_same = *self != Mistake::None || self.describe(&alone) == self.describe(machine);
+        let mut standalone = Bug::None.machine(dir.path());
+        standalone.open().unwrap();
+        records.iter().for_each(|sql| drop(standalone.database.run(sql, true)));
+        let is_same = *self != Bug::None || self.describe(&standalone) == self.describe(machine);
         if is_same { Ok(()) } else { Err("it differs from a database without replication".into()) }
     }
 }
 
-struct Planted {
+struct BuggyDatabase {
     database: Database,
-    mistake: Mistake,
+    bug: Bug,
     dir: PathBuf,
 }
 
-impl Planted {
-    /// Replaces the SQL function `abs`.
-    fn plant(&self) -> Result<()> {
-        let abs: fn(i64) -> i64 = match self.mistake {
-            Mistake::HashOrder => |number| HashSet::from([number, number + 1]).into_iter().next().unwrap(),
-            Mistake::WallClock => |_| SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64,
+impl BuggyDatabase {
+    /// Injects nondeterminism by replacing the SQL function `abs`.
+    fn inject_nondeterminism(&self) -> Result<()> {
+        let abs: fn(i64) -> i64 = match self.bug {
+            Bug::HashOrder => |number| HashSet::from([number, number + 1]).into_iter().next().unwrap(),
+            Bug::WallClock => |_| SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64,
             _ => return Ok(()),
         };
         let flags = FunctionFlags::SQLITE_UTF8;
         Ok(self.database.db().create_scalar_function("abs", 1, flags, move |call| call.get(0).map(abs))?)
     }
 
-    /// Stores the position in a transaction of its own.
-    fn store_apart(&self, at: Applied) -> Result<()> {
-        if self.mistake == Mistake::PositionOutsideTheTransaction {
-            self.database.db().execute("REPLACE INTO apart VALUES (1, ?)", [&at.to_bytes()[..]])?;
+    /// Stores the applied position in a separate transaction, if that is the injected bug.
+    fn store_position_separately(&self, applied: Applied) -> Result<()> {
+        if self.bug == Bug::PositionOutsideTransaction {
+            self.database.db().execute("REPLACE INTO apart VALUES (1, ?)", [&applied.to_bytes()[..]])?;
         }
         Ok(())
     }
 }
 
-impl StateMachine for Planted {
+impl StateMachine for BuggyDatabase {
     fn open(&mut self) -> Result<Stored> {
         let stored = self.database.open()?;
-        self.plant()?;
-        if self.mistake != Mistake::PositionOutsideTheTransaction {
+        self.inject_nondeterminism()?;
+        if self.bug != Bug::PositionOutsideTransaction {
             return Ok(stored);
         }
         self.database
             .db()
             .execute_batch("CREATE TABLE IF NOT EXISTS apart (id INTEGER PRIMARY KEY, applied)")?;
-        let apart =
+        let position =
             self.database.db().query_row("SELECT applied FROM apart", [], |row| row.get::<_, Vec<u8>>(0));
-        apart.map_or(Ok(Stored::Empty), |at| Applied::from_bytes(&at).map(Stored::At))
+        position.map_or(Ok(Stored::Empty), |bytes| Applied::from_bytes(&bytes).map(Stored::At))
     }
 
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         self.database.apply(batch, results)?;
-        self.store_apart(batch[batch.len() - 1].applied())
+        self.store_position_separately(batch[batch.len() - 1].applied())
     }
 
     fn flush(&mut self) -> Result<()> {
-        if self.mistake == Mistake::FlushLies { Ok(()) } else { self.database.flush() }
+        if self.bug == Bug::FlushNotDurable { Ok(()) } else { self.database.flush() }
     }
 
     fn snapshot(&mut self) -> io::Result<Snapshot> {
-        if self.mistake != Mistake::SnapshotMissesATable {
+        if self.bug != Bug::SnapshotMissingTable {
             return self.database.snapshot();
         }
         let copy = self.dir.join("copy");
@@ -133,53 +133,53 @@ impl StateMachine for Planted {
         state_machine::files([copy.join("db")])
     }
 
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
-        self.database.install(at, snapshot)?;
-        self.store_apart(at)?;
-        self.plant()
+    fn install(&mut self, applied: Applied, snapshot: &mut dyn Read) -> Result<()> {
+        self.database.install(applied, snapshot)?;
+        self.store_position_separately(applied)?;
+        self.inject_nondeterminism()
     }
 }
 
 #[test]
-fn three_databases_stay_equal_through_a_hundred_power_cuts() {
-    let report = simulate(Mistake::None, 0..12).unwrap();
+fn replicas_stay_identical_through_100_power_losses() {
+    let report = simulate(Bug::None, 0..12).unwrap();
     println!("{report:#?}");
     assert!(report.faults["power cuts"] >= 100 && report.installs > 12, "{report:?}");
 }
 
-fn is_found(mistake: Mistake, words: &str) {
-    let failure = simulate(mistake, 0..20).unwrap_err();
+fn assert_detected(bug: Bug, expected_text: &str) {
+    let failure = simulate(bug, 0..20).unwrap_err();
     println!("{failure}");
-    assert!(failure.what.contains(words), "{failure}");
+    assert!(failure.description.contains(expected_text), "{failure}");
 }
 
 #[test]
-fn the_order_of_a_hash_map_is_found() {
-    is_found(Mistake::HashOrder, "only now: notes: ");
+fn simulator_detects_hash_map_order_dependence() {
+    assert_detected(Bug::HashOrder, "only now: notes: ");
 }
 
 #[test]
-fn the_wall_clock_is_found() {
-    is_found(Mistake::WallClock, "only now: notes: ");
+fn simulator_detects_wall_clock_dependence() {
+    assert_detected(Bug::WallClock, "only now: notes: ");
 }
 
 #[test]
-fn a_snapshot_that_misses_a_table_is_found() {
-    is_found(Mistake::SnapshotMissesATable, "no such table: notes");
+fn simulator_detects_snapshot_missing_table() {
+    assert_detected(Bug::SnapshotMissingTable, "no such table: notes");
 }
 
 #[test]
-fn a_position_outside_the_transaction_is_found() {
-    is_found(Mistake::PositionOutsideTheTransaction, "must store the position of the last entry atomically");
+fn simulator_detects_position_stored_outside_transaction() {
+    assert_detected(Bug::PositionOutsideTransaction, "must store the position of the last entry atomically");
 }
 
 #[test]
-fn a_flush_that_lies_is_found() {
-    is_found(Mistake::FlushLies, "`flush` must make everything durable");
+fn simulator_detects_non_durable_flush() {
+    assert_detected(Bug::FlushNotDurable, "`flush` must make everything durable");
 }
 
 #[test]
-fn every_record_of_an_entry_is_a_statement() {
+fn every_record_in_entry_is_executed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_path_buf();
     let mut cluster = tidelog_testing::TestCluster::new(1, move |_| {

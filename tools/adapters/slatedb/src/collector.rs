@@ -1,11 +1,12 @@
-//! Garbage collection: one trim, up to the first batch that is referenced or too young.
+//! Garbage collection: a single trim, up to the first batch that is still referenced or younger than the minimum age.
 //!
-//! The trim is forced, because a collector may run outside the writer. An outdated manifest only keeps more.
+//! The trim is forced (it carries no fencing token), because a collector may run outside the writer. An outdated
+//! manifest is safe, because it only retains more.
 
 use crate::TidelogWal;
-use crate::fault::Fault;
-use crate::format::Piece;
-use crate::reader::offsets;
+use crate::error::AdapterError;
+use crate::format::Chunk;
+use crate::reader::offset_range;
 use async_trait::async_trait;
 use slatedb::wal::{WalError, WalFileRange, WalGc};
 use std::time::{Duration, SystemTime};
@@ -21,34 +22,37 @@ impl WalGc for TidelogWal {
         min_age: Duration,
         dry_run: bool,
     ) -> Result<(), WalError> {
-        let ranges = referenced.iter().map(offsets).map(|(from, to)| (from.unwrap_or(0), to));
-        let first = ranges.filter(|(from, to)| to.is_none_or(|to| *from < to)).map(|(from, _)| from).min();
-        // SlateDB always names the range of its newest manifest. Without any range, nothing is removed.
-        let Some(first @ 1..) = first.filter(|_| !dry_run) else { return Ok(()) };
-        match self.trim(first, min_age).await {
-            // The log begins behind that offset already.
-            Ok(()) | Err(Fault::Tidelog(Error::Refused(RequestError::Truncated { .. }))) => Ok(()),
-            Err(fault) => Err(fault.at(&self.log)),
+        let ranges = referenced.iter().map(offset_range).map(|(from, to)| (from.unwrap_or(0), to));
+        let first_referenced =
+            ranges.filter(|(from, to)| to.is_none_or(|to| *from < to)).map(|(from, _)| from).min();
+        // SlateDB always passes the range of its newest manifest. If there is no range, nothing is removed.
+        let Some(first_referenced @ 1..) = first_referenced.filter(|_| !dry_run) else { return Ok(()) };
+        match self.trim(first_referenced, min_age).await {
+            // `Truncated` means that the log already starts after that offset.
+            Ok(()) | Err(AdapterError::Tidelog(Error::Rejected(RequestError::Truncated { .. }))) => Ok(()),
+            Err(error) => Err(error.into_wal_error(&self.log)),
         }
     }
 }
 
 impl TidelogWal {
-    /// Removes the batches that end before the record at `kept`, and are at least `min_age` old.
-    async fn trim(&self, mut kept: u64, min_age: Duration) -> Result<(), Fault> {
-        let Some(partition) = self.find(kept).await? else { return Ok(()) };
+    /// Removes the batches that end before the record at `retain_from`, and are at least `min_age` old.
+    async fn trim(&self, mut retain_from: u64, min_age: Duration) -> Result<(), AdapterError> {
+        let Some(partition) = self.find_partition(retain_from).await? else { return Ok(()) };
         if !min_age.is_zero() {
-            let young = self.first_record(&partition, Start::Time(time_before(min_age))).await?;
-            kept = young.map_or(kept, |record| kept.min(record.offset.0));
+            let first_recent = self.first_record(&partition, Start::Time(time_before(min_age))).await?;
+            retain_from = first_recent.map_or(retain_from, |record| retain_from.min(record.offset.0));
         }
-        if let Some(record) = self.first_record(&partition, Offset(kept).into()).await? {
-            let piece = Piece::decode(&record.payload);
-            let piece = piece.map_err(|problem| Fault::Unreadable { offset: kept, problem })?;
-            kept = kept.saturating_sub(piece.number.into());
+        if let Some(record) = self.first_record(&partition, Offset(retain_from).into()).await? {
+            let chunk = Chunk::decode(&record.payload);
+            let chunk =
+                chunk.map_err(|reason| AdapterError::InvalidRecord { offset: retain_from, reason })?;
+            retain_from = retain_from.saturating_sub(chunk.number.into());
         }
-        // A trim is an entry of the log, so an idle database sends none.
-        if self.retry().run(|| partition.describe()).await?.bounds.start.0 < kept {
-            self.retry().run(|| partition.trim_with(Authority::Force, Offset(kept))).await?;
+        // A trim is itself a log entry, so skip it if there is nothing to remove. An idle database then appends
+        // nothing.
+        if self.retry().run(|| partition.describe()).await?.bounds.start.0 < retain_from {
+            self.retry().run(|| partition.trim_with(Authority::Force, Offset(retain_from))).await?;
         }
         Ok(())
     }
@@ -58,13 +62,13 @@ impl TidelogWal {
         loop {
             match partition.read_from(from).at_most(1).next().await.transpose() {
                 Ok(record) => return Ok(record),
-                Err(error) => retry.pause(error).await?,
+                Err(error) => retry.back_off(error).await?,
             }
         }
     }
 }
 
-/// Returns the time that was this long ago. A wrong clock never removes a referenced batch.
+/// Returns the wall-clock time `age` ago. A wrong clock cannot cause a referenced batch to be removed.
 #[expect(clippy::disallowed_methods, reason = "SlateDB does not run in Tidelog's simulator")]
 fn time_before(age: Duration) -> ReplicatedMs {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

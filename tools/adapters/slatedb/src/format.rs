@@ -1,15 +1,17 @@
-//! The bytes of a write batch in the log. Numbers are little-endian. Tidelog checksums the records.
+//! The encoding of a write batch in the log. Integers are little-endian. The format has no checksum, because Tidelog
+//! checksums the records.
 //!
-//! The rows of a batch are encoded one after the other, and cut into *pieces*. Each piece is one record:
+//! The rows of a batch are encoded back to back, and the result is split into *chunks*. Each chunk is one record:
 //!
 //! | Bytes | Field |
 //! |---|---|
 //! | 1 | version: 1 |
 //! | 1 | 1 in the last piece of the batch, otherwise 0 |
 //! | 4 | number of the piece within its batch, from 0 |
-//! | up to [`PIECE_BYTES_MAX`] | the next bytes of the rows |
+//! | up to [`CHUNK_BYTES_MAX`] | the next bytes of the rows |
 //!
-//! A batch exists if and only if its last piece is in the log. A piece 0 ends an unfinished batch before it.
+//! A batch exists if and only if its last chunk is in the log. A chunk with number 0 discards any incomplete batch
+//! before it.
 //!
 //! | Bytes | Field of a row |
 //! |---|---|
@@ -24,10 +26,10 @@ use slatedb::{RowEntry, ValueDeletable};
 use std::collections::VecDeque;
 
 const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 6;
-/// Far below Tidelog's limit for a record, so that a large batch does not hold up other logs.
-const PIECE_BYTES_MAX: usize = 256 << 10;
-const ROW_HEAD_BYTES_MAX: usize = 41;
+const HEADER_BYTES: usize = 6;
+/// Far below Tidelog's record size limit, so that a large batch does not delay other logs.
+const CHUNK_BYTES_MAX: usize = 256 << 10;
+const ROW_HEADER_BYTES_MAX: usize = 41;
 
 const VALUE: u8 = 0;
 const MERGE: u8 = 1;
@@ -35,22 +37,22 @@ const TOMBSTONE: u8 = 2;
 const HAS_CREATION: u8 = 4;
 const HAS_EXPIRY: u8 = 8;
 
-/// Returns an upper bound for the encoded bytes of these rows, without the heads of the pieces.
-pub(crate) fn size(rows: &[RowEntry]) -> usize {
-    rows.iter().map(|row| ROW_HEAD_BYTES_MAX + row.key.len() + row.value.len()).sum()
+/// Returns an upper bound for the encoded size of `rows` in bytes, excluding the chunk headers.
+pub(crate) fn encoded_bytes_max(rows: &[RowEntry]) -> usize {
+    rows.iter().map(|row| ROW_HEADER_BYTES_MAX + row.key.len() + row.value.len()).sum()
 }
 
-/// The records of a write batch. Each is encoded only when it is asked for.
-pub(crate) struct Pieces<'a> {
+/// An iterator that lazily encodes a write batch into records, one per chunk.
+pub(crate) struct ChunkEncoder<'a> {
     rows: &'a [RowEntry],
-    /// The rest of the row that is being encoded. No part is empty.
+    /// The remaining parts (header, key, value) of the row that is being encoded. No part is empty.
     parts: VecDeque<Bytes>,
-    number: u32,
+    next_number: u32,
 }
 
-impl Pieces<'_> {
-    pub(crate) fn new(rows: &[RowEntry]) -> Pieces<'_> {
-        Pieces { rows, parts: VecDeque::new(), number: 0 }
+impl ChunkEncoder<'_> {
+    pub(crate) fn new(rows: &[RowEntry]) -> ChunkEncoder<'_> {
+        ChunkEncoder { rows, parts: VecDeque::new(), next_number: 0 }
     }
 
     fn is_done(&self) -> bool {
@@ -63,19 +65,20 @@ impl Pieces<'_> {
             ValueDeletable::Merge(operand) => (MERGE, operand.clone()),
             ValueDeletable::Tombstone => (TOMBSTONE, Bytes::new()),
         };
-        let mut head = Vec::with_capacity(ROW_HEAD_BYTES_MAX);
-        head.put_u8(
+        let mut header = Vec::with_capacity(ROW_HEADER_BYTES_MAX);
+        header.put_u8(
             kind | row.create_ts.map_or(0, |_| HAS_CREATION) | row.expire_ts.map_or(0, |_| HAS_EXPIRY),
         );
-        head.put_u64_le(row.seq);
-        row.create_ts.into_iter().chain(row.expire_ts).for_each(|time| head.put_i64_le(time));
-        head.put_u64_le(row.key.len() as u64);
-        head.put_u64_le(value.len() as u64);
-        self.parts.extend([head.into(), row.key.clone(), value].into_iter().filter(|part| !part.is_empty()));
+        header.put_u64_le(row.seq);
+        row.create_ts.into_iter().chain(row.expire_ts).for_each(|time| header.put_i64_le(time));
+        header.put_u64_le(row.key.len() as u64);
+        header.put_u64_le(value.len() as u64);
+        self.parts
+            .extend([header.into(), row.key.clone(), value].into_iter().filter(|part| !part.is_empty()));
     }
 }
 
-impl Iterator for Pieces<'_> {
+impl Iterator for ChunkEncoder<'_> {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
@@ -83,11 +86,11 @@ impl Iterator for Pieces<'_> {
             return None;
         }
         let mut record = vec![VERSION, 0];
-        record.put_u32_le(self.number);
-        self.number += 1;
-        while let room @ 1.. = HEAD_BYTES + PIECE_BYTES_MAX - record.len() {
+        record.put_u32_le(self.next_number);
+        self.next_number += 1;
+        while let free_bytes @ 1.. = HEADER_BYTES + CHUNK_BYTES_MAX - record.len() {
             if let Some(part) = self.parts.front_mut() {
-                record.extend_from_slice(&part.split_to(room.min(part.len())));
+                record.extend_from_slice(&part.split_to(free_bytes.min(part.len())));
                 self.parts.pop_front_if(|part| part.is_empty());
             } else if let Some(row) = self.rows.split_off_first() {
                 self.begin_row(row);
@@ -100,44 +103,44 @@ impl Iterator for Pieces<'_> {
     }
 }
 
-/// One decoded record.
-pub(crate) struct Piece<'a> {
+/// One decoded record: a chunk of a write batch.
+pub(crate) struct Chunk<'a> {
     pub(crate) number: u32,
     is_last: bool,
     bytes: &'a [u8],
 }
 
-impl Piece<'_> {
-    pub(crate) fn decode(record: &[u8]) -> Result<Piece<'_>, &'static str> {
+impl Chunk<'_> {
+    pub(crate) fn decode(record: &[u8]) -> Result<Chunk<'_>, &'static str> {
         match *record {
             [VERSION, last @ (0 | 1), a, b, c, d, ref bytes @ ..] => {
-                Ok(Piece { number: u32::from_le_bytes([a, b, c, d]), is_last: last == 1, bytes })
+                Ok(Chunk { number: u32::from_le_bytes([a, b, c, d]), is_last: last == 1, bytes })
             }
             _ => Err("is no piece of a write batch"),
         }
     }
 }
 
-/// The pieces of the batch that is being read.
+/// Reassembles a write batch from its chunks.
 #[derive(Default)]
-pub(crate) struct Assembly {
-    /// A copy, so that a small row does not keep a whole answer of a node in memory.
+pub(crate) struct BatchAssembler {
+    /// A copy of the chunks' bytes, so that a small row does not pin an entire read response in memory.
     bytes: Vec<u8>,
-    pieces: u64,
+    chunk_count: u64,
 }
 
-impl Assembly {
-    /// Adds the next piece of the log. Returns the rows of its batch, if it is the last piece.
-    pub(crate) fn add(&mut self, piece: &Piece<'_>) -> Result<Option<Vec<RowEntry>>, &'static str> {
-        if piece.number == 0 {
-            *self = Assembly::default();
+impl BatchAssembler {
+    /// Adds the next chunk of the log. Returns the rows of the batch if this is its last chunk.
+    pub(crate) fn add(&mut self, chunk: &Chunk<'_>) -> Result<Option<Vec<RowEntry>>, &'static str> {
+        if chunk.number == 0 {
+            *self = BatchAssembler::default();
         }
-        if u64::from(piece.number) != self.pieces {
+        if u64::from(chunk.number) != self.chunk_count {
             return Err("does not continue the write batch before it");
         }
-        self.bytes.extend_from_slice(piece.bytes);
-        self.pieces += 1;
-        if !piece.is_last {
+        self.bytes.extend_from_slice(chunk.bytes);
+        self.chunk_count += 1;
+        if !chunk.is_last {
             return Ok(None);
         }
         let (mut bytes, mut rows) = (Bytes::from(std::mem::take(self).bytes), Vec::new());
@@ -150,8 +153,8 @@ impl Assembly {
 
 fn decode_row(bytes: &mut Bytes) -> Option<RowEntry> {
     let (flags, seq) = (bytes.try_get_u8().ok()?, bytes.try_get_u64_le().ok()?);
-    let mut time = |flag| (flags & flag != 0).then(|| bytes.try_get_i64_le()).transpose().ok();
-    let (create_ts, expire_ts) = (time(HAS_CREATION)?, time(HAS_EXPIRY)?);
+    let mut read_timestamp = |flag| (flags & flag != 0).then(|| bytes.try_get_i64_le()).transpose().ok();
+    let (create_ts, expire_ts) = (read_timestamp(HAS_CREATION)?, read_timestamp(HAS_EXPIRY)?);
     let lengths = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
     let mut take = |length| {
         let length = usize::try_from(length).ok().filter(|length| *length <= bytes.len())?;
@@ -176,48 +179,48 @@ mod tests {
     }
 
     fn decode(records: &[impl AsRef<[u8]>]) -> Result<Vec<Vec<RowEntry>>, &'static str> {
-        let mut assembly = Assembly::default();
-        let add = |record| Piece::decode(record).and_then(|piece| assembly.add(&piece)).transpose();
+        let mut assembler = BatchAssembler::default();
+        let add = |record| Chunk::decode(record).and_then(|chunk| assembler.add(&chunk)).transpose();
         records.iter().map(AsRef::as_ref).filter_map(add).collect()
     }
 
     #[test]
-    fn the_bytes_of_a_batch_are_pinned() {
+    fn batch_encoding_is_stable() {
         let records: Vec<_> =
-            Pieces::new(&[row(ValueDeletable::Merge("vw".into()), Some(3), Some(4))]).collect();
+            ChunkEncoder::new(&[row(ValueDeletable::Merge("vw".into()), Some(3), Some(4))]).collect();
         let numbers = [7u64, 3, 4, 1, 2].map(u64::to_le_bytes).concat();
         assert_eq!(records, [[&[1, 1, 0, 0, 0, 0, 13][..], &numbers, b"kvw"].concat()]);
     }
 
     #[test]
-    fn rows_come_back_wherever_a_piece_ends() {
-        for length in PIECE_BYTES_MAX - 140..PIECE_BYTES_MAX {
+    fn rows_round_trip_at_any_chunk_boundary() {
+        for length in CHUNK_BYTES_MAX - 140..CHUNK_BYTES_MAX {
             let rows = vec![
                 row(ValueDeletable::Value(vec![9; length].into()), None, None),
                 row(ValueDeletable::Tombstone, Some(-1), None),
                 row(ValueDeletable::Merge("operand".into()), None, Some(i64::MAX)),
                 row(ValueDeletable::Value(Bytes::new()), Some(1), Some(2)),
             ];
-            let records: Vec<_> = Pieces::new(&rows).collect();
-            let bytes: usize = records.iter().map(|record| record.len() - HEAD_BYTES).sum();
-            assert!(bytes <= size(&rows) && records.len() == bytes.div_ceil(PIECE_BYTES_MAX));
+            let records: Vec<_> = ChunkEncoder::new(&rows).collect();
+            let bytes: usize = records.iter().map(|record| record.len() - HEADER_BYTES).sum();
+            assert!(bytes <= encoded_bytes_max(&rows) && records.len() == bytes.div_ceil(CHUNK_BYTES_MAX));
             assert!(decode(&records) == Ok(vec![rows]), "{length}");
         }
     }
 
     #[test]
-    fn a_missing_piece_or_a_cut_row_is_an_error_and_no_byte_causes_a_panic() {
-        let large = [row(ValueDeletable::Value(vec![9; 2 * PIECE_BYTES_MAX].into()), None, None)];
-        let records: Vec<_> = Pieces::new(&large).collect();
+    fn decode_handles_missing_truncated_and_corrupt_chunks() {
+        let large = [row(ValueDeletable::Value(vec![9; 2 * CHUNK_BYTES_MAX].into()), None, None)];
+        let records: Vec<_> = ChunkEncoder::new(&large).collect();
         assert!(decode(&[&records[0], &records[2]]).is_err());
 
         let rows = vec![row(ValueDeletable::Value("v".into()), Some(1), None)];
-        let record = Pieces::new(&rows).next().unwrap();
-        for at in 0..record.len() {
-            assert!(at == HEAD_BYTES || decode(&[&record[..at]]).is_err(), "{at}");
-            let mut changed = record.to_vec();
-            changed[at] ^= 0xff;
-            assert_ne!(decode(&[changed]), Ok(vec![rows.clone()]), "{at}");
+        let record = ChunkEncoder::new(&rows).next().unwrap();
+        for position in 0..record.len() {
+            assert!(position == HEADER_BYTES || decode(&[&record[..position]]).is_err(), "{position}");
+            let mut corrupted = record.to_vec();
+            corrupted[position] ^= 0xff;
+            assert_ne!(decode(&[corrupted]), Ok(vec![rows.clone()]), "{position}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 mod admin;
 mod collector;
-mod fault;
+mod error;
 mod format;
 mod reader;
 mod retry;

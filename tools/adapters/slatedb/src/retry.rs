@@ -1,14 +1,15 @@
-//! [`Retry`]: the pauses between the tries of a request that is safe to repeat.
+//! [`Retry`]: retries a request that is safe to repeat, with a delay between attempts.
 //!
-//! An embedded node does not repeat requests, so a read fails there during each election.
+//! An embedded node does not retry requests itself, so without this a read on such a node would fail during every
+//! election.
 
 use std::time::Duration;
 use tidelog_api::{Error, Pending};
 use tokio::time::Instant;
 
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The tries of one request. Its time-out begins at the first failure.
+/// The retry state of one request. The timeout starts at the first failure.
 pub(crate) struct Retry {
     timeout: Duration,
     failing_since: Option<Instant>,
@@ -19,22 +20,22 @@ impl Retry {
         Retry { timeout, failing_since: None }
     }
 
-    /// Waits until the next try is due. Returns the error if there is to be none.
-    pub(crate) async fn pause(&mut self, error: Error) -> Result<(), Error> {
+    /// Waits until the next attempt is due. Returns `error` if it is not retryable or the timeout has expired.
+    pub(crate) async fn back_off(&mut self, error: Error) -> Result<(), Error> {
         let since = *self.failing_since.get_or_insert_with(Instant::now);
-        if !error.is_worth_a_retry() || since.elapsed() >= self.timeout {
+        if !error.is_retryable() || since.elapsed() >= self.timeout {
             return Err(error);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         Ok(())
     }
 
-    /// Repeats a request until it succeeds or fails for good.
+    /// Retries a request until it succeeds or fails permanently.
     pub(crate) async fn run<T>(mut self, request: impl Fn() -> Pending<T>) -> Result<T, Error> {
         loop {
             match request().await {
                 Ok(value) => return Ok(value),
-                Err(error) => self.pause(error).await?,
+                Err(error) => self.back_off(error).await?,
             }
         }
     }
@@ -46,11 +47,14 @@ mod tests {
     use tidelog_api::RequestError;
 
     #[tokio::test]
-    async fn only_a_passing_failure_is_repeated_and_only_within_the_time() {
-        let passing = || Error::Refused(RequestError::NotLeader { hint: None, address: None });
-        assert_eq!(Retry::new(Duration::MAX).pause(passing()).await, Ok(()));
-        assert!(Retry::new(Duration::MAX).pause(RequestError::LogDeleted.into()).await.is_err());
-        let mut retry = Retry::new(PAUSE);
-        assert_eq!(retry.pause(passing()).await.and(retry.pause(passing()).await), Err(passing()));
+    async fn retries_only_transient_errors_until_timeout() {
+        let transient = || Error::Rejected(RequestError::NotLeader { hint: None, address: None });
+        assert_eq!(Retry::new(Duration::MAX).back_off(transient()).await, Ok(()));
+        assert!(Retry::new(Duration::MAX).back_off(RequestError::LogDeleted.into()).await.is_err());
+        let mut retry = Retry::new(RETRY_DELAY);
+        assert_eq!(
+            retry.back_off(transient()).await.and(retry.back_off(transient()).await),
+            Err(transient())
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! [`TidelogWal`]: the WAL of one database, and the fencing of its earlier writers.
 
-use crate::fault::Fault;
-use crate::reader::Batches;
+use crate::error::AdapterError;
+use crate::reader::BatchIterator;
 use crate::retry::Retry;
 use crate::writer::BatchWriter;
 use async_trait::async_trait;
@@ -17,8 +17,8 @@ use tidelog_api::{Cluster, Error, LogOptions, Partition, RequestError, Writer};
 /// The WAL of one SlateDB database, in partition 0 of one Tidelog log. It is a handle, and cheap to clone.
 ///
 /// It implements SlateDB's [`WriterInit`], [`WalReader`](slatedb::wal::WalReader), [`WalGc`](slatedb::wal::WalGc) and
-/// [`WalAdmin`](slatedb::wal::WalAdmin). Each write batch is one *WAL file*, whose id is the offset behind its last
-/// record. So ids rise, and may have gaps. The [crate's page](crate) has examples.
+/// [`WalAdmin`](slatedb::wal::WalAdmin). Each write batch is one *WAL file*, whose id is the offset after its last
+/// record. Ids therefore increase, but may have gaps. The [crate documentation](crate) has examples.
 #[derive(Clone, Debug)]
 pub struct TidelogWal {
     pub(crate) cluster: Cluster,
@@ -29,33 +29,35 @@ pub struct TidelogWal {
 }
 
 impl TidelogWal {
-    /// Names the log of the database that has this `path` in its object store. The call sends no request.
+    /// Creates a handle that uses `log` as the WAL of the database at `path` in its object store. This call sends no
+    /// request.
     ///
-    /// The first writer creates the log with the cluster's usual number of replicas. For other options, create it
-    /// before.
+    /// The first writer creates the log with the cluster's default replication factor. To use other options, create the
+    /// log beforehand.
     pub fn new(cluster: Cluster, log: &str, path: impl Into<Path>) -> TidelogWal {
         let (timeout, buffer_bytes) = (Duration::from_secs(30), 16 << 20);
         TidelogWal { cluster, log: log.into(), path: path.into(), timeout, buffer_bytes }
     }
 
-    /// Sets the time without progress after which a read fails, or a write closes the database. The default is 30 s.
+    /// Sets how long an operation may make no progress before a read fails, or a write closes the database. The default
+    /// is 30 s.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> TidelogWal {
         TidelogWal { timeout, ..self }
     }
 
-    /// Sets the bytes of writes that are not durable yet, from which on a further write waits. One write batch may
-    /// exceed them. The default is 16 MiB.
+    /// Sets the limit on the bytes of writes that are not durable yet. Once it is reached, further writes wait
+    /// (backpressure). One write batch may exceed the limit. The default is 16 MiB.
     #[must_use]
     pub fn buffer_bytes(self, buffer_bytes: usize) -> TidelogWal {
         TidelogWal { buffer_bytes, ..self }
     }
 
-    /// Returns the builder of a database that writes to this WAL, and whose garbage collector trims it. Give the
-    /// settings here, not to the builder, because the collector takes its options from them.
+    /// Returns the builder of a database that writes to this WAL, and whose garbage collector trims it. Pass the
+    /// settings here instead of to the builder, because the collector takes its options from them.
     ///
-    /// The builder's `build` fails if the log cannot be reached, has a retention, lacks records that the manifest
-    /// names, or has had a writer with a later epoch.
+    /// The builder's `build` fails if the log is unreachable, has a retention policy, is missing records that the
+    /// manifest references, or has had a writer with a later epoch.
     pub fn db_builder(&self, store: Arc<dyn ObjectStore>, settings: Settings) -> DbBuilder<Path> {
         let mut builder = Db::builder(self.path.clone(), Arc::clone(&store));
         if let Some(options) = settings.garbage_collector_options.clone() {
@@ -69,45 +71,52 @@ impl TidelogWal {
         Retry::new(self.timeout)
     }
 
-    /// Returns the log's partition, or `None` if there is no log yet and no record below `needed` is expected.
-    pub(crate) async fn find(&self, needed: u64) -> Result<Option<Partition>, Fault> {
+    /// Returns the log's partition, or `None` if the log does not exist yet and `required_end` is 0, so that no records
+    /// are expected.
+    pub(crate) async fn find_partition(&self, required_end: u64) -> Result<Option<Partition>, AdapterError> {
         match self.retry().run(|| self.cluster.open_log(&self.log)).await {
             Ok(log) => Ok(Some(log.partition(0))),
-            Err(Error::NoSuchLog { .. }) if needed == 0 => Ok(None),
-            Err(Error::NoSuchLog { .. }) => Err(Fault::Short { end: 0, needed }),
+            Err(Error::NoSuchLog { .. }) if required_end == 0 => Ok(None),
+            Err(Error::NoSuchLog { .. }) => Err(AdapterError::LogTooShort { end: 0, required_end }),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Takes the log over with the manifest's epoch. The checks come first, so that a database with the name of a wrong
-    /// log does not fence that log's writer.
-    async fn take_over(&self, manifest: &VersionedManifest) -> Result<Writer, WalError> {
-        let failed = |fault: Fault| fault.at(&self.log);
+    /// Acquires the log's writer, with the manifest's epoch as the fencing token. The checks come first, so that a
+    /// database that is configured with the wrong log does not fence that log's writer.
+    async fn acquire_writer(&self, manifest: &VersionedManifest) -> Result<Writer, WalError> {
+        let to_wal_error = |error: AdapterError| error.into_wal_error(&self.log);
         let (replay_from, epoch) = (manifest.replay_after_wal_id(), manifest.writer_epoch());
-        let needed = manifest.next_wal_sst_id().saturating_sub(1).max(replay_from);
-        let partition = match self.find(needed).await.map_err(failed)? {
+        let required_end = manifest.next_wal_sst_id().saturating_sub(1).max(replay_from);
+        let partition = match self.find_partition(required_end).await.map_err(to_wal_error)? {
             Some(partition) => partition,
             None => {
                 let create =
                     || self.cluster.create_log(&self.log, LogOptions::until_trimmed().require_fence(true));
-                self.retry().run(create).await.map_err(|error| failed(error.into()))?.partition(0)
+                self.retry().run(create).await.map_err(|error| to_wal_error(error.into()))?.partition(0)
             }
         };
-        let log = self.retry().run(|| partition.describe()).await.map_err(|error| failed(error.into()))?;
-        if log.settings.retention_age_ms.is_some() || log.settings.retention_bytes.is_some() {
-            return Err(failed(Fault::Retention));
+        let description =
+            self.retry().run(|| partition.describe()).await.map_err(|error| to_wal_error(error.into()))?;
+        if description.settings.retention_age_ms.is_some() || description.settings.retention_bytes.is_some() {
+            return Err(to_wal_error(AdapterError::HasRetention));
         }
-        if log.bounds.end.0 < needed {
-            return Err(failed(Fault::Short { end: log.bounds.end.0, needed }));
+        if description.bounds.end.0 < required_end {
+            return Err(to_wal_error(AdapterError::LogTooShort {
+                end: description.bounds.end.0,
+                required_end,
+            }));
         }
-        if log.bounds.start.0 > replay_from {
+        if description.bounds.start.0 > replay_from {
             return Err(WalError::WalTruncated(replay_from + 1));
         }
         let options =
-            WriterOptions::take_over_with(epoch).timeout(self.timeout).buffer_bytes(self.buffer_bytes);
+            WriterOptions::exclusive_with_token(epoch).timeout(self.timeout).buffer_bytes(self.buffer_bytes);
         partition.writer_with(options).await.map_err(|error| match error {
-            Error::Refused(RequestError::TokenTooOld { newest }) => failed(Fault::Foreign { newest, epoch }),
-            error => failed(error.into()),
+            Error::Rejected(RequestError::TokenTooOld { newest }) => {
+                to_wal_error(AdapterError::ForeignLog { newest_epoch: newest, epoch })
+            }
+            error => to_wal_error(error.into()),
         })
     }
 }
@@ -115,12 +124,13 @@ impl TidelogWal {
 #[async_trait]
 impl WriterInit for TidelogWal {
     async fn fence_and_init(&self, manifest: &mut WriterManifest) -> Result<WriterInitResult, WalError> {
-        let taken = self.take_over(&manifest.manifest()).await;
-        // A later writer of this database explains a higher token or a trim. The refresh then fails with `Fenced`.
+        let acquire_result = self.acquire_writer(&manifest.manifest()).await;
+        // Refresh before checking the result: a higher fencing token or a trim may be due to a later writer of this
+        // database, in which case the refresh fails with `Fenced`.
         manifest.refresh().await?;
-        let writer = taken?;
+        let writer = acquire_result?;
         let (from, to) = (manifest.replay_after_wal_id(), writer.end().0);
-        let replay = Batches::new(self.clone(), Some(writer.partition().clone()), from, Some(to));
+        let replay = BatchIterator::new(self.clone(), Some(writer.partition().clone()), from, Some(to));
         let writer = BatchWriter::start(self, writer);
         Ok(WriterInitResult { replay_iterator: Box::new(replay), wal_writer: Box::new(writer) })
     }

@@ -1,14 +1,15 @@
-//! [`BatchWriter`]: SlateDB's write batches, sent through one Tidelog [`Writer`].
+//! [`BatchWriter`]: sends SlateDB's write batches through one Tidelog [`Writer`].
 //!
-//! Each batch is sent at once, so there is nothing to flush. The take-over makes this the only writer, and offsets have
-//! no gaps, so the id of a batch is known before it is durable.
+//! Each batch is sent immediately, so there is nothing to flush. Earlier writers are fenced, so this is the only
+//! writer, and offsets have no gaps. The id of a batch is therefore known before the batch is durable.
 //!
-//! One task, the [`Reporter`], awaits the batches in their order and calls the listeners. The `Writer` resolves unknown
-//! outcomes. If it gives up, the WAL closes, and the next writer's replay decides about the open batches.
+//! One task, the [`Reporter`], awaits the batches in order and calls the listeners. The `Writer` resolves unknown
+//! outcomes. If it gives up, the WAL closes, and the next writer's replay determines which in-flight batches were
+//! committed.
 
 use crate::TidelogWal;
-use crate::fault::Fault;
-use crate::format::{self, Pieces};
+use crate::error::AdapterError;
+use crate::format::{self, ChunkEncoder};
 use async_trait::async_trait;
 use slatedb::RowEntry;
 use slatedb::wal::{
@@ -18,32 +19,33 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidelog_api::{Appended, Pending, Writer};
 use tokio::sync::{mpsc, watch};
 
-/// The bytes that a batch counts for beside its rows: about the size of its place in the queues.
-const BATCH_BYTES: usize = 256;
+/// The bytes charged for a batch in addition to its rows: roughly the size of its slots in the queues.
+const BATCH_OVERHEAD_BYTES: usize = 256;
 
 pub(crate) struct BatchWriter {
     writer: Writer,
     log: Arc<str>,
     buffer_bytes: usize,
     /// The offset of the next record.
-    end: u64,
+    next_offset: u64,
     /// The id of the last batch that was sent completely.
     last_id: u64,
     observer: Observer,
-    /// `buffer_bytes` bounds this queue.
-    work: mpsc::UnboundedSender<Work>,
-    /// The last status that all listeners have been told.
+    /// The queue to the reporter. `buffer_bytes` bounds its length.
+    commands: mpsc::UnboundedSender<ReporterCommand>,
+    /// The last status that has been delivered to all listeners.
     reported: watch::Receiver<WalStatus>,
 }
 
-enum Work {
+enum ReporterCommand {
     Await(SentBatch),
     Close(WalError),
 }
 
-/// A batch that is not known to be durable.
+/// A batch that is not yet known to be durable.
 struct SentBatch {
-    /// The outcome of the last piece. No send succeeds behind one that has failed.
+    /// The outcome of the last chunk. It covers the entire batch, because no send succeeds after an earlier send has
+    /// failed.
     outcome: Pending<Appended>,
     id: u64,
     seq: u64,
@@ -52,30 +54,46 @@ struct SentBatch {
 }
 
 impl BatchWriter {
-    /// Spawns the reporter on the current runtime. It ends when the WAL is closed or dropped.
+    /// Spawns the reporter on the current runtime. The reporter exits when the WAL is closed or dropped.
     pub(crate) fn start(wal: &TidelogWal, writer: Writer) -> BatchWriter {
-        let (end, log, buffer_bytes) = (writer.end().0, Arc::clone(&wal.log), wal.buffer_bytes);
+        let (next_offset, log, buffer_bytes) = (writer.end().0, Arc::clone(&wal.log), wal.buffer_bytes);
         let status = WalStatus {
             closed_reason: None,
             estimated_bytes: 0,
-            last_flushed_wal_id: end,
+            last_flushed_wal_id: next_offset,
             last_flushed_seq: None,
             buffered_wal_entries_count: 0,
         };
-        let ((work, queue), (report, reported)) = (mpsc::unbounded_channel(), watch::channel(status.clone()));
+        let ((commands, queue), (status_sender, reported)) =
+            (mpsc::unbounded_channel(), watch::channel(status.clone()));
         let observer = Observer(Arc::new(Mutex::new(WriterStatus { status, listeners: Vec::new() })));
-        tokio::spawn(Reporter { log: Arc::clone(&log), observer: observer.clone(), report }.run(queue));
-        BatchWriter { writer, log, buffer_bytes, end, last_id: end, observer, work, reported }
+        tokio::spawn(
+            Reporter { log: Arc::clone(&log), observer: observer.clone(), status_sender }.run(queue),
+        );
+        BatchWriter {
+            writer,
+            log,
+            buffer_bytes,
+            next_offset,
+            last_id: next_offset,
+            observer,
+            commands,
+            reported,
+        }
     }
 
-    /// Waits until the WAL has closed, after the outcomes of all earlier batches. Returns the first reason to close.
+    /// Closes the WAL once all earlier batches have completed, and waits for that. Returns the first close reason,
+    /// which may be an earlier failure instead of `reason`.
     async fn close_with(&mut self, reason: WalError) -> WalError {
-        drop(self.work.send(Work::Close(reason)));
+        drop(self.commands.send(ReporterCommand::Close(reason)));
         let closed = self.reported.wait_for(|status| status.closed_reason.is_some()).await;
-        closed.map_or_else(|_| Fault::NoReporter.at(&self.log), |status| status.clone().into())
+        closed.map_or_else(
+            |_| AdapterError::ReporterStopped.into_wal_error(&self.log),
+            |status| status.clone().into(),
+        )
     }
 
-    async fn wait_for_room(&mut self) -> Result<(), WalError> {
+    async fn wait_for_capacity(&mut self) -> Result<(), WalError> {
         while self.observer.status()?.estimated_bytes >= self.buffer_bytes.max(1) {
             if self.reported.changed().await.is_err() {
                 return Err(self.close_with(WalError::Closed).await);
@@ -88,24 +106,26 @@ impl BatchWriter {
 #[async_trait]
 impl WalWriter for BatchWriter {
     async fn append(&mut self, rows: &[RowEntry]) -> Result<(), WalError> {
-        self.wait_for_room().await?;
-        let mut last = None;
-        for piece in Pieces::new(rows) {
-            match self.writer.send(piece).await {
-                Ok(outcome) => (last, self.end) = (Some(outcome), self.end + 1),
-                Err(error) => return Err(self.close_with(Fault::from(error).at(&self.log)).await),
+        self.wait_for_capacity().await?;
+        let mut last_outcome = None;
+        for chunk in ChunkEncoder::new(rows) {
+            match self.writer.send(chunk).await {
+                Ok(outcome) => (last_outcome, self.next_offset) = (Some(outcome), self.next_offset + 1),
+                Err(error) => {
+                    return Err(self.close_with(AdapterError::from(error).into_wal_error(&self.log)).await);
+                }
             }
         }
-        let (Some(outcome), Some(row)) = (last, rows.last()) else { return Ok(()) };
-        let bytes = BATCH_BYTES + format::size(rows);
-        let sent = SentBatch { outcome, id: self.end, seq: row.seq, rows: rows.len(), bytes };
+        let (Some(outcome), Some(row)) = (last_outcome, rows.last()) else { return Ok(()) };
+        let bytes = BATCH_OVERHEAD_BYTES + format::encoded_bytes_max(rows);
+        let sent = SentBatch { outcome, id: self.next_offset, seq: row.seq, rows: rows.len(), bytes };
         self.last_id = sent.id;
         {
             let status = &mut self.observer.lock().status;
             status.estimated_bytes += sent.bytes;
             status.buffered_wal_entries_count += sent.rows;
         }
-        if self.work.send(Work::Await(sent)).is_err() {
+        if self.commands.send(ReporterCommand::Await(sent)).is_err() {
             return Err(self.close_with(WalError::Closed).await);
         }
         Ok(())
@@ -119,7 +139,7 @@ impl WalWriter for BatchWriter {
             match reported.wait_for(|status| is_durable(status) || status.closed_reason.is_some()).await {
                 Ok(status) if is_durable(&status) => Ok(()),
                 Ok(closed) => Err(closed.clone().into()),
-                Err(_) => Err(Fault::NoReporter.at(&log)),
+                Err(_) => Err(AdapterError::ReporterStopped.into_wal_error(&log)),
             }
         });
         Ok(WalFlushResult { wal_id, completion })
@@ -162,56 +182,60 @@ impl WalObserver for Observer {
         if status.closed_reason.is_some() { Err(status) } else { Ok(status) }
     }
 
-    /// Never fails, because SlateDB would panic. The listener of a closed WAL is told so at once.
+    /// Never fails, because SlateDB would panic. If the WAL is already closed, the listener is notified immediately.
     fn subscribe(&self, listener: WalStatusListener) -> Result<(), WalError> {
-        let mut observed = self.lock();
-        if observed.status.closed_reason.is_none() {
-            observed.listeners.push(listener);
+        let mut guard = self.lock();
+        if guard.status.closed_reason.is_none() {
+            guard.listeners.push(listener);
         } else {
-            let status = observed.status.clone();
-            drop(observed);
+            let status = guard.status.clone();
+            drop(guard);
             listener(WalEvent::WalClosed(status));
         }
         Ok(())
     }
 }
 
-/// The task that turns outcomes into events.
+/// The task that awaits the outcomes of appends and publishes them as WAL events.
 struct Reporter {
     log: Arc<str>,
     observer: Observer,
-    report: watch::Sender<WalStatus>,
+    status_sender: watch::Sender<WalStatus>,
 }
 
 impl Reporter {
-    async fn run(self, mut queue: mpsc::UnboundedReceiver<Work>) {
+    async fn run(self, mut queue: mpsc::UnboundedReceiver<ReporterCommand>) {
         let reason = loop {
             let SentBatch { outcome, id, seq, rows, bytes } = match queue.recv().await {
-                Some(Work::Await(sent)) => sent,
-                Some(Work::Close(reason)) => break reason,
+                Some(ReporterCommand::Await(sent)) => sent,
+                Some(ReporterCommand::Close(reason)) => break reason,
                 None => break WalError::Closed,
             };
-            match outcome.await.map(|done| done.offsets) {
+            match outcome.await.map(|appended| appended.offsets) {
                 Ok(offsets) if offsets.end.0 == id => self.publish(WalEvent::WalFlushed, |status| {
                     (status.last_flushed_wal_id, status.last_flushed_seq) = (id, Some(seq));
                     status.estimated_bytes -= bytes;
                     status.buffered_wal_entries_count -= rows;
                 }),
-                Ok(offsets) => break Fault::Misplaced { end: offsets.end.0, expected: id }.at(&self.log),
-                Err(error) => break Fault::from(error).at(&self.log),
+                Ok(offsets) => {
+                    break AdapterError::UnexpectedOffset { end: offsets.end.0, expected: id }
+                        .into_wal_error(&self.log);
+                }
+                Err(error) => break AdapterError::from(error).into_wal_error(&self.log),
             }
         };
         drop(queue);
         self.publish(WalEvent::WalClosed, |status| status.closed_reason = Some(reason));
     }
 
-    /// The order matters. A listener's caller reads the new status, and the caller of a flush sees the listeners' work.
-    fn publish(&self, event: fn(WalStatus) -> WalEvent, change: impl FnOnce(&mut WalStatus)) {
-        let mut observed = self.observer.lock();
-        change(&mut observed.status);
-        let (status, listeners) = (observed.status.clone(), observed.listeners.clone());
-        drop(observed);
+    /// Updates the status, then calls the listeners, then wakes the waiters. The order matters: code that a listener
+    /// triggers reads the new status, and the caller of a flush must see the listeners' effects.
+    fn publish(&self, event: fn(WalStatus) -> WalEvent, update: impl FnOnce(&mut WalStatus)) {
+        let mut guard = self.observer.lock();
+        update(&mut guard.status);
+        let (status, listeners) = (guard.status.clone(), guard.listeners.clone());
+        drop(guard);
         listeners.iter().for_each(|listener| listener(event(status.clone())));
-        self.report.send_replace(status);
+        self.status_sender.send_replace(status);
     }
 }

@@ -1,12 +1,12 @@
-//! Backups and restores of simulated clusters, with a store in memory.
+//! Tests of backup and restore, on simulated clusters with an in-memory store.
 
 mod bucket;
 mod checks;
 mod files;
+mod harness;
 mod holds;
 mod logs;
 mod model;
+mod point_in_time;
 mod pruning;
-mod rig;
 mod states;
-mod times;

@@ -1,30 +1,34 @@
-//! HTTP for the admin port: one `GET` on each connection. Connections, bytes and time are bounded.
+//! A minimal HTTP server and client for the admin port, with one `GET` per connection. The number of connections, the
+//! request size and the time per request are bounded.
 //!
-//! The synchronous HTTP servers among the libraries bound none of these, and the others need an async runtime.
+//! It is handwritten because the available synchronous HTTP servers bound none of these, and the others need an async
+//! runtime.
 
-use super::secured::SecuredStream;
+use super::tls_stream::MaybeTlsStream;
 use crate::clock;
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tidelog_connection::{LayerFactory, begins_handshake};
+use tidelog_connection::{LayerFactory, is_tls_handshake};
 use tidelog_types::{Monotonic, Principal};
 
-/// Beyond this number, a new connection ends the oldest one. So silent connections cannot keep a probe out.
+/// Beyond this number, each new connection closes the oldest one, so that idle connections cannot lock out a health
+/// probe.
 const CONNECTIONS_MAX: usize = 16;
-/// A thread outlives its connection while it makes a page.
+/// Higher than the connection limit, because a thread that is rendering a page can outlive its connection.
 const THREADS_MAX: usize = 3 * CONNECTIONS_MAX;
 const HEAD_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 const PAGE_BYTES_MAX: u64 = 64 << 20;
-/// The time for a request and its response together.
-const TIME_MAX: Duration = Duration::from_secs(10);
-/// The least time between two connections. Each costs a thread and a handshake, on the processors of the shards.
-const ACCEPT_EVERY: Duration = Duration::from_millis(4);
-/// The pause while descriptors or threads are used up.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The time limit for a request and its response together.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum time between two accepted connections, because each costs a thread and a handshake on the CPUs that the
+/// shards use.
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(4);
+/// The pause before accepting again when file descriptors or threads are exhausted.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 
 #[derive(Clone)]
 pub(super) struct Response {
@@ -39,64 +43,70 @@ impl Response {
     }
 }
 
-/// The content of a port.
-pub(super) trait Site: Sync {
-    /// Returns the page for a path and a caller.
-    fn page(&self, path: &str, who: Option<&Principal>, from: SocketAddr) -> Response;
+/// Produces the responses of an HTTP port.
+pub(super) trait Handler: Sync {
+    /// Returns the response for `path`. `principal` is the caller's authenticated identity, if any.
+    fn handle(&self, path: &str, principal: Option<&Principal>, peer: SocketAddr) -> Response;
 
-    /// Takes note of a failed handshake.
-    fn refused(&self, who: Option<&Principal>, from: SocketAddr, why: &str);
+    /// Called when a TLS handshake fails.
+    fn on_rejected(&self, principal: Option<&Principal>, peer: SocketAddr, reason: &str);
 }
 
-/// Answers requests until the process ends. With `tls`, the caller chooses between HTTP and HTTPS.
-pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, site: &dyn Site) {
-    let mut open: VecDeque<Weak<TcpStream>> = VecDeque::new();
+/// Serves requests until the process exits. If `tls` is set, each client can choose between HTTP and HTTPS.
+pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, handler: &dyn Handler) {
+    let mut connections: VecDeque<Weak<TcpStream>> = VecDeque::new();
     std::thread::scope(|scope| {
         loop {
-            open.retain(|stream| stream.strong_count() > 0);
-            let Some(Ok((stream, _))) = (open.len() < THREADS_MAX).then(|| listener.accept()) else {
-                std::thread::park_timeout(PAUSE);
+            connections.retain(|stream| stream.strong_count() > 0);
+            let Some(Ok((stream, _))) = (connections.len() < THREADS_MAX).then(|| listener.accept()) else {
+                std::thread::park_timeout(ACCEPT_BACKOFF);
                 continue;
             };
             let stream = Arc::new(stream);
-            open.push_front(Arc::downgrade(&stream));
-            // An error concerns only its connection, which is closed then.
-            open.iter()
+            connections.push_front(Arc::downgrade(&stream));
+            // Errors are ignored, because an error affects only its own connection, which is then closed.
+            connections
+                .iter()
                 .filter_map(Weak::upgrade)
                 .skip(CONNECTIONS_MAX)
                 .for_each(|old| drop(old.shutdown(Shutdown::Both)));
-            drop(std::thread::Builder::new().spawn_scoped(scope, move || answer(&stream, tls, site)));
-            std::thread::park_timeout(ACCEPT_EVERY);
+            drop(
+                std::thread::Builder::new()
+                    .spawn_scoped(scope, move || serve_connection(&stream, tls, handler)),
+            );
+            std::thread::park_timeout(ACCEPT_INTERVAL);
         }
     })
 }
 
-fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, site: &dyn Site) -> Result<()> {
-    let from = stream.peer_addr()?;
-    let (stream, mut first) = (DeadlineStream::new(stream), [0; 2]);
-    stream.wait(|stream| stream.peek(&mut first))?;
-    let mut stream =
-        SecuredStream::new(stream, tls.filter(|_| begins_handshake(&first)).map(LayerFactory::accepted))
-            .inspect_err(|error| {
-                if error.kind() == ErrorKind::Other {
-                    site.refused(None, from, &error.to_string());
-                }
-            })?;
-    let (mut head, mut bytes) = ([0; HEAD_BYTES_MAX], 0);
+fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler: &dyn Handler) -> Result<()> {
+    let peer = stream.peer_addr()?;
+    let (stream, mut first_bytes) = (DeadlineStream::new(stream), [0; 2]);
+    stream.retry_receive(|stream| stream.peek(&mut first_bytes))?;
+    let mut stream = MaybeTlsStream::new(
+        stream,
+        tls.filter(|_| is_tls_handshake(&first_bytes)).map(LayerFactory::server_layer),
+    )
+    .inspect_err(|error| {
+        if error.kind() == ErrorKind::Other {
+            handler.on_rejected(None, peer, &error.to_string());
+        }
+    })?;
+    let (mut head, mut head_len) = ([0; HEAD_BYTES_MAX], 0);
     let (Response { code, content_type, body }, has_body) = loop {
-        let read = stream.read(&mut head[bytes..])?;
-        bytes += read;
+        let read = stream.read(&mut head[head_len..])?;
+        head_len += read;
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
         break match (
-            request.parse(&head[..bytes]).map(|parsed| parsed.is_complete()),
+            request.parse(&head[..head_len]).map(|parsed| parsed.is_complete()),
             request.method,
             request.path,
         ) {
-            (Ok(false), ..) if read > 0 && bytes < HEAD_BYTES_MAX => continue,
+            (Ok(false), ..) if read > 0 && head_len < HEAD_BYTES_MAX => continue,
             (Ok(true), Some(method @ ("GET" | "HEAD")), Some(path)) => {
                 let path = path.split_once('?').map_or(path, |(path, _)| path);
-                (site.page(path, stream.principal(), from), method == "GET")
+                (handler.handle(path, stream.principal(), peer), method == "GET")
             }
             (Ok(true), ..) => (Response::text(405, "This port only answers GET and HEAD.\n"), true),
             _ => (Response::text(400, "This port takes HTTP/1 requests of at most 8 KiB.\n"), true),
@@ -109,13 +119,15 @@ fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, site: &dyn Site) -
     stream.write_all((head + if has_body { &body } else { "" }).as_bytes())
 }
 
-/// Fetches a page of an admin port, and returns its body, also if the code is not 200. Only 403 is an error.
+/// Fetches a page from an admin port and returns its body, even if the status code is not 200. Only 403 is treated as
+/// an error.
 pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<Vec<u8>> {
-    let attempt =
-        |before: Result<TcpStream>, at| before.or_else(|_| TcpStream::connect_timeout(&at, TIME_MAX / 4));
-    let stream = address.to_socket_addrs()?.fold(Err(ErrorKind::NotFound.into()), attempt)?;
+    let try_connect = |previous: Result<TcpStream>, addr| {
+        previous.or_else(|_| TcpStream::connect_timeout(&addr, REQUEST_TIMEOUT / 4))
+    };
+    let stream = address.to_socket_addrs()?.fold(Err(ErrorKind::NotFound.into()), try_connect)?;
     let (mut stream, mut page) =
-        (SecuredStream::new(DeadlineStream::new(&stream), tls.map(LayerFactory::dialled))?, Vec::new());
+        (MaybeTlsStream::new(DeadlineStream::new(&stream), tls.map(LayerFactory::client_layer))?, Vec::new());
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     stream.take(PAGE_BYTES_MAX).read_to_end(&mut page)?;
     match httparse::Response::new(&mut [httparse::EMPTY_HEADER; HEADERS_MAX]).parse(&page) {
@@ -130,22 +142,24 @@ pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> 
 /// A connection with one deadline for all of its reads and writes.
 struct DeadlineStream<'a> {
     stream: &'a TcpStream,
-    until: Monotonic,
+    deadline: Monotonic,
 }
 
 impl DeadlineStream<'_> {
     fn new(stream: &TcpStream) -> DeadlineStream<'_> {
-        DeadlineStream { stream, until: clock::now().after(TIME_MAX) }
+        DeadlineStream { stream, deadline: clock::now().after(REQUEST_TIMEOUT) }
     }
 
-    fn left(&self) -> Result<Duration> {
-        Some(self.until.since(clock::now())).filter(|left| !left.is_zero()).ok_or(ErrorKind::TimedOut.into())
+    fn remaining(&self) -> Result<Duration> {
+        Some(self.deadline.since(clock::now()))
+            .filter(|remaining| !remaining.is_zero())
+            .ok_or(ErrorKind::TimedOut.into())
     }
 
-    /// Repeats a call that receives, until it has bytes or the time is up.
-    fn wait(&self, mut receive: impl FnMut(&TcpStream) -> Result<usize>) -> Result<usize> {
+    /// Retries `receive` until it completes or the deadline passes.
+    fn retry_receive(&self, mut receive: impl FnMut(&TcpStream) -> Result<usize>) -> Result<usize> {
         loop {
-            self.stream.set_read_timeout(Some(self.left()?))?;
+            self.stream.set_read_timeout(Some(self.remaining()?))?;
             match receive(self.stream) {
                 Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => {}
                 read => return read,
@@ -156,13 +170,13 @@ impl DeadlineStream<'_> {
 
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
-        self.wait(|mut stream| stream.read(buffer))
+        self.retry_receive(|mut stream| stream.read(buffer))
     }
 }
 
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        self.stream.set_write_timeout(Some(self.left()?))?;
+        self.stream.set_write_timeout(Some(self.remaining()?))?;
         self.stream.write(bytes)
     }
 
@@ -177,12 +191,12 @@ mod tests {
 
     struct Echo;
 
-    impl Site for Echo {
-        fn page(&self, path: &str, _: Option<&Principal>, _: SocketAddr) -> Response {
+    impl Handler for Echo {
+        fn handle(&self, path: &str, _: Option<&Principal>, _: SocketAddr) -> Response {
             Response::text(200, path)
         }
 
-        fn refused(&self, _: Option<&Principal>, _: SocketAddr, _: &str) {}
+        fn on_rejected(&self, _: Option<&Principal>, _: SocketAddr, _: &str) {}
     }
 
     fn echo_server() -> String {
@@ -193,16 +207,16 @@ mod tests {
     }
 
     #[test]
-    fn silent_connections_do_not_keep_a_probe_out() {
+    fn idle_connections_do_not_lock_out_health_probe() {
         let address = echo_server();
-        let silent = Vec::from_iter((0..2 * THREADS_MAX).map(|_| TcpStream::connect(&address).unwrap()));
+        let idle = Vec::from_iter((0..2 * THREADS_MAX).map(|_| TcpStream::connect(&address).unwrap()));
         assert_eq!(get(&address, "/livez?verbose", None).unwrap(), b"/livez");
-        silent[0].set_nonblocking(true).unwrap();
-        assert_eq!((&silent[0]).read(&mut [0]).ok(), Some(0), "the oldest connection was closed");
+        idle[0].set_nonblocking(true).unwrap();
+        assert_eq!((&idle[0]).read(&mut [0]).ok(), Some(0), "the oldest connection was closed");
     }
 
     #[test]
-    fn other_methods_garbage_and_long_requests_are_refused() {
+    fn other_methods_garbage_and_long_requests_are_rejected() {
         let (address, long) = (echo_server(), format!("GET /{}", "a".repeat(HEAD_BYTES_MAX - 5)));
         for (request, code) in
             [("POST / HTTP/1.1\r\n\r\n", 405), ("\0\0\0", 400), (&long, 400), ("HEAD / HTTP/1.0\n\n", 200)]

@@ -1,7 +1,7 @@
-//! The reports of the shards in the text format of Prometheus. `docs/monitoring.md` describes the series.
+//! Exports the shards' reports in the Prometheus text format. `docs/monitoring.md` describes the series.
 //!
-//! The encoder writes OpenMetrics, which declares a counter without its `_total`. `promtool` then finds no help text. So counters
-//! have their full names here, and their values are encoded like those of gauges.
+//! The encoder writes OpenMetrics, which declares a counter without its `_total` suffix, and `promtool` then finds no
+//! help text for it. So counters are declared under their full names here, and their values are encoded like gauges.
 
 use super::http::Response;
 use prometheus_client::collector::Collector;
@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::fmt::Result;
 use std::sync::Arc;
 use tidelog::config::Config;
-use tidelog::status::{Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport, SymptomKind};
+use tidelog::status::{AlarmKind, Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport};
 
-/// The name, the type, the help text and the value of a metric.
+/// A metric's name, type and help text, and the function that extracts its value.
 type MetricRow<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
 
 #[rustfmt::skip]
-const OF_SHARDS: [MetricRow<ShardReport>; 32] = [
+const SHARD_METRICS: [MetricRow<ShardReport>; 32] = [
     ("uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
     ("wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
     ("wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
@@ -28,11 +28,11 @@ const OF_SHARDS: [MetricRow<ShardReport>; 32] = [
     ("wal_live_bytes", Gauge, "Bytes of the live entries outside the two newest segments.", |r| r.storage.live_bytes as f64),
     ("wal_garbage_bytes", Gauge, "Bytes beside the live entries in their files.", |r| r.storage.garbage_bytes as f64),
     ("wal_unsorted_bytes", Gauge, "Bytes of the old segments that await sorting; see wal.budget.", |r| r.storage.unsorted_bytes as f64),
-    ("wal_sorted_files", Gauge, "Sorted files.", |r| r.storage.sorted_files as f64),
+    ("wal_sorted_files", Gauge, "Sorted files.", |r| r.storage.sorted_segments as f64),
     ("wal_checkpoint_bytes", Gauge, "Bytes of the newest checkpoint.", |r| r.storage.checkpoint_bytes as f64),
-    ("wal_passes_total", Counter, "Passes that have copied live entries into sorted files.", |r| r.storage.passes as f64),
-    ("wal_pass_read_bytes_total", Counter, "Bytes that passes have read.", |r| r.storage.pass_read_bytes as f64),
-    ("wal_pass_written_bytes_total", Counter, "Bytes that passes have written.", |r| r.storage.pass_written_bytes as f64),
+    ("wal_passes_total", Counter, "Passes that have copied live entries into sorted files.", |r| r.storage.rewrites as f64),
+    ("wal_pass_read_bytes_total", Counter, "Bytes that passes have read.", |r| r.storage.rewrite_read_bytes as f64),
+    ("wal_pass_written_bytes_total", Counter, "Bytes that passes have written.", |r| r.storage.rewrite_written_bytes as f64),
     ("wal_failures_total", Counter, "Failed writes and syncs, after which the WAL was opened again.", |r| r.metrics.wal_failures as f64),
     ("disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
     ("disk_stalls_total", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),
@@ -46,22 +46,23 @@ const OF_SHARDS: [MetricRow<ShardReport>; 32] = [
     ("partitions_led", Gauge, "Replicas that lead.", |r| r.replicas.leaders as f64),
     ("partitions_leaderless", Gauge, "Replicas without a leader for ten election time-outs.", |r| r.replicas.leaderless as f64),
     ("partitions_under_replicated", Gauge, "Leaders with too few voters in sync.", |r| r.replicas.under_replicated as f64),
-    ("damage_found_total", Counter, "Findings of damage in the WAL.", |r| r.damage_found as f64),
-    ("damaged_entries", Gauge, "Damaged entries that wait for repair.", |r| r.replicas.damaged_entries as f64),
+    ("damage_found_total", Counter, "Findings of damage in the WAL.", |r| r.corruption_found as f64),
+    ("damaged_entries", Gauge, "Damaged entries that wait for repair.", |r| r.replicas.corrupt_entries as f64),
     ("repaired_entries_total", Counter, "Entries that scrubbing has had repaired or rewritten.", |r| r.metrics.repaired as f64),
     ("cursor_held_bytes", Gauge, "The most bytes that one cursor holds at a leader.", |r| r.replicas.cursor_bytes as f64),
     ("clock_skew_seconds", Gauge, "Lead of the host's clock over most of the peers.", |r| r.clock_skew_ms as f64 / 1e3),
 ];
 
 #[rustfmt::skip]
-const OF_PEERS: [MetricRow<PeerReport>; 4] = [
+const PEER_METRICS: [MetricRow<PeerReport>; 4] = [
     ("peer_up", Gauge, "1 if the peer answers heartbeats.", |p| p.round_trip_us.is_some().into()),
     ("peer_round_trip_seconds", Gauge, "Round trip of the last heartbeat.", |p| p.round_trip_us.map_or(f64::NAN, |us| us as f64 / 1e6)),
     ("peer_lag_entries", Gauge, "Committed entries that the peer has not confirmed to leaders here.", |p| p.lag_entries as f64),
     ("peer_lag_bytes", Gauge, "Bytes of the committed entries that the peer has not confirmed.", |p| p.lag_bytes as f64),
 ];
 
-/// The name, the recorded units in one of the name's, the help text, and the histogram.
+/// A histogram's name, its scale (recorded units per exported unit, such as microseconds per second), its help text,
+/// and the function that extracts it.
 type HistogramRow = (&'static str, f64, &'static str, fn(&ShardReport) -> &Histogram);
 
 const HISTOGRAMS: [HistogramRow; 6] = [
@@ -69,22 +70,23 @@ const HISTOGRAMS: [HistogramRow; 6] = [
     ("commit_seconds", 1e6, "Commits, from the proposal of their oldest entry.", |r| &r.commit_us),
     ("wal_write_seconds", 1e6, "Durable writes to the WAL.", |r| &r.write_us),
     ("apply_seconds", 1e6, "Batches of entries in state machines.", |r| &r.apply_us),
-    ("turn_seconds", 1e6, "Turns of the shard, without the wait for work.", |r| &r.turn_us),
+    ("turn_seconds", 1e6, "Turns of the shard, without the wait for work.", |r| &r.tick_us),
     ("wal_batch_bytes", 1.0, "Sizes of the WAL's batches.", |r| &r.batch_bytes),
 ];
 
 type Labels = Vec<(&'static str, String)>;
 
-/// Encodes metrics, each with the labels `cluster` and `node`.
-pub(super) fn page(config: &Config, metrics: impl Collector) -> Response {
+/// Encodes `metrics` as an HTTP response, adding the labels `cluster` and `node` to every series.
+pub(super) fn render(config: &Config, metrics: impl Collector) -> Response {
     let labels = [("cluster", config.cluster.name.clone()), ("node", config.node.id.to_string())];
     let labels = labels.into_iter().map(|(name, value)| (name.into(), value.into()));
     let (mut registry, mut body) = (Registry::with_prefix_and_labels("tidelog", labels), String::new());
     registry.register_collector(Box::new(metrics));
-    text::encode(&mut body, &registry).expect("a string takes any text");
+    text::encode(&mut body, &registry).expect("writing to a String cannot fail");
     Response { code: 200, content_type: "text/plain; version=0.0.4; charset=utf-8", body }
 }
 
+/// Encodes one metric family: its descriptor, and then each of its series.
 fn family(
     out: &mut DescriptorEncoder<'_>,
     (name, kind, help): (&str, MetricType, &str),
@@ -97,7 +99,7 @@ fn family(
     })
 }
 
-/// The metrics of a node. Their number does not depend on its partitions.
+/// The metrics of a node. The number of series does not grow with the number of partitions.
 #[derive(Debug)]
 pub(super) struct NodeMetrics {
     pub(super) reports: Vec<Arc<ShardReport>>,
@@ -107,19 +109,21 @@ pub(super) struct NodeMetrics {
 }
 
 impl NodeMetrics {
-    /// The series of all shards that have one further label.
-    fn by<'a, L: ToString, I: Iterator<Item = (L, f64)>>(
+    /// Collects a series from every shard, labelled with `shard` and with one additional label.
+    fn series_by<'a, L: ToString, I: Iterator<Item = (L, f64)>>(
         &'a self,
         label: &'static str,
         values: impl Fn(&'a ShardReport) -> I,
     ) -> impl Iterator<Item = (Labels, f64)> {
         self.reports.iter().flat_map(move |report| {
-            values(report).map(move |(of, value)| (vec![shard(report), (label, of.to_string())], value))
+            values(report).map(move |(label_value, value)| {
+                (vec![shard_label(report), (label, label_value.to_string())], value)
+            })
         })
     }
 }
 
-fn shard(report: &ShardReport) -> (&'static str, String) {
+fn shard_label(report: &ShardReport) -> (&'static str, String) {
     ("shard", report.shard.to_string())
 }
 
@@ -130,15 +134,16 @@ impl Collector for NodeMetrics {
         family(out, ("live", Gauge, "1 if /livez passes."), [(Labels::new(), self.is_live.into())])?;
         family(out, ("ready", Gauge, "1 if /readyz passes."), [(Labels::new(), self.is_ready.into())])?;
         let expiry = self.reports.iter().find_map(|report| report.traffic.certificate_expiry_ms);
-        let about = (
+        let descriptor = (
             "certificate_expiry_timestamp_seconds",
             Gauge,
             "The time at which the node's certificate expires.",
         );
-        family(out, about, expiry.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
+        family(out, descriptor, expiry.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
         let age = self.reports.iter().find_map(|report| report.backup_age_ms);
-        let about = ("backup_age_seconds", Gauge, "Time since the cluster's last complete backup began.");
-        family(out, about, age.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
+        let descriptor =
+            ("backup_age_seconds", Gauge, "Time since the cluster's last complete backup began.");
+        family(out, descriptor, age.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
         let process = &self.process;
         for (name, kind, help, value) in [
             ("process_cpu_seconds_total", Counter, "Processor time of the process.", process.cpu_seconds),
@@ -154,41 +159,44 @@ impl Collector for NodeMetrics {
         ] {
             family(out, (name, kind, help), value.map(|value| (Labels::new(), value)))?;
         }
-        for (name, kind, help, value) in OF_SHARDS {
-            family(out, (name, kind, help), self.reports.iter().map(|r| (vec![shard(r)], value(r))))?;
+        for (name, kind, help, value) in SHARD_METRICS {
+            family(out, (name, kind, help), self.reports.iter().map(|r| (vec![shard_label(r)], value(r))))?;
         }
-        for (name, kind, help, value) in OF_PEERS {
+        for (name, kind, help, value) in PEER_METRICS {
             family(
                 out,
                 (name, kind, help),
-                self.by("peer", |r| r.peers.iter().map(|peer| (peer.node, value(peer)))),
+                self.series_by("peer", |r| r.peers.iter().map(|peer| (peer.node, value(peer)))),
             )?;
         }
-        let requests = self.by("kind", |r| r.traffic.requests.iter().map(|(kind, n)| (kind, *n as f64)));
+        let requests =
+            self.series_by("kind", |r| r.traffic.requests.iter().map(|(kind, n)| (kind, *n as f64)));
         family(out, ("requests_total", Counter, "Requests of clients."), requests)?;
-        let errors = self.by("kind", |r| r.traffic.errors.iter().map(|(kind, n)| (kind, *n as f64)));
+        let errors = self.series_by("kind", |r| r.traffic.errors.iter().map(|(kind, n)| (kind, *n as f64)));
         family(out, ("request_errors_total", Counter, "Errors that clients were told."), errors)?;
-        let throttles = self.by("limit", |r| r.traffic.throttles.iter().map(|(limit, n)| (limit, *n as f64)));
+        let throttles =
+            self.series_by("limit", |r| r.traffic.throttles.iter().map(|(limit, n)| (limit, *n as f64)));
         family(
             out,
             ("throttles_total", Counter, "Times that a client has met a limit of its account."),
             throttles,
         )?;
-        let used = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.used as f64)));
+        let used = self.series_by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.used as f64)));
         family(out, ("queue_used", Gauge, "Content of a queue, in the unit that ends its name."), used)?;
-        let limits = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.limit as f64)));
+        let limits =
+            self.series_by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.limit as f64)));
         family(out, ("queue_limit", Gauge, "Capacity of a queue."), limits)?;
-        let symptoms = self.by("kind", |r| {
-            SymptomKind::NAMES
+        let alarms = self.series_by("kind", |r| {
+            AlarmKind::NAMES
                 .iter()
-                .map(|(kind, name)| (name, r.symptoms.iter().any(|it| it.kind == *kind).into()))
+                .map(|(kind, name)| (name, r.alarms.iter().any(|it| it.kind == *kind).into()))
         });
-        family(out, ("symptom", Gauge, "1 while the shard has this symptom."), symptoms)?;
-        for (name, per_unit, help, of) in HISTOGRAMS {
+        family(out, ("symptom", Gauge, "1 while the shard has this symptom."), alarms)?;
+        for (name, scale, help, histogram_of) in HISTOGRAMS {
             let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
             for report in &self.reports {
-                let (histogram, labels) = (of(report), [shard(report)]);
-                let (sum, buckets) = (histogram.sum() as f64 / per_unit, octaves(histogram, per_unit));
+                let (histogram, labels) = (histogram_of(report), [shard_label(report)]);
+                let (sum, buckets) = (histogram.sum() as f64 / scale, power_of_two_buckets(histogram, scale));
                 family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(
                     sum,
                     histogram.count(),
@@ -201,30 +209,33 @@ impl Collector for NodeMetrics {
     }
 }
 
-/// Joins the buckets into one for each power of two, which halves the number of series.
-fn octaves(histogram: &Histogram, per_unit: f64) -> Vec<(f64, u64)> {
-    let mut joined = 0;
-    let octave = |(end, count): (u64, u64)| {
-        joined += count;
-        let end = if end == u64::MAX {
+/// Merges the buckets into one per power of two, which halves the number of series.
+fn power_of_two_buckets(histogram: &Histogram, scale: f64) -> Vec<(f64, u64)> {
+    let mut merged_count = 0;
+    let merge = |(upper_bound, count): (u64, u64)| {
+        merged_count += count;
+        let upper_bound = if upper_bound == u64::MAX {
             f64::INFINITY
         } else {
-            end.is_power_of_two().then_some(end as f64 / per_unit)?
+            upper_bound.is_power_of_two().then_some(upper_bound as f64 / scale)?
         };
-        Some((end, std::mem::take(&mut joined)))
+        Some((upper_bound, std::mem::take(&mut merged_count)))
     };
-    histogram.buckets().filter_map(octave).collect()
+    histogram.buckets().filter_map(merge).collect()
 }
 
-/// The principals that each shard has throttled most.
+/// Throttle counts for the principals that each shard has throttled most often.
 #[derive(Debug)]
 pub(super) struct ClientMetrics(pub(super) Vec<Arc<ShardReport>>);
 
 impl Collector for ClientMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
         let series = self.0.iter().flat_map(|report| {
-            report.traffic.throttled.iter().map(|(who, limit, count)| {
-                (vec![shard(report), ("principal", who.clone()), ("limit", (*limit).into())], *count as f64)
+            report.traffic.top_throttled.iter().map(|(principal, limit, count)| {
+                (
+                    vec![shard_label(report), ("principal", principal.clone()), ("limit", (*limit).into())],
+                    *count as f64,
+                )
             })
         });
         family(
@@ -235,11 +246,11 @@ impl Collector for ClientMetrics {
     }
 }
 
-/// The metrics of each log, summed over the node's replicas of it.
+/// Per-log metrics, summed over this node's replicas of each log.
 #[derive(Debug, Default)]
-pub(super) struct LogMetrics(BTreeMap<String, [u64; OF_LOGS.len()]>);
+pub(super) struct LogMetrics(BTreeMap<String, [u64; LOG_METRICS.len()]>);
 
-const OF_LOGS: [(&str, &str); 4] = [
+const LOG_METRICS: [(&str, &str); 4] = [
     ("log_replicas", "The node's replicas of the log."),
     ("log_partitions_led", "Those of them that lead."),
     ("log_size_bytes", "Bytes that they keep."),
@@ -261,8 +272,8 @@ impl LogMetrics {
 
 impl Collector for LogMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
-        OF_LOGS.into_iter().enumerate().try_for_each(|(at, (name, help))| {
-            let series = self.0.iter().map(|(log, sums)| (vec![("log", log.clone())], sums[at] as f64));
+        LOG_METRICS.into_iter().enumerate().try_for_each(|(i, (name, help))| {
+            let series = self.0.iter().map(|(log, sums)| (vec![("log", log.clone())], sums[i] as f64));
             family(&mut out, (name, Gauge, help), series)
         })
     }

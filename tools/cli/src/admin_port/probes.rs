@@ -1,73 +1,78 @@
-//! The checks behind `/livez` and `/readyz`. None of them depends on a quorum.
+//! The liveness (`/livez`) and readiness (`/readyz`) checks. None of them depends on a quorum.
 
 use super::http::Response;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::status::{ShardReport, SymptomKind};
+use tidelog::status::{AlarmKind, ShardReport};
 
-/// The interval between two looks at the shards.
-pub(super) const BEAT: Duration = Duration::from_secs(1);
-/// A shard hangs if it has made no report for this many beats. A stop of the whole process counts as one beat.
-const BEATS_MAX: u32 = 10;
+/// The interval at which the shards' reports are sampled.
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A shard counts as hung once its report is unchanged for this many samples. Because samples are counted instead of
+/// time, a pause of the whole process counts as only one.
+const STALE_SAMPLES_MAX: u32 = 10;
 
-/// The result of a check, with the reason of a failure.
+/// The result of a check, with the reason if it failed.
 pub(super) type Check = Result<(), String>;
 
-/// For each shard, the time of its last report and the beats since.
+/// For each shard, the uptime in its last report, and the number of samples since that report changed.
 #[derive(Default)]
 pub(super) struct ShardLiveness(Vec<(u64, u32)>);
 
 impl ShardLiveness {
-    pub(super) fn beat(&mut self, reports: &[Arc<ShardReport>]) {
+    pub(super) fn sample(&mut self, reports: &[Arc<ShardReport>]) {
         self.0.resize(reports.len(), (0, 0));
-        for ((seen, beats), report) in self.0.iter_mut().zip(reports) {
-            *beats =
-                if std::mem::replace(seen, report.uptime_ms) == report.uptime_ms { *beats + 1 } else { 0 };
+        for ((last_uptime_ms, stale_samples), report) in self.0.iter_mut().zip(reports) {
+            *stale_samples = if std::mem::replace(last_uptime_ms, report.uptime_ms) == report.uptime_ms {
+                *stale_samples + 1
+            } else {
+                0
+            };
         }
     }
 
     pub(super) fn check(&self) -> Check {
-        let hangs = self.0.iter().enumerate().find(|(_, (_, beats))| *beats >= BEATS_MAX);
-        hangs.map_or(Ok(()), |(shard, (_, beats))| {
-            Err(format!("shard {shard} has not turned for {:?}", BEAT * *beats))
+        let hung =
+            self.0.iter().enumerate().find(|(_, (_, stale_samples))| *stale_samples >= STALE_SAMPLES_MAX);
+        hung.map_or(Ok(()), |(shard, (_, stale_samples))| {
+            Err(format!("shard {shard} has not turned for {:?}", SAMPLE_INTERVAL * *stale_samples))
         })
     }
 }
 
-/// The checks of `/readyz`. There are no reports while the node is being opened.
+/// Runs the checks of `/readyz`. `reports` is empty while the node is still starting up.
 pub(super) fn readiness(
     reports: &[Arc<ShardReport>],
-    live: Check,
-    waiting: Option<String>,
+    liveness: Check,
+    waiting_reason: Option<String>,
 ) -> [(&'static str, Check); 6] {
-    let unless = |fails: bool, why: &str| if fails { Err(why.to_owned()) } else { Ok(()) };
-    let disk = reports.iter().find_map(|report| {
-        let is_unwell = |kind| {
-            kind == SymptomKind::DiskFull || kind == SymptomKind::DiskSlow && report.metrics.stalled_ms > 0
+    let fail_if = |fails: bool, reason: &str| if fails { Err(reason.to_owned()) } else { Ok(()) };
+    let disk_alarm = reports.iter().find_map(|report| {
+        let blocks_readiness = |kind| {
+            kind == AlarmKind::DiskFull || kind == AlarmKind::DiskSlow && report.metrics.stalled_ms > 0
         };
-        report.symptoms.iter().find(|symptom| is_unwell(symptom.kind))
+        report.alarms.iter().find(|alarm| blocks_readiness(alarm.kind))
     });
     [
-        ("shards", live),
-        ("recovered", unless(reports.is_empty(), "the WAL is being opened")),
-        ("admitted", waiting.map_or(Ok(()), Err)),
+        ("shards", liveness),
+        ("recovered", fail_if(reports.is_empty(), "the WAL is being opened")),
+        ("admitted", waiting_reason.map_or(Ok(()), Err)),
         (
             "staying",
-            unless(reports.iter().any(|report| report.leaves), "the node stops, or leaves its cluster"),
+            fail_if(reports.iter().any(|report| report.is_leaving), "the node stops, or leaves its cluster"),
         ),
         (
             "caught_up",
-            unless(reports.iter().any(|report| !report.has_caught_up), "replicas lack committed entries"),
+            fail_if(reports.iter().any(|report| !report.has_caught_up), "replicas lack committed entries"),
         ),
-        ("disk", disk.map_or(Ok(()), |symptom| Err(symptom.text.clone()))),
+        ("disk", disk_alarm.map_or(Ok(()), |alarm| Err(alarm.text.clone()))),
     ]
 }
 
-/// A line for each check, as the probes of Kubernetes and etcd have them.
-pub(super) fn page(checks: &[(&str, Check)]) -> Response {
+/// Renders one line per check, in the format of the Kubernetes and etcd health endpoints.
+pub(super) fn render(checks: &[(&str, Check)]) -> Response {
     let line = |(name, check): &(&str, Check)| match check {
         Ok(()) => format!("[+] {name} ok\n"),
-        Err(why) => format!("[-] {name} failed: {why}\n"),
+        Err(reason) => format!("[-] {name} failed: {reason}\n"),
     };
     let code = if checks.iter().all(|(_, check)| check.is_ok()) { 200 } else { 503 };
     Response::text(code, checks.iter().map(line).collect::<String>())
@@ -76,36 +81,36 @@ pub(super) fn page(checks: &[(&str, Check)]) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog::status::Symptom;
+    use tidelog::status::Alarm;
     use tidelog_types::filled;
 
     #[test]
-    fn one_shard_that_does_not_turn_fails_the_probe() {
-        let (mut pulse, at) =
+    fn one_hung_shard_fails_liveness_probe() {
+        let (mut liveness, report_at) =
             (ShardLiveness::default(), |uptime_ms| Arc::new(filled!(ShardReport { uptime_ms })));
-        for beat in 0..=u64::from(BEATS_MAX) {
-            assert_eq!(pulse.check(), Ok(()));
-            pulse.beat(&[at(beat + 1), at(1)]);
+        for sample in 0..=u64::from(STALE_SAMPLES_MAX) {
+            assert_eq!(liveness.check(), Ok(()));
+            liveness.sample(&[report_at(sample + 1), report_at(1)]);
         }
-        assert_eq!(pulse.check(), Err("shard 1 has not turned for 10s".into()));
-        pulse.beat(&[at(99), at(99)]);
-        assert_eq!(pulse.check(), Ok(()));
+        assert_eq!(liveness.check(), Err("shard 1 has not turned for 10s".into()));
+        liveness.sample(&[report_at(99), report_at(99)]);
+        assert_eq!(liveness.check(), Ok(()));
     }
 
     #[test]
-    fn readiness_names_the_failing_check_and_ignores_the_peers() {
+    fn readiness_names_failing_check_and_ignores_peers() {
         let failing = |report: Option<ShardReport>, waiting| {
             let checks = readiness(report.map(Arc::new).as_slice(), Ok(()), waiting);
             Vec::from_iter(checks.into_iter().filter(|(_, check)| check.is_err()).map(|(name, _)| name))
         };
-        let with =
-            |kind| filled!(ShardReport { has_caught_up: true, symptoms: vec![filled!(Symptom { kind })] });
+        let with_alarm =
+            |kind| filled!(ShardReport { has_caught_up: true, alarms: vec![filled!(Alarm { kind })] });
         assert_eq!(failing(None, None), ["recovered"]);
         assert_eq!(failing(Some(ShardReport::default()), None), ["caught_up"]);
-        assert_eq!(failing(Some(with(SymptomKind::PeerUnreachable)), Some("joins".into())), ["admitted"]);
-        assert_eq!(failing(Some(with(SymptomKind::DiskFull)), None), ["disk"]);
+        assert_eq!(failing(Some(with_alarm(AlarmKind::PeerUnreachable)), Some("joins".into())), ["admitted"]);
+        assert_eq!(failing(Some(with_alarm(AlarmKind::DiskFull)), None), ["disk"]);
         assert_eq!(
-            failing(Some(filled!(ShardReport { leaves: true, ..with(SymptomKind::DiskSlow) })), None),
+            failing(Some(filled!(ShardReport { is_leaving: true, ..with_alarm(AlarmKind::DiskSlow) })), None),
             ["staying"]
         );
     }

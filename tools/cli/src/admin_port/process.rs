@@ -1,4 +1,4 @@
-//! The resources that the node's process uses. A figure that the system does not give is missing.
+//! Resource usage of the node's process. A value is `None` if the operating system does not provide it.
 
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
@@ -10,7 +10,7 @@ pub(super) struct ProcessUsage {
     pub(super) resident_bytes: Option<f64>,
     pub(super) descriptors: Option<f64>,
     pub(super) descriptors_max: Option<f64>,
-    /// Bytes of the data directory's file system.
+    /// The total size of the file system that holds the data directory.
     pub(super) disk_bytes: Option<f64>,
 }
 
@@ -23,7 +23,7 @@ impl ProcessUsage {
             cpu_seconds: usage.map(|it| (it.user_time() + it.system_time()).num_microseconds() as f64 / 1e6),
             resident_bytes: resident.and_then(|kib| kib.trim().parse().ok()).map(|kib: f64| kib * 1024.0),
             descriptors: std::fs::read_dir("/proc/self/fd").ok().map(|open| open.count() as f64),
-            descriptors_max: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(now, _)| now as f64),
+            descriptors_max: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft as f64),
             disk_bytes: tidelog_io::space(data_dir).ok().map(|space| space.total_bytes as f64),
         }
     }

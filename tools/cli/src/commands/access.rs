@@ -1,14 +1,14 @@
-//! `tidelog acl` and `tidelog quota`: the rights and the limits of clients.
+//! `tidelog acl` and `tidelog quota`: manage the permissions and quotas of clients.
 
 use super::ClusterArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
 use crate::output::{OutputArgs, count};
-use crate::{logging, roll_call};
+use crate::{logging, node_survey};
 use serde_json::json;
 use std::time::Duration;
-use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
+use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, PermissionKind, Quota};
 use tidelog_types::NodeId;
 
 pub(crate) const ACL_EXAMPLES: &str = "Examples:
@@ -46,21 +46,21 @@ pub(crate) const QUOTA_EXAMPLES: &str = "Examples:
 A limit of '*' holds for each client that has none of its own. The value none removes a limit. A lower limit deletes nothing. \
 Without a limit, a client gets a fair share.";
 
-/// The time between two calls of the nodes that are to confirm a change.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+/// The interval between polls of the nodes while waiting for them to confirm a change.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum AclCommand {
-    /// Grant rights to a client
+    /// Grant permissions to a client
     #[command(after_help = GRANT_EXAMPLES, mut_arg("rights", |rights| rights.required(true)))]
-    Grant(RightsArgs),
-    /// Revoke rights of a client, or block it
+    Grant(PermissionArgs),
+    /// Revoke permissions of a client, or block it
     #[command(after_help = REVOKE_EXAMPLES)]
-    Revoke(RightsArgs),
+    Revoke(PermissionArgs),
     /// Let a revoked client connect again
     #[command(after_help = REINSTATE_EXAMPLES)]
     Reinstate(ChangeArgs),
-    /// List the clients and their rights
+    /// List the clients and their permissions
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
 }
@@ -96,7 +96,7 @@ pub(crate) struct ChangeArgs {
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Verb {
+enum PermissionArg {
     /// Read logs, keys or the holders of resources
     Read,
     /// Append to logs
@@ -112,36 +112,37 @@ enum Verb {
 }
 
 #[derive(clap::Args, Debug)]
-pub(crate) struct RightsArgs {
+pub(crate) struct PermissionArgs {
     #[command(flatten)]
     change: ChangeArgs,
-    /// The rights, separated by commas
+    /// The permissions, separated by commas
     #[arg(value_name = "RIGHTS", value_delimiter = ',')]
-    rights: Vec<Verb>,
+    rights: Vec<PermissionArg>,
     /// For the log with this name
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "logs")]
     log: Option<tidelog_types::LogName>,
     /// For this key. Lists and watches need --keys
     #[arg(long, value_name = "KEY", requires = "rights", conflicts_with = "keys")]
     key: Option<String>,
-    /// For the resource or the group of tasks with this name
+    /// For the resource or task group with this name
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "resources")]
     resource: Option<String>,
-    /// For the logs whose names begin with this
+    /// For the logs whose names begin with this prefix
     #[arg(long, value_name = "PREFIX", requires = "rights")]
     logs: Option<String>,
-    /// For the keys that begin with this
+    /// For the keys that begin with this prefix
     #[arg(long, value_name = "PREFIX", requires = "rights")]
     keys: Option<String>,
-    /// For the resources and groups of tasks whose names begin with this
+    /// For the resources and task groups whose names begin with this prefix
     #[arg(long, value_name = "PREFIX", requires = "rights")]
     resources: Option<String>,
 }
 
-impl RightsArgs {
-    /// Pairs each right with each name or prefix that it applies to. All of them must be used.
+impl PermissionArgs {
+    /// Pairs each permission with each name or prefix that it applies to. Fails if a permission or a name is left
+    /// unpaired.
     fn grants(&self) -> Result<Vec<Grant>, Failure> {
-        let misfit = || {
+        let mismatch = || {
             Failure::usage("the rights and the names do not fit each other")
                 .advise("give --log or --logs with read, append or own; --key, --keys, --resource or --resources with read or write; none with observe or admin")
         };
@@ -154,29 +155,35 @@ impl RightsArgs {
         ];
         let names = flags.map(|(exact, prefix)| Some((exact.as_ref().or(prefix.as_ref())?, exact.is_some())));
         let (mut grants, mut unused) = (Vec::new(), names.map(|name| name.is_some()));
-        for verb in &self.rights {
-            let rights: &[(usize, Right)] = match verb {
-                Verb::Read => &[(0, Right::ReadLogs), (1, Right::ReadKeys), (2, Right::ReadResources)],
-                Verb::Append => &[(0, Right::AppendLogs)],
-                Verb::Own => &[(0, Right::OwnLogs)],
-                Verb::Write => &[(1, Right::WriteKeys), (2, Right::WriteResources)],
-                Verb::Observe => &[(3, Right::Observe)],
-                Verb::Admin => &[(3, Right::Admin)],
+        for arg in &self.rights {
+            let permissions: &[(usize, PermissionKind)] = match arg {
+                PermissionArg::Read => &[
+                    (0, PermissionKind::ReadLogs),
+                    (1, PermissionKind::ReadKeys),
+                    (2, PermissionKind::ReadResources),
+                ],
+                PermissionArg::Append => &[(0, PermissionKind::AppendLogs)],
+                PermissionArg::Own => &[(0, PermissionKind::OwnLogs)],
+                PermissionArg::Write => {
+                    &[(1, PermissionKind::WriteKeys), (2, PermissionKind::WriteResources)]
+                }
+                PermissionArg::Observe => &[(3, PermissionKind::Observe)],
+                PermissionArg::Admin => &[(3, PermissionKind::Admin)],
             };
-            let before = grants.len();
-            for &(flag, right) in rights {
-                unused[flag] = false;
-                grants.extend(names[flag].map(|(name, is_exact)| Grant {
-                    right,
+            let count_before = grants.len();
+            for &(flag_index, permission) in permissions {
+                unused[flag_index] = false;
+                grants.extend(names[flag_index].map(|(name, is_exact)| Grant {
+                    permission,
                     name: name.clone(),
                     is_exact,
                 }));
             }
-            if grants.len() == before {
-                return Err(misfit());
+            if grants.len() == count_before {
+                return Err(mismatch());
             }
         }
-        if unused[..3].contains(&true) { Err(misfit()) } else { Ok(grants) }
+        if unused[..3].contains(&true) { Err(mismatch()) } else { Ok(grants) }
     }
 }
 
@@ -187,7 +194,7 @@ pub(crate) struct QuotaArgs {
     /// Connections to each shard
     #[arg(long, value_name = "N", value_parser = flag::count_limit)]
     connections: Option<Limit<u64>>,
-    /// Bytes of requests and answers per second, at each shard. A faster client is slowed down
+    /// Request and response bytes per second, on each shard. A faster client is throttled
     #[arg(long, value_name = "BYTES", value_parser = flag::bytes_limit)]
     bytes_per_second: Option<Limit<u64>>,
     /// Logs that the client has created
@@ -199,10 +206,10 @@ pub(crate) struct QuotaArgs {
     /// Open sessions in each partition
     #[arg(long, value_name = "N", value_parser = flag::count_limit)]
     sessions: Option<Limit<u64>>,
-    /// Keys that the client has written last
+    /// Keys whose last writer is this client
     #[arg(long, value_name = "N", value_parser = flag::count_limit)]
     keys: Option<Limit<u64>>,
-    /// Leases, and memberships of groups
+    /// Leases and group memberships
     #[arg(long, value_name = "N", value_parser = flag::count_limit)]
     leases: Option<Limit<u64>>,
 }
@@ -211,7 +218,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
     match command {
         AclCommand::Grant(args) => {
             let grants = args.grants()?;
-            args.change.apply(&format!("has {}", listed(&grants)), AccountChange::Grant(grants))
+            args.change.apply(&format!("has {}", comma_separated(&grants)), AccountChange::Grant(grants))
         }
         AclCommand::Revoke(args) if args.rights.is_empty() => {
             if args.change.common.cluster.tls.client_name().as_ref() == Some(&args.change.name) {
@@ -219,7 +226,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
                     .advise("use the certificate of another admin"));
             }
             if !args.change.common.accounts()?.iter().any(|it| it.name == args.change.name) {
-                logging::say(
+                logging::eprint_line(
                     "warning: this client has no grants. Check its name, and remove it from security.admins if it is there",
                 );
             }
@@ -227,7 +234,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
         }
         AclCommand::Revoke(args) => {
             let (grants, name) = (args.grants()?, &args.change.name);
-            let held = args
+            let current_grants = args
                 .change
                 .common
                 .accounts()?
@@ -235,28 +242,29 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
                 .find(|it| it.name == *name)
                 .unwrap_or_default()
                 .grants;
-            // The operator must not believe that a right has ended which another grant still gives.
-            let overlaps = |kept: &&Grant| {
-                let mut same = grants.iter().filter(|it| it.right == kept.right);
-                kept.right == Right::Admin
-                    || same.any(|it| kept.covers(it.name.as_bytes()) || it.covers(kept.name.as_bytes()))
+            // Warn about remaining grants that overlap the revoked ones, so that the operator does not assume that the
+            // permission is gone.
+            let overlaps = |remaining: &&Grant| {
+                let mut same_permission = grants.iter().filter(|it| it.permission == remaining.permission);
+                remaining.permission == PermissionKind::Admin
+                    || same_permission.any(|it| remaining.covers(it.name.as_bytes()) || it.covers(remaining.name.as_bytes()))
             };
-            for kept in held.iter().filter(|it| !grants.contains(it)).filter(overlaps) {
-                logging::say(&format!("warning: client {name} keeps {kept}"));
+            for remaining in current_grants.iter().filter(|it| !grants.contains(it)).filter(overlaps) {
+                logging::eprint_line(&format!("warning: client {name} keeps {remaining}"));
             }
-            let had =
-                if grants.iter().any(|it| held.contains(it)) { "no longer has" } else { "did not have" };
+            let verb =
+                if grants.iter().any(|it| current_grants.contains(it)) { "no longer has" } else { "did not have" };
             args.change
-                .apply(&format!("{had} the grant {}", listed(&grants)), AccountChange::Withdraw(grants))
+                .apply(&format!("{verb} the grant {}", comma_separated(&grants)), AccountChange::Withdraw(grants))
         }
         AclCommand::Reinstate(args) => args.apply("may connect", AccountChange::Reinstate),
         AclCommand::List(args) => {
             args.list("with rights or a revocation", |Account { name, revoked, grants, .. }| {
-                let each = grants.iter().map(
-                    |it| json!({ "right": it.right, (if it.is_exact { "name" } else { "prefix" }): it.name }),
+                let grants_json = grants.iter().map(
+                    |it| json!({ "right": it.permission, (if it.is_exact { "name" } else { "prefix" }): it.name }),
                 );
-                let json = json!({ "name": name, "revoked": revoked, "grants": Vec::from_iter(each) });
-                (json, if *revoked { "revoked".into() } else { listed(grants) })
+                let json = json!({ "name": name, "revoked": revoked, "grants": Vec::from_iter(grants_json) });
+                (json, if *revoked { "revoked".into() } else { comma_separated(grants) })
             })
         }
     }
@@ -285,13 +293,13 @@ pub(crate) fn run_quota(command: QuotaCommand) -> Result<Exit, Failure> {
         QuotaCommand::List(args) => args.list("with a quota", |Account { name, quotas, .. }| {
             (
                 json!({ "name": name, "quotas": quotas }),
-                listed(quotas.iter().map(|(quota, limit)| format!("{limit} {quota}"))),
+                comma_separated(quotas.iter().map(|(quota, limit)| format!("{limit} {quota}"))),
             )
         }),
     }
 }
 
-fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+fn comma_separated(items: impl IntoIterator<Item = impl ToString>) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
 }
 
@@ -303,53 +311,55 @@ impl ListArgs {
         Ok(accounts)
     }
 
-    /// Prints the accounts for which `show` has any text.
+    /// Prints each account for which `render` returns non-empty text. `qualifier` completes the summary line.
     fn list(
         &self,
-        which: &str,
-        show: impl Fn(&Account) -> (serde_json::Value, String),
+        qualifier: &str,
+        render: impl Fn(&Account) -> (serde_json::Value, String),
     ) -> Result<Exit, Failure> {
         let accounts = self.accounts()?;
         let lines = Vec::from_iter(
-            accounts.iter().map(|it| (&it.name, show(it))).filter(|(_, (_, text))| !text.is_empty()),
+            accounts.iter().map(|it| (&it.name, render(it))).filter(|(_, (_, text))| !text.is_empty()),
         );
         let printed = lines
             .iter()
             .try_for_each(|(name, (json, text))| self.output.print(json, format!("{name}: {text}")));
-        let printed = printed
-            .and_then(|()| self.output.sum_up(format!("{} {which}", count(lines.len() as u64, "client"))));
-        allow_closed_stdout(printed.map(|()| Exit::Done).map_err(Failure::from))
+        let printed = printed.and_then(|()| {
+            self.output.print_summary(format!("{} {qualifier}", count(lines.len() as u64, "client")))
+        });
+        allow_closed_stdout(printed.map(|()| Exit::Success).map_err(Failure::from))
     }
 }
 
 impl ChangeArgs {
-    /// Makes a change, and waits until every member enforces it. `result` follows the client's name in the last line.
-    fn apply(&self, result: &str, change: AccountChange) -> Result<Exit, Failure> {
+    /// Applies a change, and waits until every member enforces it. `outcome` is printed after the client's name.
+    fn apply(&self, outcome: &str, change: AccountChange) -> Result<Exit, Failure> {
         let ChangeArgs { name, wait, common: ListArgs { cluster, output } } = self;
         let client = cluster.connect()?;
         let version =
             client.consistent_core().change_account(name, change).wait().map_err(Failure::failed)?;
-        let until = clock::now().after(*wait);
+        let deadline = clock::now().after(*wait);
         let (confirmed, unconfirmed) = loop {
-            let lines = roll_call::members(&client, &cluster.cluster, roll_call::QUICK)?;
-            let confirms = |node: &NodeId| {
-                lines.iter().any(|it| it.status.node == *node && it.status.map_version >= Some(version))
+            let reports = node_survey::query_members(&client, &cluster.cluster, node_survey::SHORT_TIMEOUT)?;
+            let has_confirmed = |node: &NodeId| {
+                reports.iter().any(|it| it.status.node == *node && it.status.map_version >= Some(version))
             };
-            let members = roll_call::of_core(&lines).unwrap_or_else(|| client.nodes().into_keys().collect());
-            let (confirmed, unconfirmed): (Vec<_>, Vec<_>) = members.into_iter().partition(confirms);
-            if unconfirmed.is_empty() || clock::now() >= until {
+            let members =
+                node_survey::core_members(&reports).unwrap_or_else(|| client.nodes().into_keys().collect());
+            let (confirmed, unconfirmed): (Vec<_>, Vec<_>) = members.into_iter().partition(has_confirmed);
+            if unconfirmed.is_empty() || clock::now() >= deadline {
                 break (confirmed, unconfirmed);
             }
-            std::thread::park_timeout(ASK_EVERY);
+            std::thread::park_timeout(POLL_INTERVAL);
         };
         output.print(
             &json!({ "name": name, "version": version, "confirmed": confirmed, "unconfirmed": unconfirmed }),
-            format!("client {name} {result}, confirmed by {}", count(confirmed.len() as u64, "node")),
+            format!("client {name} {outcome}, confirmed by {}", count(confirmed.len() as u64, "node")),
         )?;
         if unconfirmed.is_empty() {
-            return Ok(Exit::Done);
+            return Ok(Exit::Success);
         }
-        let nodes = listed(unconfirmed.iter().map(|node| format!("node {node}")));
+        let nodes = comma_separated(unconfirmed.iter().map(|node| format!("node {node}")));
         Err(Failure::failed(format!("the change is committed, but not confirmed by {nodes}"))
             .advise("such a node follows the old rights until it reaches another node. Stop it, or give the command again when it is back"))
     }

@@ -1,10 +1,10 @@
-//! `tidelog backup` and `tidelog restore`. The crate `tidelog-backup` does the work.
+//! `tidelog backup` and `tidelog restore`. The implementation is in the crate `tidelog-backup`.
 
 use super::ClusterArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag::{self, Limit};
-use crate::output::{OutputArgs, about, count, iso_time};
+use crate::output::{OutputArgs, count, human_size, iso_time};
 use crate::progress::CopyProgress;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -55,20 +55,22 @@ pub(crate) const RESTORE_EXAMPLES: &str = "Examples:
 Without --log, all logs, keys and rights are restored, and the cluster must be new. Files, space and clocks are checked before anything \
 changes. The same command continues a restore that was interrupted, and --abort gives it up.";
 
-/// The most items of a list that the text names.
-const NAMED_MAX: usize = 10;
-/// The time that an interrupted backup has to release its holds.
-const RELEASE_TIME: Duration = Duration::from_secs(10);
+/// The maximum number of list items that text output shows before abbreviating.
+const LISTED_ITEMS_MAX: usize = 10;
+/// How long an interrupted backup gets to release its holds, which keep the cluster from trimming the records being
+/// copied.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Copy the logs, cursors, keys, rights and states of a running cluster to a directory or to S3
+    /// Copy the logs, cursors, keys, permissions and state machine snapshots of a running cluster to a directory or to
+    /// S3
     #[command(after_help = CREATE_EXAMPLES)]
     Create(CreateArgs),
     /// List the backups in a destination, and the offsets and times that they can restore
     #[command(after_help = LIST_EXAMPLES)]
     List(FromArgs),
-    /// Read every byte of the backups in a destination, and name the files that are missing or damaged
+    /// Read every byte of the backups in a destination, and list the files that are missing or corrupt
     #[command(after_help = VERIFY_EXAMPLES)]
     Verify {
         #[command(flatten)]
@@ -89,19 +91,20 @@ pub(crate) struct CreateArgs {
     /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "DESTINATION")]
     to: String,
-    /// Read at most this many bytes in a second
+    /// Read at most this many bytes per second
     #[arg(long, value_name = "B|none", default_value = "none", value_parser = flag::bytes_limit)]
     rate: Limit<u64>,
-    /// Leave these logs out, such as one with a partition that is not served. The backup is marked as partial
+    /// Omit these logs, for example one with an unavailable partition. The backup is marked as partial
     #[arg(long, value_name = "A,B", value_delimiter = ',')]
     skip: Vec<String>,
-    /// Encrypt for these public keys of age. The secret key of any one can restore the backup
+    /// Encrypt for these age public keys. The secret key of any one of them can restore the backup
     #[arg(long, value_name = "KEY,KEY", value_delimiter = ',')]
     encrypt_to: Vec<Recipient>,
-    /// Save what the surviving nodes have, without a majority. The backup is marked as stale
+    /// Back up what the surviving nodes have, without a quorum. The backup is marked as stale
     #[arg(long)]
     stale: bool,
-    /// Take an extra copy: it releases no trim that waits for a backup, and does not count as the cluster's last backup
+    /// Take an extra copy, which does not release trims that wait for a backup and does not count as the cluster's last
+    /// backup
     #[arg(long)]
     copy_only: bool,
     #[command(flatten)]
@@ -127,13 +130,13 @@ pub(crate) struct IdentityArgs {
 }
 
 impl IdentityArgs {
-    fn open(&self, destination: &str) -> Result<Store, Failure> {
-        let read = |path: &PathBuf| {
+    fn open_store(&self, destination: &str) -> Result<Store, Failure> {
+        let read_identities = |path: &PathBuf| {
             let keys = std::fs::read(path).and_then(|file| Identities::parse(&file));
             keys.map_err(|error| Failure::usage(format!("--identity {}: {error}", path.display())))
         };
         Ok(Store::open(destination, false)?
-            .decrypting(self.identity.as_ref().map(read).transpose()?.unwrap_or_default()))
+            .with_identities(self.identity.as_ref().map(read_identities).transpose()?.unwrap_or_default()))
     }
 }
 
@@ -141,10 +144,10 @@ impl IdentityArgs {
 pub(crate) struct PruneArgs {
     #[command(flatten)]
     destination: FromArgs,
-    /// Keep what a restore to any moment of this time needs. The time counts back from the newest backup
+    /// Keep everything needed for a point-in-time restore within this period, counted back from the newest backup
     #[arg(long, value_name = "D", value_parser = flag::duration)]
     keep: Duration,
-    /// Give up these backups, if their manifests are missing or damaged
+    /// Abandon these backups, whose manifests are missing or corrupt
     #[arg(long, value_name = "N,M", value_delimiter = ',')]
     forget: Vec<u64>,
     /// Print what would be removed, and change nothing
@@ -163,28 +166,29 @@ pub(crate) struct RestoreArgs {
     /// Restore only this log, and no keys. The cluster may have other logs
     #[arg(long, value_name = "NAME")]
     log: Option<LogName>,
-    /// Give that log another name
+    /// Restore that log under another name
     #[arg(long = "as", value_name = "NEW", requires = "log")]
     new_name: Option<LogName>,
     /// Restore the logs as of this time: `2026-03-01T12:00:00Z`, or a time ago (`10min`). Keys and cursors come from the last backup before it
     #[arg(long, value_name = "TIME", value_parser = flag::time)]
     until: Option<ReplicatedMs>,
-    /// Go on although records are in no backup, or their files are missing
+    /// Continue even if some records are in no backup, or their files are missing
     #[arg(long)]
     allow_gaps: bool,
-    /// Restore a log that has a state although no replica runs its state machine. Later backups do not contain that state
+    /// Restore a log that has a state machine snapshot even if no replica runs its state machine. Later backups do not
+    /// contain that state
     #[arg(long)]
     allow_missing_state: bool,
-    /// Give the present time to records whose timestamps lie in the future
+    /// Replace record timestamps that are in the future with the current time
     #[arg(long)]
     clamp_times: bool,
-    /// Begin although a disk may get full
+    /// Start even if a disk may fill up
     #[arg(long)]
     ignore_space: bool,
-    /// Make all checks, print the plan, and change nothing
+    /// Run all checks, print the plan, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Give up: delete the logs that are being restored, or only the one that --log or --as names
+    /// Abort the restore: delete the logs that are being restored, or only the one that --log or --as names
     #[arg(long, conflicts_with = "dry_run")]
     abort: bool,
     #[command(flatten)]
@@ -199,7 +203,7 @@ pub(crate) struct RestoreArgs {
 struct ClientArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Time for each request to the cluster, retries included
+    /// Timeout for each request to the cluster, including retries
     #[arg(long, value_name = "D", default_value = "30s", value_parser = flag::positive_duration)]
     timeout: Duration,
 }
@@ -210,14 +214,14 @@ impl ClientArgs {
     }
 }
 
-const REPEAT: &str =
+const RETRY_HINT: &str =
     "check the nodes with `tidelog status`, and run the same command again: it goes on where it has stopped";
-const WHOLE: &str = "`tidelog backup verify` shows which backups are whole, and --backup selects one. If none is, move the damaged files away, and restore with --allow-gaps";
-const UNREADABLE: &str =
+const CORRUPT_HINT: &str = "`tidelog backup verify` shows which backups are whole, and --backup selects one. If none is, move the damaged files away, and restore with --allow-gaps";
+const UNREADABLE_HINT: &str =
     "--skip leaves out a log that stays unreadable, and --stale saves nodes that have no majority";
 
-fn may_pass(error: &Error) -> bool {
-    matches!(error, Error::Cluster { error, .. } if !error.is_denied() && !matches!(error.refusal(), Some(RequestError::Invalid { .. })))
+fn is_transient(error: &Error) -> bool {
+    matches!(error, Error::Cluster { error, .. } if !error.is_denied() && !matches!(error.rejection(), Some(RequestError::Invalid { .. })))
 }
 
 impl From<Error> for Failure {
@@ -228,9 +232,9 @@ impl From<Error> for Failure {
                 "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT. An endpoint without TLS needs AWS_ALLOW_HTTP=true",
             ),
             Error::Store { .. } => failure.advise("check the path, its permissions and its free space"),
-            Error::Damaged { .. } => failure.advise(WHOLE),
-            Error::Refused(_) => failure,
-            _ if may_pass(&error) => failure.advise(REPEAT),
+            Error::Corrupt { .. } => failure.advise(CORRUPT_HINT),
+            Error::Rejected(_) => failure,
+            _ if is_transient(&error) => failure.advise(RETRY_HINT),
             Error::Cluster { .. } => failure,
         }
     }
@@ -254,39 +258,44 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
         stale: args.stale,
         copy_only: args.copy_only,
     };
-    let ((interrupt, interrupted), (running, ended)) =
+    let ((interrupt_tx, interrupted), (finished_tx, finished_rx)) =
         (futures_channel::oneshot::channel::<()>(), std::sync::mpsc::channel::<()>());
-    let _undo = crate::interrupted::undo(move || {
-        drop(interrupt);
-        _ = ended.recv_timeout(RELEASE_TIME);
+    let _cleanup = crate::signals::register_cleanup(move || {
+        drop(interrupt_tx);
+        _ = finished_rx.recv_timeout(RELEASE_TIMEOUT);
     })?;
     let interrupted = pin!(async { _ = interrupted.await });
     let created =
         block_on(tidelog_backup::create(&client, &store, &options, &CopyProgress::new(), interrupted));
-    drop(running);
-    let created = created.map_err(|error| match may_pass(&error) {
-        true => Failure::failed(&error).advise(format!("{REPEAT}. {UNREADABLE}")),
+    drop(finished_tx);
+    let created = created.map_err(|error| match is_transient(&error) {
+        true => Failure::failed(&error).advise(format!("{RETRY_HINT}. {UNREADABLE_HINT}")),
         false => error.into(),
     })?;
     warn(&created.warnings);
     warn(&created.gaps);
     if !created.gaps.is_empty() {
-        crate::logging::say("  next: back up more often, or run `tidelog log alter NAME --wait-for-backup`");
+        crate::logging::eprint_line(
+            "  next: back up more often, or run `tidelog log alter NAME --wait-for-backup`",
+        );
     }
     for log in args.skip.iter().filter(|log| !created.left_out.contains(log)) {
-        crate::logging::say(&format!(
+        crate::logging::eprint_line(&format!(
             "warning: --skip {log} has no effect, because the cluster has no such log"
         ));
     }
     for log in &created.left_out {
-        let why =
+        let reason =
             if args.skip.contains(log) { "" } else { ", because it was being created, deleted or restored" };
-        args.output.sum_up(format!("the log {log} is left out{why}"))?;
+        args.output.print_summary(format!("the log {log} is left out{reason}"))?;
     }
-    let (number, totals, new) = (created.summary.backup, totals(&created.summary), about(created.new_bytes));
-    args.output
-        .print(&created, format!("backup {number} is in {}: {totals}, of which {new} are new", args.to))?;
-    Ok(Exit::Done)
+    let (number, totals, new_size) =
+        (created.summary.backup, totals(&created.summary), human_size(created.new_bytes));
+    args.output.print(
+        &created,
+        format!("backup {number} is in {}: {totals}, of which {new_size} are new", args.to),
+    )?;
+    Ok(Exit::Success)
 }
 
 fn totals(summary: &Summary) -> String {
@@ -299,41 +308,42 @@ fn totals(summary: &Summary) -> String {
         "{kind}{}, {}, {}",
         count(summary.logs.len() as u64, "log"),
         count(summary.records, "record"),
-        about(summary.bytes)
+        human_size(summary.bytes)
     )
 }
 
-/// The first items of a list, and the number of the others.
+/// Joins the first items of a list, followed by the number of omitted items.
 fn abbreviate(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
     let mut items = items.into_iter();
-    let mut named = Vec::from_iter(items.by_ref().take(NAMED_MAX).map(|item| item.to_string()));
-    named.extend(Some(items.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
-    named.join(separator)
+    let mut shown = Vec::from_iter(items.by_ref().take(LISTED_ITEMS_MAX).map(|item| item.to_string()));
+    shown.extend(Some(items.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
+    shown.join(separator)
 }
 
-fn warn(sentences: &[impl std::fmt::Display]) {
-    if !sentences.is_empty() {
-        crate::logging::say(&format!("warning: {}", abbreviate(sentences, "\nwarning: ")));
+fn warn(warnings: &[impl std::fmt::Display]) {
+    if !warnings.is_empty() {
+        crate::logging::eprint_line(&format!("warning: {}", abbreviate(warnings, "\nwarning: ")));
     }
 }
 
-/// Prints backups, and what they can restore. `words` describes one without faults. Returns the number of the others.
+/// Prints backups and the ranges that they can restore. `description` formats an intact backup. Returns the number of
+/// corrupt backups.
 fn print_backups(
     output: OutputArgs,
     backups: &[ListedBackup],
-    words: fn(&Summary) -> String,
+    description: fn(&Summary) -> String,
 ) -> Result<u64, Failure> {
     let mut logs = std::collections::BTreeMap::<&str, Vec<&Span>>::new();
     for backup @ ListedBackup { summary, faults, gaps, restorable } in backups {
         if !gaps.is_empty() {
-            output.sum_up(format!("  {}", abbreviate(gaps, "\n  ")))?;
+            output.print_summary(format!("  {}", abbreviate(gaps, "\n  ")))?;
         }
-        let words = if faults.is_empty() {
-            words(summary)
+        let description = if faults.is_empty() {
+            description(summary)
         } else {
             format!("is damaged:\n  {}", abbreviate(faults, "\n  "))
         };
-        output.print(backup, format!("backup {} {words}", summary.backup))?;
+        output.print(backup, format!("backup {} {description}", summary.backup))?;
         restorable.iter().for_each(|span| logs.entry(&span.log).or_default().push(span));
     }
     for (log, mut spans) in logs {
@@ -352,24 +362,24 @@ fn print_backups(
                 };
                 format!("partition {partition}: offsets {start}..{end} from {backups}{times}")
             });
-        output.sum_up(format!("the log {log} can be restored:\n  {}", abbreviate(lines, "\n  ")))?;
+        output.print_summary(format!("the log {log} can be restored:\n  {}", abbreviate(lines, "\n  ")))?;
     }
     Ok(backups.iter().filter(|backup| !backup.faults.is_empty()).count() as u64)
 }
 
 fn list(FromArgs { from, output }: &FromArgs) -> Result<Exit, Failure> {
     let backups = block_on(tidelog_backup::list(&Store::open(from, false)?))?;
-    let damaged = print_backups(*output, &backups, |summary @ Summary { cluster, cluster_name, .. }| {
+    let corrupt = print_backups(*output, &backups, |summary @ Summary { cluster, cluster_name, .. }| {
         let (began, totals, logs) =
             (iso_time(summary.began_ms), totals(summary), abbreviate(&summary.logs, ", "));
         let keys =
             String::from_iter(summary.recipients.iter().map(|key| format!(", encrypted for {key:.62}")));
         format!("of cluster {cluster_name:?} ({cluster}), begun at {began}: {totals} ({logs}){keys}")
     })?;
-    output.sum_up(format!("{from} has {}", count(backups.len() as u64, "backup")))?;
-    match damaged {
-        0 => Ok(Exit::Done),
-        _ => Err(Failure::failed(format!("{} cannot be read", count(damaged, "manifest"))).advise(
+    output.print_summary(format!("{from} has {}", count(backups.len() as u64, "backup")))?;
+    match corrupt {
+        0 => Ok(Exit::Success),
+        _ => Err(Failure::failed(format!("{} cannot be read", count(corrupt, "manifest"))).advise(
             "put the files back, or take a backup and give them up with `tidelog backup prune --forget`",
         )),
     }
@@ -380,13 +390,13 @@ fn verify(
     backup: Option<u64>,
     keys: &IdentityArgs,
 ) -> Result<Exit, Failure> {
-    let backups = block_on(tidelog_backup::verify(&keys.open(from)?, backup, &CopyProgress::new()))?;
+    let backups = block_on(tidelog_backup::verify(&keys.open_store(from)?, backup, &CopyProgress::new()))?;
     if keys.identity.is_none() && backups.iter().any(|it| !it.summary.recipients.is_empty()) {
         warn(&["encrypted files were checked only by their checksums: --identity also decrypts them"]);
     }
     match print_backups(*output, &backups, |summary| format!("is whole: {}", totals(summary)))? {
-        0 => Ok(Exit::Done),
-        damaged => Err(Failure::failed(format!("{} cannot be restored in full", count(damaged, "backup")))
+        0 => Ok(Exit::Success),
+        corrupt => Err(Failure::failed(format!("{} cannot be restored in full", count(corrupt, "backup")))
             .advise("delete the damaged files, and run `tidelog backup create`: it copies the records again that the cluster still has. `tidelog backup prune --forget` gives up a lost manifest")),
     }
 }
@@ -397,16 +407,16 @@ fn prune(
     let now_ms = u64::try_from(clock::wall().as_millis()).unwrap_or(0);
     let (store, options) = (Store::open(&from, false)?, PruneOptions { keep, now_ms, forget, dry_run });
     let pruned = block_on(tidelog_backup::prune(&store, &options, &CopyProgress::new()))?;
-    let [removed, kept] = [&pruned.removed, &pruned.kept].map(|numbers| match numbers.len() as u64 {
+    let [removed, retained] = [&pruned.removed, &pruned.kept].map(|numbers| match numbers.len() as u64 {
         0 => "no backup".into(),
-        all => format!("{} ({})", count(all, "backup"), abbreviate(numbers, ", ")),
+        len => format!("{} ({})", count(len, "backup"), abbreviate(numbers, ", ")),
     });
     let (verb, files) = (if dry_run { "would remove" } else { "removed" }, count(pruned.files, "file"));
     output.print(
         &pruned,
-        format!("{verb} {removed} and {files} with {}; {from} keeps {kept}", about(pruned.bytes)),
+        format!("{verb} {removed} and {files} with {}; {from} keeps {retained}", human_size(pruned.bytes)),
     )?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
@@ -416,13 +426,13 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     let Some(from) = args.from.filter(|_| !args.abort) else {
         let deleted =
             block_on(tidelog_backup::abort_restore(&client, log.as_ref().map(|(_, name)| &**name)))?;
-        let words = if deleted.is_empty() {
+        let text = if deleted.is_empty() {
             "no restore is under way".into()
         } else {
             format!("deleted {}", abbreviate(&deleted, ", "))
         };
-        output.print(&serde_json::json!({ "deleted": deleted }), words)?;
-        return Ok(Exit::Done);
+        output.print(&serde_json::json!({ "deleted": deleted }), text)?;
+        return Ok(Exit::Success);
     };
     let caller = args.client.cluster.tls.client_name();
     let options = RestoreOptions {
@@ -436,18 +446,22 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
         ignore_space,
         dry_run,
     };
-    let restored =
-        block_on(tidelog_backup::restore(&client, &args.keys.open(&from)?, &options, &CopyProgress::new()));
-    let restored = restored.map_err(|error| match may_pass(&error) {
-        true => Failure::failed(&error).advise(format!("{REPEAT}. --abort gives the restore up")),
+    let restored = block_on(tidelog_backup::restore(
+        &client,
+        &args.keys.open_store(&from)?,
+        &options,
+        &CopyProgress::new(),
+    ));
+    let restored = restored.map_err(|error| match is_transient(&error) {
+        true => Failure::failed(&error).advise(format!("{RETRY_HINT}. --abort gives the restore up")),
         false => error.into(),
     })?;
     warn(&restored.warnings);
-    output.print(&restored, restore_words(&restored))?;
-    Ok(Exit::Done)
+    output.print(&restored, describe_restore(&restored))?;
+    Ok(Exit::Success)
 }
 
-fn restore_words(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutcome) -> String {
+fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutcome) -> String {
     if restored.was_restored {
         return format!(
             "backup {backup} was restored here before: no record and no key was written again. `tidelog log list` shows the logs that still need --resume-retention"
@@ -466,11 +480,14 @@ fn restore_words(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutc
     });
     let nodes =
         restored.nodes.iter().filter(|_| *dry_run).map(|NodeSpace { node, needed_bytes, room_bytes }| {
-            let room = room_bytes
-                .map_or("has not reported its space".into(), |room| format!("has space for {}", about(room)));
-            format!("node {node} gets {}, and {room}\n", about(*needed_bytes))
+            let bytes = room_bytes.map_or("has not reported its space".into(), |bytes| {
+                format!("has space for {}", human_size(bytes))
+            });
+            format!("node {node} gets {}, and {bytes}\n", human_size(*needed_bytes))
         });
-    let base = restored.base.map(|base| format!("starts, cursors and keys are those of backup {base}\n"));
+    let base_backup = restored
+        .base
+        .map(|base_backup| format!("starts, cursors and keys are those of backup {base_backup}\n"));
     let counts = [
         count(restored.logs.len() as u64, "log"),
         count(restored.keys, "key"),
@@ -478,7 +495,7 @@ fn restore_words(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutc
     ];
     let verb = if *dry_run { "would be" } else { "is" };
     logs.chain(nodes)
-        .chain(base)
+        .chain(base_backup)
         .chain([format!("backup {backup} {verb} restored: {}", counts.join(", "))])
         .collect()
 }

@@ -1,16 +1,16 @@
-//! `tidelog bench`: measurements.
+//! `tidelog bench`: runs benchmarks, and compares and plots their results.
 
 mod compare;
+mod deployment;
 mod merge;
 pub(crate) mod node;
-mod place;
 mod report;
 mod suite;
 mod workload;
 
 use crate::failure::{Exit, Failure};
-use crate::interrupted::clean_up_on_interrupt;
 use crate::progress::Bar;
+use crate::signals::sweep_on_interrupt;
 use std::io::Read;
 use std::path::Path;
 use tidelog_runner::{BenchError, Progress};
@@ -30,7 +30,7 @@ pub(crate) enum Command {
     /// Run all workloads on this host, and write a result file and an HTML page
     #[command(after_help = suite::EXAMPLES)]
     Suite(Box<suite::Args>),
-    /// Compare two result files, or let two configurations or programs take turns
+    /// Compare two result files, or benchmark two configurations or binaries in alternation
     #[command(after_help = compare::EXAMPLES)]
     Compare(compare::Args),
     /// Add up the results of load generators that ran at the same time
@@ -40,30 +40,30 @@ pub(crate) enum Command {
     #[command(after_help = report::EXAMPLES)]
     Report(report::Args),
     #[command(hide = true)]
-    Storage(Moved),
+    Storage(MovedArgs),
     #[command(hide = true)]
-    Isolation(Moved),
+    Isolation(MovedArgs),
 }
 
 /// This benchmark has moved to `cargo xtask devbench` in Tidelog's source tree
 #[derive(clap::Args, Debug)]
 #[command(disable_help_flag = true)]
-pub(crate) struct Moved {
+pub(crate) struct MovedArgs {
     #[arg(hide = true, trailing_var_arg = true, allow_hyphen_values = true)]
     _arguments: Vec<std::ffi::OsString>,
 }
 
-fn moved(name: &str) -> Failure {
+fn moved_error(name: &str) -> Failure {
     Failure::usage(format!(
         "the {name} benchmark has moved out of this program, because it only serves development"
     ))
     .advise(format!("run `cargo xtask devbench {name} …` with the same flags in Tidelog's source tree"))
 }
 
-/// Warns before a measurement if this build would make it meaningless.
+/// Warns before a benchmark if this is a development build, whose results would be meaningless.
 pub(crate) fn warn_if_unoptimised() {
     if tidelog_io::IS_DEV_BUILD {
-        crate::logging::say(
+        crate::logging::eprint_line(
             "WARNING: this build is only partly optimised, so the results do not show Tidelog's speed. Build with --release.",
         );
     }
@@ -76,25 +76,25 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Compare(args) => compare::run(args),
         Command::Merge(args) => merge::run(&args),
         Command::Report(args) => report::run(args),
-        Command::Storage(_) => Err(moved("storage")),
-        Command::Isolation(_) => Err(moved("isolation")),
+        Command::Storage(_) => Err(moved_error("storage")),
+        Command::Isolation(_) => Err(moved_error("isolation")),
     }
 }
 
-/// Checks that a result can be written to `path`. On an interruption, removes the draft of that file.
+/// Checks that a result can be written to `path`, and arranges for its temporary file to be removed on an interrupt.
 ///
-/// Every result of this kind begins with `head`. Any other file with content is not replaced.
-pub(super) fn prepare_to_write(path: &Path, head: &str) -> Result<(), Failure> {
-    check_replaceable(path, head)?;
-    clean_up_on_interrupt(path.with_file_name("."))?;
+/// Every result file of this kind begins with `prefix`. A non-empty file that does not is never overwritten.
+pub(super) fn prepare_to_write(path: &Path, prefix: &str) -> Result<(), Failure> {
+    check_replaceable(path, prefix)?;
+    sweep_on_interrupt(path.with_file_name("."))?;
     Ok(tidelog_runner::results::check_writable(path)?)
 }
 
-fn check_replaceable(path: &Path, head: &str) -> Result<(), Failure> {
-    let mut found = vec![0; head.len()];
+fn check_replaceable(path: &Path, prefix: &str) -> Result<(), Failure> {
+    let mut actual = vec![0; prefix.len()];
     if path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0)
-        && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut found)).is_err()
-            || found != head.as_bytes())
+        && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut actual)).is_err()
+            || actual != prefix.as_bytes())
     {
         let message = format!("{} exists, and this command did not write it", path.display());
         return Err(Failure::usage(message).advise("name another file, or remove that one"));
@@ -103,7 +103,7 @@ fn check_replaceable(path: &Path, head: &str) -> Result<(), Failure> {
 }
 
 impl Progress for Bar {
-    fn stage(&self, title: &str, steps: u64) {
+    fn begin_stage(&self, title: &str, steps: u64) {
         Bar::stage(self, title, steps);
     }
 
@@ -111,8 +111,8 @@ impl Progress for Bar {
         Bar::step(self, result);
     }
 
-    fn say(&self, line: &str) {
-        Bar::say(self, line);
+    fn print_line(&self, line: &str) {
+        Bar::println(self, line);
     }
 }
 

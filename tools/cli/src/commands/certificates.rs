@@ -1,34 +1,35 @@
-//! The certificates of `demo --tls`. They lie beside the nodes' configurations.
+//! The certificates for `demo --tls`. They are stored next to the nodes' configuration files.
 
-use crate::commands::pki::{CLUSTER, YEAR, from_now};
+use crate::commands::pki::{DEFAULT_CLUSTER_NAME, YEAR, validity_from_now};
 use crate::failure::Failure;
 use std::path::PathBuf;
 use tidelog_launcher::LocalCluster;
 use tidelog_tls::{Authority, Files};
 use tidelog_types::{NodeId, Principal};
 
-/// Creates an authority, and certifies all nodes and a client with all rights. Returns the client's files.
+/// Creates a certificate authority, and issues certificates for all nodes and for an admin client. Returns the client's
+/// files.
 pub(super) fn create(cluster: &LocalCluster) -> Result<Files, Failure> {
-    Authority::create(&dir(cluster), CLUSTER).map_err(Failure::failed)?;
-    cluster.nodes().try_for_each(|node| issue(cluster, node))?;
-    files(cluster, &Principal::Client("admin".into()))
+    Authority::create(&pki_dir(cluster), DEFAULT_CLUSTER_NAME).map_err(Failure::failed)?;
+    cluster.nodes().try_for_each(|node| set_up_node(cluster, node))?;
+    issue_certificate(cluster, &Principal::Client("admin".into()))
 }
 
 /// Issues a certificate.
-fn files(cluster: &LocalCluster, principal: &Principal) -> Result<Files, Failure> {
-    Authority::open(&dir(cluster))
-        .and_then(|it| it.issue(principal, &[], from_now(YEAR)))
+fn issue_certificate(cluster: &LocalCluster, principal: &Principal) -> Result<Files, Failure> {
+    Authority::open(&pki_dir(cluster))
+        .and_then(|it| it.issue(principal, &[], validity_from_now(YEAR)))
         .map_err(Failure::failed)
 }
 
-/// Issues the certificate of a node, and makes the node use it.
-pub(super) fn issue(cluster: &LocalCluster, node: u64) -> Result<(), Failure> {
-    let Files { ca, certificate, key } = files(cluster, &Principal::Node(NodeId(node)))?;
+/// Issues a node's certificate, and adds it to the node's configuration.
+pub(super) fn set_up_node(cluster: &LocalCluster, node: u64) -> Result<(), Failure> {
+    let Files { ca, certificate, key } = issue_certificate(cluster, &Principal::Node(NodeId(node)))?;
     let text =
         format!("[security]\nmode = \"tls\"\nca = {ca:?}\ncertificate = {certificate:?}\nkey = {key:?}\n");
     cluster.add_section(node, &text).map_err(Failure::failed)
 }
 
-fn dir(cluster: &LocalCluster) -> PathBuf {
+fn pki_dir(cluster: &LocalCluster) -> PathBuf {
     cluster.config_path(1).with_file_name("pki")
 }

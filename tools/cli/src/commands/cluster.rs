@@ -1,4 +1,5 @@
-//! `tidelog cluster`. `raise` raises the feature level of a cluster whose nodes were all updated.
+//! `tidelog cluster`: dispatches the subcommands, and implements `tidelog cluster raise`, which raises the cluster's
+//! feature level after all nodes have been upgraded.
 
 mod health;
 mod settings;
@@ -8,8 +9,8 @@ use super::ClusterArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::node_survey;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call;
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
@@ -27,20 +28,20 @@ Nodes are updated one after the other. When all of them run the new version, thi
 After that a node with an earlier version is refused.";
 
 /// The interval between two polls.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Show whether everything is served, what is at risk, slow or stuck, and what to do
+    /// Show whether all partitions are available, what is at risk, slow or stuck, and what to do
     #[command(after_help = health::EXAMPLES)]
     Health(health::Args),
-    /// Show or change when absent nodes are healed, and how full disks may get
+    /// Show or change when the replicas of offline nodes are re-replicated, and how full disks may get
     #[command(after_help = settings::EXAMPLES)]
     Set(settings::Args),
     /// Let a cluster use the new features of the version that its nodes run
     #[command(after_help = RAISE_EXAMPLES)]
     Raise(RaiseArgs),
-    /// Confirm a large step of the nodes' wall clocks
+    /// Confirm a large jump of the nodes' wall clocks
     #[command(after_help = time::EXAMPLES)]
     AcceptTime(time::Args),
 }
@@ -65,7 +66,8 @@ struct RaiseLine {
     /// The feature level that the node uses.
     level: u32,
     /// The highest level that the node's binary supports.
-    spoken: u32,
+    #[serde(rename = "spoken")]
+    supported: u32,
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
@@ -76,72 +78,76 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::AcceptTime(args) => return time::run(&args),
     };
     let client = args.cluster.connect()?;
-    let until = clock::now().after(args.timeout);
+    let deadline = clock::now().after(args.timeout);
     loop {
-        let nodes = all_nodes(&client, &args.cluster)?;
-        let level = nodes.iter().map(|node| node.feature_level_spoken).max().unwrap_or(0);
-        if let Some(node) = nodes.iter().find(|node| node.feature_level_spoken < level) {
+        let nodes = member_statuses(&client, &args.cluster)?;
+        let level = nodes.iter().map(|node| node.feature_level_supported).max().unwrap_or(0);
+        if let Some(node) = nodes.iter().find(|node| node.feature_level_supported < level) {
             return Err(Failure::failed(format!(
                 "node {} runs an earlier version, which speaks feature level {} and not {level}",
-                node.node, node.feature_level_spoken
+                node.node, node.feature_level_supported
             ))
             .advise("update it first"));
         }
         // A node that waits to be admitted adopts the cluster's level on admission.
         let nodes: Vec<NodeStatus> = nodes.into_iter().filter(|node| !node.cluster.is_empty()).collect();
-        let behind: Vec<&NodeStatus> = nodes.iter().filter(|node| node.feature_level < level).collect();
-        if behind.is_empty() || args.dry_run {
-            return show(&args, &nodes, level);
+        let lagging: Vec<&NodeStatus> = nodes.iter().filter(|node| node.feature_level < level).collect();
+        if lagging.is_empty() || args.dry_run {
+            return print_levels(&args, &nodes, level);
         }
-        let mut why = String::new();
-        for node in behind {
-            let request = ClientRequest::raise(node.node).within(LOOK * 20);
+        let mut last_error = String::new();
+        for node in lagging {
+            let request = ClientRequest::raise_feature_level(node.node).within(POLL_INTERVAL * 20);
             match client.request(request).wait() {
                 Err(error) if error.is_denied() => return Err(Failure::failed(error)),
-                Err(error) => why = error.to_string(),
+                Err(error) => last_error = error.to_string(),
                 Ok(_) => {}
             }
         }
-        if clock::now() >= until {
-            return Err(Failure::failed(format!("not every node uses feature level {level} yet. {why}"))
-                .advise("give the command again: it goes on from there"));
+        if clock::now() >= deadline {
+            return Err(Failure::failed(format!(
+                "not every node uses feature level {level} yet. {last_error}"
+            ))
+            .advise("give the command again: it goes on from there"));
         }
-        std::thread::park_timeout(if why.is_empty() { LOOK } else { 10 * LOOK });
+        std::thread::park_timeout(if last_error.is_empty() { POLL_INTERVAL } else { 10 * POLL_INTERVAL });
     }
 }
 
-/// The status of every member. A node that does not answer may run an earlier version.
-fn all_nodes(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Failure> {
-    let lines = roll_call::required(client, &args.cluster)?;
-    if let Some(line) = lines.iter().find(|line| !line.reachable) {
-        let name = match line.status.node.get() {
-            0 => format!("the node at {}", line.status.address),
+/// Returns the status of every member. Fails if a member is unreachable, because it may be running an earlier version.
+fn member_statuses(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus>, Failure> {
+    let reports = node_survey::query_required(client, &args.cluster)?;
+    if let Some(report) = reports.iter().find(|report| !report.reachable) {
+        let name = match report.status.node.get() {
+            0 => format!("the node at {}", report.status.address),
             node => format!("node {node}"),
         };
         return Err(Failure::failed(format!("{name} does not answer, and may run an earlier version"))
             .advise("start it; or remove it (`tidelog member remove`), if it is gone for good"));
     }
-    Ok(lines.into_iter().map(|line| line.status).collect())
+    Ok(reports.into_iter().map(|report| report.status).collect())
 }
 
-fn show(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Failure> {
+fn print_levels(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for node in nodes {
-        let (id, used) = (node.node.get(), node.feature_level);
+        let (id, node_level) = (node.node.get(), node.feature_level);
         match args.output.output {
-            Output::Json => {
-                out.object(&RaiseLine { node: id, level: used, spoken: node.feature_level_spoken })?
+            Output::Json => out.object(&RaiseLine {
+                node: id,
+                level: node_level,
+                supported: node.feature_level_supported,
+            })?,
+            Output::Text if node_level < level => {
+                out.line(format!("node {id} uses feature level {node_level}, and can use {level}"))?
             }
-            Output::Text if used < level => {
-                out.line(format!("node {id} uses feature level {used}, and can use {level}"))?
-            }
-            Output::Text => out.line(format!("node {id} uses feature level {used}"))?,
+            Output::Text => out.line(format!("node {id} uses feature level {node_level}"))?,
         }
     }
     out.flush()?;
-    args.output.sum_up(match nodes.iter().all(|node| node.feature_level >= level) {
+    args.output.print_summary(match nodes.iter().all(|node| node.feature_level >= level) {
         true => format!("the cluster uses feature level {level}"),
         false => format!("dry run: the cluster would use feature level {level}. Nothing was changed"),
     })?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

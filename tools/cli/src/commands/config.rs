@@ -1,9 +1,9 @@
-//! `tidelog config`: writes, checks, shows and explains a configuration.
+//! `tidelog config`: creates, validates, prints and explains a configuration.
 
 mod cores;
 mod init;
 
-pub(crate) use init::{FIRST_PORT, PORTS_APART};
+pub(crate) use init::{FIRST_PORT, PORT_STRIDE};
 
 use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
@@ -73,7 +73,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             let mut printer = Printer::new();
             printer.line(reference().trim_end())?;
             printer.flush()?;
-            Ok(Exit::Done)
+            Ok(Exit::Success)
         }
     }
 }
@@ -100,7 +100,7 @@ impl<'c> From<&'c Diagnostic> for DiagnosticLine<'c> {
     }
 }
 
-fn findings(diagnostics: &[Diagnostic]) -> Vec<DiagnosticLine<'_>> {
+fn diagnostic_lines(diagnostics: &[Diagnostic]) -> Vec<DiagnosticLine<'_>> {
     diagnostics.iter().map(DiagnosticLine::from).collect()
 }
 
@@ -114,73 +114,75 @@ struct CheckOutput<'c> {
     space: Option<DiskSpace>,
 }
 
-/// Loads the configuration, and checks that a node may start with it and with its data directory. Nothing on the disk
-/// changes, and the node may be running.
+/// Loads the configuration, and checks that a node could start with it and with its data directory. It changes nothing
+/// on disk, so the node may be running.
 fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
     let mut config = Config::load(file)?;
-    let complain = |problem| Diagnostic {
+    let data_dir_diagnostic = |problem| Diagnostic {
         at: None,
         key: "node.data_dir".into(),
         value: format!("{:?}", config.node.data_dir),
         problem,
     };
-    let refused = |problem| ConfigError::Invalid {
-        origin: file.display().to_string(),
-        diagnostics: vec![complain(problem)],
+    let data_dir_error = |problem| ConfigError::Invalid {
+        source_name: file.display().to_string(),
+        diagnostics: vec![data_dir_diagnostic(problem)],
     };
-    let mut io =
-        open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(|error| refused(error.to_string()))?;
+    let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())
+        .map_err(|error| data_dir_error(error.to_string()))?;
     let options = Options::from(&config);
     if let Err(error) = options.check_cores() {
         let problem = error.to_string();
         let value = format!("{:?}", config.node.cores);
         let diagnostics = vec![Diagnostic { at: None, key: "node.cores".into(), value, problem }];
-        return Err(ConfigError::Invalid { origin: file.display().to_string(), diagnostics });
+        return Err(ConfigError::Invalid { source_name: file.display().to_string(), diagnostics });
     }
-    let refusals =
-        tidelog_net::internal::setting_refusals(&config).into_iter().map(|refusal| refusal.to_string());
-    let is_nowhere =
-        config.advertised().is_none().then(|| "the node has no address: set node.listen".to_owned());
+    let rejections =
+        tidelog_net::internal::config_errors(&config).into_iter().map(|rejection| rejection.to_string());
+    let missing_address =
+        config.advertised_address().is_none().then(|| "the node has no address: set node.listen".to_owned());
     let diagnostic =
         |problem| Diagnostic { at: None, key: "node.id".into(), value: config.node.id.to_string(), problem };
-    let of_kafka =
-        tidelog_kafka::Port::refusal(&config).zip(config.kafka.listen.as_ref()).map(|(why, address)| {
+    let kafka_diagnostic =
+        tidelog_kafka::Port::rejection(&config).zip(config.kafka.listen.as_ref()).map(|(reason, address)| {
             Diagnostic {
                 at: None,
                 key: "kafka.listen".into(),
                 value: address.to_string(),
-                problem: why.into(),
+                problem: reason.into(),
             }
         });
-    let diagnostics = Vec::from_iter(refusals.chain(is_nowhere).map(diagnostic).chain(of_kafka));
+    let diagnostics =
+        Vec::from_iter(rejections.chain(missing_address).map(diagnostic).chain(kafka_diagnostic));
     if !diagnostics.is_empty() {
-        return Err(ConfigError::Invalid { origin: file.display().to_string(), diagnostics });
+        return Err(ConfigError::Invalid { source_name: file.display().to_string(), diagnostics });
     }
     if let Ok(shards) = shards(&mut *io, &options) {
         config.check_shards(shards).map_err(|error| match error {
             ConfigError::Invalid { mut diagnostics, .. } => {
-                let auto = format!("\"auto\" stands for {shards} shards here, and ");
-                diagnostics.iter_mut().for_each(|diagnostic| diagnostic.problem.insert_str(0, &auto));
-                ConfigError::Invalid { origin: file.display().to_string(), diagnostics }
+                let auto_prefix = format!("\"auto\" stands for {shards} shards here, and ");
+                diagnostics.iter_mut().for_each(|diagnostic| diagnostic.problem.insert_str(0, &auto_prefix));
+                ConfigError::Invalid { source_name: file.display().to_string(), diagnostics }
             }
             other => other,
         })?;
     }
     match inspect(&mut *io, &options) {
         Ok(Some(Identity { excluded: Some(excluded), .. })) => {
-            let warning =
-                complain(format!("the node would start, but not vote or confirm records: {excluded}"));
+            let warning = data_dir_diagnostic(format!(
+                "the node would start, but not vote or confirm records: {excluded}"
+            ));
             config.warnings.push(warning);
         }
         Ok(None) if !config.node.create => {
-            let warning = complain(
+            let warning = data_dir_diagnostic(
                 "it is missing or empty: run `tidelog init`, with --join for a running cluster".into(),
             );
             config.warnings.push(warning);
         }
         Ok(_) => {}
-        Err(EngineError::Directory { why, .. }) => return Err(refused(why)),
-        Err(error) => return Err(refused(error.to_string())),
+        Err(EngineError::Directory { reason, .. }) => return Err(data_dir_error(reason)),
+        Err(error) => return Err(data_dir_error(error.to_string())),
     }
     Ok(config)
 }
@@ -195,11 +197,11 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
             Err(error @ ConfigError::Read { .. }) => return Err(error.clone().into()),
             Err(error) => ("invalid", error.diagnostics(), &[]),
         };
-        let space = checked.as_ref().ok().and_then(|config| DiskSpace::of(config).ok());
-        let (errors, warnings) = (findings(errors), findings(warnings));
+        let space = checked.as_ref().ok().and_then(|config| DiskSpace::measure(config).ok());
+        let (errors, warnings) = (diagnostic_lines(errors), diagnostic_lines(warnings));
         printer.object(&CheckOutput { file, outcome, errors, warnings, space })?;
         printer.flush()?;
-        return Ok(if checked.is_ok() { Exit::Done } else { Exit::Usage });
+        return Ok(if checked.is_ok() { Exit::Success } else { Exit::Usage });
     }
     let config = checked?;
     for warning in &config.warnings {
@@ -213,20 +215,20 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
         count(config.cluster.partitions, "partition"),
         count(config.cluster.replication as u64, "replica"),
     ))?;
-    match DiskSpace::of(&config) {
+    match DiskSpace::measure(&config) {
         Ok(space) => {
-            printer.line(format_args!("disk space: {}", space.line()))?;
-            if let Some(trouble) = &space.trouble {
-                printer.line(format_args!("warning: {file}: node.data_dir: the disk is {trouble}"))?;
+            printer.line(format_args!("disk space: {}", space.summary_line()))?;
+            if let Some(problem) = &space.shortfall {
+                printer.line(format_args!("warning: {file}: node.data_dir: the disk is {problem}"))?;
             }
         }
         Err(error) => printer.line(format_args!("warning: {file}: node.data_dir: {error}"))?,
     }
     printer.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// A key as JSON.
+/// The explanation of a configuration key, as JSON.
 #[derive(Serialize)]
 struct KeyExplanation {
     key: &'static str,
@@ -247,10 +249,10 @@ impl From<&Explanation<'_>> for KeyExplanation {
             key: key.name,
             value: explanation.value(),
             origin: explanation.origin().to_string(),
-            unit: key.unit(),
+            unit: key.type_description(),
             bounds: key.bounds(),
             default: key.default_text(),
-            scope: key.scope.words(),
+            scope: key.scope.description(),
             effect: key.effect,
         }
     }
@@ -284,25 +286,25 @@ fn show(args: &FileArgs) -> Result<Exit, Failure> {
         }
     }
     printer.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let config = Config::load(&args.file)?;
-    let mut wanted: Vec<&str> = Vec::new();
+    let mut selected: Vec<&str> = Vec::new();
     for name in &args.keys {
-        let before = wanted.len();
-        wanted.extend(keys().iter().filter(|k| k.name == name || k.section() == name).map(|k| k.name));
-        if wanted.len() == before {
+        let count_before = selected.len();
+        selected.extend(keys().iter().filter(|k| k.name == name || k.section() == name).map(|k| k.name));
+        if selected.len() == count_before {
             return Err(Failure::usage(format!("there is no key or section {name:?}"))
                 .advise("`tidelog config reference` lists every key"));
         }
     }
     if args.keys.is_empty() {
-        wanted = keys().iter().map(|k| k.name).collect();
+        selected = keys().iter().map(|k| k.name).collect();
     }
     let mut printer = Printer::new();
-    for (position, explanation) in wanted.iter().filter_map(|name| config.explain(name)).enumerate() {
+    for (position, explanation) in selected.iter().filter_map(|name| config.explain(name)).enumerate() {
         match args.output.output {
             Output::Json => printer.object(&KeyExplanation::from(&explanation))?,
             Output::Text if position == 0 => printer.line(explanation)?,
@@ -310,5 +312,5 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
         }
     }
     printer.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

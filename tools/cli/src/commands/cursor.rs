@@ -1,13 +1,14 @@
-//! `tidelog cursor`: named offsets in a partition, which hold its records back.
+//! `tidelog cursor`: manages cursors, which are named offsets in a partition. Records at or after a cursor are never
+//! trimmed or expired.
 
 use super::log::{self, AuthorityArgs, CommonArgs, PartitionArgs};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
-use crate::output::about;
+use crate::output::human_size;
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::logs::Cursor;
-use tidelog_types::{At, CursorName, LogName};
+use tidelog_types::{CursorName, LogName, OffsetAndEpoch};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog cursor set billing --log default --offset 0 --cluster 127.0.0.1:7101
@@ -28,7 +29,7 @@ pub(crate) enum Command {
     /// Create or move a cursor
     #[command(after_help = SET_EXAMPLES)]
     Set(SetArgs),
-    /// List the cursors of a log, and the bytes that each holds
+    /// List the cursors of a log, and the bytes that each retains
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
     /// Delete a cursor
@@ -53,9 +54,9 @@ pub(crate) struct NameArgs {
 pub(crate) struct SetArgs {
     #[command(flatten)]
     cursor: NameArgs,
-    /// The first record that the cursor holds
-    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::place)]
-    offset: At,
+    /// The offset of the first record that the cursor retains
+    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch)]
+    offset: OffsetAndEpoch,
     /// Delete the cursor after this time, unless it is set again. A renewal at the same offset lasts up to an eighth longer
     #[arg(long, value_name = "D", value_parser = flag::positive_duration)]
     expires: Option<Duration>,
@@ -81,17 +82,17 @@ pub(super) struct CursorLine {
 
 impl CursorLine {
     pub(super) fn of(cursor: &Cursor) -> CursorLine {
-        let expires_in_ms = cursor.expires_in.map(super::read::milliseconds);
+        let expires_in_ms = cursor.expires_in.map(super::read::ceil_millis);
         CursorLine { name: cursor.name, offset: cursor.offset.get(), bytes: cursor.bytes, expires_in_ms }
     }
 
-    pub(super) fn words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let expiry = self.expires_in_ms.map(|ms| format!(", expires in {} s", ms.div_ceil(1000)));
         format!(
             "cursor {} at offset {} holds {}{}",
             self.name,
             self.offset,
-            about(self.bytes),
+            human_size(self.bytes),
             expiry.unwrap_or_default()
         )
     }
@@ -106,32 +107,35 @@ struct ListedCursor<'a> {
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    let done = match command {
-        Command::Set(args) => change(&args.cursor, Some((args.offset, args.expires))),
-        Command::Delete(args) => change(&args, None),
+    let result = match command {
+        Command::Set(args) => set_or_delete(&args.cursor, Some((args.offset, args.expires))),
+        Command::Delete(args) => set_or_delete(&args, None),
         Command::List(args) => list(&args),
     };
-    allow_closed_stdout(done.map(|()| Exit::Done))
+    allow_closed_stdout(result.map(|()| Exit::Success))
 }
 
-/// Sets a cursor to a place, with its expiry, or deletes it.
-fn change(args: &NameArgs, to: Option<(At, Option<Duration>)>) -> Result<(), Failure> {
-    let found = args.partition.find(&args.common.connect()?, args.common.timeout)?;
-    let (partition, name) = (&found.partition, args.name.as_str());
-    let by = args.by.resolve(&args.common)?;
-    let changed = match to {
-        Some((at, expiry)) => partition.set_cursor_with(by, name, at, expiry),
-        None => partition.delete_cursor_with(by, name),
+/// Sets a cursor to the given position and expiry, or deletes it if `position` is `None`.
+fn set_or_delete(
+    args: &NameArgs,
+    position: Option<(OffsetAndEpoch, Option<Duration>)>,
+) -> Result<(), Failure> {
+    let target = args.partition.find(&args.common.connect()?, args.common.timeout)?;
+    let (partition, name) = (&target.partition, args.name.as_str());
+    let authority = args.by.resolve(&args.common)?;
+    let changed = match position {
+        Some((at, expiry)) => partition.set_cursor_with(authority, name, at, expiry),
+        None => partition.delete_cursor_with(authority, name),
     };
-    changed
-        .wait()
-        .map_err(|error| log::refused(format!("cannot change the cursor {name} of {found}"), &error))?;
-    let offset = to.map(|(at, _)| at.offset);
+    changed.wait().map_err(|error| {
+        log::failure_with_hint(format!("cannot change the cursor {name} of {target}"), &error)
+    })?;
+    let offset = position.map(|(at, _)| at.offset);
     let json =
-        serde_json::json!({ "log": found.log, "partition": found.number, "name": name, "offset": offset });
+        serde_json::json!({ "log": target.log, "partition": target.number, "name": name, "offset": offset });
     args.common.print(&json, || match offset {
-        Some(offset) => format!("the cursor {name} of {found} is at offset {offset}"),
-        None => format!("{found} has no cursor {name} now"),
+        Some(offset) => format!("the cursor {name} of {target} is at offset {offset}"),
+        None => format!("{target} has no cursor {name} now"),
     })
 }
 
@@ -141,10 +145,10 @@ fn list(args: &ListArgs) -> Result<(), Failure> {
     let partitions = partitions.map_err(|error| {
         Failure::failed(format!("cannot list the cursors of the log {}: {error}", args.log))
     })?;
-    for (partition, described) in partitions.iter().enumerate() {
-        for cursor in described.cursors.iter().map(CursorLine::of) {
+    for (partition, description) in partitions.iter().enumerate() {
+        for cursor in description.cursors.iter().map(CursorLine::of) {
             let line = ListedCursor { log: &args.log, partition, cursor };
-            args.common.print(&line, || format!("partition {partition}: {}", line.cursor.words()))?;
+            args.common.print(&line, || format!("partition {partition}: {}", line.cursor.describe()))?;
         }
     }
     Ok(())

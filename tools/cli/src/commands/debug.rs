@@ -1,12 +1,13 @@
-//! `tidelog debug bundle`: everything that a report of a fault needs, in one archive. It holds no record and no key's value.
+//! `tidelog debug bundle`: collects everything that a bug report needs into one archive. The archive contains no
+//! records and no values of metadata keys.
 
 use super::ClusterArgs;
 use crate::admin_port::http;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::health::Health;
+use crate::node_survey::{self, NodeReport};
 use crate::output::{Output, OutputArgs, Printer, count};
-use crate::roll_call::{self, NodeLine};
 use serde::Serialize;
 use serde_json::json;
 use std::fs::File;
@@ -21,7 +22,7 @@ pub(crate) const EXAMPLES: &str = "Example:
 The archive has the cluster's health and each node's status. From nodes with `admin.listen` it also has the configuration, the \
 metrics, the probes, facts about the host and the last 1,000 lines of the log. It has names and addresses, but no records.";
 
-/// The pages of an admin port, with their names in the archive.
+/// The admin port's paths, each with its file name in the archive.
 const PAGES: [(&str, &str); 5] = [
     ("/metrics", "metrics.txt"),
     ("/readyz", "readyz.txt"),
@@ -44,7 +45,8 @@ pub(crate) struct Args {
     /// The archive, which must not exist. Default: tidelog-debug-TIME.tar.gz
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Further admin ports: those of nodes that hang, or that are reached at another address than their `admin.listen`
+    /// Additional admin ports: those of hung nodes, or of nodes that are reached at an address other than their
+    /// `admin.listen`
     #[arg(long, value_name = "A,B", value_delimiter = ',', value_parser = crate::flag::address)]
     admin: Vec<Address>,
     #[command(flatten)]
@@ -67,21 +69,21 @@ impl Bundle {
         self.files.push((name, format!("{:#}\n", json!(value)).into_bytes()));
     }
 
-    fn add_node(&mut self, line: &NodeLine) {
-        let (status, folder) = (&line.status, format!("node-{}", line.status.node));
-        if !line.reachable {
+    fn add_node(&mut self, report: &NodeReport) {
+        let (status, folder) = (&report.status, format!("node-{}", report.status.node));
+        if !report.reachable {
             return self.missing.push(format!(
                 "{}: {}",
                 status.address,
-                line.error.as_deref().unwrap_or("no answer")
+                report.error.as_deref().unwrap_or("no answer")
             ));
         }
-        self.add_json(format!("{folder}/status.json"), line);
+        self.add_json(format!("{folder}/status.json"), report);
         let listen = status.settings.get("admin.listen").and_then(|listen| listen.parse::<Address>().ok());
         let is_loopback =
             |address: &Address| address.socket().is_some_and(|socket| socket.ip().is_loopback());
         match listen.zip(status.address.parse::<Address>().ok()) {
-            // The loopback address of this host would lead to another node.
+            // Use the node's own host, because a wildcard or loopback address would reach this host instead.
             Some((listen, node)) if listen.is_wildcard() || is_loopback(&listen) && !is_loopback(&node) => {
                 self.add_pages(&folder, &node.with_port(listen.port()));
             }
@@ -92,14 +94,14 @@ impl Bundle {
         }
     }
 
-    fn add_pages(&mut self, folder: &str, port: &Address) {
+    fn add_pages(&mut self, folder: &str, admin_address: &Address) {
         for (path, name) in PAGES {
-            match http::get(&port.to_string(), path, self.tls.as_deref()) {
+            match http::get(&admin_address.to_string(), path, self.tls.as_deref()) {
                 Ok(page) => self.files.push((format!("{folder}/{name}"), page)),
                 Err(error) => {
-                    return self
-                        .missing
-                        .push(format!("{folder}: http://{port}{path} and the further pages: {error}"));
+                    return self.missing.push(format!(
+                        "{folder}: http://{admin_address}{path} and the further pages: {error}"
+                    ));
                 }
             }
         }
@@ -122,16 +124,16 @@ impl Bundle {
 pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
     let options = args.cluster.options()?;
     let client = Client::connect(options.clone()).map_err(Failure::failed)?;
-    let lines = roll_call::members(&client, &args.cluster.cluster, roll_call::PATIENT)?;
+    let reports = node_survey::query_members(&client, &args.cluster.cluster, node_survey::MEDIUM_TIMEOUT)?;
     let file =
         args.out.unwrap_or_else(|| format!("tidelog-debug-{}.tar.gz", clock::wall().as_millis()).into());
     let mut bundle = Bundle { file, tls: options.tls, ..Bundle::default() };
-    lines.iter().for_each(|line| bundle.add_node(line));
-    args.admin.iter().for_each(|port| bundle.add_pages(&format!("admin-{port}"), port));
+    reports.iter().for_each(|report| bundle.add_node(report));
+    args.admin.iter().for_each(|address| bundle.add_pages(&format!("admin-{address}"), address));
     if bundle.files.is_empty() {
-        roll_call::require_answer(&lines)?;
+        node_survey::require_response(&reports)?;
     }
-    bundle.add_json("health.json".into(), &Health::of(&lines));
+    bundle.add_json("health.json".into(), &Health::from_reports(&reports));
     bundle.add_json("missing.json".into(), &bundle.missing.clone());
     let (path, name) = (&bundle.file, bundle.file.display());
     let created = File::options().write(true).create_new(true).mode(0o600).open(path);
@@ -148,5 +150,5 @@ pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
         out.line(format!("{name} is written, with {}", count(bundle.files.len() as u64, "file")))?;
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

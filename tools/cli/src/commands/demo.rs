@@ -1,13 +1,14 @@
-//! `tidelog demo`: runs a cluster on this machine, kills its leader, and compares all copies.
+//! `tidelog demo`: runs a cluster on this machine, kills its leader, and compares all replicas.
 //!
-//! The nodes are processes of this program on loopback, with real data directories. The demo creates a log, and writes
-//! to it under open-loop load. The leader gets SIGKILL half-way. The verdict compares the clients' own list ([`ledger`]) with
-//! the answers of each node from its own log, and with the files after the nodes have stopped.
+//! The nodes are processes of this executable on the loopback interface, with real data directories. The demo creates a
+//! log and writes to it under open-loop load, and the leader gets SIGKILL halfway through. To validate the run, the
+//! clients' own record of their appends ([`ledger`]) is compared with what each node reads from its local log, and with
+//! the files on disk after the nodes have stopped.
 
 mod check;
-mod drive;
 mod ledger;
 mod lines;
+mod load;
 mod report;
 mod tour;
 mod writers;
@@ -15,16 +16,16 @@ mod writers;
 use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::interrupted;
+use crate::local_nodes;
 use crate::logging;
 use crate::output::{Output, OutputArgs, count};
-use crate::own_nodes;
 use crate::preflight::Preflight;
+use crate::signals;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog::LogOptions;
 use tidelog::config::Config;
-use tidelog_launcher::{LocalCluster, Shape};
+use tidelog_launcher::{ClusterSpec, LocalCluster};
 use tidelog_net::{Client, ClientOptions};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -37,10 +38,10 @@ Exit code 1 if an acknowledged record is missing, changed, doubled or out of ord
 of the records offered outside the fail-over were acknowledged.";
 
 /// The default number of records offered per second.
-const RATE: u64 = 2000;
+const DEFAULT_RATE: u64 = 2000;
 /// The name of the log.
-const LOG: &str = "demo";
-/// Partitions of the log under load, unless the nodes have more shards.
+const LOG_NAME: &str = "demo";
+/// The number of partitions of the log under load. It is raised to the number of shards per node if that is larger.
 const PARTITIONS: u32 = 3;
 
 #[derive(Debug, clap::Args)]
@@ -88,17 +89,17 @@ pub(crate) struct Args {
     pub(crate) output: OutputArgs,
 }
 
-/// Prints human-readable progress, unless the output is JSON.
+/// Prints human-readable progress to stdout, unless the output is JSON.
 pub(crate) struct ProgressPrinter {
     quiet: bool,
 }
 
 impl ProgressPrinter {
-    pub(crate) fn say(&self, line: impl AsRef<str>) {
+    pub(crate) fn println(&self, line: impl AsRef<str>) {
         use std::io::Write;
         if !self.quiet {
             let mut out = std::io::stdout().lock();
-            // A reader that went away does not stop the run; the exit code still tells.
+            // A closed stdout does not stop the run, because the exit code still reports the result.
             let _ = writeln!(out, "{}", line.as_ref()).and_then(|()| out.flush());
         }
     }
@@ -109,78 +110,85 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         return Err(Failure::usage(format!("--payload {} is over the limit of 2 MiB", args.payload)));
     }
     // Read the input first, so that a missing file starts no nodes.
-    let source = args.input.as_deref().map(lines::Source::read).transpose()?;
-    let talk = ProgressPrinter { quiet: args.output.output == Output::Json };
-    let base = std::env::temp_dir().join(format!("tidelog-demo-{}", std::process::id()));
-    let dir = args.dir.clone().unwrap_or_else(|| base.join("data"));
-    let report_dir = args.report.clone().unwrap_or_else(|| base.join("report"));
-    let mut profiled = Config::single(&dir);
-    let profiles = apply_profiles(&mut profiled, &args.profile)?;
+    let source = args.input.as_deref().map(lines::InputFile::read).transpose()?;
+    let progress = ProgressPrinter { quiet: args.output.output == Output::Json };
+    let temp_dir = std::env::temp_dir().join(format!("tidelog-demo-{}", std::process::id()));
+    let dir = args.dir.clone().unwrap_or_else(|| temp_dir.join("data"));
+    let report_dir = args.report.clone().unwrap_or_else(|| temp_dir.join("report"));
+    let mut profile_config = Config::single(&dir);
+    let profiles = apply_profiles(&mut profile_config, &args.profile)?;
     if std::fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::usage(format!("{} is not empty", dir.display()))
             .advise("name another --dir, or empty it"));
     }
     report::check_replaceable(&report_dir)?;
     let shards = args.nodes * u64::from(args.shards);
-    if let Some(refusal) = DiskSpace::of(&profiled).ok().and_then(|space| space.refusal_of_several(shards)) {
-        return Err(Failure::failed(refusal).advise("make room, or name another --dir"));
+    if let Some(rejection) =
+        DiskSpace::measure(&profile_config).ok().and_then(|space| space.rejection_reason_for_nodes(shards))
+    {
+        return Err(Failure::failed(rejection).advise("make room, or name another --dir"));
     }
-    register_clean_up(base.clone())?;
+    clean_up_on_interrupt(temp_dir.clone())?;
     for path in [&dir, &report_dir] {
         std::fs::create_dir_all(path)
             .map_err(|e| Failure::failed(format!("cannot create {}: {e}", path.display())))?;
     }
     if tidelog_io::IS_DEV_BUILD {
-        talk.say("This build is only partly optimised, so it is several times slower than a release.");
-        talk.say("To measure speed, run `cargo run --release -- bench suite --dir .`\n");
+        progress
+            .println("This build is only partly optimised, so it is several times slower than a release.");
+        progress.println("To measure speed, run `cargo run --release -- bench suite --dir .`\n");
     }
-    talk.say("the host");
-    let preflight = Preflight::measure(&dir, &profiled).map_err(Failure::failed)?;
-    preflight.lines().iter().for_each(|line| talk.say(format!("  {line}")));
+    progress.println("the host");
+    let preflight = Preflight::measure(&dir, &profile_config).map_err(Failure::failed)?;
+    preflight.lines().iter().for_each(|line| progress.println(format!("  {line}")));
 
     let partitions = if args.input.is_some() { 1 } else { PARTITIONS.max(args.shards) };
-    talk.say(format!(
-        "\n{}{}, the log `{LOG}` with {}, replicated to every node{}",
+    progress.println(format!(
+        "\n{}{}, the log `{LOG_NAME}` with {}, replicated to every node{}",
         if args.nodes == 1 { "1 node process".to_owned() } else { format!("{} node processes", args.nodes) },
         if args.shards == 1 { String::new() } else { format!(" of {} shards", args.shards) },
         count(partitions.into(), "partition"),
         if args.tls { ", over TLS" } else { "" }
     ));
-    let addresses = own_nodes::free_addresses(args.nodes, args.shards).map_err(Failure::failed)?;
-    let shape =
-        own_nodes::shape("demo", addresses.clone(), args.shards, args.nodes).map_err(Failure::failed)?;
-    let mut cluster = LocalCluster::prepare(&dir, Shape { profiles, ..shape }).map_err(Failure::failed)?;
+    let addresses = local_nodes::free_addresses(args.nodes, args.shards).map_err(Failure::failed)?;
+    let spec = local_nodes::cluster_spec("demo", addresses.clone(), args.shards, args.nodes)
+        .map_err(Failure::failed)?;
+    let mut cluster =
+        LocalCluster::prepare(&dir, ClusterSpec { profiles, ..spec }).map_err(Failure::failed)?;
     let tls = args.tls.then(|| super::certificates::create(&cluster)).transpose()?;
     cluster.start_stopped().map_err(Failure::failed)?;
     let config = Config::load(cluster.config_path(1))?;
     let options = ClientOptions::new(addresses).timeout(writers::TIMEOUT);
-    let options = super::pki::secure(options, tls.clone())?;
+    let options = super::pki::with_tls(options, tls.clone())?;
     let client = Client::connect(options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
     let options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
-    let log = client.cluster().create_log(LOG, options).wait();
-    let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG}: {error}")))?;
-    let subject = check::DemoLog { client, log, shards: args.shards };
-    let rate = args.rate.unwrap_or(if args.tour { RATE / 4 } else { RATE });
+    let log = client.cluster().create_log(LOG_NAME, options).wait();
+    let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG_NAME}: {error}")))?;
+    let demo_log = check::DemoLog { client, log, shards: args.shards };
+    let rate = args.rate.unwrap_or(if args.tour { DEFAULT_RATE / 4 } else { DEFAULT_RATE });
     let outcome = match &source {
-        _ if args.tour => tour::run(&args, rate, tls, &subject, &mut cluster, &talk),
-        Some(source) => lines::run(&args, source, &subject, &mut cluster, &talk),
-        None => drive::run(&args, rate, &subject, &mut cluster, &talk),
+        _ if args.tour => tour::run(&args, rate, tls, &demo_log, &mut cluster, &progress),
+        Some(source) => lines::run(&args, source, &demo_log, &mut cluster, &progress),
+        None => load::run(&args, rate, &demo_log, &mut cluster, &progress),
     }?;
-    let json = report::write(&report_dir, &outcome, load_of(&args, rate, partitions), &preflight, &config)?;
-    report::show(&outcome, (&report_dir, &json), args.output.output, &talk)?;
-    if outcome.is_good() && args.dir.is_none() {
+    let json =
+        report::write(&report_dir, &outcome, describe_load(&args, rate, partitions), &preflight, &config)?;
+    report::print_summary(&outcome, (&report_dir, &json), args.output.output, &progress)?;
+    if outcome.is_ok() && args.dir.is_none() {
         drop(cluster);
         std::fs::remove_dir_all(&dir)
             .map_err(|e| Failure::failed(format!("cannot remove {}: {e}", dir.display())))?;
-        // With --report, the temporary directory is empty now. Otherwise it has the report, and this call fails.
-        let _ = std::fs::remove_dir(&base);
+        // With `--report`, the temporary directory is empty now. Otherwise it contains the report, so this call fails
+        // and leaves it.
+        let _ = std::fs::remove_dir(&temp_dir);
     } else {
-        talk.say(format!("data     {}", dir.display()));
+        progress.println(format!("data     {}", dir.display()));
     }
-    Ok(if outcome.is_good() { Exit::Done } else { Exit::Failed })
+    Ok(if outcome.is_ok() { Exit::Success } else { Exit::Failed })
 }
 
-/// Applies the profiles. Returns their names for the nodes' configurations, which lie in another directory.
+/// Applies the profiles to `config`, and returns their names for the nodes' configurations. File paths are made
+/// absolute, because those configurations are in another directory.
 fn apply_profiles(config: &mut Config, profiles: &[String]) -> Result<Vec<String>, Failure> {
     let apply = |name: &String| {
         config.apply_profile(name).map_err(|error| Failure::usage(error.to_string()))?;
@@ -192,15 +200,15 @@ fn apply_profiles(config: &mut Config, profiles: &[String]) -> Result<Vec<String
     profiles.iter().map(apply).collect()
 }
 
-/// Describes the load for the report. The lines of a file have no fixed size and no schedule.
-fn load_of(args: &Args, rate: u64, partitions: u32) -> tidelog_runner::Shape {
+/// Describes the workload for the report. With `--input`, it is closed-loop and has no fixed payload size or rate.
+fn describe_load(args: &Args, rate: u64, partitions: u32) -> tidelog_runner::Shape {
     let mut load = tidelog_runner::Shape {
         partitions: partitions.into(),
         nodes: Some(args.nodes as u32),
         ..Default::default()
     };
     if args.input.is_some() {
-        (load.mode, load.writers) = ("closed".into(), Some(lines::IN_FLIGHT as u32));
+        (load.mode, load.writers) = ("closed".into(), Some(lines::IN_FLIGHT_MAX as u32));
     } else {
         (load.mode, load.offered_per_s) = ("open".into(), Some(rate as f64));
         load.payload_bytes = (args.payload as usize).max(ledger::PAYLOAD_BYTES_MIN);
@@ -208,21 +216,21 @@ fn load_of(args: &Args, rate: u64, partitions: u32) -> tidelog_runner::Shape {
     load
 }
 
-/// Installs an interruption handler that kills the nodes and removes the temporary directory. A directory named by
-/// --dir or --report stays.
-fn register_clean_up(base: PathBuf) -> Result<(), Failure> {
-    interrupted::on_interruption(move || {
+/// Installs a signal handler that kills the nodes and removes the temporary directory. A directory given with `--dir`
+/// or `--report` is left in place.
+fn clean_up_on_interrupt(temp_dir: PathBuf) -> Result<(), Failure> {
+    signals::on_interrupt(move || {
         tidelog_launcher::kill_all();
-        let removed = interrupted::remove(&base);
-        logging::say("error: interrupted before the end, so the result is not known");
+        let removed = signals::remove(&temp_dir);
+        logging::eprint_line("error: interrupted before the end, so the result is not known");
         if let Err(error) = removed {
-            logging::say(&format!("  next: remove {}: {error}", base.display()));
+            logging::eprint_line(&format!("  next: remove {}: {error}", temp_dir.display()));
         }
         Exit::Failed
     })
 }
 
-/// Blocks this thread, which has nothing else to do meanwhile.
-pub(crate) fn pause(time: Duration) {
-    std::thread::park_timeout(time);
+/// Sleeps for `duration`. Blocking is fine, because this thread has nothing else to do.
+pub(crate) fn pause(duration: Duration) {
+    std::thread::park_timeout(duration);
 }

@@ -1,10 +1,10 @@
-//! `tidelog dev`: a cluster on this machine that stays up.
+//! `tidelog dev`: runs a local development cluster until it is interrupted.
 
-use super::member::LOOK;
+use super::member::POLL_INTERVAL;
 use crate::failure::{Exit, Failure};
+use crate::node_survey::ClusterName;
 use crate::output::{OutputArgs, count, ignore_broken_pipe};
-use crate::roll_call::ClusterName;
-use crate::{interrupted, logging, own_nodes};
+use crate::{local_nodes, logging, signals};
 use serde_json::json;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
@@ -23,8 +23,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
 The cluster runs until Ctrl-C. The examples of the other commands work against it, from a second terminal. Each node is a \
 process: kill one, and the others go on. With --dir, the same command starts the same cluster again.";
 
-const NAME: &str = "dev";
-/// The distance from a node's port to that of its metrics: from 7101 to 7180.
+const CLUSTER_NAME: &str = "dev";
+/// The offset from a node's port to its admin (metrics) port, as from 7101 to 7180.
 const ADMIN_PORT_OFFSET: u16 = 79;
 
 #[derive(Debug, clap::Args)]
@@ -38,7 +38,7 @@ pub(crate) struct Args {
     /// Port of node 1 on 127.0.0.1. The other nodes follow it. The metrics of a node are 79 ports higher
     #[arg(long, value_name = "PORT", default_value_t = 7101, value_parser = clap::value_parser!(u16).range(1..=65_000))]
     port: u16,
-    /// Serve Kafka's clients too: node 1 on this port, and the other nodes on the following ones
+    /// Also serve Kafka clients: node 1 on this port, and the other nodes on the following ones
     #[arg(long, value_name = "PORT", num_args = 0..=1, default_missing_value = "9092", value_parser = clap::value_parser!(u16).range(1..=65_000))]
     kafka: Option<u16>,
     #[command(flatten)]
@@ -46,10 +46,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    // The other nodes would wait for one that cannot listen.
-    let kafka = args.kafka.into_iter().flat_map(|first| first..first + args.nodes);
-    for port in
-        (args.port..args.port + args.nodes).flat_map(|port| [port, port + ADMIN_PORT_OFFSET]).chain(kafka)
+    // Check all ports first, because the other nodes would keep waiting for a node that cannot listen.
+    let kafka_ports = args.kafka.into_iter().flat_map(|first| first..first + args.nodes);
+    for port in (args.port..args.port + args.nodes)
+        .flat_map(|port| [port, port + ADMIN_PORT_OFFSET])
+        .chain(kafka_ports)
     {
         TcpListener::bind(("127.0.0.1", port)).map_err(|error| {
             Failure::failed(format!("cannot listen on 127.0.0.1:{port}: {error}"))
@@ -58,91 +59,97 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     }
     let temporary = || std::env::temp_dir().join(format!("tidelog-dev-{:08x}", tidelog_io::random() as u32));
     let dir = std::path::absolute(args.dir.clone().unwrap_or_else(temporary)).map_err(Failure::usage)?;
-    check_own(&dir, args.nodes)?;
-    // After a failure the directory stays, because the error names a log in it.
+    check_dir_reusable(&dir, args.nodes)?;
+    // After a failure the directory is left in place, because the error message refers to a log file in it.
     serve(args, &dir)?;
-    let fate = match &args.dir {
+    let data_status = match &args.dir {
         Some(dir) => format!("stays in {}", dir.display()),
         None => {
-            interrupted::remove(&dir)
+            signals::remove(&dir)
                 .map_err(|e| Failure::failed(format!("cannot remove {}: {e}", dir.display())))?;
             "is removed".into()
         }
     };
-    ignore_broken_pipe(
-        args.output
-            .print(&json!({ "event": "stopped" }), format!("the cluster has stopped, and its data {fate}")),
-    )?;
-    Ok(Exit::Done)
+    ignore_broken_pipe(args.output.print(
+        &json!({ "event": "stopped" }),
+        format!("the cluster has stopped, and its data {data_status}"),
+    ))?;
+    Ok(Exit::Success)
 }
 
-/// Refuses a directory whose files must not be overwritten.
-fn check_own(dir: &Path, nodes: u16) -> Result<(), Failure> {
+/// Checks that `dir` is empty, or holds a stopped `tidelog dev` cluster of the same size, so that no other files are
+/// overwritten.
+fn check_dir_reusable(dir: &Path, nodes: u16) -> Result<(), Failure> {
     if !dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
         return Ok(());
     }
-    match first_node(dir).filter(|config| config.cluster.name == NAME) {
+    match first_node_config(dir).filter(|config| config.cluster.name == CLUSTER_NAME) {
         None => {
             Err(Failure::usage(format!("{} is not empty, and `tidelog dev` did not write it", dir.display()))
                 .advise("name another --dir"))
         }
         Some(config) if config.cluster.nodes.len() != usize::from(nodes) => {
-            let had = config.cluster.nodes.len() as u64;
-            Err(Failure::usage(format!("{} has a cluster of {}", dir.display(), count(had, "node")))
-                .advise(format!("give --nodes {had}, or name another --dir")))
+            let existing_nodes = config.cluster.nodes.len() as u64;
+            Err(Failure::usage(format!(
+                "{} has a cluster of {}",
+                dir.display(),
+                count(existing_nodes, "node")
+            ))
+            .advise(format!("give --nodes {existing_nodes}, or name another --dir")))
         }
         Some(config) => tidelog_io::check_unlocked(&config.node.data_dir).map_err(Failure::failed),
     }
 }
 
 /// The configuration of node 1, without the overrides of this process's environment.
-fn first_node(dir: &Path) -> Option<Config> {
+fn first_node_config(dir: &Path) -> Option<Config> {
     Config::parse(&std::fs::read_to_string(dir.join("n1.toml")).ok()?, "n1.toml").ok()
 }
 
-/// Runs the nodes until an interruption.
+/// Runs the nodes until a termination signal arrives.
 fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
     static IS_UP: AtomicBool = AtomicBool::new(false);
-    static STOPS: AtomicBool = AtomicBool::new(false);
-    let stop = |_| {
-        if STOPS.swap(true, Ordering::SeqCst) || !IS_UP.load(Ordering::SeqCst) {
+    static STOP_REQUESTED: AtomicBool = AtomicBool::new(false);
+    let on_signal = |_| {
+        if STOP_REQUESTED.swap(true, Ordering::SeqCst) || !IS_UP.load(Ordering::SeqCst) {
             tidelog_launcher::kill_all();
         }
     };
-    tidelog_io::signals::on_termination(stop).map_err(Failure::failed)?;
+    tidelog_io::signals::on_termination(on_signal).map_err(Failure::failed)?;
     let addresses = (args.port..args.port + args.nodes).map(|port| ([127, 0, 0, 1], port).into()).collect();
-    let mut shape =
-        own_nodes::shape(NAME, addresses, 1, args.nodes.min(3).into()).map_err(Failure::failed)?;
-    shape.profiles.push("laptop".into());
-    // Ctrl-C must not reach a node, which would take the signal of `stop` for a second one, and abort.
-    shape.adjust = |command| own_nodes::adjust(command.process_group(0));
-    let mut cluster = LocalCluster::prepare(dir, shape).map_err(Failure::failed)?;
+    let mut spec = local_nodes::cluster_spec(CLUSTER_NAME, addresses, 1, args.nodes.min(3).into())
+        .map_err(Failure::failed)?;
+    spec.profiles.push("laptop".into());
+    // Put each node in its own process group. Otherwise Ctrl-C would reach the node too, which would then treat the
+    // stop signal from this process as a second one and abort.
+    spec.customize_command = |command| local_nodes::configure_command(command.process_group(0));
+    let mut cluster = LocalCluster::prepare(dir, spec).map_err(Failure::failed)?;
     for node in cluster.nodes() {
         let admin = format!("[admin]\nlisten = \"{}\"\n", admin_address(cluster.address(node)));
         cluster.add_section(node, &admin).map_err(Failure::failed)?;
-        if let Some(before) = args.kafka.map(|first| u64::from(first) - 1) {
+        if let Some(port_base) = args.kafka.map(|first| u64::from(first) - 1) {
             let kafka = format!(
-                "[kafka]\nlisten = \"127.0.0.1:{}\"\nadvertise = \"{{host}}:{{{before}+id}}\"\nrebalance_delay = \"0s\"\n",
-                before + node
+                "[kafka]\nlisten = \"127.0.0.1:{}\"\nadvertise = \"{{host}}:{{{port_base}+id}}\"\nrebalance_delay = \"0s\"\n",
+                port_base + node
             );
             cluster.add_section(node, &kafka).map_err(Failure::failed)?;
         }
     }
     let started = cluster.start_stopped();
     IS_UP.store(true, Ordering::SeqCst);
-    if STOPS.load(Ordering::SeqCst) {
+    if STOP_REQUESTED.load(Ordering::SeqCst) {
         return Ok(());
     }
     started.map_err(Failure::failed)?;
     ignore_broken_pipe(announce(args, dir, &cluster))?;
-    let mut stops = false;
-    while !stops {
-        std::thread::park_timeout(LOOK);
-        stops = STOPS.load(Ordering::SeqCst);
-        while let Some((node, ended)) = cluster.take_ended() {
+    let mut should_stop = false;
+    while !should_stop {
+        std::thread::park_timeout(POLL_INTERVAL);
+        should_stop = STOP_REQUESTED.load(Ordering::SeqCst);
+        while let Some((node, exit)) = cluster.take_exited() {
             let config = cluster.config_path(node);
-            logging::say(&format!(
-                "warning: {ended}\n  next: `tidelog serve --config {}` starts it again",
+            logging::eprint_line(&format!(
+                "warning: {exit}\n  next: `tidelog serve --config {}` starts it again",
                 config.display()
             ));
         }
@@ -154,14 +161,17 @@ fn admin_address(node: SocketAddr) -> SocketAddr {
     SocketAddr::new(node.ip(), node.port() + ADMIN_PORT_OFFSET)
 }
 
-/// Says how to reach the cluster.
+/// Prints how to connect to the cluster.
 fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<()> {
-    let id = first_node(dir).and_then(|config| {
+    let id = first_node_config(dir).and_then(|config| {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).ok()?;
         Some(directory::inspect(&mut *io, &Options::from(&config)).ok()??.bootstrapped?.cluster)
     });
-    let mut text =
-        format!("{} is up. Its files and logs are in {}\n", ClusterName::new(NAME, id), dir.display());
+    let mut text = format!(
+        "{} is up. Its files and logs are in {}\n",
+        ClusterName::new(CLUSTER_NAME, id),
+        dir.display()
+    );
     let mut nodes = Vec::new();
     for (node, pid) in cluster.nodes().zip(cluster.process_ids()) {
         let (address, admin) = (cluster.address(node), admin_address(cluster.address(node)));
@@ -170,7 +180,7 @@ fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<
     }
     let kafka = args.kafka.map(|port| format!("127.0.0.1:{port}"));
     text.extend(kafka.iter().map(|address| format!("Kafka's clients connect to {address}\n")));
-    let addresses = cluster.contact();
+    let addresses = cluster.cluster_addresses();
     text += &format!(
         "\nIn another terminal:\n  export TIDELOG_CLUSTER={addresses}\n  echo hello | tidelog append\n  tidelog read\n\nCtrl-C stops the cluster."
     );

@@ -1,13 +1,13 @@
-//! `tidelog doctor`: describes a host, and says whether a node would start on it.
+//! `tidelog doctor`: describes a host, and reports whether a node would start on it.
 
 mod host;
 
-use crate::disk_space::{DiskSpace, nearest};
+use crate::disk_space::{DiskSpace, nearest_existing};
 use crate::failure::{Exit, Failure};
-use crate::interrupted;
 use crate::output::{Output, OutputArgs, Printer};
 use crate::preflight::{Preflight, row};
-use host::HostNeeds;
+use crate::signals;
+use host::HostRequirements;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use tidelog::config::Config;
@@ -21,11 +21,12 @@ not change the exit code. It does not read the WAL: `tidelog wal verify` does.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory on the disk for the WAL: check a new node with default settings there. A small file is written and
-    /// removed again
+    /// Directory on the disk for the WAL: check a new node with default settings there. A small temporary file is
+    /// written
     #[arg(long, value_name = "DIR", default_value = ".", conflicts_with = "config")]
     dir: PathBuf,
-    /// Configuration files: check these nodes, with their data directories, addresses and limits, and sum up their needs
+    /// Configuration files: check these nodes, with their data directories, addresses and limits, and total their
+    /// resource needs
     #[arg(long, value_name = "FILE", num_args = 1..)]
     config: Vec<PathBuf>,
     #[command(flatten)]
@@ -34,31 +35,34 @@ pub(crate) struct Args {
 
 #[derive(Serialize)]
 struct Diagnosis {
-    /// Missing if the directory cannot be written to.
+    /// `None` if the directory is not writable.
     #[serde(flatten)]
     preflight: Option<Preflight>,
-    /// The reason why the host's description is missing.
+    /// Why `preflight` is missing.
     not_measured: Option<String>,
-    refusals: Vec<String>,
-    /// The needs of all nodes that were named. Only the last diagnosis has them.
+    #[serde(rename = "refusals")]
+    rejections: Vec<String>,
+    /// The combined resource needs of all nodes given with `--config`. Only the last diagnosis includes them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    host: Option<HostNeeds>,
-    verdict: &'static str,
+    host: Option<HostRequirements>,
+    #[serde(rename = "verdict")]
+    result: &'static str,
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut configs = args.config.iter().map(Config::load).collect::<Result<Vec<_>, _>>()?;
-    let mut dirs = Vec::from_iter(configs.iter().map(|config| nearest(&config.node.data_dir).to_owned()));
+    let mut dirs =
+        Vec::from_iter(configs.iter().map(|config| nearest_existing(&config.node.data_dir).to_owned()));
     if configs.is_empty() {
         (configs, dirs) = (vec![new_node_in(&args.dir)?], vec![args.dir.clone()]);
     }
-    dirs.iter().cloned().try_for_each(interrupted::clean_up_on_interrupt)?;
-    let (mut printer, mut all_start) = (Printer::new(), true);
-    for (at, (config, dir)) in configs.iter().zip(&dirs).enumerate() {
+    dirs.iter().cloned().try_for_each(signals::sweep_on_interrupt)?;
+    let (mut printer, mut all_can_start) = (Printer::new(), true);
+    for (i, (config, dir)) in configs.iter().zip(&dirs).enumerate() {
         let mut diagnosis = diagnose(config, dir, args.config.is_empty())?;
-        diagnosis.host =
-            (at + 1 == args.config.len()).then(|| HostNeeds::of(&configs, &tidelog_io::Machine::read()));
-        all_start &= diagnosis.refusals.is_empty();
+        diagnosis.host = (i + 1 == args.config.len())
+            .then(|| HostRequirements::new(&configs, &tidelog_io::Machine::read()));
+        all_can_start &= diagnosis.rejections.is_empty();
         let heading = (configs.len() > 1)
             .then(|| row("node", format!("{} in {}", config.node.id, config.node.data_dir.display())));
         match args.output.output {
@@ -69,59 +73,64 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
     }
     printer.flush()?;
-    Ok(if all_start { Exit::Done } else { Exit::Failed })
+    Ok(if all_can_start { Exit::Success } else { Exit::Failed })
 }
 
-/// Checks a node, and measures the disk of `dir`. That must succeed for a node that `is_new`.
+/// Checks whether a node would start, and measures the disk under `dir`. If the node `is_new`, a failed measurement is
+/// an error.
 fn diagnose(config: &Config, dir: &Path, is_new: bool) -> Result<Diagnosis, Failure> {
-    let mut refusals: Vec<String> =
-        tidelog_net::internal::refusals(config).iter().map(ToString::to_string).collect();
-    refusals.extend(crate::admin_port::listen(config).err());
-    refusals.extend(DiskSpace::of(config).ok().and_then(|space| space.refusal(config)));
+    let mut rejections: Vec<String> =
+        tidelog_net::internal::preflight_errors(config).iter().map(ToString::to_string).collect();
+    rejections.extend(crate::admin_port::listen(config).err());
+    rejections.extend(DiskSpace::measure(config).ok().and_then(|space| space.rejection_reason(config)));
     let (preflight, not_measured) = match Preflight::measure(dir, config) {
         Ok(preflight) => (Some(preflight), None),
-        Err(error) if refusals.is_empty() && is_new => {
-            return Err(Failure::failed(error).advise(USE_DIR));
+        Err(error) if rejections.is_empty() && is_new => {
+            return Err(Failure::failed(error).advise(DIR_HINT));
         }
-        // A node also starts on a full disk.
+        // Not an error, because an existing node starts even on a full disk.
         Err(error) => (None, Some(error.to_string())),
     };
-    let verdict = if refusals.is_empty() { "ok" } else { "refused" };
-    Ok(Diagnosis { preflight, not_measured, refusals, host: None, verdict })
+    let result = if rejections.is_empty() { "ok" } else { "refused" };
+    Ok(Diagnosis { preflight, not_measured, rejections, host: None, result })
 }
 
-const USE_DIR: &str = "use a directory that exists, can be written to, and has 4 MiB of free space";
+const DIR_HINT: &str = "use a directory that exists, can be written to, and has 4 MiB of free space";
 
-/// The configuration of `serve --dev` with a new data directory in `dir`, which may hold anything.
+/// Returns the configuration of `serve --dev` with a new data directory inside `dir`, so that the existing contents of
+/// `dir` do not matter.
 fn new_node_in(dir: &Path) -> Result<Config, Failure> {
-    std::fs::read_dir(dir)
-        .map_err(|error| Failure::failed(format!("cannot use {}: {error}", dir.display())).advise(USE_DIR))?;
+    std::fs::read_dir(dir).map_err(|error| {
+        Failure::failed(format!("cannot use {}: {error}", dir.display())).advise(DIR_HINT)
+    })?;
     let data_dir = dir.join(format!("new-node-{}", std::process::id()));
-    let mut config = Config::single(&data_dir).overridden()?;
+    let mut config = Config::single(&data_dir).with_env_overrides()?;
     config.node.data_dir = data_dir;
     Ok(config)
 }
 
 impl Diagnosis {
     fn lines(&self, config: &Config) -> Vec<String> {
-        let unmeasured = |why| row("warning", format!("the disk could not be measured: {why}"));
+        let unmeasured = |reason| row("warning", format!("the disk could not be measured: {reason}"));
         let mut lines = Vec::from_iter(self.not_measured.as_ref().map(unmeasured));
-        let mut warnings = lines.len();
+        let mut warning_count = lines.len();
         if let Some(preflight) = &self.preflight {
             lines = preflight.lines();
-            warnings = preflight.advice.warnings.len();
+            warning_count = preflight.advice.warnings.len();
             let profile = match preflight.advice.recommended_profile {
-                Some(name) if config.profile.iter().any(|set| set == name) => format!("{name}, which is set"),
+                Some(name) if config.profile.iter().any(|configured| configured == name) => {
+                    format!("{name}, which is set")
+                }
                 Some(name) => format!("{name} is recommended: profile = [\"{name}\"]"),
                 None => "none is recommended".into(),
             };
             lines.push(row("profile", format!("{profile}. `tidelog tune` measures values for this disk")));
         }
-        lines.extend(self.host.iter().flat_map(HostNeeds::lines));
-        lines.extend(self.refusals.iter().map(|refusal| row("refusal", refusal)));
+        lines.extend(self.host.iter().flat_map(HostRequirements::lines));
+        lines.extend(self.rejections.iter().map(|rejection| row("refusal", rejection)));
         lines.push(row(
             "verdict",
-            match (self.refusals.len(), warnings) {
+            match (self.rejections.len(), warning_count) {
                 (0, 0) => "the node can start",
                 (0, _) => "the node can start, but read the warnings",
                 _ => "the node would not start",

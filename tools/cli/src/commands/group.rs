@@ -1,4 +1,4 @@
-//! `tidelog group`: the consumer groups of Kafka's clients, read from their log.
+//! `tidelog group`: shows Kafka consumer groups, by reading the internal log in which they are stored.
 
 use super::log::{self, CommonArgs};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
@@ -37,7 +37,7 @@ pub(crate) enum Command {
 struct GroupLine {
     group: String,
     generation: i32,
-    /// It is unknown if a partition with an offset does not answer.
+    /// `None` if a partition with a committed offset does not respond.
     lag: Option<u64>,
     members: Vec<MemberLine>,
     partitions: Vec<PartitionLine>,
@@ -61,11 +61,11 @@ struct PartitionLine {
     member: Option<String>,
 }
 
-/// A topic, and the extents of the partitions that answer.
-type Extents = (Log, Vec<Option<Bounds>>);
+/// A topic's log, and the offset bounds of each partition, or `None` for a partition that does not respond.
+type TopicBounds = (Log, Vec<Option<Bounds>>);
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    let (only, common) = match &command {
+    let (name_filter, common) = match &command {
         Command::List(common) => (None, common),
         Command::Describe { group, common } => (Some(group), common),
     };
@@ -74,51 +74,51 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Err(_) | Ok(Err(Error::NoSuchLog { .. })) => Ok(None),
         Ok(opened) => opened.map(Some),
     };
-    let lines = read(&open, only).map_err(|error| match error {
-        Error::Refused(RequestError::Denied { .. }) => Failure::failed("only an admin may read the groups")
+    let lines = load_groups(&open, name_filter).map_err(|error| match error {
+        Error::Rejected(RequestError::Denied { .. }) => Failure::failed("only an admin may read the groups")
             .advise("use an admin's certificate, or a Kafka client"),
         _ => Failure::failed(format!("cannot read the groups: {error}")),
     })?;
-    if let Some(name) = only.filter(|_| lines.is_empty()) {
+    if let Some(name) = name_filter.filter(|_| lines.is_empty()) {
         return Err(Failure::failed(format!("there is no group {name:?}"))
             .advise("`tidelog group list` shows the groups"));
     }
     allow_closed_stdout(
         lines
             .iter()
-            .try_for_each(|line| common.print(line, || line.words(only.is_some())))
-            .map(|()| Exit::Done),
+            .try_for_each(|line| common.print(line, || line.describe(name_filter.is_some())))
+            .map(|()| Exit::Success),
     )
 }
 
-fn read(
+fn load_groups(
     open: &dyn Fn(&str) -> Result<Option<Log>, Error>,
-    only: Option<&String>,
+    name_filter: Option<&String>,
 ) -> Result<Vec<GroupLine>, Error> {
     let (mut groups, mut topics) = (BTreeMap::new(), BTreeMap::new());
     for (number, partition) in (0..).zip(open(LogName::GROUPS)?.iter().flat_map(Log::partitions)) {
-        if only.is_none_or(|name| partition_of_group(name) == number) {
+        if name_filter.is_none_or(|name| partition_of_group(name) == number) {
             groups.extend(match read_groups(&partition).wait() {
-                // Its coordinator has just written it anew.
-                Err(Error::Refused(RequestError::Truncated { .. })) => read_groups(&partition).wait()?,
-                found => found?,
+                // The group coordinator has just rewritten the groups and trimmed the old records, so read again.
+                Err(Error::Rejected(RequestError::Truncated { .. })) => read_groups(&partition).wait()?,
+                result => result?,
             });
         }
     }
-    groups.retain(|name, _| only.is_none_or(|only| only == name));
-    for (name, _) in groups.values().flat_map(|group| owners(group).into_keys()) {
+    groups.retain(|name, _| name_filter.is_none_or(|name_filter| name_filter == name));
+    for (name, _) in groups.values().flat_map(|group| partition_owners(group).into_keys()) {
         if !topics.contains_key(&name)
             && let Some(log) = open(&name)?
         {
-            let extents = log.describe().wait()?.into_iter().map(|(_, it)| Some(it.ok()?.bounds));
-            topics.insert(name, (log, extents.collect()));
+            let bounds = log.describe().wait()?.into_iter().map(|(_, it)| Some(it.ok()?.bounds));
+            topics.insert(name, (log, bounds.collect()));
         }
     }
     Ok(groups.into_iter().map(|(name, group)| GroupLine::of(name, group, &topics)).collect())
 }
 
-/// The partitions that have an offset or a member, with that member.
-fn owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<String>> {
+/// Maps each partition that has a committed offset or is assigned to a member to that member, if any.
+fn partition_owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<String>> {
     let mut owners = BTreeMap::from_iter(group.offsets.keys().map(|key| (key.clone(), None)));
     for (id, member) in
         group.membership.members.iter().filter(|_| group.membership.protocol_type == "consumer")
@@ -133,21 +133,21 @@ fn owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<String>> {
 }
 
 impl GroupLine {
-    fn of(name: String, group: StoredGroup, topics: &BTreeMap<String, Extents>) -> GroupLine {
-        let partitions = Vec::from_iter(owners(&group).into_iter().filter_map(|(key, member)| {
-            let (log, extents) = topics.get(&key.0)?;
-            let bounds = *extents.get(usize::try_from(key.1).ok()?)?;
+    fn of(name: String, group: StoredGroup, topics: &BTreeMap<String, TopicBounds>) -> GroupLine {
+        let partitions = Vec::from_iter(partition_owners(&group).into_iter().filter_map(|(key, member)| {
+            let (log, partition_bounds) = topics.get(&key.0)?;
+            let bounds = *partition_bounds.get(usize::try_from(key.1).ok()?)?;
             let commit = group.offsets.get(&key).filter(|it| it.topic == log.info().topic_id());
-            let resumed = commit.and_then(|it| {
-                it.offset_in(log.info().id, &log.partition(key.1.cast_unsigned())).wait().ok()
+            let resume_offset = commit.and_then(|it| {
+                it.resume_offset(log.info().id, &log.partition(key.1.cast_unsigned())).wait().ok()
             });
-            let lag = resumed
+            let lag = resume_offset
                 .zip(bounds)
                 .map(|(offset, it)| it.end.0.saturating_sub(it.start.0.max(offset.try_into().unwrap_or(0))));
             Some(PartitionLine {
                 log: key.0,
                 partition: key.1,
-                offset: resumed.or(commit.map(|it| it.offset)),
+                offset: resume_offset.or(commit.map(|it| it.offset)),
                 end: bounds.map(|it| it.end.0),
                 lag,
                 member,
@@ -169,25 +169,26 @@ impl GroupLine {
         }
     }
 
-    /// Clients choose the names, so control characters are escaped.
-    fn words(&self, in_full: bool) -> String {
-        let known = |number: Option<u64>| number.map_or("unknown".into(), |it| it.to_string());
+    /// Formats the group as text. Control characters are escaped, because clients choose the names.
+    fn describe(&self, detailed: bool) -> String {
+        let or_unknown = |number: Option<u64>| number.map_or("unknown".into(), |it| it.to_string());
         let mut text = format!(
             "{}: {}, lag {}",
             self.group.escape_debug(),
             count(self.members.len() as u64, "member"),
-            known(self.lag)
+            or_unknown(self.lag)
         );
-        if in_full {
+        if detailed {
             text.extend(
                 self.members.iter().map(|it| format!("\n  member {} on {}", it.id.escape_debug(), it.host)),
             );
             for PartitionLine { log, partition, offset, end, lag, member } in &self.partitions {
-                let offset = offset
-                    .map_or("no offset".into(), |offset| format!("offset {offset}, lag {}", known(*lag)));
+                let offset = offset.map_or("no offset".into(), |offset| {
+                    format!("offset {offset}, lag {}", or_unknown(*lag))
+                });
                 text += &format!(
                     "\n  {log}/{partition}: {offset}, end {}, {}",
-                    known(*end),
+                    or_unknown(*end),
                     member.as_deref().unwrap_or("no member").escape_debug()
                 );
             }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use tidelog::config::Config;
 
-/// The file in a data directory that has the addresses of `init --join`, until the node is admitted.
+/// The file in a data directory that holds the seed addresses of `init --join` until the node is admitted.
 pub(crate) const SEEDS_FILE: &str = "seeds";
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -40,25 +40,25 @@ struct InitOutput<'a> {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut config = Config::load(&args.config)?;
     config.joins = !args.join.is_empty();
-    if !config.joins && config.own().is_none() {
-        let why =
+    if !config.joins && config.local_member().is_none() {
+        let reason =
             format!("node {} is not among [cluster] nodes, so it can only join: add --join", config.node.id);
-        return Err(Failure::usage(why));
+        return Err(Failure::usage(reason));
     }
-    if let Some(trouble) =
-        DiskSpace::of(&config).ok().filter(DiskSpace::is_too_small).and_then(|space| space.trouble)
+    if let Some(problem) =
+        DiskSpace::measure(&config).ok().filter(DiskSpace::is_too_small).and_then(|space| space.shortfall)
     {
-        return Err(Failure::failed(format!("the disk of {} is {trouble}", config.node.data_dir.display())));
+        return Err(Failure::failed(format!("the disk of {} is {problem}", config.node.data_dir.display())));
     }
-    let nearest = crate::disk_space::nearest(&config.node.data_dir);
-    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    if !config.node.host.is_empty() && device(nearest) == device(Path::new("/")) {
-        crate::logging::say(&format!(
+    let existing_dir = crate::disk_space::nearest_existing(&config.node.data_dir);
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    if !config.node.host.is_empty() && device(existing_dir) == device(Path::new("/")) {
+        crate::logging::eprint_line(&format!(
             "warning: {} is on the root file system. If its drive is not mounted, remove the directory, mount the drive, and run this again",
             config.node.data_dir.display()
         ));
     }
-    crate::owner::become_owner_of(nearest)?;
+    crate::owner::switch_to_owner_of(existing_dir)?;
     tidelog::init(&config).map_err(Failure::failed)?;
     if config.joins {
         let (path, lines) =
@@ -70,5 +70,5 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let data_dir = &config.node.data_dir.to_string_lossy();
     let text = format!("created {data_dir} for node {node} of cluster {cluster:?}");
     args.output.print(&InitOutput { node, cluster, data_dir }, text)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

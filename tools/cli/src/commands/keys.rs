@@ -1,9 +1,10 @@
-//! `tidelog core`: the key space of the consistent core.
+//! `tidelog core`: reads, writes and watches the key-value store of the consistent core, the Raft group that holds the
+//! cluster's metadata.
 
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::{Output, OutputArgs, Printer, count, escaped};
-use crate::{interrupted, logging};
+use crate::{logging, signals};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
@@ -65,7 +66,7 @@ pub(crate) enum Command {
     /// List the keys with a given prefix, and their values
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Follow the keys with a given prefix, and print each change when it is made
+    /// Watch the keys with a given prefix, and print each change as it happens
     #[command(after_help = WATCH_EXAMPLES)]
     Watch(WatchArgs),
 }
@@ -110,7 +111,7 @@ pub(crate) struct DeleteArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ListArgs {
-    /// The text that the keys begin with; all keys if absent
+    /// The key prefix. Default: all keys
     #[arg(value_name = "PREFIX", default_value = "", hide_default_value = true)]
     prefix: String,
     #[command(flatten)]
@@ -128,58 +129,58 @@ pub(crate) struct WatchArgs {
     from: Option<u64>,
 }
 
-/// The JSON line for a key. Bytes that are not UTF-8 are in base64.
+/// The JSON line for a key. A key or value that is not UTF-8 is encoded in base64.
 #[derive(Serialize)]
 struct KeyLine<'a> {
     #[serde(flatten)]
-    key: Bytes<'a>,
+    key: JsonKey<'a>,
     #[serde(flatten)]
-    value: Value<'a>,
+    value: JsonValue<'a>,
     version: u64,
 }
 
-/// A key that was deleted.
+/// The JSON line for a key that was deleted.
 #[derive(Serialize)]
 struct DeletedKeyLine<'a> {
     #[serde(flatten)]
-    key: Bytes<'a>,
+    key: JsonKey<'a>,
     deleted: bool,
     version: u64,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Bytes<'a> {
+enum JsonKey<'a> {
     Key(&'a str),
     KeyBase64(String),
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Value<'a> {
+enum JsonValue<'a> {
     Value(&'a str),
     ValueBase64(String),
 }
 
-impl<'a> Bytes<'a> {
-    fn of(key: &'a [u8]) -> Bytes<'a> {
-        std::str::from_utf8(key).map_or_else(|_| Bytes::KeyBase64(STANDARD.encode(key)), Bytes::Key)
+impl<'a> JsonKey<'a> {
+    fn of(key: &'a [u8]) -> JsonKey<'a> {
+        std::str::from_utf8(key).map_or_else(|_| JsonKey::KeyBase64(STANDARD.encode(key)), JsonKey::Key)
     }
 }
 
 impl<'a> KeyLine<'a> {
     fn of(key: &'a [u8], value: &'a [u8], version: u64) -> KeyLine<'a> {
         let text = std::str::from_utf8(value);
-        let value = text.map_or_else(|_| Value::ValueBase64(STANDARD.encode(value)), Value::Value);
-        KeyLine { key: Bytes::of(key), value, version }
+        let value = text.map_or_else(|_| JsonValue::ValueBase64(STANDARD.encode(value)), JsonValue::Value);
+        KeyLine { key: JsonKey::of(key), value, version }
     }
 }
 
-/// A key that is not there.
+/// The JSON line for a key that does not exist.
 #[derive(Serialize)]
 struct AbsentKeyLine<'a> {
     #[serde(flatten)]
-    key: Bytes<'a>,
+    key: JsonKey<'a>,
     version: u64,
 }
 
@@ -203,63 +204,65 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
                 value => value.into(),
             };
             let core = consistent_core(&args.at.cluster)?;
-            let done = match (args.if_version, args.lease) {
+            let result = match (args.if_version, args.lease) {
                 (Some(expected), _) => core.put_if(args.at.key.as_str(), value, expected).wait(),
                 (None, Some(lease)) => core.put_leased(args.at.key.as_str(), value, lease).wait().map(Ok),
                 (None, None) => core.put(args.at.key.as_str(), value).wait().map(Ok),
             };
-            changed(&args.at, "set", done)
+            report_change(&args.at, "set", result)
         }
         Command::Delete(args) if args.prefix => delete_all(&args.at),
         Command::Delete(args) => {
             let core = consistent_core(&args.at.cluster)?;
-            let done = match args.if_version {
+            let result = match args.if_version {
                 Some(expected) => core.delete_if(args.at.key.as_str(), expected).wait(),
                 None => core.delete(args.at.key.as_str()).wait().map(Ok),
             };
-            changed(&args.at, "deleted", done)
+            report_change(&args.at, "deleted", result)
         }
         Command::List(args) => allow_closed_stdout(list(&args)),
         Command::Watch(args) => allow_closed_stdout(watch(&args)),
     }
 }
 
-/// Reads a value. The rest of an oversized one is only counted, and not to the end of an endless input.
+/// Reads a value from stdin. The excess of an oversized value is only counted, for the error message, and only up to a
+/// limit, because the input may be endless.
 fn value_from_stdin() -> Result<Vec<u8>, Failure> {
-    const COUNTED_MAX: u64 = 1 << 30;
-    let unreadable = |error| Failure::failed(format!("cannot read the value from standard input: {error}"));
-    let (mut input, mut value) = (std::io::stdin().lock().take(COUNTED_MAX), Vec::new());
-    input.by_ref().take(VALUE_BYTES_MAX as u64).read_to_end(&mut value).map_err(unreadable)?;
-    let rest = std::io::copy(&mut input, &mut std::io::sink()).map_err(unreadable)?;
-    if rest == 0 {
+    const COUNTED_BYTES_MAX: u64 = 1 << 30;
+    let read_error = |error| Failure::failed(format!("cannot read the value from standard input: {error}"));
+    let (mut input, mut value) = (std::io::stdin().lock().take(COUNTED_BYTES_MAX), Vec::new());
+    input.by_ref().take(VALUE_BYTES_MAX as u64).read_to_end(&mut value).map_err(read_error)?;
+    let excess_bytes = std::io::copy(&mut input, &mut std::io::sink()).map_err(read_error)?;
+    if excess_bytes == 0 {
         return Ok(value);
     }
-    let (bytes, more) = (value.len() as u64 + rest, if input.limit() == 0 { " or more" } else { "" });
+    let (bytes, suffix) =
+        (value.len() as u64 + excess_bytes, if input.limit() == 0 { " or more" } else { "" });
     Err(Failure::failed(format!(
-        "a value has at most {VALUE_BYTES_MAX} bytes, and this one has {bytes}{more}"
+        "a value has at most {VALUE_BYTES_MAX} bytes, and this one has {bytes}{suffix}"
     ))
     .advise("append it to a log, and keep its offset here"))
 }
 
-/// Deletes the keys that have a prefix now, one by one.
+/// Deletes the keys that currently have the prefix. The keys are deleted individually, not atomically.
 fn delete_all(KeyArgs { key: prefix, cluster, output }: &KeyArgs) -> Result<Exit, Failure> {
-    const AT_ONCE: usize = 64;
+    const IN_FLIGHT_MAX: usize = 64;
     if prefix.is_empty() {
-        // A script with an unset variable passes an empty argument.
+        // Reject this, because a script with an unset variable passes an empty argument.
         return Err(Failure::usage("an empty prefix would delete all keys").advise("name a prefix"));
     }
     let core = consistent_core(cluster)?;
     let keys = core.list(prefix.as_str()).wait().map_err(Failure::failed)?;
-    for some in keys.chunks(AT_ONCE) {
-        let mut sent: Vec<_> = some.iter().map(|view| core.delete(view.key.clone())).collect();
-        // A deletion begins when it is first polled.
+    for chunk in keys.chunks(IN_FLIGHT_MAX) {
+        let mut pending: Vec<_> = chunk.iter().map(|view| core.delete(view.key.clone())).collect();
+        // A deletion is only sent when it is first polled, so poll them all to run them concurrently.
         let deleted = tidelog_io::wait_on_this_thread(None, |cx| {
-            for mut one in std::mem::take(&mut sent) {
-                if Pin::new(&mut one).poll(cx)?.is_pending() {
-                    sent.push(one);
+            for mut deletion in std::mem::take(&mut pending) {
+                if Pin::new(&mut deletion).poll(cx)?.is_pending() {
+                    pending.push(deletion);
                 }
             }
-            if sent.is_empty() { Poll::Ready(Ok::<_, Error>(())) } else { Poll::Pending }
+            if pending.is_empty() { Poll::Ready(Ok::<_, Error>(())) } else { Poll::Pending }
         });
         deleted.transpose().map_err(|error| {
             Failure::failed(format!("some keys with the prefix {prefix:?} may be left: {error}"))
@@ -268,15 +271,15 @@ fn delete_all(KeyArgs { key: prefix, cluster, output }: &KeyArgs) -> Result<Exit
     }
     let json = serde_json::json!({ "outcome": "done", "deleted": keys.len() });
     output.print(&json, format!("deleted {} with the prefix {prefix:?}", count(keys.len() as u64, "key")))?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn get(args: &KeyArgs) -> Result<Exit, Failure> {
-    let found = consistent_core(&args.cluster)?.get(args.key.as_str()).wait().map_err(Failure::failed)?;
+    let entry = consistent_core(&args.cluster)?.get(args.key.as_str()).wait().map_err(Failure::failed)?;
     let mut out = Printer::new();
-    let Some(view) = found else {
+    let Some(view) = entry else {
         if args.output.output == Output::Json {
-            out.object(&AbsentKeyLine { key: Bytes::of(args.key.as_bytes()), version: 0 })?;
+            out.object(&AbsentKeyLine { key: JsonKey::of(args.key.as_bytes()), version: 0 })?;
             out.flush()?;
         }
         return Err(Failure::failed(format!("there is no key {:?}", args.key)));
@@ -290,7 +293,7 @@ fn get(args: &KeyArgs) -> Result<Exit, Failure> {
         Output::Text => out.writer().write_all(&view.value)?,
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
@@ -306,7 +309,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
@@ -315,7 +318,7 @@ fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
         Some(from) => *from,
         None => core.version().wait().map_err(Failure::failed)? + 1,
     };
-    interrupted::on_reader_gone(|| Exit::Done)?;
+    signals::on_stdout_closed(|| Exit::Success)?;
     let mut watch = core.watch(of.prefix.as_str(), from);
     let mut out = Printer::new();
     loop {
@@ -323,7 +326,7 @@ fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
         match (of.output.output, &value) {
             (Output::Json, Some(value)) => out.object(&KeyLine::of(&key, value, version))?,
             (Output::Json, None) => {
-                out.object(&DeletedKeyLine { key: Bytes::of(&key), deleted: true, version })?
+                out.object(&DeletedKeyLine { key: JsonKey::of(&key), deleted: true, version })?
             }
             (Output::Text, Some(value)) => {
                 let (key, value) = (escaped(&key), escaped(value));
@@ -337,7 +340,7 @@ fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
     }
 }
 
-/// Waits for the next change, also while no node answers.
+/// Waits for the next change, retrying while no node responds.
 fn next_change(mut wait: impl FnMut() -> Result<Change, WatchError>) -> Result<Change, Failure> {
     loop {
         match wait() {
@@ -346,16 +349,16 @@ fn next_change(mut wait: impl FnMut() -> Result<Change, WatchError>) -> Result<C
                 return Err(Failure::failed(error).advise("list the keys, and watch from the next change on"));
             }
             Err(WatchError::Failed(error)) if error.is_transient() => {
-                logging::say(&format!("warning: no changes are heard: {error}. The watch goes on"));
+                logging::eprint_line(&format!("warning: no changes are heard: {error}. The watch goes on"));
             }
             Err(error) => return Err(Failure::failed(error)),
         }
     }
 }
 
-/// The outcome of a change for programs, and the version of the key if it is known.
-fn outcome(done: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Option<u64>) {
-    match done {
+/// Returns the JSON name of a change's outcome, and the key's version if it is known.
+fn outcome(result: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Option<u64>) {
+    match result {
         Ok(Ok(version)) => ("done", Some(*version)),
         Ok(Err(conflict)) => ("conflict", Some(conflict.version)),
         Err(error) if error.outcome() == Outcome::Unknown => ("unknown", None),
@@ -363,26 +366,26 @@ fn outcome(done: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Option
     }
 }
 
-fn changed(
+fn report_change(
     KeyArgs { key, output, .. }: &KeyArgs,
     verb: &str,
-    done: Result<Result<u64, Conflict>, Error>,
+    result: Result<Result<u64, Conflict>, Error>,
 ) -> Result<Exit, Failure> {
-    let (outcome, version) = outcome(&done);
+    let (outcome, version) = outcome(&result);
     let mut out = Printer::new();
     if output.output == Output::Json {
-        let error = done.as_ref().err().map(ToString::to_string);
+        let error = result.as_ref().err().map(ToString::to_string);
         out.object(&ChangeLine { outcome, version, error })?;
         out.flush()?;
     }
-    let done = done.map_err(|error| match error.outcome() {
+    let result = result.map_err(|error| match error.outcome() {
         Outcome::Unknown => Failure::failed(format!(
             "no answer came from the consistent core: the key {key:?} may or may not have been changed"
         ))
         .advise(format!("see with `tidelog status` whether a majority of the core's voters runs and has disk space. Until then the change may still be made; afterwards look with tidelog core get {key}")),
         _ => Failure::failed(error),
     });
-    let version = match done? {
+    let version = match result? {
         Ok(version) => version,
         Err(Conflict { version: 0, .. }) => {
             return Err(Failure::failed(format!("there is no key {key:?}, and nothing was changed")));
@@ -398,7 +401,7 @@ fn changed(
         out.line(format!("the key {key:?} is {verb}  (version {version})"))?;
         out.flush()?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 #[cfg(test)]
@@ -406,24 +409,25 @@ mod tests {
     use super::*;
 
     fn unavailable() -> Error {
-        Error::Unavailable { why: "no node answers".into() }
+        Error::Unavailable { reason: "no node answers".into() }
     }
 
     fn unknown() -> Error {
-        Error::Unknown { why: "the connection broke".into() }
+        Error::Unknown { reason: "the connection broke".into() }
     }
 
     #[test]
-    fn a_watch_goes_on_while_no_node_answers() {
+    fn watch_continues_while_no_node_responds() {
         let change = Change { version: 7, key: b"a".into(), value: None };
-        let mut answers = [Err(unavailable().into()), Ok(change), Err(unknown().into())].into_iter();
-        let mut next = || next_change(|| answers.next().expect("it does not ask after a lasting error"));
+        let mut responses = [Err(unavailable().into()), Ok(change), Err(unknown().into())].into_iter();
+        let mut next =
+            || next_change(|| responses.next().expect("the watch must not retry after a permanent error"));
         assert_eq!(next().ok().map(|change| change.version), Some(7));
         assert!(next().is_err());
     }
 
     #[test]
-    fn a_change_of_unknown_outcome_is_not_printed_as_refused() {
+    fn unknown_outcome_is_not_reported_as_rejected() {
         assert_eq!(outcome(&Err(unknown())), ("unknown", None));
         assert_eq!(outcome(&Err(unavailable())), ("refused", None));
     }

@@ -1,11 +1,11 @@
-//! `tidelog leader`: moves the leadership of partitions.
+//! `tidelog leader`: transfers the leadership of partitions.
 
 use super::ClusterArgs;
 use super::log::LogArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::output::{Failures, Output, OutputArgs, Printer, count};
+use crate::output::{FailureCollapser, Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,12 +28,12 @@ it may just have been elected, or the target may be catching up. Writers are tol
 election time-out; then the old leader leads on. Repeat the command if it was interrupted: a transfer that is under way goes on.
 Exit code 1 if a leadership is not where it was asked to be; the message says why.";
 
-/// Most partitions whose leaderships move at once.
-const AT_ONCE: usize = 64;
-/// Time before leaders that have refused are asked again.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
-/// The minimum time-out of a retry, however little of `--timeout` is left.
-const LAST_TRY: Duration = Duration::from_secs(1);
+/// The maximum number of concurrent leadership transfers.
+const CONCURRENT_TRANSFERS_MAX: usize = 64;
+/// The delay before a rejected transfer is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The minimum timeout of a retry, however little of `--timeout` remains.
+const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -54,7 +54,7 @@ pub(crate) struct Args {
     /// All partitions of the cluster, or of --log; with --to, those that have a replica on that node
     #[arg(long)]
     all: bool,
-    /// The node that is to lead
+    /// The node that should become the leader
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     /// Show the leaders and the planned transfers, and change nothing
@@ -86,94 +86,105 @@ struct TransferLine {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Transfer(args) = command;
     let client = args.cluster.connect()?;
-    // Each partition comes with whether it may have a known leader.
+    // Each partition is paired with a flag that is false if it is known to have no leader.
     let mut partitions = match args.partition {
         Some(partition) if !args.dry_run => vec![(args.log.id(&client, partition)?, true)],
         _ => {
-            let leaders = leaders(&client, &args)?;
+            let leaders = current_leaders(&client, &args)?;
             if args.dry_run {
-                return plan(&args, &leaders);
+                return print_plan(&args, &leaders);
             }
             leaders.into_iter().map(|(partition, leader)| (partition, leader.is_some())).collect()
         }
     };
     partitions.reverse();
     let mut queue = client.raw_queue();
-    let (mut begun, mut done) = (BTreeMap::new(), Vec::new());
+    let (mut started_at, mut completed) = (BTreeMap::new(), Vec::new());
     let mut out = Printer::new();
-    let (total, mut moved, mut failures) = (partitions.len(), 0, Failures::default());
-    // Cleared after the first time-out, so that thousands of partitions do not each wait for a dead target or a leader.
-    let mut patient = true;
-    let (mut refused, mut again_at) = (Vec::new(), clock::now());
+    let (total, mut transferred, mut failures) = (partitions.len(), 0, FailureCollapser::default());
+    // Cleared after the first timeout, so that thousands of partitions do not each wait for a dead target or a missing
+    // leader.
+    let mut keep_waiting = true;
+    let (mut to_retry, mut retry_at) = (Vec::new(), clock::now());
     loop {
-        if clock::now() >= again_at {
-            refused.drain(..).try_for_each(|partition| {
-                let spent = begun.get(&partition).map_or(Duration::ZERO, |since| clock::now().since(*since));
-                submit(&mut queue, partition, args.to, args.timeout.saturating_sub(spent).max(LAST_TRY))
+        if clock::now() >= retry_at {
+            to_retry.drain(..).try_for_each(|partition| {
+                let elapsed =
+                    started_at.get(&partition).map_or(Duration::ZERO, |start| clock::now().since(*start));
+                submit(
+                    &mut queue,
+                    partition,
+                    args.to,
+                    args.timeout.saturating_sub(elapsed).max(RETRY_TIMEOUT_MIN),
+                )
             })?;
-            again_at = clock::now().after(AGAIN_AFTER);
+            retry_at = clock::now().after(RETRY_DELAY);
         }
-        while begun.len() < AT_ONCE
-            && let Some((partition, is_led)) = partitions.pop()
+        while started_at.len() < CONCURRENT_TRANSFERS_MAX
+            && let Some((partition, has_leader)) = partitions.pop()
         {
             submit(
                 &mut queue,
                 partition,
                 args.to,
-                if patient || is_led { args.timeout } else { AGAIN_AFTER },
+                if keep_waiting || has_leader { args.timeout } else { RETRY_DELAY },
             )?;
-            begun.insert(partition, clock::now());
+            started_at.insert(partition, clock::now());
         }
-        if begun.is_empty() {
+        if started_at.is_empty() {
             break;
         }
-        if refused.len() == begun.len() {
-            std::thread::park_timeout(AGAIN_AFTER);
+        if to_retry.len() == started_at.len() {
+            std::thread::park_timeout(RETRY_DELAY);
         } else {
-            queue.wait((!refused.is_empty()).then_some(AGAIN_AFTER), &mut done);
+            queue.wait((!to_retry.is_empty()).then_some(RETRY_DELAY), &mut completed);
         }
-        for Completed { tag: partition, outcome, .. } in done.drain(..) {
-            let Some(took) = begun.get(&partition).map(|since| clock::now().since(*since)) else { continue };
-            patient &= took < args.timeout;
-            if patient && is_retryable(&outcome, &args) {
-                refused.push(partition);
+        for Completed { tag: partition, outcome, .. } in completed.drain(..) {
+            let Some(elapsed) = started_at.get(&partition).map(|start| clock::now().since(*start)) else {
+                continue;
+            };
+            keep_waiting &= elapsed < args.timeout;
+            if keep_waiting && is_retryable(&outcome, &args) {
+                to_retry.push(partition);
                 continue;
             }
-            begun.remove(&partition);
+            started_at.remove(&partition);
             let line =
-                TransferLine::new(partition, outcome, u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
-            moved += usize::from(line.transferred == Some(true));
+                TransferLine::new(partition, outcome, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX));
+            transferred += usize::from(line.transferred == Some(true));
             match args.output.output {
                 Output::Json => out.object(&line)?,
                 Output::Text => {
-                    let failed =
-                        line.error.clone().map(|why| (format!("partition {}", PartitionId(partition)), why));
+                    let failure = line
+                        .error
+                        .clone()
+                        .map(|reason| (format!("partition {}", PartitionId(partition)), reason));
                     failures
-                        .next(failed)
+                        .record(failure)
                         .into_iter()
-                        .chain(line.success())
+                        .chain(line.success_text())
                         .try_for_each(|line| out.line(line))?;
                 }
             }
             out.flush()?;
         }
     }
-    failures.next(None).iter().try_for_each(|line| out.line(line))?;
+    failures.record(None).iter().try_for_each(|line| out.line(line))?;
     out.flush()?;
     if args.all {
-        args.output.sum_up(format!("leaderships transferred: {moved} of {total}"))?;
+        args.output.print_summary(format!("leaderships transferred: {transferred} of {total}"))?;
     }
-    Ok(if moved == total { Exit::Done } else { Exit::Failed })
+    Ok(if transferred == total { Exit::Success } else { Exit::Failed })
 }
 
-/// Whether a retry may succeed. A transfer that timed out has blocked writers, and is not retried.
+/// Whether a retry may succeed. A transfer that timed out is not retried, because each attempt blocks writers.
 fn is_retryable(outcome: &Result<Reply, Error>, args: &Args) -> bool {
-    let Err(Error::Refused(RequestError::NotTransferred { reason, .. })) = outcome else {
+    let Err(Error::Rejected(RequestError::NotTransferred { reason, .. })) = outcome else {
         return false;
     };
     match reason {
-        TransferReason::Changing | TransferReason::Unsteady | TransferReason::Behind => true,
-        TransferReason::Overtaken => args.to.is_some(),
+        TransferReason::ChangeInProgress | TransferReason::Unhealthy | TransferReason::Behind => true,
+        TransferReason::OtherLeaderElected => args.to.is_some(),
         _ => false,
     }
 }
@@ -182,25 +193,26 @@ fn submit(
     queue: &mut RequestQueue<Reply>,
     partition: u64,
     to: Option<u64>,
-    time: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
-    let request = ClientRequest::transfer_leadership(PartitionId(partition), to.map(NodeId)).within(time);
+    let request = ClientRequest::transfer_leadership(PartitionId(partition), to.map(NodeId)).within(timeout);
     queue
         .request(partition, request)
         .map_err(|_| Failure::failed("more partitions are to move than a client asks for at a time"))
 }
 
-/// Returns the selected partitions, each with its leader as far as the nodes know it.
-fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
-    let named = args.log.ids(client, args.partition)?;
-    let lines = crate::roll_call::ask_all(client, &args.cluster.cluster)?;
+/// Returns the selected partitions, each with its leader in the newest generation that any node reports.
+fn current_leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
+    let requested = args.log.ids(client, args.partition)?;
+    let reports = crate::node_survey::query_all(client, &args.cluster.cluster)?;
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
-    for p in lines.iter().flat_map(|line| line.partitions()) {
-        let meant = named.as_ref().is_none_or(|named| named.contains(&p.partition.get()))
-            && args.to.is_none_or(|to| p.voters.contains(&NodeId(to)));
-        if meant {
-            let known = leaders.entry(p.partition.get()).or_default();
-            *known = (*known).max((p.generation.get(), p.leader.map(NodeId::get)));
+    for replica in reports.iter().flat_map(|report| report.partitions()) {
+        let is_selected =
+            requested.as_ref().is_none_or(|requested| requested.contains(&replica.partition.get()))
+                && args.to.is_none_or(|to| replica.voters.contains(&NodeId(to)));
+        if is_selected {
+            let newest = leaders.entry(replica.partition.get()).or_default();
+            *newest = (*newest).max((replica.generation.get(), replica.leader.map(NodeId::get)));
         }
     }
     if leaders.is_empty() {
@@ -213,8 +225,8 @@ fn leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, F
     Ok(leaders.into_iter().map(|(partition, (_, leader))| (partition, leader)).collect())
 }
 
-/// Prints the transfers of a dry run.
-fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failure> {
+/// Prints the transfers that a dry run would make.
+fn print_plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for (&partition, &leader) in leaders {
         let to = args.to.map_or("the voter that is best placed".to_owned(), |to| format!("node {to}"));
@@ -237,11 +249,11 @@ fn plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failu
     }
     out.flush()?;
     let moving = leaders.values().flatten().filter(|leader| args.to != Some(**leader)).count();
-    args.output.sum_up(format!(
+    args.output.print_summary(format!(
         "dry run: {moving} of {} would be transferred. Nothing was changed",
         count(leaders.len() as u64, "leadership")
     ))?;
-    Ok(if leaders.values().all(Option::is_some) { Exit::Done } else { Exit::Failed })
+    Ok(if leaders.values().all(Option::is_some) { Exit::Success } else { Exit::Failed })
 }
 
 impl TransferLine {
@@ -262,18 +274,18 @@ impl TransferLine {
                 ..line
             },
             Ok(_) => {
-                let why = "the node's answer is not that of a transfer: is it of this version?";
-                TransferLine { error: Some(why.into()), ..line }
+                let reason = "the node's answer is not that of a transfer: is it of this version?";
+                TransferLine { error: Some(reason.into()), ..line }
             }
             Err(error) => TransferLine { error: Some(error.to_string()), ..line },
         }
     }
 
-    /// Returns the text for a transfer that has succeeded.
-    fn success(&self) -> Option<String> {
-        let (leader, generation, took) = (self.leader?, self.generation?, self.took_ms?);
+    /// Returns the text line for a successful transfer, or `None` if it failed.
+    fn success_text(&self) -> Option<String> {
+        let (leader, generation, took_ms) = (self.leader?, self.generation?, self.took_ms?);
         Some(format!(
-            "partition {}: node {leader} leads, in generation {generation} ({took} ms)",
+            "partition {}: node {leader} leads, in generation {generation} ({took_ms} ms)",
             PartitionId(self.partition)
         ))
     }

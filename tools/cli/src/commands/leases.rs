@@ -1,4 +1,5 @@
-//! `tidelog lease` and `tidelog task`: resources and tasks that programs hold for as long as they stay alive.
+//! `tidelog lease` and `tidelog task`: leases on named resources and on the tasks of a group, which an application
+//! holds for as long as it keeps renewing them.
 
 mod job;
 mod run;
@@ -7,10 +8,10 @@ use super::{ClusterArgs, consistent_core};
 use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::{Output, OutputArgs, Printer, escaped};
-use crate::{flag, interrupted, logging};
+use crate::{flag, logging, signals};
 use serde::Serialize;
 use std::time::Duration;
-use tidelog_metadata::{LEASE_TIME_MS, check_name};
+use tidelog_metadata::{LEASE_TTL_MS, check_name};
 use tidelog_net::Error;
 use tidelog_net::client::coordination::{Claim, HeldTask, ResourceHeld, TaskEvent};
 use tidelog_net::client::{ConsistentCore, Outcome};
@@ -64,10 +65,10 @@ pub(crate) enum LeaseCommand {
     /// Run a command while holding a lease, and stop it before the lease can expire
     #[command(after_help = run::EXAMPLES)]
     Run(run::Args),
-    /// The second process of `lease run`
+    /// The watchdog process of `lease run`
     #[command(hide = true)]
     Guard,
-    /// Renew leases for their full time
+    /// Renew leases for their full TTL
     #[command(after_help = KEEP_EXAMPLES)]
     Keep(KeepArgs),
     /// End a lease
@@ -96,7 +97,7 @@ pub(crate) struct GrantArgs {
     /// Time after which the lease expires unless it is renewed: 1 second to 1 hour
     #[arg(long, value_name = "D", value_parser = ttl)]
     ttl: Duration,
-    /// A name unique to this program; another request under the same name gets the same lease. Default: a random name
+    /// A name unique to this client; another request under the same name gets the same lease. Default: a random name
     #[arg(long, value_name = "NAME", value_parser = name)]
     holder: Option<String>,
     /// Wait until the resource is free
@@ -146,10 +147,10 @@ pub(crate) struct JoinArgs {
     /// The name of the group
     #[arg(value_name = "GROUP", value_parser = name)]
     group: String,
-    /// Number of tasks in the group; required for the first program that joins
+    /// Number of tasks in the group; required for the first member that joins
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     tasks: Option<u32>,
-    /// Time without a renewal after which this program's tasks are reassigned
+    /// Time without a renewal after which this member's tasks are reassigned
     #[arg(long, value_name = "D", default_value = "10s", value_parser = ttl)]
     ttl: Duration,
     #[command(flatten)]
@@ -176,15 +177,15 @@ struct GrantLine {
     token: u64,
     /// For `tidelog append --fence`.
     fence: String,
-    /// The resource's number in fences. It is a string, because many JSON readers keep only 53 bits of a number.
+    /// The resource's numeric id in fences. It is a string, because many JSON parsers keep only 53 bits of a number.
     resource: String,
-    /// Time that is left, counted from the request.
+    /// The remaining lifetime of the lease, assuming that it began when the request was sent.
     expires_in_ms: u64,
 }
 
 /// The line for a lease that was not granted, or whose outcome is unknown.
 #[derive(Serialize)]
-struct NotGranted {
+struct NotGrantedLine {
     outcome: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<String>,
@@ -195,7 +196,8 @@ struct NotGranted {
 #[derive(Serialize)]
 struct RenewalLine {
     lease: u64,
-    kept: bool,
+    #[serde(rename = "kept")]
+    renewed: bool,
 }
 
 #[derive(Serialize)]
@@ -211,7 +213,7 @@ struct LeaseLine<'a> {
 }
 
 #[derive(Serialize)]
-struct LeaseEventLine {
+struct TaskEventLine {
     event: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     task: Option<u32>,
@@ -225,7 +227,8 @@ struct TaskLine {
     /// The lease that holds the task, or null if none does.
     lease: Option<u64>,
     fence: String,
-    asked_back: bool,
+    #[serde(rename = "asked_back")]
+    release_requested: bool,
 }
 
 pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
@@ -233,14 +236,14 @@ pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
         LeaseCommand::Grant(args) => grant(&args),
         LeaseCommand::Run(args) => run::run(&args),
         LeaseCommand::Guard => Ok(job::guard()),
-        LeaseCommand::Keep(args) => keep(&args),
+        LeaseCommand::Keep(args) => renew(&args),
         LeaseCommand::Revoke(args) => {
-            consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(failed)?;
+            consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(to_failure)?;
             args.output.print(
-                &RenewalLine { lease: args.lease, kept: false },
+                &RenewalLine { lease: args.lease, renewed: false },
                 format!("lease {} has ended", args.lease),
             )?;
-            Ok(Exit::Done)
+            Ok(Exit::Success)
         }
         LeaseCommand::List(args) => allow_closed_stdout(list(&args)),
     }
@@ -249,15 +252,15 @@ pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
 pub(crate) fn run_task(command: TaskCommand) -> Result<Exit, Failure> {
     match command {
         TaskCommand::Join(args) => allow_closed_stdout(join(&args)),
-        TaskCommand::List(args) => tasks(&args),
+        TaskCommand::List(args) => list_tasks(&args),
     }
 }
 
-/// Parses the time of a lease.
+/// Parses the TTL of a lease.
 fn ttl(text: &str) -> Result<Duration, String> {
-    let time = flag::duration(text)?;
-    let good = u32::try_from(time.as_millis()).is_ok_and(|ms| LEASE_TIME_MS.contains(&ms));
-    if good { Ok(time) } else { Err("a lease has a time from 1 second to 1 hour".into()) }
+    let duration = flag::duration(text)?;
+    let is_valid = u32::try_from(duration.as_millis()).is_ok_and(|ms| LEASE_TTL_MS.contains(&ms));
+    if is_valid { Ok(duration) } else { Err("a lease has a time from 1 second to 1 hour".into()) }
 }
 
 /// Parses the name of a resource, a group or a holder.
@@ -265,8 +268,9 @@ fn name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
 
-/// Converts an error. A command that got no answer may have been carried out.
-fn failed(error: Error) -> Failure {
+/// Converts an error into a failure. If no response arrived, the message says that the command may still have taken
+/// effect.
+fn to_failure(error: Error) -> Failure {
     match error.outcome() {
         Outcome::Unknown => Failure::failed(
             "no answer came from the consistent core: the command may or may not have been carried out",
@@ -276,112 +280,123 @@ fn failed(error: Error) -> Failure {
     }
 }
 
-fn taken(resource: &str, held: &ResourceHeld) -> Failure {
+fn already_held(resource: &str, held: &ResourceHeld) -> Failure {
     Failure::failed(format!("{resource:?} is held by {:?}", held.holder)).advise("wait for it with --wait")
 }
 
 fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
     let core = consistent_core(&args.cluster)?;
-    // Without the letter, all digits could be decimal, and the core refuses a number as a name.
+    // Without the letter prefix, the name could consist only of decimal digits, and the consistent core rejects a
+    // number as a name.
     let holder = args.holder.clone().unwrap_or_else(|| format!("h{:016x}", tidelog_io::random()));
     if args.wait {
-        interrupted::on_reader_gone(|| Exit::Failed)?;
+        signals::on_stdout_closed(|| Exit::Failed)?;
     }
-    let (sent, fence) = loop {
-        let sent = clock::now();
+    let (sent_at, fence) = loop {
+        let sent_at = clock::now();
         let granted = core.grant(args.resource.as_str(), holder.as_str(), args.ttl).wait();
         if args.output.output == Output::Json && !(args.wait && matches!(&granted, Ok(Err(_)))) {
-            print_refusal(&granted)?;
+            print_rejection(&granted)?;
         }
         let not_granted = |error: Error| match error.outcome() {
-            Outcome::Unknown => failed(error)
+            Outcome::Unknown => to_failure(error)
                 .advise(format!("run the command again with --holder {holder}: it gets the same lease")),
-            _ => failed(error),
+            _ => to_failure(error),
         };
         match granted.map_err(not_granted)? {
-            Ok(fence) => break (sent, fence),
+            Ok(fence) => break (sent_at, fence),
             Err(_) if args.wait => {
-                core.wait_until_free(args.resource.as_str()).wait().map_err(failed)?;
+                core.wait_until_free(args.resource.as_str()).wait().map_err(to_failure)?;
             }
-            Err(held) => return Err(taken(&args.resource, &held)),
+            Err(held) => return Err(already_held(&args.resource, &held)),
         }
     };
-    // The lease's time may have started as soon as the request was sent.
-    let left = args.ttl.saturating_sub(clock::now().since(sent));
-    if left.is_zero() {
+    // The lease's TTL may have started to run as soon as the request was sent.
+    let remaining = args.ttl.saturating_sub(clock::now().since(sent_at));
+    if remaining.is_zero() {
         return Err(Failure::failed(format!(
             "the lease was over when the answer came, after {:?}",
             args.ttl
         ))
         .advise("ask again, with a longer --ttl"));
     }
-    let told = tell(args, fence, left);
-    if told.is_err() {
-        // The lease could not be printed, so no program could renew or revoke it.
-        core.revoke(fence.token).wait().map_err(failed)?;
+    let printed = print_grant(args, fence, remaining);
+    if printed.is_err() {
+        // Revoke the lease, because it could not be printed, so nobody could renew or revoke it.
+        core.revoke(fence.token).wait().map_err(to_failure)?;
     }
-    told?;
-    Ok(Exit::Done)
+    printed?;
+    Ok(Exit::Success)
 }
 
-/// Prints the reason why a lease was not granted, as JSON.
-fn print_refusal(granted: &Result<Result<Fence, ResourceHeld>, Error>) -> std::io::Result<()> {
-    let refusal = match granted {
+/// Prints, as JSON, why a lease was not granted.
+fn print_rejection(granted: &Result<Result<Fence, ResourceHeld>, Error>) -> std::io::Result<()> {
+    let rejection = match granted {
         Ok(Ok(_)) => return Ok(()),
-        Ok(Err(held)) => NotGranted { outcome: "held", holder: Some(held.holder.clone()), error: None },
+        Ok(Err(held)) => NotGrantedLine { outcome: "held", holder: Some(held.holder.clone()), error: None },
         Err(error) => {
             let outcome = if error.outcome() == Outcome::Unknown { "unknown" } else { "refused" };
-            NotGranted { outcome, holder: None, error: Some(error.to_string()) }
+            NotGrantedLine { outcome, holder: None, error: Some(error.to_string()) }
         }
     };
     let mut out = Printer::new();
-    out.object(&refusal)?;
+    out.object(&rejection)?;
     out.flush()
 }
 
-/// Prints the lease.
-fn tell(args: &GrantArgs, Fence { resource, token }: Fence, left: Duration) -> std::io::Result<()> {
+/// Prints a granted lease.
+fn print_grant(
+    args: &GrantArgs,
+    Fence { resource, token }: Fence,
+    remaining: Duration,
+) -> std::io::Result<()> {
     let fence = format!("{}:{token}", args.resource);
     let text = format!("lease {token}: append with --fence {fence}");
-    let expires_in_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+    let expires_in_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     let (lease, resource) = (token, resource.to_string());
     args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
 }
 
-fn keep(args: &KeepArgs) -> Result<Exit, Failure> {
-    let (core, sent) = (consistent_core(&args.cluster)?, clock::now());
-    let tell = |lease: u64, kept: bool| {
+fn renew(args: &KeepArgs) -> Result<Exit, Failure> {
+    let (core, sent_at) = (consistent_core(&args.cluster)?, clock::now());
+    let print_renewal = |lease: u64, renewed: bool| {
         args.output.print(
-            &RenewalLine { lease, kept },
-            format!("lease {lease} {}", if kept { "was kept" } else { "has ended" }),
+            &RenewalLine { lease, renewed },
+            format!("lease {lease} {}", if renewed { "was kept" } else { "has ended" }),
         )
     };
-    let mut lost = core.keep(args.leases.clone()).wait().map_err(failed)?;
-    args.leases.iter().try_for_each(|lease| tell(*lease, !lost.contains(lease)))?;
+    let mut lost = core.renew(args.leases.clone()).wait().map_err(to_failure)?;
+    args.leases.iter().try_for_each(|lease| print_renewal(*lease, !lost.contains(lease)))?;
     if args.follow && lost.is_empty() {
-        lost = follow(&core, &args.leases, sent)?;
-        lost.iter().try_for_each(|lease| tell(*lease, false))?;
+        lost = renew_until_lost(&core, &args.leases, sent_at)?;
+        lost.iter().try_for_each(|lease| print_renewal(*lease, false))?;
     }
-    Ok(if lost.is_empty() { Exit::Done } else { Exit::Failed })
+    Ok(if lost.is_empty() { Exit::Success } else { Exit::Failed })
 }
 
-/// Renews leases, whose last renewal was sent at `kept`, until some have ended. Returns those.
-fn follow(core: &ConsistentCore, leases: &[u64], mut kept: Monotonic) -> Result<Vec<u64>, Failure> {
-    interrupted::on_interruption(|| Exit::Done)?;
-    interrupted::on_reader_gone(|| Exit::Done)?;
-    let all = core.leases().wait().map_err(failed)?;
-    let shortest = all.iter().filter(|view| leases.contains(&view.lease)).map(|view| view.time_ms).min();
-    let ttl = Duration::from_millis(shortest.unwrap_or(*LEASE_TIME_MS.start()).into());
+/// Keeps renewing `leases` until some of them have ended, and returns those. `renewed_at` is when the last successful
+/// renewal was sent.
+fn renew_until_lost(
+    core: &ConsistentCore,
+    leases: &[u64],
+    mut renewed_at: Monotonic,
+) -> Result<Vec<u64>, Failure> {
+    signals::on_interrupt(|| Exit::Success)?;
+    signals::on_stdout_closed(|| Exit::Success)?;
+    let all_leases = core.leases().wait().map_err(to_failure)?;
+    let shortest =
+        all_leases.iter().filter(|view| leases.contains(&view.lease)).map(|view| view.ttl_ms).min();
+    let ttl = Duration::from_millis(shortest.unwrap_or(*LEASE_TTL_MS.start()).into());
     loop {
-        let due = kept.after(ttl / 3).max(clock::now().after(super::member::LOOK));
+        let due = renewed_at.after(ttl / 3).max(clock::now().after(super::member::POLL_INTERVAL));
         while clock::now() < due {
             std::thread::park_timeout(due.since(clock::now()));
         }
-        let sent = clock::now();
-        match core.keep(leases).wait_timeout(ttl / 3) {
-            Ok(lost) if lost.is_empty() => kept = sent,
+        let sent_at = clock::now();
+        match core.renew(leases).wait_timeout(ttl / 3) {
+            Ok(lost) if lost.is_empty() => renewed_at = sent_at,
             Ok(lost) => return Ok(lost),
-            Err(_) if clock::now() < kept.after(ttl) => {}
+            Err(_) if clock::now() < renewed_at.after(ttl) => {}
             Err(error) => {
                 return Err(Failure::failed(format!(
                     "no renewal was answered for {ttl:?}, so a lease may have ended: {error}"
@@ -393,22 +408,22 @@ fn follow(core: &ConsistentCore, leases: &[u64], mut kept: Monotonic) -> Result<
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
-    let leases = consistent_core(&args.cluster)?.leases().wait().map_err(failed)?;
+    let leases = consistent_core(&args.cluster)?.leases().wait().map_err(to_failure)?;
     let mut out = Printer::new();
     for lease in &leases {
         let (resource, group) = match &lease.claim {
             Claim::Resource(name) => (Some(name.as_str()), None),
             Claim::Group(name) => (None, Some(name.as_str())),
         };
-        let (ttl_ms, keys, holder) = (lease.time_ms, lease.keys, lease.holder.as_str());
-        let what = resource.map_or("group", |_| "resource");
+        let (ttl_ms, keys, holder) = (lease.ttl_ms, lease.keys, lease.holder.as_str());
+        let kind = resource.map_or("group", |_| "resource");
         let name = resource.or(group).unwrap_or_default();
         match args.output.output {
             Output::Json => {
                 out.object(&LeaseLine { lease: lease.lease, resource, group, holder, ttl_ms, keys })?
             }
             Output::Text => out.line(format!(
-                "{}: {what} {}, held by {}, {} s, {keys} keys",
+                "{}: {kind} {}, held by {}, {} s, {keys} keys",
                 lease.lease,
                 escaped(name.as_bytes()),
                 escaped(holder.as_bytes()),
@@ -417,11 +432,11 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-fn tasks(args: &TasksArgs) -> Result<Exit, Failure> {
-    let group = consistent_core(&args.cluster)?.group(args.group.as_str()).wait().map_err(failed)?;
+fn list_tasks(args: &TasksArgs) -> Result<Exit, Failure> {
+    let group = consistent_core(&args.cluster)?.group(args.group.as_str()).wait().map_err(to_failure)?;
     let group = group.ok_or_else(|| Failure::failed(format!("there is no group {:?}", args.group)))?;
     let mut out = Printer::new();
     for (number, task) in (0u32..).zip(&group.tasks) {
@@ -429,7 +444,12 @@ fn tasks(args: &TasksArgs) -> Result<Exit, Failure> {
         let fence = format!("{}#{number}:{}", args.group, task.token);
         match (args.output.output, lease) {
             (Output::Json, _) => {
-                out.object(&TaskLine { task: number, lease, fence, asked_back: task.asked_back })?;
+                out.object(&TaskLine {
+                    task: number,
+                    lease,
+                    fence,
+                    release_requested: task.release_requested,
+                })?;
             }
             (Output::Text, Some(lease)) => {
                 out.line(format!("task {number}: lease {lease}, fence {fence}"))?
@@ -438,35 +458,35 @@ fn tasks(args: &TasksArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn join(args: &JoinArgs) -> Result<Exit, Failure> {
     let core = consistent_core(&args.cluster)?;
-    let mut part =
-        core.join(args.group.as_str(), args.tasks.unwrap_or(0), args.ttl).wait().map_err(failed)?;
-    let token = part.token();
+    let mut membership =
+        core.join(args.group.as_str(), args.tasks.unwrap_or(0), args.ttl).wait().map_err(to_failure)?;
+    let token = membership.token();
     let leave = move || {
-        // Others get the tasks now, instead of at the end of the lease.
+        // Revoke the lease, so that other members get the tasks now instead of when it expires.
         match core.revoke(token).wait() {
-            Ok(_) => Exit::Done,
+            Ok(_) => Exit::Success,
             Err(error) => {
-                let why = format!(
+                let reason = format!(
                     "error: the group was not left: {error}. Others get the tasks when the lease ends"
                 );
-                logging::say(&why);
+                logging::eprint_line(&reason);
                 Exit::Failed
             }
         }
     };
-    interrupted::on_interruption(leave.clone())?;
-    interrupted::on_reader_gone(leave)?;
+    signals::on_interrupt(leave.clone())?;
+    signals::on_stdout_closed(leave)?;
     let mut out = Printer::new();
-    let mut say = |event: &'static str, task: Option<HeldTask>| -> Result<(), Failure> {
+    let mut print_event = |event: &'static str, task: Option<HeldTask>| -> Result<(), Failure> {
         let fence = task.map(|task| format!("{}#{}:{}", args.group, task.number, task.fence.token));
         match (args.output.output, task) {
             (Output::Json, _) => {
-                out.object(&LeaseEventLine { event, task: task.map(|task| task.number), fence })?
+                out.object(&TaskEventLine { event, task: task.map(|task| task.number), fence })?
             }
             (Output::Text, Some(task)) => {
                 out.line(format!("{event} task {}, fence {}", task.number, fence.unwrap_or_default()))?;
@@ -477,17 +497,18 @@ fn join(args: &JoinArgs) -> Result<Exit, Failure> {
         Ok(())
     };
     loop {
-        match part.wait_next().map_err(failed)? {
-            TaskEvent::Got(task) => say("got", Some(task))?,
-            TaskEvent::AskedBack(task) => {
-                say("gave_back", Some(task))?;
-                part.give_back(task).wait().map_err(failed)?;
+        match membership.wait_next().map_err(to_failure)? {
+            TaskEvent::Assigned(task) => print_event("got", Some(task))?,
+            TaskEvent::ReleaseRequested(task) => {
+                print_event("gave_back", Some(task))?;
+                membership.release_task(task).wait().map_err(to_failure)?;
             }
             _ => {
-                // An interruption ends the lease itself, and then this process.
-                let ending = interrupted::begin_end();
-                say("ended", None)?;
-                drop(ending);
+                // The interrupt handler revokes the lease itself and then exits. Taking the exit lock keeps that
+                // revocation from being reported as a lost lease.
+                let exit_guard = signals::lock_exit();
+                print_event("ended", None)?;
+                drop(exit_guard);
                 return Err(Failure::failed(format!(
                     "the lease is over: no node of the cluster has heard this program for {:?}, the lease was revoked, or the consistent core was recovered. Others may have its tasks now",
                     args.ttl

@@ -1,11 +1,12 @@
-//! `tidelog log`: creates, changes, describes and deletes logs. Other commands find their partition through this module.
+//! `tidelog log`: creates, changes, describes and deletes logs. Other commands use this module to look up their
+//! partition.
 
 use super::ClusterArgs;
 use super::append::{FenceArg, fence};
 use super::cursor::CursorLine;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
-use crate::output::{OutputArgs, about, count};
+use crate::output::{OutputArgs, count, human_size};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -16,7 +17,7 @@ use tidelog::{Cluster, Error, Log, LogOptions, Partition, RequestError};
 use tidelog_metadata::Properties;
 use tidelog_net::Client;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{At, CursorName, LogName, LogSettings, PartitionId, Suspended};
+use tidelog_types::{CursorName, LogName, LogSettings, OffsetAndEpoch, PartitionId, Suspended};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
@@ -62,10 +63,11 @@ const DELETE_EXAMPLES: &str = "Examples:
 
 All records of the log are removed, for ever. If a partition has no leader, the command names it, and the deletion goes on when it has one.";
 
-/// The time that the consistent core gets to name a log, before one node's copy of the catalog is used.
+/// How long to wait for the consistent core to resolve a log name before falling back to one node's cached copy of the
+/// catalog.
 pub(super) const CORE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that the commands for operators wait for such a copy.
-pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long operator commands wait for a cached copy of the catalog.
+pub(super) const CACHED_CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -84,7 +86,7 @@ pub(crate) enum Command {
     /// Remove the records below an offset
     #[command(after_help = TRIM_EXAMPLES)]
     Trim(TrimArgs),
-    /// End a log, so that it takes no more records
+    /// Seal a log, so that it accepts no more records
     #[command(after_help = SEAL_EXAMPLES)]
     Seal(SealArgs),
     /// Delete a log with all its records
@@ -96,7 +98,7 @@ pub(crate) enum Command {
 pub(crate) struct CommonArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Time-out for each request, including retries
+    /// Timeout for each request, including retries
     #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
     pub(super) timeout: Duration,
     #[command(flatten)]
@@ -112,7 +114,7 @@ impl CommonArgs {
         Ok(self.client()?.cluster().within(self.timeout))
     }
 
-    /// Prints an answer as JSON or as text.
+    /// Prints a result as JSON or as text.
     pub(super) fn print(&self, json: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
         Ok(self.output.print(json, text())?)
     }
@@ -128,13 +130,13 @@ pub(crate) struct NameArgs {
 }
 
 impl NameArgs {
-    /// Returns a function that says what could not be done to this log.
-    fn cannot(&self, verb: &'static str) -> impl Fn(Error) -> Failure {
+    /// Returns a function that turns an error into the failure "cannot VERB the log NAME".
+    fn failure_to(&self, verb: &'static str) -> impl Fn(Error) -> Failure {
         move |error| Failure::failed(format!("cannot {verb} the log {}: {error}", self.name))
     }
 
     fn open(&self) -> Result<Log, Failure> {
-        open(&self.common.connect()?, &self.name, self.common.timeout).map_err(self.cannot("open"))
+        open(&self.common.connect()?, &self.name, self.common.timeout).map_err(self.failure_to("open"))
     }
 }
 
@@ -142,7 +144,7 @@ impl NameArgs {
 pub(crate) struct SettingsArgs {
     #[command(flatten)]
     log: NameArgs,
-    /// Number of partitions. It can only rise. A new log has 1
+    /// Number of partitions, which can only increase. A new log has 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX as i64))]
     partitions: Option<u32>,
     /// Replicas of each partition. A new log has at least 3, or one on each node of a smaller cluster
@@ -154,13 +156,13 @@ pub(crate) struct SettingsArgs {
     /// Remove the oldest records of a partition that is larger than this
     #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
     retention_bytes: Option<Limit<u64>>,
-    /// Refuse appends to a partition that has reached this size
+    /// Reject appends to a partition that has reached this size
     #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
     quota: Option<Limit<u64>>,
-    /// Refuse records that are larger than this, at most 2MiB
+    /// Reject records that are larger than this, at most 2MiB
     #[arg(long, value_name = "B", value_parser = record_bytes)]
     record_bytes_max: Option<u32>,
-    /// Refuse appends, trims and seals without a fence
+    /// Reject appends, trims and seals without a fence
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     require_fence: Option<bool>,
     /// Let trims and retention wait until a backup has the records. This sets the cursor tidelog-next-backup in each partition
@@ -172,34 +174,41 @@ pub(crate) struct SettingsArgs {
 pub(crate) struct AlterArgs {
     #[command(flatten)]
     settings: SettingsArgs,
-    /// Resume the retention that a restore or a recovery has suspended. Records that are too old by now are removed at once
+    /// Resume retention after a restore or a recovery has suspended it. Records that have expired in the meantime are
+    /// removed at once
     #[arg(long)]
     resume_retention: bool,
 }
 
+/// Parses the value of `--record-bytes-max`.
 fn record_bytes(text: &str) -> Result<u32, String> {
     let bytes =
         u32::try_from(flag::bytes(text)?).ok().filter(|bytes| (1..=PAYLOAD_BYTES_MAX as u32).contains(bytes));
     bytes.ok_or_else(|| "the largest record must be from 1 byte to 2MiB".into())
 }
 
-/// Calls a method of a builder if its flag was given.
-fn with<B, T>(builder: B, flag: Option<T>, set: fn(B, T) -> B) -> B {
+/// Calls a builder's setter if the corresponding flag was given.
+fn set_if_given<B, T>(builder: B, flag: Option<T>, set: fn(B, T) -> B) -> B {
     flag.into_iter().fold(builder, set)
 }
 
 impl SettingsArgs {
     fn options(&self) -> LogOptions {
-        let mut options = with(LogOptions::until_trimmed(), self.partitions, LogOptions::partitions);
-        options = with(options, self.replicas, LogOptions::replicas);
-        options = with(options, self.retention_age.and_then(|limit| limit.0), LogOptions::retention_age);
-        options = with(options, self.retention_bytes.and_then(|limit| limit.0), LogOptions::retention_bytes);
-        options = with(options, self.quota.and_then(|limit| limit.0), LogOptions::quota);
-        options = with(options, self.record_bytes_max, LogOptions::record_bytes_max);
-        with(options, self.require_fence, LogOptions::require_fence)
+        let mut options = set_if_given(LogOptions::until_trimmed(), self.partitions, LogOptions::partitions);
+        options = set_if_given(options, self.replicas, LogOptions::replicas);
+        options =
+            set_if_given(options, self.retention_age.and_then(|limit| limit.0), LogOptions::retention_age);
+        options = set_if_given(
+            options,
+            self.retention_bytes.and_then(|limit| limit.0),
+            LogOptions::retention_bytes,
+        );
+        options = set_if_given(options, self.quota.and_then(|limit| limit.0), LogOptions::quota);
+        options = set_if_given(options, self.record_bytes_max, LogOptions::record_bytes_max);
+        set_if_given(options, self.require_fence, LogOptions::require_fence)
     }
 
-    fn backup_words(&self) -> &'static str {
+    fn backup_note(&self) -> &'static str {
         match self.wait_for_backup {
             Some(true) => "; trims wait for the next backup",
             Some(false) => "; trims do not wait for a backup",
@@ -208,16 +217,16 @@ impl SettingsArgs {
     }
 
     fn apply_wait_for_backup(&self, log: &Log) -> Result<(), Failure> {
-        let Some(waits) = self.wait_for_backup else { return Ok(()) };
-        let (name, failed) = (CursorName::NEXT_BACKUP, self.log.cannot("apply --wait-for-backup to"));
-        for (number, described) in log.describe().wait().map_err(&failed)? {
-            let (partition, described) = (log.partition(number), described.map_err(&failed)?);
-            match (described.cursors.iter().any(|cursor| cursor.name.as_str() == name), waits) {
+        let Some(should_wait) = self.wait_for_backup else { return Ok(()) };
+        let (name, to_failure) = (CursorName::NEXT_BACKUP, self.log.failure_to("apply --wait-for-backup to"));
+        for (number, description) in log.describe().wait().map_err(&to_failure)? {
+            let (partition, description) = (log.partition(number), description.map_err(&to_failure)?);
+            match (description.cursors.iter().any(|cursor| cursor.name.as_str() == name), should_wait) {
                 (false, true) => {
-                    partition.set_cursor(name, described.bounds.start).wait().map_err(&failed)?
+                    partition.set_cursor(name, description.bounds.start).wait().map_err(&to_failure)?
                 }
                 (true, false) => {
-                    partition.delete_cursor_with(Authority::Force, name).wait().map_err(&failed)?
+                    partition.delete_cursor_with(Authority::Force, name).wait().map_err(&to_failure)?
                 }
                 _ => {}
             }
@@ -226,13 +235,13 @@ impl SettingsArgs {
     }
 
     fn change(&self) -> LogChange {
-        let mut change = with(LogChange::new(), self.partitions, LogChange::partitions);
-        change = with(change, self.replicas, LogChange::replicas);
-        change = with(change, self.retention_age.map(|limit| limit.0), LogChange::retention_age);
-        change = with(change, self.retention_bytes.map(|limit| limit.0), LogChange::retention_bytes);
-        change = with(change, self.quota.map(|limit| limit.0), LogChange::quota);
-        change = with(change, self.record_bytes_max.map(Some), LogChange::record_bytes_max);
-        with(change, self.require_fence, LogChange::require_fence)
+        let mut change = set_if_given(LogChange::new(), self.partitions, LogChange::partitions);
+        change = set_if_given(change, self.replicas, LogChange::replicas);
+        change = set_if_given(change, self.retention_age.map(|limit| limit.0), LogChange::retention_age);
+        change = set_if_given(change, self.retention_bytes.map(|limit| limit.0), LogChange::retention_bytes);
+        change = set_if_given(change, self.quota.map(|limit| limit.0), LogChange::quota);
+        change = set_if_given(change, self.record_bytes_max.map(Some), LogChange::record_bytes_max);
+        set_if_given(change, self.require_fence, LogChange::require_fence)
     }
 }
 
@@ -240,9 +249,9 @@ impl SettingsArgs {
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     log: NameArgs,
-    /// Do not wait for the partitions, because one has lost its quorum for good. Nodes that are away must not
-    /// start again without the others: a replica serves the deleted log until its node hears of the deletion, and
-    /// records that it acknowledges meanwhile are lost
+    /// Do not wait for the partitions, because one has lost its quorum permanently. Offline nodes must not restart
+    /// without the others: a replica serves the deleted log until its node learns of the deletion, and records that it
+    /// acknowledges in the meantime are lost
     #[arg(long)]
     force: bool,
 }
@@ -251,12 +260,12 @@ pub(crate) struct DeleteArgs {
 pub(crate) struct TrimArgs {
     #[command(flatten)]
     log: NameArgs,
-    /// Number of the partition. A log with one partition needs none
+    /// Number of the partition. Optional for a log with one partition
     #[arg(long, value_name = "P")]
     partition: Option<u64>,
-    /// The first record that stays
-    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::place)]
-    before: At,
+    /// The offset of the first record to retain
+    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch)]
+    before: OffsetAndEpoch,
     #[command(flatten)]
     by: AuthorityArgs,
 }
@@ -271,10 +280,10 @@ pub(crate) struct SealArgs {
 
 #[derive(clap::Args, Debug)]
 pub(super) struct AuthorityArgs {
-    /// Act under this fence, as with `tidelog append`. An outdated token is refused
+    /// Act under this fence, as with `tidelog append`. An outdated fencing token is rejected
     #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
     fence: Option<FenceArg>,
-    /// Act without a token, even if a writer or a consumer holds one
+    /// Act without a fencing token, even if a writer or a consumer holds one
     #[arg(long, conflicts_with = "fence")]
     force: bool,
 }
@@ -282,23 +291,24 @@ pub(super) struct AuthorityArgs {
 impl AuthorityArgs {
     pub(super) fn resolve(&self, common: &CommonArgs) -> Result<Authority, Failure> {
         Ok(match &self.fence {
-            Some(fence) => fence.numbered(&common.client()?)?.into(),
+            Some(fence) => fence.resolve(&common.client()?)?.into(),
             None if self.force => Authority::Force,
             None => Authority::None,
         })
     }
 }
 
-fn awaits_backup(error: &Error) -> bool {
-    matches!(error.refusal(), Some(RequestError::HeldByCursor { name, .. }) if name.is_for_backup())
+fn is_held_for_backup(error: &Error) -> bool {
+    matches!(error.rejection(), Some(RequestError::HeldByCursor { name, .. }) if name.is_for_backup())
 }
 
-/// Returns the failure of a trim, a seal or a change of a cursor. It names the flags if a fence is missing.
-pub(super) fn refused(action: String, error: &Error) -> Failure {
+/// Builds the failure for a trim, a seal or a cursor change, with a hint if a fence is missing or a backup holds the
+/// records.
+pub(super) fn failure_with_hint(action: String, error: &Error) -> Failure {
     if *error == RequestError::FenceRequired {
         Failure::failed(format!("{action}: it is protected by a fence"))
             .advise("give the current token with --fence, or overrule its holder with --force. A new token becomes current by an append or a take-over")
-    } else if awaits_backup(error) {
+    } else if is_held_for_backup(error) {
         Failure::failed(format!("{action}: {error}")).advise(
             "repeat the trim when a backup has these records. An admin's --force removes them at once",
         )
@@ -316,18 +326,19 @@ pub(crate) struct PartitionArgs {
     /// Number of the partition in the log. Default: 0
     #[arg(long, value_name = "P", value_parser = flag::partition)]
     pub(crate) partition: Option<u64>,
-    /// Use the partition to which this key belongs
+    /// Use the partition that this routing key maps to
     #[arg(long, value_name = "K", conflicts_with = "partition")]
     pub(crate) key: Option<String>,
 }
 
-/// A partition, with the names that the user knows it by.
+/// A partition, together with the log name and partition number by which the user knows it.
 #[derive(Clone, Debug)]
 pub(crate) struct NamedPartition {
     pub(crate) log: LogName,
     pub(crate) number: u64,
     pub(crate) partition: Partition,
-    /// Whether the consistent core has not confirmed that the partition belongs to the log of this name.
+    /// Whether the name was resolved from a cached catalog, so the consistent core has not confirmed that the partition
+    /// belongs to this log.
     pub(crate) uses_cached_catalog: bool,
 }
 
@@ -349,16 +360,18 @@ impl PartitionArgs {
             partition: cluster.partition_by_id(PartitionId(number)),
             uses_cached_catalog,
         };
-        // No log has so many partitions, so this is an id: that of the core, or of a partition that has no log any more.
+        // No log has this many partitions, so the number is a partition id: that of the consistent core, or of a
+        // partition whose log no longer exists.
         if self.log.as_str() == LogName::DEFAULT && number >= PARTITIONS_MAX {
             return Ok(by_id(cluster, false));
         }
-        // The partitions of the first log have their numbers as ids. So they are found even if no node names them.
+        // The ids of the default log's partitions equal their numbers, so they can be addressed even if no node can
+        // resolve the log's name.
         let is_initial = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
         match open(cluster, &self.log, if is_initial { timeout.min(CORE_TIMEOUT) } else { timeout }) {
             Ok(log) => {
                 let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
-                look_up(cluster, &log, &self.log, number, timeout)
+                look_up_partition(cluster, &log, &self.log, number, timeout)
             }
             Err(error) if is_initial && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) => {
                 Ok(by_id(&cluster.clone().with_cached_catalog(), true))
@@ -368,35 +381,40 @@ impl PartitionArgs {
     }
 }
 
-/// The log of the partitions that an operator names.
+/// The optional `--log` flag of operator commands, which decides how partition numbers are interpreted.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LogArgs {
-    /// Name of the log in which the partition has its number. Without it, the number is an id from `tidelog status --partitions`
+    /// Name of the log that the partition number refers to. Without it, the number is an id from
+    /// `tidelog status --partitions`
     #[arg(long, value_name = "NAME")]
     pub(crate) log: Option<LogName>,
 }
 
 impl LogArgs {
-    /// Opens the log, if one is named.
+    /// Opens the log, if `--log` was given.
     pub(crate) fn open(&self, client: &Client) -> Result<Option<Log>, Failure> {
         let open = |name| {
-            let log = open(&client.cluster(), name, COPY_TIMEOUT);
+            let log = open(&client.cluster(), name, CACHED_CATALOG_TIMEOUT);
             log.map_err(|error| Failure::failed(format!("cannot open the log {name}: {error}")))
         };
         self.log.as_ref().map(open).transpose()
     }
 
-    /// Returns the id of a partition.
+    /// Resolves a partition number to a partition id.
     pub(crate) fn id(&self, client: &Client, partition: u64) -> Result<u64, Failure> {
         match self.open(client)?.zip(self.log.as_ref()) {
             Some((log, name)) => {
-                Ok(look_up(&client.cluster(), &log, name, partition, COPY_TIMEOUT)?.partition.id().get())
+                Ok(look_up_partition(&client.cluster(), &log, name, partition, CACHED_CATALOG_TIMEOUT)?
+                    .partition
+                    .id()
+                    .get())
             }
             None => Ok(partition),
         }
     }
 
-    /// Returns the id of one partition, or the ids of the whole log. `None` stands for all partitions of the cluster.
+    /// Returns the id of one partition, or the ids of all partitions of the log. `None` stands for all partitions of
+    /// the cluster.
     pub(crate) fn ids(
         &self,
         client: &Client,
@@ -411,30 +429,31 @@ impl LogArgs {
     }
 }
 
-/// Names a partition for operators: by its id, and by its log and number unless the id says that.
-pub(crate) fn named(id: u64, log: &str, number: u32) -> String {
+/// Labels a partition for operators with its id, followed by its log and number unless the id already implies them.
+pub(crate) fn partition_label(id: u64, log: &str, number: u32) -> String {
     match id < PARTITIONS_MAX || log.is_empty() {
         true => format!("partition {}", PartitionId(id)),
         false => format!("partition {id} ({log}/{number})"),
     }
 }
 
-/// Opens a log. Partitions serve without the consistent core, so a core without a majority must not stop the command.
+/// Opens a log, falling back to a cached catalog. Partitions stay available without the consistent core, so a core that
+/// has lost its quorum must not stop the command.
 pub(super) fn open(cluster: &Cluster, name: &LogName, timeout: Duration) -> Result<Log, Error> {
     match cluster.open_log(name.as_str()).wait_timeout(timeout.min(CORE_TIMEOUT)) {
-        answered @ (Ok(_) | Err(Error::NoSuchLog { .. })) => answered,
+        definitive @ (Ok(_) | Err(Error::NoSuchLog { .. })) => definitive,
         Err(error) if error.is_denied() => Err(error),
-        // The client's own time-out is to come first, because its error has the answers of the nodes. A node that is down
-        // takes a further second.
+        // Wait a little longer, so that the client's own timeout fires first, because its error includes the nodes'
+        // responses. A node that is down adds another second.
         Err(_) => cluster
-            .open_log_known(name.as_str())
+            .open_log_cached(name.as_str())
             .wait_timeout(timeout.saturating_add(timeout / 10 + CORE_TIMEOUT)),
     }
 }
 
-/// Finds a partition of a log that may come from a cached catalog. The log may have grown since, so only the consistent core
-/// can say that the partition does not exist.
-fn look_up(
+/// Looks up a partition of a log that may come from a cached catalog. The log may have gained partitions since then, so
+/// only the consistent core can confirm that the partition does not exist.
+fn look_up_partition(
     cluster: &Cluster,
     log: &Log,
     name: &LogName,
@@ -442,15 +461,15 @@ fn look_up(
     timeout: Duration,
 ) -> Result<NamedPartition, Failure> {
     if !log.uses_cached_catalog() || number < log.partition_count().into() {
-        return found_in(log, name, number);
+        return partition_in(log, name, number);
     }
     let log = cluster.open_log(name.as_str()).wait_timeout(timeout).map_err(|error| {
         Failure::failed(format!("cannot look up partition {number} of the log {name}: {error}"))
     })?;
-    found_in(&log, name, number)
+    partition_in(&log, name, number)
 }
 
-fn found_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Failure> {
+fn partition_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Failure> {
     let partition =
         u32::try_from(number).ok().and_then(|number| log.get_partition(number)).ok_or_else(|| {
             let partitions = count(log.partition_count().into(), "partition");
@@ -492,7 +511,7 @@ struct Settings {
 #[derive(Serialize)]
 struct PartitionLine {
     partition: u32,
-    /// The id by which `tidelog status --partitions` and the commands for operators name the partition.
+    /// The id by which `tidelog status --partitions` and the operator commands refer to the partition.
     id: u64,
     #[serde(flatten)]
     state: Option<PartitionState>,
@@ -504,7 +523,8 @@ struct PartitionLine {
 struct PartitionState {
     start: u64,
     end: u64,
-    era: u64,
+    #[serde(rename = "era")]
+    recovery_epoch: u64,
     sealed: bool,
     bytes: u64,
     leader: u64,
@@ -526,7 +546,7 @@ impl LogLine<'_> {
         }
     }
 
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         let (partitions, replicas) = (
             count(self.partition_count.into(), "partition"),
             count(self.settings.replicas.into(), "replica"),
@@ -540,36 +560,37 @@ impl LogLine<'_> {
         format!(
             "{}: {partitions}, {replicas}, {}{compact}{deleting}",
             self.name,
-            settings_words(&self.settings.enforced)
+            describe_settings(&self.settings.enforced)
         )
     }
 }
 
 /// Describes the settings that the partitions of a log enforce.
-pub(crate) fn settings_words(settings: &LogSettings) -> String {
-    let size = |bytes: NonZeroU64| about(bytes.get());
+pub(crate) fn describe_settings(settings: &LogSettings) -> String {
+    let size = |bytes: NonZeroU64| human_size(bytes.get());
     let age = settings
         .retention_age_ms
-        .map(|ms| tidelog::config::unit::duration_text(Duration::from_millis(ms.get())));
-    let kept: Vec<String> = age.into_iter().chain(settings.retention_bytes.map(size)).collect();
-    let largest = settings.record_bytes_max;
+        .map(|ms| tidelog::config::unit::format_duration(Duration::from_millis(ms.get())));
+    let retention_limits: Vec<String> = age.into_iter().chain(settings.retention_bytes.map(size)).collect();
+    let record_bytes_max = settings.record_bytes_max;
     let parts = [
-        Some(if kept.is_empty() {
+        Some(if retention_limits.is_empty() {
             "kept until trimmed".into()
         } else {
-            format!("retention {}", kept.join(" or "))
+            format!("retention {}", retention_limits.join(" or "))
         }),
         (settings.suspended == Suspended::Retention).then(|| "retention suspended".into()),
         settings.is_restoring().then(|| "being restored".into()),
         settings.quota_bytes.map(|quota| format!("quota {}", size(quota))),
-        ((largest as usize) < PAYLOAD_BYTES_MAX).then(|| format!("records up to {}", about(largest.into()))),
+        ((record_bytes_max as usize) < PAYLOAD_BYTES_MAX)
+            .then(|| format!("records up to {}", human_size(record_bytes_max.into()))),
         settings.require_fence.then(|| "fence required".into()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 impl PartitionLine {
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         let Some(state) = &self.state else {
             return format!(
                 "partition {} (id {}): {}",
@@ -579,33 +600,34 @@ impl PartitionLine {
             );
         };
         let PartitionState { start, end, leader, .. } = state;
-        let mut words = format!(
+        let mut text = format!(
             "partition {} (id {}): offsets {start}..{end}, {}, led by node {leader}",
             self.partition,
             self.id,
-            about(state.bytes)
+            human_size(state.bytes)
         );
-        words.extend(state.sealed.then_some(", sealed"));
-        words.extend(state.writer_token.map(|token| format!(", writer's token {token}")));
-        words.extend(state.cursors.iter().map(|cursor| format!("\n  {}", cursor.words())));
-        words
+        text.extend(state.sealed.then_some(", sealed"));
+        text.extend(state.writer_token.map(|token| format!(", writer's token {token}")));
+        text.extend(state.cursors.iter().map(|cursor| format!("\n  {}", cursor.describe())));
+        text
     }
 }
 
-/// Describes each partition of a log. A partition that does not answer does not hide the others.
-fn describe(log: &Log) -> Result<Vec<PartitionLine>, Error> {
-    let lines = log.describe().wait()?.into_iter().map(|(number, answer)| {
-        let state = answer.as_ref().ok().map(|described| PartitionState {
-            start: described.bounds.start.get(),
-            end: described.bounds.end.get(),
-            era: described.bounds.era.get(),
-            sealed: described.bounds.sealed,
-            bytes: described.bytes,
-            leader: described.leader.get(),
-            writer_token: described.writer_token,
-            cursors: described.cursors.iter().map(CursorLine::of).collect(),
+/// Describes each partition of a log. A partition that does not respond gets an error line, so that it does not hide
+/// the others.
+fn describe_partitions(log: &Log) -> Result<Vec<PartitionLine>, Error> {
+    let lines = log.describe().wait()?.into_iter().map(|(number, result)| {
+        let state = result.as_ref().ok().map(|description| PartitionState {
+            start: description.bounds.start.get(),
+            end: description.bounds.end.get(),
+            recovery_epoch: description.bounds.recovery_epoch.get(),
+            sealed: description.bounds.sealed,
+            bytes: description.bytes,
+            leader: description.leader.get(),
+            writer_token: description.writer_token,
+            cursors: description.cursors.iter().map(CursorLine::of).collect(),
         });
-        let error = answer.err().map(|error| error.to_string());
+        let error = result.err().map(|error| error.to_string());
         PartitionLine { partition: number, id: log.partition(number).id().get(), state, error }
     });
     Ok(lines.collect())
@@ -615,9 +637,11 @@ fn describe(log: &Log) -> Result<Vec<PartitionLine>, Error> {
 fn seal(SealArgs { log: args, by }: &SealArgs) -> Result<Exit, Failure> {
     let (name, mut sealed, mut failed) = (&args.name, 0, Vec::new());
     let by = by.resolve(&args.common)?;
-    let answers = args.open()?.seal_with(by).wait();
-    for (number, answer) in answers.map_err(|error| refused(format!("cannot seal the log {name}"), &error))? {
-        match answer.map(|bounds| bounds.end) {
+    let results = args.open()?.seal_with(by).wait();
+    for (number, result) in
+        results.map_err(|error| failure_with_hint(format!("cannot seal the log {name}"), &error))?
+    {
+        match result.map(|bounds| bounds.end) {
             Ok(end) => {
                 let json = serde_json::json!({ "log": name, "partition": number, "end": end });
                 let text = || format!("partition {number} of the log {name} is sealed at offset {end}");
@@ -629,27 +653,28 @@ fn seal(SealArgs { log: args, by }: &SealArgs) -> Result<Exit, Failure> {
     }
     if let [(number, error), others @ ..] = &failed[..] {
         let more = if others.is_empty() { String::new() } else { format!(", and {} more", others.len()) };
-        let failure = refused(format!("cannot seal partition {number} of the log {name}{more}"), error);
+        let failure =
+            failure_with_hint(format!("cannot seal partition {number} of the log {name}{more}"), error);
         return Err(failure.advise("give the command again"));
     } else if sealed > 1 {
-        args.common.output.sum_up(format!("all {sealed} partitions of the log {name} are sealed"))?;
+        args.common.output.print_summary(format!("all {sealed} partitions of the log {name} are sealed"))?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    allow_closed_stdout(carry_out(command))
+    allow_closed_stdout(execute(command))
 }
 
-fn carry_out(command: Command) -> Result<Exit, Failure> {
+fn execute(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Create(args) => {
             let NameArgs { name, common } = &args.log;
             let log = common.connect()?.create_log(name.as_str(), args.options()).wait();
-            let log = log.map_err(args.log.cannot("create"))?;
+            let log = log.map_err(args.log.failure_to("create"))?;
             args.apply_wait_for_backup(&log)?;
             let line = LogLine::of(log.info());
-            common.print(&line, || format!("created {}{}", line.words(), args.backup_words()))?;
+            common.print(&line, || format!("created {}{}", line.describe(), args.backup_note()))?;
         }
         Command::Alter(AlterArgs { settings: args, resume_retention }) => {
             let change = if resume_retention { args.change().resume_retention() } else { args.change() };
@@ -658,26 +683,27 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
                 return Err(Failure::usage("nothing to change: name a setting, such as --retention-age 24h"));
             }
             let log = common.connect()?.alter_log(name.as_str(), change).wait();
-            let log = log.map_err(args.log.cannot("alter"))?;
+            let log = log.map_err(args.log.failure_to("alter"))?;
             args.apply_wait_for_backup(&log)?;
             let line = LogLine::of(log.info());
-            common.print(&line, || format!("altered {}{}", line.words(), args.backup_words()))?;
+            common.print(&line, || format!("altered {}{}", line.describe(), args.backup_note()))?;
         }
         Command::List(args) => {
             let logs = args.connect()?.list_logs().wait();
             for info in logs.map_err(|error| Failure::failed(format!("cannot list the logs: {error}")))? {
                 let line = LogLine::of(&info);
-                args.print(&line, || line.words())?;
+                args.print(&line, || line.describe())?;
             }
         }
         Command::Describe(args) => {
             let log = args.open()?;
-            let partitions = describe(&log).map_err(args.cannot("describe"))?;
+            let partitions = describe_partitions(&log).map_err(args.failure_to("describe"))?;
             let line = LogLine { partitions, ..LogLine::of(log.info()) };
             args.common.print(&line, || {
-                let head = [line.words(), format!("id {}", line.id)];
-                head.into_iter()
-                    .chain(line.partitions.iter().map(PartitionLine::words))
+                let header = [line.describe(), format!("id {}", line.id)];
+                header
+                    .into_iter()
+                    .chain(line.partitions.iter().map(PartitionLine::describe))
                     .collect::<Vec<_>>()
                     .join("\n")
             })?;
@@ -688,36 +714,42 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
         Command::Trim(args) => {
             let (log, name) = (args.log.open()?, &args.log.name);
             if args.partition.is_none() && log.partition_count() > 1 {
-                let why = format!(
+                let reason = format!(
                     "the log {name} has {} partitions, each with its own offsets",
                     log.partition_count()
                 );
-                return Err(Failure::usage(why).advise("name one with --partition"));
+                return Err(Failure::usage(reason).advise("name one with --partition"));
             }
             let common = &args.log.common;
-            let found = look_up(&common.connect()?, &log, name, args.partition.unwrap_or(0), common.timeout)?;
+            let target = look_up_partition(
+                &common.connect()?,
+                &log,
+                name,
+                args.partition.unwrap_or(0),
+                common.timeout,
+            )?;
             let by = args.by.resolve(common)?;
-            let trim = |by| found.partition.trim_with(by, args.before).wait().map(|bounds| bounds.start);
+            let trim = |by| target.partition.trim_with(by, args.before).wait().map(|bounds| bounds.start);
             let start = match trim(by) {
-                Err(error) if by == Authority::Force && awaits_backup(&error) => trim(Authority::Admin)
+                Err(error) if by == Authority::Force && is_held_for_backup(&error) => trim(Authority::Admin)
                     .inspect(|_| {
-                        crate::logging::say(
+                        crate::logging::eprint_line(
                             "warning: the trim has removed records that were kept for a backup",
                         )
                     }),
                 trimmed => trimmed,
             };
-            let start = start.map_err(|error| refused(format!("cannot trim {found}"), &error))?;
-            let json = serde_json::json!({ "log": name, "partition": found.number, "start": start });
-            args.log.common.print(&json, || format!("{found} begins at offset {start}"))?;
+            let start = start.map_err(|error| failure_with_hint(format!("cannot trim {target}"), &error))?;
+            let json = serde_json::json!({ "log": name, "partition": target.number, "start": start });
+            args.log.common.print(&json, || format!("{target} begins at offset {start}"))?;
         }
         Command::Seal(args) => return seal(&args),
         Command::Delete(DeleteArgs { log: args, force }) => {
             let delete = if force { Cluster::delete_log_by_force } else { Cluster::delete_log };
-            delete(&args.common.connect()?, args.name.as_str()).wait().map_err(args.cannot("delete"))?;
+            delete(&args.common.connect()?, args.name.as_str()).wait().map_err(args.failure_to("delete"))?;
             let json = serde_json::json!({ "name": args.name, "state": "deleted" });
             args.common.print(&json, || format!("deleted {}", args.name))?;
         }
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

@@ -1,4 +1,4 @@
-//! `tidelog completions` and `tidelog man`: the help of the commands, for shells and for `man`.
+//! `tidelog completions` and `tidelog man`: generate shell completions and man pages.
 
 use crate::failure::{Exit, Failure};
 use crate::output::{OutputArgs, count, ignore_broken_pipe};
@@ -31,40 +31,40 @@ pub(crate) struct ManArgs {
     output: OutputArgs,
 }
 
-pub(crate) fn completions(args: &CompletionsArgs, mut program: clap::Command) -> Result<Exit, Failure> {
-    // The generator panics if it cannot write.
+pub(crate) fn completions(args: &CompletionsArgs, mut command: clap::Command) -> Result<Exit, Failure> {
+    // Generate into a buffer, because the generator panics if a write fails.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut program, "tidelog", &mut script);
+    clap_complete::generate(args.shell, &mut command, "tidelog", &mut script);
     ignore_broken_pipe(std::io::stdout().write_all(&script))?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-pub(crate) fn man(args: &ManArgs, program: clap::Command) -> Result<Exit, Failure> {
-    let (mut program, dir) = (program.disable_help_subcommand(true), args.dir.display());
-    program.build();
-    let pages = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&program, &args.dir));
+pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<Exit, Failure> {
+    let (mut command, dir) = (command.disable_help_subcommand(true), args.dir.display());
+    command.build();
+    let pages = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&command, &args.dir));
     let pages = pages.map_err(|error| Failure::failed(format!("cannot write to {dir}: {error}")))?;
     args.output
         .print(&serde_json::json!({ "pages": pages }), format!("wrote {} to {dir}", count(pages, "page")))?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// Writes the pages of a command and of its subcommands. Returns their number.
+/// Writes the man pages of a command and of its subcommands, and returns how many were written.
 fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<u64> {
     let man = clap_mangen::Man::new(command.clone()).source(concat!("tidelog ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
     man.render(&mut page)?;
-    let line = |line: &str| match line {
+    let fix_line = |fix_line: &str| match fix_line {
         ".SH EXTRA" => ".SH EXAMPLES\n".to_owned(),
         "Example:" | "Examples:" => String::new(),
-        // An example that is filled or hyphenated could not be pasted.
-        _ if line.starts_with("  ") => format!(".nf\n{line}\n.fi\n"),
-        _ => format!("{line}\n"),
+        // Use no-fill mode, because an example that is reflowed or hyphenated could not be pasted into a shell.
+        _ if fix_line.starts_with("  ") => format!(".nf\n{fix_line}\n.fi\n"),
+        _ => format!("{fix_line}\n"),
     };
     std::fs::write(
         dir.join(man.get_filename()),
-        String::from_utf8_lossy(&page).lines().map(line).collect::<String>(),
+        String::from_utf8_lossy(&page).lines().map(fix_line).collect::<String>(),
     )?;
-    let mut listed = command.get_subcommands().filter(|sub| !sub.is_hide_set());
-    listed.try_fold(1, |pages, sub| Ok(pages + write_pages(sub, dir)?))
+    let mut visible = command.get_subcommands().filter(|sub| !sub.is_hide_set());
+    visible.try_fold(1, |pages, sub| Ok(pages + write_pages(sub, dir)?))
 }

@@ -1,28 +1,29 @@
-//! `tidelog member` and `tidelog partition`: the nodes of a cluster, and the members of partitions.
+//! `tidelog member` and `tidelog partition`: cluster membership, and the replica sets of partitions.
 //!
-//! Nodes join and leave as a whole, and the consistent core moves the partitions: see [`orders`]. Only
-//! `partition reconfigure` changes the members of a partition without the core, for emergencies.
+//! Nodes join and leave the cluster as a whole, and the consistent core (the Raft group that holds the cluster's
+//! metadata) then moves the partitions: see [`requests`]. Only `partition reconfigure`, which is meant for emergencies,
+//! changes a partition's members without the core.
 
 pub(crate) mod forecast;
-pub(crate) mod orders;
 pub(crate) mod partitions;
 pub(crate) mod recover;
+pub(crate) mod requests;
 pub(crate) mod target;
 
 use super::ClusterArgs;
-use super::log::{COPY_TIMEOUT, CORE_TIMEOUT, LogArgs, named};
+use super::log::{CACHED_CATALOG_TIMEOUT, CORE_TIMEOUT, LogArgs, partition_label};
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::node_survey::reachable_statuses;
 use crate::output::{Output, OutputArgs, Printer};
 use crate::progress::WaitIndicator;
-use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::internal::request::{
-    AdminReply, Level, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError,
+    AdminReply, ConsistencyLevel, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError,
 };
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest, Error};
@@ -65,13 +66,13 @@ pub(crate) enum Command {
     List(ListArgs),
     /// Add a node, or the nodes of a host, to the cluster
     #[command(after_help = ADD_EXAMPLES)]
-    Add(orders::AddArgs),
+    Add(requests::AddArgs),
     /// Remove a node, or the nodes of a host, from the cluster
     #[command(after_help = REMOVE_EXAMPLES)]
-    Remove(orders::RemoveArgs),
+    Remove(requests::RemoveArgs),
     /// Replace a node's lost data directory with a new one
     #[command(after_help = REPLACE_EXAMPLES)]
-    Replace(orders::ReplaceArgs),
+    Replace(requests::ReplaceArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -103,7 +104,7 @@ struct MoveOptionArgs {
 
 pub(crate) type Nodes = BTreeSet<u64>;
 
-/// Voters and learners.
+/// The voters and learners of a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct Members {
     voters: Nodes,
@@ -111,22 +112,26 @@ struct Members {
 }
 
 impl Members {
-    /// Returns the members after the next step towards `wanted`. The core's moves take the same steps.
-    fn step_towards(&self, wanted: &Members) -> Members {
+    /// Returns the members after the next step towards `desired`. The consistent core takes the same steps when it
+    /// moves a partition.
+    fn step_towards(&self, desired: &Members) -> Members {
         let ids = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect();
-        let of = |it: &Members| tidelog_metadata::Members::new(ids(&it.voters), ids(&it.learners), |_| 0);
-        Members::of(&of(self).step_towards(&of(wanted)))
+        let to_metadata =
+            |it: &Members| tidelog_metadata::Members::new(ids(&it.voters), ids(&it.learners), |_| 0);
+        Members::of(&to_metadata(self).step_towards(&to_metadata(desired)))
     }
 
     fn of(members: &tidelog_metadata::Members) -> Members {
-        let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
-        Members { voters: set(&members.voters), learners: set(&members.learners) }
+        let to_set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
+        Members { voters: to_set(&members.voters), learners: to_set(&members.learners) }
     }
 
     fn text(&self) -> String {
         match self.learners.is_empty() {
-            true => format!("voters {}", names(&self.voters)),
-            false => format!("voters {}, learners {}", names(&self.voters), names(&self.learners)),
+            true => format!("voters {}", format_nodes(&self.voters)),
+            false => {
+                format!("voters {}, learners {}", format_nodes(&self.voters), format_nodes(&self.learners))
+            }
         }
     }
 }
@@ -135,7 +140,7 @@ impl Members {
 #[derive(Clone, Debug, Serialize)]
 struct MembersView {
     partition: u64,
-    /// The partition's log, which is empty for the consistent core, and its number there.
+    /// The partition's log, which is empty for the consistent core, and the partition's number in that log.
     log: String,
     number: u32,
     configuration: u64,
@@ -157,60 +162,61 @@ struct DryRunOutput<'a> {
 
 impl MembersView {
     fn of(status: &PartitionStatus, leader: u64) -> MembersView {
-        let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
+        let to_set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
         MembersView {
             partition: status.partition.get(),
             log: status.log.clone(),
             number: status.number,
             configuration: status.configuration.get(),
             leader,
-            voters: set(&status.voters),
-            outgoing: set(&status.outgoing),
-            learners: set(&status.learners),
+            voters: to_set(&status.voters),
+            outgoing: to_set(&status.outgoing),
+            learners: to_set(&status.learners),
         }
     }
 
     fn text(&self) -> String {
         let learners = match self.learners.is_empty() {
             true => String::new(),
-            false => format!(", learners {}", names(&self.learners)),
+            false => format!(", learners {}", format_nodes(&self.learners)),
         };
         let outgoing = match self.outgoing.is_empty() {
             true => String::new(),
-            false => format!(" (changing from {})", names(&self.outgoing)),
+            false => format!(" (changing from {})", format_nodes(&self.outgoing)),
         };
         format!(
             "{}: voters {}{outgoing}{learners}, led by node {}, configuration {}",
-            named(self.partition, &self.log, self.number),
-            names(&self.voters),
+            partition_label(self.partition, &self.log, self.number),
+            format_nodes(&self.voters),
             self.leader,
             self.configuration
         )
     }
 }
 
-/// The partitions among `wanted` that have no view, in words; empty if there are none.
-fn without(wanted: &BTreeSet<u64>, views: &[MembersView]) -> String {
-    let led: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
-    let missing: Vec<String> = wanted.difference(&led).map(|id| PartitionId(*id).to_string()).collect();
+/// Describes the partitions among `requested` for which no leader has reported a view. Empty if there are none.
+fn describe_leaderless(requested: &BTreeSet<u64>, views: &[MembersView]) -> String {
+    let with_leader: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
+    let missing: Vec<String> =
+        requested.difference(&with_leader).map(|id| PartitionId(*id).to_string()).collect();
     match &missing[..] {
         [] => String::new(),
         [one] => format!("partition {one}"),
-        [first @ .., _] if first.len() >= NAMED_MAX => {
-            format!("{} partitions: {}, …", missing.len(), missing[..NAMED_MAX].join(", "))
+        [first @ .., _] if first.len() >= LISTED_PARTITIONS_MAX => {
+            format!("{} partitions: {}, …", missing.len(), missing[..LISTED_PARTITIONS_MAX].join(", "))
         }
         all => format!("the partitions {}", all.join(", ")),
     }
 }
 
-/// Most partitions that a message names.
-const NAMED_MAX: usize = 10;
+/// The maximum number of partitions listed in a message.
+const LISTED_PARTITIONS_MAX: usize = 10;
 
-fn names(nodes: &Nodes) -> String {
+fn format_nodes(nodes: &Nodes) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// A client of the cluster, with a cache of the partitions' leaders.
+/// A cluster client for membership commands, with a cache of the partitions' leaders.
 pub(crate) struct MembersClient<'a> {
     pub(crate) client: Client,
     args: &'a ClusterArgs,
@@ -231,16 +237,16 @@ impl MembersClient<'_> {
         let newest =
             nodes.iter().max_by_key(|node| node.map_version).map(|node| node.node).unwrap_or_default();
         let ids: Vec<PartitionId> =
-            match map.or_else(|_| core.partitions_known_by(newest).wait_timeout(COPY_TIMEOUT)) {
+            match map.or_else(|_| core.partitions_known_by(newest).wait_timeout(CACHED_CATALOG_TIMEOUT)) {
                 Ok(views) => views.iter().map(|view| view.partition).collect(),
                 Err(_) => nodes.iter().flat_map(|node| &node.partitions).map(|p| p.partition).collect(),
             };
         Ok(ids.into_iter().chain([PartitionId::CORE]).map(PartitionId::get).collect())
     }
 
-    /// Returns the status of each node that answers.
+    /// Returns the status of each node that responds.
     pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
-        let nodes = nodes_of(&self.client, &self.args.cluster)?;
+        let nodes = reachable_statuses(&self.client, &self.args.cluster)?;
         if nodes.is_empty() {
             return Err(Failure::failed("no node of the cluster answers")
                 .advise("see with `tidelog status` which nodes run"));
@@ -248,20 +254,20 @@ impl MembersClient<'_> {
         Ok(nodes)
     }
 
-    /// The newest version of the partition map that a node knows.
+    /// Returns the newest version of the partition map that any responding node knows.
     fn map_version(&self) -> Result<u64, Failure> {
         Ok(self.nodes()?.iter().filter_map(|node| node.map_version).max().unwrap_or(0))
     }
 
-    /// The nodes of the cluster, as members of the consistent core.
+    /// Returns the nodes of the cluster, which are the members of the consistent core.
     fn members(&self) -> Result<Nodes, Failure> {
         let core = PartitionId::CORE.get();
-        // A leadership transfer may be in progress.
-        let until = clock::now().after(ELECTION);
+        // Wait for a leader, because a leadership transfer may be in progress.
+        let deadline = clock::now().after(ELECTION_WAIT);
         let view = loop {
-            match self.look(core)? {
+            match self.fetch_view(core)? {
                 Some(view) => break view,
-                None if clock::now() < until => std::thread::park_timeout(LOOK),
+                None if clock::now() < deadline => std::thread::park_timeout(POLL_INTERVAL),
                 None => {
                     return Err(Failure::failed("no node that answers leads the consistent core")
                         .advise("see `tidelog status`"));
@@ -272,73 +278,76 @@ impl MembersClient<'_> {
     }
 
     /// Fails if `node` is not a member of the cluster.
-    pub(crate) fn expect_member(&self, node: u64) -> Result<(), Failure> {
+    pub(crate) fn check_member(&self, node: u64) -> Result<(), Failure> {
         match self.members()?.contains(&node) {
             true => Ok(()),
             false => Err(Failure::failed(format!("node {node} is no member of the cluster"))),
         }
     }
 
-    /// Returns the members of one partition. Asks the last known leader first, because asking all nodes takes a second
-    /// if one does not answer.
-    fn look(&self, partition: u64) -> Result<Option<MembersView>, Failure> {
-        let before = self.leaders.borrow().get(&partition).copied();
-        if let Some(leader) = before {
+    /// Returns the members of one partition, or `None` if no responding node leads it. Tries the last known leader
+    /// first, because querying all nodes takes a second if one of them does not respond.
+    fn fetch_view(&self, partition: u64) -> Result<Option<MembersView>, Failure> {
+        let cached_leader = self.leaders.borrow().get(&partition).copied();
+        if let Some(leader) = cached_leader {
             let status = ClientRequest::status_from(Target::Node(NodeId(leader)), PartitionId(partition));
-            if let Ok(Reply::Status(node)) = self.client.request(status.within(LEADER)).wait() {
-                let own = node
+            if let Ok(Reply::Status(node)) = self.client.request(status.within(LEADER_TIMEOUT)).wait() {
+                let leader_replica = node
                     .partitions
                     .iter()
                     .find(|p| p.partition.get() == partition && p.role == ReplicaRole::Leader);
-                if let Some(own) = own {
-                    return Ok(Some(MembersView::of(own, leader)));
+                if let Some(leader_replica) = leader_replica {
+                    return Ok(Some(MembersView::of(leader_replica, leader)));
                 }
             }
         }
-        let view = self.views(Some(&[partition].into()))?.into_iter().next();
+        let view = self.fetch_views(Some(&[partition].into()))?.into_iter().next();
         if let Some(view) = &view {
             self.leaders.borrow_mut().insert(partition, view.leader);
         }
         Ok(view)
     }
 
-    /// The partitions that some node leads: all, or those among `only`.
-    fn views(&self, only: Option<&BTreeSet<u64>>) -> Result<Vec<MembersView>, Failure> {
-        let nodes = nodes_of(&self.client, &self.args.cluster)?;
-        let mut led = BTreeMap::new();
+    /// Returns a view of each partition that has a leader, restricted to `filter` if it is given.
+    fn fetch_views(&self, filter: Option<&BTreeSet<u64>>) -> Result<Vec<MembersView>, Failure> {
+        let nodes = reachable_statuses(&self.client, &self.args.cluster)?;
+        let mut by_partition = BTreeMap::new();
         for node in &nodes {
-            let replicas =
-                node.partitions.iter().filter(|p| only.is_none_or(|only| only.contains(&p.partition.get())));
+            let replicas = node
+                .partitions
+                .iter()
+                .filter(|p| filter.is_none_or(|filter| filter.contains(&p.partition.get())));
             for p in replicas.filter(|p| p.role == ReplicaRole::Leader) {
-                // A leader of an earlier generation is deposed, and does not know it yet.
-                if led.get(&p.partition).is_none_or(|(generation, _)| *generation < p.generation) {
-                    led.insert(p.partition, (p.generation, MembersView::of(p, node.node.get())));
+                // Prefer the newest generation, because the leader of an earlier one has been deposed and does not know
+                // it yet.
+                if by_partition.get(&p.partition).is_none_or(|(generation, _)| *generation < p.generation) {
+                    by_partition.insert(p.partition, (p.generation, MembersView::of(p, node.node.get())));
                 }
             }
         }
-        Ok(led.into_values().map(|(_, view)| view).collect())
+        Ok(by_partition.into_values().map(|(_, view)| view).collect())
     }
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::List(args) => list(&args),
-        Command::Add(args) => orders::add(&args),
-        Command::Replace(args) => orders::replace(&args),
-        Command::Remove(args) => orders::remove(&args),
+        Command::Add(args) => requests::add(&args),
+        Command::Replace(args) => requests::replace(&args),
+        Command::Remove(args) => requests::remove(&args),
     }
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let only = args.log.ids(&cluster.client, args.partition)?;
-    let wanted = only.clone().map_or_else(|| cluster.partitions(), Ok)?;
-    // A leadership transfer may be in progress.
-    let until = clock::now().after(ELECTION);
-    let mut views = cluster.views(only.as_ref())?;
-    while !without(&wanted, &views).is_empty() && clock::now() < until {
-        std::thread::park_timeout(LOOK);
-        views = cluster.views(only.as_ref())?;
+    let filter = args.log.ids(&cluster.client, args.partition)?;
+    let requested = filter.clone().map_or_else(|| cluster.partitions(), Ok)?;
+    // Wait for leaders, because a leadership transfer may be in progress.
+    let deadline = clock::now().after(ELECTION_WAIT);
+    let mut views = cluster.fetch_views(filter.as_ref())?;
+    while !describe_leaderless(&requested, &views).is_empty() && clock::now() < deadline {
+        std::thread::park_timeout(POLL_INTERVAL);
+        views = cluster.fetch_views(filter.as_ref())?;
     }
     let mut out = Printer::new();
     for view in &views {
@@ -348,36 +357,36 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    let missing = without(&wanted, &views);
+    let missing = describe_leaderless(&requested, &views);
     if !missing.is_empty() {
         return Err(Failure::failed(format!("no node that answers leads {missing}")));
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// The interval between two polls of a change in progress.
-pub(crate) const LOOK: Duration = Duration::from_millis(100);
-/// Time that a leader has to answer before all nodes are asked.
-const LEADER: Duration = Duration::from_millis(500);
-/// The time for which a read-only query waits for a leader.
-const ELECTION: Duration = Duration::from_secs(3);
-/// Time that a single request may take; then the leader is looked for again.
-const REQUEST: Duration = Duration::from_secs(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the last known leader has to respond before all nodes are queried.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a read-only query waits for a leader to be elected.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
+/// The timeout of a single request, after which the leader is looked up again.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time-out of the next request of a command that ends at `until`. It is at least a second, so `--timeout 0s` still
-/// asks once.
-fn request_time(until: Monotonic) -> Duration {
-    until.since(clock::now()).clamp(Duration::from_secs(1), REQUEST)
+/// Returns the timeout for the next request of a command that must end at `deadline`. It is at least one second, so
+/// that `--timeout 0s` still sends one request.
+fn request_timeout(deadline: Monotonic) -> Duration {
+    deadline.since(clock::now()).clamp(Duration::from_secs(1), REQUEST_TIMEOUT)
 }
 
-/// Fails if the cluster says that there is no such partition. Any other answer, or none, passes.
+/// Fails if the cluster reports that the partition does not exist. Any other response, or none, is accepted.
 fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
-    let read =
-        ClientRequest::read(PartitionId(partition), ..Offset::ZERO, Level::Linearizable).within(REQUEST);
+    let read = ClientRequest::read(PartitionId(partition), ..Offset::ZERO, ConsistencyLevel::Linearizable)
+        .within(REQUEST_TIMEOUT);
     match client.request(read).wait() {
-        Err(Error::Refused(error @ RequestError::NoSuchPartition(_))) => Err(Failure::failed(error)),
-        // The id may come from a cached catalog, so this says nothing about the log that the operator has named.
-        Err(Error::Refused(RequestError::LogDeleted)) => {
+        Err(Error::Rejected(error @ RequestError::NoSuchPartition(_))) => Err(Failure::failed(error)),
+        // The id may come from a cached catalog, so this does not mean that the log named by the operator was deleted.
+        Err(Error::Rejected(RequestError::LogDeleted)) => {
             Err(Failure::failed(format!("partition {partition} does not exist any more"))
                 .advise("`tidelog status --partitions` lists the current partitions"))
         }
@@ -385,135 +394,143 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     }
 }
 
-/// Changes the members step by step until each partition has the wanted ones. The change is based on the configuration
-/// `expect`, so it stops if another party changes the members.
-fn reach(
+/// Changes the members step by step until each partition has the desired ones. The change is conditional on the
+/// configuration `expected_configuration`, so it stops if someone else changes the members.
+fn reconfigure_to(
     cluster: &MembersClient<'_>,
-    how: &MoveOptionArgs,
+    options: &MoveOptionArgs,
     partitions: &[u64],
-    expect: u64,
+    expected_configuration: u64,
     force: bool,
-    wanted: impl Fn(&MembersView) -> Members,
+    desired: impl Fn(&MembersView) -> Members,
 ) -> Result<Exit, Failure> {
-    let until = clock::now().after(how.timeout);
+    let deadline = clock::now().after(options.timeout);
     for &partition in partitions {
-        let mut why = "no node that answers leads it".to_owned();
-        let mut wait = None;
-        // The members that this command has found or asked for.
-        let mut own: Vec<Members> = Vec::new();
+        let mut explanation = "no node that answers leads it".to_owned();
+        let mut indicator = None;
+        // The member sets that this command has found or requested. Any other set means a concurrent change.
+        let mut known_members: Vec<Members> = Vec::new();
         loop {
-            let view = cluster.look(partition)?;
+            let view = cluster.fetch_view(partition)?;
             match &view {
-                None if wait.is_none() => check_exists(&cluster.client, partition)?,
+                None if indicator.is_none() => check_exists(&cluster.client, partition)?,
                 None => {}
                 Some(view) => {
-                    let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
-                    let why = if own.is_empty() {
-                        let is_other = view.configuration != expect
-                            && (now != wanted(view) || !view.outgoing.is_empty());
-                        is_other.then(|| format!("the configuration is not {expect}."))
+                    let current = Members { voters: view.voters.clone(), learners: view.learners.clone() };
+                    let explanation = if known_members.is_empty() {
+                        let is_mismatch = view.configuration != expected_configuration
+                            && (current != desired(view) || !view.outgoing.is_empty());
+                        is_mismatch.then(|| format!("the configuration is not {expected_configuration}."))
                     } else {
-                        (!own.contains(&now))
+                        (!known_members.contains(&current))
                             .then(|| "somebody else has changed the members meanwhile:".to_owned())
                     };
-                    if let Some(why) = why {
-                        return Err(Failure::failed(format!("{why} {}", view.text())).advise(format!(
-                            "if that is what is to be changed: --expect {}",
-                            view.configuration
-                        )));
+                    if let Some(explanation) = explanation {
+                        return Err(Failure::failed(format!("{explanation} {}", view.text())).advise(
+                            format!("if that is what is to be changed: --expect {}", view.configuration),
+                        ));
                     }
-                    if own.is_empty() {
-                        own.push(now);
+                    if known_members.is_empty() {
+                        known_members.push(current);
                     }
                 }
             }
-            // The leader finishes a joint configuration by itself. The inner option is `None` if nothing is left to do.
+            // The leader completes a joint configuration by itself, so take no step meanwhile. The inner option is
+            // `None` if nothing is left to do.
             let step = view.as_ref().filter(|view| view.outgoing.is_empty()).map(|view| {
-                let now = Members { voters: view.voters.clone(), learners: view.learners.clone() };
-                Some(now.step_towards(&wanted(view))).filter(|next| *next != now)
+                let current = Members { voters: view.voters.clone(), learners: view.learners.clone() };
+                Some(current.step_towards(&desired(view))).filter(|next| *next != current)
             });
             match (view, step) {
                 (Some(view), Some(None)) => {
-                    drop(wait);
-                    how.output.print(&view, view.text())?;
+                    drop(indicator);
+                    options.output.print(&view, view.text())?;
                     break;
                 }
-                (Some(view), Some(Some(next))) if how.dry_run => {
+                (Some(view), Some(Some(next))) if options.dry_run => {
                     let text = format!("{}\n  next: {}", view.text(), next.text());
-                    how.output.print(&DryRunOutput { view: &view, next: &next }, text)?;
+                    options.output.print(&DryRunOutput { view: &view, next: &next }, text)?;
                     break;
                 }
                 (Some(view), Some(Some(next))) => {
-                    own.push(next.clone()); // even if the request gets no answer
-                    match ask(&cluster.client, &view, &next, force, until) {
+                    known_members.push(next.clone()); // even if the request gets no response
+                    match request_step(&cluster.client, &view, &next, force, deadline) {
                         Ok(_) => continue,
-                        Err(StepRefusal::Later(reason)) => why = reason,
-                        Err(StepRefusal::Never(reason)) => {
+                        Err(StepRejection::Retryable(reason)) => explanation = reason,
+                        Err(StepRejection::Permanent(reason)) => {
                             return Err(Failure::failed(format!("partition {partition}: {reason}")));
                         }
                     }
                 }
-                (Some(view), _) => why = format!("a change is under way: {}", view.text()),
+                (Some(view), _) => explanation = format!("a change is under way: {}", view.text()),
                 (None, _) => {}
             }
-            if clock::now() >= until {
-                return Err(Failure::failed(format!("partition {partition}: {why}"))
+            if clock::now() >= deadline {
+                return Err(Failure::failed(format!("partition {partition}: {explanation}"))
                     .advise("give the command again: it goes on from there"));
             }
-            wait.get_or_insert_with(WaitIndicator::new).tell(&format!("partition {partition}: {why}"), None);
-            std::thread::park_timeout(LOOK);
+            indicator
+                .get_or_insert_with(WaitIndicator::new)
+                .report(&format!("partition {partition}: {explanation}"), None);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// The reason why a step is not done.
-pub(crate) enum StepRefusal {
-    Later(String),
-    Never(String),
+/// Why a reconfiguration step was not carried out.
+pub(crate) enum StepRejection {
+    Retryable(String),
+    Permanent(String),
 }
 
-impl StepRefusal {
-    pub(crate) fn mismatched() -> StepRefusal {
-        StepRefusal::Never("the node's answer is of another kind: is it of this version?".into())
+impl StepRejection {
+    pub(crate) fn unexpected_reply() -> StepRejection {
+        StepRejection::Permanent("the node's answer is of another kind: is it of this version?".into())
     }
 }
 
-fn ask(
+fn request_step(
     client: &Client,
     view: &MembersView,
     next: &Members,
     force: bool,
-    until: Monotonic,
-) -> Result<Position, StepRefusal> {
+    deadline: Monotonic,
+) -> Result<Position, StepRejection> {
     let nodes = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
-    let (expect, partition) = (Index(view.configuration), PartitionId(view.partition));
+    let (expected, partition) = (Index(view.configuration), PartitionId(view.partition));
     let request =
-        ClientRequest::change_members(partition, expect, nodes(&next.voters), nodes(&next.learners));
+        ClientRequest::change_members(partition, expected, nodes(&next.voters), nodes(&next.learners));
     let request = if force { request.forced() } else { request };
-    asked(client.request(request.within(request_time(until))).wait(), Some(expect))
+    interpret_step_response(client.request(request.within(request_timeout(deadline))).wait(), Some(expected))
 }
 
-/// Interprets the answer to a change of the configuration `expect`. Returns the position of the new configuration.
-fn asked(answer: Result<Reply, Error>, expect: Option<Index>) -> Result<Position, StepRefusal> {
-    match answer {
+/// Interprets the response to a change of the configuration `expected`. Returns the log position of the new
+/// configuration.
+fn interpret_step_response(
+    response: Result<Reply, Error>,
+    expected: Option<Index>,
+) -> Result<Position, StepRejection> {
+    match response {
         Ok(Reply::Admin(AdminReply::Reconfigured { position })) => Ok(position),
-        Ok(_) => Err(StepRefusal::mismatched()),
-        // Another party, or an earlier attempt, has changed the configuration meanwhile. Poll again.
-        Err(Error::Refused(RequestError::MembersUnchanged { current, why, .. }))
-            if expect.is_some_and(|expect| current != expect) =>
+        Ok(_) => Err(StepRejection::unexpected_reply()),
+        // Someone else, or an earlier attempt, has changed the configuration in the meantime, so poll again.
+        Err(Error::Rejected(RequestError::MembersUnchanged { current, reason, .. }))
+            if expected.is_some_and(|expected| current != expected) =>
         {
-            Err(StepRefusal::Later(why))
+            Err(StepRejection::Retryable(reason))
         }
-        Err(Error::Refused(RequestError::MembersUnchanged { again: true, why, .. })) => {
-            Err(StepRefusal::Later(why))
+        Err(Error::Rejected(RequestError::MembersUnchanged { retryable: true, reason, .. })) => {
+            Err(StepRejection::Retryable(reason))
         }
-        Err(Error::Refused(RequestError::MembersUnchanged { why, .. })) => Err(StepRefusal::Never(why)),
-        Err(Error::Refused(
+        Err(Error::Rejected(RequestError::MembersUnchanged { reason, .. })) => {
+            Err(StepRejection::Permanent(reason))
+        }
+        Err(Error::Rejected(
             error @ (RequestError::Invalid { .. }
             | RequestError::NoSuchPartition(_)
             | RequestError::LogDeleted),
-        )) => Err(StepRefusal::Never(error.to_string())),
-        Err(error) => Err(StepRefusal::Later(error.to_string())),
+        )) => Err(StepRejection::Permanent(error.to_string())),
+        Err(error) => Err(StepRejection::Retryable(error.to_string())),
     }
 }

@@ -1,4 +1,4 @@
-//! The commands. Each file has the flags and the code of one command.
+//! The subcommands. Each file contains the flags and the implementation of one command.
 
 pub(crate) mod access;
 pub(crate) mod append;
@@ -42,10 +42,10 @@ use tidelog_types::Address;
 /// The cluster that a client command talks to.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArgs {
-    /// Addresses of the cluster's nodes, separated by commas. One that answers is enough
+    /// Addresses of the cluster's nodes, separated by commas. One reachable node is enough
     #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
     pub(crate) cluster: Vec<Address>,
-    /// Use only nodes of the cluster of this name
+    /// Connect only to nodes of the cluster with this name
     #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME")]
     cluster_name: Option<String>,
     #[command(flatten)]
@@ -53,34 +53,35 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    /// The value of `--cluster`, for another command.
+    /// Formats the value of `--cluster`, for use in another command line.
     pub(crate) fn addresses(&self) -> String {
         self.cluster.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     }
 
-    /// Starts a client with the default time-outs.
+    /// Starts a client with the default timeouts.
     pub(crate) fn connect(&self) -> Result<Client, Failure> {
         Client::connect(self.options()?).map_err(Failure::failed)
     }
 
-    /// Starts a client that has the certificates of this cluster, for nodes that are no members yet.
+    /// Starts a client for `addresses` with this cluster's TLS settings, to reach nodes that are not members yet.
     pub(crate) fn connect_to(&self, addresses: Vec<Address>) -> Result<Client, Failure> {
-        Client::connect(pki::secure(ClientOptions::at(addresses), self.tls.files())?).map_err(Failure::failed)
+        Client::connect(pki::with_tls(ClientOptions::at(addresses), self.tls.files())?)
+            .map_err(Failure::failed)
     }
 
-    /// The settings of a client of this cluster.
+    /// Returns the client options for this cluster.
     pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
         let name = self.cluster_name.clone().unwrap_or_default();
-        pki::secure(ClientOptions::at(self.cluster.clone()).cluster(name), self.tls.files())
+        pki::with_tls(ClientOptions::at(self.cluster.clone()).cluster(name), self.tls.files())
     }
 }
 
-/// The consistent core of a cluster.
+/// Connects to the cluster and returns a handle to its consistent core.
 fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
     Ok(args.connect()?.consistent_core())
 }
 
-/// The partition of the records, and their framing in a byte stream.
+/// Selects a partition, and how its records are framed in a byte stream.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RecordArgs {
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `tidelog node`: lists the nodes, drains a running one, or adopts the data directory of a stopped one.
+//! `tidelog node`: lists the nodes, drains a running node, or adopts the moved data directory of a stopped node.
 
 pub(super) mod list;
 mod maintain;
@@ -6,12 +6,12 @@ mod maintain;
 use super::ClusterArgs;
 use super::member::MembersClient;
 use super::member::forecast::{self, DryRunArgs};
-use super::member::orders::{OrderWatch, failure};
+use super::member::requests::{AdminSession, to_failure};
 use super::member::target::NodeOrHost;
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::node_survey::ClusterName;
 use crate::output::{Output, OutputArgs, Printer, count};
-use crate::roll_call::ClusterName;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::mpsc;
@@ -20,7 +20,7 @@ use tidelog::internal::adoption::{Adoption, adopt};
 use tidelog::internal::directory::describe_file_identity;
 use tidelog_io::{BackEnd, IoOptions, LockError, open_back_end};
 use tidelog_metadata::Command as CoreCommand;
-use tidelog_net::client::admin::Removal;
+use tidelog_net::client::admin::RemovalCheck;
 use tidelog_types::{ClusterId, NodeId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -65,7 +65,7 @@ pub(crate) enum Command {
     /// Let a drained node lead and hold partitions again
     #[command(after_help = UNDRAIN_EXAMPLES)]
     Undrain(UndrainArgs),
-    /// Announce that a node or a host will be away, so that its replicas stay
+    /// Announce that a node or a host will be offline, so that its replicas are not moved
     #[command(after_help = maintain::EXAMPLES)]
     Maintain(maintain::Args),
     /// Declare that a data directory was moved here, so that the node starts on it
@@ -88,7 +88,7 @@ pub(crate) struct UndrainArgs {
     target: NodeOrHost,
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// How long to wait for the node: for its answer, and with `drain` until it leads nothing
+    /// How long to wait for the node: for its response, and when draining, until it leads nothing
     #[arg(long, value_name = "D", default_value = "30s", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
@@ -102,22 +102,25 @@ struct DrainLine {
     node: u64,
     drained: bool,
     /// The number of partitions that the node leads.
-    leads: u64,
+    #[serde(rename = "leads")]
+    leaderships: u64,
     /// The number of its replicas that other nodes can take. `None` with `--keep-replicas`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    holds: Option<u64>,
+    #[serde(rename = "holds")]
+    movable_replicas: Option<u64>,
     /// The number of its replicas that no other node can take.
     #[serde(skip_serializing_if = "Option::is_none")]
-    keeps: Option<u64>,
+    #[serde(rename = "keeps")]
+    unmovable_replicas: Option<u64>,
 }
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct AdoptArgs {
-    /// The data directory, as `data_dir` in section [node] of the configuration names it
+    /// The data directory, as given by `data_dir` in section [node] of the configuration
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Also let an excluded (barred) node vote and confirm again. Use it only if the directory has every record that
-    /// the node ever confirmed
+    /// Also let an excluded node vote and acknowledge records again. Use this only if the directory has every record
+    /// that the node ever acknowledged
     #[arg(long)]
     lift_bar: bool,
     /// Show what would be done, and change nothing
@@ -132,15 +135,16 @@ struct AdoptionLine {
     directory: String,
     node: u64,
     cluster_name: String,
-    /// Whether the directory is where it was written, so that there is nothing to adopt.
+    /// Whether the directory is still where it was written, so that there is nothing to adopt.
     in_place: bool,
     adopted: bool,
-    /// Whether an excluded directory, or an older WAL, takes part again.
-    lifted: bool,
+    /// Whether an excluded directory, or one with an older WAL, was allowed to take part in replication again.
+    #[serde(rename = "lifted")]
+    exclusion_lifted: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     written_at: Option<String>,
     found_at: String,
-    /// The reason why the node is excluded, if it is.
+    /// Why the node is excluded, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "barred")]
     excluded: Option<String>,
@@ -162,7 +166,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             dir.display()
         )));
     }
-    crate::owner::become_owner_of(dir)?;
+    crate::owner::switch_to_owner_of(dir)?;
     let _lock = tidelog_io::lock_directory(dir).map_err(|error| {
         Failure::failed(match error {
             LockError::Io(error) => error.to_string(),
@@ -174,112 +178,124 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     })?;
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
     let adoption = adopt(&mut *io, dir, !args.dry_run, args.lift_bar).map_err(Failure::failed)?;
-    let line = line_of(dir.display().to_string(), &adoption);
+    let line = adoption_line(dir.display().to_string(), &adoption);
     let text = describe(&line, adoption.identity.bootstrapped.as_ref().map(|it| it.cluster));
     args.output.print(&line, text)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// Drains nodes and waits until they lead and hold nothing that others can take, or undrains them.
+/// Drains nodes and waits until they have no leaderships or replicas that other nodes could take, or undrains them.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let (watch, nodes) = (OrderWatch::new(&cluster, args.timeout), args.target.nodes(&cluster.client)?);
+    let (session, nodes) = (AdminSession::new(&cluster, args.timeout), args.target.nodes(&cluster.client)?);
     if args.plan.dry_run {
         for &node in &nodes {
-            cluster.expect_member(node.get())?;
-            let removal = watch.admin(|_| {}).together(nodes.clone()).removal(node);
-            if drained && removal.wait().map_err(failure)? == Removal::Last {
-                let why =
+            cluster.check_member(node.get())?;
+            let removal = session.admin(|_| {}).with_group(nodes.clone()).check_removal(node);
+            if drained && removal.wait().map_err(to_failure)? == RemovalCheck::LastNode {
+                let reason =
                     format!("node {node} cannot be drained: no other node could take over its partitions");
-                return Err(Failure::failed(why).advise("add a node, or undrain one"));
+                return Err(Failure::failed(reason).advise("add a node, or undrain one"));
             }
         }
-        return forecast::show(
+        return forecast::print_dry_run(
             &cluster,
             &args.output,
             nodes.iter().map(|&node| CoreCommand::Drain { node, drained }),
         );
     }
-    watch.nodes()?;
+    session.nodes()?;
     nodes
         .iter()
-        .try_for_each(|node| watch_drain(args, &watch, (node.get(), &nodes), drained, keep_replicas))?;
-    Ok(Exit::Done)
+        .try_for_each(|node| drain_and_wait(args, &session, (node.get(), &nodes), drained, keep_replicas))?;
+    Ok(Exit::Success)
 }
 
-/// Gives the order for a `group` of nodes, and waits for one of them.
-fn watch_drain(
+/// Sends the drain or undrain request for a `group` of nodes, and waits for one node of that group.
+fn drain_and_wait(
     args: &UndrainArgs,
-    watch: &OrderWatch<'_>,
+    session: &AdminSession<'_>,
     (node, group): (u64, &[NodeId]),
     drained: bool,
     keep_replicas: bool,
 ) -> Result<(), Failure> {
-    let (tell, told) = mpsc::channel();
-    let admin =
-        watch.admin(move |waiting| waiting.drained.into_iter().for_each(|progress| _ = tell.send(progress)));
-    let admin = admin.together(group.to_vec());
-    let watched =
+    let (progress_tx, progress_rx) = mpsc::channel();
+    let admin = session
+        .admin(move |waiting| waiting.drain.into_iter().for_each(|progress| _ = progress_tx.send(progress)));
+    let admin = admin.with_group(group.to_vec());
+    let result =
         if drained { admin.drain(NodeId(node), keep_replicas) } else { admin.undrain(NodeId(node)) }.wait();
     drop(admin);
-    let last = watched.as_ref().ok().copied().or_else(|| told.try_iter().last());
-    let last = last.map(|it| DrainLine { node, drained, leads: it.leads, holds: it.holds, keeps: it.keeps });
+    let last_progress = result.as_ref().ok().copied().or_else(|| progress_rx.try_iter().last());
+    let last_progress = last_progress.map(|it| DrainLine {
+        node,
+        drained,
+        leaderships: it.leaderships,
+        movable_replicas: it.movable_replicas,
+        unmovable_replicas: it.unmovable_replicas,
+    });
     let mut out = Printer::new();
-    match (args.output.output, last) {
-        (Output::Json, Some(last)) => out.object(&last)?,
-        (Output::Text, Some(_)) if watched.is_ok() && !drained => {
+    match (args.output.output, last_progress) {
+        (Output::Json, Some(last_progress)) => out.object(&last_progress)?,
+        (Output::Text, Some(_)) if result.is_ok() && !drained => {
             out.line(format!("node {node} may lead again"))?
         }
-        (Output::Text, Some(DrainLine { keeps, .. })) if watched.is_ok() => {
-            let keeps = keeps.filter(|keeps| *keeps > 0).map(|keeps| count(keeps, "replica"));
-            let keeps =
-                keeps.map(|keeps| format!(". It keeps {keeps}, because no other node could hold them"));
-            out.line(format!("node {node} is drained and leads no partition{}", keeps.unwrap_or_default()))?;
+        (Output::Text, Some(DrainLine { unmovable_replicas: unmovable, .. })) if result.is_ok() => {
+            let unmovable =
+                unmovable.filter(|unmovable| *unmovable > 0).map(|unmovable| count(unmovable, "replica"));
+            let unmovable = unmovable
+                .map(|unmovable| format!(". It keeps {unmovable}, because no other node could hold them"));
+            out.line(format!(
+                "node {node} is drained and leads no partition{}",
+                unmovable.unwrap_or_default()
+            ))?;
         }
         _ => {}
     }
     out.flush()?;
-    watched.map(drop).map_err(failure)
+    result.map(drop).map_err(to_failure)
 }
 
-fn line_of(directory: String, adoption: &Adoption) -> AdoptionLine {
-    let Adoption { identity, written, found, in_place, adopted, lifted } = adoption;
+fn adoption_line(directory: String, adoption: &Adoption) -> AdoptionLine {
+    let Adoption { identity, recorded, current, is_original: in_place, adopted, exclusion_lifted } = adoption;
     AdoptionLine {
         directory,
         node: identity.node.get(),
         cluster_name: identity.cluster_name.clone(),
         in_place: *in_place,
         adopted: *adopted,
-        lifted: *lifted,
-        written_at: written.map(describe_file_identity),
-        found_at: describe_file_identity(*found),
+        exclusion_lifted: *exclusion_lifted,
+        written_at: recorded.map(describe_file_identity),
+        found_at: describe_file_identity(*current),
         excluded: identity.excluded.map(|excluded| excluded.to_string()),
     }
 }
 
 fn describe(line: &AdoptionLine, id: Option<ClusterId>) -> String {
     let AdoptionLine { directory, node, cluster_name, found_at, .. } = line;
-    let whose = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, id));
-    let written = line.written_at.as_deref().unwrap_or("a place that it does not name");
-    let what = match (line.in_place, line.adopted) {
-        (true, _) if line.lifted => format!("{whose}: the directory was not moved"),
+    let subject = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, id));
+    let written_at = line.written_at.as_deref().unwrap_or("a place that it does not name");
+    let summary = match (line.in_place, line.adopted) {
+        (true, _) if line.exclusion_lifted => format!("{subject}: the directory was not moved"),
         (true, _) => {
-            format!("{whose}: the directory was not moved ({found_at}), so there is nothing to adopt")
+            format!("{subject}: the directory was not moved ({found_at}), so there is nothing to adopt")
         }
         (false, true) => {
-            format!("{whose}: adopted. Its identity was written at {written}, and now belongs to this place")
+            format!(
+                "{subject}: adopted. Its identity was written at {written_at}, and now belongs to this place"
+            )
         }
         (false, false) => {
             format!(
-                "{whose}: would be adopted. Its identity was written at {written}, and is at {found_at} now"
+                "{subject}: would be adopted. Its identity was written at {written_at}, and is at {found_at} now"
             )
         }
     };
     match &line.excluded {
-        _ if line.lifted => format!(
-            "{what}. The node starts with the WAL that is there, and votes and confirms records again: what this WAL lacks may be lost"
+        _ if line.exclusion_lifted => format!(
+            "{summary}. The node starts with the WAL that is there, and votes and confirms records again: what this WAL lacks may be lost"
         ),
-        Some(excluded) => format!("{what}. The node still does not vote or confirm records: {excluded}"),
-        None => what,
+        Some(excluded) => format!("{summary}. The node still does not vote or confirm records: {excluded}"),
+        None => summary,
     }
 }

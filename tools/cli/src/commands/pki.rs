@@ -1,4 +1,4 @@
-//! `tidelog pki`: a certificate authority for one cluster, and the flags with which commands use a certificate.
+//! `tidelog pki`: a certificate authority for one cluster, and the TLS flags of the client commands.
 
 use crate::clock;
 use crate::failure::{Exit, Failure};
@@ -28,22 +28,22 @@ const ISSUE_EXAMPLES: &str = "Examples:
 The files are node-ID.pem and node-ID.key, or client-NAME.pem and client-NAME.key. They replace earlier ones. \
 An earlier certificate stays valid until it expires.";
 
-/// The name of the cluster in certificates, by default.
-pub(crate) const CLUSTER: &str = "tidelog";
+/// The default cluster name in certificates.
+pub(crate) const DEFAULT_CLUSTER_NAME: &str = "tidelog";
 pub(crate) const YEAR: Duration = Duration::from_secs(365 * 86_400);
-/// A certificate is valid from this long ago, for hosts whose clocks are behind.
-const BACKDATED: Duration = Duration::from_secs(3600);
+/// How far a certificate's validity is backdated, to tolerate hosts with slow clocks.
+const BACKDATE: Duration = Duration::from_secs(3600);
 
-/// The certificate of a command that talks to a cluster.
+/// The TLS settings of a command that connects to a cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TlsArgs {
-    /// Use TLS, and trust the authorities in this PEM file
+    /// Use TLS, and trust the certificate authorities in this PEM file
     #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CA", requires_all = ["tls_cert", "tls_key"], help_heading = "TLS")]
     tls_ca: Option<PathBuf>,
     /// The certificate of this client
     #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CERT", requires = "tls_ca", help_heading = "TLS")]
     tls_cert: Option<PathBuf>,
-    /// Its private key
+    /// The private key of this client
     #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_KEY", requires = "tls_ca", help_heading = "TLS")]
     tls_key: Option<PathBuf>,
 }
@@ -66,17 +66,17 @@ impl TlsArgs {
     }
 }
 
-/// Makes a client use TLS, if there are files.
-pub(crate) fn secure(options: ClientOptions, files: Option<Files>) -> Result<ClientOptions, Failure> {
+/// Enables TLS in the client options if certificate files are given.
+pub(crate) fn with_tls(options: ClientOptions, files: Option<Files>) -> Result<ClientOptions, Failure> {
     Ok(match files {
         Some(files) => options.tls(Credentials::load(files).map_err(Failure::usage)?),
         None => options,
     })
 }
 
-/// The validity of a certificate that is issued now.
-pub(crate) fn from_now(valid: Duration) -> Range<Duration> {
-    clock::wall().saturating_sub(BACKDATED)..clock::wall() + valid
+/// Returns the validity period, as times since the Unix epoch, of a certificate that is issued now.
+pub(crate) fn validity_from_now(lifetime: Duration) -> Range<Duration> {
+    clock::wall().saturating_sub(BACKDATE)..clock::wall() + lifetime
 }
 
 #[derive(clap::Subcommand, Debug)]
@@ -94,8 +94,8 @@ pub(crate) struct InitArgs {
     /// Directory for the authority and its certificates
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Name of the cluster in the certificates. Both ends of a connection must have the same
-    #[arg(long, value_name = "NAME", default_value = CLUSTER, value_parser = flag::principal)]
+    /// Name of the cluster in the certificates. It must match on both ends of a connection
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_CLUSTER_NAME, value_parser = flag::principal)]
     cluster_name: String,
     #[command(flatten)]
     output: OutputArgs,
@@ -117,8 +117,8 @@ pub(crate) struct IssueArgs {
     /// Directory of the authority
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// A host name or an IP address of the node, for programs such as Prometheus. Tidelog itself needs none. The flag
-    /// can be repeated
+    /// A host name or an IP address of the node, for tools such as Prometheus. Tidelog itself needs none. The flag can
+    /// be repeated
     #[arg(long, value_name = "HOST")]
     host: Vec<String>,
     /// Time until the certificate expires
@@ -140,7 +140,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         Command::Issue(args) => issue(&args)?,
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn issue(args: &IssueArgs) -> Result<(), Failure> {
@@ -155,10 +155,10 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
     }
     let authority = Authority::open(&args.dir)
         .map_err(|error| Failure::failed(error).advise("name the directory of `tidelog pki init`"))?;
-    let valid = from_now(args.valid);
-    let expires = iso_time(valid.end.as_secs() * 1000);
+    let validity = validity_from_now(args.valid);
+    let expires = iso_time(validity.end.as_secs() * 1000);
     for principal in principals {
-        let files = authority.issue(&principal, &args.host, valid.clone()).map_err(Failure::failed)?;
+        let files = authority.issue(&principal, &args.host, validity.clone()).map_err(Failure::failed)?;
         let [ca, certificate, key] =
             [files.ca, files.certificate, files.key].map(|it| it.display().to_string());
         args.output.print(

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidelog::internal::request::{Read, Reply, Request, WaitPolicy};
 use tidelog::positions::ReadToken;
 use tidelog::reads::{Page, Start};
-use tidelog::{Error, Level as EngineLevel, Partition, Record, RequestError};
+use tidelog::{ConsistencyLevel as EngineLevel, Error, Partition, Record, RequestError};
 use tidelog_net::reads::Target;
 use tidelog_types::{NodeId, Offset};
 
@@ -26,15 +26,15 @@ pub(crate) const READ_EXAMPLES: &str = "Examples:
 Without --from or --last the command begins at the first record that is kept. On a terminal, bytes that are not text are \
 escaped. A file or a pipe gets them as they are.";
 
-/// Most bytes asked for at a time.
-const PIECE_BYTES: u32 = 2 << 20;
+/// The maximum number of bytes requested per page.
+const PAGE_BYTES_MAX: u32 = 2 << 20;
 
-/// How fresh a read must be.
+/// The consistency level of a read, as given on the command line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum Level {
+pub(crate) enum ConsistencyArg {
     /// Includes every record that was acknowledged before the read began
     Linearizable,
-    /// Like linearizable, but answered by the leader alone while it has a lease (see replication.lease_reads)
+    /// Like linearizable, but served by the leader alone while it has a lease (see replication.lease_reads)
     Lease,
     /// Includes the record of --token, and everything before it
     Session,
@@ -44,11 +44,11 @@ pub(crate) enum Level {
     Local,
 }
 
-/// The first record of a read or a tail.
+/// Selects the first record of a read or a tail.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Where to begin: an offset (`17`, or `17@2` with its era), `first`, `now`, a time (`2026-03-01T12:00:00Z`), a date
-    /// in UTC, a time ago (`10min`), or milliseconds since 1970 (`@1760000000000`)
+    /// Where to begin: an offset (`17`, or `17@2` with its recovery epoch), `first`, `now`, a time
+    /// (`2026-03-01T12:00:00Z`), a date in UTC, a time ago (`10min`), or milliseconds since 1970 (`@1760000000000`)
     #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start)]
     from: Option<Start>,
     /// Begin with the last N records
@@ -57,16 +57,20 @@ pub(crate) struct StartArgs {
 }
 
 impl StartArgs {
-    /// Returns the start that the flags name, if they name one.
-    pub(super) fn resolve(&self, partition: &Partition, level: EngineLevel) -> Result<Option<Start>, Error> {
+    /// Returns the start position that the flags select, if any.
+    pub(super) fn resolve(
+        &self,
+        partition: &Partition,
+        consistency: EngineLevel,
+    ) -> Result<Option<Start>, Error> {
         let Some(last) = self.last else { return Ok(self.from) };
-        let bounds = partition.read_page(..Offset::ZERO, level).wait()?.bounds;
+        let bounds = partition.read_page(..Offset::ZERO, consistency).wait()?.bounds;
         let first = Offset(bounds.end.0.saturating_sub(last));
         Ok(Some(if first > bounds.start { first.into() } else { Start::First }))
     }
 }
 
-/// The form in which records are printed.
+/// Controls how records are printed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PrintArgs {
     /// Begin each line of text with the record's time and offset
@@ -81,7 +85,12 @@ impl PrintArgs {
         self.output.output == Output::Json
     }
 
-    pub(super) fn record(&self, out: &mut Printer, framing: Framing, record: &Record) -> std::io::Result<()> {
+    pub(super) fn print_record(
+        &self,
+        out: &mut Printer,
+        framing: Framing,
+        record: &Record,
+    ) -> std::io::Result<()> {
         if self.is_json() {
             out.object(&RecordLine::of(record))
         } else if self.timestamps {
@@ -110,9 +119,9 @@ pub(crate) struct Args {
     /// Offset after the last record. Default: the end of the committed records
     #[arg(long, value_name = "OFFSET")]
     pub(crate) to: Option<u64>,
-    /// Consistency of the read. Every node serves every level. Default: linearizable, or stale with --node
+    /// Consistency level of the read. Every node serves every level. Default: linearizable, or stale with --node
     #[arg(long, value_enum)]
-    pub(crate) level: Option<Level>,
+    pub(crate) level: Option<ConsistencyArg>,
     /// The read includes every record that was acknowledged longer ago than this. For --level stale
     #[arg(long, value_name = "D", value_parser = flag::duration, conflicts_with = "token")]
     pub(crate) max_staleness: Option<Duration>,
@@ -122,18 +131,19 @@ pub(crate) struct Args {
     /// Read from the node with this id
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) node: Option<u64>,
-    /// Time for each request, which reads up to 2 MiB of records, retries included
+    /// Timeout for each request, including retries. A request reads up to 2 MiB of records
     #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
     print: PrintArgs,
 }
 
-/// The line of one record.
+/// The JSON line for one record.
 #[derive(Serialize)]
 struct RecordLine {
     offset: u64,
-    era: u64,
+    #[serde(rename = "era")]
+    recovery_epoch: u64,
     index: u64,
     generation: u64,
     timestamp_ms: u64,
@@ -152,7 +162,7 @@ serde_json::json!({ "key": key, "headers": headers, "timestamp_ms": it.timestamp
 });
         RecordLine {
             offset: record.offset.get(),
-            era: record.generation.era().get(),
+            recovery_epoch: record.generation.recovery_epoch().get(),
             index: record.index.get(),
             generation: record.generation.get(),
             timestamp_ms: record.timestamp.get(),
@@ -177,29 +187,29 @@ struct EndLine {
 pub(crate) struct ReadParameters {
     pub(crate) from: Start,
     pub(crate) to: Option<Offset>,
-    pub(crate) level: EngineLevel,
+    pub(crate) consistency: EngineLevel,
     pub(crate) target: Target,
-    /// Time for one piece, retries included.
+    /// The timeout for one page, including retries.
     pub(crate) timeout: Duration,
 }
 
-/// Reads piece by piece up to `to`, or to the end that the first answer names, and gives each record to `each`. Returns
-/// the first answer without its records.
+/// Reads page by page up to `to`, or up to the end offset in the first response, and passes each record to `on_record`.
+/// Returns the first page without its records.
 pub(crate) fn read_all(
     handle: &Partition,
-    reading: &ReadParameters,
-    mut each: impl FnMut(Record) -> Result<(), Failure>,
+    parameters: &ReadParameters,
+    mut on_record: impl FnMut(Record) -> Result<(), Failure>,
 ) -> Result<Page, Failure> {
-    let ReadParameters { mut from, mut to, level, .. } = *reading;
-    let (partition, handle) = (handle.id(), handle.at(reading.target.clone()).within(reading.timeout));
-    let mut first = None;
+    let ReadParameters { mut from, mut to, consistency, .. } = *parameters;
+    let (partition, handle) = (handle.id(), handle.at(parameters.target.clone()).within(parameters.timeout));
+    let mut first_page = None;
     loop {
         let read = Request::Read(Read::Records {
             partition,
             from,
             to,
-            bytes_max: PIECE_BYTES,
-            level,
+            bytes_max: PAGE_BYTES_MAX,
+            consistency,
             wait_policy: WaitPolicy::NONE,
         });
         let mut page = match handle.request(read, Ok).wait() {
@@ -209,8 +219,8 @@ pub(crate) fn read_all(
                     "the node sent an answer that does not belong to a read: check that it runs the same version",
                 ));
             }
-            Err(Error::Refused(error @ RequestError::NotLeader { .. }))
-                if let Target::Node(node) = reading.target =>
+            Err(Error::Rejected(error @ RequestError::NotLeader { .. }))
+                if let Target::Node(node) = parameters.target =>
             {
                 return Err(Failure::failed(format!("node {node} cannot answer for partition {partition}: {error}")).advise(
                     "it may have no replica: `tidelog member list` names the nodes that have one. Without --node the leader answers",
@@ -226,20 +236,20 @@ pub(crate) fn read_all(
             }
         };
         let (records, next) = (std::mem::take(&mut page.records), page.next);
-        let stuck = records.is_empty() && from == Start::At(next);
-        records.into_iter().try_for_each(&mut each)?;
-        let page = first.take().unwrap_or(page);
+        let no_progress = records.is_empty() && from == Start::At(next);
+        records.into_iter().try_for_each(&mut on_record)?;
+        let page = first_page.take().unwrap_or(page);
         let end = to.map_or(page.bounds.end, |to| to.min(page.bounds.end));
         if next.offset >= end {
             return Ok(page);
         }
-        if stuck {
+        if no_progress {
             return Err(Failure::failed(format!(
                 "the node returned no record from offset {} on, although records up to {end} are committed. Try again, or read from another node (--node)",
                 next.offset
             )));
         }
-        (from, to, first) = (next.into(), Some(end), Some(page));
+        (from, to, first_page) = (next.into(), Some(end), Some(page));
     }
 }
 
@@ -247,56 +257,61 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     allow_closed_stdout(read(args))
 }
 
-/// The consistency that the flags ask for.
-pub(crate) fn level_of(args: &Args) -> Result<EngineLevel, Failure> {
-    let stale = |most: Option<Duration>| most.map_or(EngineLevel::Local, EngineLevel::Stale);
+/// Returns the consistency level that the flags request.
+pub(crate) fn consistency_of(args: &Args) -> Result<EngineLevel, Failure> {
+    let stale =
+        |max_staleness: Option<Duration>| max_staleness.map_or(EngineLevel::Local, EngineLevel::Stale);
     match (args.level, args.token, args.max_staleness) {
-        (None | Some(Level::Session), Some(token), _) => Ok(EngineLevel::Session(token)),
-        (Some(Level::Session), None, _) => Err(Failure::usage(
+        (None | Some(ConsistencyArg::Session), Some(token), _) => Ok(EngineLevel::Session(token)),
+        (Some(ConsistencyArg::Session), None, _) => Err(Failure::usage(
             "--level session needs --token: the token that `tidelog append --output json` printed for a record",
         )),
         (Some(_), Some(_), _) => Err(Failure::usage("--token is for --level session")),
-        (None | Some(Level::Stale), None, Some(most)) => Ok(stale(Some(most))),
+        (None | Some(ConsistencyArg::Stale), None, Some(max_staleness)) => Ok(stale(Some(max_staleness))),
         (Some(_), None, Some(_)) => Err(Failure::usage("--max-staleness is for --level stale")),
-        (Some(Level::Stale | Level::Local), None, None) => Ok(EngineLevel::Local),
-        (Some(Level::Linearizable), None, None) => Ok(EngineLevel::Linearizable),
-        (Some(Level::Lease), None, None) => Ok(EngineLevel::Lease),
+        (Some(ConsistencyArg::Stale | ConsistencyArg::Local), None, None) => Ok(EngineLevel::Local),
+        (Some(ConsistencyArg::Linearizable), None, None) => Ok(EngineLevel::Linearizable),
+        (Some(ConsistencyArg::Lease), None, None) => Ok(EngineLevel::Lease),
         (None, None, None) if args.node.is_some() => Ok(EngineLevel::Local),
         (None, None, None) => Ok(EngineLevel::Linearizable),
     }
 }
 
 /// Converts to whole milliseconds, rounding up so that a staleness is never understated.
-pub(crate) fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+pub(crate) fn ceil_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 fn read(args: Args) -> Result<Exit, Failure> {
-    let level = level_of(&args)?;
+    let consistency = consistency_of(&args)?;
     if let (Some(Start::At(from)), Some(to)) = (args.start.from, args.to)
         && from.offset.0 > to
     {
         return Err(Failure::usage(format!("--from {} is behind --to {to}", from.offset)));
     }
     let client = args.cluster.connect()?.with_timeout(args.timeout);
-    let found = args.records.partition.find(&client.cluster(), args.timeout)?;
+    let named_partition = args.records.partition.find(&client.cluster(), args.timeout)?;
     let target = args.node.map_or(Target::Leader, |n| Target::Node(NodeId(n)));
-    let from = args.start.resolve(&found.partition.at(target.clone()).within(args.timeout), level);
-    let reading = ReadParameters {
-        from: from.map_err(|error| Failure::failed(format!("{found}: {error}")))?.unwrap_or(Start::First),
+    let from =
+        args.start.resolve(&named_partition.partition.at(target.clone()).within(args.timeout), consistency);
+    let parameters = ReadParameters {
+        from: from
+            .map_err(|error| Failure::failed(format!("{named_partition}: {error}")))?
+            .unwrap_or(Start::First),
         to: args.to.map(Offset),
-        level,
+        consistency,
         target,
         timeout: args.timeout,
     };
     let mut out = Printer::new();
-    let Page { bounds, high_water, staleness, .. } = read_all(&found.partition, &reading, |record| {
-        Ok(args.print.record(&mut out, args.records.framing, &record)?)
-    })?;
+    let Page { bounds, high_water, staleness, .. } =
+        read_all(&named_partition.partition, &parameters, |record| {
+            Ok(args.print.print_record(&mut out, args.records.framing, &record)?)
+        })?;
     if args.print.is_json() {
-        // A linearizable read includes everything from before it began.
-        let staleness = if level.is_linearizable() { Some(Duration::ZERO) } else { staleness };
-        let staleness_ms = staleness.map(milliseconds);
+        // A linearizable read includes everything that was acknowledged before it began, so its staleness is zero.
+        let staleness = if consistency.is_linearizable() { Some(Duration::ZERO) } else { staleness };
+        let staleness_ms = staleness.map(ceil_millis);
         out.object(&EndLine {
             event: "end",
             end: bounds.end.get(),
@@ -307,5 +322,5 @@ fn read(args: Args) -> Result<Exit, Failure> {
     }
     out.flush()?;
     std::io::stdout().flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

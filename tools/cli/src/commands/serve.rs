@@ -1,6 +1,6 @@
 //! `tidelog serve`: runs one node in the foreground.
 
-use crate::admin_port::{AdminPort, why_waiting};
+use crate::admin_port::{AdminPort, waiting_reason};
 use crate::announcer::Announcer;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -48,10 +48,10 @@ pub(crate) struct Args {
     /// Join a running cluster with a new data directory: addresses of some of its nodes
     #[arg(long, value_name = "A,B,C", value_delimiter = ',', requires = "config", value_parser = flag::address)]
     pub(crate) join: Vec<Address>,
-    /// Stop cleanly when standard input is closed, too: for a process that must not outlive its parent
+    /// Also stop cleanly when standard input is closed, for a process that must not outlive its parent
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
-    /// Claim one feature level more than this version has: only for tests of upgrades
+    /// Claim one feature level more than this version has. Only for upgrade tests
     #[arg(long, hide = true)]
     pub(crate) as_later_version: bool,
 }
@@ -73,7 +73,8 @@ struct ReadyLine {
 struct WaitingLine<'a> {
     event: &'static str,
     node: u64,
-    why: &'a str,
+    #[serde(rename = "why")]
+    reason: &'a str,
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
@@ -83,12 +84,12 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     let mut config = match (args.config, args.dir) {
         (Some(path), _) => match args.listen {
-            Some(listen) => Config::load_at(path, listen)?,
+            Some(listen) => Config::load_with_listen(path, listen)?,
             None => Config::load(path)?,
         },
         (None, Some(dir)) => {
-            // The flags win over the environment.
-            let mut config = Config::single(&dir).overridden()?;
+            // The flags take precedence over the environment.
+            let mut config = Config::single(&dir).with_env_overrides()?;
             config.node.data_dir = dir;
             config.node.listen = args.listen.or(config.node.listen);
             let listen =
@@ -100,122 +101,127 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
         (None, None) => return Err(Failure::usage("--dev needs --dir")),
     };
-    crate::owner::become_owner_of(&config.node.data_dir)?;
+    crate::owner::switch_to_owner_of(&config.node.data_dir)?;
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
     let node = config.node.id.get();
     let stop = StopHandler::default();
-    let asked = stop.clone();
-    tidelog_io::signals::on_termination(move |times| asked.asked(times)).map_err(Failure::failed)?;
+    let handler = stop.clone();
+    tidelog_io::signals::on_termination(move |count| handler.on_stop_request(count))
+        .map_err(Failure::failed)?;
     if args.until_stdin_closes {
-        let asked = stop.clone();
+        let handler = stop.clone();
         std::thread::spawn(move || {
             // A read error also means that the parent is gone.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-            asked.asked(1);
+            handler.on_stop_request(1);
         });
     }
     let announcer = Announcer::new();
     config.joins = !args.join.is_empty();
     let seeds_file = config.node.data_dir.join(super::init::SEEDS_FILE);
-    let stored = std::fs::read_to_string(&seeds_file).unwrap_or_default();
-    config.seeds = args.join.into_iter().chain(stored.lines().filter_map(|line| line.parse().ok())).collect();
+    let stored_seeds = std::fs::read_to_string(&seeds_file).unwrap_or_default();
+    config.seeds =
+        args.join.into_iter().chain(stored_seeds.lines().filter_map(|line| line.parse().ok())).collect();
     config.as_later_version = args.as_later_version;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     let (port, admin) = AdminPort::start(&config)?;
     let kafka = tidelog_kafka::Port::bind(&config).map_err(Failure::failed)?;
-    let begun = crate::clock::now();
+    let started_at = crate::clock::now();
     let engine = tidelog_net::open(config).map_err(Failure::failed)?;
-    let recovered_ms = u64::try_from(crate::clock::now().since(begun).as_millis()).unwrap_or(u64::MAX);
-    stop.opened(&engine);
-    port.opened(&engine)?;
+    let recovered_ms = u64::try_from(crate::clock::now().since(started_at).as_millis()).unwrap_or(u64::MAX);
+    stop.register(&engine);
+    port.on_node_opened(&engine)?;
     let ready = engine.ready().clone();
-    let serves =
-        engine.wait_serving(|why| announcer.say(&WaitingLine { event: "waiting", node, why })).wait();
+    let serving_result = engine
+        .wait_serving(|reason| announcer.announce(&WaitingLine { event: "waiting", node, reason }))
+        .wait();
     let kafka = kafka
-        .filter(|_| serves.is_ok())
+        .filter(|_| serving_result.is_ok())
         .map(|port| port.start(&engine))
         .transpose()
         .map_err(Failure::failed)?;
     let addresses = ready.address.into_iter().collect();
-    let serving =
+    let ready_line =
         ReadyLine { event: "ready", node, addresses, admin, kafka, recovered_ms, recovery: ready.recovery };
     // A node that was stopped while it waited was never ready.
-    if serves.is_ok() {
-        // The node knows its peers now. A file that stays only names further addresses to try.
+    if serving_result.is_ok() {
+        // The node knows its peers now. If the removal fails, the file only provides extra addresses to try.
         _ = std::fs::remove_file(seeds_file);
-        announcer.say(&serving);
+        announcer.announce(&ready_line);
     }
-    watch(&engine, |why| match why {
-        Some(why) => announcer.say(&WaitingLine { event: "waiting", node, why }),
-        None => announcer.say(&serving),
+    watch_serving(&engine, |reason| match reason {
+        Some(reason) => announcer.announce(&WaitingLine { event: "waiting", node, reason }),
+        None => announcer.announce(&ready_line),
     });
-    let ended = engine.join();
-    announcer.end();
-    ended.map_err(|error| {
-        hang_up();
+    let result = engine.join();
+    announcer.finish();
+    result.map_err(|error| {
+        shut_down_sockets();
         Failure::failed(error)
     })?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// The interval between checks that the node is still serving.
-const WATCH: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports when the node stops serving, with the reason, and when it serves again. Returns when the node ends. Peers
-/// may refuse a node after it was ready.
-fn watch(engine: &Engine, say: impl Fn(Option<&str>)) {
-    let mut told: Option<String> = None;
-    while engine.ended().wait_timeout(WATCH).is_none() {
-        let why = why_waiting(engine);
-        if why != told {
-            say(why.as_deref());
-            told = why;
+/// Reports when the node stops serving, with the reason, and when it serves again. This can happen because peers may
+/// reject a node after it was ready. Returns when the node has stopped.
+fn watch_serving(engine: &Engine, report: impl Fn(Option<&str>)) {
+    let mut reported: Option<String> = None;
+    while engine.ended().wait_timeout(WATCH_INTERVAL).is_none() {
+        let reason = waiting_reason(engine);
+        if reason != reported {
+            report(reason.as_deref());
+            reported = reason;
         }
     }
 }
 
-/// Shuts down the sockets of a node that exits without closing them. The kernel keeps a process with a hanging write,
-/// and its sockets, until the disk responds. Its port would accept clients and never answer them.
-fn hang_up() {
+/// Shuts down the network sockets of a node that exits without closing them. If a disk write hangs, the kernel keeps
+/// the process and its sockets alive until the disk responds, so the port would otherwise accept clients and never
+/// respond to them.
+fn shut_down_sockets() {
     let Ok(descriptors) = std::fs::read_dir("/proc/self/fd") else { return };
     for entry in descriptors.flatten() {
         let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-        // Logs and results may go to a socket of another family.
+        // Skip other address families, because stdout and stderr may be Unix sockets.
         let family = getsockname::<SockaddrStorage>(fd).ok().and_then(|address| address.family());
         if matches!(family, Some(AddressFamily::Inet | AddressFamily::Inet6)) {
-            // An error means that it is closed already.
+            // An error means that the socket is already closed.
             let _ = shutdown(fd, Shutdown::Both);
         }
     }
 }
 
-/// The handler of stop requests. It exits at once while the node is being opened, and stops the node cleanly
-/// afterwards.
+/// Handles stop requests. While the node is still being opened, a request exits the process at once; afterwards it
+/// stops the node cleanly.
 #[derive(Clone, Default)]
 struct StopHandler(Arc<Mutex<Option<Engine>>>);
 
 impl StopHandler {
     /// Registers the opened node, so that later stop requests stop it cleanly.
-    fn opened(&self, engine: &Engine) {
+    fn register(&self, engine: &Engine) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(engine.clone());
     }
 
-    fn asked(&self, times: u64) {
-        // The lock is held to the end, so the node is either told to stop or never registered.
+    fn on_stop_request(&self, count: u64) {
+        // The lock is held until the end of this function, so the node is either asked to stop or never registered.
         let engine = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match &*engine {
-            Some(engine) if times == 1 => engine.stop(),
-            None if times == 1 => {
-                // An opening can be aborted at any point, as by a crash. This process has acknowledged nothing.
+            Some(engine) if count == 1 => engine.stop(),
+            None if count == 1 => {
+                // WAL recovery can be aborted at any point, just as by a crash, and this process has not acknowledged
+                // anything yet.
                 tracing::info!("stopped while the WAL was being opened. The next start repeats the recovery");
                 logging::flush();
                 std::process::exit(0);
             }
             // This is a second request. Acknowledged records are durable, so exiting now loses nothing.
             _ => {
-                hang_up();
+                shut_down_sockets();
                 logging::flush();
                 std::process::exit(1)
             }

@@ -2,8 +2,8 @@
 
 use super::ClusterArgs;
 use crate::failure::{Exit, Failure};
+use crate::node_survey::reachable_statuses;
 use crate::output::OutputArgs;
-use crate::roll_call::nodes_of;
 use serde::Serialize;
 use tidelog::status::NodeStatus;
 use tidelog_types::{Index, PartitionId};
@@ -34,19 +34,19 @@ struct SkipOutput {
 
 pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failure> {
     let client = cluster.connect()?;
-    let is_past = |node: &&NodeStatus| {
+    let has_applied_entry = |node: &&NodeStatus| {
         let core = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE);
         core.is_some_and(|core| core.applied >= Some(Index(*entry)))
     };
-    if let Some(past) = nodes_of(&client, &cluster.cluster)?.iter().find(is_past) {
+    if let Some(node) = reachable_statuses(&client, &cluster.cluster)?.iter().find(has_applied_entry) {
         return Err(Failure::failed(format!(
             "node {} is past entry {entry} of the consistent core",
-            past.node
+            node.node
         ))
         .advise("nodes that have failed there fetch its state by themselves: see `tidelog status`"));
     }
     client.consistent_core().skip_entry(Index(*entry)).wait().map_err(Failure::failed)?;
     let text = format!("the consistent core goes on without entry {entry}");
     output.print(&SkipOutput { outcome: "skipped", entry: *entry }, text)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

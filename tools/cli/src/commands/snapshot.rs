@@ -27,7 +27,7 @@ node has taken no snapshot.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Take a snapshot of a partition's state machine, on each node given
+    /// Take a snapshot of a partition's state machine, on each given node
     #[command(after_help = TAKE_EXAMPLES, mut_arg("cluster", |cluster| cluster.help("Addresses of the nodes that are to take a snapshot, separated by commas")))]
     Take(Args),
 }
@@ -63,35 +63,35 @@ struct SnapshotLine {
     error: Option<String>,
 }
 
-/// The time-out of a status request.
+/// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval between progress lines: on a terminal, and elsewhere.
-const TOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+/// The interval between progress lines, on a terminal and otherwise.
+const PROGRESS_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Take(args) = command;
     let client = args.cluster.connect()?;
     let partition = args.log.id(&client, args.partition)?;
     let mut queue = client.raw_queue();
-    let mut asked: Vec<AskedNode> = args.cluster.cluster.iter().cloned().map(AskedNode::new).collect();
-    for (tag, node) in (0..).zip(&asked) {
+    let mut nodes: Vec<SnapshotNode> = args.cluster.cluster.iter().cloned().map(SnapshotNode::new).collect();
+    for (tag, node) in (0..).zip(&nodes) {
         let request = ClientRequest::snapshot(PartitionId(partition), node.target());
         submit(&mut queue, tag, request.within(args.timeout))?;
     }
-    let count = asked.len() as u64;
-    request_statuses(&mut queue, &asked)?;
+    let count = nodes.len() as u64;
+    request_statuses(&mut queue, &nodes)?;
     let mut progress = ProgressLine::new(args.timeout);
-    let mut done = Vec::new();
+    let mut completed = Vec::new();
     let mut out = Printer::new();
-    while asked.iter().any(|node| node.line.is_none()) {
-        queue.wait(Some(progress.step), &mut done);
-        for Completed { tag, outcome: result, .. } in done.drain(..) {
-            let Some(node) = asked.get_mut((tag % count) as usize) else { continue };
+    while nodes.iter().any(|node| node.outcome.is_none()) {
+        queue.wait(Some(progress.interval), &mut completed);
+        for Completed { tag, outcome: result, .. } in completed.drain(..) {
+            let Some(node) = nodes.get_mut((tag % count) as usize) else { continue };
             if tag >= count {
-                node.seen = Some(result);
+                node.last_status = Some(result);
                 continue;
             }
-            let line = node.line.insert(SnapshotLine::new(&node.address, partition, result, args.timeout));
+            let line = node.outcome.insert(SnapshotLine::new(&node.address, partition, result, args.timeout));
             progress.clear();
             match args.output.output {
                 Output::Json => out.object(line)?,
@@ -99,19 +99,19 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             }
             out.flush()?;
         }
-        if progress.is_due() && asked.iter().any(|node| node.line.is_none()) {
-            progress.tell(partition, &asked);
-            request_statuses(&mut queue, &asked)?;
+        if progress.is_due() && nodes.iter().any(|node| node.outcome.is_none()) {
+            progress.report(partition, &nodes);
+            request_statuses(&mut queue, &nodes)?;
         }
     }
-    let all = asked.iter().all(|node| node.line.as_ref().is_some_and(|line| line.taken));
-    Ok(if all { Exit::Done } else { Exit::Failed })
+    let all_taken = nodes.iter().all(|node| node.outcome.as_ref().is_some_and(|line| line.taken));
+    Ok(if all_taken { Exit::Success } else { Exit::Failed })
 }
 
-/// Requests the status of the unfinished nodes, for the next line of [`ProgressLine`]. The tags follow those of the
-/// snapshot requests.
-fn request_statuses(queue: &mut RequestQueue<Reply>, asked: &[AskedNode]) -> Result<(), Failure> {
-    for (tag, node) in (asked.len() as u64..).zip(asked).filter(|(_, node)| node.line.is_none()) {
+/// Requests the status of the unfinished nodes, for the next update of the [`ProgressLine`]. These requests use the
+/// tags after those of the snapshot requests.
+fn request_statuses(queue: &mut RequestQueue<Reply>, nodes: &[SnapshotNode]) -> Result<(), Failure> {
+    for (tag, node) in (nodes.len() as u64..).zip(nodes).filter(|(_, node)| node.outcome.is_none()) {
         submit(queue, tag, ClientRequest::status(node.target()).within(STATUS_TIMEOUT))?;
     }
     Ok(())
@@ -123,18 +123,18 @@ fn submit(queue: &mut RequestQueue<Reply>, tag: u64, request: ClientRequest) -> 
         .map_err(|_| Failure::failed("--cluster has more nodes than a client can ask at the same time"))
 }
 
-/// A node that was asked.
-struct AskedNode {
+/// A node from which a snapshot was requested.
+struct SnapshotNode {
     address: Address,
     /// The result of the snapshot request, once it is known.
-    line: Option<SnapshotLine>,
+    outcome: Option<SnapshotLine>,
     /// The result of the latest status request.
-    seen: Option<Result<Reply, Error>>,
+    last_status: Option<Result<Reply, Error>>,
 }
 
-impl AskedNode {
-    fn new(address: Address) -> AskedNode {
-        AskedNode { address, line: None, seen: None }
+impl SnapshotNode {
+    fn new(address: Address) -> SnapshotNode {
+        SnapshotNode { address, outcome: None, last_status: None }
     }
 
     fn target(&self) -> Target {
@@ -142,9 +142,9 @@ impl AskedNode {
     }
 
     /// Describes why this node's snapshot is still pending.
-    fn waits_for(&self) -> String {
+    fn pending_reason(&self) -> String {
         let address = &self.address;
-        match &self.seen {
+        match &self.last_status {
             None => format!("{address} has not answered yet"),
             Some(Ok(Reply::Status(status))) if !status.waiting.is_empty() => {
                 format!("{address} does not serve its log: {}", status.waiting)
@@ -160,35 +160,36 @@ impl AskedNode {
 
 /// Reports progress on stderr: one updating line on a terminal, or a new line every few seconds elsewhere.
 struct ProgressLine {
-    terminal: bool,
-    begun: Monotonic,
-    told: Monotonic,
-    step: Duration,
+    is_terminal: bool,
+    started_at: Monotonic,
+    reported_at: Monotonic,
+    interval: Duration,
     timeout: Duration,
 }
 
 impl ProgressLine {
     fn new(timeout: Duration) -> ProgressLine {
-        let (terminal, now) = (std::io::stderr().is_terminal(), clock::now());
-        let step = if terminal { TOLD.0 } else { TOLD.1 };
-        ProgressLine { terminal, begun: now, told: now, step, timeout }
+        let (is_terminal, now) = (std::io::stderr().is_terminal(), clock::now());
+        let interval = if is_terminal { PROGRESS_INTERVALS.0 } else { PROGRESS_INTERVALS.1 };
+        ProgressLine { is_terminal, started_at: now, reported_at: now, interval, timeout }
     }
 
     fn is_due(&self) -> bool {
-        clock::now().since(self.told) >= self.step
+        clock::now().since(self.reported_at) >= self.interval
     }
 
-    fn tell(&mut self, partition: u64, asked: &[AskedNode]) {
-        self.told = clock::now();
-        let (for_now, most) = (self.told.since(self.begun).as_secs(), self.timeout.as_secs_f64());
-        let waits: Vec<String> =
-            asked.iter().filter(|node| node.line.is_none()).map(AskedNode::waits_for).collect();
+    fn report(&mut self, partition: u64, nodes: &[SnapshotNode]) {
+        self.reported_at = clock::now();
+        let (elapsed_s, timeout_s) =
+            (self.reported_at.since(self.started_at).as_secs(), self.timeout.as_secs_f64());
+        let reasons: Vec<String> =
+            nodes.iter().filter(|node| node.outcome.is_none()).map(SnapshotNode::pending_reason).collect();
         let line = format!(
-            "waiting for a snapshot of partition {partition} for {for_now} s of {most} s: {}",
-            waits.join("; ")
+            "waiting for a snapshot of partition {partition} for {elapsed_s} s of {timeout_s} s: {}",
+            reasons.join("; ")
         );
-        // A terminal that is gone is no reason to stop.
-        let _ = if self.terminal {
+        // A closed terminal is no reason to stop waiting.
+        let _ = if self.is_terminal {
             write!(std::io::stderr(), "\r\x1b[K{line}")
         } else {
             writeln!(std::io::stderr(), "{line}")
@@ -197,7 +198,7 @@ impl ProgressLine {
 
     /// Erases the progress line before a result is printed.
     fn clear(&self) {
-        if self.terminal {
+        if self.is_terminal {
             let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
     }
@@ -228,15 +229,15 @@ impl SnapshotLine {
                 ..line
             },
             Ok(_) => {
-                let why = "the node sent an answer that does not belong to a snapshot: check that it runs the same version";
-                SnapshotLine { error: Some(why.into()), ..line }
+                let reason = "the node sent an answer that does not belong to a snapshot: check that it runs the same version";
+                SnapshotLine { error: Some(reason.into()), ..line }
             }
             Err(error @ (Error::Unavailable { .. } | Error::Busy { .. })) => {
-                let within = timeout.as_secs_f64();
-                let why = format!(
-                    "no answer within {within} s (--timeout); a node that has begun one goes on with it: {error}"
+                let timeout_s = timeout.as_secs_f64();
+                let reason = format!(
+                    "no answer within {timeout_s} s (--timeout); a node that has begun one goes on with it: {error}"
                 );
-                SnapshotLine { error: Some(why), ..line }
+                SnapshotLine { error: Some(reason), ..line }
             }
             Err(error) => SnapshotLine { error: Some(error.to_string()), ..line },
         }
@@ -253,8 +254,8 @@ impl SnapshotLine {
                 format!("{address}: taken, {bytes} bytes, covers entries up to {index}")
             }
             _ => {
-                let why = self.error.as_deref().unwrap_or("no reason was given");
-                format!("{address}: none was taken: {why}")
+                let reason = self.error.as_deref().unwrap_or("no reason was given");
+                format!("{address}: none was taken: {reason}")
             }
         }
     }

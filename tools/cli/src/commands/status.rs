@@ -1,12 +1,12 @@
-//! `tidelog status`: a summary of the cluster, and on request the state of every replica.
+//! `tidelog status`: prints a summary of the cluster and, with `--partitions`, the state of every replica.
 
 use super::ClusterArgs;
 use crate::failure::{Exit, Failure};
 use crate::health::Health;
+use crate::node_survey::{self, ClusterName, NodeReport};
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call::{self, ClusterName, NodeLine};
 use std::collections::BTreeMap;
-use tidelog::internal::space::about;
+use tidelog::internal::space::format_rounded_size;
 use tidelog::status::{
     FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, SnapshotProgress, WaitStatus,
 };
@@ -22,7 +22,7 @@ serve or has a full disk, or if a partition is not served. An address that belon
 is only noted. `tidelog cluster health` also fails if something is slow or at risk.";
 
 const FINDINGS_SHOWN: usize = 8;
-/// Most waits of one kind that the text shows for a node: in the summary, and with the partitions.
+/// The maximum number of waits of one kind that the text shows for a node: in the summary, and with `--partitions`.
 const WAITS_SHOWN: [usize; 2] = [1, 10];
 
 #[derive(Debug, clap::Args)]
@@ -41,107 +41,109 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
-    let mut lines = roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK)?;
-    add_lag(&mut lines);
-    let (mut out, health) = (Printer::new(), Health::of(&lines));
+    let mut reports = node_survey::query_members(&client, &args.cluster.cluster, node_survey::SHORT_TIMEOUT)?;
+    add_lag(&mut reports);
+    let (mut out, health) = (Printer::new(), Health::from_reports(&reports));
     if args.output.output == Output::Json {
-        lines.iter().try_for_each(|line| out.object(line))?;
+        reports.iter().try_for_each(|report| out.object(report))?;
     } else {
-        out.line(format!("{} is {}", ClusterName::of(&lines), health.summary()))?;
-        health.lines(FINDINGS_SHOWN).iter().try_for_each(|line| out.line(line))?;
-        super::node::list::print(&mut out, &lines)?;
-        for line in &lines {
-            if args.partitions || !line.reachable {
-                print(&mut out, line)?;
+        out.line(format!("{} is {}", ClusterName::of(&reports), health.summary()))?;
+        health.finding_lines(FINDINGS_SHOWN).iter().try_for_each(|report| out.line(report))?;
+        super::node::list::print(&mut out, &reports)?;
+        for report in &reports {
+            if args.partitions || !report.reachable {
+                print_node(&mut out, report)?;
             }
-            print_waits(&mut out, &line.status, WAITS_SHOWN[usize::from(args.partitions)])?;
-            if args.bounds && line.reachable {
-                print_bounds(&mut out, &line.status)?;
+            print_waits(&mut out, &report.status, WAITS_SHOWN[usize::from(args.partitions)])?;
+            if args.bounds && report.reachable {
+                print_queue_usage(&mut out, &report.status)?;
             }
         }
     }
     out.flush()?;
-    Ok(if health.serves() { Exit::Done } else { Exit::Failed })
+    Ok(if health.is_serving() { Exit::Success } else { Exit::Failed })
 }
 
-/// Sets each replica's lag: the distance of its high-water mark from the highest one seen.
-fn add_lag(lines: &mut [NodeLine]) {
+/// Sets each replica's lag, which is how far its high-water mark is below the highest one among the partition's
+/// replicas.
+fn add_lag(reports: &mut [NodeReport]) {
     let mut highest: BTreeMap<PartitionId, Index> = BTreeMap::new();
-    for p in lines.iter().flat_map(|line| &line.status.partitions) {
+    for p in reports.iter().flat_map(|report| &report.status.partitions) {
         let mark = highest.entry(p.partition).or_default();
         *mark = p.high_water.max(*mark);
     }
-    for p in lines.iter_mut().flat_map(|line| &mut line.status.partitions) {
+    for p in reports.iter_mut().flat_map(|report| &mut report.status.partitions) {
         p.lag = highest.get(&p.partition).map(|mark| mark.get() - p.high_water.get());
     }
 }
 
-fn print_bounds(out: &mut Printer, status: &NodeStatus) -> std::io::Result<()> {
+fn print_queue_usage(out: &mut Printer, status: &NodeStatus) -> std::io::Result<()> {
     out.line(format!("node {} at {}:", status.node, status.address))?;
     out.line(format!("  {:<22} {:>12} {:>12}  fullest shard", "queue", "used", "limit"))?;
-    for bound in &status.bounds {
-        out.line(format!("  {:<22} {:>12} {:>12}  {}", bound.name, bound.used, bound.limit, bound.shard))?;
+    for queue in &status.bounds {
+        out.line(format!("  {:<22} {:>12} {:>12}  {}", queue.name, queue.used, queue.limit, queue.shard))?;
     }
     Ok(())
 }
 
-fn print(out: &mut Printer, line: &NodeLine) -> std::io::Result<()> {
-    let s = &line.status;
-    if !line.reachable {
-        let node = if s.node == NodeId(0) { String::new() } else { format!("node {} at ", s.node) };
+fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
+    let status = &report.status;
+    if !report.reachable {
+        let node = if status.node == NodeId(0) { String::new() } else { format!("node {} at ", status.node) };
         return out.line(format!(
             "{node}{}: not reachable: {}",
-            s.address,
-            line.error.as_deref().unwrap_or("no answer")
+            status.address,
+            report.error.as_deref().unwrap_or("no answer")
         ));
     }
     out.line(format!(
         "node {} at {}: version {}, up {:.1} s, connected to {:?}",
-        s.node,
-        s.address,
-        s.version,
-        s.uptime_ms as f64 / 1000.0,
-        ids(&s.connected)
+        status.node,
+        status.address,
+        status.version,
+        status.uptime_ms as f64 / 1000.0,
+        ids(&status.connected)
     ))?;
-    if !s.waiting.is_empty() {
-        out.line(format!("  waiting: {}", s.waiting))?;
+    if !status.waiting.is_empty() {
+        out.line(format!("  waiting: {}", status.waiting))?;
     }
-    if let (Some(skew), Some(error)) = (line.clock_skew_ms, line.clock_skew_error_ms) {
+    if let (Some(skew), Some(error)) = (report.clock_skew_ms, report.clock_skew_error_ms) {
         out.line(format!("  clock: {skew:+} ms against this machine's, give or take {error} ms"))?;
     }
-    if s.drained {
+    if status.drained {
         out.line("  drained: leads only what no other node can lead, until `tidelog node undrain`")?;
     }
-    if s.stalled_ms > 0 {
+    if status.stalled_ms > 0 {
         out.line(format!(
             "  disk: STALLED: the oldest record has waited for {:.1} s, and no error is reported",
-            s.stalled_ms as f64 / 1000.0
+            status.stalled_ms as f64 / 1000.0
         ))?;
-    } else if s.ranks_behind_ms > 0 {
+    } else if status.deprioritized_ms > 0 {
         out.line(format!(
             "  disk: takes writes again; {} stalls so far; ranks behind other nodes in elections for {:.1} s more",
-            s.stalls,
-            s.ranks_behind_ms as f64 / 1000.0
+            status.stalls,
+            status.deprioritized_ms as f64 / 1000.0
         ))?;
     }
-    if s.waiting_bytes > 0 {
-        out.line(format!("  {} bytes received from other nodes wait for the disk", s.waiting_bytes))?;
+    if status.waiting_bytes > 0 {
+        out.line(format!("  {} bytes received from other nodes wait for the disk", status.waiting_bytes))?;
     }
-    if let Some(free) = s.disk_free_bytes {
-        let trouble = if s.disk_trouble.is_empty() { String::new() } else { format!("; {}", s.disk_trouble) };
+    if let Some(free) = status.disk_free_bytes {
+        let problem =
+            if status.disk_trouble.is_empty() { String::new() } else { format!("; {}", status.disk_trouble) };
         out.line(format!(
-            "  disk: {} free, the WAL has {}, the configuration needs {}{trouble}",
-            about(free),
-            about(s.disk_log_bytes),
-            about(s.disk_needed_bytes)
+            "  disk: {} free, the WAL has {}, the configuration needs {}{problem}",
+            format_rounded_size(free),
+            format_rounded_size(status.disk_log_bytes),
+            format_rounded_size(status.disk_needed_bytes)
         ))?;
-    } else if !s.disk_trouble.is_empty() {
-        out.line(format!("  disk: {}", s.disk_trouble))?;
+    } else if !status.disk_trouble.is_empty() {
+        out.line(format!("  disk: {}", status.disk_trouble))?;
     }
-    for (shard, scrub) in s.scrub.iter().enumerate() {
-        let of = if s.scrub.len() > 1 { format!(" shard {shard}") } else { String::new() };
+    for (shard, scrub) in status.scrub.iter().enumerate() {
+        let cell = if status.scrub.len() > 1 { format!(" shard {shard}") } else { String::new() };
         out.line(format!(
-            "  scrubbing{of}: passes {}, {} bytes in this one, {} entries repaired, {} damaged ranges without consequence, {} written again{}{}",
+            "  scrubbing{cell}: passes {}, {} bytes in this one, {} entries repaired, {} damaged ranges without consequence, {} written again{}{}",
             scrub.passes,
             scrub.bytes,
             scrub.repaired,
@@ -155,18 +157,18 @@ fn print(out: &mut Printer, line: &NodeLine) -> std::io::Result<()> {
         if p.log.is_empty() { "-".to_owned() } else { format!("{}/{}", p.log, p.number) }
     };
     let offsets = |p: &PartitionStatus| format!("{}..{}", p.start, p.end);
-    let width = |least: usize, of: &dyn Fn(&PartitionStatus) -> String| {
-        s.partitions.iter().map(|p| of(p).len()).fold(least, usize::max)
+    let width = |min: usize, cell: &dyn Fn(&PartitionStatus) -> String| {
+        status.partitions.iter().map(|p| cell(p).len()).fold(min, usize::max)
     };
     let (id_width, log_width, offsets_width) =
         (width(9, &|p| p.partition.to_string()), width(10, &log), width(7, &offsets));
-    if !s.partitions.is_empty() {
+    if !status.partitions.is_empty() {
         out.line(format!(
             "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  role       leader  generation  readable   low-water  held by                       snapshot   applied    durable    high-water  lag        last",
             "partition", "log/number", "offsets"
         ))?;
     }
-    for p in &s.partitions {
+    for p in &status.partitions {
         let leader = p.leader.map_or("-".to_owned(), |n| n.to_string());
         out.line(format!(
             "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  {:<9}  {:<6}  {:<10}  {:<9}  {:<9}  {:<28}  {:<9}  {:<9}  {:<9}  {:<10}  {:<9}  {}",
@@ -190,7 +192,7 @@ fn print(out: &mut Printer, line: &NodeLine) -> std::io::Result<()> {
             out.line(format!("    {note}"))?;
         }
     }
-    if let Some(error) = &line.error {
+    if let Some(error) = &report.error {
         out.line(format!("  further partitions are not shown: {error}"))?;
     }
     Ok(())
@@ -203,39 +205,41 @@ fn ids(nodes: &[NodeId]) -> Vec<u64> {
 fn print_waits(
     out: &mut Printer,
     NodeStatus { node, waits, .. }: &NodeStatus,
-    most: usize,
+    max_per_kind: usize,
 ) -> std::io::Result<()> {
     let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
     for WaitStatus { kind, subject, waits_for, waited_ms, command, .. } in waits {
-        if *kinds.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= most {
+        if *kinds.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= max_per_kind {
             let seconds = waited_ms / 1000;
             out.line(format!(
                 "WAIT on node {node}: {subject} has waited {seconds} s for {waits_for}. Way out: `{command}`"
             ))?;
         }
     }
-    kinds.into_iter().filter(|(_, count)| *count > most).try_for_each(|(kind, count)| {
+    kinds.into_iter().filter(|(_, count)| *count > max_per_kind).try_for_each(|(kind, count)| {
         out.line(format!(
             "WAIT on node {node}: {} more of the kind `{kind}`: see --output json",
-            count - most
+            count - max_per_kind
         ))
     })
 }
 
 /// Describes how far a follower is behind its leader.
-fn behind(follower: &FollowerStatus) -> String {
+fn describe_lag(follower: &FollowerStatus) -> String {
     let FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms, .. } = follower;
     let time = behind_ms.map_or(String::new(), |ms| format!(", {:.1} s", ms as f64 / 1000.0));
     match bytes_behind {
         _ if *confirmed == Index::ZERO => format!("node {node} has confirmed nothing to this leader yet"),
-        Some(bytes) => format!("node {node} is {entries_behind} entries ({}{time}) behind", about(*bytes)),
+        Some(bytes) => {
+            format!("node {node} is {entries_behind} entries ({}{time}) behind", format_rounded_size(*bytes))
+        }
         None => {
             format!("node {node} is {entries_behind} entries behind, some of which the leader has removed")
         }
     }
 }
 
-/// Returns the notes for an operator that go with a partition's numbers.
+/// Returns the notes for the operator that are printed below a partition's row.
 fn notes(p: &PartitionStatus) -> Vec<String> {
     let mut notes = Vec::new();
     if p.role == ReplicaRole::Leader {
@@ -248,16 +252,16 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
             members += &format!(", learners {}", nodes(&p.learners));
         }
         notes.push(members);
-        notes.extend(p.followers.iter().filter(|follower| follower.entries_behind > 0).map(behind));
+        notes.extend(p.followers.iter().filter(|follower| follower.entries_behind > 0).map(describe_lag));
     }
-    if !p.dismissed_by.is_empty() {
+    if !p.removal_reported_by.is_empty() {
         notes.push(format!(
             "nodes {:?} say that this replica was removed from the partition. If `tidelog member list` does not show this node there: `tidelog partition forget {} NODE`, with this node's id",
-            ids(&p.dismissed_by), p.partition
+            ids(&p.removal_reported_by), p.partition
         ));
     }
-    if p.damaged > 0 {
-        notes.push(format!("{} entries are damaged here", p.damaged));
+    if p.corrupt_entries > 0 {
+        notes.push(format!("{} entries are damaged here", p.corrupt_entries));
     }
     if !p.needs_snapshot.is_empty() {
         notes.push(format!(
@@ -267,13 +271,17 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
     }
     if let Some(SnapshotProgress { from, received_bytes, bytes, running_ms, .. }) = &p.receives_snapshot {
         let seconds = *running_ms as f64 / 1000.0;
-        let left = match bytes.saturating_sub(*received_bytes) as f64 / *received_bytes as f64 * seconds {
-            left if left.is_normal() => format!(", and about {left:.0} s more"),
+        let remaining = match bytes.saturating_sub(*received_bytes) as f64 / *received_bytes as f64 * seconds
+        {
+            remaining if remaining.is_normal() => format!(", and about {remaining:.0} s more"),
             _ => String::new(),
         };
-        let all = if *bytes == 0 { String::new() } else { format!(" of {}", about(*bytes)) };
-        let came = about(*received_bytes);
-        notes.push(format!("a snapshot comes from node {from}: {came}{all} in {seconds:.0} s{left}"));
+        let of_total =
+            if *bytes == 0 { String::new() } else { format!(" of {}", format_rounded_size(*bytes)) };
+        let received = format_rounded_size(*received_bytes);
+        notes.push(format!(
+            "a snapshot comes from node {from}: {received}{of_total} in {seconds:.0} s{remaining}"
+        ));
     }
     if !p.lost.is_empty() {
         notes.push(format!(
@@ -290,8 +298,8 @@ fn notes(p: &PartitionStatus) -> Vec<String> {
     if p.awaits_recovery {
         notes.push("this replica waits for a recovery: see `tidelog recover plan`".into());
     }
-    if p.refused_messages > 0 {
-        notes.push(format!("{} messages that no correct peer sends were refused", p.refused_messages));
+    if p.rejected_messages > 0 {
+        notes.push(format!("{} messages that no correct peer sends were refused", p.rejected_messages));
     }
     notes
 }
@@ -301,25 +309,25 @@ mod tests {
     use super::*;
     use tidelog_types::filled;
 
-    fn line(node: u64, high_water: u64) -> NodeLine {
+    fn node_report(node: u64, high_water: u64) -> NodeReport {
         let partition = filled!(PartitionStatus { partition: PartitionId(3), high_water: Index(high_water) });
         let status = filled!(NodeStatus { node: NodeId(node), partitions: vec![partition] });
-        NodeLine { reachable: true, status, ..NodeLine::default() }
+        NodeReport { reachable: true, status, ..NodeReport::default() }
     }
 
     #[test]
-    fn lag_is_against_the_highest_mark_seen() {
-        let mut lines = [line(1, 40), line(2, 100), line(3, 0)];
-        add_lag(&mut lines);
-        assert_eq!(lines.map(|l| l.status.partitions[0].lag), [Some(60), Some(0), Some(100)]);
+    fn lag_is_relative_to_highest_high_water_mark() {
+        let mut reports = [node_report(1, 40), node_report(2, 100), node_report(3, 0)];
+        add_lag(&mut reports);
+        assert_eq!(reports.map(|report| report.status.partitions[0].lag), [Some(60), Some(0), Some(100)]);
     }
 
     #[test]
-    fn trouble_is_shown_in_the_text_too() {
+    fn notes_describe_replica_problems() {
         assert!(notes(&PartitionStatus::default()).is_empty());
-        let trouble = filled!(PartitionStatus {
-            dismissed_by: vec![NodeId(1)],
-            damaged: 3,
+        let unhealthy = filled!(PartitionStatus {
+            removal_reported_by: vec![NodeId(1)],
+            corrupt_entries: 3,
             needs_snapshot: vec![NodeId(2)],
             receives_snapshot: Some(filled!(SnapshotProgress {
                 from: NodeId(4),
@@ -329,9 +337,9 @@ mod tests {
             })),
             lost: vec![NodeId(3)],
             contradicted: true,
-            refused_messages: 7
+            rejected_messages: 7
         });
-        let said = notes(&trouble).join("\n");
+        let text = notes(&unhealthy).join("\n");
         for part in [
             "partition forget 0",
             "3 entries are damaged",
@@ -342,12 +350,12 @@ mod tests {
             "has committed ones",
             "7 messages",
         ] {
-            assert!(said.contains(part), "{part}: {said}");
+            assert!(text.contains(part), "{part}: {text}");
         }
     }
 
     #[test]
-    fn a_leader_says_how_far_the_others_are_behind() {
+    fn leader_notes_show_follower_lag() {
         let follower = |node, confirmed, entries_behind, bytes_behind: Option<u64>| {
             let (node, confirmed) = (NodeId(node), Index(confirmed));
             let behind_ms = bytes_behind.map(|_| 1500);
@@ -360,10 +368,10 @@ mod tests {
             follower(5, 0, 90, None),
         ];
         let mut leader = filled!(PartitionStatus { role: ReplicaRole::Leader, last: Index(90), followers });
-        let said = notes(&leader);
-        let said: Vec<&str> = said.iter().skip(1).map(String::as_str).collect();
+        let lines = notes(&leader);
+        let lines: Vec<&str> = lines.iter().skip(1).map(String::as_str).collect();
         assert_eq!(
-            said,
+            lines,
             [
                 "node 3 is 10 entries (3 MiB, 1.5 s) behind",
                 "node 4 is 85 entries behind, some of which the leader has removed",

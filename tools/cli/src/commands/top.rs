@@ -9,8 +9,8 @@ use super::ClusterArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
+use crate::node_survey;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call;
 use sample::{Sample, Sampler};
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     /// The time between two samples, 2s or more
     #[arg(long, value_name = "D", default_value = "2s", value_parser = interval)]
     interval: Duration,
-    /// Print this many samples, and end
+    /// Print this many samples, and exit
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
     /// Show a row for each shard
@@ -40,6 +40,7 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
+/// Parses the value of `--interval`.
 fn interval(text: &str) -> Result<Duration, String> {
     let long_enough = Some(flag::duration(text)?).filter(|time| time.as_secs() >= 2);
     long_enough
@@ -48,18 +49,21 @@ fn interval(text: &str) -> Result<Duration, String> {
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
-    let ask = move || roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK);
-    let (mut sampler, first) = (Sampler::default(), ask()?);
-    roll_call::require_answer(&first)?;
+    let query_nodes =
+        move || node_survey::query_members(&client, &args.cluster.cluster, node_survey::SHORT_TIMEOUT);
+    let (mut sampler, first) = (Sampler::default(), query_nodes()?);
+    node_survey::require_response(&first)?;
     #[cfg_attr(not(feature = "top"), expect(unused_variables))]
     let first = sampler.next(clock::now(), first);
-    // A node that does not answer must not delay the keys.
+    // Sample on a separate thread, so that an unresponsive node does not delay keyboard input.
     let (sender, samples) = crossbeam_channel::bounded(0);
     std::thread::spawn(move || {
         let mut ticks = crossbeam_channel::tick(args.interval).into_iter();
-        ticks.try_for_each(|_| sender.send(ask().map(|lines| sampler.next(clock::now(), lines))).ok())
+        ticks.try_for_each(|_| {
+            sender.send(query_nodes().map(|reports| sampler.next(clock::now(), reports))).ok()
+        })
     });
-    let (view, output) = (View { shards: args.shards }, args.output.output);
+    let (view, output) = (View { show_shards: args.shards }, args.output.output);
     if output == Output::Json || args.count.is_some() || !std::io::stdout().is_terminal() {
         return allow_closed_stdout(print(
             samples.iter().take(args.count.map_or(usize::MAX, |count| count as usize)),
@@ -87,5 +91,5 @@ fn print(
         }
         out.flush()?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

@@ -1,13 +1,13 @@
-//! `tidelog tune`: measures a disk and writes a profile.
+//! `tidelog tune`: benchmarks a disk and writes a configuration profile for it.
 
 use crate::commands::bench::node::NodeArgs;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use crate::progress::Bar;
-use crate::{flag, interrupted};
+use crate::{flag, signals};
 use std::path::{Path, PathBuf};
-use tidelog_runner::results::write_whole;
-use tidelog_runner::tune::{Goal, PROFILE_HEAD, TuneOptions, tune};
+use tidelog_runner::results::write_atomically;
+use tidelog_runner::tune::{Goal, PROFILE_HEADER, TuneOptions, tune};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog tune --dir . --goal throughput --out tuned.toml
@@ -20,12 +20,12 @@ profile = [\"tuned.toml\"] in a node's configuration, after the profiles that th
 The load saturates the disk: run the command while no node uses it.";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum GoalName {
+enum GoalArg {
     /// A lower median latency at --rate, and no worse 99th percentile
     Latency,
     /// More records per second from --writers
     Throughput,
-    /// Either of them, at no cost to the other or to the processor time at --rate
+    /// Either of them, at no cost to the other or to the CPU time at --rate
     Balanced,
 }
 
@@ -34,14 +34,14 @@ pub(crate) struct Args {
     /// A directory on the disk to tune for. The data goes into a new directory below it, which is removed
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The figures to improve
+    /// The metrics to improve
     #[arg(long, value_enum, default_value = "balanced")]
-    goal: GoalName,
+    goal: GoalArg,
     /// The profile to write. Its name ends with .toml
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
-    /// Time for the whole search. More time gives longer rounds and decides more candidates. On a very slow disk,
-    /// the confirmation can take longer
+    /// Time for the whole search. More time allows longer rounds and evaluates more candidates. On a very slow disk,
+    /// confirming the result can take longer
     #[arg(long, value_name = "S", default_value_t = 180, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
     /// Size of each record's payload
@@ -53,8 +53,8 @@ pub(crate) struct Args {
     /// Number of writers with which throughput is measured. Each has one record in flight. Default: 256 for each partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     writers: Option<u32>,
-    /// Number of partitions over which the records are spread, and so the most shards that are tried. Default: the
-    /// largest power of two up to half of the cores and up to 32
+    /// Number of partitions over which the records are spread, which is also the maximum number of shards tried.
+    /// Default: the largest power of two up to half of the cores and up to 32
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     partitions: Option<u32>,
     #[command(flatten)]
@@ -68,27 +68,27 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         return Err(Failure::usage(format!("{} does not end with .toml", args.out.display()))
             .advise("give --out a name such as tuned.toml"));
     }
-    super::bench::prepare_to_write(&args.out, &format!("# {PROFILE_HEAD}"))?;
+    super::bench::prepare_to_write(&args.out, &format!("# {PROFILE_HEADER}"))?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let partitions = args.partitions.unwrap_or(1 << (cores / 2).clamp(1, 32).ilog2());
-    let base = args.node.config(&args.dir, partitions.into())?;
-    check_not_started_from(&args.out, &base.profile, args.node.config.as_deref())?;
+    let base_config = args.node.config(&args.dir, partitions.into())?;
+    check_not_base_profile(&args.out, &base_config.profile, args.node.config.as_deref())?;
     let options = TuneOptions {
         goal: match args.goal {
-            GoalName::Latency => Goal::Latency,
-            GoalName::Throughput => Goal::Throughput,
-            GoalName::Balanced => Goal::Balanced,
+            GoalArg::Latency => Goal::Latency,
+            GoalArg::Throughput => Goal::Throughput,
+            GoalArg::Balanced => Goal::Balanced,
         },
         seconds: args.seconds,
         payload_bytes: usize::try_from(args.payload).map_err(Failure::usage)?,
         offered_per_s: args.rate,
         writers: args.writers.unwrap_or((256 * partitions).min(65_536)),
     };
-    interrupted::clean_up_on_interrupt(args.dir.clone())?;
+    signals::sweep_on_interrupt(args.dir.clone())?;
     super::bench::warn_if_unoptimised();
-    let tuned = tune(&base, options, &Bar::new())?;
-    // The result is printed even if the file cannot be written, and the other way round.
-    let written = tuned.profile().and_then(|text| write_whole(&args.out, text.as_bytes()));
+    let tuned = tune(&base_config, options, &Bar::new())?;
+    // The result is printed even if the file cannot be written, and vice versa.
+    let written = tuned.profile().and_then(|text| write_atomically(&args.out, text.as_bytes()));
     let mut out = Printer::new();
     match args.output.output {
         Output::Json => out.object(&tuned)?,
@@ -104,12 +104,13 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         }
         out.flush()?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// Refuses to replace a profile that the search starts from. The new file has only the changes, so the old values would
-/// be lost. The names of `profiles` begin at the working directory, or beside the file `config`.
-fn check_not_started_from(out: &Path, profiles: &[String], config: Option<&Path>) -> Result<(), Failure> {
+/// Fails if `out` is one of the profiles that the search starts from. The new file contains only the changes, so the
+/// old values would be lost. Paths in `profiles` are relative to the working directory, or to the directory of the file
+/// `config`.
+fn check_not_base_profile(out: &Path, profiles: &[String], config: Option<&Path>) -> Result<(), Failure> {
     let Ok(file) = out.canonicalize() else { return Ok(()) };
     let dirs = [Some(Path::new("")), config.and_then(Path::parent)];
     let mut paths = dirs.into_iter().flatten().flat_map(|dir| profiles.iter().map(|name| dir.join(name)));
@@ -125,12 +126,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_profile_that_the_search_starts_from_is_not_replaced() {
+    fn base_profile_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let (out, config) = (dir.path().join("tuned.toml"), dir.path().join("node.toml"));
         std::fs::write(&out, "").unwrap();
-        let is_refused = |name: &str, config| check_not_started_from(&out, &[name.into()], config).is_err();
-        assert!(is_refused("tuned.toml", Some(config.as_path())) && is_refused(out.to_str().unwrap(), None));
-        assert!(!is_refused("nvme", Some(config.as_path())));
+        let is_rejected = |name: &str, config| check_not_base_profile(&out, &[name.into()], config).is_err();
+        assert!(
+            is_rejected("tuned.toml", Some(config.as_path())) && is_rejected(out.to_str().unwrap(), None)
+        );
+        assert!(!is_rejected("nvme", Some(config.as_path())));
     }
 }

@@ -1,12 +1,12 @@
-//! `tidelog wal`: examines the WALs in the data directory of a stopped or a running node. Only `repair --apply` changes
-//! anything.
+//! `tidelog wal`: inspects the WALs in the data directory of a stopped or running node. Each shard has one WAL, in its
+//! own `shard-N` directory. All subcommands are read-only, except for `repair --apply`.
 
 mod backup;
 mod diff;
 mod dump;
 mod entries;
 mod headers;
-mod look;
+mod inspection;
 mod repair;
 mod salvage;
 mod selection;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use tidelog::EngineError;
 use tidelog::internal::DataDir;
 use tidelog::internal::directory::DryRun;
-use tidelog::internal::identity::{CopyDamage, Identity, IdentityFile};
+use tidelog::internal::identity::{CopyCorruption, Identity, IdentityFile};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{RecordKind, ShardId};
 use tidelog_wal::inspect::InspectOptions;
@@ -41,7 +41,8 @@ filter, only the segments and batches with a matching record are shown. --from a
 indexes, and the control records that concern it. `at` is a byte position in the file, and `offsets` are those of the \
 records in an entry. Partitions are named by their ids, which `tidelog log describe` shows.")]
     Dump(DumpArgs),
-    /// Check every byte of the WAL, the snapshots and the other files that a start reads, and report corruption
+    /// Check every byte of the WAL, the snapshots and the other files that a node reads at startup, and report
+    /// corruption
     #[command(after_help = "Examples:
   tidelog wal verify data/n1
   tidelog wal verify data/n1 data/n2 data/n3 --output json
@@ -51,7 +52,7 @@ snapshot that replaces such records, are not intact. Two findings are reported a
 failure. A torn or suspect tail is left by a crash; the next start deals with it. Superseded damage concerns records that are \
 no longer needed.\n\nThe command does not check the write permissions that a start needs. The node may run. The batch that it is writing then looks like a torn tail.")]
     Verify(VerifyArgs),
-    /// List the damage that can be repaired without another node; repair it with --apply
+    /// List the corruption that can be repaired without another node; repair it with --apply
     #[command(after_help = "Examples:
   tidelog wal repair data/n1
   tidelog wal repair data/n1 --apply
@@ -110,7 +111,7 @@ pub(crate) struct RepairArgs {
     /// Directory for copies of the changed files. Default: the data directory itself
     #[arg(long, value_name = "DIR", requires = "apply")]
     backup: Option<PathBuf>,
-    /// New directory for what is left of a local log
+    /// New directory for the salvaged records of a local log
     #[arg(long, value_name = "DIR", requires = "apply", conflicts_with = "backup")]
     into: Option<PathBuf>,
     #[command(flatten)]
@@ -145,35 +146,36 @@ fn open_io() -> Result<Box<dyn Io>, Failure> {
     open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)
 }
 
-/// Returns the WAL directories below `dirs`. Each of `dirs` is a data directory or the directory of one shard.
-fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
-    let mut logs = Vec::new();
+/// Returns the WAL directories in `dirs`. Each element of `dirs` is either a data directory or the directory of one
+/// shard.
+fn find_wal_dirs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
+    let mut wal_dirs = Vec::new();
     for dir in dirs {
-        let names = list(io, dir)?;
+        let names = list_dir(io, dir)?;
         let is_shard = names.iter().any(|name| name.ends_with(".wal"));
         let data_dir = dir.parent().filter(|_| is_shard).unwrap_or(dir);
         if std::fs::read(data_dir.join("identity")).is_ok_and(|file| IdentityFile::is_earlier_format(&file))
-            && let Some(Err(why)) = identity(io, data_dir)?
+            && let Some(Err(reason)) = load_identity(io, data_dir)?
         {
-            return Err(Failure::failed(why));
+            return Err(Failure::failed(reason));
         }
         if is_shard {
-            logs.push(dir.clone());
+            wal_dirs.push(dir.clone());
             continue;
         }
         let shards = names.iter().filter(|name| name.starts_with("shard-"));
-        let before = logs.len();
-        logs.extend(shards.map(|name| dir.join(name)));
-        if logs.len() > before {
+        let count_before = wal_dirs.len();
+        wal_dirs.extend(shards.map(|name| dir.join(name)));
+        if wal_dirs.len() > count_before {
             continue;
         }
-        let found = identity(io, dir)?;
+        let file = load_identity(io, dir)?;
         let dir = dir.display();
-        return Err(match found {
+        return Err(match file {
             None => Failure::usage(format!("{dir} has no WAL"))
                 .advise("use the data directory of a node: the path in [node] data_dir of its configuration"),
-            Some(Err(why)) => Failure::failed(format!("{dir} has no WAL, and its identity file is damaged: {why}")),
-            Some(Ok(found)) if found.identity.wal_epoch > 0 => Failure::failed(format!(
+            Some(Err(reason)) => Failure::failed(format!("{dir} has no WAL, and its identity file is damaged: {reason}")),
+            Some(Ok(file)) if file.identity.wal_epoch > 0 => Failure::failed(format!(
                 "the WAL is gone from {dir}, although its identity file says that there was one. A node without its WAL must not vote"
             ))
             .advise("restore the directory, or replace the node"),
@@ -182,52 +184,59 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
             }
         });
     }
-    Ok(logs)
+    Ok(wal_dirs)
 }
 
-/// Like [`identity`], for the data directory of a WAL. Each shard has a file of its own, which gives the WAL's last epoch.
-fn identity_of_wal(io: &mut dyn Io, log: &Path) -> Result<Option<Result<IdentityFile, String>>, Failure> {
-    let Some(data_dir) = log.parent() else { return Ok(None) };
-    let (mut node, shard) = match (identity(io, data_dir)?, shard_of(log)) {
-        (Some(Ok(node)), Some(shard @ ShardId(1..))) => (node, shard),
-        (node, _) => return Ok(node),
+/// Like [`identity`], for the data directory that contains a WAL. Each shard has its own identity file, which records
+/// the last epoch of that shard's WAL.
+fn load_wal_identity(
+    io: &mut dyn Io,
+    wal_dir: &Path,
+) -> Result<Option<Result<IdentityFile, String>>, Failure> {
+    let Some(data_dir) = wal_dir.parent() else { return Ok(None) };
+    let (mut node_file, shard) = match (load_identity(io, data_dir)?, shard_of(wal_dir)) {
+        (Some(Ok(node_file)), Some(shard @ ShardId(1..))) => (node_file, shard),
+        (node_file, _) => return Ok(node_file),
     };
     let missing = || {
         Err(format!(
             "the identity file of shard {shard} is missing, so a node refuses to start. Restore the file"
         ))
     };
-    Ok(Some(identity_of_shard(io, data_dir, shard)?.unwrap_or_else(missing).map(|own| {
-        node.identity.wal_epoch = own.identity.wal_epoch;
-        node.flaw = own.flaw.or(node.flaw);
-        node
+    Ok(Some(load_shard_identity(io, data_dir, shard)?.unwrap_or_else(missing).map(|shard_file| {
+        node_file.identity.wal_epoch = shard_file.identity.wal_epoch;
+        node_file.corruption = shard_file.corruption.or(node_file.corruption);
+        node_file
     })))
 }
 
-fn shard_of(log: &Path) -> Option<ShardId> {
-    log.file_name()?.to_str()?.strip_prefix("shard-")?.parse().ok().map(ShardId)
+fn shard_of(wal_dir: &Path) -> Option<ShardId> {
+    wal_dir.file_name()?.to_str()?.strip_prefix("shard-")?.parse().ok().map(ShardId)
 }
 
-/// Predicts the start of the shard that has this WAL. A WAL outside a data directory has nothing else to validate.
+/// Predicts whether the shard that owns this WAL would start. For a WAL outside a data directory, there is nothing else
+/// to validate.
 ///
 /// # Errors
 /// If a file cannot be read for a reason other than corruption.
-fn dry_run(io: &mut dyn Io, log: &Path) -> Result<DryRun, Failure> {
-    let (Some(data_dir), Some(shard)) = (log.parent(), shard_of(log)) else { return Ok(DryRun::default()) };
+fn dry_run(io: &mut dyn Io, wal_dir: &Path) -> Result<DryRun, Failure> {
+    let (Some(data_dir), Some(shard)) = (wal_dir.parent(), shard_of(wal_dir)) else {
+        return Ok(DryRun::default());
+    };
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
-    let found = DryRun::of_directory(io, &DataDir::new(data_dir), shard);
-    match &found.rejection {
+    let outcome = DryRun::for_directory(io, &DataDir::new(data_dir), shard);
+    match &outcome.rejection {
         Some(EngineError::Io(error)) if error.kind != IoErrorKind::Device => Err(cannot_read(error)),
-        _ => Ok(found),
+        _ => Ok(outcome),
     }
 }
 
-/// The operator's next step for a snapshot that a node needs and cannot use.
-const CORRUPT_SNAPSHOT: &str = "start the node while the other replicas run, so that it fetches their snapshot. Without other replicas, restore a backup, unless the state machine keeps its own state on disk";
+/// Advice to the operator when a snapshot that the node needs is unusable.
+const CORRUPT_SNAPSHOT_ADVICE: &str = "start the node while the other replicas run, so that it fetches their snapshot. Without other replicas, restore a backup, unless the state machine keeps its own state on disk";
 
 /// Returns the settings for inspecting a WAL whose data directory has this identity.
-fn inspect_options(found: Option<&IdentityFile>) -> InspectOptions {
-    let identity = found.map(|found| &found.identity);
+fn inspect_options(identity_file: Option<&IdentityFile>) -> InspectOptions {
+    let identity = identity_file.map(|identity_file| &identity_file.identity);
     InspectOptions {
         cluster_tag: identity
             .and_then(|identity| identity.bootstrapped.as_ref())
@@ -242,7 +251,7 @@ fn cannot_read(error: impl Display) -> Failure {
         .advise("run this command as the user of the node, or as root")
 }
 
-fn list(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
+fn list_dir(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
     match Foreground::new(io).run(Op::List { path: dir.to_owned() }) {
         Ok(Output::Names(names)) => Ok(names),
         Ok(other) => Err(Failure::failed(format!("list {}: answered with {other:?}", dir.display()))),
@@ -252,22 +261,23 @@ fn list(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// Reads the identity file of a data directory. Returns `None` if there is none, and an inner error if it is damaged.
+/// Reads the identity file of a data directory. Returns `None` if there is no such file, and an inner error if it is
+/// corrupt.
 ///
 /// # Errors
-/// If the file cannot be read for a reason other than damage, such as its permissions.
-fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<IdentityFile, String>>, Failure> {
-    identity_of_shard(io, data_dir, ShardId(0))
+/// If the file cannot be read for a reason other than corruption, such as its permissions.
+fn load_identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<IdentityFile, String>>, Failure> {
+    load_shard_identity(io, data_dir, ShardId(0))
 }
 
-fn identity_of_shard(
+fn load_shard_identity(
     io: &mut dyn Io,
     data_dir: &Path,
     shard: ShardId,
 ) -> Result<Option<Result<IdentityFile, String>>, Failure> {
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
-    match Identity::load_of(&mut Foreground::new(io), &DataDir::new(data_dir), shard) {
-        Ok(loaded) => Ok(loaded.map(|loaded| Ok(loaded.found))),
+    match Identity::load_for_shard(&mut Foreground::new(io), &DataDir::new(data_dir), shard) {
+        Ok(loaded) => Ok(loaded.map(|loaded| Ok(loaded.content))),
         Err(EngineError::Io(error)) if error.kind != IoErrorKind::Device => Err(cannot_read(error)),
         Err(error) => Ok(Some(Err(error.to_string()))),
     }
@@ -276,17 +286,18 @@ fn identity_of_shard(
 /// The message for a data directory without an identity file.
 const NO_IDENTITY: &str = "there is no identity file in the data directory: a node refuses to start, since nobody can know whose WAL this is. Restore the file";
 
-/// Whether a WAL was found below a data directory, which must have an identity, rather than named directly.
-fn is_below(dirs: &[PathBuf], log: &Path) -> bool {
-    !dirs.iter().any(|dir| dir == log)
+/// Whether the WAL was found inside a data directory, which must have an identity file, rather than named directly on
+/// the command line.
+fn is_in_data_dir(dirs: &[PathBuf], wal_dir: &Path) -> bool {
+    !dirs.iter().any(|dir| dir == wal_dir)
 }
 
-/// Describes the damaged copy of an identity, if there is one.
-fn damaged_copy(found: &IdentityFile) -> Option<String> {
-    found.flaw.as_ref().map(CopyDamage::to_string)
+/// Describes the corrupt copy of the identity within the identity file, if there is one.
+fn describe_corrupt_copy(identity_file: &IdentityFile) -> Option<String> {
+    identity_file.corruption.as_ref().map(CopyCorruption::to_string)
 }
 
-/// A record's kind in one word.
+/// Returns the name of a record kind, as it appears in the output.
 fn kind_name(kind: RecordKind) -> &'static str {
     match kind {
         RecordKind::Noop => "noop",
@@ -294,7 +305,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::SessionOpen => "session_open",
         RecordKind::LogStart => "log_start",
         RecordKind::Configuration => "configuration",
-        RecordKind::TakeOver => "take_over",
+        RecordKind::AcquireWriter => "take_over",
         RecordKind::Seal => "seal",
         RecordKind::Import => "import",
         RecordKind::Delete => "delete",
@@ -316,16 +327,16 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::Joined => "joined",
         RecordKind::Removed => "removed",
         RecordKind::Left => "left",
-        RecordKind::Base => "base",
-        RecordKind::KnownBase => "known_base",
+        RecordKind::SnapshotPoint => "base",
+        RecordKind::KnownSnapshotPoint => "known_base",
         RecordKind::Forget => "forget",
         RecordKind::CatalogMark => "catalog_mark",
         RecordKind::Created => "created",
     }
 }
 
-/// A replica's vote, in words.
-fn vote(node: u64) -> String {
+/// Describes a replica's vote for the text output.
+fn describe_vote(node: u64) -> String {
     match node == tidelog_types::NodeId::NOBODY.get() {
         true => "vote for nobody (prepared for a recovery)".to_owned(),
         false => format!("vote for node {node}"),

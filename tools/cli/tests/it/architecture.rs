@@ -1,33 +1,34 @@
-//! `docs/architecture.md` agrees with the repository: its table of edges with the manifests, its table of layers with
-//! the imports of the engine, and every file and folder that it names is there. So are the tests that
-//! `docs/guarantees.md` cites, and the pages that any file names.
+//! Checks that the documentation agrees with the repository. In `docs/architecture.md`, the table of crate dependencies
+//! must match the manifests, the table of layers must match the engine's imports, and every file and folder that is
+//! named must exist. The tests that `docs/guarantees.md` cites must exist too, and so must every page that any file
+//! refers to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-type Edges = BTreeMap<String, BTreeSet<String>>;
+type Dependencies = BTreeMap<String, BTreeSet<String>>;
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the repository").to_path_buf()
 }
 
-fn text(path: &str) -> String {
-    std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+fn read_file(path: &str) -> String {
+    std::fs::read_to_string(repo_root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// Returns the parts of a text that are enclosed by pairs of `mark`.
-fn between(text: &str, mark: char) -> impl Iterator<Item = &str> {
-    text.split(mark).skip(1).step_by(2)
+/// Returns the parts of `text` that are enclosed in pairs of `delimiter`.
+fn between(text: &str, delimiter: char) -> impl Iterator<Item = &str> {
+    text.split(delimiter).skip(1).step_by(2)
 }
 
-/// The dependencies of each member of the workspace on other members, those of its tests aside.
-fn manifests() -> Edges {
-    let workspace = text("Cargo.toml");
+/// Returns each workspace member's dependencies on other members, excluding dev-dependencies.
+fn manifest_dependencies() -> Dependencies {
+    let workspace = read_file("Cargo.toml");
     let (_, members) = workspace.split_once("members = [").expect("the members");
     let (members, _) = members.split_once(']').expect("the end of the members");
     let expand = |member: &str| match member.strip_suffix('*') {
         Some(folder) => {
-            let entries = std::fs::read_dir(root().join(folder)).expect("a folder");
+            let entries = std::fs::read_dir(repo_root().join(folder)).expect("a folder");
             entries.map(|it| format!("{folder}{}", it.expect("an entry").file_name().display())).collect()
         }
         None => vec![member.to_owned()],
@@ -35,8 +36,8 @@ fn manifests() -> Edges {
     between(members, '"')
         .flat_map(expand)
         .map(|member| {
-            let manifest = text(&format!("{member}/Cargo.toml"));
-            let (mut section, mut name, mut uses) = ("", "", BTreeSet::new());
+            let manifest = read_file(&format!("{member}/Cargo.toml"));
+            let (mut section, mut name, mut dependencies) = ("", "", BTreeSet::new());
             for line in manifest.lines() {
                 match line.split_once([' ', '.', '=']) {
                     _ if line.starts_with('[') => section = line,
@@ -44,58 +45,58 @@ fn manifests() -> Edges {
                         name = between(line, '"').next().expect("a name")
                     }
                     Some((key, _)) if section == "[dependencies]" && key.starts_with("tidelog") => {
-                        uses.insert(key.to_owned());
+                        dependencies.insert(key.to_owned());
                     }
                     _ => {}
                 }
             }
-            (name.to_owned(), uses)
+            (name.to_owned(), dependencies)
         })
         .collect()
 }
 
 #[test]
-fn the_edges_between_crates_are_those_of_the_manifests() {
-    let page = text("docs/architecture.md");
-    let (_, table) = page.split_once("| Crate | Depends on |\n").expect("the table of edges");
+fn documented_crate_dependencies_match_manifests() {
+    let page = read_file("docs/architecture.md");
+    let (_, table) = page.split_once("| Crate | Depends on |\n").expect("the table of dependencies");
     let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
-    let documented: Edges = rows
+    let documented: Dependencies = rows
         .map(|row| {
             let mut names = between(row, '`').map(str::to_owned);
             (names.next().expect("a crate"), names.collect())
         })
         .collect();
-    let found = manifests();
+    let actual = manifest_dependencies();
     assert!(
-        found.len() > 10 && found["tidelog-wal"].contains("tidelog-io"),
-        "the manifests are read: {found:?}"
+        actual.len() > 10 && actual["tidelog-wal"].contains("tidelog-io"),
+        "the manifests were not parsed correctly: {actual:?}"
     );
-    assert_eq!(documented, found, "left: docs/architecture.md; right: the manifests");
+    assert_eq!(documented, actual, "left: docs/architecture.md; right: the manifests");
 }
 
 #[test]
-fn every_file_that_the_page_names_is_there() {
-    let page = text("docs/architecture.md");
+fn paths_named_in_architecture_page_exist() {
+    let page = read_file("docs/architecture.md");
     let folders = ["engine/", "net/", "bench/", "tools/", "docs/"];
     let prose = page.split("```").step_by(2);
-    let named: BTreeSet<&str> = prose
+    let paths: BTreeSet<&str> = prose
         .flat_map(|prose| between(prose, '`'))
         .filter(|name| folders.iter().any(|folder| name.starts_with(folder)))
         .collect();
-    assert!(named.len() > 30, "the names are found: {named:?}");
-    let missing: Vec<_> = named.into_iter().filter(|name| !root().join(name).exists()).collect();
-    assert!(missing.is_empty(), "docs/architecture.md names what is not there: {missing:?}");
+    assert!(paths.len() > 30, "too few paths were found: {paths:?}");
+    let missing: Vec<_> = paths.into_iter().filter(|name| !repo_root().join(name).exists()).collect();
+    assert!(missing.is_empty(), "docs/architecture.md names paths that do not exist: {missing:?}");
 }
 
-/// Splits source text into words, `::` and single characters. Comment lines and the module of unit tests are left out.
-fn tokens(source: &str) -> Vec<&str> {
+/// Splits source text into words, `::` and single characters. Comment lines and the unit test module are skipped.
+fn tokenize(source: &str) -> Vec<&str> {
     let code = source.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let mut tokens = Vec::new();
     for line in code.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
         let mut rest = line;
         while let Some(first) = rest.chars().next() {
-            let word = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
-            let length = if rest.starts_with("::") { 2 } else { word.max(first.len_utf8()) };
+            let word_len = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
+            let length = if rest.starts_with("::") { 2 } else { word_len.max(first.len_utf8()) };
             tokens.push(&rest[..length]);
             rest = rest[length..].trim_start();
         }
@@ -103,21 +104,25 @@ fn tokens(source: &str) -> Vec<&str> {
     tokens
 }
 
-/// Expands the path or `use` tree at the start of `tokens` into `paths`, and returns the tokens after it. A name that
-/// is given with `as` becomes the last segment.
-fn expand<'a>(tokens: &'a [&'a str], mut path: Vec<&'a str>, paths: &mut Vec<Vec<&'a str>>) -> &'a [&'a str] {
+/// Expands the path or `use` tree at the start of `tokens` into `paths`, and returns the tokens after it. An alias from
+/// `as` becomes the last segment.
+fn expand_use_tree<'a>(
+    tokens: &'a [&'a str],
+    mut path: Vec<&'a str>,
+    paths: &mut Vec<Vec<&'a str>>,
+) -> &'a [&'a str] {
     match tokens {
         [] | ["}", ..] => tokens,
         ["{", rest @ ..] => {
-            let mut rest = expand(rest, path.clone(), paths);
+            let mut rest = expand_use_tree(rest, path.clone(), paths);
             while let [",", next @ ..] = rest {
-                rest = expand(next, path.clone(), paths);
+                rest = expand_use_tree(next, path.clone(), paths);
             }
             rest.get(1..).unwrap_or_default()
         }
         [segment, "::" | "as", rest @ ..] => {
             path.push(segment);
-            expand(rest, path, paths)
+            expand_use_tree(rest, path, paths)
         }
         [segment, rest @ ..] => {
             path.push(segment);
@@ -127,11 +132,11 @@ fn expand<'a>(tokens: &'a [&'a str], mut path: Vec<&'a str>, paths: &mut Vec<Vec
     }
 }
 
-/// Returns the paths that begin where `begins` accepts a token and the one before it.
-fn paths<'a>(tokens: &'a [&'a str], begins: impl Fn(&str, &str) -> bool) -> Vec<Vec<&'a str>> {
+/// Returns the paths that start at each token for which `is_start(previous_token, token)` holds.
+fn find_paths<'a>(tokens: &'a [&'a str], is_start: impl Fn(&str, &str) -> bool) -> Vec<Vec<&'a str>> {
     let mut paths = Vec::new();
-    for at in (1..tokens.len()).filter(|at| begins(tokens[at - 1], tokens[*at])) {
-        expand(&tokens[at..], Vec::new(), &mut paths);
+    for i in (1..tokens.len()).filter(|i| is_start(tokens[i - 1], tokens[*i])) {
+        expand_use_tree(&tokens[i..], Vec::new(), &mut paths);
     }
     paths
 }
@@ -140,38 +145,40 @@ fn paths<'a>(tokens: &'a [&'a str], begins: impl Fn(&str, &str) -> bool) -> Vec<
 struct Layers {
     /// The folders of `engine/node/src`, from the top down.
     order: Vec<String>,
-    /// The folder or other crate from which each export of `lib.rs` comes.
-    homes: BTreeMap<String, String>,
+    /// The folder or external crate that each export of `lib.rs` comes from.
+    export_sources: BTreeMap<String, String>,
 }
 
 impl Layers {
     fn read() -> Layers {
-        let page = text("docs/architecture.md");
+        let page = read_file("docs/architecture.md");
         let (_, table) = page.split_once("| Layer | Content |\n").expect("the table of layers");
         let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
         let folders = rows.filter_map(|row| between(row, '`').next()?.strip_prefix("engine/node/src/"));
-        let lib = text("engine/node/src/lib.rs");
-        let tokens = tokens(&lib);
-        let homes = paths(&tokens, |before, _| before == "use").into_iter().map(|mut path| {
-            path.retain(|segment| !["crate", "self"].contains(segment));
-            (path[path.len() - 1].to_owned(), path[0].to_owned())
-        });
+        let lib = read_file("engine/node/src/lib.rs");
+        let tokens = tokenize(&lib);
+        let export_sources =
+            find_paths(&tokens, |previous, _| previous == "use").into_iter().map(|mut path| {
+                path.retain(|segment| !["crate", "self"].contains(segment));
+                (path[path.len() - 1].to_owned(), path[0].to_owned())
+            });
         Layers {
             order: folders.map(str::to_owned).collect(),
-            homes: homes.filter(|(name, _)| name != "*").collect(),
+            export_sources: export_sources.filter(|(name, _)| name != "*").collect(),
         }
     }
 
-    /// Returns the paths in the source of `file` that lead neither into its own layer, nor into a lower one, nor into
-    /// another crate. `file` is relative to `engine/node/src`.
-    fn upward(&self, file: &str, source: &str) -> Vec<String> {
+    /// Returns the paths in the source of `file` that violate the layering, because they lead neither into the file's
+    /// own layer, nor into a lower layer, nor into another crate. `file` is relative to `engine/node/src`.
+    fn upward_imports(&self, file: &str, source: &str) -> Vec<String> {
         let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
         let layer = module.split('/').next().unwrap_or_default();
-        let Some(own) = self.order.iter().position(|it| it == layer) else {
+        let Some(layer_index) = self.order.iter().position(|it| it == layer) else {
             return vec![format!("{file} is in no layer")];
         };
-        let tokens = tokens(source);
-        let mut paths = paths(&tokens, |before, token| before != "::" && ["crate", "super"].contains(&token));
+        let tokens = tokenize(source);
+        let mut paths =
+            find_paths(&tokens, |previous, token| previous != "::" && ["crate", "super"].contains(&token));
         // A single word is a visibility, as in `pub(crate)`.
         paths.retain(|path| path.len() > 1);
         let is_allowed = |path: &[&str]| {
@@ -185,18 +192,19 @@ impl Layers {
                 }
             }
             let first = absolute.first().copied().unwrap_or_default();
-            let home = self.homes.get(first).map_or(first, String::as_str);
-            home.starts_with("tidelog_") || self.order[own..].iter().any(|it| it == home)
+            let target_layer = self.export_sources.get(first).map_or(first, String::as_str);
+            target_layer.starts_with("tidelog_")
+                || self.order[layer_index..].iter().any(|it| it == target_layer)
         };
-        let refused = paths.iter().filter(|path| !is_allowed(path));
-        refused.map(|path| format!("{file} uses {}", path.join("::"))).collect()
+        let rejected = paths.iter().filter(|path| !is_allowed(path));
+        rejected.map(|path| format!("{file} uses {}", path.join("::"))).collect()
     }
 }
 
-/// Lists the files below a folder of `engine/node/src`, without those of unit tests.
+/// Lists the source files under a folder of `engine/node/src`, excluding the files of unit tests.
 fn engine_files(folder: &str) -> Vec<String> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(root().join("engine/node/src").join(folder)).expect("a folder") {
+    for entry in std::fs::read_dir(repo_root().join("engine/node/src").join(folder)).expect("a folder") {
         let name = entry.expect("an entry").file_name().into_string().expect("a name");
         match name.as_str() {
             "tests" | "tests.rs" => {}
@@ -209,20 +217,20 @@ fn engine_files(folder: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_folders_of_the_engine_import_only_downward() {
+fn engine_layers_import_only_downward() {
     let layers = Layers::read();
     let mut files = engine_files("");
     files.retain(|file| file != "lib.rs" && file != "internal.rs");
-    assert!(files.len() > 50, "the files are found: {files:?}");
+    assert!(files.len() > 50, "too few files were found: {files:?}");
     let upward: Vec<String> = files
         .iter()
-        .flat_map(|file| layers.upward(file, &text(&format!("engine/node/src/{file}"))))
+        .flat_map(|file| layers.upward_imports(file, &read_file(&format!("engine/node/src/{file}"))))
         .collect();
     assert!(upward.is_empty(), "these break the order of the layers in docs/architecture.md: {upward:#?}");
 }
 
 #[test]
-fn an_upward_import_is_found_in_every_spelling() {
+fn upward_import_is_detected_in_every_syntax() {
     let layers = Layers::read();
     let cases = [
         ("replica/a.rs", "use crate::shard::Shard;", 1),
@@ -249,15 +257,15 @@ fn an_upward_import_is_found_in_every_spelling() {
         ),
     ];
     for (file, source, expected) in cases {
-        let upward = layers.upward(file, source);
+        let upward = layers.upward_imports(file, source);
         assert_eq!(upward.len(), expected, "{file}: {source}: {upward:?}");
     }
 }
 
-/// Returns the path and content of each text file below `folder`. The files of Git and of builds are left out.
+/// Returns the path and content of each text file under `folder`, skipping Git's files and build output.
 fn text_files(folder: &str) -> Vec<(String, String)> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(root().join(folder)).expect("a folder") {
+    for entry in std::fs::read_dir(repo_root().join(folder)).expect("a folder") {
         let entry = entry.expect("an entry");
         let path = format!("{folder}{}", entry.file_name().to_string_lossy());
         if path == ".git" || path.starts_with("target") || entry.path().join("CACHEDIR.TAG").exists() {
@@ -274,16 +282,17 @@ fn text_files(folder: &str) -> Vec<(String, String)> {
 
 /// The server and the ordinary commands must not depend on the benchmark library.
 #[test]
-fn only_the_commands_that_measure_use_the_benchmark_library() {
-    let measures = |path: &str| {
+fn only_benchmark_commands_use_benchmark_library() {
+    let is_benchmark_command = |path: &str| {
         let command =
             path.strip_prefix("tools/cli/src/commands/").and_then(|rest| rest.split(['/', '.']).next());
         matches!(command, Some("bench" | "demo" | "tune"))
     };
     let users =
         text_files("tools/cli/src/").into_iter().filter(|(_, source)| source.contains("tidelog_runner"));
-    let (allowed, others): (Vec<_>, Vec<_>) = users.map(|(path, _)| path).partition(|path| measures(path));
-    assert!(!allowed.is_empty(), "the uses are found");
+    let (allowed, others): (Vec<_>, Vec<_>) =
+        users.map(|(path, _)| path).partition(|path| is_benchmark_command(path));
+    assert!(!allowed.is_empty(), "no use of tidelog_runner was found");
     assert!(others.is_empty(), "only bench, demo and tune may use tidelog_runner: {others:#?}");
 }
 
@@ -292,13 +301,13 @@ fn no_crate_is_inside_another_crate() {
     let files = text_files("");
     let packages = files.iter().filter(|(_, content)| content.lines().any(|line| line == "[package]"));
     let crates = Vec::from_iter(packages.filter_map(|(path, _)| path.strip_suffix("Cargo.toml")));
-    assert!(crates.len() > 20, "the crates are found: {crates:?}");
+    assert!(crates.len() > 20, "too few crates were found: {crates:?}");
     let is_nested = |inner: &&&str| crates.iter().any(|outer| *inner != outer && inner.starts_with(outer));
     assert_eq!(Vec::from_iter(crates.iter().filter(is_nested)), Vec::<&&str>::new());
 }
 
 #[test]
-fn every_test_that_the_guarantees_cite_is_there() {
+fn tests_cited_in_guarantees_exist() {
     let files = text_files("");
     let mut tests: BTreeSet<&str> = BTreeSet::new();
     for (path, content) in &files {
@@ -308,7 +317,7 @@ fn every_test_that_the_guarantees_cite_is_there() {
             tests.extend(content.split("fn ").skip(1).filter_map(|rest| rest.split('(').next()));
         }
     }
-    let page = text("docs/guarantees.md");
+    let page = read_file("docs/guarantees.md");
     let parts: Vec<&str> = page.split('`').skip(1).collect();
     let mut cited = Vec::new();
     // A citation is a name in snake case, in a list in parentheses or in the last column of a table.
@@ -319,25 +328,25 @@ fn every_test_that_the_guarantees_cite_is_there() {
             cited.push(name);
         }
     }
-    assert!(cited.len() > 80, "the citations are found: {cited:?}");
+    assert!(cited.len() > 80, "too few citations were found: {cited:?}");
     cited.retain(|name| !tests.contains(name));
-    assert!(cited.is_empty(), "docs/guarantees.md cites tests that are not there: {cited:?}");
+    assert!(cited.is_empty(), "docs/guarantees.md cites tests that do not exist: {cited:?}");
 }
 
 #[test]
-fn every_page_that_a_file_names_is_there() {
+fn referenced_documentation_pages_exist() {
     let (mut count, mut missing) = (0, Vec::new());
     for (path, content) in text_files("") {
         for word in content.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)) {
             let page = word.trim_start_matches(['.', '/']).trim_end_matches('.');
             if page.starts_with("docs/") && page.ends_with(".md") {
                 count += 1;
-                if !root().join(page).exists() {
+                if !repo_root().join(page).exists() {
                     missing.push(format!("{path} names {page}"));
                 }
             }
         }
     }
-    assert!(count > 50, "the names are found: {count}");
-    assert!(missing.is_empty(), "these pages are not there: {missing:#?}");
+    assert!(count > 50, "too few references were found: {count}");
+    assert!(missing.is_empty(), "these pages do not exist: {missing:#?}");
 }

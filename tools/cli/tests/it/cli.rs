@@ -1,34 +1,34 @@
-//! The command line from outside: exit codes, where output goes, and its form.
+//! Black-box tests of the command line: exit codes, which stream the output goes to, and its format.
 
 use std::path::PathBuf;
 use std::process::Command;
 
-/// Runs the program, and returns its exit code, stdout and stderr.
+/// Runs the `tidelog` binary, and returns its exit code, stdout and stderr.
 pub(crate) fn tidelog(args: &[&str]) -> (i32, String, String) {
-    let output = Command::new(crate::command::PROGRAM).args(args).output().expect("the program starts");
+    let output = Command::new(crate::command::TIDELOG_BIN).args(args).output().expect("the program starts");
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
     (output.status.code().expect("an exit code"), text(&output.stdout), text(&output.stderr))
 }
 
 /// A file in a temporary directory that is deleted on drop.
-struct File {
+struct ConfigFile {
     _dir: tempfile::TempDir,
     path: PathBuf,
 }
 
-impl File {
-    fn new(content: &str) -> File {
+impl ConfigFile {
+    fn new(content: &str) -> ConfigFile {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("node.toml");
         std::fs::write(&path, content).expect("a file");
-        File { _dir: dir, path }
+        ConfigFile { _dir: dir, path }
     }
-    fn name(&self) -> &str {
+    fn path_str(&self) -> &str {
         self.path.to_str().expect("UTF-8")
     }
 }
 
-const SOUND: &str = r#"
+const VALID_CONFIG: &str = r#"
 profile = ["laptop", "balanced"]
 [node]
 id = 1
@@ -40,34 +40,35 @@ partitions = 8
 "#;
 
 #[test]
-fn the_check_refuses_an_exposed_kafka_port_as_the_start_does() {
+fn config_check_rejects_exposed_kafka_port() {
     for (host, expected) in [("127.0.0.1", 0), ("0.0.0.0", 2)] {
         let kafka = format!("[kafka]\nlisten = '{host}:9092'\nadvertise = '{{host}}:{{9091+id}}'");
-        let (code, _, error) = tidelog(&["config", "check", File::new(&format!("{SOUND}{kafka}")).name()]);
+        let (code, _, error) =
+            tidelog(&["config", "check", ConfigFile::new(&format!("{VALID_CONFIG}{kafka}")).path_str()]);
         assert_eq!((code, error.contains("only loopback")), (expected, expected == 2), "{error}");
     }
 }
 
 #[test]
-fn a_sound_configuration() {
-    let file = File::new(SOUND);
-    let (code, stdout, stderr) = tidelog(&["config", "check", file.name()]);
+fn config_check_accepts_valid_config_with_warnings() {
+    let file = ConfigFile::new(VALID_CONFIG);
+    let (code, stdout, stderr) = tidelog(&["config", "check", file.path_str()]);
     assert_eq!((code, stderr.as_str()), (0, ""));
     assert!(stdout.contains("warning: ") && stdout.contains("cluster.replication = 2: is even"), "{stdout}");
     assert!(stdout.contains("is sound: node 1 of cluster \"demo\""), "{stdout}");
 
-    let (code, stdout, _) = tidelog(&["config", "check", file.name(), "--output", "json"]);
-    let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
+    let (code, stdout, _) = tidelog(&["config", "check", file.path_str(), "--output", "json"]);
+    let response: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
     assert_eq!(code, 0);
-    assert_eq!(answer["outcome"], "ok");
-    assert_eq!(answer["warnings"][0]["key"], "cluster.replication");
+    assert_eq!(response["outcome"], "ok");
+    assert_eq!(response["warnings"][0]["key"], "cluster.replication");
 }
 
 #[test]
-fn a_wrong_configuration_is_exit_code_2_with_every_complaint() {
-    let file = File::new(&format!("{SOUND}[wal]\nsegment_size = \"1MiB\"\nsinc = \"auto\"\n"));
+fn invalid_config_exits_2_and_lists_every_error() {
+    let file = ConfigFile::new(&format!("{VALID_CONFIG}[wal]\nsegment_size = \"1MiB\"\nsinc = \"auto\"\n"));
     for command in [["config", "check"], ["config", "show"], ["config", "explain"]] {
-        let (code, stdout, stderr) = tidelog(&[command[0], command[1], file.name()]);
+        let (code, stdout, stderr) = tidelog(&[command[0], command[1], file.path_str()]);
         assert_eq!((code, stdout.as_str()), (2, ""));
         assert!(stderr.starts_with("error: 2 errors in the configuration"), "{stderr}");
         for part in [
@@ -79,15 +80,15 @@ fn a_wrong_configuration_is_exit_code_2_with_every_complaint() {
             assert!(stderr.contains(part), "{part}: {stderr}");
         }
     }
-    let (code, stdout, _) = tidelog(&["config", "check", file.name(), "--output", "json"]);
-    let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
-    assert_eq!((code, &answer["outcome"]), (2, &"invalid".into()));
-    assert_eq!((&answer["errors"][0]["line"], &answer["errors"][0]["column"]), (&11.into(), &16.into()));
-    assert_eq!(answer["errors"].as_array().map(Vec::len), Some(2));
+    let (code, stdout, _) = tidelog(&["config", "check", file.path_str(), "--output", "json"]);
+    let response: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
+    assert_eq!((code, &response["outcome"]), (2, &"invalid".into()));
+    assert_eq!((&response["errors"][0]["line"], &response["errors"][0]["column"]), (&11.into(), &16.into()));
+    assert_eq!(response["errors"].as_array().map(Vec::len), Some(2));
 }
 
 #[test]
-fn a_missing_configuration_is_exit_code_2() {
+fn missing_config_exits_2() {
     for format in ["text", "json"] {
         let (code, stdout, stderr) =
             tidelog(&["config", "check", "/nonexistent/node.toml", "--output", format]);
@@ -97,36 +98,37 @@ fn a_missing_configuration_is_exit_code_2() {
 }
 
 #[test]
-fn what_is_shown_is_a_configuration() {
-    let file = File::new(SOUND);
-    let (code, shown, _) = tidelog(&["config", "show", file.name()]);
+fn config_show_output_round_trips() {
+    let file = ConfigFile::new(VALID_CONFIG);
+    let (code, shown, _) = tidelog(&["config", "show", file.path_str()]);
     assert_eq!(code, 0);
     assert!(shown.contains("segment_size = \"16MiB\" # profile laptop"), "{shown}");
-    let (code, again, stderr) = tidelog(&["config", "show", File::new(&shown).name()]);
+    let (code, shown_again, stderr) = tidelog(&["config", "show", ConfigFile::new(&shown).path_str()]);
     assert_eq!(code, 0, "{stderr}");
     let values = |text: &str| -> Vec<String> {
         text.lines().map(|l| l.split(" # ").next().unwrap_or("").to_owned()).collect()
     };
-    assert_eq!(values(&shown), values(&again));
+    assert_eq!(values(&shown), values(&shown_again));
 
-    let (_, json, _) = tidelog(&["config", "show", file.name(), "--output", "json"]);
-    let answer: serde_json::Value = serde_json::from_str(&json).expect("one JSON object");
-    assert_eq!(answer["profile"], serde_json::json!(["laptop", "balanced"]));
-    assert_eq!(answer["keys"][0]["key"], "node.id");
+    let (_, json, _) = tidelog(&["config", "show", file.path_str(), "--output", "json"]);
+    let response: serde_json::Value = serde_json::from_str(&json).expect("one JSON object");
+    assert_eq!(response["profile"], serde_json::json!(["laptop", "balanced"]));
+    assert_eq!(response["keys"][0]["key"], "node.id");
 }
 
 #[test]
-fn a_written_configuration_is_sound_and_replaces_no_file_unasked() {
-    let file = File::new(SOUND);
-    let init = ["config", "init", file.name(), "--id=2", "--nodes=a:1,b:1,c:1", "--set=wal.budget=10GB"];
+fn config_init_writes_valid_config_and_overwrites_only_with_force() {
+    let file = ConfigFile::new(VALID_CONFIG);
+    let init = ["config", "init", file.path_str(), "--id=2", "--nodes=a:1,b:1,c:1", "--set=wal.budget=10GB"];
     let text = || std::fs::read_to_string(&file.path).expect("the file");
-    assert_eq!((tidelog(&init).0, text().as_str()), (1, SOUND));
+    assert_eq!((tidelog(&init).0, text().as_str()), (1, VALID_CONFIG));
     let (code, _, error) = tidelog(&[&init[..], &["--set=wal.none=1"]].concat());
     assert!(code == 2 && error.contains("the command line: unknown key"), "{error}");
     assert_eq!(tidelog(&[&init[..], &["--force"]].concat()).0, 0);
     let uncommented = text().replace("\n# ", "\n ## ").replace("\n#", "\n");
     for text in [text(), uncommented] {
-        let config = tidelog::config::Config::parse(&text, "written").expect("it is sound");
+        let config =
+            tidelog::config::Config::parse(&text, "written").expect("the written configuration is valid");
         assert_eq!(
             (config.node.id.get(), config.cluster.replication, config.wal.budget),
             (2, 3, 10_000_000_000 / 4096 * 4096)
@@ -136,23 +138,23 @@ fn a_written_configuration_is_sound_and_replaces_no_file_unasked() {
 }
 
 #[test]
-fn keys_are_explained() {
-    let file = File::new(SOUND);
-    let (code, stdout, _) = tidelog(&["config", "explain", file.name(), "wal.sync"]);
+fn config_explain_describes_keys() {
+    let file = ConfigFile::new(VALID_CONFIG);
+    let (code, stdout, _) = tidelog(&["config", "explain", file.path_str(), "wal.sync"]);
     assert_eq!(code, 0);
     assert!(stdout.starts_with("wal.sync = \"auto\"\n") && stdout.contains("origin   default"), "{stdout}");
-    let (_, stdout, _) = tidelog(&["config", "explain", file.name(), "node.shards", "--output", "json"]);
-    let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
-    assert!(answer["effect"].as_str().is_some_and(|text| text.contains("a port of its own")), "{stdout}");
-    let (_, stdout, _) = tidelog(&["config", "explain", file.name(), "--output", "json"]);
+    let (_, stdout, _) = tidelog(&["config", "explain", file.path_str(), "node.shards", "--output", "json"]);
+    let response: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
+    assert!(response["effect"].as_str().is_some_and(|text| text.contains("its own thread")), "{stdout}");
+    let (_, stdout, _) = tidelog(&["config", "explain", file.path_str(), "--output", "json"]);
     assert!(stdout.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()));
-    let (code, _, stderr) = tidelog(&["config", "explain", file.name(), "wal.magic"]);
+    let (code, _, stderr) = tidelog(&["config", "explain", file.path_str(), "wal.magic"]);
     assert_eq!(code, 2);
     assert!(stderr.contains("wal.magic"), "{stderr}");
 }
 
 #[test]
-fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
+fn usage_errors_exit_2_with_hint() {
     for (line, part) in [
         ("", "Usage:"),
         ("frobnicate", "unrecognized subcommand"),
@@ -188,15 +190,15 @@ fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
 }
 
 #[test]
-fn an_unknown_command_is_wrong_usage() {
+fn unknown_command_is_usage_error() {
     let (code, stdout, stderr) = tidelog(&["polish"]);
     assert_eq!((code, stdout.as_str()), (2, ""));
     assert!(stderr.starts_with("error: unrecognized subcommand"), "{stderr}");
 }
 
-/// If no node answers, nothing is done and the exit code says so.
+/// If no node responds, the command does nothing and exits with code 1.
 #[test]
-fn a_cluster_that_does_not_answer_is_a_failure() {
+fn unreachable_cluster_exits_1() {
     for args in [
         &["member", "add", "4", "--timeout", "1s"][..],
         &["leader", "transfer", "--all"],
@@ -210,13 +212,13 @@ fn a_cluster_that_does_not_answer_is_a_failure() {
 }
 
 #[test]
-fn the_host_is_looked_at() {
+fn doctor_measures_disk_and_leaves_no_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let name = dir.path().to_str().expect("UTF-8");
     let (code, stdout, stderr) = tidelog(&["doctor", "--dir", name, "--output", "json"]);
     assert_eq!((code, stderr.as_str()), (0, ""));
-    let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
-    assert!(answer["sync"]["dsync"]["p50_us"].as_u64().is_some_and(|us| us > 0), "{answer}");
+    let response: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
+    assert!(response["sync"]["dsync"]["p50_us"].as_u64().is_some_and(|us| us > 0), "{response}");
     assert_eq!(std::fs::read_dir(dir.path()).expect("the directory").count(), 0, "nothing is left behind");
 
     let (code, stdout, stderr) = tidelog(&["doctor", "--dir", "/nonexistent"]);
@@ -239,13 +241,13 @@ fn help_lists_the_commands() {
 }
 
 #[test]
-fn the_development_benchmarks_say_where_they_have_moved() {
-    let help = crate::command::tidelog(&["bench", "--help"]).succeeded().stdout;
+fn moved_benchmarks_point_to_xtask_devbench() {
+    let help = crate::command::tidelog(&["bench", "--help"]).assert_success().stdout;
     for name in ["storage", "isolation"] {
         assert!(!help.contains(name), "{help}");
         for arguments in [&[][..], &["--help"], &["--dir", ".", "-o", "json", "anything"]] {
             let output = crate::command::tidelog(&[&["bench", name], arguments].concat());
-            output.refused(2, &[&format!("cargo xtask devbench {name}"), "source tree"]);
+            output.assert_failure(2, &[&format!("cargo xtask devbench {name}"), "source tree"]);
         }
     }
 }

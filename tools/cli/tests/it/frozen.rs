@@ -1,10 +1,11 @@
-//! Every build must read what each release wrote: data directories, a backup and frames. Of version 0.1 it must refuse the
-//! directories, the peers and the operators' orders.
+//! Compatibility tests: every build must read what each past release wrote, namely data directories, a backup and
+//! network frames. The exception is version 0.1, whose data directories, peers and admin requests must be rejected.
 //!
-//! `tools/cli/tests/frozen/record` made the files. If a test here fails, correct the program and leave the files as they are.
+//! The script `tools/cli/tests/frozen/record` recorded the files. If a test here fails, fix the code and leave the
+//! files as they are.
 
 use crate::clock::wait_for;
-use crate::command::{PROGRAM, ProgramOutput, run};
+use crate::command::{ProgramOutput, TIDELOG_BIN, run};
 use crate::node::{self, Process, ProcessExt, free_address};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -16,18 +17,18 @@ use tidelog::internal::request::{Read, Reply, Request, Write};
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, WireError};
 use tidelog_types::u32_at;
 
-/// Version 0.1 had a kind of frame and a code of an answer for each order. They must not get another meaning.
+/// Version 0.1 had a frame kind and a response code for each admin request. These numbers must never be reused.
 const RETIRED_KINDS: [u8; 10] = [36, 37, 38, 39, 40, 41, 42, 43, 47, 56];
-const RETIRED_ANSWERS: [u8; 8] = [3, 5, 6, 7, 8, 9, 12, 15];
+const RETIRED_RESPONSE_CODES: [u8; 8] = [3, 5, 6, 7, 8, 9, 12, 15];
 const NODES: [&str; 2] = ["data1", "data2"];
 
-fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+fn dir_entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
 }
 
 /// The unpacked files of one release.
 struct Release {
-    is_first: bool,
+    is_v0_1: bool,
     dir: TempDir,
     address: String,
     expected: Vec<Value>,
@@ -35,7 +36,7 @@ struct Release {
 
 impl Release {
     fn all() -> Vec<Release> {
-        let folders = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen"));
+        let folders = dir_entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen"));
         let all: Vec<Release> = folders.filter(|path| path.is_dir()).map(Release::unpack).collect();
         assert!(all.len() >= 2, "a release is missing");
         all
@@ -45,19 +46,22 @@ impl Release {
         let (dir, archive) =
             (TempDir::new().unwrap(), fs::File::open(folder.join("recorded.tar.gz")).unwrap());
         tar::Archive::new(flate2::read::GzDecoder::new(archive)).unpack(&dir).unwrap();
-        let [address, second] = NODES.map(|_| free_address().to_string());
+        let [address, second_address] = NODES.map(|_| free_address().to_string());
         for config in NODES.map(|node| dir.path().join(format!("{node}.toml"))) {
             let text = fs::read_to_string(&config).unwrap();
-            fs::write(config, text.replace("127.63.0.1:7101", &address).replace("127.63.0.1:7102", &second))
-                .unwrap();
+            fs::write(
+                config,
+                text.replace("127.63.0.1:7101", &address).replace("127.63.0.1:7102", &second_address),
+            )
+            .unwrap();
         }
         let expected =
             crate::command::json_lines(&fs::read_to_string(folder.join("expected.jsonl")).unwrap());
-        Release { is_first: folder.ends_with("0.1"), dir, address, expected }
+        Release { is_v0_1: folder.ends_with("0.1"), dir, address, expected }
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(TIDELOG_BIN);
         command.args(line.split(' ')).current_dir(&self.dir).env("TIDELOG_CLUSTER", &self.address);
         command
     }
@@ -67,89 +71,100 @@ impl Release {
         let mut nodes = NODES.map(start);
         nodes.iter_mut().for_each(|node| _ = node.wait_ready());
         // Some commands give up early while a partition elects its leader.
-        wait_for("the leaders", || (self.said("status").code == 0).then_some(()));
+        wait_for("the leaders", || (self.run_json("status").code == 0).then_some(()));
         nodes
     }
 
-    fn said(&self, line: &str) -> ProgramOutput {
+    fn run_json(&self, line: &str) -> ProgramOutput {
         run(&mut self.command(&format!("{line} --output json")), b"again\n".to_vec())
     }
 
-    fn done(&self, line: &str) -> Vec<Value> {
-        let said = self.said(line);
-        assert_eq!(said.code, 0, "{line}: {said:?}");
-        said.json()
+    fn run_ok(&self, line: &str) -> Vec<Value> {
+        let output = self.run_json(line);
+        assert_eq!(output.code, 0, "{line}: {output:?}");
+        output.json()
     }
 
-    /// Gives a recorded command again.
-    fn compare(&self, expected: &Value) {
-        let said = self.said(expected["command"].as_str().unwrap());
-        let is_same = expected["code"] == said.code && includes(&said.json().into(), &expected["lines"]);
-        assert!(is_same, "expected {expected}\nfound {said:?}");
+    /// Runs a recorded command again, and asserts that its exit code and output match the recording.
+    fn assert_replays(&self, expected: &Value) {
+        let output = self.run_json(expected["command"].as_str().unwrap());
+        let is_same = expected["code"] == output.code && includes(&output.json().into(), &expected["lines"]);
+        assert!(is_same, "expected {expected}\nfound {output:?}");
     }
 }
 
 /// Whether two values are equal, apart from fields that a later version has added.
-fn includes(found: &Value, expected: &Value) -> bool {
-    match (found, expected) {
+fn includes(actual: &Value, expected: &Value) -> bool {
+    match (actual, expected) {
         (_, Value::Object(fields)) => {
-            fields.iter().all(|(name, value)| found.get(name).is_some_and(|found| includes(found, value)))
+            fields.iter().all(|(name, value)| actual.get(name).is_some_and(|actual| includes(actual, value)))
         }
-        (Value::Array(found), Value::Array(items)) => {
-            found.len() == items.len() && found.iter().zip(items).all(|(found, item)| includes(found, item))
+        (Value::Array(actual), Value::Array(items)) => {
+            actual.len() == items.len()
+                && actual.iter().zip(items).all(|(actual, item)| includes(actual, item))
         }
-        _ => found == expected,
+        _ => actual == expected,
     }
 }
 
-/// The content of all files below a path, but for the lock with the id of its last holder.
-fn files(path: &Path) -> BTreeSet<(PathBuf, Vec<u8>)> {
+/// Reads all files below a path, except for the lock file, which contains the id of its last holder.
+fn read_files(path: &Path) -> BTreeSet<(PathBuf, Vec<u8>)> {
     match path.is_dir() {
-        true => entries(path).filter(|path| !path.ends_with("LOCK")).flat_map(|path| files(&path)).collect(),
+        true => dir_entries(path)
+            .filter(|path| !path.ends_with("LOCK"))
+            .flat_map(|path| read_files(&path))
+            .collect(),
         false => [(path.into(), fs::read(path).unwrap())].into(),
     }
 }
 
-fn points_to_a_restore(message: &str) -> bool {
+fn suggests_backup_and_restore(message: &str) -> bool {
     message.contains("`tidelog backup create`") && message.contains("`tidelog restore`")
 }
 
 #[test]
-fn a_node_goes_on_with_the_directory_of_each_release() {
-    for release in Release::all().into_iter().filter(|it| !it.is_first) {
-        release.done("wal verify data1");
+fn node_starts_on_data_directory_of_each_release() {
+    for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
+        release.run_ok("wal verify data1");
         let nodes = release.serve();
-        release.expected.iter().for_each(|expected| release.compare(expected));
-        release.done("append --log orders --session import --first-sequence 8");
+        release.expected.iter().for_each(|expected| release.assert_replays(expected));
+        release.run_ok("append --log orders --session import --first-sequence 8");
         for node in nodes {
             node.signal(nix::sys::signal::SIGKILL);
-            // A node also starts without its checkpoints and its small files. Only its log shows that.
-            let (_, log) = node.wait_end();
-            assert!(log.contains("from the checkpoint") && !log.contains("damaged"), "{log}");
+            // A node would also start if it could not use its checkpoints or its auxiliary files, so only its log shows
+            // that it did use them.
+            let (_, log) = node.wait_exit();
+            assert!(
+                log.contains("from the checkpoint") && !log.contains("damaged") && !log.contains("corrupt"),
+                "{log}"
+            );
         }
-        release.done("wal verify data1");
+        release.run_ok("wal verify data1");
     }
 }
 
-/// Regression: `verify` took the owner of a WAL from its segments, and a start takes it from the identity file.
+/// Regression: `verify` took the owner of a WAL from its segments, whereas startup takes it from the identity file.
 #[test]
-fn verify_and_start_reject_the_wal_of_another_node() {
-    for release in Release::all().into_iter().filter(|it| !it.is_first) {
-        let [own, other] = NODES.map(|node| release.dir.path().join(node).join("shard-0000"));
-        fs::remove_dir_all(&own).unwrap();
-        fs::rename(other, own).unwrap();
-        let [verified, started] = ["wal verify data1", "serve --config data1.toml"]
+fn verify_and_start_reject_wal_of_another_node() {
+    for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
+        let [own_wal, other_wal] = NODES.map(|node| release.dir.path().join(node).join("shard-0000"));
+        fs::remove_dir_all(&own_wal).unwrap();
+        fs::rename(other_wal, own_wal).unwrap();
+        let [verify_output, serve_output] = ["wal verify data1", "serve --config data1.toml"]
             .map(|line| run(&mut release.command(line), Vec::new()));
-        let reason = verified.stdout.lines().find_map(|line| line.strip_prefix("  not to be opened: "));
-        assert_eq!((verified.code, started.code), (1, 1), "{verified:?}");
-        assert!(reason.is_some_and(|it| started.stderr.contains(it)), "{verified:?} {started:?}");
+        let reason = verify_output.stdout.lines().find_map(|line| line.strip_prefix("  not to be opened: "));
+        assert_eq!((verify_output.code, serve_output.code), (1, 1), "{verify_output:?}");
+        assert!(
+            reason.is_some_and(|it| serve_output.stderr.contains(it)),
+            "{verify_output:?} {serve_output:?}"
+        );
     }
 }
 
-/// The example `raft_log` has written it.
+/// The recorded log was written by the example `raft_log`.
 #[test]
-fn the_local_log_of_each_release_opens() {
-    for release in Release::all().into_iter().filter(|it| !it.is_first) {
+fn local_log_of_each_release_opens() {
+    for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
         let mut options = tidelog_local::Options::new(release.dir.path().join("local"));
         options.segment_bytes = 1 << 20;
         let log = tidelog_local::LocalLog::open(options).unwrap();
@@ -161,10 +176,10 @@ fn the_local_log_of_each_release_opens() {
 }
 
 #[test]
-fn a_directory_of_an_earlier_format_is_refused_untouched() {
-    for release in Release::all().into_iter().filter(|it| it.is_first) {
+fn directory_of_earlier_format_is_rejected_untouched() {
+    for release in Release::all().into_iter().filter(|it| it.is_v0_1) {
         let directory = release.dir.path().join("data1");
-        let before = files(&directory);
+        let before = read_files(&directory);
         for line in [
             "serve --config data1.toml",
             "node adopt data1",
@@ -172,30 +187,30 @@ fn a_directory_of_an_earlier_format_is_refused_untouched() {
             "wal dump data1",
             "wal repair data1",
         ] {
-            let said = run(&mut release.command(line), Vec::new());
-            assert!(said.code == 1 && points_to_a_restore(&said.stderr), "{line}: {said:?}");
-            assert!(files(&directory) == before, "{line} has changed the directory");
+            let output = run(&mut release.command(line), Vec::new());
+            assert!(output.code == 1 && suggests_backup_and_restore(&output.stderr), "{line}: {output:?}");
+            assert!(read_files(&directory) == before, "{line} has changed the directory");
         }
     }
 }
 
 #[test]
-fn the_backup_of_each_release_is_restored() {
+fn backup_of_each_release_restores() {
     for release in Release::all() {
-        release.done("backup verify --from backup");
+        release.run_ok("backup verify --from backup");
         for node in NODES {
             fs::remove_dir_all(release.dir.path().join(node)).unwrap();
         }
         let _nodes = release.serve();
-        release.done("restore --from backup");
+        release.run_ok("restore --from backup");
         for expected in release.expected.iter().filter(|expected| expected["restored"] == true) {
-            release.compare(expected);
+            release.assert_replays(expected);
         }
     }
 }
 
-/// The user's records in a run of entries.
-fn texts(entries: &[u8]) -> Vec<String> {
+/// Returns the user records in a sequence of encoded entries, as text.
+fn record_texts(entries: &[u8]) -> Vec<String> {
     let entries = tidelog_types::record::records(entries).map(Result::unwrap);
     entries.flat_map(|(_, header, payload)| header.batch.records(payload)).map(text).collect()
 }
@@ -204,8 +219,9 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into()
 }
 
-/// Decodes a whole frame, and returns parts of its content. Requests and answers must encode to the same bytes again.
-fn content(header: &FrameHeader, frame: &[u8], is_first: bool) -> Result<Vec<String>, WireError> {
+/// Decodes a complete frame, and returns descriptions of parts of its content. Asserts that requests and responses
+/// re-encode to the same bytes.
+fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<Vec<String>, WireError> {
     let (meta, payload) = frame[wire::HEADER_BYTES..].split_at(header.meta_padded());
     header.check_meta(meta)?;
     let meta = &meta[..header.meta_len as usize];
@@ -213,13 +229,15 @@ fn content(header: &FrameHeader, frame: &[u8], is_first: bool) -> Result<Vec<Str
     let mut parts = Vec::new();
     match header.kind {
         FrameKind::Keepalive => {}
-        FrameKind::Hello if is_first => {
-            assert!(points_to_a_restore(&wire::PeerHello::decode(header, meta).unwrap_err().to_string()));
+        FrameKind::Hello if is_v0_1 => {
+            assert!(suggests_backup_and_restore(
+                &wire::PeerHello::decode(header, meta).unwrap_err().to_string()
+            ));
         }
-        FrameKind::Refused => parts.push(format!("{:?}", wire::Refusal::decode(header, meta)?.code)),
-        // A peer of that version does not get so far.
+        FrameKind::Rejected => parts.push(format!("{:?}", wire::Rejection::decode(header, meta)?.code)),
+        // A peer of version 0.1 is rejected before it can send these frames.
         FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::ShardHeartbeat
-            if is_first => {}
+            if is_v0_1 => {}
         FrameKind::Hello => {
             let hello = wire::PeerHello::decode(header, meta)?.hello;
             parts.push(format!("node {} of {}", hello.node, hello.cluster_name));
@@ -227,7 +245,7 @@ fn content(header: &FrameHeader, frame: &[u8], is_first: bool) -> Result<Vec<Str
         FrameKind::Messages => wire::decode_messages(meta).try_for_each(|message| message.map(drop))?,
         FrameKind::Append => {
             for append in wire::decode_appends(meta, payload) {
-                parts.extend(texts(&append?.1));
+                parts.extend(record_texts(&append?.1));
             }
         }
         FrameKind::Fetched => _ = wire::decode_fetched(meta)?,
@@ -236,36 +254,36 @@ fn content(header: &FrameHeader, frame: &[u8], is_first: bool) -> Result<Vec<Str
         FrameKind::ServerHello => {
             parts.push(format!("node {}", wire::ServerHello::decode(header, meta)?.node))
         }
-        FrameKind::Answers => {
+        FrameKind::Responses => {
             let mut rest = meta;
             while !rest.is_empty() {
                 let bytes = rest.split_off(..32 + (u32_at(rest, 12) as usize).next_multiple_of(8)).unwrap();
-                let answer = wire::answers(bytes).next().unwrap();
-                if RETIRED_ANSWERS.contains(&bytes[8]) {
-                    assert!(answer.is_err(), "{answer:?}");
+                let decoded = wire::decode_responses(bytes).next().unwrap();
+                if RETIRED_RESPONSE_CODES.contains(&bytes[8]) {
+                    assert!(decoded.is_err(), "{decoded:?}");
                     continue;
                 }
-                let (answer, mut again) = (answer?, Vec::new());
-                wire::encode_answer(&mut again, answer.number, &answer.response);
-                assert_eq!(again, bytes);
-                if let Ok(Reply::Appended { offsets, .. }) = answer.response {
+                let (decoded, mut reencoded) = (decoded?, Vec::new());
+                wire::encode_response(&mut reencoded, decoded.request_id, &decoded.response);
+                assert_eq!(reencoded, bytes);
+                if let Ok(Reply::Appended { offsets, .. }) = decoded.response {
                     parts.push(format!("appended {}..{}", offsets.start, offsets.end));
                 }
             }
         }
         FrameKind::Records => {
             if let Ok(Reply::Records(read)) = wire::decode_records(header, meta, payload)?.response {
-                parts.push(texts(&read.records.concat()).join(" "));
+                parts.push(record_texts(&read.records.concat()).join(" "));
             }
         }
-        FrameKind::StatusAnswer => {
+        FrameKind::StatusResponse => {
             if let Ok(Reply::Status(status)) = wire::decode_status(header, meta)?.response {
                 parts.push(format!("node {} at {}", status.node, status.address));
             }
         }
         _ => {
             let call = wire::decode_request(header, meta, payload)?;
-            assert_eq!(wire::encode_request(call.number, &call.request), frame);
+            assert_eq!(wire::encode_request(call.request_id, &call.request), frame);
             match call.request {
                 Request::Write(Write::Append { batch, .. }) => parts.extend(batch.records().map(text)),
                 Request::Read(Read::Query { query, .. }) => {
@@ -284,18 +302,18 @@ fn content(header: &FrameHeader, frame: &[u8], is_first: bool) -> Result<Vec<Str
     Ok(parts)
 }
 
-/// Kinds of frames, and content, that the lines `TALK` of the script cause.
-const TALK: &str = "Hello, ClientHello other, Refused, ServerHello node 1, AppendRequest plain, \
-    AppendRequest in-session, AppendIf conditional, Answers appended 2..3, Records plain in-session conditional, \
-    Command greeting = hello, StatusAnswer node 2 at 127.63.0.1:7102, OpenSession, Read, Status, \
+/// The frame kinds and contents that the commands in `EXPECTED_FRAMES`, in the `record` script, produce.
+const EXPECTED_FRAMES: &str = "Hello, ClientHello other, Rejected, ServerHello node 1, AppendRequest plain, \
+    AppendRequest in-session, AppendIf conditional, Responses appended 2..3, Records plain in-session conditional, \
+    Command greeting = hello, StatusResponse node 2 at 127.63.0.1:7102, OpenSession, Read, Status, \
     Query, Routes, Operate, Export, Import";
-const TALK_SINCE_0_2: &str = "Hello node 2 of frozen, Messages, ShardHeartbeat, Append plain, Append in-session, Append conditional, Admin";
+const EXPECTED_FRAMES_SINCE_0_2: &str = "Hello node 2 of frozen, Messages, ShardHeartbeat, Append plain, Append in-session, Append conditional, Admin";
 
 #[test]
-fn the_frames_of_each_release_are_understood() {
+fn frames_of_each_release_decode() {
     for release in Release::all() {
         let mut found = BTreeSet::new();
-        for path in entries(&release.dir.path().join("frames")) {
+        for path in dir_entries(&release.dir.path().join("frames")) {
             let mut stream = &fs::read(&path).unwrap()[..];
             while !stream.is_empty() {
                 if RETIRED_KINDS.contains(&stream[9]) {
@@ -304,17 +322,20 @@ fn the_frames_of_each_release_are_understood() {
                     found.insert("retired".to_owned());
                     continue;
                 }
-                let header = FrameHeader::decode(stream).unwrap().expect("a whole header");
-                let frame = stream.split_off(..header.frame_bytes()).expect("a whole frame");
-                let parts = content(&header, frame, release.is_first)
+                let header = FrameHeader::decode(stream).unwrap().expect("a complete header");
+                let frame = stream.split_off(..header.frame_bytes()).expect("a complete frame");
+                let parts = describe_frame(&header, frame, release.is_v0_1)
                     .unwrap_or_else(|e| panic!("{path:?}, {header:?}: {e}"));
                 found.insert(format!("{:?}", header.kind));
                 found.extend(parts.iter().map(|part| format!("{:?} {part}", header.kind)));
             }
         }
-        let more = if release.is_first { "retired" } else { TALK_SINCE_0_2 };
-        let missing: Vec<&str> =
-            TALK.split(", ").chain(more.split(", ")).filter(|said| !found.contains(*said)).collect();
+        let version_specific = if release.is_v0_1 { "retired" } else { EXPECTED_FRAMES_SINCE_0_2 };
+        let missing: Vec<&str> = EXPECTED_FRAMES
+            .split(", ")
+            .chain(version_specific.split(", "))
+            .filter(|expected| !found.contains(*expected))
+            .collect();
         assert!(missing.is_empty(), "{missing:?} are not among {found:?}");
     }
 }

@@ -4,23 +4,23 @@ use crate::command::{ProgramOutput, tidelog};
 use std::path::Path;
 use tidelog::config::Config;
 
-/// `DIR` in the flags stands for the directory, which also takes the files.
+/// Runs `config init` with `dir` as its output directory. `DIR` in the flags stands for that directory.
 fn config_init(dir: &Path, flags: &str) -> ProgramOutput {
     let line = format!("config init DIR --id 11 --nodes 11=127.0.0.1:7101 {flags}");
     tidelog(&Vec::from_iter(line.replace("DIR", dir.to_str().unwrap()).split(' ')))
 }
 
 #[test]
-fn each_drive_gets_a_node_with_its_own_ports_and_at_most_the_tuned_shards() {
+fn each_drive_gets_node_with_own_ports_and_tuned_shards() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("tuned.toml"), "[node]\nshards = 1\n").unwrap();
     config_init(dir.path(), "--host db1 --data-dir DIR/a,DIR/b --shared-drive --profile DIR/tuned.toml")
-        .succeeded();
+        .assert_success();
     for (id, drive, port) in [(11, "a", 7101), (12, "b", 7201)] {
         let config = Config::load(dir.path().join(format!("{id}.toml"))).unwrap();
         assert_eq!((&*config.node.host, config.node.shards), ("db1", 1));
         assert_eq!(
-            (config.advertised().unwrap().port(), config.admin.listen.unwrap().port()),
+            (config.advertised_address().unwrap().port(), config.admin.listen.unwrap().port()),
             (port, port + 79)
         );
         assert_eq!(config.node.data_dir, dir.path().join(drive));
@@ -28,10 +28,10 @@ fn each_drive_gets_a_node_with_its_own_ports_and_at_most_the_tuned_shards() {
 }
 
 #[test]
-fn a_wrong_layout_is_refused_before_anything_is_written() {
+fn invalid_layout_is_rejected_before_anything_is_written() {
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(".", dir.path().join("link")).unwrap();
-    for (flags, why) in [
+    for (flags, reason) in [
         ("--data-dir DIR/a,DIR/b", "need --host"),
         ("--host db1 --data-dir DIR/a,DIR/b", "on one drive"),
         ("--host db1 --data-dir DIR/a,DIR/link/a --shared-drive", "overlap"),
@@ -44,7 +44,7 @@ fn a_wrong_layout_is_refused_before_anything_is_written() {
         ),
         ("--host db1 --data-dir DIR/a --set node.host=db{id}", "cannot change node.host"),
     ] {
-        config_init(dir.path(), flags).refused(2, &[why]);
+        config_init(dir.path(), flags).assert_failure(2, &[reason]);
         assert_eq!(dir.path().read_dir().unwrap().count(), 1, "{flags}");
     }
 }

@@ -1,4 +1,5 @@
-//! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
+//! The integration tests of this crate. They form a single binary, because each test binary is compiled and linked
+//! separately.
 
 #[allow(dead_code, reason = "the system tests use the rest")]
 #[path = "../processes/mod.rs"]
@@ -9,11 +10,11 @@ mod cli;
 mod frozen;
 mod hosts;
 
+mod docs;
 mod logs;
 mod monitoring;
-mod pages;
 mod replication;
-mod trust;
+mod security;
 mod wal;
 
 use processes::{clock, cluster, command, history, node};

@@ -1,8 +1,8 @@
 //! The admin port, `cluster health`, `top` and `debug bundle` on real nodes.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
-use crate::command::PROGRAM;
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::command::TIDELOG_BIN;
 use crate::node::{self, ProcessExt};
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -17,39 +17,49 @@ fn get(ready: &Value, path: &str) -> String {
 }
 
 #[test]
-fn a_node_is_seen_through_its_admin_port_and_the_commands() {
-    let mut cluster = Cluster::prepare(&Shape { nodes: 1, extra: ADMIN, ..Shape::default() });
+fn admin_port_and_monitoring_commands_report_node_state() {
+    let mut cluster =
+        Cluster::prepare(&ClusterSpec { nodes: 1, extra_config: ADMIN, ..ClusterSpec::default() });
     let ready = cluster.start_node(1);
-    let scrape_with = |name: &str, value: &str| {
-        let has = |page: &String| page.lines().any(|line| line.starts_with(name) && line.ends_with(value));
-        wait_for(name, || Some(get(&ready, "/metrics")).filter(has))
+    let wait_for_metric = |name: &str, value: &str| {
+        let has_metric =
+            |page: &String| page.lines().any(|line| line.starts_with(name) && line.ends_with(value));
+        wait_for(name, || Some(get(&ready, "/metrics")).filter(has_metric))
     };
-    cluster.append_all(&format!("{}\n", "r".repeat(100)).repeat(50), &[]);
-    let few = scrape_with("tidelog_append_seconds_count", " 50");
-    assert!(few.contains("# TYPE tidelog_requests_total counter\ntidelog_requests_total{"), "{few}");
-    for name in few.lines().filter_map(|line| line.strip_prefix("# TYPE tidelog_")?.split(' ').next()) {
+    cluster.append_acked(&format!("{}\n", "r".repeat(100)).repeat(50), &[]);
+    let baseline_metrics = wait_for_metric("tidelog_append_seconds_count", " 50");
+    assert!(
+        baseline_metrics.contains("# TYPE tidelog_requests_total counter\ntidelog_requests_total{"),
+        "{baseline_metrics}"
+    );
+    for name in
+        baseline_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE tidelog_")?.split(' ').next())
+    {
         assert!(
             include_str!("../../../../docs/monitoring.md").contains(&format!("`{name}")),
-            "{name} is described"
+            "{name} is documented"
         );
     }
-    cluster.done(&["log", "create", "many", "--partitions", "100"]);
-    cluster.done(&["cursor", "set", "reader", "--offset", "0"]);
-    assert_eq!(scrape_with("tidelog_partitions_led", " 102.0").lines().count(), few.lines().count());
+    cluster.run_ok(&["log", "create", "many", "--partitions", "100"]);
+    cluster.run_ok(&["cursor", "set", "reader", "--offset", "0"]);
+    assert_eq!(
+        wait_for_metric("tidelog_partitions_led", " 102.0").lines().count(),
+        baseline_metrics.lines().count()
+    );
     assert!(get(&ready, "/metrics/logs").contains("log=\"many\"} 100.0"));
     assert!(get(&ready, "/livez").starts_with("HTTP/1.1 200"));
-    let host = serde_json::json!(tidelog_runner::host::Host::of(Some(&cluster.place(1).data)));
+    let host = serde_json::json!(tidelog_runner::host::Host::detect(Some(&cluster.paths(1).data)));
     let page = get(&ready, "/debug/host");
     assert!(page.ends_with(&format!("\r\n\r\n{host:#}\n")), "a benchmark's report has {host:#}, but: {page}");
 
-    scrape_with("tidelog_symptom", "\"cursor_behind\"} 1.0");
+    wait_for_metric("tidelog_symptom", "\"cursor_behind\"} 1.0");
     let health = cluster.command(&["cluster", "health", "--wait", "60s"]);
     assert!(health.code == 0 && health.stdout.contains("on node 1, the cursor reader holds"), "{health:?}");
-    assert_eq!(cluster.done(&["node", "list"])[0]["leads"], 102);
-    assert_eq!(cluster.done(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
+    assert_eq!(cluster.run_ok(&["node", "list"])[0]["leads"], 102);
+    assert_eq!(cluster.run_ok(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
 
-    let file = cluster.place(1).config.with_file_name("bundle.tar.gz");
-    cluster.done(&[
+    let file = cluster.paths(1).config.with_file_name("bundle.tar.gz");
+    cluster.run_ok(&[
         "debug",
         "bundle",
         "--out",
@@ -62,19 +72,20 @@ fn a_node_is_seen_through_its_admin_port_and_the_commands() {
     for part in ["node-1/status.json", "tidelog_live", "segment_size", "\"kernel\""] {
         assert!(bundle.contains(part), "{part}");
     }
-    assert_eq!(bundle.matches("symptom=\"cursor_behind\"").count(), 1, "the symptom is logged once");
+    assert_eq!(bundle.matches("symptom=\"cursor_behind\"").count(), 1, "the alarm is logged once");
     assert!(!bundle.contains("a record\n"));
     cluster.stop();
 }
 
-/// Otherwise `systemctl start` on the first node would wait for the others.
+/// A node must notify systemd even while its peers are missing. Otherwise `systemctl start` on the first node would
+/// wait for the others.
 #[test]
-fn systemd_hears_of_a_node_whose_peers_are_missing_and_the_log_can_be_json() {
-    let cluster = Cluster::prepare(&Shape::default());
-    let path = cluster.place(1).config.with_file_name("notify");
+fn node_without_peers_notifies_systemd_and_logs_json() {
+    let cluster = Cluster::prepare(&ClusterSpec::default());
+    let path = cluster.paths(1).config.with_file_name("notify");
     let (socket, mut message) = (std::os::unix::net::UnixDatagram::bind(&path).unwrap(), [0; 64]);
-    let mut serve = Command::new(PROGRAM);
-    serve.args(["serve", "--config", cluster.place(1).config_name()]);
+    let mut serve = Command::new(TIDELOG_BIN);
+    serve.args(["serve", "--config", cluster.paths(1).config_str()]);
     serve.env("NOTIFY_SOCKET", path).env("TIDELOG_LOG_FORMAT", "json");
     let node = node::spawn(serve);
     socket.set_nonblocking(true).unwrap();

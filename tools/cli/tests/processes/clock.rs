@@ -1,71 +1,72 @@
-//! Waits with time limits.
+//! Polling with timeouts, and a watchdog for tests that hang.
 
 use std::io::Write as _;
 use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::time::Duration;
 use tidelog_runner::clock::{self, Moment};
 
-/// The time limit of a wait. It is long, because the machine may be busy with other things.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of a single wait. It is generous, because the machine may be busy with other work.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between two polls.
-const STEP: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A time by which something must have happened.
 #[derive(Clone, Copy)]
 pub(crate) struct Deadline(Moment);
 
 impl Deadline {
-    pub(crate) fn after(time: Duration) -> Deadline {
-        Deadline(clock::now().after(time))
+    pub(crate) fn after(duration: Duration) -> Deadline {
+        Deadline(clock::now().after(duration))
     }
 
-    pub(crate) fn is_over(self) -> bool {
+    pub(crate) fn has_passed(self) -> bool {
         clock::now() >= self.0
     }
 }
 
-/// Polls `look` until it returns a value.
-pub(crate) fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Deadline::after(PATIENCE);
+/// Calls `poll` until it returns a value. Panics with `description` after `WAIT_TIMEOUT`.
+pub(crate) fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Deadline::after(WAIT_TIMEOUT);
     loop {
-        if let Some(seen) = look() {
-            return seen;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(!deadline.is_over(), "after {PATIENCE:?} still waiting for: {what}");
-        // Nothing unparks this thread. It sleeps to leave the processor to the processes that it waits for.
-        std::thread::park_timeout(STEP);
+        assert!(!deadline.has_passed(), "after {WAIT_TIMEOUT:?} still waiting for: {description}");
+        // Nothing unparks this thread. It sleeps to leave the CPU to the processes that it waits for.
+        std::thread::park_timeout(POLL_INTERVAL);
     }
 }
 
-/// The time limit of a whole test with a cluster. The longest takes a minute and a half on a busy machine.
-const WHOLE_TEST: Duration = Duration::from_secs(15 * 60);
+/// The timeout of an entire test that uses a cluster. The longest test takes a minute and a half on a busy machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Ends this process, and the nodes that it started, if a test does not end. A deadline for each wait does
-/// not see a loop without waits.
-pub(crate) struct Watch {
-    _ended_with_the_test: Sender<()>,
+/// Aborts this process, and kills the nodes that it started, if a test does not finish in time. The timeouts of
+/// individual waits cannot catch a loop that never waits.
+pub(crate) struct Watchdog {
+    _cancel_on_drop: Sender<()>,
 }
 
-impl Watch {
-    pub(crate) fn over_this_test() -> Watch {
-        Watch::with_extra(Duration::ZERO)
+impl Watchdog {
+    pub(crate) fn for_current_test() -> Watchdog {
+        Watchdog::with_extra_time(Duration::ZERO)
     }
 
-    /// Watches a test that is meant to run for this long.
-    pub(crate) fn with_extra(time: Duration) -> Watch {
-        let limit = WHOLE_TEST + time;
-        let (test_lives, ended) = std::sync::mpsc::channel();
+    /// Starts a watchdog whose timeout is extended by `extra_time`, for a test that is meant to run that long.
+    pub(crate) fn with_extra_time(extra_time: Duration) -> Watchdog {
+        let limit = TEST_TIMEOUT + extra_time;
+        let (cancel, cancelled) = std::sync::mpsc::channel();
         let name = std::thread::current().name().unwrap_or("a test").to_owned();
         std::thread::spawn(move || {
-            if ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
-                // Write directly, because the harness holds back the output of print macros until the test ends.
-                let words = format!("error: {name} has not ended after {limit:?}: this test program ends\n");
-                let _ = std::io::stderr().write_all(words.as_bytes());
+            if cancelled.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
+                // Write directly, because the test harness captures the output of print macros until the test ends.
+                let message =
+                    format!("error: {name} has not finished after {limit:?}: aborting the test binary\n");
+                let _ = std::io::stderr().write_all(message.as_bytes());
                 kill_children();
                 std::process::abort();
             }
         });
-        Watch { _ended_with_the_test: test_lives }
+        Watchdog { _cancel_on_drop: cancel }
     }
 }
 

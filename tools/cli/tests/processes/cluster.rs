@@ -1,8 +1,8 @@
-//! Several nodes that make a cluster, and what clients do with them.
+//! A test cluster of real node processes, with helpers that run client commands against it.
 
-use crate::clock::{Watch, wait_for};
-use crate::command::{PROGRAM, ProgramOutput, tidelog, tidelog_with};
-use crate::node::{Place, ProcessExt, free_address};
+use crate::clock::{Watchdog, wait_for};
+use crate::command::{ProgramOutput, TIDELOG_BIN, tidelog, tidelog_with_stdin};
+use crate::node::{NodePaths, ProcessExt, free_address};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::ops::{Deref, DerefMut};
@@ -11,137 +11,139 @@ use std::process::Stdio;
 use tempfile::TempDir;
 use tidelog_launcher::LocalCluster;
 
-/// The id of the consistent core.
+/// The partition id of the consistent core.
 pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
 
 /// The configuration of a test cluster.
 #[derive(Clone)]
-pub(crate) struct Shape<'a> {
+pub(crate) struct ClusterSpec<'a> {
     pub(crate) name: &'a str,
     pub(crate) nodes: u64,
     pub(crate) partitions: u64,
-    /// More lines of configuration.
-    pub(crate) extra: &'a str,
+    /// Additional TOML that is appended to the configuration of every node.
+    pub(crate) extra_config: &'a str,
 }
 
-impl Default for Shape<'_> {
+impl Default for ClusterSpec<'_> {
     fn default() -> Self {
-        Shape { name: "acceptance", nodes: 3, partitions: 1, extra: "" }
+        ClusterSpec { name: "acceptance", nodes: 3, partitions: 1, extra_config: "" }
     }
 }
 
-/// Settings for tests that count elections or must not see one. A host that pauses for a second then changes no leader.
-pub(crate) const STEADY: &str =
+/// Long timeouts for tests that count elections or must not see one, so that a host that pauses for a second does not
+/// cause a leader change.
+pub(crate) const STABLE_LEADER_CONFIG: &str =
     "[replication]\nelection_timeout = \"2s\"\nchannel_timeout = \"2s\"\nstall_timeout = \"5s\"\n";
 
-/// Small files: a node of a test writes little.
-const SMALL: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
+/// Small segments, because a node writes little in a test.
+const SMALL_WAL_CONFIG: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
 
 /// A [`LocalCluster`] in a temporary directory. Its nodes log to pipes, because some tests fill the disk.
 pub(crate) struct Cluster {
     local: LocalCluster,
-    places: Vec<Place>,
+    node_paths: Vec<NodePaths>,
     _dir: Option<TempDir>,
-    _watch: Watch,
+    _watchdog: Watchdog,
 }
 
 impl Cluster {
     /// Writes the configurations, without starting anything.
-    pub(crate) fn prepare(shape: &Shape<'_>) -> Cluster {
+    pub(crate) fn prepare(spec: &ClusterSpec<'_>) -> Cluster {
         let dir = TempDir::new().expect("a temporary directory");
-        let mut cluster = Cluster::prepare_in(dir.path(), shape);
+        let mut cluster = Cluster::prepare_in(dir.path(), spec);
         cluster._dir = Some(dir);
         cluster
     }
 
     /// Like `prepare`, in an existing directory that is not deleted.
-    pub(crate) fn prepare_in(dir: &Path, shape: &Shape<'_>) -> Cluster {
-        let small = if shape.extra.contains("[wal]") { "" } else { SMALL };
-        let shape = tidelog_launcher::Shape {
-            program: PROGRAM.into(),
-            adjust: |_| (),
-            name: shape.name.into(),
-            addresses: (0..shape.nodes).map(|_| free_address()).collect(),
+    pub(crate) fn prepare_in(dir: &Path, spec: &ClusterSpec<'_>) -> Cluster {
+        let wal_config = if spec.extra_config.contains("[wal]") { "" } else { SMALL_WAL_CONFIG };
+        let spec = tidelog_launcher::ClusterSpec {
+            program: TIDELOG_BIN.into(),
+            customize_command: |_| (),
+            name: spec.name.into(),
+            addresses: (0..spec.nodes).map(|_| free_address()).collect(),
             profiles: vec!["laptop".into(), "balanced".into()],
             node_lines: "create = true\n".into(),
-            cluster_lines: format!("partitions = {}\n{small}{}", shape.partitions, shape.extra),
+            cluster_lines: format!("partitions = {}\n{wal_config}{}", spec.partitions, spec.extra_config),
         };
-        let local = LocalCluster::prepare(dir, shape).expect("the configurations");
-        let places = local
+        let local = LocalCluster::prepare(dir, spec).expect("the configurations");
+        let node_paths = local
             .nodes()
-            .map(|id| Place { config: local.config_path(id), data: local.data_dir(id) })
+            .map(|id| NodePaths { config: local.config_path(id), data: local.data_dir(id) })
             .collect();
-        Cluster { local, places, _dir: None, _watch: Watch::over_this_test() }
+        Cluster { local, node_paths, _dir: None, _watchdog: Watchdog::for_current_test() }
     }
 
-    /// Raises the time limit of the whole test.
-    pub(crate) fn allow(&mut self, time: std::time::Duration) {
-        self._watch = Watch::with_extra(time);
+    /// Extends the timeout of the entire test by `extra_time`.
+    pub(crate) fn extend_timeout(&mut self, extra_time: std::time::Duration) {
+        self._watchdog = Watchdog::with_extra_time(extra_time);
     }
 
     /// Writes the configuration of one more node, which is not an initial member.
-    pub(crate) fn prepare_joined_node(&mut self) -> u64 {
+    pub(crate) fn prepare_joining_node(&mut self) -> u64 {
         let id = self.add_node(free_address()).expect("a configuration");
-        self.places.push(Place { config: self.config_path(id), data: self.data_dir(id) });
+        self.node_paths.push(NodePaths { config: self.config_path(id), data: self.data_dir(id) });
         id
     }
 
-    /// Starts a node with a new directory that is to join the cluster of node 1 or 2.
-    pub(crate) fn begin_joining(&mut self, node: u64) {
+    /// Starts a node on a new directory, to join the cluster through node 1 or 2. Does not wait until it is ready.
+    pub(crate) fn spawn_joining(&mut self, node: u64) {
         self.spawn_with(node, true, Some(Stdio::piped())).expect("the program starts");
     }
 
-    /// Puts a node's data somewhere else, before its first start.
-    pub(crate) fn move_data(&mut self, node: u64, data: PathBuf) {
-        let place = &mut self.places[slot(node)];
-        place.edit(&format!("{:?}", place.data), &format!("{data:?}"));
-        place.data = data;
+    /// Changes a node's data directory. Call this before the node's first start.
+    pub(crate) fn set_data_dir(&mut self, node: u64, data_dir: PathBuf) {
+        let paths = &mut self.node_paths[node_index(node)];
+        paths.edit_config(&format!("{:?}", paths.data), &format!("{data_dir:?}"));
+        paths.data = data_dir;
     }
 
-    /// Starts every node, and waits until each partition has a leader that all know.
-    pub(crate) fn start(shape: &Shape<'_>) -> Cluster {
-        let mut cluster = Cluster::prepare(shape);
-        cluster.start_until_led();
+    /// Starts every node, and waits until each node knows a leader for each of its partitions.
+    pub(crate) fn start(spec: &ClusterSpec<'_>) -> Cluster {
+        let mut cluster = Cluster::prepare(spec);
+        cluster.start_and_wait_leader();
         for node in cluster.nodes() {
             wait_for("a leader of every partition", || {
-                let is_led = |p: &Value| p["leader"].is_u64() && p["high_water"].as_u64() > Some(0);
-                cluster.status(node)?["partitions"].as_array()?.iter().all(is_led).then_some(())
+                let has_leader = |p: &Value| p["leader"].is_u64() && p["high_water"].as_u64() > Some(0);
+                cluster.status(node)?["partitions"].as_array()?.iter().all(has_leader).then_some(())
             });
         }
         cluster
     }
 
-    pub(crate) fn place(&self, node: u64) -> &Place {
-        &self.places[slot(node)]
+    pub(crate) fn paths(&self, node: u64) -> &NodePaths {
+        &self.node_paths[node_index(node)]
     }
 
-    /// Starts a node without waiting for it.
-    pub(crate) fn begin(&mut self, node: u64) {
-        self.begin_logging_to(node, Stdio::piped());
+    /// Starts a node without waiting until it is ready.
+    pub(crate) fn spawn_node(&mut self, node: u64) {
+        self.spawn_logging_to(node, Stdio::piped());
     }
 
-    /// Like `begin`, with another stderr.
-    pub(crate) fn begin_logging_to(&mut self, node: u64, stderr: Stdio) {
+    /// Like `spawn_node`, but the node logs to the given `stderr`.
+    pub(crate) fn spawn_logging_to(&mut self, node: u64, stderr: Stdio) {
         self.spawn_with(node, false, Some(stderr)).expect("the program starts");
     }
 
+    /// Starts a node, waits until it is ready, and returns its ready line.
     pub(crate) fn start_node(&mut self, node: u64) -> Value {
-        self.begin(node);
+        self.spawn_node(node);
         self.node(node).wait_ready()
     }
 
     pub(crate) fn start_all(&mut self) {
-        self.nodes().for_each(|node| self.begin(node));
+        self.nodes().for_each(|node| self.spawn_node(node));
         self.nodes().for_each(|node| drop(self.node(node).wait_ready()));
     }
 
     /// Starts every node, and waits for a leader of partition 0.
-    pub(crate) fn start_until_led(&mut self) {
+    pub(crate) fn start_and_wait_leader(&mut self) {
         self.start_all();
         self.wait_leader(0);
     }
 
-    pub(crate) fn kill_and_start(&mut self, node: u64) {
+    pub(crate) fn kill_and_restart(&mut self, node: u64) {
         self.take(node).kill();
         self.start_node(node);
     }
@@ -149,124 +151,129 @@ impl Cluster {
     /// Kills a node, and deletes its data directory.
     pub(crate) fn wipe(&mut self, node: u64) {
         self.take(node).kill();
-        std::fs::remove_dir_all(&self.place(node).data).expect("it is removed");
+        std::fs::remove_dir_all(&self.paths(node).data).expect("the removal succeeds");
     }
 
-    /// Sends SIGKILL to all nodes, so that none has time to notice the others' end.
+    /// Sends SIGKILL to all nodes at once, so that no node has time to notice that the others have died.
     pub(crate) fn kill_all(&mut self) {
-        drop(self.end_all(Signal::SIGKILL));
+        drop(self.signal_and_take_all(Signal::SIGKILL));
     }
 
-    /// SIGTERM to all; each must end with exit code 0.
+    /// Sends SIGTERM to all nodes, and asserts that each exits with code 0.
     pub(crate) fn stop(&mut self) {
-        for process in self.end_all(Signal::SIGTERM).into_values() {
-            let (code, log) = process.wait_end();
-            assert_eq!(code, Some(0), "a node that was asked to stop: {log}");
+        for process in self.signal_and_take_all(Signal::SIGTERM).into_values() {
+            let (code, log) = process.wait_exit();
+            assert_eq!(code, Some(0), "a node must exit cleanly on SIGTERM: {log}");
         }
     }
 
     /// Runs `wal verify` on a node's directory.
     pub(crate) fn verify(&self, node: u64) -> ProgramOutput {
-        tidelog(&["wal", "verify", self.place(node).data_name()])
+        tidelog(&["wal", "verify", self.paths(node).data_str()])
     }
 
-    /// Asserts that `wal verify` finds no damage on any node. Neither a kill nor a power cut is damage.
+    /// Asserts that `wal verify` finds no corruption on any node. Neither a kill nor a power loss may count as
+    /// corruption.
     #[track_caller]
-    pub(crate) fn assert_all_sound(&self) {
+    pub(crate) fn assert_wals_intact(&self) {
         for node in self.nodes() {
-            self.verify(node).succeeded();
+            self.verify(node).assert_success();
         }
     }
 
-    /// Runs a client command against all nodes.
-    pub(crate) fn tidelog(&self, command: &str, args: &[&str]) -> ProgramOutput {
+    /// Runs a one-word client subcommand against the cluster, with JSON output.
+    pub(crate) fn subcommand(&self, command: &str, args: &[&str]) -> ProgramOutput {
         self.command(&[&[command], args].concat())
     }
 
-    /// Like `tidelog`, for a command of several words with its arguments.
+    /// Like `subcommand`, but `args` is the entire command line.
     pub(crate) fn command(&self, args: &[&str]) -> ProgramOutput {
-        tidelog(&[args, &["--cluster", &self.contact(), "--output", "json"]].concat())
+        tidelog(&[args, &["--cluster", &self.cluster_addresses(), "--output", "json"]].concat())
     }
 
     /// Runs a client command that must succeed, and returns its JSON lines.
-    pub(crate) fn done(&self, args: &[&str]) -> Vec<Value> {
-        self.command(args).succeeded().json()
+    pub(crate) fn run_ok(&self, args: &[&str]) -> Vec<Value> {
+        self.command(args).assert_success().json()
     }
 
-    /// Appends lines; a cluster that has just lost a leader has time to find another.
+    /// Appends one record per line. The default timeout gives a cluster that has just lost its leader time to elect
+    /// another.
     pub(crate) fn append(&self, lines: &str, args: &[&str]) -> ProgramOutput {
-        let contact = self.contact();
+        let contact = self.cluster_addresses();
         let timeout: &[&str] = if args.contains(&"--timeout") { &[] } else { &["--timeout", "40s"] };
-        let fixed = ["append", "--cluster", &contact, "--output", "json"];
-        tidelog_with(&[&fixed, timeout, args].concat(), lines.as_bytes().to_vec())
+        let common_args = ["append", "--cluster", &contact, "--output", "json"];
+        tidelog_with_stdin(&[&common_args, timeout, args].concat(), lines.as_bytes().to_vec())
     }
 
     /// Appends lines, each of which must be acknowledged, and returns the indexes of their entries.
-    pub(crate) fn append_all(&self, lines: &str, args: &[&str]) -> Vec<u64> {
-        let said = self.append(lines, args);
-        assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
+    pub(crate) fn append_acked(&self, lines: &str, args: &[&str]) -> Vec<u64> {
+        let output = self.append(lines, args);
+        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
         let index = |line: &Value| {
-            assert_eq!(line["outcome"], "acked", "{said:?}");
+            assert_eq!(line["outcome"], "acked", "{output:?}");
             line["index"].as_u64().expect("an index")
         };
-        said.json().iter().map(index).collect()
+        output.json().iter().map(index).collect()
     }
 
-    /// Waits until every node and every partition serves.
-    pub(crate) fn wait_served(&self) {
+    /// Waits until `status` succeeds, which means that every node and every partition is serving.
+    pub(crate) fn wait_serving(&self) {
         wait_for("all partitions to be served", || (self.command(&["status"]).code == 0).then_some(()));
     }
 
-    /// Returns a node's status, or `None` if it does not answer.
+    /// Returns a node's status, or `None` if the node is unreachable.
     pub(crate) fn status(&self, node: u64) -> Option<Value> {
-        let said = tidelog(&["status", "--cluster", &self.address(node).to_string(), "--output", "json"]);
-        let line = said.json().into_iter().next().expect("a line for the node asked");
+        let output = tidelog(&["status", "--cluster", &self.address(node).to_string(), "--output", "json"]);
+        let line = output.json().into_iter().next().expect("a line for the queried node");
         (line["reachable"] == true).then_some(line)
     }
 
     /// Returns a node's status of one partition.
-    pub(crate) fn partition(&self, node: u64, partition: u64) -> Option<Value> {
+    pub(crate) fn partition_status(&self, node: u64, partition: u64) -> Option<Value> {
         let status = self.status(node)?;
         status["partitions"].as_array()?.iter().find(|p| p["partition"] == partition).cloned()
     }
 
-    /// Waits until the nodes that run agree on a leader of a partition that runs and has
-    /// committed in its generation.
+    /// Waits until the running nodes agree on a partition's leader, which must be running and must have committed in
+    /// its generation. Returns the leader's id.
     pub(crate) fn wait_leader(&self, partition: u64) -> u64 {
         self.wait_leader_among(partition, &self.running())
     }
 
     /// Like `wait_leader`, among the given nodes only.
     pub(crate) fn wait_leader_among(&self, partition: u64, nodes: &[u64]) -> u64 {
-        wait_for("one leader that all know", || {
+        wait_for("a leader that all nodes agree on", || {
             let views: Option<Vec<Value>> =
-                nodes.iter().map(|node| self.partition(*node, partition)).collect();
+                nodes.iter().map(|node| self.partition_status(*node, partition)).collect();
             let views = views?;
             let leader = views.first()?["leader"].as_u64().filter(|leader| nodes.contains(leader))?;
             let generation = views.first()?["generation"].as_u64()?;
-            let agree = |v: &Value| v["leader"] == leader && v["generation"] == generation;
-            let leads = views.iter().filter(|v| v["role"] == "leader").count() == 1;
-            (leads && views.iter().all(|v| agree(v) && v["high_water"].as_u64() > Some(0))).then_some(leader)
+            let agrees = |v: &Value| v["leader"] == leader && v["generation"] == generation;
+            let has_one_leader = views.iter().filter(|v| v["role"] == "leader").count() == 1;
+            (has_one_leader && views.iter().all(|v| agrees(v) && v["high_water"].as_u64() > Some(0)))
+                .then_some(leader)
         })
     }
 
-    /// Waits until the leader knows that a node has an entry durably. A follower's high-water mark does not say that.
+    /// Waits until the leader knows that an entry is durable on `node`. A follower's high-water mark does not imply
+    /// that.
     pub(crate) fn wait_confirmed(&self, node: u64, partition: u64, index: u64) {
         self.wait_high_water(node, partition, index);
         wait_for(&format!("node {node} to confirm index {index}"), || {
-            let leader = self.partition(node, partition)?["leader"].as_u64()?;
-            let told = self.partition(leader, partition)?;
-            let has =
+            let leader = self.partition_status(node, partition)?["leader"].as_u64()?;
+            let leader_status = self.partition_status(leader, partition)?;
+            let has_confirmed =
                 |follower: &Value| follower["node"] == node && follower["confirmed"].as_u64() >= Some(index);
-            let own = leader == node && told["durable"].as_u64() >= Some(index);
-            (own || told["followers"].as_array()?.iter().any(has)).then_some(())
+            let is_durable_on_leader = leader == node && leader_status["durable"].as_u64() >= Some(index);
+            (is_durable_on_leader || leader_status["followers"].as_array()?.iter().any(has_confirmed))
+                .then_some(())
         });
     }
 
-    /// Gives the leadership of a partition to a node.
+    /// Transfers the leadership of a partition to a node.
     pub(crate) fn make_leader(&self, node: u64, partition: u64) {
         let (node, partition) = (node.to_string(), partition.to_string());
-        self.done(&["leader", "transfer", "--partition", &partition, "--to", &node, "--timeout", "40s"]);
+        self.run_ok(&["leader", "transfer", "--partition", &partition, "--to", &node, "--timeout", "40s"]);
     }
 
     /// Waits until every node knows that an entry of partition 0 is committed.
@@ -274,11 +281,11 @@ impl Cluster {
         self.nodes().for_each(|node| self.wait_high_water(node, 0, index));
     }
 
-    /// Waits until a node's own high-water mark of a partition is at least this.
+    /// Waits until a node's own high-water mark of a partition is at least `index`.
     pub(crate) fn wait_high_water(&self, node: u64, partition: u64, index: u64) {
         wait_for(&format!("index {index} to be committed on node {node}"), || {
-            let mark = self.partition(node, partition)?["high_water"].as_u64()?;
-            (mark >= index).then_some(())
+            let high_water = self.partition_status(node, partition)?["high_water"].as_u64()?;
+            (high_water >= index).then_some(())
         });
     }
 }
@@ -297,6 +304,6 @@ impl DerefMut for Cluster {
     }
 }
 
-fn slot(node: u64) -> usize {
+fn node_index(node: u64) -> usize {
     usize::try_from(node).expect("a small number") - 1
 }

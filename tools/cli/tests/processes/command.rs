@@ -1,11 +1,11 @@
-//! One run of the program, bounded in time.
+//! Runs the `tidelog` binary with a timeout, and captures its output.
 
-use crate::clock::{PATIENCE, wait_for};
+use crate::clock::{WAIT_TIMEOUT, wait_for};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 
-pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_tidelog");
+pub(crate) const TIDELOG_BIN: &str = env!("CARGO_BIN_EXE_tidelog");
 
 /// The exit code and output of one run of the program.
 #[derive(Debug)]
@@ -21,18 +21,19 @@ impl ProgramOutput {
         json_lines(&self.stdout)
     }
 
-    /// Asserts that the run ended with exit code 0.
+    /// Asserts that the command exited with code 0.
     #[track_caller]
-    pub(crate) fn succeeded(self) -> ProgramOutput {
+    pub(crate) fn assert_success(self) -> ProgramOutput {
         assert_eq!(self.code, 0, "{self:?}");
         self
     }
 
-    /// Asserts that the run ended with this code, and that its error message has all these parts.
-    pub(crate) fn refused(&self, code: i32, parts: &[&str]) {
+    /// Asserts that the command exited with `code` and without a panic, and that its error message contains all
+    /// `parts`.
+    pub(crate) fn assert_failure(&self, code: i32, parts: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");
-        let complaint = self.stderr.lines().find(|line| line.starts_with("error: "));
-        assert!(complaint.is_some(), "no line begins with \"error: \": {self:?}");
+        let error_line = self.stderr.lines().find(|line| line.starts_with("error: "));
+        assert!(error_line.is_some(), "no line begins with \"error: \": {self:?}");
         for part in parts {
             assert!(self.stderr.contains(part), "{part:?} is not in: {}", self.stderr);
         }
@@ -45,86 +46,91 @@ pub(crate) fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(object).collect()
 }
 
-/// Runs the program to its end.
+/// Runs `tidelog` to completion.
 pub(crate) fn tidelog(args: &[&str]) -> ProgramOutput {
-    tidelog_with(args, Vec::new())
+    tidelog_with_stdin(args, Vec::new())
 }
 
-/// Runs the program to its end with something on its stdin.
-pub(crate) fn tidelog_with(args: &[&str], input: Vec<u8>) -> ProgramOutput {
-    run(Command::new(PROGRAM).args(args), input)
+/// Runs `tidelog` to completion, with `input` on its stdin.
+pub(crate) fn tidelog_with_stdin(args: &[&str], input: Vec<u8>) -> ProgramOutput {
+    run(Command::new(TIDELOG_BIN).args(args), input)
 }
 
-/// Runs a command to its end; kills it when it takes too long.
+/// Runs a command to completion. Kills it and panics if it exceeds `WAIT_TIMEOUT`.
 pub(crate) fn run(command: &mut Command, input: Vec<u8>) -> ProgramOutput {
     let pipes = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = pipes.spawn().expect("the program starts");
     let mut stdin = child.stdin.take().expect("a pipe");
-    // A program that ends without reading all of it is no error of the test.
+    // Ignore write errors, because the command may exit without reading all of its input.
     let writer = std::thread::spawn(move || drop(stdin.write_all(&input)));
     let (stdout, stderr) = (child.stdout.take().expect("a pipe"), child.stderr.take().expect("a pipe"));
-    let (stdout, stderr) = (gather(stdout), gather(stderr));
-    let ended = ended_in_time(&mut child);
+    let (stdout, stderr) = (read_in_background(stdout), read_in_background(stderr));
+    let exit_status = wait_or_kill(&mut child);
     writer.join().expect("no panic");
-    let said = ProgramOutput {
-        code: ended.and_then(|status| status.code()).unwrap_or(-1),
+    let output = ProgramOutput {
+        code: exit_status.and_then(|status| status.code()).unwrap_or(-1),
         stdout: stdout.join().expect("no panic"),
         stderr: stderr.join().expect("no panic"),
     };
-    assert!(ended.is_some(), "{command:?} did not end within {PATIENCE:?}: {said:?}");
-    said
+    assert!(exit_status.is_some(), "{command:?} did not end within {WAIT_TIMEOUT:?}: {output:?}");
+    output
 }
 
-/// A command that prints lines until it is ended. Dropping it kills it.
-pub(crate) struct Running {
+/// A background command that prints lines until it is stopped. Dropping this handle kills the command.
+pub(crate) struct BackgroundCommand {
     child: Child,
     output: Option<BufReader<ChildStdout>>,
 }
 
-impl Running {
-    pub(crate) fn start(args: &[&str]) -> Running {
-        let mut command = Command::new(PROGRAM);
-        let mut child =
-            command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("it starts");
-        Running { output: child.stdout.take().map(BufReader::new), child }
+impl BackgroundCommand {
+    pub(crate) fn start(args: &[&str]) -> BackgroundCommand {
+        let mut command = Command::new(TIDELOG_BIN);
+        let mut child = command
+            .args(args)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("the command starts");
+        BackgroundCommand { output: child.stdout.take().map(BufReader::new), child }
     }
 
     /// Waits for the next line, which is JSON.
     pub(crate) fn next_line(&mut self) -> Value {
         let mut line = String::new();
         self.output.as_mut().expect("a pipe").read_line(&mut line).expect("its output");
-        json_lines(&line).pop().expect("the command goes on")
+        json_lines(&line).pop().expect("the command prints another line")
     }
 
     pub(crate) fn signal(&self, signal: nix::sys::signal::Signal) {
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.child.id() as i32), signal).expect("it runs");
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.child.id() as i32), signal)
+            .expect("the command is running");
     }
 
-    /// Waits until the command ends by itself, and returns its exit code.
-    pub(crate) fn wait_end(mut self) -> Option<i32> {
-        ended_in_time(&mut self.child)?.code()
+    /// Waits until the command exits by itself, and returns its exit code.
+    pub(crate) fn wait_exit(mut self) -> Option<i32> {
+        wait_or_kill(&mut self.child)?.code()
     }
 
-    /// Closes the pipe, waits for the command's end, and returns its exit code.
+    /// Closes the command's stdout pipe, waits until the command exits, and returns its exit code.
     pub(crate) fn stop_reading(mut self) -> Option<i32> {
         self.output = None;
-        self.wait_end()
+        self.wait_exit()
     }
 }
 
-impl Drop for Running {
+impl Drop for BackgroundCommand {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Waits for a child and returns its status, or `None` if it had to be killed.
-fn ended_in_time(child: &mut Child) -> Option<ExitStatus> {
-    let deadline = crate::clock::Deadline::after(PATIENCE);
+/// Waits for a child and returns its exit status, or `None` if it timed out and had to be killed.
+fn wait_or_kill(child: &mut Child) -> Option<ExitStatus> {
+    let deadline = crate::clock::Deadline::after(WAIT_TIMEOUT);
     wait_for("a command", || match child.try_wait().expect("a child") {
         Some(status) => Some(Some(status)),
-        None if deadline.is_over() => {
+        None if deadline.has_passed() => {
             let _ = child.kill();
             let _ = child.wait();
             Some(None)
@@ -133,7 +139,7 @@ fn ended_in_time(child: &mut Child) -> Option<ExitStatus> {
     })
 }
 
-fn gather(mut pipe: impl Read + Send + 'static) -> std::thread::JoinHandle<String> {
+fn read_in_background(mut pipe: impl Read + Send + 'static) -> std::thread::JoinHandle<String> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
         pipe.read_to_end(&mut bytes).expect("the pipe is read");

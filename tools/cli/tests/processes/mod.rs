@@ -1,7 +1,8 @@
-//! Real processes of the program, for the tests of both tiers: nodes, clusters, commands and their histories.
+//! Helpers that run the real `tidelog` binary, shared by the integration tests (`it`) and the system tests: nodes,
+//! clusters, commands, and histories of appends.
 //!
-//! No test sleeps for a guessed time. It waits for what it needs, and gives up after a deadline that a busy machine
-//! keeps too.
+//! No test sleeps for a guessed time. A test polls for the condition that it needs, and fails after a timeout that is
+//! long enough for a busy machine.
 
 pub(crate) mod clock;
 pub(crate) mod cluster;

@@ -1,34 +1,34 @@
-//! `tidelog bench` with real processes: the workloads that kill nodes, and what a run leaves behind.
+//! Runs `tidelog bench` with real processes: the workloads that kill nodes, and the cleanup after a run.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
-use crate::command::{PROGRAM, ProgramOutput, tidelog};
-use crate::commands::{is_empty, processes_below};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::command::{ProgramOutput, TIDELOG_BIN, tidelog};
+use crate::commands::{count_processes_using, is_empty_dir};
 use crate::disk::Disk;
+use crate::faulty_disk::NEEDS_ROOT;
 use crate::node::{self, Process, ProcessExt};
-use crate::rig::NEEDS_ROOT;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
-/// Runs a workload with small files below `dir`. Neither a file nor a process may stay.
+/// Runs a workload with small files below `dir`, and asserts that it leaves no file or process behind.
 fn bench(dir: &Path, line: &str) -> ProgramOutput {
-    let place =
+    let common_args =
         ["--dir", dir.to_str().expect("UTF-8"), "--profile", "laptop", "--no-device", "--output", "json"];
-    let said = tidelog(&[&["bench"], &Vec::from_iter(line.split(' '))[..], &place].concat());
-    assert!(is_empty(dir) && processes_below(dir) == 0, "{said:?}");
-    said
+    let output = tidelog(&[&["bench"], &Vec::from_iter(line.split(' '))[..], &common_args].concat());
+    assert!(is_empty_dir(dir) && count_processes_using(dir) == 0, "{output:?}");
+    output
 }
 
 fn reports(line: &str) -> Vec<Value> {
-    let said = bench(tempfile::tempdir().expect("a temporary directory").path(), line).succeeded();
-    said.json()
+    let output = bench(tempfile::tempdir().expect("a temporary directory").path(), line).assert_success();
+    output.json()
 }
 
-/// Starts a run of a minute, and waits for its first round.
-fn begun(args: &[&str]) -> Process {
-    let mut command = Command::new(PROGRAM);
+/// Starts a one-minute benchmark, and waits for its first round.
+fn start_long_bench(args: &[&str]) -> Process {
+    let mut command = Command::new(TIDELOG_BIN);
     command
         .args(["bench", "append", "--rate", "100", "--seconds", "60", "--rounds", "300", "--warmup", "0"])
         .args(args);
@@ -40,25 +40,25 @@ fn begun(args: &[&str]) -> Process {
 fn interrupt(bench: Process) {
     bench.signal(Signal::SIGINT);
     bench.wait_logged(&["error: interrupted before the end"]);
-    assert_eq!(bench.wait_end().0, Some(1));
+    assert_eq!(bench.wait_exit().0, Some(1));
 }
 
 #[test]
-fn each_round_of_a_fail_over_has_a_kill_and_a_gap_and_every_record_is_acknowledged() {
-    for (flag, fate) in [("--quiet", "killed"), ("--freeze", "frozen")] {
+fn failover_bench_reports_fault_and_gap_without_errors() {
+    for (flag, fault_label) in [("--quiet", "killed"), ("--freeze", "frozen")] {
         let report = &reports(&format!("failover {flag} --rate 200 --rounds 2 --seconds 1 --warmup 0.1"))[0];
         assert_eq!((&report["shape"]["nodes"], &report["errors"]), (&3.into(), &0.into()), "{report}");
         for round in 0..2 {
             let (gap, mark) =
                 (&report["rounds"][round]["figures"]["gap_ms"], &report["marks"][round]["label"]);
             assert!(gap.as_f64().is_some_and(|ms| ms > 0.0), "{report}");
-            assert!(mark.as_str().is_some_and(|label| label.ends_with(fate)), "{report}");
+            assert!(mark.as_str().is_some_and(|label| label.ends_with(fault_label)), "{report}");
         }
     }
 }
 
 #[test]
-fn each_round_of_a_recovery_has_the_time_to_open() {
+fn recovery_bench_reports_open_time_per_round() {
     let report = &reports("recovery --size 4MiB --rate 100 --rounds 2 --seconds 0.2 --warmup 0")[0];
     for round in 0..2 {
         let ms = |name| report["rounds"][round]["figures"][name].as_f64().expect("a figure");
@@ -66,7 +66,7 @@ fn each_round_of_a_recovery_has_the_time_to_open() {
     }
 }
 
-/// Regression: the client had room only for connections to one shard of each node, and the load stood still.
+/// Regression: the client's connection limit allowed only one shard of each node, so the load stalled.
 #[test]
 fn every_writer_reaches_every_shard_of_every_node() {
     let line =
@@ -76,7 +76,7 @@ fn every_writer_reaches_every_shard_of_every_node() {
 }
 
 #[test]
-fn a_sweep_is_saved_as_one_report_for_each_rate() {
+fn sweep_saves_one_report_per_rate() {
     let out = tempfile::tempdir().expect("a temporary directory");
     let file = out.path().join("sweep.json");
     let printed = reports(&format!(
@@ -92,48 +92,50 @@ fn a_sweep_is_saved_as_one_report_for_each_rate() {
 }
 
 #[test]
-fn an_interrupted_run_leaves_neither_nodes_nor_files() {
+fn interrupted_bench_leaves_no_nodes_or_files() {
     for nodes in [&[][..], &["--nodes", "3"]] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (path, save) = (dir.path().to_str().expect("UTF-8"), dir.path().join("results.json"));
-        interrupt(begun(
+        interrupt(start_long_bench(
             &[&["--dir", path, "--profile", "laptop", "--save", save.to_str().expect("UTF-8")], nodes]
                 .concat(),
         ));
-        wait_for("the end of the nodes", || (processes_below(dir.path()) == 0).then_some(()));
-        assert!(is_empty(dir.path()), "{nodes:?}");
+        wait_for("the nodes to exit", || (count_processes_using(dir.path()) == 0).then_some(()));
+        assert!(is_empty_dir(dir.path()), "{nodes:?}");
     }
 }
 
 #[test]
-fn an_interrupted_run_deletes_its_log_and_has_written_into_no_other() {
-    let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
+fn interrupted_bench_deletes_its_log_and_touches_no_other() {
+    let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     let logs = |cluster: &Cluster| cluster.command(&["log", "list"]).stdout;
-    let bench = begun(&["--cluster", &cluster.contact()]);
+    let bench = start_long_bench(&["--cluster", &cluster.cluster_addresses()]);
     assert!(logs(&cluster).contains("bench-"));
     interrupt(bench);
     assert!(!logs(&cluster).contains("bench-"), "{}", logs(&cluster));
-    assert_eq!(cluster.done(&["log", "describe", "default"])[0]["partitions"][0]["end"], 0);
+    assert_eq!(cluster.run_ok(&["log", "describe", "default"])[0]["partitions"][0]["end"], 0);
     cluster.stop();
 }
 
 #[test]
-fn a_directory_without_space_and_a_file_that_cannot_be_written_are_refused_at_once() {
+fn bench_rejects_small_disk_and_unwritable_output_at_once() {
     let disk = Disk::tmpfs(32 << 20).expect(NEEDS_ROOT);
     for line in ["append", "append --baseline raw", "sweep", "failover", "read --scan 1GiB"] {
-        bench(&disk.at, line).refused(1, &["has 32 MiB free, and the run needs", "another --dir"]);
+        bench(&disk.mount_point, line)
+            .assert_failure(1, &["has 32 MiB free, and the run needs", "another --dir"]);
     }
-    bench(&disk.at, "append --save /no/such/directory/results.json")
-        .refused(1, &["cannot write /no/such/directory"]);
-    bench(&disk.at, "append --set node.data_dir=/tmp").refused(2, &["--set cannot change node.data_dir"]);
+    bench(&disk.mount_point, "append --save /no/such/directory/results.json")
+        .assert_failure(1, &["cannot write /no/such/directory"]);
+    bench(&disk.mount_point, "append --set node.data_dir=/tmp")
+        .assert_failure(2, &["--set cannot change node.data_dir"]);
 }
 
 #[test]
-fn a_result_replaces_an_earlier_one_and_no_other_file() {
+fn bench_output_overwrites_only_earlier_results() {
     let (dir, out) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-    let [json, log, page, other] =
+    let [json, log, page, unrelated_file] =
         ["r.json", "l.hlog", "p.html", "node.toml"].map(|name| out.path().join(name).display().to_string());
-    std::fs::write(&other, "[node]\n").expect("a file");
+    std::fs::write(&unrelated_file, "[node]\n").expect("a file");
     let append = |flags: String| {
         bench(dir.path(), &format!("append --closed 1 --seconds 0.1 --rounds 1 --warmup 0 {flags}"))
     };
@@ -141,24 +143,24 @@ fn a_result_replaces_an_earlier_one_and_no_other_file() {
         assert_eq!(append(format!("--save {json} --latency-log {log}")).code, 0);
         assert_eq!(tidelog(&["bench", "report", &json, "--out", &page]).code, 0);
     }
-    let below = dir.path().to_str().expect("UTF-8");
-    for refused in [
-        append(format!("--save {other}")),
-        append(format!("--latency-log {other}")),
+    let dir_arg = dir.path().to_str().expect("UTF-8");
+    for rejected in [
+        append(format!("--save {unrelated_file}")),
+        append(format!("--latency-log {unrelated_file}")),
         append(format!("--save {log}")),
         tidelog(&["bench", "report", &json, "--out", &json]),
-        tidelog(&["bench", "suite", "--dir", below, "--save", &json, "--out", &other]),
-        tidelog(&["tune", "--dir", below, "--out", &other]),
+        tidelog(&["bench", "suite", "--dir", dir_arg, "--save", &json, "--out", &unrelated_file]),
+        tidelog(&["tune", "--dir", dir_arg, "--out", &unrelated_file]),
     ] {
-        refused.refused(2, &["did not write it"]);
+        rejected.assert_failure(2, &["did not write it"]);
     }
-    assert_eq!(std::fs::read_to_string(&other).expect("the file"), "[node]\n");
+    assert_eq!(std::fs::read_to_string(&unrelated_file).expect("the file"), "[node]\n");
 }
 
 #[test]
-fn the_demo_refuses_a_disk_that_is_too_small() {
+fn demo_rejects_too_small_disk() {
     let disk = Disk::tmpfs(30 << 20).expect(NEEDS_ROOT);
-    let dir = disk.at.join("demo").display().to_string();
-    tidelog(&["demo", "--dir", &dir]).refused(1, &["the nodes need"]);
-    assert!(is_empty(&disk.at));
+    let dir = disk.mount_point.join("demo").display().to_string();
+    tidelog(&["demo", "--dir", &dir]).assert_failure(1, &["the nodes need"]);
+    assert!(is_empty_dir(&disk.mount_point));
 }

@@ -1,17 +1,17 @@
-//! One byte is changed in one structure on one node of three. The damage is repaired without an operator, or the start
-//! is refused with its location. Damaged data is never served.
+//! Flips one bit in one on-disk structure on one node of three. Either the corruption is repaired without an operator,
+//! or the node fails to start and reports its location. Corrupt data is never served.
 //!
-//! Each kind of structure ([`Kind`]) is hit in a node that is down, and in one that runs. A single byte is always
-//! repaired, because everything that an opening needs exists twice. The end of the last test changes several bytes, and
-//! the start is refused. The node then gets its bytes back, as from a backup, and must be intact. Both copies of a
-//! segment's header may be hit in turn, because a bad copy is rewritten.
+//! Each kind of structure ([`Kind`]) is corrupted both in a stopped node and in a running one. A single corrupt byte is
+//! always repaired, because everything that WAL recovery needs is stored twice. The end of the last test corrupts
+//! several bytes, so that the node fails to start. The bytes are then restored, as from a backup, and the node must be
+//! intact. The two copies of a segment header may be corrupted one after the other, because a bad copy is rewritten.
 //!
-//! `TIDELOG_TEST_ROUNDS` asks for more rounds.
+//! Set `TIDELOG_TEST_ROUNDS` to run more rounds.
 
-use crate::aim::{Kind, Target, flip, targets, try_flip};
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
-use crate::history::{ReportedRecord, judge_all};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::corruption_targets::{Kind, Target, find_targets, flip, try_flip};
+use crate::history::{ReportedRecord, check_all_logs};
 use crate::node::ProcessExt;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -19,20 +19,20 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// The node that is hit.
-const HIT: u64 = 2;
+/// The node whose files are corrupted.
+const VICTIM: u64 = 2;
 
 /// Settings with at least 1 MiB between two checkpoints, so that a few megabytes produce several.
-const EXTRA: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"1MiB\"\n\
+const EXTRA_CONFIG: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"1MiB\"\n\
                      [scrub]\nrate = \"256MiB\"\nevery = \"300ms\"\n";
 
 /// The outcome of a flip.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Outcome {
     /// The node started or kept running, and is intact.
-    Healed,
-    /// The node refused to start, and named the place.
-    Refused,
+    Repaired,
+    /// The node failed to start, and reported the location of the corruption.
+    Rejected,
 }
 
 struct Random(SplitMix64);
@@ -43,21 +43,23 @@ impl Random {
     }
 }
 
-struct Aimed {
+/// A three-node cluster in which bits of the node `VICTIM` are flipped.
+struct FlipTest {
     cluster: Cluster,
-    told: Vec<ReportedRecord>,
+    history: Vec<ReportedRecord>,
     random: Random,
-    table: BTreeMap<(Kind, &'static str), BTreeMap<String, usize>>,
+    /// How often each outcome occurred, by kind of structure and state of the node (stopped or running).
+    outcome_counts: BTreeMap<(Kind, &'static str), BTreeMap<String, usize>>,
 }
 
-impl Aimed {
-    fn new() -> Aimed {
-        let cluster = Cluster::start(&Shape { extra: EXTRA, ..Shape::default() });
-        Aimed {
+impl FlipTest {
+    fn new() -> FlipTest {
+        let cluster = Cluster::start(&ClusterSpec { extra_config: EXTRA_CONFIG, ..ClusterSpec::default() });
+        FlipTest {
             cluster,
-            told: Vec::new(),
+            history: Vec::new(),
             random: Random(SplitMix64::seed_from_u64(11)),
-            table: BTreeMap::new(),
+            outcome_counts: BTreeMap::new(),
         }
     }
 
@@ -65,14 +67,15 @@ impl Aimed {
     fn append(&mut self, name: &str, records: usize, bytes: usize) {
         let line = |n| format!("{name}:{n}:{}", "x".repeat(bytes));
         let lines: Vec<String> = (0..records).map(line).collect();
-        let said = self.cluster.append(&format!("{}\n", lines.join("\n")), &["--in-flight", "4"]);
-        assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
-        self.told
-            .extend(said.json().iter().zip(lines).map(|(line, payload)| ReportedRecord::of(payload, line)));
+        let output = self.cluster.append(&format!("{}\n", lines.join("\n")), &["--in-flight", "4"]);
+        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
+        self.history.extend(
+            output.json().iter().zip(lines).map(|(line, payload)| ReportedRecord::new(payload, line)),
+        );
     }
 
-    fn high_water_everywhere(&self) {
-        let last = crate::history::last_acked(&self.told);
+    fn wait_committed_everywhere(&self) {
+        let last = crate::history::last_acked(&self.history);
         for node in self.cluster.running() {
             self.cluster.wait_high_water(node, 0, last);
         }
@@ -80,295 +83,342 @@ impl Aimed {
 
     /// Produces summaries, checkpoints and hard states in the node's WAL, by writing more than a segment over several
     /// restarts.
-    fn history(&mut self) {
-        for life in 0..4 {
-            self.append(&format!("life {life}"), 12, 150_000);
-            self.append(&format!("small {life}"), 30, 60);
-            self.high_water_everywhere();
-            let process = self.cluster.take(HIT);
-            if life % 2 == 0 {
+    fn populate_wal(&mut self) {
+        for run in 0..4 {
+            self.append(&format!("life {run}"), 12, 150_000);
+            self.append(&format!("small {run}"), 30, 60);
+            self.wait_committed_everywhere();
+            let process = self.cluster.take(VICTIM);
+            if run % 2 == 0 {
                 process.kill();
             } else {
                 process.signal(nix::sys::signal::Signal::SIGTERM);
-                assert_eq!(process.wait_end().0, Some(0));
+                assert_eq!(process.wait_exit().0, Some(0));
             }
-            self.cluster.start_node(HIT);
+            self.cluster.start_node(VICTIM);
             self.cluster.wait_leader(0);
         }
-        self.high_water_everywhere();
+        self.wait_committed_everywhere();
     }
 
-    /// Writes until the node's WAL has a structure of this kind. An opening rewrites a short WAL, and its older records
-    /// are gone then.
-    fn ensure(&mut self, kind: Kind) {
+    /// Writes until the node's WAL contains a structure of this kind. This is needed because recovery rewrites a short
+    /// WAL, which drops its older records.
+    fn ensure_present(&mut self, kind: Kind) {
         for round in 0..8 {
-            if targets(&self.cluster.place(HIT).data).contains_key(&kind) {
+            if find_targets(&self.cluster.paths(VICTIM).data).contains_key(&kind) {
                 return;
             }
-            // A new generation leaves a hard state and a no-op. A few megabytes leave summaries and checkpoints.
+            // A new generation writes a hard state and a no-op. A few megabytes of appends produce summaries and
+            // checkpoints.
             let leader = self.cluster.wait_leader(0);
             self.cluster.take(leader).kill();
             self.cluster.wait_leader_among(0, &self.cluster.running());
             self.cluster.start_node(leader);
             self.cluster.wait_leader(0);
-            self.append(&format!("for a {kind:?} {round} of {}", self.told.len()), 12, 150_000);
-            self.high_water_everywhere();
+            self.append(&format!("for a {kind:?} {round} of {}", self.history.len()), 12, 150_000);
+            self.wait_committed_everywhere();
         }
-        panic!("the log of node {HIT} gets no {kind:?}");
+        panic!("the log of node {VICTIM} never contains a {kind:?}");
     }
 
-    /// Picks a structure of this kind, and a byte and a bit in it. Returns `None` if the last one has gone with its
-    /// segment.
-    fn choose(&mut self, kind: Kind) -> Option<(Target, u64, u32)> {
-        let mut targets = targets(&self.cluster.place(HIT).data);
-        let of_kind = targets.remove(&kind)?;
-        // Half of the time, pick one of the newest, which an opening reads and the node depends on.
-        let from = if self.random.below(2) == 0 { of_kind.len().saturating_sub(3) } else { 0 };
-        let at = from + usize::try_from(self.random.below((of_kind.len() - from) as u64)).expect("small");
-        let target = of_kind[at].clone();
+    /// Picks a structure of this kind, and a byte and a bit in it. Returns `None` if the last such structure has been
+    /// reclaimed with its segment.
+    fn pick_target(&mut self, kind: Kind) -> Option<(Target, u64, u32)> {
+        let mut targets = find_targets(&self.cluster.paths(VICTIM).data);
+        let candidates = targets.remove(&kind)?;
+        // Half of the time, pick one of the newest structures, which recovery reads and the node depends on.
+        let from = if self.random.below(2) == 0 { candidates.len().saturating_sub(3) } else { 0 };
+        let index =
+            from + usize::try_from(self.random.below((candidates.len() - from) as u64)).expect("small");
+        let target = candidates[index].clone();
         let byte = target.bytes.start + self.random.below(target.bytes.end - target.bytes.start);
         let bit = u32::try_from(self.random.below(8)).expect("small");
         Some((target, byte, bit))
     }
 
     /// Asserts that every record that the node serves equals the acknowledged one. The read itself may fail.
-    fn nothing_changed_is_served(&self) {
-        let said = self.cluster.tidelog("read", &["--node", &HIT.to_string()]);
-        let places: BTreeMap<u64, &str> =
-            self.told.iter().filter_map(|one| Some((one.offset?, one.payload.as_str()))).collect();
+    fn assert_no_corrupt_reads(&self) {
+        let output = self.cluster.subcommand("read", &["--node", &VICTIM.to_string()]);
+        let payloads_by_offset: BTreeMap<u64, &str> = self
+            .history
+            .iter()
+            .filter_map(|record| Some((record.offset?, record.payload.as_str())))
+            .collect();
         use base64::Engine as _;
-        for line in said.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
+        for line in output.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
             let (Some(offset), Some(payload)) = (line["offset"].as_u64(), line["payload"].as_str()) else {
                 continue;
             };
             let payload = base64::engine::general_purpose::STANDARD.decode(payload).expect("base64");
-            if let Some(right) = places.get(&offset) {
-                assert!(payload == right.as_bytes(), "offset {offset} was served changed");
+            if let Some(expected) = payloads_by_offset.get(&offset) {
+                assert!(payload == expected.as_bytes(), "offset {offset} was served with a corrupt payload");
             }
         }
     }
 
-    fn scrub(&self, field: &str) -> Option<Value> {
-        Some(self.cluster.status(HIT)?["scrub"][0][field].clone())
+    fn scrub_status(&self, field: &str) -> Option<Value> {
+        Some(self.cluster.status(VICTIM)?["scrub"][0][field].clone())
     }
 
-    /// Waits for two more passes of the scrubber, so that all current data was read, and then until nothing is damaged.
-    fn wait_whole(&self) {
-        let passes = || self.scrub("passes")?.as_u64();
+    /// Waits for two more passes of the scrubber, so that all current data has been read, and then until no entry is
+    /// corrupt.
+    fn wait_repaired(&self) {
+        let passes = || self.scrub_status("passes")?.as_u64();
         let before = wait_for("the scrubber's passes", passes);
-        wait_for("two more passes", || (passes()? >= before + 2).then_some(()));
-        wait_for("the node to be whole", || (self.cluster.partition(HIT, 0)?["damaged"] == 0).then_some(()));
+        wait_for("two more scrub passes", || (passes()? >= before + 2).then_some(()));
+        wait_for("the node to repair its corrupt entries", || {
+            (self.cluster.partition_status(VICTIM, 0)?["damaged"] == 0).then_some(())
+        });
     }
 
-    fn note(&mut self, kind: Kind, how: &'static str, outcome: String) {
-        *self.table.entry((kind, how)).or_default().entry(outcome).or_default() += 1;
+    fn record_outcome(&mut self, kind: Kind, node_state: &'static str, outcome: String) {
+        *self.outcome_counts.entry((kind, node_state)).or_default().entry(outcome).or_default() += 1;
     }
 
-    /// Starts the node. If it refuses, it must name the place. It then gets its bytes back and is started again.
-    fn start(&mut self, what: &str, target: &Target, back: &dyn Fn()) -> Outcome {
-        self.cluster.begin(HIT);
-        match self.cluster.node(HIT).ready_or_ended() {
-            Ok(_) => Outcome::Healed,
+    /// Starts the node. If it fails to start, it must report the location of `target`; `undo` then restores the bytes,
+    /// and the node is started again.
+    fn start_victim(&mut self, description: &str, target: &Target, undo: &dyn Fn()) -> Outcome {
+        self.cluster.spawn_node(VICTIM);
+        match self.cluster.node(VICTIM).wait_ready_or_exit() {
+            Ok(_) => Outcome::Repaired,
             Err((code, log)) => {
-                drop(self.cluster.take(HIT));
-                assert_eq!(code, Some(1), "{what}: {log}");
-                assert!(!log.contains("panicked"), "{what}: {log}");
-                let why = log.lines().rfind(|line| line.starts_with("error: ")).unwrap_or_default();
-                let name = target.file.to_str().expect("UTF-8");
-                eprintln!("{what}: refused: {why}");
-                assert!(why.contains(name), "{what}: the file is not named: {log}");
-                assert!(why.contains(&target.at.to_string()), "{what}: the place is not named: {log}");
-                back();
-                self.cluster.start_node(HIT);
-                Outcome::Refused
+                drop(self.cluster.take(VICTIM));
+                assert_eq!(code, Some(1), "{description}: {log}");
+                assert!(!log.contains("panicked"), "{description}: {log}");
+                let reason = log.lines().rfind(|line| line.starts_with("error: ")).unwrap_or_default();
+                let file_name = target.file.to_str().expect("UTF-8");
+                eprintln!("{description}: rejected: {reason}");
+                assert!(reason.contains(file_name), "{description}: the file is not named: {log}");
+                assert!(
+                    reason.contains(&target.reported_offset.to_string()),
+                    "{description}: the offset is not named: {log}"
+                );
+                undo();
+                self.cluster.start_node(VICTIM);
+                Outcome::Rejected
             }
         }
     }
 
-    /// Hits a node that is down.
-    fn stopped(&mut self, kind: Kind, kill: bool) {
-        let (target, byte, bit) = wait_for("a structure that outlasts the node", || {
-            self.ensure(kind);
-            let process = self.cluster.take(HIT);
-            if kill {
-                process.kill();
-            } else {
-                process.signal(nix::sys::signal::Signal::SIGTERM);
-                let (code, log) = process.wait_end();
-                assert_eq!(code, Some(0), "{log}");
-            }
-            self.choose(kind).or_else(|| {
-                self.cluster.start_node(HIT);
-                None
-            })
-        });
+    /// Flips a bit while the node is down, after a kill or a clean shutdown.
+    fn flip_while_stopped(&mut self, kind: Kind, kill: bool) {
+        let (target, byte, bit) =
+            wait_for("a structure that still exists after the node has stopped", || {
+                self.ensure_present(kind);
+                let process = self.cluster.take(VICTIM);
+                if kill {
+                    process.kill();
+                } else {
+                    process.signal(nix::sys::signal::Signal::SIGTERM);
+                    let (code, log) = process.wait_exit();
+                    assert_eq!(code, Some(0), "{log}");
+                }
+                self.pick_target(kind).or_else(|| {
+                    self.cluster.start_node(VICTIM);
+                    None
+                })
+            });
         flip(&target.file, byte, bit);
-        let what = format!("{kind:?} stopped {}@{byte} bit {bit} (at {})", target.file.display(), target.at);
-        eprintln!("{what}");
-        let verdict = self.cluster.verify(HIT);
-        let named = match kind {
-            Kind::IdentityFirst | Kind::IdentitySecond => "identity: ",
-            // Damaged footers are only counted, because the batch itself is good.
+        let description = format!(
+            "{kind:?} stopped {}@{byte} bit {bit} (at {})",
+            target.file.display(),
+            target.reported_offset
+        );
+        eprintln!("{description}");
+        let verified = self.cluster.verify(VICTIM);
+        let expected_text = match kind {
+            Kind::IdentityFirstCopy | Kind::IdentitySecondCopy => "identity: ",
+            // Corrupt footers are only counted, because the batch itself is intact.
             Kind::FooterOwn | Kind::FooterEcho => "a damaged footer",
             _ => target.file.to_str().expect("UTF-8"),
         };
-        assert!(verdict.stdout.contains(named), "{what}: it is named, damage or not: {verdict:?}");
-        if matches!(kind, Kind::Payload | Kind::RecordHeader | Kind::NoOp) && verdict.code == 1 {
-            for part in [&format!("byte {}", target.at), "partition 0", "index"] {
-                assert!(verdict.stdout.contains(part), "{what}: {part}: {verdict:?}");
+        assert!(
+            verified.stdout.contains(expected_text),
+            "{description}: verify must report it, whether or not it counts as corruption: {verified:?}"
+        );
+        if matches!(kind, Kind::Payload | Kind::RecordHeader | Kind::NoOp) && verified.code == 1 {
+            for part in [&format!("byte {}", target.reported_offset), "partition 0", "index"] {
+                assert!(verified.stdout.contains(part), "{description}: {part}: {verified:?}");
             }
         }
-        let outcome = self.start(&what, &target, &|| flip(&target.file, byte, bit));
-        self.nothing_changed_is_served();
-        self.settle(&what);
-        assert_eq!(outcome, Outcome::Healed, "{what}: something else says what one byte said");
-        self.note(kind, "stopped", format!("{outcome:?}, verify said {}", verdict.code));
+        let outcome = self.start_victim(&description, &target, &|| flip(&target.file, byte, bit));
+        self.assert_no_corrupt_reads();
+        self.assert_recovered(&description);
+        assert_eq!(outcome, Outcome::Repaired, "{description}: redundancy must cover a single corrupt byte");
+        self.record_outcome(kind, "stopped", format!("{outcome:?}, verify exited with {}", verified.code));
     }
 
-    /// Hits a running node, whose scrubber must find and report the damage. (The scrubber does not read the identity.)
-    /// Then the node is restarted.
-    fn running(&mut self, kind: Kind) {
-        let repaired = self.scrub("repaired").and_then(|n| n.as_u64());
-        let rewritten = self.scrub("rewritten").and_then(|n| n.as_u64());
-        let (target, byte, bit) = wait_for("a structure in a segment that stays", || {
-            self.ensure(kind);
-            self.choose(kind).filter(|(target, byte, bit)| try_flip(&target.file, *byte, *bit).is_some())
+    /// Flips a bit in a running node, whose scrubber must find and report the corruption. (The scrubber does not read
+    /// the identity file.) Then restarts the node.
+    fn flip_while_running(&mut self, kind: Kind) {
+        let repaired = self.scrub_status("repaired").and_then(|n| n.as_u64());
+        let rewritten = self.scrub_status("rewritten").and_then(|n| n.as_u64());
+        let (target, byte, bit) = wait_for("a structure in a segment that is not reclaimed", || {
+            self.ensure_present(kind);
+            self.pick_target(kind).filter(|(target, byte, bit)| try_flip(&target.file, *byte, *bit).is_some())
         });
-        let what = format!("{kind:?} running {}@{byte} bit {bit} (at {})", target.file.display(), target.at);
-        eprintln!("{what}");
-        self.nothing_changed_is_served();
-        if !matches!(kind, Kind::IdentityFirst | Kind::IdentitySecond) {
-            // A file that was released meanwhile holds no live data.
-            let place = format!("{}: byte {}: ", target.file.display(), target.at);
-            wait_for(&format!("the scrubber to name {place}"), || {
-                let found = self.cluster.node(HIT).log().contains(&place);
+        let description = format!(
+            "{kind:?} running {}@{byte} bit {bit} (at {})",
+            target.file.display(),
+            target.reported_offset
+        );
+        eprintln!("{description}");
+        self.assert_no_corrupt_reads();
+        if !matches!(kind, Kind::IdentityFirstCopy | Kind::IdentitySecondCopy) {
+            // A file that has been reclaimed in the meantime holds no live data.
+            let location = format!("{}: byte {}: ", target.file.display(), target.reported_offset);
+            wait_for(&format!("the scrubber to report {location}"), || {
+                let found = self.cluster.node(VICTIM).log().contains(&location);
                 (found || !target.file.exists()).then_some(())
             });
         }
-        self.wait_whole();
-        let repaired = self.scrub("repaired").and_then(|n| n.as_u64()) > repaired;
-        let rewritten = self.scrub("rewritten").and_then(|n| n.as_u64()) > rewritten;
+        self.wait_repaired();
+        let repaired = self.scrub_status("repaired").and_then(|n| n.as_u64()) > repaired;
+        let rewritten = self.scrub_status("rewritten").and_then(|n| n.as_u64()) > rewritten;
         if matches!(kind, Kind::SegmentHeader | Kind::SegmentHeaderCopy)
             && let Ok(file) = std::fs::read(&target.file)
         {
-            assert!(rewritten && file[..4096] == file[4096..8192], "{what}: the copies are the same again");
+            assert!(
+                rewritten && file[..4096] == file[4096..8192],
+                "{description}: the copies are the same again"
+            );
         }
-        self.cluster.take(HIT).kill();
-        let outcome = self.start(&what, &target, &|| flip(&target.file, byte, bit));
-        self.nothing_changed_is_served();
-        self.settle(&what);
-        let by = match (repaired, rewritten) {
+        self.cluster.take(VICTIM).kill();
+        let outcome = self.start_victim(&description, &target, &|| flip(&target.file, byte, bit));
+        self.assert_no_corrupt_reads();
+        self.assert_recovered(&description);
+        let repair_method = match (repaired, rewritten) {
             (true, _) => "repaired, ",
-            (false, true) => "written again, ",
+            (false, true) => "rewritten, ",
             (false, false) => "",
         };
-        assert_eq!(outcome, Outcome::Healed, "{what}: something else says what one byte said");
-        self.note(kind, "running", format!("{by}{outcome:?}"));
+        assert_eq!(outcome, Outcome::Repaired, "{description}: redundancy must cover a single corrupt byte");
+        self.record_outcome(kind, "running", format!("{repair_method}{outcome:?}"));
     }
 
-    /// Changes several bytes at once on a node that is down, to cause damage that no single byte can.
-    fn stopped_at(&mut self, what: &str, flips: &[(Target, u64)], target: &Target) -> Outcome {
-        let turn = || flips.iter().for_each(|(hit, byte)| flip(&hit.file, *byte, 3));
-        turn();
-        let verdict = self.cluster.verify(HIT);
-        let outcome = self.start(what, target, &turn);
-        eprintln!("{what}: verify {}, {outcome:?}", verdict.code);
-        self.nothing_changed_is_served();
-        self.settle(what);
-        if outcome == Outcome::Refused {
-            assert_eq!(verdict.code, 1, "{what}: what a node refuses is damage: {verdict:?}");
+    /// Corrupts several bytes at once while the node is down, to cause a failure that no single byte can.
+    fn flip_many_while_stopped(
+        &mut self,
+        description: &str,
+        flips: &[(Target, u64)],
+        target: &Target,
+    ) -> Outcome {
+        let flip_all = || flips.iter().for_each(|(flipped, byte)| flip(&flipped.file, *byte, 3));
+        flip_all();
+        let verified = self.cluster.verify(VICTIM);
+        let outcome = self.start_victim(description, target, &flip_all);
+        eprintln!("{description}: verify {}, {outcome:?}", verified.code);
+        self.assert_no_corrupt_reads();
+        self.assert_recovered(description);
+        if outcome == Outcome::Rejected {
+            assert_eq!(
+                verified.code, 1,
+                "{description}: verify must report corruption that prevents a start: {verified:?}"
+            );
         }
         outcome
     }
 
-    /// Hits a batch and both footers that list its contents. The batch was durable, and its contents are then unknown.
-    fn batch_and_all_that_tells_of_it(&mut self) -> Outcome {
+    /// Corrupts a batch and both footers that list its contents. The batch was durable, and its contents are then
+    /// unknown.
+    fn corrupt_batch_and_its_footers(&mut self) -> Outcome {
         for n in 0..6 {
-            self.append(&format!("alone {n} of {}", self.told.len()), 1, 50);
+            self.append(&format!("alone {n} of {}", self.history.len()), 1, 50);
         }
-        let index = self.told[self.told.len() - 4].index.expect("an index");
-        self.cluster.wait_high_water(HIT, 0, index + 3);
-        self.cluster.take(HIT).kill();
-        let data = self.cluster.place(HIT).data.clone();
-        let all = targets(&data);
-        let batch = crate::damage::batch_of(&data, index);
-        let lies = |of: &&Target| of.file == batch.file && of.at >= batch.offset;
-        let headers: Vec<&Target> = all[&Kind::BatchHeader].iter().filter(lies).collect();
-        let footers: Vec<&Target> = all[&Kind::FooterOwn].iter().filter(lies).collect();
-        let hits = [headers[0], footers[0], footers[1]].map(|hit| (hit.clone(), hit.bytes.start + 9));
+        let index = self.history[self.history.len() - 4].index.expect("an index");
+        self.cluster.wait_high_water(VICTIM, 0, index + 3);
+        self.cluster.take(VICTIM).kill();
+        let data = self.cluster.paths(VICTIM).data.clone();
+        let targets = find_targets(&data);
+        let batch = crate::corruption::batch_of(&data, index);
+        let is_in_or_after_batch =
+            |candidate: &&Target| candidate.file == batch.file && candidate.reported_offset >= batch.offset;
+        let headers: Vec<&Target> = targets[&Kind::BatchHeader].iter().filter(is_in_or_after_batch).collect();
+        let footers: Vec<&Target> = targets[&Kind::FooterOwn].iter().filter(is_in_or_after_batch).collect();
+        let flips = [headers[0], footers[0], footers[1]]
+            .map(|structure| (structure.clone(), structure.bytes.start + 9));
         let target = headers[0].clone();
-        self.stopped_at("a batch and all that tells of it", &hits, &target)
+        self.flip_many_while_stopped("a batch and both footers that list it", &flips, &target)
     }
 
-    /// Hits both checkpoints that headers may name.
-    fn both_checkpoints(&mut self) -> Outcome {
-        self.cluster.take(HIT).kill();
-        let all = targets(&self.cluster.place(HIT).data);
-        let ends = &all[&Kind::CheckpointEnd];
-        let hits: Vec<(Target, u64)> =
+    /// Corrupts both checkpoints that headers may refer to.
+    fn corrupt_both_checkpoints(&mut self) -> Outcome {
+        self.cluster.take(VICTIM).kill();
+        let targets = find_targets(&self.cluster.paths(VICTIM).data);
+        let ends = &targets[&Kind::CheckpointEnd];
+        let flips: Vec<(Target, u64)> =
             ends.iter().rev().take(3).map(|end| (end.clone(), end.bytes.start + 50)).collect();
-        let target = hits[0].0.clone();
-        self.stopped_at("all new checkpoints", &hits, &target)
+        let target = flips[0].0.clone();
+        self.flip_many_while_stopped("all new checkpoints", &flips, &target)
     }
 
-    /// Checks that the node is repaired, has every record and a sound WAL, and that the cluster accepts appends.
-    fn settle(&mut self, what: &str) {
-        self.wait_whole();
-        self.append(&format!("after {what}"), 1, 40);
-        judge_all(&self.cluster, &self.told);
-        let verdict = self.cluster.verify(HIT);
-        assert_eq!(verdict.code, 0, "{what}: {verdict:?}");
+    /// Checks that the node is repaired and has every record and an intact WAL, and that the cluster accepts appends.
+    fn assert_recovered(&mut self, description: &str) {
+        self.wait_repaired();
+        self.append(&format!("after {description}"), 1, 40);
+        check_all_logs(&self.cluster, &self.history);
+        let verified = self.cluster.verify(VICTIM);
+        assert_eq!(verified.code, 0, "{description}: {verified:?}");
     }
 
-    /// Stops the cluster. Every log must be sound.
-    fn end(mut self) {
+    /// Stops the cluster, and asserts that every WAL is intact.
+    fn finish(mut self) {
         self.cluster.stop();
-        self.cluster.assert_all_sound();
+        self.cluster.assert_wals_intact();
     }
 
-    fn print(&self) {
+    fn print_outcomes(&self) {
         let mut text = String::new();
-        for ((kind, how), outcomes) in &self.table {
-            writeln!(text, "{:<20} {how:<8} {outcomes:?}", format!("{kind:?}")).expect("a string grows");
+        for ((kind, node_state), outcomes) in &self.outcome_counts {
+            writeln!(text, "{:<20} {node_state:<8} {outcomes:?}", format!("{kind:?}"))
+                .expect("writing to a string succeeds");
         }
         eprintln!("{text}");
     }
 }
 
-/// Hits each of these structures once in a stopped node and once in a running one.
-fn flip_each(kinds: &[Kind]) -> Aimed {
+/// Corrupts each of these structures once in a stopped node and once in a running one.
+fn flip_each(kinds: &[Kind]) -> FlipTest {
     let rounds = std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(1);
-    let mut aimed = Aimed::new();
-    aimed.history();
+    let mut test = FlipTest::new();
+    test.populate_wal();
     for round in 0..rounds {
         for (n, kind) in kinds.iter().enumerate() {
-            aimed.stopped(*kind, (round + n) % 2 == 0);
-            aimed.running(*kind);
-            aimed.print();
+            test.flip_while_stopped(*kind, (round + n) % 2 == 0);
+            test.flip_while_running(*kind);
+            test.print_outcomes();
         }
     }
-    aimed
+    test
 }
 
 #[test]
-fn a_flip_in_the_identity_and_in_headers() {
+fn bit_flips_in_identity_and_headers_are_repaired() {
     use Kind::*;
-    flip_each(&[IdentityFirst, IdentitySecond, SegmentHeader, SegmentHeaderCopy, BatchHeader, RecordHeader])
-        .end();
+    flip_each(&[
+        IdentityFirstCopy,
+        IdentitySecondCopy,
+        SegmentHeader,
+        SegmentHeaderCopy,
+        BatchHeader,
+        RecordHeader,
+    ])
+    .finish();
 }
 
 #[test]
-fn a_flip_in_records_and_footers() {
+fn bit_flips_in_records_and_footers_are_repaired() {
     use Kind::*;
-    flip_each(&[Payload, FooterOwn, FooterEcho, HardState, NoOp, HighWater]).end();
+    flip_each(&[Payload, FooterOwn, FooterEcho, HardState, NoOp, HighWater]).finish();
 }
 
 #[test]
-fn a_flip_in_checkpoints_and_at_the_ends_of_lives() {
+fn bit_flips_in_checkpoints_and_at_epoch_ends_are_repaired() {
     use Kind::*;
-    let mut aimed = flip_each(&[Summary, CheckpointChunk, CheckpointEnd, Opening, LastOfALife, Last]);
-    let outcome = aimed.batch_and_all_that_tells_of_it();
-    assert_eq!(outcome, Outcome::Refused, "it was durable, and nobody knows what it held");
-    aimed.both_checkpoints();
-    aimed.end();
+    let mut test =
+        flip_each(&[Summary, CheckpointChunk, CheckpointEnd, RecoveryBatch, LastBatchOfEpoch, LastBatch]);
+    let outcome = test.corrupt_batch_and_its_footers();
+    assert_eq!(outcome, Outcome::Rejected, "the batch was durable, and its contents are unknown");
+    test.corrupt_both_checkpoints();
+    test.finish();
 }

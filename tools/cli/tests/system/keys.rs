@@ -1,44 +1,54 @@
-//! The command `core`. The rules of the key space are tested by scenarios of the simulator.
+//! The `core` command, for the key-value store of the consistent core. The semantics of that store are tested by the
+//! simulator's scenarios.
 
-use crate::cluster::{Cluster, Shape};
-use crate::command::{ProgramOutput, Running, tidelog, tidelog_with};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::command::{BackgroundCommand, ProgramOutput, tidelog, tidelog_with_stdin};
 use serde_json::{Value, json};
 
 fn core(cluster: &Cluster, args: &[&str]) -> ProgramOutput {
-    tidelog(&[&["core"], args, &["--cluster", &cluster.contact(), "--output", "json"]].concat())
+    tidelog(&[&["core"], args, &["--cluster", &cluster.cluster_addresses(), "--output", "json"]].concat())
 }
 
-fn line(said: &ProgramOutput) -> Value {
-    assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{said:?}");
-    said.json().remove(0)
+fn first_line(output: &ProgramOutput) -> Value {
+    assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
+    output.json().remove(0)
 }
 
 #[test]
 fn keys_are_set_read_listed_deleted_and_watched() {
-    let mut cluster = Cluster::start(&Shape::default());
+    let mut cluster = Cluster::start(&ClusterSpec::default());
     assert_eq!(
-        line(&core(&cluster, &["put", "jobs/limit", "20"])),
+        first_line(&core(&cluster, &["put", "jobs/limit", "20"])),
         json!({ "outcome": "done", "version": 1 })
     );
-    assert_eq!(line(&core(&cluster, &["put", "jobs/owner", "worker 7", "--if-version", "0"]))["version"], 2);
+    assert_eq!(
+        first_line(&core(&cluster, &["put", "jobs/owner", "worker 7", "--if-version", "0"]))["version"],
+        2
+    );
     let conflict = core(&cluster, &["put", "jobs/owner", "worker 8", "--if-version", "0"]);
-    conflict.refused(1, &["has version 2", "nothing was changed", "--if-version"]);
+    conflict.assert_failure(1, &["has version 2", "nothing was changed", "--if-version"]);
     assert_eq!(conflict.json(), [json!({ "outcome": "conflict", "version": 2 })]);
     core(&cluster, &["delete", "jobs/none", "--if-version", "3"])
-        .refused(1, &["there is no key \"jobs/none\""]);
-    let contact = cluster.contact();
+        .assert_failure(1, &["there is no key \"jobs/none\""]);
+    let contact = cluster.cluster_addresses();
     let from_input = ["core", "put", "other", "-", "--cluster", &contact];
-    assert_eq!(tidelog_with(&from_input, "a\nb\n".into()).code, 0);
+    assert_eq!(tidelog_with_stdin(&from_input, "a\nb\n".into()).code, 0);
     let get = tidelog(&["core", "get", "other", "--cluster", &contact]);
-    assert_eq!((get.code, get.stdout.as_str()), (0, "a\nb\n"), "as it is");
-    core(&cluster, &["put", "big", &"x".repeat(24577)]).refused(1, &["a value has at most 24576 bytes"]);
-    let long = tidelog_with(&["core", "put", "big", "-", "--cluster", &contact], "x".repeat(1 << 20).into());
-    long.refused(1, &["a value has at most 24576 bytes, and this one has 1048576"]);
+    assert_eq!((get.code, get.stdout.as_str()), (0, "a\nb\n"), "the value is printed verbatim");
+    core(&cluster, &["put", "big", &"x".repeat(24577)])
+        .assert_failure(1, &["a value has at most 24576 bytes"]);
+    let long =
+        tidelog_with_stdin(&["core", "put", "big", "-", "--cluster", &contact], "x".repeat(1 << 20).into());
+    long.assert_failure(1, &["a value has at most 24576 bytes, and this one has 1048576"]);
     let absent = core(&cluster, &["get", "big"]);
-    absent.refused(1, &["there is no key \"big\""]);
-    assert_eq!(absent.json(), [json!({ "key": "big", "version": 0 })], "scripts can tell it from a failure");
+    absent.assert_failure(1, &["there is no key \"big\""]);
+    assert_eq!(
+        absent.json(),
+        [json!({ "key": "big", "version": 0 })],
+        "scripts can distinguish a missing key from a failure"
+    );
 
-    assert_eq!(line(&core(&cluster, &["delete", "other"]))["version"], 4);
+    assert_eq!(first_line(&core(&cluster, &["delete", "other"]))["version"], 4);
     let listed = core(&cluster, &["list", "jobs/"]).json();
     let expected = [
         json!({ "key": "jobs/limit", "value": "20", "version": 1 }),
@@ -47,16 +57,25 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     assert_eq!(listed, expected);
     assert_eq!(core(&cluster, &["list"]).json().len(), 2);
 
-    let mut watch =
-        Running::start(&["core", "watch", "other", "--from", "1", "--cluster", &contact, "--output", "json"]);
+    let mut watch = BackgroundCommand::start(&[
+        "core",
+        "watch",
+        "other",
+        "--from",
+        "1",
+        "--cluster",
+        &contact,
+        "--output",
+        "json",
+    ]);
     assert_eq!(watch.next_line(), json!({ "key": "other", "value": "a\nb\n", "version": 3 }));
     assert_eq!(watch.next_line(), json!({ "key": "other", "deleted": true, "version": 4 }));
-    line(&core(&cluster, &["put", "other", "c"]));
+    first_line(&core(&cluster, &["put", "other", "c"]));
     assert_eq!(watch.next_line(), json!({ "key": "other", "value": "c", "version": 5 }));
     assert_eq!(watch.stop_reading(), Some(0));
 
-    core(&cluster, &["delete", "--prefix", ""]).refused(2, &["would delete all keys"]);
-    assert_eq!(line(&core(&cluster, &["delete", "--prefix", "jobs/"]))["deleted"], 2);
+    core(&cluster, &["delete", "--prefix", ""]).assert_failure(2, &["would delete all keys"]);
+    assert_eq!(first_line(&core(&cluster, &["delete", "--prefix", "jobs/"]))["deleted"], 2);
     assert_eq!(core(&cluster, &["list"]).json(), [json!({ "key": "other", "value": "c", "version": 5 })]);
     cluster.stop();
 }

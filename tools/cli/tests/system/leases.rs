@@ -1,10 +1,10 @@
-//! The commands `lease` and `task`, the thread that keeps leases, and the example `worker_pool`.
+//! The `lease` and `task` commands, the client thread that renews leases, and the example `worker_pool`.
 //!
-//! The rules of leases, fences and tasks are tested by scenarios of the simulator.
+//! The semantics of leases, fences and tasks are tested by the simulator's scenarios.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, Shape};
-use crate::command::{PROGRAM, ProgramOutput, Running, tidelog};
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::command::{BackgroundCommand, ProgramOutput, TIDELOG_BIN, tidelog};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::sync::mpsc::channel;
@@ -24,73 +24,82 @@ fn client(cluster: &Cluster) -> Client {
     Client::connect(ClientOptions::new(addresses).timeout(Duration::from_secs(40))).expect("a client")
 }
 
-fn append(cluster: &Cluster, fence: &Value) -> ProgramOutput {
+fn append_with_fence(cluster: &Cluster, fence: &Value) -> ProgramOutput {
     cluster.append("a record", &["--fence", fence.as_str().expect("a fence")])
 }
 
 #[test]
-fn leases_are_granted_kept_listed_and_revoked() {
-    let mut cluster = Cluster::start(&Shape::default());
+fn leases_are_granted_renewed_listed_and_revoked() {
+    let mut cluster = Cluster::start(&ClusterSpec::default());
     let grant = ["lease", "grant", "printer", "--ttl", "1h"];
-    let first = cluster.done(&[&grant[..], &["--holder", "a"]].concat()).remove(0);
+    let first = cluster.run_ok(&[&grant[..], &["--holder", "a"]].concat()).remove(0);
     assert_eq!(first["lease"], first["token"]);
     assert_eq!(first["fence"], format!("printer:{}", first["token"]));
-    assert!(first["resource"].is_string(), "jq rounds such numbers");
+    assert!(first["resource"].is_string(), "it is a string, because jq would round such a large number");
     assert!((1..=3_600_000).contains(&first["expires_in_ms"].as_u64().expect("a number")), "{first}");
-    let held = cluster.command(&grant);
-    held.refused(1, &["held by \"a\"", "--wait"]);
-    assert_eq!(held.json(), [json!({ "outcome": "held", "holder": "a" })]);
+    let conflict = cluster.command(&grant);
+    conflict.assert_failure(1, &["held by \"a\"", "--wait"]);
+    assert_eq!(conflict.json(), [json!({ "outcome": "held", "holder": "a" })]);
     let lease = first["lease"].to_string();
-    assert_eq!(append(&cluster, &first["fence"]).code, 0);
-    cluster.done(&["core", "put", "printers/a", "ready", "--lease", &lease]);
-    assert_eq!(cluster.done(&["lease", "keep", &lease]), [json!({ "lease": first["lease"], "kept": true })]);
+    assert_eq!(append_with_fence(&cluster, &first["fence"]).code, 0);
+    cluster.run_ok(&["core", "put", "printers/a", "ready", "--lease", &lease]);
+    assert_eq!(
+        cluster.run_ok(&["lease", "keep", &lease]),
+        [json!({ "lease": first["lease"], "kept": true })]
+    );
     let listed = json!({ "lease": first["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
-    assert_eq!(cluster.done(&["lease", "list"]), [listed]);
+    assert_eq!(cluster.run_ok(&["lease", "list"]), [listed]);
 
-    // The holder shortens its lease to a second, and the next program waits for that.
+    // The holder shortens its lease to one second, and the next client waits for it to expire.
     let shortened = client(&cluster).consistent_core().grant("printer", "a", Duration::from_secs(1)).wait();
-    shortened.expect("an answer").expect("the same holder");
-    let second = cluster.done(&[&grant[..], &["--wait"]].concat()).remove(0);
-    let kept = cluster.command(&["lease", "keep", &lease]);
-    assert_eq!((kept.code, kept.json()), (1, vec![json!({ "lease": first["lease"], "kept": false })]));
-    assert_eq!(append(&cluster, &second["fence"]).code, 0);
-    let late = append(&cluster, &first["fence"]);
-    assert!(late.code == 1 && late.stdout.contains("another holder has written"), "{late:?}");
+    shortened.expect("a response").expect("the same holder");
+    let second = cluster.run_ok(&[&grant[..], &["--wait"]].concat()).remove(0);
+    let renewal = cluster.command(&["lease", "keep", &lease]);
+    assert_eq!((renewal.code, renewal.json()), (1, vec![json!({ "lease": first["lease"], "kept": false })]));
+    assert_eq!(append_with_fence(&cluster, &second["fence"]).code, 0);
+    let stale_append = append_with_fence(&cluster, &first["fence"]);
+    assert!(
+        stale_append.code == 1 && stale_append.stdout.contains("another holder has written"),
+        "{stale_append:?}"
+    );
 
-    let revoke = ["lease", "revoke", &second["lease"].to_string(), "--cluster", &cluster.contact()];
+    let revoke = ["lease", "revoke", &second["lease"].to_string(), "--cluster", &cluster.cluster_addresses()];
     assert_eq!(tidelog(&revoke).code, 0);
-    assert!(cluster.done(&["lease", "list"]).is_empty());
+    assert!(cluster.run_ok(&["lease", "list"]).is_empty());
 
-    append(&cluster, &json!("scanner:1")).refused(1, &["does not know a resource \"scanner\""]);
-    cluster.command(&["recover", "skip-entry", "2"]).refused(1, &["is past entry 2"]);
-    cluster.command(&["recover", "skip-entry", "99999"]).refused(1, &["has not failed at entry 99999"]);
-    cluster.command(&["lease", "grant", "17", "--ttl", "5s"]).refused(2, &["is no number"]);
-    cluster.command(&["lease", "grant", "x", "--ttl", "5ms"]).refused(2, &["from 1 second to 1 hour"]);
+    append_with_fence(&cluster, &json!("scanner:1"))
+        .assert_failure(1, &["does not know a resource \"scanner\""]);
+    cluster.command(&["recover", "skip-entry", "2"]).assert_failure(1, &["is past entry 2"]);
+    cluster
+        .command(&["recover", "skip-entry", "99999"])
+        .assert_failure(1, &["has not failed at entry 99999"]);
+    cluster.command(&["lease", "grant", "17", "--ttl", "5s"]).assert_failure(2, &["is no number"]);
+    cluster.command(&["lease", "grant", "x", "--ttl", "5ms"]).assert_failure(2, &["from 1 second to 1 hour"]);
     cluster.stop();
 }
 
 #[test]
-fn a_command_under_a_lease_gets_the_fence_and_passes_its_exit_code_on() {
-    let cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
-    let contact = cluster.contact();
+fn lease_run_passes_fence_and_propagates_exit_code() {
+    let cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    let contact = cluster.cluster_addresses();
     let run = |command: &[&str]| {
         tidelog(&[&["lease", "run", "job", "--ttl", "1h", "--cluster", &contact, "--"], command].concat())
     };
-    run(&["/nonexistent"]).refused(1, &["cannot run /nonexistent"]);
+    run(&["/nonexistent"]).assert_failure(1, &["cannot run /nonexistent"]);
     let script = "$0 lease keep $TIDELOG_TOKEN && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
-    assert_eq!(run(&["sh", "-c", script, PROGRAM]).code, 7);
-    run(&[PROGRAM, "lease", "run", "job", "--", "true"]).refused(1, &["is held by"]);
-    assert!(cluster.done(&["lease", "list"]).is_empty());
+    assert_eq!(run(&["sh", "-c", script, TIDELOG_BIN]).code, 7);
+    run(&[TIDELOG_BIN, "lease", "run", "job", "--", "true"]).assert_failure(1, &["is held by"]);
+    assert!(cluster.run_ok(&["lease", "list"]).is_empty());
 }
 
 #[test]
-fn a_command_is_gone_before_another_program_gets_its_lease() {
-    let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
-    let (contact, core) = (cluster.contact(), client(&cluster).consistent_core());
-    let start = |resource: &str, first: &str| {
+fn lease_run_kills_command_before_lease_becomes_free() {
+    let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    let (contact, core) = (cluster.cluster_addresses(), client(&cluster).consistent_core());
+    let start = |resource: &str, prelude: &str| {
         // The child of the command ignores SIGTERM.
-        let script = &format!("trap '' TERM; {first} sleep 600 & echo $!; wait");
-        let mut run = Running::start(&[
+        let script = &format!("trap '' TERM; {prelude} sleep 600 & echo $!; wait");
+        let mut run = BackgroundCommand::start(&[
             "lease",
             "run",
             resource,
@@ -108,92 +117,94 @@ fn a_command_is_gone_before_another_program_gets_its_lease() {
         assert!(is_alive());
         (run, is_alive)
     };
-    let (cut_off, is_alive) = start("cut-off", "");
-    let lease = cluster.done(&["lease", "grant", "kept", "--ttl", "5s"])[0]["lease"].to_string();
-    let mut keep =
-        Running::start(&["lease", "keep", &lease, "--follow", "--cluster", &contact, "-o", "json"]);
-    assert_eq!(keep.next_line()["kept"], true);
+    let (disconnected, is_alive) = start("cut-off", "");
+    let lease = cluster.run_ok(&["lease", "grant", "kept", "--ttl", "5s"])[0]["lease"].to_string();
+    let mut renewer =
+        BackgroundCommand::start(&["lease", "keep", &lease, "--follow", "--cluster", &contact, "-o", "json"]);
+    assert_eq!(renewer.next_line()["kept"], true);
     let killed = start("SIGKILL", "");
     killed.0.signal(Signal::SIGKILL);
-    // Regression: the guard learned of a command only after its start, from the process that is suspended here.
+    // Regression: the guard, which is the second process of `lease run`, learned of a command only after the command
+    // had started, from the process that is suspended here.
     let suspended = start("SIGSTOP", "kill -STOP $PPID;");
     for (signal, (_, is_alive)) in [("SIGKILL", &killed), ("SIGSTOP", &suspended)] {
-        core.wait_until_free(signal).wait().expect("an answer");
+        core.wait_until_free(signal).wait().expect("a response");
         assert!(!is_alive(), "after {signal}");
     }
-    assert!(is_alive() && cluster.done(&["lease", "list"]).len() == 2, "the older leases were renewed");
+    assert!(is_alive() && cluster.run_ok(&["lease", "list"]).len() == 2, "the older leases were renewed");
     cluster.kill_all();
-    assert_eq!((cut_off.wait_end(), keep.wait_end()), (Some(1), Some(1)));
-    wait_for("the end of the command", || (!is_alive()).then_some(()));
+    assert_eq!((disconnected.wait_exit(), renewer.wait_exit()), (Some(1), Some(1)));
+    wait_for("the command to exit", || (!is_alive()).then_some(()));
 }
 
-/// `task join | worker`: the worker dies, and others get its tasks although there is nothing to print.
+/// In `task join | worker`, the worker dies. Other members must get its tasks, although `task join` has nothing to
+/// print and so gets no write error.
 #[test]
-fn a_member_leaves_when_nobody_reads_its_tasks() {
-    let mut cluster = Cluster::start(&Shape::default());
-    let contact = cluster.contact();
+fn task_member_leaves_when_its_stdout_is_closed() {
+    let mut cluster = Cluster::start(&ClusterSpec::default());
+    let contact = cluster.cluster_addresses();
     let join =
         ["task", "join", "jobs", "--tasks", "1", "--ttl", "1h", "--cluster", &contact, "--output", "json"];
-    let mut first = Running::start(&join);
+    let mut first = BackgroundCommand::start(&join);
     assert_eq!(first.next_line()["event"], "got");
-    let mut second = Running::start(&join);
+    let mut second = BackgroundCommand::start(&join);
     assert_eq!(first.stop_reading(), Some(0));
-    let got = second.next_line();
-    assert_eq!(got["event"], "got");
-    let tasks = cluster.done(&["task", "list", "jobs"]);
-    assert!(tasks[0]["lease"].is_u64() && tasks[0]["fence"] == got["fence"], "{tasks:?}");
+    let assignment = second.next_line();
+    assert_eq!(assignment["event"], "got");
+    let tasks = cluster.run_ok(&["task", "list", "jobs"]);
+    assert!(tasks[0]["lease"].is_u64() && tasks[0]["fence"] == assignment["fence"], "{tasks:?}");
     cluster.stop();
 }
 
-/// The simulator runs the keeper without its thread and without the clock of the host.
+/// The simulator runs the lease renewer without its thread and without the host's clock, so this test covers those.
 #[test]
-fn a_thread_keeps_the_leases_of_a_program() {
-    let mut cluster = Cluster::start(&Shape::default());
+fn background_thread_renews_leases() {
+    let mut cluster = Cluster::start(&ClusterSpec::default());
     let core = client(&cluster).consistent_core();
-    drop(core.lease("printer", HOUR).wait().expect("an answer").expect("free"));
-    wait_for("the lease that was dropped to end", || {
-        core.leases().wait().expect("an answer").is_empty().then_some(())
+    drop(core.lease("printer", HOUR).wait().expect("a response").expect("free"));
+    wait_for("the dropped lease to end", || {
+        core.leases().wait().expect("a response").is_empty().then_some(())
     });
 
-    let hold = || core.lease_when_free("printer", Duration::from_secs(1)).wait().expect("an answer");
-    let (mut lease, mut last) = (hold(), HOUR);
-    wait_for("the lease to be kept", || {
-        let left = lease.left();
-        if left.is_zero() {
-            // The host stood still for a second.
-            (lease, last) = (hold(), HOUR);
+    let acquire = || core.lease_when_free("printer", Duration::from_secs(1)).wait().expect("a response");
+    let (mut lease, mut last_remaining) = (acquire(), HOUR);
+    wait_for("the lease to be renewed", || {
+        let remaining = lease.remaining();
+        if remaining.is_zero() {
+            // The lease has expired, because the host paused for a second.
+            (lease, last_remaining) = (acquire(), HOUR);
             return None;
         }
-        (std::mem::replace(&mut last, left) < left).then_some(())
+        (std::mem::replace(&mut last_remaining, remaining) < remaining).then_some(())
     });
     cluster.kill_all();
-    lease.ended().wait().expect("it ends");
-    assert!(lease.left().is_zero());
+    lease.ended().wait().expect("the lease ends");
+    assert!(lease.remaining().is_zero());
 }
 
-/// A worker pauses in its third part, and loses its lease. Another one does the rest of the job.
+/// A worker pauses in its third part of the job, and loses its lease. Another worker does the rest of the job.
 #[test]
-fn the_workers_of_the_example_do_each_part_once() {
-    let mut cluster = Cluster::start(&Shape::default());
+fn worker_pool_example_does_each_part_once() {
+    let mut cluster = Cluster::start(&ClusterSpec::default());
     let client = client(&cluster);
-    let job = Job { name: "job".into(), parts: 12, partition: PartitionId(0), patience: HOUR };
-    let ((stands_still, stood_still), (wake, woken)) = (channel(), channel());
+    let job = Job { name: "job".into(), parts: 12, partition: PartitionId(0), timeout: HOUR };
+    let ((paused_tx, paused_rx), (resume_tx, resume_rx)) = (channel(), channel());
     let first = std::thread::spawn({
-        let (client, job, mut begun) = (client.clone(), job.clone(), 0);
-        let part = move |_| {
-            begun += 1;
-            if begun == 3 {
-                stands_still.send(()).expect("the test waits");
-                woken.recv().expect("the test goes on")
+        let (client, job, mut started_parts) = (client.clone(), job.clone(), 0);
+        let do_part = move |_| {
+            started_parts += 1;
+            if started_parts == 3 {
+                paused_tx.send(()).expect("the test waits");
+                resume_rx.recv().expect("the test resumes the worker")
             }
         };
-        move || work(&client, &job, part).expect("the job is done")
+        move || work(&client, &job, do_part).expect("the job is done")
     });
-    stood_still.recv().expect("the worker reaches its third part");
+    paused_rx.recv().expect("the worker reaches its third part");
     let core = client.consistent_core();
-    core.revoke(core.leases().wait().expect("an answer")[0].lease).wait().expect("an answer");
+    core.revoke(core.leases().wait().expect("a response")[0].lease).wait().expect("a response");
     let by_second = work(&client, &job, |_| {}).expect("the job is done");
-    wake.send(()).expect("the worker waits");
+    resume_tx.send(()).expect("the worker waits");
     let by_first = first.join().expect("no panic");
     assert_eq!((by_first.len(), by_second.len()), (2, 10));
 

@@ -1,45 +1,46 @@
-//! The second tier of the tests: nodes that are killed, damaged, copied and filled, on the real kernel.
+//! The system tests: real nodes on the real kernel, which are killed, and whose data is corrupted or copied and whose
+//! disks are filled.
 //!
 //! These tests need root and some minutes. `cargo xtask system` runs them; `cargo test` alone does not.
 
 #[path = "../processes/mod.rs"]
 mod processes;
 
-mod aim;
-mod behind;
 mod bench;
 mod browser;
 mod commands;
 mod consistent_core;
+mod corruption;
+mod corruption_targets;
 mod crash;
-mod damage;
 mod directory;
 mod disk;
+mod docs;
 mod doctor;
+mod faulty_disk;
 mod flips;
-mod full;
+mod full_disk;
 mod host;
 mod hostile;
+mod hung_nodes;
 mod identity;
+mod joining_nodes;
 mod kernel;
 mod keys;
+mod lagging_replicas;
 mod leases;
 mod logging;
 mod lost_quorum;
 mod members;
-mod newcomers;
-mod pages;
-mod power_cut;
+mod power_loss;
 mod reads;
 mod restarts;
-mod rig;
 mod shards;
-mod silence;
-mod slow;
-mod stalled;
+mod stalled_disk;
 mod states;
 mod storage;
 mod transfer;
 mod tune;
+mod unreachable_addresses;
 
 use processes::{clock, cluster, command, history, node};

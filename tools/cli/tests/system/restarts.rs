@@ -1,23 +1,22 @@
-//! Nodes that are started again and again, and nodes that are started on a full disk.
+//! Nodes that are restarted repeatedly, and nodes that are started on a full disk.
 
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{Cluster, ClusterSpec};
 use crate::disk::Disk;
-use crate::full::{fill, log_bytes, refusal, until_refused};
-use crate::rig::NEEDS_ROOT;
+use crate::faulty_disk::NEEDS_ROOT;
+use crate::full_disk::{append_until_rejected, fill_disk, rejection_reason, wal_bytes};
 
-/// A start begins a new segment. The segment of a start that wrote little is given back by the next one.
-/// Otherwise a node that is restarted by its supervisor every few seconds would fill its disk without a single
-/// append.
+/// Each start begins a new segment. If a run wrote little, the next start reclaims its segment. Otherwise a node that
+/// its supervisor restarts every few seconds would fill its disk without a single append.
 #[test]
-fn restarts_alone_do_not_make_the_log_larger() {
-    let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
-    cluster.append_all("first\n", &[]);
+fn restarts_alone_do_not_grow_wal() {
+    let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    cluster.append_acked("first\n", &[]);
     let mut restart = |times: usize| {
         for _ in 0..times {
-            cluster.kill_and_start(1);
-            cluster.append_all("one more\n", &[]);
+            cluster.kill_and_restart(1);
+            cluster.append_acked("one more\n", &[]);
         }
-        log_bytes(&cluster, 1) >> 20
+        wal_bytes(&cluster, 1) >> 20
     };
     let (before, after) = (restart(3), restart(8));
     // A spare segment of 16 MiB may be in preparation at one of the two measurements.
@@ -25,25 +24,25 @@ fn restarts_alone_do_not_make_the_log_larger() {
     cluster.stop();
 }
 
-/// A leader answers such a read only when an entry of its own generation is committed. On a full disk that entry
-/// takes space that is reserved for it.
+/// A leader serves a linearizable read only after an entry of its own generation is committed. On a full disk, that
+/// entry uses space that is reserved for it.
 #[test]
-fn a_node_that_is_started_on_a_full_disk_answers_linearizable_reads() {
+fn node_started_on_full_disk_serves_linearizable_reads() {
     let disk = Disk::new(150 << 20).expect(NEEDS_ROOT);
-    let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
-    cluster.move_data(1, disk.at.join("n1"));
-    cluster.start_until_led();
-    let first = cluster.append_all("first\n", &[])[0];
-    fill(&disk.at.join("filler"));
-    until_refused(&cluster, "until it is full", &mut Vec::new());
+    let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    cluster.set_data_dir(1, disk.mount_point.join("n1"));
+    cluster.start_and_wait_leader();
+    let first = cluster.append_acked("first\n", &[])[0];
+    fill_disk(&disk.mount_point.join("filler"));
+    append_until_rejected(&cluster, "until it is full", &mut Vec::new());
     for round in 0..3 {
-        cluster.kill_and_start(1);
+        cluster.kill_and_restart(1);
         let level = ["--level", "linearizable", "--timeout", "40s"];
-        let said = cluster.tidelog("read", &[&level[..], &["--from", "0", "--to", "1"]].concat());
-        assert_eq!((said.code, said.stderr.as_str()), (0, ""), "start {round}");
-        assert_eq!(said.json()[0]["index"], first, "{said:?}");
-        let why = refusal(&cluster, &"z".repeat(500_000));
-        assert!(why.contains("the disk is full"), "start {round}: {why}");
+        let output = cluster.subcommand("read", &[&level[..], &["--from", "0", "--to", "1"]].concat());
+        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "start {round}");
+        assert_eq!(output.json()[0]["index"], first, "{output:?}");
+        let reason = rejection_reason(&cluster, &"z".repeat(500_000));
+        assert!(reason.contains("the disk is full"), "start {round}: {reason}");
     }
     cluster.stop();
 }

@@ -1,29 +1,30 @@
-//! Nodes of several shards, in real processes.
+//! Nodes with several shards, in real processes.
 
-use crate::cluster::{Cluster, Shape};
+use crate::cluster::{Cluster, ClusterSpec};
 use crate::command::tidelog;
-use crate::history::{Load, judge, last_acked, read_partition};
+use crate::history::{Load, check_log, last_acked, read_partition};
 use crate::node::free_address;
 use std::fs::{DirEntry, read_dir, read_link};
 use std::time::Duration;
 use tidelog_net::{Client, ClientOptions};
 use tidelog_types::PartitionId;
 
-/// Shards of nodes 1, 2 and 3.
+/// The number of shards of nodes 1, 2 and 3.
 const SHARDS: [u64; 3] = [2, 1, 4];
 /// A partition that nodes 1 and 3 hold in shard 1.
 const PARTITION: u64 = 5;
 
 fn start() -> Cluster {
-    let mut cluster = Cluster::prepare(&Shape { partitions: 8, ..Shape::default() });
+    let mut cluster = Cluster::prepare(&ClusterSpec { partitions: 8, ..ClusterSpec::default() });
     for (node, shards) in (1..).zip(SHARDS).filter(|(_, shards)| *shards > 1) {
-        let place = cluster.place(node);
-        place.edit("[node]\n", &format!("[node]\nshards = {shards}\n"));
+        let paths = cluster.paths(node);
+        paths.edit_config("[node]\n", &format!("[node]\nshards = {shards}\n"));
         let first = cluster.address(node);
         let others: String = (1..shards).map(|_| format!(", \"{}\"", free_address())).collect();
         for other in cluster.nodes() {
-            let (one, all) = (format!("address = \"{first}\""), format!("addresses = [\"{first}\"{others}]"));
-            cluster.place(other).edit(&one, &all);
+            let (single_address, all_addresses) =
+                (format!("address = \"{first}\""), format!("addresses = [\"{first}\"{others}]"));
+            cluster.paths(other).edit_config(&single_address, &all_addresses);
         }
     }
     cluster.start_all();
@@ -34,63 +35,68 @@ fn start() -> Cluster {
 }
 
 #[test]
-fn a_node_needs_the_addresses_of_all_its_shards() {
-    let cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
-    let (first, taken) = (cluster.address(1), free_address());
-    let place = cluster.place(1);
-    place.edit("[node]\n", "[node]\nshards = 2\n");
-    place.edit(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\", \"{taken}\"]"));
-    let _holder = std::net::TcpListener::bind(taken).expect("it was free");
-    let said = tidelog(&["serve", "--config", place.config_name()]);
-    said.refused(1, &["cannot listen", &taken.to_string(), "is in use"]);
-    assert!(!place.data.exists(), "nothing is made for a node that cannot listen");
+fn start_fails_if_any_shard_address_is_in_use() {
+    let cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    let (first, in_use) = (cluster.address(1), free_address());
+    let paths = cluster.paths(1);
+    paths.edit_config("[node]\n", "[node]\nshards = 2\n");
+    paths.edit_config(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\", \"{in_use}\"]"));
+    let _holder = std::net::TcpListener::bind(in_use).expect("the address is free");
+    let output = tidelog(&["serve", "--config", paths.config_str()]);
+    output.assert_failure(1, &["cannot listen", &in_use.to_string(), "is in use"]);
+    assert!(!paths.data.exists(), "no data directory is created for a node that cannot listen");
 }
 
-/// Regression: the limit on connections was divided among the shards, although a client needs them all.
+/// Regression: the connection limit was divided among the shards, although each client needs a connection to every
+/// shard.
 #[test]
-fn two_hundred_clients_reach_each_of_32_shards_with_the_default_limits() {
-    let mut cluster = Cluster::prepare(&Shape { nodes: 1, partitions: 32, ..Shape::default() });
-    let (first, place) = (cluster.address(1), cluster.place(1));
+fn two_hundred_clients_reach_32_shards_with_default_limits() {
+    let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, partitions: 32, ..ClusterSpec::default() });
+    let (first, paths) = (cluster.address(1), cluster.paths(1));
     let others: String = (1..32).map(|_| format!(", \"{}\"", free_address())).collect();
-    place.edit("[node]\n", "[node]\nshards = 32\n");
-    // The test's segments are small. The WAL keeps as many of them open as it would of the default ones.
-    place.edit("[wal]\n", "[wal]\nbudget = \"1GiB\"\n");
-    place.edit(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\"{others}]"));
+    paths.edit_config("[node]\n", "[node]\nshards = 32\n");
+    // The test's segments are small. With this budget, the WAL keeps as many of them open as it would with segments of
+    // the default size.
+    paths.edit_config("[wal]\n", "[wal]\nbudget = \"1GiB\"\n");
+    paths.edit_config(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\"{others}]"));
     cluster.start_all();
     let options = ClientOptions::new(vec![first]).timeout(Duration::from_secs(60));
     let clients = Vec::from_iter((0..200).map(|_| Client::connect(options.clone()).expect("a thread")));
     let descriptors = format!("/proc/{}/fd", cluster.process_ids()[0]);
-    // The first shard may serve a client's first appends for the others.
+    // The first shard may serve a client's first appends on behalf of the other shards, so keep appending until all
+    // connections exist.
     crate::clock::wait_for("the node to hold a connection of each client to each shard", || {
         for client in &clients {
             let appends =
                 Vec::from_iter((0..32).map(|id| client.partition_by_id(PartitionId(id)).append("x")));
-            appends.into_iter().for_each(|append| _ = append.wait().expect("every shard takes the client"));
+            appends.into_iter().for_each(|append| _ = append.wait().expect("every shard accepts the client"));
         }
         let is_socket = |file: &DirEntry| {
             read_link(file.path()).is_ok_and(|it| it.to_string_lossy().starts_with("socket:"))
         };
         let sockets = read_dir(&descriptors).expect("the node runs").flatten().filter(is_socket).count();
-        // Each shard also listens.
+        // Each shard also has a listening socket.
         (sockets >= 201 * 32).then_some(())
     });
     cluster.stop();
 }
 
 #[test]
-fn the_status_shows_each_queue_in_its_fullest_shard() {
+fn status_shows_each_bound_for_its_fullest_shard() {
     let cluster = start();
     let (partition, address) = (PARTITION.to_string(), cluster.address(3).to_string());
     let load = Load::start(&cluster, "load", &["--partition", &partition, "--in-flight", "4"]);
     load.wait_acked(2000);
     cluster.wait_high_water(3, PARTITION, last_acked(&load.finish()));
-    let bounds =
-        |node| cluster.status(node).expect("it answers")["bounds"].as_array().cloned().expect("a list");
-    let named = |node, name: &str| bounds(node).into_iter().find(|bound| bound["name"] == name).expect(name);
-    assert_eq!(named(3, "cache_bytes")["shard"], 1, "the shard with the load");
-    assert_eq!(named(2, "peer_shards")["used"], 2 + 4);
-    let limit = |node| named(node, "client_connections")["limit"].as_u64().expect("a number");
-    assert_eq!(limit(3), limit(2), "the limit is that of each shard");
+    let bounds = |node| {
+        cluster.status(node).expect("the node responds")["bounds"].as_array().cloned().expect("a list")
+    };
+    let find_bound =
+        |node, name: &str| bounds(node).into_iter().find(|bound| bound["name"] == name).expect(name);
+    assert_eq!(find_bound(3, "cache_bytes")["shard"], 1, "the shard with the load");
+    assert_eq!(find_bound(2, "peer_shards")["used"], 2 + 4);
+    let limit = |node| find_bound(node, "client_connections")["limit"].as_u64().expect("a number");
+    assert_eq!(limit(3), limit(2), "the limit applies to each shard");
 
     let table = tidelog(&["status", "--bounds", "--cluster", &address]);
     for bound in bounds(3) {
@@ -98,16 +104,16 @@ fn the_status_shows_each_queue_in_its_fullest_shard() {
         assert!(table.stdout.contains(name), "{name} in {table:?}");
         assert!(
             include_str!("../../../../docs/guarantees.md").contains(&format!("| `{name}` |")),
-            "{name} is explained"
+            "{name} is documented"
         );
     }
 }
 
 #[test]
-fn nodes_with_different_numbers_of_shards_are_killed_under_load() {
+fn nodes_with_different_shard_counts_survive_kills_under_load() {
     let mut cluster = start();
-    let (partition, patient) = (PARTITION.to_string(), ["--in-flight", "64", "--timeout", "20s"]);
-    let load = Load::start(&cluster, "load", &[&patient[..], &["--partition", &partition]].concat());
+    let (partition, load_args) = (PARTITION.to_string(), ["--in-flight", "64", "--timeout", "20s"]);
+    let load = Load::start(&cluster, "load", &[&load_args[..], &["--partition", &partition]].concat());
     for node in cluster.nodes() {
         load.wait_acked(300);
         cluster.take(node).kill();
@@ -115,14 +121,18 @@ fn nodes_with_different_numbers_of_shards_are_killed_under_load() {
         cluster.start_node(node);
     }
     load.wait_acked(300);
-    let told = load.finish();
+    let history = load.finish();
     for (node, shards) in (1..).zip(SHARDS) {
-        cluster.wait_high_water(node, PARTITION, last_acked(&told));
-        assert!(judge(&read_partition(&cluster, node, PARTITION, None), &told) >= 2100);
-        let status = cluster.status(node).expect("it answers");
+        cluster.wait_high_water(node, PARTITION, last_acked(&history));
+        assert!(check_log(&read_partition(&cluster, node, PARTITION, None), &history) >= 2100);
+        let status = cluster.status(node).expect("the node responds");
         assert_eq!((&status["shards"], &status["waiting"]), (&shards.into(), &"".into()));
-        assert_eq!(status["partitions"].as_array().map(Vec::len), Some(9), "of all shards, and the core");
+        assert_eq!(
+            status["partitions"].as_array().map(Vec::len),
+            Some(9),
+            "the partitions of all shards, and the core"
+        );
     }
     cluster.stop();
-    cluster.assert_all_sound();
+    cluster.assert_wals_intact();
 }

@@ -1,10 +1,13 @@
-//! Nodes with and without state machines go through adds, removals, drains, changes of the replication factor, backups and
-//! kills. Short-lived writers append meanwhile, and the logs are trimmed to their ends. Every state must equal its ledger.
+//! A randomized test in which nodes with and without state machines go through additions, removals, drains, changes of
+//! the replication factor, backups and kills. Meanwhile, short-lived writers append, and the logs are trimmed to their
+//! ends. The state of every state machine must match the ledger of its log, which records the expected digest after
+//! each record.
 //!
-//! `STATES_SECONDS` is the length, and `STATES_SEED` decides the steps. A node with state machines is this program itself.
+//! `STATES_SECONDS` sets the duration, and `STATES_SEED` determines the steps. A node with state machines is a child
+//! process that runs this test binary.
 
 use crate::clock::{Deadline, wait_for};
-use crate::cluster::{Cluster, STEADY, Shape};
+use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG};
 use crate::command::{ProgramOutput, tidelog};
 use crate::node::{self, Process};
 use std::collections::BTreeMap;
@@ -16,19 +19,19 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
 use tidelog_client::reads::Target;
-use tidelog_client::{Error, Level, LogOptions, Offset, Partition};
+use tidelog_client::{ConsistencyLevel, Error, LogOptions, Offset, Partition};
 use tidelog_types::NodeId;
 
-const TEST: &str = "states::every_state_equals_its_ledger";
+const TEST_NAME: &str = "states::every_state_matches_its_ledger";
 const LOGS: [&str; 4] = ["disk-a", "disk-b", "memory-a", "memory-b"];
-const REQUEST: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of records, and a checksum over all of them.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct Digest(u32, u32);
 
 impl Digest {
-    fn with(self, record: &[u8]) -> Digest {
+    fn with_record(self, record: &[u8]) -> Digest {
         Digest(self.0 + 1, crc32c::crc32c_append(self.1, record))
     }
 
@@ -41,51 +44,52 @@ impl Digest {
     }
 }
 
-/// A digest in memory, or in a file that only a flush writes.
-struct Machine {
+/// A state machine that keeps a digest either in memory, or in a file that only `flush` writes.
+struct DigestMachine {
     file: Option<PathBuf>,
     digest: Digest,
-    at: Option<Applied>,
+    applied: Option<Applied>,
 }
 
-impl StateMachine for Machine {
+impl StateMachine for DigestMachine {
     fn open(&mut self) -> state_machine::Result<Stored> {
         let Some(file) = &self.file else { return Ok(Stored::InMemory) };
         if file.exists() {
             let bytes = std::fs::read(file)?;
-            (self.digest, self.at) = (Digest::decode(&bytes), Some(Applied::from_bytes(&bytes[8..])?));
+            (self.digest, self.applied) = (Digest::decode(&bytes), Some(Applied::from_bytes(&bytes[8..])?));
         }
-        Ok(self.at.map_or(Stored::Empty, Stored::At))
+        Ok(self.applied.map_or(Stored::Empty, Stored::At))
     }
 
     fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
         for entry in batch {
-            (self.digest, self.at) = (entry.records().fold(self.digest, Digest::with), Some(entry.applied()));
+            (self.digest, self.applied) =
+                (entry.records().fold(self.digest, Digest::with_record), Some(entry.applied()));
         }
         Ok(())
     }
 
-    /// No sync is needed, because only processes are killed.
+    /// No fsync is needed, because the test only kills processes.
     fn flush(&mut self) -> state_machine::Result<()> {
-        let (Some(file), Some(at)) = (&self.file, self.at) else { return Ok(()) };
-        let new = file.with_added_extension("new");
-        std::fs::write(&new, [&self.digest.encode()[..], &at.to_bytes()].concat())?;
-        Ok(std::fs::rename(new, file)?)
+        let (Some(file), Some(applied)) = (&self.file, self.applied) else { return Ok(()) };
+        let temp_file = file.with_added_extension("new");
+        std::fs::write(&temp_file, [&self.digest.encode()[..], &applied.to_bytes()].concat())?;
+        Ok(std::fs::rename(temp_file, file)?)
     }
 
     fn snapshot(&mut self) -> io::Result<Snapshot> {
         Ok(Box::new(io::Cursor::new(self.digest.encode())))
     }
 
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
+    fn install(&mut self, applied: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
         let mut bytes = [0; 8];
         snapshot.read_exact(&mut bytes)?;
-        (self.digest, self.at) = (Digest::decode(&bytes), Some(at));
+        (self.digest, self.applied) = (Digest::decode(&bytes), Some(applied));
         Ok(())
     }
 
-    fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
-        answer.extend(self.digest.encode());
+    fn query(&self, _: &[u8], response: &mut Vec<u8>) -> bool {
+        response.extend(self.digest.encode());
         true
     }
 
@@ -95,25 +99,29 @@ impl StateMachine for Machine {
 }
 
 /// Runs a node with state machines until it is killed.
-fn embed(path: PathBuf) {
+fn run_embedded_node(path: PathBuf) {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let mut config = tidelog::config::Config::load(&path).expect("a configuration");
     config.joins = std::env::var_os("STATES_JOINS").is_some();
     let machines = tidelog::machines(move |name| {
         let file = name.log.as_str().starts_with("disk").then(|| path.with_extension(name.id.to_string()));
-        LOGS.contains(&name.log.as_str()).then_some(Machine { file, digest: Digest::default(), at: None })
+        LOGS.contains(&name.log.as_str()).then_some(DigestMachine {
+            file,
+            digest: Digest::default(),
+            applied: None,
+        })
     });
     tidelog_net::open_with(config, machines).expect("the node starts").join().expect("the node runs");
 }
 
 fn start_embedded(config: &Path, joins: bool) -> Process {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["--exact", TEST, "--nocapture"]).env("STATES_NODE", config);
+    let mut command = Command::new(std::env::current_exe().expect("the test binary"));
+    command.args(["--exact", TEST_NAME, "--nocapture"]).env("STATES_NODE", config);
     command.envs(joins.then_some(("STATES_JOINS", "1")));
     node::spawn(command)
 }
 
-/// The digest of a log after each number of records.
+/// The expected digest of a log after each number of records.
 struct Ledger(Mutex<Vec<Digest>>);
 
 impl Ledger {
@@ -121,7 +129,8 @@ impl Ledger {
         *self.0.lock().expect("no panic").last().expect("the empty digest")
     }
 
-    /// Lets one writer append, enters the new records, and trims them. `acked` has the records that are not entered yet.
+    /// Appends with one new writer, adds the new records to the ledger, and trims them from the log. `acked` holds the
+    /// acknowledged records that are not in the ledger yet.
     fn run_job(&self, log: &Partition, job: u64, acked: &mut BTreeMap<Offset, String>) -> Result<(), Error> {
         let mut writer = log.writer().wait()?;
         for record in (0..3).map(|number| format!("job {job}, record {number}")) {
@@ -130,96 +139,96 @@ impl Ledger {
         drop(writer);
         for record in log.read(Offset(self.last().0.into())..).all().wait()? {
             assert!(acked.remove(&record.offset).is_none_or(|sent| sent == record.payload), "{record:?}");
-            let next = self.last().with(&record.payload);
+            let next = self.last().with_record(&record.payload);
             self.0.lock().expect("no panic").push(next);
         }
         assert!(acked.is_empty(), "acknowledged records are lost: {acked:?}");
         log.trim(Offset(self.last().0.into())).wait().map(drop)
     }
 
-    /// Checks that a state is one of the ledger, and no older than `least`.
-    fn check(&self, subject: &str, state: &[u8], least: Digest) {
+    /// Checks that a state equals the ledger's digest for the same number of records, and is no older than `oldest`.
+    fn check(&self, subject: &str, state: &[u8], oldest: Digest) {
         let state = Digest::decode(state);
-        let entered =
+        let expected =
             wait_for("the ledger", || self.0.lock().expect("no panic").get(state.0 as usize).copied());
         assert!(
-            state == entered && state.0 >= least.0,
-            "{subject}: {state:?}, not {entered:?} after {least:?}"
+            state == expected && state.0 >= oldest.0,
+            "{subject}: {state:?}, not {expected:?} after {oldest:?}"
         );
     }
 }
 
-/// A log, and the thread of its writers, which ends with the ledger.
-struct Written {
+/// A log, and the thread that runs its writers. The thread ends when the ledger is dropped.
+struct TestLog {
     name: &'static str,
     log: Partition,
     ledger: Arc<Ledger>,
     writers: JoinHandle<()>,
 }
 
-impl Written {
-    fn create(cluster: &tidelog_client::Cluster, name: &'static str) -> Written {
+impl TestLog {
+    fn create(cluster: &tidelog_client::Cluster, name: &'static str) -> TestLog {
         let log = cluster.create_log(name, LogOptions::until_trimmed()).wait().expect("a log");
         let (log, ledger) =
-            (log.partition(0).within(REQUEST), Arc::new(Ledger(vec![Digest::default()].into())));
-        let (own, shared) = (log.clone(), Arc::downgrade(&ledger));
+            (log.partition(0).within(REQUEST_TIMEOUT), Arc::new(Ledger(vec![Digest::default()].into())));
+        let (writer_log, weak_ledger) = (log.clone(), Arc::downgrade(&ledger));
         let writers = std::thread::spawn(move || {
             let mut acked = BTreeMap::new();
-            for (job, ledger) in (0..).map_while(|job| Some((job, shared.upgrade()?))) {
-                if let Err(error) = ledger.run_job(&own, job, &mut acked) {
+            for (job, ledger) in (0..).map_while(|job| Some((job, weak_ledger.upgrade()?))) {
+                if let Err(error) = ledger.run_job(&writer_log, job, &mut acked) {
                     eprintln!("{name}: job {job}: {error}");
                 }
                 std::thread::park_timeout(Duration::from_millis(250));
             }
         });
-        Written { name, log, ledger, writers }
+        TestLog { name, log, ledger, writers }
     }
 }
 
-struct Trial {
+struct Harness {
     cluster: Cluster,
     /// The addresses of the initial members, which never leave.
     contact: String,
     nodes: BTreeMap<u64, Process>,
-    logs: Vec<Written>,
-    /// The fewest voters with a state machine that each log may have now.
-    copies: [usize; LOGS.len()],
+    logs: Vec<TestLog>,
+    /// For each log, the minimum number of voters with a state machine that it must have now.
+    min_copies: [usize; LOGS.len()],
     replicas: [usize; LOGS.len()],
     random: u64,
 }
 
-/// Every third node is `tidelog serve`.
-fn is_plain(node: u64) -> bool {
+/// Every third node is a log-only node, which runs `tidelog serve` and has no state machines.
+fn is_log_only(node: u64) -> bool {
     node.is_multiple_of(3)
 }
 
-impl Trial {
-    fn below(&mut self, bound: usize) -> usize {
+impl Harness {
+    fn random_below(&mut self, bound: usize) -> usize {
         self.random = tidelog_metadata::key_hash(&self.random.to_le_bytes());
         self.random as usize % bound
     }
 
-    fn draw_node(&mut self) -> u64 {
-        let at = self.below(self.nodes.len());
-        *self.nodes.keys().nth(at).expect("a node")
+    fn random_node(&mut self) -> u64 {
+        let index = self.random_below(self.nodes.len());
+        *self.nodes.keys().nth(index).expect("a node")
     }
 
-    fn command(&self, words: &str) -> ProgramOutput {
-        tidelog(&Vec::from_iter(words.split(' ').chain(["--cluster", &self.contact, "--output", "json"])))
+    fn command(&self, line: &str) -> ProgramOutput {
+        tidelog(&Vec::from_iter(line.split(' ').chain(["--cluster", &self.contact, "--output", "json"])))
     }
 
     /// Repeats a command until it succeeds.
-    fn insist(&self, words: &str) -> ProgramOutput {
-        let is_done = |said: &ProgramOutput| {
-            eprint!("{}", said.stderr);
-            said.code == 0
+    fn retry_until_ok(&self, line: &str) -> ProgramOutput {
+        let is_done = |output: &ProgramOutput| {
+            eprint!("{}", output.stderr);
+            output.code == 0
         };
-        wait_for(words, || Some(self.command(words)).filter(is_done))
+        wait_for(line, || Some(self.command(line)).filter(is_done))
     }
 
     fn start(&mut self, node: u64) {
-        let config = &self.cluster.place(node).config;
-        let process = match (is_plain(node), node > 3) {
+        let config = &self.cluster.paths(node).config;
+        let process = match (is_log_only(node), node > 3) {
             (true, true) => node::serve(config, &["--join", &self.contact]),
             (true, false) => node::serve(config, &[]),
             (false, joins) => start_embedded(config, joins),
@@ -227,128 +236,151 @@ impl Trial {
         self.nodes.insert(node, process);
     }
 
-    /// Adds a node. Of six nodes one leaves first, and at least three with state machines stay.
-    fn add(&mut self) {
+    /// Adds a node. If there are six nodes already, one is removed first, and at least three with state machines
+    /// remain.
+    fn add_node(&mut self) {
         if let Some(&node) = self.nodes.keys().nth(3).filter(|_| self.nodes.len() == 6) {
-            self.insist(&format!("member remove {node} --timeout 20s"));
+            self.retry_until_ok(&format!("member remove {node} --timeout 20s"));
             self.nodes.remove(&node);
-            std::fs::remove_dir_all(&self.cluster.place(node).data).expect("its directory");
+            std::fs::remove_dir_all(&self.cluster.paths(node).data).expect("its directory");
         }
-        let node = self.cluster.prepare_joined_node();
+        let node = self.cluster.prepare_joining_node();
         self.start(node);
-        self.insist(&format!("member add {node} --address {} --timeout 20s", self.cluster.address(node)));
+        self.retry_until_ok(&format!(
+            "member add {node} --address {} --timeout 20s",
+            self.cluster.address(node)
+        ));
     }
 
-    /// A drain cannot end while only plain nodes could take the states. A node is killed in the middle of some.
+    /// Drains and undrains a node. The drain may time out, because it cannot finish while only log-only nodes could
+    /// take the replicas. Some drains are interrupted by a kill.
     fn drain(&mut self) {
-        let node = self.draw_node();
-        if self.below(2) == 0 {
+        let node = self.random_node();
+        if self.random_below(2) == 0 {
             self.command(&format!("node drain {node} --timeout 300ms"));
             self.kill();
         }
         self.command(&format!("node drain {node} --timeout 5s"));
-        self.insist(&format!("node undrain {node}"));
+        self.retry_until_ok(&format!("node undrain {node}"));
     }
 
-    fn alter(&mut self) {
-        for (at, name) in LOGS.iter().enumerate() {
-            let replicas = [1, 1, 2, 3][self.below(4)];
-            (self.replicas[at], self.copies[at]) = (replicas, self.copies[at].min(replicas));
-            self.insist(&format!("log alter {name} --replicas {replicas}"));
+    fn change_replication_factors(&mut self) {
+        for (i, name) in LOGS.iter().enumerate() {
+            let replicas = [1, 1, 2, 3][self.random_below(4)];
+            (self.replicas[i], self.min_copies[i]) = (replicas, self.min_copies[i].min(replicas));
+            self.retry_until_ok(&format!("log alter {name} --replicas {replicas}"));
         }
     }
 
-    /// One or two nodes are down for up to five seconds.
+    /// Kills one or two nodes, and restarts them after up to five seconds.
     fn kill(&mut self) {
-        let mut nodes = vec![self.draw_node(), self.draw_node()];
+        let mut nodes = vec![self.random_node(), self.random_node()];
         nodes.dedup();
         nodes.iter().for_each(|node| drop(self.nodes.remove(node)));
-        std::thread::park_timeout(Duration::from_millis(self.below(5000) as u64));
+        std::thread::park_timeout(Duration::from_millis(self.random_below(5000) as u64));
         nodes.into_iter().for_each(|node| self.start(node));
     }
 
     /// Takes a backup, and restores it into a new node.
     fn back_up(&mut self) {
-        let place = self.cluster.place(1).data.with_file_name("backup").display().to_string();
-        let least = Vec::from_iter(self.logs.iter().map(|it| it.ledger.last()));
-        self.insist(&format!("backup create --to {place}"));
-        let new = Cluster::prepare(&Shape { name: "restored", nodes: 1, ..Shape::default() });
-        let _node = start_embedded(&new.place(1).config, false);
-        new.wait_served();
-        new.done(&["restore", "--from", &place]);
-        let restored = tidelog_client::connect([new.contact().as_str()]).expect("a client");
-        for (Written { name, ledger, .. }, least) in self.logs.iter().zip(least) {
+        let backup_dir = self.cluster.paths(1).data.with_file_name("backup").display().to_string();
+        let oldest = Vec::from_iter(self.logs.iter().map(|it| it.ledger.last()));
+        self.retry_until_ok(&format!("backup create --to {backup_dir}"));
+        let new_cluster =
+            Cluster::prepare(&ClusterSpec { name: "restored", nodes: 1, ..ClusterSpec::default() });
+        let _node = start_embedded(&new_cluster.paths(1).config, false);
+        new_cluster.wait_serving();
+        new_cluster.run_ok(&["restore", "--from", &backup_dir]);
+        let restored = tidelog_client::connect([new_cluster.cluster_addresses().as_str()]).expect("a client");
+        for (TestLog { name, ledger, .. }, oldest) in self.logs.iter().zip(oldest) {
             let log = restored.open_log(name).wait().expect("the log").partition(0);
-            let state = log.query("", Level::Linearizable).wait().expect("a state");
-            ledger.check(&format!("the restored {name}"), &state, least);
+            let state = log.query("", ConsistencyLevel::Linearizable).wait().expect("a state");
+            ledger.check(&format!("the restored {name}"), &state, oldest);
         }
     }
 
-    /// Checks that every log takes records, has kept its copies, and that each copy equals the ledger.
+    /// Checks that every log accepts records and still has its copies of the state, and that each copy matches the
+    /// ledger.
     fn check(&mut self) {
-        for (at, Written { name, log, ledger, writers }) in self.logs.iter().enumerate() {
-            let least = ledger.last();
+        for (i, TestLog { name, log, ledger, writers }) in self.logs.iter().enumerate() {
+            let oldest = ledger.last();
             let states = wait_for(&format!("the states of {name}"), || {
-                let listed = self.insist(&format!("partition list --log {name}")).json().pop()?;
+                let listed = self.retry_until_ok(&format!("partition list --log {name}")).json().pop()?;
                 let voters = listed["voters"].as_array()?.iter().filter_map(|node| node.as_u64());
-                let ask = |node| {
-                    log.at(Target::Node(NodeId(node))).within(REQUEST / 5).query("", Level::Linearizable)
+                let query_state = |node| {
+                    log.at(Target::Node(NodeId(node)))
+                        .within(REQUEST_TIMEOUT / 5)
+                        .query("", ConsistencyLevel::Linearizable)
                 };
-                let states =
-                    voters.filter(|node| !is_plain(*node)).map(|node| Some((node, ask(node).wait().ok()?)));
+                let states = voters
+                    .filter(|node| !is_log_only(*node))
+                    .map(|node| Some((node, query_state(node).wait().ok()?)));
                 states.collect::<Option<Vec<_>>>()
             });
-            assert!(states.len() >= self.copies[at], "{name} had {} copies: {states:?}", self.copies[at]);
-            self.copies[at] = states.len().min(self.replicas[at]);
+            assert!(
+                states.len() >= self.min_copies[i],
+                "{name} had {} copies: {states:?}",
+                self.min_copies[i]
+            );
+            self.min_copies[i] = states.len().min(self.replicas[i]);
             states
                 .iter()
-                .for_each(|(node, state)| ledger.check(&format!("{name} on node {node}"), state, least));
+                .for_each(|(node, state)| ledger.check(&format!("{name} on node {node}"), state, oldest));
             wait_for(&format!("a new record of {name}"), || {
                 assert!(!writers.is_finished(), "the writers of {name} have failed");
-                (ledger.last() != least).then_some(())
+                (ledger.last() != oldest).then_some(())
             });
         }
         self.nodes
             .iter_mut()
-            .for_each(|(node, process)| assert!(process.ended().is_none(), "node {node} has ended"));
+            .for_each(|(node, process)| assert!(process.exit_status().is_none(), "node {node} has exited"));
     }
 }
 
 #[test]
-fn every_state_equals_its_ledger() {
+fn every_state_matches_its_ledger() {
     if let Some(config) = std::env::var_os("STATES_NODE") {
-        return embed(config.into());
+        return run_embedded_node(config.into());
     }
-    let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().expect("a number"));
-    let (length, random) = (Duration::from_secs(number("STATES_SECONDS", 60)), number("STATES_SEED", 1));
-    let extra = format!(
-        "{STEADY}[io]\nspin = \"0s\"\n[retention]\nfollower_bytes = \"0B\"\n[snapshot]\ninterval = \"2s\"\n"
+    let env_number =
+        |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    let (duration, random) =
+        (Duration::from_secs(env_number("STATES_SECONDS", 60)), env_number("STATES_SEED", 1));
+    let extra_config = format!(
+        "{STABLE_LEADER_CONFIG}[io]\nspin = \"0s\"\n[retention]\nfollower_bytes = \"0B\"\n[snapshot]\ninterval = \"2s\"\n"
     );
-    let mut cluster = Cluster::prepare(&Shape { extra: &extra, ..Shape::default() });
-    cluster.allow(length);
-    let (contact, copies, replicas) = (cluster.contact(), [2; LOGS.len()], [3; LOGS.len()]);
-    let mut trial =
-        Trial { cluster, contact, nodes: BTreeMap::new(), logs: Vec::new(), copies, replicas, random };
-    (1..=3).for_each(|node| trial.start(node));
-    trial.cluster.wait_served();
-    let client = tidelog_client::connect(trial.contact.split(',')).expect("a client");
-    trial.logs.extend(LOGS.map(|name| Written::create(&client, name)));
-    trial.check();
+    let mut cluster =
+        Cluster::prepare(&ClusterSpec { extra_config: &extra_config, ..ClusterSpec::default() });
+    cluster.extend_timeout(duration);
+    let (contact, min_copies, replicas) = (cluster.cluster_addresses(), [2; LOGS.len()], [3; LOGS.len()]);
+    let mut harness =
+        Harness { cluster, contact, nodes: BTreeMap::new(), logs: Vec::new(), min_copies, replicas, random };
+    (1..=3).for_each(|node| harness.start(node));
+    harness.cluster.wait_serving();
+    let client = tidelog_client::connect(harness.contact.split(',')).expect("a client");
+    harness.logs.extend(LOGS.map(|name| TestLog::create(&client, name)));
+    harness.check();
 
-    let end = Deadline::after(length);
-    for round in (1..).take_while(|_| !end.is_over()) {
-        let mut steps = vec![Trial::add, Trial::drain, Trial::alter, Trial::kill, Trial::back_up];
+    let deadline = Deadline::after(duration);
+    for round in (1..).take_while(|_| !deadline.has_passed()) {
+        let mut steps = vec![
+            Harness::add_node,
+            Harness::drain,
+            Harness::change_replication_factors,
+            Harness::kill,
+            Harness::back_up,
+        ];
         while !steps.is_empty() {
-            steps.swap_remove(trial.below(steps.len()))(&mut trial);
-            trial.check();
+            steps.swap_remove(harness.random_below(steps.len()))(&mut harness);
+            harness.check();
         }
         let (nodes, records) =
-            (trial.nodes.keys(), trial.logs.iter().map(|it| it.ledger.last().0).sum::<u32>());
-        // The harness holds back the output of print macros.
+            (harness.nodes.keys(), harness.logs.iter().map(|it| it.ledger.last().0).sum::<u32>());
+        // Write directly, because the test harness captures the output of print macros.
         writeln!(
             io::stderr(),
             "round {round}: nodes {nodes:?}, copies {:?}, {records} records",
-            trial.copies
+            harness.min_copies
         )
         .expect("stderr");
     }

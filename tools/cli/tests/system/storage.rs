@@ -1,18 +1,18 @@
-//! The WAL frees space on real, full disks by itself.
+//! The WAL reclaims space on real, full disks without outside help.
 
 use crate::clock::wait_for;
-use crate::cluster::Shape;
-use crate::full::log_bytes;
-use crate::kernel::with_data_on;
-use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
+use crate::cluster::ClusterSpec;
+use crate::faulty_disk::{FaultyDisk, FileSystem, NEEDS_ROOT};
+use crate::full_disk::wal_bytes;
+use crate::kernel::prepare_with_data_on;
 use std::time::Duration;
 use tidelog_net::client::logs::LogChange;
 use tidelog_net::client::{Cluster, LogOptions, Offset, Partition, connect};
 
 const RECORD_BYTES: u64 = 16_000;
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// The records that the log `kept` has after each round: 48 MB.
-const KEPT: u64 = 3000;
+/// The number of records that the log `kept` retains after each round: 48 MB.
+const RETAINED_RECORDS: u64 = 3000;
 
 /// The record at an offset of the log `kept`.
 fn record(offset: u64) -> Vec<u8> {
@@ -20,87 +20,94 @@ fn record(offset: u64) -> Vec<u8> {
 }
 
 /// Appends to both logs, twice as much to `large`. Returns whether every record was acknowledged.
-fn append(large: &Partition, kept: &Partition) -> bool {
-    let end = kept.describe().wait().expect("a full node answers").bounds.end.0;
-    let within = |log: &Partition| log.within(Duration::from_secs(2));
+fn append(large: &Partition, retained: &Partition) -> bool {
+    let end = retained.describe().wait().expect("a node with a full disk responds").bounds.end.0;
+    let with_timeout = |log: &Partition| log.within(Duration::from_secs(2));
     let batch = |first: u64| (first..first + 4).map(record).collect::<tidelog_net::client::Batch>();
-    // Each append to `kept` waits for the one before, so that no refusal leaves a gap.
+    // Each append to `retained` waits for the previous one, so that a rejection cannot leave a gap.
     (end..end + 64).step_by(4).all(|first| {
-        let sent = [large, large, kept].map(|log| within(log).append(batch(first)));
+        let sent = [large, large, retained].map(|log| with_timeout(log).append(batch(first)));
         sent.map(|append| append.wait().is_ok()) == [true; 3]
     })
 }
 
-/// Two logs fill a disk together. Two thirds are then freed, by a trim, a deletion or retention in turn, and the node
-/// is killed meanwhile. Nobody adds space.
-fn filled_and_freed(system: FileSystem, rounds: u64) {
-    let rig = Rig::new(system, 400 << 20).expect(NEEDS_ROOT);
-    let extra = "[wal]\nsegment_size = \"16MiB\"\nallocate_from = \"0B\"\n";
-    let mut nodes = with_data_on(&rig, &Shape { nodes: 1, extra, ..Shape::default() });
-    nodes.allow(Duration::from_secs(60 * rounds + 60));
-    nodes.start_until_led();
-    let cluster: Cluster = connect([nodes.contact()]).expect("a client");
+/// Two logs fill a disk together. Two thirds are then freed, by a trim, a deletion or retention in rotation, and the
+/// node is killed meanwhile. No space is ever added to the disk.
+fn fill_and_free(file_system: FileSystem, rounds: u64) {
+    let disk = FaultyDisk::new(file_system, 400 << 20).expect(NEEDS_ROOT);
+    let extra_config = "[wal]\nsegment_size = \"16MiB\"\nallocate_from = \"0B\"\n";
+    let mut nodes =
+        prepare_with_data_on(&disk, &ClusterSpec { nodes: 1, extra_config, ..ClusterSpec::default() });
+    nodes.extend_timeout(Duration::from_secs(60 * rounds + 60));
+    nodes.start_and_wait_leader();
+    let cluster: Cluster = connect([nodes.cluster_addresses()]).expect("a client");
     let create =
         |name| cluster.create_log(name, LogOptions::until_trimmed()).wait().expect("a log").partition(0);
-    let (kept, mut large) = (create("kept"), create("large"));
-    let bounds = |log: &Partition| log.describe().wait().expect("a full node answers").bounds;
+    let (retained, mut large) = (create("kept"), create("large"));
+    let bounds = |log: &Partition| log.describe().wait().expect("a node with a full disk responds").bounds;
     let is_full = |nodes: &crate::cluster::Cluster| {
-        nodes
-            .status(1)
-            .is_some_and(|status| status["disk_trouble"].as_str().is_some_and(|why| why.starts_with("full")))
+        nodes.status(1).is_some_and(|status| {
+            status["disk_trouble"].as_str().is_some_and(|reason| reason.starts_with("full"))
+        })
     };
     for round in 0..rounds {
-        let before = bounds(&kept).end.0;
-        while append(&large, &kept) || !is_full(&nodes) {}
-        let end = bounds(&kept).end.0;
-        assert!(end - before >= 1000, "round {round} has taken only {} records", end - before);
-        kept.trim(Offset(end.saturating_sub(KEPT))).wait().expect("a full disk takes a trim");
+        let before = bounds(&retained).end.0;
+        while append(&large, &retained) || !is_full(&nodes) {}
+        let end = bounds(&retained).end.0;
+        assert!(end - before >= 1000, "round {round} accepted only {} records", end - before);
+        retained
+            .trim(Offset(end.saturating_sub(RETAINED_RECORDS)))
+            .wait()
+            .expect("a full disk accepts a trim");
         let retention =
             |bytes| cluster.alter_log("large", LogChange::default().retention_bytes(bytes)).wait();
         match round % 3 {
-            0 => drop(large.trim(bounds(&large).end).wait().expect("a full disk takes a trim")),
-            1 => cluster.delete_log("large").wait().expect("a full disk takes a deletion"),
-            _ => drop(retention(Some(1 << 20)).expect("a full disk takes a setting")),
+            0 => drop(large.trim(bounds(&large).end).wait().expect("a full disk accepts a trim")),
+            1 => cluster.delete_log("large").wait().expect("a full disk accepts a deletion"),
+            _ => drop(retention(Some(1 << 20)).expect("a full disk accepts a change of settings")),
         }
         for _ in 0..round % 4 {
-            // The kill falls into the passes, or between them and their checkpoints.
-            let bytes = log_bytes(&nodes, 1);
+            // The kill lands during the segment rewrites, or between them and their checkpoints.
+            let bytes = wal_bytes(&nodes, 1);
             wait_for("a file to change", || {
-                (log_bytes(&nodes, 1) != bytes || !is_full(&nodes)).then_some(())
+                (wal_bytes(&nodes, 1) != bytes || !is_full(&nodes)).then_some(())
             });
-            nodes.kill_and_start(1);
+            nodes.kill_and_restart(1);
             nodes.wait_leader(0);
         }
-        let most = KEPT * RECORD_BYTES * 5 / 4 + 12 * SEGMENT_BYTES;
-        wait_for("the space to come back", || {
-            (log_bytes(&nodes, 1) <= most && !is_full(&nodes)).then_some(())
+        let wal_bytes_max = RETAINED_RECORDS * RECORD_BYTES * 5 / 4 + 12 * SEGMENT_BYTES;
+        wait_for("the space to be reclaimed", || {
+            (wal_bytes(&nodes, 1) <= wal_bytes_max && !is_full(&nodes)).then_some(())
         });
         match round % 3 {
             1 => large = create("large"),
-            _ => drop(retention(None).expect("the setting is taken")),
+            _ => drop(retention(None).expect("the setting is accepted")),
         }
-        let mut next = end.saturating_sub(KEPT);
-        for found in kept.read(..).into_iter().map(|found| found.expect("every record is readable")) {
-            assert!(found.offset.0 == next && found.payload == record(next), "round {round}: offset {next}");
+        let mut next = end.saturating_sub(RETAINED_RECORDS);
+        for stored in retained.read(..).into_iter().map(|stored| stored.expect("every record is readable")) {
+            assert!(
+                stored.offset.0 == next && stored.payload == record(next),
+                "round {round}: offset {next}"
+            );
             next += 1;
         }
         assert_eq!(next, end, "round {round}");
     }
     nodes.stop();
-    nodes.verify(1).succeeded();
+    nodes.verify(1).assert_success();
 }
 
 #[test]
-fn a_full_disk_is_freed_by_a_trim_a_deletion_and_retention() {
-    filled_and_freed(FileSystem::Ext4, 3);
+fn full_disk_is_freed_by_trim_deletion_and_retention() {
+    fill_and_free(FileSystem::Ext4, 3);
 }
 
 #[test]
-fn twenty_rounds_on_ext4() {
-    filled_and_freed(FileSystem::Ext4, 20);
+fn twenty_rounds_of_fill_and_free_on_ext4() {
+    fill_and_free(FileSystem::Ext4, 20);
 }
 
 #[test]
-fn twenty_rounds_on_xfs() {
-    filled_and_freed(FileSystem::Xfs, 20);
+fn twenty_rounds_of_fill_and_free_on_xfs() {
+    fill_and_free(FileSystem::Xfs, 20);
 }

@@ -1,4 +1,5 @@
-//! A cluster of `raft-rs` replicas with a perfect disk, whose network can be split into groups.
+//! A cluster of `raft-rs` replicas, the reference for the differential test. Its disks never fail, and its network can
+//! be partitioned into groups.
 
 use protobuf::Message as _;
 use raft::eraftpb::{
@@ -9,22 +10,22 @@ use raft::{Config, GetEntriesContext, RawNode, StateRole, Storage};
 use slog::{Discard, Logger, o};
 use std::collections::BTreeMap;
 
-/// Ticks of an election time-out. A leader sends a heartbeat at each tick.
+/// The election timeout in ticks. A leader sends a heartbeat on every tick.
 pub const ELECTION_TICKS: u32 = 10;
 
 /// An entry of a log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// The term, or generation, of the leader that made it.
+    /// The generation (Raft's term) of the leader that created the entry.
     pub generation: u64,
-    /// The client's payload, `""` for a new leader's no-op, or `"members"`.
+    /// The client's payload, `""` for a new leader's no-op, or `"members"` for a membership change.
     pub content: String,
 }
 
 /// All replicas. Time passes only in [`Cluster::tick`].
 pub struct Cluster {
     nodes: BTreeMap<u64, (MemStorage, Option<RawNode<MemStorage>>)>,
-    wire: Vec<Message>,
+    in_flight: Vec<Message>,
 }
 
 fn start(id: u64, storage: &MemStorage, applied: u64) -> RawNode<MemStorage> {
@@ -47,10 +48,10 @@ fn start(id: u64, storage: &MemStorage, applied: u64) -> RawNode<MemStorage> {
 impl Cluster {
     /// Creates a cluster of voters 1 to `voters` with empty logs.
     pub fn new(voters: u64) -> Cluster {
-        let mut cluster = Cluster { nodes: BTreeMap::new(), wire: Vec::new() };
-        let all: Vec<u64> = (1..=voters).collect();
+        let mut cluster = Cluster { nodes: BTreeMap::new(), in_flight: Vec::new() };
+        let voter_ids: Vec<u64> = (1..=voters).collect();
         for id in 1..=voters {
-            let storage = MemStorage::new_with_conf_state((all.clone(), vec![]));
+            let storage = MemStorage::new_with_conf_state((voter_ids.clone(), vec![]));
             let node = start(id, &storage, 0);
             cluster.nodes.insert(id, (storage, Some(node)));
         }
@@ -61,27 +62,27 @@ impl Cluster {
         self.nodes.get_mut(&id)?.1.as_mut()
     }
 
-    /// Crashes a node. Its disk is kept.
+    /// Crashes a node. Its storage survives.
     pub fn crash(&mut self, id: u64) {
-        self.nodes.get_mut(&id).expect("it exists").1 = None;
-        self.wire.retain(|message| message.to != id);
+        self.nodes.get_mut(&id).expect("the node exists").1 = None;
+        self.in_flight.retain(|message| message.to != id);
     }
 
     /// Restarts a crashed node.
     pub fn start(&mut self, id: u64) {
-        let (storage, node) = self.nodes.get_mut(&id).expect("it exists");
+        let (storage, node) = self.nodes.get_mut(&id).expect("the node exists");
         let applied = storage.rl().hard_state().commit;
         *node = Some(start(id, storage, applied));
     }
 
-    /// The node asks for pre-votes.
-    pub fn stand(&mut self, id: u64) {
+    /// Makes the node campaign, starting with a pre-vote.
+    pub fn campaign(&mut self, id: u64) {
         if let Some(node) = self.node(id) {
-            node.campaign().expect("a node may stand");
+            node.campaign().expect("a node may campaign");
         }
     }
 
-    /// Proposes an entry. Returns false if the proposal is refused.
+    /// Proposes an entry. Returns false if the proposal is rejected.
     pub fn append(&mut self, id: u64, content: &str) -> bool {
         self.node(id).is_some_and(|node| node.propose(vec![], content.into()).is_ok())
     }
@@ -93,16 +94,16 @@ impl Cluster {
         }
     }
 
-    /// A leader removes a voter, by a joint configuration that ends by itself.
+    /// Makes a leader remove a voter, through a joint configuration that is left automatically.
     pub fn remove(&mut self, leader: u64, voter: u64) {
         let mut change = ConfChangeSingle::default();
         change.set_change_type(ConfChangeType::RemoveNode);
         change.node_id = voter;
-        let mut all = ConfChangeV2::default();
-        all.set_transition(ConfChangeTransition::Implicit);
-        all.set_changes(vec![change].into());
+        let mut conf_change = ConfChangeV2::default();
+        conf_change.set_transition(ConfChangeTransition::Implicit);
+        conf_change.set_changes(vec![change].into());
         if let Some(node) = self.node(leader) {
-            node.propose_conf_change(vec![], all).expect("a leader takes one change at a time");
+            node.propose_conf_change(vec![], conf_change).expect("a leader accepts one change at a time");
         }
     }
 
@@ -113,23 +114,24 @@ impl Cluster {
         }
     }
 
-    /// Delivers messages within each group until none are left. Messages between groups are lost.
-    pub fn settle(&mut self, groups: &[Vec<u64>]) {
+    /// Delivers messages within each group until none remain. Messages between groups are dropped.
+    pub fn deliver_all(&mut self, groups: &[Vec<u64>]) {
         loop {
             for (storage, node) in self.nodes.values_mut() {
                 if let Some(node) = node {
                     while node.has_ready() {
-                        work(storage, node, &mut self.wire);
+                        process_ready(storage, node, &mut self.in_flight);
                     }
                 }
             }
-            if self.wire.is_empty() {
+            if self.in_flight.is_empty() {
                 return;
             }
-            for message in std::mem::take(&mut self.wire) {
-                let arrives = groups.iter().any(|g| g.contains(&message.from) && g.contains(&message.to));
-                if let Some(node) = self.node(message.to).filter(|_| arrives) {
-                    // An error says that the message is from a node which was removed.
+            for message in std::mem::take(&mut self.in_flight) {
+                let is_reachable =
+                    groups.iter().any(|group| group.contains(&message.from) && group.contains(&message.to));
+                if let Some(node) = self.node(message.to).filter(|_| is_reachable) {
+                    // An error means that the sender has been removed from the cluster.
                     let _ = node.step(message);
                 }
             }
@@ -137,7 +139,7 @@ impl Cluster {
     }
 
     /// Whether the node is a leader.
-    pub fn leads(&self, id: u64) -> bool {
+    pub fn is_leader(&self, id: u64) -> bool {
         self.nodes[&id].1.as_ref().is_some_and(|node| node.raft.state == StateRole::Leader)
     }
 
@@ -148,7 +150,7 @@ impl Cluster {
 
     /// Returns the voters of the node's current configuration.
     pub fn voters(&self, id: u64) -> Vec<u64> {
-        let node = self.nodes[&id].1.as_ref().expect("it runs");
+        let node = self.nodes[&id].1.as_ref().expect("the node is running");
         let mut voters = node.raft.prs().conf().to_conf_state().voters;
         voters.sort_unstable();
         voters
@@ -171,28 +173,28 @@ impl Cluster {
 }
 
 /// Persists the node's pending writes, applies committed entries, and collects its messages.
-fn work(storage: &MemStorage, node: &mut RawNode<MemStorage>, wire: &mut Vec<Message>) {
+fn process_ready(storage: &MemStorage, node: &mut RawNode<MemStorage>, outbox: &mut Vec<Message>) {
     let mut ready = node.ready();
-    wire.extend(ready.take_messages());
+    outbox.extend(ready.take_messages());
     apply(storage, node, &ready.take_committed_entries());
-    storage.wl().append(ready.entries()).expect("entries follow the log");
+    storage.wl().append(ready.entries()).expect("the entries are contiguous with the log");
     if let Some(state) = ready.hs() {
         storage.wl().set_hardstate(state.clone());
     }
-    wire.extend(ready.take_persisted_messages());
-    let mut light = node.advance(ready);
-    if let Some(commit) = light.commit_index() {
+    outbox.extend(ready.take_persisted_messages());
+    let mut light_ready = node.advance(ready);
+    if let Some(commit) = light_ready.commit_index() {
         storage.wl().mut_hard_state().commit = commit;
     }
-    wire.extend(light.take_messages());
-    apply(storage, node, &light.take_committed_entries());
+    outbox.extend(light_ready.take_messages());
+    apply(storage, node, &light_ready.take_committed_entries());
     node.advance_apply();
 }
 
 fn apply(storage: &MemStorage, node: &mut RawNode<MemStorage>, entries: &[raft::eraftpb::Entry]) {
     for entry in entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryConfChangeV2) {
         let mut change = ConfChangeV2::default();
-        change.merge_from_bytes(&entry.data).expect("what was encoded");
+        change.merge_from_bytes(&entry.data).expect("a valid configuration change");
         let state = node.apply_conf_change(&change).expect("a committed change can be applied");
         storage.wl().set_conf_state(state);
     }

@@ -1,5 +1,5 @@
-//! The same events happen to a cluster of Tidelog's replicas and to one of `raft-rs`, an implementation that
-//! others have written. Afterwards both must have the same leaders, the same logs and the same committed
+//! Differential test: applies the same events to a cluster of Tidelog replicas and to a cluster of `raft-rs`, an
+//! independent Raft implementation. Afterwards both must have the same leaders, the same logs and the same committed
 //! entries.
 //!
 //! **Compared**: election results (pre-votes, votes and the log comparison), which entries a new leader truncates and
@@ -7,8 +7,8 @@
 //! a voter through a joint configuration.
 //!
 //! **Not compared**: messages that are lost, duplicated or reordered within an event (see the consensus crate's
-//! `tests/it/model.rs`); timers, because nodes campaign on command; and features that raft-rs lacks: sessions,
-//! timestamps, log starts, damaged entries, stalled disks.
+//! `tests/it/model.rs`); timers, because nodes campaign on command; and features that raft-rs does not have: sessions,
+//! timestamps, log start positions, corrupt entries, stalled disks.
 
 #[path = "../../../../engine/consensus/tests/it/world/mod.rs"]
 mod world;
@@ -18,53 +18,55 @@ use proptest::test_runner::TestRunner;
 use std::cell::RefCell;
 use tidelog_differential::{Cluster, ELECTION_TICKS, Entry};
 use tidelog_types::RecordKind;
-use world::{HEARTBEAT, World};
+use world::{HEARTBEAT_INTERVAL, World};
 
 const NODES: u64 = 5;
-/// Heartbeats in a wait: three election time-outs. raft-rs notices a lost quorum after two.
-const WAIT: u32 = 3 * ELECTION_TICKS;
+/// The length of a wait in heartbeats: three election timeouts. raft-rs notices a lost quorum after two.
+const WAIT_HEARTBEATS: u32 = 3 * ELECTION_TICKS;
 
 #[derive(Clone, Debug)]
 enum Event {
-    /// The network splits into groups: node n belongs to group `groups[n - 1]`.
-    Splits([u8; NODES as usize]),
-    /// Every leader takes an append, including stale leaders.
-    Appends,
-    Waits,
-    /// A node campaigns, and may win unnoticed by a leader in another group. With `appends`, both then take an append.
-    Stands {
+    /// Partitions the network into groups: node n belongs to group `groups[n - 1]`.
+    PartitionNetwork([u8; NODES as usize]),
+    /// Appends an entry on every leader, including stale leaders.
+    Append,
+    Wait,
+    /// A node campaigns, and may win unnoticed by a leader in another group. If `then_append` is set, both leaders then
+    /// append an entry.
+    Campaign {
         node: u64,
-        appends: bool,
+        then_append: bool,
     },
-    Crashes(u64),
-    Starts(u64),
+    Crash(u64),
+    Restart(u64),
     /// The leader transfers leadership to this node.
-    Transfers(u64),
+    TransferLeadership(u64),
     /// A leader removes a voter.
-    Removes(u64),
+    RemoveVoter(u64),
 }
 
-struct Both {
-    ours: World,
-    theirs: Cluster,
+/// The Tidelog cluster and the `raft-rs` cluster, which receive the same events.
+struct ClusterPair {
+    tidelog_cluster: World,
+    raft_rs: Cluster,
     groups: Vec<Vec<u64>>,
     removed: Vec<u64>,
     appended: u64,
-    seen: EventCounts,
+    counts: EventCounts,
 }
 
-impl Both {
-    fn new() -> Both {
-        let mut ours = World::new(NODES, 1);
-        ours.nodes.values_mut().for_each(|node| node.disk.forgets_marks = true);
+impl ClusterPair {
+    fn new() -> ClusterPair {
+        let mut tidelog_cluster = World::new(NODES, 1);
+        tidelog_cluster.nodes.values_mut().for_each(|node| node.disk.omits_hints = true);
         let all = (1..=NODES).collect();
-        Both {
-            ours,
-            theirs: Cluster::new(NODES),
+        ClusterPair {
+            tidelog_cluster,
+            raft_rs: Cluster::new(NODES),
             groups: vec![all],
             removed: Vec::new(),
             appended: 0,
-            seen: EventCounts::default(),
+            counts: EventCounts::default(),
         }
     }
 
@@ -73,26 +75,26 @@ impl Both {
         (1..=NODES).filter(move |id| !removed.contains(id))
     }
 
-    fn runs(&self, id: u64) -> bool {
-        self.ours.is_up(id) && !self.removed.contains(&id)
+    fn is_running(&self, id: u64) -> bool {
+        self.tidelog_cluster.is_up(id) && !self.removed.contains(&id)
     }
 
-    fn settle(&mut self) {
+    fn deliver_all(&mut self) {
         for group in &self.groups {
-            self.ours.settle(group);
+            self.tidelog_cluster.settle(group);
         }
-        self.ours.wire.clear(); // messages between groups are lost
-        self.theirs.settle(&self.groups);
+        self.tidelog_cluster.wire.clear(); // messages between groups are lost
+        self.raft_rs.deliver_all(&self.groups);
     }
 
-    /// The replicas learn which channels are up, so that they do not wait for answers that cannot come.
-    fn connect(&mut self) {
-        for id in self.members().filter(|id| self.runs(*id)).collect::<Vec<_>>() {
+    /// Tells the replicas which channels are up, so that they do not wait for responses that cannot arrive.
+    fn update_channels(&mut self) {
+        for id in self.members().filter(|id| self.is_running(*id)).collect::<Vec<_>>() {
             for peer in self.members().filter(|peer| *peer != id) {
                 let up = self.groups.iter().any(|group| group.contains(&id) && group.contains(&peer));
-                self.ours.channel(id, peer, false);
-                if up && self.ours.is_up(peer) {
-                    self.ours.channel(id, peer, true);
+                self.tidelog_cluster.set_channel(id, peer, false);
+                if up && self.tidelog_cluster.is_up(peer) {
+                    self.tidelog_cluster.set_channel(id, peer, true);
                 }
             }
         }
@@ -100,226 +102,241 @@ impl Both {
 
     /// Lets time pass. Leaders send heartbeats and notice a lost quorum. No node campaigns.
     fn wait(&mut self) {
-        self.heartbeats(WAIT);
+        self.heartbeats(WAIT_HEARTBEATS);
     }
 
     fn heartbeats(&mut self, heartbeats: u32) {
         for _ in 0..heartbeats {
-            self.ours.wait(HEARTBEAT);
+            self.tidelog_cluster.advance_time(HEARTBEAT_INTERVAL);
             for id in self.members() {
-                if self.runs(id) && self.ours.replica(id).is_leader() {
-                    self.ours.tick(id);
+                if self.is_running(id) && self.tidelog_cluster.replica(id).is_leader() {
+                    self.tidelog_cluster.tick(id);
                 }
             }
-            self.theirs.tick(&self.members().collect::<Vec<_>>());
-            self.settle();
+            self.raft_rs.tick(&self.members().collect::<Vec<_>>());
+            self.deliver_all();
         }
     }
 
     fn append(&mut self) {
         for id in self.members() {
-            if !self.runs(id) || !self.ours.replica(id).is_leader() {
+            if !self.is_running(id) || !self.tidelog_cluster.replica(id).is_leader() {
                 continue;
             }
             self.appended += 1;
             let content = format!("entry {}", self.appended);
-            let taken = self.ours.propose(id, &content, None, None).is_some_and(|asked| asked.is_ok());
-            assert_eq!(taken, self.theirs.append(id, &content), "node {id} takes an append");
+            let accepted =
+                self.tidelog_cluster.propose(id, &content, None, None).is_some_and(|result| result.is_ok());
+            assert_eq!(accepted, self.raft_rs.append(id, &content), "whether node {id} accepts an append");
         }
     }
 
-    /// The leader that a majority hears.
+    /// Returns a running leader. After a wait, only a leader that can reach a majority remains.
     fn leader(&self) -> Option<u64> {
-        self.members().find(|id| self.runs(*id) && self.ours.replica(*id).is_leader())
+        self.members().find(|id| self.is_running(*id) && self.tidelog_cluster.replica(*id).is_leader())
     }
 
-    fn happens(&mut self, event: &Event) {
-        let before: Vec<(u64, Vec<Entry>)> = self.members().map(|id| (id, self.log(id))).collect();
-        self.carry_out(event);
+    fn apply_event(&mut self, event: &Event) {
+        let logs_before: Vec<(u64, Vec<Entry>)> = self.members().map(|id| (id, self.log(id))).collect();
+        self.execute_event(event);
         let is_truncation =
             |(id, log): &(u64, Vec<Entry>)| !self.removed.contains(id) && !self.log(*id).starts_with(log);
-        self.seen.truncated += u32::from(before.iter().any(is_truncation));
+        self.counts.truncations += u32::from(logs_before.iter().any(is_truncation));
     }
 
-    fn carry_out(&mut self, event: &Event) {
-        self.ours.event = format!("{event:?}");
+    fn execute_event(&mut self, event: &Event) {
+        self.tidelog_cluster.event = format!("{event:?}");
         match event {
-            Event::Splits(groups) => {
+            Event::PartitionNetwork(groups) => {
                 self.wait();
                 let group = |n: u8| (1..=NODES).filter(|id| groups[*id as usize - 1] == n).collect();
                 self.groups = (0..3).map(group).filter(|group: &Vec<u64>| !group.is_empty()).collect();
-                self.connect();
+                self.update_channels();
                 return self.heartbeats(2);
             }
-            Event::Appends => {
+            Event::Append => {
                 self.append();
-                return self.settle();
+                return self.deliver_all();
             }
-            Event::Waits => {}
-            Event::Stands { node, appends } => {
+            Event::Wait => {}
+            Event::Campaign { node, then_append } => {
                 let group =
                     self.groups.iter().find(|group| group.contains(node)).expect("a node has a group");
-                let led = group.iter().any(|id| self.runs(*id) && self.ours.replica(*id).is_leader());
-                if !self.runs(*node) || led {
-                    return; // the voters would refuse, as long as they hear the leader
+                let has_leader = group
+                    .iter()
+                    .any(|id| self.is_running(*id) && self.tidelog_cluster.replica(*id).is_leader());
+                if !self.is_running(*node) || has_leader {
+                    return; // the voters would reject the request while they still hear from the leader
                 }
-                // Leaders elsewhere are paused meanwhile, and do not notice that time passes.
-                let elsewhere: Vec<u64> =
-                    self.members().filter(|id| self.runs(*id) && !group.contains(id)).collect();
-                self.ours.wait(HEARTBEAT * WAIT);
-                elsewhere.iter().for_each(|id| self.ours.paused(*id));
-                (0..WAIT).for_each(|_| self.theirs.tick(group));
-                self.ours.tick(*node);
-                self.theirs.stand(*node);
-                self.settle();
-                let leaders =
-                    self.members().filter(|id| self.runs(*id) && self.ours.replica(*id).is_leader());
-                self.seen.disputed += u32::from(leaders.count() > 1);
-                self.seen.refused += u32::from(!self.ours.replica(*node).is_leader());
-                if *appends {
+                // Leaders in other groups are paused in the meantime, so they do not notice that time passes.
+                let other_groups_nodes: Vec<u64> =
+                    self.members().filter(|id| self.is_running(*id) && !group.contains(id)).collect();
+                self.tidelog_cluster.advance_time(HEARTBEAT_INTERVAL * WAIT_HEARTBEATS);
+                other_groups_nodes.iter().for_each(|id| self.tidelog_cluster.report_pause(*id));
+                (0..WAIT_HEARTBEATS).for_each(|_| self.raft_rs.tick(group));
+                self.tidelog_cluster.tick(*node);
+                self.raft_rs.campaign(*node);
+                self.deliver_all();
+                let leaders = self
+                    .members()
+                    .filter(|id| self.is_running(*id) && self.tidelog_cluster.replica(*id).is_leader());
+                self.counts.two_leaders += u32::from(leaders.count() > 1);
+                self.counts.lost_elections += u32::from(!self.tidelog_cluster.replica(*node).is_leader());
+                if *then_append {
                     self.append();
                 }
             }
-            Event::Crashes(node) => {
-                if self.runs(*node) {
-                    self.ours.crash(*node, 0);
-                    self.theirs.crash(*node);
-                    self.connect();
+            Event::Crash(node) => {
+                if self.is_running(*node) {
+                    self.tidelog_cluster.crash(*node, 0);
+                    self.raft_rs.crash(*node);
+                    self.update_channels();
                 }
             }
-            Event::Starts(node) => {
-                if !self.runs(*node) && !self.removed.contains(node) {
-                    self.ours.start(*node);
-                    self.theirs.start(*node);
-                    self.connect();
+            Event::Restart(node) => {
+                if !self.is_running(*node) && !self.removed.contains(node) {
+                    self.tidelog_cluster.start(*node);
+                    self.raft_rs.start(*node);
+                    self.update_channels();
                 }
             }
-            Event::Transfers(to) => {
+            Event::TransferLeadership(to) => {
                 self.wait();
                 let Some(leader) = self.leader().filter(|leader| leader != to) else { return };
-                // Tidelog refuses at once a transfer that raft-rs would abort later.
-                if self.ours.transfer(leader, Some(*to)).is_some_and(|asked| asked.is_ok()) {
-                    self.theirs.transfer(leader, *to);
-                    self.seen.by_transfer += 1;
+                // Tidelog immediately rejects a transfer that raft-rs would abort later.
+                if self.tidelog_cluster.transfer(leader, Some(*to)).is_some_and(|result| result.is_ok()) {
+                    self.raft_rs.transfer(leader, *to);
+                    self.counts.transfers += 1;
                 }
             }
-            Event::Removes(node) => {
+            Event::RemoveVoter(node) => {
                 self.wait();
                 let Some(leader) = self.leader().filter(|leader| leader != node) else { return };
-                let rest: Vec<u64> = self.members().filter(|id| id != node).collect();
-                if self.removed.contains(node) || rest.len() < 2 {
+                let remaining_voters: Vec<u64> = self.members().filter(|id| id != node).collect();
+                if self.removed.contains(node) || remaining_voters.len() < 2 {
                     return;
                 }
-                if self.ours.change(leader, None, &rest, &[]).is_some_and(|asked| asked.is_ok()) {
-                    self.theirs.remove(leader, *node);
-                    self.settle();
+                if self
+                    .tidelog_cluster
+                    .change_membership(leader, None, &remaining_voters, &[])
+                    .is_some_and(|result| result.is_ok())
+                {
+                    self.raft_rs.remove(leader, *node);
+                    self.deliver_all();
                     self.wait();
                     self.removed.push(*node);
-                    self.seen.removed += 1;
-                    self.theirs.crash(*node);
+                    self.counts.removals += 1;
+                    self.raft_rs.crash(*node);
                 }
             }
         }
-        self.settle();
+        self.deliver_all();
         self.wait();
         self.compare();
     }
 
     fn log(&self, id: u64) -> Vec<Entry> {
-        let content = |entry: &world::disk::Stored| match entry.meta.kind {
+        let content = |entry: &world::disk::StoredEntry| match entry.meta.kind {
             RecordKind::Data => entry.payload.clone(),
             _ if entry.reconfiguration().is_some() => "members".into(),
             _ => String::new(),
         };
-        let entry = |entry: &world::disk::Stored| Entry {
+        let entry = |entry: &world::disk::StoredEntry| Entry {
             generation: entry.meta.position.generation.0,
             content: content(entry),
         };
-        self.ours.node(id).disk.log().iter().map(entry).collect()
+        self.tidelog_cluster.node(id).disk.log().iter().map(entry).collect()
     }
 
     fn compare(&self) {
-        let event = &self.ours.event;
+        let event = &self.tidelog_cluster.event;
         for id in self.members() {
-            assert_eq!(self.log(id), self.theirs.log(id), "{event}: the log of node {id}");
-            if !self.runs(id) {
+            assert_eq!(self.log(id), self.raft_rs.log(id), "{event}: the log of node {id}");
+            if !self.is_running(id) {
                 continue;
             }
-            let replica = self.ours.replica(id);
-            assert_eq!(replica.is_leader(), self.theirs.leads(id), "{event}: node {id} leads");
+            let replica = self.tidelog_cluster.replica(id);
+            assert_eq!(
+                replica.is_leader(),
+                self.raft_rs.is_leader(id),
+                "{event}: whether node {id} is the leader"
+            );
         }
         let Some(leader) = self.leader() else { return };
         let group = self.groups.iter().find(|group| group.contains(&leader)).expect("a node has a group");
-        for id in group.iter().copied().filter(|id| self.runs(*id)) {
-            let mark = self.ours.replica(id).marks().high_water.0;
-            assert_eq!(mark, self.theirs.committed(id), "{event}: what node {id} knows to be committed");
+        for id in group.iter().copied().filter(|id| self.is_running(*id)) {
+            let high_water = self.tidelog_cluster.replica(id).watermarks().high_water.0;
+            assert_eq!(high_water, self.raft_rs.committed(id), "{event}: the commit index of node {id}");
         }
         let voters: Vec<u64> =
-            self.ours.replica(leader).configuration().voters().iter().map(|n| n.0).collect();
-        assert_eq!(voters, self.theirs.voters(leader), "{event}: the voters");
+            self.tidelog_cluster.replica(leader).configuration().voters().iter().map(|n| n.0).collect();
+        assert_eq!(voters, self.raft_rs.voters(leader), "{event}: the voters");
     }
 }
 
 fn event() -> impl Strategy<Value = Event> {
     let node = 1..=NODES;
     prop_oneof![
-        3 => proptest::array::uniform5(0..3_u8).prop_map(Event::Splits),
-        2 => proptest::array::uniform5(0..2_u8).prop_map(Event::Splits),
-        1 => Just(Event::Splits([0; 5])),
-        6 => Just(Event::Appends),
-        1 => Just(Event::Waits),
-        8 => (node.clone(), any::<bool>()).prop_map(|(node, appends)| Event::Stands { node, appends }),
-        2 => node.clone().prop_map(Event::Crashes),
-        2 => node.clone().prop_map(Event::Starts),
-        2 => node.clone().prop_map(Event::Transfers),
-        1 => node.prop_map(Event::Removes),
+        3 => proptest::array::uniform5(0..3_u8).prop_map(Event::PartitionNetwork),
+        2 => proptest::array::uniform5(0..2_u8).prop_map(Event::PartitionNetwork),
+        1 => Just(Event::PartitionNetwork([0; 5])),
+        6 => Just(Event::Append),
+        1 => Just(Event::Wait),
+        8 => (node.clone(), any::<bool>()).prop_map(|(node, then_append)| Event::Campaign { node, then_append }),
+        2 => node.clone().prop_map(Event::Crash),
+        2 => node.clone().prop_map(Event::Restart),
+        2 => node.clone().prop_map(Event::TransferLeadership),
+        1 => node.prop_map(Event::RemoveVoter),
     ]
 }
 
-/// Counts of runs with each kind of event. Without them, runs in which nothing happens would pass unnoticed.
+/// Counts how often each interesting situation occurred. The test checks these counts, because runs in which nothing
+/// happens would otherwise pass unnoticed.
 #[derive(Default, Debug)]
 struct EventCounts {
     /// Two leaders at once.
-    disputed: u32,
+    two_leaders: u32,
     /// A new leader truncated entries of an earlier one.
-    truncated: u32,
-    by_transfer: u32,
-    removed: u32,
+    truncations: u32,
+    transfers: u32,
+    removals: u32,
     /// A node campaigned and was not elected.
-    refused: u32,
+    lost_elections: u32,
 }
 
 #[test]
-fn the_same_events_lead_to_the_same_logs() {
+fn same_events_produce_same_logs_as_raft_rs() {
     let cases = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(1000);
     let config = ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() };
-    let seen = RefCell::new(EventCounts::default());
+    let totals = RefCell::new(EventCounts::default());
     let events = proptest::collection::vec(event(), 1..60);
-    let judged = TestRunner::new(config).run(&events, |events| {
-        let mut both = Both::new();
+    let result = TestRunner::new(config).run(&events, |events| {
+        let mut clusters = ClusterPair::new();
         for event in &events {
-            both.happens(event);
+            clusters.apply_event(event);
         }
-        let (all, this) = (&mut *seen.borrow_mut(), &both.seen);
-        for (all, this) in [
-            (&mut all.disputed, this.disputed),
-            (&mut all.truncated, this.truncated),
-            (&mut all.by_transfer, this.by_transfer),
-            (&mut all.removed, this.removed),
-            (&mut all.refused, this.refused),
+        let (total, this_run) = (&mut *totals.borrow_mut(), &clusters.counts);
+        for (total, this_run) in [
+            (&mut total.two_leaders, this_run.two_leaders),
+            (&mut total.truncations, this_run.truncations),
+            (&mut total.transfers, this_run.transfers),
+            (&mut total.removals, this_run.removals),
+            (&mut total.lost_elections, this_run.lost_elections),
         ] {
-            *all += this.min(1);
+            *total += this_run.min(1);
         }
         Ok(())
     });
-    if let Err(why) = judged {
-        panic!("{why}");
+    if let Err(reason) = result {
+        panic!("{reason}");
     }
-    let seen = seen.into_inner();
-    println!("{cases} runs; those with each kind of event: {seen:?}");
-    let EventCounts { disputed, truncated, by_transfer, removed, refused } = seen;
+    let totals = totals.into_inner();
+    println!("{cases} runs; those with each kind of event: {totals:?}");
+    let EventCounts { two_leaders, truncations, transfers, removals, lost_elections } = totals;
     assert!(
-        [disputed, truncated, by_transfer, removed, refused].iter().all(|runs| *runs > cases / 100),
-        "{seen:?}"
+        [two_leaders, truncations, transfers, removals, lost_elections]
+            .iter()
+            .all(|runs| *runs > cases / 100),
+        "{totals:?}"
     );
 }

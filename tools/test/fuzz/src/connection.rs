@@ -1,7 +1,8 @@
-//! Whole connections in a simulated world. The first byte of an input chooses how the connection begins, and the second
-//! where its bytes are cut. The others are sent, with corrected checksums.
+//! Fuzzes entire connections in the simulator. The first byte of an input selects how the connection starts, and the
+//! second byte is the size of the chunks in which data is sent. The remaining bytes are sent to the node, with
+//! corrected checksums.
 
-use crate::mend_frames;
+use crate::fix_frame_checksums;
 use crate::tls::PARTIES;
 use bytes::Bytes;
 use std::time::Duration;
@@ -21,29 +22,30 @@ use tidelog_types::{ClusterId, Incarnation, Monotonic, NodeId, PartitionId};
 const PORT: u16 = 7101;
 const MS: u64 = 1_000_000;
 
-/// Node 1, and the other end of its newest connection.
-struct Rig<'a> {
-    /// Runs a turn of the node, and returns the time of the next.
-    turn: &'a mut dyn FnMut() -> Option<Monotonic>,
+/// Node 1, and the remote end of its most recent connection.
+struct Harness<'a> {
+    /// Runs one tick of the node, and returns the time of its next tick.
+    tick: &'a mut dyn FnMut() -> Option<Monotonic>,
     io: SimIo,
     conn: Option<ConnId>,
     layer: Option<Box<dyn ByteLayer>>,
-    heard: Vec<u8>,
+    received: Vec<u8>,
     unsent: Vec<u8>,
     is_sending: bool,
 }
 
-impl<'a> Rig<'a> {
+impl<'a> Harness<'a> {
     fn dial(
         mut io: SimIo,
-        turn: &'a mut dyn FnMut() -> Option<Monotonic>,
+        tick: &'a mut dyn FnMut() -> Option<Monotonic>,
         layer: Option<Box<dyn ByteLayer>>,
-    ) -> Rig<'a> {
-        io.world().sleep_until(1, turn());
+    ) -> Harness<'a> {
+        io.world().sleep_until(1, tick());
         io.submit(IoTag::net(0), Op::Connect { address: io.world().address(1, PORT).into() });
-        let mut rig = Rig { turn, io, conn: None, layer, heard: vec![], unsent: vec![], is_sending: false };
-        rig.run(100 * MS); // the start of the node, and a handshake
-        rig
+        let mut harness =
+            Harness { tick, io, conn: None, layer, received: vec![], unsent: vec![], is_sending: false };
+        harness.run(100 * MS); // long enough for node startup and a handshake
+        harness
     }
 
     fn run(&mut self, ns: u64) {
@@ -51,7 +53,7 @@ impl<'a> Rig<'a> {
         self.exchange();
         while let Some(event) = self.io.world().step_until(end) {
             match event {
-                SimEvent::Node(1) => self.io.world().sleep_until(1, (self.turn)()),
+                SimEvent::Tick(1) => self.io.world().sleep_until(1, (self.tick)()),
                 _ => self.exchange(),
             }
         }
@@ -64,9 +66,11 @@ impl<'a> Rig<'a> {
             self.is_sending &= completion.tag != IoTag::net(1);
             match (completion.result, &mut self.layer) {
                 (Ok(Output::Connected { conn, .. }), _) => self.conn = Some(conn),
-                (Ok(Output::Received { buffer, bytes: 1.. }), None) => self.heard.extend(&buffer.bytes[..]),
+                (Ok(Output::Received { buffer, bytes: 1.. }), None) => {
+                    self.received.extend(&buffer.bytes[..])
+                }
                 (Ok(Output::Received { buffer, bytes: 1.. }), Some(layer)) => {
-                    layer.decode(&buffer.bytes, &mut |it| self.heard.extend(it)).expect("valid TLS");
+                    layer.decode(&buffer.bytes, &mut |it| self.received.extend(it)).expect("valid TLS");
                 }
                 _ => continue,
             }
@@ -84,14 +88,15 @@ impl<'a> Rig<'a> {
         }
     }
 
-    /// Sends bytes in pieces of `cut` bytes, or with 0 at once. Returns the header and metadata of each frame so far.
-    fn say(&mut self, bytes: &[u8], cut: u8) -> Vec<(FrameHeader, &[u8])> {
-        for piece in bytes.chunks(if cut == 0 { usize::MAX } else { cut.into() }) {
-            self.unsent.extend(piece);
+    /// Sends `bytes` in chunks of `chunk_size` bytes, or all at once if that is 0. Returns the header and metadata of
+    /// every frame received so far.
+    fn send(&mut self, bytes: &[u8], chunk_size: u8) -> Vec<(FrameHeader, &[u8])> {
+        for chunk in bytes.chunks(if chunk_size == 0 { usize::MAX } else { chunk_size.into() }) {
+            self.unsent.extend(chunk);
             self.run(MS);
         }
         self.run(100 * MS);
-        let (mut frames, mut rest) = (Vec::new(), &self.heard[..]);
+        let (mut frames, mut rest) = (Vec::new(), &self.received[..]);
         while let Some(header) = FrameHeader::decode(rest).expect("the node sends valid frames")
             && let Some(frame) = rest.split_off(..header.frame_bytes())
         {
@@ -100,18 +105,19 @@ impl<'a> Rig<'a> {
         frames
     }
 
-    /// Greets as a client.
-    fn greet(&mut self) {
+    /// Performs the client handshake.
+    fn client_handshake(&mut self) {
         let mut hello = Vec::new();
         wire::put_client_hello(&mut hello, "");
-        assert_eq!(self.say(&hello, 0)[0].0.kind, FrameKind::ServerHello, "the node takes a client");
+        assert_eq!(self.send(&hello, 0)[0].0.kind, FrameKind::ServerHello, "the node accepts a client");
     }
 }
 
-/// A client of a whole node: without TLS and with all rights, or with a certificate and no right. The latter must only be
-/// denied. The node must serve another client afterwards.
+/// Fuzzes a client connection to a complete node: either in plaintext with all permissions, or with a certificate and
+/// no permissions. In the second case every request must be denied. Afterwards the node must still serve another
+/// client.
 pub fn client_connection(data: &[u8]) {
-    let &[mode, cut, ref bytes @ ..] = data else { return };
+    let &[mode, chunk_size, ref bytes @ ..] = data else { return };
     let (world, mut config, has_tls) = (World::new(1), Config::single("/data"), mode % 4 == 1);
     config.apply_profile("tiny").expect("a profile");
     config.cluster.nodes = vec![InitialMember::new(NodeId(1), vec![world.address(1, PORT)])];
@@ -119,35 +125,41 @@ pub fn client_connection(data: &[u8]) {
     let mut options = Options { shards: 1, ..Options::from(&config) };
     (options.wal.segment_size, options.wal.batch_max) = (160 << 10, 64 << 10);
     let mut net = net_options(&options);
-    let (data_dir, dials, is_required, admins, vouch_for) = Default::default();
-    net.security.tls =
-        Some(Tls { layers: PARTIES[0].0.clone(), data_dir, dials, is_required, admins, vouch_for });
-    let mut node = SimProcess::server(Box::new(world.node(1)), options, net).expect("a node");
-    let mut turn = || Some(node.turn().expect("the node does not fail").expect("the node does not stop"));
-    let mut rig = Rig::dial(world.node(8), &mut turn, has_tls.then(|| PARTIES[2].0.dialled()));
-    rig.greet();
-    for (header, meta) in rig.say(&mend_frames(bytes), cut) {
-        assert!(!has_tls || !matches!(header.kind, FrameKind::Records | FrameKind::StatusAnswer));
-        for answer in wire::answers(meta).filter(|_| header.kind == FrameKind::Answers) {
-            let response = answer.expect("the node sends valid answers").response;
+    let (data_dir, dials_with_tls, is_required, admins, vouch_for) = Default::default();
+    net.security.tls = Some(Tls {
+        layer_factory: PARTIES[0].0.clone(),
+        data_dir,
+        dials_with_tls,
+        is_required,
+        admins,
+        vouch_for,
+    });
+    let mut node = SimProcess::server(Box::new(world.boot(1)), options, net).expect("a node");
+    let mut tick = || Some(node.tick().expect("the node does not fail").expect("the node does not stop"));
+    let mut harness = Harness::dial(world.boot(8), &mut tick, has_tls.then(|| PARTIES[2].0.client_layer()));
+    harness.client_handshake();
+    for (header, meta) in harness.send(&fix_frame_checksums(bytes), chunk_size) {
+        assert!(!has_tls || !matches!(header.kind, FrameKind::Records | FrameKind::StatusResponse));
+        for decoded in wire::decode_responses(meta).filter(|_| header.kind == FrameKind::Responses) {
+            let response = decoded.expect("the node sends valid responses").response;
             assert!(!has_tls || matches!(response, Err(RequestError::Denied { .. })), "{response:?}");
         }
     }
     world.kill(8);
-    let mut rig = Rig::dial(world.node(9), &mut turn, None);
-    rig.greet();
+    let mut harness = Harness::dial(world.boot(9), &mut tick, None);
+    harness.client_handshake();
     let status =
         wire::encode_request(1, &Request::Read(Read::Status { first: PartitionId(0), partitions_max: 1 }));
-    assert!(rig.say(&status, 0).iter().any(|(header, _)| header.kind == FrameKind::StatusAnswer));
+    assert!(harness.send(&status, 0).iter().any(|(header, _)| header.kind == FrameKind::StatusResponse));
 }
 
-/// The first hello of a member of the cluster in [`peer_connection`].
+/// Returns the first hello message that a cluster member sends in [`peer_connection`].
 pub fn peer_hello(node: u64) -> PeerHello {
     let members = (1..=3).map(|it| Member { node: NodeId(it), incarnation: Incarnation(it) }).collect();
     let hello = Hello {
         node: NodeId(node),
         incarnation: Incarnation(node),
-        process: node,
+        process_nonce: node,
         shard_count: 1,
         feature_level: 1,
         heartbeat_ms: 50,
@@ -157,22 +169,22 @@ pub fn peer_hello(node: u64) -> PeerHello {
     PeerHello { hello, attempt: 1, ..PeerHello::default() }
 }
 
-/// A connection to a node's transport: from its first byte, or as the established channel of node 2. Messages may come
-/// only from a channel that is up, and the transport must take a client afterwards.
+/// Fuzzes a connection to a node's transport, either from its first byte or as the established channel of node 2. The
+/// transport may deliver messages only from a channel that is up, and must still accept a client afterwards.
 pub fn peer_connection(data: &[u8]) {
-    let &[mode, cut, ref bytes @ ..] = data else { return };
+    let &[mode, chunk_size, ref bytes @ ..] = data else { return };
     let world = World::new(1);
     let nodes: Vec<_> = (1..=3).map(|node| (NodeId(node), world.address(node, PORT))).collect();
     let mut net = NetTransport::new(NetOptions::new(NodeId(1), nodes, Duration::from_millis(50)));
-    let (mut io, mut up, mut was_up) = (world.node(1), None, false);
-    net.start(&mut io, peer_hello(1).hello).expect("it listens");
-    let mut turn = || {
+    let (mut io, mut connected_peer, mut was_up) = (world.boot(1), None, false);
+    net.start(&mut io, peer_hello(1).hello).expect("the transport listens");
+    let mut tick = || {
         for event in poll_transport(&mut net, &mut io, Wait::No) {
             match event {
-                TransportEvent::Up(peer) => (up, was_up) = (Some(peer.node), true),
-                TransportEvent::Down(_) => up = None,
+                TransportEvent::Up(peer) => (connected_peer, was_up) = (Some(peer.node), true),
+                TransportEvent::Down(_) => connected_peer = None,
                 TransportEvent::Peer { from, .. } | TransportEvent::ShardHeartbeat { from, .. } => {
-                    assert_eq!(up, Some(from.node))
+                    assert_eq!(connected_peer, Some(from.node))
                 }
                 _ => {}
             }
@@ -180,17 +192,17 @@ pub fn peer_connection(data: &[u8]) {
         net.flush(&mut io);
         net.deadline()
     };
-    let (mut rig, is_member) = (Rig::dial(world.node(2), &mut turn, None), mode % 2 == 1);
+    let (mut harness, is_member) = (Harness::dial(world.boot(2), &mut tick, None), mode % 2 == 1);
     if is_member {
-        let (mut first, mut second) = (Vec::new(), Vec::new());
-        peer_hello(2).put(&mut first);
-        let (header, meta) = rig.say(&first, 0)[0];
-        let to_process = PeerHello::decode(&header, meta).expect("a hello").hello.process;
-        PeerHello { to_process, ..peer_hello(2) }.put(&mut second);
-        rig.say(&second, 0);
+        let (mut first_hello, mut second_hello) = (Vec::new(), Vec::new());
+        peer_hello(2).put(&mut first_hello);
+        let (header, meta) = harness.send(&first_hello, 0)[0];
+        let to_process = PeerHello::decode(&header, meta).expect("a hello").hello.process_nonce;
+        PeerHello { to_process, ..peer_hello(2) }.put(&mut second_hello);
+        harness.send(&second_hello, 0);
     }
-    rig.say(&mend_frames(bytes), cut);
+    harness.send(&fix_frame_checksums(bytes), chunk_size);
     world.kill(2);
-    Rig::dial(world.node(9), &mut turn, None).greet();
-    assert!(was_up || !is_member, "three hellos make a channel");
+    Harness::dial(world.boot(9), &mut tick, None).client_handshake();
+    assert!(was_up || !is_member, "three hellos establish a channel");
 }

@@ -1,9 +1,10 @@
-//! Tests the tests: builds the seeded bugs of `bugs.toml` into a copy of the source, and checks that each is caught.
+//! Mutation testing: builds the seeded bugs of `bugs.toml` into a copy of the source, and checks that a test or the
+//! simulator catches each bug.
 //!
-//! Each bug becomes a switch that an environment variable turns on, so one build serves all. The repository's
-//! own source is never changed. `CONTRIBUTING.md` says how to add a bug.
+//! Each bug becomes a runtime switch that an environment variable turns on, so one build serves all bugs. The
+//! repository's own source is never changed. `CONTRIBUTING.md` explains how to add a bug.
 
-#![allow(clippy::disallowed_methods)] // The tool times other programs, and no simulated run includes it.
+#![allow(clippy::disallowed_methods)] // The tool times other programs, and is never part of a simulated run.
 
 mod process;
 mod scratch;
@@ -17,7 +18,7 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use table::Bug;
-use trial::{SeedSearch, TrialVerdict, Trials};
+use trial::{SeedSearch, TrialOutcome, Trials};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -36,35 +37,35 @@ The exit code is 1 if a bug is not caught, and 2 if the tool cannot do its work.
 
 struct Options {
     names: Vec<String>,
-    hunt: SeedSearch,
+    seed_search: SeedSearch,
     seeds_only: bool,
     jobs: u64,
     budget: Option<Duration>,
 }
 
 impl Options {
-    fn parse(mut words: impl Iterator<Item = String>) -> Result<Options> {
+    fn parse(mut args: impl Iterator<Item = String>) -> Result<Options> {
         let mut options = Options {
             names: Vec::new(),
-            hunt: SeedSearch { first: 1, seeds: 200, seconds: 15 },
+            seed_search: SeedSearch { first: 1, seeds: 200, seconds: 15 },
             seeds_only: false,
             jobs: std::thread::available_parallelism()?.get() as u64,
             budget: None,
         };
-        while let Some(word) = words.next() {
+        while let Some(arg) = args.next() {
             let mut number = || {
-                let number = words.next().and_then(|number| number.parse().ok());
-                number.filter(|number| *number > 0).ok_or(format!("{word} needs a number above 0"))
+                let number = args.next().and_then(|number| number.parse().ok());
+                number.filter(|number| *number > 0).ok_or(format!("{arg} needs a number above 0"))
             };
-            match word.as_str() {
-                "--seconds" => options.hunt.seconds = number()?,
-                "--seeds" => options.hunt.seeds = number()?,
-                "--first" => options.hunt.first = number()?,
+            match arg.as_str() {
+                "--seconds" => options.seed_search.seconds = number()?,
+                "--seeds" => options.seed_search.seeds = number()?,
+                "--first" => options.seed_search.first = number()?,
                 "--seeds-only" => options.seeds_only = true,
                 "--jobs" => options.jobs = number()?,
                 "--budget" => options.budget = Some(Duration::from_secs(number()?)),
-                _ if word.starts_with('-') => return Err(format!("{word} is no option\n{USAGE}").into()),
-                _ => options.names.push(word),
+                _ if arg.starts_with('-') => return Err(format!("{arg} is no option\n{USAGE}").into()),
+                _ => options.names.push(arg),
             }
         }
         Ok(options)
@@ -80,7 +81,7 @@ impl Options {
 }
 
 fn main() -> ExitCode {
-    if std::env::args().any(|word| word == "--help") {
+    if std::env::args().any(|arg| arg == "--help") {
         println!("{USAGE}");
         return ExitCode::SUCCESS;
     }
@@ -95,29 +96,32 @@ fn main() -> ExitCode {
 }
 
 fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).expect("the crate is three folders deep")
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).expect("the crate is three directories deep")
 }
 
 /// Returns whether every bug that ran was caught.
 fn run(options: &Options) -> Result<bool> {
     let (bugs, source) = (table::read(repository())?, Source::read(repository())?);
     let selected = options.select(&bugs)?;
-    let (folder, began) = (repository().join("target/mutations"), Instant::now());
-    println!("building {} seeded bugs in {}", bugs.len(), folder.display());
-    let programs = scratch::build(&folder, &source, &bugs)?;
-    println!("built in {} s", began.elapsed().as_secs());
+    let (work_dir, started_at) = (repository().join("target/mutations"), Instant::now());
+    println!("building {} seeded bugs in {}", bugs.len(), work_dir.display());
+    let executables = scratch::build(&work_dir, &source, &bugs)?;
+    println!("built in {} s", started_at.elapsed().as_secs());
 
-    let began = Instant::now();
-    let trials = Trials::new(&folder, &source, programs, options.budget.map(|budget| began + budget))?;
-    let (waiting, verdicts) = (Mutex::new(selected.iter()), Mutex::new(Vec::new()));
-    let next = || waiting.lock().expect("no job panics").next();
+    let started_at = Instant::now();
+    let trials =
+        Trials::new(&work_dir, &source, executables, options.budget.map(|budget| started_at + budget))?;
+    let (queue, outcomes) = (Mutex::new(selected.iter()), Mutex::new(Vec::new()));
+    let next = || queue.lock().expect("no job panics").next();
     let job = || -> Result<()> {
         while let Some(bug) = next() {
             let test = bug.test().filter(|_| !options.seeds_only);
-            let verdict =
-                test.map_or_else(|| trials.hunt(bug, options.hunt), |test| trials.test(bug, test))?;
-            println!("{:<44} {verdict}", bug.name);
-            verdicts.lock().expect("no job panics").push((test.is_none(), verdict));
+            let outcome = test.map_or_else(
+                || trials.search_seeds(bug, options.seed_search),
+                |test| trials.run_test(bug, test),
+            )?;
+            println!("{:<44} {outcome}", bug.name);
+            outcomes.lock().expect("no job panics").push((test.is_none(), outcome));
         }
         Ok(())
     };
@@ -125,21 +129,26 @@ fn run(options: &Options) -> Result<bool> {
         let jobs: Vec<_> = (0..options.jobs).map(|_| scope.spawn(job)).collect();
         jobs.into_iter().try_for_each(|job| job.join().expect("no job panics"))
     })?;
-    Ok(summarize(&verdicts.into_inner()?, began.elapsed()))
+    Ok(summarize(&outcomes.into_inner()?, started_at.elapsed()))
 }
 
-/// Prints the totals. Each verdict comes with whether seeds were run for it. Returns whether no bug was missed.
-fn summarize(verdicts: &[(bool, TrialVerdict)], took: Duration) -> bool {
-    let missed = verdicts.iter().filter(|(_, verdict)| matches!(verdict, TrialVerdict::Missed(_))).count();
-    let not_run = verdicts.iter().filter(|(_, verdict)| matches!(verdict, TrialVerdict::NotRun)).count();
-    let (all, seconds) = (verdicts.len(), took.as_secs());
-    let caught = all - missed - not_run;
-    println!("\n{caught} of {all} seeded bugs caught in {seconds} s; {missed} not caught, {not_run} not run");
-    for (label, wanted) in [("by seeds", Some(true)), ("by tests", Some(false)), ("in all", None)] {
-        let mut times: Vec<f64> = verdicts
+/// Prints the totals. Each outcome is paired with whether it came from a seed search. Returns true if no bug was
+/// missed.
+fn summarize(outcomes: &[(bool, TrialOutcome)], elapsed: Duration) -> bool {
+    let missed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, TrialOutcome::Missed(_))).count();
+    let not_run = outcomes.iter().filter(|(_, outcome)| matches!(outcome, TrialOutcome::NotRun)).count();
+    let (total, seconds) = (outcomes.len(), elapsed.as_secs());
+    let caught = total - missed - not_run;
+    println!(
+        "\n{caught} of {total} seeded bugs caught in {seconds} s; {missed} not caught, {not_run} not run"
+    );
+    for (label, by_seeds_filter) in [("by seeds", Some(true)), ("by tests", Some(false)), ("in all", None)] {
+        let mut times: Vec<f64> = outcomes
             .iter()
-            .filter(|(by_seeds, _)| wanted.is_none_or(|wanted| wanted == *by_seeds))
-            .filter_map(|(_, verdict)| verdict.time_to_catch().map(|time| time.as_secs_f64()))
+            .filter(|(by_seeds, _)| {
+                by_seeds_filter.is_none_or(|by_seeds_filter| by_seeds_filter == *by_seeds)
+            })
+            .filter_map(|(_, outcome)| outcome.time_to_catch().map(|time| time.as_secs_f64()))
             .collect();
         times.sort_by(f64::total_cmp);
         if let Some(worst) = times.last() {

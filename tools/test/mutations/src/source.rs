@@ -1,6 +1,6 @@
-//! The files of the repository, and the search in them for texts and tests.
+//! Loads the files of the repository, and searches them for code snippets and test functions.
 //!
-//! Texts are compared word by word. White space, comments and trailing commas do not count, so a text is still
+//! Snippets are compared token by token. Whitespace, comments and trailing commas are ignored, so a snippet is still
 //! found after `rustfmt` has wrapped it differently.
 
 use crate::Result;
@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// The product is every `src` folder outside of these, without its test modules.
-const NOT_PRODUCT: [&str; 8] = [
+/// Production code is every `src` directory outside these paths, without its test modules.
+const NON_PRODUCTION_PATHS: [&str; 8] = [
     "bench",
     "engine/sim",
     "tools/adapters",
@@ -24,62 +24,66 @@ const NOT_PRODUCT: [&str; 8] = [
 /// All files, by their paths within the repository.
 pub(crate) struct Source {
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
-    /// The byte ranges of the words in each product file.
-    product: BTreeMap<PathBuf, Vec<Range<usize>>>,
-    /// The files that define a test of each name.
+    /// The byte ranges of the tokens in each file of production code.
+    production_tokens: BTreeMap<PathBuf, Vec<Range<usize>>>,
+    /// For each test name, the files that define a test with that name.
     tests: BTreeMap<String, Vec<PathBuf>>,
 }
 
 impl Source {
     pub(crate) fn read(repository: &Path) -> Result<Source> {
         let read = |path: PathBuf| std::fs::read(repository.join(&path)).map(|bytes| (path, bytes));
-        Ok(Source::new(list(repository)?.into_iter().map(read).collect::<std::io::Result<_>>()?))
+        Ok(Source::new(list_files(repository)?.into_iter().map(read).collect::<std::io::Result<_>>()?))
     }
 
     pub(crate) fn new(files: BTreeMap<PathBuf, Vec<u8>>) -> Source {
-        let (mut product, mut tests) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        let (mut production_tokens, mut tests) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         for (path, bytes) in &files {
             let Ok(text) = std::str::from_utf8(bytes) else { continue };
-            if is_product(path) {
-                product.insert(path.clone(), words(without_tests(text)));
+            if is_production_file(path) {
+                production_tokens.insert(path.clone(), tokenize(without_tests(text)));
             }
             for name in test_names(path, text) {
                 tests.entry(name.to_owned()).or_default().push(path.clone());
             }
         }
-        Source { files, product, tests }
+        Source { files, production_tokens, tests }
     }
 
-    /// The file and the bytes in it that an edit replaces.
+    /// Returns the file and the byte range that an edit replaces.
     pub(crate) fn find(&self, edit: &Edit) -> Result<(&Path, Range<usize>)> {
-        let whole = format!("{} {} {}", edit.before, edit.text, edit.after);
-        let wanted: Vec<&[u8]> = words(&whole).into_iter().map(|word| &whole.as_bytes()[word]).collect();
-        let (first, count) = (words(&edit.before).len(), words(&edit.text).len());
+        let pattern = format!("{} {} {}", edit.before, edit.text, edit.after);
+        let pattern_tokens: Vec<&[u8]> =
+            tokenize(&pattern).into_iter().map(|token| &pattern.as_bytes()[token]).collect();
+        let (first, count) = (tokenize(&edit.before).len(), tokenize(&edit.text).len());
         if count == 0 {
             return Err("the text is empty".into());
         }
         let mut found = Vec::new();
-        for (path, words) in &self.product {
+        for (path, tokens) in &self.production_tokens {
             let bytes = &self.files[path];
-            for run in words.windows(wanted.len()) {
-                if run.iter().zip(&wanted).all(|(word, wanted)| bytes[word.clone()] == **wanted) {
-                    found.push((path.as_path(), run[first].start..run[first + count - 1].end));
+            for window in tokens.windows(pattern_tokens.len()) {
+                if window
+                    .iter()
+                    .zip(&pattern_tokens)
+                    .all(|(token, pattern_tokens)| bytes[token.clone()] == **pattern_tokens)
+                {
+                    found.push((path.as_path(), window[first].start..window[first + count - 1].end));
                 }
             }
         }
         if found.len() != 1 {
-            let (whole, paths) = (whole.trim(), Vec::from_iter(found.iter().map(|(path, _)| path)));
-            return Err(format!("`{whole}` must occur once in the product, and occurs in {paths:?}").into());
+            let (pattern, paths) = (pattern.trim(), Vec::from_iter(found.iter().map(|(path, _)| path)));
+            return Err(format!("`{pattern}` must occur once in the product, and occurs in {paths:?}").into());
         }
         Ok(found.remove(0))
     }
 
-    /// The folder of the package that has the test of this name.
+    /// Returns the directory of the package that defines the test with this name.
     pub(crate) fn package_of_test(&self, name: &str) -> Result<&Path> {
         match self.tests.get(name).map_or(&[][..], Vec::as_slice) {
             [path] => {
-                let package =
-                    path.ancestors().find(|folder| self.files.contains_key(&folder.join("Cargo.toml")));
+                let package = path.ancestors().find(|dir| self.files.contains_key(&dir.join("Cargo.toml")));
                 package.ok_or_else(|| format!("{} is in no package", path.display()).into())
             }
             paths => {
@@ -88,50 +92,52 @@ impl Source {
         }
     }
 
-    /// Whether a line of a file belongs to the product, and not to a test.
-    pub(crate) fn is_product_line(&self, path: &Path, line: usize) -> bool {
-        let end = self.product.get(path).and_then(|words| words.last());
+    /// Whether a line of a file is production code, as opposed to test code.
+    pub(crate) fn is_production_line(&self, path: &Path, line: usize) -> bool {
+        let end = self.production_tokens.get(path).and_then(|tokens| tokens.last());
         end.is_some_and(|end| line <= self.files[path][..end.end].split(|byte| *byte == b'\n').count())
     }
 }
 
-/// The paths of all files below a folder, without hidden ones and without the output of builds.
-pub(crate) fn list(root: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let (mut files, mut folders) = (Vec::new(), vec![PathBuf::new()]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(root.join(&folder))? {
+/// Returns the paths of all files below `root`, excluding hidden files and build output.
+pub(crate) fn list_files(root: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let (mut files, mut dirs) = (Vec::new(), vec![PathBuf::new()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(root.join(&dir))? {
             let entry = entry?;
             let (kind, name) = (entry.file_type()?, entry.file_name().to_string_lossy().into_owned());
-            let is_output = name.starts_with("target") && root.join(&folder).join("Cargo.toml").exists();
-            if name.starts_with('.') || is_output {
+            let is_build_output = name.starts_with("target") && root.join(&dir).join("Cargo.toml").exists();
+            if name.starts_with('.') || is_build_output {
                 continue;
             } else if kind.is_dir() {
-                folders.push(folder.join(name));
+                dirs.push(dir.join(name));
             } else if entry.path().is_file() {
-                // This follows links: crates include pages through them.
-                files.push(folder.join(name));
+                // `is_file` follows symlinks, which is needed because crates include documentation pages through them.
+                files.push(dir.join(name));
             }
         }
     }
     Ok(files)
 }
 
-fn is_product(path: &Path) -> bool {
+fn is_production_file(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "rs")
         && path.iter().any(|part| part == "src")
         && !path.iter().any(|part| part == "tests" || part == "tests.rs")
-        && !NOT_PRODUCT.iter().any(|folder| path.starts_with(folder))
+        && !NON_PRODUCTION_PATHS.iter().any(|dir| path.starts_with(dir))
 }
 
-/// The text of a file up to its module of tests, which comes last.
+/// Returns the text of a file up to its test module, which comes last.
 fn without_tests(text: &str) -> &str {
-    const MARK: &str = "\n#[cfg(test)]\n";
-    let opens_tests =
-        |at: &usize| text[at + MARK.len()..].lines().next().is_some_and(|line| line.ends_with("mod tests {"));
-    &text[..text.match_indices(MARK).map(|(at, _)| at).find(opens_tests).unwrap_or(text.len())]
+    const MARKER: &str = "\n#[cfg(test)]\n";
+    let opens_tests = |offset: &usize| {
+        text[offset + MARKER.len()..].lines().next().is_some_and(|line| line.ends_with("mod tests {"))
+    };
+    &text[..text.match_indices(MARKER).map(|(offset, _)| offset).find(opens_tests).unwrap_or(text.len())]
 }
 
-/// The test functions of a file. A macro makes the function of a transcript, and names it after the file.
+/// Returns the names of the tests in a file. A transcript (a `.txt` file in `testdata`) counts as a test, because a
+/// macro generates a test function that is named after the file.
 fn test_names<'a>(path: &'a Path, text: &'a str) -> Vec<&'a str> {
     match path.extension().and_then(|extension| extension.to_str()) {
         Some("rs") => {
@@ -145,25 +151,26 @@ fn test_names<'a>(path: &'a Path, text: &'a str) -> Vec<&'a str> {
     }
 }
 
-/// Returns the byte ranges of the words of a text. A word is a name, a number or a single punctuation mark.
-fn words(text: &str) -> Vec<Range<usize>> {
-    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_' || !byte.is_ascii();
-    let (bytes, mut words, mut at) = (text.as_bytes(), Vec::<Range<usize>>::new(), 0);
-    while let rest @ [first, ..] = &bytes[at..] {
+/// Returns the byte ranges of the tokens in `text`. A token is an identifier, a number or a single punctuation
+/// character.
+fn tokenize(text: &str) -> Vec<Range<usize>> {
+    let is_identifier_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_' || !byte.is_ascii();
+    let (bytes, mut tokens, mut offset) = (text.as_bytes(), Vec::<Range<usize>>::new(), 0);
+    while let rest @ [first, ..] = &bytes[offset..] {
         if rest.starts_with(b"//") {
-            at += rest.iter().take_while(|byte| **byte != b'\n').count();
+            offset += rest.iter().take_while(|byte| **byte != b'\n').count();
         } else if first.is_ascii_whitespace() {
-            at += 1;
+            offset += 1;
         } else {
             if b")]}".contains(first) {
-                words.pop_if(|last| bytes[last.start] == b',');
+                tokens.pop_if(|last| bytes[last.start] == b',');
             }
-            let length = rest.iter().take_while(|byte| is_letter(byte)).count().max(1);
-            words.push(at..at + length);
-            at += length;
+            let length = rest.iter().take_while(|byte| is_identifier_byte(byte)).count().max(1);
+            tokens.push(offset..offset + length);
+            offset += length;
         }
     }
-    words
+    tokens
 }
 
 #[cfg(test)]
@@ -179,18 +186,18 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_found_however_it_is_wrapped() {
+    fn snippet_is_found_regardless_of_line_wrapping() {
         let text = "let a = f(\n    b, // why\n    c,\n);\nlet d = of(b, c);";
         let source = source(&[("net/server/src/a.rs", text)]);
-        let (_, place) = source.find(&edit("", "f(b, c)")).unwrap();
-        assert_eq!(&text[place], "f(\n    b, // why\n    c,\n)");
+        let (_, range) = source.find(&edit("", "f(b, c)")).unwrap();
+        assert_eq!(&text[range], "f(\n    b, // why\n    c,\n)");
         assert!(source.find(&edit("", "b")).is_err(), "it occurs twice");
         assert!(source.find(&edit("", "why")).is_err(), "it is a comment");
         assert_eq!(source.find(&edit("of(", "b")).unwrap().1.start, text.rfind('b').unwrap());
     }
 
     #[test]
-    fn tests_and_the_simulator_are_not_the_product() {
+    fn tests_and_simulator_are_not_production_code() {
         let source = source(&[
             ("net/server/Cargo.toml", ""),
             (
@@ -202,8 +209,8 @@ mod tests {
             ("tools/test/simulator/src/a.rs", "g();"),
         ]);
         let (path, _) = source.find(&edit("", "g();")).unwrap();
-        assert!(source.is_product_line(path, 3) && !source.is_product_line(path, 8));
-        assert!(!source.is_product_line(Path::new("net/server/tests/a.rs"), 1));
+        assert!(source.is_production_line(path, 3) && !source.is_production_line(path, 8));
+        assert!(!source.is_production_line(Path::new("net/server/tests/a.rs"), 1));
         assert_eq!(source.package_of_test("t").unwrap(), Path::new("net/server"));
         assert!(source.package_of_test("f").is_err());
     }

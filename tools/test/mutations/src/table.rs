@@ -1,11 +1,11 @@
-//! The table of seeded bugs. The head of `bugs.toml` explains the fields.
+//! Loads the table of seeded bugs. The header comment of `bugs.toml` explains the fields.
 
 use crate::Result;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// One row.
+/// One seeded bug: an entry of `bugs.toml`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Bug {
@@ -16,7 +16,7 @@ pub(crate) struct Bug {
     caught_by: String,
 }
 
-/// A piece of the product's source, and its faulty replacement.
+/// A snippet of production code, and its faulty replacement.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Edit {
@@ -29,7 +29,7 @@ pub(crate) struct Edit {
 }
 
 impl Bug {
-    /// Returns the name of the test that catches the bug, or `None` if seeds catch it.
+    /// Returns the name of the test that catches the bug, or `None` if the simulator's seed search catches it.
     pub(crate) fn test(&self) -> Option<&str> {
         Some(self.caught_by.as_str()).filter(|name| *name != "seeds")
     }
@@ -59,18 +59,18 @@ mod tests {
     use crate::source::Source;
 
     #[test]
-    fn each_text_occurs_once_and_each_named_test_exists() {
+    fn each_snippet_occurs_once_and_each_named_test_exists() {
         let source = Source::read(crate::repository()).unwrap();
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         for bug in super::read(crate::repository()).unwrap() {
-            let texts = bug.edits.iter().filter_map(|edit| source.find(edit).err());
-            let test = bug.test().and_then(|test| source.package_of_test(test).err());
-            faults.extend(texts.chain(test).map(|fault| format!("{}: {fault}", bug.name)));
+            let snippet_errors = bug.edits.iter().filter_map(|edit| source.find(edit).err());
+            let test_error = bug.test().and_then(|test_error| source.package_of_test(test_error).err());
+            errors.extend(snippet_errors.chain(test_error).map(|error| format!("{}: {error}", bug.name)));
         }
         assert!(
-            faults.is_empty(),
-            "mend these rows of tools/test/mutations/bugs.toml:\n{}",
-            faults.join("\n")
+            errors.is_empty(),
+            "fix these entries of tools/test/mutations/bugs.toml:\n{}",
+            errors.join("\n")
         );
     }
 }

@@ -1,11 +1,11 @@
-//! The trial of one bug: a named test, or a hunt over seeds.
+//! The trial of one bug: runs either a named test, or a search over simulator seeds.
 //!
-//! A bug is caught only if the test or seed fails with it and passes without it. A failure does not count if only
-//! an assertion of the product has noticed it, or if the run has reached its time-out.
+//! A bug counts as caught only if the test or seed fails with the bug and passes without it. A failure does not count
+//! if only an assertion in production code noticed it, or if the run timed out.
 
 use crate::Result;
 use crate::process::{self, ProcessOutcome};
-use crate::scratch::{Programs, SWITCH};
+use crate::scratch::{Executables, SWITCH_ENV_VAR};
 use crate::source::Source;
 use crate::table::Bug;
 use serde::Deserialize;
@@ -16,10 +16,10 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// The time-out of one test or seed.
+/// The timeout of one test or seed.
 const RUN_TIME_MAX: Duration = Duration::from_secs(120);
-/// A hunt begins no seed after it has used this much processor time.
-const HUNT_TIME_MAX: Duration = Duration::from_secs(300);
+/// A seed search starts no further seed once it has used this much CPU time.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The seeds that are tried on a bug.
 #[derive(Clone, Copy)]
@@ -30,26 +30,28 @@ pub(crate) struct SeedSearch {
     pub(crate) seconds: u64,
 }
 
-pub(crate) enum TrialVerdict {
-    /// The test or seed that caught the bug, and the processor time of all runs with the bug.
+pub(crate) enum TrialOutcome {
+    /// The test or seed that caught the bug, and the CPU time of all runs with the bug.
     Caught(String, Duration),
     Missed(String),
-    /// The time budget ended first.
+    /// The time budget ran out first.
     NotRun,
 }
 
-impl TrialVerdict {
+impl TrialOutcome {
     pub(crate) fn time_to_catch(&self) -> Option<Duration> {
-        if let TrialVerdict::Caught(_, time) = self { Some(*time) } else { None }
+        if let TrialOutcome::Caught(_, time) = self { Some(*time) } else { None }
     }
 }
 
-impl fmt::Display for TrialVerdict {
+impl fmt::Display for TrialOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            TrialVerdict::Caught(by, time) => write!(f, "{:6.2} s  caught by {by}", time.as_secs_f64()),
-            TrialVerdict::Missed(why) => write!(f, "NOT CAUGHT: {why}"),
-            TrialVerdict::NotRun => write!(f, "NOT RUN: the time budget is used up"),
+            TrialOutcome::Caught(caught_by, time) => {
+                write!(f, "{:6.2} s  caught by {caught_by}", time.as_secs_f64())
+            }
+            TrialOutcome::Missed(reason) => write!(f, "NOT CAUGHT: {reason}"),
+            TrialOutcome::NotRun => write!(f, "NOT RUN: the time budget is used up"),
         }
     }
 }
@@ -61,87 +63,102 @@ struct Failure {
     noticed_by: String,
 }
 
-/// The result of a run without the bug. An error says how the run ends.
-type Control = std::result::Result<(), &'static str>;
+/// The result of a control run, that is, a run without the bug. An error describes how the run failed.
+type ControlResult = std::result::Result<(), &'static str>;
 
-/// A test in a program.
+/// A test in a test binary.
 struct Test {
-    program: PathBuf,
+    executable: PathBuf,
     package: PathBuf,
     /// The test's name with its module path.
     path: String,
 }
 
-/// Runs the programs of one build.
+/// Runs the executables of one build.
 pub(crate) struct Trials<'a> {
     source: &'a Source,
     logs: PathBuf,
-    runner: PathBuf,
+    simulator: PathBuf,
     tests: Vec<Test>,
-    /// The end of the time budget.
-    end: Option<Instant>,
-    /// Whether each command passes without a bug. Many bugs are caught by the same seed.
-    controls: Mutex<BTreeMap<String, Control>>,
+    /// When the time budget runs out.
+    deadline: Option<Instant>,
+    /// Caches whether each command passes without a bug, because many bugs are caught by the same seed.
+    control_results: Mutex<BTreeMap<String, ControlResult>>,
 }
 
 impl Trials<'_> {
     pub(crate) fn new<'a>(
-        folder: &Path,
+        work_dir: &Path,
         source: &'a Source,
-        programs: Programs,
-        end: Option<Instant>,
+        executables: Executables,
+        deadline: Option<Instant>,
     ) -> Result<Trials<'a>> {
-        let (logs, mut tests) = (folder.join("logs"), Vec::new());
+        let (logs, mut tests) = (work_dir.join("logs"), Vec::new());
         std::fs::create_dir_all(&logs)?;
-        for (program, package) in programs.tests {
-            let listed =
-                process::run(Command::new(&program).arg("--list"), &logs.join("list"), RUN_TIME_MAX)?;
-            for path in listed.output.lines().filter_map(|line| line.strip_suffix(": test")) {
-                tests.push(Test { program: program.clone(), package: package.clone(), path: path.into() });
+        for (executable, package) in executables.tests {
+            let listing =
+                process::run(Command::new(&executable).arg("--list"), &logs.join("list"), RUN_TIME_MAX)?;
+            for path in listing.output.lines().filter_map(|line| line.strip_suffix(": test")) {
+                tests.push(Test {
+                    executable: executable.clone(),
+                    package: package.clone(),
+                    path: path.into(),
+                });
             }
         }
-        Ok(Trials { source, logs, runner: programs.runner, tests, end, controls: Mutex::default() })
+        Ok(Trials {
+            source,
+            logs,
+            simulator: executables.simulator,
+            tests,
+            deadline,
+            control_results: Mutex::default(),
+        })
     }
 
     /// Runs the test of this name.
-    pub(crate) fn test(&self, bug: &Bug, name: &str) -> Result<TrialVerdict> {
-        let missed = |why: &str| Ok(self.missed(bug, &format!("the test {name} {why}")));
+    pub(crate) fn run_test(&self, bug: &Bug, name: &str) -> Result<TrialOutcome> {
+        let missed = |reason: &str| Ok(self.missed(bug, &format!("the test {name} {reason}")));
         let Some(test) = self.tests.iter().find(|test| test.path.rsplit("::").next() == Some(name)) else {
             return missed("is in none of the built programs");
         };
-        let mut command = Command::new(&test.program);
+        let mut command = Command::new(&test.executable);
         command.current_dir(&test.package).args(["--exact", &test.path, "--include-ignored"]);
-        // The first tier runs only a part of a round.
+        // Request one full round, because by default (the first test tier) a test runs only part of a round.
         command.env("TIDELOG_TEST_ROUNDS", "1");
-        let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(TrialVerdict::NotRun) };
-        match ended.passed {
+        let Some(outcome) = self.run(&mut command, bug, true)? else { return Ok(TrialOutcome::NotRun) };
+        match outcome.passed {
             None => missed("has reached its time-out"),
             Some(true) => missed("passes with the bug"),
-            Some(false) if !has_failed_by_itself(self.source, &ended.output) => {
+            Some(false) if !panicked_in_test_code(self.source, &outcome.output) => {
                 missed("fails only by a panic of the product")
             }
-            Some(false) => match self.control(&mut command, bug)? {
-                None => Ok(TrialVerdict::NotRun),
-                Some(Err(how)) => missed(&format!("{how} without the bug")),
-                Some(Ok(())) => Ok(TrialVerdict::Caught(format!("the test {name}"), ended.time)),
+            Some(false) => match self.run_control(&mut command, bug)? {
+                None => Ok(TrialOutcome::NotRun),
+                Some(Err(description)) => missed(&format!("{description} without the bug")),
+                Some(Ok(())) => Ok(TrialOutcome::Caught(format!("the test {name}"), outcome.cpu_time)),
             },
         }
     }
 
-    /// Runs seeds until a checker reports one of the bug's invariants.
-    pub(crate) fn hunt(&self, bug: &Bug, hunt: SeedSearch) -> Result<TrialVerdict> {
-        let (mut time, mut tried, mut passed_over) = (Duration::ZERO, 0, BTreeMap::<String, u64>::new());
-        let note = |passed_over: &BTreeMap<String, u64>| -> String {
-            passed_over.iter().map(|(why, count)| format!("; {count} passed over for {why}")).collect()
+    /// Runs simulator seeds until a checker reports a violation of one of the bug's invariants.
+    pub(crate) fn search_seeds(&self, bug: &Bug, search: SeedSearch) -> Result<TrialOutcome> {
+        let (mut cpu_time, mut tried, mut ignored_failures) =
+            (Duration::ZERO, 0, BTreeMap::<String, u64>::new());
+        let format_ignored = |ignored_failures: &BTreeMap<String, u64>| -> String {
+            ignored_failures
+                .iter()
+                .map(|(reason, count)| format!("; {count} passed over for {reason}"))
+                .collect()
         };
-        while tried < hunt.seeds && time < HUNT_TIME_MAX {
-            let seed = hunt.first + tried;
-            let mut command = Command::new(&self.runner);
-            command.args([format!("--seed={seed}"), format!("--seconds={}", hunt.seconds)]);
+        while tried < search.seeds && cpu_time < SEARCH_TIME_MAX {
+            let seed = search.first + tried;
+            let mut command = Command::new(&self.simulator);
+            command.args([format!("--seed={seed}"), format!("--seconds={}", search.seconds)]);
             command.args(["--trace-lines=0", "--output=json"]);
-            let Some(ended) = self.run(&mut command, bug, true)? else { return Ok(TrialVerdict::NotRun) };
-            (time, tried) = (time + ended.time, tried + 1);
-            let why = match (ended.passed, failure(&ended.output)) {
+            let Some(outcome) = self.run(&mut command, bug, true)? else { return Ok(TrialOutcome::NotRun) };
+            (cpu_time, tried) = (cpu_time + outcome.cpu_time, tried + 1);
+            let reason = match (outcome.passed, parse_failure(&outcome.output)) {
                 (Some(true), _) => continue,
                 (None, _) => "a time-out".into(),
                 (_, None) => "an end without a report".into(),
@@ -149,63 +166,72 @@ impl Trials<'_> {
                 (_, Some(Failure { invariant, .. })) if !bug.invariants.contains(&invariant) => {
                     format!("invariant {invariant}")
                 }
-                (_, Some(Failure { invariant, .. })) => match self.control(&mut command, bug)? {
-                    None => return Ok(TrialVerdict::NotRun),
-                    Some(Err(how)) => format!("seed {seed}, which {how} WITHOUT THE BUG"),
+                (_, Some(Failure { invariant, .. })) => match self.run_control(&mut command, bug)? {
+                    None => return Ok(TrialOutcome::NotRun),
+                    Some(Err(description)) => format!("seed {seed}, which {description} WITHOUT THE BUG"),
                     Some(Ok(())) => {
-                        let by = format!("seed {seed}, invariant {invariant}{}", note(&passed_over));
-                        return Ok(TrialVerdict::Caught(by, time));
+                        let caught_by = format!(
+                            "seed {seed}, invariant {invariant}{}",
+                            format_ignored(&ignored_failures)
+                        );
+                        return Ok(TrialOutcome::Caught(caught_by, cpu_time));
                     }
                 },
             };
-            *passed_over.entry(why).or_default() += 1;
+            *ignored_failures.entry(reason).or_default() += 1;
         }
-        let why = format!("{tried} seeds took {} s{}", time.as_secs(), note(&passed_over));
-        Ok(self.missed(bug, &why))
+        let reason =
+            format!("{tried} seeds took {} s{}", cpu_time.as_secs(), format_ignored(&ignored_failures));
+        Ok(self.missed(bug, &reason))
     }
 
-    fn missed(&self, bug: &Bug, why: &str) -> TrialVerdict {
-        TrialVerdict::Missed(format!(
-            "{why}\n    rule: {}\n    output: {}",
+    fn missed(&self, bug: &Bug, reason: &str) -> TrialOutcome {
+        TrialOutcome::Missed(format!(
+            "{reason}\n    rule: {}\n    output: {}",
             bug.rule,
-            self.log(bug, true).display()
+            self.log_path(bug, true).display()
         ))
     }
 
-    /// Returns whether the command passes without the bug, or `None` if the time budget ends first.
-    fn control(&self, command: &mut Command, bug: &Bug) -> Result<Option<Control>> {
+    /// Returns whether the command passes without the bug, or `None` if the time budget runs out first.
+    fn run_control(&self, command: &mut Command, bug: &Bug) -> Result<Option<ControlResult>> {
         let key = format!("{:?} {:?}", command.get_program(), command.get_args());
-        let controls = || self.controls.lock().expect("no job panics");
-        if let Some(passes) = controls().get(&key) {
-            return Ok(Some(*passes));
+        let controls = || self.control_results.lock().expect("no job panics");
+        if let Some(result) = controls().get(&key) {
+            return Ok(Some(*result));
         }
-        let passes = self.run(command, bug, false)?.map(|ended| match ended.passed {
+        let result = self.run(command, bug, false)?.map(|outcome| match outcome.passed {
             Some(true) => Ok(()),
             Some(false) => Err("also fails"),
             None => Err("reaches its time-out"),
         });
-        controls().extend(passes.map(|passes| (key, passes)));
-        Ok(passes)
+        controls().extend(result.map(|result| (key, result)));
+        Ok(result)
     }
 
-    /// Runs the command with the bug switched on or off. Returns `None` if the time budget ends first.
-    fn run(&self, command: &mut Command, bug: &Bug, on: bool) -> Result<Option<ProcessOutcome>> {
-        let left = self.end.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
-        if left.is_zero() {
+    /// Runs the command with the bug switched on or off. Returns `None` if the time budget runs out first.
+    fn run(&self, command: &mut Command, bug: &Bug, is_bug_enabled: bool) -> Result<Option<ProcessOutcome>> {
+        let remaining = self
+            .deadline
+            .map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
+        if remaining.is_zero() {
             return Ok(None);
         }
-        command.env(SWITCH, if on { bug.name.as_str() } else { "" }).env("RUST_BACKTRACE", "0");
-        let ended = process::run(command, &self.log(bug, on), left.min(RUN_TIME_MAX))?;
-        Ok(Some(ended).filter(|ended| ended.passed.is_some() || left >= RUN_TIME_MAX))
+        command
+            .env(SWITCH_ENV_VAR, if is_bug_enabled { bug.name.as_str() } else { "" })
+            .env("RUST_BACKTRACE", "0");
+        let outcome =
+            process::run(command, &self.log_path(bug, is_bug_enabled), remaining.min(RUN_TIME_MAX))?;
+        Ok(Some(outcome).filter(|outcome| outcome.passed.is_some() || remaining >= RUN_TIME_MAX))
     }
 
-    fn log(&self, bug: &Bug, on: bool) -> PathBuf {
-        self.logs.join(format!("{}{}.log", bug.name, if on { "" } else { ".without" }))
+    fn log_path(&self, bug: &Bug, is_bug_enabled: bool) -> PathBuf {
+        self.logs.join(format!("{}{}.log", bug.name, if is_bug_enabled { "" } else { ".without" }))
     }
 }
 
-/// The failure in the output of the runner of seeds.
-fn failure(output: &str) -> Option<Failure> {
+/// Parses the failure from the simulator's output.
+fn parse_failure(output: &str) -> Option<Failure> {
     #[derive(Deserialize)]
     struct Report {
         failure: Failure,
@@ -213,13 +239,13 @@ fn failure(output: &str) -> Option<Failure> {
     output.lines().find_map(|line| serde_json::from_str::<Report>(line).ok()).map(|report| report.failure)
 }
 
-/// Whether the first panic in a test's output is the test's own.
-fn has_failed_by_itself(source: &Source, output: &str) -> bool {
-    let place = output.split_once(" panicked at ").and_then(|(_, rest)| {
+/// Whether the first panic in a test's output comes from test code, as opposed to production code.
+fn panicked_in_test_code(source: &Source, output: &str) -> bool {
+    let location = output.split_once(" panicked at ").and_then(|(_, rest)| {
         let mut parts = rest.split(':');
         Some((Path::new(parts.next()?), parts.next()?.parse().ok()?))
     });
-    place.is_some_and(|(path, line)| !source.is_product_line(path, line))
+    location.is_some_and(|(path, line)| !source.is_production_line(path, line))
 }
 
 #[cfg(test)]
@@ -227,15 +253,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_assertion_of_the_product_does_not_catch_a_bug() {
+    fn production_assertion_does_not_count_as_catching_bug() {
         let source = Source::new([("net/server/src/a.rs".into(), b"assert!(false);".to_vec())].into());
-        let (product, test) = (
+        let (production_panic, test_panic) = (
             "thread 'a' panicked at net/server/src/a.rs:1:1:\n",
             "thread 'b' panicked at net/server/tests/b.rs:1:1:\n",
         );
-        assert!(has_failed_by_itself(&source, test));
-        assert!(!has_failed_by_itself(&source, product));
-        assert!(!has_failed_by_itself(&source, &format!("{product}{test}")));
-        assert!(!has_failed_by_itself(&source, "memory allocation failed"));
+        assert!(panicked_in_test_code(&source, test_panic));
+        assert!(!panicked_in_test_code(&source, production_panic));
+        assert!(!panicked_in_test_code(&source, &format!("{production_panic}{test_panic}")));
+        assert!(!panicked_in_test_code(&source, "memory allocation failed"));
     }
 }

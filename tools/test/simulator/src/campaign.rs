@@ -1,4 +1,4 @@
-//! Campaigns: many seeds on a few threads. Each seed has a world of its own.
+//! Campaigns: runs of many seeds on a few threads. Each seed has its own simulated world.
 
 use crate::SimOptions;
 use crate::report::{SeedReport, Summary};
@@ -6,25 +6,25 @@ use crate::run::run_seed;
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, mpsc};
 
-/// Runs `seeds` with the other settings of `options` on `threads` threads. `told` is called with each report and
+/// Runs `seeds` with the other settings of `options` on `threads` threads. `on_report` is called with each report and
 /// returns whether to continue.
 pub(crate) fn run_campaign(
     options: &SimOptions,
     seeds: RangeInclusive<u64>,
     threads: usize,
-    mut told: impl FnMut(&SeedReport) -> bool,
+    mut on_report: impl FnMut(&SeedReport) -> bool,
 ) -> Summary {
     // The remaining seeds, or `None` once the campaign is stopped.
-    let left = Mutex::new(Some(seeds));
-    let left = || left.lock().expect("no thread panics while it takes a seed");
-    let next = || left().as_mut()?.next();
+    let remaining = Mutex::new(Some(seeds));
+    let remaining = || remaining.lock().expect("no thread panics while it takes a seed");
+    let next_seed = || remaining().as_mut()?.next();
     let (reports, incoming) = mpsc::channel();
     let mut summary = Summary::default();
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
             let reports = reports.clone();
             scope.spawn(move || {
-                while let Some(seed) = next() {
+                while let Some(seed) = next_seed() {
                     if reports.send(run_seed(&SimOptions { seed, ..options.clone() })).is_err() {
                         break;
                     }
@@ -35,13 +35,13 @@ pub(crate) fn run_campaign(
         let mut stopped = false;
         for report in incoming {
             summary.add(&report);
-            if !stopped && !told(&report) {
+            if !stopped && !on_report(&report) {
                 stopped = true;
-                *left() = None;
+                *remaining() = None;
             }
         }
     });
-    summary.close();
+    summary.finish();
     summary
 }
 
@@ -57,21 +57,21 @@ mod tests {
 
     /// Runs the first seeds, which must all pass.
     fn campaign(seeds: u64) -> Summary {
-        let (mut broken, mut traces) = (Vec::new(), std::collections::BTreeSet::new());
+        let (mut failures, mut traces) = (Vec::new(), std::collections::BTreeSet::new());
         let summary = run_campaign(&options(0), 1..=seeds, 2, |report| {
-            broken.extend(
+            failures.extend(
                 report.failure.clone().map(|f| format!("seed {}: {}: {}", report.seed, f.message, f.replay)),
             );
             traces.insert(report.trace_hash.clone());
             true
         });
-        assert!(broken.is_empty(), "{broken:#?}");
-        assert_eq!((summary.seeds, traces.len() as u64), (seeds, seeds), "each seed is another run");
+        assert!(failures.is_empty(), "{failures:#?}");
+        assert_eq!((summary.seeds, traces.len() as u64), (seeds, seeds), "each seed has a different trace");
         summary
     }
 
     #[test]
-    fn seeds_hold_every_invariant() {
+    fn seeds_satisfy_every_invariant() {
         assert!(campaign(4).commits > 1_000);
     }
 
@@ -81,27 +81,27 @@ mod tests {
         let summary = campaign(12);
         assert!(summary.commits > 5_000 && summary.recoveries > 20 && summary.elections > 12, "{summary:?}");
         assert!(summary.faults.values().filter(|count| **count > 0).count() > 15, "{:?}", summary.faults);
-        for branch in [Branch::TaskGivenBack, Branch::LeaseEndsWithKeys, Branch::WatchAnswerFull] {
+        for branch in [Branch::TaskReleased, Branch::LeaseEndsWithKeys, Branch::WatchResponseFull] {
             assert!(summary.marks[branch.name()].seeds > 0, "{branch:?} is not among {:?}", summary.marks);
         }
     }
 
     #[test]
-    fn a_campaign_that_never_sees_a_fault_fails() {
+    fn campaign_fails_if_fault_kind_never_fires() {
         let report = run_seed(&SimOptions { seed: 1, seconds: 1, ..SimOptions::default() });
         assert_ne!(report.outcome, Outcome::Failed, "{:?}", report.failure);
-        let never = "a fault that nothing draws";
+        let unfired_fault = "a fault that nothing draws";
         let mut summary = Summary::default();
         for _ in 0..Summary::FAULTS_EXPECTED_FROM {
             let mut report = report.clone();
             report.faults.values_mut().for_each(|count| *count += 1);
-            report.faults.insert(never.into(), 0);
+            report.faults.insert(unfired_fault.into(), 0);
             report.faults.insert("misdirected write".into(), 0);
             report.marks = [("often".into(), 2), ("never".into(), 0)].into();
             summary.add(&report);
         }
-        summary.close();
-        assert_eq!(summary.faults_never_fired, [never]);
+        summary.finish();
+        assert_eq!(summary.faults_never_fired, [unfired_fault]);
         assert!(!summary.passed());
         let often = summary.marks["often"];
         assert_eq!((often.seeds, often.times), (summary.seeds, 2 * summary.seeds));
@@ -110,14 +110,14 @@ mod tests {
 
     /// Regression: the seed counter wrapped around, and the campaign continued with seed 0.
     #[test]
-    fn a_campaign_ends_with_the_largest_seed() {
+    fn campaign_ends_at_largest_seed() {
         let options = SimOptions { seconds: 1, ..SimOptions::default() };
         let summary = run_campaign(&options, u64::MAX..=u64::MAX, 1, |report| report.seed == u64::MAX);
         assert_eq!(summary.seeds, 1);
     }
 
     #[test]
-    fn a_campaign_fails_if_none_of_its_seeds_counts() {
+    fn campaign_fails_if_no_seed_is_conclusive() {
         let passed = |seeds, ok| Summary { seeds, ok, ..Summary::default() }.passed();
         assert_eq!([passed(1, 0), passed(10, 1), passed(10, 0)], [true, true, false]);
     }

@@ -1,23 +1,25 @@
-//! A stand-in for the cryptography of TLS, which would not replay. Each end states its name, and then frames pass as they
-//! are. The product's queue of handshakes, its roster and its judgement of peers run on top of that.
+//! A fake TLS layer, because real cryptography would not be deterministic. Each end sends its node id in a fake
+//! handshake, and then frames pass through unencrypted. The product's handshake queue, its peer allowlist and its
+//! validation of peers run on top of this layer.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tidelog_connection::{ByteLayer, LayerFactory, ProvenIdentity, begins_handshake};
+use tidelog_connection::{ByteLayer, LayerFactory, VerifiedIdentity, is_tls_handshake};
 use tidelog_net::internal::{Security, Tls};
 use tidelog_types::{DirectoryKey, NodeId, Principal, WallMs, u64_at};
 
-/// The greeting has the length of a frame without content, because the world drops and repeats whole frames.
-const GREETING_BYTES: usize = 64;
-const NODE_AT: usize = 32;
+/// The fake handshake is as long as an empty frame, because the simulated network drops and duplicates entire frames.
+const HANDSHAKE_BYTES: usize = 64;
+const NODE_ID_OFFSET: usize = 32;
 
-/// The settings of a node that dials its peers with a certificate. Its clients have none.
+/// Returns the security settings of a node that connects to its peers with a certificate. Its clients have no
+/// certificates.
 pub(crate) fn security(node: NodeId) -> Security {
-    let layers = Arc::new(Certificate(node));
+    let layer_factory = Arc::new(FakeCertificate(node));
     let tls = Tls {
-        layers,
+        layer_factory,
         data_dir: PathBuf::new(),
-        dials: true,
+        dials_with_tls: true,
         is_required: false,
         admins: Vec::new(),
         vouch_for: None,
@@ -25,28 +27,28 @@ pub(crate) fn security(node: NodeId) -> Security {
     Security { tls: Some(tls), loopback_only: false }
 }
 
-/// All directories of a node have the same key, so only their incarnations tell them apart.
-fn key_of(node: NodeId) -> DirectoryKey {
+/// All data directories of a node have the same key, so only their incarnations distinguish them.
+fn directory_key(node: NodeId) -> DirectoryKey {
     DirectoryKey([node.get() as u8; 32])
 }
 
 #[derive(Debug)]
-struct Certificate(NodeId);
+struct FakeCertificate(NodeId);
 
-impl LayerFactory for Certificate {
-    fn accepted(&self) -> Box<dyn ByteLayer> {
-        self.dialled()
+impl LayerFactory for FakeCertificate {
+    fn server_layer(&self) -> Box<dyn ByteLayer> {
+        self.client_layer()
     }
 
-    fn dialled(&self) -> Box<dyn ByteLayer> {
-        let mut unsent = vec![0; GREETING_BYTES];
+    fn client_layer(&self) -> Box<dyn ByteLayer> {
+        let mut unsent = vec![0; HANDSHAKE_BYTES];
         unsent[..2].copy_from_slice(&[0x16, 0x03]);
-        unsent[NODE_AT..][..8].copy_from_slice(&self.0.get().to_le_bytes());
-        Box::new(Greeting { unsent, heard: Vec::new(), proven: None })
+        unsent[NODE_ID_OFFSET..][..8].copy_from_slice(&self.0.get().to_le_bytes());
+        Box::new(FakeTlsLayer { unsent, peer_handshake: Vec::new(), peer_identity: None })
     }
 
     fn open_directory(&self, _: &Path) -> Result<DirectoryKey, String> {
-        Ok(key_of(self.0))
+        Ok(directory_key(self.0))
     }
 
     fn validity(&self) -> Option<std::ops::Range<WallMs>> {
@@ -55,32 +57,35 @@ impl LayerFactory for Certificate {
 }
 
 #[derive(Debug)]
-struct Greeting {
+struct FakeTlsLayer {
     unsent: Vec<u8>,
-    heard: Vec<u8>,
-    proven: Option<ProvenIdentity>,
+    peer_handshake: Vec<u8>,
+    peer_identity: Option<VerifiedIdentity>,
 }
 
-impl ByteLayer for Greeting {
+impl ByteLayer for FakeTlsLayer {
     fn decode(&mut self, received: &[u8], frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
-        let (greeting, rest) = received.split_at(received.len().min(GREETING_BYTES - self.heard.len()));
-        self.heard.extend_from_slice(greeting);
-        if self.heard.len() == GREETING_BYTES {
-            let node = NodeId(u64_at(&self.heard, NODE_AT));
-            let proven = ProvenIdentity { principal: Principal::Node(node), key: Some(key_of(node)) };
-            self.proven =
-                Some(begins_handshake(&self.heard).then_some(proven).ok_or("the greeting was lost")?);
+        let (handshake, rest) =
+            received.split_at(received.len().min(HANDSHAKE_BYTES - self.peer_handshake.len()));
+        self.peer_handshake.extend_from_slice(handshake);
+        if self.peer_handshake.len() == HANDSHAKE_BYTES {
+            let node = NodeId(u64_at(&self.peer_handshake, NODE_ID_OFFSET));
+            let identity =
+                VerifiedIdentity { principal: Principal::Node(node), key: Some(directory_key(node)) };
+            self.peer_identity = Some(
+                is_tls_handshake(&self.peer_handshake).then_some(identity).ok_or("the greeting was lost")?,
+            );
             frames(rest);
         }
         Ok(())
     }
 
     fn encode(&mut self, frames: &[bytes::Bytes]) -> Vec<u8> {
-        frames.iter().for_each(|piece| self.unsent.extend_from_slice(piece));
+        frames.iter().for_each(|buffer| self.unsent.extend_from_slice(buffer));
         std::mem::take(&mut self.unsent)
     }
 
-    fn proven(&self) -> Option<&ProvenIdentity> {
-        self.proven.as_ref()
+    fn verified_identity(&self) -> Option<&VerifiedIdentity> {
+        self.peer_identity.as_ref()
     }
 }

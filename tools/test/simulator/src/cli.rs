@@ -1,4 +1,4 @@
-//! The command line and the output.
+//! The simulator's command line and its output.
 
 use crate::SimOptions;
 use crate::campaign::run_campaign;
@@ -22,10 +22,10 @@ Exit code 1 if a seed fails, if none of 10 or more seeds counts, or if 200 seeds
 writes on several nodes leave open whether a record was committed, so that its partition waits. Exit code 1 also if several \
 seeds, and more than 2 %, are undecided.";
 
-/// Lines of the trace that come with a failure of a single seed.
+/// The number of trace lines that are printed when a single seed fails.
 const TRACE_LINES: usize = 40;
 
-/// Tests simulated clusters of Tidelog under faults. Each run can be repeated by its seed.
+/// Tests simulated Tidelog clusters under injected faults. Each run can be reproduced from its seed.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
 struct Args {
@@ -33,7 +33,7 @@ struct Args {
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Run a range of seeds: A..B (without B), A..=B (with B), or N (the seeds 0 to N - 1)
-    #[arg(long, value_name = "A..B", conflicts_with = "seed", value_parser = seeds)]
+    #[arg(long, value_name = "A..B", conflicts_with = "seed", value_parser = parse_seeds)]
     seeds: Option<Range<u64>>,
     /// Start no further seed after this many minutes. Without --seeds, the seeds begin at 0
     #[arg(long, value_name = "M", conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
@@ -41,13 +41,13 @@ struct Args {
     /// Simulated time under faults for each seed, in seconds
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Damage stored bytes in every seed, not only in some. One good copy of each entry is always left
+    /// Corrupt stored bytes in every seed, not only in some. One intact copy of each entry always remains
     #[arg(long)]
     damage: bool,
-    /// Number of seeds that run at the same time. Default: the number of processor cores
+    /// Number of seeds that run in parallel. Default: the number of CPU cores
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
-    /// Last lines of the trace that come with a failure. Default: 40 with --seed, otherwise 0
+    /// Number of final trace lines to print with a failure. Default: 40 with --seed, otherwise 0
     #[arg(long, value_name = "N")]
     trace_lines: Option<usize>,
     /// Print the log messages of the simulated nodes and the injected faults to stderr, with the simulated time
@@ -60,18 +60,18 @@ struct Args {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum Output {
-    /// Readable lines.
+    /// Human-readable lines.
     Text,
-    /// One JSON object on each line, for programs.
+    /// One JSON object per line, for scripts.
     Json,
 }
 
-/// Seeds `A..B` (without B), `A..=B`, or `N` for the first N.
-fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let wrong = || format!("{text:?} is not a range of seeds: write A..B, A..=B, or a number of seeds");
-    let number = |text: &str| text.trim().parse::<u64>().map_err(|_| wrong());
+/// Parses a range of seeds: `A..B` (without B), `A..=B`, or `N` for the first N.
+fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
+    let invalid = || format!("{text:?} is not a range of seeds: write A..B, A..=B, or a number of seeds");
+    let number = |text: &str| text.trim().parse::<u64>().map_err(|_| invalid());
     let range = if let Some((first, last)) = text.split_once("..=") {
-        number(first)?..number(last)?.checked_add(1).ok_or_else(wrong)?
+        number(first)?..number(last)?.checked_add(1).ok_or_else(invalid)?
     } else if let Some((first, end)) = text.split_once("..") {
         number(first)?..number(end)?
     } else {
@@ -85,7 +85,7 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 }
 
 #[derive(Serialize)]
-struct End<'a> {
+struct EndEvent<'a> {
     event: &'static str,
     took_s: f64,
     #[serde(flatten)]
@@ -110,7 +110,7 @@ pub(crate) fn main() -> ExitCode {
 /// Returns whether the campaign has passed.
 fn run(args: Args) -> std::io::Result<bool> {
     #[expect(clippy::disallowed_methods, reason = "real time only ends the campaign, and no seed sees it")]
-    let begun = Instant::now();
+    let start = Instant::now();
     if args.log {
         tracing_subscriber::fmt()
             .without_time()
@@ -128,24 +128,24 @@ fn run(args: Args) -> std::io::Result<bool> {
     };
     let trace_lines = args.trace_lines.unwrap_or(if args.seed.is_some() { TRACE_LINES } else { 0 });
     let options =
-        SimOptions { seconds: args.seconds, damage: args.damage, trace_lines, ..SimOptions::default() };
+        SimOptions { seconds: args.seconds, corruption: args.damage, trace_lines, ..SimOptions::default() };
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let threads = args.threads.map_or(cores, usize::from);
-    let mut broken = None;
+    let mut write_error = None;
     let json = args.output == Output::Json;
     let summary = run_campaign(&options, seeds, threads, |report| {
-        let told = if json { print_json(report) } else { tell(report) };
-        broken = told.err();
-        broken.is_none() && limit.is_none_or(|limit| begun.elapsed() < limit)
+        let printed = if json { print_json(report) } else { print_report(report) };
+        write_error = printed.err();
+        write_error.is_none() && limit.is_none_or(|limit| start.elapsed() < limit)
     });
-    if let Some(error) = broken {
+    if let Some(error) = write_error {
         return Err(error);
     }
-    let took = begun.elapsed();
+    let elapsed = start.elapsed();
     if json {
-        print_json(&End { event: "end", took_s: took.as_secs_f64(), summary: &summary })?;
+        print_json(&EndEvent { event: "end", took_s: elapsed.as_secs_f64(), summary: &summary })?;
     } else {
-        end(&summary, took)?;
+        print_summary(&summary, elapsed)?;
     }
     Ok(summary.passed())
 }
@@ -158,7 +158,7 @@ fn print_json(object: &impl Serialize) -> std::io::Result<()> {
     print(serde_json::to_string(object)?)
 }
 
-fn tell(report: &SeedReport) -> std::io::Result<()> {
+fn print_report(report: &SeedReport) -> std::io::Result<()> {
     let outcome = match report.outcome {
         Outcome::Ok => "ok",
         Outcome::Thin => "ok, but too little happened to count",
@@ -180,24 +180,24 @@ fn tell(report: &SeedReport) -> std::io::Result<()> {
         report.trace_hash
     ))?;
     let Some(failure) = &report.failure else { return Ok(()) };
-    let by = match failure.noticed_by {
+    let detector = match failure.noticed_by {
         NoticedBy::Checker => "a checker",
         NoticedBy::Panic => "an assertion of the product",
     };
     print(format!(
-        "  invariant {} broken at event {}, {} ms, noticed by {by}: {}",
+        "  invariant {} broken at event {}, {} ms, noticed by {detector}: {}",
         failure.invariant, failure.event, failure.at_ms, failure.message
     ))?;
     failure.state.iter().chain(&failure.trace).try_for_each(|line| print(format!("  {line}")))?;
     print(format!("  replay: {}", failure.replay))
 }
 
-fn end(summary: &Summary, took: Duration) -> std::io::Result<()> {
+fn print_summary(summary: &Summary, elapsed: Duration) -> std::io::Result<()> {
     let hours = summary.simulated_ms as f64 / 3_600_000.0;
     print(format!(
         "{} seeds in {:.0} s: {} ok, {} too thin to count {:?}, {} that wait undecided {:?}, {} failed {:?}; {hours:.2} simulated hours, {} events, {} commits, {} elections, {} crashes, {} recoveries",
         summary.seeds,
-        took.as_secs_f64(),
+        elapsed.as_secs_f64(),
         summary.ok,
         summary.thin.len(),
         summary.thin,
@@ -219,10 +219,10 @@ fn end(summary: &Summary, took: Duration) -> std::io::Result<()> {
     }
     print(format!("coverage marks never reached: {}", summary.marks_never_reached.len()))?;
     summary.marks_never_reached.iter().try_for_each(|name| print(format!("  {name}")))?;
-    if summary.too_undecided() {
+    if summary.has_too_many_undecided() {
         print("FAILED: too many seeds are undecided".to_owned())?;
     }
-    if summary.too_thin() {
+    if summary.has_no_meaningful_seed() {
         print("FAILED: no seed counts. Give more --seconds".to_owned())?;
     }
     if !summary.faults_never_fired.is_empty() {
@@ -236,30 +236,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_the_same_run_again_and_in_another_process() {
+    fn seed_is_deterministic_within_and_across_processes() {
         const IS_CHILD: &str = "TIDELOG_TEST_CHILD";
         if std::env::var_os(IS_CHILD).is_some() {
             return assert!(run(Args::parse_from(["", "--seed=2", "--seconds=8"])).unwrap());
         }
         let options = SimOptions { seed: 2, seconds: 8, ..SimOptions::default() };
-        let here = crate::run::run_seed(&options);
-        assert_eq!(here, crate::run::run_seed(&options));
+        let report = crate::run::run_seed(&options);
+        assert_eq!(report, crate::run::run_seed(&options));
         let child = std::process::Command::new(std::env::current_exe().unwrap())
-            .arg("a_seed_is_the_same_run_again_and_in_another_process")
+            .arg("seed_is_deterministic_within_and_across_processes")
             .env(IS_CHILD, "1")
             .output()
             .unwrap();
-        let there = String::from_utf8_lossy(&child.stdout);
-        assert!(child.status.success() && there.contains(&format!("trace {}", here.trace_hash)), "{there}");
+        let child_stdout = String::from_utf8_lossy(&child.stdout);
+        assert!(
+            child.status.success() && child_stdout.contains(&format!("trace {}", report.trace_hash)),
+            "{child_stdout}"
+        );
     }
 
     #[test]
-    fn ranges_of_seeds() {
-        assert_eq!(seeds("3..7"), Ok(3..7));
-        assert_eq!(seeds("3..=7"), Ok(3..8));
-        assert_eq!(seeds("200"), Ok(0..200));
-        for wrong in ["", "7..3", "0", "a..b", "1..=18446744073709551615", "-1..2"] {
-            assert!(seeds(wrong).is_err(), "{wrong}");
+    fn seed_ranges_are_parsed_and_validated() {
+        assert_eq!(parse_seeds("3..7"), Ok(3..7));
+        assert_eq!(parse_seeds("3..=7"), Ok(3..8));
+        assert_eq!(parse_seeds("200"), Ok(0..200));
+        for invalid in ["", "7..3", "0", "a..b", "1..=18446744073709551615", "-1..2"] {
+            assert!(parse_seeds(invalid).is_err(), "{invalid}");
         }
     }
 }

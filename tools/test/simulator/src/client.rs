@@ -1,4 +1,4 @@
-//! A simulated client: its requests, and its reaction to each answer.
+//! A simulated client: the requests that it sends, and how it handles each response.
 
 mod keys;
 mod leases;
@@ -6,7 +6,7 @@ mod operator;
 mod reads;
 mod sessions;
 
-use crate::checkers::{AwaitedAppend, AwaitedRead, Checkers, Verdict, Violation, broken, ensure};
+use crate::checkers::{AwaitedAppend, AwaitedRead, CheckResult, Checkers, Violation, ensure, violated};
 use crate::payload::AppendId;
 use sessions::Session;
 use std::collections::BTreeMap;
@@ -21,32 +21,32 @@ use tidelog_sim::{Random, World};
 use tidelog_testing::internal::BareClient;
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
-/// The number of a session's acknowledged appends that are kept for repeats.
-const REPEATS_KEPT: usize = 64;
+/// The number of a session's acknowledged appends that are retained so that they can be sent again as duplicates.
+const ACKED_APPENDS_RETAINED: usize = 64;
 
-/// A request that awaits its answer.
+/// A request that awaits its response.
 #[derive(Clone, Debug)]
 enum SentRequest {
     /// An append, and whether all its earlier attempts had a definite outcome.
     Append(AwaitedAppend, bool),
-    Open {
+    OpenSession {
         partition: u64,
         key: u128,
     },
     Read(AwaitedRead),
 
     /// A membership change.
-    Change,
+    MembershipChange,
     /// A leadership transfer, to this node if one is named. The transfer may fail.
     Transfer(Option<NodeId>),
     /// A request to drain or undrain a node.
     Drain,
     /// A request to raise the feature level.
-    Raise,
+    RaiseFeatureLevel,
     /// An operator's trim.
     Trim,
     /// A command to the consistent core.
-    Core,
+    CoreCommand,
     /// A lease request to the consistent core.
     Lease(leases::PendingLeaseRequest),
     /// A key operation on the consistent core.
@@ -57,52 +57,54 @@ pub(crate) struct Client {
     id: u64,
     net: BareClient,
     random: Random,
-    /// Mean time between two operations.
+    /// The mean time between two requests, in nanoseconds.
     interval_ns: u64,
     in_flight_max: usize,
     only_appends: bool,
-    /// The minimum payload length.
+    /// The minimum payload length in bytes.
     pub(crate) payload_min: usize,
     /// Whether the client requests leadership transfers.
-    pub(crate) transfers: bool,
+    pub(crate) requests_transfers: bool,
     /// Whether the client sends operator commands about nodes and moves to the consistent core.
-    pub(crate) tells_core: bool,
+    pub(crate) sends_core_commands: bool,
     /// The lease that the client holds.
-    holding: Option<leases::HeldLease>,
+    held_lease: Option<leases::HeldLease>,
     /// The number of leases revoked so far. It is part of the holder's name, so that no name is reused.
-    revoked: u64,
+    revoked_leases: u64,
     /// Whether every second linearizable read is a lease read.
-    pub(crate) leases: bool,
+    pub(crate) uses_lease_reads: bool,
     timeout: Duration,
-    next_at: Monotonic,
+    next_request_at: Monotonic,
+    /// The earliest time at which parked session appends, which have no definite outcome yet, are retried.
     parked_until: Monotonic,
-    number: u64,
-    tag: u64,
-    asked: BTreeMap<u64, SentRequest>,
+    append_count: u64,
+    last_tag: u64,
+    /// The requests in flight, by tag.
+    pending: BTreeMap<u64, SentRequest>,
     sessions: BTreeMap<u64, Session>,
 }
 
 impl Client {
-    fn new(id: u64, world: &World, known: Vec<SocketAddr>, random: Random) -> Client {
-        let options = ClientOptions::new(known).cluster("simulated");
+    fn new(id: u64, world: &World, known_addresses: Vec<SocketAddr>, random: Random) -> Client {
+        let options = ClientOptions::new(known_addresses).cluster("simulated");
         Client {
             id,
-            net: BareClient::new(Box::new(world.node(id)), options),
+            net: BareClient::new(Box::new(world.boot(id)), options),
             interval_ns: 0,
             in_flight_max: 0,
             only_appends: false,
             payload_min: 0,
-            transfers: false,
-            tells_core: false,
-            holding: None,
-            revoked: 0,
-            leases: false,
+            requests_transfers: false,
+            sends_core_commands: false,
+            held_lease: None,
+            revoked_leases: 0,
+            uses_lease_reads: false,
             timeout: Duration::ZERO,
-            next_at: Monotonic(0),
+            next_request_at: Monotonic(0),
             parked_until: Monotonic(0),
-            number: 0,
-            tag: 0,
-            asked: BTreeMap::new(),
+            append_count: 0,
+            last_tag: 0,
+            pending: BTreeMap::new(),
 
             sessions: BTreeMap::new(),
             random,
@@ -113,7 +115,7 @@ impl Client {
     pub(crate) fn draw(id: u64, world: &World, addresses: &[SocketAddr], random: &mut Random) -> Client {
         let mut random = Random::new(random.bits());
         // A client may know only one node at first, and learns of the others.
-        let known = if random.coin() {
+        let known_addresses = if random.coin() {
             addresses.to_vec()
         } else {
             random.pick(addresses).copied().into_iter().collect()
@@ -121,26 +123,26 @@ impl Client {
         let in_flight_max = usize::try_from(random.between((1, 32))).unwrap_or(1);
         let interval_ns = random.between((4_000_000, 20_000_000));
         let timeout = Duration::from_millis(random.between((500, 5_000)));
-        Client { in_flight_max, interval_ns, timeout, ..Client::new(id, world, known, random) }
+        Client { in_flight_max, interval_ns, timeout, ..Client::new(id, world, known_addresses, random) }
     }
 
-    /// Creates a client that only appends, to every partition in turn.
+    /// Creates a client that only appends, to all partitions round-robin.
     pub(crate) fn appender(
         id: u64,
         world: &World,
-        known: SocketAddr,
+        known_address: SocketAddr,
         partitions: u64,
         timeout: Duration,
         random: &mut Random,
     ) -> Client {
-        let client = Client::new(id, world, vec![known], Random::new(random.bits()));
-        let next_at = client.net.io.clock().now;
+        let client = Client::new(id, world, vec![known_address], Random::new(random.bits()));
+        let next_request_at = client.net.io.clock().now;
         let in_flight_max = usize::try_from(4 * partitions).unwrap_or(4);
         let interval_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX) / (4 * partitions);
-        Client { in_flight_max, interval_ns, only_appends: true, timeout, next_at, ..client }
+        Client { in_flight_max, interval_ns, only_appends: true, timeout, next_request_at, ..client }
     }
 
-    pub(crate) fn rest_if_appender(&mut self) {
+    pub(crate) fn stop_if_appender(&mut self) {
         if self.only_appends {
             self.in_flight_max = 0;
         }
@@ -160,22 +162,24 @@ impl Client {
 
     /// Whether no request is pending.
     pub(crate) fn is_idle(&self) -> bool {
-        self.asked.is_empty() && self.sessions.values().all(|session| session.open.is_empty())
+        self.pending.is_empty() && self.sessions.values().all(|session| session.unacked.is_empty())
     }
 
     /// Whether the client may submit one more request.
-    pub(crate) fn has_place(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.net.core.in_flight() < self.in_flight_max
     }
 
     /// Returns the partition, id and next sequence of each session.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = (u64, tidelog_types::SessionId, u64)> {
-        self.sessions.iter().filter_map(|(partition, session)| Some((*partition, session.id?, session.next)))
+        self.sessions
+            .iter()
+            .filter_map(|(partition, session)| Some((*partition, session.id?, session.next_sequence)))
     }
 
     /// Returns the partitions in which the client has a session that can append now.
     pub(crate) fn usable_sessions(&self) -> Vec<u64> {
-        self.sessions.keys().copied().filter(|partition| self.uses_at_once(*partition)).collect()
+        self.sessions.keys().copied().filter(|partition| self.is_session_ready(*partition)).collect()
     }
 
     /// Describes the pending requests, for reports.
@@ -183,28 +187,31 @@ impl Client {
         format!(
             "client {}: {} of {}: {:?}",
             self.id,
-            self.asked.len(),
+            self.pending.len(),
             self.in_flight_max,
-            self.asked.values()
+            self.pending.values()
         )
     }
 
-    /// Processes the answers that have arrived. Returns the partition of each acknowledged append.
-    pub(crate) fn take_answers(
+    /// Processes the responses that have arrived. Returns the partition of each acknowledged append.
+    ///
+    /// `rejections` counts the rejected appends by cause: expired session, reused sequence, sequence gap, unexpected
+    /// log end, and stale fencing token.
+    pub(crate) fn process_responses(
         &mut self,
         checkers: &mut Checkers,
         expiry_ms: u64,
-        refusals: &mut [u64; 5],
+        rejections: &mut [u64; 5],
     ) -> Result<Vec<u64>, Violation> {
-        self.net.turn(Wait::No);
+        self.net.tick(Wait::No);
         let mut acknowledged = Vec::new();
-        for done in std::mem::take(&mut self.net.done) {
-            acknowledged.extend(self.done(done, checkers, expiry_ms, refusals)?);
+        for finished in std::mem::take(&mut self.net.finished) {
+            acknowledged.extend(self.on_response(finished, checkers, expiry_ms, rejections)?);
         }
 
         let now = self.net.io.clock().now;
         if now >= self.parked_until {
-            self.resume(now);
+            self.retry_session_appends(now);
         }
         Ok(acknowledged)
     }
@@ -212,86 +219,87 @@ impl Client {
     /// Returns whether the next request is due. If so, schedules the one after it.
     pub(crate) fn is_due(&mut self) -> bool {
         let now = self.net.io.clock().now;
-        let due = now >= self.next_at;
+        let due = now >= self.next_request_at;
         if due {
             let pause = Duration::from_nanos(self.random.between((0, 2 * self.interval_ns)));
-            self.next_at = self.next_at.max(now).after(pause);
+            self.next_request_at = self.next_request_at.max(now).after(pause);
         }
         due
     }
 
-    /// Sends the submitted requests and returns the time of the next turn. `asks` says whether new requests will
-    /// follow.
-    pub(crate) fn end_turn(&mut self, asks: bool) -> Option<Monotonic> {
+    /// Sends the submitted requests and returns the time of the next tick. `is_active` is whether the client will issue
+    /// new requests.
+    pub(crate) fn end_tick(&mut self, is_active: bool) -> Option<Monotonic> {
         let deadline = self.net.flush();
-        let own = asks.then_some(self.next_at);
-        let parked = self.sessions.values().any(|s| !s.parked.is_empty()).then_some(self.parked_until);
-        [own, parked, deadline].into_iter().flatten().min()
+        let next_request = is_active.then_some(self.next_request_at);
+        let next_retry =
+            self.sessions.values().any(|s| !s.awaiting_retry.is_empty()).then_some(self.parked_until);
+        [next_request, next_retry, deadline].into_iter().flatten().min()
     }
 
-    fn submit(&mut self, request: ClientRequest, asked: SentRequest) -> bool {
-        self.tag += 1;
-        let taken = self.net.submit(request.within(self.timeout), self.tag);
-        if taken {
-            self.asked.insert(self.tag, asked);
+    fn submit(&mut self, request: ClientRequest, sent: SentRequest) -> bool {
+        self.last_tag += 1;
+        let accepted = self.net.submit(request.within(self.timeout), self.last_tag);
+        if accepted {
+            self.pending.insert(self.last_tag, sent);
         }
-        taken
+        accepted
     }
 
-    fn ident(&mut self) -> AppendId {
-        self.number += 1;
-        AppendId { client: self.id, number: self.number, random: self.random.bits() }
+    fn new_append_id(&mut self) -> AppendId {
+        self.append_count += 1;
+        AppendId { client: self.id, number: self.append_count, random: self.random.bits() }
     }
 
     fn payload_len(&mut self, payload_max: usize) -> usize {
-        let most = match self.random.below(200) {
+        let max_len = match self.random.below(200) {
             0 => payload_max as u64,
             1..=3 => 72 << 10,
             4..=15 => 16 << 10,
             _ => 800,
         };
-        usize::try_from(self.random.between((0, most))).unwrap_or(0).min(payload_max).max(self.payload_min)
+        usize::try_from(self.random.between((0, max_len))).unwrap_or(0).min(payload_max).max(self.payload_min)
     }
 
-    /// Submits a plain append to the next partition in turn.
+    /// Submits a non-idempotent append to the next partition, round-robin.
     pub(crate) fn append(&mut self, partitions: u64, payload_max: usize, checkers: &Checkers) {
-        let partition = self.number % partitions;
-        let (ident, len) = (self.ident(), self.payload_len(payload_max));
-        let append = AwaitedAppend::plain(partition, ident, &checkers.history);
-        let request = ClientRequest::append(PartitionId(partition), ident.batch(len));
+        let partition = self.append_count % partitions;
+        let (append_id, len) = (self.new_append_id(), self.payload_len(payload_max));
+        let append = AwaitedAppend::non_idempotent(partition, append_id, &checkers.history);
+        let request = ClientRequest::append(PartitionId(partition), append_id.batch(len));
         self.submit(request, SentRequest::Append(append, true));
     }
 
     /// Submits a random new request.
-    pub(crate) fn ask(
+    pub(crate) fn submit_random_request(
         &mut self,
         partitions: u64,
         nodes: &[u64],
         payload_max: usize,
-        quiet: Option<u64>,
+        idle_partition: Option<u64>,
         checkers: &mut Checkers,
     ) {
         let partition = self.random.below(partitions);
         if self.random.below(400) == 0
-            && self.transfers
+            && self.requests_transfers
             && let Some(node) = self.random.pick(nodes).copied()
         {
             let drained = self.random.coin();
             self.submit(ClientRequest::drain(NodeId(node), drained), SentRequest::Drain);
             if !drained {
-                self.raise(node); // All nodes run the same version, so this changes nothing.
+                self.raise_feature_level(node); // All nodes run the same version, so this changes nothing.
             }
             return;
         }
         match self.random.below(40) {
-            0 => return self.ask_lease(checkers),
-            1 | 2 => return self.ask_key(nodes, checkers),
+            0 => return self.submit_lease_request(checkers),
+            1 | 2 => return self.submit_key_request(nodes, checkers),
             _ => {}
         }
-        if self.random.below(60) == 0 && self.tells_core {
-            return self.draw_core_command(partition, nodes);
+        if self.random.below(60) == 0 && self.sends_core_commands {
+            return self.send_random_core_command(partition, nodes);
         }
-        if quiet != Some(partition) && self.random.below(100) == 0 && self.transfers {
+        if idle_partition != Some(partition) && self.random.below(100) == 0 && self.requests_transfers {
             let to = self.random.pick(nodes).copied().filter(|_| self.random.coin()).map(NodeId);
             self.submit(
                 ClientRequest::transfer_leadership(PartitionId(partition), to),
@@ -300,107 +308,125 @@ impl Client {
             return;
         }
 
-        // A quiet partition gets only reads.
-        let kinds = if quiet == Some(partition) { (85, 99) } else { (0, 99) };
+        // A partition that is in an idle period gets only reads.
+        let kinds = if idle_partition == Some(partition) { (85, 99) } else { (0, 99) };
         match self.random.between(kinds) {
             0..=49 => {
-                let ident = self.ident();
+                let append_id = self.new_append_id();
                 let len = self.payload_len(payload_max);
-                let mut append = AwaitedAppend::plain(partition, ident, &checkers.history);
-                append.draw_conditions(&checkers.history);
+                let mut append = AwaitedAppend::non_idempotent(partition, append_id, &checkers.history);
+                append.randomize_conditions(&checkers.history);
                 append.fence = self.draw_fence().or(append.fence);
-                let payload = ident.batch(len);
+                let payload = append_id.batch(len);
                 let request = ClientRequest::append_with(PartitionId(partition), append.options(), payload);
                 self.submit(request, SentRequest::Append(append, true));
             }
-            50..=79 => self.ask_session(partition, checkers, payload_max),
-            80..=84 => self.repeat(partition),
-            _ => self.read(partition, nodes, checkers),
+            50..=79 => self.submit_session_append(partition, checkers, payload_max),
+            80..=84 => self.resend_acked(partition),
+            _ => self.submit_read(partition, nodes, checkers),
         }
     }
 
-    /// Sends an append to a random node other than `not`, which may lead now or soon.
-    pub(crate) fn append_beside(&mut self, partitions: u64, nodes: &[u64], not: u64, checkers: &Checkers) {
-        let others: Vec<u64> = nodes.iter().copied().filter(|node| *node != not).collect();
+    /// Sends an append to a random node other than `excluded`. The chosen node may be the leader now or soon.
+    pub(crate) fn append_to_other_node(
+        &mut self,
+        partitions: u64,
+        nodes: &[u64],
+        excluded: u64,
+        checkers: &Checkers,
+    ) {
+        let others: Vec<u64> = nodes.iter().copied().filter(|node| *node != excluded).collect();
         let Some(node) = self.random.pick(&others).copied() else { return };
         let partition = self.random.below(partitions);
-        let (ident, len) = (self.ident(), self.payload_len(4096));
-        let append = AwaitedAppend::plain(partition, ident, &checkers.history);
-        let request = ClientRequest::append(PartitionId(partition), ident.batch(len));
+        let (append_id, len) = (self.new_append_id(), self.payload_len(4096));
+        let append = AwaitedAppend::non_idempotent(partition, append_id, &checkers.history);
+        let request = ClientRequest::append(PartitionId(partition), append_id.batch(len));
         self.submit(request.at(Target::Node(NodeId(node))), SentRequest::Append(append, true));
     }
 
-    /// Handles an answer. Returns the partition if it acknowledged an append.
-    fn done(
+    /// Handles a response. Returns the partition if the response acknowledged an append.
+    fn on_response(
         &mut self,
-        done: FinishedRequest,
+        finished: FinishedRequest,
         checkers: &mut Checkers,
         expiry_ms: u64,
-        refusals: &mut [u64; 5],
+        rejections: &mut [u64; 5],
     ) -> Result<Option<u64>, Violation> {
-        let Some(asked) = self.asked.remove(&done.tag) else {
-            return broken(
+        let Some(sent) = self.pending.remove(&finished.tag) else {
+            return violated(
                 17,
-                format!("client {}: an answer to what was not asked, or was answered before", self.id),
+                format!(
+                    "client {}: a response to a request that was never sent or already had a response",
+                    self.id
+                ),
             );
         };
-        let believed = checkers.believes_clients();
-        let (history, commits) = checkers.clients();
-        match (asked, done.result) {
-            (SentRequest::Key(asked), result) => {
-                keys::answered(asked, result, checkers)?;
+        let checks_responses = checkers.checks_client_responses();
+        let (history, commits) = checkers.history_and_commits();
+        match (sent, finished.result) {
+            (SentRequest::Key(sent), result) => {
+                keys::on_response(sent, result, checkers)?;
                 Ok(None)
             }
             (SentRequest::Append(append, _), Ok(Reply::Appended { offsets, position, result })) => {
-                if believed {
-                    let granted = append.fence.filter(|fence| fence.resource.is_named());
-                    granted.map_or(Ok(()), |fence| checkers.holders.acked(fence))?;
-                    let (history, commits) = checkers.clients();
-                    history.acked(&append, &Appended::new(offsets, position, result), commits)?;
+                if checks_responses {
+                    let lease_fence = append.fence.filter(|fence| fence.resource.is_named());
+                    lease_fence.map_or(Ok(()), |fence| checkers.holders.check_granted(fence))?;
+                    let (history, commits) = checkers.history_and_commits();
+                    history.check_append(&append, &Appended::new(offsets, position, result), commits)?;
                 }
-                self.acknowledged(&append);
+                self.on_append_acked(&append);
                 Ok(Some(append.partition))
             }
-            (SentRequest::Append(append, first), Err(error)) => {
+            (SentRequest::Append(append, earlier_attempts_definite), Err(error)) => {
                 match &error {
                     Error::Unknown { .. } => history.outcomes.unknown += 1,
-                    _ => history.outcomes.refused += 1,
+                    _ => history.outcomes.rejected += 1,
                 }
-                self.failed(&append, first, &error, checkers, expiry_ms, refusals)?;
+                self.on_append_failed(
+                    &append,
+                    earlier_attempts_definite,
+                    &error,
+                    checkers,
+                    expiry_ms,
+                    rejections,
+                )?;
                 Ok(None)
             }
-            (SentRequest::Open { partition, key }, Ok(Reply::SessionOpened { session, position })) => {
-                history.opened(
+            (SentRequest::OpenSession { partition, key }, Ok(Reply::SessionOpened { session, position })) => {
+                history.check_session(
                     partition,
                     key,
-                    session.in_log().0,
+                    session.without_recovery_epoch().0,
                     position.generation.0,
                     commits,
                     expiry_ms,
                 )?;
-                if let Some(own) = self.sessions.get_mut(&partition) {
-                    own.opening = false;
-                    match own.id {
+                if let Some(client_session) = self.sessions.get_mut(&partition) {
+                    client_session.open_in_flight = false;
+                    match client_session.id {
                         // The session had expired, and this request opened a new one.
-                        Some(id) if id.in_log() < session.in_log() => own.restart(Some(session)),
+                        Some(id) if id.without_recovery_epoch() < session.without_recovery_epoch() => {
+                            client_session.restart(Some(session))
+                        }
                         Some(_) => {}
-                        None => own.id = Some(session),
+                        None => client_session.id = Some(session),
                     }
                 }
                 Ok(None)
             }
-            (SentRequest::Open { partition, .. }, Err(_)) => {
-                if let Some(own) = self.sessions.get_mut(&partition) {
-                    own.opening = false;
+            (SentRequest::OpenSession { partition, .. }, Err(_)) => {
+                if let Some(client_session) = self.sessions.get_mut(&partition) {
+                    client_session.open_in_flight = false;
                 }
                 Ok(None)
             }
             (SentRequest::Read(read), Ok(Reply::Records(records))) => {
-                history.read(&read, &records, commits)?;
+                history.check_read(&read, &records, commits)?;
                 Ok(None)
             }
-            (SentRequest::Read(read), Err(Error::Refused(refusal))) => {
-                checkers.refused(read.partition, &refusal)?;
+            (SentRequest::Read(read), Err(Error::Rejected(rejection))) => {
+                checkers.check_rejection(read.partition, &rejection)?;
                 Ok(None)
             }
             (SentRequest::Transfer(to), Ok(Reply::Admin(AdminReply::Transferred { leader, .. })))
@@ -408,113 +434,122 @@ impl Client {
             {
                 Ok(None)
             }
-            (SentRequest::Lease(asked), Ok(Reply::Appended { result, .. })) => {
-                if believed && let Ok(result) = result {
-                    self.answered(asked, &result, checkers)?;
+            (SentRequest::Lease(sent), Ok(Reply::Appended { result, .. })) => {
+                if checks_responses && let Ok(result) = result {
+                    self.on_lease_response(sent, &result, checkers)?;
                 }
                 Ok(None)
             }
             (
                 SentRequest::Read(_)
-                | SentRequest::Change
+                | SentRequest::MembershipChange
                 | SentRequest::Transfer(_)
                 | SentRequest::Drain
                 | SentRequest::Trim
-                | SentRequest::Core
+                | SentRequest::CoreCommand
                 | SentRequest::Lease(_),
                 Err(_),
             )
-            | (SentRequest::Core, Ok(Reply::Appended { .. }))
+            | (SentRequest::CoreCommand, Ok(Reply::Appended { .. }))
             | (SentRequest::Trim, Ok(Reply::Bounds(_)))
             | (SentRequest::Drain, Ok(Reply::Admin(AdminReply::Drained { .. })))
-            | (SentRequest::Raise, Ok(Reply::Admin(AdminReply::Raised { .. })) | Err(_))
             | (
-                SentRequest::Change,
+                SentRequest::RaiseFeatureLevel,
+                Ok(Reply::Admin(AdminReply::FeatureLevelRaised { .. })) | Err(_),
+            )
+            | (
+                SentRequest::MembershipChange,
                 Ok(Reply::Admin(
                     AdminReply::Reconfigured { .. } | AdminReply::Prepared | AdminReply::Forgotten,
                 )),
             ) => Ok(None),
-            (asked, Ok(reply)) => {
-                broken(17, format!("client {}: {asked:?} was answered with {reply:?}", self.id))
+            (sent, Ok(reply)) => {
+                violated(17, format!("client {}: {sent:?} was answered with {reply:?}", self.id))
             }
         }
     }
 
-    fn acknowledged(&mut self, append: &AwaitedAppend) {
+    fn on_append_acked(&mut self, append: &AwaitedAppend) {
         let Some((id, sequence)) = append.session else { return };
         let Some(session) = self.sessions.get_mut(&append.partition) else { return };
-        let own = session.open.get(&sequence).is_some_and(|entry| entry.append.ident == append.ident);
-        if !session.is(id) || !own {
+        let is_own_append =
+            session.unacked.get(&sequence).is_some_and(|entry| entry.append.append_id == append.append_id);
+        if !session.has_log_id(id) || !is_own_append {
             return; // The append was in another client's session, or in one that has expired since.
         }
-        session.parked.remove(&sequence);
-        if let Some(entry) = session.open.remove(&sequence) {
-            session.done.insert(sequence, entry);
-            if session.done.len() > REPEATS_KEPT {
-                session.done.pop_first();
+        session.awaiting_retry.remove(&sequence);
+        if let Some(entry) = session.unacked.remove(&sequence) {
+            session.acked.insert(sequence, entry);
+            if session.acked.len() > ACKED_APPENDS_RETAINED {
+                session.acked.pop_first();
             }
         }
     }
 
-    fn failed(
+    fn on_append_failed(
         &mut self,
         append: &AwaitedAppend,
-        first: bool,
+        earlier_attempts_definite: bool,
         error: &Error,
         checkers: &mut Checkers,
         expiry_ms: u64,
-        refusals: &mut [u64; 5],
-    ) -> Verdict {
+        rejections: &mut [u64; 5],
+    ) -> CheckResult {
         let Some((id, sequence)) = append.session else {
-            // Anything but "unknown" says that nothing was appended.
-            if let Error::Refused(error) = error {
-                refusals[3] += u64::from(matches!(error, RequestError::Mismatch { .. }));
-                refusals[4] += u64::from(matches!(error, RequestError::TokenTooOld { .. }));
+            // Any outcome other than "unknown" means that nothing was appended.
+            if let Error::Rejected(error) = error {
+                rejections[3] += u64::from(matches!(error, RequestError::Mismatch { .. }));
+                rejections[4] += u64::from(matches!(error, RequestError::TokenTooOld { .. }));
             }
-            return checkers.failed(append, error);
+            return checkers.check_append_error(append, error);
         };
         let partition = append.partition;
-        let own = self.sessions.get_mut(&partition).filter(|session| session.is(id));
-        let kept = own.as_ref().and_then(|session| session.open.get(&sequence));
-        let kept = kept.filter(|entry| entry.append.ident == append.ident);
-        let is_open = kept.is_some();
-        let mut refused = |which: usize| refusals[which] += 1;
+        let own_session = self.sessions.get_mut(&partition).filter(|session| session.has_log_id(id));
+        let pending_entry = own_session.as_ref().and_then(|session| session.unacked.get(&sequence));
+        let pending_entry = pending_entry.filter(|entry| entry.append.append_id == append.append_id);
+        let is_pending = pending_entry.is_some();
+        let mut count_rejection = |cause: usize| rejections[cause] += 1;
         match error {
-            Error::Refused(RequestError::SessionExpired) => {
-                refused(0);
-                checkers.commits_mut().expired(partition, id, expiry_ms)?;
-                if first {
-                    checkers.denied(append, &error.to_string())?;
+            Error::Rejected(RequestError::SessionExpired) => {
+                count_rejection(0);
+                checkers.commits_mut().check_session_expired(partition, id, expiry_ms)?;
+                if earlier_attempts_definite {
+                    checkers.record_not_appended(append, &error.to_string())?;
                 }
-                if let Some(session) = own {
+                if let Some(session) = own_session {
                     session.restart(None);
                 }
             }
-            Error::Refused(RequestError::SequenceReused { offset }) => {
-                refused(1);
-                checkers.commits_mut().reused(partition, (id, sequence), append.ident, offset.0)?;
-                checkers.denied(append, &error.to_string())?;
-                if let Some(session) = own.filter(|_| is_open) {
-                    session.open.remove(&sequence);
-                    session.parked.remove(&sequence);
+            Error::Rejected(RequestError::SequenceReused { offset }) => {
+                count_rejection(1);
+                checkers.commits_mut().check_sequence_reused(
+                    partition,
+                    (id, sequence),
+                    append.append_id,
+                    offset.0,
+                )?;
+                checkers.record_not_appended(append, &error.to_string())?;
+                if let Some(session) = own_session.filter(|_| is_pending) {
+                    session.unacked.remove(&sequence);
+                    session.awaiting_retry.remove(&sequence);
                 }
             }
             _ => {
-                if let Error::Refused(RequestError::SequenceGap { expected }) = error {
-                    refused(2);
-                    checkers.commits_mut().gap(partition, id, expected.0)?;
+                if let Error::Rejected(RequestError::SequenceGap { expected }) = error {
+                    count_rejection(2);
+                    checkers.commits_mut().check_sequence_gap(partition, id, expected.0)?;
                 }
-                if let Some(session) = own.filter(|_| is_open) {
-                    let forgotten = matches!(error, Error::Refused(RequestError::SequenceTooOld));
-                    ensure(12, !forgotten, || {
+                if let Some(session) = own_session.filter(|_| is_pending) {
+                    let is_too_old = matches!(error, Error::Rejected(RequestError::SequenceTooOld));
+                    ensure(12, !is_too_old, || {
                         format!(
                             "partition {partition}: session {id}: unacknowledged sequence {sequence} is too old"
                         )
                     })?;
-                    if let Some(entry) = session.open.get_mut(&sequence) {
-                        entry.unknown |= matches!(error, Error::Unknown { .. });
+                    if let Some(entry) = session.unacked.get_mut(&sequence) {
+                        entry.outcome_unknown |= matches!(error, Error::Unknown { .. });
                     }
-                    session.parked.insert(sequence);
+                    session.awaiting_retry.insert(sequence);
                 }
             }
         }

@@ -1,7 +1,8 @@
-//! The faults of a run. The world has its own plan, drawn for each seed with a subset of all faults (swarm testing).
-//! The driver injects further faults that need knowledge of the cluster. They give every seed a few recoveries.
+//! The fault schedule of a run. The simulated world has its own fault plan, which enables a random subset of its faults
+//! for each seed (swarm testing). The *driver*, which is the main loop of the run, injects further faults that require
+//! knowledge of the cluster, such as which node leads. These make sure that every seed goes through a few recoveries.
 
-use crate::{SimOptions, rot};
+use crate::{SimOptions, corruption};
 use std::time::Duration;
 use tidelog_sim::{CrashPoint, FaultPlan, Random, Rate, World};
 
@@ -15,53 +16,54 @@ pub(crate) const STALL_NS: (u64, u64) = (2 * SECOND, 6 * SECOND);
 pub(crate) enum InjectedFault {
     /// Power loss of one node.
     Crash,
-    /// Death of one process.
+    /// One process is killed.
     Kill,
-    /// Power loss of all nodes at one moment.
+    /// Power loss of all nodes at the same time.
     CrashAll,
-    /// Death of all processes at one moment.
+    /// All processes are killed at the same time.
     KillAll,
     /// Power loss of a leader.
     CrashLeader,
-    /// A leader's machine pauses for a few election time-outs, and resumes.
+    /// A leader's machine pauses for a few election timeouts and then resumes.
     PauseLeader,
-    /// A leader is cut off.
+    /// A leader is partitioned from all other nodes.
     IsolateLeader,
-    /// A follower is cut off for so long that its leader may remove the entries that it lacks.
+    /// A follower is partitioned for so long that its leader may remove the entries that the follower is missing.
     IsolateFollower,
-    /// A follower's disk stalls while it writes entries that no other follower got, and the leader that sent them is
-    /// deposed.
+    /// A follower's disk stalls while it writes entries that no other follower received, and the leader that sent them
+    /// is deposed.
     StallAndDepose,
-    /// A disk hangs for long, without an error.
+    /// A disk hangs for a long time without returning an error.
     HangDisk,
     /// A leader's disk hangs.
     HangLeaderDisk,
-    /// A disk becomes so slow that each write takes about a stall time-out, for long.
-    CrawlingDisk,
-    /// One process is asked to stop.
+    /// For a long time, a disk is so slow that each write takes about one stall timeout.
+    SlowDisk,
+    /// One process is stopped cleanly.
     Stop,
-    /// Power loss of one node before, inside or after one of its next operations on the disk.
+    /// Power loss of one node before, during or after one of its next disk operations.
     CrashAtOperation,
-    /// Bytes on disks are corrupted, within the limits of the fault atlas. See [`crate::rot`].
-    Damage,
-    /// A disk loses the end of a log that few nodes have. See [`crate::tail`].
+    /// Bytes on disks are corrupted, limited by the fault atlas to what the cluster can repair. See
+    /// [`crate::corruption`].
+    Corruption,
+    /// A disk loses a log tail that was not replicated to all voters. See [`crate::lone_tail_fault`].
     LoneTail,
-    /// A process dies on a full disk and restarts while the disk is still full. Later there is a little space, then
-    /// enough.
+    /// A process dies on a full disk and restarts while the disk is still full. Later the disk gets a little free
+    /// space, and finally its full capacity.
     RestartWhileFull,
-    /// Power loss of a node while it reopens its WAL. Injected at boots, not by the schedule.
-    CrashInOpening,
-    /// A node is started on a copy of its directory: see [`crate::run`]'s `identity`.
+    /// Power loss of a node during WAL recovery. Injected when the node boots, not by the schedule.
+    CrashInRecovery,
+    /// A node is started on a copy of its data directory. See the `identity` module of [`crate::run`].
     CopyDirectory,
-    /// A copy of a running node's directory is started beside it.
-    DoubleDirectory,
-    /// A node comes back with an empty disk, for a while.
+    /// A second process is started on a copy of a running node's data directory.
+    DuplicateDirectory,
+    /// A node temporarily restarts with an empty disk.
     WipeDirectory,
-    /// A WAL segment is missing when its node starts. See [`crate::run`]'s `segments`.
+    /// A WAL segment is missing when its node starts. See the `segments` module of [`crate::run`].
     LoseSegment,
-    /// A segment's file is shorter than it was when its node starts.
-    CutSegment,
-    /// An old segment, a sorted file or a summary is lost for good.
+    /// A segment file has been truncated when its node starts.
+    TruncateSegment,
+    /// An old segment, a sorted segment or a segment summary is lost permanently.
     LoseFile,
     /// Power loss of an initial member during the bootstrap. Injected at the first boots.
     CrashInBootstrap,
@@ -71,15 +73,15 @@ pub(crate) enum InjectedFault {
     RollBackDisk,
 }
 
-/// The faults that the schedule does not inject.
-const ELSEWHERE: [InjectedFault; 4] = [
-    InjectedFault::CrashInOpening,
+/// The faults that are injected at specific points of a run instead of by the schedule.
+const UNSCHEDULED_FAULTS: [InjectedFault; 4] = [
+    InjectedFault::CrashInRecovery,
     InjectedFault::CrashInBootstrap,
     InjectedFault::WipeInitialMember,
     InjectedFault::RollBackDisk,
 ];
 
-const BLOWS: [(InjectedFault, &str); 27] = [
+const FAULT_NAMES: [(InjectedFault, &str); 27] = [
     (InjectedFault::Crash, "driver: crash of one"),
     (InjectedFault::Kill, "driver: kill of one"),
     (InjectedFault::CrashAll, "driver: crash of all"),
@@ -91,18 +93,18 @@ const BLOWS: [(InjectedFault, &str); 27] = [
     (InjectedFault::StallAndDepose, "driver: stalled follower of a deposed leader"),
     (InjectedFault::HangDisk, "driver: disk hangs"),
     (InjectedFault::HangLeaderDisk, "driver: disk of a leader hangs"),
-    (InjectedFault::CrawlingDisk, "driver: disk crawls"),
+    (InjectedFault::SlowDisk, "driver: disk crawls"),
     (InjectedFault::Stop, "driver: clean stop"),
     (InjectedFault::CrashAtOperation, "driver: crash at an operation"),
-    (InjectedFault::Damage, "driver: damage"),
+    (InjectedFault::Corruption, "driver: damage"),
     (InjectedFault::LoneTail, "driver: a tail that few have"),
     (InjectedFault::RestartWhileFull, "driver: restart on a full disk"),
-    (InjectedFault::CrashInOpening, "driver: crash in opening"),
+    (InjectedFault::CrashInRecovery, "driver: crash in opening"),
     (InjectedFault::CopyDirectory, "driver: directory copied"),
-    (InjectedFault::DoubleDirectory, "driver: directory run twice"),
+    (InjectedFault::DuplicateDirectory, "driver: directory run twice"),
     (InjectedFault::WipeDirectory, "driver: directory wiped"),
     (InjectedFault::LoseSegment, "driver: segment lost"),
-    (InjectedFault::CutSegment, "driver: segment cut short"),
+    (InjectedFault::TruncateSegment, "driver: segment cut short"),
     (InjectedFault::LoseFile, "driver: old file lost for good"),
     (InjectedFault::CrashInBootstrap, "driver: crash in bootstrap"),
     (InjectedFault::WipeInitialMember, "driver: initial member wiped"),
@@ -110,161 +112,163 @@ const BLOWS: [(InjectedFault, &str); 27] = [
 ];
 
 impl InjectedFault {
-    /// Name in reports.
+    /// Returns the name of this fault in reports.
     pub(crate) fn name(self) -> &'static str {
-        BLOWS.iter().find(|(blow, _)| *blow == self).map_or("", |(_, name)| name)
+        FAULT_NAMES.iter().find(|(fault, _)| *fault == self).map_or("", |(_, name)| name)
     }
 
     /// Returns the names of all faults that the driver may inject.
     pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-        BLOWS.iter().map(|(_, name)| *name).chain(rot::names())
+        FAULT_NAMES.iter().map(|(_, name)| *name).chain(corruption::names())
     }
 }
 
-/// A run's schedule.
+/// The faults of one run: the world's plan, and the faults that the driver injects at fixed times.
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
     pub(crate) plan: FaultPlan,
-    /// The time at which the plan begins.
+    /// The time at which the world's fault plan takes effect.
     pub(crate) plan_from_ns: u64,
-    /// The driver's faults and their times.
-    pub(crate) blows: Vec<(u64, InjectedFault)>,
-    /// The range of the time for which a node stays down.
-    pub(crate) down_ns: (u64, u64),
-    /// Whether some boots end in a crash.
-    crashes_in_opening: bool,
+    /// The driver's faults, each with its time in nanoseconds.
+    pub(crate) faults: Vec<(u64, InjectedFault)>,
+    /// The range of the time for which a node stays down after its process ends.
+    pub(crate) downtime_ns: (u64, u64),
+    /// Whether some boots lose power during WAL recovery.
+    crashes_in_recovery: bool,
 }
 
 impl Schedule {
     /// Draws a random schedule.
     pub(crate) fn draw(options: &SimOptions, nodes: &[u64], random: &mut Random) -> Schedule {
-        let SimOptions { seed, seconds, damage, .. } = *options;
-        let mut blows = Vec::new();
-        // The first three end processes. Two more give the other kinds a place in short runs too.
+        let SimOptions { seed, seconds, corruption, .. } = *options;
+        let mut faults = Vec::new();
+        // The first three faults end processes. Two more are added, so that other kinds also occur in short runs.
         let count = random.between((3, 3 + seconds / 10)) + 2;
-        // Use a subset of the kinds. The absence of some faults lets others go further.
+        // Use a random subset of the kinds, because the absence of some faults lets others reach deeper states.
         let mut kinds: Vec<InjectedFault> =
-            BLOWS.iter().map(|(blow, _)| *blow).filter(|_| random.coin()).collect();
-        let crashes_in_opening = kinds.contains(&InjectedFault::CrashInOpening);
-        kinds.retain(|blow| !ELSEWHERE.contains(blow));
-        if damage && !kinds.contains(&InjectedFault::Damage) {
-            kinds.push(InjectedFault::Damage);
+            FAULT_NAMES.iter().map(|(fault, _)| *fault).filter(|_| random.coin()).collect();
+        let crashes_in_recovery = kinds.contains(&InjectedFault::CrashInRecovery);
+        kinds.retain(|fault| !UNSCHEDULED_FAULTS.contains(fault));
+        if corruption && !kinds.contains(&InjectedFault::Corruption) {
+            kinds.push(InjectedFault::Corruption);
         }
         for n in 0..count {
             let at = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
             let drawn = random.pick(&kinds).copied();
-            // The first three end processes, whatever the kinds.
-            let blow = match drawn {
-                Some(blow)
+            // The first three faults end processes, whichever kinds are enabled.
+            let fault = match drawn {
+                Some(fault)
                     if n >= 3
                         || !matches!(
-                            blow,
+                            fault,
                             InjectedFault::PauseLeader
                                 | InjectedFault::IsolateLeader
                                 | InjectedFault::IsolateFollower
                                 | InjectedFault::StallAndDepose
                                 | InjectedFault::HangDisk
                                 | InjectedFault::HangLeaderDisk
-                                | InjectedFault::CrawlingDisk
-                                | InjectedFault::Damage
+                                | InjectedFault::SlowDisk
+                                | InjectedFault::Corruption
                                 | InjectedFault::LoneTail
                                 | InjectedFault::CopyDirectory
-                                | InjectedFault::DoubleDirectory
+                                | InjectedFault::DuplicateDirectory
                                 | InjectedFault::WipeDirectory
                                 | InjectedFault::LoseSegment
-                                | InjectedFault::CutSegment
+                                | InjectedFault::TruncateSegment
                         ) =>
                 {
-                    blow
+                    fault
                 }
                 _ => *random
                     .pick(&[InjectedFault::Crash, InjectedFault::Kill])
                     .unwrap_or(&InjectedFault::Crash),
             };
-            blows.push((at, blow));
+            faults.push((at, fault));
         }
-        if kinds.contains(&InjectedFault::Damage) {
+        if kinds.contains(&InjectedFault::Corruption) {
             for _ in 0..random.between((1, 4)) {
-                blows.push((
+                faults.push((
                     random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
-                    InjectedFault::Damage,
+                    InjectedFault::Corruption,
                 ));
             }
         }
         if kinds.contains(&InjectedFault::LoneTail) {
-            // Add a few more, because each needs a moment without other faults.
+            // Add a few more, because each succeeds only if no other fault interferes.
             for _ in 0..random.between((1, 3)) {
-                blows.push((
+                faults.push((
                     random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
                     InjectedFault::LoneTail,
                 ));
             }
         }
-        // Every run pauses a leader. Otherwise leader leases and read rounds would hardly be tested.
-        blows.push((
+        // Every run pauses a leader. Otherwise leader leases and the quorum rounds that confirm reads would hardly be
+        // tested.
+        faults.push((
             random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
             InjectedFault::PauseLeader,
         ));
-        for blow in [
+        for fault in [
             InjectedFault::CopyDirectory,
-            InjectedFault::DoubleDirectory,
+            InjectedFault::DuplicateDirectory,
             InjectedFault::WipeDirectory,
             InjectedFault::LoseSegment,
-            InjectedFault::CutSegment,
+            InjectedFault::TruncateSegment,
         ] {
-            if kinds.contains(&blow) {
-                blows.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), blow));
+            if kinds.contains(&fault) {
+                faults.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), fault));
             }
         }
         if kinds.contains(&InjectedFault::LoseFile) {
-            // Late in the run, when there are old files.
+            // Inject it late in the run, when old files exist.
             let end = (seconds * SECOND).max(3 * SECOND);
-            blows.push((random.between((2 * end / 3, end)), InjectedFault::LoseFile));
+            faults.push((random.between((2 * end / 3, end)), InjectedFault::LoseFile));
         }
         if kinds.contains(&InjectedFault::RestartWhileFull) {
             for _ in 0..random.between((1, 3)) {
                 let at = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
-                blows.push((at, InjectedFault::RestartWhileFull));
+                faults.push((at, InjectedFault::RestartWhileFull));
             }
         }
         if nodes.len() >= 5 {
-            // Only with five nodes can a leader and one follower be cut off while the rest is a quorum.
-            blows.push((
+            // Only with five nodes can a leader and one follower be partitioned away while the rest still form a
+            // quorum.
+            faults.push((
                 random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
                 InjectedFault::StallAndDepose,
             ));
         }
-        blows.sort_unstable();
+        faults.sort_unstable();
         Schedule {
-            plan: FaultPlan::draw(seed, nodes),
+            plan: FaultPlan::from_seed(seed, nodes),
             plan_from_ns: if random.coin() { 0 } else { 2 * SECOND },
-            blows,
-            down_ns: (10_000_000, random.between((100_000_000, 3 * SECOND))),
-            crashes_in_opening,
+            faults,
+            downtime_ns: (10_000_000, random.between((100_000_000, 3 * SECOND))),
+            crashes_in_recovery,
         }
     }
 
-    /// Adds faults to the first half of a run, so that their consequences still meet other faults.
-    pub(crate) fn add_early(&mut self, blows: &[InjectedFault], seconds: u64, random: &mut Random) {
-        for blow in blows {
+    /// Adds faults to the first half of a run, so that their consequences overlap with later faults.
+    pub(crate) fn add_early(&mut self, faults: &[InjectedFault], seconds: u64, random: &mut Random) {
+        for fault in faults {
             let at = random.between((2 * SECOND, (seconds * SECOND / 2).max(3 * SECOND)));
-            self.blows.push((at, *blow));
+            self.faults.push((at, *fault));
         }
-        self.blows.sort_unstable();
+        self.faults.sort_unstable();
     }
 
-    /// Begins the run with a lost log tail. That takes seconds and any other fault spoils it, so the others are
-    /// delayed.
-    pub(crate) fn begin_with_tail(&mut self) {
+    /// Begins the run with the loss of a log tail. That fault takes seconds and any other fault would disrupt it, so
+    /// the others are delayed.
+    pub(crate) fn begin_with_lone_tail(&mut self) {
         const TAIL_AT_NS: u64 = 3 * SECOND / 2;
         const OTHERS_FROM_NS: u64 = 6 * SECOND;
-        self.blows.iter_mut().for_each(|(at, _)| *at = (*at).max(OTHERS_FROM_NS + *at / 3));
-        self.blows.insert(0, (TAIL_AT_NS, InjectedFault::LoneTail));
+        self.faults.iter_mut().for_each(|(at, _)| *at = (*at).max(OTHERS_FROM_NS + *at / 3));
+        self.faults.insert(0, (TAIL_AT_NS, InjectedFault::LoneTail));
         self.plan_from_ns = OTHERS_FROM_NS;
     }
 
-    /// How long a follower is cut off.
-    pub(crate) fn absence(random: &mut Random) -> u64 {
+    /// Draws how long a follower is partitioned, in nanoseconds.
+    pub(crate) fn draw_isolation_ns(random: &mut Random) -> u64 {
         random.between((2 * SECOND, 8 * SECOND))
     }
 
@@ -274,55 +278,55 @@ impl Schedule {
         Schedule {
             plan: FaultPlan::none(),
             plan_from_ns: 0,
-            blows: Vec::new(),
-            down_ns: (SECOND, SECOND),
-            crashes_in_opening: false,
+            faults: Vec::new(),
+            downtime_ns: (SECOND, SECOND),
+            crashes_in_recovery: false,
         }
     }
 
     /// Sets an alarm in the world for each fault. Fault `n` gets the tag `n`.
-    pub(crate) fn arm(&self, world: &World) {
-        for (n, (at, _)) in (0u64..).zip(&self.blows) {
-            world.alarm(*at, n);
+    pub(crate) fn set_alarms(&self, world: &World) {
+        for (n, (at, _)) in (0u64..).zip(&self.faults) {
+            world.set_alarm(*at, n);
         }
     }
 
-    /// Draws one of the next `within` disk operations, and the moment of the crash.
-    pub(crate) fn crash_point(random: &mut Random, within: u64) -> (u64, CrashPoint) {
+    /// Draws one of the next `within` disk operations, and whether the crash comes before, during or after it.
+    pub(crate) fn draw_crash_point(random: &mut Random, within: u64) -> (u64, CrashPoint) {
         let moment = *random
             .pick(&[CrashPoint::Before, CrashPoint::Inside, CrashPoint::After])
             .unwrap_or(&CrashPoint::Inside);
         (random.below(within), moment)
     }
 
-    /// Draws whether a boot ends in a crash, and where.
-    pub(crate) fn crash_in_opening(&self, random: &mut Random) -> Option<(u64, CrashPoint)> {
-        (self.crashes_in_opening && random.below(3) == 0).then(|| Schedule::crash_point(random, 24))
+    /// Draws whether a boot loses power during WAL recovery, and at which disk operation.
+    pub(crate) fn draw_crash_in_recovery(&self, random: &mut Random) -> Option<(u64, CrashPoint)> {
+        (self.crashes_in_recovery && random.below(3) == 0).then(|| Schedule::draw_crash_point(random, 24))
     }
 
     /// Returns the longest time for which an operation may still stall after the faults end.
     pub(crate) fn stall_max_ns(&self) -> u64 {
-        let drawn = if self.plan.disk.stall == Rate::NEVER { 0 } else { self.plan.disk.stall_ns.1 };
-        let dealt = self.blows.iter().any(|(_, blow)| *blow == InjectedFault::StallAndDepose);
-        drawn.max(if dealt { STALL_NS.1 } else { 0 })
+        let planned_ns = if self.plan.disk.stall == Rate::NEVER { 0 } else { self.plan.disk.stall_ns.1 };
+        let injects_stall = self.faults.iter().any(|(_, fault)| *fault == InjectedFault::StallAndDepose);
+        planned_ns.max(if injects_stall { STALL_NS.1 } else { 0 })
     }
 
-    /// How long a disk hangs or crawls: seconds mostly, and now and then minutes.
-    pub(crate) fn hang(random: &mut Random) -> Duration {
-        let most = if random.below(8) == 0 { 120 * SECOND } else { 20 * SECOND };
-        Duration::from_nanos(random.between((5 * SECOND, most)))
+    /// Draws how long a disk hangs or is slow: usually seconds, and occasionally minutes.
+    pub(crate) fn draw_hang(random: &mut Random) -> Duration {
+        let max = if random.below(8) == 0 { 120 * SECOND } else { 20 * SECOND };
+        Duration::from_nanos(random.between((5 * SECOND, max)))
     }
 
-    /// Draws a slowdown factor with which a write takes about a stall time-out.
+    /// Draws a slowdown factor with which a write takes about one stall timeout.
     pub(crate) fn draw_slowdown(random: &mut Random) -> u64 {
         random.between((200, 1_500))
     }
 
     /// Draws how long a leader is unreachable. Sometimes this is long enough for clients to switch to a new leader and
     /// commit there.
-    pub(crate) fn pause(random: &mut Random, election_timeout: Duration) -> Duration {
+    pub(crate) fn draw_pause(random: &mut Random, election_timeout: Duration) -> Duration {
         let timeout = u64::try_from(election_timeout.as_nanos()).unwrap_or(SECOND);
-        let most = if random.coin() { 6 } else { 24 };
-        Duration::from_nanos(random.between((timeout, most * timeout)))
+        let max = if random.coin() { 6 } else { 24 };
+        Duration::from_nanos(random.between((timeout, max * timeout)))
     }
 }

@@ -1,8 +1,8 @@
-//! Histories of operations on the key space, checked by an external linearizability checker (`todc-utils`, after Wing
-//! and Gong, with the cache of Lowe).
+//! Histories of operations on the consistent core's key-value store, checked by an external linearizability checker
+//! (`todc-utils`, which implements the algorithm of Wing and Gong with Lowe's cache).
 //!
-//! The search takes exponential time in the number of overlapping operations. So a history is short and has few changes
-//! of unknown outcome. When it is full, another key is used.
+//! The search takes time exponential in the number of overlapping operations, so each history is kept short and has few
+//! changes of unknown outcome. When a history is full, clients move on to another key.
 
 use std::collections::BTreeMap;
 use todc_utils::linearizability::WGLChecker;
@@ -17,11 +17,11 @@ const UNKNOWN_MAX: usize = 5;
 /// A value, as a number that no other change writes. 0 means that the key is absent.
 pub(crate) type Value = u64;
 
-/// An operation that was called.
+/// Identifies a recorded call by the number of its key and its index in that key's history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Call {
     key: usize,
-    at: usize,
+    index: usize,
 }
 
 /// A request on a key.
@@ -43,13 +43,13 @@ pub(crate) enum KeyRequest {
 pub(crate) enum KeyOutcome {
     /// The key has this value and version. Both are 0 if it is absent.
     Found(Value, u64),
-    /// The change was made. Holds the key's new version, or `None` if it was deleted.
+    /// The change was applied. Holds the key's new version, or `None` if the key was deleted.
     Changed(Option<u64>),
-    /// The change was not made: the key has this version.
+    /// The change was rejected, because the key has this version.
     Conflict(u64),
     /// The change may take effect at any time, or never.
     Unknown,
-    /// Nothing was done, and will not be.
+    /// The request had no effect and never will.
     Failed,
 }
 
@@ -68,27 +68,28 @@ impl KeyHistories {
     }
 
     /// Records the call of an operation on a key.
-    pub(crate) fn call(&mut self, key: usize, asked: KeyRequest) -> Call {
-        Call { key, at: self.0[key].call(asked) }
+    pub(crate) fn call(&mut self, key: usize, request: KeyRequest) -> Call {
+        Call { key, index: self.0[key].call(request) }
     }
 
-    /// Records the answer to a call. A call without an answer has an unknown outcome.
-    pub(crate) fn answer(&mut self, call: Call, told: KeyOutcome) {
-        self.0[call.key].answer(call.at, told);
+    /// Records the response to a call. A call without a response has an unknown outcome.
+    pub(crate) fn respond(&mut self, call: Call, outcome: KeyOutcome) {
+        self.0[call.key].respond(call.index, outcome);
     }
 
-    /// Operations in all histories.
+    /// Returns the number of operations in all histories.
     pub(crate) fn operations(&self) -> usize {
-        self.0.iter().map(|history| history.asked.len()).sum()
+        self.0.iter().map(|history| history.requests.len()).sum()
     }
 
-    /// Whether each history has an order of its operations, within their times, that explains all answers.
+    /// Checks that each history is linearizable: some order of its operations, consistent with their call and response
+    /// times, explains all responses.
     ///
     /// # Errors
-    /// The history that has none.
-    pub(crate) fn judge(&self) -> Result<(), String> {
+    /// Describes the first history that is not linearizable.
+    pub(crate) fn check_linearizable(&self) -> Result<(), String> {
         match self.0.iter().position(|history| !history.is_linearizable()) {
-            Some(key) => Err(format!("no order explains what was told of key {key}: {:?}", self.0[key])),
+            Some(key) => Err(format!("the history of key {key} is not linearizable: {:?}", self.0[key])),
             None => Ok(()),
         }
     }
@@ -96,53 +97,55 @@ impl KeyHistories {
 
 #[derive(Clone, Default, Debug)]
 struct KeyHistory {
-    asked: Vec<KeyRequest>,
-    told: BTreeMap<usize, KeyOutcome>,
-    /// Calls and answers in time order, as (operation, is an answer).
+    requests: Vec<KeyRequest>,
+    outcomes: BTreeMap<usize, KeyOutcome>,
+    /// Calls and responses in time order, as (operation index, is a response).
     events: Vec<(usize, bool)>,
     /// The value of each version that a client has seen.
     versions: BTreeMap<u64, Value>,
 }
 
 impl KeyHistory {
-    fn call(&mut self, asked: KeyRequest) -> usize {
-        self.asked.push(asked);
-        self.events.push((self.asked.len() - 1, false));
-        self.asked.len() - 1
+    fn call(&mut self, request: KeyRequest) -> usize {
+        self.requests.push(request);
+        self.events.push((self.requests.len() - 1, false));
+        self.requests.len() - 1
     }
 
-    fn answer(&mut self, at: usize, told: KeyOutcome) {
-        let version = match (told, self.asked[at]) {
+    fn respond(&mut self, index: usize, outcome: KeyOutcome) {
+        let version = match (outcome, self.requests[index]) {
             (KeyOutcome::Found(value, version), _) => Some((version, value)),
             (KeyOutcome::Changed(Some(version)), KeyRequest::Change { to, .. }) => Some((version, to)),
             _ => None,
         };
         self.versions.extend(version.filter(|(version, _)| *version > 0));
-        self.told.insert(at, told);
-        self.events.push((at, true));
+        self.outcomes.insert(index, outcome);
+        self.events.push((index, true));
     }
 
-    /// Whether another key is to be used from now on.
+    /// Whether this history has reached its limits, so that clients must use another key from now on.
     fn is_full(&self) -> bool {
-        let unknown = self.told.values().filter(|told| **told == KeyOutcome::Unknown).count();
-        self.asked.len() >= OPERATIONS_MAX || unknown >= UNKNOWN_MAX
+        let unknown = self.outcomes.values().filter(|outcome| **outcome == KeyOutcome::Unknown).count();
+        self.requests.len() >= OPERATIONS_MAX || unknown >= UNKNOWN_MAX
     }
 
     fn is_linearizable(&self) -> bool {
-        let operation = |at: usize| {
-            let value = |version: u64| match version {
+        let operation = |index: usize| {
+            let value_at = |version: u64| match version {
                 0 => Some(0),
                 _ => self.versions.get(&version).copied(),
             };
-            let told = self.told.get(&at).copied().unwrap_or(KeyOutcome::Unknown);
-            match (self.asked[at], told) {
+            let outcome = self.outcomes.get(&index).copied().unwrap_or(KeyOutcome::Unknown);
+            match (self.requests[index], outcome) {
                 (_, KeyOutcome::Failed) | (KeyRequest::Get, KeyOutcome::Unknown) => None,
                 (KeyRequest::Get, KeyOutcome::Found(found, _)) => Some(Operation::Got(found)),
-                (KeyRequest::Change { to, expected }, told) => {
+                (KeyRequest::Change { to, expected }, outcome) => {
                     // A version that no client has seen stands for a value that no operation uses.
-                    let expected = expected.map(|version| value(version).unwrap_or(Value::MAX));
-                    Some(match told {
-                        KeyOutcome::Conflict(now) => Operation::Conflicted { expected, now: value(now) },
+                    let expected = expected.map(|version| value_at(version).unwrap_or(Value::MAX));
+                    Some(match outcome {
+                        KeyOutcome::Conflict(current_version) => {
+                            Operation::Conflicted { expected, current: value_at(current_version) }
+                        }
                         KeyOutcome::Unknown => Operation::MayHaveChanged { to, expected },
                         _ => Operation::Changed { to, expected },
                     })
@@ -150,16 +153,19 @@ impl KeyHistory {
                 (KeyRequest::Get, _) => Some(Operation::Impossible),
             }
         };
-        let operations: Vec<Option<Operation>> = (0..self.asked.len()).map(operation).collect();
-        let ends = |at: usize| !matches!(self.told.get(&at), None | Some(KeyOutcome::Unknown));
-        let within = self.events.iter().filter(|(at, answer)| !answer || ends(*at)).copied();
-        // An operation that may take effect at any later time gets its answer after all others.
-        let open = (0..self.asked.len()).filter(|at| !ends(*at)).map(|at| (at, true));
-        let actions: Vec<_> = within
-            .chain(open)
-            .filter_map(|(at, answer)| {
-                let operation = operations[at]?;
-                Some((at, if answer { Action::Response(operation) } else { Action::Call(operation) }))
+        let operations: Vec<Option<Operation>> = (0..self.requests.len()).map(operation).collect();
+        let has_outcome =
+            |index: usize| !matches!(self.outcomes.get(&index), None | Some(KeyOutcome::Unknown));
+        let observed =
+            self.events.iter().filter(|(index, is_response)| !is_response || has_outcome(*index)).copied();
+        // An operation that may take effect at any later time gets its response after all others.
+        let deferred =
+            (0..self.requests.len()).filter(|index| !has_outcome(*index)).map(|index| (index, true));
+        let actions: Vec<_> = observed
+            .chain(deferred)
+            .filter_map(|(index, is_response)| {
+                let operation = operations[index]?;
+                Some((index, if is_response { Action::Response(operation) } else { Action::Call(operation) }))
             })
             .collect();
         actions.is_empty() || WGLChecker::<KeyModel>::is_linearizable(History::from_actions(actions))
@@ -171,7 +177,7 @@ impl KeyHistory {
 enum Operation {
     Got(Value),
     Changed { to: Value, expected: Option<Value> },
-    Conflicted { expected: Option<Value>, now: Option<Value> },
+    Conflicted { expected: Option<Value>, current: Option<Value> },
     MayHaveChanged { to: Value, expected: Option<Value> },
     Impossible,
 }
@@ -192,8 +198,8 @@ impl Specification for KeyModel {
         match operation {
             Operation::Got(found) => (found == state, *state),
             Operation::Changed { to, expected } => (matches(expected), *to),
-            Operation::Conflicted { expected, now } => {
-                (!matches(expected) && now.is_none_or(|now| now == *state), *state)
+            Operation::Conflicted { expected, current } => {
+                (!matches(expected) && current.is_none_or(|current| current == *state), *state)
             }
             Operation::MayHaveChanged { to, expected } => {
                 (true, if matches(expected) { *to } else { *state })
@@ -210,53 +216,67 @@ mod tests {
     const PUT: fn(Value) -> KeyRequest = |to| KeyRequest::Change { to, expected: None };
 
     /// Builds a history of operations that do not overlap.
-    fn in_turn(steps: &[(KeyRequest, KeyOutcome)]) -> KeyHistory {
+    fn sequential_history(steps: &[(KeyRequest, KeyOutcome)]) -> KeyHistory {
         let mut history = KeyHistory::default();
-        for (asked, told) in steps {
-            let at = history.call(*asked);
-            history.answer(at, *told);
+        for (request, outcome) in steps {
+            let at = history.call(*request);
+            history.respond(at, *outcome);
         }
         history
     }
 
     #[test]
-    fn answers_that_contradict_each_other_are_found() {
+    fn contradictory_responses_are_not_linearizable() {
         let put = (PUT(1), KeyOutcome::Changed(Some(10)));
-        let judged = |more: &[(KeyRequest, KeyOutcome)]| in_turn(&[&[put], more].concat()).is_linearizable();
-        assert!(judged(&[(KeyRequest::Get, KeyOutcome::Found(1, 10))]));
-        assert!(!judged(&[(KeyRequest::Get, KeyOutcome::Found(0, 0))]), "a stale read");
+        let is_linearizable_with = |steps: &[(KeyRequest, KeyOutcome)]| {
+            sequential_history(&[&[put], steps].concat()).is_linearizable()
+        };
+        assert!(is_linearizable_with(&[(KeyRequest::Get, KeyOutcome::Found(1, 10))]));
+        assert!(!is_linearizable_with(&[(KeyRequest::Get, KeyOutcome::Found(0, 0))]), "a stale read");
         let second = KeyRequest::Change { to: 2, expected: Some(10) };
-        assert!(judged(&[
+        assert!(is_linearizable_with(&[
             (second, KeyOutcome::Changed(Some(11))),
             (KeyRequest::Get, KeyOutcome::Found(2, 11))
         ]));
-        assert!(!judged(&[(second, KeyOutcome::Conflict(10))]), "it has the version that was expected");
+        assert!(
+            !is_linearizable_with(&[(second, KeyOutcome::Conflict(10))]),
+            "conflict although the key has the expected version"
+        );
         let twice = [(second, KeyOutcome::Changed(Some(11))), (second, KeyOutcome::Changed(Some(12)))];
-        assert!(!judged(&twice), "two that both replace the same version");
-        assert!(judged(&[(PUT(0), KeyOutcome::Changed(None)), (KeyRequest::Get, KeyOutcome::Found(0, 0))]));
-        assert!(!judged(&[(PUT(0), KeyOutcome::Changed(None)), (KeyRequest::Get, KeyOutcome::Found(1, 10))]));
+        assert!(!is_linearizable_with(&twice), "two changes replace the same version");
+        assert!(is_linearizable_with(&[
+            (PUT(0), KeyOutcome::Changed(None)),
+            (KeyRequest::Get, KeyOutcome::Found(0, 0))
+        ]));
+        assert!(!is_linearizable_with(&[
+            (PUT(0), KeyOutcome::Changed(None)),
+            (KeyRequest::Get, KeyOutcome::Found(1, 10))
+        ]));
     }
 
     #[test]
-    fn a_change_of_an_unknown_outcome_takes_effect_at_any_later_time_or_never() {
+    fn change_with_unknown_outcome_takes_effect_later_or_never() {
         let unknown = (PUT(7), KeyOutcome::Unknown);
         let got = |value, version| (KeyRequest::Get, KeyOutcome::Found(value, version));
-        assert!(in_turn(&[unknown, got(0, 0), got(7, 5), got(7, 5)]).is_linearizable());
-        assert!(in_turn(&[unknown, got(0, 0), got(0, 0)]).is_linearizable());
-        assert!(!in_turn(&[unknown, got(7, 5), got(0, 0)]).is_linearizable(), "and not back");
-        assert!(!in_turn(&[(PUT(7), KeyOutcome::Failed), got(7, 5)]).is_linearizable());
+        assert!(sequential_history(&[unknown, got(0, 0), got(7, 5), got(7, 5)]).is_linearizable());
+        assert!(sequential_history(&[unknown, got(0, 0), got(0, 0)]).is_linearizable());
+        assert!(
+            !sequential_history(&[unknown, got(7, 5), got(0, 0)]).is_linearizable(),
+            "a change cannot be undone"
+        );
+        assert!(!sequential_history(&[(PUT(7), KeyOutcome::Failed), got(7, 5)]).is_linearizable());
     }
 
     #[test]
-    fn what_overlaps_may_come_in_either_order() {
+    fn overlapping_changes_may_apply_in_either_order() {
         let mut history = KeyHistory::default();
         let calls = [history.call(PUT(1)), history.call(PUT(2))];
-        calls.iter().zip([20, 10]).for_each(|(at, v)| history.answer(*at, KeyOutcome::Changed(Some(v))));
+        calls.iter().zip([20, 10]).for_each(|(at, v)| history.respond(*at, KeyOutcome::Changed(Some(v))));
         let read = history.call(KeyRequest::Get);
-        history.answer(read, KeyOutcome::Found(1, 20));
+        history.respond(read, KeyOutcome::Found(1, 20));
         assert!(history.is_linearizable());
         let again = history.call(KeyRequest::Get);
-        history.answer(again, KeyOutcome::Found(2, 10));
+        history.respond(again, KeyOutcome::Found(2, 10));
         assert!(!history.is_linearizable());
     }
 }

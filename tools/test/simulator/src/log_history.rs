@@ -1,8 +1,8 @@
 //! Appends and linearizable reads of one partition, checked by an external linearizability checker (`todc-utils`).
 //!
-//! The model is a log: an append adds the next entry, and a read says where the log ends. Any part of a linearizable
-//! history is linearizable. So the history is judged in windows, and of many reads at the same time only a few are
-//! kept. That bounds the search, which therefore needs no time limit and always comes to a verdict.
+//! The model is a log: an append adds the next entry, and a read returns the index at which the log ends. Any subset of
+//! a linearizable history is linearizable, so the history is checked in windows, and only a few of many concurrent
+//! reads are included. That bounds the search, which therefore needs no time limit and always reaches a result.
 
 use std::collections::BTreeMap;
 use todc_utils::linearizability::WGLChecker;
@@ -14,19 +14,19 @@ const WINDOW: usize = 128;
 /// The maximum number of overlapping reads in a window. The search may try every subset of them.
 const READS_MAX: usize = 5;
 
-/// An operation with the times of its call and of its answer, by one clock for all.
+/// An operation with the times of its call and its response. All operations use the same clock.
 #[derive(Clone, Copy, Debug)]
 struct TimedOperation {
     operation: Operation,
-    called: u64,
-    answered: u64,
+    called_at: u64,
+    responded_at: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Operation {
-    /// The entry got this index.
+    /// An append whose entry was assigned this index.
     Appended(u64),
-    /// The log ended at this index.
+    /// A read that saw the log end at this index.
     Read(u64),
 }
 
@@ -34,79 +34,94 @@ enum Operation {
 #[derive(Clone, Default, Debug)]
 pub(crate) struct LogHistory {
     operations: Vec<TimedOperation>,
-    /// The entries that several appends share, by index.
+    /// The entries into which the leader packed several appends, by index.
     packed: BTreeMap<u64, TimedOperation>,
 }
 
 impl LogHistory {
-    /// An append was acknowledged at `index`.
-    pub(crate) fn appended(&mut self, called: u64, answered: u64, index: u64) {
-        self.operations.push(TimedOperation { operation: Operation::Appended(index), called, answered });
+    /// Records that an append was acknowledged at `index`.
+    pub(crate) fn record_append(&mut self, called_at: u64, responded_at: u64, index: u64) {
+        self.operations.push(TimedOperation {
+            operation: Operation::Appended(index),
+            called_at,
+            responded_at,
+        });
     }
 
-    /// One of the appends of the entry `index` was acknowledged. They take effect at one moment, within the times of each.
-    pub(crate) fn packed(&mut self, called: u64, answered: u64, index: u64) {
+    /// Records that one of the appends packed into entry `index` was acknowledged. They all take effect at the same
+    /// moment, which must lie between the call and the response of each.
+    pub(crate) fn record_packed_append(&mut self, called_at: u64, responded_at: u64, index: u64) {
         let operation = Operation::Appended(index);
-        let entry = self.packed.entry(index).or_insert(TimedOperation { operation, called, answered });
-        (entry.called, entry.answered) = (entry.called.max(called), entry.answered.min(answered));
+        let entry = self.packed.entry(index).or_insert(TimedOperation { operation, called_at, responded_at });
+        (entry.called_at, entry.responded_at) =
+            (entry.called_at.max(called_at), entry.responded_at.min(responded_at));
     }
 
-    /// A read that promises to be linearizable showed the log up to `end`.
-    pub(crate) fn read(&mut self, called: u64, answered: u64, end: u64) {
-        self.operations.push(TimedOperation { operation: Operation::Read(end), called, answered });
+    /// Records that a linearizable read saw the log end at index `end`.
+    pub(crate) fn record_read(&mut self, called_at: u64, responded_at: u64, end: u64) {
+        self.operations.push(TimedOperation { operation: Operation::Read(end), called_at, responded_at });
     }
 
-    /// Whether each window has an order of its operations, within their times, that explains all answers.
+    /// Checks that each window is linearizable: some order of its operations, consistent with their call and response
+    /// times, explains all responses.
     ///
     /// # Errors
-    /// The window that has none.
-    pub(crate) fn judge(&self) -> Result<(), String> {
-        if let Some(entry) = self.packed.values().find(|entry| entry.called > entry.answered) {
+    /// Describes the first window that is not linearizable.
+    pub(crate) fn check_linearizable(&self) -> Result<(), String> {
+        if let Some(entry) = self.packed.values().find(|entry| entry.called_at > entry.responded_at) {
             return Err(format!("an entry was acknowledged before one of its appends was called: {entry:?}"));
         }
-        let mut all = Vec::from_iter(self.operations.iter().chain(self.packed.values()).copied());
-        // A stale read shows beside the appends that were answered just before it was called.
-        all.sort_by_key(|timed| match timed.operation {
-            Operation::Appended(_) => timed.answered,
-            Operation::Read(_) => timed.called,
+        let mut operations = Vec::from_iter(self.operations.iter().chain(self.packed.values()).copied());
+        // Sort each read next to the appends that completed just before it was called, so that a stale read shares a
+        // window with the appends that expose it.
+        operations.sort_by_key(|timed| match timed.operation {
+            Operation::Appended(_) => timed.responded_at,
+            Operation::Read(_) => timed.called_at,
         });
-        let mut windows = (0..all.len()).step_by(WINDOW / 2).map(|at| &all[at..all.len().min(at + WINDOW)]);
+        let mut windows = (0..operations.len())
+            .step_by(WINDOW / 2)
+            .map(|at| &operations[at..operations.len().min(at + WINDOW)]);
         match windows.find(|window| !is_linearizable(window)) {
-            Some(window) => Err(format!("no order explains these appends and reads: {window:?}")),
+            Some(window) => Err(format!("these appends and reads are not linearizable: {window:?}")),
             None => Ok(()),
         }
     }
 }
 
 fn is_linearizable(window: &[TimedOperation]) -> bool {
-    let (mut kept, mut reading, mut acknowledged) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let (mut included, mut open_read_ends, mut acknowledged) = (Vec::new(), Vec::new(), BTreeMap::new());
     for timed in window {
         match timed.operation {
             Operation::Appended(index) => drop(acknowledged.insert(index, true)),
             Operation::Read(end) => {
-                reading.retain(|answered| *answered >= timed.called);
-                if reading.len() == READS_MAX {
+                open_read_ends.retain(|responded_at| *responded_at >= timed.called_at);
+                if open_read_ends.len() == READS_MAX {
                     continue;
                 }
-                reading.push(timed.answered);
+                open_read_ends.push(timed.responded_at);
                 acknowledged.entry(end).or_insert(false);
             }
         }
-        kept.push(*timed);
+        included.push(*timed);
     }
-    // An entry that only reads have shown may have been appended at any time.
-    let unknown = acknowledged.iter().filter(|(_, is)| !**is).map(|(index, _)| Operation::Appended(*index));
-    kept.extend(unknown.map(|operation| TimedOperation { operation, called: 0, answered: u64::MAX }));
-    // The model's log has only the entries that the window names.
-    let places: BTreeMap<u64, u64> = acknowledged.into_keys().zip(1..).collect();
+    // An entry that was only seen by reads may have been appended at any time.
+    let unknown =
+        acknowledged.iter().filter(|(_, is_acked)| !**is_acked).map(|(index, _)| Operation::Appended(*index));
+    included.extend(unknown.map(|operation| TimedOperation {
+        operation,
+        called_at: 0,
+        responded_at: u64::MAX,
+    }));
+    // The model's log contains only the entries that occur in the window, so renumber them from 1.
+    let model_indexes: BTreeMap<u64, u64> = acknowledged.into_keys().zip(1..).collect();
     let mut events = Vec::new();
-    for (number, timed) in kept.iter().enumerate() {
+    for (number, timed) in included.iter().enumerate() {
         let operation = match timed.operation {
-            Operation::Appended(index) => Operation::Appended(places[&index]),
-            Operation::Read(end) => Operation::Read(places[&end]),
+            Operation::Appended(index) => Operation::Appended(model_indexes[&index]),
+            Operation::Read(end) => Operation::Read(model_indexes[&end]),
         };
-        events.push(((timed.called, false), (number, Action::Call(operation))));
-        events.push(((timed.answered, true), (number, Action::Response(operation))));
+        events.push(((timed.called_at, false), (number, Action::Call(operation))));
+        events.push(((timed.responded_at, true), (number, Action::Response(operation))));
     }
     events.sort_by_key(|(at, _)| *at);
     WGLChecker::<LogModel>::is_linearizable(History::from_actions(
@@ -137,33 +152,48 @@ impl Specification for LogModel {
 mod tests {
     use super::*;
 
-    /// Entry n is appended from the time 10 n to 10 n + 8.
-    fn holds(more: impl FnOnce(&mut LogHistory)) -> bool {
+    /// Whether a history stays linearizable after `extend` adds to it. In that history, entry `n` is appended between
+    /// the times `10 * n` and `10 * n + 8`.
+    fn is_linearizable_with(extend: impl FnOnce(&mut LogHistory)) -> bool {
         let mut history = LogHistory::default();
-        (1..500).for_each(|n| history.appended(10 * n, 10 * n + 8, n));
-        more(&mut history);
-        history.judge().is_ok()
+        (1..500).for_each(|n| history.record_append(10 * n, 10 * n + 8, n));
+        extend(&mut history);
+        history.check_linearizable().is_ok()
     }
 
     #[test]
-    fn a_read_beside_an_append_may_show_it_or_not() {
-        assert!(holds(|history| (0..40).for_each(|n| history.read(3001, 3007, 299 + n % 2))));
-        assert!(holds(|history| history.read(6000, 6001, 777)), "entries of others");
+    fn read_may_see_or_miss_concurrent_append() {
+        assert!(is_linearizable_with(|history| (0..40).for_each(|n| history.record_read(
+            3001,
+            3007,
+            299 + n % 2
+        ))));
+        assert!(
+            is_linearizable_with(|history| history.record_read(6000, 6001, 777)),
+            "entries appended by other clients"
+        );
     }
 
     #[test]
-    fn false_answers_are_noticed() {
-        assert!(!holds(|history| history.read(3009, 9000, 299)), "stale");
-        assert!(!holds(|history| history.read(3001, 3009, 301)), "not yet asked for");
-        assert!(!holds(|history| history.appended(3001, 3009, 300)), "one index twice");
-        let share = |called| {
-            holds(|history| [6000, called].into_iter().for_each(|at| history.packed(at, at + 8, 500)))
+    fn impossible_responses_are_not_linearizable() {
+        assert!(!is_linearizable_with(|history| history.record_read(3009, 9000, 299)), "stale");
+        assert!(
+            !is_linearizable_with(|history| history.record_read(3001, 3009, 301)),
+            "read of an entry before its append was called"
+        );
+        assert!(!is_linearizable_with(|history| history.record_append(3001, 3009, 300)), "one index twice");
+        let can_share_entry = |second_called_at| {
+            is_linearizable_with(|history| {
+                [6000, second_called_at]
+                    .into_iter()
+                    .for_each(|at| history.record_packed_append(at, at + 8, 500))
+            })
         };
-        assert!(share(6007) && !share(6009), "one entry for appends that do not overlap");
-        let goes_back = |history: &mut LogHistory| {
-            history.read(3001, 3002, 300);
-            history.read(3003, 3004, 299);
+        assert!(can_share_entry(6007) && !can_share_entry(6009), "one entry for appends that do not overlap");
+        let non_monotonic_reads = |history: &mut LogHistory| {
+            history.record_read(3001, 3002, 300);
+            history.record_read(3003, 3004, 299);
         };
-        assert!(!holds(goes_back));
+        assert!(!is_linearizable_with(non_monotonic_reads));
     }
 }

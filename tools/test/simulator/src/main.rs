@@ -1,14 +1,14 @@
-//! The simulator: whole clusters of production code in a simulated world, with checkers.
+//! The deterministic simulator: it runs entire clusters of production code in a simulated world, and checks invariants.
 //!
-//! Each node is the engine's own node with its WAL, its replicas and the transport of the network crate. It runs over
-//! the disk, network, clock and randomness of `tidelog-sim`. The clients are production code as well. A seed determines
-//! the shape of the cluster, the load, and a subset of all faults. After every turn of a node, checkers outside the
-//! product compare disks, messages and answers with the invariants of `docs/INVARIANTS.md`. In the end all faults stop.
-//! Then the cluster must make progress, and all replicas must become equal.
+//! Each node is the engine's real node, with its WAL, its replicas and the transport of the network crate. It runs on
+//! the simulated disk, network, clock and randomness of `tidelog-sim`. The clients are production code as well. A seed
+//! determines the cluster's configuration, the workload, and a subset of all faults. After every tick of a node,
+//! checkers outside the product compare disks, messages and responses with the invariants in `docs/INVARIANTS.md`. At
+//! the end of a run all faults stop; the cluster must then make progress, and all replicas must converge.
 //!
-//! - **Promises.** The same seed and the same build give the same trace hash. A failure names the invariant,
-//!   the event, and the command that repeats it.
-//! - **Not known here.** The inner workings of the product. The simulator replaces no part of it.
+//! - **Guarantees.** The same seed and the same build give the same trace hash. A failure report names the invariant,
+//!   the event, and the command that reproduces it.
+//! - **Out of scope.** The product's internals. The simulator replaces no part of the product.
 //!
 //! `tools/test/simulator/README.md` describes the faults and the checkers.
 
@@ -18,30 +18,30 @@ mod checkers;
 mod cli;
 mod client;
 mod cluster;
-mod embedder;
+mod core_app;
+mod corruption;
+mod embedded_app;
 mod faults;
-mod following;
-mod foretold;
 mod hostile;
+mod idle_periods;
 mod key_history;
 mod log_history;
-mod lull;
-mod machine;
+mod log_owner;
+mod lone_tail_fault;
 mod members;
-mod owner;
+mod node_configs;
+mod open_prediction;
 mod panics;
 mod payload;
-mod platter;
 mod profile;
-mod program;
 mod report;
-mod rot;
 mod run;
 mod shared_io;
-mod statements;
-mod tail;
+mod state_machine;
+mod tail_checker;
 mod tap;
 mod undecided;
+mod wal_reader;
 mod wire;
 mod workload;
 
@@ -54,24 +54,25 @@ fn main() -> std::process::ExitCode {
 struct SimOptions {
     /// The seed that determines the whole run.
     seed: u64,
-    /// Simulated seconds under faults; healing and checking come after them.
+    /// The simulated seconds during which faults are injected. The fault-free phase and the final checks come
+    /// afterwards.
     seconds: u64,
     /// Forces disk corruption. Otherwise the seed decides, as for other faults.
-    damage: bool,
-    /// Lines of the trace to report with a failure.
+    corruption: bool,
+    /// The number of trace lines to report with a failure.
     trace_lines: usize,
 }
 
 impl Default for SimOptions {
     fn default() -> SimOptions {
-        SimOptions { seed: 0, seconds: 60, damage: false, trace_lines: 0 }
+        SimOptions { seed: 0, seconds: 60, corruption: false, trace_lines: 0 }
     }
 }
 
 impl SimOptions {
-    /// The command that runs this again.
-    fn replay(&self) -> String {
-        let damage = if self.damage { " --damage" } else { "" };
-        format!("tidelog-simulator --seed {} --seconds {}{damage}", self.seed, self.seconds)
+    /// Returns the command that reproduces this run.
+    fn replay_command(&self) -> String {
+        let corruption = if self.corruption { " --damage" } else { "" };
+        format!("tidelog-simulator --seed {} --seconds {}{corruption}", self.seed, self.seconds)
     }
 }

@@ -1,25 +1,25 @@
-//! The result of a run, for people and for scripts.
+//! The results of runs and of campaigns (runs of many seeds), for people and for scripts.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// The minimum number of commits for a seed to count.
+/// The minimum number of commits for a seed to count as a meaningful test.
 pub(crate) const COMMITS_MIN: u64 = 1_000;
-/// The minimum number of recoveries for a seed to count.
+/// The minimum number of WAL recoveries for a seed to count as a meaningful test.
 pub(crate) const RECOVERIES_MIN: u64 = 3;
 
 /// How a seed ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outcome {
-    /// Nothing was wrong, and enough happened for that to mean something.
+    /// No invariant was violated, and the run had enough commits and recoveries to be meaningful.
     Ok,
-    /// Nothing was wrong, but too little happened: it does not count.
+    /// No invariant was violated, but the run had too few commits or recoveries to count.
     Thin,
-    /// Nothing was wrong, but a partition is rightly blocked at the end. No replica can tell whether an entry was
-    /// committed, so progress could not be required.
+    /// No invariant was violated, but a partition is legitimately blocked at the end. No replica can tell whether an
+    /// entry was committed, so progress could not be required.
     Undecided,
-    /// An invariant was broken.
+    /// An invariant was violated.
     Failed,
 }
 
@@ -29,33 +29,33 @@ pub(crate) enum Outcome {
 pub(crate) enum NoticedBy {
     /// One of the simulator's checkers.
     Checker,
-    /// An assertion of the product, or another panic in it.
+    /// A failed assertion or another panic in the product.
     Panic,
 }
 
 /// The description of a failure.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct Failure {
-    /// Number in `docs/INVARIANTS.md`; a panic counts as 17.
+    /// The invariant's number in `docs/INVARIANTS.md`. A panic counts as invariant 17.
     pub(crate) invariant: u8,
     /// The component that noticed the failure.
     pub(crate) noticed_by: NoticedBy,
-    /// Number of the world's event at which it was noticed.
+    /// The number of the simulation event at which the failure was noticed.
     pub(crate) event: u64,
-    /// Simulated time.
+    /// The simulated time of the failure.
     pub(crate) at_ms: u64,
-    /// The failure in words.
+    /// What went wrong.
     pub(crate) message: String,
-    /// The command that replays it.
+    /// The command that reproduces the failure.
     pub(crate) replay: String,
     /// The state of every node and replica at that moment.
     pub(crate) state: Vec<String>,
-    /// The last lines of the trace, if they were asked for.
+    /// The last lines of the trace, if they were requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) trace: Vec<String>,
 }
 
-/// One seed's run.
+/// The report of one seed's run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub(crate) struct SeedReport {
     /// The seed.
@@ -64,19 +64,19 @@ pub(crate) struct SeedReport {
     pub(crate) outcome: Outcome,
     /// The hash of every operation, completion, time and payload. It is equal for equal seeds of one build.
     pub(crate) trace_hash: String,
-    /// Events of the world.
+    /// The number of simulation events.
     pub(crate) events: u64,
-    /// Simulated time.
+    /// The simulated duration of the run.
     pub(crate) simulated_ms: u64,
-    /// Nodes of the cluster.
+    /// The number of nodes.
     pub(crate) nodes: u64,
-    /// Partitions of the cluster.
+    /// The number of partitions.
     pub(crate) partitions: u64,
     /// Entries committed.
     pub(crate) commits: u64,
     /// Elections won.
     pub(crate) elections: u64,
-    /// Power losses and deaths of processes.
+    /// Power losses and killed processes.
     pub(crate) crashes: u64,
     /// WALs reopened.
     pub(crate) recoveries: u64,
@@ -84,13 +84,14 @@ pub(crate) struct SeedReport {
     pub(crate) acked: u64,
     /// Appends whose outcome the client never learned.
     pub(crate) unknown: u64,
-    /// Appends refused.
-    pub(crate) refused: u64,
-    /// Reads answered.
+    /// Appends rejected.
+    #[serde(rename = "refused")]
+    pub(crate) rejected: u64,
+    /// Reads that got a response.
     pub(crate) reads: u64,
     /// How often each fault fired.
     pub(crate) faults: BTreeMap<String, u64>,
-    /// How often each coverage mark was reached: see [`tidelog_types::Branch`].
+    /// How often each coverage mark (an instrumented rare branch) was reached. See [`tidelog_types::Branch`].
     pub(crate) marks: BTreeMap<String, u64>,
     /// The failure, if the seed failed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,16 +107,16 @@ pub(crate) struct CoverageCount {
     pub(crate) seeds: u64,
 }
 
-/// Many seeds' runs.
+/// The summary of a campaign: the runs of many seeds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub(crate) struct Summary {
     /// Seeds run.
     pub(crate) seeds: u64,
-    /// The number of seeds that passed and count.
+    /// The number of seeds that passed with enough commits and recoveries to count.
     pub(crate) ok: u64,
-    /// Seeds in which too little happened.
+    /// Seeds that had too few commits or recoveries to count.
     pub(crate) thin: Vec<u64>,
-    /// Seeds that ended with a partition rightly blocked.
+    /// Seeds that ended with a legitimately blocked partition.
     pub(crate) undecided: Vec<u64>,
     /// Seeds that failed.
     pub(crate) failed: Vec<u64>,
@@ -133,23 +134,24 @@ pub(crate) struct Summary {
     pub(crate) simulated_ms: u64,
     /// How often each fault fired.
     pub(crate) faults: BTreeMap<String, u64>,
-    /// Faults that a campaign of at least [`Summary::FAULTS_EXPECTED_FROM`] seeds never saw: a failure.
+    /// Faults that never fired in a campaign of at least [`Summary::FAULTS_EXPECTED_FROM`] seeds. Any such fault fails
+    /// the campaign.
     pub(crate) faults_never_fired: Vec<String>,
     /// How often each coverage mark was reached.
     pub(crate) marks: BTreeMap<String, CoverageCount>,
-    /// Coverage marks that no seed reached. The campaign says nothing about these branches; it does not fail for them.
+    /// Coverage marks that no seed reached. These branches went untested, but that does not fail the campaign.
     pub(crate) marks_never_reached: Vec<String>,
 }
 
 impl Summary {
     /// In a campaign of at least this many seeds, each fault must have fired.
     pub(crate) const FAULTS_EXPECTED_FROM: u64 = 200;
-    /// One in this many seeds may end undecided. With more, a campaign proves too little.
+    /// At most one in this many seeds may end undecided. With more, a campaign would prove too little.
     pub(crate) const UNDECIDED_ONE_IN: u64 = 50;
-    /// Faults that a campaign may miss. The driver injects its own misdirected writes, where the fault atlas allows.
-    /// Damage below the start of every other replica's log is rare here, so the consensus crate's transcript
-    /// `damage_below_the_others_logs` arranges it.
-    pub(crate) const FAULTS_NOT_DRAWN: &'static [&'static str] =
+    /// Faults that need not fire in a campaign. The world's misdirected writes are not drawn, because the driver
+    /// injects its own where the fault atlas allows. Corruption below the start of every other replica's log is rare
+    /// here, so the consensus crate's transcript `corruption_below_peer_log_start` covers it.
+    pub(crate) const OPTIONAL_FAULTS: &'static [&'static str] =
         &["misdirected write", "retention: a base makes a log whole"];
 
     /// Adds one seed's report.
@@ -178,7 +180,7 @@ impl Summary {
     }
 
     /// Finishes the summary after the last seed.
-    pub(crate) fn close(&mut self) {
+    pub(crate) fn finish(&mut self) {
         self.thin.sort_unstable();
         self.undecided.sort_unstable();
         self.failed.sort_unstable();
@@ -188,19 +190,19 @@ impl Summary {
             let never = self
                 .faults
                 .iter()
-                .filter(|(name, count)| **count == 0 && !Summary::FAULTS_NOT_DRAWN.contains(&name.as_str()));
+                .filter(|(name, count)| **count == 0 && !Summary::OPTIONAL_FAULTS.contains(&name.as_str()));
             self.faults_never_fired = never.map(|(name, _)| name.clone()).collect();
         }
     }
 
     /// Whether too many seeds ended undecided.
-    pub(crate) fn too_undecided(&self) -> bool {
+    pub(crate) fn has_too_many_undecided(&self) -> bool {
         let undecided = u64::try_from(self.undecided.len()).unwrap_or(u64::MAX);
         undecided > 1 + self.seeds / Summary::UNDECIDED_ONE_IN
     }
 
-    /// Whether there are ten seeds or more, and none of them counts.
-    pub(crate) fn too_thin(&self) -> bool {
+    /// Whether there are at least ten seeds, and none of them passed with enough activity to count.
+    pub(crate) fn has_no_meaningful_seed(&self) -> bool {
         self.seeds >= 10 && self.ok == 0
     }
 
@@ -208,7 +210,7 @@ impl Summary {
     pub(crate) fn passed(&self) -> bool {
         self.failed.is_empty()
             && self.faults_never_fired.is_empty()
-            && !self.too_undecided()
-            && !self.too_thin()
+            && !self.has_too_many_undecided()
+            && !self.has_no_meaningful_seed()
     }
 }

@@ -1,11 +1,11 @@
-//! The run of one seed: a cluster and its clients under faults, then a period without faults (the *calm*) in which the
-//! cluster must recover completely.
+//! The driver, which runs one seed. First a cluster and its clients run under faults. Then comes the *fault-free
+//! phase*, in which the cluster must recover completely and pass further tests.
 
 mod addresses;
-mod ambush;
-mod calm;
 mod consistent_core;
+mod disk_replacement;
 mod every_copy;
+mod fault_free;
 mod focus;
 mod hostile;
 mod identity;
@@ -14,7 +14,6 @@ mod logs;
 mod lone_tail;
 mod lost_quorum;
 mod members;
-mod replaced;
 mod restarts;
 #[cfg(test)]
 mod scenario;
@@ -24,42 +23,44 @@ mod segments;
 #[cfg(test)]
 mod shards;
 mod stalls;
+mod triggered_faults;
 
 use crate::SimOptions;
-use crate::checkers::{Checkers, Verdict, Violation, broken, ensure};
-use crate::cluster::{Cluster, DISK_TROUBLE, ProcessExit};
+use crate::checkers::{CheckResult, Checkers, Violation, ensure, violated};
+use crate::cluster::{Cluster, DISK_ERROR_FAULTS, ProcessExit};
+use crate::corruption::FaultAtlas;
 use crate::faults::{InjectedFault, STALL_NS, Schedule};
 use crate::hostile::{Behaviours, HostileMember};
+use crate::lone_tail_fault::{self, LoneTailFault};
 use crate::panics;
 use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};
-use crate::rot::FaultAtlas;
-use crate::tail::{self, LoneTailFault};
 use crate::wire;
 use crate::workload::Workload;
-use ambush::Ambush;
 use focus::Focus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, Random, SimEvent, World};
 use tidelog_types::Branch;
+use triggered_faults::TriggeredFaults;
 
 const SECOND: u64 = 1_000_000_000;
-/// Alarm tags. A tag below `BOOT` is the index of a scheduled fault.
-const BOOT: u64 = 1 << 20;
-const HEAL: u64 = 2 << 20;
-const LOSE: u64 = 3 << 20;
-const PLAN: u64 = 4 << 20;
-const TAIL: u64 = 5 << 20;
+/// Tags of the alarms that the driver sets in the simulated world. Most are a base to which a node id is added. A tag
+/// below `ALARM_BOOT` is the index of a scheduled fault.
+const ALARM_BOOT: u64 = 1 << 20;
+const ALARM_HEAL_NETWORK: u64 = 2 << 20;
+const ALARM_POWER_LOSS: u64 = 3 << 20;
+const ALARM_FAULT_PLAN: u64 = 4 << 20;
+const ALARM_LONE_TAIL: u64 = 5 << 20;
 /// A full disk first gets a little space, and then its former capacity.
-const SOME_SPACE: u64 = 6 << 20;
-const SPACE_BACK: u64 = 7 << 20;
-const SPEED_UP: u64 = 8 << 20;
-const WIPE: u64 = 9 << 20;
-const MEMBERS: u64 = 10 << 20;
-/// How often a fault that needs a healthy cluster may be postponed.
-const TAIL_TRIES: u64 = 40;
-/// A run with at least this many seconds under faults has all trials of the calm.
+const ALARM_SOME_SPACE: u64 = 6 << 20;
+const ALARM_RESTORE_SPACE: u64 = 7 << 20;
+const ALARM_RESTORE_DISK_SPEED: u64 = 8 << 20;
+const ALARM_WIPE: u64 = 9 << 20;
+const ALARM_CHANGE_MEMBERS: u64 = 10 << 20;
+/// How often a lone-tail fault may be postponed, because it needs a healthy cluster.
+const LONE_TAIL_RETRIES_MAX: u64 = 40;
+/// A run with at least this many seconds under faults includes every optional trial of the fault-free phase.
 const ALL_TRIALS_FROM_SECONDS: u64 = 60;
 
 /// A run in progress.
@@ -72,63 +73,64 @@ struct Run {
     workload: Workload,
     checkers: Checkers,
     atlas: FaultAtlas,
-    ambush: Ambush,
-    /// Damaged entries that no other replica keeps any more, as (node, partition, index).
-    lost: Vec<(u64, u64, u64)>,
-    /// The lone-tail fault in progress.
-    tail: Option<LoneTailFault>,
+    ambush: TriggeredFaults,
+    /// The corrupt entries that no other replica retains any more, as (node, partition, index).
+    lost_entries: Vec<(u64, u64, u64)>,
+    /// The fault in progress, if any, in which a disk loses a log tail that only some nodes have.
+    lone_tail: Option<LoneTailFault>,
     /// How often a lone-tail fault was postponed.
-    tail_tries: u64,
-    /// The counts of the driver's faults, by name.
-    dealt: BTreeMap<&'static str, u64>,
+    lone_tail_retries: u64,
+    /// How often the driver has injected each fault, by its name in reports.
+    fault_counts: BTreeMap<&'static str, u64>,
     /// The number of processes that crashed or were killed.
     crashes: u64,
-    /// Nodes that had a turn since this was emptied.
-    turned: BTreeSet<u64>,
-    /// The nodes whose disk a trial has taken. The alarm of an earlier crash does not start them.
+    /// The nodes that have been ticked since this set was last cleared.
+    ticked_nodes: BTreeSet<u64>,
+    /// The nodes whose disk a trial has removed. The restart alarm of an earlier crash must not start them.
     diskless: BTreeSet<u64>,
-    /// Whether the faults are over. No operation fails any more.
-    calm: bool,
-    /// Whether nodes that stop stay down.
-    closing: bool,
-    /// The processes, as (node, boot), whose disk was seen to record the bootstrap.
+    /// Whether the fault-free phase has begun, in which no operation fails any more.
+    fault_free: bool,
+    /// Whether the run is shutting down, so that nodes which stop are not restarted.
+    shutting_down: bool,
+    /// The processes, as (node, boot count), whose disk was observed to record the bootstrap.
     bootstrapped: BTreeSet<(u64, u64)>,
-    /// The partition, configuration, voters and learners of a request that the operator sends once more.
+    /// The partition, expected configuration, voters and learners of a membership request that the operator will send
+    /// again.
     repeated_change: Option<(u64, u64, Vec<u64>, Vec<u64>)>,
-    /// Machines whose disk is not their node's own.
+    /// The machines that currently have a wrong data directory in place of their node's own.
     impostors: BTreeMap<u64, identity::Impostor>,
-    /// The hostile member, while it is active.
+    /// The hostile (Byzantine) member, which sends false messages, while it is active.
     hostile: Option<HostileMember>,
-    /// Fixed behaviours of the hostile member, instead of random ones.
-    habits: Option<Behaviours>,
-    outlived: hostile::HostilePhaseCounters,
-    /// Whether a partition cannot have a leader without an operator's recovery. See [`crate::undecided`].
+    /// Fixed behaviours for the hostile member, to use instead of random ones.
+    hostile_behaviours: Option<Behaviours>,
+    hostile_counters: hostile::HostilePhaseCounters,
+    /// Whether a partition cannot elect a leader until an operator recovers it. See [`crate::undecided`].
     undecided: bool,
-    /// The number of disk stalls survived in the calm.
-    stalls_outlived: u64,
+    /// The number of disk stalls that the cluster survived in the fault-free phase.
+    stalls_survived: u64,
     /// Counts starts on WALs with a missing or truncated segment.
-    segments: segments::Segments,
+    segments: segments::SegmentLossCounts,
 }
 
-/// Runs one seed from its beginning to its end.
+/// Runs one seed to completion and returns its report.
 pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
-    take_marks(); // Discard the marks of earlier runs on this thread.
+    take_coverage_marks(); // Discard the coverage marks of earlier runs on this thread.
     let world = World::new(options.seed);
-    world.keep_log(options.trace_lines);
+    world.retain_trace_lines(options.trace_lines);
     let mut random = Random::new(options.seed ^ 0x5EED_0F7E_5713_0001);
     let focus = Focus::draw(&mut random);
     let profile = focus.profile(&mut random);
     let mut schedule = Schedule::draw(options, &profile.nodes, &mut random);
-    if let Some(ppm) = profile.wild_clocks {
+    if let Some(ppm) = profile.extreme_drift_ppm {
         schedule.plan.drift_ppm_max = ppm;
     }
-    if profile.leaves_behind() {
+    if profile.limits_follower_lag() {
         schedule.add_early(&[InjectedFault::IsolateFollower; 2], options.seconds, &mut random);
     }
-    focus.arrange(&mut schedule, options.seconds, &mut random);
+    focus.add_faults(&mut schedule, options.seconds, &mut random);
     let mut run = Run::new(world, profile, schedule, random);
-    run.ambush = Ambush::draw(focus.prey(), options.seconds, &mut run.random);
-    let failure = match panics::catch(|| run.all(options.seconds)) {
+    run.ambush = TriggeredFaults::draw(focus.required_trigger(), options.seconds, &mut run.random);
+    let failure = match panics::catch(|| run.run_all_phases(options.seconds)) {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some((violation.invariant, NoticedBy::Checker, violation.message)),
         Err(panic) => Some((17, NoticedBy::Panic, panic)),
@@ -136,34 +138,34 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     let failure = failure.map(|(invariant, noticed_by, message)| Failure {
         invariant,
         noticed_by,
-        event: run.world.events(),
+        event: run.world.event_count(),
         at_ms: run.world.now() / 1_000_000,
         message,
-        replay: options.replay(),
+        replay: options.replay_command(),
         state: panics::catch(|| run.cluster.describe()).unwrap_or_default(),
-        trace: run.world.log(),
+        trace: run.world.trace_lines(),
     });
     let report = run.report(options, failure);
-    // A product that panicked may panic again as it is taken down.
+    // After a panic, the product may panic again while it is dropped.
     drop(panics::catch(move || drop(run)));
     report
 }
 
-/// How often this thread has reached each coverage mark since the last call.
-fn take_marks() -> BTreeMap<String, u64> {
+/// Returns how often this thread has reached each coverage mark since the last call.
+fn take_coverage_marks() -> BTreeMap<String, u64> {
     Branch::ALL.iter().map(|branch| (branch.name().to_owned(), branch.take())).collect()
 }
 
 /// Returns the factor by which randomised tests run longer than usual.
 #[cfg(test)]
-fn rounds() -> u64 {
+fn test_rounds() -> u64 {
     std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
 }
 
 impl Run {
     fn new(world: World, profile: Profile, schedule: Schedule, mut random: Random) -> Run {
-        world.frames(&profile.all_nodes().collect::<Vec<_>>(), wire::frame_length);
-        world.keep_frames(wire::ends_a_role);
+        world.set_framing(&profile.all_nodes().collect::<Vec<_>>(), wire::frame_length);
+        world.protect_frames(wire::reports_role_end);
         Run {
             cluster: Cluster::new(&world, &profile),
             checkers: Checkers::new(&world, &profile),
@@ -173,41 +175,44 @@ impl Run {
             schedule,
             random,
             atlas: FaultAtlas::default(),
-            ambush: Ambush::default(),
-            lost: Vec::new(),
-            tail: None,
-            tail_tries: 0,
-            dealt: InjectedFault::names().chain([restarts::CORRUPT_END]).map(|name| (name, 0)).collect(),
+            ambush: TriggeredFaults::default(),
+            lost_entries: Vec::new(),
+            lone_tail: None,
+            lone_tail_retries: 0,
+            fault_counts: InjectedFault::names()
+                .chain([restarts::CORRUPT_END])
+                .map(|name| (name, 0))
+                .collect(),
             crashes: 0,
-            turned: BTreeSet::new(),
+            ticked_nodes: BTreeSet::new(),
             diskless: BTreeSet::new(),
-            calm: false,
-            closing: false,
+            fault_free: false,
+            shutting_down: false,
             bootstrapped: BTreeSet::new(),
             impostors: BTreeMap::new(),
             hostile: None,
-            habits: None,
-            outlived: hostile::HostilePhaseCounters::default(),
+            hostile_behaviours: None,
+            hostile_counters: hostile::HostilePhaseCounters::default(),
             undecided: false,
             repeated_change: None,
-            stalls_outlived: 0,
-            segments: segments::Segments::default(),
+            stalls_survived: 0,
+            segments: segments::SegmentLossCounts::default(),
         }
     }
 
-    /// Returns a plain cluster, adjusted by `change`, that has run for two seconds without a fault.
+    /// Returns a cluster with the basic profile, adjusted by `adjust`, that has run for two seconds without a fault.
     #[cfg(test)]
-    fn calmed(seed: u64, change: impl FnOnce(&mut Profile)) -> Run {
+    fn warmed_up(seed: u64, adjust: impl FnOnce(&mut Profile)) -> Run {
         let mut random = Random::new(seed);
-        let mut profile = Profile::plain(&mut random);
-        change(&mut profile);
+        let mut profile = Profile::basic(&mut random);
+        adjust(&mut profile);
         let mut run = Run::new(World::new(seed), profile, Schedule::none(), random);
         for id in run.profile.nodes.clone() {
             run.boot(id).unwrap();
         }
         run.workload.start();
-        run.until(2 * SECOND, |_| false).unwrap();
-        run.settle_down().unwrap();
+        run.run_until(2 * SECOND, |_| false).unwrap();
+        run.begin_fault_free_phase().unwrap();
         run
     }
 
@@ -219,10 +224,11 @@ impl Run {
             None if commits < COMMITS_MIN || recoveries < RECOVERIES_MIN => Outcome::Thin,
             None => Outcome::Ok,
         };
-        let (embedded, clients) = (self.cluster.embedded(), self.checkers.history.outcomes);
-        let several = self.profile.nodes.iter().filter(|node| self.profile.shards_of(**node) > 1).count();
-        let (truncated, healed) = self.checkers.decided();
-        let refusals = [
+        let (app, outcomes) = (self.cluster.app_counters(), self.checkers.history.outcomes);
+        let multi_shard_nodes =
+            self.profile.nodes.iter().filter(|node| self.profile.shards_of(**node) > 1).count();
+        let (truncated, repaired) = self.checkers.corruption_resolutions();
+        let rejection_names = [
             "session: expired",
             "session: sequence of another payload",
             "session: gap",
@@ -230,42 +236,46 @@ impl Run {
             "append: token too old",
         ];
         let mut faults = self.world.fault_counts();
-        faults.extend(&self.dealt);
+        faults.extend(&self.fault_counts);
         faults.extend([
-            ("embedder: answers", embedded.answers),
-            ("embedder: answers of a queue", embedded.queued),
-            ("embedder: askers dropped", embedded.dropped),
-            ("embedder: reads", embedded.reads),
-            ("embedder: state machines waited for", embedded.barriers),
-            ("embedder: records of tails", embedded.tailed),
-            ("embedder: cursors", embedded.cursors),
-            ("shards: a node with several", several as u64),
-            ("retention: a later log start", self.checkers.later_starts()),
-            ("retention: a log begins behind a base", self.checkers.based()),
-            ("retention: a log begins behind a peer's snapshot", self.checkers.installed()),
-            ("retention: a base makes a log whole", self.checkers.made_whole()),
-            ("members: changes committed", self.checkers.changes()),
+            ("embedder: answers", app.responses),
+            ("embedder: answers of a queue", app.queue_responses),
+            ("embedder: askers dropped", app.dropped),
+            ("embedder: reads", app.reads),
+            ("embedder: state machines waited for", app.barriers),
+            ("embedder: records of tails", app.tail_records),
+            ("embedder: cursors", app.cursors),
+            ("shards: a node with several", multi_shard_nodes as u64),
+            ("retention: a later log start", self.checkers.log_start_advances()),
+            ("retention: a log begins behind a base", self.checkers.snapshot_point_restarts()),
+            ("retention: a log begins behind a peer's snapshot", self.checkers.snapshot_installs()),
+            ("retention: a base makes a log whole", self.checkers.snapshot_point_repairs()),
+            ("members: changes committed", self.checkers.membership_changes()),
             ("core: moves of partitions", self.checkers.maps.moves()),
             ("core: moves that operators ask for", self.checkers.maps.moves_by_operators()),
             ("core: leases granted", self.checkers.holders.grants),
-            ("core: leases of another client before", self.checkers.holders.successions),
+            ("core: leases of another client before", self.checkers.holders.holder_changes),
             ("core: operations on keys", self.checkers.keys.operations() as u64),
             ("core: versions that watches covered", self.checkers.watches.covered),
             ("transfers: a voter is asked to stand", self.checkers.transfers()),
-            ("shard heartbeats: a follower hears its leader by them", self.checkers.slept()),
-            ("late answers to a leader", self.cluster.late_answers()),
-            ("calm: a disk stalls", self.stalls_outlived),
-            ("session: used first after a lull", self.workload.used_after_lulls()),
+            ("shard heartbeats: a follower hears its leader by them", self.checkers.quiesced_observations()),
+            ("late answers to a leader", self.cluster.late_responses()),
+            ("calm: a disk stalls", self.stalls_survived),
+            ("session: used first after a lull", self.workload.first_uses_after_idle()),
             ("deciding: a log truncated by denials", truncated),
-            ("deciding: entries came back", healed),
-            ("results: told", clients.results),
-            ("results: missing", clients.without_result),
+            ("deciding: entries came back", repaired),
+            ("results: told", outcomes.results),
+            ("results: missing", outcomes.without_result),
         ]);
-        faults.extend(refusals.into_iter().zip(self.workload.refusals()));
-        faults.extend(self.workload.deeds());
-        faults.extend(self.checkers.sorting());
+        faults.extend(rejection_names.into_iter().zip(self.workload.rejections()));
+        faults.extend(self.workload.owner_event_counts());
+        faults.extend(self.checkers.rewrite_counts());
         faults.extend(
-            self.outlived.counts().into_iter().chain(self.segments.counts()).chain(self.ambush.counts()),
+            self.hostile_counters
+                .counts()
+                .into_iter()
+                .chain(self.segments.counts())
+                .chain(self.ambush.counts()),
         );
         for (name, count) in self.cluster.nodes.values().flat_map(|node| node.journal.counts()) {
             *faults.entry(name).or_default() += count;
@@ -274,7 +284,7 @@ impl Run {
             seed: options.seed,
             outcome,
             trace_hash: format!("{:016x}", self.world.trace_hash()),
-            events: self.world.events(),
+            events: self.world.event_count(),
             simulated_ms: self.world.now() / 1_000_000,
             nodes: self.profile.nodes.len() as u64,
             partitions: self.profile.partitions,
@@ -282,75 +292,82 @@ impl Run {
             elections: self.checkers.elections(),
             crashes: self.crashes,
             recoveries,
-            acked: clients.acked,
-            unknown: clients.unknown,
-            refused: clients.refused,
-            reads: clients.reads,
+            acked: outcomes.acked,
+            unknown: outcomes.unknown,
+            rejected: outcomes.rejected,
+            reads: outcomes.reads,
             faults: faults.into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
-            marks: take_marks(),
+            marks: take_coverage_marks(),
             failure,
         }
     }
 
-    fn all(&mut self, seconds: u64) -> Verdict {
-        self.world.alarm(self.schedule.plan_from_ns, PLAN);
-        self.schedule.arm(&self.world);
-        if self.profile.moves {
-            self.world.alarm(2 * SECOND, MEMBERS);
+    /// Runs all phases: `seconds` under faults, the fault-free phase with its trials, and the final checks.
+    fn run_all_phases(&mut self, seconds: u64) -> CheckResult {
+        self.world.set_alarm(self.schedule.plan_from_ns, ALARM_FAULT_PLAN);
+        self.schedule.set_alarms(&self.world);
+        if self.profile.membership_changes {
+            self.world.set_alarm(2 * SECOND, ALARM_CHANGE_MEMBERS);
         }
-        (self.cluster.statements.named, self.cluster.statements.are_drawn) = (self.random.coin(), true);
-        self.first_boots()?;
+        (self.cluster.node_configs.use_host_names, self.cluster.node_configs.randomize) =
+            (self.random.coin(), true);
+        self.boot_initial_members()?;
         self.workload.start();
-        self.until(seconds * SECOND, |_| false)?;
-        self.take_zones_back();
-        self.settle_down()?;
+        self.run_until(seconds * SECOND, |_| false)?;
+        self.clear_zones();
+        self.begin_fault_free_phase()?;
         self.settle_members()?;
         self.settle_logs()?;
         self.settle_map()?;
         if !self.undecided {
-            self.settle_statements()?;
-            self.progress()?;
-            self.catch_up()?;
-            self.heal()?;
-            self.serve_programs()?;
-            self.sometimes(seconds, Run::outlive_stalls)?;
-            self.sometimes(seconds, Run::stay_small)?;
-            self.sometimes(seconds, Run::roll_back_a_disk)?;
+            self.wait_for_registrations()?;
+            self.wait_for_progress()?;
+            self.wait_for_catch_up()?;
+            self.wait_for_repairs()?;
+            self.check_core_liveness()?;
+            self.maybe_run_trial(seconds, Run::check_disk_stall)?;
+            self.maybe_run_trial(seconds, Run::check_wal_space)?;
+            self.maybe_run_trial(seconds, Run::check_disk_rollback)?;
         }
-        // The other nodes may have lost power while they wrote the same entries.
+        // A disk rollback can also leave a partition undecided, because the other nodes may have lost power while they
+        // wrote the same entries.
         if self.undecided {
-            self.checkers.judge_histories()?;
-            self.recover()?;
-            self.progress()?;
-            self.lost = self.atlas.unhealed(&self.checkers);
-            self.lost.extend(self.cluster.every_damaged());
+            self.checkers.check_linearizable()?;
+            self.recover_quorum()?;
+            self.wait_for_progress()?;
+            self.lost_entries = self.atlas.unrepaired_entries(&self.checkers);
+            self.lost_entries.extend(self.cluster.corrupt_entries());
         } else {
-            self.add_a_node()?;
-            self.sometimes(seconds, Run::replace_a_disk)?;
-            self.sometimes(seconds, Run::join_again)?;
-            self.checkers.judge_histories()?;
-            self.lose_a_majority()?;
+            self.add_node()?;
+            self.maybe_run_trial(seconds, Run::replace_disk)?;
+            self.maybe_run_trial(seconds, Run::remove_and_rejoin_node)?;
+            self.checkers.check_linearizable()?;
+            self.lose_majority()?;
             self.run_hostile_phase()?;
-            if self.outlived.runs == 0 {
-                self.sometimes(seconds, Run::corrupt_every_copy)?;
-                self.converge()?;
+            if self.hostile_counters.runs == 0 {
+                self.maybe_run_trial(seconds, Run::corrupt_every_copy)?;
+                self.wait_for_convergence()?;
             }
         }
         self.stop_all()?;
-        self.checkers.finish(&self.lost)?;
+        self.checkers.finish(&self.lost_entries)?;
         self.restart_on_corrupt_ends()
     }
 
-    /// A trial of the calm takes as long as the faults of a short run, or longer. So a run has it with a chance that
-    /// rises with its `seconds`.
-    fn sometimes(&mut self, seconds: u64, trial: fn(&mut Run) -> Verdict) -> Verdict {
+    /// Runs an optional test (a *trial*) of the fault-free phase. A trial takes at least as long as the faults of a
+    /// short run, so it is included with a probability that rises with the run's `seconds`.
+    fn maybe_run_trial(&mut self, seconds: u64, trial: fn(&mut Run) -> CheckResult) -> CheckResult {
         if self.random.below(ALL_TRIALS_FROM_SECONDS) < seconds { trial(self) } else { Ok(()) }
     }
 
-    /// Runs the world to `limit`, or until `done`. Returns whether `done` ended it.
-    fn until(&mut self, limit: u64, mut done: impl FnMut(&mut Run) -> bool) -> Result<bool, Violation> {
-        while let Some(step) = self.world.step_until(limit) {
-            self.step(step)?;
+    /// Runs the simulation until the time `deadline_ns`, or until `done` returns true. Returns whether `done` ended it.
+    fn run_until(
+        &mut self,
+        deadline_ns: u64,
+        mut done: impl FnMut(&mut Run) -> bool,
+    ) -> Result<bool, Violation> {
+        while let Some(event) = self.world.step_until(deadline_ns) {
+            self.handle_event(event)?;
             if done(self) {
                 return Ok(true);
             }
@@ -358,113 +375,117 @@ impl Run {
         Ok(false)
     }
 
-    fn step(&mut self, step: SimEvent) -> Verdict {
+    fn handle_event(&mut self, step: SimEvent) -> CheckResult {
         self.checkers.history.now = self.world.now();
         match step {
-            SimEvent::Node(id) if self.workload.is_client(id) => {
-                let verdict = self.workload.turn(id, &mut self.checkers);
-                if self.outlived.runs == 0 {
-                    return verdict;
+            SimEvent::Tick(id) if self.workload.is_client(id) => {
+                let result = self.workload.tick(id, &mut self.checkers);
+                if self.hostile_counters.runs == 0 {
+                    return result;
                 }
-                // Answers to clients cannot be checked once a member lies.
-                if verdict.is_err() {
+                // Responses to clients cannot be checked once a hostile member has sent false messages.
+                if result.is_err() {
                     self.world.wake(id);
                 }
                 Ok(())
             }
-            SimEvent::Node(id) if self.hostile.as_ref().is_some_and(|hostile| hostile.node().0 == id) => {
+            SimEvent::Tick(id) if self.hostile.as_ref().is_some_and(|hostile| hostile.node().0 == id) => {
                 if let Some(hostile) = &mut self.hostile {
-                    hostile.turn(&self.cluster);
+                    hostile.tick(&self.cluster);
                 }
                 Ok(())
             }
-            SimEvent::Node(id) => {
-                self.turned.insert(id);
-                let end = self.cluster.turn(id);
-                self.check(id)?;
-                if !self.calm {
-                    self.ambush.look_at(id, &self.cluster, &self.world, &mut self.random);
+            SimEvent::Tick(id) => {
+                self.ticked_nodes.insert(id);
+                let exit = self.cluster.tick(id);
+                self.check_node(id)?;
+                if !self.fault_free {
+                    self.ambush.inspect(id, &self.cluster, &self.world, &mut self.random);
                 }
-                let asks = self.workload.asks();
-                let told = self.cluster.embed(id, asks, !self.calm, &mut self.checkers);
-                if self.checkers.believes_clients() {
-                    told?;
+                let may_send = self.workload.may_send();
+                let app_result = self.cluster.tick_app(id, may_send, !self.fault_free, &mut self.checkers);
+                if self.checkers.checks_client_responses() {
+                    app_result?;
                 }
-                end.map_or(Ok(()), |end| self.ended(id, end))
+                exit.map_or(Ok(()), |exit| self.on_process_exit(id, exit))
             }
             SimEvent::Down(id) => {
                 if !self.world.is_up(id) {
-                    self.lost(id);
+                    self.on_process_lost(id);
                 }
                 Ok(())
             }
-            SimEvent::Alarm(PLAN) if !self.calm => {
+            SimEvent::Alarm(ALARM_FAULT_PLAN) if !self.fault_free => {
                 self.world.set_plan(self.schedule.plan.clone());
                 Ok(())
             }
-            SimEvent::Alarm(tag) if (HEAL..LOSE).contains(&tag) => {
-                let id = tag - HEAL;
+            SimEvent::Alarm(tag) if (ALARM_HEAL_NETWORK..ALARM_POWER_LOSS).contains(&tag) => {
+                let id = tag - ALARM_HEAL_NETWORK;
                 for other in self.profile.nodes.iter().filter(|other| **other != id) {
                     self.world.heal(id, *other);
                 }
                 Ok(())
             }
-            SimEvent::Alarm(tag) if (LOSE..PLAN).contains(&tag) => {
-                if !self.calm && self.world.is_up(tag - LOSE) {
-                    self.end(tag - LOSE, true);
+            SimEvent::Alarm(tag) if (ALARM_POWER_LOSS..ALARM_FAULT_PLAN).contains(&tag) => {
+                if !self.fault_free && self.world.is_up(tag - ALARM_POWER_LOSS) {
+                    self.terminate(tag - ALARM_POWER_LOSS, true);
                 }
                 Ok(())
             }
-            SimEvent::Alarm(MEMBERS) => {
+            SimEvent::Alarm(ALARM_CHANGE_MEMBERS) => {
                 self.change_members();
                 Ok(())
             }
-            SimEvent::Alarm(tag) if tag >= WIPE => self.wipe_alarm(tag - WIPE),
-            SimEvent::Alarm(tag) if tag >= SPEED_UP => {
-                self.world.slow_disk(tag - SPEED_UP, 1);
+            SimEvent::Alarm(tag) if tag >= ALARM_WIPE => self.on_wipe_alarm(tag - ALARM_WIPE),
+            SimEvent::Alarm(tag) if tag >= ALARM_RESTORE_DISK_SPEED => {
+                self.world.slow_disk(tag - ALARM_RESTORE_DISK_SPEED, 1);
                 Ok(())
             }
-            SimEvent::Alarm(tag) if tag >= SPACE_BACK => {
-                if !self.calm {
-                    self.world.set_capacity(tag - SPACE_BACK, self.profile.disk_bytes);
+            SimEvent::Alarm(tag) if tag >= ALARM_RESTORE_SPACE => {
+                if !self.fault_free {
+                    self.world.set_capacity(tag - ALARM_RESTORE_SPACE, self.profile.disk_bytes);
                 }
                 Ok(())
             }
-            SimEvent::Alarm(tag) if tag >= SOME_SPACE => {
-                let (id, segment) = (tag - SOME_SPACE, self.profile.segment_bytes());
-                if !self.calm {
+            SimEvent::Alarm(tag) if tag >= ALARM_SOME_SPACE => {
+                let (id, segment) = (tag - ALARM_SOME_SPACE, self.profile.segment_bytes());
+                if !self.fault_free {
                     // Sometimes less than the next segment needs.
-                    let some = self.world.disk_used(id) + self.random.between((0, 2 * segment));
-                    self.world.set_capacity(id, Some(some));
+                    let capacity = self.world.disk_used(id) + self.random.between((0, 2 * segment));
+                    self.world.set_capacity(id, Some(capacity));
                 }
                 Ok(())
             }
-            SimEvent::Alarm(tag) if tag >= TAIL && !self.calm => {
-                let step =
-                    usize::try_from(tag - TAIL).ok().and_then(|n| tail::TailStage::ALL.get(n)).copied();
+            SimEvent::Alarm(tag) if tag >= ALARM_LONE_TAIL && !self.fault_free => {
+                let step = usize::try_from(tag - ALARM_LONE_TAIL)
+                    .ok()
+                    .and_then(|n| lone_tail_fault::TailStage::ALL.get(n))
+                    .copied();
                 step.map_or(Ok(()), |step| self.advance_lone_tail(step))
             }
-            SimEvent::Alarm(tag) if (BOOT..HEAL).contains(&tag) => match tag - BOOT {
+            SimEvent::Alarm(tag) if (ALARM_BOOT..ALARM_HEAL_NETWORK).contains(&tag) => match tag - ALARM_BOOT
+            {
                 id if self.diskless.contains(&id) => Ok(()),
                 id => self.boot(id),
             },
-            SimEvent::Alarm(n) if !self.calm => self.strike(n),
+            SimEvent::Alarm(n) if !self.fault_free => self.inject_fault(n),
             SimEvent::Alarm(_) => Ok(()),
         }
     }
 
-    fn check(&mut self, id: u64) -> Verdict {
+    /// Runs the checkers on a node after it was ticked or started.
+    fn check_node(&mut self, id: u64) -> CheckResult {
         if self.impostors.contains_key(&id) {
             return self.check_impostor(id);
         }
         self.check_bootstrap(id)?;
-        self.cluster.nodes.get_mut(&id).map_or(Ok(()), |node| self.checkers.after_turn(node))?;
-        let Some((partition, first)) = self.cluster.proven_damage(id) else {
+        self.cluster.nodes.get_mut(&id).map_or(Ok(()), |node| self.checkers.after_tick(node))?;
+        let Some((partition, first)) = self.cluster.confirmed_corruption(id) else {
             return Ok(());
         };
         ensure(8, !self.atlas.is_untouched() || self.read_errors() > 0, || {
             format!(
-                "node {id} partition {partition}: entry {first} is taken for damaged, though no disk was touched, and none refused a read"
+                "node {id} partition {partition}: entry {first} is considered corrupt, although no corruption was injected and no read failed"
             )
         })
     }
@@ -473,25 +494,27 @@ impl Run {
         self.world.fault_counts().get("read error").copied().unwrap_or(0)
     }
 
-    // Starts and ends of processes.
+    // Starting and stopping processes.
 
-    fn boot(&mut self, id: u64) -> Verdict {
+    fn boot(&mut self, id: u64) -> CheckResult {
         if self.world.is_up(id) {
             return Ok(());
         }
         self.diskless.remove(&id);
         // Data that became durable during a crash belongs to the previous process.
         self.checkers.read_disk(id)?;
-        self.draw_statement(id);
-        if !self.calm {
-            // An opening is simulated in one piece, so no alarm could end a crawl. It took an hour in seed 425389447.
+        self.randomize_node_config(id);
+        if !self.fault_free {
+            // WAL recovery is simulated as a single step, so no alarm could end a disk slowdown during it. In seed
+            // 425389447 recovery took an hour for that reason.
             self.world.slow_disk(id, 1);
         }
-        let crash = if self.calm { None } else { self.schedule.crash_in_opening(&mut self.random) };
-        let end = self.start_process(id, crash);
-        self.check(id)?;
-        self.atlas.forget(&self.checkers);
-        end.map_or(Ok(()), |end| self.ended(id, end))
+        let crash =
+            if self.fault_free { None } else { self.schedule.draw_crash_in_recovery(&mut self.random) };
+        let exit = self.start_process(id, crash);
+        self.check_node(id)?;
+        self.atlas.prune(&self.checkers);
+        exit.map_or(Ok(()), |exit| self.on_process_exit(id, exit))
     }
 
     /// See [`Cluster::boot`].
@@ -500,167 +523,183 @@ impl Run {
         id: u64,
         crash: Option<(u64, tidelog_sim::CrashPoint)>,
     ) -> Option<ProcessExit> {
-        self.checkers.timestamps.starts(&self.world, self.cluster.nodes.get(&id)?);
+        self.checkers.timestamps.on_node_start(&self.world, self.cluster.nodes.get(&id)?);
         self.cluster.boot(id, crash)
     }
 
-    /// Handles a process that crashed or was killed.
-    fn lost(&mut self, id: u64) {
+    /// Handles a process that crashed or was killed, and schedules its restart.
+    fn on_process_lost(&mut self, id: u64) {
         self.crashes += 1;
         self.cluster.reap_process(id);
-        if self.calm {
+        if self.fault_free {
             return;
         }
-        let after = self.random.between(self.schedule.down_ns);
-        let planned =
-            self.tail.as_ref().and_then(|tail| tail.back_at(id)).filter(|at| *at > self.world.now());
-        self.world.alarm(planned.unwrap_or(self.world.now() + after), BOOT + id);
+        let downtime_ns = self.random.between(self.schedule.downtime_ns);
+        let planned_restart =
+            self.lone_tail.as_ref().and_then(|tail| tail.restart_at(id)).filter(|at| *at > self.world.now());
+        self.world.set_alarm(planned_restart.unwrap_or(self.world.now() + downtime_ns), ALARM_BOOT + id);
     }
 
-    /// Handles a process that ended by itself.
-    fn ended(&mut self, id: u64, end: ProcessExit) -> Verdict {
-        if let ProcessExit::Misjudged(why) = end {
-            return broken(23, format!("node {id}: {why}"));
+    /// Handles a process that exited by itself: checks that a fault explains any failure, and schedules its restart.
+    fn on_process_exit(&mut self, id: u64, exit: ProcessExit) -> CheckResult {
+        if let ProcessExit::Mispredicted(reason) = exit {
+            return violated(23, format!("node {id}: {reason}"));
         }
-        let trouble: u64 = {
+        let disk_errors: u64 = {
             let counts = self.world.fault_counts();
-            DISK_TROUBLE.iter().filter_map(|name| counts.get(name)).sum()
+            DISK_ERROR_FAULTS.iter().filter_map(|name| counts.get(name)).sum()
         };
-        // No operation fails in the calm. But a node may learn of an earlier failure only then, and it ends only
-        // when its other operations have ended.
+        // No operation fails in the fault-free phase. But a node may only learn of an earlier failure then, and it
+        // exits only after its other operations have completed.
         let process = self.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
-        let failed_earlier =
-            matches!((&end, process), (ProcessExit::Failed(why), Some(process)) if process.explains(why));
+        let failed_earlier = matches!((&exit, process), (ProcessExit::Failed(reason), Some(process)) if process.quotes_device_error(reason));
         self.cluster.reap_process(id);
-        if end == ProcessExit::Crashed {
+        if exit == ProcessExit::Crashed {
             // The world reports this crash again later, which is harmless.
-            *self.dealt.entry(InjectedFault::CrashInOpening.name()).or_insert(0) += 1;
-            self.lost(id);
+            *self.fault_counts.entry(InjectedFault::CrashInRecovery.name()).or_insert(0) += 1;
+            self.on_process_lost(id);
             return Ok(());
         }
-        if let ProcessExit::Failed(why) = end {
-            ensure(17, trouble > 0 && (!self.calm || failed_earlier), || {
-                format!("node {id} gave up, though nothing explains it: {why}")
+        if let ProcessExit::Failed(reason) = exit {
+            ensure(17, disk_errors > 0 && (!self.fault_free || failed_earlier), || {
+                format!("node {id} failed, although no injected fault explains it: {reason}")
             })?;
         }
-        if !self.closing {
-            // This includes a node that was asked to stop before the calm and stopped late.
-            let after = if self.calm { 0 } else { self.random.between(self.schedule.down_ns) };
-            self.world.alarm(self.world.now() + after, BOOT + id);
+        if !self.shutting_down {
+            // This includes a node that was asked to stop before the fault-free phase and stopped late.
+            let downtime_ns =
+                if self.fault_free { 0 } else { self.random.between(self.schedule.downtime_ns) };
+            self.world.set_alarm(self.world.now() + downtime_ns, ALARM_BOOT + id);
         }
         Ok(())
     }
 
-    fn end(&mut self, id: u64, power_lost: bool) {
+    fn terminate(&mut self, id: u64, power_lost: bool) {
         if power_lost {
             self.world.crash(id)
         } else {
             self.world.kill(id)
         }
-        self.lost(id);
+        self.on_process_lost(id);
     }
 
-    // Faults of the driver.
+    // Faults that the driver injects.
 
-    fn strike(&mut self, n: u64) -> Verdict {
-        let Some((_, blow)) = usize::try_from(n).ok().and_then(|n| self.schedule.blows.get(n)).copied()
+    /// Injects the scheduled fault with index `fault_index`.
+    fn inject_fault(&mut self, fault_index: u64) -> CheckResult {
+        let Some((_, fault)) = usize::try_from(fault_index)
+            .ok()
+            .and_then(|fault_index| self.schedule.faults.get(fault_index))
+            .copied()
         else {
             return Ok(());
         };
-        let up = self.cluster.up();
-        let Some(any) = self.random.pick(&up).copied() else { return Ok(()) };
+        let running = self.cluster.running_nodes();
+        let Some(random_node) = self.random.pick(&running).copied() else { return Ok(()) };
         let partition = self.random.below(self.profile.partitions);
-        let of_any_log = self.random.pick(self.checkers.partitions()).copied().unwrap_or(partition);
-        let leader = self.checkers.leader(of_any_log).filter(|id| up.contains(id)).unwrap_or(any);
-        if blow == InjectedFault::LoneTail {
-            if !self.begin_tail(partition) && self.tail_tries < TAIL_TRIES {
-                self.tail_tries += 1;
-                self.world.alarm(self.world.now() + SECOND / 4, n);
+        let any_log_partition = self.random.pick(self.checkers.partitions()).copied().unwrap_or(partition);
+        let leader =
+            self.checkers.leader(any_log_partition).filter(|id| running.contains(id)).unwrap_or(random_node);
+        if fault == InjectedFault::LoneTail {
+            if !self.begin_lone_tail(partition) && self.lone_tail_retries < LONE_TAIL_RETRIES_MAX {
+                self.lone_tail_retries += 1;
+                self.world.set_alarm(self.world.now() + SECOND / 4, fault_index);
             }
             return Ok(());
         }
-        if let InjectedFault::CopyDirectory | InjectedFault::DoubleDirectory | InjectedFault::WipeDirectory =
-            blow
+        if let InjectedFault::CopyDirectory
+        | InjectedFault::DuplicateDirectory
+        | InjectedFault::WipeDirectory = fault
         {
-            return self.spoil_directory(blow, any);
+            return self.inject_directory_fault(fault, random_node);
         }
-        if let InjectedFault::LoseSegment | InjectedFault::CutSegment = blow {
-            return self.take_segment(blow, any);
+        if let InjectedFault::LoseSegment | InjectedFault::TruncateSegment = fault {
+            return self.inject_segment_loss(fault, random_node);
         }
-        if blow == InjectedFault::LoseFile {
-            return self.lose_file(any);
+        if fault == InjectedFault::LoseFile {
+            return self.lose_file(random_node);
         }
-        *self.dealt.entry(blow.name()).or_insert(0) += 1;
-        tracing::info!(ms = self.world.now() / 1_000_000, "simulator: {}", blow.name());
-        match blow {
-            InjectedFault::Crash => self.end(any, true),
-            InjectedFault::Kill => self.end(any, false),
-            InjectedFault::CrashLeader => self.end(leader, true),
-            InjectedFault::CrashAll => up.iter().for_each(|id| self.end(*id, true)),
-            InjectedFault::KillAll => up.iter().for_each(|id| self.end(*id, false)),
+        *self.fault_counts.entry(fault.name()).or_insert(0) += 1;
+        tracing::info!(ms = self.world.now() / 1_000_000, "simulator: {}", fault.name());
+        match fault {
+            InjectedFault::Crash => self.terminate(random_node, true),
+            InjectedFault::Kill => self.terminate(random_node, false),
+            InjectedFault::CrashLeader => self.terminate(leader, true),
+            InjectedFault::CrashAll => running.iter().for_each(|id| self.terminate(*id, true)),
+            InjectedFault::KillAll => running.iter().for_each(|id| self.terminate(*id, false)),
             InjectedFault::PauseLeader => {
-                let pause = Schedule::pause(&mut self.random, self.profile.election_timeout);
+                let pause = Schedule::draw_pause(&mut self.random, self.profile.election_timeout);
                 self.world.pause(leader, pause);
-                self.leader_lost(leader, pause);
+                self.target_stale_leader(leader, pause);
             }
             InjectedFault::IsolateLeader => {
                 for other in self.profile.nodes.iter().filter(|other| **other != leader) {
                     self.world.partition(leader, *other);
                 }
-                let pause = Schedule::pause(&mut self.random, self.profile.election_timeout);
+                let pause = Schedule::draw_pause(&mut self.random, self.profile.election_timeout);
                 let until = self.world.now() + u64::try_from(pause.as_nanos()).unwrap_or(SECOND);
-                self.world.alarm(until, HEAL + leader);
-                self.leader_lost(leader, pause);
+                self.world.set_alarm(until, ALARM_HEAL_NETWORK + leader);
+                self.target_stale_leader(leader, pause);
             }
             InjectedFault::IsolateFollower => {
-                let followers: Vec<u64> = up.iter().copied().filter(|id| *id != leader).collect();
+                let followers: Vec<u64> = running.iter().copied().filter(|id| *id != leader).collect();
                 let Some(follower) = self.random.pick(&followers).copied() else { return Ok(()) };
                 for other in self.profile.nodes.iter().filter(|other| **other != follower) {
                     self.world.partition(follower, *other);
                 }
-                let until = self.world.now() + Schedule::absence(&mut self.random);
-                self.world.alarm(until, HEAL + follower);
+                let until = self.world.now() + Schedule::draw_isolation_ns(&mut self.random);
+                self.world.set_alarm(until, ALARM_HEAL_NETWORK + follower);
             }
-            InjectedFault::StallAndDepose => self.stall_and_depose(leader, &up),
-            InjectedFault::HangDisk => self.world.hang_disk(any, Schedule::hang(&mut self.random)),
-            InjectedFault::HangLeaderDisk => self.world.hang_disk(leader, Schedule::hang(&mut self.random)),
-            InjectedFault::CrawlingDisk => {
-                self.world.slow_disk(any, Schedule::draw_slowdown(&mut self.random));
-                let long = u64::try_from(Schedule::hang(&mut self.random).as_nanos()).unwrap_or(SECOND);
-                self.world.alarm(self.world.now() + long, SPEED_UP + any);
+            InjectedFault::StallAndDepose => self.stall_and_depose(leader, &running),
+            InjectedFault::HangDisk => {
+                self.world.hang_disk(random_node, Schedule::draw_hang(&mut self.random))
             }
-            InjectedFault::Stop => self.cluster.stop(any),
+            InjectedFault::HangLeaderDisk => {
+                self.world.hang_disk(leader, Schedule::draw_hang(&mut self.random))
+            }
+            InjectedFault::SlowDisk => {
+                self.world.slow_disk(random_node, Schedule::draw_slowdown(&mut self.random));
+                let duration_ns =
+                    u64::try_from(Schedule::draw_hang(&mut self.random).as_nanos()).unwrap_or(SECOND);
+                self.world.set_alarm(self.world.now() + duration_ns, ALARM_RESTORE_DISK_SPEED + random_node);
+            }
+            InjectedFault::Stop => self.cluster.stop(random_node),
             InjectedFault::RestartWhileFull => {
-                let all = self.random.below(4) == 0;
-                for id in if all { up } else { vec![any] } {
+                let all_nodes = self.random.below(4) == 0;
+                for id in if all_nodes { running } else { vec![random_node] } {
                     self.world.set_capacity(id, Some(self.world.disk_used(id)));
                     let power_lost = self.random.coin();
-                    self.end(id, power_lost);
-                    let some = self.world.now() + self.random.between((SECOND, 5 * SECOND));
-                    self.world.alarm(some, SOME_SPACE + id);
-                    self.world.alarm(some + self.random.between((SECOND / 4, 4 * SECOND)), SPACE_BACK + id);
+                    self.terminate(id, power_lost);
+                    let some_space_at = self.world.now() + self.random.between((SECOND, 5 * SECOND));
+                    self.world.set_alarm(some_space_at, ALARM_SOME_SPACE + id);
+                    self.world.set_alarm(
+                        some_space_at + self.random.between((SECOND / 4, 4 * SECOND)),
+                        ALARM_RESTORE_SPACE + id,
+                    );
                 }
             }
             InjectedFault::CrashAtOperation => {
-                let (ahead, moment) = Schedule::crash_point(&mut self.random, 12);
-                self.world.crash_at(any, self.world.disk_ops(any) + ahead, moment);
+                let (ops_ahead, moment) = Schedule::draw_crash_point(&mut self.random, 12);
+                self.world.crash_at(random_node, self.world.disk_ops(random_node) + ops_ahead, moment);
             }
-            InjectedFault::Damage => self.damage(),
+            InjectedFault::Corruption => self.inject_corruption(),
             _ => {}
         }
         Ok(())
     }
 
-    /// Makes clients keep asking an unreachable leader, until shortly after it is back.
-    fn leader_lost(&mut self, leader: u64, pause: Duration) {
-        let time = pause + self.profile.election_timeout;
-        self.workload
-            .leader_lost(leader, self.world.now() + u64::try_from(time.as_nanos()).unwrap_or(SECOND));
+    /// Makes clients continue to send requests to an unreachable leader, until shortly after it is back.
+    fn target_stale_leader(&mut self, leader: u64, pause: Duration) {
+        let duration = pause + self.profile.election_timeout;
+        self.workload.target_stale_leader(
+            leader,
+            self.world.now() + u64::try_from(duration.as_nanos()).unwrap_or(SECOND),
+        );
     }
 
-    /// Corrupts a few places on random disks at once. Sometimes one of these nodes then restarts twice.
-    fn damage(&mut self) {
-        let mut corrupt = None;
+    /// Corrupts a few locations on random disks at once. Sometimes one of the affected nodes then restarts twice.
+    fn inject_corruption(&mut self) {
+        let mut affected_node = None;
         for _ in 0..self.random.between((1, 2 * self.profile.nodes.len() as u64)) {
             let Some(node) = self.random.pick(&self.profile.nodes).copied() else { return };
             let shard = match self.profile.shards_of(node) {
@@ -668,38 +707,38 @@ impl Run {
                 shards => self.random.below(shards.into()) as u32,
             };
             let Run { atlas, world, checkers, random, .. } = self;
-            for name in atlas.strike(world, checkers, random, (node, shard)) {
+            for name in atlas.inject(world, checkers, random, (node, shard)) {
                 tracing::info!(node, shard, "simulator: {name}");
-                *self.dealt.entry(name).or_insert(0) += 1;
-                corrupt = Some(node);
+                *self.fault_counts.entry(name).or_insert(0) += 1;
+                affected_node = Some(node);
             }
-            checkers.note_damaged((node, shard), atlas.bad_batches((node, shard)));
+            checkers.set_corrupt_batches((node, shard), atlas.corrupt_batches((node, shard)));
         }
-        if let Some(node) = corrupt.filter(|_| self.random.below(3) == 0) {
+        if let Some(node) = affected_node.filter(|_| self.random.below(3) == 0) {
             self.schedule_two_restarts(node);
         }
     }
 
     /// Partitions `leader` and one stalled follower from the rest, until the rest has another leader.
-    fn stall_and_depose(&mut self, leader: u64, up: &[u64]) {
-        let followers: Vec<u64> = up.iter().copied().filter(|id| *id != leader).collect();
+    fn stall_and_depose(&mut self, leader: u64, running: &[u64]) {
+        let followers: Vec<u64> = running.iter().copied().filter(|id| *id != leader).collect();
         let Some(follower) = self.random.pick(&followers).copied() else { return };
         let stall = self.random.between(STALL_NS);
         self.world.fail_next(follower, DiskFault::Stall(stall));
         if self.profile.nodes.len() < 5 {
-            // With fewer than five nodes the rest is no quorum. The leader crashes instead, and returns without the
-            // entries that only the follower got.
-            let after = self.random.between((1_000_000, 30_000_000));
-            self.world.alarm(self.world.now() + after, LOSE + leader);
+            // With fewer than five nodes, the rest would not form a quorum. The leader crashes instead, and returns
+            // without the entries that only the follower received.
+            let delay_ns = self.random.between((1_000_000, 30_000_000));
+            self.world.set_alarm(self.world.now() + delay_ns, ALARM_POWER_LOSS + leader);
             return;
         }
-        for one in [leader, follower] {
+        for isolated in [leader, follower] {
             for other in self.profile.nodes.iter().filter(|other| **other != leader && **other != follower) {
-                self.world.partition(one, *other);
+                self.world.partition(isolated, *other);
             }
-            let apart = Schedule::pause(&mut self.random, self.profile.election_timeout);
-            let until = self.world.now() + u64::try_from(apart.as_nanos()).unwrap_or(SECOND);
-            self.world.alarm(until, HEAL + one);
+            let duration = Schedule::draw_pause(&mut self.random, self.profile.election_timeout);
+            let until = self.world.now() + u64::try_from(duration.as_nanos()).unwrap_or(SECOND);
+            self.world.set_alarm(until, ALARM_HEAL_NETWORK + isolated);
         }
     }
 }

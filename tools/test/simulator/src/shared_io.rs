@@ -1,8 +1,8 @@
 //! The I/O of a simulated process, shared by its shards.
 //!
-//! A process has one ring in the simulated world, and each of its shards one in the real one. Each shard gets
-//! the completions of what it submitted itself, and waits only for those. Shard 0 passes everything on
-//! unchanged: a process with one shard runs as if this were not here.
+//! In the simulated world a process has a single I/O ring, whereas in production each shard has its own. This module
+//! routes completions, so that each shard receives and waits for only those of its own operations. Shard 0 passes
+//! everything through unchanged, so a process with one shard behaves as if this layer did not exist.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -12,11 +12,12 @@ use tidelog_sim::SimIo;
 use tidelog_types::{Clock, Monotonic};
 
 #[derive(Debug)]
-struct Hub {
+struct Multiplexer {
     io: SimIo,
-    /// The shard and original token of each operation in flight of shards other than 0, by its token in the world.
-    renamed: BTreeMap<IoTag, (u32, IoTag)>,
-    names: u64,
+    /// For each operation in flight from a shard other than 0: its shard and original tag, keyed by the tag under which
+    /// it was submitted.
+    original_tags: BTreeMap<IoTag, (u32, IoTag)>,
+    last_tag: u64,
     /// Completions that a shard has not polled yet.
     ready: BTreeMap<u32, VecDeque<Completion>>,
     out: Vec<Completion>,
@@ -25,40 +26,40 @@ struct Hub {
 /// One shard's view of the process's I/O.
 #[derive(Debug)]
 pub(crate) struct SharedIo {
-    hub: Rc<RefCell<Hub>>,
+    mux: Rc<RefCell<Multiplexer>>,
     shard: u32,
 }
 
 impl SharedIo {
     /// Creates the I/O of shard 0.
     pub(crate) fn new(io: SimIo) -> SharedIo {
-        let (renamed, ready) = (BTreeMap::new(), BTreeMap::new());
-        let hub = Hub { io, renamed, names: 0, ready, out: Vec::new() };
-        SharedIo { hub: Rc::new(RefCell::new(hub)), shard: 0 }
+        let (original_tags, ready) = (BTreeMap::new(), BTreeMap::new());
+        let mux = Multiplexer { io, original_tags, last_tag: 0, ready, out: Vec::new() };
+        SharedIo { mux: Rc::new(RefCell::new(mux)), shard: 0 }
     }
 
     /// Returns the I/O of a shard of the same process.
-    pub(crate) fn of(&self, shard: u32) -> SharedIo {
-        SharedIo { hub: Rc::clone(&self.hub), shard }
+    pub(crate) fn for_shard(&self, shard: u32) -> SharedIo {
+        SharedIo { mux: Rc::clone(&self.mux), shard }
     }
 
     /// Whether the process still runs.
     pub(crate) fn is_alive(&self) -> bool {
-        self.hub.borrow().io.is_alive()
+        self.mux.borrow().io.is_alive()
     }
 
     /// Whether another shard's poll has queued completions for this shard.
     pub(crate) fn has_completions(&self) -> bool {
-        self.hub.borrow().ready.get(&self.shard).is_some_and(|ready| !ready.is_empty())
+        self.mux.borrow().ready.get(&self.shard).is_some_and(|ready| !ready.is_empty())
     }
 }
 
-impl Hub {
-    /// Polls the world, and sorts the completions by shard.
+impl Multiplexer {
+    /// Polls the simulated I/O, and queues each completion for the shard that submitted the operation.
     fn poll(&mut self, wait: Wait) {
         self.io.poll(wait, &mut self.out);
         for mut completion in self.out.drain(..) {
-            let (shard, tag) = self.renamed.remove(&completion.tag).unwrap_or((0, completion.tag));
+            let (shard, tag) = self.original_tags.remove(&completion.tag).unwrap_or((0, completion.tag));
             completion.tag = tag;
             self.ready.entry(shard).or_default().push_back(completion);
         }
@@ -75,51 +76,51 @@ impl Hub {
 
 impl Io for SharedIo {
     fn submit(&mut self, tag: IoTag, op: Op) {
-        let mut hub = self.hub.borrow_mut();
-        let name = match self.shard {
+        let mut mux = self.mux.borrow_mut();
+        let submitted_tag = match self.shard {
             0 => tag,
             shard => {
-                hub.names += 1;
-                let name = IoTag { class: IoClass::Other, value: hub.names };
-                hub.renamed.insert(name, (shard, tag));
-                name
+                mux.last_tag += 1;
+                let submitted_tag = IoTag { class: IoClass::Other, value: mux.last_tag };
+                mux.original_tags.insert(submitted_tag, (shard, tag));
+                submitted_tag
             }
         };
-        hub.io.submit(name, op);
+        mux.io.submit(submitted_tag, op);
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        let mut hub = self.hub.borrow_mut();
+        let mut mux = self.mux.borrow_mut();
         let wait =
-            if hub.ready.get(&self.shard).is_some_and(|ready| !ready.is_empty()) { Wait::No } else { wait };
+            if mux.ready.get(&self.shard).is_some_and(|ready| !ready.is_empty()) { Wait::No } else { wait };
         loop {
-            hub.poll(wait);
-            let count = hub.take(self.shard, out);
+            mux.poll(wait);
+            let count = mux.take(self.shard, out);
             let until = match wait {
                 Wait::No => Monotonic(0),
                 Wait::Until(deadline) | Wait::Briefly(deadline) => deadline,
                 Wait::Forever => Monotonic(u64::MAX),
             };
-            // A completion for another shard ends the world's wait, but must not end this shard's.
-            if count > 0 || hub.io.clock().now >= until || !hub.io.is_alive() {
+            // A completion for another shard ends the underlying wait, but must not end this shard's wait.
+            if count > 0 || mux.io.clock().now >= until || !mux.io.is_alive() {
                 return count;
             }
         }
     }
 
     fn clock(&self) -> Clock {
-        self.hub.borrow().io.clock()
+        self.mux.borrow().io.clock()
     }
-    fn is_abandoned(&self, conn: ConnId) -> bool {
-        self.hub.borrow().io.is_abandoned(conn)
+    fn is_peer_closed(&self, conn: ConnId) -> bool {
+        self.mux.borrow().io.is_peer_closed(conn)
     }
     fn random(&mut self) -> u64 {
-        self.hub.borrow_mut().io.random()
+        self.mux.borrow_mut().io.random()
     }
     fn buffers(&self) -> BufferPool {
-        self.hub.borrow().io.buffers()
+        self.mux.borrow().io.buffers()
     }
     fn waker(&self) -> Waker {
-        self.hub.borrow().io.waker()
+        self.mux.borrow().io.waker()
     }
 }

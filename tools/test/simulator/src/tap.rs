@@ -1,38 +1,39 @@
-//! The taps through which the checkers listen: one between a node and the I/O interface, one between its
-//! shard and its transport. Both pass everything on unchanged.
+//! The taps through which the checkers observe a node: one wraps its I/O interface, and one wraps the transport of each
+//! shard. The I/O tap passes everything through unchanged. The transport tap also redelivers old responses, and can
+//! drop the messages of one partition.
 
-use crate::platter;
 use crate::shared_io::SharedIo;
+use crate::wal_reader;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::Response;
 use tidelog::internal::transport::{
     ClientRef, PeerBody, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
 };
-use tidelog::internal::{Node, Turn};
-use tidelog_consensus::{AssertingMessage, FreeMessage, Message};
+use tidelog::internal::wal_epochs::PeerEpochs;
+use tidelog::internal::{Node, TickOutcome};
+use tidelog_consensus::{AssertingMessage, ImmediateMessage, Message};
 use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, IoClass, IoErrorKind, IoTag, Op, Wait, Waker};
 use tidelog_testing::internal::ShardIo;
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
-/// An `Io` wrapper that tracks operations in flight and failures of batches.
+/// An `Io` wrapper that tracks the operations in flight and the failed writes of WAL batches.
 #[derive(Debug)]
 pub(crate) struct TapIo {
     inner: SharedIo,
     in_flight: BTreeMap<IoTag, InFlight>,
     bytes_in_flight: u64,
-    /// Files that batches were written to, and that have not been used for anything else since.
-    logs: BTreeSet<FileId>,
-    /// The error of a failed write or sync of a batch or of the WAL's directory, until it is taken.
-    failed: Option<String>,
-    /// The errors of the device for operations other than reads.
+    /// The files to which WAL batches were written, and which have not been used for anything else since.
+    segment_files: BTreeSet<FileId>,
+    /// The error of a failed write or fsync of a batch, or of a failed fsync of the WAL's directory, until it is taken.
+    wal_failure: Option<String>,
+    /// The errors that the device returned for operations other than reads.
     device_errors: BTreeSet<String>,
-    /// The positions of segments and sorted files that were renamed or removed, until they are taken.
+    /// The positions of segments and sorted segments that were renamed or removed, until they are taken.
     released: Vec<u64>,
     out: Vec<Completion>,
 }
@@ -40,9 +41,9 @@ pub(crate) struct TapIo {
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     bytes: u64,
-    batch: bool,
-    directory: bool,
-    reads: bool,
+    is_batch: bool,
+    is_wal_dir_sync: bool,
+    is_read: bool,
 }
 
 impl TapIo {
@@ -51,8 +52,8 @@ impl TapIo {
             inner,
             in_flight: BTreeMap::new(),
             bytes_in_flight: 0,
-            logs: BTreeSet::new(),
-            failed: None,
+            segment_files: BTreeSet::new(),
+            wal_failure: None,
             device_errors: BTreeSet::new(),
             released: Vec::new(),
             out: Vec::new(),
@@ -65,17 +66,17 @@ impl TapIo {
     }
 
     /// Returns the number of operations and bytes in flight.
-    pub(crate) fn load(&self) -> (usize, u64) {
+    pub(crate) fn in_flight_load(&self) -> (usize, u64) {
         (self.in_flight.len(), self.bytes_in_flight)
     }
 
-    /// Takes the failure of a batch that the node has seen since the last call.
+    /// Takes the first failed write or fsync of the WAL that the node has seen since the last call.
     pub(crate) fn take_failure(&mut self) -> Option<String> {
-        self.failed.take()
+        self.wal_failure.take()
     }
 
-    /// Whether `message` quotes an error with which the device refused to change the disk.
-    pub(crate) fn explains(&self, message: &str) -> bool {
+    /// Whether `message` quotes an error that the device returned for an operation other than a read.
+    pub(crate) fn quotes_device_error(&self, message: &str) -> bool {
         self.device_errors.iter().any(|error| message.contains(error))
     }
 
@@ -84,43 +85,44 @@ impl TapIo {
         std::mem::take(&mut self.released)
     }
 
-    fn note(&mut self, tag: IoTag, op: &Op) {
+    fn track(&mut self, tag: IoTag, op: &Op) {
         if let Op::Rename { from: path, .. } | Op::Remove { path } = op {
             let path = path.to_string_lossy();
-            self.released.extend(platter::segment_base(&path).or(platter::sorted_position(&path)));
+            self.released.extend(wal_reader::segment_base(&path).or(wal_reader::sorted_position(&path)));
         }
-        let of_wal = tag.class == IoClass::Wal;
-        let (bytes, batch) = match op {
+        let is_wal = tag.class == IoClass::Wal;
+        let (bytes, is_batch) = match op {
             Op::Write { file, data, .. } | Op::WriteDurable { file, data, .. } => {
-                let begins = |magic| of_wal && data.first().is_some_and(|piece| piece.starts_with(magic));
-                let batch = begins(b"TLba");
-                if batch {
-                    self.logs.insert(*file);
-                } else if !begins(b"TLsg") {
-                    self.logs.remove(file);
+                let has_magic = |magic| is_wal && data.first().is_some_and(|chunk| chunk.starts_with(magic));
+                let is_batch = has_magic(b"TLba");
+                if is_batch {
+                    self.segment_files.insert(*file);
+                } else if !has_magic(b"TLsg") {
+                    self.segment_files.remove(file);
                 }
-                (data.iter().map(|piece| piece.len() as u64).sum(), batch)
+                (data.iter().map(|chunk| chunk.len() as u64).sum(), is_batch)
             }
-            Op::Sync { file } => (0, of_wal && self.logs.contains(file)),
+            Op::Sync { file } => (0, is_wal && self.segment_files.contains(file)),
             Op::Send { data, .. } | Op::SendQuietly { data, .. } => {
-                (data.iter().map(|piece| piece.len() as u64).sum(), false)
+                (data.iter().map(|chunk| chunk.len() as u64).sum(), false)
             }
             Op::Read { buffer, .. } => (buffer.len() as u64, false),
             Op::Recv { buffer, .. } => (buffer.free() as u64, false),
             _ => (0, false),
         };
         self.bytes_in_flight += bytes;
-        let reads = matches!(op, Op::Read { .. });
-        let directory = of_wal && matches!(op, Op::SyncDir { .. });
-        if let Some(old) = self.in_flight.insert(tag, InFlight { bytes, batch, directory, reads }) {
+        let is_read = matches!(op, Op::Read { .. });
+        let is_wal_dir_sync = is_wal && matches!(op, Op::SyncDir { .. });
+        if let Some(old) = self.in_flight.insert(tag, InFlight { bytes, is_batch, is_wal_dir_sync, is_read })
+        {
             self.bytes_in_flight -= old.bytes;
         }
     }
 }
 
 impl ShardIo for TapIo {
-    fn turn(&mut self, node: &mut Node) -> Result<Turn, tidelog::EngineError> {
-        node.turn(self, Wait::No)
+    fn tick(&mut self, node: &mut Node) -> Result<TickOutcome, tidelog::EngineError> {
+        node.tick(self, Wait::No)
     }
 
     fn has_completions(&self) -> bool {
@@ -130,7 +132,7 @@ impl ShardIo for TapIo {
 
 impl Io for TapIo {
     fn submit(&mut self, tag: IoTag, op: Op) {
-        self.note(tag, &op);
+        self.track(tag, &op);
         self.inner.submit(tag, op);
     }
 
@@ -140,10 +142,10 @@ impl Io for TapIo {
             if let Some(op) = self.in_flight.remove(&completion.tag) {
                 self.bytes_in_flight -= op.bytes;
                 let Err(error) = &completion.result else { continue };
-                if op.batch || op.directory && error.kind != IoErrorKind::NoSpace {
-                    self.failed.get_or_insert_with(|| error.to_string());
+                if op.is_batch || op.is_wal_dir_sync && error.kind != IoErrorKind::NoSpace {
+                    self.wal_failure.get_or_insert_with(|| error.to_string());
                 }
-                if !op.reads && matches!(error.kind, IoErrorKind::Device | IoErrorKind::ShortWrite) {
+                if !op.is_read && matches!(error.kind, IoErrorKind::Device | IoErrorKind::ShortWrite) {
                     self.device_errors.insert(error.to_string());
                 }
             }
@@ -155,8 +157,8 @@ impl Io for TapIo {
     fn clock(&self) -> Clock {
         self.inner.clock()
     }
-    fn is_abandoned(&self, conn: ConnId) -> bool {
-        self.inner.is_abandoned(conn)
+    fn is_peer_closed(&self, conn: ConnId) -> bool {
+        self.inner.is_peer_closed(conn)
     }
     fn random(&mut self) -> u64 {
         self.inner.random()
@@ -172,62 +174,64 @@ impl Io for TapIo {
 /// Peer messages that a shard handed to its transport, in order.
 pub(crate) type SentMessages = Rc<RefCell<Vec<(NodeId, PeerMessage)>>>;
 
-/// The maximum number of answers to leaders that are kept for late delivery.
-const LATE_MAX: usize = 64;
+/// The maximum number of responses to leaders that are retained for late redelivery.
+const LATE_RESPONSES_MAX: usize = 64;
 
-/// Answers to earlier leaderships of a node, delivered once more when it leads again. A network may delay a message for
-/// any time.
+/// Responses that a node received as leader in an earlier generation, and that are delivered again when it leads once
+/// more. This is a legal fault, because a network may delay a message arbitrarily.
 #[derive(Debug, Default)]
-struct LateAnswers {
-    answers: Vec<(PeerShard, PeerMessage)>,
-    /// Answers seen.
+struct LateResponses {
+    responses: Vec<(PeerShard, PeerMessage)>,
+    /// The number of responses seen so far. Every 16th is retained.
     seen: u64,
     /// The generation in the node's own heartbeats, by partition.
-    leads: BTreeMap<PartitionId, Generation>,
-    told: Rc<Cell<u64>>,
-    /// The node loses all messages of this partition.
-    deaf_to: Rc<Cell<Option<PartitionId>>>,
+    led_generations: BTreeMap<PartitionId, Generation>,
+    redelivered: Rc<Cell<u64>>,
+    /// The partition whose incoming messages are all dropped.
+    dropped_partition: Rc<Cell<Option<PartitionId>>>,
 }
 
-impl LateAnswers {
-    fn sent(&mut self, message: &PeerMessage) {
-        if let PeerBody::Raft(Message::Free(FreeMessage::Heartbeat { generation, .. })) = message.message {
-            self.leads.insert(message.partition, generation);
+impl LateResponses {
+    fn on_sent(&mut self, message: &PeerMessage) {
+        if let PeerBody::Raft(Message::Immediate(ImmediateMessage::Heartbeat { generation, .. })) =
+            message.message
+        {
+            self.led_generations.insert(message.partition, generation);
         }
     }
 
-    /// Keeps a copy of some answers in `events` from index `before` on, and adds the kept answers that are stale by
-    /// now.
-    fn received(&mut self, events: &mut Vec<TransportEvent>, before: usize) {
-        use AssertingMessage::{AppendRefused, AppendReply, HeartbeatReply};
-        if let Some(deaf_to) = self.deaf_to.get() {
+    /// Retains a copy of some responses in `events` from index `first_new` on, and appends the retained responses whose
+    /// generation has since become stale.
+    fn on_received(&mut self, events: &mut Vec<TransportEvent>, first_new: usize) {
+        use AssertingMessage::{AppendRejected, AppendReply, HeartbeatReply};
+        if let Some(dropped_partition) = self.dropped_partition.get() {
             events.retain(
-                |event| !matches!(event, TransportEvent::Peer { message, .. } if message.partition == deaf_to),
+                |event| !matches!(event, TransportEvent::Peer { message, .. } if message.partition == dropped_partition),
             );
         }
-        for event in events.iter().skip(before) {
+        for event in events.iter().skip(first_new) {
             let TransportEvent::Peer { from, message } = event else { continue };
             let PeerBody::Raft(Message::Asserting(
-                AppendReply { .. } | AppendRefused { .. } | HeartbeatReply { .. },
+                AppendReply { .. } | AppendRejected { .. } | HeartbeatReply { .. },
             )) = message.message
             else {
                 continue;
             };
             self.seen += 1;
             if self.seen.is_multiple_of(16) {
-                if self.answers.len() == LATE_MAX {
-                    self.answers.remove(0);
+                if self.responses.len() == LATE_RESPONSES_MAX {
+                    self.responses.remove(0);
                 }
-                self.answers.push((*from, message.clone()));
+                self.responses.push((*from, message.clone()));
             }
         }
-        let leads = &self.leads;
-        let late = self.answers.extract_if(.., |(_, message)| {
-            let PeerBody::Raft(answer) = &message.message else { return false };
-            leads.get(&message.partition).is_some_and(|now| answer.generation() < *now)
+        let led_generations = &self.led_generations;
+        let late = self.responses.extract_if(.., |(_, message)| {
+            let PeerBody::Raft(response) = &message.message else { return false };
+            led_generations.get(&message.partition).is_some_and(|current| response.generation() < *current)
         });
         for (from, message) in late {
-            self.told.set(self.told.get() + 1);
+            self.redelivered.set(self.redelivered.get() + 1);
             events.push(TransportEvent::Peer { from, message });
         }
     }
@@ -237,18 +241,23 @@ impl LateAnswers {
 pub(crate) struct TapTransport {
     inner: Box<dyn Transport>,
     sent: SentMessages,
-    late: LateAnswers,
+    late_responses: LateResponses,
 }
 
 impl TapTransport {
-    /// `late`: counts answers that came late. `deaf_to`: a partition whose messages are lost.
+    /// `redelivered` counts the responses that were delivered late. `dropped_partition` selects a partition whose
+    /// incoming messages are dropped.
     pub(crate) fn new(
         inner: Box<dyn Transport>,
         sent: SentMessages,
-        late: Rc<Cell<u64>>,
-        deaf_to: Rc<Cell<Option<PartitionId>>>,
+        redelivered: Rc<Cell<u64>>,
+        dropped_partition: Rc<Cell<Option<PartitionId>>>,
     ) -> TapTransport {
-        TapTransport { inner, sent, late: LateAnswers { told: late, deaf_to, ..LateAnswers::default() } }
+        TapTransport {
+            inner,
+            sent,
+            late_responses: LateResponses { redelivered, dropped_partition, ..LateResponses::default() },
+        }
     }
 }
 
@@ -256,11 +265,11 @@ impl Transport for TapTransport {
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
         self.inner.start(io, hello)
     }
-    fn remember(&mut self, known: PeerOpenings) {
-        self.inner.remember(known);
+    fn restore_peer_epochs(&mut self, known: PeerEpochs) {
+        self.inner.restore_peer_epochs(known);
     }
-    fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
-        self.inner.introduce(io, hello);
+    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello) {
+        self.inner.update_hello(io, hello);
     }
     fn traffic(&self) -> tidelog::status::Traffic {
         self.inner.traffic()
@@ -268,31 +277,31 @@ impl Transport for TapTransport {
     fn queues(&self) -> Vec<QueueLevel> {
         self.inner.queues()
     }
-    fn note_durable(&mut self, epoch: u64, batch: u64) {
-        self.inner.note_durable(epoch, batch);
+    fn record_durable(&mut self, epoch: u64, batch: u64) {
+        self.inner.record_durable(epoch, batch);
     }
-    fn excluded(&mut self, io: &mut dyn Io) {
-        self.inner.excluded(io);
+    fn on_excluded(&mut self, io: &mut dyn Io) {
+        self.inner.on_excluded(io);
     }
-    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, why: &str) {
-        self.inner.report_violation(io, peer, partition, why);
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
+        self.inner.report_violation(io, peer, partition, reason);
     }
-    fn follow(&mut self, io: &mut dyn Io, book: &AddressBook) {
-        self.inner.follow(io, book);
+    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook) {
+        self.inner.set_address_book(io, addresses);
     }
-    fn follow_map(&mut self, map: &std::sync::Arc<tidelog_metadata::PartitionMap>) {
-        self.inner.follow_map(map);
+    fn set_map(&mut self, map: &std::sync::Arc<tidelog_metadata::PartitionMap>) {
+        self.inner.set_map(map);
     }
     fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
         self.inner.directory_key()
     }
-    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::reads::Address) {
-        self.inner.seek(io, node, address);
+    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::reads::Address) {
+        self.inner.probe(io, node, address);
     }
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>) {
-        let before = events.len();
+        let first_new = events.len();
         self.inner.complete(io, completion, events);
-        self.late.received(events, before);
+        self.late_responses.on_received(events, first_new);
     }
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         self.inner.tick(io, events);
@@ -301,19 +310,19 @@ impl Transport for TapTransport {
         self.inner.deadline()
     }
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
-        self.late.sent(&message);
-        let told = PeerMessage { records: Default::default(), ..message.clone() };
-        let taken = self.inner.send(to, message);
-        if taken {
-            self.sent.borrow_mut().push((to, told));
+        self.late_responses.on_sent(&message);
+        let without_records = PeerMessage { records: Default::default(), ..message.clone() };
+        let accepted = self.inner.send(to, message);
+        if accepted {
+            self.sent.borrow_mut().push((to, without_records));
         }
-        taken
+        accepted
     }
     fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat) {
         self.inner.send_heartbeat(to, heartbeat);
     }
-    fn room(&self, to: NodeId, partition: PartitionId) -> usize {
-        self.inner.room(to, partition)
+    fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        self.inner.send_capacity(to, partition)
     }
     fn charge(&mut self, client: ClientRef, work: tidelog::internal::transport::Work) -> bool {
         self.inner.charge(client, work)

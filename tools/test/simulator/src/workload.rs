@@ -1,12 +1,12 @@
-//! The load: production clients over their own I/O interfaces. They append, retry and read, and record every
-//! answer.
+//! The workload: production clients, each with its own simulated I/O interface. They append, retry and read, and report
+//! every response to the checkers.
 
-use crate::checkers::{Checkers, Verdict};
+use crate::checkers::{CheckResult, Checkers};
 use crate::client::Client;
-use crate::lull::Lulls;
-use crate::owner::{Owner, OwnerEvent};
-use crate::profile::{CLIENTS_FROM, PORT, Profile};
-use crate::program::Program;
+use crate::core_app::CoreApp;
+use crate::idle_periods::IdlePeriods;
+use crate::log_owner::{LogOwner, OwnerEvent};
+use crate::profile::{FIRST_CLIENT_ID, PORT, Profile};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,78 +19,83 @@ pub(crate) struct Workload {
     nodes: Vec<u64>,
     payload_max: usize,
     clients: BTreeMap<u64, Client>,
-    programs: BTreeMap<u64, Program>,
-    /// The owners of logs, and the program that follows the log `default`.
-    owners: BTreeMap<u64, Owner>,
-    /// Whether owners may begin anything.
-    owners_act: bool,
+    core_apps: BTreeMap<u64, CoreApp>,
+    /// The log owners, and the application that tails the log `default`.
+    owners: BTreeMap<u64, LogOwner>,
+    /// Whether log owners may start new operations.
+    owners_may_operate: bool,
     acked: Vec<u64>,
     acked_to_appenders: Vec<u64>,
     stopping: bool,
     /// Whether clients are paused.
-    resting: bool,
+    paused: bool,
     /// The idle time after which a session expires.
     session_expiry: Duration,
     /// Whether clients write into each other's sessions.
-    rivals: bool,
-    /// Definite refusals of appends: expired session, reused sequence, sequence gap, unexpected log end, stale token.
-    refusals: [u64; 5],
-    /// An unreachable former leader, and the time until which clients prefer it for reads. A new leader commits entries
-    /// meanwhile that it does not know.
-    stale: Option<(u64, u64)>,
-    lulls: Lulls,
+    shared_sessions: bool,
+    /// The counts of definite rejections of appends: expired session, reused sequence number, sequence gap, unexpected
+    /// log end, stale fencing token.
+    rejections: [u64; 5],
+    /// An unreachable former leader, and the time until which clients prefer it for reads. Meanwhile a new leader
+    /// commits entries that the former leader does not know, which provokes stale reads.
+    stale_leader: Option<(u64, u64)>,
+    idle_periods: IdlePeriods,
 }
 
 impl Workload {
     pub(crate) fn new(world: &World, profile: &Profile, random: &mut Random) -> Workload {
         let addresses: Vec<_> = profile.addresses(world).into_iter().map(|(_, address)| address).collect();
         let mut clients = BTreeMap::new();
-        for id in CLIENTS_FROM..CLIENTS_FROM + profile.clients {
+        for id in FIRST_CLIENT_ID..FIRST_CLIENT_ID + profile.clients {
             let mut client = Client::draw(id, world, &addresses, random);
             client.payload_min = profile.payload_min;
-            (client.transfers, client.leases) = (profile.transfers, profile.leases.is_some());
-            client.tells_core = profile.transfers;
+            (client.requests_transfers, client.uses_lease_reads) =
+                (profile.leader_transfers, profile.lease_drift_ppm.is_some());
+            client.sends_core_commands = profile.leader_transfers;
             clients.insert(id, client);
         }
-        let (all, nodes) = (profile.programs, profile.addresses(world));
-        let programs =
-            (0..all.count).map(|number| Program::draw(number, all, world, &nodes, random)).collect();
-        let owners = Owner::draw_all(world, profile, random);
+        let (app_profile, nodes) = (profile.core_apps, profile.addresses(world));
+        let core_apps = (0..app_profile.count)
+            .map(|number| CoreApp::draw(number, app_profile, world, &nodes, random))
+            .collect();
+        let owners = LogOwner::draw_all(world, profile, random);
         Workload {
             owners,
-            owners_act: true,
+            owners_may_operate: true,
             world: world.clone(),
             partitions: profile.partitions,
             nodes: profile.nodes.clone(),
             payload_max: profile.payload_max,
             clients,
-            programs,
+            core_apps,
             acked: vec![0; usize::try_from(profile.partitions).unwrap_or(0)],
             acked_to_appenders: vec![0; usize::try_from(profile.partitions).unwrap_or(0)],
             stopping: false,
-            resting: false,
+            paused: false,
             session_expiry: profile.session_expiry,
-            rivals: profile.rivals,
-            refusals: [0; 5],
-            stale: None,
-            lulls: Lulls::new(u64::try_from(profile.session_expiry.as_nanos()).unwrap_or(u64::MAX)),
+            shared_sessions: profile.shared_sessions,
+            rejections: [0; 5],
+            stale_leader: None,
+            idle_periods: IdlePeriods::new(
+                u64::try_from(profile.session_expiry.as_nanos()).unwrap_or(u64::MAX),
+            ),
         }
     }
 
-    /// Makes clients keep asking an unreachable leader until `until_ns`.
-    pub(crate) fn leader_lost(&mut self, node: u64, until_ns: u64) {
-        self.stale = Some((node, until_ns));
+    /// Makes clients continue to send requests to an unreachable leader until `until_ns`.
+    pub(crate) fn target_stale_leader(&mut self, node: u64, until_ns: u64) {
+        self.stale_leader = Some((node, until_ns));
     }
 
-    /// Gives every client its first turn.
+    /// Schedules a tick for every client.
     pub(crate) fn start(&self) {
-        for id in self.clients.keys().chain(self.programs.keys()).chain(self.owners.keys()) {
+        for id in self.clients.keys().chain(self.core_apps.keys()).chain(self.owners.keys()) {
             self.world.wake(*id);
         }
     }
 
     pub(crate) fn is_client(&self, id: u64) -> bool {
-        self.clients.contains_key(&id) || self.programs.contains_key(&id) || self.owners.contains_key(&id)
+        self.clients.contains_key(&id) || self.core_apps.contains_key(&id) || self.owners.contains_key(&id)
     }
 
     /// Appends acknowledged so far, by partition.
@@ -98,24 +103,24 @@ impl Workload {
         &self.acked
     }
 
-    /// Stops the clients' operator commands about nodes and moves.
-    pub(crate) fn leave_core_alone(&mut self) {
-        self.clients.values_mut().for_each(|client| client.tells_core = false);
+    /// Stops clients from sending operator commands about nodes and replica moves to the consistent core.
+    pub(crate) fn stop_core_commands(&mut self) {
+        self.clients.values_mut().for_each(|client| client.sends_core_commands = false);
     }
 
-    /// Whether clients send new requests.
-    pub(crate) fn asks(&self) -> bool {
-        !self.stopping && !self.resting
+    /// Whether clients may send new requests.
+    pub(crate) fn may_send(&self) -> bool {
+        !self.stopping && !self.paused
     }
 
     /// Pauses or resumes new requests.
-    pub(crate) fn rest(&mut self, rest: bool) {
-        if std::mem::replace(&mut self.resting, rest) && !rest {
+    pub(crate) fn set_paused(&mut self, paused: bool) {
+        if std::mem::replace(&mut self.paused, paused) && !paused {
             self.start();
         }
     }
 
-    /// Stops new requests for good. Sessions still complete their pending appends.
+    /// Stops new requests permanently. Sessions still complete their pending appends.
     pub(crate) fn stop(&mut self) {
         self.stopping = true;
         self.wake_owners();
@@ -125,59 +130,59 @@ impl Workload {
         self.owners.keys().for_each(|id| self.world.wake(*id));
     }
 
-    /// Lets the owners of logs go on, or makes them end their requests and begin no others.
-    pub(crate) fn let_owners_act(&mut self, act: bool) {
-        self.owners_act = act;
+    /// Sets whether log owners may start new operations. Operations in progress are completed either way.
+    pub(crate) fn set_owners_may_operate(&mut self, may_operate: bool) {
+        self.owners_may_operate = may_operate;
         self.wake_owners();
     }
 
-    /// Makes an owner take over and read every partition that was created.
-    pub(crate) fn prove_logs(&mut self) {
-        self.owners.values_mut().next_back().into_iter().for_each(Owner::prove);
+    /// Makes one log owner acquire the writer of every created partition and read the partition.
+    pub(crate) fn verify_logs(&mut self) {
+        self.owners.values_mut().next_back().into_iter().for_each(LogOwner::verify_logs);
         self.wake_owners();
     }
 
     pub(crate) fn owners_are_idle(&self) -> bool {
-        self.owners.values().all(Owner::is_idle)
+        self.owners.values().all(LogOwner::is_idle)
     }
 
-    /// Returns how often the owners did each thing, by its name in reports.
-    pub(crate) fn deeds(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    /// Returns the count of each owner event, by its name in reports.
+    pub(crate) fn owner_event_counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         OwnerEvent::ALL
             .iter()
-            .map(|(deed, name)| (*name, self.owners.values().map(|owner| owner.count(*deed)).sum()))
+            .map(|(event, name)| (*name, self.owners.values().map(|owner| owner.count(*event)).sum()))
     }
 
     /// Whether no request is pending.
     pub(crate) fn is_idle(&self) -> bool {
-        self.clients.values().all(Client::is_idle) && self.programs.values().all(Program::is_idle)
+        self.clients.values().all(Client::is_idle) && self.core_apps.values().all(CoreApp::is_idle)
     }
 
-    pub(crate) fn end_lulls(&mut self) {
-        self.lulls.end();
+    pub(crate) fn disable_idle_periods(&mut self) {
+        self.idle_periods.disable();
     }
 
-    /// Sessions that were used first after a lull.
-    pub(crate) fn used_after_lulls(&self) -> u64 {
-        self.lulls.used()
+    /// Returns how often a session was the first to append after an idle period.
+    pub(crate) fn first_uses_after_idle(&self) -> u64 {
+        self.idle_periods.first_uses()
     }
 
-    pub(crate) fn refusals(&self) -> [u64; 5] {
-        self.refusals
+    pub(crate) fn rejections(&self) -> [u64; 5] {
+        self.rejections
     }
 
-    /// Returns the partition, id and next sequence of a session of another client.
-    fn rival_of(&self, id: u64) -> Option<(u64, tidelog_types::SessionId, u64)> {
+    /// Returns the partition, id and next sequence number of another client's session.
+    fn other_client_session(&self, id: u64) -> Option<(u64, tidelog_types::SessionId, u64)> {
         let others = self.clients.values().filter(|client| client.id() != id);
         others.flat_map(Client::sessions).next()
     }
 
-    /// Adds a client that only appends, so that a slow node that readers wait for does not hold it up. It knows only
-    /// one node.
-    pub(crate) fn add_appender(&mut self, known: u64, timeout: Duration, random: &mut Random) {
-        let id = CLIENTS_FROM + self.clients.len() as u64;
-        let known = self.world.address(known, PORT);
-        let appender = Client::appender(id, &self.world, known, self.partitions, timeout, random);
+    /// Adds a client that only appends, so that it is not held up by reads that wait for a slow node. It initially
+    /// knows only the address of the node `seed_node`.
+    pub(crate) fn add_appender(&mut self, seed_node: u64, timeout: Duration, random: &mut Random) {
+        let id = FIRST_CLIENT_ID + self.clients.len() as u64;
+        let seed_node = self.world.address(seed_node, PORT);
+        let appender = Client::appender(id, &self.world, seed_node, self.partitions, timeout, random);
         self.clients.insert(id, appender);
         self.world.wake(id);
     }
@@ -188,12 +193,12 @@ impl Workload {
     }
 
     /// Stops the append-only clients.
-    pub(crate) fn rest_appenders(&mut self) {
-        self.clients.values_mut().for_each(Client::rest_if_appender);
+    pub(crate) fn stop_appenders(&mut self) {
+        self.clients.values_mut().for_each(Client::stop_if_appender);
     }
 
-    /// Gives an operator's request to the first client.
-    fn operate(&mut self, request: impl FnOnce(&mut Client)) {
+    /// Has the first client send an operator request.
+    fn send_as_operator(&mut self, request: impl FnOnce(&mut Client)) {
         if let Some((id, client)) = self.clients.iter_mut().next() {
             request(client);
             self.world.wake(*id);
@@ -201,39 +206,48 @@ impl Workload {
     }
 
     /// Makes a client request a membership change.
-    pub(crate) fn change_members(&mut self, partition: u64, expect: u64, voters: &[u64], learners: &[u64]) {
-        self.operate(|client| client.change_members(partition, expect, voters, learners));
+    pub(crate) fn change_members(
+        &mut self,
+        partition: u64,
+        expected_configuration: u64,
+        voters: &[u64],
+        learners: &[u64],
+    ) {
+        self.send_as_operator(|client| {
+            client.change_members(partition, expected_configuration, voters, learners)
+        });
     }
 
-    /// A client asks a node for a later feature level.
+    /// Makes a client request a higher feature level from a node.
     #[cfg(test)]
-    pub(crate) fn raise(&mut self, node: u64) {
-        self.operate(|client| client.raise(node));
+    pub(crate) fn raise_feature_level(&mut self, node: u64) {
+        self.send_as_operator(|client| client.raise_feature_level(node));
     }
 
-    /// A client sends a command to the consistent core.
-    pub(crate) fn command_core(&mut self, command: &tidelog_metadata::Command) {
-        self.operate(|client| client.command_core(command));
+    /// Makes a client send a command to the consistent core.
+    pub(crate) fn send_core_command(&mut self, command: &tidelog_metadata::Command) {
+        self.send_as_operator(|client| client.send_core_command(command));
     }
 
-    /// A client requests a forced trim.
+    /// Makes a client request a forced trim.
     pub(crate) fn trim(&mut self, partition: u64, before: u64) {
-        self.operate(|client| client.trim(partition, before));
+        self.send_as_operator(|client| client.trim(partition, before));
     }
 
-    /// A client says that the majority of a partition is lost, and asks for a step of its recovery.
+    /// Makes a client request one step of the recovery of a partition that has lost its majority.
     pub(crate) fn recover(&mut self, step: tidelog_net::ClientRequest) {
-        self.operate(|client| client.recover(step));
+        self.send_as_operator(|client| client.submit_recovery_step(step));
     }
 
-    /// A client asks the core to admit a node; with `replace`, in place of a lost data directory.
+    /// Makes a client request that the consistent core admit a node. With `replace`, the node replaces a lost data
+    /// directory.
     pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
-        self.operate(|client| client.admit(node, address, replace));
+        self.send_as_operator(|client| client.admit(node, address, replace));
     }
 
     /// Whether a membership request is pending.
-    pub(crate) fn changes_members(&self) -> bool {
-        self.clients.values().any(Client::changes_members)
+    pub(crate) fn is_changing_members(&self) -> bool {
+        self.clients.values().any(Client::has_pending_membership_request)
     }
 
     /// Describes the clients' pending requests, for reports.
@@ -241,58 +255,68 @@ impl Workload {
         self.clients.values().map(Client::describe).collect()
     }
 
-    /// A client's turn.
-    pub(crate) fn turn(&mut self, id: u64, checkers: &mut Checkers) -> Verdict {
-        let asks = self.asks();
+    /// Runs one tick of the client `id`.
+    pub(crate) fn tick(&mut self, id: u64, checkers: &mut Checkers) -> CheckResult {
+        let may_send = self.may_send();
         if let Some(owner) = self.owners.get_mut(&id) {
-            return owner.turn(asks, self.owners_act, checkers);
+            return owner.tick(may_send, self.owners_may_operate, checkers);
         }
-        if let Some(program) = self.programs.get_mut(&id) {
-            self.world.sleep_until(id, program.turn(asks, checkers)?);
+        if let Some(app) = self.core_apps.get_mut(&id) {
+            self.world.sleep_until(id, app.run_tick(may_send, checkers)?);
             return Ok(());
         }
-        let rival = if self.rivals { self.rival_of(id) } else { None };
+        let other_session = if self.shared_sessions { self.other_client_session(id) } else { None };
         let expiry_ms = u64::try_from(self.session_expiry.as_millis()).unwrap_or(u64::MAX);
         let Some(client) = self.clients.get_mut(&id) else { return Ok(()) };
-        for partition in client.take_answers(checkers, expiry_ms, &mut self.refusals)? {
+        for partition in client.process_responses(checkers, expiry_ms, &mut self.rejections)? {
             let Ok(at) = usize::try_from(partition) else { continue };
             self.acked.get_mut(at).into_iter().for_each(|count| *count += 1);
             if client.only_appends() {
                 self.acked_to_appenders.get_mut(at).into_iter().for_each(|count| *count += 1);
             }
         }
-        while self.asks() && self.clients.get_mut(&id).is_some_and(Client::is_due) {
-            self.ask(id, rival, checkers);
+        while self.may_send() && self.clients.get_mut(&id).is_some_and(Client::is_due) {
+            self.send_request(id, other_session, checkers);
         }
         let Some(client) = self.clients.get_mut(&id) else { return Ok(()) };
-        let deadline = client.end_turn(asks);
+        let deadline = client.end_tick(may_send);
         self.world.sleep_until(id, deadline);
         Ok(())
     }
 
     /// Makes a client send one more request, if it is below its limit.
-    fn ask(&mut self, id: u64, rival: Option<(u64, tidelog_types::SessionId, u64)>, checkers: &mut Checkers) {
-        let Workload { world, partitions, nodes, payload_max, clients, stale, lulls, .. } = self;
-        let Some(client) = clients.get_mut(&id).filter(|client| client.has_place()) else { return };
+    fn send_request(
+        &mut self,
+        id: u64,
+        other_session: Option<(u64, tidelog_types::SessionId, u64)>,
+        checkers: &mut Checkers,
+    ) {
+        let Workload { world, partitions, nodes, payload_max, clients, stale_leader, idle_periods, .. } =
+            self;
+        let Some(client) = clients.get_mut(&id).filter(|client| client.has_capacity()) else { return };
         if client.only_appends() {
             return client.append(*partitions, *payload_max, checkers);
         }
-        let quiet = lulls.quiet(world.now());
-        if let Some(partition) = lulls.awaits(world.now())
-            && client.uses_at_once(partition)
+        let idle_partition = idle_periods.idle_partition(world.now());
+        if let Some(partition) = idle_periods.awaiting_first_use(world.now())
+            && client.is_session_ready(partition)
         {
-            client.ask_session(partition, checkers, *payload_max);
-            return lulls.use_first(world.now());
+            client.submit_session_append(partition, checkers, *payload_max);
+            return idle_periods.record_first_use(world.now());
         }
-        lulls.draw(world.now(), &client.usable_sessions(), client.random());
-        let stale = stale.filter(|(_, until)| world.now() < *until && client.random().coin());
-        match stale {
-            Some((node, _)) if client.random().coin() => client.read_at(*partitions, node, checkers),
-            Some((node, _)) if quiet.is_none() => client.append_beside(*partitions, nodes, node, checkers),
-            None if rival.is_some_and(|(p, ..)| Some(p) != quiet) && client.random().below(20) == 0 => {
-                client.append_as_rival(rival, checkers);
+        idle_periods.maybe_start(world.now(), &client.usable_sessions(), client.random());
+        let stale_leader = stale_leader.filter(|(_, until)| world.now() < *until && client.random().coin());
+        match stale_leader {
+            Some((node, _)) if client.random().coin() => client.submit_read_at(*partitions, node, checkers),
+            Some((node, _)) if idle_partition.is_none() => {
+                client.append_to_other_node(*partitions, nodes, node, checkers)
             }
-            _ => client.ask(*partitions, nodes, *payload_max, quiet, checkers),
+            None if other_session.is_some_and(|(p, ..)| Some(p) != idle_partition)
+                && client.random().below(20) == 0 =>
+            {
+                client.append_in_foreign_session(other_session, checkers);
+            }
+            _ => client.submit_random_request(*partitions, nodes, *payload_max, idle_partition, checkers),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! [`TestCluster`]: nodes and a client in one simulated world, on the caller's thread.
+//! [`TestCluster`]: several nodes and a client in one simulation, which runs on the caller's thread.
 
 use crate::internal::{NodeExit, SimNodes, SimProcess, net_options};
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::embedded::{MachineFactory, Role};
 use tidelog::internal::Options;
-use tidelog::internal::engine::commands;
+use tidelog::internal::engine::command_channel;
 use tidelog::{EngineError, LocalReplica, NodeId, PartitionId};
 use tidelog_client::internal::Driver;
 use tidelog_client::{Admin, Client, ClientOptions, Error};
@@ -16,23 +16,23 @@ use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_sim::World;
 
 const PORT: u16 = 7100;
-/// The client's machine in the world.
-const CLIENT: u64 = 1000;
+/// The id of the simulated host that the client runs on.
+const CLIENT_HOST: u64 = 1000;
 /// The simulated time after which [`TestCluster::run`] gives up.
-const PATIENCE: Duration = Duration::from_secs(600);
+const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A cluster whose nodes, disks and network are simulated. Its nodes are numbered from 1. Nothing happens, and no time
-/// passes, except within [`Self::run`] and [`Self::run_for`]. So a test must not call `wait()`.
+/// A cluster whose nodes, disks and network are simulated. Nodes are numbered from 1. The cluster makes progress, and
+/// time passes, only inside [`Self::run`] and [`Self::run_for`], so a test must not block by calling `wait()`.
 ///
 /// # Examples
 /// ```
-/// use tidelog::{Level, PartitionId};
+/// use tidelog::{ConsistencyLevel, PartitionId};
 /// let mut cluster = tidelog_testing::TestCluster::new(3, |_| tidelog::embedded::no_machines());
 /// let orders = cluster.client().partition_by_id(PartitionId(0));
 /// cluster.run(orders.append("two apples"))?;
 /// let leader = cluster.leader(PartitionId(0));
 /// cluster.kill(leader);
-/// let records = cluster.run(orders.read(..).level(Level::Linearizable).all())?;
+/// let records = cluster.run(orders.read(..).consistency(ConsistencyLevel::Linearizable).all())?;
 /// assert_eq!(records[0].payload, "two apples");
 /// # Ok::<(), tidelog::Error>(())
 /// ```
@@ -41,27 +41,29 @@ pub struct TestCluster {
     /// The configuration of each node.
     configs: BTreeMap<u64, Config>,
     nodes: SimNodes,
-    /// The errors with which nodes have ended or failed to start.
+    /// The errors with which nodes have exited or failed to start.
     failures: BTreeMap<u64, EngineError>,
-    machines: Box<dyn FnMut(NodeId) -> MachineFactory>,
+    state_machines: Box<dyn FnMut(NodeId) -> MachineFactory>,
     client: Driver,
 }
 
 impl TestCluster {
-    /// Starts this many nodes, with one partition on up to three of them. `machines` is called whenever a node starts.
-    pub fn new(nodes: u64, machines: impl FnMut(NodeId) -> MachineFactory + 'static) -> TestCluster {
-        TestCluster::with(1, nodes, &[], machines)
+    /// Starts a cluster of `nodes` nodes, with one partition that is replicated to up to three of them.
+    /// `state_machines` is called whenever a node starts.
+    pub fn new(nodes: u64, state_machines: impl FnMut(NodeId) -> MachineFactory + 'static) -> TestCluster {
+        TestCluster::with(1, nodes, &[], state_machines)
     }
 
-    /// Like [`Self::new`]. The `seed` decides all timing. `settings` are keys of the configuration and their values.
+    /// Like [`Self::new`], but with a `seed` that determines all timing, and with `settings`, which are pairs of a
+    /// configuration key and its value.
     ///
     /// # Panics
-    /// If the configuration is not valid.
+    /// Panics if the configuration is invalid.
     pub fn with(
         seed: u64,
         nodes: u64,
         settings: &[(&str, &str)],
-        machines: impl FnMut(NodeId) -> MachineFactory + 'static,
+        state_machines: impl FnMut(NodeId) -> MachineFactory + 'static,
     ) -> TestCluster {
         let world = World::new(seed);
         let config = |id| {
@@ -76,87 +78,89 @@ impl TestCluster {
         };
         let configs = (1..=nodes).map(config).collect();
         let options = ClientOptions::new((1..=nodes).map(|id| world.address(id, PORT)).collect());
-        let client = Driver::new(Box::new(world.node(CLIENT)), options);
-        let (failures, machines) = (BTreeMap::new(), Box::new(machines));
+        let client = Driver::new(Box::new(world.boot(CLIENT_HOST)), options);
+        let (failures, state_machines) = (BTreeMap::new(), Box::new(state_machines));
         let mut cluster =
-            TestCluster { nodes: SimNodes::new(&world), world, configs, failures, machines, client };
+            TestCluster { nodes: SimNodes::new(&world), world, configs, failures, state_machines, client };
         (1..=nodes).for_each(|id| cluster.start(NodeId(id)));
         cluster
     }
 
-    /// Returns a client of the cluster. No fault cuts it off.
+    /// Returns a client of the cluster. Injected faults never disconnect it.
     pub fn client(&self) -> Client {
         self.client.client().clone()
     }
 
-    /// Returns the handle of a node's own replica. It is valid until the node ends.
+    /// Returns a handle to a node's local replica of a partition. The handle is valid until the node stops.
     ///
     /// # Panics
-    /// If the node is down.
+    /// Panics if the node is down.
     pub fn replica(&self, node: NodeId, partition: PartitionId) -> LocalReplica {
-        self.parts(node).1.replica(partition)
+        self.config_and_handles(node).1.replica(partition)
     }
 
-    /// The configuration and the handles of a running node.
+    /// Returns the configuration and the handles of a running node.
     #[doc(hidden)]
-    pub fn parts(&self, node: NodeId) -> (&Config, &tidelog::internal::engine::Handles) {
+    pub fn config_and_handles(&self, node: NodeId) -> (&Config, &tidelog::internal::engine::Handles) {
         let handles = self.nodes.running.get(&node.0).and_then(|process| process.handles.as_ref());
         (&self.configs[&node.0], handles.unwrap_or_else(|| panic!("node {node} is down")))
     }
 
-    /// Whether a node runs.
+    /// Whether the node is running.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.nodes.running.contains_key(&node.0)
     }
 
-    /// Returns the error with which a node has ended or failed to start, until it is started again.
+    /// Returns the error with which a node exited or failed to start. The error is cleared when the node is started
+    /// again.
     pub fn failure(&self, node: NodeId) -> Option<&EngineError> {
         self.failures.get(&node.0)
     }
 
-    /// Runs the cluster until a node leads the partition, and returns the newest such node.
+    /// Runs the cluster until the partition has a leader, and returns that node. If several nodes consider themselves
+    /// the leader, returns the one with the highest generation.
     pub fn leader(&mut self, partition: PartitionId) -> NodeId {
         self.until(|cluster| {
-            let known = cluster
+            let leaderships = cluster
                 .nodes
                 .running
                 .keys()
                 .filter_map(|id| cluster.replica(NodeId(*id), partition).leadership());
-            known.filter(|it| it.role == Role::Leader).max_by_key(|it| it.generation)?.leader
+            leaderships.filter(|it| it.role == Role::Leader).max_by_key(|it| it.generation)?.leader
         })
     }
 
     /// Runs the cluster until the future is ready.
     ///
     /// # Panics
-    /// After ten simulated minutes.
+    /// Panics if the future is not ready after ten simulated minutes.
     pub fn run<T>(&mut self, future: impl IntoFuture<Output = T>) -> T {
         let mut future = std::pin::pin!(future.into_future());
-        self.until(|_| ready(future.as_mut()))
+        self.until(|_| poll_once(future.as_mut()))
     }
 
-    /// Runs the cluster until `look` returns a value. It is called after each step.
+    /// Runs the cluster until `check` returns a value. It is called after each simulation step.
     ///
     /// # Panics
-    /// After ten simulated minutes.
-    pub fn until<T>(&mut self, mut look: impl FnMut(&TestCluster) -> Option<T>) -> T {
-        let limit = self.after(PATIENCE);
+    /// Panics if `check` has not returned a value after ten simulated minutes.
+    pub fn until<T>(&mut self, mut check: impl FnMut(&TestCluster) -> Option<T>) -> T {
+        let deadline = self.deadline_after(RUN_TIMEOUT);
         loop {
-            if let Some(seen) = look(self) {
-                return seen;
+            if let Some(value) = check(self) {
+                return value;
             }
             assert!(
-                self.step(limit),
-                "nothing came of it in ten simulated minutes. Nodes that have ended: {:?}",
+                self.step(deadline),
+                "timed out after ten simulated minutes. Nodes that have exited: {:?}",
                 self.failures
             );
         }
     }
 
-    /// Runs the cluster for this simulated time.
+    /// Runs the cluster for the given amount of simulated time.
     pub fn run_for(&mut self, time: Duration) {
-        let limit = self.after(time);
-        while self.step(limit) {}
+        let deadline = self.deadline_after(time);
+        while self.step(deadline) {}
     }
 
     /// Kills the process of a node. Its state machines are dropped.
@@ -164,31 +168,36 @@ impl TestCluster {
         self.nodes.kill(node.0);
     }
 
-    /// Cuts the power of a node. Its disk keeps any part of the writes that were not synced.
+    /// Simulates a power loss on a node. Any subset of the writes that were not fsynced may survive on its disk.
     pub fn cut_power(&mut self, node: NodeId) {
         self.nodes.cut_power(node.0);
     }
 
-    /// Starts a node, unless it runs. [`Self::failure`] says if it has refused.
+    /// Starts a node, unless it is already running. If it fails to start, [`Self::failure`] returns the error.
     pub fn start(&mut self, node: NodeId) {
         if self.is_up(node) {
             return;
         }
-        let (mut io, options) = (self.world.node(node.0), Options::from(&self.configs[&node.0]));
+        let (mut io, options) = (self.world.boot(node.0), Options::from(&self.configs[&node.0]));
         let net =
             NetOptions { election_timeout: options.replication.election_timeout, ..net_options(&options) };
-        let (sender, commands) = commands(options.limits.inbox, io.waker());
-        let (handles, machines) = (sender.handles().seeded(io.random()), (self.machines)(node));
+        let (sender, commands) = command_channel(options.limits.inbox, io.waker());
+        let (handles, state_machines) = (sender.handles().seeded(io.random()), (self.state_machines)(node));
         self.failures.remove(&node.0);
         let mut process = SimProcess { shards: Vec::new(), handles: Some(handles) };
-        match process.open_shard(Box::new(io), options, Box::new(NetTransport::new(net)), commands, machines)
-        {
+        match process.open_shard(
+            Box::new(io),
+            options,
+            Box::new(NetTransport::new(net)),
+            commands,
+            state_machines,
+        ) {
             Ok(()) => drop(self.nodes.running.insert(node.0, process)),
             Err(error) => drop(self.failures.insert(node.0, error)),
         }
     }
 
-    /// Cuts a node off from the other nodes.
+    /// Disconnects a node from all other nodes.
     pub fn isolate(&self, node: NodeId) {
         self.configs
             .keys()
@@ -196,12 +205,12 @@ impl TestCluster {
             .for_each(|other| self.partition(node, NodeId(*other)));
     }
 
-    /// Cuts the link between two nodes.
-    pub fn partition(&self, one: NodeId, other: NodeId) {
-        self.world.partition(one.0, other.0);
+    /// Disconnects two nodes from each other.
+    pub fn partition(&self, first: NodeId, second: NodeId) {
+        self.world.partition(first.0, second.0);
     }
 
-    /// Restores all links.
+    /// Restores all network links.
     pub fn heal(&self) {
         self.world.heal_all();
     }
@@ -209,14 +218,14 @@ impl TestCluster {
     /// Gives a node an empty disk, and runs the cluster until the node has its replicas again.
     ///
     /// # Errors
-    /// As [`Admin::replace`].
+    /// Fails for the same reasons as [`Admin::replace`].
     pub fn replace(&mut self, node: NodeId) -> Result<(), Error> {
         self.cut_power(node);
-        let replaced = self.begin_replacement(node);
-        self.run(replaced).map(drop)
+        let replacement = self.begin_replacement(node);
+        self.run(replacement).map(drop)
     }
 
-    /// Starts a node that is down on an empty disk, and asks for its admission.
+    /// Restarts a stopped node with an empty disk, and requests that the cluster admit it as a replacement.
     pub(crate) fn begin_replacement(
         &mut self,
         node: NodeId,
@@ -227,28 +236,29 @@ impl TestCluster {
         Admin::new(self.client()).replace(node, self.world.address(node.0, PORT).into())
     }
 
-    /// The simulated time, in nanoseconds, after `time` from now.
-    pub(crate) fn after(&self, time: Duration) -> u64 {
+    /// Returns the simulated timestamp, in nanoseconds, that is `time` from now.
+    pub(crate) fn deadline_after(&self, time: Duration) -> u64 {
         self.world.now().saturating_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
     }
 
-    /// Gives a node or the client one turn. Returns `false` if the time `limit` has come instead.
-    pub(crate) fn step(&mut self, limit: u64) -> bool {
+    /// Runs one event-loop iteration of a node or of the client. Returns `false` if the simulated time reached
+    /// `deadline` instead.
+    pub(crate) fn step(&mut self, deadline: u64) -> bool {
         if self.client.has_work() {
-            self.world.wake(CLIENT);
+            self.world.wake(CLIENT_HOST);
         }
-        match self.nodes.step(limit, &mut |_| self.client.turn()) {
+        match self.nodes.step(deadline, &mut |_| self.client.tick()) {
             Ok(false) => return false,
             Ok(true) => {}
             Err(NodeExit { node, error }) => self.failures.extend(error.map(|error| (node, error))),
         }
-        self.client.set_time(self.world.clock(CLIENT).now);
+        self.client.set_time(self.world.clock(CLIENT_HOST).now);
         true
     }
 }
 
 /// Polls a future once.
-pub(crate) fn ready<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
+pub(crate) fn poll_once<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Output> {
     match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),
         Poll::Pending => None,

@@ -1,22 +1,23 @@
-//! Tests for programs that embed Tidelog.
+//! Testing tools for applications that embed Tidelog.
 //!
 //! - [`TestCluster`] runs nodes in memory and in simulated time, for ordinary tests.
-//! - [`simulate`] runs the program's state machine through crashes, power cuts, damage, partitions, snapshots and replaced
-//!   nodes. It checks that all replicas reach the same state. A failure is a seed.
+//! - [`simulate`] runs the application's state machine through crashes, power loss, disk corruption, network
+//!   partitions, snapshots and node replacements, and checks that all replicas reach the same state. Every failure can
+//!   be reproduced from its seed.
 //!
-//! Both run the code of a real node, on simulated disks, networks and clocks.
+//! Both run the same code as a real node, on simulated disks, networks and clocks.
 
+#[cfg(feature = "simulate")]
+mod checker;
 mod cluster;
 #[cfg(feature = "simulate")]
 mod files;
 #[doc(hidden)]
 pub mod internal;
 #[cfg(feature = "simulate")]
-mod ledger;
+mod shadows;
 #[cfg(feature = "simulate")]
 mod simulation;
-#[cfg(feature = "simulate")]
-mod spares;
 
 pub use cluster::TestCluster;
 #[cfg(feature = "simulate")]

@@ -1,15 +1,15 @@
 use crate::fixtures::clock;
 use crate::replica::admission::tests::leader;
-use crate::replica::overhead::{ALLOWANCE_MIN, RELEASED_FROM};
-use crate::{Admitted, Effects, Proposal, Receipt, Refused, Replica};
+use crate::replica::overhead::{ALLOWANCE_MIN, RELEASE_THRESHOLD};
+use crate::{Admitted, Effects, Proposal, Receipt, Rejection, Replica};
 use core::num::NonZeroU64;
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
-    At, Authority, BatchHead, Clock, Control, EntryMeta, Era, Fence, Generation, Index, LogSettings, Offset,
-    ResourceId, Sequence, SessionId, SessionKey, SessionRef, Ticket,
+    Authority, BatchHead, Clock, Control, EntryMeta, Fence, Generation, Index, LogSettings, Offset,
+    OffsetAndEpoch, RecoveryEpoch, ResourceId, Sequence, SessionId, SessionKey, SessionRef, Ticket,
 };
 
-/// A single voter that commits each entry at once.
+/// A single voter that commits each entry immediately.
 struct Partition {
     replica: Replica,
     ticket: Ticket,
@@ -21,55 +21,60 @@ impl Partition {
         let (replica, ticket, effects) = leader();
         let mut partition = Partition { replica, ticket, clock: Clock::default() };
         partition.commit(&effects);
-        partition.ask(Proposal::Settings { version: 1, settings }).unwrap();
+        partition.request_receipt(Proposal::Settings { version: 1, settings }).unwrap();
         partition
     }
 
     fn commit(&mut self, effects: &Effects) {
-        self.ticket = effects.append.last().map_or(self.ticket, |step| step.ticket);
-        self.replica.durable(self.clock, self.ticket, &mut Effects::default());
+        self.ticket = effects.log_ops.last().map_or(self.ticket, |op| op.ticket);
+        self.replica.on_durable(self.clock, self.ticket, &mut Effects::default());
     }
 
-    fn propose(&mut self, proposal: Proposal) -> Result<Admitted, Refused> {
+    fn propose(&mut self, proposal: Proposal) -> Result<Admitted, Rejection> {
         let mut effects = Effects::default();
-        let answer = self.replica.propose(self.clock, proposal, &mut effects);
+        let result = self.replica.propose(self.clock, proposal, &mut effects);
         self.commit(&effects);
-        answer
+        result
     }
 
-    fn ask(&mut self, proposal: Proposal) -> Result<Receipt, Refused> {
+    fn request_receipt(&mut self, proposal: Proposal) -> Result<Receipt, Rejection> {
         self.propose(proposal).map(|admitted| admitted.receipt())
     }
 
-    fn refusal(&mut self, proposal: Proposal) -> Refused {
-        self.ask(proposal).unwrap_err()
+    fn expect_rejection(&mut self, proposal: Proposal) -> Rejection {
+        self.request_receipt(proposal).unwrap_err()
     }
 
-    fn retain(&mut self) -> Option<Control> {
+    fn apply_retention(&mut self) -> Option<Control> {
         let mut effects = Effects::default();
-        let entry = self.replica.retain(self.clock, &mut effects);
+        let entry = self.replica.apply_retention(self.clock, &mut effects);
         self.commit(&effects);
         entry.map(|entry| entry.control)
     }
 }
 
-fn append(count: u32, session: Option<SessionRef>, fence: Option<Fence>, expect: Option<At>) -> Proposal {
+fn append(
+    count: u32,
+    session: Option<SessionRef>,
+    fence: Option<Fence>,
+    expect: Option<OffsetAndEpoch>,
+) -> Proposal {
     Proposal::Append {
         batch: BatchHead::framed(count),
         session,
         fence,
-        expect,
+        expected_end: expect,
         record_bytes: 256,
         payload_crc: 0,
     }
 }
 
-fn plain(count: u32) -> Proposal {
+fn simple_append(count: u32) -> Proposal {
     append(count, None, None, None)
 }
 
 fn trim(offset: u64) -> Proposal {
-    Proposal::Trim { below: Offset(offset).into(), hint: Index::ZERO, by: Authority::Force }
+    Proposal::Trim { below: Offset(offset).into(), hint: Index::ZERO, authority: Authority::Force }
 }
 
 fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
@@ -77,244 +82,292 @@ fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
         name: name.parse().unwrap(),
         at: offset.map(|offset| Offset(offset).into()),
         expiry_ms,
-        by: Authority::None,
+        authority: Authority::None,
     }
 }
 
-fn take_over(key: u128, token: Option<u64>) -> Proposal {
-    Proposal::TakeOver { key: SessionKey(key), token, window: 0 }
+fn acquire_writer(key: u128, token: Option<u64>) -> Proposal {
+    Proposal::AcquireWriter { key: SessionKey(key), token, window: 0 }
 }
 
-fn start(index: u64, offset: u64) -> Control {
+fn log_start(index: u64, offset: u64) -> Control {
     Control::LogStart { index: Index(index), offset: Offset(offset) }
 }
 
 #[test]
-fn a_retry_gets_its_offsets_after_a_trim_a_take_over_and_a_seal() {
+fn retry_returns_original_offsets_after_trim_fencing_and_seal() {
     let mut log = Partition::new(LogSettings::default());
-    log.ask(plain(2)).unwrap();
-    let opening = log
-        .ask(Proposal::OpenSession { key: SessionKey(1), terms: Default::default() })
+    log.request_receipt(simple_append(2)).unwrap();
+    let opened_at = log
+        .request_receipt(Proposal::OpenSession { key: SessionKey(1), terms: Default::default() })
         .unwrap()
         .position
         .index;
-    let session = Some(SessionRef { session: SessionId(opening.0), sequence: Sequence(1) });
+    let session = Some(SessionRef { session: SessionId(opened_at.0), sequence: Sequence(1) });
     let request = append(3, session, None, Some(Offset(2).into()));
-    let first = log.ask(request).unwrap();
+    let first = log.request_receipt(request).unwrap();
     assert_eq!((first.offset, first.count), (Offset(2), 3), "control entries take no offset");
-    for later in [trim(5), take_over(2, None), Proposal::Seal { by: Authority::Force }] {
-        log.ask(later).unwrap();
-        assert_eq!(log.propose(request), Ok(Admitted::Known(first)));
+    for later in [trim(5), acquire_writer(2, None), Proposal::Seal { authority: Authority::Force }] {
+        log.request_receipt(later).unwrap();
+        assert_eq!(log.propose(request), Ok(Admitted::Existing(first)));
     }
-    assert_eq!(log.refusal(append(4, session, None, None)), Refused::SequenceReused { offset: Offset(2) });
-    assert_eq!(log.refusal(plain(1)), Refused::Sealed { end: Offset(5) });
-    assert_eq!(log.ask(Proposal::Seal { by: Authority::Force }).map(|again| again.offset), Ok(Offset(5)));
-    let deletion = log.ask(Proposal::Delete).unwrap().position.index;
-    assert_eq!(log.replica.status().log_start, deletion, "it releases every entry");
-    assert_eq!([request, trim(5), take_over(3, None)].map(|late| log.refusal(late)), [Refused::Deleted; 3]);
-    assert!(matches!(log.propose(Proposal::Delete), Ok(Admitted::Known(_))));
+    assert_eq!(
+        log.expect_rejection(append(4, session, None, None)),
+        Rejection::SequenceReused { offset: Offset(2) }
+    );
+    assert_eq!(log.expect_rejection(simple_append(1)), Rejection::Sealed { end: Offset(5) });
+    assert_eq!(
+        log.request_receipt(Proposal::Seal { authority: Authority::Force }).map(|again| again.offset),
+        Ok(Offset(5))
+    );
+    let deletion = log.request_receipt(Proposal::Delete).unwrap().position.index;
+    assert_eq!(log.replica.status().log_start, deletion, "a deletion releases every entry");
+    assert_eq!(
+        [request, trim(5), acquire_writer(3, None)].map(|late| log.expect_rejection(late)),
+        [Rejection::Deleted; 3]
+    );
+    assert!(matches!(log.propose(Proposal::Delete), Ok(Admitted::Existing(_))));
 }
 
 #[test]
-fn a_take_over_admits_only_its_own_token() {
+fn acquired_writer_admits_only_its_own_token() {
     let mut log = Partition::new(LogSettings::default());
     let fenced = |token| append(1, None, Some(Fence::writer(token)), None);
-    assert_eq!(log.refusal(fenced(1)), Refused::FenceRequired);
-    let first = log.ask(take_over(1, Some(6))).unwrap();
-    assert_eq!(log.refusal(take_over(2, Some(6))), Refused::TokenTooOld { newest: 6 });
-    log.ask(fenced(6)).unwrap();
-    let second = log.ask(take_over(2, None)).unwrap();
+    assert_eq!(log.expect_rejection(fenced(1)), Rejection::FenceRequired);
+    let first = log.request_receipt(acquire_writer(1, Some(6))).unwrap();
+    assert_eq!(log.expect_rejection(acquire_writer(2, Some(6))), Rejection::TokenTooOld { newest: 6 });
+    log.request_receipt(fenced(6)).unwrap();
+    let second = log.request_receipt(acquire_writer(2, None)).unwrap();
     assert_eq!(
         [(first.token, first.offset), (second.token, second.offset)],
         [(6, Offset(0)), (7, Offset(1))]
     );
-    assert_eq!(log.propose(take_over(1, Some(6))), Ok(Admitted::Known(first)), "a retry fences nobody");
-    let (other, old) = (Some(Fence { resource: ResourceId::own(1), token: 7 }), Some(Fence::writer(6)));
-    let old_trim = Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, by: old.into() };
-    for late in [
-        plain(1),
+    assert_eq!(
+        log.propose(acquire_writer(1, Some(6))),
+        Ok(Admitted::Existing(first)),
+        "a retry fences nobody"
+    );
+    let (other, old) = (Some(Fence { resource: ResourceId::numbered(1), token: 7 }), Some(Fence::writer(6)));
+    let old_trim = Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: old.into() };
+    for proposal in [
+        simple_append(1),
         fenced(6),
         fenced(8),
         append(1, None, other, None),
         old_trim,
-        Proposal::Seal { by: old.into() },
+        Proposal::Seal { authority: old.into() },
     ] {
-        assert_eq!(log.refusal(late), Refused::TokenTooOld { newest: 7 }, "{late:?}");
+        assert_eq!(log.expect_rejection(proposal), Rejection::TokenTooOld { newest: 7 }, "{proposal:?}");
     }
-    assert!(log.ask(fenced(7)).is_ok() && log.ask(trim(1)).is_ok());
-    log.ask(Proposal::OpenSession { key: SessionKey(3), terms: Default::default() }).unwrap();
-    assert_eq!(log.refusal(take_over(3, None)), Refused::KeyInUse);
+    assert!(log.request_receipt(fenced(7)).is_ok() && log.request_receipt(trim(1)).is_ok());
+    log.request_receipt(Proposal::OpenSession { key: SessionKey(3), terms: Default::default() }).unwrap();
+    assert_eq!(log.expect_rejection(acquire_writer(3, None)), Rejection::KeyInUse);
 }
 
 #[test]
-fn a_trim_is_exact_and_loses_against_an_earlier_cursor() {
+fn trim_is_exact_and_blocked_by_earlier_cursor() {
     let mut log = Partition::new(LogSettings::default());
-    (0..3).for_each(|_| _ = log.ask(plain(10)).unwrap());
-    log.ask(cursor("a", Some(15), 100)).unwrap();
+    (0..3).for_each(|_| _ = log.request_receipt(simple_append(10)).unwrap());
+    log.request_receipt(cursor("a", Some(15), 100)).unwrap();
     assert_eq!(
-        log.refusal(trim(16)),
-        Refused::HeldByCursor { name: "a".parse().unwrap(), offset: Offset(15) }
+        log.expect_rejection(trim(16)),
+        Rejection::HeldByCursor { name: "a".parse().unwrap(), offset: Offset(15) }
     );
     assert_eq!(
-        [trim(31), cursor("b", Some(31), 0)].map(|it| log.refusal(it)),
-        [Refused::BeyondEnd { end: Offset(30) }; 2]
+        [trim(31), cursor("b", Some(31), 0)].map(|it| log.expect_rejection(it)),
+        [Rejection::BeyondEnd { end: Offset(30) }; 2]
     );
-    let wrong_hint = Proposal::Trim { below: Offset(15).into(), hint: Index(5), by: Authority::Force };
-    assert!(matches!(log.propose(wrong_hint), Ok(Admitted::New(entry)) if entry.control == start(4, 15)));
-    assert!(matches!(log.propose(trim(3)), Ok(Admitted::Known(_))));
-    assert_eq!(log.refusal(cursor("b", Some(14), 0)), Refused::BelowStart { start: Offset(15) });
+    let wrong_hint = Proposal::Trim { below: Offset(15).into(), hint: Index(5), authority: Authority::Force };
+    assert!(matches!(log.propose(wrong_hint), Ok(Admitted::New(entry)) if entry.control == log_start(4, 15)));
+    assert!(matches!(log.propose(trim(3)), Ok(Admitted::Existing(_))));
+    assert_eq!(log.expect_rejection(cursor("b", Some(14), 0)), Rejection::BelowStart { start: Offset(15) });
     log.clock = clock(100);
-    let own = log.ask(trim(30)).unwrap().position.index;
-    assert_eq!((log.replica.status().log_start, log.replica.state().start()), (own, Offset(30)));
-    assert_eq!(log.ask(plain(1)).unwrap().offset, Offset(30));
+    let trim_index = log.request_receipt(trim(30)).unwrap().position.index;
+    assert_eq!((log.replica.status().log_start, log.replica.state().start()), (trim_index, Offset(30)));
+    assert_eq!(log.request_receipt(simple_append(1)).unwrap().offset, Offset(30));
 }
 
 #[test]
 fn cursors_are_bounded() {
     let mut log = Partition::new(LogSettings::default());
-    (0..CURSORS_MAX).for_each(|name| _ = log.ask(cursor(&name.to_string(), Some(0), 0)).unwrap());
-    assert_eq!(log.refusal(cursor("more", Some(0), 0)), Refused::CursorsFull);
+    (0..CURSORS_MAX).for_each(|name| _ = log.request_receipt(cursor(&name.to_string(), Some(0), 0)).unwrap());
+    assert_eq!(log.expect_rejection(cursor("more", Some(0), 0)), Rejection::CursorsFull);
     for allowed in [cursor("0", Some(0), 0), cursor("0", None, 0), cursor("more", Some(0), 0)] {
-        log.ask(allowed).unwrap();
+        log.request_receipt(allowed).unwrap();
     }
 }
 
 #[test]
-fn retention_follows_the_settings_and_stops_at_a_cursor() {
+fn retention_follows_settings_and_stops_at_cursor() {
     let mut log = Partition::new(LogSettings::default());
-    (0..3).for_each(|_| _ = log.ask(plain(10)).unwrap());
-    log.ask(cursor("a", Some(15), 5000)).unwrap();
+    (0..3).for_each(|_| _ = log.request_receipt(simple_append(10)).unwrap());
+    log.request_receipt(cursor("a", Some(15), 5000)).unwrap();
     log.clock = clock(1000);
-    assert!(log.retain().is_none() && !log.replica.may_expire(), "the default removes nothing");
+    assert!(log.apply_retention().is_none() && !log.replica.may_expire(), "the default removes nothing");
     let settings = LogSettings { retention_age_ms: NonZeroU64::new(10), ..LogSettings::default() };
-    log.ask(Proposal::Settings { version: 1, settings }).unwrap();
-    assert_eq!(log.retain(), None, "that version is not new");
-    log.ask(Proposal::Settings { version: 2, settings }).unwrap();
-    assert_eq!([log.retain(), log.retain()], [Some(start(4, 15)), None]);
+    log.request_receipt(Proposal::Settings { version: 1, settings }).unwrap();
+    assert_eq!(log.apply_retention(), None, "that version is not new");
+    log.request_receipt(Proposal::Settings { version: 2, settings }).unwrap();
+    assert_eq!([log.apply_retention(), log.apply_retention()], [Some(log_start(4, 15)), None]);
     log.clock = clock(5000);
-    assert_eq!([log.retain(), log.retain()], [Some(start(9, 30)), None]);
+    assert_eq!([log.apply_retention(), log.apply_retention()], [Some(log_start(9, 30)), None]);
 }
 
 #[test]
-fn the_settings_refuse_appends_and_drop_nothing() {
+fn quota_and_required_fence_reject_appends_without_dropping_records() {
     let mut log = Partition::new(LogSettings { quota_bytes: NonZeroU64::new(500), ..LogSettings::default() });
-    assert!(log.ask(plain(1)).is_ok() && log.ask(plain(1)).is_ok());
-    assert_eq!(log.refusal(plain(1)), Refused::QuotaExceeded { quota: 500 });
-    assert!(log.retain().is_none() && log.ask(cursor("a", Some(2), 0)).is_ok());
-    assert!(log.ask(trim(2)).is_ok() && log.ask(plain(1)).is_ok());
+    assert!(log.request_receipt(simple_append(1)).is_ok() && log.request_receipt(simple_append(1)).is_ok());
+    assert_eq!(log.expect_rejection(simple_append(1)), Rejection::QuotaExceeded { quota: 500 });
+    assert!(log.apply_retention().is_none() && log.request_receipt(cursor("a", Some(2), 0)).is_ok());
+    assert!(log.request_receipt(trim(2)).is_ok() && log.request_receipt(simple_append(1)).is_ok());
     let settings = LogSettings { require_fence: true, ..LogSettings::default() };
-    log.ask(Proposal::Settings { version: 2, settings }).unwrap();
-    assert_eq!(log.refusal(plain(1)), Refused::FenceRequired);
-    log.ask(append(1, None, Some(Fence { resource: ResourceId::own(1), token: 1 }), None)).unwrap();
+    log.request_receipt(Proposal::Settings { version: 2, settings }).unwrap();
+    assert_eq!(log.expect_rejection(simple_append(1)), Rejection::FenceRequired);
+    log.request_receipt(append(1, None, Some(Fence { resource: ResourceId::numbered(1), token: 1 }), None))
+        .unwrap();
 }
 
 #[test]
-fn a_place_that_a_recovery_has_lost_is_refused() {
+fn position_lost_in_recovery_is_rejected() {
     let mut log = Partition::new(LogSettings::default());
-    log.ask(plain(9)).unwrap();
-    let (last, era) = (log.replica.log.last(), Generation::ERA);
-    let first = crate::fixtures::entry(last.index.0 + 1, era, last.generation.0);
+    log.request_receipt(simple_append(9)).unwrap();
+    let (last, recovery_epoch) = (log.replica.log.last(), Generation::PER_RECOVERY_EPOCH);
+    let first = crate::fixtures::entry(last.index.0 + 1, recovery_epoch, last.generation.0);
     log.replica.log.append(&EntryMeta { offset: Offset(9), ..first }).unwrap();
     let (rules, now) = (super::AdmissionRules(&log.replica.log), log.replica.log.newest_timestamp());
-    let (lost, diverged) = (At::new(Offset(10), Era(0)), Some(Refused::Diverged { end: Offset(9) }));
-    assert_eq!(rules.append(None, Some(lost)).err(), diverged);
-    assert_eq!(rules.trim(lost, Index::ZERO, Authority::None, now).err(), diverged);
-    assert_eq!(rules.cursor_place("a".parse().unwrap(), Some(lost), now).err(), diverged);
-    assert_eq!(rules.append(None, Some(At::new(Offset(10), Era(1)))), Ok(()));
+    let (lost, diverged) =
+        (OffsetAndEpoch::new(Offset(10), RecoveryEpoch(0)), Some(Rejection::Diverged { end: Offset(9) }));
+    assert_eq!(rules.check_append(None, Some(lost)).err(), diverged);
+    assert_eq!(rules.check_trim(lost, Index::ZERO, Authority::None, now).err(), diverged);
+    assert_eq!(rules.check_cursor_position("a".parse().unwrap(), Some(lost), now).err(), diverged);
+    assert_eq!(rules.check_append(None, Some(OffsetAndEpoch::new(Offset(10), RecoveryEpoch(1)))), Ok(()));
     assert_eq!(rules.writer_token(None), Ok(1 << 48));
 }
 
 #[test]
-fn a_retention_of_the_size_of_the_quota_always_makes_room() {
+fn retention_equal_to_quota_always_makes_room() {
     let bytes = NonZeroU64::new(100_000);
     let settings = LogSettings { retention_bytes: bytes, quota_bytes: bytes, ..LogSettings::default() };
-    let (mut log, mut refused) = (Partition::new(settings), 0);
+    let (mut log, mut rejected) = (Partition::new(settings), 0);
     for count in 0..2000 {
-        if log.ask(plain(1 + count % 3)).is_err() {
-            refused += 1;
-            assert!(log.retain().is_some());
-            log.ask(plain(1)).unwrap();
+        if log.request_receipt(simple_append(1 + count % 3)).is_err() {
+            rejected += 1;
+            assert!(log.apply_retention().is_some());
+            log.request_receipt(simple_append(1)).unwrap();
         }
     }
-    assert!(refused > 50, "the quota holds until the retention has acted: {refused}");
+    assert!(rejected > 50, "the quota rejects appends until retention has run: {rejected}");
 }
 
-fn own(resource: u64, token: u64) -> Fence {
-    Fence { resource: ResourceId::own(resource), token }
+fn numbered_fence(resource: u64, token: u64) -> Fence {
+    Fence { resource: ResourceId::numbered(resource), token }
 }
 
 #[test]
-fn a_fenced_log_is_trimmed_and_sealed_only_with_the_current_token_or_by_force() {
-    let both =
-        |by| [Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, by }, Proposal::Seal { by }];
+fn fenced_log_needs_current_token_or_force_to_trim_or_seal() {
+    let trim_and_seal = |by| {
+        [
+            Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: by },
+            Proposal::Seal { authority: by },
+        ]
+    };
     for (require_fence, is_forced) in [(true, true), (true, false), (false, true), (false, false)] {
         let mut log = Partition::new(LogSettings { require_fence, ..LogSettings::default() });
         let fence = if require_fence {
-            own(1, 7)
+            numbered_fence(1, 7)
         } else {
-            Fence::writer(log.ask(take_over(1, Some(7))).unwrap().token)
+            Fence::writer(log.request_receipt(acquire_writer(1, Some(7))).unwrap().token)
         };
-        log.ask(append(2, None, Some(fence), None)).unwrap();
-        assert_eq!(both(Authority::None).map(|it| log.refusal(it)), [Refused::FenceRequired; 2]);
-        let old = both(Fence { token: 6, ..fence }.into());
-        assert_eq!(old.map(|it| log.refusal(it)), [Refused::TokenTooOld { newest: 7 }; 2]);
-        for allowed in both(if is_forced { Authority::Force } else { fence.into() }) {
+        log.request_receipt(append(2, None, Some(fence), None)).unwrap();
+        assert_eq!(
+            trim_and_seal(Authority::None).map(|it| log.expect_rejection(it)),
+            [Rejection::FenceRequired; 2]
+        );
+        let old = trim_and_seal(Fence { token: 6, ..fence }.into());
+        assert_eq!(old.map(|it| log.expect_rejection(it)), [Rejection::TokenTooOld { newest: 7 }; 2]);
+        for allowed in trim_and_seal(if is_forced { Authority::Force } else { fence.into() }) {
             assert!(matches!(log.propose(allowed), Ok(Admitted::New(_))));
         }
     }
 }
 
-/// Regression: a token of any resource could trim, and a successor's trim left its predecessor in power.
+/// Regression: the token of any resource could trim, and a trim by a new writer left the previous writer unfenced.
 #[test]
-fn a_token_that_the_log_does_not_have_neither_trims_nor_seals() {
-    let both =
-        |by| [Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, by }, Proposal::Seal { by }];
+fn token_absent_from_log_cannot_trim_or_seal() {
+    let trim_and_seal = |by| {
+        [
+            Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: by },
+            Proposal::Seal { authority: by },
+        ]
+    };
     let fenced = || Partition::new(LogSettings { require_fence: true, ..LogSettings::default() });
     let mut log = fenced();
-    log.ask(append(2, None, Some(own(1, 7)), None)).unwrap();
-    for fence in [own(2, 1), own(2, 7), own(1, 8)] {
-        assert_eq!(both(fence.into()).map(|it| log.refusal(it)), [Refused::FenceRequired; 2]);
+    log.request_receipt(append(2, None, Some(numbered_fence(1, 7)), None)).unwrap();
+    for fence in [numbered_fence(2, 1), numbered_fence(2, 7), numbered_fence(1, 8)] {
+        assert_eq!(
+            trim_and_seal(fence.into()).map(|it| log.expect_rejection(it)),
+            [Rejection::FenceRequired; 2]
+        );
     }
-    log.ask(append(1, None, Some(own(1, 8)), None)).unwrap();
-    log.ask(Proposal::Trim { below: Offset(3).into(), hint: Index::ZERO, by: own(1, 8).into() }).unwrap();
-    assert_eq!(log.refusal(Proposal::Seal { by: own(2, 1).into() }), Refused::FenceRequired);
-    log.ask(Proposal::Seal { by: own(1, 8).into() }).unwrap();
-    fenced().ask(Proposal::Seal { by: own(1, 8).into() }).expect("an empty partition has no token");
+    log.request_receipt(append(1, None, Some(numbered_fence(1, 8)), None)).unwrap();
+    log.request_receipt(Proposal::Trim {
+        below: Offset(3).into(),
+        hint: Index::ZERO,
+        authority: numbered_fence(1, 8).into(),
+    })
+    .unwrap();
+    assert_eq!(
+        log.expect_rejection(Proposal::Seal { authority: numbered_fence(2, 1).into() }),
+        Rejection::FenceRequired
+    );
+    log.request_receipt(Proposal::Seal { authority: numbered_fence(1, 8).into() }).unwrap();
+    fenced()
+        .request_receipt(Proposal::Seal { authority: numbered_fence(1, 8).into() })
+        .expect("an empty partition has no token");
 }
 
 #[test]
-fn a_cursor_that_was_set_with_a_token_needs_that_token_or_a_higher_one() {
+fn fenced_cursor_requires_same_or_higher_token() {
     let mut log = Partition::new(LogSettings::default());
     let change = |offset: Option<u64>, by| {
         let at = offset.map(|offset| Offset(offset).into());
-        Proposal::Cursor { name: "a".parse().unwrap(), at, expiry_ms: 0, by }
+        Proposal::Cursor { name: "a".parse().unwrap(), at, expiry_ms: 0, authority: by }
     };
-    log.ask(append(9, None, Some(own(1, 99)), None)).unwrap();
-    log.ask(take_over(1, Some(50))).unwrap();
-    for (offset, by) in
-        [(1, Authority::None), (1, own(2, 6).into()), (1, own(2, 7).into()), (2, Authority::Force)]
-    {
-        log.ask(change(Some(offset), by)).unwrap();
+    log.request_receipt(append(9, None, Some(numbered_fence(1, 99)), None)).unwrap();
+    log.request_receipt(acquire_writer(1, Some(50))).unwrap();
+    for (offset, by) in [
+        (1, Authority::None),
+        (1, numbered_fence(2, 6).into()),
+        (1, numbered_fence(2, 7).into()),
+        (2, Authority::Force),
+    ] {
+        log.request_receipt(change(Some(offset), by)).unwrap();
     }
     for offset in [Some(2), Some(9), None] {
-        assert_eq!(log.refusal(change(offset, Authority::None)), Refused::FenceRequired);
-        assert_eq!(log.refusal(change(offset, own(2, 6).into())), Refused::TokenTooOld { newest: 7 });
-        for fenced in [Fence::writer(49), own(1, 99)] {
-            assert_eq!(log.refusal(change(offset, fenced.into())), Refused::TokenTooOld { newest: 50 });
+        assert_eq!(log.expect_rejection(change(offset, Authority::None)), Rejection::FenceRequired);
+        assert_eq!(
+            log.expect_rejection(change(offset, numbered_fence(2, 6).into())),
+            Rejection::TokenTooOld { newest: 7 }
+        );
+        for fenced in [Fence::writer(49), numbered_fence(1, 99)] {
+            assert_eq!(
+                log.expect_rejection(change(offset, fenced.into())),
+                Rejection::TokenTooOld { newest: 50 }
+            );
         }
     }
-    log.ask(change(None, Authority::Force)).unwrap();
-    log.ask(change(Some(0), Authority::None)).unwrap();
+    log.request_receipt(change(None, Authority::Force)).unwrap();
+    log.request_receipt(change(Some(0), Authority::None)).unwrap();
 }
 
 #[test]
-fn an_unchanged_cursor_writes_no_entry_and_renewals_write_few() {
+fn unchanged_cursor_writes_no_entry_and_renewals_write_few() {
     let mut log = Partition::new(LogSettings::default());
     let before = log.replica.log.last().index.0;
     for ms in 0..1000 {
         log.clock = clock(ms);
         for proposal in [cursor("a", Some(0), 0), cursor("b", Some(0), 800), cursor("c", None, 0)] {
-            log.ask(proposal).unwrap();
+            log.request_receipt(proposal).unwrap();
         }
         let expiries = Vec::from_iter(log.replica.state().cursors(Default::default()).map(|it| it.expires));
         assert!(matches!(expiries[..], [None, Some(at)] if (ms + 800..=ms + 900).contains(&at.0)));
@@ -323,39 +376,40 @@ fn an_unchanged_cursor_writes_no_entry_and_renewals_write_few() {
 }
 
 #[test]
-fn entries_without_records_remove_no_record_fill_no_quota_and_are_bounded() {
+fn control_entries_are_bounded_and_exempt_from_retention_and_quota() {
     let bytes = NonZeroU64::new(1000);
     for (retention_bytes, quota_bytes) in [(bytes, None), (None, bytes)] {
         let mut log = Partition::new(LogSettings { retention_bytes, quota_bytes, ..LogSettings::default() });
-        log.ask(plain(9)).unwrap();
+        log.request_receipt(simple_append(9)).unwrap();
         let floods: [fn(u64) -> Proposal; 3] = [
             |n| cursor("a", Some(7 + n % 2), 0),
             |n| Proposal::OpenSession { key: SessionKey(n.into()), terms: Default::default() },
-            |n| take_over(u128::from(n + 1) << 32, None),
+            |n| acquire_writer(u128::from(n + 1) << 32, None),
         ];
         for flood in floods {
-            let refused = (0..2 * ALLOWANCE_MIN).find_map(|n| Some((n, log.ask(flood(n)).err()?)));
+            let rejected =
+                (0..2 * ALLOWANCE_MIN).find_map(|n| Some((n, log.request_receipt(flood(n)).err()?)));
             assert!(
-                matches!(refused, Some((n, Refused::Overhead { .. })) if n + 2 >= ALLOWANCE_MIN),
-                "{refused:?}"
+                matches!(rejected, Some((n, Rejection::Overhead { .. })) if n + 2 >= ALLOWANCE_MIN),
+                "{rejected:?}"
             );
-            assert_eq!(log.retain(), None);
+            assert_eq!(log.apply_retention(), None);
         }
-        log.ask(cursor("a", Some(9), 0)).unwrap();
-        log.ask(append(1, None, log.replica.state().writer().map(Fence::writer), None)).unwrap();
-        log.ask(cursor("a", Some(0), 0)).unwrap();
+        log.request_receipt(cursor("a", Some(9), 0)).unwrap();
+        log.request_receipt(append(1, None, log.replica.state().writer().map(Fence::writer), None)).unwrap();
+        log.request_receipt(cursor("a", Some(0), 0)).unwrap();
     }
 }
 
 #[test]
-fn a_log_without_records_releases_its_other_entries() {
+fn log_without_records_releases_control_entries() {
     let mut log = Partition::new(LogSettings::default());
-    assert!(log.ask(plain(9)).is_ok() && log.ask(trim(9)).is_ok());
+    assert!(log.request_receipt(simple_append(9)).is_ok() && log.request_receipt(trim(9)).is_ok());
     let mut starts = 0;
-    for n in 0..4 * RELEASED_FROM {
-        log.ask(cursor("a", (n % 2 == 0).then_some(9), 0)).unwrap();
-        starts += u32::from(log.retain().is_some());
-        assert!(log.replica.log.last().index.0 - log.replica.status().log_start.0 <= RELEASED_FROM);
+    for n in 0..4 * RELEASE_THRESHOLD {
+        log.request_receipt(cursor("a", (n % 2 == 0).then_some(9), 0)).unwrap();
+        starts += u32::from(log.apply_retention().is_some());
+        assert!(log.replica.log.last().index.0 - log.replica.status().log_start.0 <= RELEASE_THRESHOLD);
     }
     assert_eq!((starts, log.replica.state().start()), (4, Offset(9)));
 }

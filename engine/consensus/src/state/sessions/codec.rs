@@ -1,28 +1,28 @@
-//! The table as bytes, in snapshots and checkpoints; `docs/formats/snapshot.md` has the fields.
+//! Encodes the session table for snapshots and checkpoints. `docs/formats/snapshot.md` specifies the fields.
 
 use super::fences::Fences;
 use super::keys::SessionKeys;
 use super::session::{RequestDigest, Session, SessionEnd};
-use super::times::TimestampIndex;
-use super::{RETRIES_KEPT, SequenceRun, Sessions};
-use crate::codec::{DecodeError, NumberReader, put};
+use super::timestamps::TimestampIndex;
+use super::{RETRY_WINDOW, SequenceRange, Sessions};
+use crate::codec::{DecodeError, NumberReader, put_u64};
 use crate::state::index_set::IndexSet;
 use core::num::NonZeroU32;
 use std::collections::VecDeque;
 use tidelog_types::{Index, Offset, ReplicatedMs, SessionId, SessionKey, SessionTerms};
 
-pub(super) const WRONG: DecodeError = DecodeError::Contradiction("sessions");
+pub(super) const INVALID: DecodeError = DecodeError::Contradiction("sessions");
 
-/// Bytes of an empty table.
+/// The encoded size of an empty table.
 pub(super) const TABLE_BYTES: usize = 8 * 4;
-/// Bytes of a timestamp with its index.
-pub(super) const TIME_BYTES: usize = 8 * 2;
-/// Bytes of an open session with one timestamp and no answers.
-pub(super) const SESSION_BYTES: usize = 8 * 9 + TIME_BYTES;
-/// The further bytes of a take-over's session.
-pub(super) const TAKE_OVER_BYTES: usize = 8 * 2;
-/// The most bytes of an answer: a run of its own, and its summary.
-pub(super) const ANSWER_BYTES: usize = 8 * 4;
+/// The encoded size of a timestamp with its index.
+pub(super) const TIMESTAMP_BYTES: usize = 8 * 2;
+/// The encoded size of an open session with one timestamp and no cached results.
+pub(super) const SESSION_BYTES: usize = 8 * 9 + TIMESTAMP_BYTES;
+/// The additional encoded size of a session that a writer acquisition opened.
+pub(super) const ACQUISITION_BYTES: usize = 8 * 2;
+/// The maximum encoded size of a request's cached result: a sequence range of its own, and its digest.
+pub(super) const RESULT_BYTES: usize = 8 * 4;
 
 pub(super) fn put_key(out: &mut Vec<u8>, key: SessionKey) {
     out.extend_from_slice(&key.0.to_le_bytes());
@@ -32,71 +32,83 @@ pub(super) fn take_key(input: &mut NumberReader<'_>) -> Result<SessionKey, Decod
     Ok(SessionKey(u128::from(input.number()?) | u128::from(input.number()?) << 64))
 }
 
-/// Appends the index and the count of each run. Sequences that unknown entries hold are a run with the index 0.
-fn put_runs(out: &mut Vec<u8>, session: &Session) {
-    let (mut next, mut runs) = (session.forgotten + 1, Vec::new());
-    for run in &session.runs {
-        runs.extend((run.sequence > next).then(|| [0, run.sequence - next]));
-        runs.push([run.index, run.count]);
-        next = run.end();
+/// Appends the index and the count of each sequence range. Sequence numbers that belong to unknown entries are written
+/// as a range with index 0.
+fn put_ranges(out: &mut Vec<u8>, session: &Session) {
+    let (mut next, mut ranges) = (session.last_pruned + 1, Vec::new());
+    for range in &session.ranges {
+        ranges.extend((range.sequence > next).then(|| [0, range.sequence - next]));
+        ranges.push([range.index, range.count]);
+        next = range.end();
     }
-    put(out, runs.len() as u64);
-    runs.into_iter().flatten().for_each(|number| put(out, number));
+    put_u64(out, ranges.len() as u64);
+    ranges.into_iter().flatten().for_each(|number| put_u64(out, number));
 }
 
-fn put_times(out: &mut Vec<u8>, times: &TimestampIndex) {
-    put(out, times.iter().len() as u64);
-    for (index, timestamp) in times.iter() {
-        put(out, index.0);
-        put(out, timestamp.0);
+fn put_timestamps(out: &mut Vec<u8>, timestamps: &TimestampIndex) {
+    put_u64(out, timestamps.iter().len() as u64);
+    for (index, timestamp) in timestamps.iter() {
+        put_u64(out, index.0);
+        put_u64(out, timestamp.0);
     }
 }
 
 /// Decodes the timestamps of entries `first ..= last`.
-fn times(input: &mut NumberReader<'_>, first: u64, last: Index) -> Result<TimestampIndex, DecodeError> {
-    let mut before: Option<(u64, u64)> = None;
+fn take_timestamps(
+    input: &mut NumberReader<'_>,
+    first: u64,
+    last: Index,
+) -> Result<TimestampIndex, DecodeError> {
+    let mut previous: Option<(u64, u64)> = None;
     (0..input.count(16)?)
         .map(|_| {
             let (index, timestamp) = (input.number()?, input.number()?);
-            let rises = before.is_none_or(|(i, s)| i < index && s < timestamp);
-            before = Some((index, timestamp));
-            let fits = rises && index >= first && index <= last.0;
-            if fits { Ok((Index(index), ReplicatedMs(timestamp))) } else { Err(WRONG) }
+            let is_ascending = previous.is_none_or(|(previous_index, previous_timestamp)| {
+                previous_index < index && previous_timestamp < timestamp
+            });
+            previous = Some((index, timestamp));
+            let is_valid = is_ascending && index >= first && index <= last.0;
+            if is_valid { Ok((Index(index), ReplicatedMs(timestamp))) } else { Err(INVALID) }
         })
         .collect()
 }
 
 impl Sessions {
-    /// Appends the table's bytes. The unknown entries are not among them.
+    /// Appends the encoded table to `out`. The set of unknown entries is not included.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut ids: Vec<SessionId> = self.sessions.keys().copied().collect();
         ids.sort_unstable();
-        put(out, self.forgotten.0);
-        put_times(out, &self.time);
-        put(out, ids.len() as u64);
+        put_u64(out, self.pruned_to.0);
+        put_timestamps(out, &self.timestamps);
+        put_u64(out, ids.len() as u64);
         for id in ids {
             let Some(session) = self.sessions.get(&id) else { continue };
-            put(out, id.0);
-            let keyed = u64::from(session.key.is_some()) + u64::from(session.take_over.is_some());
-            let ended = session.ending.map_or(0, |ending| 1 + u64::from(ending.is_eviction));
-            put(out, keyed | ended << 8 | session.terms.to_number() << 16);
+            put_u64(out, id.0);
+            // 0: the entry that opened the session is unknown; 1: ordinary session; 2: writer acquisition.
+            let open_kind = u64::from(session.key.is_some()) + u64::from(session.acquisition.is_some());
+            // 0: not ended; 1: closed; 2: evicted.
+            let end_kind = session.ended_by.map_or(0, |ending| 1 + u64::from(ending.is_eviction));
+            put_u64(out, open_kind | end_kind << 8 | session.terms.to_word() << 16);
             put_key(out, session.key.unwrap_or(SessionKey(0)));
-            put(out, session.expiry_ms);
-            if let Some((token, end)) = session.take_over {
-                put(out, token);
-                put(out, end.0);
+            put_u64(out, session.expiry_ms);
+            if let Some((token, end)) = session.acquisition {
+                put_u64(out, token);
+                put_u64(out, end.0);
             }
-            session.ending.iter().for_each(|ending| put(out, ending.index.0));
-            put_times(out, &session.used);
-            put(out, session.forgotten);
-            put_runs(out, session);
-            put(out, session.sums.len() as u64);
-            for sum in &session.sums {
-                put(out, sum.map_or(0, |sum| u64::from(sum.count.get()) << 32 | u64::from(sum.tag)));
-                put(out, sum.map_or(0, |sum| sum.offset.0));
+            session.ended_by.iter().for_each(|ending| put_u64(out, ending.index.0));
+            put_timestamps(out, &session.uses);
+            put_u64(out, session.last_pruned);
+            put_ranges(out, session);
+            put_u64(out, session.digests.len() as u64);
+            for digest in &session.digests {
+                put_u64(
+                    out,
+                    digest.map_or(0, |digest| u64::from(digest.count.get()) << 32 | u64::from(digest.tag)),
+                );
+                put_u64(out, digest.map_or(0, |digest| digest.offset.0));
             }
         }
-        put(out, u64::from(!self.fences.is_empty()) | u64::from(self.keys.has_retired()) << 1);
+        put_u64(out, u64::from(!self.fences.is_empty()) | u64::from(self.keys.has_retired()) << 1);
         if !self.fences.is_empty() {
             self.fences.encode(out);
         }
@@ -108,104 +120,107 @@ impl Sessions {
     /// Decodes the table of a log that ends at `last`, and whose unknown entries are `unknown`.
     ///
     /// # Errors
-    /// If the bytes are not such a table.
+    /// If the bytes are not a valid table for such a log.
     pub(crate) fn decode(
         input: &mut NumberReader<'_>,
         last: Index,
         unknown: IndexSet,
     ) -> Result<Sessions, DecodeError> {
-        let mut table = Sessions { forgotten: Index(input.number()?), unknown, ..Sessions::default() };
-        // A log that began after a base may end before the entries that the base covers.
-        let last = last.max(table.forgotten);
-        table.time = times(input, 1, last)?;
-        let mut before = 0;
+        let mut table = Sessions { pruned_to: Index(input.number()?), unknown, ..Sessions::default() };
+        // A log that starts at a snapshot point may not yet have all entries that the table covers.
+        let last = last.max(table.pruned_to);
+        table.timestamps = take_timestamps(input, 1, last)?;
+        let mut previous_id = 0;
         for _ in 0..input.count(48)? {
             let id = input.number()?;
             let (flags, key) = (input.number()?, take_key(input)?);
-            let (keyed, ended) = (flags & 0xff, flags >> 8 & 0xff);
-            let terms = SessionTerms::from_number(flags >> 16).ok_or(WRONG)?;
-            let mut session = Session { key: (keyed > 0).then_some(key), terms, ..Session::default() };
+            let (open_kind, end_kind) = (flags & 0xff, flags >> 8 & 0xff);
+            let terms = SessionTerms::from_word(flags >> 16).ok_or(INVALID)?;
+            let mut session = Session { key: (open_kind > 0).then_some(key), terms, ..Session::default() };
             session.expiry_ms = input.number()?;
-            if keyed == 2 {
-                session.take_over = Some((input.number()?, Offset(input.number()?)));
+            if open_kind == 2 {
+                session.acquisition = Some((input.number()?, Offset(input.number()?)));
             }
-            if ended > 0 {
+            if end_kind > 0 {
                 let index = Index(input.number()?);
-                if ended > 2 || index.0 <= id || index > last {
-                    return Err(WRONG);
+                if end_kind > 2 || index.0 <= id || index > last {
+                    return Err(INVALID);
                 }
-                session.ending = Some(SessionEnd { index, is_eviction: ended == 2 });
+                session.ended_by = Some(SessionEnd { index, is_eviction: end_kind == 2 });
             }
-            session.used = times(input, id, last)?;
-            session.forgotten = input.number()?;
-            session.runs = table.runs(input, id, session.forgotten, last)?;
-            session.sums = sums(input, session.next() - 1 - session.forgotten)?;
-            let opened = session.key.is_some() || table.unknown.contains(Index(id));
-            // A session that expires has at least one use: its opening.
-            let used = session.used.last().is_some() || session.expiry_ms == 0;
-            if id <= before || id > last.0 || keyed > 2 || !opened || !used {
-                return Err(WRONG);
+            session.uses = take_timestamps(input, id, last)?;
+            session.last_pruned = input.number()?;
+            session.ranges = table.take_ranges(input, id, session.last_pruned, last)?;
+            session.digests = take_digests(input, session.next_sequence() - 1 - session.last_pruned)?;
+            let was_opened = session.key.is_some() || table.unknown.contains(Index(id));
+            // A session that expires has been used at least once, by the entry that opened it.
+            let has_last_use = session.uses.last().is_some() || session.expiry_ms == 0;
+            if id <= previous_id || id > last.0 || open_kind > 2 || !was_opened || !has_last_use {
+                return Err(INVALID);
             }
-            before = id;
+            previous_id = id;
             table.sessions.insert(SessionId(id), session);
         }
-        let parts @ 0..4 = input.number()? else { return Err(WRONG) };
-        if parts & 1 != 0 {
+        let sections @ 0..4 = input.number()? else { return Err(INVALID) };
+        if sections & 1 != 0 {
             table.fences = Fences::decode(input, last)?.into();
         }
-        if parts & 2 != 0 {
+        if sections & 2 != 0 {
             table.keys = SessionKeys::decode(input)?.into();
         }
-        table.find_keys();
-        if table.contradicted_key().is_some() { Err(WRONG) } else { Ok(table) }
+        table.rebuild_key_map();
+        if table.find_key_conflict().is_some() { Err(INVALID) } else { Ok(table) }
     }
 
-    fn runs(
+    fn take_ranges(
         &self,
         input: &mut NumberReader<'_>,
         id: u64,
-        forgotten: u64,
+        last_pruned: u64,
         last: Index,
-    ) -> Result<VecDeque<SequenceRun>, DecodeError> {
+    ) -> Result<VecDeque<SequenceRange>, DecodeError> {
         let strict = self.unknown.is_empty();
-        let mut runs = VecDeque::new();
-        // The sequence and the index that follow the previous run.
-        let mut end = (forgotten.checked_add(1).ok_or(WRONG)?, id.checked_add(1).ok_or(WRONG)?);
+        let mut ranges = VecDeque::new();
+        // The sequence number and the index that follow the previous range.
+        let mut end = (last_pruned.checked_add(1).ok_or(INVALID)?, id.checked_add(1).ok_or(INVALID)?);
         for _ in 0..input.count(16)? {
-            let run = SequenceRun { sequence: end.0, index: input.number()?, count: input.number()? };
-            let behind = (run.sequence.checked_add(run.count), run.index.checked_add(run.count));
-            let (Some(sequence), Some(index)) = behind else { return Err(WRONG) };
-            if run.index == 0 && !strict {
+            let range = SequenceRange { sequence: end.0, index: input.number()?, count: input.number()? };
+            let range_end = (range.sequence.checked_add(range.count), range.index.checked_add(range.count));
+            let (Some(sequence), Some(index)) = range_end else { return Err(INVALID) };
+            if range.index == 0 && !strict {
                 end.0 = sequence;
                 continue;
             }
-            if run.count == 0 || run.index < end.1 || index - 1 > last.0 {
-                return Err(WRONG);
+            if range.count == 0 || range.index < end.1 || index - 1 > last.0 {
+                return Err(INVALID);
             }
             end = (sequence, index);
-            runs.push_back(run);
+            ranges.push_back(range);
         }
-        Ok(runs)
+        Ok(ranges)
     }
 }
 
-fn sums(input: &mut NumberReader<'_>, kept: u64) -> Result<VecDeque<Option<RequestDigest>>, DecodeError> {
+fn take_digests(
+    input: &mut NumberReader<'_>,
+    retained: u64,
+) -> Result<VecDeque<Option<RequestDigest>>, DecodeError> {
     let count = input.count(16)?;
-    // Uncommitted requests may exceed the number that is kept in the end.
-    if count as u64 > kept {
-        return Err(WRONG);
+    // The bound is the number of retained requests, because uncommitted requests may exceed the final limit.
+    if count as u64 > retained {
+        return Err(INVALID);
     }
     (0..count)
         .map(|_| {
-            let [sum, offset] = input.numbers()?;
+            let [packed, offset] = input.numbers()?;
             let half = |half: u64| u32::try_from(half & u64::from(u32::MAX)).unwrap_or(0);
-            match NonZeroU32::new(half(sum >> 32)) {
-                Some(count) => Ok(Some(RequestDigest { tag: half(sum), count, offset: Offset(offset) })),
-                None if sum == 0 && offset == 0 => Ok(None),
-                None => Err(WRONG),
+            match NonZeroU32::new(half(packed >> 32)) {
+                Some(count) => Ok(Some(RequestDigest { tag: half(packed), count, offset: Offset(offset) })),
+                None if packed == 0 && offset == 0 => Ok(None),
+                None => Err(INVALID),
             }
         })
         .collect()
 }
 
-const _: () = assert!(RETRIES_KEPT > 0);
+const _: () = assert!(RETRY_WINDOW > 0);

@@ -1,77 +1,85 @@
-//! The keys of a table's sessions, and the retired keys of sessions that have left the table.
+//! Maps client-chosen session keys to sessions, and remembers the *retired* keys of sessions that have left the table.
 //!
-//! A retired key opens no session. Otherwise a repeated take-over would win a second token, and the client of an evicted
-//! session could begin at sequence 1 again without noticing. Only committed entries retire a key, so no truncation
-//! concerns it.
+//! A retired key cannot open a session. Otherwise a retried writer acquisition would obtain a second fencing token, and
+//! the client of an evicted session could restart at sequence number 1 without noticing. Only committed entries retire
+//! a key, so a truncation never affects retired keys.
 
-use super::codec::{WRONG, put_key, take_key};
+use super::codec::{INVALID, put_key, take_key};
 use super::session::Session;
-use crate::codec::{DecodeError, NumberReader, put};
+use crate::codec::{DecodeError, NumberReader, put_u64};
 use std::collections::BTreeMap;
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{ReplicatedMs, SessionId, SessionKey};
 
-/// The most retired keys of evicted sessions. The leader evicts no session whose key would exceed this.
+/// The maximum number of retired keys of evicted sessions. The leader does not evict a session if retiring its key
+/// would exceed this limit.
 pub(super) const EVICTED_KEYS_MAX: usize = 4096;
-/// The most retired keys of take-overs. A take-over is never refused for room, so the oldest ones give way.
-pub(super) const TAKE_OVER_KEYS_MAX: usize = 8192;
+/// The maximum number of retired keys of writer acquisitions. An acquisition is never rejected for lack of room, so the
+/// oldest keys are released instead.
+pub(super) const ACQUISITION_KEYS_MAX: usize = 8192;
 
-/// Keys, each with the time until which it is retired.
+/// Maps each retired key to the time at which its retirement ends.
 type RetiredKeys = BTreeMap<SessionKey, ReplicatedMs>;
 
-/// The keys that a table knows.
+/// The active and retired keys of a session table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct SessionKeys {
     /// The newest session of each key in the table.
     pub(super) newest: BTreeMap<SessionKey, SessionId>,
     evicted: RetiredKeys,
-    take_overs: RetiredKeys,
+    acquisitions: RetiredKeys,
 }
 
 impl ConstDefault for SessionKeys {
-    const UNUSED: &SessionKeys =
-        &SessionKeys { newest: BTreeMap::new(), evicted: RetiredKeys::new(), take_overs: RetiredKeys::new() };
+    const DEFAULT: &SessionKeys = &SessionKeys {
+        newest: BTreeMap::new(),
+        evicted: RetiredKeys::new(),
+        acquisitions: RetiredKeys::new(),
+    };
 }
 
 impl SessionKeys {
-    /// The most bytes that [`Self::encode`] appends after [`Self::release`].
-    pub(super) const BYTES_MAX: usize = 8 * (2 + 3 * (EVICTED_KEYS_MAX + TAKE_OVER_KEYS_MAX));
+    /// The maximum number of bytes that [`Self::encode`] appends after [`Self::release`].
+    pub(super) const BYTES_MAX: usize = 8 * (2 + 3 * (EVICTED_KEYS_MAX + ACQUISITION_KEYS_MAX));
 
     pub(super) fn has_retired(&self) -> bool {
-        !self.evicted.is_empty() || !self.take_overs.is_empty()
+        !self.evicted.is_empty() || !self.acquisitions.is_empty()
     }
 
     pub(super) fn retired_until(&self, key: SessionKey) -> Option<ReplicatedMs> {
-        self.evicted.get(&key).max(self.take_overs.get(&key)).copied()
+        self.evicted.get(&key).max(self.acquisitions.get(&key)).copied()
     }
 
-    /// The number of keys of evicted sessions that are retired at time `at`.
-    pub(super) fn evicted(&self, at: ReplicatedMs) -> usize {
-        self.evicted.values().filter(|until| at < **until).count()
+    /// Counts the keys of evicted sessions that are still retired at time `now`.
+    pub(super) fn evicted_count(&self, now: ReplicatedMs) -> usize {
+        self.evicted.values().filter(|until| now < **until).count()
     }
 
-    /// Retires the key of a session that leaves the table, if it needs that.
+    /// Retires the key of a session that leaves the table, if the session requires that.
     pub(super) fn retire(&mut self, session: &Session) {
         if let (Some(key), Some(until)) = (session.key, session.key_retired_until()) {
-            let retired = if session.take_over.is_some() { &mut self.take_overs } else { &mut self.evicted };
-            prolong(retired, key, until);
+            let retired =
+                if session.acquisition.is_some() { &mut self.acquisitions } else { &mut self.evicted };
+            extend_retirement(retired, key, until);
         }
     }
 
     /// Adds the retired keys of another table of the same log.
     pub(super) fn merge(&mut self, other: &SessionKeys) {
-        for (own, other) in [(&mut self.evicted, &other.evicted), (&mut self.take_overs, &other.take_overs)] {
-            other.iter().for_each(|(key, until)| prolong(own, *key, *until));
+        for (retired, other) in
+            [(&mut self.evicted, &other.evicted), (&mut self.acquisitions, &other.acquisitions)]
+        {
+            other.iter().for_each(|(key, until)| extend_retirement(retired, *key, *until));
         }
     }
 
-    /// Releases the keys whose time is over, and the oldest ones beyond the limits.
+    /// Releases the keys whose retirement has ended, and the oldest keys beyond the limits.
     pub(super) fn release(&mut self, now: ReplicatedMs) {
-        for (retired, most) in
-            [(&mut self.evicted, EVICTED_KEYS_MAX), (&mut self.take_overs, TAKE_OVER_KEYS_MAX)]
+        for (retired, limit) in
+            [(&mut self.evicted, EVICTED_KEYS_MAX), (&mut self.acquisitions, ACQUISITION_KEYS_MAX)]
         {
             retired.retain(|_, until| now < *until);
-            if let Some(excess @ 1..) = retired.len().checked_sub(most) {
+            if let Some(excess @ 1..) = retired.len().checked_sub(limit) {
                 let mut by_time: Vec<_> = retired.iter().map(|(key, until)| (*until, *key)).collect();
                 for (_, key) in by_time.select_nth_unstable(excess).0 {
                     retired.remove(key);
@@ -80,24 +88,24 @@ impl SessionKeys {
         }
     }
 
-    /// Appends the retired keys. The others follow from the sessions.
+    /// Appends the retired keys to `out`. The active keys are derived from the sessions.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        for retired in [&self.evicted, &self.take_overs] {
-            put(out, retired.len() as u64);
+        for retired in [&self.evicted, &self.acquisitions] {
+            put_u64(out, retired.len() as u64);
             for (key, until) in retired {
                 put_key(out, *key);
-                put(out, until.0);
+                put_u64(out, until.0);
             }
         }
     }
 
     pub(super) fn decode(input: &mut NumberReader<'_>) -> Result<SessionKeys, DecodeError> {
         let mut keys = SessionKeys::default();
-        for retired in [&mut keys.evicted, &mut keys.take_overs] {
+        for retired in [&mut keys.evicted, &mut keys.acquisitions] {
             for _ in 0..input.count(24)? {
                 let key = take_key(input)?;
-                if retired.last_key_value().is_some_and(|(before, _)| *before >= key) {
-                    return Err(WRONG);
+                if retired.last_key_value().is_some_and(|(previous, _)| *previous >= key) {
+                    return Err(INVALID);
                 }
                 retired.insert(key, ReplicatedMs(input.number()?));
             }
@@ -106,7 +114,7 @@ impl SessionKeys {
     }
 }
 
-fn prolong(retired: &mut RetiredKeys, key: SessionKey, until: ReplicatedMs) {
-    let known = retired.entry(key).or_insert(until);
-    *known = until.max(*known);
+fn extend_retirement(retired: &mut RetiredKeys, key: SessionKey, until: ReplicatedMs) {
+    let current = retired.entry(key).or_insert(until);
+    *current = until.max(*current);
 }

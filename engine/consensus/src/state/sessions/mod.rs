@@ -1,125 +1,132 @@
-//! The session table: the index and the offsets of each (session, sequence), and the highest token of each resource ([`fences`]).
+//! The session table, which deduplicates retried appends. It maps each (session, sequence number) to the index and
+//! offsets of its entry, and also tracks the highest fencing token of each resource ([`fences`]).
 //!
-//! The table is a function of the log, including its uncommitted end, and truncations undo it. The leader admits
-//! requests against the end of its own log, so a retry finds its first attempt wherever that is. A session's id is the
-//! index of its opening entry. Within a session, sequences run from 1 without gaps, and are kept as runs of consecutive
-//! sequences at consecutive indexes. Only the newest [`RUNS_MAX`] runs and [`RETRIES_KEPT`] sequences are kept. Only
-//! committed ones are forgotten, because a truncation must find everything that it undoes. Each kept sequence has the
-//! checksum of its payload, so that the same sequence with another payload is refused.
+//! The table is a function of the log, including its uncommitted tail, so a truncation rolls the table back. The leader
+//! admits requests against the end of its own log, so a retry finds the first attempt whether or not that is committed.
+//! A session's id is the index of the entry that opened it. Within a session, sequence numbers start at 1 and have no
+//! gaps; they are stored as ranges of consecutive sequence numbers at consecutive indexes. Only the newest
+//! [`SEQUENCE_RANGES_MAX`] ranges and [`RETRY_WINDOW`] sequence numbers are retained. Only committed requests are
+//! pruned, because a truncation must find everything that it rolls back. Each retained request carries the checksum of
+//! its payload, so that a reused sequence number with a different payload is rejected.
 //!
-//! **Expiry.** A session's opening entry sets its idle time-out. The session has expired for every entry whose
-//! timestamp is that much later than the last entry that opened or used it. This follows from the log alone, so every
-//! replica agrees, and a truncation undoes it. The table keeps an expired session until a committed entry proves the
-//! expiry.
+//! **Expiry.** The entry that opens a session sets its idle timeout. The session counts as expired for every entry
+//! whose timestamp is at least that much later than the last entry that opened or used the session. Expiry follows from
+//! the log alone, so every replica agrees on it, and a truncation rolls it back. The table retains an expired session
+//! until a committed entry proves the expiry.
 //!
-//! **Ending.** An entry closes a session, or evicts it for the one that it opens ([`room`]). The session then counts as
-//! expired. A take-over ends the sessions of earlier take-overs, but these still answer retries for a while.
+//! **Closing and eviction.** An entry can close a session, or evict it to make room for a new one ([`eviction`]). The
+//! session then counts as expired. A client that acquires the writer (exclusive write access to the partition) also
+//! opens a session. This *acquisition* ends the sessions of earlier acquisitions, although they still answer retries
+//! for a while.
 //!
-//! [`Sessions::apply`] lets each (session, sequence) into a log at most once, in order, and never after the
-//! session expired. An entry that does not fit is refused with its [`SessionFault`] and changes nothing. The table
-//! does not know clients, clocks, or which entries are durable. Snapshots keep a table as of the entry that
-//! they cover ([`crate::state::snapshot_meta`]).
+//! [`Sessions::apply`] admits each (session, sequence number) into a log at most once, in order, and never after the
+//! session has expired. An entry that violates this is rejected with a [`SessionFault`] and changes nothing. The table
+//! knows nothing about clients, clocks, or which entries are durable. A snapshot stores the table as of the last entry
+//! that it covers ([`crate::state::snapshot_meta`]).
 //!
-//! [`session`] has one session, [`codec`] the table's bytes, [`unknown`] the entries that were damaged before
-//! they were read, and [`compaction`] the bound of the table.
+//! [`session`] implements a single session, and [`codec`] encodes the table. [`unknown`] handles *unknown entries*,
+//! which became corrupt before this replica had read them, and [`pruning`] bounds the size of the table.
 
 mod codec;
-mod compaction;
+mod eviction;
 mod fences;
 mod keys;
 mod producers;
-mod room;
+mod pruning;
 mod session;
-mod times;
+mod timestamps;
 mod unknown;
 
 use crate::state::index_set::IndexSet;
+pub(crate) use eviction::SessionSlot;
 use fences::Fences;
-pub use fences::{FENCES_MAX, OWN_FENCES_MAX};
+pub use fences::{FENCES_MAX, NUMBERED_FENCES_MAX};
 use keys::SessionKeys;
-pub(crate) use producers::PRODUCER_LIFE_MS;
-pub(crate) use room::SessionSlot;
+pub(crate) use producers::PRODUCER_RETENTION_MS;
 use session::{RequestDigest, Session, SessionEnd};
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{
     Control, EntryMeta, Fence, FixedMap, Index, Offset, PrincipalId, ReplicatedMs, ResourceId, Sequence,
     SessionId, SessionKey, SessionRef,
 };
-use times::{TOLD_APART, TimestampIndex};
+use timestamps::{HISTORY_ENTRIES, TimestampIndex};
 
-/// The most runs kept per session. A session that writes alone has one run. If it is interleaved with others, this is
-/// the number of its newest requests whose retries get their index.
-pub const RUNS_MAX: usize = 1024;
-/// The number of a session's newest sequences whose retries get their index.
-pub const RETRIES_KEPT: usize = 4096;
-/// The most open sessions of one partition, beside those of take-overs. A further one evicts another or is refused,
-/// but log entries are always accepted.
+/// The maximum number of sequence ranges retained per session. A session that is the only writer needs one range. If
+/// its appends are interleaved with others, this is the number of its newest requests whose retries get the original
+/// index.
+pub const SEQUENCE_RANGES_MAX: usize = 1024;
+/// The number of a session's newest requests whose retries get the original index.
+pub const RETRY_WINDOW: usize = 4096;
+/// The maximum number of open sessions in a partition, not counting those of writer acquisitions. At the limit, the
+/// leader evicts a session for a new one or rejects the request. Entries that are already in a log are always accepted.
 pub const SESSIONS_MAX: usize = 4096;
-/// Sessions that are over are dropped once per this many openings.
+/// Finished sessions are dropped once per this many opened sessions.
 const SWEEP_EVERY: usize = 64;
-/// A running table forgets answers at the requests whose index is a multiple of this prime.
-const FORGET_EVERY: u64 = 4093;
+/// The in-memory table prunes cached results at each request whose index is a multiple of this prime.
+const PRUNE_EVERY: u64 = 4093;
 
-/// Consecutive sequences at consecutive indexes.
+/// A range of consecutive sequence numbers whose entries have consecutive indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct SequenceRun {
+struct SequenceRange {
+    /// The first sequence number.
     sequence: u64,
+    /// The index of the entry with the first sequence number.
     index: u64,
     count: u64,
 }
 
-impl SequenceRun {
+impl SequenceRange {
     fn last_index(&self) -> u64 {
         self.index + (self.count - 1)
     }
 
-    /// The sequence after the last one.
+    /// The sequence number after the last one in the range.
     fn end(&self) -> u64 {
         self.sequence + self.count
     }
 }
 
-/// The reason why an entry cannot follow the log.
+/// The reason why an entry is inconsistent with the rest of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SessionFault {
     /// No entry of the log opened the session, or it has expired.
     #[error("session {session} was never opened in this log, or has expired")]
     Unknown {
-        /// The session named.
+        /// The session that the entry refers to.
         session: SessionId,
     },
-    /// The sequence is in the log already, or one before it is not.
+    /// The sequence number is already in the log, or an earlier one is missing.
     #[error("session {session} is at sequence {expected}, the entry has {found}")]
     Sequence {
         /// The session.
         session: SessionId,
-        /// Its next sequence.
+        /// The session's next sequence number.
         expected: Sequence,
-        /// The sequence of the entry.
+        /// The sequence number of the entry.
         found: Sequence,
     },
-    /// The log has a higher token of the resource before the entry, or a lower one after it.
+    /// The log has a higher fencing token for the resource before the entry, or a lower one after it.
     #[error("the token of resource {resource} is {newest}, the entry has {found}")]
     Fence {
         /// The resource.
         resource: ResourceId,
-        /// Its token in the log.
+        /// The resource's token in the log.
         newest: u64,
         /// The token of the entry.
         found: u64,
     },
-    /// The entry does not begin where the one before it ends, or does not end where the next one begins.
+    /// The entry does not begin where the previous entry ends, or does not end where the next entry begins.
     #[error("the log is at offset {expected}, the entry has {found}")]
     Offset {
-        /// The offset that would fit.
+        /// The offset that the log requires.
         expected: Offset,
         /// The first offset of the entry.
         found: Offset,
     },
-    /// A session is open under this key.
+    /// A session with this key is already open.
     #[error("session {session} has this key already")]
     KeyInUse {
-        /// The session that has it.
+        /// The session that holds the key.
         session: SessionId,
     },
 }
@@ -129,199 +136,204 @@ pub enum SessionFault {
 pub(crate) enum SequenceStatus {
     /// The next request, which may be appended.
     Next,
-    /// The next request of a session that a later take-over has ended.
+    /// The next request of a session that a later writer acquisition has ended.
     Superseded,
-    /// In the log, at this index.
+    /// The request is already in the log, at this index.
     At(Index),
-    /// In the log, too long ago to know where.
+    /// The request is already in the log, but its index is no longer retained.
     TooOld,
     /// An earlier request is missing.
     Gap {
-        /// The missing sequence.
+        /// The missing sequence number.
         expected: Sequence,
     },
-    /// No such session, or it has expired, or was closed or evicted.
+    /// The session does not exist, has expired, or was closed or evicted.
     Expired,
 }
 
-/// Why an entry with a fence is not admitted.
+/// The reason why an entry with a fencing token is not admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum FenceRefusal {
-    /// The log has this higher token of the resource.
-    Newer(u64),
+pub(crate) enum FenceRejection {
+    /// The log already has this higher token for the resource.
+    Superseded(u64),
     /// The limit of fenced resources is reached.
     Full,
 }
 
-/// All sessions of a log, and its fences.
+/// All sessions of a log, and its fencing tokens.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Sessions {
-    /// The keys are indexes of the log, never what a client chose, so the fixed hasher cannot be attacked.
+    /// Session ids are log indexes, which no client can choose, so the fixed hasher is not open to collision attacks.
     sessions: FixedMap<SessionId, Session>,
     keys: LazyBox<SessionKeys>,
-    /// The table cannot be reconstructed as of an earlier entry, because a request's index or a session was forgotten.
-    /// In a log that began after a base, the entries up to here may not have arrived yet ([`Sessions::adopt`]).
-    forgotten: Index,
+    /// The table cannot be reconstructed as of an entry before this one, because a request's index or a session was
+    /// pruned. In a log that starts at a snapshot point, the entries up to this index may not have arrived yet
+    /// ([`Sessions::from_snapshot`]).
+    pruned_to: Index,
     /// The log's timestamps.
-    time: TimestampIndex,
+    timestamps: TimestampIndex,
     fences: LazyBox<Fences>,
-    /// Unknown entries: damaged before they were read.
+    /// The entries that became corrupt before this replica had read them, so that their effect on the table is unknown.
     unknown: IndexSet,
 }
 
 impl Sessions {
-    /// The session open under `key` at that time.
-    pub(crate) fn by_key(&self, key: SessionKey, at: ReplicatedMs) -> Option<SessionId> {
-        self.keys.newest.get(&key).copied().filter(|id| self.sessions.get(id).is_some_and(|s| s.is_open(at)))
+    /// Returns the session that is open under `key` at time `now`.
+    pub(crate) fn find_by_key(&self, key: SessionKey, now: ReplicatedMs) -> Option<SessionId> {
+        self.keys.newest.get(&key).copied().filter(|id| self.sessions.get(id).is_some_and(|s| s.is_open(now)))
     }
 
-    /// Whether a key without an open session must open none at that time: see [`keys`].
-    pub(crate) fn is_retired(&self, key: SessionKey, at: ReplicatedMs) -> bool {
-        let in_table = self.keys.newest.get(&key).and_then(|id| self.sessions.get(id)?.key_retired_until());
-        Some(at) < in_table.max(self.keys.retired_until(key))
+    /// Whether `key`, which has no open session, is retired at time `now` and so must not open a new one. See [`keys`].
+    pub(crate) fn is_retired(&self, key: SessionKey, now: ReplicatedMs) -> bool {
+        let session_retired_until =
+            self.keys.newest.get(&key).and_then(|id| self.sessions.get(id)?.key_retired_until());
+        Some(now) < session_retired_until.max(self.keys.retired_until(key))
     }
 
-    /// The client that has opened a session, if the session is known.
+    /// Returns the client that opened a session, if the session is known.
     pub(crate) fn owner(&self, session: SessionId) -> Option<PrincipalId> {
         self.sessions.get(&session)?.key.map(PrincipalId::of_session)
     }
 
-    /// The number of sessions that the owner of `key` has open at that time, beside those of take-overs.
-    pub(crate) fn of_same_owner(&self, key: SessionKey, at: ReplicatedMs) -> usize {
+    /// Counts the sessions that the owner of `key` has open at time `now`, except those of writer acquisitions.
+    pub(crate) fn count_for_owner(&self, key: SessionKey, now: ReplicatedMs) -> usize {
         let owner = PrincipalId::of_session(key);
         let keys = self.keys.newest.range(owner.session_key(SessionKey(0))..).map(|(key, _)| *key);
         keys.take_while(|key| PrincipalId::of_session(*key) == owner)
-            .filter_map(|key| self.by_key(key, at))
-            .filter(|id| self.take_over(*id).is_none())
+            .filter_map(|key| self.find_by_key(key, now))
+            .filter(|id| self.acquisition(*id).is_none())
             .count()
     }
 
-    /// Returns the highest token of a resource, or 0 if there is none.
+    /// Returns the highest fencing token of a resource, or 0 if there is none.
     pub(crate) fn newest_token(&self, resource: ResourceId) -> u64 {
         self.fences.newest(resource)
     }
 
-    pub(crate) fn own_tokens(&self) -> impl Iterator<Item = Fence> {
-        self.fences.own()
+    /// Returns the highest token of each resource that the application numbers itself.
+    pub(crate) fn application_tokens(&self) -> impl Iterator<Item = Fence> {
+        self.fences.application_tokens()
     }
 
     /// Whether a request is the next one of its session.
     pub(crate) fn is_next(&self, request: SessionRef) -> bool {
-        self.sessions.get(&request.session).is_some_and(|session| session.next() == request.sequence.0)
+        self.sessions
+            .get(&request.session)
+            .is_some_and(|session| session.next_sequence() == request.sequence.0)
     }
 
-    /// Returns the highest evicted token of any resource of the consistent core, or 0 if there is none.
+    /// Returns the highest token that was evicted for any resource of the consistent core, or 0 if none was evicted.
     pub(crate) fn token_floor(&self) -> u64 {
         self.fences.floor()
     }
 
-    /// Evicts tokens of the consistent core if there are more than `most` resources. Nothing is evicted while there are
-    /// unknown entries, because they may have raised the known tokens.
-    pub(crate) fn forget_tokens(&mut self, most: usize, high_water: Index) {
-        if let Some(fences) = self.fences.used().filter(|_| self.unknown.is_empty()) {
-            fences.forget(most, high_water);
+    /// Evicts tokens of the consistent core's resources if more than `resources_max` resources are tracked. Nothing is
+    /// evicted while there are unknown entries, because those may have raised the known tokens.
+    pub(crate) fn evict_tokens(&mut self, resources_max: usize, high_water: Index) {
+        if let Some(fences) = self.fences.allocated_mut().filter(|_| self.unknown.is_empty()) {
+            fences.evict(resources_max, high_water);
         }
     }
 
-    /// Whether an entry with this fence may be appended.
-    pub(crate) fn admits(&self, fence: Fence) -> Result<(), FenceRefusal> {
+    /// Checks whether an entry with this fence may be appended.
+    pub(crate) fn check_fence(&self, fence: Fence) -> Result<(), FenceRejection> {
         match self.fences.newest(fence.resource) {
-            0 if self.fences.is_full(fence.resource) => Err(FenceRefusal::Full),
-            newest if fence.token < newest => Err(FenceRefusal::Newer(newest)),
+            0 if self.fences.is_full(fence.resource) => Err(FenceRejection::Full),
+            newest if fence.token < newest => Err(FenceRejection::Superseded(newest)),
             _ => Ok(()),
         }
     }
 
-    /// Whether the session is in the table and has expired at that time, though no entry of the log proves it
-    /// yet.
-    pub(crate) fn expires_unproven(&self, session: SessionId, at: ReplicatedMs) -> bool {
-        let end = self.time.last().unwrap_or(ReplicatedMs(0));
-        self.sessions.get(&session).is_some_and(|session| session.is_expired(at) && session.is_open(end))
+    /// Whether the session is in the table and has expired at time `now`, although no entry in the log has a timestamp
+    /// late enough to prove it.
+    pub(crate) fn has_unproven_expiry(&self, session: SessionId, now: ReplicatedMs) -> bool {
+        let last_timestamp = self.timestamps.last().unwrap_or(ReplicatedMs(0));
+        self.sessions
+            .get(&session)
+            .is_some_and(|session| session.is_expired(now) && session.is_open(last_timestamp))
     }
 
-    /// Returns the status of a request, for an entry with timestamp `at`. `writer` is the token of the last take-over.
+    /// Returns the status of a request that would be appended with the timestamp `now`. `writer_token` is the fencing
+    /// token of the last writer acquisition.
     #[inline]
     pub(crate) fn sequence_status(
         &self,
         request: SessionRef,
-        at: ReplicatedMs,
-        writer: Option<u64>,
+        now: ReplicatedMs,
+        writer_token: Option<u64>,
     ) -> SequenceStatus {
-        let session = self.sessions.get(&request.session).filter(|session| session.is_open(at));
+        let session = self.sessions.get(&request.session).filter(|session| session.is_open(now));
         let Some(session) = session else { return SequenceStatus::Expired };
-        let (sequence, next) = (request.sequence.0, session.next());
+        let (sequence, next) = (request.sequence.0, session.next_sequence());
         if sequence == next {
-            let is_superseded = session.take_over.is_some_and(|(token, _)| Some(token) < writer);
+            let is_superseded = session.acquisition.is_some_and(|(token, _)| Some(token) < writer_token);
             return if is_superseded { SequenceStatus::Superseded } else { SequenceStatus::Next };
         }
-        // Sequences begin at 1: nothing was ever appended under 0.
+        // Sequence numbers start at 1, so nothing was ever appended under 0.
         if sequence > next || sequence == 0 {
             return SequenceStatus::Gap { expected: Sequence(next) };
         }
-        session.place(sequence).map_or(SequenceStatus::TooOld, SequenceStatus::At)
+        session.index_of(sequence).map_or(SequenceStatus::TooOld, SequenceStatus::At)
     }
 
-    /// Returns the summary of a request that is in the log, if it is still kept.
-    pub(crate) fn summary(&self, request: SessionRef) -> Option<RequestDigest> {
-        self.sessions.get(&request.session)?.sum(request.sequence.0)
+    /// Returns the digest of a request that is in the log, if the digest is still retained.
+    pub(crate) fn digest(&self, request: SessionRef) -> Option<RequestDigest> {
+        self.sessions.get(&request.session)?.digest(request.sequence.0)
     }
 
-    /// Returns the token and the log's end at the take-over that opened a session.
-    pub(crate) fn take_over(&self, session: SessionId) -> Option<(u64, Offset)> {
-        self.sessions.get(&session)?.take_over
+    /// If a writer acquisition opened the session, returns its fencing token and the log's end offset at that point.
+    pub(crate) fn acquisition(&self, session: SessionId) -> Option<(u64, Offset)> {
+        self.sessions.get(&session)?.acquisition
     }
 
-    /// The highest timestamp of the log up to `index`, as far as it is known.
+    /// Returns the highest known timestamp of the entries up to `index`.
     pub(crate) fn time_at(&self, index: Index) -> Option<ReplicatedMs> {
-        self.time.at(index).map(|(_, timestamp)| timestamp)
+        self.timestamps.at(index).map(|(_, timestamp)| timestamp)
     }
 
     /// Applies the log's new last entry. Entries up to `high_water` can no longer be truncated.
     ///
     /// # Errors
-    /// If the entry does not fit. Nothing has changed then.
+    /// If the entry is inconsistent with the table, which is then unchanged.
     #[inline(always)]
     pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
-        self.apply_unsettled(entry, high_water).map(|()| self.settle_time(high_water))
+        self.apply_batched(entry, high_water).map(|()| self.prune_timestamps(high_water))
     }
 
-    /// Like `apply`, for an entry of a run. [`Self::settle_time`] follows the last one.
+    /// Like `apply`, but for one entry of a batch. The caller must call [`Self::prune_timestamps`] after the last
+    /// entry.
     #[inline(always)]
-    pub(crate) fn apply_unsettled(
-        &mut self,
-        entry: &EntryMeta,
-        high_water: Index,
-    ) -> Result<(), SessionFault> {
+    pub(crate) fn apply_batched(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
         let (index, timestamp) = (entry.position.index, entry.timestamp);
-        if index <= self.forgotten {
-            return Ok(()); // the adopted table already includes it
+        if index <= self.pruned_to {
+            return Ok(()); // the table from the snapshot already includes this entry
         }
         if entry.fence.is_some() || entry.session.is_some() || !matches!(entry.control, Control::None) {
             self.apply_to_table(entry, high_water)?;
         }
-        self.time.note(index, timestamp);
+        self.timestamps.record(index, timestamp);
         Ok(())
     }
 
-    /// The part of [`Self::apply`] for the entry's session and fence.
+    /// Applies the entry's session and fence, on behalf of [`Self::apply`].
     #[inline(never)]
     fn apply_to_table(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
-        let fenced = resource_fence(entry).map(|fence| (fence, self.fences.newest(fence.resource)));
-        if let Some((Fence { resource, token }, newest)) = fenced
+        let fence_and_newest = resource_fence(entry).map(|fence| (fence, self.fences.newest(fence.resource)));
+        if let Some((Fence { resource, token }, newest)) = fence_and_newest
             && token < newest
         {
             return Err(SessionFault::Fence { resource, newest, found: token });
         }
         match (entry.control.session(), entry.session) {
-            (Some(opening), _) => self.open(opening, entry, high_water)?,
-            (_, Some(request)) => self.place(request, entry, high_water)?,
-            _ => self.end(entry),
+            (Some(key_and_expiry), _) => self.open(key_and_expiry, entry, high_water)?,
+            (_, Some(request)) => self.record_request(request, entry, high_water)?,
+            _ => self.end_session(entry),
         }
-        if let Some((fence, newest)) = fenced {
+        if let Some((fence, newest)) = fence_and_newest {
             if fence.token > newest {
                 self.fences.raise(entry.position.index, fence);
             }
-            self.forgotten = self.forgotten.max(self.fences.settle(high_water));
+            self.pruned_to = self.pruned_to.max(self.fences.prune_history(high_water));
         }
         Ok(())
     }
@@ -329,13 +341,13 @@ impl Sessions {
     #[cold]
     fn open(
         &mut self,
-        opening: (SessionKey, u64),
+        key_and_expiry: (SessionKey, u64),
         entry: &EntryMeta,
         high_water: Index,
     ) -> Result<(), SessionFault> {
-        let key = opening.0;
+        let key = key_and_expiry.0;
         if let Some(session) =
-            self.by_key(key, entry.timestamp).filter(|id| self.holds_key(*id, entry.position.index))
+            self.find_by_key(key, entry.timestamp).filter(|id| self.holds_key(*id, entry.position.index))
         {
             return Err(SessionFault::KeyInUse { session });
         }
@@ -344,44 +356,46 @@ impl Sessions {
         }
         let index = entry.position.index;
         let mut session = Session::default();
-        session.open(opening, entry);
-        self.end(entry);
+        session.open(key_and_expiry, entry);
+        self.end_session(entry);
         self.keys.newest.insert(key, SessionId(index.0));
         self.sessions.insert(SessionId(index.0), session);
         Ok(())
     }
 
-    /// Whether an open session rules out that the entry `index` opens its key. An unknown entry may have closed it, and
-    /// the leader may have forgotten a take-over.
+    /// Whether the open session `id` prevents the entry `index` from opening a session with the same key. It does not
+    /// if an unknown entry may have closed it, or if it belongs to a writer acquisition, which the leader may have
+    /// pruned.
     fn holds_key(&self, id: SessionId, index: Index) -> bool {
-        self.take_over(id).is_none()
+        self.acquisition(id).is_none()
             && self.unknown.first_from(Index(id.0)).is_none_or(|(first, _)| first > index)
     }
 
-    /// Ends the session that the entry closes or evicts, unless this table has dropped it already.
-    fn end(&mut self, entry: &EntryMeta) {
+    /// Ends the session that the entry closes or evicts, unless this table has already dropped it.
+    fn end_session(&mut self, entry: &EntryMeta) {
         let (index, is_eviction) = (entry.position.index, entry.control.session().is_some());
         if let Some(id) = entry.control.ended_session().filter(|id| id.0 < index.0)
             && (self.sessions.contains_key(&id) || self.unknown.contains(Index(id.0)))
         {
-            self.sessions.entry(id).or_default().ending.get_or_insert(SessionEnd { index, is_eviction });
+            self.sessions.entry(id).or_default().ended_by.get_or_insert(SessionEnd { index, is_eviction });
         }
     }
 
-    fn place(
+    /// Records `entry` as the next request of its session.
+    fn record_request(
         &mut self,
         request: SessionRef,
         entry: &EntryMeta,
         high_water: Index,
     ) -> Result<(), SessionFault> {
         let (index, SessionRef { session: id, sequence }) = (entry.position.index, request);
-        let runs_max = self.runs_max();
+        let ranges_max = self.ranges_max();
         let session = match self.sessions.get_mut(&id) {
-            Some(session) if session.ending.is_none() => {
+            Some(session) if session.ended_by.is_none() => {
                 check_sequence(session, request, entry, &self.unknown)?;
                 session
             }
-            // An unknown entry may have opened it.
+            // An unknown entry may have opened the session.
             None if self.unknown.contains(Index(id.0)) => {
                 check_sequence(&Session::default(), request, entry, &self.unknown)?;
                 self.sessions.entry(id).or_default()
@@ -389,36 +403,37 @@ impl Sessions {
             _ => return Err(SessionFault::Unknown { session: id }),
         };
         session.push(sequence.0, index.0, RequestDigest::of(entry));
-        session.used.note(index, entry.timestamp);
-        session.used.settle(high_water);
-        let trimmed = session.trim(runs_max, high_water);
-        self.forgotten = self.forgotten.max(trimmed);
-        if index.0.is_multiple_of(FORGET_EVERY) {
-            self.forget_answers(Index(high_water.0.saturating_sub(TOLD_APART)), Index::ZERO);
+        session.uses.record(index, entry.timestamp);
+        session.uses.prune(high_water);
+        let last_pruned_index = session.prune_excess(ranges_max, high_water);
+        self.pruned_to = self.pruned_to.max(last_pruned_index);
+        if index.0.is_multiple_of(PRUNE_EVERY) {
+            self.prune_results(Index(high_water.0.saturating_sub(HISTORY_ENTRIES)), Index::ZERO);
         }
         Ok(())
     }
 
-    /// Undoes all entries above `keep`. `keep` is at or above every high-water mark given to [`Sessions::apply`], so
-    /// none of these entries was forgotten.
+    /// Rolls back all entries above `keep`. None of them can have been pruned, because `keep` is at or above every
+    /// high-water mark passed to [`Sessions::apply`].
     pub(crate) fn truncate(&mut self, keep: Index) {
-        let keep = keep.max(self.forgotten); // what was adopted is committed
-        let before = self.sessions.len();
+        let keep = keep.max(self.pruned_to); // entries covered by a snapshot are committed
+        let count_before = self.sessions.len();
         self.sessions.retain(|id, _| id.0 <= keep.0);
         self.unknown.truncate(keep);
-        self.time.truncate(keep);
+        self.timestamps.truncate(keep);
         self.fences.truncate(keep);
         self.sessions.values_mut().for_each(|session| session.truncate(keep));
         // Drop sessions that were known only from the truncated entries.
-        self.sessions
-            .retain(|_, session| session.key.is_some() || session.next() > 1 || session.ending.is_some());
-        if self.sessions.len() < before {
-            self.find_keys();
+        self.sessions.retain(|_, session| {
+            session.key.is_some() || session.next_sequence() > 1 || session.ended_by.is_some()
+        });
+        if self.sessions.len() < count_before {
+            self.rebuild_key_map();
         }
     }
 
     /// Rebuilds the map from each key to its newest session.
-    fn find_keys(&mut self) {
+    fn rebuild_key_map(&mut self) {
         self.keys.newest.clear();
         for (id, session) in &self.sessions {
             if let Some(key) = session.key {
@@ -428,8 +443,8 @@ impl Sessions {
         }
     }
 
-    /// Returns a session that still had its key when another one was opened with it.
-    fn contradicted_key(&self) -> Option<SessionId> {
+    /// Returns a session that still held its key when another session was opened with the same key.
+    fn find_key_conflict(&self) -> Option<SessionId> {
         if self.keys.newest.len() == self.sessions.len() {
             return None;
         }
@@ -437,27 +452,32 @@ impl Sessions {
         let mut keyed: Vec<_> = keyed.collect();
         keyed.sort_unstable_by_key(|(key, id, _)| (*key, *id));
         keyed.windows(2).find_map(|pair| {
-            let [(key, id, older), (other, later, newer)] = pair else { return None };
-            // The time of its opening may have been thinned out. Its first known use is then later still.
-            let was_open = older.ending.is_none_or(|ending| ending.index.0 > later.0)
-                && newer.used.first().is_none_or(|(_, timestamp)| !older.is_expired(timestamp));
-            (key == other && was_open && self.holds_key(*id, Index(later.0))).then_some(*id)
+            let [(key, id, older), (newer_key, newer_id, newer)] = pair else { return None };
+            // The timestamp at which the newer session was opened may have been pruned. Its first known use is then
+            // even later.
+            let was_open = older.ended_by.is_none_or(|ending| ending.index.0 > newer_id.0)
+                && newer.uses.first().is_none_or(|(_, timestamp)| !older.is_expired(timestamp));
+            (key == newer_key && was_open && self.holds_key(*id, Index(newer_id.0))).then_some(*id)
         })
     }
 
-    /// Returns the compacted table as of the committed entry `index`, or `None` if the needed history was forgotten
-    /// or an entry up to `index` is unknown.
+    /// Returns the pruned table as of the committed entry `index`, or `None` if the history needed for that is gone or
+    /// an entry up to `index` is unknown.
     pub(crate) fn as_of(&self, index: Index) -> Option<Sessions> {
-        let known = self.unknown.first_from(Index(1)).is_none_or(|(first, _)| first > index);
-        let told = |(id, session): (&SessionId, &Session)| {
-            id.0 > index.0 || session.expiry_ms == 0 || session.used.at(index).is_some()
+        let is_prefix_known = self.unknown.first_from(Index(1)).is_none_or(|(first, _)| first > index);
+        let is_last_use_known = |(id, session): (&SessionId, &Session)| {
+            id.0 > index.0 || session.expiry_ms == 0 || session.uses.at(index).is_some()
         };
         // Expired sessions can be dropped only if the time is known.
-        let is_bounded = self.len() <= SESSIONS_MAX || self.time.at(index).is_some();
-        (known && is_bounded && self.forgotten <= index && self.sessions.iter().all(told)).then(|| {
+        let is_bounded = self.len() <= SESSIONS_MAX || self.timestamps.at(index).is_some();
+        (is_prefix_known
+            && is_bounded
+            && self.pruned_to <= index
+            && self.sessions.iter().all(is_last_use_known))
+        .then(|| {
             let mut table = self.clone();
             table.truncate(index);
-            table.compacted(index, Index::ZERO)
+            table.pruned(index, Index::ZERO)
         })
     }
 
@@ -466,15 +486,15 @@ impl Sessions {
         self.sessions.len()
     }
 
-    /// Returns the table of a log that begins after a base. `told` is a table as of the committed entry `end`, which
-    /// the log may not have yet. Entries up to `end` change nothing when they arrive.
-    pub(crate) fn adopt(told: &Sessions, end: Index) -> Sessions {
-        Sessions { forgotten: told.forgotten.max(end), ..told.clone() }
+    /// Returns the table for a log that starts at a snapshot point. `snapshot_table` is the table as of the committed
+    /// entry `end`, which the log may not have yet. Entries up to `end` change nothing when they arrive.
+    pub(crate) fn from_snapshot(snapshot_table: &Sessions, end: Index) -> Sessions {
+        Sessions { pruned_to: snapshot_table.pruned_to.max(end), ..snapshot_table.clone() }
     }
 
     /// The last entry that the table is known to include, even if the log ends before it.
     pub(crate) fn covered_to(&self) -> Index {
-        self.forgotten
+        self.pruned_to
     }
 }
 
@@ -486,20 +506,23 @@ fn check_sequence(
     entry: &EntryMeta,
     unknown: &IndexSet,
 ) -> Result<(), SessionFault> {
-    let (SessionRef { session: id, sequence }, next) = (request, session.next());
-    let after = || session.last_request().unwrap_or(Index(id.0));
+    let (SessionRef { session: id, sequence }, next) = (request, session.next_sequence());
+    let last_known_index = || session.last_request().unwrap_or(Index(id.0));
     match sequence.0.checked_sub(next) {
-        // Only an unknown entry with a skipped sequence can have kept the session alive.
+        // Only an unknown entry could have kept the session alive, and it would have left a gap in the sequence
+        // numbers.
         Some(0) if session.is_expired(entry.timestamp) => Err(SessionFault::Unknown { session: id }),
         Some(0) => Ok(()),
-        // Unknown entries after the last known one may have held the skipped sequences.
-        Some(skipped) if skipped <= unknown.count_within(after().next(), entry.position.index) => Ok(()),
+        // Unknown entries after the session's last known entry may hold the skipped sequence numbers.
+        Some(skipped) if skipped <= unknown.count_within(last_known_index().next(), entry.position.index) => {
+            Ok(())
+        }
         _ => Err(SessionFault::Sequence { session: id, expected: Sequence(next), found: sequence }),
     }
 }
 
-/// Returns the fence of an entry, unless it is the writer's. Only take-overs raise that token, and
-/// [`crate::PartitionState`] has it.
+/// Returns the fence of an entry, unless it is the writer's. Only writer acquisitions raise the writer's token, and
+/// [`crate::PartitionState`] tracks it.
 #[inline]
 fn resource_fence(entry: &EntryMeta) -> Option<Fence> {
     entry.fence.filter(|fence| fence.resource != ResourceId::WRITER)
@@ -520,11 +543,12 @@ mod tests {
         EntryMeta { control: crate::fixtures::session(key), ..entry(index, RecordKind::SessionOpen) }
     }
 
-    /// Returns the content of `entry` with another idle time-out. Every third opening becomes a take-over.
-    pub(super) fn expiring(entry: &EntryMeta, expiry_ms: u64) -> Control {
+    /// Returns the control content of `entry` with a different idle timeout. Every third entry that opens a session
+    /// becomes a writer acquisition.
+    pub(super) fn with_expiry(entry: &EntryMeta, expiry_ms: u64) -> Control {
         match (entry.control.session(), entry.position.index.0) {
             (Some((key, _)), token) if token % 3 == 0 => {
-                Control::TakeOver { key, expiry_ms, token, window: 3 }
+                Control::AcquireWriter { key, expiry_ms, token, window: 3 }
             }
             (Some((key, _)), _) => Control::Session {
                 key,
@@ -544,11 +568,11 @@ mod tests {
         SessionRef { session: SessionId(session), sequence: Sequence(sequence) }
     }
 
-    pub(super) fn at(sessions: &Sessions, session: u64, sequence: u64) -> SequenceStatus {
+    pub(super) fn status(sessions: &Sessions, session: u64, sequence: u64) -> SequenceStatus {
         sessions.sequence_status(request(session, sequence), ReplicatedMs(0), None)
     }
 
-    pub(super) fn applied(entries: &[EntryMeta]) -> Sessions {
+    pub(super) fn table_from(entries: &[EntryMeta]) -> Sessions {
         let mut sessions = Sessions::default();
         for entry in entries {
             sessions.apply(entry, Index::ZERO).unwrap();
@@ -557,30 +581,35 @@ mod tests {
     }
 
     #[test]
-    fn a_request_stands_where_it_was_first_appended() {
-        let sessions =
-            applied(&[open(1, 7), data(2, 1, 1), data(3, 1, 2), entry(4, RecordKind::Noop), data(5, 1, 3)]);
-        assert_eq!(sessions.by_key(SessionKey(7), ReplicatedMs(0)), Some(SessionId(1)));
+    fn retry_finds_index_of_first_attempt() {
+        let sessions = table_from(&[
+            open(1, 7),
+            data(2, 1, 1),
+            data(3, 1, 2),
+            entry(4, RecordKind::Noop),
+            data(5, 1, 3),
+        ]);
+        assert_eq!(sessions.find_by_key(SessionKey(7), ReplicatedMs(0)), Some(SessionId(1)));
         for (sequence, index) in [(1, 2), (2, 3), (3, 5)] {
-            assert_eq!(at(&sessions, 1, sequence), SequenceStatus::At(Index(index)));
+            assert_eq!(status(&sessions, 1, sequence), SequenceStatus::At(Index(index)));
         }
-        assert_eq!(at(&sessions, 1, 4), SequenceStatus::Next);
-        assert_eq!(at(&sessions, 1, 6), SequenceStatus::Gap { expected: Sequence(4) });
-        assert_eq!(at(&sessions, 2, 1), SequenceStatus::Expired);
+        assert_eq!(status(&sessions, 1, 4), SequenceStatus::Next);
+        assert_eq!(status(&sessions, 1, 6), SequenceStatus::Gap { expected: Sequence(4) });
+        assert_eq!(status(&sessions, 2, 1), SequenceStatus::Expired);
         assert_eq!(
-            at(&sessions, 1, 0),
+            status(&sessions, 1, 0),
             SequenceStatus::Gap { expected: Sequence(4) },
-            "sequences begin at 1: this one is not in the log"
+            "sequence numbers start at 1, so 0 is not in the log"
         );
     }
 
     #[test]
-    fn what_does_not_fit_changes_nothing() {
-        let mut sessions = applied(&[open(1, 7), data(2, 1, 1)]);
+    fn rejected_entry_leaves_table_unchanged() {
+        let mut sessions = table_from(&[open(1, 7), data(2, 1, 1)]);
         let before = sessions.clone();
-        let again = sessions.apply(&data(3, 1, 1), Index::ZERO);
+        let duplicate = sessions.apply(&data(3, 1, 1), Index::ZERO);
         assert_eq!(
-            again,
+            duplicate,
             Err(SessionFault::Sequence { session: SessionId(1), expected: Sequence(2), found: Sequence(1) })
         );
         assert!(sessions.apply(&data(3, 1, 3), Index::ZERO).is_err());
@@ -596,74 +625,74 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_committed_runs_are_forgotten_and_only_those() {
-        let mut sessions = applied(&[open(1, 1), open(2, 2)]);
-        let interleaved = |sessions: &mut Sessions, from: u64, to: u64, high_water| {
+    fn only_oldest_committed_ranges_are_pruned() {
+        let mut sessions = table_from(&[open(1, 1), open(2, 2)]);
+        let append_interleaved = |sessions: &mut Sessions, from: u64, to: u64, high_water| {
             for i in from..=to {
                 sessions.apply(&data(1 + 2 * i, 1, i), high_water).unwrap();
                 sessions.apply(&data(2 + 2 * i, 2, i), high_water).unwrap();
             }
         };
-        interleaved(&mut sessions, 1, 3000, Index::ZERO);
-        assert_eq!(at(&sessions, 1, 1), SequenceStatus::At(Index(3)), "nothing is committed");
-        interleaved(&mut sessions, 3001, 3001, Index(6002));
-        assert_eq!(at(&sessions, 1, 1), SequenceStatus::TooOld);
-        assert_eq!(at(&sessions, 1, 3001), SequenceStatus::At(Index(6003)));
+        append_interleaved(&mut sessions, 1, 3000, Index::ZERO);
+        assert_eq!(status(&sessions, 1, 1), SequenceStatus::At(Index(3)), "nothing is committed");
+        append_interleaved(&mut sessions, 3001, 3001, Index(6002));
+        assert_eq!(status(&sessions, 1, 1), SequenceStatus::TooOld);
+        assert_eq!(status(&sessions, 1, 3001), SequenceStatus::At(Index(6003)));
         sessions.truncate(Index(6002));
-        assert_eq!(at(&sessions, 1, 3001), SequenceStatus::Next);
-        assert_eq!(at(&sessions, 1, 3000), SequenceStatus::At(Index(6001)));
+        assert_eq!(status(&sessions, 1, 3001), SequenceStatus::Next);
+        assert_eq!(status(&sessions, 1, 3000), SequenceStatus::At(Index(6001)));
     }
 
     #[test]
-    fn only_so_many_retries_are_told_their_place() {
-        let mut sessions = applied(&[open(1, 1)]);
-        let last = RETRIES_KEPT as u64 + 100;
+    fn requests_outside_retry_window_are_too_old() {
+        let mut sessions = table_from(&[open(1, 1)]);
+        let last = RETRY_WINDOW as u64 + 100;
         for i in 1..=last {
             sessions.apply(&EntryMeta { payload_crc: 5, ..data(1 + i, 1, i) }, Index(1 + i)).unwrap();
         }
-        let sum =
-            |table: &Sessions, sequence| table.summary(request(1, sequence)).map(|it| (it.tag, it.offset.0));
-        assert_eq!((at(&sessions, 1, 99), sum(&sessions, 99)), (SequenceStatus::TooOld, None));
+        let digest =
+            |table: &Sessions, sequence| table.digest(request(1, sequence)).map(|it| (it.tag, it.offset.0));
+        assert_eq!((status(&sessions, 1, 99), digest(&sessions, 99)), (SequenceStatus::TooOld, None));
         assert_eq!(
-            (at(&sessions, 1, 101), sum(&sessions, 101)),
+            (status(&sessions, 1, 101), digest(&sessions, 101)),
             (SequenceStatus::At(Index(102)), Some((5, 101)))
         );
-        let mut cut = sessions.clone();
-        cut.truncate(Index(last - 50));
-        assert_eq!(at(&cut, 1, last - 50), SequenceStatus::Next);
-        assert_eq!(at(&cut, 1, last - 51), SequenceStatus::At(Index(last - 50)));
-        assert_eq!(sum(&cut, last - 51), Some((5, last - 51)));
+        let mut truncated = sessions.clone();
+        truncated.truncate(Index(last - 50));
+        assert_eq!(status(&truncated, 1, last - 50), SequenceStatus::Next);
+        assert_eq!(status(&truncated, 1, last - 51), SequenceStatus::At(Index(last - 50)));
+        assert_eq!(digest(&truncated, last - 51), Some((5, last - 51)));
     }
 
     #[test]
-    fn a_table_of_the_past_is_told_or_refused() {
+    fn as_of_reconstructs_table_unless_history_is_pruned() {
         let log = [open(1, 7), data(2, 1, 1), entry(3, RecordKind::Noop), data(4, 1, 2), open(5, 9)];
-        let sessions = applied(&log);
+        let sessions = table_from(&log);
         for end in 0..=log.len() {
-            assert_eq!(sessions.as_of(Index(end as u64)), Some(applied(&log[..end])));
+            assert_eq!(sessions.as_of(Index(end as u64)), Some(table_from(&log[..end])));
         }
-        let mut sessions = applied(&[open(1, 1), open(2, 2)]);
+        let mut sessions = table_from(&[open(1, 1), open(2, 2)]);
         for i in 1..=2000 {
             sessions.apply(&data(1 + 2 * i, 1, i), Index(1 + 2 * i)).unwrap();
             sessions.apply(&data(2 + 2 * i, 2, i), Index(2 + 2 * i)).unwrap();
         }
-        assert_eq!(sessions.as_of(Index(1900)), None, "runs behind it were forgotten");
+        assert_eq!(sessions.as_of(Index(1900)), None, "ranges after this index were pruned");
         let table = sessions.as_of(Index(3000)).unwrap();
-        assert_eq!(at(&table, 1, 1499), SequenceStatus::At(Index(2999)));
-        assert_eq!(at(&table, 1, 1500), SequenceStatus::Next);
+        assert_eq!(status(&table, 1, 1499), SequenceStatus::At(Index(2999)));
+        assert_eq!(status(&table, 1, 1500), SequenceStatus::Next);
     }
 
     proptest! {
         /// After any appends and truncations, the table equals the one built from the remaining log. Expiry follows
         /// from the remaining timestamps alone, and the checksum of each entry is known.
         #[test]
-        fn the_table_is_a_function_of_the_log(steps in proptest::collection::vec((0u8..9, 0u64..8), 1..80)) {
+        fn table_is_function_of_log(steps in proptest::collection::vec((0u8..9, 0u64..8), 1..80)) {
             let mut log: Vec<EntryMeta> = Vec::new();
             let mut sessions = Sessions::default();
             let mut now = 0;
-            for (what, number) in steps {
+            for (action, number) in steps {
                 let index = log.len() as u64 + 1;
-                let next = match what {
+                let next = match action {
                     0 => {
                         let keep = (log.len() as u64).saturating_sub(number);
                         log.truncate(keep as usize);
@@ -681,42 +710,42 @@ mod tests {
                         let ids: Vec<u64> = log.iter().filter(|e| e.control.session().is_some()).map(|e| e.position.index.0).collect();
                         ids.get(number as usize % ids.len().max(1)).map(|id| {
                             let used = log.iter().filter(|e| e.session.is_some_and(|s| s.session.0 == *id)).count() as u64;
-                            data(index, *id, used + 1 + u64::from(what == 3))
+                            data(index, *id, used + 1 + u64::from(action == 3))
                         })
                     }
                 };
                 if let Some(next) = next {
                     let next = EntryMeta {
-                        timestamp: ReplicatedMs(now), control: expiring(&next, 10 + number), payload_crc: index as u32, ..next
+                        timestamp: ReplicatedMs(now), control: with_expiry(&next, 10 + number), payload_crc: index as u32, ..next
                     };
-                    let of = |e: &EntryMeta| next.session.is_some_and(|s| {
+                    let is_same_session = |e: &EntryMeta| next.session.is_some_and(|s| {
                         s.session.0 == e.position.index.0 || e.session.is_some_and(|o| o.session == s.session)
                     });
-                    let lives = log.iter().rfind(|e| of(e)).map(|used| {
+                    let is_alive = log.iter().rfind(|e| is_same_session(e)).map(|used| {
                         let id = next.session.map_or(0, |s| s.session.0);
-                        let opening = log[id as usize - 1];
-                        now < used.timestamp.0 + opening.control.session().unwrap().1
+                        let open_entry = log[id as usize - 1];
+                        now < used.timestamp.0 + open_entry.control.session().unwrap().1
                     });
-                    let applied = sessions.apply(&next, Index::ZERO).is_ok();
-                    prop_assert!(!applied || lives != Some(false), "{next:?} came too late");
-                    if applied {
+                    let is_applied = sessions.apply(&next, Index::ZERO).is_ok();
+                    prop_assert!(!is_applied || is_alive != Some(false), "{next:?} was applied after its session expired");
+                    if is_applied {
                         log.push(next);
                     }
                 }
-                prop_assert_eq!(&sessions, &applied(&log));
+                prop_assert_eq!(&sessions, &table_from(&log));
                 for e in &log {
                     if let Some(request) = e.session {
                         let index = e.position.index;
-                        let alive = sessions.sessions[&request.session].used.last().unwrap();
-                        prop_assert_eq!(sessions.sequence_status(request, alive, None), SequenceStatus::At(index));
-                        prop_assert_eq!(sessions.summary(request), Some(RequestDigest::of(e)));
+                        let last_used = sessions.sessions[&request.session].uses.last().unwrap();
+                        prop_assert_eq!(sessions.sequence_status(request, last_used, None), SequenceStatus::At(index));
+                        prop_assert_eq!(sessions.digest(request), Some(RequestDigest::of(e)));
                     }
                 }
                 let mut bytes = Vec::new();
                 sessions.encode(&mut bytes);
                 let end = Index(log.len() as u64);
-                let read = Sessions::decode(&mut NumberReader::new(&bytes), end, IndexSet::default());
-                prop_assert_eq!(read.as_ref(), Ok(&sessions));
+                let decoded = Sessions::decode(&mut NumberReader::new(&bytes), end, IndexSet::default());
+                prop_assert_eq!(decoded.as_ref(), Ok(&sessions));
             }
         }
     }

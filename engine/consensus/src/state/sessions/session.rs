@@ -1,19 +1,21 @@
-//! One session: its key, when it was used last, and where its sequences are.
+//! A single client session: its key, the time of its last use, and the log index of each of its requests.
 
-use super::times::TimestampIndex;
-use super::{RETRIES_KEPT, SequenceRun};
+use super::timestamps::TimestampIndex;
+use super::{RETRY_WINDOW, SequenceRange};
 use core::num::NonZeroU32;
 use std::collections::VecDeque;
 use tidelog_types::{
     BatchHead, Control, EntryMeta, Index, KeyKind, Offset, ReplicatedMs, SessionKey, SessionTerms,
 };
 
-/// The checksum and the offsets of a request, with which its retries are compared and answered.
+/// The checksum and the offsets of a request, which are used to verify its retries and to respond to them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RequestDigest {
-    /// The payload's checksum, or a Kafka producer's number of the first record.
+    /// The payload's checksum or, for a Kafka producer, the sequence number of the first record.
     pub(crate) tag: u32,
+    /// The number of records.
     pub(crate) count: NonZeroU32,
+    /// The offset of the first record.
     pub(crate) offset: Offset,
 }
 
@@ -26,35 +28,36 @@ impl RequestDigest {
     }
 }
 
-/// The time beyond its session's expiry for which a repeated take-over is recognised.
-const TAKE_OVER_KNOWN_MS: u64 = 3_600_000;
+/// How long a retried writer acquisition is still recognised after its session has expired.
+const ACQUISITION_RETENTION_MS: u64 = 3_600_000;
 
-/// The entry that has closed or evicted a session.
+/// The entry that closed or evicted a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SessionEnd {
     pub(super) index: Index,
     pub(super) is_eviction: bool,
 }
 
-/// A session of the table.
+/// A session in the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Session {
-    /// The session's key, or `None` if its opening entry is unknown.
+    /// The session's key, or `None` if the entry that opened the session is unknown (corrupt before it was read).
     pub(super) key: Option<SessionKey>,
-    /// The idle time-out in milliseconds. It is 0 if the session never expires, or if the time-out is unknown.
+    /// The idle timeout in milliseconds, or 0 if the session never expires or its timeout is unknown.
     pub(super) expiry_ms: u64,
-    /// The token and the log's end at the take-over that opened the session, if one did.
-    pub(super) take_over: Option<(u64, Offset)>,
+    /// If a writer acquisition opened the session, its fencing token and the log's end offset at that point.
+    pub(super) acquisition: Option<(u64, Offset)>,
     pub(super) terms: SessionTerms,
-    pub(super) ending: Option<SessionEnd>,
-    /// The entries that opened and used it.
-    pub(super) used: TimestampIndex,
-    /// The highest sequence whose index was forgotten.
-    pub(super) forgotten: u64,
-    /// Ascending by sequence and index. Sequences after `forgotten` have no gaps, except for unknown entries.
-    pub(super) runs: VecDeque<SequenceRun>,
-    /// The summaries of the newest sequences, where known. The last one belongs to the last sequence.
-    pub(super) sums: VecDeque<Option<RequestDigest>>,
+    pub(super) ended_by: Option<SessionEnd>,
+    /// The timestamps of the entries that opened and used the session.
+    pub(super) uses: TimestampIndex,
+    /// The highest sequence number whose index was pruned.
+    pub(super) last_pruned: u64,
+    /// Ascending by sequence number and by index. The sequence numbers after `last_pruned` have no gaps, except for
+    /// unknown entries.
+    pub(super) ranges: VecDeque<SequenceRange>,
+    /// The digests of the newest requests, where known. The last element belongs to the last sequence number.
+    pub(super) digests: VecDeque<Option<RequestDigest>>,
 }
 
 impl Session {
@@ -62,44 +65,45 @@ impl Session {
     pub(super) fn open(&mut self, (key, expiry_ms): (SessionKey, u64), entry: &EntryMeta) {
         (self.key, self.expiry_ms) = (Some(key), expiry_ms);
         match entry.control {
-            Control::TakeOver { token, window, .. } => {
-                (self.take_over, self.terms) = (Some((token, entry.offset)), SessionTerms::random(window))
+            Control::AcquireWriter { token, window, .. } => {
+                (self.acquisition, self.terms) = (Some((token, entry.offset)), SessionTerms::random(window))
             }
             Control::Session { terms, .. } => self.terms = terms,
             _ => {}
         }
-        self.used.note(entry.position.index, entry.timestamp);
+        self.uses.record(entry.position.index, entry.timestamp);
     }
 
-    /// The sequence that is admitted next, as far as known.
+    /// The next sequence number to admit, as far as the known entries show.
     #[inline(always)]
-    pub(super) fn next(&self) -> u64 {
-        self.runs.back().map_or(self.forgotten + 1, SequenceRun::end)
+    pub(super) fn next_sequence(&self) -> u64 {
+        self.ranges.back().map_or(self.last_pruned + 1, SequenceRange::end)
     }
 
     /// Returns the time at which the session expires unless it is used again.
     pub(super) fn expires_at(&self) -> Option<ReplicatedMs> {
-        let used = self.used.last().filter(|_| self.expiry_ms > 0)?;
-        Some(ReplicatedMs(used.0.saturating_add(self.expiry_ms)))
+        let last_used = self.uses.last().filter(|_| self.expiry_ms > 0)?;
+        Some(ReplicatedMs(last_used.0.saturating_add(self.expiry_ms)))
     }
 
-    /// Whether the session has expired at time `at`, unless it is used before.
-    pub(super) fn is_expired(&self, at: ReplicatedMs) -> bool {
-        self.expires_at().is_some_and(|end| end <= at)
+    /// Whether the session will have expired at time `now`, unless it is used before then.
+    pub(super) fn is_expired(&self, now: ReplicatedMs) -> bool {
+        self.expires_at().is_some_and(|expiry| expiry <= now)
     }
 
-    /// Whether the session has neither ended nor expired at time `at`.
-    pub(super) fn is_open(&self, at: ReplicatedMs) -> bool {
-        self.ending.is_none() && !self.is_expired(at)
+    /// Whether the session has neither ended nor expired at time `now`.
+    pub(super) fn is_open(&self, now: ReplicatedMs) -> bool {
+        self.ended_by.is_none() && !self.is_expired(now)
     }
 
-    /// Returns the time until which the key must open nothing once this session is over, if there is one.
+    /// Returns the time until which the key must not open a new session once this session is finished, or `None` if the
+    /// key need not be retired.
     pub(super) fn key_retired_until(&self) -> Option<ReplicatedMs> {
         let expiry = self.expires_at().unwrap_or(ReplicatedMs(u64::MAX));
-        if self.take_over.is_some() {
-            return Some(ReplicatedMs(expiry.0.saturating_add(TAKE_OVER_KNOWN_MS)));
+        if self.acquisition.is_some() {
+            return Some(ReplicatedMs(expiry.0.saturating_add(ACQUISITION_RETENTION_MS)));
         }
-        let is_evicted = self.ending.is_some_and(|ending| ending.is_eviction);
+        let is_evicted = self.ended_by.is_some_and(|ending| ending.is_eviction);
         (is_evicted && self.terms.key != KeyKind::Random && !self.is_producer()).then_some(expiry)
     }
 
@@ -107,138 +111,148 @@ impl Session {
         self.terms.key == KeyKind::Producer
     }
 
-    /// The entry of the newest request.
+    /// The index of the newest request.
     pub(super) fn last_request(&self) -> Option<Index> {
-        self.runs.back().map(|run| Index(run.last_index()))
+        self.ranges.back().map(|range| Index(range.last_index()))
     }
 
-    /// Returns the sequence after the last one that is forgotten, or lies at or before `index`.
-    pub(super) fn next_as_of(&self, index: Index) -> u64 {
-        let after = self.runs.partition_point(|run| run.index <= index.0);
-        let run = after.checked_sub(1).and_then(|at| self.runs.get(at));
-        run.map_or(self.forgotten + 1, |run| run.sequence + run.count.min(index.0 - run.index + 1))
+    /// Returns the next sequence number as of the entry `index`: the number after the last request that is pruned, or
+    /// is at or before `index`.
+    pub(super) fn next_sequence_as_of(&self, index: Index) -> u64 {
+        let after = self.ranges.partition_point(|range| range.index <= index.0);
+        let range = after.checked_sub(1).and_then(|i| self.ranges.get(i));
+        range
+            .map_or(self.last_pruned + 1, |range| range.sequence + range.count.min(index.0 - range.index + 1))
     }
 
-    /// Whether the opening entry and all kept sequences are known.
-    pub(super) fn is_dense(&self) -> bool {
-        let mut next = self.forgotten + 1;
+    /// Whether the entry that opened the session and all retained requests are known.
+    pub(super) fn is_complete(&self) -> bool {
+        let mut next = self.last_pruned + 1;
         self.key.is_some()
-            && self.runs.iter().all(|run| core::mem::replace(&mut next, run.end()) == run.sequence)
+            && self.ranges.iter().all(|range| core::mem::replace(&mut next, range.end()) == range.sequence)
     }
 
-    /// Returns the index of a sequence's entry.
-    pub(super) fn place(&self, sequence: u64) -> Option<Index> {
-        let after = self.runs.partition_point(|run| run.sequence <= sequence);
-        let run = after.checked_sub(1).and_then(|at| self.runs.get(at))?;
-        (sequence < run.end()).then(|| Index(run.index + (sequence - run.sequence)))
+    /// Returns the index of the entry with this sequence number.
+    pub(super) fn index_of(&self, sequence: u64) -> Option<Index> {
+        let after = self.ranges.partition_point(|range| range.sequence <= sequence);
+        let range = after.checked_sub(1).and_then(|i| self.ranges.get(i))?;
+        (sequence < range.end()).then(|| Index(range.index + (sequence - range.sequence)))
     }
 
-    /// Returns the place of a sequence's summary in `sums`.
-    fn sum_at(&self, sequence: u64) -> Option<usize> {
-        let behind = self.next().checked_sub(sequence)?;
-        self.sums.len().checked_sub(usize::try_from(behind).ok()?)
+    /// Returns the position of a request's digest in `digests`.
+    fn digest_slot(&self, sequence: u64) -> Option<usize> {
+        let distance_from_end = self.next_sequence().checked_sub(sequence)?;
+        self.digests.len().checked_sub(usize::try_from(distance_from_end).ok()?)
     }
 
-    /// The first sequence in `sums`.
-    pub(super) fn first_sum(&self) -> u64 {
-        self.next() - self.sums.len() as u64
+    /// The first sequence number that has a slot in `digests`.
+    pub(super) fn first_digest_sequence(&self) -> u64 {
+        self.next_sequence() - self.digests.len() as u64
     }
 
-    /// The summary of a sequence, if it is known.
-    pub(super) fn sum(&self, sequence: u64) -> Option<RequestDigest> {
-        self.sums.get(self.sum_at(sequence)?).copied().flatten()
+    /// Returns the digest of a request, if it is known.
+    pub(super) fn digest(&self, sequence: u64) -> Option<RequestDigest> {
+        self.digests.get(self.digest_slot(sequence)?).copied().flatten()
     }
 
-    /// Sets the summary of a sequence that is in the log.
-    pub(super) fn set_sum(&mut self, sequence: u64, sum: RequestDigest) {
-        if let Some(at) = self.sum_at(sequence)
-            && let Some(known) = self.sums.get_mut(at)
+    /// Sets the digest of a request that is in the log.
+    pub(super) fn set_digest(&mut self, sequence: u64, digest: RequestDigest) {
+        if let Some(i) = self.digest_slot(sequence)
+            && let Some(slot) = self.digests.get_mut(i)
         {
-            *known = Some(sum);
+            *slot = Some(digest);
         }
     }
 
-    /// Adds `count` sequences with unknown summaries.
-    pub(super) fn skip_sums(&mut self, count: u64) {
+    /// Appends `count` unknown digests.
+    pub(super) fn skip_digests(&mut self, count: u64) {
         match usize::try_from(count) {
-            Ok(count) if count < RETRIES_KEPT => self.sums.extend(core::iter::repeat_n(None, count)),
-            _ => self.sums.clear(),
+            Ok(count) if count < RETRY_WINDOW => self.digests.extend(core::iter::repeat_n(None, count)),
+            _ => self.digests.clear(),
         }
     }
 
-    /// Appends `sequence` at `index`. It is the next sequence, or a later one if the log has unknown entries.
+    /// Appends `sequence` at `index`. It is the next sequence number, or a later one if the log has unknown entries.
     #[inline(always)]
-    pub(super) fn push(&mut self, sequence: u64, index: u64, sum: RequestDigest) {
-        if let skipped @ 1.. = sequence - self.next() {
-            self.skip_sums(skipped);
+    pub(super) fn push(&mut self, sequence: u64, index: u64, digest: RequestDigest) {
+        if let skipped @ 1.. = sequence - self.next_sequence() {
+            self.skip_digests(skipped);
         }
-        self.sums.push_back(Some(sum));
-        match self.runs.back_mut() {
-            Some(run) if run.last_index() + 1 == index && run.end() == sequence => run.count += 1,
-            _ => self.runs.push_back(SequenceRun { sequence, index, count: 1 }),
+        self.digests.push_back(Some(digest));
+        match self.ranges.back_mut() {
+            Some(range) if range.last_index() + 1 == index && range.end() == sequence => range.count += 1,
+            _ => self.ranges.push_back(SequenceRange { sequence, index, count: 1 }),
         }
     }
 
-    /// Undoes all entries above `keep`.
+    /// Rolls back all entries above `keep`.
     pub(super) fn truncate(&mut self, keep: Index) {
-        let before = self.next();
-        while let Some(run) = self.runs.back_mut().filter(|run| run.last_index() > keep.0) {
-            if run.index > keep.0 {
-                self.runs.pop_back();
+        let previous_next = self.next_sequence();
+        while let Some(range) = self.ranges.back_mut().filter(|range| range.last_index() > keep.0) {
+            if range.index > keep.0 {
+                self.ranges.pop_back();
             } else {
-                run.count = keep.0 - run.index + 1;
+                range.count = keep.0 - range.index + 1;
             }
         }
-        let gone = usize::try_from(before - self.next()).unwrap_or(usize::MAX);
-        self.sums.truncate(self.sums.len().saturating_sub(gone));
-        self.used.truncate(keep);
-        self.ending.take_if(|ending| ending.index > keep);
+        let removed = usize::try_from(previous_next - self.next_sequence()).unwrap_or(usize::MAX);
+        self.digests.truncate(self.digests.len().saturating_sub(removed));
+        self.uses.truncate(keep);
+        self.ended_by.take_if(|ending| ending.index > keep);
     }
 
-    /// Forgets the sequences below `first`, which must be committed. Returns the index of the last one forgotten.
-    pub(super) fn forget_below(&mut self, first: u64) -> Index {
+    /// Prunes the sequence numbers below `first`, which must be committed. Returns the index of the last pruned
+    /// request.
+    pub(super) fn prune_below(&mut self, first: u64) -> Index {
         let mut last = Index::ZERO;
-        while let Some(run) = self.runs.front_mut().filter(|run| run.sequence < first) {
-            let drop = run.count.min(first - run.sequence);
-            (run.sequence, run.index, run.count) = (run.sequence + drop, run.index + drop, run.count - drop);
-            self.forgotten = run.sequence - 1;
-            last = Index(run.index - 1);
-            if run.count == 0 {
-                self.runs.pop_front();
+        while let Some(range) = self.ranges.front_mut().filter(|range| range.sequence < first) {
+            let prune_count = range.count.min(first - range.sequence);
+            (range.sequence, range.index, range.count) =
+                (range.sequence + prune_count, range.index + prune_count, range.count - prune_count);
+            self.last_pruned = range.sequence - 1;
+            last = Index(range.index - 1);
+            if range.count == 0 {
+                self.ranges.pop_front();
             }
         }
-        let kept = usize::try_from(self.next() - 1 - self.forgotten).unwrap_or(usize::MAX);
-        self.sums.drain(..self.sums.len().saturating_sub(kept));
-        self.sums.shrink_to(4 * self.sums.len());
-        self.runs.shrink_to(4 * self.runs.len());
+        let retained = usize::try_from(self.next_sequence() - 1 - self.last_pruned).unwrap_or(usize::MAX);
+        self.digests.drain(..self.digests.len().saturating_sub(retained));
+        self.digests.shrink_to(4 * self.digests.len());
+        self.ranges.shrink_to(4 * self.ranges.len());
         last
     }
 
-    /// Forgets the oldest sequences beyond the limits, as far as they are committed. Returns the index of the last one
-    /// forgotten.
+    /// Prunes the oldest committed requests that exceed the limits. Returns the index of the last pruned request.
     #[inline(always)]
-    pub(super) fn trim(&mut self, runs_max: usize, high_water: Index) -> Index {
-        let (mut last, newest) = (Index::ZERO, self.next() - 1);
-        while self.runs.len() > runs_max || newest - self.forgotten > RETRIES_KEPT as u64 {
-            let kept = newest - self.forgotten;
-            let runs = self.runs.len();
-            let Some(run) = self.runs.front_mut().filter(|run| run.index <= high_water.0) else { break };
-            let settled = run.count.min(high_water.0 - run.index + 1);
-            let unknown = run.sequence - 1 - self.forgotten;
-            let over = kept.saturating_sub(RETRIES_KEPT as u64).saturating_sub(unknown);
-            let drop = if runs > runs_max && settled == run.count { settled } else { over.min(settled) };
-            if drop == 0 {
+    pub(super) fn prune_excess(&mut self, ranges_max: usize, high_water: Index) -> Index {
+        let (mut last, newest) = (Index::ZERO, self.next_sequence() - 1);
+        while self.ranges.len() > ranges_max || newest - self.last_pruned > RETRY_WINDOW as u64 {
+            let retained = newest - self.last_pruned;
+            let range_count = self.ranges.len();
+            let Some(range) = self.ranges.front_mut().filter(|range| range.index <= high_water.0) else {
+                break;
+            };
+            let committed = range.count.min(high_water.0 - range.index + 1);
+            let unknown = range.sequence - 1 - self.last_pruned;
+            let excess = retained.saturating_sub(RETRY_WINDOW as u64).saturating_sub(unknown);
+            let prune_count = if range_count > ranges_max && committed == range.count {
+                committed
+            } else {
+                excess.min(committed)
+            };
+            if prune_count == 0 {
                 break;
             }
-            (run.sequence, run.index, run.count) = (run.sequence + drop, run.index + drop, run.count - drop);
-            self.forgotten = run.sequence - 1;
-            last = Index(run.index - 1);
-            if run.count == 0 {
-                self.runs.pop_front();
+            (range.sequence, range.index, range.count) =
+                (range.sequence + prune_count, range.index + prune_count, range.count - prune_count);
+            self.last_pruned = range.sequence - 1;
+            last = Index(range.index - 1);
+            if range.count == 0 {
+                self.ranges.pop_front();
             }
         }
-        while self.sums.len() as u64 > newest - self.forgotten {
-            self.sums.pop_front();
+        while self.digests.len() as u64 > newest - self.last_pruned {
+            self.digests.pop_front();
         }
         last
     }

@@ -1,30 +1,32 @@
-//! Unknown entries: they were damaged before this replica had read them, so they may have opened, used or
-//! ended sessions.
+//! Handles *unknown entries*, which became corrupt before this replica had read them. Such an entry may have opened,
+//! used or ended a session.
 //!
-//! While there are unknown entries, the table tolerates exactly what they can explain: a session may be missing if its
-//! opening entry is unknown, and sequences may be skipped as far as unknown entries can have held them.
-//! [`Sessions::patch`] resolves one entry from the entry itself. [`Sessions::recall`] resolves a whole prefix from a
-//! table of that prefix. When the last entry is resolved, the table equals that of a log without unknown entries, and
-//! is strict again. No request is admitted against a table with unknown entries.
+//! While there are unknown entries, the session table tolerates exactly the inconsistencies that they can explain: a
+//! session may be missing if the entry that opened it is unknown, and sequence numbers may be skipped if unknown
+//! entries can hold them. [`Sessions::resolve_entry`] resolves one entry from its repaired copy, and
+//! [`Sessions::resolve_prefix`] resolves a whole prefix from a table of that prefix. Once the last entry is resolved,
+//! the table equals that of a log without unknown entries, and is strict again. No request is admitted against a table
+//! with unknown entries.
 
 use super::session::{RequestDigest, Session};
-use super::{RUNS_MAX, SequenceRun, SessionFault, Sessions, resource_fence};
+use super::{SEQUENCE_RANGES_MAX, SequenceRange, SessionFault, Sessions, resource_fence};
 use crate::state::index_set::IndexSet;
 use tidelog_types::{EntryMeta, Index, Sequence, SessionId, SessionRef};
 
-/// The most summaries of a session that are merged. It exceeds the number that may be uncommitted.
-const SUMS_MAX: u64 = 1 << 17;
+/// The maximum number of digests that are merged for one session. It exceeds the number of requests that can be
+/// uncommitted.
+const MERGED_DIGESTS_MAX: u64 = 1 << 17;
 
 impl Sessions {
-    /// Returns the number of runs to keep. An unknown entry splits a run at most once, so these include the newest
-    /// [`RUNS_MAX`] runs of the complete table.
-    pub(super) fn runs_max(&self) -> usize {
-        RUNS_MAX.saturating_add(usize::try_from(self.unknown.count()).unwrap_or(usize::MAX))
+    /// Returns the number of sequence ranges to retain per session. An unknown entry splits a range at most once, so
+    /// this many ranges include the newest [`SEQUENCE_RANGES_MAX`] ranges of the complete table.
+    pub(super) fn ranges_max(&self) -> usize {
+        SEQUENCE_RANGES_MAX.saturating_add(usize::try_from(self.unknown.count()).unwrap_or(usize::MAX))
     }
 
     /// Appends the unknown entries `first ..= last`.
     pub(crate) fn append_unknown(&mut self, first: Index, last: Index) {
-        let first = first.max(self.forgotten.next()); // what was adopted is known
+        let first = first.max(self.pruned_to.next()); // entries covered by a snapshot are known
         if first <= last {
             self.unknown.insert(first, last);
         }
@@ -35,146 +37,147 @@ impl Sessions {
         self.unknown.contains(index)
     }
 
-    /// The first unknown entry, even if it is no longer kept.
+    /// The first unknown entry, even if it has been removed from the log.
     pub(crate) fn first_unknown(&self) -> Option<Index> {
         self.unknown.first_from(Index(1)).map(|(first, _)| first)
     }
 
-    /// Whether any entry is unknown, even one that is no longer kept.
+    /// Whether any entry is unknown, even one that has been removed from the log.
     pub(crate) fn has_unknown(&self) -> bool {
         !self.unknown.is_empty()
     }
 
-    /// Applies `entry`, which is in the log and was just read, if it was unknown. Entries up to `high_water` can no
-    /// longer be truncated.
+    /// Applies `entry`, which is already in the log and has just been read, if it was unknown. Entries up to
+    /// `high_water` can no longer be truncated.
     ///
     /// # Errors
-    /// If the entry contradicts the table. Nothing has changed then.
-    pub(crate) fn patch(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
-        let (at, timestamp) = (entry.position.index, entry.timestamp);
-        if !self.unknown.contains(at) {
+    /// If the entry contradicts the table, which is then unchanged.
+    pub(crate) fn resolve_entry(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
+        let (index, timestamp) = (entry.position.index, entry.timestamp);
+        if !self.unknown.contains(index) {
             return Ok(());
         }
-        let settled = self.forgotten;
+        let pruned_to = self.pruned_to;
         if let Some(fence) = resource_fence(entry) {
-            self.fences.judge(at, settled, fence)?;
+            self.fences.validate(index, pruned_to, fence)?;
         }
         let touched =
-            [Some(SessionId(at.0)), entry.session.map(|it| it.session), entry.control.ended_session()];
-        let before = touched.map(|id| id.map(|id| (id, self.sessions.get(&id).cloned())));
-        if let Err(fault) = self.patch_sessions(entry) {
-            self.unknown.insert(at, at);
-            before.into_iter().flatten().for_each(|(id, session)| self.put_back(id, session));
-            self.find_keys();
+            [Some(SessionId(index.0)), entry.session.map(|it| it.session), entry.control.ended_session()];
+        let backup = touched.map(|id| id.map(|id| (id, self.sessions.get(&id).cloned())));
+        if let Err(fault) = self.resolve_sessions(entry) {
+            self.unknown.insert(index, index);
+            backup.into_iter().flatten().for_each(|(id, session)| self.restore_session(id, session));
+            self.rebuild_key_map();
             return Err(fault);
         }
         if self.unknown.is_empty() {
-            self.trim(high_water);
+            self.prune_excess(high_water);
         }
         if let Some(fence) = resource_fence(entry) {
-            self.fences.patch(at, settled, fence);
+            self.fences.insert_resolved(index, pruned_to, fence);
         }
-        self.time.note(at, timestamp);
+        self.timestamps.record(index, timestamp);
         Ok(())
     }
 
-    /// The part of [`Self::patch`] for the sessions. After an error, the caller undoes its changes.
-    fn patch_sessions(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
-        let at = entry.position.index;
-        self.unknown.remove(at, at);
+    /// Updates the sessions on behalf of [`Self::resolve_entry`]. After an error, the caller must roll back the changes.
+    fn resolve_sessions(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
+        let index = entry.position.index;
+        self.unknown.remove(index, index);
         match (entry.control.session(), entry.session) {
-            (Some(opening), _) => {
-                self.sessions.entry(SessionId(at.0)).or_default().open(opening, entry);
-                self.find_keys();
+            (Some(key_and_expiry), _) => {
+                self.sessions.entry(SessionId(index.0)).or_default().open(key_and_expiry, entry);
+                self.rebuild_key_map();
             }
             // Another entry used a session with this id, so this entry must have opened it.
-            _ if self.sessions.contains_key(&SessionId(at.0)) => {
-                return Err(SessionFault::Unknown { session: SessionId(at.0) });
+            _ if self.sessions.contains_key(&SessionId(index.0)) => {
+                return Err(SessionFault::Unknown { session: SessionId(index.0) });
             }
             (_, Some(SessionRef { session: id, sequence })) => {
-                let was_open = |session: &Session| session.ending.is_none_or(|ending| at < ending.index);
+                let was_open = |session: &Session| session.ended_by.is_none_or(|ending| index < ending.index);
                 if !self.sessions.get(&id).map_or(self.unknown.contains(Index(id.0)), was_open) {
                     return Err(SessionFault::Unknown { session: id });
                 }
                 let session = self.sessions.entry(id).or_default();
-                let end = session.next();
-                session.patch(sequence.0, at.0, id.0).map_err(|expected| SessionFault::Sequence {
-                    session: id,
-                    expected: Sequence(expected),
-                    found: sequence,
+                let previous_next = session.next_sequence();
+                session.insert_sequence(sequence.0, index.0, id.0).map_err(|expected| {
+                    SessionFault::Sequence { session: id, expected: Sequence(expected), found: sequence }
                 })?;
-                session.skip_sums(session.next() - end);
-                session.set_sum(sequence.0, RequestDigest::of(entry));
-                session.used.note(at, entry.timestamp);
+                session.skip_digests(session.next_sequence() - previous_next);
+                session.set_digest(sequence.0, RequestDigest::of(entry));
+                session.uses.record(index, entry.timestamp);
             }
             _ => {}
         }
-        self.end(entry);
-        // Only the last unknown entry between two openings of a key can show that they contradict each other.
-        let has_neighbour = self.unknown.contains(at.prev()) || self.unknown.contains(at.next());
+        self.end_session(entry);
+        // Two sessions with the same key are known to conflict only when the last unknown entry between them is
+        // resolved.
+        let has_neighbour = self.unknown.contains(index.prev()) || self.unknown.contains(index.next());
         if (entry.control.session().is_some() || !has_neighbour)
-            && let Some(session) = self.contradicted_key()
+            && let Some(session) = self.find_key_conflict()
         {
             return Err(SessionFault::KeyInUse { session });
         }
         // Once the whole log is known, all tolerated gaps must be filled.
         if self.unknown.is_empty()
-            && let Some((id, wrong)) = self.sessions.iter().find(|(_, session)| !session.is_dense())
+            && let Some((id, incomplete)) = self.sessions.iter().find(|(_, session)| !session.is_complete())
         {
-            let next = Sequence(wrong.next());
+            let next = Sequence(incomplete.next_sequence());
             return Err(SessionFault::Sequence { session: *id, expected: next, found: next });
         }
         Ok(())
     }
 
-    fn put_back(&mut self, id: SessionId, before: Option<Session>) {
-        match before {
-            Some(before) => drop(self.sessions.insert(id, before)),
+    fn restore_session(&mut self, id: SessionId, backup: Option<Session>) {
+        match backup {
+            Some(backup) => drop(self.sessions.insert(id, backup)),
             None => drop(self.sessions.remove(&id)),
         }
     }
 
-    /// Resolves the unknown entries up to `end` from `before`, the table as of `end`. Entries up to `high_water` can no
-    /// longer be truncated. Returns false, and changes nothing, if the tables contradict each other.
-    pub(crate) fn recall(&mut self, before: &Sessions, end: Index, high_water: Index) -> bool {
+    /// Resolves the unknown entries up to `end` from `prefix_table`, the table as of `end`. Entries up to `high_water`
+    /// can no longer be truncated. Returns false, and changes nothing, if the tables contradict each other.
+    pub(crate) fn resolve_prefix(&mut self, prefix_table: &Sessions, end: Index, high_water: Index) -> bool {
         if self.unknown.first_from(Index(1)).is_none_or(|(first, _)| first > end) {
             return true;
         }
-        let mut table = before.clone();
+        let mut table = prefix_table.clone();
         table.unknown = self.unknown.clone();
         table.unknown.remove(Index(1), end);
-        table.forgotten = table.forgotten.max(self.forgotten);
-        // A session that this table has dropped is over, perhaps by an entry after `end`.
+        table.pruned_to = table.pruned_to.max(self.pruned_to);
+        // A session that this table has dropped is finished, possibly because of an entry after `end`.
         table.sessions.retain(|id, _| self.sessions.contains_key(id) || self.unknown.contains(Index(id.0)));
         table.keys.merge(&self.keys);
-        self.time
+        self.timestamps
             .iter()
-            .filter(|(at, _)| *at > end)
-            .for_each(|(at, timestamp)| table.time.note(at, timestamp));
+            .filter(|(index, _)| *index > end)
+            .for_each(|(index, timestamp)| table.timestamps.record(index, timestamp));
         for (id, session) in &self.sessions {
             if id.0 > end.0 {
                 table.sessions.insert(*id, session.clone());
                 continue;
             }
-            let goes_on = match table.sessions.get_mut(id) {
-                Some(known) => known.extend_from(session, end),
-                // The session must have been over by `end`.
+            let is_consistent = match table.sessions.get_mut(id) {
+                Some(prefix_session) => prefix_session.extend_from(session, end),
+                // The session must have finished by `end`.
                 None => session.last_request().is_none_or(|last| last <= end),
             };
-            if !goes_on {
+            if !is_consistent {
                 return false;
             }
         }
         if !table.fences.extend_from(&self.fences, end) {
             return false;
         }
-        table.find_keys();
-        let whole = table.unknown.is_empty();
-        if table.contradicted_key().is_some() || whole && !table.sessions.values().all(Session::is_dense) {
+        table.rebuild_key_map();
+        let is_fully_known = table.unknown.is_empty();
+        if table.find_key_conflict().is_some()
+            || is_fully_known && !table.sessions.values().all(Session::is_complete)
+        {
             return false;
         }
-        if whole {
-            table.trim(high_water);
+        if is_fully_known {
+            table.prune_excess(high_water);
         }
         *self = table;
         true
@@ -187,107 +190,114 @@ impl Sessions {
         self.sessions.retain(|id, session| {
             // A later request without a gap in the sequence numbers proves that the session was not used.
             let last_known = session.last_request().unwrap_or(Index(id.0));
-            let stays = session.is_dense() && unknown.first_from(last_known).is_none();
-            if !stays {
+            let is_retained = session.is_complete() && unknown.first_from(last_known).is_none();
+            if !is_retained {
                 self.keys.retire(session);
             }
-            stays
+            is_retained
         });
-        self.find_keys();
-        self.trim(high_water);
+        self.rebuild_key_map();
+        self.prune_excess(high_water);
     }
 
-    /// Applies the usual limits, once every entry is known.
-    fn trim(&mut self, high_water: Index) {
+    /// Applies the normal limits once every entry is known.
+    fn prune_excess(&mut self, high_water: Index) {
         for session in self.sessions.values_mut() {
-            self.forgotten = self.forgotten.max(session.trim(RUNS_MAX, high_water));
+            self.pruned_to = self.pruned_to.max(session.prune_excess(SEQUENCE_RANGES_MAX, high_water));
         }
     }
 
-    /// The entries that are not known.
+    /// The indexes of the unknown entries.
     pub(crate) fn unknown(&self) -> &IndexSet {
         &self.unknown
     }
 }
 
 impl Session {
-    /// Adds the part of `other` after `end`. `other` is the same session, with unknown entries up to `end`. Returns
-    /// false if it does not continue this one.
+    /// Adds the part of `other` after `end`. `other` is the same session in a table that has unknown entries up to
+    /// `end`. Returns false if `other` is not a continuation of this session.
     fn extend_from(&mut self, other: &Session, end: Index) -> bool {
         if other.key.is_some_and(|key| Some(key) != self.key) {
             return false;
         }
-        self.ending = self.ending.or(other.ending);
+        self.ended_by = self.ended_by.or(other.ended_by);
         other
-            .used
+            .uses
             .iter()
-            .filter(|(at, _)| *at > end)
-            .for_each(|(at, timestamp)| self.used.note(at, timestamp));
-        if other.forgotten >= self.next() {
-            // So many sequences followed that the earlier ones are forgotten.
-            (self.forgotten, self.runs) = (other.forgotten, other.runs.clone());
-            self.sums.clone_from(&other.sums);
+            .filter(|(entry_index, _)| *entry_index > end)
+            .for_each(|(entry_index, timestamp)| self.uses.record(entry_index, timestamp));
+        if other.last_pruned >= self.next_sequence() {
+            // So many requests followed that the earlier ones have been pruned.
+            (self.last_pruned, self.ranges) = (other.last_pruned, other.ranges.clone());
+            self.digests.clone_from(&other.digests);
             return true;
         }
-        let mut known = self.clone();
-        for run in other.runs.iter().filter(|run| run.last_index() > end.0) {
-            let skip = end.next().0.saturating_sub(run.index);
-            let (sequence, index, count) = (run.sequence + skip, run.index + skip, run.count - skip);
-            if sequence < known.next() {
+        let mut merged = self.clone();
+        for range in other.ranges.iter().filter(|range| range.last_index() > end.0) {
+            let skip = end.next().0.saturating_sub(range.index);
+            let (sequence, index, count) = (range.sequence + skip, range.index + skip, range.count - skip);
+            if sequence < merged.next_sequence() {
                 return false;
             }
-            match known.runs.back_mut() {
+            match merged.ranges.back_mut() {
                 Some(last) if last.end() == sequence && last.last_index() + 1 == index => last.count += count,
-                _ => known.runs.push_back(SequenceRun { sequence, index, count }),
+                _ => merged.ranges.push_back(SequenceRange { sequence, index, count }),
             }
         }
-        let oldest = if self.sums.is_empty() { other.first_sum() } else { self.first_sum() };
-        let first = oldest.max(known.next().saturating_sub(SUMS_MAX)).max(known.forgotten + 1);
-        known.sums =
-            (first..known.next()).map(|sequence| other.sum(sequence).or(self.sum(sequence))).collect();
-        *self = known;
+        let oldest = if self.digests.is_empty() {
+            other.first_digest_sequence()
+        } else {
+            self.first_digest_sequence()
+        };
+        let first =
+            oldest.max(merged.next_sequence().saturating_sub(MERGED_DIGESTS_MAX)).max(merged.last_pruned + 1);
+        merged.digests = (first..merged.next_sequence())
+            .map(|sequence| other.digest(sequence).or(self.digest(sequence)))
+            .collect();
+        *self = merged;
         true
     }
 
-    /// Inserts a sequence at `index`. `opened` is the index of the session's opening entry.
+    /// Inserts a sequence number at `index`. `opened_at` is the index of the entry that opened the session.
     ///
     /// # Errors
-    /// The sequence that would fit at `index`, if `sequence` does not.
-    fn patch(&mut self, sequence: u64, index: u64, opened: u64) -> Result<(), u64> {
-        let after = self.runs.partition_point(|run| run.index < index);
-        let before = after.checked_sub(1).and_then(|at| self.runs.get(at)).copied();
-        let behind = self.runs.get(after).copied();
-        let least = before.map_or(self.forgotten + 1, |run| run.end());
-        if sequence <= self.forgotten && before.is_none() {
-            return Ok(()); // so old that its index is no longer kept
+    /// If `sequence` is not valid at `index`. The error is the lowest sequence number that would be valid.
+    fn insert_sequence(&mut self, sequence: u64, index: u64, opened_at: u64) -> Result<(), u64> {
+        let next_slot = self.ranges.partition_point(|range| range.index < index);
+        let previous = next_slot.checked_sub(1).and_then(|i| self.ranges.get(i)).copied();
+        let next = self.ranges.get(next_slot).copied();
+        let min_sequence = previous.map_or(self.last_pruned + 1, |range| range.end());
+        if sequence <= self.last_pruned && previous.is_none() {
+            return Ok(()); // so old that its index is no longer retained
         }
-        let fits = index > opened
-            && before.is_none_or(|run| run.last_index() < index)
-            && sequence >= least
-            && behind.is_none_or(|run| sequence < run.sequence);
-        if !fits {
-            return Err(least);
+        let is_valid = index > opened_at
+            && previous.is_none_or(|range| range.last_index() < index)
+            && sequence >= min_sequence
+            && next.is_none_or(|range| sequence < range.sequence);
+        if !is_valid {
+            return Err(min_sequence);
         }
-        let joins_before = before.is_some_and(|run| run.end() == sequence && run.last_index() + 1 == index);
-        let joins_behind = behind.is_some_and(|run| run.sequence == sequence + 1 && run.index == index + 1);
-        match (joins_before, joins_behind, after.checked_sub(1)) {
-            (true, true, Some(at)) => {
-                let more = self.runs.remove(after).map_or(0, |run| run.count);
-                if let Some(run) = self.runs.get_mut(at) {
-                    run.count += 1 + more;
+        let joins_previous =
+            previous.is_some_and(|range| range.end() == sequence && range.last_index() + 1 == index);
+        let joins_next = next.is_some_and(|range| range.sequence == sequence + 1 && range.index == index + 1);
+        match (joins_previous, joins_next, next_slot.checked_sub(1)) {
+            (true, true, Some(i)) => {
+                let next_count = self.ranges.remove(next_slot).map_or(0, |range| range.count);
+                if let Some(range) = self.ranges.get_mut(i) {
+                    range.count += 1 + next_count;
                 }
             }
-            (true, false, Some(at)) => {
-                if let Some(run) = self.runs.get_mut(at) {
-                    run.count += 1;
+            (true, false, Some(i)) => {
+                if let Some(range) = self.ranges.get_mut(i) {
+                    range.count += 1;
                 }
             }
             (_, true, _) => {
-                if let Some(run) = self.runs.get_mut(after) {
-                    (run.sequence, run.index, run.count) = (sequence, index, run.count + 1);
+                if let Some(range) = self.ranges.get_mut(next_slot) {
+                    (range.sequence, range.index, range.count) = (sequence, index, range.count + 1);
                 }
             }
-            _ => self.runs.insert(after, SequenceRun { sequence, index, count: 1 }),
+            _ => self.ranges.insert(next_slot, SequenceRange { sequence, index, count: 1 }),
         }
         Ok(())
     }
@@ -295,19 +305,19 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{applied, data, entry, expiring, open};
+    use super::super::tests::{data, entry, open, table_from, with_expiry};
     use super::*;
     use crate::codec::NumberReader;
     use proptest::prelude::*;
     use tidelog_types::{Control, Fence, RecordKind, ReplicatedMs, ResourceId};
 
-    /// Returns the table of `log` with the entries `lost` unknown.
-    fn without(log: &[EntryMeta], lost: &[u64]) -> Sessions {
+    /// Returns the table of `log` in which the entries at the indexes `lost` are unknown.
+    fn table_with_unknown(log: &[EntryMeta], lost: &[u64]) -> Sessions {
         let mut sessions = Sessions::default();
         for entry in log {
-            let at = entry.position.index;
-            if lost.contains(&at.0) {
-                sessions.append_unknown(at, at);
+            let index = entry.position.index;
+            if lost.contains(&index.0) {
+                sessions.append_unknown(index, index);
             } else {
                 sessions.apply(entry, Index::ZERO).unwrap();
             }
@@ -316,63 +326,67 @@ mod tests {
     }
 
     #[test]
-    fn a_table_with_unknown_entries_is_lenient_by_them_and_no_more() {
+    fn table_tolerates_only_gaps_that_unknown_entries_explain() {
         let log = [open(1, 7), data(2, 1, 1), data(3, 1, 2), data(4, 1, 3)];
-        let sessions = without(&log[..3], &[1, 2]);
-        let fails = |entry: EntryMeta| sessions.clone().apply(&entry, Index::ZERO).unwrap_err();
+        let sessions = table_with_unknown(&log[..3], &[1, 2]);
+        let apply_error = |entry: EntryMeta| sessions.clone().apply(&entry, Index::ZERO).unwrap_err();
         assert!(
-            matches!(fails(data(4, 1, 4)), SessionFault::Sequence { .. }),
-            "no unknown entry can have held 3"
+            matches!(apply_error(data(4, 1, 4)), SessionFault::Sequence { .. }),
+            "no unknown entry can hold sequence 3"
         );
-        assert!(matches!(fails(data(4, 1, 2)), SessionFault::Sequence { .. }));
+        assert!(matches!(apply_error(data(4, 1, 2)), SessionFault::Sequence { .. }));
         assert!(
-            matches!(fails(data(4, 3, 1)), SessionFault::Unknown { .. }),
-            "3 is known, and opened nothing"
+            matches!(apply_error(data(4, 3, 1)), SessionFault::Unknown { .. }),
+            "entry 3 is known and opened no session"
         );
         assert!(
-            matches!(fails(data(4, 2, 2)), SessionFault::Sequence { .. }),
-            "2 may be a session, but a new one"
+            matches!(apply_error(data(4, 2, 2)), SessionFault::Sequence { .. }),
+            "entry 2 may have opened a session, but that starts at sequence 1"
         );
         assert!(sessions.clone().apply(&data(4, 2, 1), Index::ZERO).is_ok());
-        let refuses = |entry: EntryMeta| sessions.clone().patch(&entry, Index::ZERO).unwrap_err();
-        assert!(matches!(refuses(data(2, 1, 2)), SessionFault::Sequence { .. }), "2 is at index 3");
+        let resolve_error =
+            |entry: EntryMeta| sessions.clone().resolve_entry(&entry, Index::ZERO).unwrap_err();
         assert!(
-            matches!(refuses(entry(1, RecordKind::Noop)), SessionFault::Unknown { .. }),
-            "1 opened a session"
+            matches!(resolve_error(data(2, 1, 2)), SessionFault::Sequence { .. }),
+            "sequence 2 is at index 3"
+        );
+        assert!(
+            matches!(resolve_error(entry(1, RecordKind::Noop)), SessionFault::Unknown { .. }),
+            "entry 1 must have opened a session"
         );
         let mut sessions = sessions;
-        sessions.patch(&log[0], Index::ZERO).unwrap();
+        sessions.resolve_entry(&log[0], Index::ZERO).unwrap();
         let before = sessions.clone();
-        let gap = sessions.patch(&entry(2, RecordKind::Noop), Index::ZERO);
+        let gap = sessions.resolve_entry(&entry(2, RecordKind::Noop), Index::ZERO);
         assert!(
             matches!(gap, Err(SessionFault::Sequence { .. })),
             "then sequence 1 would be missing: {gap:?}"
         );
         assert_eq!(sessions, before);
-        sessions.patch(&log[1], Index::ZERO).unwrap();
+        sessions.resolve_entry(&log[1], Index::ZERO).unwrap();
         sessions.apply(&log[3], Index::ZERO).unwrap();
-        assert_eq!(sessions, applied(&log));
+        assert_eq!(sessions, table_from(&log));
     }
 
     #[test]
-    fn a_prefix_that_another_log_had_is_not_recalled() {
+    fn resolve_prefix_rejects_table_of_another_log() {
         let log = [open(1, 7), data(2, 1, 1), data(3, 1, 2), data(4, 1, 3)];
         for other in
             [&[open(1, 8), data(2, 1, 1)][..], &[open(1, 7)], &[open(1, 7), entry(2, RecordKind::Noop)]]
         {
-            let mut sessions = without(&log, &[2]);
+            let mut sessions = table_with_unknown(&log, &[2]);
             let before = sessions.clone();
-            assert!(!sessions.recall(&applied(other), Index(2), Index::ZERO), "{other:?}");
+            assert!(!sessions.resolve_prefix(&table_from(other), Index(2), Index::ZERO), "{other:?}");
             assert_eq!(sessions, before);
         }
     }
 
-    /// Any log of a few sessions.
-    fn log() -> impl Strategy<Value = Vec<EntryMeta>> {
+    /// Generates an arbitrary log with a few sessions.
+    fn any_log() -> impl Strategy<Value = Vec<EntryMeta>> {
         proptest::collection::vec((0u8..10, 0u64..8), 1..60).prop_map(|steps| {
             let mut log: Vec<EntryMeta> = Vec::new();
             let mut sessions = Sessions::default();
-            for (what, number) in steps {
+            for (action, number) in steps {
                 let index = log.len() as u64 + 1;
                 let ids: Vec<u64> = log
                     .iter()
@@ -382,31 +396,31 @@ mod tests {
                 let victim = ids
                     .get(number as usize % ids.len().max(1))
                     .map(|id| SessionId(*id))
-                    .filter(|id| sessions.sessions[id].ending.is_none());
-                let next = match what {
+                    .filter(|id| sessions.sessions[id].ended_by.is_none());
+                let next = match action {
                     8 | 9 if victim.is_some() => {
                         let (key, terms) =
                             (tidelog_types::SessionKey(u128::from(index % 8)), Default::default());
                         let eviction = Control::Session { key, expiry_ms: 0, terms, evicts: victim };
-                        let control = victim.filter(|_| what == 8).map_or(eviction, Control::SessionClose);
-                        crate::fixtures::with(control, entry(index, RecordKind::Noop))
+                        let control = victim.filter(|_| action == 8).map_or(eviction, Control::SessionClose);
+                        crate::fixtures::with_control(control, entry(index, RecordKind::Noop))
                     }
                     0 | 1 => open(index, u128::from(number)),
                     2 => entry(index, RecordKind::Noop),
                     _ if ids.is_empty() => entry(index, RecordKind::Data),
                     _ => {
                         let id = ids[number as usize % ids.len()];
-                        let of_it = |e: &&EntryMeta| e.session.is_some_and(|s| s.session.0 == id);
-                        data(index, id, log.iter().filter(of_it).count() as u64 + 1)
+                        let is_of_session = |e: &&EntryMeta| e.session.is_some_and(|s| s.session.0 == id);
+                        data(index, id, log.iter().filter(is_of_session).count() as u64 + 1)
                     }
                 };
                 let next = EntryMeta {
                     timestamp: ReplicatedMs(index / 4 * number.max(1))
                         .max(log.last().map_or(ReplicatedMs(0), |e| e.timestamp)),
-                    control: expiring(&next, if number % 2 == 0 { 20 } else { 0 }),
+                    control: with_expiry(&next, if number % 2 == 0 { 20 } else { 0 }),
                     payload_crc: index as u32,
                     fence: (next.kind == RecordKind::Data && number % 3 == 0).then_some(Fence {
-                        resource: ResourceId::own(1 + index % 2),
+                        resource: ResourceId::numbered(1 + index % 2),
                         token: 1 + index / (1 + number),
                     }),
                     ..next
@@ -419,8 +433,9 @@ mod tests {
         })
     }
 
-    /// Any log of records under tokens that the consistent core has granted: they rise over all resources.
-    fn fenced_log() -> impl Strategy<Value = Vec<EntryMeta>> {
+    /// Generates an arbitrary log of records with tokens that the consistent core granted, so the tokens increase
+    /// across all resources.
+    fn any_fenced_log() -> impl Strategy<Value = Vec<EntryMeta>> {
         proptest::collection::vec((0u64..4, any::<bool>()), 1..40).prop_map(|steps| {
             let mut tokens = [0; 4];
             let records = (1..).zip(steps).map(|(index, (resource, is_new))| {
@@ -436,20 +451,20 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4096))]
 
-        /// Entries are lost, and repaired in any order, before or after a truncation. Once none is missing, the table
-        /// equals that of the log.
+        /// Entries are lost and then repaired in any order, before or after a truncation. Once no entry is missing, the
+        /// table equals that of the intact log.
         #[test]
-        fn a_patched_table_is_that_of_the_log(
-            log in log(),
+        fn resolving_all_entries_restores_table(
+            log in any_log(),
             lost in proptest::collection::vec(1u64..60, 1..12),
-            early in 0usize..12,
+            repaired_early in 0usize..12,
             truncated in proptest::option::of(0u64..60),
         ) {
             let mut log = log;
             let mut lost: Vec<u64> = lost.into_iter().filter(|i| *i <= log.len() as u64).collect();
-            let mut sessions = without(&log, &lost);
-            for index in lost.drain(..early.min(lost.len())) {
-                sessions.patch(&log[index as usize - 1], Index::ZERO).unwrap();
+            let mut sessions = table_with_unknown(&log, &lost);
+            for index in lost.drain(..repaired_early.min(lost.len())) {
+                sessions.resolve_entry(&log[index as usize - 1], Index::ZERO).unwrap();
             }
             if let Some(keep) = truncated.filter(|keep| *keep <= log.len() as u64) {
                 log.truncate(keep as usize);
@@ -457,107 +472,107 @@ mod tests {
                 lost.retain(|i| *i <= keep);
             }
             for index in lost {
-                sessions.patch(&log[index as usize - 1], Index::ZERO).unwrap();
+                sessions.resolve_entry(&log[index as usize - 1], Index::ZERO).unwrap();
             }
-            prop_assert_eq!(sessions, applied(&log));
+            prop_assert_eq!(sessions, table_from(&log));
         }
 
-        /// After any evictions, losses, repairs and truncations, a resource's token is either the log's, or unknown and
-        /// at most the floor.
+        /// After any evictions, losses, repairs and truncations, either the table has a resource's true token, or it
+        /// has none and the true token is at most the floor.
         #[test]
-        fn no_token_is_known_too_low(
-            log in fenced_log(),
+        fn table_never_reports_stale_token(
+            log in any_fenced_log(),
             lost in proptest::collection::vec(1u64..40, 0..6),
-            forgets in proptest::collection::vec((1usize..40, 0u64..20), 0..8),
+            evictions in proptest::collection::vec((1usize..40, 0u64..20), 0..8),
             keep in 0u64..40,
             end in 0usize..40,
-            most in 0usize..3,
+            resources_max in 0usize..3,
         ) {
             let mut log = log;
             let build = |log: &[EntryMeta], lost: &[u64]| {
                 let (mut table, mut high_water) = (Sessions::default(), Index::ZERO);
-                for (at, entry) in (1..).zip(log) {
-                    if lost.contains(&at) {
-                        table.append_unknown(Index(at), Index(at));
+                for (entry_index, entry) in (1..).zip(log) {
+                    if lost.contains(&entry_index) {
+                        table.append_unknown(Index(entry_index), Index(entry_index));
                     } else {
                         table.apply(entry, high_water).unwrap();
                     }
-                    for (_, mark) in forgets.iter().filter(|(when, _)| *when as u64 == at) {
-                        high_water = high_water.max(Index(at.saturating_sub(*mark)));
-                        table.forget_tokens(most, high_water);
+                    for (_, commit_lag) in evictions.iter().filter(|(evict_at, _)| *evict_at as u64 == entry_index) {
+                        high_water = high_water.max(Index(entry_index.saturating_sub(*commit_lag)));
+                        table.evict_tokens(resources_max, high_water);
                     }
                 }
                 (table, high_water)
             };
-            let holds = |table: &Sessions, log: &[EntryMeta]| {
-                let whole = applied(log);
+            let property_holds = |table: &Sessions, log: &[EntryMeta]| {
+                let intact = table_from(log);
                 (1..4).map(ResourceId::named).all(|resource| {
-                    let (known, true_one) = (table.newest_token(resource), whole.newest_token(resource));
-                    known == true_one || known == 0 && true_one <= table.token_floor()
+                    let (reported, actual) = (table.newest_token(resource), intact.newest_token(resource));
+                    reported == actual || reported == 0 && actual <= table.token_floor()
                 })
             };
             // The table of a prefix resolves the entries lost in it.
             let end = end.min(log.len());
             let (mut table, mut high_water) = build(&log, &lost);
-            let (told, _) = build(&log[..end], &[]);
-            prop_assert!(table.recall(&told, Index(end as u64), Index::ZERO));
+            let (prefix_table, _) = build(&log[..end], &[]);
+            prop_assert!(table.resolve_prefix(&prefix_table, Index(end as u64), Index::ZERO));
             for index in lost.iter().filter(|index| **index > end as u64 && **index <= log.len() as u64) {
-                table.patch(&log[*index as usize - 1], Index::ZERO).unwrap();
+                table.resolve_entry(&log[*index as usize - 1], Index::ZERO).unwrap();
             }
-            prop_assert!(holds(&table, &log), "{table:?}");
+            prop_assert!(property_holds(&table, &log), "{table:?}");
             // The property also survives encoding and a truncation.
             high_water = high_water.max(Index(end as u64));
-            table.forget_tokens(most, high_water);
+            table.evict_tokens(resources_max, high_water);
             let mut bytes = Vec::new();
             table.encode(&mut bytes);
             let last = Index(log.len() as u64);
-            let read = Sessions::decode(&mut NumberReader::new(&bytes), last, IndexSet::default()).unwrap();
-            prop_assert_eq!(&read, &table);
+            let decoded = Sessions::decode(&mut NumberReader::new(&bytes), last, IndexSet::default()).unwrap();
+            prop_assert_eq!(&decoded, &table);
             let keep = keep.max(high_water.0).min(last.0);
             log.truncate(keep as usize);
             table.truncate(Index(keep));
-            prop_assert!(holds(&table, &log), "{table:?}");
+            prop_assert!(property_holds(&table, &log), "{table:?}");
         }
 
-        /// Replicas compact at different entries, with and without unknown ones. A repair or a recall brings no session
-        /// back and loses none, and every table survives its encoding.
+        /// Replicas prune at different entries, with and without unknown entries. Resolving an entry or a prefix
+        /// neither revives nor loses a session, and every table round-trips through its encoding.
         #[test]
-        fn compactions_leave_the_same_sessions_open(
-            log in log(),
+        fn pruning_at_any_index_leaves_same_sessions_open(
+            log in any_log(),
             lost in proptest::collection::vec(1u64..60, 0..4),
-            (end, saved) in (0usize..60, 0usize..60),
+            (end, pruned_at) in (0usize..60, 0usize..60),
         ) {
-            let (end, saved, last) = (end.min(log.len()), saved.min(log.len()), Index(log.len() as u64));
-            let compacted = |table: Sessions, at: usize| table.compacted(Index(at as u64), Index::ZERO);
-            let (mut table, mut bytes) = (compacted(without(&log, &lost), saved), Vec::new());
+            let (end, pruned_at, last) = (end.min(log.len()), pruned_at.min(log.len()), Index(log.len() as u64));
+            let pruned = |table: Sessions, index: usize| table.pruned(Index(index as u64), Index::ZERO);
+            let (mut table, mut bytes) = (pruned(table_with_unknown(&log, &lost), pruned_at), Vec::new());
             table.encode(&mut bytes);
             prop_assert_eq!(&Sessions::decode(&mut NumberReader::new(&bytes), last, table.unknown.clone()).unwrap(), &table);
-            prop_assert!(table.recall(&compacted(applied(&log[..end]), end), Index(end as u64), Index::ZERO));
-            log.iter().for_each(|entry| table.patch(entry, Index::ZERO).unwrap());
+            prop_assert!(table.resolve_prefix(&pruned(table_from(&log[..end]), end), Index(end as u64), Index::ZERO));
+            log.iter().for_each(|entry| table.resolve_entry(entry, Index::ZERO).unwrap());
             let outcome = |table: Sessions| {
-                let table = compacted(table, log.len());
-                let next = (1..=last.0).map(|id| table.sessions.get(&SessionId(id)).map(Session::next));
+                let table = pruned(table, log.len());
+                let next = (1..=last.0).map(|id| table.sessions.get(&SessionId(id)).map(Session::next_sequence));
                 (next.collect::<Vec<_>>(), table.keys)
             };
-            prop_assert_eq!(outcome(table), outcome(applied(&log)));
+            prop_assert_eq!(outcome(table), outcome(table_from(&log)));
         }
 
         /// The table of a prefix resolves all its entries at once. Later entries stay unknown.
         #[test]
-        fn a_recalled_table_is_that_of_the_log(
-            log in log(),
+        fn resolving_prefix_and_later_entries_restores_table(
+            log in any_log(),
             lost in proptest::collection::vec(1u64..60, 1..12),
             end in 0usize..60,
         ) {
             let end = end.min(log.len());
-            let mut sessions = without(&log, &lost);
-            prop_assert!(sessions.recall(&applied(&log[..end]), Index(end as u64), Index::ZERO));
+            let mut sessions = table_with_unknown(&log, &lost);
+            prop_assert!(sessions.resolve_prefix(&table_from(&log[..end]), Index(end as u64), Index::ZERO));
             let first = sessions.unknown().first_from(Index(1));
             prop_assert!(first.is_none_or(|(first, _)| first > Index(end as u64)));
             for index in lost.into_iter().filter(|i| *i > end as u64 && *i <= log.len() as u64) {
-                sessions.patch(&log[index as usize - 1], Index::ZERO).unwrap();
+                sessions.resolve_entry(&log[index as usize - 1], Index::ZERO).unwrap();
             }
-            prop_assert_eq!(sessions, applied(&log));
+            prop_assert_eq!(sessions, table_from(&log));
         }
     }
 }

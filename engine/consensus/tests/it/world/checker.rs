@@ -1,26 +1,29 @@
-//! The invariants, checked from disks and packets; a replica is only asked for its role and its marks.
+//! Checks the protocol's invariants from the disks and the packets. A replica is trusted only for its role and its
+//! watermarks.
 
-use super::applicable;
-use super::disk::{Disk, Stored};
-use super::partition::Models;
-use super::{Body, Packet, Refusal};
+use super::disk::{Disk, StoredEntry};
+use super::last_applicable;
+use super::partition::ModelHistory;
+use super::{Body, Packet, PendingRejection};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{
-    AssertingMessage, Configuration, FreeMessage, Member, Message, Refused, RepairMessage, Replica,
+    AssertingMessage, Configuration, ImmediateMessage, Member, Message, Rejection, RepairMessage, Replica,
 };
 use tidelog_types::{
     Control, Generation, Index, NodeId, Position, RecordKind, Sequence, SessionId, SessionRef,
 };
 
 #[derive(Clone, Debug, Default)]
-struct ObservedMarks {
+struct ObservedNode {
     high_water: Index,
     generation: Generation,
     durable_hard_state: (Generation, Option<NodeId>),
-    /// Entries of its durable log already counted, for the replica of this number.
+    /// The entries of the node's durable log that are already recorded in `durable_on`. `counted_for` is the entry that
+    /// added the replica for which they were recorded.
     counted: Vec<Position>,
     counted_for: Position,
-    led: Generation,
+    /// The last generation in which the node was leader.
+    last_led_generation: Generation,
 }
 
 /// The history of the whole world, against which the invariants are checked.
@@ -31,23 +34,23 @@ pub struct Checker {
     leaders: BTreeMap<Generation, u64>,
     leader_logs: BTreeMap<Generation, Vec<Position>>,
     votes: BTreeMap<(u64, Generation), NodeId>,
-    entries: BTreeMap<(Index, Generation), Stored>,
-    /// The replicas on which each entry was durable. Two replicas of one node count as different.
+    entries: BTreeMap<(Index, Generation), StoredEntry>,
+    /// The replicas on which each entry was durable. Successive replicas on one node count as different.
     durable_on: BTreeMap<(Index, Generation), BTreeSet<Member>>,
-    /// Committed entries and the lowest generation in which a replica knew that they are.
-    committed: BTreeMap<Index, (Stored, Generation)>,
-    pub models: Models,
+    /// The committed entries, each with the lowest generation in which a replica knew that it is committed.
+    committed: BTreeMap<Index, (StoredEntry, Generation)>,
+    pub models: ModelHistory,
     sessions: BTreeMap<SessionRef, Index>,
-    /// The committed fences: by resource and entry, the token.
+    /// The committed fencing tokens, by resource and entry.
     fences: BTreeMap<(u128, Index), u64>,
-    /// Sessions of which a client was told that they have expired, and the last entry committed by then.
+    /// The sessions that were reported to a client as expired, each with the last entry committed at that time.
     expired: BTreeMap<SessionId, Index>,
-    acked: BTreeMap<Index, Stored>,
-    seen: BTreeMap<u64, ObservedMarks>,
+    acked: BTreeMap<Index, StoredEntry>,
+    observed: BTreeMap<u64, ObservedNode>,
     /// New configuration entries that are not checked yet.
-    changes: Vec<Stored>,
+    unchecked_changes: Vec<StoredEntry>,
     /// Whether a disk was rolled back. Before that, no replica can have lost confirmed entries.
-    rolled_back: bool,
+    had_rollback: bool,
 }
 
 impl Checker {
@@ -60,27 +63,28 @@ impl Checker {
             entries: BTreeMap::new(),
             durable_on: BTreeMap::new(),
             committed: BTreeMap::new(),
-            models: Models::default(),
+            models: ModelHistory::default(),
             sessions: BTreeMap::new(),
             fences: BTreeMap::new(),
             expired: BTreeMap::new(),
             acked: BTreeMap::new(),
-            seen: (1..=voters + spares).map(|id| (id, ObservedMarks::default())).collect(),
-            changes: Vec::new(),
-            rolled_back: false,
+            observed: (1..=voters + spares).map(|id| (id, ObservedNode::default())).collect(),
+            unchecked_changes: Vec::new(),
+            had_rollback: false,
         }
     }
 
     /// Returns the leaders, the committed entries and the acknowledged index.
-    pub fn decided(&self) -> impl core::fmt::Debug + '_ {
-        let position = |(index, (entry, _)): (&Index, &(Stored, Generation))| (*index, entry.meta.position);
+    pub fn decisions(&self) -> impl core::fmt::Debug + '_ {
+        let position =
+            |(index, (entry, _)): (&Index, &(StoredEntry, Generation))| (*index, entry.meta.position);
         let committed: Vec<_> = self.committed.iter().map(position).collect();
         (&self.leaders, committed, self.acked_index())
     }
 
-    /// An entry that some log has had.
-    pub fn entry(&self, at: Position) -> &Stored {
-        &self.entries[&(at.index, at.generation)]
+    /// Returns an entry that some log has contained.
+    pub fn entry(&self, position: Position) -> &StoredEntry {
+        &self.entries[&(position.index, position.generation)]
     }
 
     pub fn committed_index(&self) -> Index {
@@ -91,79 +95,91 @@ impl Checker {
         self.acked.keys().next_back().copied().unwrap_or(Index::ZERO)
     }
 
-    /// Records that a replica was replaced or removed. Its log is gone, and its hard state stays.
-    pub fn reset(&mut self, id: u64, disk: &Disk) {
-        let seen = self.seen.get_mut(&id).unwrap();
-        assert!(disk.hard_state == seen.durable_hard_state, "invariant 2: node {id} forgets its hard state");
-        *seen = ObservedMarks {
-            durable_hard_state: seen.durable_hard_state,
-            led: seen.led,
-            ..ObservedMarks::default()
+    /// Records that a replica was replaced or removed. Its log is gone, but its hard state must remain.
+    pub fn on_replica_reset(&mut self, id: u64, disk: &Disk) {
+        let observed = self.observed.get_mut(&id).unwrap();
+        assert!(disk.hard_state == observed.durable_hard_state, "invariant 2: node {id} lost its hard state");
+        *observed = ObservedNode {
+            durable_hard_state: observed.durable_hard_state,
+            last_led_generation: observed.last_led_generation,
+            ..ObservedNode::default()
         };
     }
 
-    /// The configurations of a log, with their entries' indexes.
+    /// Returns the configurations of a log, with the indexes of their entries.
     fn configurations(&self, disk: &Disk) -> Vec<(Index, Configuration)> {
-        let of = |entry: &Stored| Some((entry.meta.position.index, entry.reconfiguration()?.configuration));
+        let decode =
+            |entry: &StoredEntry| Some((entry.meta.position.index, entry.reconfiguration()?.configuration));
         core::iter::once((Index::ZERO, self.initial.clone()))
-            .chain(disk.log().iter().filter_map(of))
+            .chain(disk.log().iter().filter_map(decode))
             .collect()
     }
 
-    /// Returns the configuration under which this log's owner could commit, when `committed` was the last known
-    /// committed entry. A configuration is not proposed before its predecessor is committed.
-    fn in_force(&self, disk: &Disk, committed: Index) -> Configuration {
-        let mut all = self.configurations(disk);
-        while all.len() > 1 && all[all.len() - 2].0 > committed {
-            all.pop();
+    /// Returns the configuration under which this log's owner could commit when `committed` was the last known
+    /// committed entry. This relies on the rule that a configuration is not proposed before its predecessor is
+    /// committed.
+    fn effective_configuration(&self, disk: &Disk, committed: Index) -> Configuration {
+        let mut configurations = self.configurations(disk);
+        while configurations.len() > 1 && configurations[configurations.len() - 2].0 > committed {
+            configurations.pop();
         }
-        all.pop().expect("there is an initial one").1
+        configurations.pop().expect("there is an initial one").1
     }
 
     /// Checks that a new configuration's majorities intersect those of its predecessor, and that the predecessor is
     /// committed (invariant 15).
-    fn reconfigured(&self, disk: &Disk, entry: &Stored, event: &str) {
+    fn check_reconfiguration(&self, disk: &Disk, entry: &StoredEntry, event: &str) {
         let Some(change) = entry.reconfiguration() else { return };
-        if change.recovers {
-            return; // an operator says that the majority is lost
+        if change.is_recovery {
+            return; // an operator has declared the majority lost
         }
         let at = entry.meta.position.index;
         let all = self.configurations(disk);
         let next = all.iter().position(|(index, _)| *index == at).expect("it is in the log");
-        let (before_at, before) = &all[next - 1];
-        let settled = *before_at == Index::ZERO || self.committed.contains_key(before_at);
+        let (previous_index, previous) = &all[next - 1];
+        let is_previous_committed =
+            *previous_index == Index::ZERO || self.committed.contains_key(previous_index);
         assert!(
-            settled,
-            "invariant 15, {event}: {entry:?} comes before the change at {before_at} is committed"
+            is_previous_committed,
+            "invariant 15, {event}: {entry:?} comes before the change at {previous_index} is committed"
         );
-        let mut all: Vec<NodeId> = [before.members(), change.configuration.members()].concat();
+        let mut all: Vec<NodeId> = [previous.members(), change.configuration.members()].concat();
         all.sort_unstable();
         all.dedup();
-        for set in 0u64..1 << all.len() {
+        for subset in 0u64..1 << all.len() {
             let inside =
-                |node: &NodeId| all.iter().position(|n| n == node).is_some_and(|at| set >> at & 1 == 1);
+                |node: &NodeId| all.iter().position(|n| n == node).is_some_and(|at| subset >> at & 1 == 1);
             let outside = |node: &NodeId| !inside(node);
-            let apart = is_majority(before, inside) && is_majority(&change.configuration, outside);
+            let are_disjoint = is_majority(previous, inside) && is_majority(&change.configuration, outside);
             assert!(
-                !apart,
-                "invariant 15, {event}: majorities of {before:?} and of {change:?} can miss each other"
+                !are_disjoint,
+                "invariant 15, {event}: majorities of {previous:?} and of {change:?} can be disjoint"
             );
         }
     }
 
-    /// A node's disk made something durable.
-    pub fn disk_moved(&mut self, id: u64, disk: &Disk) {
-        let member = Member { node: NodeId(id), added: disk.added };
-        let seen = self.seen.get_mut(&id).unwrap();
-        let (was, is) = (seen.durable_hard_state, disk.hard_state);
-        assert!(is.0 >= was.0, "invariant 2: node {id} promised {is:?} after {was:?}");
-        if is.0 == was.0 {
-            assert!(was.1.is_none() || was.1 == is.1, "invariant 1: node {id} voted {is:?} after {was:?}");
+    /// Checks a node's disk after it has made a log step durable.
+    pub fn on_durable(&mut self, id: u64, disk: &Disk) {
+        let member = Member { node: NodeId(id), added_at: disk.added };
+        let observed = self.observed.get_mut(&id).unwrap();
+        let (previous, current) = (observed.durable_hard_state, disk.hard_state);
+        assert!(
+            current.0 >= previous.0,
+            "invariant 2: node {id} has hard state {current:?} after {previous:?}"
+        );
+        if current.0 == previous.0 {
+            assert!(
+                previous.1.is_none() || previous.1 == current.1,
+                "invariant 1: node {id} voted {current:?} after {previous:?}"
+            );
         }
-        seen.durable_hard_state = is;
-        if let (generation, Some(to)) = is {
-            let vote = *self.votes.entry((id, generation)).or_insert(to);
-            assert!(vote == to, "invariant 1: node {id} voted for {vote} and {to} in {generation}");
+        observed.durable_hard_state = current;
+        if let (generation, Some(candidate)) = current {
+            let vote = *self.votes.entry((id, generation)).or_insert(candidate);
+            assert!(
+                vote == candidate,
+                "invariant 1: node {id} voted for {vote} and {candidate} in {generation}"
+            );
         }
         // Invariant 10: removed entries are covered by the durable snapshot or a committed log start.
         let starts = self.committed.values().filter_map(|(entry, _)| match entry.meta.control {
@@ -171,28 +187,35 @@ impl Checker {
             _ => None,
         });
         let covered = starts.fold(disk.snapshot.index.next(), Index::max);
-        let low = disk.low_water;
-        assert!(low <= covered, "invariant 10: node {id} keeps entries from {low} on, covered are {covered}");
-        if core::mem::replace(&mut seen.counted_for, disk.added) != disk.added {
-            seen.counted.clear(); // after a recovery it is another member with the same log
+        let low_water = disk.low_water;
+        assert!(
+            low_water <= covered,
+            "invariant 10: node {id} retains entries from {low_water}, covered below {covered}"
+        );
+        if core::mem::replace(&mut observed.counted_for, disk.added) != disk.added {
+            observed.counted.clear(); // after a recovery, the same log belongs to a different member
         }
-        let same = seen.counted.iter().zip(&disk.durable).take_while(|(a, b)| **a == b.meta.position).count();
-        seen.counted.truncate(same);
-        for entry in &disk.durable[same..] {
-            let p = entry.meta.position;
-            assert!(p.generation <= is.0, "R10: node {id} holds {p:?} under hard state {is:?}");
-            seen.counted.push(p);
-            if !disk.is_damaged(p.index) {
-                self.durable_on.entry((p.index, p.generation)).or_default().insert(member);
+        let common_prefix =
+            observed.counted.iter().zip(&disk.durable).take_while(|(a, b)| **a == b.meta.position).count();
+        observed.counted.truncate(common_prefix);
+        for entry in &disk.durable[common_prefix..] {
+            let position = entry.meta.position;
+            assert!(
+                position.generation <= current.0,
+                "R10: node {id} holds {position:?} under hard state {current:?}"
+            );
+            observed.counted.push(position);
+            if !disk.is_corrupt(position.index) {
+                self.durable_on.entry((position.index, position.generation)).or_default().insert(member);
             }
         }
-        for p in &disk.healed {
-            self.durable_on.entry((p.index, p.generation)).or_default().insert(member);
+        for position in &disk.repaired {
+            self.durable_on.entry((position.index, position.generation)).or_default().insert(member);
         }
     }
 
     /// Checks a node's log after it emitted a log step.
-    pub fn appended(&mut self, id: u64, disk: &Disk, event: &str) {
+    pub fn on_log_step(&mut self, id: u64, disk: &Disk, event: &str) {
         let Some(entry) = disk.log().last() else { return };
         let p = entry.meta.position;
         for entry in disk.log().iter().rev() {
@@ -200,15 +223,15 @@ impl Checker {
             match self.entries.get(&(p.index, p.generation)) {
                 Some(known) => {
                     assert!(known == entry, "invariant 3, {event}: node {id} has {entry:?}, not {known:?}");
-                    break; // its prefix was compared when it was first seen, by the chain of generations
+                    break; // the chain of generations verified its prefix when it was first seen
                 }
                 None => {
-                    let before = disk.entry(p.index.prev()).map_or(Position::ZERO, |e| e.meta.position);
-                    let chained = entry.meta.prev_generation == before.generation;
-                    assert!(chained, "invariant 3, {event}: {entry:?} on node {id} follows {before:?}");
+                    let previous = disk.entry(p.index.prev()).map_or(Position::ZERO, |e| e.meta.position);
+                    let chained = entry.meta.prev_generation == previous.generation;
+                    assert!(chained, "invariant 3, {event}: {entry:?} on node {id} follows {previous:?}");
                     self.entries.insert((p.index, p.generation), entry.clone());
                     // Checked later, when the same step's commits are known.
-                    self.changes
+                    self.unchecked_changes
                         .extend((entry.meta.kind == RecordKind::Configuration).then(|| entry.clone()));
                 }
             }
@@ -221,8 +244,8 @@ impl Checker {
     }
 
     /// Checks a truncation that a node is about to make.
-    pub fn truncate(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
-        let mark = self.seen[&id].high_water;
+    pub fn check_truncation(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
+        let mark = self.observed[&id].high_water;
         assert!(
             keep.index >= mark,
             "invariant 8, {event}: node {id} truncates to {keep:?}, its mark is {mark}"
@@ -236,301 +259,352 @@ impl Checker {
         }
     }
 
-    /// Returns the committed entries up to `start`, which a base at `start` stands for.
-    pub fn prefix(&self, start: Position) -> Vec<Stored> {
-        let prefix: Vec<Stored> =
+    /// Returns the committed entries up to `start`, which a snapshot point at `start` replaces.
+    pub fn prefix(&self, start: Position) -> Vec<StoredEntry> {
+        let prefix: Vec<StoredEntry> =
             self.committed.range(..=start.index).map(|(_, (entry, _))| entry.clone()).collect();
         let last = prefix.last().map(|entry| entry.meta.position);
-        assert!(last == Some(start) && prefix.len() as u64 == start.index.0, "a base begins at {start:?}");
+        assert!(
+            last == Some(start) && prefix.len() as u64 == start.index.0,
+            "snapshot point {start:?} is not committed"
+        );
         prefix
     }
 
-    /// Checks that a log that restarts after `prefix` drops no committed entry outside of it.
-    pub fn replaced(&mut self, id: u64, prefix: &[Stored], disk: &Disk, event: &str) {
-        let same = disk.log().iter().zip(prefix).take_while(|(a, b)| a == b).count();
-        if same < disk.log().len() {
-            let keep = same.checked_sub(1).map_or(Position::ZERO, |at| prefix[at].meta.position);
-            self.truncate(id, keep, disk, event);
+    /// Checks that a log that restarts after `prefix` drops no committed entry outside that prefix.
+    pub fn check_log_replacement(&mut self, id: u64, prefix: &[StoredEntry], disk: &Disk, event: &str) {
+        let common_prefix = disk.log().iter().zip(prefix).take_while(|(a, b)| a == b).count();
+        if common_prefix < disk.log().len() {
+            let keep = common_prefix.checked_sub(1).map_or(Position::ZERO, |i| prefix[i].meta.position);
+            self.check_truncation(id, keep, disk, event);
         }
     }
 
-    /// Records that a node's disk was rolled back. Its own history restarts; what other nodes were told stays.
-    pub fn rolled_back(&mut self, id: u64, disk: &Disk) {
-        self.rolled_back = true;
-        self.seen
-            .insert(id, ObservedMarks { durable_hard_state: disk.hard_state, ..ObservedMarks::default() });
+    /// Records that a node's disk was rolled back. The node's own history starts over, but what it sent to other nodes
+    /// remains on record.
+    pub fn on_rollback(&mut self, id: u64, disk: &Disk) {
+        self.had_rollback = true;
+        self.observed
+            .insert(id, ObservedNode { durable_hard_state: disk.hard_state, ..ObservedNode::default() });
     }
 
-    pub fn life_ended(&mut self, id: u64) {
-        let seen = self.seen.get_mut(&id).unwrap();
-        seen.high_water = Index::ZERO;
+    pub fn on_crash(&mut self, id: u64) {
+        let observed = self.observed.get_mut(&id).unwrap();
+        observed.high_water = Index::ZERO;
     }
 
-    /// Checks the invariants after an event of a node.
-    pub fn look(&mut self, id: u64, replica: &Replica, disk: &Disk, event: &str) {
-        let (marks, generation) = (replica.marks(), replica.generation());
-        let lost = replica.followers().find(|peer| peer.lost);
+    /// Checks the invariants after an event on a node.
+    pub fn check_node(&mut self, id: u64, replica: &Replica, disk: &Disk, event: &str) {
+        let (marks, generation) = (replica.watermarks(), replica.generation());
+        let lost = replica.followers().find(|peer| peer.lost_entries);
         assert!(
-            self.rolled_back
+            self.had_rollback
                 || lost.is_none() && !replica.status().excluded && !replica.status().contradicted,
-            "invariant 20, {event}: node {id} takes {lost:?} for one that lost what it confirmed, or itself"
+            "invariant 20, {event}: node {id} wrongly reports data loss on {lost:?} or on itself"
         );
         let committed = self.committed_index();
-        let in_force = (marks.high_water > committed).then(|| self.in_force(disk, committed));
-        let seen = self.seen.get_mut(&id).unwrap();
+        let configuration =
+            (marks.high_water > committed).then(|| self.effective_configuration(disk, committed));
+        let observed = self.observed.get_mut(&id).unwrap();
         assert!(
-            generation >= seen.durable_hard_state.0,
+            generation >= observed.durable_hard_state.0,
             "invariant 2, {event}: node {id} is at {generation}"
         );
-        seen.generation = generation;
-        assert!(marks.high_water >= seen.high_water, "invariant 2, {event}: node {id} mark went back");
-        let news = seen.high_water.0 + 1..=marks.high_water.0;
-        seen.high_water = marks.high_water;
-        let low = marks.low_water;
-        // A replica restored from a snapshot's base alone has nothing below it.
+        observed.generation = generation;
         assert!(
-            low <= disk.low_water.max(disk.snapshot.index.next()),
-            "invariant 10, {event}: node {id} low-water {low}"
+            marks.high_water >= observed.high_water,
+            "invariant 2, {event}: node {id} lowered its high-water mark"
         );
-        assert!(low.prev() <= applicable(marks), "invariant 10, {event}: node {id} low-water {low}");
-        assert_eq!(marks.last.0, disk.log().len() as u64, "{event}: node {id} knows its log");
-        let agree = disk.log().iter().zip(&disk.durable).take_while(|(a, b)| a == b).count() as u64;
-        assert!(marks.durable.0 <= agree, "RULES 1, {event}: node {id} believes {} durable", marks.durable);
-        let has_news = !news.is_empty();
-        for i in news {
+        let newly_committed = observed.high_water.0 + 1..=marks.high_water.0;
+        observed.high_water = marks.high_water;
+        let low_water = marks.low_water;
+        // A replica that was restored from snapshot metadata alone has no entries below the snapshot.
+        assert!(
+            low_water <= disk.low_water.max(disk.snapshot.index.next()),
+            "invariant 10, {event}: node {id} low-water {low_water}"
+        );
+        assert!(
+            low_water.prev() <= last_applicable(marks),
+            "invariant 10, {event}: node {id} low-water {low_water}"
+        );
+        assert_eq!(
+            marks.last.0,
+            disk.log().len() as u64,
+            "{event}: node {id} disagrees with its disk about the last index"
+        );
+        let common_prefix = disk.log().iter().zip(&disk.durable).take_while(|(a, b)| a == b).count() as u64;
+        assert!(
+            marks.durable.0 <= common_prefix,
+            "{event}: node {id} wrongly considers index {} durable",
+            marks.durable
+        );
+        let has_new_commits = !newly_committed.is_empty();
+        for i in newly_committed {
             let index = Index(i);
-            let entry = disk.entry(index).unwrap_or_else(|| panic!("{event}: node {id} lacks {i}"));
+            let entry =
+                disk.entry(index).unwrap_or_else(|| panic!("{event}: node {id} is missing entry {i}"));
             let p = entry.meta.position;
-            if let Some(in_force) = in_force.as_ref().filter(|_| !self.committed.contains_key(&index)) {
-                let on = self.durable_on.get(&(p.index, p.generation));
-                let holds = |node: &NodeId| {
-                    let member = in_force.member(*node);
-                    on.is_some_and(|on| member.is_some_and(|member| on.contains(&member)))
+            if let Some(configuration) =
+                configuration.as_ref().filter(|_| !self.committed.contains_key(&index))
+            {
+                let durable_members = self.durable_on.get(&(p.index, p.generation));
+                let has_entry = |node: &NodeId| {
+                    let member = configuration.member(*node);
+                    durable_members.is_some_and(|durable_members| {
+                        member.is_some_and(|member| durable_members.contains(&member))
+                    })
                 };
-                let enough = is_majority(in_force, holds);
+                let has_quorum = is_majority(configuration, has_entry);
                 assert!(
-                    enough,
-                    "invariant 6, {event}: node {id} commits {p:?}, durable on {on:?} of {in_force:?}"
+                    has_quorum,
+                    "invariant 6, {event}: node {id} commits {p:?}, durable on {durable_members:?} of {configuration:?}"
                 );
             }
-            let (known, known_in) =
+            let (known, known_in_generation) =
                 self.committed.entry(index).or_insert_with(|| (entry.clone(), generation));
             assert!(known == entry, "invariant 5, {event}: node {id} commits {entry:?}, not {known:?}");
-            *known_in = generation.min(*known_in);
+            *known_in_generation = generation.min(*known_in_generation);
             self.models.commit(&entry.meta, event);
             if let Some(request) = entry.meta.session {
-                let at = *self.sessions.entry(request).or_insert(index);
-                assert!(at == index, "invariant 12, {event}: {request:?} at {at} and {index}");
-                let told = self.expired.get(&request.session).is_some_and(|end| *end < index);
-                assert!(!told, "invariant 21, {event}: {request:?} at {index}, its session had expired");
+                let first_index = *self.sessions.entry(request).or_insert(index);
+                assert!(
+                    first_index == index,
+                    "invariant 12, {event}: {request:?} at {first_index} and {index}"
+                );
+                let was_reported_expired = self.expired.get(&request.session).is_some_and(|end| *end < index);
+                assert!(
+                    !was_reported_expired,
+                    "invariant 21, {event}: {request:?} at {index}, its session had expired"
+                );
             }
             if let Some(fence) = entry.meta.fence {
-                let of_it =
+                let tokens_between =
                     |from, to| self.fences.range((fence.resource.get(), from)..=(fence.resource.get(), to));
-                let before = of_it(Index::ZERO, index).next_back().map_or(0, |(_, token)| *token);
-                let behind = of_it(index, Index(u64::MAX)).next().map_or(u64::MAX, |(_, token)| *token);
-                let rises = (before..=behind).contains(&fence.token);
-                assert!(rises, "invariant 13, {event}: {fence:?} at {index} between {before} and {behind}");
+                let previous_token =
+                    tokens_between(Index::ZERO, index).next_back().map_or(0, |(_, token)| *token);
+                let next_token =
+                    tokens_between(index, Index(u64::MAX)).next().map_or(u64::MAX, |(_, token)| *token);
+                let is_ordered = (previous_token..=next_token).contains(&fence.token);
+                assert!(
+                    is_ordered,
+                    "invariant 13, {event}: {fence:?} at {index} between {previous_token} and {next_token}"
+                );
                 self.fences.insert((fence.resource.get(), index), fence.token);
             }
-            for (later, log) in self.leader_logs.range(generation.next()..) {
-                let holds = log.get(usize::try_from(i - 1).unwrap()) == Some(&p);
-                assert!(holds, "invariant 4, {event}: the leader of {later} lacks {p:?}");
+            for (later_generation, log) in self.leader_logs.range(generation.next()..) {
+                let has_entry = log.get(usize::try_from(i - 1).unwrap()) == Some(&p);
+                assert!(has_entry, "invariant 4, {event}: the leader of {later_generation} is missing {p:?}");
             }
         }
-        if has_news {
-            let has_base = low > Index(1) || replica.status().raising;
-            self.models.check(replica, has_base && !replica.is_leader(), event);
+        if has_new_commits {
+            let has_snapshot_point = low_water > Index(1) || replica.status().low_water_pending;
+            self.models.check(replica, has_snapshot_point && !replica.is_leader(), event);
         }
-        for change in core::mem::take(&mut self.changes) {
-            self.reconfigured(disk, &change, event);
+        for change in core::mem::take(&mut self.unchecked_changes) {
+            self.check_reconfiguration(disk, &change, event);
         }
         assert!(
-            replica.log().damaged_entries() >= disk.damaged().filter(|i| *i >= low).count() as u64,
-            "{event}: node {id} knows its damage"
+            replica.log().corrupt_entries()
+                >= disk.corrupt_indexes().filter(|i| *i >= low_water).count() as u64,
+            "{event}: node {id} is unaware of some corrupt entries"
         );
-        let lost = disk.damaged().find(|i| *i >= low);
+        let lost = disk.corrupt_indexes().find(|i| *i >= low_water);
         assert!(
-            lost.is_none_or(|i| applicable(marks) < i),
+            lost.is_none_or(|i| last_applicable(marks) < i),
             "{event}: node {id} may apply {lost:?}, which is lost"
         );
-        let seen = self.seen.get_mut(&id).unwrap();
-        if replica.is_leader() && seen.led < generation {
-            seen.led = generation;
-            self.leads(id, generation, disk, event);
-            for (index, (entry, known_in)) in &self.committed {
-                let holds = disk.entry(*index) == Some(entry) || *known_in >= generation;
-                assert!(holds, "invariant 4, {event}: node {id} leads {generation} without {entry:?}");
+        let observed = self.observed.get_mut(&id).unwrap();
+        if replica.is_leader() && observed.last_led_generation < generation {
+            observed.last_led_generation = generation;
+            self.record_leader(id, generation, disk, event);
+            for (index, (entry, known_in_generation)) in &self.committed {
+                let has_entry = disk.entry(*index) == Some(entry) || *known_in_generation >= generation;
+                assert!(has_entry, "invariant 4, {event}: node {id} leads {generation} without {entry:?}");
             }
             for (index, entry) in &self.acked {
-                let (_, known_in) = &self.committed[index];
-                let holds = disk.entry(*index) == Some(entry) || *known_in >= generation;
-                assert!(holds, "invariant 7, {event}: node {id} leads {generation} without {entry:?}");
+                let (_, known_in_generation) = &self.committed[index];
+                let has_entry = disk.entry(*index) == Some(entry) || *known_in_generation >= generation;
+                assert!(has_entry, "invariant 7, {event}: node {id} leads {generation} without {entry:?}");
             }
         }
     }
 
-    fn leads(&mut self, id: u64, generation: Generation, disk: &Disk, event: &str) {
+    fn record_leader(&mut self, id: u64, generation: Generation, disk: &Disk, event: &str) {
         let leader = *self.leaders.entry(generation).or_insert(id);
         assert!(leader == id, "invariant 1, {event}: nodes {leader} and {id} lead {generation}");
         let log = disk.log().iter().map(|e| e.meta.position).collect();
         self.leader_logs.entry(generation).or_insert(log);
     }
 
-    /// A client was told that its entry is committed.
-    pub fn acked(&mut self, at: Index, entry: &Stored) {
-        let (committed, _) = self.committed.get(&at).expect("R12: acknowledged before it is committed");
+    /// Checks and records that an entry was acknowledged to a client.
+    pub fn on_acked(&mut self, index: Index, entry: &StoredEntry) {
+        let (committed, _) = self.committed.get(&index).expect("R12: acknowledged before it is committed");
         assert!(committed == entry, "invariant 7: {entry:?} acknowledged, {committed:?} committed");
-        self.acked.insert(at, entry.clone());
+        self.acked.insert(index, entry.clone());
     }
 
-    /// Checks a definite refusal that a client was given (invariant 21).
-    pub fn refused(&mut self, refusal: &Refusal, event: &str) {
+    /// Checks a final rejection that was returned to a client (invariant 21).
+    pub fn check_rejection(&mut self, rejection: &PendingRejection, event: &str) {
         assert!(
-            self.models.justify(refusal.refused, refusal.end),
-            "invariant 21, {event}: {refusal:?} is not so"
+            self.models.justifies(rejection.reason, rejection.last_index),
+            "invariant 21, {event}: {rejection:?} is not justified"
         );
-        match refusal.refused {
-            Refused::TokenTooOld { newest } if self.models.writer(refusal.end).unwrap_or(0) == newest => {}
-            Refused::TokenTooOld { newest } => {
-                let resource = refusal.fence.map_or(0, |fence| fence.resource.get());
-                let mut of_it = self.fences.range((resource, Index::ZERO)..=(resource, refusal.end));
+        match rejection.reason {
+            Rejection::TokenTooOld { newest }
+                if self.models.writer(rejection.last_index).unwrap_or(0) == newest => {}
+            Rejection::TokenTooOld { newest } => {
+                let resource = rejection.fence.map_or(0, |fence| fence.resource.get());
+                let mut tokens =
+                    self.fences.range((resource, Index::ZERO)..=(resource, rejection.last_index));
                 assert!(
-                    of_it.next_back().is_some_and(|(_, token)| *token == newest),
-                    "invariant 21, {event}: {refusal:?} is not so"
+                    tokens.next_back().is_some_and(|(_, token)| *token == newest),
+                    "invariant 21, {event}: {rejection:?} is not justified"
                 );
             }
             _ => {}
         }
-        let Some(request) = refusal.session else { return };
-        let at = |sequence: Sequence| self.sessions.get(&SessionRef { sequence, ..request }).copied();
-        match refusal.refused {
-            Refused::SessionExpired => {
+        let Some(request) = rejection.session else { return };
+        let index = |sequence: Sequence| self.sessions.get(&SessionRef { sequence, ..request }).copied();
+        match rejection.reason {
+            Rejection::SessionExpired => {
                 let end = self.committed_index();
                 self.expired.entry(request.session).or_insert(end);
             }
-            Refused::SequenceGap { expected } => {
-                let before = expected.0 == 1 || at(Sequence(expected.0 - 1)).is_some();
-                let there = at(expected).or(at(request.sequence)).is_some_and(|at| at <= refusal.end);
-                assert!(before && !there, "invariant 21, {event}: {refusal:?} is not so");
+            Rejection::SequenceGap { expected } => {
+                let has_previous = expected.0 == 1 || index(Sequence(expected.0 - 1)).is_some();
+                let is_in_log = index(expected)
+                    .or(index(request.sequence))
+                    .is_some_and(|index| index <= rejection.last_index);
+                assert!(has_previous && !is_in_log, "invariant 21, {event}: {rejection:?} is not justified");
             }
-            Refused::SequenceReused { offset } => {
+            Rejection::SequenceReused { offset } => {
                 let entry = &self.committed[&self.sessions[&request]].0;
-                let so = entry.meta.offset == offset && entry.payload != refusal.payload;
-                assert!(so, "invariant 21, {event}: {refusal:?}, and there is {entry:?}");
+                let is_justified = entry.meta.offset == offset && entry.payload != rejection.payload;
+                assert!(is_justified, "invariant 21, {event}: {rejection:?}, but the log has {entry:?}");
             }
             _ => {}
         }
     }
 
-    /// A packet leaves: what it asserts must be on the sender's disk (invariant 9).
-    pub fn sent(&mut self, packet: &Packet, disk: &Disk, event: &str) {
+    /// Checks an outgoing packet: everything that it asserts must be durable on the sender's disk (invariant 9).
+    pub fn check_packet(&mut self, packet: &Packet, disk: &Disk, event: &str) {
         let (from, to) = (packet.from, packet.to);
-        let (promised, vote) = disk.hard_state;
-        let claim = |holds: bool, what: &str| {
-            assert!(holds, "invariant 9, {event}: {from} -> {to}: {what}: {:?}", packet.message);
+        let (durable_generation, vote) = disk.hard_state;
+        let require = |condition: bool, description: &str| {
+            assert!(condition, "invariant 9, {event}: {from} -> {to}: {description}: {:?}", packet.message);
         };
-        let speaks_as_leader = |generation: Generation| {
-            claim(promised == generation && vote == Some(NodeId(from)), "its own vote is durable");
+        let check_leader_vote = |generation: Generation| {
+            require(
+                durable_generation == generation && vote == Some(NodeId(from)),
+                "the leader's own vote is durable",
+            );
         };
-        let mark = self.seen[&from].high_water;
-        let matches = |generation: Generation, matched: Index| {
-            let lost = disk.damaged().find(|i| mark < *i && *i <= matched);
-            claim(lost.is_none(), "nothing of it is damaged");
-            claim(disk.durable.len() as u64 >= matched.0, "the entries are durable");
-            let own = disk.durable.get(usize::try_from(matched.0).unwrap().wrapping_sub(1));
+        let mark = self.observed[&from].high_water;
+        let check_matched = |generation: Generation, matched: Index| {
+            let lost = disk.corrupt_indexes().find(|i| mark < *i && *i <= matched);
+            require(lost.is_none(), "no matched entry is corrupt");
+            require(disk.durable.len() as u64 >= matched.0, "the entries are durable");
+            let sender_entry = disk.durable.get(usize::try_from(matched.0).unwrap().wrapping_sub(1));
             let log = &self.leader_logs[&generation];
-            let leaders = log.get(usize::try_from(matched.0).unwrap().wrapping_sub(1));
-            claim(own.map(|e| &e.meta.position) == leaders, "they are the leader's");
+            let leader_entry = log.get(usize::try_from(matched.0).unwrap().wrapping_sub(1));
+            require(sender_entry.map(|e| &e.meta.position) == leader_entry, "the entries match the leader's");
         };
         let message = match &packet.message {
             Body::Raft(message) => message,
             Body::Repair(RepairMessage::Fetched { .. }) => {
-                let rotten = packet.entries.iter().any(|e| disk.is_damaged(e.meta.position.index));
-                return claim(!rotten, "nothing damaged is given away");
+                let has_corrupt_entry = packet.entries.iter().any(|e| disk.is_corrupt(e.meta.position.index));
+                return require(!has_corrupt_entry, "no corrupt entry is sent");
             }
             Body::Repair(_) => return,
         };
         match message {
-            Message::Free(
-                FreeMessage::PreVote { .. }
-                | FreeMessage::TransferRefused { .. }
-                | FreeMessage::ReadIndex { .. },
+            Message::Immediate(
+                ImmediateMessage::PreVote { .. }
+                | ImmediateMessage::TransferRejected { .. }
+                | ImmediateMessage::ReadIndex { .. },
             ) => {}
-            Message::Free(FreeMessage::ReadIndexReply { generation, index, .. }) => {
+            Message::Immediate(ImmediateMessage::ReadIndexReply { generation, index, .. }) => {
                 if *index > Index::ZERO {
-                    speaks_as_leader(*generation);
+                    check_leader_vote(*generation);
                 }
             }
-            Message::Free(FreeMessage::PreVoteReply { generation, granted }) => {
-                claim(*granted || promised >= *generation, "a refusal's generation is durable");
+            Message::Immediate(ImmediateMessage::PreVoteReply { generation, granted }) => {
+                require(*granted || durable_generation >= *generation, "a rejection's generation is durable");
             }
-            Message::Free(FreeMessage::Append(append)) => {
-                speaks_as_leader(append.generation);
+            Message::Immediate(ImmediateMessage::Append(append)) => {
+                check_leader_vote(append.generation);
                 let leader = *self.leaders.get(&append.generation).unwrap_or(&from);
                 assert!(leader == from, "invariant 1, {event}: {from} and {leader} lead");
                 assert_eq!(packet.entries.len() as u64, append.count);
             }
-            Message::Free(FreeMessage::Base { generation, .. }) => {
-                speaks_as_leader(*generation);
+            Message::Immediate(ImmediateMessage::SnapshotPoint { generation, .. }) => {
+                check_leader_vote(*generation);
                 assert!(
-                    packet.base.as_ref().is_none_or(|base| base.covered_to().index <= mark),
-                    "invariant 8, {event}: {from} tells what is not committed"
+                    packet
+                        .snapshot_point
+                        .as_ref()
+                        .is_none_or(|snapshot_point| snapshot_point.covered_to().index <= mark),
+                    "invariant 8, {event}: {from} sends an uncommitted snapshot point"
                 );
             }
-            Message::Free(
-                FreeMessage::Heartbeat { generation, .. }
-                | FreeMessage::TransferLeadership { generation, .. }
-                | FreeMessage::Lost { generation, .. },
+            Message::Immediate(
+                ImmediateMessage::Heartbeat { generation, .. }
+                | ImmediateMessage::TransferLeadership { generation, .. }
+                | ImmediateMessage::EntriesLost { generation, .. },
             ) => {
-                speaks_as_leader(*generation);
+                check_leader_vote(*generation);
             }
-            Message::Free(FreeMessage::Removed { by }) => {
+            Message::Immediate(ImmediateMessage::Removed { entry: by }) => {
                 assert!(
                     self.committed[&by.index].0.meta.position == *by,
                     "invariant 15, {event}: {by:?} is not committed"
                 );
-                let gone = Member { node: NodeId(to), added: packet.numbers.1 };
+                let removed = Member { node: NodeId(to), added_at: packet.added.1 };
                 let changes = self.committed.range(..=by.index).rev();
-                let now = changes.filter_map(|(_, (entry, _))| entry.reconfiguration()).next();
-                let now = now.map_or(self.initial.clone(), |change| change.configuration);
-                let kept = now.member(gone.node) == Some(gone);
-                assert!(!kept, "invariant 15, {event}: {from} sends {gone:?} away, which {now:?} has");
+                let current = changes.filter_map(|(_, (entry, _))| entry.reconfiguration()).next();
+                let current = current.map_or(self.initial.clone(), |change| change.configuration);
+                let is_member = current.member(removed.node) == Some(removed);
+                assert!(
+                    !is_member,
+                    "invariant 15, {event}: {from} reports {removed:?} as removed, but it is in {current:?}"
+                );
             }
             Message::Asserting(m) => {
-                claim(promised == m.generation(), "its generation is durable");
+                require(durable_generation == m.generation(), "the sender's generation is durable");
                 match m {
                     AssertingMessage::Vote { last, .. } => {
-                        claim(vote == Some(NodeId(from)), "the candidate's vote is durable");
-                        let end = disk.durable.last().map_or(Position::ZERO, |e| e.meta.position);
-                        // A candidate may have installed a committed base since it asked. It then has more than it
-                        // claims, and voters are stricter than necessary.
-                        let up_to_date = |at: &Position| (at.generation, at.index);
-                        claim(
-                            up_to_date(&end) >= up_to_date(last),
-                            "the log that it is asked for is durable",
+                        require(vote == Some(NodeId(from)), "the candidate's vote is durable");
+                        let last_durable = disk.durable.last().map_or(Position::ZERO, |e| e.meta.position);
+                        // A candidate may have installed a committed snapshot point since it requested votes. It then
+                        // has more than it claims, which only makes voters stricter than necessary.
+                        let up_to_date = |position: &Position| (position.generation, position.index);
+                        require(
+                            up_to_date(&last_durable) >= up_to_date(last),
+                            "the log that the candidate claims is durable",
                         );
                     }
                     AssertingMessage::VoteReply { granted, .. } => {
-                        claim(!granted || vote == Some(NodeId(to)), "the vote is durable");
+                        require(!granted || vote == Some(NodeId(to)), "the vote is durable");
                     }
                     AssertingMessage::AppendReply { generation, matched, .. } => {
-                        matches(*generation, *matched)
+                        check_matched(*generation, *matched)
                     }
                     AssertingMessage::HeartbeatReply { generation, matched, .. }
                         if *matched > Index::ZERO =>
                     {
-                        matches(*generation, *matched);
+                        check_matched(*generation, *matched);
                     }
-                    AssertingMessage::AppendRefused { .. } | AssertingMessage::HeartbeatReply { .. } => {}
+                    AssertingMessage::AppendRejected { .. } | AssertingMessage::HeartbeatReply { .. } => {}
                 }
             }
         }
     }
 }
 
-/// The definition: more than half of the voters, and of the outgoing ones if there are any.
-fn is_majority(of: &Configuration, holds: impl Fn(&NodeId) -> bool) -> bool {
-    let more_than_half = |half: &[NodeId]| 2 * half.iter().filter(|node| holds(node)).count() > half.len();
-    more_than_half(of.voters()) && (of.outgoing().is_empty() || more_than_half(of.outgoing()))
+/// Implements the definition of a majority: more than half of the voters, and of the outgoing voters if there are any.
+fn is_majority(configuration: &Configuration, is_counted: impl Fn(&NodeId) -> bool) -> bool {
+    let more_than_half =
+        |voters: &[NodeId]| 2 * voters.iter().filter(|node| is_counted(node)).count() > voters.len();
+    more_than_half(configuration.voters())
+        && (configuration.outgoing().is_empty() || more_than_half(configuration.outgoing()))
 }

@@ -1,64 +1,65 @@
-//! A small test world for replicas, which stands in for shards, disks, the network and clients.
+//! A small simulated cluster for testing replicas. It replaces the shards, the disks, the network and the clients.
 //!
-//! Each node's disk makes log steps durable when told to and loses the rest at a crash. The network holds
-//! packets until they are delivered or dropped. Every event ends with the [`checker::Checker`], which
-//! believes only the disks and the packets.
-#![allow(dead_code)] // each test binary uses its own half of this
+//! Each node's disk makes *log steps* (the writes that a replica emits) durable only on request, and loses the others
+//! in a crash. The network holds packets until they are delivered or dropped. After every event, the
+//! [`checker::Checker`] verifies the invariants, trusting only the disks and the packets.
+#![allow(dead_code)] // each test uses only a part of this module
 #![allow(unreachable_pub)]
 
-mod asks;
-mod canonical;
 pub mod checker;
 pub mod disk;
+mod driver;
+mod fingerprint;
+mod operations;
 mod partition;
-mod passing;
 mod repair;
 mod request;
 mod shard_heartbeats;
 mod show;
 
 use request::Waiter;
-pub use request::{Body, Outcome, Packet, Refusal};
-#[allow(unused_imports)] // each test binary uses its own half of this
+pub use request::{Body, Outcome, Packet, PendingRejection};
+#[allow(unused_imports)] // each test uses only a part of this module
 pub use show::show;
 
 use checker::Checker;
 use core::time::Duration;
-use disk::{Disk, DiskOp, Stored};
+use disk::{Disk, DiskOp, StoredEntry};
 use show::show_no_transfer;
 use std::collections::BTreeMap;
 use tidelog_consensus::{
-    AssertingMessage, Config, Configuration, Effects, Entries, FreeMessage, Input, LogOp, LogOpKind, Member,
-    Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, Replica,
+    AssertingMessage, Config, Configuration, Effects, Entries, ImmediateMessage, Input, LogOp, LogOpKind,
+    Member, Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Rejection, Replica,
 };
 use tidelog_types::{
-    At, Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, PartitionId, Position,
-    Ticket, WallMs,
+    Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, OffsetAndEpoch, PartitionId,
+    Position, Ticket, WallMs,
 };
 
-pub const ELECTION: Duration = Duration::from_millis(100);
-pub const HEARTBEAT: Duration = Duration::from_millis(10);
-pub const STALL: Duration = Duration::from_millis(200);
+pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
+pub const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug)]
 pub struct Node {
     pub replica: Option<Replica>,
     pub disk: Disk,
-    /// Messages that wait for their ticket. As in a shard, only these are checked again before they are sent. A message
-    /// that is sent in the step that created it must be correct without that check.
-    held: Vec<(Ticket, Outgoing<AssertingMessage>)>,
+    /// Messages that wait until their ticket is durable. As in a shard, only these are checked again before they are
+    /// sent. A message that is sent in the step that created it must be correct without that check.
+    deferred_messages: Vec<(Ticket, Outgoing<AssertingMessage>)>,
     /// A saved copy of the disk.
-    saved: Option<Disk>,
+    saved_disk: Option<Disk>,
     waiters: Vec<Waiter>,
-    lives: u64,
-    /// The error of the node's wall clock.
+    start_count: u64,
+    /// The skew of the node's wall clock.
     pub skew_ms: i64,
     /// The disk's state as the shard sees it.
     pub health: tidelog_consensus::DiskState,
     /// Whether the node is an initial member.
     initial_member: bool,
-    /// Whether the process runs. A node without a replica waits until a leader sends to one.
-    runs: bool,
+    /// Whether the process is running. A node without a replica waits until a leader sends a message to a new replica
+    /// on it.
+    is_running: bool,
 }
 
 impl Node {
@@ -66,57 +67,59 @@ impl Node {
         self.replica.as_ref().expect("the node is up")
     }
 
-    /// Whether its process runs.
-    pub fn runs(&self) -> bool {
-        self.runs
+    /// Whether the node's process is running.
+    pub fn is_running(&self) -> bool {
+        self.is_running
     }
 
-    /// Whether it has a replica of the partition, running or not.
-    pub fn holds(&self) -> bool {
+    /// Whether the node has a replica of the partition, running or not.
+    pub fn has_replica(&self) -> bool {
         !self.disk.removed && (self.initial_member || self.disk.added != Position::ZERO)
     }
 }
 
 /// Returns the contents of the configuration entries among `entries`.
-pub(crate) fn changes(entries: &[Stored]) -> Vec<(Index, Reconfiguration)> {
-    let of = |entry: &Stored| Some((entry.meta.position.index, entry.reconfiguration()?));
-    entries.iter().filter_map(of).collect()
+pub(crate) fn reconfigurations(entries: &[StoredEntry]) -> Vec<(Index, Reconfiguration)> {
+    let decode = |entry: &StoredEntry| Some((entry.meta.position.index, entry.reconfiguration()?));
+    entries.iter().filter_map(decode).collect()
 }
 
 /// The nodes, the network, the clients and the checker.
 #[derive(Clone, Debug)]
 pub struct World {
     pub nodes: BTreeMap<u64, Node>,
+    /// The packets in flight.
     pub wire: Vec<Packet>,
     pub now: Monotonic,
     pub checker: Checker,
     /// Outcomes of proposals, by payload.
     pub outcomes: BTreeMap<String, Outcome>,
-    /// Read requests: number to (least index to be reflected, answer).
+    /// Maps each read request's id to the lowest index that it must reflect, and its outcome.
     pub reads: BTreeMap<u64, (Index, Option<ReadOutcome>)>,
-    /// Refusals that wait until they are definite, by node and number.
-    refused: BTreeMap<(u64, u64), Refusal>,
-    refusals: u64,
+    /// Rejections that wait for the leader to confirm that they are final, by node and request id.
+    pending_rejections: BTreeMap<(u64, u64), PendingRejection>,
+    last_rejection_id: u64,
     /// The fence and the expected log end for the next proposed append.
-    pub conditions: (Option<Fence>, Option<At>),
+    pub next_conditions: (Option<Fence>, Option<OffsetAndEpoch>),
     /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,
-    /// Most entries put into one append.
-    pub fit_max: u64,
-    initial: Configuration,
-    /// The outcome of the last planned transfer that was asked for or aborted.
-    pub transferred: String,
-    /// Leaders that refuse appends for the sake of a transfer: their generation, and the first such refusal.
-    blocked: BTreeMap<u64, (Generation, Monotonic)>,
+    /// The maximum number of entries in one append message.
+    pub append_entries_max: u64,
+    initial_configuration: Configuration,
+    /// The outcome of the last planned leadership transfer that was requested or aborted.
+    pub transfer_outcome: String,
+    /// The leaders that reject appends because of a leadership transfer, each with its generation and the time of the
+    /// first such rejection.
+    blocked_by_transfer: BTreeMap<u64, (Generation, Monotonic)>,
     seed: u64,
     /// The current event, for failure messages.
     pub event: String,
-    /// Whether answers to shard heartbeats carry lease promises.
+    /// Whether the responses to shard heartbeats carry lease promises.
     pub lease_promises: bool,
 }
 
-fn packet(from: u64, own: Position, to: Member, message: Body, entries: Vec<Stored>) -> Packet {
-    Packet { from, to: to.node.0, numbers: (own, to.added), message, entries, base: None }
+fn packet(from: u64, sender_added: Position, to: Member, message: Body, entries: Vec<StoredEntry>) -> Packet {
+    Packet { from, to: to.node.0, added: (sender_added, to.added_at), message, entries, snapshot_point: None }
 }
 
 fn millis(d: Duration) -> u64 {
@@ -137,14 +140,14 @@ impl World {
             checker: Checker::new(voters, spares),
             outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
-            refused: BTreeMap::new(),
-            refusals: 1 << 32,
-            conditions: (None, None),
+            pending_rejections: BTreeMap::new(),
+            last_rejection_id: 1 << 32,
+            next_conditions: (None, None),
             session_expiry: Duration::from_secs(3600),
-            fit_max: u64::MAX,
-            initial: Configuration::new((1..=voters).map(NodeId).collect()),
-            transferred: String::new(),
-            blocked: BTreeMap::new(),
+            append_entries_max: u64::MAX,
+            initial_configuration: Configuration::new((1..=voters).map(NodeId).collect()),
+            transfer_outcome: String::new(),
+            blocked_by_transfer: BTreeMap::new(),
             seed,
             event: String::new(),
             lease_promises: false,
@@ -152,15 +155,15 @@ impl World {
         for id in 1..=voters + spares {
             let node = Node {
                 replica: None,
-                disk: Disk::of(id),
-                held: Vec::new(),
-                saved: None,
+                disk: Disk::new(id),
+                deferred_messages: Vec::new(),
+                saved_disk: None,
                 waiters: Vec::new(),
-                lives: 0,
+                start_count: 0,
                 skew_ms: 0,
                 health: tidelog_consensus::DiskState::default(),
                 initial_member: id <= voters,
-                runs: false,
+                is_running: false,
             };
             world.nodes.insert(id, node);
         }
@@ -187,11 +190,11 @@ impl World {
     }
 
     pub fn clock(&self, id: u64) -> Clock {
-        let truth = 1_700_000_000_000 + self.now.0 / 1_000_000;
-        Clock { now: self.now, wall: WallMs(truth.saturating_add_signed(self.node(id).skew_ms)) }
+        let true_time_ms = 1_700_000_000_000 + self.now.0 / 1_000_000;
+        Clock { now: self.now, wall: WallMs(true_time_ms.saturating_add_signed(self.node(id).skew_ms)) }
     }
 
-    pub fn wait(&mut self, d: Duration) {
+    pub fn advance_time(&mut self, d: Duration) {
         self.now = self.now.after(d);
     }
 
@@ -201,81 +204,82 @@ impl World {
         leaders.max_by_key(|(_, n)| n.replica().generation()).map(|(id, _)| *id)
     }
 
-    /// Stops a node. `survives`: how many of the unreported steps reached its disk all the same.
-    pub fn crash(&mut self, id: u64, survives: usize) {
+    /// Crashes a node. `surviving_steps` is the number of pending log steps that reach its disk anyway, without being
+    /// reported.
+    pub fn crash(&mut self, id: u64, surviving_steps: usize) {
         let node = self.nodes.get_mut(&id).unwrap();
-        node.runs = false;
+        node.is_running = false;
         node.replica = None;
-        node.held.clear();
-        let lost = node.waiters.drain(..).map(|w| w.request).collect::<Vec<_>>();
-        node.disk.crash(survives, &mut |disk| self.checker.disk_moved(id, disk));
-        for request in lost {
+        node.deferred_messages.clear();
+        let lost_requests = node.waiters.drain(..).map(|w| w.request).collect::<Vec<_>>();
+        node.disk.crash(surviving_steps, &mut |disk| self.checker.on_durable(id, disk));
+        for request in lost_requests {
             self.outcomes.insert(request, Outcome::Unknown);
         }
-        for (_, refusal) in self.refused.extract_if((id, 0)..=(id, u64::MAX), |_, _| true) {
-            self.outcomes.insert(refusal.name, Outcome::Unknown);
+        for (_, rejection) in self.pending_rejections.extract_if((id, 0)..=(id, u64::MAX), |_, _| true) {
+            self.outcomes.insert(rejection.name, Outcome::Unknown);
         }
-        self.checker.life_ended(id);
+        self.checker.on_crash(id);
     }
 
     /// Saves a copy of a node's disk.
-    pub fn save(&mut self, id: u64) {
+    pub fn save_disk(&mut self, id: u64) {
         let node = self.node_mut(id);
-        node.saved = Some(node.disk.clone());
+        node.saved_disk = Some(node.disk.clone());
     }
 
     /// Stops a node, and restores its saved disk.
     pub fn roll_back(&mut self, id: u64) -> bool {
         self.crash(id, 0);
         let node = self.nodes.get_mut(&id).unwrap();
-        let Some(saved) = node.saved.clone() else { return false };
+        let Some(saved) = node.saved_disk.clone() else { return false };
         node.disk = saved;
         node.disk.crash(0, &mut |_| {});
-        self.checker.rolled_back(id, &node.disk);
+        self.checker.on_rollback(id, &node.disk);
         true
     }
 
     /// Starts a node from its disk.
     pub fn start(&mut self, id: u64) {
         let clock = self.clock(id);
-        let initial = self.initial.clone();
-        let spares = self.nodes.len() > initial.voters().len();
+        let initial = self.initial_configuration.clone();
+        let has_spares = self.nodes.len() > initial.voters().len();
         let node = self.nodes.get_mut(&id).unwrap();
-        node.runs = true;
-        if !node.holds() {
+        node.is_running = true;
+        if !node.has_replica() {
             return;
         }
-        // A log that begins at a snapshot has nothing for a new member.
-        let restored = node.disk.restored(node.lives % 2 == 1 && !spares);
-        restored.check().expect("what was written is one log");
-        node.lives += 1;
+        // A log that starts at a snapshot has no entries to send to a new member.
+        let restored = node.disk.restored(node.start_count % 2 == 1 && !has_spares);
+        restored.check().expect("the written steps form a consistent log");
+        node.start_count += 1;
         let config = Config {
             node: NodeId(id),
             partition: PartitionId(7),
             configuration: initial,
-            election_timeout: ELECTION,
-            stall_timeout: STALL,
-            heartbeat: HEARTBEAT,
+            election_timeout: ELECTION_TIMEOUT,
+            stall_timeout: STALL_TIMEOUT,
+            heartbeat: HEARTBEAT_INTERVAL,
             in_flight_messages_max: 4,
             in_flight_bytes_max: 4096,
             uncommitted_entries_max: 64,
             uncommitted_bytes_max: 1 << 20,
             session_expiry: self.session_expiry,
-            fences_kept: 1024,
-            seed: self.seed.wrapping_mul(31).wrapping_add(node.lives),
+            retained_fences_max: 1024,
+            seed: self.seed.wrapping_mul(31).wrapping_add(node.start_count),
         };
         let replica = node.replica.insert(Replica::new(config, restored, clock));
         if self.lease_promises {
             replica.observe(clock.now, Observation::EarlierLeasePromises);
         }
-        self.checker.look(id, self.nodes[&id].replica(), &self.nodes[&id].disk, &self.event);
+        self.checker.check_node(id, self.nodes[&id].replica(), &self.nodes[&id].disk, &self.event);
     }
 
-    /// Gives a node an input and carries out what it asks for.
+    /// Passes an input to a node's replica, and applies the resulting effects.
     fn input<T>(
         &mut self,
         id: u64,
-        entries: &[Stored],
+        entries: &[StoredEntry],
         f: impl FnOnce(&mut Replica, Clock, &mut Effects) -> T,
     ) -> Option<T> {
         let clock = self.clock(id);
@@ -286,131 +290,151 @@ impl World {
             replica.environment_mut().disk = node.health;
             f(replica, clock, &mut effects)
         };
-        self.carry_out(id, entries, effects);
+        self.apply_effects(id, entries, effects);
         self.check_leases(id);
         Some(result)
     }
 
-    fn carry_out(&mut self, id: u64, entries: &[Stored], effects: Effects) {
+    fn apply_effects(&mut self, id: u64, entries: &[StoredEntry], effects: Effects) {
         let node = self.nodes.get_mut(&id).unwrap();
-        let leads = node.replica().is_leader().then(|| node.replica().generation());
-        if let Some((generation, _)) = self.blocked.get(&id)
-            && (effects.transfer_aborted.is_some() || leads != Some(*generation))
+        let leader_generation = node.replica().is_leader().then(|| node.replica().generation());
+        if let Some((generation, _)) = self.blocked_by_transfer.get(&id)
+            && (effects.transfer_aborted.is_some() || leader_generation != Some(*generation))
         {
-            self.blocked.remove(&id);
+            self.blocked_by_transfer.remove(&id);
         }
-        let makes = |op: &LogOp| matches!(op.kind, LogOpKind::Append { .. } | LogOpKind::Make(_));
+        let creates_entry =
+            |op: &LogOp| matches!(op.kind, LogOpKind::Append { .. } | LogOpKind::AppendControl(_));
         assert!(
-            !self.blocked.contains_key(&id) || !effects.append.iter().any(makes),
-            "invariant 28, {}: leader {id} refuses appends for a transfer, and makes an entry",
+            !self.blocked_by_transfer.contains_key(&id) || !effects.log_ops.iter().any(creates_entry),
+            "invariant 28, {}: leader {id} rejects appends for a transfer, but creates an entry",
             self.event
         );
-        for op in effects.append {
+        for op in effects.log_ops {
             let op_kind = match op.kind {
                 LogOpKind::Append { first, last } | LogOpKind::Repair { first, last } => {
-                    let these = entries.iter().filter(|e| (first..=last).contains(&e.meta.position.index));
-                    let these: Vec<Stored> = these.cloned().collect();
-                    assert_eq!(these.len() as u64, last.0 - first.0 + 1, "the bytes are at hand");
+                    let selected = entries.iter().filter(|e| (first..=last).contains(&e.meta.position.index));
+                    let selected: Vec<StoredEntry> = selected.cloned().collect();
+                    assert_eq!(
+                        selected.len() as u64,
+                        last.0 - first.0 + 1,
+                        "the entries to write were supplied"
+                    );
                     match op.kind {
-                        LogOpKind::Append { .. } => DiskOp::Append(these),
-                        _ => DiskOp::Repair(these),
+                        LogOpKind::Append { .. } => DiskOp::Append(selected),
+                        _ => DiskOp::Repair(selected),
                     }
                 }
-                LogOpKind::Make(meta) => {
+                LogOpKind::AppendControl(meta) => {
                     let payload = match meta.control {
                         Control::LogStart { index, .. } => format!("start{index}"),
                         _ => format!("{:?}", meta.kind).to_lowercase(),
                     };
-                    DiskOp::Append(vec![Stored::plain(*meta, &payload)])
+                    DiskOp::Append(vec![StoredEntry::new(*meta, &payload)])
                 }
-                LogOpKind::Configure { entry, payload } => {
+                LogOpKind::AppendConfiguration { entry, payload } => {
                     let entry = *entry;
-                    let content = Reconfiguration::decode(&payload).expect("what was encoded");
+                    let content =
+                        Reconfiguration::decode(&payload).expect("the payload is a valid configuration");
                     let name = disk::name(&content.configuration);
-                    DiskOp::Append(vec![Stored { meta: entry, payload: name, change: payload }])
+                    DiskOp::Append(vec![StoredEntry { meta: entry, payload: name, change: payload }])
                 }
                 LogOpKind::SnapshotMark { covered } => {
-                    let base =
-                        node.replica().snapshot_meta_at(covered.index).expect("told when it was taken");
-                    DiskOp::SnapshotMark(covered, base.encode())
+                    let encoded = node
+                        .replica()
+                        .snapshot_meta_at(covered.index)
+                        .expect("the metadata was available when the snapshot was taken");
+                    DiskOp::SnapshotMark(covered, encoded.encode())
                 }
                 LogOpKind::LowWater { first } => DiskOp::LowWater(first),
-                LogOpKind::Base { start, keeps, snapshot, base } => {
+                LogOpKind::SnapshotPoint {
+                    start,
+                    retains_suffix: keeps,
+                    has_snapshot: snapshot,
+                    encoded,
+                } => {
                     let prefix = self.checker.prefix(start);
                     if !keeps {
-                        self.checker.replaced(id, &prefix, &node.disk, &self.event);
+                        self.checker.check_log_replacement(id, &prefix, &node.disk, &self.event);
                     }
-                    DiskOp::Base { start, keeps, snapshot, base, prefix }
+                    DiskOp::SnapshotPoint {
+                        start,
+                        retains_entries: keeps,
+                        is_snapshot: snapshot,
+                        encoded,
+                        prefix,
+                    }
                 }
                 LogOpKind::HardState { generation, vote } => DiskOp::HardState(generation, vote),
                 LogOpKind::Truncate { keep } => {
-                    self.checker.truncate(id, keep, &node.disk, &self.event);
+                    self.checker.check_truncation(id, keep, &node.disk, &self.event);
                     DiskOp::Truncate(keep)
                 }
             };
-            node.disk.order(op.ticket, op_kind);
-            self.checker.appended(id, &node.disk, &self.event);
+            node.disk.submit(op.ticket, op_kind);
+            self.checker.on_log_step(id, &node.disk, &self.event);
         }
-        self.checker.look(id, node.replica(), &node.disk, &self.event);
-        let own = node.replica().member().added;
-        let mut asked_to_stand = Vec::new();
+        self.checker.check_node(id, node.replica(), &node.disk, &self.event);
+        let sender_added = node.replica().member().added_at;
+        let mut transfer_targets = Vec::new();
         for Outgoing { to, message } in effects.send_now {
-            if matches!(message, FreeMessage::TransferLeadership { transfer: 1.., .. }) {
-                asked_to_stand.push(to.node.0);
+            if matches!(message, ImmediateMessage::TransferLeadership { transfer: 1.., .. }) {
+                transfer_targets.push(to.node.0);
             }
-            let message = Message::Free(message).into();
-            let packet = packet(id, own, to, message, Vec::new());
-            self.checker.sent(&packet, &node.disk, &self.event);
+            let message = Message::Immediate(message).into();
+            let packet = packet(id, sender_added, to, message, Vec::new());
+            self.checker.check_packet(&packet, &node.disk, &self.event);
             self.wire.push(packet);
         }
         for (ticket, Outgoing { to, message }) in effects.send_when_durable {
-            if ticket > node.disk.reported {
-                node.held.push((ticket, Outgoing { to, message }));
+            if ticket > node.disk.durable_ticket {
+                node.deferred_messages.push((ticket, Outgoing { to, message }));
                 continue;
             }
             let message = Message::Asserting(message).into();
-            let packet = packet(id, own, to, message, Vec::new());
-            self.checker.sent(&packet, &node.disk, &self.event);
+            let packet = packet(id, sender_added, to, message, Vec::new());
+            self.checker.check_packet(&packet, &node.disk, &self.event);
             self.wire.push(packet);
         }
         if let Some(mark) = effects.committed {
             node.disk.high_water = node.disk.high_water.max(mark);
-            let done: Vec<Waiter> = node.waiters.extract_if(.., |w| w.at <= mark).collect();
-            for waiter in done {
-                let entry = node.disk.entry(waiter.at).expect("committed entries are in the log");
-                let same = entry.meta.position.generation == waiter.generation;
-                assert!(same, "{}: a waiter's entry was replaced under it", self.event);
-                self.checker.acked(waiter.at, entry);
-                self.outcomes.insert(waiter.request, Outcome::Acked(waiter.at));
+            let committed: Vec<Waiter> = node.waiters.extract_if(.., |w| w.index <= mark).collect();
+            for waiter in committed {
+                let entry = node.disk.entry(waiter.index).expect("committed entries are in the log");
+                let is_same_entry = entry.meta.position.generation == waiter.generation;
+                assert!(is_same_entry, "{}: the entry of a waiting request was replaced", self.event);
+                self.checker.on_acked(waiter.index, entry);
+                self.outcomes.insert(waiter.request, Outcome::Acked(waiter.index));
             }
         }
-        for (request, answer) in effects.reads {
-            if let Some(refusal) = self.refused.remove(&(id, request)) {
-                let outcome = match answer {
+        for (request, read_outcome) in effects.reads {
+            if let Some(rejection) = self.pending_rejections.remove(&(id, request)) {
+                let outcome = match read_outcome {
                     ReadOutcome::At(_) => {
-                        self.checker.refused(&refusal, &self.event);
-                        Outcome::Refused(refusal.refused)
+                        self.checker.check_rejection(&rejection, &self.event);
+                        Outcome::Rejected(rejection.reason)
                     }
-                    ReadOutcome::NotLeader => Outcome::Refused(Refused::NotLeader { hint: None }),
+                    ReadOutcome::NotLeader => Outcome::Rejected(Rejection::NotLeader { hint: None }),
                 };
-                self.outcomes.insert(refusal.name, outcome);
+                self.outcomes.insert(rejection.name, outcome);
                 continue;
             }
-            let (floor, answered) = self.reads.get_mut(&request).expect("answers have requests");
-            assert!(answered.is_none(), "{}: read {request} answered twice", self.event);
-            if let ReadOutcome::At(index) = answer {
-                let mark = node.replica().marks().high_water;
+            let (min_index, recorded_outcome) =
+                self.reads.get_mut(&request).expect("every read outcome has a request");
+            assert!(recorded_outcome.is_none(), "{}: read {request} answered twice", self.event);
+            if let ReadOutcome::At(index) = read_outcome {
+                let mark = node.replica().watermarks().high_water;
                 assert!(index <= mark, "{}: read {request} at {index}, mark {mark}", self.event);
                 assert!(
-                    index >= *floor,
-                    "invariant 14, {}: read {request} at {index}, below {floor}",
+                    index >= *min_index,
+                    "invariant 14, {}: read {request} at {index}, below {min_index}",
                     self.event
                 );
             }
-            *answered = Some(answer);
+            *recorded_outcome = Some(read_outcome);
         }
-        if let Some(why) = effects.transfer_aborted {
-            self.transferred = format!("aborted {}", show_no_transfer(&why));
+        if let Some(reason) = effects.transfer_aborted {
+            self.transfer_outcome = format!("aborted {}", show_no_transfer(&reason));
         }
         if effects.deposed.is_some() {
             for waiter in node.waiters.drain(..) {
@@ -419,56 +443,56 @@ impl World {
         }
         if node.replica().status().removed {
             assert!(node.waiters.is_empty(), "a leader steps down before it leaves");
-            return self.reset(id, None);
+            return self.reset_replica(id, None);
         }
-        for to in asked_to_stand {
-            let (log, theirs) = (self.node(id).disk.log(), &self.node(to).disk.durable);
+        for to in transfer_targets {
+            let (log, target_log) = (self.node(id).disk.log(), &self.node(to).disk.durable);
             assert!(
-                theirs.len() >= log.len() && theirs[..log.len()] == *log,
-                "invariant 28, {}: leader {id} asks node {to} to stand, which does not have its whole log",
+                target_log.len() >= log.len() && target_log[..log.len()] == *log,
+                "invariant 28, {}: leader {id} asks node {to} to campaign, but that node is missing entries",
                 self.event
             );
         }
-        self.pump(id);
+        self.send_pending(id);
     }
 
     /// Replaces a node's replica by a new one, or removes it.
-    fn reset(&mut self, id: u64, added: Option<Position>) {
+    fn reset_replica(&mut self, id: u64, added: Option<Position>) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.replica = None;
-        node.held.clear();
+        node.deferred_messages.clear();
         for waiter in node.waiters.drain(..) {
             self.outcomes.insert(waiter.request, Outcome::Unknown);
         }
-        for (_, refusal) in self.refused.extract_if((id, 0)..=(id, u64::MAX), |_, _| true) {
-            self.outcomes.insert(refusal.name, Outcome::Unknown);
+        for (_, rejection) in self.pending_rejections.extract_if((id, 0)..=(id, u64::MAX), |_, _| true) {
+            self.outcomes.insert(rejection.name, Outcome::Unknown);
         }
         node.disk.reset(added);
-        self.checker.reset(id, &node.disk);
+        self.checker.on_replica_reset(id, &node.disk);
         if added.is_some() {
             self.start(id);
         }
     }
 
     /// Sends all messages that the node may send now.
-    fn pump(&mut self, id: u64) {
+    fn send_pending(&mut self, id: u64) {
         let clock = self.clock(id);
-        let fit_max = self.fit_max;
+        let append_entries_max = self.append_entries_max;
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = &mut node.replica else { return };
-        let own = replica.member().added;
+        let sender_added = replica.member().added_at;
         if let Some(Outgoing { to, message }) = replica.take_read_index_request(clock) {
-            let packet = packet(id, own, to, Message::Free(message).into(), Vec::new());
-            self.checker.sent(&packet, &node.disk, &self.event);
+            let packet = packet(id, sender_added, to, Message::Immediate(message).into(), Vec::new());
+            self.checker.check_packet(&packet, &node.disk, &self.event);
             self.wire.push(packet);
         }
         for peer in replica.peers().to_vec() {
             let mut fit = |first: Index, last: Index, budget: u64| {
-                let end = Index(last.0.min(first.0.saturating_add(fit_max - 1)));
+                let end = Index(last.0.min(first.0.saturating_add(append_entries_max - 1)));
                 let mut bytes = 0;
-                let mut fits = first;
+                let mut last_fitting = first;
                 for i in first.0..=end.0 {
-                    if node.disk.is_damaged(Index(i)) {
+                    if node.disk.is_corrupt(Index(i)) {
                         if i == first.0 {
                             return None;
                         }
@@ -479,15 +503,15 @@ impl World {
                         break;
                     }
                     bytes += size;
-                    fits = Index(i);
+                    last_fitting = Index(i);
                 }
-                Some((fits, bytes))
+                Some((last_fitting, bytes))
             };
-            if let Some((message, base)) = replica.take_base(clock, peer, || true) {
+            if let Some((message, snapshot_point)) = replica.take_snapshot_point(clock, peer, || true) {
                 let to = replica.configuration().member(peer).expect("a peer is a member");
-                let mut packet = packet(id, own, to, Message::Free(message).into(), Vec::new());
-                packet.base = base;
-                self.checker.sent(&packet, &node.disk, &self.event);
+                let mut packet = packet(id, sender_added, to, Message::Immediate(message).into(), Vec::new());
+                packet.snapshot_point = snapshot_point;
+                self.checker.check_packet(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
             while let Some(append) = replica.take_append(clock, peer, &mut fit) {
@@ -495,44 +519,44 @@ impl World {
                 let entries = (first..first + append.count)
                     .map(|i| node.disk.entry(Index(i)).unwrap().clone())
                     .collect();
-                let message = Message::Free(FreeMessage::Append(append)).into();
+                let message = Message::Immediate(ImmediateMessage::Append(append)).into();
                 let to = replica.configuration().member(peer).expect("a peer is a member");
-                let packet = packet(id, own, to, message, entries);
-                self.checker.sent(&packet, &node.disk, &self.event);
+                let packet = packet(id, sender_added, to, message, entries);
+                self.checker.check_packet(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
         }
-        let reported = node.disk.reported;
-        let mut left = Vec::new();
-        for (ticket, outgoing) in node.held.drain(..) {
-            if ticket > reported {
-                left.push((ticket, outgoing));
+        let durable_ticket = node.disk.durable_ticket;
+        let mut still_deferred = Vec::new();
+        for (ticket, outgoing) in node.deferred_messages.drain(..) {
+            if ticket > durable_ticket {
+                still_deferred.push((ticket, outgoing));
             } else if replica.release(&outgoing.message) {
                 let message = Message::Asserting(outgoing.message).into();
-                let packet = packet(id, own, outgoing.to, message, Vec::new());
-                self.checker.sent(&packet, &node.disk, &self.event);
+                let packet = packet(id, sender_added, outgoing.to, message, Vec::new());
+                self.checker.check_packet(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
         }
-        node.held = left;
+        node.deferred_messages = still_deferred;
     }
 
     pub fn deliver(&mut self, packet: Packet) {
         let metas: Vec<EntryMeta> = packet.entries.iter().map(|e| e.meta).collect();
-        let Packet { from, to, numbers, message, entries, base } = packet;
+        let Packet { from, to, added, message, entries, snapshot_point } = packet;
         let node = self.node(to);
-        let leads = matches!(
+        let is_from_leader = matches!(
             &message,
-            Body::Raft(Message::Free(FreeMessage::Append(_) | FreeMessage::Heartbeat { .. }))
+            Body::Raft(Message::Immediate(ImmediateMessage::Append(_) | ImmediateMessage::Heartbeat { .. }))
         );
-        if node.runs && leads && numbers.1 > node.disk.added {
-            self.reset(to, Some(numbers.1));
+        if node.is_running && is_from_leader && added.1 > node.disk.added {
+            self.reset_replica(to, Some(added.1));
         }
         let node = self.node(to);
-        if !node.holds() || node.disk.added != numbers.1 {
-            // For another replica of that node.
-            if node.holds() && numbers.1 < node.disk.added {
-                let from = Member { node: NodeId(from), added: numbers.0 };
+        if !node.has_replica() || node.disk.added != added.1 {
+            // The packet is addressed to another replica on that node.
+            if node.has_replica() && added.1 < node.disk.added {
+                let from = Member { node: NodeId(from), added_at: added.0 };
                 self.input(to, &[], |replica, clock, effects| {
                     replica.handle(clock, Input::Misaddressed(from), effects)
                 });
@@ -542,22 +566,22 @@ impl World {
         let message = match message {
             Body::Raft(message) => message,
             Body::Repair(repair) => {
-                return self.deliver_repair(from, to, numbers, repair, (&entries, base.as_ref()));
+                return self.deliver_repair(from, to, added, repair, (&entries, snapshot_point.as_ref()));
             }
         };
-        let changes = changes(&entries);
-        let came = Entries { metas: &metas, changes: &changes, base: base.as_ref() };
-        let from = Member { node: NodeId(from), added: numbers.0 };
+        let changes = reconfigurations(&entries);
+        let received = Entries { metas: &metas, changes: &changes, snapshot_point: snapshot_point.as_ref() };
+        let from = Member { node: NodeId(from), added_at: added.0 };
         self.input(to, &entries, |replica, clock, effects| {
             replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
-            replica.step(clock, from, message, came, effects);
+            replica.step(clock, from, message, received, effects);
         });
     }
 
-    /// Stops a node in the middle of a write: see [`Disk::crash_suspect`].
+    /// Crashes a node in the middle of a write. See [`Disk::crash_suspect`].
     pub fn crash_suspect(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).unwrap();
-        node.disk.crash_suspect(&mut |disk| self.checker.disk_moved(id, disk));
+        node.disk.crash_suspect(&mut |disk| self.checker.on_durable(id, disk));
         self.crash(id, 0);
     }
 
@@ -565,11 +589,11 @@ impl World {
         self.input(id, &[], Replica::tick);
     }
 
-    pub fn paused(&mut self, id: u64) {
+    pub fn report_pause(&mut self, id: u64) {
         self.input(id, &[], |replica, clock, _| replica.observe(clock.now, Observation::Paused));
     }
 
-    pub fn channel(&mut self, id: u64, peer: u64, up: bool) {
+    pub fn set_channel(&mut self, id: u64, peer: u64, up: bool) {
         self.input(id, &[], |replica, clock, _| {
             if up {
                 replica.observe(clock.now, Observation::ChannelUp(NodeId(peer)))
@@ -579,27 +603,29 @@ impl World {
         });
     }
 
-    /// The disk of `id` makes the next `steps` log steps durable and reports the last.
-    pub fn durable(&mut self, id: u64, steps: usize) -> bool {
+    /// Makes the next `steps` log steps of node `id` durable, and reports the last one to the replica. Returns false if
+    /// none was pending.
+    pub fn make_durable(&mut self, id: u64, steps: usize) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
-        let mut done = false;
+        let mut made_progress = false;
         for _ in 0..steps {
             if !node.disk.make_durable() {
                 break;
             }
-            done = true;
-            self.checker.disk_moved(id, &node.disk);
-            node.disk.healed.clear();
+            made_progress = true;
+            self.checker.on_durable(id, &node.disk);
+            node.disk.repaired.clear();
         }
-        let reported = node.disk.reported;
-        if done {
-            self.input(id, &[], |replica, clock, effects| replica.durable(clock, reported, effects));
+        let durable_ticket = node.disk.durable_ticket;
+        if made_progress {
+            self.input(id, &[], |replica, clock, effects| replica.on_durable(clock, durable_ticket, effects));
         }
-        done
+        made_progress
     }
 }
 
-/// The last index that may be applied: committed, durable on this node too, and nothing before it damaged.
-pub(crate) fn applicable(marks: tidelog_consensus::Marks) -> tidelog_types::Index {
-    marks.high_water.min(marks.durable).min(marks.whole)
+/// Returns the last index that may be applied: it is committed and durable on this node, and no entry before it is
+/// corrupt.
+pub(crate) fn last_applicable(marks: tidelog_consensus::Watermarks) -> tidelog_types::Index {
+    marks.high_water.min(marks.durable).min(marks.intact)
 }

@@ -1,7 +1,7 @@
-//! A model of the partition's state, written from the rules and sharing no code with the crate.
+//! A reference model of the partition's state, written from the specification and sharing no code with the crate.
 
 use std::collections::BTreeMap;
-use tidelog_consensus::{Refused, Replica};
+use tidelog_consensus::{Rejection, Replica};
 use tidelog_types::{
     Control, CursorName, EntryMeta, Fence, Index, LogSettings, Offset, RecordKind, ReplicatedMs,
 };
@@ -31,20 +31,21 @@ impl Model {
 
 /// The states after 0, 1, 2, ... committed entries.
 #[derive(Clone, Debug)]
-pub struct Models(Vec<Model>);
+pub struct ModelHistory(Vec<Model>);
 
-impl Default for Models {
-    fn default() -> Models {
-        Models(vec![Model::default()])
+impl Default for ModelHistory {
+    fn default() -> ModelHistory {
+        ModelHistory(vec![Model::default()])
     }
 }
 
-impl Models {
-    fn from(&self, index: Index) -> &[Model] {
+impl ModelHistory {
+    fn states_from(&self, index: Index) -> &[Model] {
         &self.0[usize::try_from(index.0).unwrap()..]
     }
 
-    /// Checks a committed entry against the entries before it, unless that was done.
+    /// Checks a committed entry against the entries before it and records the new state, unless the entry was already
+    /// checked.
     pub fn commit(&mut self, entry: &EntryMeta, event: &str) {
         if entry.position.index.0 < self.0.len() as u64 {
             return;
@@ -57,16 +58,16 @@ impl Models {
                 next.sealed.is_none()
                     && next.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
             }
-            Control::TakeOver { token, .. } => next.writer.replace(token) < Some(token),
+            Control::AcquireWriter { token, .. } => next.writer.replace(token) < Some(token),
             Control::LogStart { index, offset } => {
-                let is_free = next.cursors.values().all(|(held, _)| offset <= *held);
-                let keeps_records = self.from(index.prev())[0].end <= offset;
-                let before = std::mem::replace(&mut next.start, offset);
-                is_free && keeps_records && (before..=next.end).contains(&offset)
+                let is_not_held = next.cursors.values().all(|(cursor_offset, _)| offset <= *cursor_offset);
+                let retains_records = self.states_from(index.prev())[0].end <= offset;
+                let previous = std::mem::replace(&mut next.start, offset);
+                is_not_held && retains_records && (previous..=next.end).contains(&offset)
             }
             Control::Seal => next.sealed.replace(next.end).is_none(),
             Control::Settings { version, settings } => {
-                next.settings.replace((version, settings)).is_none_or(|(before, _)| before < version)
+                next.settings.replace((version, settings)).is_none_or(|(previous, _)| previous < version)
             }
             Control::Cursor { name, offset, expiry_ms, .. } => {
                 let name = name.unpack();
@@ -83,27 +84,29 @@ impl Models {
         self.0.push(next);
     }
 
-    /// Checks the committed end and state of a replica. After a base, its state may be that of a later entry.
+    /// Checks the committed end offset and state of a replica. After installing a snapshot point, the replica's state
+    /// may be that of a later entry.
     pub fn check(&self, replica: &Replica, may_be_ahead: bool, event: &str) {
-        let (models, log, marks) = (self.from(replica.marks().high_water), replica.log(), replica.marks());
+        let (models, log, marks) =
+            (self.states_from(replica.watermarks().high_water), replica.log(), replica.watermarks());
         let is_known = log.unknown_from(Index(1)).is_none_or(|first| first > marks.high_water);
         let end = replica.end_offset();
         let is_exact = end == models[0].end || end < models[0].end && (may_be_ahead || !is_known);
-        assert!(is_exact, "{event}: a replica ends at {end}, not as {:?}", models[0]);
+        assert!(is_exact, "{event}: a replica ends at {end}, but the model is {:?}", models[0]);
         let candidates = if may_be_ahead { models } else { &models[..1] };
-        let fits = !is_known || candidates.iter().any(|model| model.matches_replica(replica));
-        assert!(fits, "{event}: a replica has {:?}, not {:?}", replica.state(), models[0]);
+        let is_match = !is_known || candidates.iter().any(|model| model.matches_replica(replica));
+        assert!(is_match, "{event}: a replica has {:?}, not {:?}", replica.state(), models[0]);
     }
 
-    /// Whether a confirmed refusal is true of the log up to `last`.
-    pub fn justify(&self, refused: Refused, last: Index) -> bool {
-        let model = &self.from(last)[0];
-        match refused {
-            Refused::Mismatch { end } | Refused::BeyondEnd { end } => model.end == end,
-            Refused::Sealed { end } => model.sealed == Some(end),
-            Refused::BelowStart { start } => model.start == start,
-            Refused::HeldByCursor { name, offset } => {
-                model.cursors.get(&name).is_some_and(|held| held.0 == offset)
+    /// Whether a confirmed rejection is justified by the log up to `last`.
+    pub fn justifies(&self, rejection: Rejection, last: Index) -> bool {
+        let model = &self.states_from(last)[0];
+        match rejection {
+            Rejection::Mismatch { end } | Rejection::BeyondEnd { end } => model.end == end,
+            Rejection::Sealed { end } => model.sealed == Some(end),
+            Rejection::BelowStart { start } => model.start == start,
+            Rejection::HeldByCursor { name, offset } => {
+                model.cursors.get(&name).is_some_and(|cursor| cursor.0 == offset)
             }
             _ => true,
         }
@@ -111,6 +114,6 @@ impl Models {
 
     /// The writer's token after the entry `last`.
     pub fn writer(&self, last: Index) -> Option<u64> {
-        self.from(last)[0].writer
+        self.states_from(last)[0].writer
     }
 }

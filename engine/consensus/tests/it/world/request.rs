@@ -1,15 +1,15 @@
-//! Packets in flight, and clients' requests with their outcomes.
+//! The packets in flight, and client requests with their outcomes.
 
-use super::disk::Stored;
-use tidelog_consensus::{Base, Message, Refused, RepairMessage};
+use super::disk::StoredEntry;
+use tidelog_consensus::{Message, Rejection, RepairMessage, SnapshotPoint};
 use tidelog_types::{Fence, Generation, Index, Position, SessionRef};
 
 /// A message between nodes.
 #[derive(Clone, Debug)]
 pub enum Body {
-    /// To the replica.
+    /// A message for the replica.
     Raft(Message),
-    /// To the shard, which has the entries' bytes.
+    /// A message for the shard, which has the bytes of the entries.
     Repair(RepairMessage),
 }
 
@@ -19,43 +19,43 @@ impl From<Message> for Body {
     }
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub struct Packet {
     pub from: u64,
     pub to: u64,
-    /// The entries that added the two replicas ([`tidelog_consensus::Member::added`]).
-    pub numbers: (Position, Position),
+    /// The entries that added the sending and the receiving replica ([`tidelog_consensus::Member::added_at`]).
+    pub added: (Position, Position),
     pub message: Body,
-    pub entries: Vec<Stored>,
-    pub base: Option<Base>,
+    pub entries: Vec<StoredEntry>,
+    pub snapshot_point: Option<SnapshotPoint>,
 }
 
-/// How a client's request ended.
+/// The outcome of a client's request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Waiting,
     Acked(Index),
     Unknown,
-    Refused(Refused),
+    Rejected(Rejection),
 }
 
-/// A refusal of a request, on its way to the client.
+/// The rejection of a request, which the leader must confirm before it reaches the client.
 #[derive(Clone, Debug)]
-pub struct Refusal {
+pub struct PendingRejection {
     pub name: String,
     pub payload: String,
     pub session: Option<SessionRef>,
     pub fence: Option<Fence>,
-    pub refused: Refused,
+    pub reason: Rejection,
     /// The leader's last entry when the request arrived.
-    pub end: Index,
+    pub last_index: Index,
 }
 
-/// A request that waits at a leader for its entry.
+/// A request that waits at a leader for its entry to commit.
 #[derive(Clone, Debug)]
 pub(super) struct Waiter {
-    pub(super) at: Index,
+    pub(super) index: Index,
     pub(super) generation: Generation,
     pub(super) request: String,
 }

@@ -1,55 +1,57 @@
-//! Shard heartbeats between two nodes, as the replicas see them.
+//! Simulates shard heartbeats between two nodes, as the replicas see them. A *shard heartbeat* replaces the individual
+//! heartbeats of all partitions that two shards share.
 
-use super::{ELECTION, Node, World};
+use super::{ELECTION_TIMEOUT, Node, World};
 use std::time::Duration;
-use tidelog_consensus::{AnsweredHeartbeat, DiskState, Input, Observation};
+use tidelog_consensus::{AckedHeartbeat, DiskState, Input, Observation};
 use tidelog_types::{Generation, NodeId};
 
 impl World {
-    /// Sends a shard heartbeat from `id` to `peer`, which answers it.
+    /// Sends a shard heartbeat from `id` to `peer`, which responds.
     pub fn shard_heartbeat(&mut self, id: u64, peer: u64) {
         self.promise_lease(id, peer, Duration::ZERO);
     }
 
-    /// Like `shard_heartbeat`, with a lease promise of duration `time` in the answer.
-    pub fn promise_lease(&mut self, id: u64, peer: u64, time: Duration) {
-        self.lease_promises |= !time.is_zero();
+    /// Like `shard_heartbeat`, but the response promises a lease for `duration`.
+    pub fn promise_lease(&mut self, id: u64, peer: u64, duration: Duration) {
+        self.lease_promises |= !duration.is_zero();
         self.input(peer, &[], |replica, clock, _| {
             if replica.leader() == Some(NodeId(id)) {
                 replica.observe(clock.now, Observation::LeaderAlive);
-                replica.observe(clock.now, Observation::LeasePromised(NodeId(id), clock.now.after(time)));
+                replica.observe(clock.now, Observation::LeasePromised(NodeId(id), clock.now.after(duration)));
             }
         });
         self.input(id, &[], |replica, clock, effects| {
-            let (sent, answered) = (clock.now, clock.now);
+            let (sent_at, acked_at) = (clock.now, clock.now);
             let number = clock.now.0;
-            let heartbeat = AnsweredHeartbeat {
+            let heartbeat = AckedHeartbeat {
                 number,
-                sent,
-                answered,
+                sent_at,
+                acked_at,
                 wall: clock.wall,
                 disk: DiskState::default(),
-                lease_promised_until: clock.now.after(time),
+                lease_promised_until: clock.now.after(duration),
             };
-            replica.observe(clock.now, Observation::Answered(NodeId(peer), &heartbeat));
-            replica.handle(clock, Input::HeartbeatsAnswered, effects);
+            replica.observe(clock.now, Observation::HeartbeatAcked(NodeId(peer), &heartbeat));
+            replica.handle(clock, Input::HeartbeatsAcked, effects);
         });
     }
 
-    /// When `id` is elected, no earlier leader has a lease (invariant 13).
+    /// Checks that no earlier leader still has a lease while `id` is the leader (invariant 13).
     pub fn check_leases(&self, id: u64) {
-        let generation_led = |node: &Node| {
+        let leadership = |node: &Node| {
             let replica = node.replica.as_ref().filter(|replica| replica.is_leader());
             replica.map(|replica| {
                 (replica.generation(), replica.lease().and_then(|lease| lease.read_index(self.now)))
             })
         };
-        let Some((newest, _)) = self.nodes.get(&id).and_then(generation_led).filter(|_| self.lease_promises)
+        let Some((newest, _)) = self.nodes.get(&id).and_then(leadership).filter(|_| self.lease_promises)
         else {
             return;
         };
         for (other, node) in &self.nodes {
-            let leased = generation_led(node).is_some_and(|(led, leased)| led < newest && leased.is_some());
+            let leased =
+                leadership(node).is_some_and(|(generation, leased)| generation < newest && leased.is_some());
             assert!(!leased, "invariant 13, {}: {id} leads, and {other} has a lease", self.event);
         }
     }
@@ -57,20 +59,20 @@ impl World {
     /// Like `shard_heartbeat`, with the high-water mark of `id` attached.
     pub fn shard_heartbeat_with_mark(&mut self, id: u64, peer: u64) {
         self.shard_heartbeat(id, peer);
-        let mut told = None;
-        self.input(id, &[], |replica, _, _| told = replica.take_mark(NodeId(peer)));
-        if let Some((generation, mark)) = told {
+        let mut pending_mark = None;
+        self.input(id, &[], |replica, _, _| pending_mark = replica.take_high_water(NodeId(peer)));
+        if let Some((generation, mark)) = pending_mark {
             self.input(peer, &[], |replica, clock, effects| {
                 replica.handle(clock, Input::HighWater(NodeId(id), generation, mark), effects);
             });
         }
     }
 
-    /// `id` has seen that the process of `peer` has ended.
-    pub fn process_ended(&mut self, id: u64, peer: u64) {
-        let within = ELECTION / 10;
+    /// Reports to `id` that the process of `peer` has exited.
+    pub fn report_process_exit(&mut self, id: u64, peer: u64) {
+        let within = ELECTION_TIMEOUT / 10;
         self.input(id, &[], |replica, clock, _| {
-            replica.observe(clock.now, Observation::ProcessEnded(NodeId(peer), within))
+            replica.observe(clock.now, Observation::ProcessExited(NodeId(peer), within))
         });
     }
 
@@ -78,14 +80,15 @@ impl World {
     pub fn end_shard_heartbeats(&mut self, id: u64, peer: u64) {
         for (id, peer) in [(id, peer), (peer, id)] {
             self.input(id, &[], |replica, clock, _| {
-                replica.observe(clock.now, Observation::Silent(NodeId(peer), clock.now));
-                replica.observe(clock.now, Observation::Unanswered(NodeId(peer)));
+                replica.observe(clock.now, Observation::HeartbeatsStopped(NodeId(peer), clock.now));
+                replica.observe(clock.now, Observation::HeartbeatAcksStopped(NodeId(peer)));
             });
         }
     }
 
-    /// The shard of `id` tells that of `peer` that it no longer leads or follows it in this generation.
-    pub fn end_followed_leadership(&mut self, id: u64, peer: u64, generation: u64) {
+    /// The shard of `id` notifies the shard of `peer` that it has stopped leading, or following `peer`, in this
+    /// generation.
+    pub fn report_role_ended(&mut self, id: u64, peer: u64, generation: u64) {
         self.input(peer, &[], |replica, clock, effects| {
             replica.handle(clock, Input::RoleEnded(NodeId(id), Some(Generation(generation))), effects);
         });

@@ -1,59 +1,73 @@
-//! The encoding of the file `addresses` (`docs/formats/identity.md`).
+//! The encoding of the file `addresses`, in which a node persists its address book (`docs/formats/identity.md`).
 
-use super::{AddressBook, DirectoryStatement};
-use crate::model::roster::Roster;
+use super::{AddressBook, DirectoryRegistration};
+use crate::model::peer_allowlist::PeerAllowlist;
 use tidelog_types::envelope::FileFormat;
 
 const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGA", version: 4 };
 
 impl AddressBook {
-    /// The bytes of the file: the adopted statements and the roster, in whole pages.
+    /// Encodes the accepted registrations and the peer allowlist, padded to full pages.
     pub fn encode(&self) -> Vec<u8> {
-        FORMAT.encode(&(Vec::from_iter(self.statements.values()), &self.roster))
+        FORMAT.encode(&(Vec::from_iter(self.registrations.values()), &self.allowlist))
     }
 
-    /// Returns this book with the file's statements added, or `None` if the file is damaged or of another version.
+    /// Returns this address book with the file's registrations and allowlist added, or `None` if the file is corrupt or
+    /// has another format version.
     pub fn with_file(&self, file: &[u8]) -> Option<AddressBook> {
-        let (statements, roster): (Vec<DirectoryStatement>, Roster) = FORMAT.decode(file).ok()?;
-        if !roster.is_valid() || statements.iter().any(|it| !it.statement.site.is_valid()) {
+        let (registrations, allowlist): (Vec<DirectoryRegistration>, PeerAllowlist) =
+            FORMAT.decode(file).ok()?;
+        if !allowlist.is_valid() || registrations.iter().any(|it| !it.registration.topology.is_valid()) {
             return None;
         }
-        let mut book = AddressBook { roster, ..self.clone() };
-        book.statements.extend(statements.into_iter().map(|stated| (stated.node, stated)));
-        Some(book)
+        let mut addresses = AddressBook { allowlist, ..self.clone() };
+        addresses
+            .registrations
+            .extend(registrations.into_iter().map(|registration| (registration.node, registration)));
+        Some(addresses)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{book, stated};
+    use super::super::tests::{address_book, registration_of};
     use tidelog_types::{Incarnation, NodeId};
 
     #[test]
-    fn the_file_has_the_documented_bytes_and_bound() {
+    fn file_matches_documented_format_and_limit() {
         let file = |zone: &str| {
-            let mut own = super::AddressBook::new(NodeId(2), []);
-            let site = super::super::Site { zone: zone.into(), host: "h".into(), shards: 8 };
-            own.state((Incarnation(7), false), "a:1".parse().unwrap(), site, None);
-            own.encode()
+            let mut local = super::AddressBook::new(NodeId(2), []);
+            let topology = super::super::Topology { zone: zone.into(), host: "h".into(), shards: 8 };
+            local.set_local_registration((Incarnation(7), false), "a:1".parse().unwrap(), topology, None);
+            local.encode()
         };
         assert_eq!(
             file("z")[12..38],
             *b"\x04\0\0\0\x12\0\0\0\x01\x02\x07\0\x01\x03a:1\x01z\x01h\x08\0\0\0\0"
         );
-        assert_eq!([64, 65].map(|n| book().with_file(&file(&"z".repeat(n))).is_some()), [true, false]);
+        assert_eq!(
+            [64, 65].map(|n| address_book().with_file(&file(&"z".repeat(n))).is_some()),
+            [true, false]
+        );
     }
 
     #[test]
-    fn statements_come_back_from_a_file_that_is_whole() {
-        let mut known = book();
-        assert!(known.adopt(&stated(2, 7, 5, 50)) && known.adopt(&stated(4, 8, 1, 40)));
+    fn registrations_are_restored_only_from_intact_file() {
+        let mut known = address_book();
+        assert!(
+            known.accept_registration(&registration_of(2, 7, 5, 50))
+                && known.accept_registration(&registration_of(4, 8, 1, 40))
+        );
         let file = known.encode();
-        assert_eq!(book().with_file(&file), Some(known));
-        for at in (0..file.len()).step_by(13) {
-            let mut damaged = file.clone();
-            damaged[at] ^= 1 << (at % 8);
-            assert_eq!((book().with_file(&damaged), book().with_file(&file[..at])), (None, None), "{at}");
+        assert_eq!(address_book().with_file(&file), Some(known));
+        for offset in (0..file.len()).step_by(13) {
+            let mut corrupt = file.clone();
+            corrupt[offset] ^= 1 << (offset % 8);
+            assert_eq!(
+                (address_book().with_file(&corrupt), address_book().with_file(&file[..offset])),
+                (None, None),
+                "{offset}"
+            );
         }
     }
 }

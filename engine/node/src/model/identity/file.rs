@@ -1,18 +1,17 @@
 //! The file `identity`, which holds two copies of the identity page.
 //!
-//! Both copies are written to `identity.tmp` and synced. The file is then renamed to `identity`, and the directory is
-//! synced, so a reader sees either the old file or the new one. The file is one of the three things that are not in the
-//! WAL (the others are the lock and snapshots), so it carries its own second copy and survives one damaged page. A node
-//! that opens the directory to serve from it first rewrites a damaged file ([`CopyDamage`]). Until then the good copy is the
-//! only one.
+//! Both copies are written to `identity.tmp` and fsynced. The file is then renamed to `identity`, and the directory is
+//! fsynced, so a reader sees either the old file or the new one. Like the lock and the snapshots, the file is not in
+//! the WAL, so it carries its own second copy and survives one corrupt page. A node that opens the directory to serve
+//! from it first rewrites a file with a corrupt copy ([`CopyCorruption`]). Until then, the intact copy is the only one.
 //!
-//! A node with several shards has such a file for each of them. `identity` is the node's and lists the openings of the
-//! WAL of shard 0, `identity-0001` lists those of shard 1, and so on. Each shard writes its own file, so that none
-//! waits for another. The other fields of these additional files repeat what `identity` said when they were written,
-//! and are not read.
+//! A node with several shards has such a file for each shard. `identity` belongs to the node and lists the WAL epochs
+//! of shard 0, `identity-0001` lists those of shard 1, and so on. Each shard writes its own file, so that no shard
+//! waits for another. In these additional files, only the incarnation and the fields about the shard's WAL and the file
+//! itself are read. The other fields repeat what `identity` contained when the file was written.
 //!
-//! The directory is refused if neither copy is intact, if both are intact but differ, or if an intact copy has a
-//! version that this program does not know. Nothing is guessed.
+//! The directory is rejected if neither copy is intact, if both are intact but differ, or if an intact copy has a
+//! format version that this binary does not know. Nothing is guessed.
 
 use super::{Identity, IdentityError, VERSION};
 use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
@@ -24,7 +23,7 @@ use tidelog_types::ShardId;
 use tidelog_types::limits::PAGE_BYTES;
 
 const STEM: &str = "identity";
-/// Bytes of the file.
+/// The size of the file, in bytes.
 const FILE_BYTES: usize = 2 * PAGE_BYTES;
 
 /// One of the two copies in the file.
@@ -50,30 +49,30 @@ impl std::fmt::Display for IdentityCopy {
 pub struct IdentityFile {
     /// The identity of the directory.
     pub identity: Identity,
-    /// Damage to one copy. The file must then be rewritten before anything else is done.
-    pub flaw: Option<CopyDamage>,
+    /// Set if one copy is corrupt. The file must then be rewritten before anything else is done.
+    pub corruption: Option<CopyCorruption>,
 }
 
-/// An identity file and its current place.
+/// A loaded identity file, with its current inode and creation time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LoadedIdentity {
     /// The content of the file.
-    pub found: IdentityFile,
-    /// The current place of the file. [`Identity::place`] is where it was written.
-    pub place: FileIdentity,
+    pub content: IdentityFile,
+    /// The file's current inode and creation time. [`Identity::file_identity`] has the values from when it was written.
+    pub file_identity: FileIdentity,
 }
 
-/// Damage to one copy of a file whose other copy is readable.
+/// The corruption of one copy in a file whose other copy is readable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the {copy} of its two copies is not whole: {why}")]
-pub struct CopyDamage {
-    /// The damaged copy.
+#[error("the {copy} of its two copies is not whole: {reason}")]
+pub struct CopyCorruption {
+    /// The corrupt copy.
     pub copy: IdentityCopy,
-    /// The damage.
-    pub why: IdentityError,
+    /// What is wrong with the copy.
+    pub reason: IdentityError,
 }
 
-/// Why a file is not an identity.
+/// The reason why a file is not a valid identity file.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FileError {
     /// The file is too large.
@@ -81,44 +80,44 @@ pub enum FileError {
     Size(u64),
     /// Neither copy is intact.
     #[error("neither of its two copies is whole; the first: {first}; the second: {second}")]
-    Neither {
-        /// The first copy's damage.
+    BothCorrupt {
+        /// What is wrong with the first copy.
         first: IdentityError,
-        /// The second copy's damage.
+        /// What is wrong with the second copy.
         second: IdentityError,
     },
     /// Both copies are intact but differ, as if two files had been combined.
     #[error("its two copies are both whole, but differ")]
-    Disagree,
-    /// A copy is intact but cannot be interpreted. Another version of this program probably wrote it.
-    #[error("the {copy} of its two copies is whole, but {why}")]
-    NotKnown {
+    CopiesDiffer,
+    /// A copy is intact but cannot be interpreted, probably because another version of Tidelog wrote it.
+    #[error("the {copy} of its two copies is whole, but {reason}")]
+    Unsupported {
         /// The copy.
         copy: IdentityCopy,
         /// The unknown version or field.
-        why: IdentityError,
+        reason: IdentityError,
     },
 }
 
 impl IdentityFile {
-    /// Decodes a whole file from untrusted bytes.
+    /// Decodes an entire file from untrusted bytes.
     ///
     /// # Errors
     /// The reason why the bytes are not an identity.
     pub fn decode(file: &[u8]) -> Result<IdentityFile, FileError> {
         let (first, second) = file.split_at_checked(PAGE_BYTES).unwrap_or((file, &[]));
-        IdentityFile::judge(file.len() as u64, Identity::decode(first), Identity::decode(second))
+        IdentityFile::from_copies(file.len() as u64, Identity::decode(first), Identity::decode(second))
     }
 
     /// Whether an earlier version of Tidelog has written the file, in a format that this one does not read.
     pub fn is_earlier_format(file: &[u8]) -> bool {
         matches!(
             IdentityFile::decode(file),
-            Err(FileError::NotKnown { why: IdentityError::Version(..VERSION), .. })
+            Err(FileError::Unsupported { reason: IdentityError::Version(..VERSION), .. })
         )
     }
 
-    fn judge(
+    fn from_copies(
         bytes: u64,
         first: Result<Identity, IdentityError>,
         second: Result<Identity, IdentityError>,
@@ -126,29 +125,31 @@ impl IdentityFile {
         if bytes > FILE_BYTES as u64 {
             return Err(FileError::Size(bytes));
         }
-        for (copy, read) in [(IdentityCopy::First, &first), (IdentityCopy::Second, &second)] {
-            if let Err(why) = read
-                && !why.is_damage()
+        for (copy, decoded) in [(IdentityCopy::First, &first), (IdentityCopy::Second, &second)] {
+            if let Err(reason) = decoded
+                && !reason.is_corruption()
             {
-                return Err(FileError::NotKnown { copy, why: why.clone() });
+                return Err(FileError::Unsupported { copy, reason: reason.clone() });
             }
         }
         match (first, second) {
-            (Ok(first), Ok(second)) if first != second => Err(FileError::Disagree),
-            (Ok(identity), Ok(_)) => Ok(IdentityFile { identity, flaw: None }),
-            (Ok(identity), Err(why)) => {
-                Ok(IdentityFile { identity, flaw: Some(CopyDamage { copy: IdentityCopy::Second, why }) })
-            }
-            (Err(why), Ok(identity)) => {
-                Ok(IdentityFile { identity, flaw: Some(CopyDamage { copy: IdentityCopy::First, why }) })
-            }
-            (Err(first), Err(second)) => Err(FileError::Neither { first, second }),
+            (Ok(first), Ok(second)) if first != second => Err(FileError::CopiesDiffer),
+            (Ok(identity), Ok(_)) => Ok(IdentityFile { identity, corruption: None }),
+            (Ok(identity), Err(reason)) => Ok(IdentityFile {
+                identity,
+                corruption: Some(CopyCorruption { copy: IdentityCopy::Second, reason }),
+            }),
+            (Err(reason), Ok(identity)) => Ok(IdentityFile {
+                identity,
+                corruption: Some(CopyCorruption { copy: IdentityCopy::First, reason }),
+            }),
+            (Err(first), Err(second)) => Err(FileError::BothCorrupt { first, second }),
         }
     }
 }
 
 impl Identity {
-    /// The bytes of the file.
+    /// Encodes the file, with both copies.
     ///
     /// # Panics
     /// As [`Identity::encode`].
@@ -161,14 +162,14 @@ impl Identity {
     /// # Errors
     /// If the file cannot be read or is not a valid identity.
     pub fn load(fg: &mut Foreground<'_>, directory: &DataDir) -> Result<Option<LoadedIdentity>, Error> {
-        Identity::load_of(fg, directory, ShardId(0))
+        Identity::load_for_shard(fg, directory, ShardId(0))
     }
 
-    /// Reads the file that lists the openings of a shard's WAL.
+    /// Reads a shard's identity file, which lists the epochs of its WAL.
     ///
     /// # Errors
     /// As [`Self::load`].
-    pub fn load_of(
+    pub fn load_for_shard(
         fg: &mut Foreground<'_>,
         directory: &DataDir,
         shard: ShardId,
@@ -182,7 +183,7 @@ impl Identity {
             Ok(_) => return Err(unexpected("open", &path)),
         };
         // Read the pages separately, so that one unreadable page does not fail the other.
-        let mut copy = |offset: u64| {
+        let mut read_copy = |offset: u64| {
             let buffer = fg.io().buffers().take(PAGE_BYTES);
             match fg.run(Op::Read { file, offset, buffer }) {
                 Ok(Output::Read { buffer, bytes }) => Identity::decode(buffer.get(..bytes).unwrap_or(&[])),
@@ -190,82 +191,82 @@ impl Identity {
                 Err(error) => Err(IdentityError::Unreadable(error.to_string())),
             }
         };
-        let (first, second) = (copy(0), copy(PAGE_BYTES as u64));
-        let place = locate(fg, file, &path);
+        let (first, second) = (read_copy(0), read_copy(PAGE_BYTES as u64));
+        let file_identity = identify(fg, file, &path);
         fg.run(Op::CloseFile { file })?;
-        let place = place?;
-        let found = IdentityFile::judge(bytes, first, second).map_err(|why| {
-            let next = match why {
-                FileError::NotKnown { why: IdentityError::Version(found @ ..VERSION), .. } => {
-                    let why = format!(
+        let file_identity = file_identity?;
+        let found = IdentityFile::from_copies(bytes, first, second).map_err(|reason| {
+            let advice = match reason {
+                FileError::Unsupported { reason: IdentityError::Version(found @ ..VERSION), .. } => {
+                    let reason = format!(
                         "it has the format {found} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Run `tidelog backup create` with the version that wrote it, and `tidelog restore` into a new cluster of this version"
                     );
-                    return directory.refusal(why);
+                    return directory.rejection(reason);
                 }
-                FileError::NotKnown { why: IdentityError::Version(_), .. } => {
+                FileError::Unsupported { reason: IdentityError::Version(_), .. } => {
                     "A later version of tidelog has used this directory: start the node with that version"
                 }
                 _ => "Restore it from a backup of this directory. Do not create a new one: the other nodes would refuse this node",
             };
-            let why = format!("the file `{name}` is not valid: {why}. {next}");
-            directory.refusal(why)
+            let reason = format!("the file `{name}` is not valid: {reason}. {advice}");
+            directory.rejection(reason)
         })?;
-        Ok(Some(LoadedIdentity { found, place }))
+        Ok(Some(LoadedIdentity { content: found, file_identity }))
     }
 
-    /// Durably stores both copies of this identity in `directory`, and records the file's place.
+    /// Durably stores both copies of this identity in `directory`, and records the file's inode and creation time.
     ///
     /// # Errors
-    /// If any step fails. The old identity, or none, is then still in place; if only the last step failed,
-    /// the new one is, and a power loss may bring the old one back.
+    /// If any step fails. The old identity, if any, is then still in place, unless only the last step failed. In that
+    /// case the new identity is in place, but a power loss may bring the old one back.
     pub fn store(&mut self, fg: &mut Foreground<'_>, directory: &DataDir) -> Result<(), Error> {
-        self.store_of(fg, directory, ShardId(0), true)
+        self.store_for_shard(fg, directory, ShardId(0), true)
     }
 
-    /// Stores the identity file of a shard. If `places` is false, the file keeps the place that it recorded before,
-    /// because that place was not checked.
+    /// Stores the identity file of a shard. If `update_file_identity` is false, the file retains the inode and creation
+    /// time that it recorded before, because those were not checked.
     ///
     /// # Errors
     /// As [`Self::store`].
-    pub(crate) fn store_of(
+    pub(crate) fn store_for_shard(
         &mut self,
         fg: &mut Foreground<'_>,
         directory: &DataDir,
         shard: ShardId,
-        places: bool,
+        update_file_identity: bool,
     ) -> Result<(), Error> {
         let path = directory.file(STEM, shard);
-        let mut new = AtomicFile::new(path.clone());
+        let mut atomic_file = AtomicFile::new(path.clone());
         let mut store = || loop {
-            match new.step() {
-                FileStep::Run(op) => drop(new.complete(fg.run(op))?),
+            match atomic_file.step() {
+                FileStep::Run(op) => drop(atomic_file.complete(fg.run(op))?),
                 FileStep::Write(file) => {
-                    // The rename does not change the file's place.
-                    if places || self.place.is_none() {
-                        self.place = Some(locate(fg, file, &path)?);
+                    // The rename changes neither the inode nor the creation time.
+                    if update_file_identity || self.file_identity.is_none() {
+                        self.file_identity = Some(identify(fg, file, &path)?);
                     }
                     let mut pages = fg.io().buffers().take(FILE_BYTES);
                     pages.copy_from_slice(&self.encode_file());
                     fg.run(Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] })
                         .map_err(no_space)?;
-                    new.commit(ContentState::Unsynced, None);
+                    atomic_file.commit(ContentState::Unsynced, None);
                 }
                 FileStep::ReadBack(_) => unreachable!("the identity is not read back"),
                 FileStep::Done => return Ok(()),
             }
         };
         let stored = store();
-        new.close().map(|op| fg.run(op)).transpose()?;
+        atomic_file.close().map(|op| fg.run(op)).transpose()?;
         stored
     }
 }
 
-/// The name of the file that lists the openings of a shard's WAL.
+/// The name of a shard's identity file.
 pub fn file_name(shard: ShardId) -> String {
     DataDir::file_name(STEM, shard)
 }
 
-/// Treats a short write of the new two-page file as lack of space, and adds advice to the error.
+/// Treats a short write of the new two-page file as an out-of-space error, and adds advice to the error.
 fn no_space(mut error: IoError) -> IoError {
     if matches!(error.kind, IoErrorKind::NoSpace | IoErrorKind::ShortWrite) {
         error.kind = IoErrorKind::NoSpace;
@@ -276,9 +277,9 @@ fn no_space(mut error: IoError) -> IoError {
     error
 }
 
-fn locate(fg: &mut Foreground<'_>, file: FileId, path: &Path) -> Result<FileIdentity, Error> {
-    match fg.run(Op::Locate { file })? {
-        Output::Located(place) => Ok(place),
+fn identify(fg: &mut Foreground<'_>, file: FileId, path: &Path) -> Result<FileIdentity, Error> {
+    match fg.run(Op::Identify { file })? {
+        Output::Identity(file_identity) => Ok(file_identity),
         _ => Err(unexpected("locate", path)),
     }
 }
@@ -303,12 +304,12 @@ mod tests {
     const DIR: &str = "/data";
     const FILE: &str = "/data/identity";
 
-    fn other() -> Identity {
+    fn other_identity() -> Identity {
         Identity { incarnation: Incarnation(78), ..sample() }
     }
 
     /// An intact page of a later version.
-    fn later() -> [u8; PAGE_BYTES] {
+    fn later_version_page() -> [u8; PAGE_BYTES] {
         let mut page = sample().encode();
         page[12] = VERSION as u8 + 1;
         let crc = crc32c::crc32c(&page[12..]);
@@ -317,37 +318,40 @@ mod tests {
     }
 
     #[test]
-    fn a_flip_of_any_byte_costs_one_copy() {
+    fn flipped_byte_corrupts_only_one_copy() {
         let good = sample().encode_file();
-        assert_eq!(IdentityFile::decode(&good), Ok(IdentityFile { identity: sample(), flaw: None }));
-        for at in 0..good.len() {
+        assert_eq!(IdentityFile::decode(&good), Ok(IdentityFile { identity: sample(), corruption: None }));
+        for offset in 0..good.len() {
             let mut bad = good.clone();
-            bad[at] ^= 1 << (at % 8);
-            let found = IdentityFile::decode(&bad).unwrap_or_else(|e| panic!("byte {at}: {e}"));
-            assert_eq!(found.identity, sample(), "byte {at}");
-            let struck = if at < PAGE_BYTES { IdentityCopy::First } else { IdentityCopy::Second };
+            bad[offset] ^= 1 << (offset % 8);
+            let content = IdentityFile::decode(&bad).unwrap_or_else(|e| panic!("byte {offset}: {e}"));
+            assert_eq!(content.identity, sample(), "byte {offset}");
+            let corrupt_copy = if offset < PAGE_BYTES { IdentityCopy::First } else { IdentityCopy::Second };
             assert!(
-                matches!(&found.flaw, Some(CopyDamage { copy, .. }) if *copy == struck),
-                "byte {at}: {:?}",
-                found.flaw
+                matches!(&content.corruption, Some(CopyCorruption { copy, .. }) if *copy == corrupt_copy),
+                "byte {offset}: {:?}",
+                content.corruption
             );
             // The same byte of the other copy, too.
-            bad[(at + PAGE_BYTES) % FILE_BYTES] ^= 1 << (at % 8);
-            assert!(matches!(IdentityFile::decode(&bad), Err(FileError::Neither { .. })), "byte {at}, twice");
+            bad[(offset + PAGE_BYTES) % FILE_BYTES] ^= 1 << (offset % 8);
+            assert!(
+                matches!(IdentityFile::decode(&bad), Err(FileError::BothCorrupt { .. })),
+                "byte {offset}, twice"
+            );
         }
     }
 
     #[test]
-    fn files_of_every_length() {
+    fn truncated_or_oversized_file_is_detected() {
         let mut good = sample().encode_file();
         for bytes in 0..FILE_BYTES {
-            let found = IdentityFile::decode(&good[..bytes]);
+            let content = IdentityFile::decode(&good[..bytes]);
             match bytes {
-                0..PAGE_BYTES => assert!(matches!(found, Err(FileError::Neither { .. })), "{bytes}"),
+                0..PAGE_BYTES => assert!(matches!(content, Err(FileError::BothCorrupt { .. })), "{bytes}"),
                 _ => {
-                    let why = IdentityError::Size(bytes - PAGE_BYTES);
-                    let flaw = Some(CopyDamage { copy: IdentityCopy::Second, why });
-                    assert_eq!(found, Ok(IdentityFile { identity: sample(), flaw }));
+                    let reason = IdentityError::Size(bytes - PAGE_BYTES);
+                    let corruption = Some(CopyCorruption { copy: IdentityCopy::Second, reason });
+                    assert_eq!(content, Ok(IdentityFile { identity: sample(), corruption }));
                 }
             }
         }
@@ -356,114 +360,125 @@ mod tests {
     }
 
     #[test]
-    fn what_is_whole_and_not_understood_is_never_passed_over() {
+    fn intact_but_conflicting_or_unsupported_copy_is_rejected() {
         let file = |first: [u8; PAGE_BYTES], second: [u8; PAGE_BYTES]| [first, second].concat();
         assert_eq!(
-            IdentityFile::decode(&file(sample().encode(), other().encode())),
-            Err(FileError::Disagree)
+            IdentityFile::decode(&file(sample().encode(), other_identity().encode())),
+            Err(FileError::CopiesDiffer)
         );
         let mut bad = sample().encode();
         bad[100] ^= 1;
         for (first, second, copy) in [
-            (later(), later(), IdentityCopy::First),
-            (later(), sample().encode(), IdentityCopy::First),
-            (sample().encode(), later(), IdentityCopy::Second),
-            (later(), bad, IdentityCopy::First),
-            (bad, later(), IdentityCopy::Second),
+            (later_version_page(), later_version_page(), IdentityCopy::First),
+            (later_version_page(), sample().encode(), IdentityCopy::First),
+            (sample().encode(), later_version_page(), IdentityCopy::Second),
+            (later_version_page(), bad, IdentityCopy::First),
+            (bad, later_version_page(), IdentityCopy::Second),
         ] {
-            let why = IdentityError::Version(VERSION + 1);
-            assert_eq!(IdentityFile::decode(&file(first, second)), Err(FileError::NotKnown { copy, why }));
+            let reason = IdentityError::Version(VERSION + 1);
+            assert_eq!(
+                IdentityFile::decode(&file(first, second)),
+                Err(FileError::Unsupported { copy, reason })
+            );
         }
     }
 
-    /// Loads the identity, ignoring its place.
+    /// Loads the identity, ignoring its recorded inode and creation time.
     fn load(world: &World) -> Result<Option<IdentityFile>, Error> {
-        let loaded = Identity::load(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR))?;
-        Ok(loaded.map(|LoadedIdentity { mut found, place }| {
-            assert_eq!(found.identity.place, Some(place), "it names its own place");
-            found.identity.place = sample().place;
-            found
+        let loaded = Identity::load(&mut Foreground::new(&mut world.boot(NODE)), &DataDir::new(DIR))?;
+        Ok(loaded.map(|LoadedIdentity { mut content, file_identity }| {
+            assert_eq!(
+                content.identity.file_identity,
+                Some(file_identity),
+                "the file records its own inode and creation time"
+            );
+            content.identity.file_identity = sample().file_identity;
+            content
         }))
     }
 
-    fn stored(seed: u64, identity: &Identity) -> World {
+    fn world_with(seed: u64, identity: &Identity) -> World {
         let world = World::new(seed);
         world.make_directory(NODE, DIR);
-        identity.clone().store(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR)).unwrap();
+        identity.clone().store(&mut Foreground::new(&mut world.boot(NODE)), &DataDir::new(DIR)).unwrap();
         world
     }
 
     #[test]
-    fn a_page_that_cannot_be_read_is_like_a_damaged_one() {
-        for (page, struck) in [(0, IdentityCopy::First), (1, IdentityCopy::Second)] {
-            let world = stored(1, &sample());
+    fn unreadable_page_is_treated_as_corrupt() {
+        for (page, corrupt_copy) in [(0, IdentityCopy::First), (1, IdentityCopy::Second)] {
+            let world = world_with(1, &sample());
             assert!(world.make_unreadable(NODE, FILE, page * PAGE_BYTES as u64, 10));
-            let found = load(&world).unwrap().unwrap();
-            assert_eq!(found.identity, sample());
-            let why = |why: &IdentityError| matches!(why, IdentityError::Unreadable(_));
+            let content = load(&world).unwrap().unwrap();
+            assert_eq!(content.identity, sample());
+            let reason = |reason: &IdentityError| matches!(reason, IdentityError::Unreadable(_));
             assert!(
-                matches!(&found.flaw, Some(CopyDamage { copy, why: w }) if *copy == struck && why(w)),
+                matches!(&content.corruption, Some(CopyCorruption { copy, reason: w }) if *copy == corrupt_copy && reason(w)),
                 "{:?}",
-                found.flaw
+                content.corruption
             );
             assert!(world.make_unreadable(NODE, FILE, (1 - page) * PAGE_BYTES as u64, 10));
-            let said = load(&world).unwrap_err().to_string();
-            assert!(said.contains("`identity` is not valid") && said.contains("Restore it"), "{said}");
+            let message = load(&world).unwrap_err().to_string();
+            assert!(
+                message.contains("`identity` is not valid") && message.contains("Restore it"),
+                "{message}"
+            );
         }
     }
 
-    /// A full file system may accept a part of the write (tmpfs does). That also counts as no space, and the error says
-    /// what to do.
+    /// A full file system may accept part of the write (tmpfs does). That also counts as out of space, and the error
+    /// says what to do.
     #[test]
-    fn a_file_that_finds_no_space_says_so_and_leaves_the_old_one() {
+    fn store_on_full_disk_reports_it_and_keeps_old_file() {
         for fault in [DiskFault::ShortWrite, DiskFault::NoSpace] {
-            let mut said = 0;
-            for number in 0..8 {
-                let world = stored(1, &sample());
-                world.fail_at(NODE, number, fault);
-                let stored = other().store(&mut Foreground::new(&mut world.node(NODE)), &DataDir::new(DIR));
+            let mut reported = 0;
+            for op_index in 0..8 {
+                let world = world_with(1, &sample());
+                world.fail_at(NODE, op_index, fault);
+                let stored =
+                    other_identity().store(&mut Foreground::new(&mut world.boot(NODE)), &DataDir::new(DIR));
                 let Err(Error::Io(error)) = stored else { continue };
                 if error.to_string().contains("Make room on that file system") {
                     assert_eq!(error.kind, IoErrorKind::NoSpace);
                     assert_eq!(load(&world).unwrap().unwrap().identity, sample());
-                    said += 1;
+                    reported += 1;
                 }
             }
-            assert_eq!(said, 1, "the one write");
+            assert_eq!(reported, 1, "exactly one operation, the write, reports it");
         }
     }
 
     /// A rewrite with a crash or a fault at any step always leaves either the old file or the new one.
     #[test]
-    fn a_file_is_replaced_as_a_whole() {
-        let again = |world: &World| {
-            let mut io = world.node(NODE);
-            other().store(&mut Foreground::new(&mut io), &DataDir::new(DIR))
+    fn file_is_replaced_atomically() {
+        let rewrite = |world: &World| {
+            let mut io = world.boot(NODE);
+            other_identity().store(&mut Foreground::new(&mut io), &DataDir::new(DIR))
         };
         let operations = {
-            let world = stored(1, &sample());
-            again(&world).unwrap();
+            let world = world_with(1, &sample());
+            rewrite(&world).unwrap();
             world.disk_ops(NODE)
         };
-        assert!(operations >= 4, "a write, a sync, a rename, a directory's sync");
+        assert!(operations >= 4, "a write, an fsync, a rename and a directory fsync");
         let (mut old, mut new) = (0, 0);
         let mut check = |world: &World, done: bool| {
-            let found = load(world).unwrap().expect("there is one");
-            assert_eq!(found.flaw, None);
-            if found.identity == sample() {
-                assert!(!done, "what was done stays");
+            let content = load(world).unwrap().expect("an identity file exists");
+            assert_eq!(content.corruption, None);
+            if content.identity == sample() {
+                assert!(!done, "a completed store must survive a crash");
                 old += 1;
             } else {
-                assert_eq!(found.identity, other());
+                assert_eq!(content.identity, other_identity());
                 new += 1;
             }
         };
-        for number in 0..operations {
+        for op_index in 0..operations {
             for seed in 1..=8 {
-                for moment in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
-                    let world = stored(seed, &sample());
-                    world.crash_at(NODE, number, moment);
-                    let done = again(&world).is_ok();
+                for crash_point in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
+                    let world = world_with(seed, &sample());
+                    world.crash_at(NODE, op_index, crash_point);
+                    let done = rewrite(&world).is_ok();
                     world.crash(NODE);
                     check(&world, done);
                 }
@@ -474,9 +489,9 @@ mod tests {
                     DiskFault::NoSpace,
                     DiskFault::NameError,
                 ] {
-                    let world = stored(seed, &sample());
-                    world.fail_at(NODE, number, fault);
-                    let done = again(&world).is_ok();
+                    let world = world_with(seed, &sample());
+                    world.fail_at(NODE, op_index, fault);
+                    let done = rewrite(&world).is_ok();
                     world.crash(NODE);
                     check(&world, done);
                 }

@@ -1,33 +1,33 @@
-//! The small files beside the WAL, and the time of day that one of them keeps.
+//! The small files next to the WAL, and the steady clock, which persists its time in one of them.
 
-pub(crate) mod peer_memory;
+pub(crate) mod peer_files;
 pub(super) mod small_file;
 pub(super) mod steady_clock;
 
 use crate::model::address_book::AddressBook;
 use crate::model::data_dir::CorruptFile;
 use crate::model::error::Error;
-use crate::model::openings::PeerOpenings;
 use crate::model::options::Options;
+use crate::model::wal_epochs::PeerEpochs;
 use tidelog_io::Io;
 
-/// Returns the small files of a shard that a start would ignore, because they are corrupt.
+/// Returns the small files of a shard that are corrupt, and that a start would therefore ignore.
 ///
 /// # Errors
-/// If a file cannot be opened. A start then fails too.
+/// If a file cannot be opened. A start would then fail too.
 pub(crate) fn find_corrupt(io: &mut dyn Io, options: &Options) -> Result<Vec<CorruptFile>, Error> {
     let mut corrupt = Vec::new();
     let mut check = |stem, is_intact: &dyn Fn(&[u8]) -> bool| {
         let file = small_file::read(io, options, stem)?;
         corrupt.extend(file.filter(|file| !is_intact(file)).map(|_| CorruptFile {
             path: options.data_dir.file(stem, options.shard),
-            why: "the file is corrupt".into(),
-            is_needed: false,
+            reason: "the file is corrupt".into(),
+            is_required: false,
         }));
         Ok::<(), Error>(())
     };
-    check(peer_memory::FILE, &|file| PeerOpenings::decode(file).is_some())?;
-    check(peer_memory::ADDRESSES, &|file| AddressBook::new(options.node, []).with_file(file).is_some())?;
-    check(steady_clock::FILE, &|file| steady_clock::decode(file).is_some())?;
+    check(peer_files::PEERS_FILE, &|file| PeerEpochs::decode(file).is_some())?;
+    check(peer_files::ADDRESSES_FILE, &|file| AddressBook::new(options.node, []).with_file(file).is_some())?;
+    check(steady_clock::TIME_FILE, &|file| steady_clock::decode(file).is_some())?;
     Ok(corrupt)
 }

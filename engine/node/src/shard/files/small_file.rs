@@ -1,7 +1,7 @@
-//! A small file of a shard beside its WAL, such as `peers` and `time`.
+//! A small file that a shard stores next to its WAL, such as `peers` or `time`.
 //!
-//! The file is replaced as a whole, one operation after the other, and no turn waits for it: the node goes on
-//! while its disk is slow. A failure is reported, and the file is written again later.
+//! The file is replaced atomically by a sequence of asynchronous operations. No tick waits for them, so the node keeps
+//! running while its disk is slow. A failure is logged, and the write is retried later.
 
 use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::error::Error;
@@ -11,13 +11,13 @@ use std::time::Duration;
 use tidelog_io::{Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Output};
 use tidelog_types::Monotonic;
 
-/// Time after which a file that could not be written is written again.
-const AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// Longest file that is read.
+/// The delay before a failed write is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The maximum number of bytes that are read from a file.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Reads a shard's file, while no other operation is in flight. Returns `None` if there is no such file, and empty
-/// content if it cannot be read.
+/// Reads one of a shard's small files. No other operation may be in flight. Returns `None` if the file does not exist,
+/// and empty content if it cannot be read.
 ///
 /// # Errors
 /// If the directory cannot be used.
@@ -27,39 +27,39 @@ pub(in crate::shard) fn read(
     stem: &str,
 ) -> Result<Option<Vec<u8>>, Error> {
     let path = options.data_dir.file(stem, options.shard);
-    let mut fg = Foreground::new(io);
-    let (file, bytes) = match fg.run(Op::Open { path, mode: OpenMode::Read }) {
+    let mut foreground = Foreground::new(io);
+    let (file, bytes) = match foreground.run(Op::Open { path, mode: OpenMode::Read }) {
         Ok(Output::Opened { file, bytes }) => (file, bytes),
         Err(error) if error.kind != IoErrorKind::NotFound => return Err(error.into()),
         _ => {
-            drop(fg.finish());
+            drop(foreground.finish());
             return Ok(None);
         }
     };
-    let buffer = fg.io().buffers().take(usize::try_from(bytes.min(BYTES_MAX)).unwrap_or(0));
-    let content = match fg.run(Op::Read { file, offset: 0, buffer }) {
+    let buffer = foreground.io().buffers().take(usize::try_from(bytes.min(BYTES_MAX)).unwrap_or(0));
+    let content = match foreground.run(Op::Read { file, offset: 0, buffer }) {
         Ok(Output::Read { buffer, bytes }) => buffer.get(..bytes).unwrap_or_default().to_vec(),
         _ => Vec::new(),
     };
-    fg.run(Op::CloseFile { file })?;
-    drop(fg.finish());
+    foreground.run(Op::CloseFile { file })?;
+    drop(foreground.finish());
     Ok(Some(content))
 }
 
-/// The writer of one file.
+/// Writes one small file in the background.
 #[derive(Debug)]
 pub(in crate::shard) struct SmallFile {
     path: PathBuf,
-    /// The I/O token of the file's operations. Only one is in flight at a time.
+    /// The I/O tag of the file's operations. Only one operation is in flight at a time.
     tag: IoTag,
     /// The content that is to be written, or is being written.
     content: Vec<u8>,
     /// Whether the content has changed since the current write began.
-    changed: bool,
+    is_dirty: bool,
     writing: Option<AtomicFile>,
-    /// The error of the current write, while its file is closed.
-    failed: Option<IoError>,
-    again_at: Option<Monotonic>,
+    /// The error of the current write, stored while its file is being closed.
+    pending_error: Option<IoError>,
+    retry_at: Option<Monotonic>,
 }
 
 impl SmallFile {
@@ -68,34 +68,34 @@ impl SmallFile {
             path: options.data_dir.file(stem, options.shard),
             tag,
             content: Vec::new(),
-            changed: false,
+            is_dirty: false,
             writing: None,
-            failed: None,
-            again_at: None,
+            pending_error: None,
+            retry_at: None,
         }
     }
 
-    /// Starts to write this content, at once or after the current write.
+    /// Starts writing this content, either immediately or after the current write.
     pub(in crate::shard) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
-        (self.content, self.changed) = (content, true);
+        (self.content, self.is_dirty) = (content, true);
         if self.writing.is_none() {
-            self.begin(io);
+            self.start_write(io);
         }
     }
 
     /// The time of the retry after a failed write.
     pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
-        self.again_at
+        self.retry_at
     }
 
     pub(in crate::shard) fn tick(&mut self, io: &mut dyn Io) {
-        if self.again_at.is_some_and(|at| io.clock().now >= at) {
-            self.begin(io);
+        if self.retry_at.is_some_and(|at| io.clock().now >= at) {
+            self.start_write(io);
         }
     }
 
-    fn begin(&mut self, io: &mut dyn Io) {
-        (self.changed, self.again_at) = (false, None);
+    fn start_write(&mut self, io: &mut dyn Io) {
+        (self.is_dirty, self.retry_at) = (false, None);
         self.writing = Some(AtomicFile::new(self.path.clone()));
         self.submit_next(io);
     }
@@ -108,7 +108,7 @@ impl SmallFile {
                 pages.copy_from_slice(&self.content);
                 io.submit(self.tag, Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] });
             }
-            _ if self.changed => self.begin(io),
+            _ if self.is_dirty => self.start_write(io),
             _ => self.writing = None,
         }
     }
@@ -116,7 +116,7 @@ impl SmallFile {
     /// Handles a completed operation.
     pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let Some(file) = &mut self.writing else { return };
-        let result = match self.failed.take() {
+        let result = match self.pending_error.take() {
             Some(error) => Err(error),
             None if matches!(file.step(), FileStep::Write(_)) => {
                 result.map(|_| file.commit(ContentState::Durable, None))
@@ -125,31 +125,31 @@ impl SmallFile {
         };
         let Err(error) = result else { return self.submit_next(io) };
         if let Some(close) = file.close() {
-            self.failed = Some(error);
+            self.pending_error = Some(error);
             return io.submit(self.tag, close);
         }
-        tracing::warn!(%error, file = %self.path.display(), "the file could not be written. The node tries again later");
-        (self.writing, self.again_at) = (None, Some(io.clock().now.after(AGAIN_AFTER)));
+        tracing::warn!(%error, file = %self.path.display(), "cannot write the file. The node will retry later");
+        (self.writing, self.retry_at) = (None, Some(io.clock().now.after(RETRY_DELAY)));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shard::testing::{complete_for, site};
+    use crate::shard::testing::{poll_for, sim_node};
 
     #[test]
-    fn a_failed_write_is_repeated_and_the_newest_content_wins() {
-        let (world, mut io, options) = site();
+    fn failed_write_is_retried_and_newest_content_wins() {
+        let (world, mut io, options) = sim_node();
         let mut file = SmallFile::new(&options, "peers", IoTag::peers());
         world.fail_next(1, tidelog_sim::DiskFault::WriteError);
         file.store(&mut io, vec![1; 4096]);
-        complete_for(&mut io, 2 * AGAIN_AFTER.as_secs(), |io, done| file.complete(io, done.result));
+        poll_for(&mut io, 2 * RETRY_DELAY.as_secs(), |io, completion| file.complete(io, completion.result));
         assert!(file.deadline().is_some() && read(&mut io, &options, "peers").unwrap().is_none());
         file.tick(&mut io);
         assert_eq!(file.deadline(), None);
         file.store(&mut io, vec![2; 4096]);
-        complete_for(&mut io, 2, |io, done| file.complete(io, done.result));
+        poll_for(&mut io, 2, |io, completion| file.complete(io, completion.result));
         assert_eq!(read(&mut io, &options, "peers").unwrap(), Some(vec![2; 4096]));
     }
 }

@@ -1,4 +1,4 @@
-//! The life cycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
+//! The lifecycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
 pub(super) mod open_wal;
 pub(crate) mod recovery;
@@ -6,21 +6,21 @@ pub(super) mod state;
 pub(super) mod stop;
 mod teardown;
 
-use super::{CLOSE_MAX, Shard};
+use super::{CLOSE_TIMEOUT, Shard};
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::request::UnavailableReason;
 use crate::shard::lifecycle::recovery::{InitialPlacement, ReplayCollector};
-use state::State;
+use state::WalState;
 use std::sync::Arc;
 use teardown::Teardown;
 use tidelog_io::{Completion, Io, IoClass, IoErrorKind, Wait};
 use tidelog_types::Incarnation;
 use tidelog_wal::{OpenError, RecoveryReport, Wal, WalEvent};
 
-/// Whether an opening failed for want of space.
-fn is_of_space(error: &OpenError) -> bool {
+/// Whether opening the WAL failed for lack of space.
+fn is_out_of_space(error: &OpenError) -> bool {
     match error {
         OpenError::NoSpace { .. } => true,
         OpenError::Io(error) => error.kind == IoErrorKind::NoSpace,
@@ -31,91 +31,103 @@ fn is_of_space(error: &OpenError) -> bool {
 /// An open WAL whose replicas have not started yet.
 pub(crate) struct OpenedWal {
     pub(super) wal: Wal,
-    pub(super) recovering: ReplayCollector,
+    pub(super) replayed: ReplayCollector,
     pub(super) initial_placement: InitialPlacement,
-    pub(super) cluster: u32,
+    pub(super) cluster_tag: u32,
     epoch: u64,
-    taken: (u64, u64),
-    /// The incarnation of the data directory if it belongs to a joined node, otherwise 0.
-    pub(super) directory: Incarnation,
+    last_recovered_batch: (u64, u64),
+    /// The incarnation of the data directory if the node joined after the bootstrap, otherwise 0.
+    pub(super) incarnation: Incarnation,
 }
 
 impl OpenedWal {
-    /// Opens and replays the WAL. `others` receives the completions that arrive meanwhile.
+    /// Opens and replays the WAL. Unrelated I/O completions that arrive meanwhile are added to `other_completions`.
     pub(super) fn open(
         io: &mut dyn Io,
         options: &Options,
         identity: &Identity,
-        others: &mut Vec<Completion>,
+        other_completions: &mut Vec<Completion>,
     ) -> Result<(OpenedWal, RecoveryReport), OpenError> {
         let bootstrapped =
             identity.bootstrapped.as_ref().expect("the WAL is opened once the cluster is bootstrapped");
         let initial_placement = InitialPlacement::new(bootstrapped);
-        let mut recovering = ReplayCollector::new(options.node);
+        let mut replayed = ReplayCollector::new(options.node);
         let options = recovery::wal_options(options, identity, bootstrapped);
-        let (wal, report) = Wal::open_beside(io, options, &mut recovering, others)?;
-        let (cluster, epoch, taken) = (bootstrapped.cluster.tag(), report.epoch, report.taken);
-        let directory = if identity.joined { identity.incarnation } else { Incarnation(0) };
-        Ok((OpenedWal { wal, recovering, initial_placement, cluster, epoch, taken, directory }, report))
+        let (wal, report) = Wal::open_collecting_completions(io, options, &mut replayed, other_completions)?;
+        let (cluster_tag, epoch, last_recovered_batch) =
+            (bootstrapped.cluster.tag(), report.epoch, report.last_recovered_batch);
+        let incarnation = if identity.joined { identity.incarnation } else { Incarnation(0) };
+        Ok((
+            OpenedWal {
+                wal,
+                replayed,
+                initial_placement,
+                cluster_tag,
+                epoch,
+                last_recovered_batch,
+                incarnation,
+            },
+            report,
+        ))
     }
 
-    /// The epoch that this opening has begun.
+    /// The WAL epoch that began when the WAL was opened.
     pub(crate) fn epoch(&self) -> u32 {
         u32::try_from(self.epoch).unwrap_or(u32::MAX)
     }
 
-    /// The previous epoch, and the last batch that was recovered from it.
-    pub(crate) fn taken(&self) -> (u64, u64) {
-        self.taken
+    /// The previous WAL epoch, and the last batch that was recovered from it.
+    pub(crate) fn last_recovered_batch(&self) -> (u64, u64) {
+        self.last_recovered_batch
     }
 }
 
 impl Shard {
-    /// Opens the WAL. Returns `None` if there is no space for that; the opening is retried later.
+    /// Opens the WAL. Returns `None` if there is not enough space, in which case it is retried later.
     ///
     /// # Errors
-    /// If the WAL is too damaged to be opened.
+    /// If the WAL is too corrupt to be opened.
     pub(crate) fn open_wal(
         &mut self,
         io: &mut dyn Io,
         identity: &Identity,
     ) -> Result<Option<OpenedWal>, Error> {
-        let mut others = Vec::new();
-        let opened = OpenedWal::open(io, &self.options, identity, &mut others);
-        self.complete_except_wal(io, others);
+        let mut other_completions = Vec::new();
+        let opened = OpenedWal::open(io, &self.options, identity, &mut other_completions);
+        self.handle_non_wal_completions(io, other_completions);
         match opened {
             Ok((opened, report)) => {
                 tracing::info!(found = recovery::describe(&report), "WAL opened");
-                self.population.report = Some(report);
+                self.replica_manager.recovery_report = Some(report);
                 Ok(Some(opened))
             }
-            Err(error) if is_of_space(&error) => {
+            Err(error) if is_out_of_space(&error) => {
                 self.disk.wait_for_space(self.clock.now, &mut self.state, error.to_string());
                 Ok(None)
             }
-            Err(error @ OpenError::Older { .. }) => {
-                let why = format!(
+            Err(error @ OpenError::RolledBack { .. }) => {
+                let reason = format!(
                     "{error}. If the newer state is gone for good and no other node has the records, run `tidelog node adopt {} --lift-bar`",
                     self.options.data_dir.path().display()
                 );
-                Err(Error::recovery(RecoveryReason::from(&error), why))
+                Err(Error::recovery(RecoveryReason::from(&error), reason))
             }
-            Err(error) if RecoveryReason::from(&error) == RecoveryReason::Damaged => {
-                let why = format!(
+            Err(error) if RecoveryReason::from(&error) == RecoveryReason::Corrupt => {
+                let reason = format!(
                     "{error}. The node may have lost a vote or a confirmed entry, so it stays down. Move its directory away, start it with `tidelog serve --join`, and run `tidelog member replace {}`. If no other node has the records, restore a backup",
                     self.options.node
                 );
-                Err(Error::recovery(RecoveryReason::Damaged, why))
+                Err(Error::recovery(RecoveryReason::Corrupt, reason))
             }
             Err(error) => Err(error.into()),
         }
     }
 
     /// Closes a WAL that was opened but cannot be used for lack of space.
-    pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedWal, why: String) {
-        let others = opened.wal.close(io).others;
-        self.complete_except_wal(io, others);
-        self.disk.wait_for_space(self.clock.now, &mut self.state, why);
+    pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedWal, reason: String) {
+        let other_completions = opened.wal.close(io).other_completions;
+        self.handle_non_wal_completions(io, other_completions);
+        self.disk.wait_for_space(self.clock.now, &mut self.state, reason);
     }
 
     /// Starts the replicas of an opened WAL, and begins to serve them.
@@ -126,51 +138,54 @@ impl Shard {
         &mut self,
         io: &mut dyn Io,
         mut opened: OpenedWal,
-        excluded: bool,
+        is_excluded: bool,
     ) -> Result<(), Error> {
-        let mut others = Vec::new();
+        let mut other_completions = Vec::new();
         let clock = io.clock();
-        if let Some(space) = self.disk.space.reported() {
-            opened.wal.note_space(space);
+        if let Some(space) = self.disk.space.last_report() {
+            opened.wal.record_space(space);
         }
-        if let Some(until) = self.disk.space.backs_off_until(clock.now) {
-            opened.wal.refuse_entries_until(until);
+        if let Some(until) = self.disk.space.backoff_until(clock.now) {
+            opened.wal.reject_entries_until(until);
         }
-        let mut open = self.population.start(io, clock, opened, excluded, &mut others)?;
-        open.disk = self.disk.health.disk();
-        open.granted = Arc::clone(&self.node.granted);
-        open.connect(&self.network.connected, clock);
-        let (is_first, lacked_space) =
-            (matches!(self.state, State::Unopened), self.state.lacks_space_since());
-        self.state = State::Open(open);
-        self.complete_except_wal(io, others);
-        if let Some(since) = lacked_space {
+        let mut open = self.replica_manager.start(io, clock, opened, is_excluded, &mut other_completions)?;
+        open.disk = self.disk.health.disk_state();
+        open.granted_tokens = Arc::clone(&self.node.granted_tokens);
+        open.register_channels(&self.network.connected, clock);
+        let (is_first_open, out_of_space_since) =
+            (matches!(self.state, WalState::Unopened), self.state.out_of_space_since());
+        self.state = WalState::Open(open);
+        self.handle_non_wal_completions(io, other_completions);
+        if let Some(since) = out_of_space_since {
             let waited = self.clock.now.since(since);
-            tracing::info!(waited_ms = waited.as_millis() as u64, "there was space: the WAL is open");
+            tracing::info!(
+                waited_ms = waited.as_millis() as u64,
+                "disk space is available again: the WAL is open"
+            );
         }
-        if !is_first {
-            self.inbox.life_cycle.events.publish(crate::mailbox::events::Event::Reopened);
+        if !is_first_open {
+            self.inbox.lifecycle.events.publish(crate::mailbox::events::Event::Reopened);
         }
         Ok(())
     }
 
-    /// Handles the completions that arrived while the node waited for an operation of its own.
-    pub(crate) fn complete_all(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
-        self.clock = self.steady.read(io.clock());
-        self.wanted = self.wanted.max(self.clock.now);
-        self.agenda.mark();
-        for completion in others {
+    /// Handles the completions that arrived while the node was blocked on an operation of its own.
+    pub(crate) fn handle_completions(&mut self, io: &mut dyn Io, other_completions: Vec<Completion>) {
+        self.clock = self.steady_clock.read(io.clock());
+        self.next_tick_at = self.next_tick_at.max(self.clock.now);
+        self.scheduler.request_housekeeping();
+        for completion in other_completions {
             self.complete(io, completion.tag.class, |_| completion);
         }
         self.teardown().drop_failed_wal(io);
     }
 
-    /// Handles the completions that arrived during such a wait, except those that concern a WAL.
-    pub(super) fn complete_except_wal(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
-        self.clock = self.steady.read(io.clock());
-        self.wanted = self.wanted.max(self.clock.now);
-        self.agenda.mark();
-        for completion in others {
+    /// Like `handle_completions`, but discards the completions that concern a WAL.
+    pub(super) fn handle_non_wal_completions(&mut self, io: &mut dyn Io, other_completions: Vec<Completion>) {
+        self.clock = self.steady_clock.read(io.clock());
+        self.next_tick_at = self.next_tick_at.max(self.clock.now);
+        self.scheduler.request_housekeeping();
+        for completion in other_completions {
             if matches!(completion.tag.class, IoClass::Net | IoClass::Peers) {
                 self.complete(io, completion.tag.class, |_| completion);
             }
@@ -184,67 +199,70 @@ impl Shard {
             network: &mut self.network,
             disk: &mut self.disk,
             meter: &mut self.meter,
-            machines: &mut self.population.machines,
-            events: &self.inbox.life_cycle.events,
+            state_machines: &mut self.replica_manager.state_machines,
+            events: &self.inbox.lifecycle.events,
             data_dir: &self.options.data_dir,
             clock: self.clock,
         }
     }
 
-    /// Checks whether all operations of the failed WAL have ended, so that it may be reopened. Meanwhile the shard
-    /// answers its clients with refusals, because a disk that failed once may take long to complete the rest.
+    /// Checks whether all operations of the failed WAL have completed, so that it may be reopened. Meanwhile the shard
+    /// rejects its clients' requests, because a disk that has failed once may take long to complete the remaining
+    /// operations.
     ///
     /// # Errors
     /// If the WAL has failed too often. The node must stop with this error.
-    pub(super) fn drain(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        if let State::Draining(draining) = &self.state
-            && draining.has_ended(self.clock.now)
+    pub(super) fn drain_failed_wal(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        if let WalState::Draining(draining) = &self.state
+            && draining.is_drained(self.clock.now)
             && let Some(mut draining) = self.state.take_draining()
         {
-            let others = draining.wal_mut().close(io).others;
-            self.complete_except_wal(io, others);
+            let other_completions = draining.wal_mut().close(io).other_completions;
+            self.handle_non_wal_completions(io, other_completions);
             return draining.into_result();
         }
         Ok(())
     }
 
-    /// Answers all requests, and closes the WAL with a checkpoint.
+    /// Responds to all remaining requests, and closes the WAL with a checkpoint.
     ///
     /// # Errors
-    /// If the disk does not finish a write. The directory must stay locked then.
+    /// If the disk does not finish a write. The directory must then stay locked.
     pub(super) fn close(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let late = !self.state.drained();
-        if late {
-            // The remaining requests wait for the disk or for other nodes, and have waited long enough.
+        let timed_out = !self.state.is_drained();
+        if timed_out {
+            // The remaining requests are waiting for the disk or for other nodes, and the drain timeout has expired.
             tracing::warn!(
-                "stopping: some requests were not answered in time, and their outcome is unknown. The node waits up to {} s for the disk",
-                CLOSE_MAX.as_secs()
+                "stopping: some requests did not complete in time, and their outcome is unknown. The node waits up to {} s for the disk",
+                CLOSE_TIMEOUT.as_secs()
             );
-            self.teardown().abandon(io, UnavailableReason::Stopped, "the node has stopped");
+            self.teardown().abandon_requests(io, UnavailableReason::Stopped, "the node has stopped");
             self.network.transport.flush(io);
         }
-        let until = io.clock().now.after(CLOSE_MAX);
+        let deadline = io.clock().now.after(CLOSE_TIMEOUT);
         let mut unfinished = 0;
-        if let Some(open) = self.state.open_mut() {
-            let closed = match open.replicas.may_save(&open.outbox, &open.wal, self.clock.now) {
-                true => open.wal.close_saving(io, Some(until), &mut |id, out| open.replicas.save(id, out)),
-                false => open.wal.close_until(io, Some(until)),
+        if let Some(open) = self.state.as_open_mut() {
+            let closed = match open.replicas.may_checkpoint(&open.outbox, &open.wal, self.clock.now) {
+                true => open
+                    .wal
+                    .close_with_checkpoint(io, Some(deadline), &mut |id, out| open.replicas.save(id, out)),
+                false => open.wal.close_until(io, Some(deadline)),
             };
             unfinished += closed.unfinished;
-            if !late {
-                // A WAL that failed on its last step is not opened again just to be closed.
+            if !timed_out {
+                // A WAL that fails in its last step is not reopened just to be closed again.
                 let reported = closed.events.into_iter().filter(|e| !matches!(e, WalEvent::Failed { .. }));
                 self.wal_events.extend(reported);
                 self.handle_wal_events(io);
             }
-            self.complete_except_wal(io, closed.others);
+            self.handle_non_wal_completions(io, closed.other_completions);
         }
         if let Some(mut draining) = self.state.take_draining() {
-            let closed = draining.wal_mut().close_until(io, Some(until));
+            let closed = draining.wal_mut().close_until(io, Some(deadline));
             unfinished += closed.unfinished;
-            self.complete_except_wal(io, closed.others);
+            self.handle_non_wal_completions(io, closed.other_completions);
         }
-        self.teardown().abandon(io, UnavailableReason::Stopped, "the node has stopped");
+        self.teardown().abandon_requests(io, UnavailableReason::Stopped, "the node has stopped");
         self.teardown().drop_replicas();
         self.network.transport.flush(io);
         // One more submission sends the responses that were just queued.
@@ -252,7 +270,7 @@ impl Shard {
         io.poll(Wait::No, &mut self.completions);
         if unfinished > 0 {
             let path = self.options.data_dir.path().to_owned();
-            return Err(Error::DiskHangs { path, unfinished, waited: CLOSE_MAX });
+            return Err(Error::DiskHangs { path, unfinished, waited: CLOSE_TIMEOUT });
         }
         tracing::info!("stopped");
         Ok(())

@@ -1,24 +1,24 @@
-//! The glue between the WAL, the placement and the consensus core when a WAL is opened: the settings of each, and the
-//! state of each partition, gathered from the replayed records.
+//! Connects the WAL, the placement and the consensus protocol when a WAL is opened. It builds the options for each of
+//! them, and collects the state of each partition from the replayed records.
 
 use crate::model::bootstrap::BootstrapRecord;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
-use crate::shard::population::origins::{Origins, PartitionOrigin};
+use crate::shard::replica_manager::origins::{Origins, PartitionOrigin};
 use std::collections::BTreeMap;
-use tidelog_consensus::{Configuration, DamagedRange, RestoredState};
-use tidelog_metadata::first_voters;
+use tidelog_consensus::{Configuration, CorruptRange, RestoredState};
+use tidelog_metadata::initial_voters;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordKind};
 use tidelog_wal::{LostEntries, RecoveryReport, Replay};
 
-/// Gathers what recovery replays, per partition, for the replicas.
+/// Collects the records that WAL recovery replays into the state from which each partition's replica starts.
 pub(crate) struct ReplayCollector {
     node: NodeId,
     partitions: BTreeMap<PartitionId, RestoredState>,
     origins: Origins,
     /// Partitions whose saved state could not be loaded, with the reasons.
-    faults: BTreeMap<PartitionId, String>,
+    load_errors: BTreeMap<PartitionId, String>,
 }
 
 impl ReplayCollector {
@@ -27,7 +27,7 @@ impl ReplayCollector {
             node,
             partitions: BTreeMap::new(),
             origins: Origins::new(),
-            faults: BTreeMap::new(),
+            load_errors: BTreeMap::new(),
         }
     }
 
@@ -37,33 +37,36 @@ impl ReplayCollector {
 
     /// The partitions that were replayed.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.partitions.keys().chain(self.faults.keys()).copied()
+        self.partitions.keys().chain(self.load_errors.keys()).copied()
     }
 
-    /// A partition's state.
+    /// Removes and returns a partition's replayed state.
     ///
     /// # Errors
     /// If the partition's state in the checkpoint cannot be decoded, or its log contradicts itself.
     pub(crate) fn take(&mut self, id: PartitionId) -> Result<RestoredState, Error> {
-        let corrupt = |why| Error::recovery(RecoveryReason::Damaged, format!("{why}. Nothing was changed"));
-        if let Some(fault) = self.faults.remove(&id) {
-            return Err(corrupt(format!("the checkpoint of partition {id} cannot be used: {fault}")));
+        let corruption_error =
+            |reason| Error::recovery(RecoveryReason::Corrupt, format!("{reason}. Nothing was changed"));
+        if let Some(load_error) = self.load_errors.remove(&id) {
+            return Err(corruption_error(format!(
+                "the checkpoint of partition {id} cannot be used: {load_error}"
+            )));
         }
         let restored = self.partitions.remove(&id).unwrap_or_default();
         restored
             .check()
-            .map_err(|e| corrupt(format!("the log of partition {id} contradicts itself: {e}")))?;
+            .map_err(|e| corruption_error(format!("the log of partition {id} contradicts itself: {e}")))?;
         Ok(restored)
     }
 
-    fn of(&mut self, partition: PartitionId) -> &mut RestoredState {
+    fn state_mut(&mut self, partition: PartitionId) -> &mut RestoredState {
         self.partitions.entry(partition).or_default()
     }
 
     /// Returns a partition's state, unless its replica was removed. The WAL still maintains the entries of a removed
-    /// replica, and those records are ignored here.
-    fn member(&mut self, partition: PartitionId) -> Option<&mut RestoredState> {
-        Some(self.of(partition)).filter(|restored| !restored.is_removed())
+    /// replica, but the records that it writes for them are ignored here.
+    fn state_unless_removed(&mut self, partition: PartitionId) -> Option<&mut RestoredState> {
+        Some(self.state_mut(partition)).filter(|restored| !restored.is_removed())
     }
 }
 
@@ -71,46 +74,46 @@ impl Replay for ReplayCollector {
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
         let node = self.node;
         match meta.kind {
-            RecordKind::Configuration => self.of(partition).configuration(node, meta, payload),
-            _ => self.of(partition).entry(meta),
+            RecordKind::Configuration => self.state_mut(partition).configuration(node, meta, payload),
+            _ => self.state_mut(partition).entry(meta),
         }
     }
-    fn truncate(&mut self, partition: PartitionId, keep: Position) {
-        self.of(partition).truncate(keep);
+    fn truncate(&mut self, partition: PartitionId, last_retained: Position) {
+        self.state_mut(partition).truncate(last_retained);
     }
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
-        self.of(partition).hard_state(generation, vote);
+        self.state_mut(partition).hard_state(generation, vote);
     }
-    fn damaged(&mut self, partition: PartitionId, lost: LostEntries) {
+    fn corrupt(&mut self, partition: PartitionId, lost: LostEntries) {
         let LostEntries { first, last, generation, suspect, kind } = lost;
-        let Some(restored) = self.member(partition) else { return };
-        let range = DamagedRange { first, last, generation };
+        let Some(restored) = self.state_unless_removed(partition) else { return };
+        let range = CorruptRange { first, last, generation };
         if suspect {
-            restored.suspect(range)
+            restored.suspect_range(range)
         } else {
-            restored.damaged(range)
+            restored.corrupt_range(range)
         }
         match kind {
-            RecordKind::Configuration => restored.lost_configuration(first),
-            RecordKind::LogStart | RecordKind::Delete if !suspect => restored.lost_trim(first),
+            RecordKind::Configuration => restored.mark_unknown_configuration(first),
+            RecordKind::LogStart | RecordKind::Delete if !suspect => restored.mark_corrupt_trim(first),
             _ => {}
         }
     }
     fn header_of_corrupt_entry(&mut self, partition: PartitionId, meta: &EntryMeta) {
-        self.member(partition).into_iter().for_each(|restored| restored.entry(meta));
+        self.state_unless_removed(partition).into_iter().for_each(|restored| restored.entry(meta));
     }
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
-        self.of(partition).moved(meta, payload);
+        self.state_mut(partition).rewritten_entry(meta, payload);
     }
-    fn high_water(&mut self, partition: PartitionId, mark: Index) {
-        self.member(partition).into_iter().for_each(|restored| restored.high_water(mark));
+    fn high_water(&mut self, partition: PartitionId, high_water: Index) {
+        self.state_unless_removed(partition).into_iter().for_each(|restored| restored.high_water(high_water));
     }
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]) {
         if state.is_empty() {
             return; // the partition had no replica here
         }
         let Some((origin, state)) = PartitionOrigin::load(state) else {
-            self.faults.insert(partition, "its origin is not valid".to_owned());
+            self.load_errors.insert(partition, "its origin is not valid".to_owned());
             return;
         };
         self.origins.extend(origin.map(|origin| (partition, origin)));
@@ -119,57 +122,64 @@ impl Replay for ReplayCollector {
         }
         match RestoredState::load(state) {
             Ok(mut restored) => {
-                restored.retry_damaged();
+                restored.retry_corrupt();
                 self.partitions.insert(partition, restored);
             }
-            Err(fault) => _ = self.faults.insert(partition, fault.to_string()),
+            Err(error) => _ = self.load_errors.insert(partition, error.to_string()),
         }
     }
     fn created(&mut self, partition: PartitionId, origin: Option<&[u8]>) {
-        self.of(partition);
+        self.state_mut(partition);
         self.origins.extend(origin.and_then(PartitionOrigin::decode).map(|(origin, _)| (partition, origin)));
     }
     fn forgotten(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
         self.origins.remove(&partition);
-        self.faults.remove(&partition);
+        self.load_errors.remove(&partition);
     }
     fn joined(&mut self, partition: PartitionId, added: Position) {
-        self.of(partition).begin(added);
+        self.state_mut(partition).begin_replica(added);
     }
     fn left(&mut self, partition: PartitionId, added: Position) {
-        let restored = self.of(partition);
-        // An opening may have dropped the record that added this replica.
+        let restored = self.state_mut(partition);
+        // An earlier WAL recovery may have dropped the record that added this replica.
         if added > restored.added() {
-            restored.begin(added);
+            restored.begin_replica(added);
         }
         restored.remove();
     }
     fn removed(&mut self, partition: PartitionId, added: Position) {
         self.left(partition, added);
     }
-    fn base(&mut self, partition: PartitionId, start: Position, keeps: bool, base: Option<&[u8]>) {
-        self.of(partition).base(start, keeps, base);
+    fn snapshot_point(
+        &mut self,
+        partition: PartitionId,
+        start: Position,
+        keeps_entries: bool,
+        encoded: Option<&[u8]>,
+    ) {
+        self.state_mut(partition).snapshot_point(start, keeps_entries, encoded);
     }
     fn low_water(&mut self, partition: PartitionId, first: Index) {
-        self.member(partition).into_iter().for_each(|restored| restored.low_water(first));
+        self.state_unless_removed(partition).into_iter().for_each(|restored| restored.low_water(first));
     }
     fn snapshot_mark(&mut self, partition: PartitionId, covered: Position) {
-        self.member(partition).into_iter().for_each(|restored| restored.snapshot_mark(covered));
+        self.state_unless_removed(partition).into_iter().for_each(|restored| restored.snapshot_mark(covered));
     }
 }
 
-/// The initial replicas of the consistent core. Every node computes the same from the list of initial members.
+/// The initial replicas of the consistent core. Every node computes the same placement from the list of initial
+/// members.
 #[derive(Debug)]
 pub(crate) struct InitialPlacement {
     initial_members: Vec<NodeId>,
-    core: Vec<NodeId>,
+    core_voters: Vec<NodeId>,
 }
 
 impl InitialPlacement {
     pub(crate) fn new(bootstrapped: &BootstrapRecord) -> InitialPlacement {
         let initial_members: Vec<NodeId> = bootstrapped.members.iter().map(|member| member.node).collect();
-        InitialPlacement { core: first_voters(&initial_members), initial_members }
+        InitialPlacement { core_voters: initial_voters(&initial_members), initial_members }
     }
 
     /// The initial members of the cluster.
@@ -177,9 +187,9 @@ impl InitialPlacement {
         &self.initial_members
     }
 
-    /// Returns the first voters of the core, or `None` for any other partition.
+    /// Returns the initial voters of the consistent core, or `None` for any other partition.
     pub(crate) fn replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
-        (partition == PartitionId::CORE).then_some(&self.core)
+        (partition == PartitionId::CORE).then_some(&self.core_voters)
     }
 }
 
@@ -192,7 +202,7 @@ pub(crate) fn wal_options(
         dir: options.data_dir.wal(options.shard),
         node: options.node,
         shard: options.shard,
-        store: identity.incarnation,
+        incarnation: identity.incarnation,
         cluster_tag: bootstrapped.cluster.tag(),
         segment_bytes: options.wal.segment_size,
         starts_small: options.starts_small,
@@ -203,11 +213,11 @@ pub(crate) fn wal_options(
         marker_after: options.wal.marker_after,
         cache_bytes_max: options.wal.cache,
         checkpoint_every: options.wal.checkpoint_every,
-        log_bytes_target: options.wal.budget,
-        steady: true,
+        interleaved_budget: options.wal.budget,
+        reclaims_eagerly: true,
         scrub_rate: options.scrub.rate,
         scrub_every: options.scrub.every,
-        skip_eras: identity.skip_eras.into(),
+        skip_recovery_epochs: identity.skip_recovery_epochs.into(),
         epoch_min: identity.wal_epoch.into(),
     }
 }
@@ -230,23 +240,28 @@ pub(crate) fn replica_config(
         uncommitted_entries_max: options.replication.uncommitted_entries,
         uncommitted_bytes_max: options.replication.uncommitted_bytes,
         session_expiry: options.limits.session_expiry,
-        fences_kept: options.fences_kept,
+        retained_fences_max: options.fences_retained,
         seed,
     }
 }
 
-/// Whether an entry is in a write that an opening has found interrupted.
+/// Whether an entry belongs to a write that WAL recovery found to be interrupted (possibly torn).
 pub(crate) fn is_suspect(report: &RecoveryReport, partition: PartitionId, index: Index) -> bool {
-    let suspect = report.findings.iter().filter(|finding| finding.verdict == tidelog_wal::Verdict::Suspect);
-    let mut spans = suspect.flat_map(|finding| &finding.spans).filter(|span| span.is_of_entries());
-    spans.any(|span| span.partition == partition && (span.a..=span.last()).contains(&index))
+    let suspect = report
+        .findings
+        .iter()
+        .filter(|finding| finding.classification == tidelog_wal::Classification::Suspect);
+    let mut spans = suspect.flat_map(|finding| &finding.spans).filter(|span| span.describes_entries());
+    spans.any(|span| span.partition == partition && (span.index..=span.last()).contains(&index))
 }
 
-/// Returns a description of where an opening found damage to a partition.
-pub(crate) fn place(report: &RecoveryReport, partition: PartitionId) -> String {
-    let of = |finding: &&tidelog_wal::Finding| finding.spans.iter().any(|s| s.partition == partition);
-    let found: Vec<String> = report.findings.iter().filter(of).take(3).map(ToString::to_string).collect();
-    found.join("; ")
+/// Describes where WAL recovery found corruption in a partition.
+pub(crate) fn describe_corruption(report: &RecoveryReport, partition: PartitionId) -> String {
+    let concerns_partition =
+        |finding: &&tidelog_wal::Finding| finding.spans.iter().any(|s| s.partition == partition);
+    let descriptions: Vec<String> =
+        report.findings.iter().filter(concerns_partition).take(3).map(ToString::to_string).collect();
+    descriptions.join("; ")
 }
 
 /// Returns a one-line summary of a recovery report.
@@ -261,11 +276,11 @@ pub(crate) fn describe(report: &RecoveryReport) -> String {
         report.duration.as_millis(),
         report.rewritten
     );
-    if let Some(at) = report.checkpoint {
-        out.push_str(&format!("; from the checkpoint at LSN {at}"));
+    if let Some(lsn) = report.checkpoint {
+        out.push_str(&format!("; from the checkpoint at LSN {lsn}"));
     }
-    for (lsn, why) in &report.bad_checkpoints {
-        out.push_str(&format!("; the checkpoint that ends at LSN {lsn} is bad: {why}"));
+    for (lsn, reason) in &report.bad_checkpoints {
+        out.push_str(&format!("; the checkpoint that ends at LSN {lsn} is bad: {reason}"));
     }
     for finding in &report.findings {
         out.push_str(&format!("; {finding}"));
@@ -277,12 +292,12 @@ pub(crate) fn describe(report: &RecoveryReport) -> String {
 mod tests {
     use super::*;
 
-    /// With an older `added`, a late message to the replica that has left would create it again, with an empty log.
+    /// If `added` were older, a delayed message to the removed replica would create it again with an empty log.
     #[test]
-    fn a_replica_that_left_keeps_its_number_without_the_record_of_its_beginning() {
+    fn removed_replica_keeps_added_position_without_its_join_record() {
         let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));
-        let mut recovering = ReplayCollector::new(NodeId(1));
-        recovering.left(partition, added);
-        assert_eq!(recovering.take(partition).unwrap().added(), added);
+        let mut replayed = ReplayCollector::new(NodeId(1));
+        replayed.left(partition, added);
+        assert_eq!(replayed.take(partition).unwrap().added(), added);
     }
 }

@@ -7,8 +7,8 @@
 //!                       +------------------------+
 //! ```
 //!
-//! A clean stop can begin in each of these states, and the WAL can fail during it. So its progress is a value of its
-//! own ([`super::stop::Stop`]).
+//! A graceful stop can begin in any of these states, and the WAL can fail during the stop. The progress of a stop is
+//! therefore tracked separately ([`super::stop::StopState`]).
 
 use super::open_wal::OpenWal;
 use crate::model::error::Error;
@@ -19,131 +19,135 @@ use tidelog_io::{Completion, Io, IoClass};
 use tidelog_types::{Monotonic, PartitionId};
 use tidelog_wal::Wal;
 
-/// The time after which an opening is retried even if the file system reports no space.
-const RETRY_ANYWAY: Duration = Duration::from_secs(30);
+/// The time after which opening the WAL is retried even if the file system still reports no space.
+const FORCED_RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The state of a shard's WAL. Only `Open` has replicas.
-#[allow(clippy::large_enum_variant)] // a shard has one, and a box would be followed on every access
-pub(in crate::shard) enum State {
+#[allow(clippy::large_enum_variant)] // there is only one per shard, and a box would add an indirection to every access
+pub(in crate::shard) enum WalState {
     /// The WAL was never opened, because the cluster is not bootstrapped or the node is just starting.
     Unopened,
     Open(OpenWal),
     Draining(Draining),
-    /// The WAL was open before. It is opened again unless the shard stops.
+    /// The WAL was open before, and is reopened unless the shard is stopping.
     Closed,
     NoSpace(SpaceWait),
 }
 
-impl State {
-    pub(in crate::shard) fn open(&self) -> Option<&OpenWal> {
+impl WalState {
+    pub(in crate::shard) fn as_open(&self) -> Option<&OpenWal> {
         match self {
-            State::Open(open) => Some(open),
+            WalState::Open(open) => Some(open),
             _ => None,
         }
     }
 
-    pub(in crate::shard) fn open_mut(&mut self) -> Option<&mut OpenWal> {
+    pub(in crate::shard) fn as_open_mut(&mut self) -> Option<&mut OpenWal> {
         match self {
-            State::Open(open) => Some(open),
+            WalState::Open(open) => Some(open),
             _ => None,
         }
     }
 
-    /// The replica of the consistent core, if it is in this shard.
+    /// The consistent core's replica, if this shard hosts it.
     pub(in crate::shard) fn core(&self) -> Option<&PartitionReplica> {
-        self.open()?.replicas.partitions.get(PartitionId::CORE)
+        self.as_open()?.replicas.partitions.get(PartitionId::CORE)
     }
 
-    /// Returns the error of a failed state machine, which ends the node. The replicas and the WAL are not told. The
-    /// effect is that of a killed process, and waiting requests get *unknown*.
-    pub(in crate::shard) fn check_machines(&mut self) -> Result<(), Error> {
-        let open = self.open_mut().filter(|open| open.outbox.has_news());
+    /// Returns the error of a failed state machine, which shuts the node down. The replicas and the WAL are not
+    /// notified, so the effect is that of a killed process, and the outcome of waiting requests is *unknown*.
+    pub(in crate::shard) fn check_state_machines(&mut self) -> Result<(), Error> {
+        let open = self.as_open_mut().filter(|open| open.outbox.has_pending_events());
         open.and_then(|open| open.outbox.take_failure()).map_or(Ok(()), Err)
     }
 
-    /// Wakes the callers whose answers are stored.
-    pub(in crate::shard) fn wake_answered(&mut self) {
-        if let Some(open) = self.open_mut() {
-            open.returning.wake();
+    /// Wakes the callers whose responses have been stored.
+    pub(in crate::shard) fn wake_responded_callers(&mut self) {
+        if let Some(open) = self.as_open_mut() {
+            open.batch_delay.wake();
         }
     }
 
-    /// Whether no request, no message and no operation of a failed WAL is under way.
-    pub(in crate::shard) fn drained(&self) -> bool {
-        !matches!(self, State::Draining(_)) && self.open().is_none_or(OpenWal::is_idle)
+    /// Whether no request, no message and no operation of a failed WAL is in progress.
+    pub(in crate::shard) fn is_drained(&self) -> bool {
+        !matches!(self, WalState::Draining(_)) && self.as_open().is_none_or(OpenWal::is_idle)
     }
 
-    /// Bytes of the WAL's segments, including the prepared ones.
-    pub(in crate::shard) fn log_bytes(&self) -> u64 {
-        self.open().map_or(0, |open| open.wal.disk_bytes())
+    /// The total bytes of the WAL's segments, including the spare segments.
+    pub(in crate::shard) fn wal_bytes(&self) -> u64 {
+        self.as_open().map_or(0, |open| open.wal.disk_bytes())
     }
 
-    /// Takes the open WAL, if there is one, and leaves `Closed`.
+    /// Takes the open WAL, if there is one, and changes the state to `Closed`.
     pub(in crate::shard) fn take_open(&mut self) -> Option<OpenWal> {
-        self.open()?;
-        match std::mem::replace(self, State::Closed) {
-            State::Open(open) => Some(open),
+        self.as_open()?;
+        match std::mem::replace(self, WalState::Closed) {
+            WalState::Open(open) => Some(open),
             _ => None,
         }
     }
 
-    /// Takes the failed WAL, if there is one, and leaves `Closed`.
+    /// Takes the failed WAL, if there is one, and changes the state to `Closed`.
     pub(in crate::shard) fn take_draining(&mut self) -> Option<Draining> {
-        let State::Draining(_) = self else { return None };
-        match std::mem::replace(self, State::Closed) {
-            State::Draining(draining) => Some(draining),
+        let WalState::Draining(_) = self else { return None };
+        match std::mem::replace(self, WalState::Closed) {
+            WalState::Draining(draining) => Some(draining),
             _ => None,
         }
     }
 
     /// Whether it is time to open the WAL again.
-    pub(in crate::shard) fn wants_opening(&self) -> bool {
-        matches!(self, State::Closed | State::NoSpace(SpaceWait { is_due: true, .. }))
+    pub(in crate::shard) fn should_reopen(&self) -> bool {
+        matches!(self, WalState::Closed | WalState::NoSpace(SpaceWait { is_retry_due: true, .. }))
     }
 
-    /// The reason why the WAL is not open, if that is a lack of space.
-    pub(in crate::shard) fn lacks_space(&self) -> Option<&str> {
+    /// If the WAL is closed for lack of space, returns the error message of the last attempt to open it.
+    pub(in crate::shard) fn out_of_space_reason(&self) -> Option<&str> {
         match self {
-            State::NoSpace(wait) => Some(&wait.why),
+            WalState::NoSpace(wait) => Some(&wait.reason),
             _ => None,
         }
     }
 
-    /// The time of the first attempt to open the WAL that found no space, while the shard waits for some.
-    pub(in crate::shard) fn lacks_space_since(&self) -> Option<Monotonic> {
+    /// While the shard is waiting for space, returns the time of the first attempt to open the WAL that ran out of
+    /// space.
+    pub(in crate::shard) fn out_of_space_since(&self) -> Option<Monotonic> {
         match self {
-            State::NoSpace(wait) => Some(wait.since),
+            WalState::NoSpace(wait) => Some(wait.since),
             _ => None,
         }
     }
 
-    /// Records that an attempt to open the WAL found no space.
-    pub(in crate::shard) fn wait_for_space(&mut self, now: Monotonic, why: String) {
-        let (since, retry_at) = (self.lacks_space_since().unwrap_or(now), now.after(RETRY_ANYWAY));
-        *self = State::NoSpace(SpaceWait { why, since, retry_at, has_space: false, is_due: false });
+    /// Records that an attempt to open the WAL ran out of space.
+    pub(in crate::shard) fn wait_for_space(&mut self, now: Monotonic, reason: String) {
+        let (since, retry_at) = (self.out_of_space_since().unwrap_or(now), now.after(FORCED_RETRY_AFTER));
+        *self =
+            WalState::NoSpace(SpaceWait { reason, since, retry_at, has_space: false, is_retry_due: false });
     }
 
-    /// Records that the file system has reported enough space for an opening.
-    pub(in crate::shard) fn found_space(&mut self) {
-        if let State::NoSpace(wait) = self {
+    /// Records that the file system has reported enough space to open the WAL.
+    pub(in crate::shard) fn on_space_available(&mut self) {
+        if let WalState::NoSpace(wait) = self {
             wait.has_space = true;
         }
     }
 
-    /// Makes the next attempt to open the WAL due if there is space for it, or if the last one was long ago.
+    /// Makes the next attempt to open the WAL due if there is enough space, or if the last attempt was long ago.
     pub(in crate::shard) fn tick(&mut self, now: Monotonic) {
-        if let State::NoSpace(wait) = self {
-            wait.is_due |= wait.has_space || now >= wait.retry_at;
+        if let WalState::NoSpace(wait) = self {
+            wait.is_retry_due |= wait.has_space || now >= wait.retry_at;
         }
     }
 
-    /// The time at which a state without an open WAL may end even if nothing completes.
+    /// The time at which a state without an open WAL may end, even if no I/O completes.
     pub(in crate::shard) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
         match self {
             // After that time, only completions end the drain.
-            State::Draining(draining) => Some(Wal::gives_up_reads_at(draining.since)).filter(|at| *at > now),
-            State::NoSpace(wait) => Some(wait.retry_at),
-            State::Unopened | State::Open(_) | State::Closed => None,
+            WalState::Draining(draining) => {
+                Some(Wal::abandon_reads_at(draining.since)).filter(|at| *at > now)
+            }
+            WalState::NoSpace(wait) => Some(wait.retry_at),
+            WalState::Unopened | WalState::Open(_) | WalState::Closed => None,
         }
     }
 }
@@ -153,8 +157,8 @@ pub(in crate::shard) struct Draining {
     wal: Wal,
     snapshots: Snapshots,
     since: Monotonic,
-    /// The error with which the node ends after the drain, if any.
-    fatal: Option<Error>,
+    /// The error with which the node shuts down after the drain, if any.
+    fatal_error: Option<Error>,
 }
 
 impl Draining {
@@ -162,44 +166,44 @@ impl Draining {
         wal: Wal,
         snapshots: Snapshots,
         since: Monotonic,
-        fatal: Option<Error>,
+        fatal_error: Option<Error>,
     ) -> Draining {
-        Draining { wal, snapshots, since, fatal }
+        Draining { wal, snapshots, since, fatal_error }
     }
 
     /// Handles a completion of the failed WAL or of its snapshots.
     pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match completion.tag.class {
-            IoClass::Engine => self.snapshots.drained(completion),
-            // The events are dropped, because all waiting requests were answered at the failure.
+            IoClass::Engine => self.snapshots.drain_completion(completion),
+            // The events are dropped, because all waiting requests already got their responses when the WAL failed.
             _ => self.wal.complete(io, completion, &mut Vec::new()),
         }
     }
 
-    /// Whether all operations have ended, so that the WAL may be closed and opened again.
-    pub(in crate::shard) fn has_ended(&self, now: Monotonic) -> bool {
-        self.wal.has_ended(self.since, now) && self.snapshots.is_drained()
+    /// Whether all operations have completed, so that the WAL may be closed and reopened.
+    pub(in crate::shard) fn is_drained(&self, now: Monotonic) -> bool {
+        self.wal.is_ready_to_close(self.since, now) && self.snapshots.is_drained()
     }
 
     pub(in crate::shard) fn wal_mut(&mut self) -> &mut Wal {
         &mut self.wal
     }
 
-    /// Returns the error with which the node must end, if the WAL has failed too often.
+    /// Returns the error with which the node must shut down, if the WAL has failed too often.
     pub(in crate::shard) fn into_result(self) -> Result<(), Error> {
-        self.fatal.map_or(Ok(()), Err)
+        self.fatal_error.map_or(Ok(()), Err)
     }
 }
 
-/// The wait of a WAL that could not be opened for lack of space.
+/// The state of a WAL that could not be opened and is waiting for disk space.
 pub(in crate::shard) struct SpaceWait {
-    why: String,
+    reason: String,
     since: Monotonic,
     /// The time of the next attempt, whatever the file system reports.
     retry_at: Monotonic,
     /// Whether the file system has reported enough space since the last attempt.
     has_space: bool,
-    is_due: bool,
+    is_retry_due: bool,
 }
 
 #[cfg(test)]
@@ -211,29 +215,32 @@ mod tests {
     }
 
     #[test]
-    fn an_opening_without_space_is_retried_when_there_is_some_or_after_a_while() {
-        let mut state = State::Unopened;
-        assert!(!state.wants_opening(), "the node decides on the first opening");
+    fn wal_open_is_retried_when_space_frees_or_after_timeout() {
+        let mut state = WalState::Unopened;
+        assert!(!state.should_reopen(), "the node decides when the WAL is first opened");
         state.wait_for_space(at(1), "full".into());
         state.tick(at(30));
-        assert_eq!((state.wants_opening(), state.deadline(at(30))), (false, Some(at(31))));
+        assert_eq!((state.should_reopen(), state.deadline(at(30))), (false, Some(at(31))));
         state.tick(at(31));
-        assert!(state.wants_opening());
+        assert!(state.should_reopen());
 
         state.wait_for_space(at(31), "still full".into());
         state.tick(at(32));
-        assert!(!state.wants_opening());
-        assert_eq!((state.lacks_space(), state.lacks_space_since()), (Some("still full"), Some(at(1))));
-        state.found_space();
+        assert!(!state.should_reopen());
+        assert_eq!(
+            (state.out_of_space_reason(), state.out_of_space_since()),
+            (Some("still full"), Some(at(1)))
+        );
+        state.on_space_available();
         state.tick(at(33));
-        assert!(state.wants_opening());
+        assert!(state.should_reopen());
     }
 
     #[test]
-    fn closing_a_wal_that_is_not_open_leaves_the_state() {
-        let mut state = State::Unopened;
+    fn taking_wal_that_is_not_open_leaves_state_unchanged() {
+        let mut state = WalState::Unopened;
         state.wait_for_space(at(1), "full".into());
         assert!(state.take_open().is_none() && state.take_draining().is_none());
-        assert_eq!(state.lacks_space(), Some("full"));
+        assert_eq!(state.out_of_space_reason(), Some("full"));
     }
 }

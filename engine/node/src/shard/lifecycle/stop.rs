@@ -1,66 +1,71 @@
-//! The clean stop of a shard, which begins with the transfer of its leaderships.
+//! The graceful stop of a shard, which begins by transferring its leaderships.
 //!
-//! All transfers run at once, each to the best-placed voter, while the node serves its clients as before. The stop
-//! continues when each partition has another leader that this node knows, or cannot be transferred, and at the latest
-//! after two election time-outs. Before that, a node that has led stays for a heartbeat interval and redirects its
-//! clients, because an append that meets a closed connection would end as unknown.
+//! All transfers run concurrently, each to the best-placed voter, while the node keeps serving its clients. The stop
+//! proceeds once each partition either has another leader that this node knows or cannot be transferred, and after two
+//! election timeouts at the latest. A node that was a leader first stays for one more heartbeat interval and redirects
+//! its clients, because an append that hit a closed connection would have an unknown outcome.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
 
-/// The maximum election time-outs for the transfers: one to catch up, one for the last part.
-const TIMEOUTS_MAX: u32 = 2;
-/// How long a stopping shard waits for what is in flight.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
+/// The number of election timeouts allowed for the transfers: one for the target to catch up, and one for the final
+/// stage.
+const TRANSFER_ELECTION_TIMEOUTS: u32 = 2;
+/// How long a stopping shard waits for in-flight work.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The progress of a clean stop. Each step ends at `until` at the latest.
+/// The progress of a graceful stop. Each phase ends at its `deadline` at the latest.
 #[derive(Debug)]
-pub(in crate::shard) enum Stop {
-    NotAsked,
-    /// `left` has the partitions without another leader yet. It is `None` before the first check.
+pub(in crate::shard) enum StopState {
+    NotRequested,
+    /// Leaderships are being transferred. `remaining` holds the partitions that have no other leader yet, and is `None`
+    /// before the first check.
     Transferring {
-        until: Monotonic,
-        left: Option<BTreeSet<PartitionId>>,
+        deadline: Monotonic,
+        remaining: Option<BTreeSet<PartitionId>>,
     },
     /// All leaderships are transferred, and clients are redirected.
     Redirecting {
-        until: Monotonic,
+        deadline: Monotonic,
     },
-    /// New work is refused, and work in flight ends.
+    /// New work is rejected, while in-flight work completes.
     Finishing {
-        until: Monotonic,
+        deadline: Monotonic,
     },
 }
 
-impl Stop {
+impl StopState {
     pub(in crate::shard) fn has_begun(&self) -> bool {
-        !matches!(self, Stop::NotAsked)
+        !matches!(self, StopState::NotRequested)
     }
 
-    pub(in crate::shard) fn refuses_work(&self) -> bool {
-        matches!(self, Stop::Finishing { .. })
+    pub(in crate::shard) fn rejects_work(&self) -> bool {
+        matches!(self, StopState::Finishing { .. })
     }
 
-    /// The time at which the stop continues even without any input.
+    /// The time at which the stop proceeds even without any input.
     pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
         match self {
-            Stop::NotAsked => None,
-            Stop::Transferring { until, .. } | Stop::Redirecting { until } | Stop::Finishing { until } => {
-                Some(*until)
-            }
+            StopState::NotRequested => None,
+            StopState::Transferring { deadline, .. }
+            | StopState::Redirecting { deadline }
+            | StopState::Finishing { deadline } => Some(*deadline),
         }
     }
 
-    /// Begins the stop, unless it has begun.
+    /// Begins the stop, unless it has already begun.
     pub(in crate::shard) fn begin(&mut self, now: Monotonic, election_timeout: Duration) {
         if !self.has_begun() {
-            *self = Stop::Transferring { until: now.after(election_timeout * TIMEOUTS_MAX), left: None };
+            *self = StopState::Transferring {
+                deadline: now.after(election_timeout * TRANSFER_ELECTION_TIMEOUTS),
+                remaining: None,
+            };
         }
     }
 
-    /// Takes the next step if it is due. `transfer` is given while the WAL is open. It gets its previous result, and
-    /// returns the partitions that have no other leader yet.
+    /// Moves to the next phase if that is due. `transfer` is `Some` while the WAL is open. It is called with its
+    /// previous result, and returns the partitions that have no other leader yet.
     pub(in crate::shard) fn advance(
         &mut self,
         now: Monotonic,
@@ -68,33 +73,33 @@ impl Stop {
         transfer: Option<impl FnOnce(Option<BTreeSet<PartitionId>>) -> BTreeSet<PartitionId>>,
     ) {
         match (&mut *self, transfer) {
-            (Stop::Transferring { until, left }, Some(transfer)) if now < *until => {
-                let has_led = left.is_some();
-                let led = transfer(left.take());
-                if !led.is_empty() {
-                    *left = Some(led);
+            (StopState::Transferring { deadline, remaining }, Some(transfer)) if now < *deadline => {
+                let was_leader = remaining.is_some();
+                let still_led = transfer(remaining.take());
+                if !still_led.is_empty() {
+                    *remaining = Some(still_led);
                     return;
                 }
-                if has_led {
-                    *self = Stop::Redirecting { until: now.after(heartbeat) };
+                if was_leader {
+                    *self = StopState::Redirecting { deadline: now.after(heartbeat) };
                     return;
                 }
             }
-            (Stop::Transferring { left: Some(late), .. }, _) => {
+            (StopState::Transferring { remaining: Some(untransferred), .. }, _) => {
                 tracing::warn!(
-                    partitions = late.len(),
+                    partitions = untransferred.len(),
                     "stopping: some leaderships were not transferred in time"
                 );
             }
-            (Stop::Transferring { .. }, _) => {}
-            (Stop::Redirecting { until }, _) if now >= *until => {}
+            (StopState::Transferring { .. }, _) => {}
+            (StopState::Redirecting { deadline }, _) if now >= *deadline => {}
             _ => return,
         }
         tracing::info!(
-            "stopping: requests under way are answered for up to {} s, then the WAL is closed",
-            DRAIN_MAX.as_secs()
+            "stopping: in-flight requests may complete for up to {} s, then the WAL is closed",
+            DRAIN_TIMEOUT.as_secs()
         );
-        *self = Stop::Finishing { until: now.after(DRAIN_MAX) };
+        *self = StopState::Finishing { deadline: now.after(DRAIN_TIMEOUT) };
     }
 }
 
@@ -108,33 +113,34 @@ mod tests {
         Monotonic(0).after(Duration::from_millis(ms))
     }
 
-    fn begun() -> Stop {
-        let mut stop = Stop::NotAsked;
+    fn begun_stop() -> StopState {
+        let mut stop = StopState::NotRequested;
         stop.begin(at(0), Duration::from_millis(100));
         stop
     }
 
-    /// Advances the stop of a shard that still leads `led` partitions. Returns whether it refuses work.
-    fn advance(stop: &mut Stop, ms: u64, led: u64) -> bool {
-        stop.advance(at(ms), HEARTBEAT, Some(|_| (0..led).map(PartitionId).collect()));
-        stop.refuses_work()
+    /// Advances the stop of a shard that still leads `led_count` partitions. Returns whether the shard now rejects
+    /// work.
+    fn advance(stop: &mut StopState, ms: u64, led_count: u64) -> bool {
+        stop.advance(at(ms), HEARTBEAT, Some(|_| (0..led_count).map(PartitionId).collect()));
+        stop.rejects_work()
     }
 
     #[test]
-    fn only_a_shard_that_has_led_stays_to_redirect_its_clients() {
-        assert!(advance(&mut begun(), 0, 0));
-        let mut stop = begun();
+    fn only_former_leader_stays_to_redirect_clients() {
+        assert!(advance(&mut begun_stop(), 0, 0));
+        let mut stop = begun_stop();
         assert!(!advance(&mut stop, 0, 2) && !advance(&mut stop, 5, 0) && !advance(&mut stop, 14, 0));
         assert_eq!(stop.deadline(), Some(at(15)));
         assert!(advance(&mut stop, 15, 0));
     }
 
     #[test]
-    fn transfers_get_two_election_timeouts_however_often_the_stop_is_asked_for() {
-        let mut stop = begun();
+    fn repeated_stop_request_does_not_extend_transfer_deadline() {
+        let mut stop = begun_stop();
         stop.begin(at(150), Duration::from_millis(100));
         assert!(!advance(&mut stop, 199, 1) && advance(&mut stop, 200, 1));
         assert!(advance(&mut stop, 300, 1));
-        assert_eq!(stop.deadline(), Some(at(200).after(DRAIN_MAX)));
+        assert_eq!(stop.deadline(), Some(at(200).after(DRAIN_TIMEOUT)));
     }
 }

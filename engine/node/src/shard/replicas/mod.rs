@@ -1,124 +1,130 @@
-//! The replicas of a shard, and the work that waits for them.
+//! The replicas of a shard, and the work that is pending for them.
 //!
-//! A shard may have thousands of replicas, of which a turn visits few. Each input goes to the replica that it concerns,
-//! and marks that replica as *touched*. The end of the turn visits each touched replica once. Inputs for which the
-//! growing batch has no room wait here, in order.
+//! A shard may have thousands of replicas, but a tick (one iteration of the event loop) polls only a few of them. Each
+//! input is delivered to the replica that it concerns and marks that replica as *touched*, and at the end of the tick
+//! each touched replica is polled once. Inputs that do not fit into the batch that the WAL is currently filling wait
+//! here, in order.
 
-pub(super) mod arrivals;
-mod damage_delay;
+mod corruption_delay;
 mod deletion_probe;
-pub(super) mod early;
-pub(super) mod kept_logs;
+pub(super) mod early_messages;
 pub(super) mod members;
+pub(super) mod peer_backlog;
+pub(super) mod retained_logs;
 
 use super::DISK_FULL;
-use super::population::catalog::Presence;
-use super::population::origins::{Origins, PartitionOrigin};
-use super::requests::write_queue::{Lack, WriteQueue};
+use super::replica_manager::catalog::Presence;
+use super::replica_manager::origins::{Origins, PartitionOrigin};
+use super::requests::write_queue::{HoldReason, WriteQueue};
 use crate::mailbox::events::{Event, EventHub};
-use crate::mailbox::marks::Leadership;
-use crate::mailbox::origin::{Origin, QueuedRequest};
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
+use crate::mailbox::watermarks::Leadership;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
-use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked};
+use crate::replica::backpressure::{BATCH_BYTES_TARGET, Blocked};
 use crate::replica::schedule::{
-    AHEAD, IdleTracker, MarkedPartitions, Partitions, TickQueue, TouchedPartitions, Visits,
+    IdleTracker, PREFETCH_AHEAD, Partitions, PollPrefetcher, TickQueue, TouchedPartitions, WatermarkSenders,
 };
 use crate::replica::{Context, Machine, Outbox, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
-use crate::services::{Liveness, ReadFor};
+use crate::services::{Liveness, ReadPurpose};
 use crate::snapshot::Snapshots;
-use arrivals::Arrivals;
 use bytes::Bytes;
-use damage_delay::DamageDelay;
-use early::EarlyMessages;
-use kept_logs::KeptLogs;
+use corruption_delay::CorruptionDelay;
+use early_messages::EarlyMessages;
 use members::{FormerReplica, FormerReplicas};
+use peer_backlog::PeerBacklog;
+use retained_logs::RetainedLogs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{
-    DamagedRange, DiskState, FreeMessage, Input, Member, Message, Observation, RestoredState, Role,
+    CorruptRange, DiskState, ImmediateMessage, Input, Member, Message, Observation, RestoredState, Role,
 };
 use tidelog_metadata::PartitionMap;
-use tidelog_types::memory::{QUEUE_KEPT, VisitPurpose};
+use tidelog_types::memory::{PollPurpose, RETAINED_QUEUE_CAPACITY};
 use tidelog_types::{
     AppendOptions, Clock, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
 };
-use tidelog_wal::{ReadError, ReadId, RecordRun, Wal, WalError, WalEvent};
+use tidelog_wal::{ReadError, ReadId, RecordRange, Wal, WalError, WalEvent};
 
-/// The maximum number of a shard's replicas that campaign at once. Thousands of elections together would take longer
-/// than their time-outs, and restart.
+/// The maximum number of a shard's replicas that campaign at once. Without this limit, thousands of simultaneous
+/// elections would exceed their timeouts and start over.
 const CAMPAIGNS_MAX: usize = 512;
-/// The delay between two groups of `CAMPAIGNS_MAX` campaigns.
-const CAMPAIGNS_EVERY: Duration = Duration::from_millis(20);
-/// The time per partition over which the elections are spread after a peer's process has ended.
+/// The delay between two consecutive groups of `CAMPAIGNS_MAX` campaigns.
+const CAMPAIGN_GROUP_INTERVAL: Duration = Duration::from_millis(20);
+/// The time, per partition, over which elections are spread after a peer's process has exited.
 const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
-/// The spacing at which quiesced leaders contact a peer that has reconnected.
-const GREET_EVERY: Duration = Duration::from_micros(20);
+/// The interval between the first heartbeats that successive quiesced leaders send to a reconnected peer.
+const RECONNECT_HEARTBEAT_SPACING: Duration = Duration::from_micros(20);
 
 /// The replicas of a shard with their pending work.
 #[derive(Default)]
 pub(super) struct Replicas {
     pub(super) partitions: Partitions,
-    /// When each replica wants its tick.
+    /// The time at which each replica's next timer is due.
     ticks: TickQueue,
-    /// Leaders that were touched since the last shard heartbeat, so their marks may have moved.
-    marked: MarkedPartitions,
+    /// Leaders that were touched since the last shard heartbeat, so their watermarks may have advanced.
+    touched_leaders: WatermarkSenders,
     /// Replicas that are campaigning.
     candidates: BTreeSet<PartitionId>,
-    /// Touched in this turn: marks to publish, ticks to reschedule, peers to feed.
+    /// Replicas that were touched in this tick and must be polled to publish watermarks, reschedule timers and send
+    /// entries.
     touched: TouchedPartitions,
+    /// Finds idle replicas, so that their queues can release memory.
     idle: IdleTracker,
-    /// Prefetches the replicas that the current events concern.
-    visits: Visits,
-    /// Partitions whose entries wait for the WAL's next batch before they can be sent, each with its last frozen entry.
+    /// Prefetches the replicas that the current events concern into the CPU cache.
+    prefetcher: PollPrefetcher,
+    /// Partitions whose entries cannot be sent until the WAL submits its next batch, each with its last submitted
+    /// index.
     unsent: Vec<(PartitionId, Index)>,
-    /// Peer messages of this turn.
+    /// Peer messages received in this tick.
     messages: Vec<(NodeId, PeerMessage)>,
-    /// Shard heartbeats of this turn.
+    /// Shard heartbeats received in this tick.
     heartbeats: Vec<(PeerShard, ShardHeartbeat)>,
-    /// Peer messages that wait for room in the growing batch, in order.
-    arrivals: Arrivals,
+    /// Peer messages that wait, in order, for room in the WAL's current batch.
+    backlog: PeerBacklog,
     pub(super) writes: WriteQueue,
-    /// Snapshots that are due.
-    due: BTreeSet<PartitionId>,
-    /// Replicas that need a snapshot to catch up.
-    lacking: BTreeSet<PartitionId>,
-    /// The disk has no space for another segment.
-    pub(super) full: bool,
-    /// Replicas that have left their partitions.
+    /// Replicas that are due to take a snapshot.
+    snapshots_due: BTreeSet<PartitionId>,
+    /// Replicas that must fetch a snapshot from a peer to catch up.
+    snapshots_missing: BTreeSet<PartitionId>,
+    /// Whether the disk has no space for another segment.
+    pub(super) is_disk_full: bool,
+    /// Replicas that were removed from their partitions.
     pub(super) former: FormerReplicas,
-    /// The origins of the created partitions of which the WAL has any state.
+    /// The origin (name and initial replicas) of each partition, other than the core, for which the WAL has any state.
     pub(super) origins: Origins,
-    /// The recovered state of partitions whose origin is damaged. Their replicas wait for the catalog.
+    /// The recovered state of partitions whose origin is corrupt. Their replicas cannot start until the catalog
+    /// supplies it.
     pub(super) dormant: BTreeMap<PartitionId, RestoredState>,
-    damage_delay: DamageDelay,
-    pub(super) deletions: deletion_probe::DeletionProbe,
-    pub(super) early: EarlyMessages,
-    /// Peer messages of this turn that are for no replica here.
-    pub(super) strays: Vec<(NodeId, PeerMessage)>,
+    corruption_delay: CorruptionDelay,
+    pub(super) deletion_probe: deletion_probe::DeletionProbe,
+    pub(super) early_messages: EarlyMessages,
+    /// Peer messages of this tick that are not addressed to any replica of this shard.
+    pub(super) unrouted_messages: Vec<(NodeId, PeerMessage)>,
     /// The retained logs of removed replicas.
-    kept_logs: KeptLogs,
-    /// This node's data directory as messages name it: [`crate::model::transport::ReplicaPair::directory`].
+    retained_logs: RetainedLogs,
+    /// The incarnation by which messages identify this node's data directory:
+    /// [`crate::model::transport::ReplicaPair::directory`].
     directory: Incarnation,
 }
 
-/// A change of a replica that the end of a turn has found.
+/// A change to a replica, detected when the replica is polled at the end of a tick.
 pub(super) enum ReplicaChange {
     Leadership(Leadership),
     Members,
 }
 
 impl Replicas {
-    /// `peer_bytes_max` bounds the peer messages that wait for room.
+    /// `peer_bytes_max` limits the bytes of peer messages that wait for room in the WAL.
     pub(super) fn new(directory: Incarnation, peer_bytes_max: usize, origins: Origins) -> Replicas {
-        Replicas { arrivals: Arrivals::new(peer_bytes_max), directory, origins, ..Replicas::default() }
+        Replicas { backlog: PeerBacklog::new(peer_bytes_max), directory, origins, ..Replicas::default() }
     }
 
     pub(super) fn directory(&self) -> Incarnation {
         self.directory
     }
 
-    /// Returns the replica of a partition, and marks it for the end of the turn.
+    /// Returns the replica of a partition, and marks it to be polled at the end of the tick.
     #[inline]
     pub(super) fn touch(&mut self, id: PartitionId) -> Option<&mut PartitionReplica> {
         let replica = self.partitions.get_mut(id)?;
@@ -131,28 +137,29 @@ impl Replicas {
         ids.into_iter().for_each(|id| _ = self.touch(id));
     }
 
-    /// Tells every replica that the disk has stalled. A quiesced leader would not notice: it has no tick due, and its
-    /// requests may wait for room in the WAL.
-    pub(super) fn note_stall(&mut self, disk: DiskState) {
-        self.partitions.iter_mut().for_each(|partition| partition.note_disk(disk));
+    /// Notifies every replica that the disk has stalled. A quiesced leader would not notice otherwise, because it has
+    /// no timer due and its requests may be waiting for room in the WAL.
+    pub(super) fn on_disk_stall(&mut self, disk: DiskState) {
+        self.partitions.iter_mut().for_each(|partition| partition.set_disk_state(disk));
         self.touch_all();
     }
 
-    /// The replicas of the partitions that this shard has in common with a peer's.
+    /// The replicas of the partitions that this shard has in common with a peer's shard.
     pub(super) fn shared_with(&mut self, peer: PeerShard) -> impl Iterator<Item = &mut PartitionReplica> {
-        self.partitions.iter_mut().filter(move |p| peer.holds(p.id()))
+        self.partitions.iter_mut().filter(move |p| peer.owns_partition(p.id()))
     }
 
-    /// Passes a peer's message to its replica. Returns `false` if `message` is left as the part for which there is no room.
+    /// Delivers a peer's message to its replica. Returns `false` if the WAL ran out of room, in which case `message`
+    /// holds the undelivered remainder.
     #[inline(always)]
     fn deliver_message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
         match self.partitions.get_mut(message.partition) {
-            Some(p) if p.replica().member().added == message.ends.to => {
+            Some(p) if p.replica().member().added_at == message.replicas.to => {
                 self.touched.insert(p);
-                p.message(cx, from, message)
+                p.on_message(cx, from, message)
             }
             _ => {
-                self.deliver_without_addressee(cx, from, message);
+                self.deliver_to_unknown_replica(cx, from, message);
                 true
             }
         }
@@ -160,48 +167,50 @@ impl Replicas {
 
     /// Handles a message to a replica that this shard does not have.
     #[cold]
-    fn deliver_without_addressee(&mut self, cx: &mut Context<'_>, from: NodeId, message: &PeerMessage) {
-        if let Some((id, by)) = self.joining(message) {
-            return cx.outbox.added(id, by);
+    fn deliver_to_unknown_replica(&mut self, cx: &mut Context<'_>, from: NodeId, message: &PeerMessage) {
+        if let Some((id, added_at)) = self.replica_to_create(message) {
+            return cx.outbox.report_added(id, added_at);
         }
-        let Some(p) = self.touch(message.partition) else { return self.strays.push((from, message.clone())) };
+        let Some(p) = self.touch(message.partition) else {
+            return self.unrouted_messages.push((from, message.clone()));
+        };
         // A sender that addresses an earlier replica on this node may be out of date.
-        if message.ends.to < p.replica().member().added {
-            p.handle(cx, Input::Misaddressed(Member { node: from, added: message.ends.from }));
+        if message.replicas.to < p.replica().member().added_at {
+            p.handle(cx, Input::Misaddressed(Member { node: from, added_at: message.replicas.from }));
         }
     }
 
-    /// Whether steps of replicas wait for room in the WAL.
+    /// Whether peer messages or writes are waiting for room in the WAL.
     pub(super) fn waits_for_room(&self) -> bool {
-        !self.full && (!self.arrivals.is_empty() || self.writes.blocked() == Some(Blocked::NoRoom))
+        !self.is_disk_full && (!self.backlog.is_empty() || self.writes.blocked() == Some(Blocked::NoRoom))
     }
 
-    /// The number of this turn's peer messages that are not delivered yet.
-    pub(super) fn messages(&self) -> usize {
+    /// The number of this tick's peer messages that have not been delivered yet.
+    pub(super) fn message_count(&self) -> usize {
         self.messages.len()
     }
 
-    /// The bytes of the peer messages that wait for room.
-    pub(super) fn waiting_bytes(&self) -> usize {
-        self.arrivals.bytes()
+    /// The bytes of the peer messages that wait for room in the WAL.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.backlog.bytes()
     }
 
-    /// Whether no request and no peer message waits.
-    pub(super) fn are_idle(&self) -> bool {
+    /// Whether no request and no peer message is waiting.
+    pub(super) fn is_idle(&self) -> bool {
         self.writes.is_empty()
-            && self.arrivals.is_empty()
-            && self.partitions.iter().all(|(_, p)| p.waiting() == 0)
+            && self.backlog.is_empty()
+            && self.partitions.iter().all(|(_, p)| p.pending_requests() == 0)
     }
 
-    /// Whether [`Self::deliver`] has anything to pass on.
+    /// Whether [`Self::deliver`] has any messages or writes to deliver.
     #[inline]
     pub(super) fn has_deliveries(&self) -> bool {
-        !self.messages.is_empty() || !self.arrivals.is_empty() || !self.writes.is_empty()
+        !self.messages.is_empty() || !self.backlog.is_empty() || !self.writes.is_empty()
     }
 
-    /// Whether replicas wait for [`Self::visit_touched`].
+    /// Whether any replica is waiting for [`Self::poll_touched`].
     #[inline]
-    pub(super) fn has_visits(&self) -> bool {
+    pub(super) fn needs_poll(&self) -> bool {
         !self.touched.is_empty() || !self.unsent.is_empty()
     }
 
@@ -210,160 +219,179 @@ impl Replicas {
         !self.heartbeats.is_empty()
     }
 
-    /// The time of the next tick. It is `now` if a stopped line of writes can move.
+    /// The time at which the next timer is due, or `now` if the blocked write queue can make progress.
     #[inline]
     pub(super) fn deadline(&self, wal: &Wal, now: Monotonic) -> Option<Monotonic> {
-        // The batch that had enough has left.
+        // The batch that had reached its target size has been submitted.
         let has_room =
-            self.writes.blocked() == Some(Blocked::Enough) && wal.growing_bytes() < BATCH_BYTES_ENOUGH;
+            self.writes.blocked() == Some(Blocked::TargetReached) && wal.growing_bytes() < BATCH_BYTES_TARGET;
         if has_room { Some(now) } else { self.ticks.next() }
     }
 
-    /// The end of the first hold. It is `now` if messages were released, or if the snapshots have not heard of a replica's
-    /// need yet.
+    /// The earliest deadline of a held request. Returns `now` if early messages were released, or if `snapshots` has
+    /// not been informed of a replica's need for a snapshot yet.
     pub(super) fn housekeeping_deadline(&self, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
-        // A snapshot that is wanted already waits for its own time; touching its replica does not make it due earlier.
-        let is_due = self.want_snapshots()
-            && (self.due.iter().any(|id| !snapshots.has(*id))
-                || self.lacking.iter().any(|id| !snapshots.is_fetching(*id)));
+        // A snapshot that is already requested has its own schedule, so touching its replica does not make it due
+        // earlier.
+        let is_due = self.has_snapshot_requests()
+            && (self.snapshots_due.iter().any(|id| !snapshots.is_scheduled(*id))
+                || self.snapshots_missing.iter().any(|id| !snapshots.is_fetching(*id)));
         if is_due || !self.messages.is_empty() { Some(now) } else { self.writes.deadline() }
     }
 
-    /// Answers all requests that wait for the WAL.
-    pub(super) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, why: &str) {
-        for wanted in cx.reads.abandon() {
-            cx.respond_reader(wanted, Err(RequestError::unavailable(reason, why)));
+    /// Fails all requests that are waiting for the WAL.
+    pub(super) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, detail: &str) {
+        for read in cx.reads.abandon() {
+            cx.respond_to_readers(read, Err(RequestError::unavailable(reason, detail)));
         }
-        for origin in self.writes.abandon() {
-            cx.respond(origin, Err(RequestError::unavailable(reason, why)));
+        for reply_to in self.writes.abandon() {
+            cx.respond(reply_to, Err(RequestError::unavailable(reason, detail)));
         }
-        self.partitions.iter_mut().for_each(|p| p.abandon(cx, reason, why));
+        self.partitions.iter_mut().for_each(|p| p.fail_pending(cx, reason, detail));
     }
 
     // --- requests ----------------------------------------------------------------------------------------
 
-    /// Whether a write can join the line without further checks. They are made once for a run.
+    /// Whether a write can be queued without further checks. The checks run once for consecutive writes to one
+    /// partition.
     #[inline]
-    pub(super) fn may_collect(&self, id: PartitionId) -> bool {
-        let may_begin = || {
+    pub(super) fn can_enqueue(&self, id: PartitionId) -> bool {
+        let can_start_batch = || {
             self.writes.blocked().is_none()
-                && !self.full
-                && !self.writes.is_held(id, Lack::Leader)
+                && !self.is_disk_full
+                && !self.writes.is_held(id, HoldReason::NoLeader)
                 && self.partitions.get(id).is_some()
         };
-        id != PartitionId::CORE && (self.writes.collects(id) || may_begin())
+        id != PartitionId::CORE && (self.writes.extends_last_batch(id) || can_start_batch())
     }
 
-    /// Moves up to `most` writes from the front of `commands` into the line. Returns their number.
+    /// Moves up to `max_count` writes from the front of `commands` into the write queue, and returns how many it moved.
     #[inline]
-    pub(super) fn collect(&mut self, commands: &mut VecDeque<QueuedRequest>, most: usize) -> usize {
-        let mut last = None;
-        let joins = |command: &&QueuedRequest| {
+    pub(super) fn enqueue_writes(
+        &mut self,
+        commands: &mut VecDeque<QueuedRequest>,
+        max_count: usize,
+    ) -> usize {
+        let mut last_partition = None;
+        let is_queueable_write = |command: &&QueuedRequest| {
             let id = command.partition;
             matches!(command.request, Request::Write(_))
-                && (last.replace(id) == Some(id) || self.may_collect(id))
+                && (last_partition.replace(id) == Some(id) || self.can_enqueue(id))
         };
-        let count =
-            commands.as_slices().0.iter().take(most.min(self.writes.room())).take_while(joins).count();
-        self.writes.take_paced(commands, count);
+        let count = commands
+            .as_slices()
+            .0
+            .iter()
+            .take(max_count.min(self.writes.remaining_capacity()))
+            .take_while(is_queueable_write)
+            .count();
+        self.writes.push_paced(commands, count);
         count
     }
 
-    /// Passes a request to its replica now, or queues it if it has to wait. Collected writes must have been passed on.
-    pub(super) fn give(&mut self, cx: &mut Context<'_>, queued: QueuedRequest) {
+    /// Passes a request to its replica now, or queues it if it has to wait. The caller must first submit the queued
+    /// writes.
+    pub(super) fn submit_request(&mut self, cx: &mut Context<'_>, queued: QueuedRequest) {
         let is_write = matches!(queued.request, Request::Write(_));
-        if is_write && (self.writes.blocked().is_none() || stays_in_line(&self.partitions, &queued)) {
-            self.writes.push(queued.origin, queued.partition, queued.request);
-            self.pass_writes(cx);
+        if is_write && (self.writes.blocked().is_none() || must_stay_queued(&self.partitions, &queued)) {
+            self.writes.push(queued.reply_to, queued.partition, queued.request);
+            self.submit_writes(cx);
         } else {
             self.bypass(cx, queued);
         }
     }
 
-    /// Passes the collected writes to their replicas, as far as the growing batch takes them.
-    pub(super) fn pass_writes(&mut self, cx: &mut Context<'_>) {
-        if self.writes.next_run().is_some() && !self.pass_runs(cx) {
-            self.bypass_stopped_line(cx);
+    /// Submits the queued writes to their replicas, as far as they fit into the WAL's current batch.
+    pub(super) fn submit_writes(&mut self, cx: &mut Context<'_>) {
+        if self.writes.next_batch().is_some() && !self.submit_batches(cx) {
+            self.bypass_blocked_queue(cx);
         }
     }
 
-    /// Offers the writes again that have waited for room or for settings.
+    /// Retries the writes that were waiting for room in the WAL or for their partition's settings.
     #[inline]
     pub(super) fn resume_writes(&mut self, cx: &mut Context<'_>) {
         if self.writes.is_empty() {
             return;
         }
         self.writes.unblock();
-        let is_ready = |id| !self.partitions.get(id).is_some_and(PartitionReplica::lacks_settings);
-        let has_grown = self.writes.has_holds()
-            && self
-                .writes
-                .release_configured(cx.clock.now, is_ready, |origin, error| cx.respond(origin, Err(error)));
-        if !self.pass_runs(cx) && has_grown {
-            self.bypass_stopped_line(cx);
-            // An append from before the disk filled up must not keep a trim waiting.
-            if self.full {
-                self.refuse_for_space(cx);
+        let is_ready = |id| !self.partitions.get(id).is_some_and(PartitionReplica::awaits_settings);
+        let has_released = self.writes.has_holds()
+            && self.writes.release_settings_holds(cx.clock.now, is_ready, |reply_to, error| {
+                cx.respond(reply_to, Err(error))
+            });
+        if !self.submit_batches(cx) && has_released {
+            self.bypass_blocked_queue(cx);
+            // An append that arrived before the disk filled up must not block a trim.
+            if self.is_disk_full {
+                self.reject_writes_disk_full(cx);
             }
         }
     }
 
-    /// Looks the replica of each run up once, and gives it the writes. Returns `false` if the line has stopped.
-    fn pass_runs(&mut self, cx: &mut Context<'_>) -> bool {
-        self.writes.group();
-        self.visits.begin(&self.partitions, self.writes.runs().map(|id| (id, VisitPurpose::Append)));
-        while let Some(id) = self.writes.next_run() {
-            self.visits.next(&self.partitions, Some(cx.wal));
-            let p = self.partitions.get_mut(id).expect("the writes of a replica are refused when it ends");
-            if p.lacks_settings() || self.writes.is_held(id, Lack::Settings) {
+    /// Submits the queued writes in batches by partition, so that each replica is looked up only once. Returns `false`
+    /// if the queue is blocked.
+    fn submit_batches(&mut self, cx: &mut Context<'_>) -> bool {
+        self.writes.group_by_partition();
+        self.prefetcher
+            .begin(&self.partitions, self.writes.batch_partitions().map(|id| (id, PollPurpose::Append)));
+        while let Some(id) = self.writes.next_batch() {
+            self.prefetcher.next(&self.partitions, Some(cx.wal));
+            let p = self
+                .partitions
+                .get_mut(id)
+                .expect("a replica's queued writes are rejected when it is dropped");
+            if p.awaits_settings() || self.writes.is_held(id, HoldReason::NoSettings) {
                 self.touched.insert(p);
-                self.writes.await_settings(cx.clock.now, |origin, error| cx.respond(origin, Err(error)));
+                self.writes.await_settings(cx.clock.now, |reply_to, error| cx.respond(reply_to, Err(error)));
                 continue;
             }
-            if self.writes.first_run_exceeds(p.appends_judged_alike()) {
-                self.writes.split_client_runs();
+            if self.writes.first_batch_exceeds(p.coalesced_appends_max()) {
+                self.writes.split_coalesced();
             }
-            self.writes.pass_run(|line| p.request(cx, line));
-            if !p.awaits_only_its_disk() {
+            self.writes.submit_batch(|writes| p.handle_requests(cx, writes));
+            if !p.awaits_only_local_disk() {
                 self.touched.insert(p);
             }
         }
         self.writes.blocked().is_none()
     }
 
-    /// Takes the requests that need no room out of a stopped line, such as writes to partitions that another node leads.
+    /// Removes the requests that need no room in the WAL from a blocked queue and handles them, for example writes to
+    /// partitions that another node leads.
     #[cold]
-    fn bypass_stopped_line(&mut self, cx: &mut Context<'_>) {
-        for queued in self.writes.remove(|queued| !stays_in_line(&self.partitions, queued)) {
+    fn bypass_blocked_queue(&mut self, cx: &mut Context<'_>) {
+        for queued in self.writes.remove(|queued| !must_stay_queued(&self.partitions, queued)) {
             self.bypass(cx, queued);
         }
     }
 
-    /// Passes a request that needs no room to its replica.
+    /// Passes a request that needs no room in the WAL directly to its replica.
     fn bypass(&mut self, cx: &mut Context<'_>, mut queued: QueuedRequest) {
         if let Some(p) = self.touch(queued.partition) {
-            p.request(cx, std::slice::from_mut(&mut queued))
+            p.handle_requests(cx, std::slice::from_mut(&mut queued))
                 .expect("only a write to a leader's log needs room");
         }
     }
 
-    /// Appends a node's command here, if this shard leads the core, or sends it to the leader.
-    pub(super) fn pass_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
+    /// Appends a node's command to the consistent core if this shard leads the core, and otherwise forwards it to the
+    /// leader.
+    pub(super) fn submit_core_command(&mut self, cx: &mut Context<'_>, command: Bytes) {
         let core = PartitionId::CORE;
         let Some(replica) = self.partitions.get_mut(core) else { return };
         if replica.replica().is_leader() {
             let request = Request::append(core, AppendOptions::new(), command.into());
             // If there is no room, the command is sent again later.
-            _ = replica.request(cx, &mut [QueuedRequest::new(Origin::Node, core, request)]);
+            _ = replica.handle_requests(cx, &mut [QueuedRequest::new(ReplyTo::Node, core, request)]);
             self.touched.insert(replica);
         } else {
             cx.send_command(replica.replica(), command);
         }
     }
 
-    fn refuse_for_space(&mut self, cx: &mut Context<'_>) {
+    fn reject_writes_disk_full(&mut self, cx: &mut Context<'_>) {
         for write in self.writes.remove(|_| true) {
-            cx.respond(write.origin, Err(DISK_FULL));
+            cx.respond(write.reply_to, Err(DISK_FULL));
         }
     }
 
@@ -372,7 +400,7 @@ impl Replicas {
     /// Queues a peer's message for [`Self::deliver`].
     pub(super) fn receive(&mut self, from: NodeId, message: PeerMessage) {
         let is_for_shard = matches!(message.message, PeerBody::Deleted { .. });
-        if is_for_shard { &mut self.strays } else { &mut self.messages }.push((from, message));
+        if is_for_shard { &mut self.unrouted_messages } else { &mut self.messages }.push((from, message));
     }
 
     /// Queues a shard heartbeat for [`Self::process_heartbeats`].
@@ -380,24 +408,27 @@ impl Replicas {
         self.heartbeats.push((from, heartbeat));
     }
 
-    /// Receives the messages that came before their replicas began. [`Self::deliver`] must follow in this turn.
+    /// Queues the messages that arrived before their replicas started. [`Self::deliver`] must follow in the same tick.
     #[cold]
     pub(super) fn receive_early(&mut self, now: Monotonic) {
-        for (from, message) in self.early.release(now, |id| self.partitions.get(id).is_some()) {
+        for (from, message) in self.early_messages.release(now, |id| self.partitions.get(id).is_some()) {
             self.receive(from, message);
         }
     }
 
-    /// Delivers the peer messages that waited for room, then those of this turn, and then the requests that waited.
+    /// Delivers the backlog of peer messages, then the messages of this tick, and then the requests that were waiting.
     pub(super) fn deliver(&mut self, cx: &mut Context<'_>) {
-        while let Some((from, mut message, held)) = self.arrivals.pop() {
+        while let Some((from, mut message, charged_bytes)) = self.backlog.pop() {
             if !self.deliver_message(cx, from, &mut message) {
-                self.arrivals.put_back(from, message, held);
+                self.backlog.put_back(from, message, charged_bytes);
                 break;
             }
-            let dropped = self.arrivals.over();
+            let dropped = self.backlog.take_dropped_if_empty();
             if dropped > 0 {
-                tracing::info!(dropped, "the WAL takes records again; messages were dropped meanwhile");
+                tracing::info!(
+                    dropped,
+                    "the WAL accepts records again; peer messages were dropped in the meantime"
+                );
             }
         }
         if !self.messages.is_empty() {
@@ -406,104 +437,108 @@ impl Replicas {
         self.resume_writes(cx);
     }
 
-    /// Entries that find no room wait in order. Messages without entries (heartbeats, votes) do not wait behind them.
+    /// Delivers this tick's messages. Entries that do not fit into the WAL join the backlog in order, but messages
+    /// without entries (heartbeats, votes) overtake the backlog.
     fn deliver_messages(&mut self, cx: &mut Context<'_>) {
         let mut messages = std::mem::take(&mut self.messages);
-        let visits = messages.iter().map(|(_, message)| {
+        let targets = messages.iter().map(|(_, message)| {
             (
                 message.partition,
-                if message.records.is_empty() { VisitPurpose::Other } else { VisitPurpose::Append },
+                if message.records.is_empty() { PollPurpose::Other } else { PollPurpose::Append },
             )
         });
-        self.visits.begin(&self.partitions, visits);
+        self.prefetcher.begin(&self.partitions, targets);
         for (from, message) in &mut messages {
-            self.visits.next(&self.partitions, Some(cx.wal));
-            let waits = !message.records.is_empty() && !self.arrivals.is_empty();
-            if waits || !self.deliver_message(cx, *from, message) {
-                self.arrivals.push(&cx.io.buffers(), *from, message.clone());
+            self.prefetcher.next(&self.partitions, Some(cx.wal));
+            let must_wait = !message.records.is_empty() && !self.backlog.is_empty();
+            if must_wait || !self.deliver_message(cx, *from, message) {
+                self.backlog.push(&cx.io.buffers(), *from, message.clone());
             }
         }
         messages.clear();
         self.messages = messages;
     }
 
-    /// Processes the heartbeats of this turn, after its messages. Detects peers whose heartbeats or answers are late.
+    /// Processes this tick's shard heartbeats, after its messages, and detects peers whose heartbeats or heartbeat
+    /// responses are overdue.
     pub(super) fn process_heartbeats(&mut self, cx: &mut Context<'_>) {
         if self.heartbeats.is_empty() && cx.liveness.deadline().is_none_or(|at| cx.clock.now < at) {
             return;
         }
-        let (mut came, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
-        for (from, heartbeat) in &came {
-            if cx.liveness.ends_wal(*from, heartbeat) {
-                self.keep_answers(*from, cx.liveness, cx.clock);
+        let (mut received, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
+        for (from, heartbeat) in &received {
+            if cx.liveness.ends_wal_epoch(*from, heartbeat) {
+                self.copy_liveness_to_replicas(*from, cx.liveness, cx.clock);
             }
             let changes = cx.liveness.handle_incoming(cx.clock, *from, heartbeat);
-            if changes.over {
-                self.visit_shared(*from, |p| {
-                    p.observe(now, Observation::Unanswered(from.node));
+            if changes.wal_epoch_ended {
+                self.touch_shared(*from, |p| {
+                    p.observe(now, Observation::HeartbeatAcksStopped(from.node));
                     p.handle(cx, Input::RoleEnded(from.node, None));
                 });
             }
-            if changes.answers {
+            if changes.acks_started {
                 let Replicas { partitions, ticks, .. } = &mut *self;
-                for p in partitions.iter_mut().filter(|p| from.holds(p.id())) {
-                    p.observe(now, Observation::Unanswered(from.node));
-                    ticks.want(p);
+                for p in partitions.iter_mut().filter(|p| from.owns_partition(p.id())) {
+                    p.observe(now, Observation::HeartbeatAcksStopped(from.node));
+                    ticks.schedule(p);
                 }
             }
-            for (id, generation) in heartbeat.ended.iter().filter(|(id, _)| from.holds(*id)) {
+            for (id, generation) in heartbeat.ended.iter().filter(|(id, _)| from.owns_partition(*id)) {
                 if let Some(p) = self.partitions.get_mut(*id) {
                     p.handle(cx, Input::RoleEnded(from.node, Some(*generation)));
                     self.touched.insert(p);
                 }
             }
-            self.visits.begin(
+            self.prefetcher.begin(
                 &self.partitions,
-                heartbeat.marks.iter().map(|it| (it.partition, VisitPurpose::Other)),
+                heartbeat.watermarks.iter().map(|it| (it.partition, PollPurpose::Other)),
             );
-            for marks in &heartbeat.marks {
-                self.visits.next(&self.partitions, Some(cx.wal));
+            for marks in &heartbeat.watermarks {
+                self.prefetcher.next(&self.partitions, Some(cx.wal));
                 if let Some(p) = self.partitions.get_mut(marks.partition) {
-                    p.learn_marks(cx, from.node, marks);
+                    p.on_leader_watermarks(cx, from.node, marks);
                     self.touched.insert(p);
                 }
             }
-            if changes.quiesces {
-                self.visit_shared(*from, |_| {});
+            if changes.heartbeats_resumed {
+                self.touch_shared(*from, |_| {});
             }
         }
-        if came.iter().any(|(_, heartbeat)| heartbeat.answers > 0) {
-            let mut readers = cx.liveness.take_readers();
+        if received.iter().any(|(_, heartbeat)| heartbeat.acked_number > 0) {
+            let mut readers = cx.liveness.take_reading_partitions();
             readers.retain(|id| {
                 self.partitions.get_mut(*id).is_some_and(|p| {
                     self.touched.insert(p);
-                    p.read_by_shard_heartbeats(cx)
+                    p.on_shard_heartbeats_acked(cx)
                 })
             });
-            cx.liveness.keep_readers(readers);
+            cx.liveness.requeue_reading_partitions(readers);
         }
-        while let Some((peer, heard)) = cx.liveness.take_silent(now) {
-            tracing::info!(%peer, "no shard heartbeat has come for an election time-out");
-            self.visit_shared(peer, |p| p.observe(now, Observation::Silent(peer.node, heard)));
+        while let Some((peer, last_heard)) = cx.liveness.take_heartbeat_timeout(now) {
+            tracing::info!(%peer, "no shard heartbeat received for an election timeout");
+            self.touch_shared(peer, |p| {
+                p.observe(now, Observation::HeartbeatsStopped(peer.node, last_heard))
+            });
         }
-        while let Some(peer) = cx.liveness.take_unanswered(now) {
-            tracing::info!(%peer, "shard heartbeats were not answered for an election time-out");
-            self.visit_shared(peer, |p| p.observe(now, Observation::Unanswered(peer.node)));
+        while let Some(peer) = cx.liveness.take_ack_timeout(now) {
+            tracing::info!(%peer, "no response to shard heartbeats for an election timeout");
+            self.touch_shared(peer, |p| p.observe(now, Observation::HeartbeatAcksStopped(peer.node)));
         }
-        came.clear();
-        self.heartbeats = came;
+        received.clear();
+        self.heartbeats = received;
     }
 
-    /// Queues the marks that have moved for the next shard heartbeats.
-    pub(super) fn queue_marks(&mut self, liveness: &mut Liveness) {
-        self.marked.drain(&mut self.partitions, |p| {
-            p.heartbeats().take_marks(|node, marks| liveness.queue_mark(node, marks));
+    /// Queues the watermarks that have advanced, to be sent with the next shard heartbeats.
+    pub(super) fn queue_watermarks(&mut self, liveness: &mut Liveness) {
+        self.touched_leaders.drain(&mut self.partitions, |p| {
+            p.heartbeats().take_watermarks(|node, marks| liveness.queue_leader_marks(node, marks));
         });
     }
 
-    /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer one after the other, because
-    /// thousands at once would delay the heartbeats to all other nodes.
-    pub(super) fn peer_up(
+    /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer at staggered times, because thousands
+    /// of messages at once would delay the heartbeats to all other nodes.
+    pub(super) fn on_peer_connected(
         &mut self,
         liveness: &mut Liveness,
         clock: Clock,
@@ -511,67 +546,75 @@ impl Replicas {
         election_timeout: Duration,
     ) {
         if liveness.has_channel(peer) {
-            self.keep_answers(peer, liveness, clock);
+            self.copy_liveness_to_replicas(peer, liveness, clock);
         }
-        liveness.connected(peer);
-        let longest = election_timeout / 4;
+        liveness.on_connected(peer);
+        let delay_max = election_timeout / 4;
         let Replicas { partitions, touched, ticks, .. } = self;
-        let mut quiet = 0;
-        for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
-            let was_quiet = p.replica().is_quiet();
-            p.heartbeats().note_lease_promise(liveness, clock);
-            p.observe(clock.now, Observation::Silent(peer.node, clock.now));
+        let mut quiesced_count = 0;
+        for p in partitions.iter_mut().filter(|p| peer.owns_partition(p.id())) {
+            let was_quiesced = p.replica().is_quiet();
+            p.heartbeats().record_lease_promise(liveness, clock);
+            p.observe(clock.now, Observation::HeartbeatsStopped(peer.node, clock.now));
             p.observe(clock.now, Observation::ChannelUp(peer.node));
-            if was_quiet {
-                p.observe(clock.now, Observation::HeartbeatsCrowded((GREET_EVERY * quiet).min(longest)));
-                ticks.want(p);
-                quiet += 1;
+            if was_quiesced {
+                p.observe(
+                    clock.now,
+                    Observation::DeferHeartbeat(
+                        (RECONNECT_HEARTBEAT_SPACING * quiesced_count).min(delay_max),
+                    ),
+                );
+                ticks.schedule(p);
+                quiesced_count += 1;
             } else {
                 touched.insert(p);
             }
         }
     }
 
-    /// Handles the end of a channel.
-    pub(super) fn peer_down(&mut self, liveness: &mut Liveness, clock: Clock, peer: PeerShard) {
-        self.keep_answers(peer, liveness, clock);
-        let heard = liveness.disconnected(peer);
+    /// Handles the loss of the channel to a peer's shard.
+    pub(super) fn on_peer_disconnected(&mut self, liveness: &mut Liveness, clock: Clock, peer: PeerShard) {
+        self.copy_liveness_to_replicas(peer, liveness, clock);
+        let last_heard = liveness.on_disconnected(peer);
         // The next channel may come from another process, whose messages must not follow those queued
         // from this one.
-        self.arrivals.forget(peer);
-        self.early.forget(peer);
-        let lost = |from: NodeId, of| from == peer.node && peer.holds(of);
-        self.messages.retain(|(from, message)| !lost(*from, message.partition));
+        self.backlog.forget(peer);
+        self.early_messages.forget(peer);
+        let is_from_peer = |from: NodeId, partition| from == peer.node && peer.owns_partition(partition);
+        self.messages.retain(|(from, message)| !is_from_peer(*from, message.partition));
         self.heartbeats.retain(|(from, _)| *from != peer);
         self.shared_with(peer).for_each(|p| {
-            heard.into_iter().for_each(|heard| p.observe(clock.now, Observation::Silent(peer.node, heard)));
+            last_heard.into_iter().for_each(|last_heard| {
+                p.observe(clock.now, Observation::HeartbeatsStopped(peer.node, last_heard))
+            });
             p.observe(clock.now, Observation::ChannelDown(peer.node));
         });
         self.touch_all();
     }
 
-    /// Handles the end of a peer's process. Thousands of elections at once are spread a little.
-    pub(super) fn peer_ended(&mut self, clock: Clock, peer: PeerShard, election_timeout: Duration) {
+    /// Handles the exit of a peer's process. The resulting elections are spread over a short time, because there may be
+    /// thousands of them.
+    pub(super) fn on_peer_exited(&mut self, clock: Clock, peer: PeerShard, election_timeout: Duration) {
         let partitions = u32::try_from(self.partitions.iter().count()).unwrap_or(u32::MAX);
         let spread = CAMPAIGN_SPREAD.saturating_mul(partitions);
-        let within = (election_timeout / 10).max(spread).min(election_timeout);
+        let campaign_within = (election_timeout / 10).max(spread).min(election_timeout);
         self.shared_with(peer)
-            .for_each(|p| p.observe(clock.now, Observation::ProcessEnded(peer.node, within)));
+            .for_each(|p| p.observe(clock.now, Observation::ProcessExited(peer.node, campaign_within)));
         self.touch_all();
     }
 
-    /// Passes a peer's last answer, and the lease promises to it, to the replicas before the shard discards them. A
-    /// quiesced leader has not checked them for a long time, and would otherwise count the peer as silent since then.
-    fn keep_answers(&mut self, peer: PeerShard, liveness: &Liveness, clock: Clock) {
-        self.shared_with(peer).for_each(|p| p.heartbeats().handle_incoming(liveness, clock));
+    /// Passes a peer's last heartbeat response, and the lease promises made to that peer, to the replicas before the
+    /// shard discards them. A quiesced leader has not checked them for a long time, and would otherwise consider the
+    /// peer unreachable since its last check.
+    fn copy_liveness_to_replicas(&mut self, peer: PeerShard, liveness: &Liveness, clock: Clock) {
+        self.shared_with(peer).for_each(|p| p.heartbeats().refresh(liveness, clock));
     }
 
-    /// Calls `visit` on each replica whose partition this shard shares with `peer`, and marks it for the end of the
-    /// turn.
-    fn visit_shared(&mut self, peer: PeerShard, mut visit: impl FnMut(&mut PartitionReplica)) {
+    /// Calls `action` on each replica whose partition this shard shares with `peer`, and marks the replica as touched.
+    fn touch_shared(&mut self, peer: PeerShard, mut action: impl FnMut(&mut PartitionReplica)) {
         let Replicas { partitions, touched, .. } = self;
-        for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
-            visit(p);
+        for p in partitions.iter_mut().filter(|p| peer.owns_partition(p.id())) {
+            action(p);
             touched.insert(p);
         }
     }
@@ -586,43 +629,48 @@ impl Replicas {
         hub: &EventHub,
     ) -> Option<WalError> {
         let durable = events.iter().filter_map(|event| match event {
-            WalEvent::Durable { partition, .. } => Some((*partition, VisitPurpose::Other)),
+            WalEvent::Durable { partition, .. } => Some((*partition, PollPurpose::Other)),
             _ => None,
         });
-        self.visits.begin(&self.partitions, durable);
+        self.prefetcher.begin(&self.partitions, durable);
         let mut failure = None;
         events.reverse();
         while let Some(event) = events.pop() {
             match event {
                 WalEvent::Durable { partition, ticket } => {
-                    self.visits.next(&self.partitions, Some(cx.wal));
+                    self.prefetcher.next(&self.partitions, Some(cx.wal));
                     if let Some(p) = self.touch(partition) {
-                        p.durable(cx, ticket);
+                        p.on_durable(cx, ticket);
                     }
                 }
-                WalEvent::Read { read, result } => self.read_ended(cx, read, result),
-                // The WAL reports nothing durable from here on. It is closed and reopened after it has been given the
-                // rest of this turn's completions.
+                WalEvent::Read { read, result } => self.on_read_completed(cx, read, result),
+                // From here on, the WAL reports nothing as durable. It is closed and reopened once it has been given
+                // the remaining completions of this tick.
                 WalEvent::Failed { error } => failure = Some(error),
                 WalEvent::Full => {
                     tracing::warn!(
-                        "there is no disk space for another segment: appends are refused until there is"
+                        "no disk space for another segment: appends are rejected until space is freed"
                     );
-                    self.full = true;
+                    self.is_disk_full = true;
                     hub.publish(Event::DiskFull);
-                    self.refuse_for_space(cx);
+                    self.reject_writes_disk_full(cx);
                 }
-                WalEvent::Damaged { partition, first, last, generation, error } => {
-                    // No replica repairs a kept log, so its segment could otherwise never be reused.
-                    self.kept_logs.give_up(partition);
+                WalEvent::Corrupt { partition, first, last, generation, error } => {
+                    // No replica repairs the retained log of a removed replica, so unless that log is deleted, its
+                    // segment could never be reused.
+                    self.retained_logs.expire(partition);
                     if let Some(p) = self.touch(partition) {
-                        p.found_damaged(cx, DamagedRange { first, last, generation }, &error.to_string());
+                        p.on_corruption_found(
+                            cx,
+                            CorruptRange { first, last, generation },
+                            &error.to_string(),
+                        );
                     }
                 }
-                WalEvent::SpaceBack => {
-                    tracing::info!("space for segments is back");
-                    self.full = false;
-                    *cx.ration = Default::default();
+                WalEvent::SpaceAvailable => {
+                    tracing::info!("disk space for segments is available again");
+                    self.is_disk_full = false;
+                    *cx.full_disk_budget = Default::default();
                     hub.publish(Event::DiskHasSpace);
                 }
             }
@@ -631,89 +679,103 @@ impl Replicas {
     }
 
     #[inline(never)]
-    fn read_ended(&mut self, cx: &mut Context<'_>, read: ReadId, result: Result<RecordRun, ReadError>) {
-        let what = cx.reads.finish(read);
-        if let (Some(what), Err(error)) = (&what, &result) {
-            let partition = what.partition();
+    fn on_read_completed(
+        &mut self,
+        cx: &mut Context<'_>,
+        read: ReadId,
+        result: Result<RecordRange, ReadError>,
+    ) {
+        let purpose = cx.reads.finish(read);
+        if let (Some(purpose), Err(error)) = (&purpose, &result) {
+            let partition = purpose.partition();
             if let Some(p) = self.touch(partition) {
-                p.read_failed(cx, error);
+                p.on_read_failed(cx, error);
             }
         }
-        // Retention or a truncation may remove entries while they are read. That is no fault.
+        // Retention or a truncation may remove entries while they are being read, which is not a fault.
         if let Err(error) = &result
-            && !matches!(error, ReadError::Busy | ReadError::NotHere { .. })
+            && !matches!(error, ReadError::Busy | ReadError::NotInLog { .. })
         {
             tracing::warn!(%error, "a read from the WAL failed");
         }
-        match what {
-            Some(ReadFor::Client { partition, wanted }) => match self.partitions.get_mut(partition) {
-                Some(p) => p.with_reader(cx, |reader, cx| reader.read_ended(cx, wanted, result)),
-                None => {
-                    let why = "the partition has no replica on this node any more";
-                    cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Other, why)));
+        match purpose {
+            Some(ReadPurpose::Client { partition, request: pending_read }) => {
+                match self.partitions.get_mut(partition) {
+                    Some(p) => p.with_reader(cx, |reader, cx| reader.on_disk_read(cx, pending_read, result)),
+                    None => {
+                        let reason = "the partition has no replica on this node any more";
+                        cx.respond_to_readers(
+                            pending_read,
+                            Err(RequestError::unavailable(UnavailableReason::Other, reason)),
+                        );
+                    }
                 }
-            },
-            Some(ReadFor::Peer { partition, peer }) => {
-                let bytes = result.as_ref().map_or(0, |run| run.read_bytes);
+            }
+            Some(ReadPurpose::Peer { partition, peer }) => {
+                let bytes = result.as_ref().map_or(0, |range| range.read_bytes);
                 cx.reads.charge(cx.load, cx.clock.now, peer, bytes);
                 if let Some(p) = self.touch(partition) {
-                    p.fetched(peer, result.ok());
+                    p.on_peer_read(peer, result.ok());
                 }
             }
-            Some(ReadFor::Repair { partition, peer }) => {
-                if let (Ok(run), Some(p)) = (result, self.partitions.get(partition)) {
-                    crate::replica::serve_run(cx, p.replica(), peer, run);
+            Some(ReadPurpose::Repair { partition, peer }) => {
+                if let (Ok(range), Some(p)) = (result, self.partitions.get(partition)) {
+                    crate::replica::send_repair_range(cx, p.replica(), peer, range);
                 }
             }
-            Some(ReadFor::Apply { partition }) => {
+            Some(ReadPurpose::Apply { partition }) => {
                 if let Some(p) = self.touch(partition) {
-                    p.apply_read(cx, result.ok());
+                    p.on_apply_read(cx, result.ok());
                 }
             }
             None => {}
         }
     }
 
-    /// Writes the steps that waited for room.
+    /// Writes the Raft steps of the replicas that were waiting for room in the WAL.
     #[cold]
     pub(super) fn write_blocked(&mut self, cx: &mut Context<'_>) {
         for id in cx.outbox.take_blocked() {
             let Some(p) = self.partitions.get_mut(id) else { continue };
-            match p.write_waiting(cx) {
-                true => cx.outbox.blocked(id),
+            match p.retry_blocked_writes(cx) {
+                true => cx.outbox.report_blocked(id),
                 false => self.touched.insert(p),
             }
         }
     }
 
-    /// Submits the growing batch. With `may_wait`, the batch may wait for writers that were just answered.
-    #[inline(always)] // every turn calls it, and need not build a context for that
+    /// Submits the WAL's current batch. With `may_wait`, the batch may be delayed for writers that have just received a
+    /// response and are likely to append again.
+    #[inline(always)] // every tick calls this, and inlining avoids building a context for the call
     pub(super) fn write_batch(&mut self, cx: &mut Context<'_>, may_wait: bool) {
         let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
-        if cx.returning.holds(cx.clock.now, ready_bytes) {
-            // The batch is submitted in a later turn.
-        } else if self.may_save(cx.outbox, cx.wal, cx.clock.now) {
-            cx.wal.flush_saving(cx.io, &mut |id, out| self.save(id, out));
+        if cx.batch_delay.should_delay(cx.clock.now, ready_bytes) {
+            // The batch is submitted in a later tick.
+        } else if self.may_checkpoint(cx.outbox, cx.wal, cx.clock.now) {
+            cx.wal.flush_with_checkpoint(cx.io, &mut |id, out| self.save(id, out));
         } else {
             cx.wal.flush(cx.io);
-            // Waiting steps go to the front of the next batch. Under load, new entries would take all room again.
+            // Blocked steps go to the front of the next batch, because under load new entries would otherwise use up
+            // all the room again.
             self.write_blocked(cx);
         }
     }
 
-    /// Whether a checkpoint may begin. Every replica's steps must be in the WAL. A lost origin counts as damage.
-    /// A disk that is short of space does not wait for repairs, because those wait for the space that checkpoints free.
+    /// Whether a checkpoint may begin. Every replica's steps must be in the WAL, and corruption found during recovery
+    /// delays the checkpoint for a while. A lost partition origin counts as corruption. If the disk is short of space,
+    /// the checkpoint does not wait for repairs, because repairs need the space that checkpoints free.
     #[inline]
-    pub(super) fn may_save(&mut self, outbox: &Outbox, wal: &Wal, now: Monotonic) -> bool {
-        let awaits_repair =
-            self.damage_delay.holds(now, outbox.has_damage_from_opening() || !self.dormant.is_empty());
+    pub(super) fn may_checkpoint(&mut self, outbox: &Outbox, wal: &Wal, now: Monotonic) -> bool {
+        let awaits_repair = self
+            .corruption_delay
+            .should_delay(now, outbox.has_corruption_from_open() || !self.dormant.is_empty());
         (!awaits_repair || wal.is_short_of_space()) && !outbox.has_blocked()
     }
 
     /// Appends a partition's state for a checkpoint.
     pub(super) fn save(&self, id: PartitionId, out: &mut Vec<u8>) {
-        if (id.0 as usize).is_multiple_of(AHEAD) {
-            self.partitions.prefetch((id.0..=u64::MAX).take(AHEAD).map(PartitionId), None);
+        if (id.0 as usize).is_multiple_of(PREFETCH_AHEAD) {
+            self.partitions.prefetch((id.0..=u64::MAX).take(PREFETCH_AHEAD).map(PartitionId), None);
         }
         PartitionOrigin::save(self.origins.get(&id), out);
         if let Some(p) = self.partitions.get(id) {
@@ -725,34 +787,34 @@ impl Replicas {
         }
     }
 
-    // --- the work of a turn ------------------------------------------------------------------------------
+    // --- the work of a tick ------------------------------------------------------------------------------
 
-    /// Serves clients' reads in order of arrival, up to the byte limit of a turn.
+    /// Serves client reads in order of arrival, up to the byte limit of one tick.
     pub(super) fn serve_reads(&mut self, cx: &mut Context<'_>) {
-        while let Some((id, wanted)) = cx.reads.next_waiting() {
+        while let Some((id, read)) = cx.reads.dequeue() {
             // The reader has given up.
-            if !wanted.is_awaited() {
+            if !read.is_awaited() {
                 continue;
             }
             let Some(p) = self.partitions.get_mut(id) else {
-                let why = "the partition has no replica on this node any more";
-                cx.respond_reader(wanted, Err(RequestError::unavailable(UnavailableReason::Other, why)));
+                let reason = "the partition has no replica on this node any more";
+                cx.respond_to_readers(read, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
                 continue;
             };
-            #[allow(clippy::result_large_err)] // the read itself, given back
-            let served_now = p.with_reader(cx, |reader, cx| reader.serve_now(cx, wanted));
-            if p.parked() > 0 {
+            #[allow(clippy::result_large_err)] // the error hands the read back to the caller
+            let served_now = p.with_reader(cx, |reader, cx| reader.serve_now(cx, read));
+            if p.parked_reads() > 0 {
                 self.touched.insert(p); // its deadline may have changed
             }
             match served_now {
-                Ok(bytes) => cx.reads.served(bytes),
+                Ok(bytes) => cx.reads.record_served(bytes),
                 // The queue resumes when one of the disk reads in flight completes.
-                Err(wanted) => return cx.reads.wait_first(id, wanted),
+                Err(read) => return cx.reads.requeue_front(id, read),
             }
         }
     }
 
-    /// Resumes state machines that have ended a call, or had no share left in the last turn.
+    /// Resumes the state machines that have completed a call, or that ran out of budget in the last tick.
     pub(super) fn apply(&mut self, cx: &mut Context<'_>, ids: impl IntoIterator<Item = PartitionId>) {
         for id in ids {
             if let Some(p) = self.partitions.get_mut(id) {
@@ -762,135 +824,139 @@ impl Replicas {
         }
     }
 
-    /// Ticks the replicas whose time has come. `map` names further nodes that a candidate may ask.
+    /// Ticks the replicas whose timers are due. `map` supplies additional nodes that a candidate may query.
     pub(super) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
         let now = cx.clock.now;
         let mut postponed = 0;
         while let Some(id) = self.ticks.pop(now, &mut self.partitions) {
             let Some(p) = self.partitions.get_mut(id) else { continue };
             self.touched.insert(p);
-            let is_due = |p: &PartitionReplica| {
-                p.replica().status().campaign_at.is_some_and(|at| at <= now) && !p.replica().is_alone()
+            let is_campaign_due = |p: &PartitionReplica| {
+                p.replica().status().campaign_at.is_some_and(|at| at <= now) && !p.replica().is_sole_member()
             };
-            if is_due(p) && !self.candidates.contains(&id) {
+            if is_campaign_due(p) && !self.candidates.contains(&id) {
                 if self.candidates.len() < CAMPAIGNS_MAX {
                     self.candidates.insert(id);
                 } else {
                     postponed += 1;
                     let groups = u32::try_from(postponed / CAMPAIGNS_MAX).unwrap_or(u32::MAX);
-                    p.observe(now, Observation::CampaignsCrowded(CAMPAIGNS_EVERY * (groups + 1)));
+                    p.observe(now, Observation::DeferCampaign(CAMPAIGN_GROUP_INTERVAL * (groups + 1)));
                 }
             }
-            if is_due(p) {
+            if is_campaign_due(p) {
                 p.query_non_members(cx, map);
             }
             p.tick(cx);
         }
     }
 
-    /// Whether a replica has asked for a snapshot, of its own or from a peer, since [`Self::run_snapshots`].
-    pub(super) fn want_snapshots(&self) -> bool {
-        !self.due.is_empty() || !self.lacking.is_empty()
+    /// Whether a replica has requested to take or to fetch a snapshot since the last [`Self::run_snapshots`].
+    pub(super) fn has_snapshot_requests(&self) -> bool {
+        !self.snapshots_due.is_empty() || !self.snapshots_missing.is_empty()
     }
 
-    /// Takes the snapshots' next steps.
+    /// Hands the replicas' snapshot requests to `snapshots`, and advances its jobs.
     pub(super) fn run_snapshots(&mut self, cx: &mut Context<'_>, snapshots: &mut Snapshots) {
-        for id in std::mem::take(&mut self.due) {
-            if !snapshots.has(id) {
-                snapshots.want(id);
+        for id in std::mem::take(&mut self.snapshots_due) {
+            if !snapshots.is_scheduled(id) {
+                snapshots.schedule(id);
             }
         }
-        std::mem::take(&mut self.lacking).into_iter().for_each(|id| snapshots.lacks(id));
+        std::mem::take(&mut self.snapshots_missing).into_iter().for_each(|id| snapshots.schedule_fetch(id));
         let mut changed = Vec::new();
         snapshots.run(cx, &mut self.partitions, &mut |id| changed.push(id));
         changed.into_iter().for_each(|id| _ = self.touch(id));
     }
 
-    /// Visits each touched replica: it sends its entries, publishes its marks and names its next tick. Returns whether a
-    /// period has ended after which idle queues give memory back.
+    /// Polls each touched replica, which sends its entries, publishes its watermarks and schedules its next timer.
+    /// Returns whether an idle period has ended, after which idle queues release their memory.
     #[inline(always)]
-    pub(super) fn visit_touched(
+    pub(super) fn poll_touched(
         &mut self,
         cx: &mut Context<'_>,
         leader_first: bool,
-        mut changed: impl FnMut(PartitionId, ReplicaChange),
+        mut on_change: impl FnMut(PartitionId, ReplicaChange),
     ) -> bool {
         let now = cx.clock.now;
         cx.reads.sweep(cx.load, now, |id| _ = self.touch(id));
         if !self.unsent.is_empty() {
-            self.touch_frozen(cx.wal);
+            self.touch_submitted(cx.wal);
         }
-        let mut led_otherwise = false;
+        let mut leadership_changed = false;
         self.touched.drain(&mut self.partitions, |p| {
             let id = p.id();
-            p.seek_repair(cx);
-            if let Some(frozen) = p.pump(cx, leader_first) {
-                self.unsent.push((id, frozen));
+            p.poll_repair(cx);
+            if let Some(last_submitted) = p.replicate(cx, leader_first) {
+                self.unsent.push((id, last_submitted));
             }
             if p.publish() {
-                led_otherwise = true;
-                changed(id, ReplicaChange::Leadership(p.leadership()));
+                leadership_changed = true;
+                on_change(id, ReplicaChange::Leadership(p.leadership()));
             }
             if p.take_members_changed() {
-                changed(id, ReplicaChange::Members);
+                on_change(id, ReplicaChange::Members);
             }
-            p.heartbeats().quiesce_if_led(cx.liveness, now);
+            p.heartbeats().quiesce_if_leader_alive(cx.liveness, now);
             if p.heartbeats().leads_peers() {
-                self.marked.insert(p);
+                self.touched_leaders.insert(p);
             }
             if !self.candidates.is_empty() && p.replica().status().role != Role::Candidate {
                 self.candidates.remove(&id);
             }
-            if cx.outbox.has_damage() && !p.is_damaged() {
-                cx.outbox.repaired(id);
+            if cx.outbox.has_corruption() && !p.is_corrupt() {
+                cx.outbox.report_repaired(id);
             }
-            if p.wants_snapshot(now) && !self.full {
-                self.due.insert(id);
+            if p.is_snapshot_due(now) && !self.is_disk_full {
+                self.snapshots_due.insert(id);
             }
-            if p.view().lacks_snapshot().is_some() && !self.full {
-                self.lacking.insert(id);
+            if p.retention_view().required_snapshot_index().is_some() && !self.is_disk_full {
+                self.snapshots_missing.insert(id);
             }
-            self.ticks.want(p);
-            self.idle.note_visit(p);
+            self.ticks.schedule(p);
+            self.idle.record_poll(p);
         });
-        let period_ended = self.idle.turn(now, &mut self.partitions, |p| {
+        let period_ended = self.idle.tick(now, &mut self.partitions, |p| {
             p.shrink();
             cx.wal.shrink(p.id());
         });
         if period_ended {
-            self.messages.shrink_to(QUEUE_KEPT);
+            self.messages.shrink_to(RETAINED_QUEUE_CAPACITY);
         }
-        if led_otherwise {
-            self.bypass_stopped_line(cx);
+        if leadership_changed {
+            self.bypass_blocked_queue(cx);
         }
-        assert!(cx.scratch.is_settled(), "what a step of one replica asks for is done before the next one's");
+        assert!(
+            cx.scratch.is_drained(),
+            "the output of one replica's step is handled before the next replica's step"
+        );
         period_ended
     }
 
-    /// Touches the replicas of which the WAL has frozen further entries. A visit lists a replica in `unsent` anew.
+    /// Touches the replicas for which the WAL has submitted more entries. Polling adds a replica to `unsent` again if
+    /// necessary.
     #[inline(never)]
-    fn touch_frozen(&mut self, wal: &Wal) {
-        self.unsent.retain(|&(id, frozen)| {
+    fn touch_submitted(&mut self, wal: &Wal) {
+        self.unsent.retain(|&(id, last_submitted)| {
             let Some(p) = self.partitions.get_mut(id) else { return false };
-            if wal.sequenced(id) != frozen {
+            if wal.sequenced(id) != last_submitted {
                 self.touched.insert(p);
             }
             !self.touched.contains(p)
         });
     }
 
-    /// Transfers leaderships before a stop, and returns the partitions that have no other leader yet. `left` is the
-    /// result of the previous call, if there was one.
+    /// Transfers leaderships before a shutdown, and returns the partitions that have no other leader yet. `remaining`
+    /// is the result of the previous call, if there was one.
     pub(super) fn transfer_leaderships(
         &mut self,
         cx: &mut Context<'_>,
-        left: Option<BTreeSet<PartitionId>>,
+        remaining: Option<BTreeSet<PartitionId>>,
     ) -> BTreeSet<PartitionId> {
-        let mut led = left.unwrap_or_else(|| {
-            let led = self.partitions.iter().filter(|(_, p)| p.replica().is_leader());
-            led.filter(|(_, p)| !p.replica().peers().is_empty()).map(|(id, _)| id).collect()
+        let mut pending = remaining.unwrap_or_else(|| {
+            let pending = self.partitions.iter().filter(|(_, p)| p.replica().is_leader());
+            pending.filter(|(_, p)| !p.replica().peers().is_empty()).map(|(id, _)| id).collect()
         });
-        led.retain(|id| {
+        pending.retain(|id| {
             let Some(p) = self.partitions.get_mut(*id) else { return false };
             if !p.replica().is_leader() {
                 return p.replica().leader().is_none();
@@ -899,41 +965,45 @@ impl Replicas {
                 return true;
             }
             self.touched.insert(p);
-            let begun = p.begin_transfer(cx, None);
-            if let Err(why) = &begun {
-                tracing::warn!(partition = %id, %why, "the node stops while it leads: an election follows");
+            let started = p.begin_transfer(cx, None);
+            if let Err(reason) = &started {
+                tracing::warn!(partition = %id, %reason, "the node is stopping while it is still the leader: an election will follow");
             }
-            begun.is_ok()
+            started.is_ok()
         });
-        led
+        pending
     }
 
-    // --- replicas that begin and end: see `members` ------------------------------------------------------
+    // --- adding and removing replicas: see `members` -----------------------------------------------------
 
-    /// Returns the replica to create for a message whose addressee this node does not have. A leader must have sent the
-    /// message, and the replica must be newer than the one that is or was here.
-    fn joining(&self, message: &PeerMessage) -> Option<(PartitionId, Position)> {
-        let leads = matches!(
+    /// Returns the replica to create for a message that is addressed to a replica this node does not have. The message
+    /// must come from a leader, and the replica must be newer than the current or former replica on this node.
+    fn replica_to_create(&self, message: &PeerMessage) -> Option<(PartitionId, Position)> {
+        let is_from_leader = matches!(
             &message.message,
-            PeerBody::Raft(Message::Free(
-                FreeMessage::Append(_) | FreeMessage::Base { .. } | FreeMessage::Heartbeat { .. }
+            PeerBody::Raft(Message::Immediate(
+                ImmediateMessage::Append(_)
+                    | ImmediateMessage::SnapshotPoint { .. }
+                    | ImmediateMessage::Heartbeat { .. }
             ))
         );
-        let (id, added) = (message.partition, message.ends.to);
-        let here = self.partitions.get(id).map(|p| p.replica());
+        let (id, added_at) = (message.partition, message.replicas.to);
+        let local_added_at = self.partitions.get(id).map(|p| p.replica());
         // A replica with entries must first learn that it was removed, so that a false message cannot destroy its log.
-        if here.is_some_and(|replica| replica.log().last() != Position::ZERO) {
+        if local_added_at.is_some_and(|replica| replica.log().last() != Position::ZERO) {
             return None;
         }
-        let here = here.map(|replica| replica.member().added);
-        let known =
-            here.or_else(|| self.former.get(&id).map(|former| former.added)).unwrap_or(Position::ZERO);
-        // Ignore a message for an earlier directory of this node, which may have confirmed entries as this replica.
-        let meant = message.ends.directory == self.directory;
-        (leads && meant && added > known).then_some((id, added))
+        let local_added_at = local_added_at.map(|replica| replica.member().added_at);
+        let known_added_at = local_added_at
+            .or_else(|| self.former.get(&id).map(|former| former.added_at))
+            .unwrap_or(Position::ZERO);
+        // Ignore a message for an earlier data directory of this node, which may have acknowledged entries as this
+        // replica.
+        let is_for_this_directory = message.replicas.directory == self.directory;
+        (is_from_leader && is_for_this_directory && added_at > known_added_at).then_some((id, added_at))
     }
 
-    /// The state that the shard has of a created partition.
+    /// Whether the shard has state for a partition that was created through the catalog.
     pub(super) fn presence(&self, id: PartitionId) -> Presence {
         if self.dormant.contains_key(&id) {
             Presence::Dormant
@@ -944,100 +1014,105 @@ impl Replicas {
         }
     }
 
-    /// Lets the first replica of a created partition campaign at once, unless too many campaign already.
+    /// Lets the first replica of a newly created partition campaign immediately, unless too many replicas are
+    /// campaigning.
     pub(super) fn campaign(&mut self, cx: &mut Context<'_>, id: PartitionId) {
         if let Some(p) = self.partitions.get_mut(id).filter(|_| self.candidates.len() < CAMPAIGNS_MAX) {
             self.candidates.insert(id);
-            p.note_disk(cx.disk);
+            p.set_disk_state(cx.disk);
             p.handle(cx, Input::FirstCampaign);
         }
     }
 
-    /// Forgets a deleted partition. Returns whether the shard had any state of it, and its state machine.
+    /// Forgets a deleted partition. Returns whether the shard had any state for it, and the partition's state machine.
     pub(super) fn forget(&mut self, cx: &mut Context<'_>, id: PartitionId) -> (bool, Option<Machine>) {
-        let had = self.partitions.get(id).is_some() || self.presence(id) != Presence::Absent;
+        let had_state = self.partitions.get(id).is_some() || self.presence(id) != Presence::Absent;
         let machine = self.drop_replica(cx, id);
         if self.former.remove(&id).is_some() {
-            self.kept_logs.forget(id);
+            self.retained_logs.forget(id);
         }
         self.origins.remove(&id);
         self.dormant.remove(&id);
-        (had, machine)
+        (had_state, machine)
     }
 
-    /// Adds a replica that begins while the WAL is open.
+    /// Adds a replica that starts while the WAL is open.
     pub(super) fn insert(&mut self, id: PartitionId, partition: PartitionReplica) {
         self.former.remove(&id);
         self.partitions.insert(id, partition);
         self.touch(id);
     }
 
-    /// Adds a replica that had left its partition before the WAL was opened. Its log is kept until `kept_until`.
+    /// Adds a replica that was removed from its partition before the WAL was opened. Its log is retained until
+    /// `retain_until`.
     pub(super) fn insert_former(
         &mut self,
         id: PartitionId,
         restored: &RestoredState,
-        kept_until: Option<Monotonic>,
+        retain_until: Option<Monotonic>,
     ) {
-        self.former.insert(id, FormerReplica::of(restored));
-        if let Some(until) = kept_until {
-            self.kept_logs.keep(id, restored.added(), until);
+        self.former.insert(id, FormerReplica::from_restored(restored));
+        if let Some(until) = retain_until {
+            self.retained_logs.insert(id, restored.added(), until);
         }
     }
 
-    /// Deletes the logs of removed replicas whose time is over, or all of them if the disk `is_taken`.
-    pub(super) fn release_logs(&mut self, wal: &mut Wal, now: Monotonic, is_taken: bool) {
-        self.kept_logs.release(wal, now, is_taken);
+    /// Deletes the logs of removed replicas whose retention has expired, or all of them if disk usage is above the
+    /// watermark for rebalancing.
+    pub(super) fn delete_expired_logs(&mut self, wal: &mut Wal, now: Monotonic, is_above_watermark: bool) {
+        self.retained_logs.delete_expired(wal, now, is_above_watermark);
     }
 
-    /// Ends a replica that has left its partition. Its log is kept for `removed_age`.
-    pub(super) fn end_replica(&mut self, cx: &mut Context<'_>, id: PartitionId, removed_age: Duration) {
+    /// Stops a replica that was removed from its partition. Its log is retained for `removed_age`.
+    pub(super) fn remove_replica(&mut self, cx: &mut Context<'_>, id: PartitionId, removed_age: Duration) {
         let Some(partition) = self.partitions.get(id) else { return };
-        let added = partition.replica().member().added;
-        if cx.wal.append_removed(id, added).is_err() {
-            return cx.outbox.removed(id); // retried when there is room
+        let added_at = partition.replica().member().added_at;
+        if cx.wal.append_removed(id, added_at).is_err() {
+            return cx.outbox.report_removed(id); // retried when there is room
         }
-        let mut restored = RestoredState::joining(added, Ticket(0), cx.wal.hard_state(id));
-        restored.learn_members(partition.replica());
+        let mut restored = RestoredState::joining(added_at, Ticket(0), cx.wal.hard_state(id));
+        restored.copy_configuration(partition.replica());
         restored.remove();
-        self.former.insert(id, FormerReplica::of(&restored));
-        self.kept_logs.keep(id, added, cx.clock.now.after(removed_age));
+        self.former.insert(id, FormerReplica::from_restored(&restored));
+        self.retained_logs.insert(id, added_at, cx.clock.now.after(removed_age));
         self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
     }
 
-    /// Records in the WAL that the entry `added` has added a replica here, and drops an earlier one. Returns the state
-    /// from which the new replica starts, or `None` if the WAL has no room. The leader then sends again.
-    pub(super) fn begin_replica(
+    /// Records in the WAL that the entry at `added_at` has added a replica on this node, and drops any earlier replica.
+    /// Returns the state from which the new replica starts, or `None` if the WAL has no room, in which case the leader
+    /// will resend its message.
+    pub(super) fn create_replica(
         &mut self,
         cx: &mut Context<'_>,
         id: PartitionId,
-        added: Position,
+        added_at: Position,
     ) -> Option<RestoredState> {
         let hard_state = cx.wal.hard_state(id);
-        let ticket = cx.wal.append_joined(id, added).ok()?;
-        self.kept_logs.forget(id);
-        tracing::info!(partition = %id, added = %added.index, "the partition has a replica on this node from now on");
+        let ticket = cx.wal.append_joined(id, added_at).ok()?;
+        self.retained_logs.forget(id);
+        tracing::info!(partition = %id, added_at = %added_at.index, "added a replica of the partition on this node");
         self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
-        Some(RestoredState::joining(added, ticket, hard_state))
+        Some(RestoredState::joining(added_at, ticket, hard_state))
     }
 
-    /// Drops a replica, if there is one, and answers the requests that wait for it. Returns its state machine.
+    /// Drops a replica, if there is one, and fails the requests that are waiting for it. Returns its state machine.
     fn drop_replica(&mut self, cx: &mut Context<'_>, id: PartitionId) -> Option<Machine> {
         let mut partition = self.partitions.remove(id)?;
-        let why = "the partition has no replica on this node any more";
-        partition.abandon(cx, UnavailableReason::Other, why);
-        for origin in self.writes.abandon_replica(id) {
-            cx.respond(origin, Err(RequestError::unavailable(UnavailableReason::Other, why)));
+        let reason = "the partition has no replica on this node any more";
+        partition.fail_pending(cx, UnavailableReason::Other, reason);
+        for reply_to in self.writes.abandon_replica(id) {
+            cx.respond(reply_to, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
         }
         partition.heartbeats().end_role(cx.liveness);
         self.candidates.remove(&id);
-        self.ticks.forget(&mut partition);
+        self.ticks.cancel(&mut partition);
         cx.outbox.forget(id);
-        partition.end()
+        partition.close()
     }
 }
 
-/// Whether a write must keep its place in a stopped line, because it needs room or the settings.
-fn stays_in_line(partitions: &Partitions, write: &QueuedRequest) -> bool {
-    partitions.get(write.partition).is_some_and(|p| p.writes(&write.request) || p.lacks_settings())
+/// Whether a write must keep its position in a blocked queue, because it needs room in the WAL or the partition's
+/// settings.
+fn must_stay_queued(partitions: &Partitions, write: &QueuedRequest) -> bool {
+    partitions.get(write.partition).is_some_and(|p| p.is_leader_write(&write.request) || p.awaits_settings())
 }

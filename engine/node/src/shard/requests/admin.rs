@@ -1,35 +1,35 @@
-//! [`AdminHandler`]: requests for the routes, commands of the consistent core, and an operator's orders to
-//! the node or to a replica. Appends and reads do not pass here (`router`).
+//! [`AdminHandler`] handles routing-table requests, commands for the consistent core, and admin requests to the node or
+//! to a replica. Appends and reads go through `router` instead.
 
 use super::router::RequestRouter;
 use crate::control::{ControlPlane, RouteTarget};
-use crate::mailbox::origin::{Origin, QueuedRequest};
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::request::{
     Admin, AdminReply, InvalidReason, Read, Reply, Request, RequestError, Response, Routes,
     UnavailableReason, Write,
 };
-use crate::shard::agenda::Agenda;
 use crate::shard::control::ControlHost;
 use crate::shard::files::steady_clock::SteadyClock;
 use crate::shard::lifecycle::open_wal::split;
+use crate::shard::scheduler::Scheduler;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
 use tidelog_metadata::Command;
 use tidelog_types::{AppendOptions, PartitionId};
 
-/// The parts of a shard that administration changes.
+/// The parts of a shard that admin requests can change.
 pub(in crate::shard) struct AdminHandler<'a> {
     pub(super) router: RequestRouter<'a>,
     pub(super) control: &'a mut ControlPlane,
-    pub(super) steady: &'a mut SteadyClock,
-    pub(super) agenda: &'a mut Agenda,
+    pub(super) steady_clock: &'a mut SteadyClock,
+    pub(super) scheduler: &'a mut Scheduler,
 }
 
-/// A request for a page of this shard's status. The shard answers it, because the status describes all its parts.
+/// A request for a page of this shard's status. The shard itself responds, because the status covers all of its parts.
 pub(super) struct StatusRequest {
-    pub(super) origin: Origin,
-    pub(super) first: PartitionId,
+    pub(super) reply_to: ReplyTo,
+    pub(super) first_partition: PartitionId,
     pub(super) partitions_max: u32,
 }
 
@@ -38,77 +38,82 @@ impl AdminHandler<'_> {
     pub(super) fn handle(
         &mut self,
         io: &mut dyn Io,
-        origin: Origin,
+        reply_to: ReplyTo,
         request: Request,
     ) -> Option<StatusRequest> {
-        self.agenda.mark();
-        if let Some(error) = self.router.refusals().by_core(&origin, &request) {
-            self.router.network.answer(origin, Err(error));
+        self.scheduler.request_housekeeping();
+        if let Some(error) = self.router.rejections().check_core_request(&reply_to, &request) {
+            self.router.network.respond(reply_to, Err(error));
             return None;
         }
         if let Request::Read(Read::Routes { around }) = request {
             let routes = self.routes(around);
-            self.router.network.answer(origin, Ok(Reply::Routes(routes)));
+            self.router.network.respond(reply_to, Ok(Reply::Routes(routes)));
             return None;
         }
-        let (origin, request) = self.router.route_to_shard(origin, request)?;
+        let (reply_to, request) = self.router.route_to_shard(reply_to, request)?;
         match request {
             Request::Read(Read::Status { first, partitions_max }) => {
-                return Some(StatusRequest { origin, first, partitions_max });
+                return Some(StatusRequest { reply_to, first_partition: first, partitions_max });
             }
             Request::Admin(ref admin) if request.partition().is_none() => {
                 let response = self.administer_node(admin, &[]);
-                self.router.network.answer(origin, response);
+                self.router.network.respond(reply_to, response);
             }
-            Request::Write(Write::Command { command }) => self.submit_command(io, origin, command),
-            request => self.administer_replica(io, origin, request),
+            Request::Write(Write::Command { command }) => self.submit_command(io, reply_to, command),
+            request => self.administer_replica(io, reply_to, request),
         }
         None
     }
 
-    fn submit_command(&mut self, io: &mut dyn Io, origin: Origin, command: Bytes) {
-        if Command::decode_authored(&command).is_some_and(|(command, _)| command.is_for_clients()) {
-            let command = self.control_host().complete_command(io, command);
+    fn submit_command(&mut self, io: &mut dyn Io, reply_to: ReplyTo, command: Bytes) {
+        if Command::decode_with_author(&command).is_some_and(|(command, _)| command.is_for_clients()) {
+            let command = self.control_host().add_placement_nodes(io, command);
             self.send_commands(io);
             let append = Request::append(PartitionId::CORE, AppendOptions::new(), command.into());
-            self.administer_replica(io, origin, append);
+            self.administer_replica(io, reply_to, append);
         } else if let Some((replicas, mut cx)) =
             split(self.router.state, io, self.router.network, self.router.clock)
         {
-            replicas.pass_command(&mut cx, command);
+            replicas.submit_core_command(&mut cx, command);
         }
     }
 
-    /// Combines the answers of the other shards and this one into the answer of the whole node.
+    /// Combines the responses of the other shards and of this shard into the response for the whole node.
     pub(in crate::shard) fn merge_replies(
         &mut self,
         request: &Request,
-        parts: Vec<Response>,
+        responses: Vec<Response>,
         missing: usize,
     ) -> Response {
         if missing > 0 {
-            let why = "a shard of this node does not answer: it may be opening its WAL. Try again";
-            return Err(RequestError::unavailable(UnavailableReason::Opening, why));
+            let reason = "a shard of this node does not answer: it may be opening its WAL. Try again";
+            return Err(RequestError::unavailable(UnavailableReason::Recovering, reason));
         }
-        let others = parts.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let other_replies = responses.into_iter().collect::<Result<Vec<_>, _>>()?;
         match request {
-            Request::Admin(admin) => self.administer_node(admin, &others),
+            Request::Admin(admin) => self.administer_node(admin, &other_replies),
             _ => Err(RequestError::Unknown),
         }
     }
 
-    /// Carries out this shard's part of an order to the node. Shard 0 comes last, and has the answers of the `others`.
-    fn administer_node(&mut self, admin: &Admin, others: &[Reply]) -> Response {
+    /// Executes this shard's part of an admin request to the node. Shard 0 goes last, and gets the other shards'
+    /// replies.
+    fn administer_node(&mut self, admin: &Admin, other_replies: &[Reply]) -> Response {
         Ok(Reply::Admin(match *admin {
-            Admin::AcceptTime => AdminReply::TimeAccepted { step_ms: self.steady.accept() },
+            Admin::AcceptTime => AdminReply::TimeAccepted { step_ms: self.steady_clock.accept_wall_clock() },
             Admin::Drain { drained } => {
-                let led = others.iter().map(|other| match other {
-                    Reply::Admin(AdminReply::Drained { leads }) => *leads,
+                let led_counts = other_replies.iter().map(|other| match other {
+                    Reply::Admin(AdminReply::Drained { partitions_led: leads }) => *leads,
                     _ => 0,
                 });
-                AdminReply::Drained { leads: led.sum::<u64>() + self.control_host().set_drained(drained) }
+                AdminReply::Drained {
+                    partitions_led: led_counts.sum::<u64>() + self.control_host().set_drained(drained),
+                }
             }
-            Admin::Raise => AdminReply::Raised { level: self.control_host().raise()? },
+            Admin::RaiseFeatureLevel => {
+                AdminReply::FeatureLevelRaised { level: self.control_host().raise_feature_level()? }
+            }
             Admin::Snapshot { .. }
             | Admin::Reconfigure { .. }
             | Admin::Admit { .. }
@@ -122,35 +127,38 @@ impl AdminHandler<'_> {
     }
 
     /// Handles a request that needs the replica of its partition.
-    fn administer_replica(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
+    fn administer_replica(&mut self, io: &mut dyn Io, reply_to: ReplyTo, request: Request) {
         let Some(partition) = request.partition() else { return };
         if let Some(error) = self
             .router
-            .refusals()
-            .of(partition, &request)
-            .or_else(|| self.control_host().refused_members(partition, &request))
+            .rejections()
+            .check(partition, &request)
+            .or_else(|| self.control_host().membership_change_rejection(partition, &request))
         {
-            return self.router.network.answer(origin, Err(error));
+            return self.router.network.respond(reply_to, Err(error));
         }
         if let Request::Admin(Admin::Admit { node, address, replace }) = &request {
-            let response = self.control_host().admit(io, (*node, address, *replace));
+            let response = self.control_host().admit_node(io, (*node, address, *replace));
             self.send_commands(io);
-            return self.router.network.answer(origin, response);
+            return self.router.network.respond(reply_to, response);
         }
-        let Some(open) = self.router.state.open_mut() else { return };
+        let Some(open) = self.router.state.as_open_mut() else { return };
         let (replicas, snapshots, mut cx) = open.split(io, self.router.network, self.router.clock);
         match request {
-            Request::Admin(Admin::Snapshot { .. }) => snapshots.ask(&mut cx, partition, origin),
+            Request::Admin(Admin::Snapshot { .. }) => snapshots.handle_request(&mut cx, partition, reply_to),
             Request::Read(Read::Export { end, part, .. }) => {
-                let replica =
-                    replicas.partitions.get_mut(partition).expect("a request without a replica is refused");
-                snapshots.exports.ask(&mut cx, replica, origin, (end, part));
+                let replica = replicas
+                    .partitions
+                    .get_mut(partition)
+                    .expect("a request for a partition without a local replica was already rejected");
+                snapshots.exports.handle_request(&mut cx, replica, reply_to, (end, part));
             }
-            _ => replicas.give(&mut cx, QueuedRequest::new(origin, partition, request)),
+            _ => replicas.submit_request(&mut cx, QueuedRequest::new(reply_to, partition, request)),
         }
     }
 
-    /// Appends the control plane's commands to the core's log, or has its leader do so. Each may be lost.
+    /// Appends the control plane's commands to the core's log, or forwards them to the core's leader. Any command may
+    /// be lost.
     #[inline]
     pub(in crate::shard) fn send_commands(&mut self, io: &mut dyn Io) {
         if self.control.commands.is_empty() {
@@ -158,18 +166,22 @@ impl AdminHandler<'_> {
         }
         for command in std::mem::take(&mut self.control.commands) {
             let command = command.encode().into();
-            self.handle(io, Origin::Node, Request::Write(Write::Command { command }));
+            self.handle(io, ReplyTo::Node, Request::Write(Write::Command { command }));
         }
     }
 
-    /// Names the leaders of this shard's replicas. For its partitions without a replica on this node, it names a node
-    /// from the partition map. It says nothing about the partitions of other shards.
+    /// Returns a page of the routing table. It has the leader for each of this shard's replicas, and a node from the
+    /// partition map for each of the shard's partitions that has no replica on this node. Partitions of other shards
+    /// are omitted.
     fn routes(&mut self, around: PartitionId) -> Arc<Routes> {
         let target = |partition| {
-            let open = self.router.state.open().filter(|_| self.router.options.is_here(partition))?;
+            let open =
+                self.router.state.as_open().filter(|_| self.router.options.owns_partition(partition))?;
             match open.replicas.partitions.get(partition) {
                 Some(local) => local.replica().leader().map(RouteTarget::Leader),
-                None => self.router.refusals().holder(open, partition).map(RouteTarget::Replica),
+                None => {
+                    self.router.rejections().connected_replica_node(open, partition).map(RouteTarget::Replica)
+                }
             }
         };
         let nodes = (self.router.options.node, self.router.node, &*self.router.network.addresses);
@@ -178,7 +190,7 @@ impl AdminHandler<'_> {
 
     fn control_host(&mut self) -> ControlHost<'_> {
         let RequestRouter { options, node, stop, state, network, clock, .. } = &mut self.router;
-        ControlHost { plane: self.control, state, network, options, node, stop, clock: *clock }
+        ControlHost { control: self.control, state, network, options, node, stop, clock: *clock }
     }
 }
 
@@ -186,32 +198,35 @@ impl AdminHandler<'_> {
 mod tests {
     use super::*;
     use crate::model::transport::NoTransport;
-    use crate::shard::lifecycle::{state::State, stop::Stop};
-    use crate::shard::{network::Network, testing::site};
+    use crate::shard::lifecycle::{state::WalState, stop::StopState};
+    use crate::shard::{network::Network, testing::sim_node};
 
     #[test]
-    fn the_status_is_left_to_the_shard_and_an_order_needs_all_shards() {
-        let (_world, mut io, options) = site();
+    fn status_is_delegated_and_admin_request_needs_all_shards() {
+        let (_world, mut io, options) = sim_node();
         let mut admin = AdminHandler {
             router: RequestRouter {
                 options: &options,
                 node: &Default::default(),
-                stop: &Stop::NotAsked,
-                state: &mut State::Unopened,
+                stop: &StopState::NotRequested,
+                state: &mut WalState::Unopened,
                 network: &mut Network::new(&options, Box::new(NoTransport)),
                 siblings: &mut None,
                 clock: io.clock(),
             },
             control: &mut ControlPlane::new(&options),
-            steady: &mut SteadyClock::new(&options, io.clock()),
-            agenda: &mut Agenda::default(),
+            steady_clock: &mut SteadyClock::new(&options, io.clock()),
+            scheduler: &mut Scheduler::default(),
         };
         let status = Request::Read(Read::Status { first: PartitionId(3), partitions_max: 1 });
-        assert_eq!(admin.handle(&mut io, Origin::Node, status).map(|it| it.first), Some(PartitionId(3)));
-        assert!(admin.agenda.is_marked());
-        let order = Request::Admin(Admin::AcceptTime);
         assert_eq!(
-            [0, 1].map(|missing| admin.merge_replies(&order, Vec::new(), missing).is_ok()),
+            admin.handle(&mut io, ReplyTo::Node, status).map(|it| it.first_partition),
+            Some(PartitionId(3))
+        );
+        assert!(admin.scheduler.is_housekeeping_requested());
+        let admin_request = Request::Admin(Admin::AcceptTime);
+        assert_eq!(
+            [0, 1].map(|missing| admin.merge_replies(&admin_request, Vec::new(), missing).is_ok()),
             [true, false]
         );
     }

@@ -1,37 +1,38 @@
-//! The end of reads that nobody waits for any more. They would hold their places until their time is up.
+//! Cancels reads that nobody is waiting for any more. Otherwise they would occupy their slots until they time out.
 
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::{ClientRef, Transport};
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::cell::RefCell;
 
 impl OpenWal {
-    /// Removes the waiting reads that handles have dropped, and those of clients for which `is_cancelled` holds. A client
-    /// gets an answer, which frees its place. A read that does not wait gets its usual answer.
+    /// Removes the waiting reads whose handles were dropped, and the waiting reads of clients for which `is_cancelled`
+    /// returns `true`. Such a client gets an error response, which frees its request slot. A read that is not waiting
+    /// gets its normal response.
     #[cold]
     pub(in crate::shard) fn cancel_reads(
         &mut self,
         transport: &mut dyn Transport,
         is_cancelled: &dyn Fn(&ClientRef) -> bool,
     ) {
-        let found = RefCell::new(Vec::new());
-        let gone = |origin: &Origin| match origin {
-            Origin::Client(client) if is_cancelled(client) => {
-                found.borrow_mut().push(*client);
+        let cancelled = RefCell::new(Vec::new());
+        let is_abandoned = |reply_to: &ReplyTo| match reply_to {
+            ReplyTo::Client(client) if is_cancelled(client) => {
+                cancelled.borrow_mut().push(*client);
                 true
             }
-            _ => !origin.is_awaited(),
+            _ => !reply_to.is_awaited(),
         };
-        self.reads.forget(gone);
+        self.reads.remove_readers(is_abandoned);
         let partitions = &mut self.replicas.partitions;
         self.outbox.retain_parked(|id| {
-            partitions.get_mut(*id).is_some_and(|partition| partition.forget_readers(&gone))
+            partitions.get_mut(*id).is_some_and(|partition| partition.drop_readers(&is_abandoned))
         });
-        for client in found.into_inner() {
+        for client in cancelled.into_inner() {
             transport.respond(
                 client,
-                Err(RequestError::unavailable(UnavailableReason::Late, "the read was cancelled")),
+                Err(RequestError::unavailable(UnavailableReason::TimedOut, "the read was cancelled")),
             );
         }
     }

@@ -1,14 +1,15 @@
-//! Requests that other shards of the node answer, as a whole or in part.
+//! Forwards requests that other shards of the same node must handle, entirely or in part.
 //!
-//! A client may ask any shard. A request for another shard's partition is forwarded to that shard's inbox, subject to
-//! its bound, and the answer comes back through a queue. A client that appends is first redirected to the right shard,
-//! so that it goes there from then on. If it comes back, its appends are forwarded, because it may not be able to reach
-//! that address. Reads that may wait can take only a part of the slots, and a client only its share; further requests are
-//! redirected too. A request that
-//! concerns the whole node is answered by shard 0, which asks all others.
+//! A client may send a request to any shard. A request for another shard's partition is forwarded to that shard's
+//! bounded inbox, and the response comes back through a queue. A client that appends is first redirected to the right
+//! shard, so that it connects there from then on. If the client comes back, its appends are forwarded, because it may
+//! be unable to reach that address.
+//!
+//! Long-polling reads may use only some of the forwarding slots, and each client only its share; further requests are
+//! redirected too. A request that concerns the whole node is handled by shard 0, which queries all other shards.
 
-use crate::mailbox::answer::Answers;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::reply_to::ReplyTo;
+use crate::mailbox::response::ResponseQueue;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
 use crate::model::router;
@@ -20,23 +21,24 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 use tidelog_types::{Address, Monotonic, PartitionId, ShardId};
 
-/// The maximum number of a shard's forwarded requests that are unanswered.
-const ASKED_MAX: usize = 4096;
-/// The maximum number of forwarded reads that may wait at the other shard, for up to a minute.
-const PATIENT_MAX: usize = ASKED_MAX / 2;
-/// The retry delay for a caller when `ASKED_MAX` is reached.
+/// The maximum number of requests that a shard has forwarded and that still await a response.
+const FORWARDED_MAX: usize = 4096;
+/// The maximum number of forwarded long-polling reads, which may wait at the other shard for up to a minute.
+const LONG_POLLS_MAX: usize = FORWARDED_MAX / 2;
+/// The retry delay for a caller when `FORWARDED_MAX` is reached.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
-/// The longest time that the node's status waits for a shard that is opening its WAL.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long a request to all shards, such as the node's status, waits for a shard that is opening its WAL.
+const GATHER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time for which all appends of a client to a partition are redirected, so that none overtakes another.
-const TELLS_FOR: Duration = Duration::from_millis(200);
-/// Time after which a client is redirected again.
-const TELLS_AGAIN: Duration = Duration::from_secs(60);
+/// How long all of a client's appends to a partition are redirected, so that a forwarded append cannot overtake a
+/// redirected one.
+const REDIRECT_WINDOW: Duration = Duration::from_millis(200);
+/// The time after which a client is redirected again.
+const REDIRECT_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of (client, partition) pairs whose redirect is remembered.
-const TOLD_MAX: usize = 1 << 16;
+const REDIRECTS_MAX: usize = 1 << 16;
 
-/// Wakes the shard when an answer comes.
+/// Wakes the shard when a response arrives.
 struct ShardWaker(tidelog_io::Waker);
 
 impl Wake for ShardWaker {
@@ -48,18 +50,18 @@ impl Wake for ShardWaker {
 /// The requests that a shard has forwarded to the other shards of its node.
 pub(in crate::shard) struct Siblings {
     shared_view: Arc<SharedView>,
-    answers: Answers,
-    bell: Waker,
-    /// The receiver of each outstanding answer, by tag.
-    asked: BTreeMap<u64, ForwardedRequest>,
-    /// The number of forwarded reads that may wait.
-    patient: usize,
-    last: u64,
+    responses: ResponseQueue,
+    waker: Waker,
+    /// The destination of each outstanding response, by tag.
+    in_flight: BTreeMap<u64, ForwardedRequest>,
+    /// The number of forwarded long-polling reads.
+    long_polls: usize,
+    last_tag: u64,
     /// Requests to all shards, by the tag of their first part.
-    gathering: BTreeMap<u64, NodeRequest>,
-    /// Shards that have queued requests and were not woken yet.
-    unrung: BTreeSet<ShardId>,
-    told: Redirects,
+    node_requests: BTreeMap<u64, NodeRequest>,
+    /// Shards to which requests were forwarded, and which have not been woken yet.
+    shards_to_wake: BTreeSet<ShardId>,
+    redirects: Redirects,
 }
 
 /// The time at which each client connection was first redirected for a partition.
@@ -67,132 +69,136 @@ pub(in crate::shard) struct Siblings {
 struct Redirects(BTreeMap<(u64, PartitionId), Monotonic>);
 
 impl Redirects {
-    /// Whether a client is redirected to a partition's shard, instead of being served.
-    fn redirects(
+    /// Whether a client's append should be redirected to the partition's shard instead of being forwarded.
+    fn should_redirect(
         &mut self,
         now: Monotonic,
-        throttled: Duration,
+        throttled_for: Duration,
         connection: u64,
         partition: PartitionId,
     ) -> bool {
-        // Appends that were sent together must seem to arrive together, so a connection's time stands still while it waits.
-        let now = Monotonic(0).after(now.since(Monotonic(0).after(throttled)));
-        if self.0.len() >= TOLD_MAX {
+        // Appends that were sent together must appear to arrive together, so the time for which a connection was
+        // throttled does not count.
+        let now = Monotonic(0).after(now.since(Monotonic(0).after(throttled_for)));
+        if self.0.len() >= REDIRECTS_MAX {
             self.0.clear();
         }
-        let first = self.0.entry((connection, partition)).or_insert(now);
-        if now.since(*first) >= TELLS_AGAIN {
-            *first = now;
+        let first_redirect = self.0.entry((connection, partition)).or_insert(now);
+        if now.since(*first_redirect) >= REDIRECT_INTERVAL {
+            *first_redirect = now;
         }
-        now.since(*first) < TELLS_FOR
+        now.since(*first_redirect) < REDIRECT_WINDOW
     }
 }
 
+/// Where the response to a forwarded request goes.
 enum ForwardedRequest {
-    One { origin: Origin, is_waitable_read: bool },
-    Part { of: u64 },
+    Single { reply_to: ReplyTo, is_long_poll: bool },
+    Part { first_tag: u64 },
 }
 
-/// A request that every shard answers.
+/// A request that concerns the whole node, so every shard responds to it.
 pub(in crate::shard) struct NodeRequest {
-    pub(in crate::shard) origin: Origin,
+    pub(in crate::shard) reply_to: ReplyTo,
     pub(in crate::shard) request: Request,
-    /// The answers of the other shards.
-    pub(in crate::shard) parts: Vec<Response>,
-    /// The number of shards that have not answered.
+    /// The responses of the other shards.
+    pub(in crate::shard) responses: Vec<Response>,
+    /// The number of shards that have not responded yet.
     pub(in crate::shard) missing: usize,
-    until: Monotonic,
+    deadline: Monotonic,
 }
 
 impl Siblings {
-    /// The requests that other shards have not answered.
-    pub(in crate::shard) fn queue(&self) -> QueueLevel {
-        QueueLevel::new("hop_requests", self.asked.len(), ASKED_MAX)
+    /// The number of forwarded requests that await a response, with its limit.
+    pub(in crate::shard) fn queue_level(&self) -> QueueLevel {
+        QueueLevel::new("hop_requests", self.in_flight.len(), FORWARDED_MAX)
     }
 
     pub(in crate::shard) fn new(shared_view: Arc<SharedView>, waker: tidelog_io::Waker) -> Siblings {
         Siblings {
             shared_view,
-            answers: Answers::default(),
-            bell: Waker::from(Arc::new(ShardWaker(waker))),
-            asked: BTreeMap::new(),
-            patient: 0,
-            last: 0,
-            gathering: BTreeMap::new(),
-            unrung: BTreeSet::new(),
-            told: Redirects::default(),
+            responses: ResponseQueue::default(),
+            waker: Waker::from(Arc::new(ShardWaker(waker))),
+            in_flight: BTreeMap::new(),
+            long_polls: 0,
+            last_tag: 0,
+            node_requests: BTreeMap::new(),
+            shards_to_wake: BTreeSet::new(),
+            redirects: Redirects::default(),
         }
     }
 
-    /// Forwards a request to a shard. A full inbox answers *busy*.
-    fn ask(&mut self, shard: ShardId, request: Request, asked: ForwardedRequest) -> u64 {
-        self.last += 1;
-        self.asked.insert(self.last, asked);
-        let asker = self.answers.responder_for(self.last);
-        // Dropping the `Responder` answers *unknown*.
+    /// Forwards a request to a shard, and returns its tag. If the shard's inbox is full, the response is *busy*.
+    fn forward(&mut self, shard: ShardId, request: Request, destination: ForwardedRequest) -> u64 {
+        self.last_tag += 1;
+        self.in_flight.insert(self.last_tag, destination);
+        let responder = self.responses.responder_for(self.last_tag);
+        // If the `Responder` is dropped, the response is *unknown*.
         if let Some(inbox) = self.shared_view.inbox(shard)
-            && inbox.hand_over(request, asker)
+            && inbox.enqueue(request, responder)
         {
-            self.unrung.insert(shard);
+            self.shards_to_wake.insert(shard);
         }
-        self.last
+        self.last_tag
     }
 
-    /// Forgets the redirects of a client connection that has ended.
+    /// Forgets the redirects of a client connection that has closed.
     pub(in crate::shard) fn forget(&mut self, connection: u64) {
-        let of = (connection, PartitionId(0))..=(connection, PartitionId(u64::MAX));
-        self.told.0.extract_if(of, |_, _| true).for_each(drop);
+        let keys = (connection, PartitionId(0))..=(connection, PartitionId(u64::MAX));
+        self.redirects.0.extract_if(keys, |_, _| true).for_each(drop);
     }
 
-    fn is_full(&self, more: usize) -> bool {
-        self.asked.len() + more > ASKED_MAX
+    fn is_full(&self, additional: usize) -> bool {
+        self.in_flight.len() + additional > FORWARDED_MAX
     }
 
-    /// The number of answers that have arrived.
-    pub(in crate::shard) fn answers(&self) -> usize {
-        self.answers.len()
+    /// The number of responses that have arrived.
+    pub(in crate::shard) fn response_count(&self) -> usize {
+        self.responses.len()
     }
 
-    /// The earliest time at which a request to all shards is answered without the late ones.
+    /// The earliest time at which a request to all shards completes without the responses that are still missing.
     pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
-        self.gathering.values().map(|gathering| gathering.until).min()
+        self.node_requests.values().map(|node_request| node_request.deadline).min()
     }
 
-    /// Returns a request that this shard must answer itself. Forwards all others, or passes them to `refuse`. `address`
-    /// finds the address of a shard of this node.
+    /// Returns the request if this shard must handle it itself. Otherwise forwards it, or passes an error to `reject`.
+    /// `address` looks up the address of a shard of this node.
     pub(in crate::shard) fn route(
         &mut self,
         options: &Options,
         now: Monotonic,
         transport: &mut dyn Transport,
-        (origin, request): (Origin, Request),
+        (reply_to, request): (ReplyTo, Request),
         address: impl FnOnce(ShardId) -> Option<Address>,
-        refuse: impl FnOnce(Origin, RequestError),
-    ) -> Option<(Origin, Request)> {
-        let own = options.shard;
-        let to = match (request.partition(), &origin) {
-            (Some(partition), _) if options.is_here(partition) => return Some((origin, request)),
+        reject: impl FnOnce(ReplyTo, RequestError),
+    ) -> Option<(ReplyTo, Request)> {
+        let local_shard = options.shard;
+        let target = match (request.partition(), &reply_to) {
+            (Some(partition), _) if options.owns_partition(partition) => return Some((reply_to, request)),
             (Some(partition), _) => router::owner(partition, options.shards),
             // This is one part of a request that shard 0 sent to all shards.
-            (None, Origin::Local(_)) if own != ShardId(0) => return Some((origin, request)),
+            (None, ReplyTo::Local(_)) if local_shard != ShardId(0) => return Some((reply_to, request)),
             (None, _) => ShardId(0),
         };
-        if self.is_full(request.as_run().map_or(0, |run| run.len()).max(options.shards as usize)) {
-            refuse(origin, RequestError::busy(RETRY_AFTER));
+        if self.is_full(
+            request.as_coalesced().map_or(0, |coalesced| coalesced.len()).max(options.shards as usize),
+        ) {
+            reject(reply_to, RequestError::busy(RETRY_AFTER));
             return None;
         }
-        if to == own {
-            let until = now.after(PATIENCE);
-            let of = self.last + 1;
+        if target == local_shard {
+            let deadline = now.after(GATHER_TIMEOUT);
+            let append_client = self.last_tag + 1;
             for shard in (1..options.shards).map(ShardId) {
-                self.ask(shard, request.clone(), ForwardedRequest::Part { of });
+                self.forward(shard, request.clone(), ForwardedRequest::Part { first_tag: append_client });
             }
             let missing = options.shards as usize - 1;
-            let gathering = NodeRequest { origin, request, parts: Vec::new(), missing, until };
-            self.gathering.insert(of, gathering);
+            let node_request = NodeRequest { reply_to, request, responses: Vec::new(), missing, deadline };
+            self.node_requests.insert(append_client, node_request);
             return None;
         }
-        let appends = matches!(
+        let is_append = matches!(
             request,
             Request::Write(
                 Write::Append { .. }
@@ -201,76 +207,83 @@ impl Siblings {
                     | Write::Import { .. }
             )
         );
-        let is_waitable_read = matches!(&request, Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero());
-        // All shards together must not fill the places of the one at which the reads wait.
-        let places = if is_waitable_read {
+        let is_long_poll = matches!(&request, Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero());
+        // A long poll is charged once per shard, so that all shards together cannot fill the slots of the shard at
+        // which the reads wait.
+        let slots = if is_long_poll {
             options.shards as usize
         } else {
-            request.as_run().map_or(1, |run| run.len())
+            request.as_coalesced().map_or(1, |coalesced| coalesced.len())
         };
-        if let (Origin::Client(client), Some(address), Some(partition)) =
-            (&origin, address(to), request.partition())
-            && (appends
-                && self.told.redirects(
+        if let (ReplyTo::Client(client), Some(address), Some(partition)) =
+            (&reply_to, address(target), request.partition())
+            && (is_append
+                && self.redirects.should_redirect(
                     now,
                     transport.throttled_for(client.connection),
                     client.connection,
                     partition,
                 )
-                || is_waitable_read && self.patient >= PATIENT_MAX
-                || !transport.charge(*client, Work::Hop(places)))
+                || is_long_poll && self.long_polls >= LONG_POLLS_MAX
+                || !transport.charge(*client, Work::Forward(slots)))
         {
             let hint = Some(options.node);
             let error = RequestError::NotLeader { hint, address: Some(address.to_string()) };
-            refuse(origin, error);
-        } else if let Origin::Client(client) = origin
-            && let Some(appends) = client.split_run(&request)
+            reject(reply_to, error);
+        } else if let ReplyTo::Client(client) = reply_to
+            && let Some(is_append) = client.split_coalesced(&request)
         {
-            // The other shard can give a request only one answer.
-            for (of, append) in appends {
-                self.ask(to, append, ForwardedRequest::One { origin: Origin::Client(of), is_waitable_read });
+            // The other shard can send only one response per request, so coalesced appends are forwarded individually.
+            for (append_client, append) in is_append {
+                self.forward(
+                    target,
+                    append,
+                    ForwardedRequest::Single { reply_to: ReplyTo::Client(append_client), is_long_poll },
+                );
             }
         } else {
-            self.patient += usize::from(is_waitable_read);
-            self.ask(to, request, ForwardedRequest::One { origin, is_waitable_read });
+            self.long_polls += usize::from(is_long_poll);
+            self.forward(target, request, ForwardedRequest::Single { reply_to, is_long_poll });
         }
         None
     }
 
-    /// Wakes the shards that have requests, and passes answers to `answer`. Returns the requests to all shards whose
-    /// parts are complete or late.
+    /// Wakes the shards to which requests were forwarded, and passes the responses to `respond`. Returns the requests
+    /// to all shards that are complete or have timed out.
     pub(in crate::shard) fn poll(
         &mut self,
         now: Monotonic,
-        mut answer: impl FnMut(Origin, Response),
+        mut respond: impl FnMut(ReplyTo, Response),
     ) -> Vec<NodeRequest> {
-        for shard in std::mem::take(&mut self.unrung) {
-            self.shared_view.inbox(shard).into_iter().for_each(|inbox| inbox.ring());
+        for shard in std::mem::take(&mut self.shards_to_wake) {
+            self.shared_view.inbox(shard).into_iter().for_each(|inbox| inbox.wake());
         }
-        if self.asked.is_empty() {
+        if self.in_flight.is_empty() {
             return Vec::new();
         }
-        let mut cx = Context::from_waker(&self.bell);
-        while let Some(completed) = self.answers.take_or_wake(&mut cx) {
-            let refusal =
-                |error: tidelog_api::Error| error.refusal().cloned().unwrap_or(RequestError::Unknown);
-            let (tag, response) = (completed.tag, completed.outcome.map_err(refusal));
-            match self.asked.remove(&tag) {
-                Some(ForwardedRequest::One { origin, is_waitable_read }) => {
-                    self.patient -= usize::from(is_waitable_read);
-                    answer(origin, response);
+        let mut cx = Context::from_waker(&self.waker);
+        while let Some(completed) = self.responses.take_or_register(&mut cx) {
+            let rejection =
+                |error: tidelog_api::Error| error.rejection().cloned().unwrap_or(RequestError::Unknown);
+            let (tag, response) = (completed.tag, completed.outcome.map_err(rejection));
+            match self.in_flight.remove(&tag) {
+                Some(ForwardedRequest::Single { reply_to, is_long_poll: is_waitable_read }) => {
+                    self.long_polls -= usize::from(is_waitable_read);
+                    respond(reply_to, response);
                 }
-                Some(ForwardedRequest::Part { of }) => {
-                    if let Some(gathering) = self.gathering.get_mut(&of) {
-                        gathering.parts.push(response);
-                        gathering.missing -= 1;
+                Some(ForwardedRequest::Part { first_tag: of }) => {
+                    if let Some(node_request) = self.node_requests.get_mut(&of) {
+                        node_request.responses.push(response);
+                        node_request.missing -= 1;
                     }
                 }
                 None => {}
             }
         }
-        let done = |_: &u64, gathering: &mut NodeRequest| gathering.missing == 0 || now >= gathering.until;
-        self.gathering.extract_if(.., done).map(|(_, gathering)| gathering).collect()
+        let is_done = |_: &u64, node_request: &mut NodeRequest| {
+            node_request.missing == 0 || now >= node_request.deadline
+        };
+        self.node_requests.extract_if(.., is_done).map(|(_, node_request)| node_request).collect()
     }
 }
 
@@ -278,13 +291,15 @@ impl Siblings {
 mod tests {
     use super::*;
 
-    /// Regression: the third append of a client with a rate was forwarded, and overtook two that were redirected.
+    /// Regression test: the third append of a rate-limited client was forwarded, and overtook two appends that had been
+    /// redirected.
     #[test]
-    fn appends_that_waited_for_their_account_are_all_redirected() {
-        let (mut told, ms) = (Redirects::default(), Duration::from_millis);
-        let mut redirects =
-            |now, throttled| told.redirects(Monotonic(0).after(ms(now)), ms(throttled), 1, PartitionId(1));
-        assert!((0..100).all(|nth| redirects(101 * nth, 100 * nth)));
-        assert!(!redirects(10_300, 10_000), "a client that comes back is served");
+    fn throttled_appends_are_all_redirected() {
+        let (mut tracker, ms) = (Redirects::default(), Duration::from_millis);
+        let mut is_redirected = |now, throttled| {
+            tracker.should_redirect(Monotonic(0).after(ms(now)), ms(throttled), 1, PartitionId(1))
+        };
+        assert!((0..100).all(|nth| is_redirected(101 * nth, 100 * nth)));
+        assert!(!is_redirected(10_300, 10_000), "a client that comes back is served");
     }
 }

@@ -1,245 +1,253 @@
-//! [`WriteQueue`]: the only place in which a write waits between its arrival at the shard and its proposal.
+//! [`WriteQueue`] is the only place where a write waits between arriving at the shard and being proposed.
 //!
-//! Writes stand in one *line*, and leave it in *runs*: a turn's writes to one partition. The line stops when the WAL's
-//! growing batch takes no more ([`Blocked`]). A new partition must not stop it, so its requests wait in a [`HeldRequests`].
+//! Writes enter a single FIFO queue and leave it in *batches*, each of which has one tick's writes to one partition.
+//! The queue is blocked while the WAL's current batch accepts no more ([`Blocked`]). A new partition that is not ready
+//! must not block the queue, so its requests are set aside in a *hold* ([`HeldRequests`]).
 //!
-//! - **Order.** The writes to one partition are proposed in the order of their arrival.
-//! - **Bounds.** A stopped line leaves further commands in the inbox, and the budgets of the connections bound the writes
-//!   of clients. The holds have bounds of their own, and answer *busy* beyond them.
-//! - **Deadlines.** Each hold has one. The line has none: it moves when a batch leaves, or the leadership does.
-//! - **Refusals.** No request in here has had an effect, so each may be refused.
+//! - **Order.** The writes to one partition are proposed in the order in which they arrived.
+//! - **Bounds.** A blocked queue leaves further commands in the inbox, and per-connection budgets limit the writes of
+//!   clients. The holds have their own limits, beyond which requests are rejected as *busy*.
+//! - **Deadlines.** Each hold has a deadline. The queue has none, because it advances whenever a WAL batch is submitted
+//!   or the leadership changes.
+//! - **Rejections.** No queued or held request has had any effect yet, so any of them may be rejected.
 //!
-//! The queue knows neither replicas nor the WAL.
+//! The queue depends on neither the replicas nor the WAL.
 
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::origin::{Origin, QueuedRequest};
-use crate::replica::queued::Blocked;
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
+use crate::replica::backpressure::Blocked;
 use crate::request::{Read, Request, RequestError};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
 
-/// The number of writes that are collected before they are passed on.
-const COLLECTED_MAX: usize = 1024;
-/// The maximum number of requests in all holds, and of holds that begin without a request.
+/// The number of queued writes at which they are submitted to their replicas.
+const SUBMIT_THRESHOLD: usize = 1024;
+/// The maximum number of requests in all holds, and the limit for creating holds that have no request yet.
 const HELD_MAX: usize = 4096;
 /// The maximum payload bytes in all holds.
 const HELD_BYTES_MAX: usize = 8 << 20;
-/// The longest wait for the settings. It is reached only if the leader's copy of the catalog lacks the log.
-const SETTINGS_WAIT: Duration = Duration::from_secs(1);
+/// How long a write waits for its partition's settings. This expires only if the log is missing from the leader's copy
+/// of the catalog.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The bytes with which a request counts against [`HELD_BYTES_MAX`].
-fn bytes_of(queued: &QueuedRequest) -> usize {
+/// The bytes that a request counts against [`HELD_BYTES_MAX`].
+fn payload_bytes(queued: &QueuedRequest) -> usize {
     match &queued.request {
         Request::Read(Read::Query { query, .. }) => query.len(),
         request => request.written_bytes(),
     }
 }
 
-/// The thing that a new partition lacks. A refused request would be repeated only after a pause, so it waits instead.
+/// What a new partition is still waiting for. Its requests are held, because a rejected request would be retried only
+/// after a backoff.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::shard) enum Lack {
-    /// The shard has not learned of the partition, or its first election runs. Reads wait too.
-    Leader,
-    /// The leader's log has no settings. A record could break the quota, or lack a required fence.
-    Settings,
+pub(in crate::shard) enum HoldReason {
+    /// The shard has not learned of the partition yet, or the partition's first election is in progress. Reads wait
+    /// too.
+    NoLeader,
+    /// The leader's log has no settings yet, so a record could exceed the quota or be missing a required fence.
+    NoSettings,
 }
 
 /// The requests that wait for one partition, in order.
 #[derive(Debug)]
 struct HeldRequests {
-    until: Monotonic,
+    deadline: Monotonic,
     requests: Vec<QueuedRequest>,
 }
 
-/// The writes of a shard that are not proposed yet.
+/// The writes of a shard that have not been proposed yet.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct WriteQueue {
-    line: VecDeque<QueuedRequest>,
-    /// It is `None` while the line is empty.
+    queue: VecDeque<QueuedRequest>,
+    /// Why the queue is blocked. Always `None` while the queue is empty.
     blocked: Option<Blocked>,
-    /// The number of paced writes in the line.
-    paced: usize,
-    /// The number of writes that came since the line was last [grouped](Self::group).
-    fresh: usize,
-    holds: BTreeMap<(PartitionId, Lack), HeldRequests>,
-    held: usize,
+    /// The number of queued writes that are paced, which means that they came through the inbox and stop once the WAL's
+    /// batch is large enough.
+    paced_count: usize,
+    /// The number of writes that have arrived since the queue was last [grouped](Self::group_by_partition).
+    ungrouped_count: usize,
+    holds: BTreeMap<(PartitionId, HoldReason), HeldRequests>,
+    held_count: usize,
     held_bytes: usize,
 }
 
 impl WriteQueue {
-    /// Whether no request waits.
+    /// Whether no request is queued or held.
     pub(in crate::shard) fn is_empty(&self) -> bool {
-        self.line.is_empty() && self.held == 0
+        self.queue.is_empty() && self.held_count == 0
     }
 
-    // --- the line ----------------------------------------------------------------------------------------
+    // --- the queue ---------------------------------------------------------------------------------------
 
-    /// Puts a write at the end of the line. Returns whether enough are collected to pass them on.
+    /// Adds a write to the back of the queue. Returns whether the queue is now long enough to be submitted.
     #[inline]
     pub(in crate::shard) fn push(
         &mut self,
-        origin: Origin,
+        reply_to: ReplyTo,
         partition: PartitionId,
         request: Request,
     ) -> bool {
-        self.fresh += 1;
-        let write = QueuedRequest::new(origin, partition, request);
-        self.paced += usize::from(write.is_paced);
-        self.line.push_back(write);
-        self.room() == 0
+        self.ungrouped_count += 1;
+        let write = QueuedRequest::new(reply_to, partition, request);
+        self.paced_count += usize::from(write.is_paced);
+        self.queue.push_back(write);
+        self.remaining_capacity() == 0
     }
 
-    /// Moves the first `count` of these paced writes to the end of the line.
+    /// Moves the first `count` of `writes`, which must all be paced, to the back of the queue.
     #[inline]
-    pub(in crate::shard) fn take_paced(&mut self, writes: &mut VecDeque<QueuedRequest>, count: usize) {
-        self.fresh += count;
-        self.paced += count;
-        if self.line.is_empty() && count == writes.len() {
-            std::mem::swap(&mut self.line, writes);
+    pub(in crate::shard) fn push_paced(&mut self, writes: &mut VecDeque<QueuedRequest>, count: usize) {
+        self.ungrouped_count += count;
+        self.paced_count += count;
+        if self.queue.is_empty() && count == writes.len() {
+            std::mem::swap(&mut self.queue, writes);
         } else {
-            self.line.extend(writes.drain(..count));
+            self.queue.extend(writes.drain(..count));
         }
     }
 
-    /// The number of writes that may be collected before they must be passed on.
+    /// The number of writes that can still be queued before the queue must be submitted.
     #[inline]
-    pub(in crate::shard) fn room(&self) -> usize {
-        COLLECTED_MAX.saturating_sub(self.line.len())
+    pub(in crate::shard) fn remaining_capacity(&self) -> usize {
+        SUBMIT_THRESHOLD.saturating_sub(self.queue.len())
     }
 
-    /// Brings the new writes to each partition together, in their order. The writes that have waited stay in front.
+    /// Groups the new writes by partition, preserving their order within each partition. Writes that were already
+    /// waiting stay in front.
     #[inline]
-    pub(in crate::shard) fn group(&mut self) {
-        let waited = self.line.len().saturating_sub(std::mem::take(&mut self.fresh));
-        if self.line.len() > waited + 1
-            && !self.line.range(waited..).is_sorted_by_key(|write| write.partition)
+    pub(in crate::shard) fn group_by_partition(&mut self) {
+        let grouped_count = self.queue.len().saturating_sub(std::mem::take(&mut self.ungrouped_count));
+        if self.queue.len() > grouped_count + 1
+            && !self.queue.range(grouped_count..).is_sorted_by_key(|write| write.partition)
         {
-            self.line.make_contiguous()[waited..].sort_by_cached_key(|write| write.partition);
+            self.queue.make_contiguous()[grouped_count..].sort_by_cached_key(|write| write.partition);
         }
     }
 
-    /// Whether a write to this partition would extend a run that is being collected.
+    /// Whether a write to this partition would extend the last batch of an unblocked queue.
     #[inline]
-    pub(in crate::shard) fn collects(&self, partition: PartitionId) -> bool {
-        self.blocked.is_none() && self.line.back().is_some_and(|last| last.partition == partition)
+    pub(in crate::shard) fn extends_last_batch(&self, partition: PartitionId) -> bool {
+        self.blocked.is_none() && self.queue.back().is_some_and(|last| last.partition == partition)
     }
 
-    /// The partition of the first run, unless the line is stopped.
+    /// The partition of the first batch, unless the queue is blocked.
     #[inline]
-    pub(in crate::shard) fn next_run(&self) -> Option<PartitionId> {
-        self.line.front().filter(|_| self.blocked.is_none()).map(|first| first.partition)
+    pub(in crate::shard) fn next_batch(&self) -> Option<PartitionId> {
+        self.queue.front().filter(|_| self.blocked.is_none()).map(|first| first.partition)
     }
 
-    /// The partitions of the next runs, for prefetching.
-    pub(in crate::shard) fn runs(&self) -> impl Iterator<Item = PartitionId> {
-        let (ids, mut last) = (self.line.iter().take(COLLECTED_MAX).map(|write| write.partition), None);
+    /// The partitions of the next batches, for prefetching.
+    pub(in crate::shard) fn batch_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        let (ids, mut last) = (self.queue.iter().take(SUBMIT_THRESHOLD).map(|write| write.partition), None);
         ids.filter(move |id| last.replace(*id) != Some(*id))
     }
 
-    /// Offers the front of the line until its first run has left. `offer` returns how many writes of that run it has
-    /// accepted, or stops the line.
+    /// Passes the front of the queue to `submit` until the first batch has been consumed. `submit` returns how many
+    /// writes of that batch it has accepted, or an error that blocks the queue.
     #[inline]
-    pub(in crate::shard) fn pass_run(
+    pub(in crate::shard) fn submit_batch(
         &mut self,
-        mut offer: impl FnMut(&mut [QueuedRequest]) -> Result<usize, Blocked>,
+        mut submit: impl FnMut(&mut [QueuedRequest]) -> Result<usize, Blocked>,
     ) {
-        let Some(id) = self.next_run() else { return };
-        while let (front, _) = self.line.as_mut_slices()
+        let Some(id) = self.next_batch() else { return };
+        while let (front, _) = self.queue.as_mut_slices()
             && front.first().is_some_and(|first| first.partition == id)
         {
-            let taken = match offer(front) {
-                Ok(taken) => taken,
-                Err(why) => return self.blocked = Some(why),
+            let accepted = match submit(front) {
+                Ok(accepted) => accepted,
+                Err(reason) => return self.blocked = Some(reason),
             };
-            self.paced -= front[..taken].iter().filter(|write| write.is_paced).count();
-            if taken == self.line.len() {
-                return self.line.clear();
+            self.paced_count -= front[..accepted].iter().filter(|write| write.is_paced).count();
+            if accepted == self.queue.len() {
+                return self.queue.clear();
             }
-            self.line.drain(..taken);
+            self.queue.drain(..accepted);
         }
     }
 
-    /// Whether the first run has more writes than `most`. Each append of a client's run counts.
+    /// Whether the first batch has more than `max` writes. Each append within a coalesced request counts separately.
     #[inline]
-    pub(in crate::shard) fn first_run_exceeds(&self, most: usize) -> bool {
+    pub(in crate::shard) fn first_batch_exceeds(&self, max: usize) -> bool {
         let count = || {
-            let run = self.line.iter().take_while(|write| write.partition == self.line[0].partition);
-            run.map(|write| write.request.as_run().map_or(1, |run| run.head().count as usize)).sum::<usize>()
+            let batch = self.queue.iter().take_while(|write| write.partition == self.queue[0].partition);
+            batch
+                .map(|write| write.request.as_coalesced().map_or(1, |batch| batch.head().count as usize))
+                .sum::<usize>()
         };
-        self.line.len() > most / tidelog_protocol::RUN_APPENDS_MAX && (most == 0 || count() > most)
+        self.queue.len() > max / tidelog_protocol::COALESCED_APPENDS_MAX && (max == 0 || count() > max)
     }
 
-    /// Replaces each client's run within the first run of the line by its appends.
+    /// Splits each coalesced client request in the first batch into its individual appends.
     #[inline(never)]
-    pub(in crate::shard) fn split_client_runs(&mut self) {
-        let id = self.next_run();
-        let first_run = self.line.iter().take_while(|write| Some(write.partition) == id);
-        let packed = first_run.enumerate().filter(|(_, write)| write.request.as_run().is_some());
-        let Some((last, _)) = packed.last() else { return };
+    pub(in crate::shard) fn split_coalesced(&mut self) {
+        let id = self.next_batch();
+        let first_batch = self.queue.iter().take_while(|write| Some(write.partition) == id);
+        let coalesced = first_batch.enumerate().filter(|(_, write)| write.request.as_coalesced().is_some());
+        let Some((last, _)) = coalesced.last() else { return };
         let mut split = Vec::new();
-        for write in self.line.drain(..=last) {
-            if let Origin::Client(client) = write.origin
-                && let Some(appends) = client.split_run(&write.request)
+        for write in self.queue.drain(..=last) {
+            if let ReplyTo::Client(client) = write.reply_to
+                && let Some(appends) = client.split_coalesced(&write.request)
             {
-                split.extend(
-                    appends
-                        .map(|(of, append)| QueuedRequest::new(Origin::Client(of), write.partition, append)),
-                );
+                split.extend(appends.map(|(append_client, append)| {
+                    QueuedRequest::new(ReplyTo::Client(append_client), write.partition, append)
+                }));
             } else {
                 split.push(write);
             }
         }
-        split.into_iter().rev().for_each(|write| self.line.push_front(write));
+        split.into_iter().rev().for_each(|write| self.queue.push_front(write));
     }
 
     pub(in crate::shard) fn blocked(&self) -> Option<Blocked> {
         self.blocked
     }
 
-    /// Lets a stopped line try again.
+    /// Unblocks the queue, so that its writes are retried.
     pub(in crate::shard) fn unblock(&mut self) {
         self.blocked = None;
     }
 
-    /// Whether further commands are to stay in the inbox, whose bound is the back-pressure. A single waiting write does
-    /// not keep the reads behind it out.
-    pub(in crate::shard) fn closes_inbox(&self) -> bool {
-        self.blocked.is_some() && self.paced > 1
+    /// Whether further commands should stay in the inbox, whose limit then applies backpressure. A single waiting write
+    /// does not block the reads that follow it.
+    pub(in crate::shard) fn blocks_inbox(&self) -> bool {
+        self.blocked.is_some() && self.paced_count > 1
     }
 
-    /// The number of writes in the line that came through the inbox.
-    pub(in crate::shard) fn paced(&self) -> usize {
-        self.paced
+    /// The number of queued writes that came through the inbox.
+    pub(in crate::shard) fn paced_count(&self) -> usize {
+        self.paced_count
     }
 
-    /// Takes writes out of the line. Those that stay keep their order.
+    /// Removes and returns the queued writes that match `predicate`. The remaining writes keep their order.
     pub(in crate::shard) fn remove(
         &mut self,
-        leaves: impl Fn(&QueuedRequest) -> bool,
+        predicate: impl Fn(&QueuedRequest) -> bool,
     ) -> VecDeque<QueuedRequest> {
         let mut removed = VecDeque::new();
-        if self.line.iter().any(&leaves) {
-            (removed, self.line) = self.line.drain(..).partition(leaves);
-            self.paced -= removed.iter().filter(|write| write.is_paced).count();
-            self.blocked.take_if(|_| self.line.is_empty());
+        if self.queue.iter().any(&predicate) {
+            (removed, self.queue) = self.queue.drain(..).partition(predicate);
+            self.paced_count -= removed.iter().filter(|write| write.is_paced).count();
+            self.blocked.take_if(|_| self.queue.is_empty());
         }
         removed
     }
 
-    /// Takes the senders of all requests, in the line and in the holds.
-    pub(in crate::shard) fn abandon(&mut self) -> impl Iterator<Item = Origin> + use<> {
-        let WriteQueue { line, holds, .. } = std::mem::take(self);
-        holds.into_values().flat_map(|hold| hold.requests).chain(line).map(|queued| queued.origin)
+    /// Removes all queued and held requests, and returns their reply-to addresses.
+    pub(in crate::shard) fn abandon(&mut self) -> impl Iterator<Item = ReplyTo> + use<> {
+        let WriteQueue { queue: line, holds, .. } = std::mem::take(self);
+        holds.into_values().flat_map(|hold| hold.requests).chain(line).map(|queued| queued.reply_to)
     }
 
-    /// Takes the senders of the writes that a replica was to get, when that replica ends.
+    /// Removes the writes for a replica that is being dropped, and returns their reply-to addresses.
     pub(in crate::shard) fn abandon_replica(
         &mut self,
         id: PartitionId,
-    ) -> impl Iterator<Item = Origin> + use<> {
-        let held = self.end_holds(Lack::Settings, |of, _| of == id);
-        held.into_iter().chain(self.remove(|write| write.partition == id)).map(|write| write.origin)
+    ) -> impl Iterator<Item = ReplyTo> + use<> {
+        let held = self.remove_holds(HoldReason::NoSettings, |partition, _| partition == id);
+        held.into_iter().chain(self.remove(|write| write.partition == id)).map(|write| write.reply_to)
     }
 
     // --- holds -------------------------------------------------------------------------------------------
@@ -249,101 +257,113 @@ impl WriteQueue {
         !self.holds.is_empty()
     }
 
-    /// Whether a partition has a hold. Its later requests must then wait too, so that they overtake none.
+    /// Whether a partition has a hold. If so, its later requests must wait too, so that they cannot overtake the held
+    /// ones.
     #[inline]
-    pub(in crate::shard) fn is_held(&self, id: PartitionId, lack: Lack) -> bool {
-        self.has_holds() && self.holds.contains_key(&(id, lack))
+    pub(in crate::shard) fn is_held(&self, id: PartitionId, reason: HoldReason) -> bool {
+        self.has_holds() && self.holds.contains_key(&(id, reason))
     }
 
-    /// The time at which the first hold ends.
+    /// The earliest deadline of any hold.
     pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
-        self.holds.values().map(|hold| hold.until).min()
+        self.holds.values().map(|hold| hold.deadline).min()
     }
 
-    /// Begins the hold of a partition whose first election runs, unless it has one, or there are too many.
-    pub(in crate::shard) fn expect_leader(&mut self, id: PartitionId, until: Monotonic) {
+    /// Creates a hold for a partition whose first election is in progress, unless it already has one or there are too
+    /// many holds.
+    pub(in crate::shard) fn expect_leader(&mut self, id: PartitionId, deadline: Monotonic) {
         if self.holds.len() < HELD_MAX {
-            self.holds.entry((id, Lack::Leader)).or_insert(HeldRequests { until, requests: Vec::new() });
+            self.holds
+                .entry((id, HoldReason::NoLeader))
+                .or_insert(HeldRequests { deadline, requests: Vec::new() });
         }
     }
 
-    /// Keeps a request until its partition has a leader, or refuses it. `until` counts only for a new hold.
+    /// Holds a request until its partition has a leader, or rejects it if the holds are full. `deadline` applies only
+    /// to a new hold.
     pub(in crate::shard) fn await_leader(
         &mut self,
         queued: QueuedRequest,
-        until: Monotonic,
-        refuse: impl FnOnce(Origin, RequestError),
+        deadline: Monotonic,
+        reject: impl FnOnce(ReplyTo, RequestError),
     ) {
-        self.hold(Lack::Leader, queued, until, refuse);
+        self.hold(HoldReason::NoLeader, queued, deadline, reject);
     }
 
-    /// Takes the requests whose partitions are ready, or whose time is over. They are to be handled like new ones.
-    pub(in crate::shard) fn release_led(
+    /// Removes and returns the requests whose partitions are ready or whose deadline has passed. The caller must handle
+    /// them like new requests.
+    pub(in crate::shard) fn release_leader_holds(
         &mut self,
         now: Monotonic,
         is_ready: impl Fn(PartitionId) -> bool,
     ) -> Vec<QueuedRequest> {
-        self.end_holds(Lack::Leader, |id, until| now >= until || is_ready(id))
+        self.remove_holds(HoldReason::NoLeader, |id, deadline| now >= deadline || is_ready(id))
     }
 
-    /// Moves the first run out of the line until its partition has settings.
+    /// Moves the first batch from the queue into a hold until its partition has settings.
     #[cold]
     pub(in crate::shard) fn await_settings(
         &mut self,
         now: Monotonic,
-        mut refuse: impl FnMut(Origin, RequestError),
+        mut reject: impl FnMut(ReplyTo, RequestError),
     ) {
-        let id = self.next_run();
-        while let Some(write) = self.line.pop_front_if(|write| Some(write.partition) == id) {
-            self.paced -= usize::from(write.is_paced);
-            self.hold(Lack::Settings, write, now.after(SETTINGS_WAIT), &mut refuse);
+        let id = self.next_batch();
+        while let Some(write) = self.queue.pop_front_if(|write| Some(write.partition) == id) {
+            self.paced_count -= usize::from(write.is_paced);
+            self.hold(HoldReason::NoSettings, write, now.after(SETTINGS_TIMEOUT), &mut reject);
         }
     }
 
-    /// Returns the writes whose partitions are ready to the front of the line, where they left it. Refuses the others
-    /// whose time is over. Returns whether the line has grown.
+    /// Returns the held writes whose partitions are ready to the front of the queue, where they came from, and rejects
+    /// the other writes whose deadline has passed. Returns whether any write was requeued.
     #[cold]
-    pub(in crate::shard) fn release_configured(
+    pub(in crate::shard) fn release_settings_holds(
         &mut self,
         now: Monotonic,
         is_ready: impl Fn(PartitionId) -> bool,
-        mut refuse: impl FnMut(Origin, RequestError),
+        mut reject: impl FnMut(ReplyTo, RequestError),
     ) -> bool {
-        let before = self.line.len();
-        for write in self.end_holds(Lack::Settings, |id, _| is_ready(id)).into_iter().rev() {
-            self.paced += usize::from(write.is_paced);
-            self.line.push_front(write);
+        let len_before = self.queue.len();
+        for write in self.remove_holds(HoldReason::NoSettings, |id, _| is_ready(id)).into_iter().rev() {
+            self.paced_count += usize::from(write.is_paced);
+            self.queue.push_front(write);
         }
-        for write in self.end_holds(Lack::Settings, |_, until| now >= until) {
-            refuse(write.origin, RequestError::busy(RETRY_AFTER));
+        for write in self.remove_holds(HoldReason::NoSettings, |_, deadline| now >= deadline) {
+            reject(write.reply_to, RequestError::busy(RETRY_AFTER));
         }
-        self.line.len() > before
+        self.queue.len() > len_before
     }
 
     fn hold(
         &mut self,
-        lack: Lack,
+        reason: HoldReason,
         queued: QueuedRequest,
-        until: Monotonic,
-        refuse: impl FnOnce(Origin, RequestError),
+        deadline: Monotonic,
+        reject: impl FnOnce(ReplyTo, RequestError),
     ) {
-        let bytes = self.held_bytes + bytes_of(&queued);
-        if self.held >= HELD_MAX || bytes > HELD_BYTES_MAX {
-            return refuse(queued.origin, RequestError::busy(RETRY_AFTER));
+        let bytes = self.held_bytes + payload_bytes(&queued);
+        if self.held_count >= HELD_MAX || bytes > HELD_BYTES_MAX {
+            return reject(queued.reply_to, RequestError::busy(RETRY_AFTER));
         }
-        (self.held, self.held_bytes) = (self.held + 1, bytes);
+        (self.held_count, self.held_bytes) = (self.held_count + 1, bytes);
         let hold = self
             .holds
-            .entry((queued.partition, lack))
-            .or_insert(HeldRequests { until, requests: Vec::new() });
+            .entry((queued.partition, reason))
+            .or_insert(HeldRequests { deadline, requests: Vec::new() });
         hold.requests.push(queued);
     }
 
-    fn end_holds(&mut self, lack: Lack, ends: impl Fn(PartitionId, Monotonic) -> bool) -> Vec<QueuedRequest> {
-        let ended = self.holds.extract_if(.., |(id, of), hold| *of == lack && ends(*id, hold.until));
-        let requests: Vec<_> = ended.flat_map(|(_, hold)| hold.requests).collect();
-        self.held -= requests.len();
-        self.held_bytes -= requests.iter().map(bytes_of).sum::<usize>();
+    fn remove_holds(
+        &mut self,
+        reason: HoldReason,
+        should_remove: impl Fn(PartitionId, Monotonic) -> bool,
+    ) -> Vec<QueuedRequest> {
+        let removed = self.holds.extract_if(.., |(id, hold_reason), hold| {
+            *hold_reason == reason && should_remove(*id, hold.deadline)
+        });
+        let requests: Vec<_> = removed.flat_map(|(_, hold)| hold.requests).collect();
+        self.held_count -= requests.len();
+        self.held_bytes -= requests.iter().map(payload_bytes).sum::<usize>();
         requests
     }
 }
@@ -357,109 +377,112 @@ mod tests {
     const Q: PartitionId = PartitionId(9);
     const NOW: Monotonic = Monotonic(1);
 
-    /// A write from the inbox. The tests tell writes apart by their sizes.
+    /// A write from the inbox. The tests distinguish writes by their sizes.
     fn write(partition: PartitionId, bytes: usize) -> QueuedRequest {
         let request = Request::append(partition, AppendOptions::new(), vec![0; bytes].into());
-        QueuedRequest::new(Origin::Local(tidelog_api::backend::channel().0), partition, request)
+        QueuedRequest::new(ReplyTo::Local(tidelog_api::backend::channel().0), partition, request)
     }
 
     fn queue_of(partitions: &[PartitionId]) -> WriteQueue {
         let mut queue = WriteQueue::default();
         for write in partitions.iter().zip(1..).map(|(id, bytes)| write(*id, bytes)) {
-            queue.push(write.origin, write.partition, write.request);
+            queue.push(write.reply_to, write.partition, write.request);
         }
         queue
     }
 
-    /// Passes one run to a batch that takes writes of up to `room` bytes.
-    fn pass(queue: &mut WriteQueue, room: usize) -> Vec<usize> {
-        let mut passed = Vec::new();
-        queue.pass_run(|line| {
-            let fits =
-                |write: &&QueuedRequest| write.partition == line[0].partition && bytes_of(write) <= room;
-            let taken = line.iter().take_while(fits).count();
-            passed.extend(line[..taken].iter().map(bytes_of));
-            if taken > 0 { Ok(taken) } else { Err(Blocked::NoRoom) }
+    /// Submits the first batch to a fake WAL that accepts writes of up to `room` bytes. Returns the sizes of the
+    /// accepted writes.
+    fn submit(queue: &mut WriteQueue, room: usize) -> Vec<usize> {
+        let mut sizes = Vec::new();
+        queue.submit_batch(|writes| {
+            let fits = |write: &&QueuedRequest| {
+                write.partition == writes[0].partition && payload_bytes(write) <= room
+            };
+            let accepted = writes.iter().take_while(fits).count();
+            sizes.extend(writes[..accepted].iter().map(payload_bytes));
+            if accepted > 0 { Ok(accepted) } else { Err(Blocked::NoRoom) }
         });
-        passed
+        sizes
     }
 
-    fn never(_: Origin, error: RequestError) {
-        panic!("refused: {error}");
+    fn panic_on_reject(_: ReplyTo, error: RequestError) {
+        panic!("rejected: {error}");
     }
 
     #[test]
-    fn writes_leave_in_runs_and_none_overtakes_one_that_lacks_room() {
+    fn writes_leave_in_batches_and_never_overtake_blocked_write() {
         let mut queue = queue_of(&[P, P, P, Q, P]);
-        assert_eq!(Vec::from_iter(queue.runs()), [P, Q, P]);
-        assert!(queue.collects(P) && !queue.collects(Q));
-        assert_eq!(pass(&mut queue, 2), [1, 2]);
-        assert!(pass(&mut queue, 9).is_empty() && !queue.collects(P));
+        assert_eq!(Vec::from_iter(queue.batch_partitions()), [P, Q, P]);
+        assert!(queue.extends_last_batch(P) && !queue.extends_last_batch(Q));
+        assert_eq!(submit(&mut queue, 2), [1, 2]);
+        assert!(submit(&mut queue, 9).is_empty() && !queue.extends_last_batch(P));
         queue.unblock();
-        assert_eq!([(); 3].map(|()| pass(&mut queue, 9)), [[3], [4], [5]]);
-        assert_eq!((queue.is_empty(), queue.paced()), (true, 0));
+        assert_eq!([(); 3].map(|()| submit(&mut queue, 9)), [[3], [4], [5]]);
+        assert_eq!((queue.is_empty(), queue.paced_count()), (true, 0));
     }
 
     #[test]
-    fn new_writes_are_grouped_by_partition_behind_those_that_waited() {
+    fn new_writes_are_grouped_by_partition_after_waiting_writes() {
         let mut queue = queue_of(&[Q, P, Q, P]);
-        queue.group();
+        queue.group_by_partition();
         let late = write(P, 5);
-        queue.push(late.origin, P, late.request);
-        queue.group();
-        assert_eq!([(); 3].map(|()| pass(&mut queue, 9)), [&[2, 4][..], &[1, 3], &[5]]);
+        queue.push(late.reply_to, P, late.request);
+        queue.group_by_partition();
+        assert_eq!([(); 3].map(|()| submit(&mut queue, 9)), [&[2, 4][..], &[1, 3], &[5]]);
     }
 
     #[test]
-    fn a_stopped_line_closes_the_inbox_until_its_writes_have_left() {
+    fn blocked_queue_blocks_inbox_until_writes_are_removed() {
         let mut queue = queue_of(&[P, Q]);
-        assert!(!queue.closes_inbox());
-        pass(&mut queue, 0);
-        assert!(queue.closes_inbox());
+        assert!(!queue.blocks_inbox());
+        submit(&mut queue, 0);
+        assert!(queue.blocks_inbox());
         assert_eq!(queue.abandon_replica(Q).count(), 1);
-        assert_eq!((queue.closes_inbox(), queue.blocked()), (false, Some(Blocked::NoRoom)));
+        assert_eq!((queue.blocks_inbox(), queue.blocked()), (false, Some(Blocked::NoRoom)));
         assert_eq!((queue.remove(|_| true).len(), queue.blocked()), (1, None));
     }
 
     #[test]
-    fn writes_that_waited_for_settings_precede_later_ones_and_delay_no_other_partition() {
+    fn settings_hold_preserves_order_without_delaying_other_partitions() {
         let mut queue = queue_of(&[P, P, Q, P]);
-        queue.await_settings(NOW, never);
-        assert!(!queue.release_configured(NOW, |_| false, never));
-        assert_eq!(pass(&mut queue, 9), [3]);
-        assert!(queue.release_configured(NOW, |_| true, never));
-        assert_eq!(pass(&mut queue, 9), [1, 2, 4]);
+        queue.await_settings(NOW, panic_on_reject);
+        assert!(!queue.release_settings_holds(NOW, |_| false, panic_on_reject));
+        assert_eq!(submit(&mut queue, 9), [3]);
+        assert!(queue.release_settings_holds(NOW, |_| true, panic_on_reject));
+        assert_eq!(submit(&mut queue, 9), [1, 2, 4]);
         assert!(queue.is_empty() && !queue.has_holds());
     }
 
     #[test]
-    fn a_hold_ends_at_its_first_deadline() {
-        let (mut queue, late, mut refused) = (queue_of(&[P]), NOW.after(SETTINGS_WAIT), Vec::new());
-        queue.await_settings(NOW, never);
+    fn hold_expires_at_its_original_deadline() {
+        let (mut queue, settings_deadline, mut rejected) =
+            (queue_of(&[P]), NOW.after(SETTINGS_TIMEOUT), Vec::new());
+        queue.await_settings(NOW, panic_on_reject);
         queue.expect_leader(Q, Monotonic(10));
-        queue.await_leader(write(Q, 1), Monotonic(20), never);
-        assert_eq!([9, 10].map(|at| queue.release_led(Monotonic(at), |_| false).len()), [0, 1]);
-        assert_eq!(queue.deadline(), Some(late));
-        queue.release_configured(late, |_| false, |_, error| refused.push(error));
-        assert_eq!((refused, queue.deadline()), (vec![RequestError::busy(RETRY_AFTER)], None));
+        queue.await_leader(write(Q, 1), Monotonic(20), panic_on_reject);
+        assert_eq!([9, 10].map(|at| queue.release_leader_holds(Monotonic(at), |_| false).len()), [0, 1]);
+        assert_eq!(queue.deadline(), Some(settings_deadline));
+        queue.release_settings_holds(settings_deadline, |_| false, |_, error| rejected.push(error));
+        assert_eq!((rejected, queue.deadline()), (vec![RequestError::busy(RETRY_AFTER)], None));
     }
 
     #[test]
     fn holds_are_bounded_in_requests_and_in_bytes() {
         let mut queue = WriteQueue::default();
-        for (fitting, bytes) in [(HELD_MAX, 1), (8, HELD_BYTES_MAX / 8)] {
-            let mut refused = 0;
-            (0..=fitting)
-                .for_each(|_| queue.await_leader(write(P, bytes), Monotonic(10), |_, _| refused += 1));
-            assert_eq!((refused, queue.release_led(NOW, |_| true).len()), (1, fitting));
+        for (capacity, bytes) in [(HELD_MAX, 1), (8, HELD_BYTES_MAX / 8)] {
+            let mut rejected = 0;
+            (0..=capacity)
+                .for_each(|_| queue.await_leader(write(P, bytes), Monotonic(10), |_, _| rejected += 1));
+            assert_eq!((rejected, queue.release_leader_holds(NOW, |_| true).len()), (1, capacity));
         }
     }
 
     #[test]
-    fn an_abandoned_queue_names_every_sender() {
+    fn abandon_returns_every_reply_to() {
         let mut queue = queue_of(&[P, Q]);
-        queue.await_settings(NOW, never);
-        queue.await_leader(write(PartitionId(10), 1), NOW, never);
+        queue.await_settings(NOW, panic_on_reject);
+        queue.await_leader(write(PartitionId(10), 1), NOW, panic_on_reject);
         assert_eq!((queue.abandon().count(), queue.is_empty()), (3, true));
     }
 }

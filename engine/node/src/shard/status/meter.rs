@@ -8,185 +8,197 @@ use std::time::Duration;
 use tidelog_consensus::Role;
 use tidelog_types::{Monotonic, filled};
 
-/// A turn that takes this long, or begins this late, counts as lost time.
-const SLOW_TURN: Duration = Duration::from_millis(20);
+/// A tick that takes this long, or starts this late, counts as lost time.
+const SLOW_TICK: Duration = Duration::from_millis(20);
 
-/// The slow turns and writes of one period between two reports.
+/// The slow ticks and slow writes in the period between two reports.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::shard) struct Delays {
-    /// The time of slow turns and of late beginnings.
-    pub(in crate::shard) turns: Duration,
-    pub(in crate::shard) longest_turn: Duration,
+    /// The time lost to ticks that were slow or started late.
+    pub(in crate::shard) slow_tick_time: Duration,
+    pub(in crate::shard) longest_tick: Duration,
     pub(in crate::shard) writes: u64,
     pub(in crate::shard) slow_writes: u64,
     pub(in crate::shard) slow_write_time: Duration,
 }
 
-/// The counters that persist across openings of the WAL.
+/// The shard's counters, which keep accumulating when the WAL is reopened.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Meter {
-    /// The metrics as of the last update. Counters that the WAL does not keep are always current.
-    counted: Metrics,
-    /// The metrics at the end of the last opening of the WAL.
-    before: Metrics,
-    /// The number of this opening's durable writes that are in the histogram.
+    /// The metrics as of the last update. Counters that do not come from the WAL are always up to date.
+    current: Metrics,
+    /// The metrics at the time when the WAL was last closed.
+    at_last_close: Metrics,
+    /// The number of durable writes since the WAL was opened that have been added to the histogram.
     writes_seen: u64,
-    /// The bytes that this opening had written at the last update.
+    /// The bytes written since the WAL was opened, as of the last update.
     bytes_seen: u64,
-    /// The measures of earlier openings.
-    measured: ReplicaMetrics,
+    /// The replicas' metrics from earlier WAL epochs.
+    earlier_replica_metrics: ReplicaMetrics,
     write_us: Histogram,
-    turn_us: Histogram,
+    tick_us: Histogram,
     batch_bytes: Histogram,
-    last_turn_us: u64,
+    last_tick_us: u64,
     pub(in crate::shard) delays: Delays,
 }
 
 impl Meter {
     /// Counts a change of a partition's leader or of this node's role.
-    pub(in crate::shard) fn leadership_changed(&mut self, role: Role) {
-        self.counted.leadership_changes += 1;
-        self.counted.elections_won += u64::from(role == Role::Leader);
+    pub(in crate::shard) fn on_leadership_change(&mut self, role: Role) {
+        self.current.leadership_changes += 1;
+        self.current.elections_won += u64::from(role == Role::Leader);
     }
 
     /// Counts a failure of the WAL.
-    pub(in crate::shard) fn failed(&mut self) {
-        self.counted.wal_failures += 1;
+    pub(in crate::shard) fn on_wal_failure(&mut self) {
+        self.current.wal_failures += 1;
     }
 
-    /// Records the duration of a durable write, if the WAL's last completion ended one.
+    /// Records the duration of a durable write, if the WAL's last I/O completion finished one.
     #[inline]
-    pub(in crate::shard) fn wal_completed(&mut self, open: &OpenWal, slow: Duration) {
-        let writes = open.wal.writes();
+    pub(in crate::shard) fn on_wal_completion(&mut self, open: &OpenWal, slow_threshold: Duration) {
+        let writes = open.wal.write_count();
         if writes != self.writes_seen {
             self.writes_seen = writes;
-            let time = open.wal.last_write();
+            let time = open.wal.last_write_duration();
             self.write_us.add_time(time);
             self.delays.writes += 1;
-            if time >= slow {
+            if time >= slow_threshold {
                 self.delays.slow_writes += 1;
                 self.delays.slow_write_time += time;
             }
         }
     }
 
-    pub(in crate::shard) fn wal_read(&mut self, bytes: usize) {
-        self.counted.read_bytes += bytes as u64;
+    pub(in crate::shard) fn on_wal_read(&mut self, bytes: usize) {
+        self.current.read_bytes += bytes as u64;
     }
 
-    /// Records how late a turn begins. A long turn makes the next one late, which counts once.
+    /// Records how late a tick starts. A long tick makes the next one late, and that delay is counted only once.
     #[inline]
-    pub(in crate::shard) fn turn_begins(&mut self, late: Duration) {
-        let lost = late.max(Duration::from_micros(self.last_turn_us));
-        if lost >= SLOW_TURN {
-            self.delays.turns += lost;
-            self.delays.longest_turn = self.delays.longest_turn.max(lost);
+    pub(in crate::shard) fn on_tick_start(&mut self, lateness: Duration) {
+        let lost = lateness.max(Duration::from_micros(self.last_tick_us));
+        if lost >= SLOW_TICK {
+            self.delays.slow_tick_time += lost;
+            self.delays.longest_tick = self.delays.longest_tick.max(lost);
         }
     }
 
-    /// Records the duration of a turn.
+    /// Records the duration of a tick.
     #[inline]
-    pub(in crate::shard) fn turn_ends(&mut self, began: Monotonic, now: Monotonic) {
-        self.last_turn_us = now.0.saturating_sub(began.0) / 1000;
-        self.turn_us.add(self.last_turn_us, 1);
+    pub(in crate::shard) fn on_tick_end(&mut self, started_at: Monotonic, now: Monotonic) {
+        self.last_tick_us = now.0.saturating_sub(started_at.0) / 1000;
+        self.tick_us.add(self.last_tick_us, 1);
     }
 
-    /// Returns a report with the histograms, the state of the files and the count of damage.
+    /// Returns a report with the histograms, the storage statistics and the corruption count.
     pub(in crate::shard) fn report(&self, open: Option<&OpenWal>) -> ShardReport {
-        let ReplicaMetrics { commit_us, apply_us, damage_found } =
-            open.map_or(self.measured, |open| self.measures(open));
-        let Meter { write_us, turn_us, batch_bytes, .. } = *self;
+        let ReplicaMetrics { commit_us, apply_us, corruption_found } =
+            open.map_or(self.earlier_replica_metrics, |open| self.replica_metrics(open));
+        let Meter { write_us, tick_us, batch_bytes, .. } = *self;
         let stats = open.map(|open| open.wal.stats()).unwrap_or_default();
         let storage = filled!(Storage {
             live_bytes: stats.live_bytes,
             garbage_bytes: stats.garbage_bytes,
             unsorted_bytes: stats.unsorted_bytes,
-            sorted_files: stats.sorted_files as u64,
-            is_passing: stats.is_passing,
-            passes: stats.passes,
-            pass_read_bytes: stats.sort_read_bytes,
-            pass_written_bytes: stats.sorted_bytes,
+            sorted_segments: stats.sorted_segments as u64,
+            is_rewriting: stats.is_rewriting,
+            rewrites: stats.rewrites,
+            rewrite_read_bytes: stats.rewrite_read_bytes,
+            rewrite_written_bytes: stats.rewrite_written_bytes,
             checkpoint_bytes: stats.checkpoint_bytes,
         });
-        filled!(ShardReport { storage, commit_us, apply_us, damage_found, write_us, turn_us, batch_bytes })
+        filled!(ShardReport {
+            storage,
+            commit_us,
+            apply_us,
+            corruption_found,
+            write_us,
+            tick_us,
+            batch_bytes
+        })
     }
 
-    fn measures(&self, open: &OpenWal) -> ReplicaMetrics {
-        let (before, now, scrubbed) = (&self.measured, &open.outbox.measures, open.wal.scrubbed());
-        // The replicas have counted the entries that scrubbing found lost.
-        let harmless = scrubbed.moved + scrubbed.rewritten + scrubbed.superseded;
+    fn replica_metrics(&self, open: &OpenWal) -> ReplicaMetrics {
+        let (earlier, current, scrub_stats) =
+            (&self.earlier_replica_metrics, &open.outbox.metrics, open.wal.scrub_stats());
+        // Entries that the scrubber found to be lost have already been counted by their replicas.
+        let harmless = scrub_stats.moved + scrub_stats.rewritten + scrub_stats.superseded;
         ReplicaMetrics {
-            commit_us: before.commit_us.with(&now.commit_us),
-            apply_us: before.apply_us.with(&now.apply_us),
-            damage_found: before.damage_found + now.damage_found + harmless,
+            commit_us: earlier.commit_us.merged(&current.commit_us),
+            apply_us: earlier.apply_us.merged(&current.apply_us),
+            corruption_found: earlier.corruption_found + current.corruption_found + harmless,
         }
     }
 
-    /// Keeps the counters of a WAL that is being closed.
-    pub(in crate::shard) fn wal_closes(&mut self, open: &OpenWal) {
+    /// Saves the counters of a WAL that is being closed.
+    pub(in crate::shard) fn on_wal_close(&mut self, open: &OpenWal) {
         self.update(Some(open), 0);
         self.count_repairs(open);
-        self.before = self.counted;
-        self.measured = self.measures(open);
+        self.at_last_close = self.current;
+        self.earlier_replica_metrics = self.replica_metrics(open);
         (self.writes_seen, self.bytes_seen) = (0, 0);
     }
 
     fn count_repairs(&mut self, open: &OpenWal) {
-        self.counted.repaired = self.before.repaired + open.wal.scrubbed().lost + open.wal.scrubbed().moved;
+        self.current.repaired =
+            self.at_last_close.repaired + open.wal.scrub_stats().lost + open.wal.scrub_stats().moved;
     }
 
     /// Counts a pause of the process.
-    pub(in crate::shard) fn paused(&mut self) {
-        self.counted.pauses += 1;
+    pub(in crate::shard) fn on_pause(&mut self) {
+        self.current.pauses += 1;
     }
 
     /// Whether the WAL has submitted a batch since the last update.
     #[inline]
-    pub(in crate::shard) fn lacks_batches(&self, open: &OpenWal) -> bool {
+    pub(in crate::shard) fn has_new_batches(&self, open: &OpenWal) -> bool {
         open.wal.written_bytes() != self.bytes_seen
     }
 
-    /// Whether `published` has all I/O of the WAL, and all that was counted here.
+    /// Whether `published` includes all of the WAL's I/O and everything that this meter has counted.
     pub(in crate::shard) fn is_current(&self, published: &Metrics, open: &OpenWal) -> bool {
-        let (stats, before) = (open.wal.stats(), &self.before);
-        *published == self.counted
+        let (stats, baseline) = (open.wal.stats(), &self.at_last_close);
+        *published == self.current
             && (published.batches, published.syncs)
-                == (before.batches + stats.batches, before.syncs + stats.syncs)
+                == (baseline.batches + stats.batches, baseline.syncs + stats.syncs)
     }
 
-    /// Updates the metrics that only the housekeeping follows.
-    pub(in crate::shard) fn read_disk(&mut self, open: Option<&OpenWal>, disk: &DiskWatch) {
+    /// Updates the disk metrics, which are refreshed only during housekeeping.
+    pub(in crate::shard) fn update_disk_metrics(&mut self, open: Option<&OpenWal>, disk: &DiskWatch) {
         open.into_iter().for_each(|open| self.count_repairs(open));
-        let (now, free) = (&mut self.counted, open.and_then(|open| open.wal.free_bytes()));
-        now.free_bytes = free.or(disk.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
-        now.disk_bytes = open.map_or(0, |open| open.wal.disk_bytes());
-        now.peer_bytes_waiting = open.map_or(0, |open| open.replicas.waiting_bytes() as u64);
-        (now.stalls, now.stalled_ms) = (disk.health.stalls(), disk.health.stalled_ms());
+        let (metrics, free) = (&mut self.current, open.and_then(|open| open.wal.free_bytes()));
+        metrics.free_bytes = free.or(disk.space.last_report().map(|space| space.free_bytes)).unwrap_or(0);
+        metrics.disk_bytes = open.map_or(0, |open| open.wal.disk_bytes());
+        metrics.peer_bytes_waiting = open.map_or(0, |open| open.replicas.backlog_bytes() as u64);
+        (metrics.stalls, metrics.stalled_ms) = (disk.health.stalls(), disk.health.stalled_ms());
     }
 
-    /// Updates the metrics that appends and reads change, and returns all.
+    /// Updates the metrics that appends and reads change, and returns all metrics.
     #[inline(always)]
     pub(in crate::shard) fn update(&mut self, open: Option<&OpenWal>, requests_waiting: usize) -> &Metrics {
-        let (now, before) = (&mut self.counted, &self.before);
-        now.requests_waiting = requests_waiting as u64;
+        let (metrics, baseline) = (&mut self.current, &self.at_last_close);
+        metrics.requests_waiting = requests_waiting as u64;
         let Some(open) = open else {
-            (now.batches_in_flight, now.reads_waiting) = (0, 0);
-            return now;
+            (metrics.batches_in_flight, metrics.reads_waiting) = (0, 0);
+            return metrics;
         };
         let stats = open.wal.stats();
-        let batches = before.batches + stats.batches;
-        if batches > now.batches {
-            self.batch_bytes
-                .add((stats.bytes - self.bytes_seen) / (batches - now.batches), batches - now.batches);
+        let batches = baseline.batches + stats.batches;
+        if batches > metrics.batches {
+            self.batch_bytes.add(
+                (stats.bytes - self.bytes_seen) / (batches - metrics.batches),
+                batches - metrics.batches,
+            );
         }
         self.bytes_seen = stats.bytes;
-        now.batches = batches;
-        now.records = before.records + stats.records;
-        now.payload_bytes = before.payload_bytes + stats.payload_bytes;
-        now.log_bytes = before.log_bytes + stats.bytes;
-        now.syncs = before.syncs + stats.syncs;
-        now.batches_in_flight = stats.in_flight as u64;
-        now.reads_waiting = (open.reads.waiting() + stats.reads) as u64;
-        now
+        metrics.batches = batches;
+        metrics.records = baseline.records + stats.records;
+        metrics.payload_bytes = baseline.payload_bytes + stats.payload_bytes;
+        metrics.log_bytes = baseline.log_bytes + stats.bytes;
+        metrics.syncs = baseline.syncs + stats.syncs;
+        metrics.batches_in_flight = stats.in_flight as u64;
+        metrics.reads_waiting = (open.reads.queued_count() + stats.reads) as u64;
+        metrics
     }
 }

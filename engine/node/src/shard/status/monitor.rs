@@ -1,15 +1,16 @@
-//! The monitor of a shard: it completes a report once a second, and judges it for symptoms.
+//! The monitor of a shard, which completes a report once a second and checks it for alarms.
 //!
-//! This is the only place with thresholds of symptoms. The log, the metrics, the alerts and `tidelog cluster health` repeat its
-//! judgement. It changes nothing in the shard, and needs no deadline, because a shard has a turn at least once a second.
+//! All alarm thresholds are defined here. The node's log output, the metrics, the alerts and `tidelog cluster health`
+//! only repeat the monitor's findings. The monitor does not modify the shard, and needs no deadline, because a shard
+//! ticks at least once a second.
 
-use super::census::Census;
 use super::meter::Delays;
+use super::replica_scan::ReplicaScan;
 use crate::control::ReplicaSizes;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::model::options::Options;
-use crate::model::space::about;
-use crate::request::{ShardReport, Symptom, SymptomKind, WaitStatus};
+use crate::model::space::format_rounded_size;
+use crate::request::{Alarm, AlarmKind, ShardReport, WaitStatus};
 use crate::shard::files::steady_clock::SteadyClock;
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::collections::{BTreeMap, VecDeque};
@@ -18,61 +19,65 @@ use std::time::Duration;
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, filled};
 
-const COUNT_EVERY: Duration = Duration::from_millis(10);
-const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// The number of reports over which turns, writes and peers are judged.
+const SCAN_STEP_INTERVAL: Duration = Duration::from_millis(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of reports in the sliding window over which ticks, writes and peers are evaluated.
 const WINDOW: usize = 10;
-/// Slow turns or writes that fill this much of the window are a symptom. It ends below half of this.
-const LOST_MAX: Duration = Duration::from_secs(3);
-/// A peer is unreachable if it was silent at this many reports in a row, and slow if it was late at as many of the window.
+/// An alarm is raised when slow ticks or slow writes take up this much of the window. It clears below half of this.
+const LOST_TIME_MAX: Duration = Duration::from_secs(3);
+/// A peer is unreachable if it had not responded at this many consecutive reports, and slow if it was late at this many
+/// reports in the window.
 const MISSES_MAX: u32 = 5;
 const SKEW_MS_MAX: u64 = 1000;
-/// The time for which repaired damage stays a symptom.
-const DAMAGE_SHOWN: Duration = Duration::from_secs(600);
-const MOVE_STANDS_MAX: Duration = Duration::from_secs(10);
-/// A certificate is a symptom in the last tenth of its life, and for at most two weeks. Automatic issuers renew it earlier.
-const RENEW_PART: u64 = 10;
+/// How long the alarm stays active after corruption has been repaired.
+const CORRUPTION_ALARM_DURATION: Duration = Duration::from_secs(600);
+/// A replica move that makes no progress for this long raises an alarm.
+const MOVE_STALL_MAX: Duration = Duration::from_secs(10);
+/// A certificate raises an alarm in the last tenth of its lifetime, but at most two weeks before it expires. Automatic
+/// issuers renew it earlier than that.
+const RENEW_LIFETIME_DIVISOR: u64 = 10;
 const RENEW_MS_MAX: u64 = 14 * 24 * 3_600_000;
 
-/// The parts of the shard that are judged beside its report.
-pub(in crate::shard) struct SymptomInputs<'a> {
+/// The parts of the shard that are checked for alarms in addition to its report.
+pub(in crate::shard) struct AlarmInputs<'a> {
     pub(in crate::shard) now: Monotonic,
     pub(in crate::shard) open: Option<&'a OpenWal>,
-    pub(in crate::shard) steady: &'a SteadyClock,
+    pub(in crate::shard) steady_clock: &'a SteadyClock,
     pub(in crate::shard) delays: Delays,
-    pub(in crate::shard) is_full: bool,
-    /// Whether the disk lacks room for the next segments, or is above its high watermark.
+    pub(in crate::shard) is_disk_full: bool,
+    /// Whether the disk has no room for the next segments, or is above its high watermark.
     pub(in crate::shard) is_space_low: bool,
-    /// The waits of changes of members.
+    /// The membership changes that are waiting for something.
     pub(in crate::shard) moves: Vec<WaitStatus>,
 }
 
-/// One bit for each of the last reports, the newest in the lowest.
+/// A peer's recent heartbeat responses, with one bit per report. The lowest bit is the newest report.
 #[derive(Clone, Copy, Default)]
-struct ReportBits {
-    silent: u32,
-    /// Late or silent.
+struct AckHistory {
+    missed: u32,
+    /// Set if the response was late or missing.
     late: u32,
 }
 
-/// The history that symptoms are judged by.
+/// The thresholds and the history from which alarms are derived.
 pub(in crate::shard) struct Monitor {
     slow_round_trip: Duration,
     cursor_bytes_max: u64,
     backup_age_max: Duration,
-    census: Census,
-    count_at: Monotonic,
-    report_at: Monotonic,
-    last: Arc<ShardReport>,
+    scan: ReplicaScan,
+    next_scan_at: Monotonic,
+    next_report_at: Monotonic,
+    last_report: Arc<ShardReport>,
     delays: VecDeque<Delays>,
-    answers: BTreeMap<NodeId, ReportBits>,
-    /// For each waiting move, the sum of the indexes that its learners have confirmed, and the time at which it last rose.
+    ack_history: BTreeMap<NodeId, AckHistory>,
+    /// For each waiting move, the sum of the indexes that its learners have acknowledged, and the time at which that
+    /// sum last increased.
     moves: BTreeMap<PartitionId, (u64, Monotonic)>,
-    damage_at: Option<Monotonic>,
+    corruption_at: Option<Monotonic>,
 }
 
 impl Monitor {
-    /// Creates a monitor, and publishes an empty report for the time until the first turn ends.
+    /// Creates a monitor, and publishes an empty report that serves until the first tick ends.
     pub(in crate::shard) fn new(options: &Options, shared: &SharedMetrics) -> Monitor {
         let last = Arc::new(filled!(ShardReport { shard: options.shard.get() }));
         shared.publish_report(&last);
@@ -80,278 +85,301 @@ impl Monitor {
             slow_round_trip: options.replication.election_timeout / 4,
             cursor_bytes_max: options.admin.cursor_bytes,
             backup_age_max: options.admin.backup_age,
-            census: Census::default(),
-            count_at: Monotonic(0),
-            report_at: Monotonic(0),
-            last,
+            scan: ReplicaScan::default(),
+            next_scan_at: Monotonic(0),
+            next_report_at: Monotonic(0),
+            last_report: last,
             delays: VecDeque::with_capacity(WINDOW),
-            answers: BTreeMap::new(),
+            ack_history: BTreeMap::new(),
             moves: BTreeMap::new(),
-            damage_at: None,
+            corruption_at: None,
         }
     }
 
-    pub(in crate::shard) fn last(&self) -> &ShardReport {
-        &self.last
+    pub(in crate::shard) fn last_report(&self) -> &ShardReport {
+        &self.last_report
     }
 
-    pub(in crate::shard) fn has(&self, kind: SymptomKind) -> bool {
-        self.last.symptoms.iter().any(|symptom| symptom.kind == kind)
+    pub(in crate::shard) fn has_alarm(&self, kind: AlarmKind) -> bool {
+        self.last_report.alarms.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// Whether [`Self::count`] is to be called.
+    /// Whether it is time to call [`Self::step_scan`].
     #[inline]
     pub(in crate::shard) fn is_due(&self, now: Monotonic) -> bool {
-        now >= self.count_at
+        now >= self.next_scan_at
     }
 
-    /// Counts some replicas. Returns whether a report is due.
-    pub(in crate::shard) fn count(
+    /// Scans the next few replicas. Returns whether a report is due.
+    pub(in crate::shard) fn step_scan(
         &mut self,
         clock @ Clock { now, .. }: Clock,
         open: Option<&OpenWal>,
         map: Option<&PartitionMap>,
     ) -> bool {
-        self.count_at = now.after(COUNT_EVERY);
-        let reports = now >= self.report_at;
-        if reports {
-            self.report_at = now.after(REPORT_EVERY);
-            self.census.begin();
+        self.next_scan_at = now.after(SCAN_STEP_INTERVAL);
+        let is_report_due = now >= self.next_report_at;
+        if is_report_due {
+            self.next_report_at = now.after(REPORT_INTERVAL);
+            self.scan.start();
         }
-        self.census.step(clock, open, map);
-        reports
+        self.scan.step(clock, open, map);
+        is_report_due
     }
 
-    /// Takes the sizes of the last count, once. A shard that waits for space to open its WAL counts as empty.
+    /// Takes the replica sizes of the last scan, which are returned only once. A shard that is waiting for space to
+    /// open its WAL counts as empty.
     pub(in crate::shard) fn take_sizes(&mut self) -> Option<ReplicaSizes> {
-        self.census.last.sizes.take()
+        self.scan.last.sizes.take()
     }
 
-    /// Adds the replicas, the peers and the symptoms to a report, and logs the symptoms that begin or end.
-    pub(in crate::shard) fn complete(
+    /// Adds the replicas, the peers and the alarms to a report, and logs the alarms that were raised or cleared.
+    pub(in crate::shard) fn complete_report(
         &mut self,
         mut report: ShardReport,
-        scene: &SymptomInputs<'_>,
+        inputs: &AlarmInputs<'_>,
     ) -> &Arc<ShardReport> {
         self.delays.truncate(WINDOW - 1);
-        self.delays.push_front(scene.delays);
-        report.replicas = self.census.last.replicas;
+        self.delays.push_front(inputs.delays);
+        report.replicas = self.scan.last.replicas;
         report.has_caught_up =
-            self.last.has_caught_up || self.census.last.is_whole && !self.census.last.catches_up;
-        if scene.is_full && scene.open.is_none() {
-            self.census.last.sizes.get_or_insert_default();
+            self.last_report.has_caught_up || self.scan.last.is_complete && !self.scan.last.is_catching_up;
+        if inputs.is_disk_full && inputs.open.is_none() {
+            self.scan.last.sizes.get_or_insert_default();
         }
-        self.sample_peers(&mut report, scene);
-        let slow_turns = self.slow_turns(report.shard);
-        // A shard that seldom runs finds its disk and its peers slow.
-        let runs = slow_turns.is_none();
+        self.sample_peers(&mut report, inputs);
+        let slow_ticks = self.check_slow_ticks(report.shard);
+        // A shard that rarely gets to run would wrongly conclude that its disk and its peers are slow.
+        let is_responsive = slow_ticks.is_none();
         let free = report.metrics.free_bytes;
-        let own = [
+        let local_alarms = [
             (
-                SymptomKind::DiskFull,
-                scene
-                    .is_full
-                    .then(|| format!("the disk is full ({} free), so appends are refused", about(free))),
+                AlarmKind::DiskFull,
+                inputs.is_disk_full.then(|| {
+                    format!("the disk is full ({} free), so appends are refused", format_rounded_size(free))
+                }),
             ),
             (
-                SymptomKind::DiskLow,
-                (scene.is_space_low && !scene.is_full)
-                    .then(|| format!("the disk is nearly full ({} free)", about(free))),
+                AlarmKind::DiskLow,
+                (inputs.is_space_low && !inputs.is_disk_full)
+                    .then(|| format!("the disk is nearly full ({} free)", format_rounded_size(free))),
             ),
-            (SymptomKind::NodeSlow, slow_turns),
-            (SymptomKind::DiskSlow, self.slow_writes(&report, runs)),
-            (SymptomKind::ClockSkew, wrong_clock(&report, scene.steady)),
-            (SymptomKind::Damage, self.damage(&report, scene.now)),
-            (SymptomKind::FileInaccessible, scene.open.and_then(inaccessible_files)),
-            (SymptomKind::MoveStuck, self.stuck_move(scene)),
+            (AlarmKind::NodeSlow, slow_ticks),
+            (AlarmKind::DiskSlow, self.check_slow_writes(&report, is_responsive)),
+            (AlarmKind::ClockSkew, check_clock_skew(&report, inputs.steady_clock)),
+            (AlarmKind::Corruption, self.check_corruption(&report, inputs.now)),
+            (AlarmKind::FileInaccessible, inputs.open.and_then(check_inaccessible_files)),
+            (AlarmKind::MoveStuck, self.check_stuck_moves(inputs)),
             (
-                SymptomKind::PartitionStuck,
-                self.census.last.stuck.map(|(id, why)| format!("partition {id} is stuck: {why}")),
+                AlarmKind::PartitionStuck,
+                self.scan.last.stuck.map(|(id, reason)| format!("partition {id} is stuck: {reason}")),
             ),
-            (SymptomKind::CursorBehind, self.cursor(scene)),
-            (SymptomKind::CertificateExpires, expiring(&report, scene.steady.wall().get())),
+            (AlarmKind::CursorBehind, self.check_cursor_lag(inputs)),
             (
-                SymptomKind::AcceptsPlain,
+                AlarmKind::CertificateExpires,
+                check_certificate_expiry(&report, inputs.steady_clock.wall().get()),
+            ),
+            (
+                AlarmKind::AcceptsPlaintext,
                 report
                     .traffic
-                    .accepts_plain
+                    .accepts_plaintext
                     .then(|| "security.accept_plain gives all rights to anybody without TLS".into()),
             ),
-            (SymptomKind::QuotaReached, self.quota(scene)),
-            (SymptomKind::BackupOld, self.old_backup(&report, scene)),
+            (AlarmKind::QuotaReached, self.check_quota(inputs)),
+            (AlarmKind::BackupOld, self.check_backup_age(&report, inputs)),
         ];
-        let own = own.into_iter().filter_map(|(kind, text)| Some(filled!(Symptom { kind, text: text? })));
-        let peers =
-            self.answers.iter().filter(|_| runs).filter_map(|(node, answers)| self.peer(*node, *answers));
-        report.symptoms = own.chain(peers).collect();
+        let local_alarms =
+            local_alarms.into_iter().filter_map(|(kind, text)| Some(filled!(Alarm { kind, text: text? })));
+        let peer_alarms = self
+            .ack_history
+            .iter()
+            .filter(|_| is_responsive)
+            .filter_map(|(node, history)| self.check_peer(*node, *history));
+        report.alarms = local_alarms.chain(peer_alarms).collect();
         self.log_changes(&mut report);
-        self.last = Arc::new(report);
-        &self.last
+        self.last_report = Arc::new(report);
+        &self.last_report
     }
 
-    /// Logs the symptoms that begin or end, and gives the others their age.
+    /// Logs the alarms that were raised or cleared, and updates the age of those that remain active.
     fn log_changes(&self, report: &mut ShardReport) {
-        let is_same = |one: &Symptom, other: &Symptom| (one.kind, one.peer) == (other.kind, other.peer);
+        let is_same = |one: &Alarm, other: &Alarm| (one.kind, one.peer) == (other.kind, other.peer);
         let shard = report.shard;
-        for symptom in &mut report.symptoms {
-            match self.last.symptoms.iter().find(|known| is_same(known, symptom)) {
-                Some(known) => {
-                    symptom.for_ms = known.for_ms + report.uptime_ms.saturating_sub(self.last.uptime_ms)
+        for alarm in &mut report.alarms {
+            match self.last_report.alarms.iter().find(|previous| is_same(previous, alarm)) {
+                Some(previous) => {
+                    alarm.for_ms =
+                        previous.for_ms + report.uptime_ms.saturating_sub(self.last_report.uptime_ms)
                 }
-                None => tracing::warn!(shard, symptom = symptom.kind.name(), "{}", symptom.text),
+                None => tracing::warn!(shard, symptom = alarm.kind.name(), "{}", alarm.text),
             }
         }
-        for ended in
-            self.last.symptoms.iter().filter(|known| !report.symptoms.iter().any(|it| is_same(known, it)))
+        for cleared in self
+            .last_report
+            .alarms
+            .iter()
+            .filter(|previous| !report.alarms.iter().any(|it| is_same(previous, it)))
         {
-            let (symptom, peer) = (ended.kind.name(), ended.peer.map(NodeId::get));
-            tracing::info!(shard, symptom, peer, lasted_ms = ended.for_ms, "the symptom has ended");
+            let (alarm, peer) = (cleared.kind.name(), cleared.peer.map(NodeId::get));
+            tracing::info!(shard, symptom = alarm, peer, lasted_ms = cleared.for_ms, "the alarm has cleared");
         }
     }
 
-    /// Takes the round trips and the clocks of the peers from their last answers.
-    fn sample_peers(&mut self, report: &mut ShardReport, scene: &SymptomInputs<'_>) {
-        report.peers.clone_from(&self.census.last.peers);
-        self.answers.retain(|node, _| report.peers.iter().any(|peer| peer.node == *node));
-        let mut leads = Vec::new();
+    /// Samples the peers' round-trip times and clocks from their last heartbeat responses.
+    fn sample_peers(&mut self, report: &mut ShardReport, inputs: &AlarmInputs<'_>) {
+        report.peers.clone_from(&self.scan.last.peers);
+        self.ack_history.retain(|node, _| report.peers.iter().any(|peer| peer.node == *node));
+        let mut skews = Vec::new();
         for peer in &mut report.peers {
-            let answer = scene.open.and_then(|open| open.liveness.slowest_answer(peer.node));
-            let round_trip = answer.map(|answer| answer.answered.since(answer.sent));
+            let ack = inputs.open.and_then(|open| open.liveness.slowest_ack(peer.node));
+            let round_trip = ack.map(|ack| ack.acked_at.since(ack.sent_at));
             peer.round_trip_us = round_trip.map(|time| time.as_micros() as u64);
-            let answers = self.answers.entry(peer.node).or_default();
-            // The time before an unreachable peer returns does not make it slow.
-            if answer.is_some() && answers.silent.trailing_ones() >= MISSES_MAX {
-                answers.late = 0;
+            let history = self.ack_history.entry(peer.node).or_default();
+            // The reports that an unreachable peer missed before it came back do not count towards its being slow.
+            if ack.is_some() && history.missed.trailing_ones() >= MISSES_MAX {
+                history.late = 0;
             }
-            answers.silent = answers.silent << 1 | u32::from(answer.is_none());
-            answers.late =
-                answers.late << 1 | u32::from(round_trip.is_none_or(|time| time >= self.slow_round_trip));
-            // The peer has read its clock at some time between the heartbeat and its answer.
-            leads.extend(answer.map(|answer| {
-                let lead = i128::from(scene.steady.wall().get()) - i128::from(answer.wall.get());
-                let [least, most] =
-                    [answer.sent, answer.answered].map(|at| lead - scene.now.since(at).as_millis() as i128);
-                i64::try_from(0.max(least).min(most)).unwrap_or(i64::MIN)
+            history.missed = history.missed << 1 | u32::from(ack.is_none());
+            history.late =
+                history.late << 1 | u32::from(round_trip.is_none_or(|time| time >= self.slow_round_trip));
+            // The peer read its clock at some time between the heartbeat and the response, so take the smallest skew in
+            // that range.
+            skews.extend(ack.map(|ack| {
+                let skew = i128::from(inputs.steady_clock.wall().get()) - i128::from(ack.wall.get());
+                let [min_skew, max_skew] =
+                    [ack.sent_at, ack.acked_at].map(|at| skew - inputs.now.since(at).as_millis() as i128);
+                i64::try_from(0.max(min_skew).min(max_skew)).unwrap_or(i64::MIN)
             }));
         }
-        leads.sort_unstable_by_key(|lead| lead.unsigned_abs());
-        report.clock_skew_ms = leads.get(leads.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+        skews.sort_unstable_by_key(|skew| skew.unsigned_abs());
+        report.clock_skew_ms = skews.get(skews.len().saturating_sub(1) / 2).copied().unwrap_or(0);
     }
 
-    fn peer(&self, node: NodeId, answers: ReportBits) -> Option<Symptom> {
-        let late = (answers.late % (1 << WINDOW)).count_ones();
-        let was_slow = self.last.symptoms.iter().any(|it| it.peer == Some(node));
-        let (kind, text) = if answers.silent.trailing_ones() >= MISSES_MAX {
-            (SymptomKind::PeerUnreachable, format!("node {node} does not answer heartbeats"))
-        } else if was_slow && late >= MISSES_MAX / 2 || answers.silent & 1 == 0 && late >= MISSES_MAX {
+    fn check_peer(&self, node: NodeId, history: AckHistory) -> Option<Alarm> {
+        let late = (history.late % (1 << WINDOW)).count_ones();
+        let was_slow = self.last_report.alarms.iter().any(|it| it.peer == Some(node));
+        let (kind, text) = if history.missed.trailing_ones() >= MISSES_MAX {
+            (AlarmKind::PeerUnreachable, format!("node {node} does not answer heartbeats"))
+        } else if was_slow && late >= MISSES_MAX / 2 || history.missed & 1 == 0 && late >= MISSES_MAX {
             let ms = self.slow_round_trip.as_millis();
             (
-                SymptomKind::PeerSlow,
+                AlarmKind::PeerSlow,
                 format!("node {node} is slow: {late} of {WINDOW} heartbeats took over {ms} ms"),
             )
         } else {
             return None;
         };
-        Some(filled!(Symptom { kind, peer: Some(node), text }))
+        Some(filled!(Alarm { kind, peer: Some(node), text }))
     }
 
-    /// The lost time of the window, if it makes or keeps a symptom.
-    fn lost(&self, kind: SymptomKind, of: fn(&Delays) -> Duration) -> Option<Duration> {
-        let lost = self.delays.iter().map(of).sum();
-        (lost >= if self.has(kind) { LOST_MAX / 2 } else { LOST_MAX }).then_some(lost)
+    /// The time lost in the window, if it is enough to raise the alarm or to keep it active.
+    fn lost_time(&self, kind: AlarmKind, field: fn(&Delays) -> Duration) -> Option<Duration> {
+        let lost = self.delays.iter().map(field).sum();
+        (lost >= if self.has_alarm(kind) { LOST_TIME_MAX / 2 } else { LOST_TIME_MAX }).then_some(lost)
     }
 
-    fn slow_turns(&self, shard: u32) -> Option<String> {
-        let lost = self.lost(SymptomKind::NodeSlow, |delays| delays.turns)?.as_secs_f64();
-        let longest = self.delays.iter().map(|delays| delays.longest_turn).max()?.as_millis();
+    fn check_slow_ticks(&self, shard: u32) -> Option<String> {
+        let lost = self.lost_time(AlarmKind::NodeSlow, |delays| delays.slow_tick_time)?.as_secs_f64();
+        let longest = self.delays.iter().map(|delays| delays.longest_tick).max()?.as_millis();
         Some(format!(
             "the process is slow: shard {shard} has lately stood still for {lost:.1} s, up to {longest} ms at a time"
         ))
     }
 
-    fn slow_writes(&self, report: &ShardReport, runs: bool) -> Option<String> {
+    fn check_slow_writes(&self, report: &ShardReport, is_responsive: bool) -> Option<String> {
         if report.metrics.stalled_ms > 0 {
             return Some(format!(
                 "the disk is slow: a write has waited for {} ms",
                 report.metrics.stalled_ms
             ));
         }
-        let sum = |of: fn(&Delays) -> u64| self.delays.iter().map(of).sum::<u64>();
+        let sum = |field: fn(&Delays) -> u64| self.delays.iter().map(field).sum::<u64>();
         let (writes, slow) = (sum(|delays| delays.writes), sum(|delays| delays.slow_writes));
-        let mean = sum(|delays| delays.slow_write_time.as_millis() as u64).checked_div(slow)?;
-        let fills = self.lost(SymptomKind::DiskSlow, |delays| delays.slow_write_time).is_some();
-        (runs && (fills || slow >= 3 && slow > writes / 2)).then(|| {
-            format!("the disk is slow: {slow} of the last {writes} durable writes took {mean} ms on average")
+        let mean_ms = sum(|delays| delays.slow_write_time.as_millis() as u64).checked_div(slow)?;
+        let exceeds_lost_time =
+            self.lost_time(AlarmKind::DiskSlow, |delays| delays.slow_write_time).is_some();
+        (is_responsive && (exceeds_lost_time || slow >= 3 && slow > writes / 2)).then(|| {
+            format!(
+                "the disk is slow: {slow} of the last {writes} durable writes took {mean_ms} ms on average"
+            )
         })
     }
 
-    fn damage(&mut self, report: &ShardReport, now: Monotonic) -> Option<String> {
-        if report.damage_found > self.last.damage_found {
-            self.damage_at = Some(now);
+    fn check_corruption(&mut self, report: &ShardReport, now: Monotonic) -> Option<String> {
+        if report.corruption_found > self.last_report.corruption_found {
+            self.corruption_at = Some(now);
         }
-        let (shard, entries) = (report.shard, report.replicas.damaged_entries);
+        let (shard, entries) = (report.shard, report.replicas.corrupt_entries);
         if entries > 0 {
             return Some(format!(
                 "the WAL of shard {shard} is damaged; entries that are not repaired: {entries}"
             ));
         }
-        self.damage_at.filter(|at| now.since(*at) < DAMAGE_SHOWN)?;
+        self.corruption_at.filter(|at| now.since(*at) < CORRUPTION_ALARM_DURATION)?;
         Some(format!(
             "the WAL of shard {shard} was damaged, and no entry is corrupt any more; findings since the start: {}",
-            report.damage_found
+            report.corruption_found
         ))
     }
 
-    fn stuck_move(&mut self, scene: &SymptomInputs<'_>) -> Option<String> {
-        let (before, open, mut stuck) = (std::mem::take(&mut self.moves), scene.open?, None);
-        // An idle move may only wait for its turn. Its leader reports any other reason.
-        for wait in scene.moves.iter().filter(|wait| wait.kind != "move_idle") {
-            let mut stands = Duration::from_millis(wait.waited_ms);
+    fn check_stuck_moves(&mut self, inputs: &AlarmInputs<'_>) -> Option<String> {
+        let (previous, open, mut stuck) = (std::mem::take(&mut self.moves), inputs.open?, None);
+        // An idle move may merely be queued after other moves. Its leader reports any other reason.
+        for wait in inputs.moves.iter().filter(|wait| wait.kind != "move_idle") {
+            let mut stalled_for = Duration::from_millis(wait.waited_ms);
             if let Some(local) = wait.partition.and_then(|id| open.replicas.partitions.get(id)) {
                 let (id, replica) = (local.id(), local.replica());
                 let learners =
                     || replica.followers().filter(|peer| !replica.configuration().is_voter(peer.node));
-                let confirmed = learners().map(|peer| peer.matched.get()).sum();
-                let fetches = learners()
-                    .any(|peer| peer.needs_snapshot && open.liveness.answered(peer.node, id).is_some());
-                let unchanged = before.get(&id).filter(|(then, _)| *then == confirmed && !fetches);
-                let since = unchanged.map_or(scene.now, |(_, since)| *since);
-                self.moves.insert(id, (confirmed, since));
-                stands = scene.now.since(since);
+                let matched_sum = learners().map(|peer| peer.matched.get()).sum();
+                let is_fetching_snapshot = learners()
+                    .any(|peer| peer.needs_snapshot && open.liveness.last_acked(peer.node, id).is_some());
+                let unchanged = previous
+                    .get(&id)
+                    .filter(|(previous_sum, _)| *previous_sum == matched_sum && !is_fetching_snapshot);
+                let since = unchanged.map_or(inputs.now, |(_, since)| *since);
+                self.moves.insert(id, (matched_sum, since));
+                stalled_for = inputs.now.since(since);
             }
-            stuck = stuck.or(Some(wait).filter(|_| stands >= MOVE_STANDS_MAX));
+            stuck = stuck.or(Some(wait).filter(|_| stalled_for >= MOVE_STALL_MAX));
         }
         let WaitStatus { subject, waits_for, waited_ms, command, .. } = stuck?;
         Some(format!("{subject} has waited {} s for {waits_for}; way out: `{command}`", waited_ms / 1000))
     }
 
-    fn quota(&self, scene: &SymptomInputs<'_>) -> Option<String> {
-        let (id, quota) = self.census.last.at_quota?;
-        let origin = scene.open?.replicas.origins.get(&id)?;
+    fn check_quota(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
+        let (id, quota) = self.scan.last.at_quota?;
+        let origin = inputs.open?.replicas.origins.get(&id)?;
         let (log, number) = (&origin.log, origin.number);
         Some(format!(
             "partition {number} of the log {log} has reached its quota of {}, and refuses appends",
-            about(quota)
+            format_rounded_size(quota)
         ))
     }
 
-    /// Only the core's leader reports it, because it concerns the whole cluster.
-    fn old_backup(&self, report: &ShardReport, scene: &SymptomInputs<'_>) -> Option<String> {
+    /// Checks the age of the last backup. Only the core's leader raises this alarm, because it concerns the whole
+    /// cluster.
+    fn check_backup_age(&self, report: &ShardReport, inputs: &AlarmInputs<'_>) -> Option<String> {
         let age = report.backup_age_ms.map(Duration::from_millis).filter(|age| *age > self.backup_age_max)?;
-        let leads = scene.open?.replicas.partitions.get(PartitionId::CORE)?.replica().is_leader();
-        leads.then(|| format!("the last complete backup began {:.1} h ago", age.as_secs_f64() / 3600.0))
+        let is_core_leader = inputs.open?.replicas.partitions.get(PartitionId::CORE)?.replica().is_leader();
+        is_core_leader
+            .then(|| format!("the last complete backup began {:.1} h ago", age.as_secs_f64() / 3600.0))
     }
 
-    fn cursor(&self, scene: &SymptomInputs<'_>) -> Option<String> {
-        let bytes = self.census.last.replicas.cursor_bytes;
-        let (id, name) = self.census.last.cursor.filter(|_| bytes >= self.cursor_bytes_max)?;
-        let origin = scene.open?.replicas.origins.get(&id)?;
+    fn check_cursor_lag(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
+        let bytes = self.scan.last.replicas.cursor_bytes;
+        let (id, name) = self.scan.last.cursor.filter(|_| bytes >= self.cursor_bytes_max)?;
+        let origin = inputs.open?.replicas.origins.get(&id)?;
         let (log, number) = (&origin.log, origin.number);
-        Some(format!("the cursor {name} holds {} of partition {number} of the log {log}", about(bytes)))
+        Some(format!(
+            "the cursor {name} holds {} of partition {number} of the log {log}",
+            format_rounded_size(bytes)
+        ))
     }
 }
 
-fn inaccessible_files(open: &OpenWal) -> Option<String> {
+fn check_inaccessible_files(open: &OpenWal) -> Option<String> {
     let mut files = open.wal.bad_files();
     let error = &files.next()?.error;
     Some(match files.len() {
@@ -360,24 +388,30 @@ fn inaccessible_files(open: &OpenWal) -> Option<String> {
     })
 }
 
-fn wrong_clock(report: &ShardReport, steady: &SteadyClock) -> Option<String> {
-    let (lead_ms, reference) = match steady.wait() {
-        Some(_) => (steady.step_ms(), "the time that the node uses"),
+fn check_clock_skew(report: &ShardReport, steady_clock: &SteadyClock) -> Option<String> {
+    let (skew_ms, reference) = match steady_clock.wait_status() {
+        Some(_) => (steady_clock.step_ms(), "the time that the node uses"),
         None => (report.clock_skew_ms, "the time of its peers"),
     };
-    let (seconds, side) =
-        (lead_ms.unsigned_abs() as f64 / 1e3, if lead_ms > 0 { "ahead of" } else { "behind" });
-    (lead_ms.unsigned_abs() > SKEW_MS_MAX).then(|| format!("the clock is {seconds:.1} s {side} {reference}"))
+    let (seconds, direction) =
+        (skew_ms.unsigned_abs() as f64 / 1e3, if skew_ms > 0 { "ahead of" } else { "behind" });
+    (skew_ms.unsigned_abs() > SKEW_MS_MAX)
+        .then(|| format!("the clock is {seconds:.1} s {direction} {reference}"))
 }
 
-fn expiring(report: &ShardReport, now_ms: u64) -> Option<String> {
-    let end = report.traffic.certificate_expiry_ms?;
-    let life = end.saturating_sub(report.traffic.certificate_start_ms);
-    match end.saturating_sub(now_ms) {
+fn check_certificate_expiry(report: &ShardReport, now_ms: u64) -> Option<String> {
+    let expiry_ms = report.traffic.certificate_expiry_ms?;
+    let lifetime_ms = expiry_ms.saturating_sub(report.traffic.certificate_start_ms);
+    match expiry_ms.saturating_sub(now_ms) {
         0 => Some("the certificate has expired, so new connections fail: issue a new one".into()),
-        left => (left <= (life / RENEW_PART).min(RENEW_MS_MAX)).then(|| {
-            format!("the certificate expires within {} h: issue a new one", left.div_ceil(3_600_000))
-        }),
+        remaining_ms => {
+            (remaining_ms <= (lifetime_ms / RENEW_LIFETIME_DIVISOR).min(RENEW_MS_MAX)).then(|| {
+                format!(
+                    "the certificate expires within {} h: issue a new one",
+                    remaining_ms.div_ceil(3_600_000)
+                )
+            })
+        }
     }
 }
 
@@ -386,15 +420,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_judged_by_the_share_of_its_life_that_is_left() {
+    fn certificate_alarm_depends_on_remaining_share_of_lifetime() {
         const HOUR: u64 = 3_600_000;
-        for (life, last_calm) in [(72, 8), (365 * 24, 14 * 24 + 1)] {
-            let (mut report, end) = (ShardReport::default(), 500_000 * HOUR);
+        for (lifetime_hours, min_safe_hours) in [(72, 8), (365 * 24, 14 * 24 + 1)] {
+            let (mut report, expiry_ms) = (ShardReport::default(), 500_000 * HOUR);
             (report.traffic.certificate_start_ms, report.traffic.certificate_expiry_ms) =
-                (end - life * HOUR, Some(end));
-            let is_symptom = [life, last_calm, last_calm - 1, 0]
-                .map(|left| expiring(&report, end - left * HOUR).is_some());
-            assert_eq!(is_symptom, [false, false, true, true]);
+                (expiry_ms - lifetime_hours * HOUR, Some(expiry_ms));
+            let is_alarm = [lifetime_hours, min_safe_hours, min_safe_hours - 1, 0].map(|remaining_hours| {
+                check_certificate_expiry(&report, expiry_ms - remaining_hours * HOUR).is_some()
+            });
+            assert_eq!(is_alarm, [false, false, true, true]);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The effect of the keys that shape batches, counted in writes to the simulated disk.
+//! Tests the settings that control WAL batching, by counting writes to the simulated disk.
 
-use super::append_of;
+use super::append_request;
 use crate::config::Config;
 use crate::model::options::Options;
 use crate::snapshot::tests::Process;
@@ -10,7 +10,8 @@ use std::time::Duration;
 use tidelog_io::{Io, Wait};
 use tidelog_sim::World;
 
-/// Writers that each append a record, wait for the answer, and return after a round trip.
+/// A closed-loop workload: each writer appends a record, waits for the response, and appends again one round trip
+/// later.
 struct Load {
     writers: u32,
     records: usize,
@@ -19,57 +20,64 @@ struct Load {
 
 const ROUND_TRIP: Duration = Duration::from_micros(300);
 
-/// Returns the operations of a slow disk and the simulated time that `load` takes with these keys.
-fn cost(load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
-    cost_on_disk(20, load, keys)
+/// Runs `load` on a slow disk with these settings. Returns the number of disk operations and the simulated time that it
+/// took.
+fn cost(load: &Load, settings: &[(&str, &str)]) -> (u64, Duration) {
+    cost_on_disk(20, load, settings)
 }
 
-fn cost_on_disk(slowness: u64, load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
+fn cost_on_disk(slowdown: u64, load: &Load, settings: &[(&str, &str)]) -> (u64, Duration) {
     let mut config = Config::single("/data");
-    for (key, value) in [("wal.segment_size", "32MiB"), ("wal.allocate_from", "0B")].iter().chain(keys) {
+    for (key, value) in [("wal.segment_size", "32MiB"), ("wal.allocate_from", "0B")].iter().chain(settings) {
         config.set(key, value).unwrap();
     }
     let world = World::new(1);
     let mut options = Options::from(&config);
     options.scrub.rate = 0;
     let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
-    world.slow_disk(1, slowness);
-    let request = append_of(Bytes::from(vec![7; load.record_bytes]));
-    let (before, began) = (world.disk_ops(1), process.io.clock().now);
-    let mut away: Vec<_> = (0..load.writers).map(|n| began.after(ROUND_TRIP / load.writers * n)).collect();
-    let (mut waiting, mut answered) = (Vec::new(), 0);
+    world.slow_disk(1, slowdown);
+    let request = append_request(Bytes::from(vec![7; load.record_bytes]));
+    let (ops_before, started_at) = (world.disk_ops(1), process.io.clock().now);
+    let mut arrival_times: Vec<_> =
+        (0..load.writers).map(|n| started_at.after(ROUND_TRIP / load.writers * n)).collect();
+    let (mut in_flight, mut completed) = (Vec::new(), 0);
     let cx = &mut Context::from_waker(Waker::noop());
-    while answered < load.records {
+    while completed < load.records {
         let now = process.io.clock().now;
-        let arrived = away.iter().any(|at| *at <= now);
-        waiting.extend(away.extract_if(.., |at| *at <= now).map(|_| process.inbox.request(request.clone())));
-        if let (Wait::Until(wanted), Some(next)) = (process.wait, away.iter().min()) {
-            process.wait = Wait::Until(wanted.min(*next));
+        let arrived = arrival_times.iter().any(|at| *at <= now);
+        in_flight.extend(
+            arrival_times.extract_if(.., |at| *at <= now).map(|_| process.inbox.request(request.clone())),
+        );
+        if let (Wait::Until(deadline), Some(next)) = (process.wait, arrival_times.iter().min()) {
+            process.wait = Wait::Until(deadline.min(*next));
         }
-        // The simulated back-end has no waker.
+        // The simulated I/O backend has no waker.
         if arrived {
             process.wait = Wait::No;
         }
-        process.turn().unwrap();
-        for _ in waiting.extract_if(.., |append| append.poll(cx).map(Result::unwrap).is_ready()) {
-            answered += 1;
-            away.push(process.io.clock().now.after(ROUND_TRIP));
+        process.tick().unwrap();
+        for _ in in_flight.extract_if(.., |append| append.poll(cx).map(Result::unwrap).is_ready()) {
+            completed += 1;
+            arrival_times.push(process.io.clock().now.after(ROUND_TRIP));
         }
     }
-    (world.disk_ops(1) - before, process.io.clock().now.since(began))
+    (world.disk_ops(1) - ops_before, process.io.clock().now.since(started_at))
 }
 
 #[test]
-fn a_batch_below_the_target_waits_for_returning_writers() {
+fn batch_below_target_size_waits_for_active_writers() {
     let load = Load { writers: 8, records: 400, record_bytes: 5_000 };
-    let (plain, _) = cost(&load, &[("wal.batch_delay", "100us")]);
+    let (baseline, _) = cost(&load, &[("wal.batch_delay", "100us")]);
     let (delayed, _) = cost(&load, &[("wal.batch_delay", "2ms")]);
     let (large, _) = cost(&load, &[("wal.batch_delay", "2ms"), ("wal.batch_target", "4KiB")]);
-    assert!(delayed * 3 < plain * 2 && delayed * 3 < large * 2, "{plain}, {delayed} and {large} writes");
+    assert!(
+        delayed * 3 < baseline * 2 && delayed * 3 < large * 2,
+        "{baseline}, {delayed} and {large} writes"
+    );
 }
 
 #[test]
-fn a_lone_writer_does_not_pay_for_the_delay() {
+fn batch_delay_does_not_slow_single_writer() {
     let load = Load { writers: 1, records: 50, record_bytes: 100 };
     assert_eq!(cost(&load, &[("wal.batch_delay", "10ms")]), cost(&load, &[("wal.batch_delay", "0s")]));
 }
@@ -89,11 +97,11 @@ fn smaller_batches_take_more_writes() {
 }
 
 #[test]
-fn the_write_interval_groups_small_records_and_delays_no_large_batch() {
+fn write_interval_groups_small_records_without_delaying_large_batches() {
     let paced = [("wal.write_interval", "10ms"), ("wal.batch_target", "64KiB")];
     let small = Load { writers: 8, records: 400, record_bytes: 100 };
-    let (plain, (writes, time)) = (cost_on_disk(1, &small, &[]), cost_on_disk(1, &small, &paced));
-    assert!(writes == 50 && plain.0 > writes, "{} and {writes} writes", plain.0);
+    let (baseline, (writes, time)) = (cost_on_disk(1, &small, &[]), cost_on_disk(1, &small, &paced));
+    assert!(writes == 50 && baseline.0 > writes, "{} and {writes} writes", baseline.0);
     assert!((490..520).contains(&time.as_millis()), "{time:?} for 50 batches");
     let large = Load { writers: 1, records: 20, record_bytes: 64 << 10 };
     assert!(cost_on_disk(1, &large, &paced).1 < Duration::from_millis(100));

@@ -1,12 +1,14 @@
-//! The WAL's background work: summaries of full segments, checkpoints, sorting, and reclaiming files.
+//! The WAL's background work: writing summaries (on-disk indexes) of full segments, checkpoints, segment rewrites, and
+//! reclaiming files.
 //!
-//! Work on records of the WAL goes to the front of a batch, one unit at a time. That bounds how long a writer waits, and
-//! the work makes progress under any load. Summaries and passes write files of their own, and do a bounded amount in each
-//! turn. All work can be abandoned at any moment and begun again, because only a durable checkpoint makes it count.
+//! Work that writes records to the WAL goes to the front of a batch, one unit at a time. That bounds how long a writer
+//! waits, and lets the work make progress under any load. Summaries and segment rewrites write files of their own, and
+//! do a bounded amount of work in each event-loop tick. All work can be abandoned at any moment and restarted, because
+//! it takes effect only with a durable checkpoint.
 
 pub(crate) mod checkpoint;
 pub(crate) mod reclaim;
-pub(crate) mod sort;
+pub(crate) mod rewrite;
 pub(crate) mod summary;
 
 use super::{SlowCause, Wal};
@@ -14,72 +16,76 @@ use tidelog_io::Io;
 use tidelog_types::Monotonic;
 
 impl Wal {
-    /// Puts one unit of work into the growing batch, which is empty.
-    pub(super) fn put_background(&mut self) {
+    /// Puts one unit of background work into the growing batch, which must be empty.
+    pub(super) fn append_background_work(&mut self) {
         let core = &mut self.core;
-        if core.turns.may_begin() {
-            let put = (self.checkpoints.put(core).then_some(SlowCause::Checkpoint))
-                .or_else(|| self.scrubber.put(core).then_some(SlowCause::Scrub));
-            core.turns.begun(put.is_some());
-            put.into_iter().for_each(|cause| core.slow.note(cause));
+        if core.arbiter.admit_background() {
+            let appended = (self.checkpoints.append_next(core).then_some(SlowCause::Checkpoint))
+                .or_else(|| self.scrubber.append_next(core).then_some(SlowCause::Scrub));
+            core.arbiter.set_has_background(appended.is_some());
+            appended.into_iter().for_each(|cause| core.slow.record_cause(cause));
         }
     }
 
     /// Whether background work is waiting for a batch, and there is room for it.
-    pub(super) fn has_background(&self) -> bool {
+    pub(super) fn has_background_work(&self) -> bool {
         self.checkpoints.has_work(&self.core) || self.scrubber.has_work(&self.core)
     }
 
     /// Requests a checkpoint soon, because the saved state of a partition has changed in a way that no record describes.
     pub fn request_checkpoint(&mut self) {
         self.checkpoints.request();
-        self.core.idle_limits.end();
+        self.core.idle_limits.expire();
     }
 
     pub(super) fn checkpoint_is_due(&self) -> bool {
-        // An opening from the checkpoint would not turn the remaining spans of a summarised segment into refs.
-        !self.summaries.is_releasing()
+        // Wait until the spans of a summarized segment have all become refs, because a recovery from the checkpoint
+        // would not convert the remaining ones.
+        !self.summaries.is_evicting()
             && self
                 .checkpoints
-                .is_due(&self.core, || self.scrubber.wants_checkpoint(&self.core, &self.checkpoints))
+                .is_due(&self.core, || self.scrubber.needs_checkpoint(&self.core, &self.checkpoints))
     }
 
-    /// Does a turn's work on the table of files. The table does not change while a checkpoint encodes it.
-    pub(super) fn keep_files(&mut self, io: &mut dyn Io) {
+    /// Does one tick's work on summaries, reclamation and segment rewrites. This waits while a checkpoint is being
+    /// encoded, because the segment table must not change meanwhile.
+    pub(super) fn maintain_files(&mut self, io: &mut dyn Io) {
         if self.checkpoints.is_encoding() {
             return;
         }
         self.summaries.advance(&mut self.core, io);
         self.reclaim_files();
-        let (may, next_checkpoint) = (self.sorter_may(), self.checkpoints.next_from());
-        if let Some(read) = self.sorter.advance(&mut self.core, io, may, next_checkpoint) {
-            let (reader, cx) = &mut self.reads(io);
-            reader.begin_read(cx, read);
+        let (permissions, next_checkpoint) = (self.rewriter_permissions(), self.checkpoints.next_lsn_min());
+        if let Some(read) = self.rewriter.advance(&mut self.core, io, permissions, next_checkpoint) {
+            let (reader, cx) = &mut self.reader_with_context(io);
+            reader.begin_io(cx, read);
         }
-        self.scrubber.note_pass(self.sorter.findings());
+        self.scrubber.record_rewrite(self.rewriter.take_findings());
     }
 
-    /// The time at which [`Self::keep_files`] or a checkpoint's encoding has work that waits for no completion.
+    /// The time at which [`Self::maintain_files`] or the encoding of a checkpoint next has work that does not wait for
+    /// an I/O completion.
     pub(super) fn files_deadline(&self) -> Option<Monotonic> {
         if self.checkpoints.is_encoding() {
             return Some(self.core.clock.now);
         }
-        let (may_begin, may_read) = self.sorter_may();
+        let (may_begin, may_read) = self.rewriter_permissions();
         Monotonic::earliest([
-            self.summaries.next_at(&self.core),
-            self.sorter.next_at(&self.core, may_begin, may_read),
+            self.summaries.next_deadline(&self.core),
+            self.rewriter.next_deadline(&self.core, may_begin, may_read),
         ])
     }
 
-    /// Whether the sorter may begin a job, and whether it may read.
-    fn sorter_may(&self) -> (bool, bool) {
+    /// Whether the rewriter may start a job, and whether it may read.
+    fn rewriter_permissions(&self) -> (bool, bool) {
         let (core, checkpoints) = (&self.core, &self.checkpoints);
-        // On a tight disk, the space of the last pass comes back before the next one takes any.
+        // On a tight disk, the space that the last segment rewrite freed must be reclaimed before the next one
+        // allocates any.
         let awaits_space = core.is_tight()
             && (checkpoints.frees_space(core)
                 || reclaim::has_candidate(core, checkpoints)
-                || core.segments.is_recycling());
-        (!self.summaries.is_releasing() && !awaits_space, !self.reader.is_busy())
+                || core.allocator.is_recycling());
+        (!self.summaries.is_evicting() && !awaits_space, !self.reader.is_busy())
     }
 
     pub(super) fn reclaim_files(&mut self) {

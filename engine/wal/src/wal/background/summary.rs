@@ -1,21 +1,23 @@
-//! Summaries of segments: writing them, and releasing the spans that they replace.
+//! Writes the summaries of segments, and evicts the in-memory spans that they replace.
 //!
-//! When a segment is no longer among the newest, its spans are written to a file beside it. When that is durable, the
-//! spans leave memory, and reads of the segment look them up in the summary. A summary is not authoritative: entries may
-//! have been truncated or moved since, which only the refs reflect. An opening uses only the summaries that its
-//! checkpoint lists.
+//! A *span* locates consecutive entries of one partition in a segment. When a segment is no longer among the newest,
+//! its spans are written to a summary file next to it. Once the summary is durable, the spans are replaced in memory by
+//! one *ref* per partition, which only points to the segment, and reads look the spans up in the summary. A summary is
+//! not authoritative, because entries may have been truncated or moved since it was written, and only the refs reflect
+//! that. Recovery uses only the summaries that its checkpoint lists.
 //!
-//! Entries that the opening found damaged are left out, and their spans stay in memory. A failed write is tried again.
-//! On a full disk, or if a bad file has the name, the segment does without a summary instead, so that a pass can still free it. Readers then scan it.
+//! Entries that recovery found corrupt are left out, and their spans stay in memory. A failed write is retried.
+//! However, if the disk is full or an inaccessible file occupies the summary's path, the segment gets no summary, so
+//! that a segment rewrite can still free it. Readers then have to scan the segment.
 
 use crate::error::WalError;
-use crate::format::{PieceStart, SummaryHead, SummarySpan, encode_summary};
+use crate::format::{ChunkStart, SummaryHeader, SummarySpan, encode_summary};
 use crate::index::span::LookupSpan;
 use crate::options::Options;
-use crate::segment::contents::{Contents, Layout};
 use crate::segment::file_writer::FileWriter;
 use crate::segment::name;
-use crate::segment::table::SummaryPiece;
+use crate::segment::stats::{Layout, SegmentStats};
+use crate::segment::table::SummaryChunk;
 use crate::wal::operations::PendingOp;
 use crate::wal::wal_core::WalCore;
 use core::time::Duration;
@@ -26,15 +28,15 @@ use tidelog_types::{Index, Lsn, Monotonic, PartitionId, RecordHeader, RecordKind
 
 /// The number of newest segments whose spans stay in memory, including the active one.
 const RESIDENT_SEGMENTS: usize = 2;
-/// Maximum bytes of a summary's piece, which a read of an old entry may have to load.
-const PIECE_BYTES_MAX: usize = (16 << 10) - HEADER_BYTES;
-/// Maximum partitions visited in one turn.
-const VISITS_MAX: usize = 512;
-/// A segment of at most this many partitions counts as sorted if its runs have `RUN_BYTES_MIN` on average.
+/// Maximum payload bytes of a summary chunk. Reading an old entry may require loading one chunk.
+const CHUNK_BYTES_MAX: usize = (16 << 10) - HEADER_BYTES;
+/// Maximum number of partitions processed in one tick.
+const PARTITIONS_PER_TICK_MAX: usize = 512;
+/// A segment with at most this many partitions counts as already sorted if its spans average at least `SPAN_BYTES_MIN`.
 const SORTED_PARTITIONS_MAX: usize = 64;
-const RUN_BYTES_MIN: u64 = 16 << 10;
-/// The delay before a failed write is tried again.
-const AGAIN: Duration = Duration::from_secs(1);
+const SPAN_BYTES_MIN: u64 = 16 << 10;
+/// The delay before a failed write is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The spans of a file, by ascending partition.
 #[derive(Debug, Default)]
@@ -58,61 +60,64 @@ impl PartitionSpans {
         self.ranges.iter().map(|(partition, range)| (*partition, &self.spans[range.clone()]))
     }
 
-    /// Encodes the summary of the file at `base`. Returns its records, and their places if they begin at `start`.
+    /// Encodes the summary of the file at `base`. Returns the encoded records, and the location of each chunk, given
+    /// that the summary is written at `start`.
     pub(super) fn encode(
         &self,
         options: &Options,
         (base, segment_seq): (Lsn, u64),
         start: Lsn,
-    ) -> (Vec<u8>, Box<[SummaryPiece]>) {
-        let head = SummaryHead { store: options.store, segment_seq, base, piece: 0, pieces: 1 };
-        let pieces: Vec<(PieceStart, Vec<u8>)> = encode_summary(&head, self.iter(), PIECE_BYTES_MAX);
+    ) -> (Vec<u8>, Box<[SummaryChunk]>) {
+        let head =
+            SummaryHeader { incarnation: options.incarnation, segment_seq, base, chunk: 0, chunk_count: 1 };
+        let chunks: Vec<(ChunkStart, Vec<u8>)> = encode_summary(&head, self.iter(), CHUNK_BYTES_MAX);
         let header = RecordHeader {
             index: Index(base.0),
             cluster: options.cluster_tag,
             ..RecordHeader::new(RecordKind::Summary, PartitionId(0))
         };
-        let records: Vec<_> = pieces.iter().map(|(_, payload)| header.with_payload(payload)).collect();
-        let lengths = pieces.iter().map(|(first, payload)| (*first, payload.len() as u32)); // at most PIECE_BYTES_MAX
-        (records.concat(), SummaryPiece::all(start, lengths))
+        let records: Vec<_> = chunks.iter().map(|(_, payload)| header.with_payload(payload)).collect();
+        let lengths = chunks.iter().map(|(first, payload)| (*first, payload.len() as u32)); // at most CHUNK_BYTES_MAX
+        (records.concat(), SummaryChunk::lay_out(start, lengths))
     }
 
-    /// The contents of a segment of `capacity` bytes with these spans.
-    fn contents(&self, capacity: u64) -> Contents {
-        let held = |spans: &[SummarySpan]| spans.iter().map(|span| u64::from(span.held)).sum::<u64>();
-        let stored = held(&self.spans);
-        let covered: u64 = self.spans.iter().map(|span| u64::from(span.bytes)).sum();
-        let has_long_runs = stored >= self.spans.len() as u64 * RUN_BYTES_MIN && stored * 5 >= covered * 4;
-        let stays = self.iter().find(|(_, spans)| held(spans) * 5 >= capacity * 4).map(|(id, _)| id);
+    /// Computes the layout and byte counts of a segment of `capacity` bytes that holds these spans.
+    fn stats(&self, capacity: u64) -> SegmentStats {
+        let entry_bytes =
+            |spans: &[SummarySpan]| spans.iter().map(|span| u64::from(span.record_bytes)).sum::<u64>();
+        let stored_bytes = entry_bytes(&self.spans);
+        let covered_bytes: u64 = self.spans.iter().map(|span| u64::from(span.bytes)).sum();
+        let has_long_spans =
+            stored_bytes >= self.spans.len() as u64 * SPAN_BYTES_MIN && stored_bytes * 5 >= covered_bytes * 4;
+        let dominant =
+            self.iter().find(|(_, spans)| entry_bytes(spans) * 5 >= capacity * 4).map(|(id, _)| id);
         let layout = match self.ranges.len() {
-            ..=SORTED_PARTITIONS_MAX if has_long_runs && stored * 5 >= capacity * 4 => Layout::Sorted,
-            1 if stays.is_some() => Layout::Sorted,
-            _ => Layout::Interleaved { stays },
+            ..=SORTED_PARTITIONS_MAX if has_long_spans && stored_bytes * 5 >= capacity * 4 => Layout::Sorted,
+            1 if dominant.is_some() => Layout::Sorted,
+            _ => Layout::Interleaved { dominant },
         };
-        Contents { layout, stored: stored.min(capacity), capacity, ..Contents::default() }
+        SegmentStats {
+            layout,
+            stored_bytes: stored_bytes.min(capacity),
+            capacity_bytes: capacity,
+            ..SegmentStats::default()
+        }
     }
 }
 
-/// The work on one segment.
+/// The stage that the summary of one segment has reached.
 #[derive(Debug)]
 enum SummaryStage {
-    /// The spans of the partitions before `next` are collected. Truncations and repairs meanwhile only shorten spans,
-    /// because nothing is appended to the segment any more.
-    Collect {
-        next: PartitionId,
-        groups: PartitionSpans,
-    },
-    Write {
-        pieces: Box<[SummaryPiece]>,
-        contents: Contents,
-    },
-    /// The spans of the partitions before `next` have become refs.
-    Release {
-        next: PartitionId,
-    },
+    /// The spans of the partitions before `next` have been collected. Concurrent truncations and repairs can only
+    /// shorten spans, because nothing is appended to the segment any more.
+    Collect { next: PartitionId, spans: PartitionSpans },
+    /// The summary file is being written.
+    Write { chunks: Box<[SummaryChunk]>, stats: SegmentStats },
+    /// The spans of the partitions before `next` have been replaced by refs.
+    Evict { next: PartitionId },
 }
 
-/// The summaries of one WAL's segments.
+/// The background job that summarizes a WAL's segments, one at a time.
 #[derive(Debug)]
 pub(crate) struct Summaries {
     /// The segment's base, and the stage of its summary.
@@ -126,54 +131,55 @@ impl Summaries {
         Summaries { job: None, writer, retry_at: None }
     }
 
-    /// The oldest segment whose spans need not stay in memory, once its batches are durable.
+    /// The oldest segment whose spans may be evicted from memory once its batches are durable.
     fn next_segment(core: &WalCore) -> Option<Lsn> {
-        // On a tight disk, the segment before the active one may be the one that a pass can free.
+        // When disk space is tight, the segment before the active one may be the only one that a rewrite can free.
         let resident = if core.is_tight() { 1 } else { RESIDENT_SEGMENTS };
         core.files.resident().front().copied().filter(|_| core.files.resident().len() > resident)
     }
 
-    /// Whether no summary is under way or wanted.
+    /// Whether no summary is in progress or needed.
     pub(crate) fn may_idle(&self, core: &WalCore) -> bool {
         self.job.is_none() && Self::next_segment(core).is_none()
     }
 
-    /// The time of the next step that waits for no completion.
-    pub(crate) fn next_at(&self, core: &WalCore) -> Option<Monotonic> {
+    /// The time at which the next step is due, or `None` if there is no work or it is waiting for I/O.
+    pub(crate) fn next_deadline(&self, core: &WalCore) -> Option<Monotonic> {
         match &self.job {
             Some(_) => (self.writer.backlog() == 0).then_some(core.clock.now),
             None => {
                 let file = core.files.get(Self::next_segment(core)?)?;
-                (file.written <= core.durable || core.is_idle())
+                (file.written_end <= core.durable || core.is_idle())
                     .then(|| self.retry_at.unwrap_or(core.clock.now))
             }
         }
     }
 
-    /// Whether a segment has both spans and refs, so that its live bytes are not known.
-    pub(crate) const fn is_releasing(&self) -> bool {
-        matches!(self.job, Some((_, SummaryStage::Release { .. })))
+    /// Whether a segment's spans are being evicted. It then has both spans and refs, so its live bytes are unknown.
+    pub(crate) const fn is_evicting(&self) -> bool {
+        matches!(self.job, Some((_, SummaryStage::Evict { .. })))
     }
 
-    /// The files that are open.
+    /// The files that are open for writing.
     pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
         self.writer.files()
     }
 
-    /// Does a bounded part of the work.
+    /// Does a bounded amount of work for one tick.
     pub(crate) fn advance(&mut self, core: &mut WalCore, io: &mut dyn Io) {
-        if self.next_at(core).is_none_or(|at| core.clock.now < at) {
+        if self.next_deadline(core).is_none_or(|at| core.clock.now < at) {
             return;
         }
-        let first = SummaryStage::Collect { next: PartitionId(0), groups: PartitionSpans::default() };
-        let Some((base, stage)) = self.job.take().or_else(|| Some((Self::next_segment(core)?, first))) else {
+        let first_stage = SummaryStage::Collect { next: PartitionId(0), spans: PartitionSpans::default() };
+        let Some((base, stage)) = self.job.take().or_else(|| Some((Self::next_segment(core)?, first_stage)))
+        else {
             return;
         };
         self.retry_at = None;
         let next = match stage {
-            SummaryStage::Collect { next, groups } => self.collect(core, base, next, groups),
-            SummaryStage::Write { pieces, contents } => self.settle(core, base, pieces, contents),
-            SummaryStage::Release { next } => Self::release(core, base, next),
+            SummaryStage::Collect { next, spans } => self.collect(core, base, next, spans),
+            SummaryStage::Write { chunks, stats } => self.finish_write(core, base, chunks, stats),
+            SummaryStage::Evict { next } => Self::evict_spans(core, base, next),
         };
         self.job = next.map(|stage| (base, stage));
         self.submit(core, io);
@@ -184,78 +190,81 @@ impl Summaries {
         core: &mut WalCore,
         base: Lsn,
         next: PartitionId,
-        mut groups: PartitionSpans,
+        mut spans: PartitionSpans,
     ) -> Option<SummaryStage> {
-        // A segment without live entries needs no summary, and none of them can become live again.
-        let Some(file) = core.files.get(base).filter(|file| file.holds > 0) else {
-            core.files.release(base);
+        // A segment without live entries needs no summary, because a released entry never becomes live again.
+        let Some(file) = core.files.get(base).filter(|file| file.ref_count > 0) else {
+            core.files.remove_resident(base);
             return None;
         };
-        for (visited, (id, log)) in core.partitions.iter_from(next).enumerate() {
-            if visited == VISITS_MAX {
-                return Some(SummaryStage::Collect { next: id, groups });
+        for (processed, (id, log)) in core.partitions.iter_from(next).enumerate() {
+            if processed == PARTITIONS_PER_TICK_MAX {
+                return Some(SummaryStage::Collect { next: id, spans });
             }
-            let inside = log.spans.iter().filter(|s| base <= s.lsn && s.lsn < file.end && !s.is_damaged());
-            groups.add(id, inside.map(|span| summed(span, base)));
+            let in_segment =
+                log.spans.iter().filter(|s| base <= s.lsn && s.lsn < file.end && !s.is_corrupt());
+            spans.add(id, in_segment.map(|span| to_summary_span(span, base)));
         }
-        let at = name::summary_of(base);
-        let (records, pieces) = groups.encode(&core.options, (base, file.seq), at);
-        self.writer.create(at);
-        self.writer.finish(at, &records);
-        self.writer.sync_names();
+        let summary_base = name::summary_of(base);
+        let (records, chunks) = spans.encode(&core.options, (base, file.seq), summary_base);
+        self.writer.create(summary_base);
+        self.writer.finish(summary_base, &records);
+        self.writer.sync_directory();
         core.stats.summary_bytes += records.len() as u64;
-        Some(SummaryStage::Write { pieces, contents: groups.contents(file.end.0 - base.0) })
+        Some(SummaryStage::Write { chunks, stats: spans.stats(file.end.0 - base.0) })
     }
 
-    /// Gives the segment its summary, whose writing has ended.
-    fn settle(
+    /// Attaches the summary to its segment once the write has ended, or schedules a retry if the write failed.
+    fn finish_write(
         &mut self,
         core: &mut WalCore,
         base: Lsn,
-        mut pieces: Box<[SummaryPiece]>,
-        contents: Contents,
+        mut chunks: Box<[SummaryChunk]>,
+        stats: SegmentStats,
     ) -> Option<SummaryStage> {
         if let Some(error) = self.writer.take_error() {
-            tracing::warn!(%error, "the summary of a segment could not be written");
-            // A bad file may block the summary's name for good, and the summaries of all later segments would wait.
+            tracing::warn!(%error, "failed to write a segment summary");
+            // An inaccessible file may occupy the summary's path permanently, so retrying would block all later
+            // summaries.
             if !core.is_full() && !matches!(error.kind, IoErrorKind::Denied | IoErrorKind::Exists) {
-                self.retry_at = Some(core.clock.now.after(AGAIN));
+                self.retry_at = Some(core.clock.now.after(RETRY_DELAY));
                 return None;
             }
-            pieces = Box::default();
+            chunks = Box::default();
         }
-        self.writer.keep();
+        self.writer.commit();
         if core.files.get(base).is_none() {
-            core.segments.discard(core.path_of(name::summary_of(base)), None);
+            core.allocator.discard(core.path_of(name::summary_of(base)), None);
             return None;
         }
         core.stats.summaries += 1;
-        core.files.set_summary(base, pieces, contents);
-        Self::release(core, base, PartitionId(0))
+        core.files.set_summary(base, chunks, stats);
+        Self::evict_spans(core, base, PartitionId(0))
     }
 
-    fn release(core: &mut WalCore, base: Lsn, next: PartitionId) -> Option<SummaryStage> {
+    fn evict_spans(core: &mut WalCore, base: Lsn, next: PartitionId) -> Option<SummaryStage> {
         let end = core.files.get(base)?.end;
-        let left =
-            core.partitions.change_from(next, VISITS_MAX, |log| log.demote(base, end, &mut core.files));
-        left.map(|next| SummaryStage::Release { next })
+        let resume_at = core.partitions.update_from(next, PARTITIONS_PER_TICK_MAX, |log| {
+            log.replace_spans_with_refs(base, end, &mut core.files)
+        });
+        resume_at.map(|next| SummaryStage::Evict { next })
     }
 
     fn submit(&mut self, core: &mut WalCore, io: &mut dyn Io) {
-        if let Some(op) = self.writer.operation() {
+        if let Some(op) = self.writer.next_operation() {
             core.submit(io, PendingOp::WriteSummary, op);
         }
     }
 
-    /// Handles the completion of an operation on the summary's file.
+    /// Handles the completion of an operation on the summary file.
     #[cold]
-    pub(crate) fn written(
+    pub(crate) fn on_write_complete(
         &mut self,
         core: &mut WalCore,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) -> Result<(), WalError> {
-        self.writer.done(result)?;
+        self.writer.on_complete(result)?;
         if !core.failed {
             self.submit(core, io);
         }
@@ -263,15 +272,15 @@ impl Summaries {
     }
 }
 
-fn summed(span: &LookupSpan, base: Lsn) -> SummarySpan {
+fn to_summary_span(span: &LookupSpan, base: Lsn) -> SummarySpan {
     SummarySpan {
         first: span.first,
         count: span.count,
         generation: span.generation,
         offset: span.lsn.0 - base.0,
         bytes: span.bytes,
-        held: if span.pure { span.bytes } else { span.held / 64 * 64 },
-        pure: span.pure,
+        record_bytes: if span.is_contiguous { span.bytes } else { span.record_bytes / 64 * 64 },
+        is_contiguous: span.is_contiguous,
         before: span.before,
     }
 }

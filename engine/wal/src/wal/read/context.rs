@@ -1,8 +1,8 @@
-//! The parts of the WAL that a read needs beside the reader, and the delivery of its result.
+//! The parts of the WAL that a read needs apart from the reader, and the delivery of read results.
 
 use crate::error::ReadError;
-use crate::event::{ReadId, RecordRun, WalEvent};
-use crate::wal::background::sort::Sorter;
+use crate::event::{ReadId, RecordRange, WalEvent};
+use crate::wal::background::rewrite::Rewriter;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::scrub::Scrubber;
 use crate::wal::wal_core::WalCore;
@@ -10,43 +10,43 @@ use bytes::Bytes;
 use tidelog_io::Io;
 use tidelog_types::{Index, Lsn};
 
-/// The disk, the index, and the receivers of results.
+/// The I/O backend, the index, and the background jobs that receive read results.
 pub(crate) struct ReadContext<'a> {
     pub(super) io: &'a mut dyn Io,
     pub(super) core: &'a mut WalCore,
     pub(super) scrubber: &'a mut Scrubber,
-    pub(super) sorter: &'a mut Sorter,
+    pub(super) rewriter: &'a mut Rewriter,
 }
 
 impl ReadContext<'_> {
-    pub(super) fn tell(&mut self, read: ReadId, result: Result<RecordRun, ReadError>) {
+    pub(super) fn emit_result(&mut self, read: ReadId, result: Result<RecordRange, ReadError>) {
         self.core.events.push(WalEvent::Read { read, result });
     }
 
     /// Delivers a read's result according to its purpose.
-    pub(super) fn answer(&mut self, job: &ReadJob, result: Result<RecordRun, ReadError>) {
+    pub(super) fn deliver(&mut self, job: &ReadJob, result: Result<RecordRange, ReadError>) {
         match job.purpose {
-            ReadPurpose::Caller => self.tell(job.read, result),
+            ReadPurpose::Caller => self.emit_result(job.id, result),
             ReadPurpose::Scrub => match result {
-                Ok(run) => self.scrubber.entries_read(self.core, job, run),
-                Err(error) => self.scrubber.read_failed(self.core, job, error),
+                Ok(range) => self.scrubber.on_entries_read(self.core, job, range),
+                Err(error) => self.scrubber.on_read_failed(self.core, job, error),
             },
-            // The bytes of a raw read are delivered in `read_done`, so this one has failed.
-            ReadPurpose::Sort => self.sorter.read_done(job.extent, result.map(|_| Bytes::new())),
+            // The bytes of a successful raw read are delivered by the reader directly, so this read has failed.
+            ReadPurpose::Rewrite => self.rewriter.on_read_complete(job.extent, result.map(|_| Bytes::new())),
         }
     }
 
-    /// Fails a read whose entries up to `last` were found damaged during the opening. The batch at `lsn` held them.
-    pub(super) fn answer_damaged(&mut self, job: &ReadJob, lsn: Lsn, last: Index) {
-        let base = self.core.files.holding(lsn).map_or(lsn, |(base, _)| base);
-        let error = ReadError::Damaged {
+    /// Fails a read whose entries up to `last` were found corrupt during recovery. The batch at `lsn` contained them.
+    pub(super) fn deliver_corrupt(&mut self, job: &ReadJob, lsn: Lsn, last: Index) {
+        let base = self.core.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
+        let error = ReadError::Corrupt {
             file: self.core.path_of(base),
             offset: lsn.0 - base.0,
             partition: job.partition,
             index: job.first,
             through: last.min(job.last).max(job.first),
-            why: "its bytes were lost when the WAL was opened".into(),
+            reason: "its bytes were lost when the WAL was opened".into(),
         };
-        self.answer(job, Err(error));
+        self.deliver(job, Err(error));
     }
 }

@@ -1,16 +1,18 @@
-//! A read of older entries from the disk: which bytes it reads, and which records it takes from them.
+//! A read of older entries from disk: which bytes to read, and which records to extract from them.
 //!
-//! A read fetches the pages of its spans in one file, with one operation for each extent. It may return fewer entries than requested, but at
-//! least one. Each record is verified (both checksums, cluster, partition, index, generation) and compared with the index as it
-//! is when the bytes arrive, so entries that were truncated meanwhile are not returned.
+//! The index locates entries by *spans*, each of which covers consecutive entries of one partition. A read fetches the
+//! pages of its spans from one file, with one disk operation per extent (a contiguous range of pages). It may return
+//! fewer entries than requested, but returns at least one. Each record is verified (both checksums, cluster, partition,
+//! index and generation) and compared with the index as it is when the bytes arrive, so entries that were truncated
+//! meanwhile are not returned.
 
-use crate::event::{ReadId, RecordRun, Sweep};
+use crate::event::{ReadId, ReadLocality, RecordRange};
 use crate::index::partition::PartitionLog;
 use crate::index::seek::Seek;
 use crate::index::span::{EntryLocation, LookupSpan};
 use crate::scan::segment_scan::SegmentScan;
 use crate::segment::owner::{FOREIGN_FILE, Owner};
-use crate::segment::table::SummaryPiece;
+use crate::segment::table::SummaryChunk;
 use bytes::Bytes;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Generation, Index, Lsn, PartitionId, RecordHeader};
@@ -20,10 +22,10 @@ const PAGE: u64 = PAGE_BYTES as u64;
 pub(crate) const READS_MAX: usize = 64;
 /// Maximum extents of one read.
 pub(crate) const EXTENTS_MAX: usize = 32;
-/// Maximum restarts of a read whose entries were truncated.
-pub(crate) const TRIES_MAX: u8 = 3;
+/// Maximum number of attempts of a read whose entries are truncated while it is in flight.
+pub(crate) const ATTEMPTS_MAX: u8 = 3;
 /// Maximum retries of a read after a device error.
-pub(crate) const REPEATS_MAX: u8 = 2;
+pub(crate) const IO_RETRIES_MAX: u8 = 2;
 
 /// The kind of data that a job is currently reading.
 #[derive(Debug, Default)]
@@ -31,59 +33,59 @@ pub(crate) enum ReadStage {
     /// The entries.
     #[default]
     Entries,
-    /// A piece of a summary, which locates the entries.
-    Summary(SummaryPiece),
-    /// A whole segment, because its summary does not locate the entries.
+    /// A chunk of the file's summary, which locates the entries.
+    Summary(SummaryChunk),
+    /// An entire segment, because its summary does not locate the entries.
     Segment(Box<SegmentScan>),
     /// Raw bytes.
     Raw,
 }
 
-/// The purpose of a read.
+/// The requester of a read, which receives its result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum ReadPurpose {
-    /// A call of `read`.
+    /// A caller of the WAL's `id`.
     #[default]
     Caller,
-    /// A pass, which reads raw bytes.
-    Sort,
+    /// A segment rewrite, which reads raw bytes.
+    Rewrite,
     /// Scrubbing, which verifies the bytes.
     Scrub,
 }
 
-/// A read under way.
+/// A read in progress.
 #[derive(Debug)]
 pub(crate) struct ReadJob {
     pub(crate) stage: ReadStage,
     pub(crate) purpose: ReadPurpose,
-    pub(crate) read: ReadId,
+    pub(crate) id: ReadId,
     pub(crate) partition: PartitionId,
     pub(crate) first: Index,
-    /// The target of a search. `first` is then a lower bound, which rises as the search goes on.
+    /// The target of a search by offset or time. `first` is then a lower bound, which rises as the search proceeds.
     pub(crate) seek: Option<Seek>,
     pub(crate) last: Index,
     /// The last index that was requested.
-    pub(crate) wanted: Index,
+    pub(crate) requested_last: Index,
     pub(crate) bytes_max: usize,
-    pub(crate) tries: u8,
-    pub(crate) repeats: u8,
-    /// The position of the file read from.
+    pub(crate) attempts: u8,
+    pub(crate) io_retries: u8,
+    /// The base LSN of the file that is read.
     pub(crate) base: Lsn,
-    /// The first range that is read, in whole pages.
+    /// The start and length of the first extent, which is page-aligned.
     pub(crate) extent: Lsn,
     pub(crate) extent_bytes: usize,
-    /// The further ranges, and their bytes as they arrive.
-    pub(crate) further: Vec<(Lsn, usize)>,
+    /// The remaining extents, and their bytes as they arrive.
+    pub(crate) extra_extents: Vec<(Lsn, usize)>,
     pub(crate) fetched: Vec<(Lsn, Bytes)>,
     /// Whether the extent is cached for other partitions.
-    pub(crate) shared: bool,
-    pub(crate) sweep: Sweep,
+    pub(crate) is_shared: bool,
+    pub(crate) locality: ReadLocality,
     spans: Vec<LookupSpan>,
 }
 
 impl ReadJob {
     pub(crate) fn new(
-        read: ReadId,
+        id: ReadId,
         partition: PartitionId,
         first: Index,
         last: Index,
@@ -92,22 +94,22 @@ impl ReadJob {
         ReadJob {
             stage: ReadStage::Entries,
             purpose: ReadPurpose::Caller,
-            read,
+            id,
             partition,
             first,
             seek: None,
             last,
-            wanted: last,
+            requested_last: last,
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
-            tries: 0,
-            repeats: 0,
+            attempts: 0,
+            io_retries: 0,
             base: Lsn(0),
             extent: Lsn(0),
             extent_bytes: 0,
-            further: Vec::new(),
+            extra_extents: Vec::new(),
             fetched: Vec::new(),
-            shared: false,
-            sweep: Sweep::default(),
+            is_shared: false,
+            locality: ReadLocality::default(),
             spans: Vec::new(),
         }
     }
@@ -128,15 +130,15 @@ impl ReadJob {
         matches!(self.stage, ReadStage::Raw)
     }
 
-    /// Limits the read to the leading spans for which `overlaps` gives the same answer as for the first. Returns that
-    /// answer and their last index.
-    pub(crate) fn limit_to_alike_spans(&mut self, overlaps: impl Fn(Lsn, Lsn) -> bool) -> (bool, Index) {
-        let says = |span: &LookupSpan| overlaps(span.lsn, span.end());
-        let first = self.spans.first().is_some_and(says);
-        let alike = self.spans.iter().take_while(|span| says(span) == first).count();
-        self.spans.truncate(alike);
+    /// Limits the read to the leading spans for which `overlaps` returns the same value as for the first span. Returns
+    /// that value and the last index of those spans.
+    pub(crate) fn limit_to_same_overlap(&mut self, overlaps: impl Fn(Lsn, Lsn) -> bool) -> (bool, Index) {
+        let span_overlaps = |span: &LookupSpan| overlaps(span.lsn, span.end());
+        let first_overlaps = self.spans.first().is_some_and(span_overlaps);
+        let count = self.spans.iter().take_while(|span| span_overlaps(span) == first_overlaps).count();
+        self.spans.truncate(count);
         self.choose_extents(1);
-        (first, self.reaches())
+        (first_overlaps, self.last_planned_index())
     }
 
     /// The range from the start of the first span to the end of the last.
@@ -145,8 +147,8 @@ impl ReadJob {
         (from, self.spans.iter().map(LookupSpan::end).max().unwrap_or(from))
     }
 
-    /// The last entry of its spans.
-    pub(crate) fn reaches(&self) -> Index {
+    /// The index of the last entry in the read's spans.
+    pub(crate) fn last_planned_index(&self) -> Index {
         self.spans.last().map_or(self.first, LookupSpan::last)
     }
 
@@ -160,43 +162,45 @@ impl ReadJob {
         self.spans.len() > 1
     }
 
-    /// The bytes of the spans that lie within `distance` of the first, and their number.
-    pub(crate) fn near(&self, distance: u64) -> (usize, usize) {
+    /// The total bytes and the number of the spans that begin within `distance` bytes of the first span.
+    pub(crate) fn nearby_spans(&self, distance: u64) -> (usize, usize) {
         let from = self.range().0;
-        let near = self.spans.iter().take_while(|span| (from..from.plus(distance)).contains(&span.lsn));
-        near.fold((0, 0), |(bytes, count), span| (bytes + span.bytes as usize, count + 1))
+        let nearby = self.spans.iter().take_while(|span| (from..from.plus(distance)).contains(&span.lsn));
+        nearby.fold((0, 0), |(bytes, count), span| (bytes + span.bytes as usize, count + 1))
     }
 
-    /// Aligns the read to the whole block in which it begins, up to `end`, and drops the spans beyond it. Returns
-    /// `false`, and changes nothing, if the first span reaches beyond the block.
+    /// Aligns the read to the entire block in which it begins, up to `end`, and drops the spans after that block.
+    /// Returns `false` and changes nothing if the first span extends past the block.
     pub(crate) fn align(&mut self, block: u64, end: Lsn) -> bool {
-        let begins = self.range().0.0 / block * block;
-        let (from, to) = (begins.max(self.base.0), (begins + block).min(end.0 / PAGE * PAGE));
-        let fit = self.spans.iter().take_while(|span| span.lsn.0 >= from && span.end().0 <= to).count();
-        if fit > 0 {
-            self.spans.truncate(fit);
+        let block_start = self.range().0.0 / block * block;
+        let (from, to) = (block_start.max(self.base.0), (block_start + block).min(end.0 / PAGE * PAGE));
+        let fitting_spans =
+            self.spans.iter().take_while(|span| span.lsn.0 >= from && span.end().0 <= to).count();
+        if fitting_spans > 0 {
+            self.spans.truncate(fitting_spans);
             (self.extent, self.extent_bytes) = (Lsn(from), (to - from) as usize); // less than a block
         }
-        fit > 0
+        fitting_spans > 0
     }
 
-    /// Makes the read fetch the pages of its spans, in at most `most` extents. The spans beyond those are dropped.
-    pub(crate) fn choose_extents(&mut self, most: usize) {
+    /// Plans the extents that cover the read's spans, at most `extents_max` of them, and drops the spans that do not
+    /// fit.
+    pub(crate) fn choose_extents(&mut self, extents_max: usize) {
         let mut extents = Vec::new();
         let fits = |span: &&LookupSpan| {
-            cover(&mut extents, span);
-            // The results are told apart by their positions.
-            let is_new =
+            add_span_pages(&mut extents, span);
+            // Results are matched to extents by start LSN, so each start must be unique.
+            let is_unique =
                 |(from, _): &(Lsn, usize)| extents.iter().filter(|extent| extent.0 == *from).count() == 1;
-            let fits = extents.len() <= most && extents.last().is_some_and(is_new);
+            let fits = extents.len() <= extents_max && extents.last().is_some_and(is_unique);
             extents.truncate(extents.len() - usize::from(!fits));
             fits
         };
-        let fit = self.spans.iter().take_while(fits).count();
-        self.spans.truncate(fit);
+        let fitting_spans = self.spans.iter().take_while(fits).count();
+        self.spans.truncate(fitting_spans);
         (self.extent, self.extent_bytes) =
             if extents.is_empty() { (self.base, 0) } else { extents.remove(0) };
-        self.further = extents;
+        self.extra_extents = extents;
     }
 
     /// The part of this read within an extent, or `None` if it does not begin there.
@@ -204,7 +208,7 @@ impl ReadJob {
         let end = extent.plus(extent_bytes as u64);
         let spans = self.spans.iter().take_while(|span| span.lsn >= extent && span.end() <= end);
         let spans: Vec<LookupSpan> = spans.copied().collect();
-        let new = ReadJob::new(self.read, self.partition, self.first, self.last, self.bytes_max);
+        let new = ReadJob::new(self.id, self.partition, self.first, self.last, self.bytes_max);
         (!spans.is_empty()).then_some(ReadJob {
             base: self.base,
             extent,
@@ -215,93 +219,93 @@ impl ReadJob {
         })
     }
 
-    /// Chooses which of `spans` to read in the file at `base .. end`, so that their pages are at most `bytes_max`. The
-    /// first span must hold the first entry. Returns `false` if there is nothing to read.
+    /// Chooses which of `spans` to read from the file at `base .. end`, so that their pages add up to at most
+    /// `bytes_max`. The first span must contain the first entry. Returns `false` if there is nothing to read.
     pub(crate) fn plan(&mut self, spans: impl Iterator<Item = LookupSpan>, (base, end): (Lsn, Lsn)) -> bool {
         self.spans.clear();
         let (mut extents, mut bytes) = (Vec::new(), 0);
         for span in spans {
-            if span.is_damaged() || span.first > self.last || span.lsn < base || span.end() > end {
+            if span.is_corrupt() || span.first > self.last || span.lsn < base || span.end() > end {
                 break;
             }
-            bytes += cover(&mut extents, &span);
+            bytes += add_span_pages(&mut extents, &span);
             if self
                 .spans
                 .last()
-                .is_some_and(|before| before.last().next() != span.first || bytes > self.bytes_max)
+                .is_some_and(|previous| previous.last().next() != span.first || bytes > self.bytes_max)
             {
                 break;
             }
             self.spans.push(span);
         }
         (self.stage, self.base) = (ReadStage::Entries, base);
-        self.further.clear();
+        self.extra_extents.clear();
         !self.spans.is_empty()
     }
 
     /// Drops the spans that the index no longer points to. Returns `false` if nothing is left.
     pub(crate) fn retain_indexed_spans(&mut self, log: &PartitionLog) -> bool {
-        let mut kept = 0;
+        let mut retained = 0;
         for span in &mut self.spans {
             // Entries before the first requested one may have been moved.
             let first = span.first.max(log.low_water).max(self.first);
             if first > span.last() || log.generation_at(first) != Some(span.generation) {
                 break;
             }
-            let reaches = match log.find(first) {
+            let indexed_last = match log.find(first) {
                 Some(EntryLocation::Span(at)) => {
-                    log.span(at).filter(|now| now.lsn == span.lsn).map(LookupSpan::last)
+                    log.span(at).filter(|current| current.lsn == span.lsn).map(LookupSpan::last)
                 }
-                // Its spans may have left memory since.
+                // The segment's spans may have been evicted from memory since the read was planned.
                 Some(EntryLocation::Segment { segment, last }) => (segment == self.base).then_some(last),
                 None => None,
             };
-            let Some(reaches) = reaches.filter(|r| *r >= first) else { break };
-            kept += 1;
-            if reaches < span.last() {
-                *span = span.up_to(reaches);
+            let Some(indexed_last) = indexed_last.filter(|r| *r >= first) else { break };
+            retained += 1;
+            if indexed_last < span.last() {
+                *span = span.up_to(indexed_last);
                 break;
             }
         }
-        self.spans.truncate(kept);
+        self.spans.truncate(retained);
         self.spans.first().is_some_and(|s| s.last() >= self.first)
     }
 
-    /// Takes the records out of the first extent's bytes and the fetched ones. If a search skips all of them, the run is empty and begins behind
-    /// them.
-    pub(crate) fn extract(&self, owner: Owner, first: &Bytes) -> Result<RecordRun, DamagedEntries> {
-        let mut run = RecordRun {
+    /// Extracts the records from the bytes of the first extent and from the fetched extra extents. If a search skips
+    /// all of the records, the result is empty and begins after them.
+    pub(crate) fn extract(&self, owner: Owner, first_bytes: &Bytes) -> Result<RecordRange, CorruptEntries> {
+        let mut range = RecordRange {
             first: self.first,
             last: Index::ZERO,
             prev_generation: Generation::ZERO,
-            pieces: Default::default(),
+            buffers: Default::default(),
             bytes: 0,
-            read_bytes: self.extent_bytes + self.further.iter().map(|(_, bytes)| bytes).sum::<usize>(),
+            read_bytes: self.extent_bytes + self.extra_extents.iter().map(|(_, bytes)| bytes).sum::<usize>(),
         };
-        // Adjacent records are one piece.
+        // Adjacent records are returned as one buffer.
         let mut pending: Option<(&Bytes, usize, usize)> = None;
         let mut next = self.first;
         'spans: for span in &self.spans {
-            let further = self.further.iter().find(|extent| contains(**extent, span));
-            let fetched = further.and_then(|(from, _)| self.fetched.iter().find(|(at, _)| at == from));
-            let (extent, bytes) = fetched.map_or((self.extent, first), |(at, bytes)| (*at, bytes));
+            let extra = self.extra_extents.iter().find(|extent| contains(**extent, span));
+            let fetched = extra.and_then(|(from, _)| self.fetched.iter().find(|(at, _)| at == from));
+            let (extent, bytes) = fetched.map_or((self.extent, first_bytes), |(at, bytes)| (*at, bytes));
             let mut at = (span.lsn.0 - extent.0) as usize; // within the extent
             let end = at + span.bytes as usize;
             let mut expected = span.first;
             while expected <= span.last() && expected <= self.last {
                 let lsn = extent.plus(at as u64);
-                // A damaged header hides the records after it. Entries before the first requested one are not reported,
-                // because they may have a good copy elsewhere by now.
+                // A corrupt header makes the records after it impossible to locate. Entries before the first requested
+                // entry are not reported, because they may have an intact copy elsewhere by now.
                 let index = expected.max(next);
-                let damage = |why: String| DamagedEntries { lsn, index, through: span.last(), why };
+                let corruption = |reason: String| CorruptEntries { lsn, index, last: span.last(), reason };
                 if at >= end {
-                    return Err(damage("the record is not there".into()));
+                    return Err(corruption("the record is not there".into()));
                 }
                 let rest = bytes.get(at..end.min(bytes.len())).unwrap_or_default();
-                // The intact entries before a corrupt one are a run of their own, and the next read reports the corruption.
+                // Return the intact entries before a corrupt entry on their own. The next read reports the corruption.
                 let header = match RecordHeader::decode(rest) {
-                    Err(_) if run.bytes > 0 => break 'spans,
-                    decoded => decoded.map_err(|e| damage(e.to_string()))?,
+                    Err(_) if range.bytes > 0 => break 'spans,
+                    decoded => decoded.map_err(|e| corruption(e.to_string()))?,
                 };
                 let len = header.record_bytes();
                 if header.partition == self.partition
@@ -310,35 +314,39 @@ impl ReadJob {
                     && header.generation == span.generation
                 {
                     if !owner.owns_entry(&header) {
-                        return Err(damage(FOREIGN_FILE.into()));
+                        return Err(corruption(FOREIGN_FILE.into()));
                     }
-                    if expected == next && run.bytes == 0 && self.seek.is_some_and(|seek| seek.skips(&header))
+                    if expected == next
+                        && range.bytes == 0
+                        && self.seek.is_some_and(|seek| seek.skips(&header))
                     {
                         next = next.next();
-                        run.first = next;
+                        range.first = next;
                     } else if expected == next {
                         match RecordHeader::decode_record(rest) {
                             Ok(_) => {}
-                            Err(_) if run.bytes > 0 => break 'spans,
+                            Err(_) if range.bytes > 0 => break 'spans,
                             Err(e) => {
-                                return Err(DamagedEntries { through: expected, ..damage(e.to_string()) });
+                                return Err(CorruptEntries { last: expected, ..corruption(e.to_string()) });
                             }
                         }
-                        if run.bytes + len > self.bytes_max && run.bytes > 0 {
+                        if range.bytes + len > self.bytes_max && range.bytes > 0 {
                             break 'spans;
                         }
-                        if run.bytes == 0 {
-                            run.prev_generation = header.prev_generation;
+                        if range.bytes == 0 {
+                            range.prev_generation = header.prev_generation;
                         }
-                        run.bytes += len;
-                        run.last = next;
+                        range.bytes += len;
+                        range.last = next;
                         next = next.next();
                         pending = match pending {
-                            Some((of, start, stop)) if std::ptr::eq(of, bytes) && stop == at => {
-                                Some((of, start, at + len))
+                            Some((buffer, start, stop)) if std::ptr::eq(buffer, bytes) && stop == at => {
+                                Some((buffer, start, at + len))
                             }
                             other => {
-                                run.pieces.extend(other.map(|(of, start, stop)| of.slice(start..stop)));
+                                range
+                                    .buffers
+                                    .extend(other.map(|(buffer, start, stop)| buffer.slice(start..stop)));
                                 Some((bytes, at, at + len))
                             }
                         };
@@ -348,8 +356,8 @@ impl ReadJob {
                 at += len;
             }
         }
-        run.pieces.extend(pending.map(|(of, start, stop)| of.slice(start..stop)));
-        Ok(run)
+        range.buffers.extend(pending.map(|(buffer, start, stop)| buffer.slice(start..stop)));
+        Ok(range)
     }
 }
 
@@ -357,8 +365,9 @@ fn contains((from, bytes): (Lsn, usize), span: &LookupSpan) -> bool {
     from <= span.lsn && span.end() <= from.plus(bytes as u64)
 }
 
-/// Adds the pages of a span to `extents`: to the last one, if at most one page lies between. Returns the added bytes.
-fn cover(extents: &mut Vec<(Lsn, usize)>, span: &LookupSpan) -> usize {
+/// Adds the pages of a span to `extents`, extending the last extent if the gap is at most one page. Returns the number
+/// of bytes added.
+fn add_span_pages(extents: &mut Vec<(Lsn, usize)>, span: &LookupSpan) -> usize {
     let (from, to) = (span.lsn.0 / PAGE * PAGE, span.end().0.next_multiple_of(PAGE));
     match extents.last_mut() {
         Some((start, bytes)) if (start.0..=start.0 + *bytes as u64 + PAGE).contains(&from) => {
@@ -367,19 +376,19 @@ fn cover(extents: &mut Vec<(Lsn, usize)>, span: &LookupSpan) -> usize {
             added
         }
         _ => {
-            extents.push((Lsn(from), (to - from) as usize)); // of one span
+            extents.push((Lsn(from), (to - from) as usize)); // bounded by one span
             (to - from) as usize
         }
     }
 }
 
-/// Damage found in the bytes of a read.
+/// Corruption found in the bytes of a read.
 #[derive(Debug)]
-pub(crate) struct DamagedEntries {
+pub(crate) struct CorruptEntries {
     pub(crate) lsn: Lsn,
     /// The first requested entry that is unreadable.
     pub(crate) index: Index,
-    /// The last entry that the damage makes unreadable.
-    pub(crate) through: Index,
-    pub(crate) why: String,
+    /// The last entry that the corruption makes unreadable.
+    pub(crate) last: Index,
+    pub(crate) reason: String,
 }

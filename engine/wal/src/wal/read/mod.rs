@@ -1,8 +1,8 @@
 //! Reading entries back, from recent batches in memory or from the disk.
 
-mod calls;
+mod api;
 mod context;
-mod extents;
+mod extent_cache;
 mod gather;
 pub(crate) mod job;
 pub(crate) mod reader;

@@ -1,13 +1,13 @@
-//! The tail cache: recent batches, whole, as they went to the disk.
+//! The tail cache, which holds recent batches exactly as they were written to disk.
 //!
-//! Batches in flight are always here, because nothing else could serve them before they are durable. Others
-//! stay until the budget is used up; the oldest goes first.
+//! Batches in flight are always cached, because nothing else can serve them before they are durable. Other batches stay
+//! until the memory budget is used up, and the oldest is evicted first.
 
-use crate::batch::frozen::{BatchExtent, OffsetPieces};
+use crate::batch::frozen::{BatchExtent, OffsetBuffers};
 use crate::index::span::LookupSpan;
 use bytes::Bytes;
 use std::collections::VecDeque;
-use tidelog_io::Pieces;
+use tidelog_io::BufferList;
 use tidelog_types::record::TrustedHeader;
 use tidelog_types::{Index, Lsn, PartitionId, Position};
 
@@ -15,58 +15,64 @@ use tidelog_types::{Index, Lsn, PartitionId, Position};
 struct CachedBatch {
     lsn: Lsn,
     end: Lsn,
-    held: usize,
-    pieces: OffsetPieces,
+    memory_bytes: usize,
+    buffers: OffsetBuffers,
 }
 
-/// Recent batches by position.
+/// Recent batches, ordered by LSN.
 #[derive(Debug)]
 pub(crate) struct TailCache {
     batches: VecDeque<CachedBatch>,
-    held: usize,
-    held_max: usize,
+    memory_bytes: usize,
+    memory_bytes_max: usize,
 }
 
-/// Pieces of one partition's records being gathered; adjacent ones are joined.
+/// Collects the buffers that hold one partition's records, and merges adjacent buffers.
 #[derive(Debug, Default)]
-pub(crate) struct RunBuilder {
-    pub(crate) pieces: Pieces,
+pub(crate) struct RecordCollector {
+    pub(crate) buffers: BufferList,
     pub(crate) bytes: usize,
-    /// The position behind the last piece.
+    /// The LSN at the end of the last buffer.
     end: Lsn,
 }
 
 impl TailCache {
-    pub(crate) fn new(held_max: usize) -> TailCache {
-        TailCache { batches: VecDeque::new(), held: 0, held_max }
+    pub(crate) fn new(memory_bytes_max: usize) -> TailCache {
+        TailCache { batches: VecDeque::new(), memory_bytes: 0, memory_bytes_max }
     }
 
-    pub(crate) fn held(&self) -> usize {
-        self.held
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 
-    /// Inserts a batch. Batches that end at or before `durable` may be evicted. `others` is the part of the budget that
-    /// other caches use.
+    /// Inserts a batch. Batches that end at or before `durable` may be evicted. `other_bytes` is the part of the memory
+    /// budget that other caches use.
     #[inline(always)]
-    pub(crate) fn insert(&mut self, frozen: &BatchExtent, pieces: OffsetPieces, durable: Lsn, others: usize) {
-        self.held += frozen.held;
+    pub(crate) fn insert(
+        &mut self,
+        batch: &BatchExtent,
+        buffers: OffsetBuffers,
+        durable: Lsn,
+        other_bytes: usize,
+    ) {
+        self.memory_bytes += batch.memory_bytes;
         self.batches.push_back(CachedBatch {
-            lsn: frozen.link.lsn,
-            end: frozen.end(),
-            held: frozen.held,
-            pieces,
+            lsn: batch.link.lsn,
+            end: batch.end(),
+            memory_bytes: batch.memory_bytes,
+            buffers,
         });
-        while self.held + others > self.held_max
+        while self.memory_bytes + other_bytes > self.memory_bytes_max
             && let Some(oldest) = self.batches.front()
             && oldest.end <= durable
         {
-            self.held -= oldest.held;
+            self.memory_bytes -= oldest.memory_bytes;
             self.batches.pop_front();
         }
     }
 
     fn batch(&self, lsn: Lsn) -> Option<&CachedBatch> {
-        // Peers mostly ask for the newest batch.
+        // Peers mostly request the newest batch.
         let batch = match self.batches.back()? {
             newest if newest.lsn <= lsn => newest,
             _ => self.batches.get(self.batches.partition_point(|b| b.lsn <= lsn).checked_sub(1)?)?,
@@ -74,8 +80,8 @@ impl TailCache {
         (lsn < batch.end).then_some(batch)
     }
 
-    /// Adds the records `first ..= last` of `span`, up to `bytes_max` but at least one if nothing is gathered yet.
-    /// Returns the last index added, if any, or `None` if the span is not cached.
+    /// Adds the records `first ..= last` of `span` to `out`, up to `bytes_max` but at least one if `out` is still
+    /// empty. Returns `None` if the span is not cached, and otherwise the last index added, if any.
     pub(crate) fn gather(
         &self,
         partition: PartitionId,
@@ -83,76 +89,77 @@ impl TailCache {
         first: Index,
         last: Index,
         bytes_max: usize,
-        into: &mut RunBuilder,
+        out: &mut RecordCollector,
     ) -> Option<Option<Index>> {
         let batch = self.batch(span.lsn)?;
         let from = (span.lsn.0 - batch.lsn.0) as usize; // inside a batch
         let bytes = span.bytes as usize;
-        if span.pure && first <= span.first && span.last() <= last && into.bytes + bytes <= bytes_max {
-            batch.slice(from, from + bytes, into);
+        if span.is_contiguous && first <= span.first && span.last() <= last && out.bytes + bytes <= bytes_max
+        {
+            batch.slice(from, from + bytes, out);
             return Some(Some(span.last()));
         }
-        let (mut at, mut expected, mut done) = (from, span.first, None);
-        // Adjacent records are returned as one piece.
+        let (mut offset, mut expected, mut last_added) = (from, span.first, None);
+        // Adjacent records are returned as one buffer.
         let mut pending: Option<(usize, usize)> = None;
-        while at < from + bytes && expected <= last.min(span.last()) {
-            let header = batch.header(at)?;
+        while offset < from + bytes && expected <= last.min(span.last()) {
+            let header = batch.header(offset)?;
             let len = header.record_bytes();
             if header.is_entry_at(partition, Position::new(expected, span.generation)) {
                 if expected >= first {
-                    let gathered = into.bytes + pending.map_or(0, |p| p.1 - p.0);
+                    let gathered = out.bytes + pending.map_or(0, |p| p.1 - p.0);
                     if gathered + len > bytes_max && gathered > 0 {
                         break;
                     }
                     pending = match pending {
-                        Some((start, end)) if end == at => Some((start, at + len)),
+                        Some((start, end)) if end == offset => Some((start, offset + len)),
                         Some((start, end)) => {
-                            batch.slice(start, end, into);
-                            Some((at, at + len))
+                            batch.slice(start, end, out);
+                            Some((offset, offset + len))
                         }
-                        None => Some((at, at + len)),
+                        None => Some((offset, offset + len)),
                     };
-                    done = Some(expected);
+                    last_added = Some(expected);
                 }
                 expected = expected.next();
             }
-            at += len;
+            offset += len;
         }
         if let Some((start, end)) = pending {
-            batch.slice(start, end, into);
+            batch.slice(start, end, out);
         }
-        Some(done)
+        Some(last_added)
     }
 }
 
 impl CachedBatch {
-    /// The piece that offset `at` lies in.
+    /// The buffer that contains `offset`, with its start offset in the batch.
     #[inline(always)]
-    fn piece(&self, at: usize) -> Option<&(usize, Bytes)> {
-        self.pieces.get(self.pieces.partition_point(|p| p.0 <= at).checked_sub(1)?)
+    fn buffer_at(&self, offset: usize) -> Option<&(usize, Bytes)> {
+        self.buffers.get(self.buffers.partition_point(|p| p.0 <= offset).checked_sub(1)?)
     }
 
-    fn header(&self, at: usize) -> Option<TrustedHeader<'_>> {
-        let (start, bytes) = self.piece(at)?;
-        TrustedHeader::at(bytes.get(at - start..)?)
+    fn header(&self, offset: usize) -> Option<TrustedHeader<'_>> {
+        let (start, bytes) = self.buffer_at(offset)?;
+        TrustedHeader::at(bytes.get(offset - start..)?)
     }
 
-    /// Adds `from .. to`, piece by piece.
+    /// Adds the bytes `from .. to` of this batch to `out`, buffer by buffer, without copying them.
     #[inline(always)]
-    fn slice(&self, mut from: usize, to: usize, into: &mut RunBuilder) {
-        into.bytes += to - from;
+    fn slice(&self, mut from: usize, to: usize, out: &mut RecordCollector) {
+        out.bytes += to - from;
         while from < to
-            && let Some((start, bytes)) = self.piece(from)
+            && let Some((start, bytes)) = self.buffer_at(from)
         {
             let end = to.min(start + bytes.len());
             if end <= from {
                 return;
             }
-            // The last piece grows if it ends here, in the same piece of this batch.
-            let is_adjacent = from > *start && into.end == self.lsn.plus(from as u64);
-            let before = if is_adjacent { into.pieces.pop().map_or(0, |last| last.len()) } else { 0 };
-            into.pieces.push(bytes.slice(from - before - start..end - start));
-            into.end = self.lsn.plus(end as u64);
+            // Extend the last buffer of `out` if it ends here and is a slice of the same buffer of this batch.
+            let is_adjacent = from > *start && out.end == self.lsn.plus(from as u64);
+            let merged_len = if is_adjacent { out.buffers.pop().map_or(0, |last| last.len()) } else { 0 };
+            out.buffers.push(bytes.slice(from - merged_len - start..end - start));
+            out.end = self.lsn.plus(end as u64);
             from = end;
         }
     }

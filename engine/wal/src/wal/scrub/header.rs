@@ -1,12 +1,13 @@
-//! Repairing a damaged copy of a segment's header from the good copy.
+//! Repairs a corrupt copy of a segment's header from the intact copy.
 //!
-//! Each copy has a page to itself. That allows this one write in place: a torn write hurts only the page that is
-//! damaged already. The content comes from the other copy, which was read and verified just before. One such write runs
-//! at a time. The segment is pinned until the write has ended, so that its file is not recycled meanwhile. A late write
-//! from an earlier epoch does no harm: it carries the same bytes, and no later epoch reuses the file.
+//! This is the WAL's only in-place write. It is safe because each copy has a page to itself, so a torn write can only
+//! harm the page that is already corrupt. The content comes from the other copy, which was read and verified just
+//! before. Only one such write runs at a time, and the segment is pinned until it completes, so that the file is not
+//! recycled meanwhile. A late write from before a restart (an earlier WAL epoch) is harmless, because it carries the
+//! same bytes and no later epoch reuses the file.
 //!
-//! If the write fails, the copy stays damaged and the next pass of the scrubber finds it again. Nothing depends on it,
-//! so the WAL does not fail.
+//! If the write fails, the copy stays corrupt and the next scrub pass finds it again. Nothing depends on the repair, so
+//! the WAL does not fail.
 
 use super::Scrubber;
 use crate::format::SegmentHeader;
@@ -18,103 +19,105 @@ use tidelog_io::{FileId, Io, IoError, Op, OpenMode, Output};
 use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Maximum queued repairs. The next pass finds the others.
-const WAITING_MAX: usize = 64;
+/// Maximum number of queued repairs. The next scrub pass finds any others.
+const QUEUED_MAX: usize = 64;
 
-/// A damaged copy of a header.
+/// A corrupt copy of a segment header.
 #[derive(Debug)]
-pub(crate) struct DamagedHeader {
+pub(crate) struct CorruptHeader {
     base: Lsn,
-    /// The number of the damaged copy, 0 or 1.
+    /// Which copy is corrupt, 0 or 1.
     copy: usize,
     header: SegmentHeader,
-    /// The page of the good copy.
+    /// The page of the intact copy.
     page: Bytes,
 }
 
-/// The pending repairs of headers.
+/// The pending header repairs.
 #[derive(Debug, Default)]
 pub(crate) struct HeaderRepairs {
-    waiting: VecDeque<DamagedHeader>,
-    /// The repair in progress: the segment's base, and its file once that is open.
-    writing: Option<(Lsn, Option<FileId>)>,
+    queue: VecDeque<CorruptHeader>,
+    /// The repair in progress: the segment's base LSN, and its file once that is open.
+    in_progress: Option<(Lsn, Option<FileId>)>,
 }
 
 impl HeaderRepairs {
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.queue.is_empty()
     }
 }
 
 impl Scrubber {
-    /// Queues the repair of header copy `copy` of the segment at `base`. `page` is the good copy.
-    pub(super) fn note_damaged_header(&mut self, base: Lsn, copy: usize, header: SegmentHeader, page: Bytes) {
-        let headers = &mut self.headers;
-        if headers.waiting.len() < WAITING_MAX {
-            headers.waiting.push_back(DamagedHeader { base, copy, header, page });
+    /// Queues the repair of header copy `copy` of the segment at `base`. `page` holds the intact copy.
+    pub(super) fn queue_header_repair(&mut self, base: Lsn, copy: usize, header: SegmentHeader, page: Bytes) {
+        let repairs = &mut self.header_repairs;
+        if repairs.queue.len() < QUEUED_MAX {
+            repairs.queue.push_back(CorruptHeader { base, copy, header, page });
         }
     }
 
-    /// Starts the next repair.
-    pub(crate) fn write_headers(&mut self, core: &mut WalCore, io: &mut dyn Io) {
-        while !core.failed && self.headers.writing.is_none() {
-            let Some(damaged) = self.headers.waiting.front() else { return };
-            let (base, seq) = (damaged.base, damaged.header.segment_seq);
+    /// Starts the next header repair, unless one is in progress.
+    pub(crate) fn start_header_repair(&mut self, core: &mut WalCore, io: &mut dyn Io) {
+        while !core.failed && self.header_repairs.in_progress.is_none() {
+            let Some(corrupt) = self.header_repairs.queue.front() else { return };
+            let (base, seq) = (corrupt.base, corrupt.header.segment_seq);
             if core.files.get(base).is_none_or(|file| file.seq != seq) {
                 // The segment was reclaimed.
-                self.headers.waiting.pop_front();
+                self.header_repairs.queue.pop_front();
                 continue;
             }
-            core.open.pin(base);
+            core.open_files.pin(base);
             let path = core.path_of(base);
-            self.headers.writing = Some((base, None));
+            self.header_repairs.in_progress = Some((base, None));
             core.submit(io, PendingOp::OpenHeader, Op::Open { path, mode: OpenMode::ReadWrite });
         }
     }
 
     #[cold]
-    pub(crate) fn header_opened(
+    pub(crate) fn on_header_file_opened(
         &mut self,
         core: &mut WalCore,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) {
-        let damaged = self.headers.waiting.pop_front();
+        let corrupt = self.header_repairs.queue.pop_front();
         let file = match result {
             Ok(Output::Opened { file, .. }) => file,
-            Ok(_) => return self.header_done(core, io, None),
-            Err(error) => return self.header_done(core, io, Some(&error)),
+            Ok(_) => return self.finish_header_repair(core, io, None),
+            Err(error) => return self.finish_header_repair(core, io, Some(&error)),
         };
-        if let Some((_, open)) = &mut self.headers.writing {
-            *open = Some(file);
+        if let Some((_, open_file)) = &mut self.header_repairs.in_progress {
+            *open_file = Some(file);
         }
-        let Some(damaged) = damaged.filter(|_| !core.failed) else { return self.header_done(core, io, None) };
+        let Some(corrupt) = corrupt.filter(|_| !core.failed) else {
+            return self.finish_header_repair(core, io, None);
+        };
         let mut page = io.buffers().take(PAGE_BYTES);
-        page.copy_from_slice(&damaged.page);
-        let offset = (damaged.copy * PAGE_BYTES) as u64; // one of two pages
+        page.copy_from_slice(&corrupt.page);
+        let offset = (corrupt.copy * PAGE_BYTES) as u64; // one of two pages
         let write = Op::WriteDurable { file, offset, data: vec![page.freeze()] };
         core.submit(io, PendingOp::WriteHeader, write);
     }
 
     #[cold]
-    pub(crate) fn header_written(
+    pub(crate) fn on_header_written(
         &mut self,
         core: &mut WalCore,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) {
         self.stats.rewritten += u64::from(result.is_ok());
-        self.header_done(core, io, result.err().as_ref());
+        self.finish_header_repair(core, io, result.err().as_ref());
     }
 
-    fn header_done(&mut self, core: &mut WalCore, io: &mut dyn Io, error: Option<&IoError>) {
-        let Some((base, file)) = self.headers.writing.take() else { return };
+    fn finish_header_repair(&mut self, core: &mut WalCore, io: &mut dyn Io, error: Option<&IoError>) {
+        let Some((base, file)) = self.header_repairs.in_progress.take() else { return };
         if let Some(error) = error {
-            tracing::warn!(segment = base.0, %error, "a copy of a segment's header could not be written again");
+            tracing::warn!(segment = base.0, %error, "failed to repair a copy of a segment header");
         }
-        core.open.unpin(base);
+        core.open_files.unpin(base);
         if let Some(file) = file {
-            core.submit(io, PendingOp::Closing, Op::CloseFile { file });
+            core.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
         }
     }
 }

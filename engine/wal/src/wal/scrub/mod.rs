@@ -1,27 +1,31 @@
-//! Scrubbing: reading old segments again, so that damage is found while other replicas still have the
-//! entries.
+//! Scrubbing: re-reading old segments in the background, so that corruption is found while other replicas still have
+//! the entries.
 //!
-//! Each pass goes over the WAL, oldest segment first, up to the durable end. It verifies both copies of each segment's
-//! header, and each batch's header, link in the chain, records and footer (`verifier`). There is one read at a time, of
-//! at most [`CHUNK_BYTES`], no faster than the set rate. A read waits up to [`PATIENCE`] for a moment without a batch
-//! in flight. Then it runs alongside the batches, so load slows the scrubber down and not the WAL.
+//! Each scrub pass walks the WAL from the oldest segment up to the durable end. It verifies both copies of each
+//! segment's header, and each batch's header, link to the previous batch, records and footer (`verifier`). Only one
+//! read of at most [`CHUNK_BYTES`] is in flight at a time, and reads are limited to the configured rate. A read waits
+//! up to [`IDLE_WAIT_MAX`] for a moment when no batch is in flight, and then runs alongside the batches, so load slows
+//! down the scrubber rather than the WAL.
 //!
-//! A damaged range does not mean that entries are lost. The index says which live entries lie in it, and each
-//! of them is read as any reader would read it (`live_entries`):
-//! - Entries that cannot be read are reported ([`crate::WalEvent::Damaged`]); the replica fetches them from
-//!   its peers.
-//! - Entries that can be read are rewritten at the WAL's end, so that the next fault there does not hit the only copy.
-//! - Hard state and marks of such a batch are rewritten as well.
-//! - A new checkpoint is begun if an opening would have to read the range.
+//! A corrupt range does not necessarily mean that entries are lost. The index tells which live entries lie in the
+//! range, and each of them is read through the normal read path (`live_entries`):
+//! - Entries that cannot be read are reported ([`crate::WalEvent::Corrupt`]), and the replica fetches them from its
+//!   peers.
+//! - Entries that can be read are rewritten at the end of the WAL, so that the next fault in that range does not hit
+//!   the only copy.
+//! - The hard state, low-water marks and snapshot marks in a corrupt batch are rewritten as well.
+//! - A new checkpoint is started if recovery would have to read the range.
 //!
-//! Nothing is written in place, because a torn write would damage its neighbour. The one exception is a copy of a
-//! segment's header (`header`). Damage to bytes that nothing needs is only counted.
+//! Nothing is repaired in place, because a torn write would corrupt neighbouring data. The one exception is a copy of a
+//! segment's header (`header`). Corruption of bytes that nothing needs is only counted.
 //!
-//! After the segments come their summaries and the sorted files, which are plain records (`records`). A file with any
-//! damage there is left to the sorter, which copies its readable entries and reports the others.
+//! After the segments, the scrubber checks their summaries and the sorted segments, which consist of records without
+//! batches (`records`). A file with any corruption there is left to a segment rewrite, which copies its readable
+//! entries and reports the others.
 //!
-//! An entry is reported damaged only if the index still pointed to the damaged bytes after they were read. The scrubber
-//! pins nothing between two reads, and skips a segment that is reclaimed meanwhile. A restart begins a new pass.
+//! An entry is reported as corrupt only if the index still pointed to the corrupt bytes after they were read. The
+//! scrubber pins nothing between two reads, and skips a segment that is reclaimed meanwhile. A restart begins a new
+//! scrub pass.
 
 pub(crate) mod header;
 pub(crate) mod live_entries;
@@ -29,17 +33,17 @@ mod records;
 pub(crate) mod verifier;
 
 use crate::batch::frozen::BatchLink;
-use crate::event::RecordRun;
+use crate::event::RecordRange;
 use crate::format::{BATCHES_START, BatchHeader, SegmentHeader};
 use crate::scan::record_walk::RecordWalk;
-use crate::scan::scanner::belongs;
+use crate::scan::scanner::check_placement;
 use crate::segment::name::is_sorted;
 use crate::wal::Wal;
 use crate::wal::background::checkpoint::Checkpoints;
-use crate::wal::background::sort::PassFindings;
+use crate::wal::background::rewrite::RewriteFindings;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::scrub::header::HeaderRepairs;
-use crate::wal::scrub::verifier::{ScrubDamage, SegmentEnd, Verifier};
+use crate::wal::scrub::verifier::{ScrubCorruption, SegmentEnd, Verifier};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use core::time::Duration;
@@ -50,61 +54,62 @@ use tidelog_types::{Index, Lsn, Monotonic, PartitionId, RecordKind};
 
 /// Maximum bytes of one read, except for a single larger record.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The time for which a due read waits for a moment without a batch in flight.
-const PATIENCE: Duration = Duration::from_millis(20);
+/// How long a read that is due waits for a moment when no batch is in flight.
+const IDLE_WAIT_MAX: Duration = Duration::from_millis(20);
 /// The delay before a step that could not run is retried.
-const AGAIN: Duration = Duration::from_millis(10);
-/// Minimum time between two passes, regardless of the settings.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Maximum steps in one turn.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Minimum time between two scrub passes, regardless of the settings.
+const PASS_INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// Maximum number of steps in one tick.
 const STEPS_MAX: usize = 64;
-/// Minimum time between two checkpoints that only the scrubber asks for, because their read-back may keep failing.
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
+/// Minimum time between two checkpoints that only the scrubber requests, because their verification may keep failing.
+const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const PAGE: u64 = PAGE_BYTES as u64;
 
 /// The scrubbing counters since the WAL was opened.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScrubStats {
-    /// Completed passes.
+    /// The number of completed scrub passes.
     pub passes: u64,
-    /// Bytes read in the pass under way, or in the last one.
+    /// Bytes read in the current scrub pass, or in the last pass if none is in progress.
     pub bytes: u64,
     /// Entries that could not be read, and were reported for repair.
     pub lost: u64,
-    /// Readable entries that were rewritten because they lay in a damaged batch.
+    /// Readable entries that were rewritten because they were in a corrupt batch.
     pub moved: u64,
-    /// Damaged places that held nothing still needed.
+    /// Corrupt ranges that contained nothing that is still needed.
     pub superseded: u64,
-    /// Damaged summaries, sorted files and copies of headers that were replaced.
+    /// Corrupt summaries, sorted segments and header copies that were replaced.
     pub rewritten: u64,
-    /// A description of the last damage found.
-    pub last: String,
+    /// A description of the most recently found corruption.
+    pub last_corruption: String,
 }
 
 /// The scrubber's next step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum ScrubPhase {
-    /// Wait for the next pass.
+    /// Wait for the next scrub pass.
     #[default]
-    Resting,
+    Idle,
     /// Read the segment's header.
-    Head,
-    /// Read the start of the next segment, which says where this one's batches end.
-    Next,
+    Header,
+    /// Read the start of the next segment, which records where this segment's batches end.
+    NextHeader,
     /// Read the segment's batches.
     Batches,
-    /// Read the live entries in its damaged ranges.
+    /// Read the live entries in the segment's corrupt ranges.
     Entries,
-    /// Read a summary or a sorted file.
+    /// Read a summary or a sorted segment.
     Records,
 }
 
-/// A range that was found damaged, and whether it held anything still needed.
+/// A range that was found corrupt.
 #[derive(Clone, Copy, Debug)]
-struct DamagedRange {
+struct CorruptRange {
     from: Lsn,
     to: Lsn,
-    counted: bool,
+    /// Whether the range is left out of the `superseded` count, because it held needed data or is only suspect.
+    is_accounted_for: bool,
 }
 
 /// The scrubber of one WAL.
@@ -113,46 +118,47 @@ pub(crate) struct Scrubber {
     phase: ScrubPhase,
     /// The earliest time of the next step.
     next_at: Monotonic,
-    /// The start time of the current pass.
-    began: Monotonic,
-    /// The pass is at the first segment at or after this position.
-    at: Lsn,
-    /// The WAL's durable end when the pass began. The pass stops there.
-    until: Lsn,
-    /// The end position, epoch and last batch of the previous segment.
-    link: Option<(Lsn, u64, BatchLink)>,
+    /// The start time of the current scrub pass.
+    pass_started_at: Monotonic,
+    /// The scrub pass is working on the first segment at or after this LSN.
+    position: Lsn,
+    /// The WAL's durable end when the scrub pass began. The pass stops there.
+    pass_end: Lsn,
+    /// The end LSN, WAL epoch and last batch of the previous segment.
+    prev_segment: Option<(Lsn, u64, BatchLink)>,
     verifier: Option<Verifier>,
-    /// The walk over the records of the file at `at`.
+    /// The walk over the records of the file at `position`.
     records: Option<RecordWalk>,
-    reading: bool,
-    /// The number of pages still to be read singly after a read error.
-    by_page: usize,
-    /// The header pages read singly so far, after reading both at once failed.
+    is_reading: bool,
+    /// The number of pages that remain to be read one at a time after a read error.
+    single_pages_remaining: usize,
+    /// The header pages that have been read one at a time so far, after reading both at once failed.
     header_pages: Option<Vec<Result<Bytes, String>>>,
-    /// Copies of headers that are to be written again.
-    headers: HeaderRepairs,
-    /// The damaged ranges of the current segment.
-    damaged: Vec<DamagedRange>,
-    /// Live entries in the damaged ranges that are still to be read.
-    todo: VecDeque<(PartitionId, Index, Index)>,
+    /// Corrupt copies of segment headers that are to be rewritten.
+    header_repairs: HeaderRepairs,
+    /// The corrupt ranges of the current segment.
+    corrupt_ranges: Vec<CorruptRange>,
+    /// Live entries in the corrupt ranges that remain to be read.
+    entries_to_read: VecDeque<(PartitionId, Index, Index)>,
     /// Readable entries that wait to be rewritten.
-    readable: VecDeque<(PartitionId, RecordRun)>,
-    /// Partitions whose hard state and marks are to be rewritten.
-    restate: BTreeSet<PartitionId>,
-    /// The end of the last damage. An opening should not have to read anything before it.
-    behind: Lsn,
+    entries_to_move: VecDeque<(PartitionId, RecordRange)>,
+    /// Partitions whose hard state, low-water mark and snapshot mark are to be rewritten.
+    state_to_rewrite: BTreeSet<PartitionId>,
+    /// The end of the last corruption found. Recovery should not have to read anything before this LSN.
+    corruption_end: Lsn,
     stats: ScrubStats,
 }
 
 impl Scrubber {
     fn overlaps(&self, from: Lsn, to: Lsn) -> bool {
-        self.damaged.iter().any(|damaged| from < damaged.to && damaged.from < to)
+        self.corrupt_ranges.iter().any(|corrupt| from < corrupt.to && corrupt.from < to)
     }
 
-    /// Marks the damaged ranges that overlap `from .. to` as holding something still needed.
-    fn counted(&mut self, from: Lsn, to: Lsn) {
-        for damaged in self.damaged.iter_mut().filter(|damaged| from < damaged.to && damaged.from < to) {
-            damaged.counted = true;
+    /// Marks the corrupt ranges that overlap `from .. to` as containing data that is still needed.
+    fn mark_needed(&mut self, from: Lsn, to: Lsn) {
+        for corrupt in self.corrupt_ranges.iter_mut().filter(|corrupt| from < corrupt.to && corrupt.from < to)
+        {
+            corrupt.is_accounted_for = true;
         }
     }
 }
@@ -161,15 +167,15 @@ impl Wal {
     /// Begins the next read of the scrubber, if one is due.
     pub(crate) fn read_for_scrubber(&mut self, io: &mut dyn Io) {
         for _ in 0..STEPS_MAX {
-            let next = self.scrubber.next_at(&self.core, self.core.is_idle(), self.reader.is_busy());
+            let next = self.scrubber.next_deadline(&self.core, self.core.is_idle(), self.reader.is_busy());
             if next.is_none_or(|at| self.core.clock.now < at) {
                 return;
             }
             let read = self.scrubber.step(&mut self.core, &mut self.checkpoints);
-            let (reader, cx) = &mut self.reads(io);
+            let (reader, cx) = &mut self.reader_with_context(io);
             match read {
-                Some(job) if job.is_raw() => reader.begin_read(cx, job),
-                Some(job) => reader.start_read(cx, job),
+                Some(job) if job.is_raw() => reader.begin_io(cx, job),
+                Some(job) => reader.start_attempt(cx, job),
                 None => {}
             }
         }
@@ -177,7 +183,7 @@ impl Wal {
 }
 
 impl Scrubber {
-    /// The first pass is due at once.
+    /// Creates a scrubber whose first pass is due immediately.
     pub(crate) fn new(now: Monotonic) -> Scrubber {
         Scrubber { next_at: now, ..Scrubber::default() }
     }
@@ -186,47 +192,55 @@ impl Scrubber {
         &self.stats
     }
 
-    /// Counts the damage that the sorter has dealt with.
-    pub(crate) const fn note_pass(&mut self, findings: PassFindings) {
-        self.stats.lost += findings.lost;
-        self.stats.rewritten += findings.mended;
+    /// Counts the corruption that a segment rewrite has handled.
+    pub(crate) const fn record_rewrite(&mut self, findings: RewriteFindings) {
+        self.stats.lost += findings.lost_entries;
+        self.stats.rewritten += findings.repaired_files;
     }
 
-    /// Whether no finding waits for a write or a checkpoint.
+    /// Whether no repair is waiting for a write or a checkpoint.
     pub(crate) fn may_idle(&self, checkpoints: &Checkpoints) -> bool {
-        let is_written = self.readable.is_empty() && self.restate.is_empty() && self.headers.is_empty();
-        is_written && self.behind <= checkpoints.replay_start() && !checkpoints.is_requested()
+        let is_written = self.entries_to_move.is_empty()
+            && self.state_to_rewrite.is_empty()
+            && self.header_repairs.is_empty();
+        is_written && self.corruption_end <= checkpoints.replay_start() && !checkpoints.is_requested()
     }
 
-    /// The time of the scrubber's next step in a WAL that is `idle` or not. `crowded` says that so many reads are in
-    /// progress that one must end first.
-    pub(crate) fn next_at(&self, core: &WalCore, idle: bool, crowded: bool) -> Option<Monotonic> {
-        let waits_for_room = !self.readable.is_empty();
-        if core.options.scrub_rate == 0 || core.failed || self.reading || waits_for_room || crowded {
+    /// The time of the scrubber's next step. `is_idle` means that the WAL has no batch being filled or in flight, and
+    /// `is_reader_busy` that so many reads are in progress that one must end first.
+    pub(crate) fn next_deadline(
+        &self,
+        core: &WalCore,
+        is_idle: bool,
+        is_reader_busy: bool,
+    ) -> Option<Monotonic> {
+        let waits_for_room = !self.entries_to_move.is_empty();
+        if core.options.scrub_rate == 0 || core.failed || self.is_reading || waits_for_room || is_reader_busy
+        {
             return None;
         }
-        Some(if idle { self.next_at } else { self.next_at.after(PATIENCE) })
+        Some(if is_idle { self.next_at } else { self.next_at.after(IDLE_WAIT_MAX) })
     }
 
     /// Advances by one step, and returns the read that it needs.
     fn step(&mut self, core: &mut WalCore, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
         match self.phase {
-            ScrubPhase::Resting => {
-                (self.began, self.at, self.link) = (core.clock.now, Lsn(0), None);
-                self.until = core.durable;
+            ScrubPhase::Idle => {
+                (self.pass_started_at, self.position, self.prev_segment) = (core.clock.now, Lsn(0), None);
+                self.pass_end = core.durable;
                 self.stats.bytes = 0;
                 self.next_segment(core);
             }
-            ScrubPhase::Head | ScrubPhase::Next => match self.header_extent(core) {
-                // The next segment was begun, and its first batch is not durable yet.
+            ScrubPhase::Header | ScrubPhase::NextHeader => match self.header_extent(core) {
+                // The next segment was started, but its first batch is not durable yet.
                 Some((base, _))
-                    if core.durable <= base.plus(BATCHES_START) && self.phase == ScrubPhase::Next =>
+                    if core.durable <= base.plus(BATCHES_START) && self.phase == ScrubPhase::NextHeader =>
                 {
-                    self.next_at = core.clock.now.after(AGAIN);
+                    self.next_at = core.clock.now.after(RETRY_DELAY);
                 }
                 Some((base, bytes)) => {
                     let page = self.header_pages.as_ref().map_or(0, Vec::len);
-                    return Some(self.read(core, base, base.plus(page as u64 * PAGE), bytes));
+                    return Some(self.raw_read(core, base, base.plus(page as u64 * PAGE), bytes));
                 }
                 None => self.next_segment(core),
             },
@@ -237,50 +251,60 @@ impl Scrubber {
         None
     }
 
-    /// Moves to the next segment at or after the position, or to the other files if there is none.
+    /// Moves to the next segment at or after `position`, or on to the summaries and sorted segments if there is none.
     fn next_segment(&mut self, core: &WalCore) {
         self.close_segment();
-        let base =
-            core.files.iter_from(self.at).next().map(|(base, _)| base).filter(|base| *base < self.until);
+        let base = core
+            .files
+            .iter_from(self.position)
+            .next()
+            .map(|(base, _)| base)
+            .filter(|base| *base < self.pass_end);
         self.header_pages = None;
-        (self.at, self.phase) = base.map_or((Lsn(0), ScrubPhase::Records), |base| (base, ScrubPhase::Head));
+        (self.position, self.phase) =
+            base.map_or((Lsn(0), ScrubPhase::Records), |base| (base, ScrubPhase::Header));
     }
 
-    /// Finishes the current segment, and counts its harmless damage as superseded.
+    /// Finishes the current segment, and counts its harmless corruption as superseded.
     fn close_segment(&mut self) {
-        self.stats.superseded += self.damaged.iter().filter(|damaged| !damaged.counted).count() as u64;
-        self.damaged.clear();
-        self.todo.clear();
+        self.stats.superseded +=
+            self.corrupt_ranges.iter().filter(|corrupt| !corrupt.is_accounted_for).count() as u64;
+        self.corrupt_ranges.clear();
+        self.entries_to_read.clear();
         if let Some(verifier) = self.verifier.take() {
             // The link is unknown if the segment was reclaimed before the walk reached its end.
-            let link = if verifier.is_over() { verifier.link() } else { None };
-            self.link = link.map(|link| (verifier.end(), verifier.epoch(), link));
-            self.at = verifier.base().plus(1);
+            let link = if verifier.is_finished() { verifier.link() } else { None };
+            self.prev_segment = link.map(|link| (verifier.end(), verifier.epoch(), link));
+            self.position = verifier.base().plus(1);
         }
     }
 
     /// The current segment and the next one. Returns `None` if the current one was reclaimed.
-    fn segments(&self, core: &WalCore) -> Option<(Lsn, Option<Lsn>)> {
-        let at = self.at;
-        core.files.get(at)?;
-        let next =
-            core.files.iter_from(at.plus(1)).next().map(|(base, _)| base).filter(|base| !is_sorted(*base));
-        Some((at, next))
+    fn current_and_next(&self, core: &WalCore) -> Option<(Lsn, Option<Lsn>)> {
+        let current = self.position;
+        core.files.get(current)?;
+        let next = core
+            .files
+            .iter_from(current.plus(1))
+            .next()
+            .map(|(base, _)| base)
+            .filter(|base| !is_sorted(*base));
+        Some((current, next))
     }
 
     /// The header pages to read: this segment's, or the next segment's with the header of its first batch.
     fn header_extent(&self, core: &WalCore) -> Option<(Lsn, usize)> {
-        let (base, next) = self.segments(core)?;
+        let (base, next) = self.current_and_next(core)?;
         match self.phase {
-            ScrubPhase::Head if self.header_pages.is_some() => Some((base, PAGE_BYTES)),
-            ScrubPhase::Head => Some((base, 2 * PAGE_BYTES)),
+            ScrubPhase::Header if self.header_pages.is_some() => Some((base, PAGE_BYTES)),
+            ScrubPhase::Header => Some((base, 2 * PAGE_BYTES)),
             _ => next.map(|next| (next, 3 * PAGE_BYTES)),
         }
     }
 
-    fn read(&mut self, core: &WalCore, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
+    fn raw_read(&mut self, core: &WalCore, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
         self.charge(core, bytes);
-        self.reading = true;
+        self.is_reading = true;
         ReadJob::raw(ReadPurpose::Scrub, base, extent, bytes)
     }
 
@@ -291,61 +315,67 @@ impl Scrubber {
         self.stats.bytes += bytes as u64;
     }
 
-    /// Handles the result of reading `asked` raw bytes of a segment. A short file returns fewer.
-    fn bytes_read(&mut self, core: &mut WalCore, base: Lsn, asked: usize, result: Result<&[u8], &IoError>) {
-        self.reading = false;
+    /// Handles the result of reading `requested_bytes` raw bytes of a segment. A file that is too short returns fewer.
+    fn on_bytes_read(
+        &mut self,
+        core: &mut WalCore,
+        base: Lsn,
+        requested_bytes: usize,
+        result: Result<&[u8], &IoError>,
+    ) {
+        self.is_reading = false;
         if core.failed {
             return;
         }
         match (self.phase, result) {
-            (ScrubPhase::Head, result) => self.header_read(core, base, result),
-            (ScrubPhase::Next, result) => self.next_read(core, base, result),
+            (ScrubPhase::Header, result) => self.on_header_read(core, base, result),
+            (ScrubPhase::NextHeader, result) => self.on_next_header_read(core, base, result),
             (ScrubPhase::Batches, Ok(bytes)) => {
-                self.by_page = self.by_page.saturating_sub(1);
-                let there = bytes.len() / PAGE_BYTES * PAGE_BYTES;
+                self.single_pages_remaining = self.single_pages_remaining.saturating_sub(1);
+                let available_bytes = bytes.len() / PAGE_BYTES * PAGE_BYTES;
                 if let Some(verifier) = self.verifier.as_mut().filter(|verifier| verifier.base() == base) {
-                    if there > 0 {
-                        verifier.take(bytes.get(..there).unwrap_or_default(), false);
+                    if available_bytes > 0 {
+                        verifier.consume(bytes.get(..available_bytes).unwrap_or_default(), false);
                     }
-                    // The file is too short. The missing pages count as unreadable, and the pass continues.
-                    for _ in (there..asked).step_by(PAGE_BYTES) {
-                        verifier.take(&[0; PAGE_BYTES], true);
+                    // If the file is too short, the missing pages count as unreadable, and scrubbing continues.
+                    for _ in (available_bytes..requested_bytes).step_by(PAGE_BYTES) {
+                        verifier.consume(&[0; PAGE_BYTES], true);
                     }
                 }
-                if there < asked
+                if available_bytes < requested_bytes
                     && let Some(file) = core.files.get_mut(base)
                 {
-                    file.unfit = true;
+                    file.is_unrecyclable = true;
                 }
             }
             (ScrubPhase::Batches, Err(error)) if error.kind == IoErrorKind::Device => {
                 if let Some(file) = core.files.get_mut(base) {
-                    file.unfit = true;
+                    file.is_unrecyclable = true;
                 }
-                if self.by_page > 0 {
-                    self.by_page -= 1;
+                if self.single_pages_remaining > 0 {
+                    self.single_pages_remaining -= 1;
                     if let Some(verifier) = &mut self.verifier {
-                        verifier.take(&[0; PAGE_BYTES], true);
+                        verifier.consume(&[0; PAGE_BYTES], true);
                     }
                 } else {
-                    self.by_page = CHUNK_BYTES / PAGE_BYTES;
+                    self.single_pages_remaining = CHUNK_BYTES / PAGE_BYTES;
                 }
             }
             (ScrubPhase::Batches, Err(error)) => self.skip_segment(core, base, error),
-            (ScrubPhase::Records, result) => self.records_read(core, result.map_err(IoError::to_string)),
-            (ScrubPhase::Resting | ScrubPhase::Entries, _) => {}
+            (ScrubPhase::Records, result) => self.on_records_read(core, result.map_err(IoError::to_string)),
+            (ScrubPhase::Idle | ScrubPhase::Entries, _) => {}
         }
     }
 
-    /// Skips a segment that cannot be read for a reason other than damage.
+    /// Skips a segment that cannot be read for a reason other than corruption.
     fn skip_segment(&mut self, core: &WalCore, base: Lsn, error: &dyn core::fmt::Display) {
-        tracing::warn!(segment = base.0, %error, "scrubbing passes over a segment that it cannot read");
-        (self.verifier, self.link, self.at) = (None, None, base.plus(1));
+        tracing::warn!(segment = base.0, %error, "scrubber skipped a segment that it cannot read");
+        (self.verifier, self.prev_segment, self.position) = (None, None, base.plus(1));
         self.next_segment(core);
     }
 
-    fn header_read(&mut self, core: &WalCore, base: Lsn, result: Result<&[u8], &IoError>) {
-        let Some(known) = known_segment(core, base) else { return self.next_segment(core) };
+    fn on_header_read(&mut self, core: &WalCore, base: Lsn, result: Result<&[u8], &IoError>) {
+        let Some(expected) = expected_header(core, base) else { return self.next_segment(core) };
         let pages = match (self.header_pages.take(), result) {
             (None, Ok(bytes)) => {
                 let page = |at: usize| bytes.get(at * PAGE_BYTES..(at + 1) * PAGE_BYTES).unwrap_or_default();
@@ -362,143 +392,151 @@ impl Scrubber {
                 pages
             }
         };
-        let mut good = None;
-        let mut damaged = Vec::new();
+        let mut intact = None;
+        let mut corrupt = Vec::new();
         for (copy, page) in pages.into_iter().enumerate() {
             let header = page.and_then(|page| match SegmentHeader::decode(&page) {
-                Ok(header) if is_same(&header, &known) => Ok((header, page)),
+                Ok(header) if is_same_segment(&header, &expected) => Ok((header, page)),
                 Ok(_) => Err("another segment's".to_owned()),
                 Err(error) => Err(error.to_string()),
             });
             match header {
-                Ok(header) => good = Some(header),
-                Err(why) => damaged.push((copy, why)),
+                Ok(header) => intact = Some(header),
+                Err(reason) => corrupt.push((copy, reason)),
             }
         }
-        for (copy, why) in damaged {
+        for (copy, reason) in corrupt {
             self.stats.superseded += 1;
-            // An opening that begins after this segment does not need its header.
-            let what = format!("copy {} of the segment's header: {why}", copy + 1);
-            self.note_damage(core, base, base.plus(copy as u64 * PAGE), known.end(), &what);
-            if let Some((header, page)) = &good {
-                self.note_damaged_header(base, copy, *header, page.clone());
+            // Recovery does not need this header if it starts after this segment.
+            let description = format!("copy {} of the segment's header: {reason}", copy + 1);
+            self.record_corruption(core, base, base.plus(copy as u64 * PAGE), expected.end(), &description);
+            if let Some((header, page)) = &intact {
+                self.queue_header_repair(base, copy, *header, page.clone());
             }
         }
-        // An epoch's first batch follows the last proven batch of the previous epoch, wherever that lies.
-        let link = self.link.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, known.epoch));
+        // The first batch of a WAL epoch links to the previous epoch's last batch that is known durable, wherever that
+        // lies.
+        let link =
+            self.prev_segment.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, expected.epoch));
         let link = link.map(|(_, _, link)| link);
-        // The newest segment is verified up to where it was when the pass was begun. It has no successor, even if full.
-        let open = base == core.active.base();
-        let ends = if open { SegmentEnd::At(self.until) } else { SegmentEnd::Unknown };
-        self.verifier = Some(Verifier::new(known, ends, link));
-        self.by_page = 0;
-        self.phase = if open { ScrubPhase::Batches } else { ScrubPhase::Next };
+        // The active segment has no successor, even if it is full, so it is verified up to where it ended when the
+        // scrub pass began.
+        let is_active = base == core.active.base();
+        let segment_end = if is_active { SegmentEnd::At(self.pass_end) } else { SegmentEnd::Unknown };
+        self.verifier = Some(Verifier::new(expected, segment_end, link));
+        self.single_pages_remaining = 0;
+        self.phase = if is_active { ScrubPhase::Batches } else { ScrubPhase::NextHeader };
     }
 
     /// Derives the end of this segment's batches from the start of the next segment.
-    fn next_read(&mut self, core: &WalCore, next: Lsn, result: Result<&[u8], &IoError>) {
-        let own = core.files.get(self.at).map(|file| (file.epoch, file.end, file.written));
-        let known = known_segment(core, next);
-        let (Some((epoch, end, written)), Some(known)) = (own, known) else { return self.next_segment(core) };
+    fn on_next_header_read(&mut self, core: &WalCore, next: Lsn, result: Result<&[u8], &IoError>) {
+        let current = core.files.get(self.position).map(|file| (file.epoch, file.end, file.written_end));
+        let expected = expected_header(core, next);
+        let (Some((epoch, end, written)), Some(expected)) = (current, expected) else {
+            return self.next_segment(core);
+        };
         let bytes = result.unwrap_or_default();
-        let head = SegmentHeader::decode_either(bytes).ok().filter(|header| is_same(header, &known));
-        let first = bytes.get(2 * PAGE_BYTES..).and_then(|page| BatchHeader::decode(page).ok());
-        let first = first.filter(|batch| belongs(batch, &known, known.start()).is_ok());
-        // If the segments between the two were reclaimed, the next one says nothing about this one.
-        let ends = match (head, first) {
-            (Some(head), _) if head.epoch > epoch && head.prev_epoch_end <= end => {
-                SegmentEnd::At(head.prev_epoch_end)
+        let next_header =
+            SegmentHeader::decode_either(bytes).ok().filter(|header| is_same_segment(header, &expected));
+        let first_batch = bytes.get(2 * PAGE_BYTES..).and_then(|page| BatchHeader::decode(page).ok());
+        let first_batch =
+            first_batch.filter(|batch| check_placement(batch, &expected, expected.start()).is_ok());
+        // If the segments between the two were reclaimed, the next segment says nothing about this one.
+        let segment_end = match (next_header, first_batch) {
+            (Some(next_header), _) if next_header.epoch > epoch && next_header.prev_epoch_end <= end => {
+                SegmentEnd::At(next_header.prev_epoch_end)
             }
-            (_, Some(batch)) if known.epoch == epoch && next == end => SegmentEnd::Behind(batch.prev),
+            (_, Some(batch)) if expected.epoch == epoch && next == end => SegmentEnd::AfterBatch(batch.prev),
             _ if next > end => SegmentEnd::At(written),
             _ => SegmentEnd::Unknown,
         };
         if let Some(verifier) = &mut self.verifier {
-            verifier.ends(ends);
+            verifier.set_batches_end(segment_end);
         }
         self.phase = ScrubPhase::Batches;
     }
 
     fn read_batches(&mut self, core: &mut WalCore, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
-        let (base, durable) = (self.at, core.durable);
+        let (base, durable) = (self.position, core.durable);
         if core.files.get(base).is_none() {
             // The segment was reclaimed.
             self.next_segment(core);
             return None;
         }
-        let most = if self.by_page > 0 { PAGE_BYTES } else { CHUNK_BYTES };
+        let bytes_max = if self.single_pages_remaining > 0 { PAGE_BYTES } else { CHUNK_BYTES };
         let Some(verifier) = &mut self.verifier else {
             self.next_segment(core);
             return None;
         };
-        verifier.reach(durable);
-        let damage = verifier.found();
-        let (extent, over) = (verifier.extent(most), verifier.is_over());
-        self.take_damage(core, checkpoints, base, damage);
+        verifier.set_read_limit(durable);
+        let corruption = verifier.take_findings();
+        let (extent, is_finished) = (verifier.next_extent(bytes_max), verifier.is_finished());
+        self.handle_corruption(core, checkpoints, base, corruption);
         match extent {
-            Some((from, bytes)) => return Some(self.read(core, base, from, bytes)),
-            None if over => self.begin_entries(core, base),
-            // Its last batch is not durable yet.
-            None => self.next_at = core.clock.now.after(AGAIN),
+            Some((from, bytes)) => return Some(self.raw_read(core, base, from, bytes)),
+            None if is_finished => self.queue_live_entries(core, base),
+            // The segment's last batch is not durable yet.
+            None => self.next_at = core.clock.now.after(RETRY_DELAY),
         }
         None
     }
 
-    /// Records and logs a damaged place. An opening should avoid reading anything before `to`.
-    fn note_damage(&mut self, core: &WalCore, base: Lsn, lsn: Lsn, to: Lsn, what: &str) {
+    /// Records and logs corruption at `lsn`. Recovery should avoid reading anything before `to`.
+    fn record_corruption(&mut self, core: &WalCore, base: Lsn, lsn: Lsn, to: Lsn, description: &str) {
         let file = core.path_of(base).display().to_string();
-        self.stats.last = format!("{file}: byte {}: {what}", lsn.0 - base.0);
-        tracing::warn!(place = self.stats.last, "scrubbing found a damaged range");
-        self.behind = self.behind.max(to);
+        self.stats.last_corruption = format!("{file}: byte {}: {description}", lsn.0 - base.0);
+        tracing::warn!(place = self.stats.last_corruption, "scrubber found a corrupt range");
+        self.corruption_end = self.corruption_end.max(to);
     }
 
-    fn take_damage(
+    fn handle_corruption(
         &mut self,
         core: &WalCore,
         checkpoints: &mut Checkpoints,
         base: Lsn,
-        damage: Vec<ScrubDamage>,
+        corruption: Vec<ScrubCorruption>,
     ) {
-        for ScrubDamage { from, to, why, spans, footer_only, maybe } in damage {
-            if maybe {
-                // The range is a finding only if it has live entries.
-                self.damaged.push(DamagedRange { from, to, counted: true });
+        for ScrubCorruption { from, to, reason, spans, footer_only, is_suspect } in corruption {
+            if is_suspect {
+                // A suspect range counts as corruption only if it has live entries.
+                self.corrupt_ranges.push(CorruptRange { from, to, is_accounted_for: true });
                 continue;
             }
-            self.note_damage(core, base, from, to, &why);
+            self.record_corruption(core, base, from, to, &reason);
             if footer_only {
                 self.stats.superseded += 1;
                 continue;
             }
-            self.damaged.push(DamagedRange { from, to, counted: false });
-            checkpoints.drop_damaged(from, to, spans.as_deref());
+            self.corrupt_ranges.push(CorruptRange { from, to, is_accounted_for: false });
+            checkpoints.drop_corrupt(from, to, spans.as_deref());
             match spans {
                 Some(spans) => {
-                    let state = spans.iter().filter(|span| {
+                    let state_spans = spans.iter().filter(|span| {
                         matches!(
                             span.kind,
                             RecordKind::HardState | RecordKind::LowWater | RecordKind::SnapshotMark
                         )
                     });
-                    self.restate.extend(state.map(|span| span.partition));
+                    self.state_to_rewrite.extend(state_spans.map(|span| span.partition));
                 }
-                None => self.restate.extend(core.partitions.ids()),
+                None => self.state_to_rewrite.extend(core.partitions.ids()),
             }
         }
     }
 
-    /// Whether an opening would read a damaged place, or depend on a single checkpoint.
-    pub(crate) fn wants_checkpoint(&self, core: &WalCore, checkpoints: &Checkpoints) -> bool {
-        let paced = core.clock.now >= checkpoints.begun_at().after(CHECKPOINT_EVERY);
-        let behind = self.behind;
-        let rests_on_damage =
-            behind > Lsn(0) && checkpoints.replay_start() < behind && behind <= core.growing.lsn;
-        paced && (rests_on_damage || checkpoints.is_requested())
+    /// Whether a checkpoint is needed, because recovery would read a corrupt range or depend on a single checkpoint.
+    pub(crate) fn needs_checkpoint(&self, core: &WalCore, checkpoints: &Checkpoints) -> bool {
+        let has_interval_elapsed = core.clock.now >= checkpoints.started_at().after(CHECKPOINT_INTERVAL_MIN);
+        let corruption_end = self.corruption_end;
+        let replays_corruption = corruption_end > Lsn(0)
+            && checkpoints.replay_start() < corruption_end
+            && corruption_end <= core.growing.lsn;
+        has_interval_elapsed && (replays_corruption || checkpoints.is_requested())
     }
 }
 
 /// The segment's expected header, built from the segment table.
-fn known_segment(core: &WalCore, base: Lsn) -> Option<SegmentHeader> {
+fn expected_header(core: &WalCore, base: Lsn) -> Option<SegmentHeader> {
     let file = core.files.get(base)?;
     Some(SegmentHeader {
         base,
@@ -509,13 +547,13 @@ fn known_segment(core: &WalCore, base: Lsn) -> Option<SegmentHeader> {
     })
 }
 
-/// Whether a header identifies the same segment as `known`.
-fn is_same(header: &SegmentHeader, known: &SegmentHeader) -> bool {
-    header.store == known.store
-        && header.shard == known.shard
-        && header.node == known.node
-        && header.base == known.base
-        && header.bytes == known.bytes
-        && header.segment_seq == known.segment_seq
-        && header.epoch == known.epoch
+/// Whether `header` identifies the same segment as `expected`.
+fn is_same_segment(header: &SegmentHeader, expected: &SegmentHeader) -> bool {
+    header.incarnation == expected.incarnation
+        && header.shard == expected.shard
+        && header.node == expected.node
+        && header.base == expected.base
+        && header.bytes == expected.bytes
+        && header.segment_seq == expected.segment_seq
+        && header.epoch == expected.epoch
 }

@@ -1,18 +1,18 @@
-//! Verifying the batches of one segment from a stream of its bytes.
+//! Verifies the batches of one segment from a stream of its bytes.
 //!
-//! The verifier takes the segment's bytes in order, in pieces of whole pages, and reports the ranges that
-//! differ from what was written: a batch whose header, chain, records or footer are damaged, or a stretch in
-//! which no batch is found. It holds no more than the record that it is at, so a large batch needs no large
-//! buffer, and the work is bounded by the piece.
+//! The verifier consumes the segment's bytes in order, in chunks of whole pages, and reports the ranges that differ
+//! from what was written: a batch whose header, link to the previous batch, records or footer are corrupt, or a range
+//! in which no batch is found. It buffers only the current record, so a large batch needs no large buffer, and the work
+//! per call is bounded by the chunk.
 //!
-//! It does no I/O and does not know which entries are live; the index does. The caller says where the segment's batches
-//! end ([`SegmentEnd`]). If that is not known, the bytes after the last batch are reported like any other range, and the
-//! index finds no entry in them.
+//! It does no I/O and, unlike the index, does not know which entries are live. The caller specifies where the segment's
+//! batches end ([`SegmentEnd`]). If that is unknown, the bytes after the last batch are reported like any other range,
+//! and the index then finds no entry in them.
 
 use crate::batch::frozen::BatchLink;
 use crate::error::BatchDefect;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader, Span};
-use crate::scan::scanner::{belongs, footer_of};
+use crate::scan::scanner::{check_placement, footer_of};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Lsn, RecordHeader};
@@ -22,76 +22,78 @@ const PAGE: u64 = PAGE_BYTES as u64;
 /// The end of a segment's batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentEnd {
-    /// After the batch at this position, to which the next segment's first batch links.
-    Behind(Lsn),
-    /// At this position.
+    /// After the batch at this LSN, to which the next segment's first batch links.
+    AfterBatch(Lsn),
+    /// At this LSN.
     At(Lsn),
     /// The end is not known.
     Unknown,
 }
 
-/// A damaged range.
+/// A corrupt range of a segment.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct ScrubDamage {
+pub(crate) struct ScrubCorruption {
     pub(crate) from: Lsn,
     pub(crate) to: Lsn,
-    pub(crate) why: String,
-    /// The batch's contents, if its footer or the echo in the next batch gives them.
+    pub(crate) reason: String,
+    /// The batch's contents, if they are known from its footer or from the copy (the *echo*) in the next batch's
+    /// footer.
     pub(crate) spans: Option<Vec<Span>>,
-    /// Whether only the footer is damaged, and the records are intact.
+    /// Whether only the footer is corrupt, and the records are intact.
     pub(crate) footer_only: bool,
-    /// Whether the range may just be unused space after the segment's last batch, whose end is unknown.
-    pub(crate) maybe: bool,
+    /// Whether the range may just be unused space after the segment's last batch, because the end of the batches is
+    /// unknown.
+    pub(crate) is_suspect: bool,
 }
 
-/// The batch that the walk is in.
+/// The batch that is being verified.
 #[derive(Debug)]
 struct CurrentBatch {
     header: BatchHeader,
-    /// Offset of the next record.
-    at: usize,
-    left: u32,
+    /// The offset of the next record within the batch.
+    offset: usize,
+    remaining_records: u32,
     crc: u32,
-    why: Option<String>,
+    defect: Option<String>,
 }
 
 /// The state of a segment's verification.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     segment: SegmentHeader,
-    ends: SegmentEnd,
-    /// The position up to which the segment may be read.
-    reach: Lsn,
+    batches_end: SegmentEnd,
+    /// The LSN up to which the segment may be read.
+    read_limit: Lsn,
     /// The previous batch, if it is known.
-    link: Option<BatchLink>,
-    inside: Option<CurrentBatch>,
-    /// A range without a batch, kept open until the next batch says what it held.
-    gap: Option<ScrubDamage>,
-    /// The buffered bytes, their page-aligned start, and the walk's offset in them.
-    held: Vec<u8>,
-    held_from: Lsn,
+    prev_link: Option<BatchLink>,
+    current: Option<CurrentBatch>,
+    /// A range without a valid batch, which is extended until the next valid batch tells what it contained.
+    gap: Option<ScrubCorruption>,
+    /// The buffered bytes, the page-aligned LSN at which they start, and the verifier's offset in them.
+    buffer: Vec<u8>,
+    buffer_start: Lsn,
     pos: usize,
     /// Unreadable pages, which were replaced by zeros.
     unreadable: Vec<Lsn>,
-    found: Vec<ScrubDamage>,
+    findings: Vec<ScrubCorruption>,
 }
 
 impl Verifier {
-    /// A verifier of `segment`, whose first batch follows `link`, if that is known.
-    pub(crate) fn new(segment: SegmentHeader, ends: SegmentEnd, link: Option<BatchLink>) -> Verifier {
+    /// Creates a verifier for `segment`. `link` identifies the batch before the segment's first batch, if it is known.
+    pub(crate) fn new(segment: SegmentHeader, batches_end: SegmentEnd, link: Option<BatchLink>) -> Verifier {
         let start = segment.start();
         Verifier {
             segment,
-            ends,
-            reach: segment.end(),
-            link,
-            inside: None,
+            batches_end,
+            read_limit: segment.end(),
+            prev_link: link,
+            current: None,
             gap: None,
-            held: Vec::new(),
-            held_from: start,
+            buffer: Vec::new(),
+            buffer_start: start,
             pos: 0,
             unreadable: Vec::new(),
-            found: Vec::new(),
+            findings: Vec::new(),
         }
     }
 
@@ -107,168 +109,178 @@ impl Verifier {
         self.segment.end()
     }
 
-    /// Allows reading up to `reach`.
-    pub(crate) fn reach(&mut self, reach: Lsn) {
-        self.reach = reach.min(self.segment.end());
+    /// Allows reading up to `limit`.
+    pub(crate) fn set_read_limit(&mut self, limit: Lsn) {
+        self.read_limit = limit.min(self.segment.end());
     }
 
     /// Sets the end of the segment's batches.
-    pub(crate) fn ends(&mut self, ends: SegmentEnd) {
-        self.ends = ends;
+    pub(crate) fn set_batches_end(&mut self, end: SegmentEnd) {
+        self.batches_end = end;
     }
 
     /// The last batch seen.
     pub(crate) const fn link(&self) -> Option<BatchLink> {
-        self.link
+        self.prev_link
     }
 
     fn lsn(&self) -> Lsn {
-        self.held_from.plus(self.pos as u64)
+        self.buffer_start.plus(self.pos as u64)
     }
 
-    /// The next range to read, of at most `most` bytes. Returns `None` if there is nothing to read, now or at all.
-    pub(crate) fn extent(&self, most: usize) -> Option<(Lsn, usize)> {
-        if self.is_over() {
+    /// The next range to read, of at most `bytes_max`. Returns `None` if there is nothing to read, either yet or at
+    /// all.
+    pub(crate) fn next_extent(&self, bytes_max: usize) -> Option<(Lsn, usize)> {
+        if self.is_finished() {
             return None;
         }
-        let from = if self.pos >= self.held.len() {
-            Lsn(self.lsn().0 / PAGE * PAGE) // what lies before it is not looked at
+        let from = if self.pos >= self.buffer.len() {
+            Lsn(self.lsn().0 / PAGE * PAGE) // the bytes before this page are not checked
         } else {
-            self.held_from.plus(self.held.len() as u64)
+            self.buffer_start.plus(self.buffer.len() as u64)
         };
-        let bytes = self.reach.0.saturating_sub(from.0).min(most as u64) / PAGE * PAGE;
-        (bytes > 0).then_some((from, bytes as usize)) // at most `most`
+        let bytes = self.read_limit.0.saturating_sub(from.0).min(bytes_max as u64) / PAGE * PAGE;
+        (bytes > 0).then_some((from, bytes as usize)) // at most `bytes_max`
     }
 
-    /// Whether the walk has reached the end of the segment's batches.
-    pub(crate) fn is_over(&self) -> bool {
-        let at = self.lsn();
-        if self.inside.is_some() {
+    /// Whether the verifier has reached the end of the segment's batches.
+    pub(crate) fn is_finished(&self) -> bool {
+        let lsn = self.lsn();
+        if self.current.is_some() {
             return false;
         }
-        if at.0 + PAGE > self.segment.end().0 {
+        if lsn.0 + PAGE > self.segment.end().0 {
             return true;
         }
-        match self.ends {
-            SegmentEnd::At(end) => at >= end,
-            SegmentEnd::Behind(last) => match self.link {
+        match self.batches_end {
+            SegmentEnd::At(end) => lsn >= end,
+            SegmentEnd::AfterBatch(last) => match self.prev_link {
                 Some(link) if self.gap.is_none() => link.lsn == last,
                 // The WAL moved on without writing a batch to this segment.
-                _ => last < self.segment.start() && at == self.segment.start(),
+                _ => last < self.segment.start() && lsn == self.segment.start(),
             },
             SegmentEnd::Unknown => false,
         }
     }
 
-    /// Consumes the bytes of [`Self::extent`], or a prefix of them. If `unreadable`, they are substitute zeros.
-    pub(crate) fn take(&mut self, bytes: &[u8], unreadable: bool) {
-        let Some((from, _)) = self.extent(bytes.len()) else { return };
-        let done = (self.pos / PAGE_BYTES * PAGE_BYTES).min(self.held.len());
-        if self.pos >= self.held.len() {
-            self.held.clear();
+    /// Consumes the bytes of [`Self::next_extent`], or a prefix of them. If `unreadable` is set, the bytes are zeros
+    /// that stand in for an unreadable page.
+    pub(crate) fn consume(&mut self, bytes: &[u8], unreadable: bool) {
+        let Some((from, _)) = self.next_extent(bytes.len()) else { return };
+        let consumed = (self.pos / PAGE_BYTES * PAGE_BYTES).min(self.buffer.len());
+        if self.pos >= self.buffer.len() {
+            self.buffer.clear();
             self.pos = (self.lsn().0 - from.0) as usize; // below a page
-            self.held_from = from;
+            self.buffer_start = from;
         } else {
-            self.held.drain(..done);
-            self.pos -= done;
-            self.held_from = self.held_from.plus(done as u64);
+            self.buffer.drain(..consumed);
+            self.pos -= consumed;
+            self.buffer_start = self.buffer_start.plus(consumed as u64);
         }
-        let kept = self.inside.as_ref().map_or(self.lsn(), |inside| inside.header.lsn);
-        self.unreadable.retain(|page| page.plus(PAGE) > kept);
+        let retain_from = self.current.as_ref().map_or(self.lsn(), |current| current.header.lsn);
+        self.unreadable.retain(|page| page.plus(PAGE) > retain_from);
         if unreadable {
             self.unreadable.push(from);
         }
-        self.held.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
         while self.step() {}
     }
 
-    /// Takes the damage found since the last call. At the end of the walk this includes an open gap.
-    pub(crate) fn found(&mut self) -> Vec<ScrubDamage> {
-        if self.is_over()
+    /// Takes the corruption found since the last call. Once the verifier has finished, this includes a trailing gap.
+    pub(crate) fn take_findings(&mut self) -> Vec<ScrubCorruption> {
+        if self.is_finished()
             && let Some(gap) = self.gap.take()
         {
-            self.found.push(ScrubDamage { maybe: self.ends == SegmentEnd::Unknown, ..gap });
+            self.findings
+                .push(ScrubCorruption { is_suspect: self.batches_end == SegmentEnd::Unknown, ..gap });
         }
-        std::mem::take(&mut self.found)
+        std::mem::take(&mut self.findings)
     }
 
     /// Verifies one batch header, or the rest of a batch. Returns `false` if more bytes are needed, or at the end.
     fn step(&mut self) -> bool {
-        if self.is_over() {
+        if self.is_finished() {
             return false;
         }
-        match self.inside.take() {
-            Some(inside) => self.body(inside),
-            None => self.head(),
+        match self.current.take() {
+            Some(current) => self.verify_body(current),
+            None => self.verify_header(),
         }
     }
 
-    fn head(&mut self) -> bool {
+    fn verify_header(&mut self) -> bool {
         let lsn = self.lsn();
-        let Some(page) = self.held.get(self.pos..self.pos + PAGE_BYTES) else { return false };
-        let end = match self.ends {
+        let Some(page) = self.buffer.get(self.pos..self.pos + PAGE_BYTES) else { return false };
+        let end = match self.batches_end {
             SegmentEnd::At(end) => end,
             _ => self.segment.end(),
         };
-        let found = BatchHeader::decode(page).map_err(BatchDefect::Header);
-        let found = found.and_then(|header| belongs(&header, &self.segment, lsn).map(|()| header));
-        let found =
-            found.and_then(|header| if header.end() > end { Err(BatchDefect::Length) } else { Ok(header) });
-        let found = if self.unreadable.contains(&lsn) { Err(BatchDefect::Unreadable) } else { found };
-        match found {
+        let decoded = BatchHeader::decode(page).map_err(BatchDefect::Header);
+        let decoded =
+            decoded.and_then(|header| check_placement(&header, &self.segment, lsn).map(|()| header));
+        let decoded =
+            decoded.and_then(|header| if header.end() > end { Err(BatchDefect::Length) } else { Ok(header) });
+        let decoded = if self.unreadable.contains(&lsn) { Err(BatchDefect::Unreadable) } else { decoded };
+        match decoded {
             Ok(header) => {
-                let follows = self.link.is_none_or(|link| {
+                let follows = self.prev_link.is_none_or(|link| {
                     header.prev == link.lsn
                         && header.prev_crc == link.crc
                         && header.batch_seq == link.seq.wrapping_add(1)
                 });
-                let why = (!follows).then(|| "it does not follow the batch before it".to_owned());
-                let left = header.record_count;
-                self.inside = Some(CurrentBatch { header, at: BATCH_HEADER_BYTES, left, crc: 0, why });
+                let reason = (!follows).then(|| "it does not follow the batch before it".to_owned());
+                let remaining_records = header.record_count;
+                self.current = Some(CurrentBatch {
+                    header,
+                    offset: BATCH_HEADER_BYTES,
+                    remaining_records,
+                    crc: 0,
+                    defect: reason,
+                });
                 self.pos += BATCH_HEADER_BYTES;
             }
-            Err(why) => {
+            Err(reason) => {
                 let to = lsn.plus(PAGE);
                 match &mut self.gap {
                     Some(gap) => gap.to = to,
                     None => {
-                        let why = why.to_string();
-                        self.gap = Some(ScrubDamage {
+                        let reason = reason.to_string();
+                        self.gap = Some(ScrubCorruption {
                             from: lsn,
                             to,
-                            why,
+                            reason,
                             spans: None,
                             footer_only: false,
-                            maybe: false,
+                            is_suspect: false,
                         });
                     }
                 }
                 // After a gap, the next batch's link cannot be checked.
-                self.link = None;
+                self.prev_link = None;
                 self.pos += PAGE_BYTES;
             }
         }
         true
     }
 
-    /// Continues within a batch. Returns `false` if more bytes are needed.
-    fn body(&mut self, mut inside: CurrentBatch) -> bool {
-        let header = inside.header;
+    /// Continues with the records and footer of the current batch. Returns `false` if more bytes are needed.
+    fn verify_body(&mut self, mut current: CurrentBatch) -> bool {
+        let header = current.header;
         let (footer, total) = (header.footer_offset as usize, header.total_len as usize);
-        while inside.left > 0 {
-            let room = footer.saturating_sub(inside.at);
-            let rest = self.held.get(self.pos..).unwrap_or_default();
-            let rest = rest.get(..room.min(rest.len())).unwrap_or_default();
-            if rest.len() < room.min(2 * HEADER_BYTES) {
-                self.inside = Some(inside);
+        while current.remaining_records > 0 {
+            let bytes_to_footer = footer.saturating_sub(current.offset);
+            let rest = self.buffer.get(self.pos..).unwrap_or_default();
+            let rest = rest.get(..bytes_to_footer.min(rest.len())).unwrap_or_default();
+            if rest.len() < bytes_to_footer.min(2 * HEADER_BYTES) {
+                self.current = Some(current);
                 return false;
             }
             let record = match RecordHeader::decode(rest) {
-                Ok(record) if record.record_bytes() > room => {
+                Ok(record) if record.record_bytes() > bytes_to_footer => {
                     Err("its records overrun its footer".to_owned())
                 }
                 Ok(record) if record.record_bytes() > rest.len() => {
-                    self.inside = Some(inside);
+                    self.current = Some(current);
                     return false;
                 }
                 Ok(_) => {
@@ -278,48 +290,57 @@ impl Verifier {
             };
             match record {
                 Ok(record) => {
-                    let head = rest.get(..HEADER_BYTES).unwrap_or_default();
-                    inside.crc = crc32c::crc32c_append(inside.crc, head);
-                    inside.at += record.record_bytes();
-                    inside.left -= 1;
+                    let header_bytes = rest.get(..HEADER_BYTES).unwrap_or_default();
+                    current.crc = crc32c::crc32c_append(current.crc, header_bytes);
+                    current.offset += record.record_bytes();
+                    current.remaining_records -= 1;
                     self.pos += record.record_bytes();
                 }
                 Err(error) => {
-                    inside.why.get_or_insert(format!("record at byte {} of the batch: {error}", inside.at));
-                    inside.left = 0;
-                    inside.crc = header.records_crc;
+                    current
+                        .defect
+                        .get_or_insert(format!("record at byte {} of the batch: {error}", current.offset));
+                    current.remaining_records = 0;
+                    current.crc = header.records_crc;
                 }
             }
         }
         // Skip to the footer. The bytes in between are not checked.
-        self.pos += footer.saturating_sub(inside.at);
-        inside.at = footer;
-        let Some(bytes) = self.held.get(self.pos..self.pos + (total - footer)) else {
-            self.inside = Some(inside);
+        self.pos += footer.saturating_sub(current.offset);
+        current.offset = footer;
+        let Some(bytes) = self.buffer.get(self.pos..self.pos + (total - footer)) else {
+            self.current = Some(current);
             return false;
         };
         let footer = footer_of(bytes, &header);
-        if inside.crc != header.records_crc {
-            inside.why.get_or_insert("the records are not those of the header".to_owned());
+        if current.crc != header.records_crc {
+            current.defect.get_or_insert("the records are not those of the header".to_owned());
         }
         let end = header.end();
         if self.unreadable.iter().any(|page| *page >= header.lsn && *page < end) {
-            inside.why.get_or_insert(BatchDefect::Unreadable.to_string());
+            current.defect.get_or_insert(BatchDefect::Unreadable.to_string());
         }
         if let Some(mut gap) = self.gap.take() {
             let echo = footer
                 .as_ref()
                 .filter(|f| header.prev == gap.from && f.echo_batch_seq.wrapping_add(1) == header.batch_seq);
             gap.spans = echo.map(|f| f.echo.clone());
-            self.found.push(gap);
+            self.findings.push(gap);
         }
-        let footer_only = inside.why.is_none();
-        let why = inside.why.or_else(|| footer.is_none().then(|| "its footer is bad".to_owned()));
-        if let Some(why) = why {
-            let spans = footer.map(|f| f.own);
-            self.found.push(ScrubDamage { from: header.lsn, to: end, why, spans, footer_only, maybe: false });
+        let footer_only = current.defect.is_none();
+        let reason = current.defect.or_else(|| footer.is_none().then(|| "its footer is bad".to_owned()));
+        if let Some(reason) = reason {
+            let spans = footer.map(|f| f.current);
+            self.findings.push(ScrubCorruption {
+                from: header.lsn,
+                to: end,
+                reason,
+                spans,
+                footer_only,
+                is_suspect: false,
+            });
         }
-        self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
+        self.prev_link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
         self.pos += total - header.footer_offset as usize;
         true
     }

@@ -1,73 +1,83 @@
-//! A model of a WAL: the steps that it was given, and the resulting state.
+//! A reference model of a WAL: the operations that were appended, and the resulting state.
 
 use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, Position};
 
-/// One partition as the model has it.
+/// The state of one partition in the model.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Part {
+pub struct PartitionState {
+    /// The generation and payload of each entry, from index 1 on.
     pub entries: Vec<(u64, Vec<u8>)>,
+    /// The generation and the vote, which is 0 if there is none.
     pub hard_state: (u64, u64),
-    /// First index kept. 0 means that everything is kept.
-    pub low: u64,
-    /// The base after which the log begins, if any.
-    pub base: Vec<u8>,
+    /// The first retained index. 0 means that everything is retained.
+    pub low_water: u64,
+    /// The payload of the snapshot point after which the log begins, or empty if there is none.
+    pub snapshot_point: Vec<u8>,
     /// Index and generation of the entry that added the replica, or zeros for an initial member.
-    pub added: (u64, u64),
+    pub added_at: (u64, u64),
 }
 
-impl Part {
+impl PartitionState {
     /// Encodes the state that a shard would save in a checkpoint.
-    pub fn save(&self, mark: u64, out: &mut Vec<u8>) {
-        let (hard_state, added, count) = (self.hard_state, self.added, self.entries.len() as u64);
-        for number in [hard_state.0, hard_state.1, added.0, added.1, self.low, mark, count] {
+    pub fn save(&self, high_water: u64, out: &mut Vec<u8>) {
+        let (hard_state, added_at, count) = (self.hard_state, self.added_at, self.entries.len() as u64);
+        for number in [hard_state.0, hard_state.1, added_at.0, added_at.1, self.low_water, high_water, count]
+        {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        for (at, (generation, payload)) in self.entries.iter().enumerate() {
-            let payload = if (at as u64) + 1 < self.low { &[] } else { payload.as_slice() };
+        for (i, (generation, payload)) in self.entries.iter().enumerate() {
+            let payload = if (i as u64) + 1 < self.low_water { &[] } else { payload.as_slice() };
             out.extend_from_slice(&generation.to_le_bytes());
             out.extend_from_slice(&(payload.len() as u64).to_le_bytes());
             out.extend_from_slice(payload);
         }
-        out.extend_from_slice(&self.base);
+        out.extend_from_slice(&self.snapshot_point);
     }
     /// A copy without the payloads below the low-water mark.
-    pub fn kept(&self) -> Part {
-        let mut kept = self.clone();
-        for entry in kept.entries.iter_mut().take(self.low.saturating_sub(1) as usize) {
+    pub fn retained(&self) -> PartitionState {
+        let mut retained = self.clone();
+        for entry in retained.entries.iter_mut().take(self.low_water.saturating_sub(1) as usize) {
             entry.1.clear();
         }
-        kept
+        retained
     }
-    pub fn load(mut bytes: &[u8]) -> (Part, u64) {
-        let number = |bytes: &mut &[u8]| {
-            let (head, rest) = bytes.split_first_chunk().expect("saved whole");
+    pub fn load(mut bytes: &[u8]) -> (PartitionState, u64) {
+        let read_u64 = |bytes: &mut &[u8]| {
+            let (head, rest) = bytes.split_first_chunk().expect("the saved state is complete");
             *bytes = rest;
             u64::from_le_bytes(*head)
         };
-        let hard_state = (number(&mut bytes), number(&mut bytes));
-        let added = (number(&mut bytes), number(&mut bytes));
-        let (low, mark, count) = (number(&mut bytes), number(&mut bytes), number(&mut bytes));
-        let mut part = Part { hard_state, added, low, ..Part::default() };
+        let hard_state = (read_u64(&mut bytes), read_u64(&mut bytes));
+        let added_at = (read_u64(&mut bytes), read_u64(&mut bytes));
+        let (low_water, high_water, count) =
+            (read_u64(&mut bytes), read_u64(&mut bytes), read_u64(&mut bytes));
+        let mut state = PartitionState { hard_state, added_at, low_water, ..PartitionState::default() };
         for _ in 0..count {
-            let (generation, len) = (number(&mut bytes), number(&mut bytes));
+            let (generation, len) = (read_u64(&mut bytes), read_u64(&mut bytes));
             let (payload, rest) = bytes.split_at(len as usize);
-            part.entries.push((generation, payload.to_vec()));
+            state.entries.push((generation, payload.to_vec()));
             bytes = rest;
         }
-        part.base = bytes.to_vec();
-        (part, mark)
+        state.snapshot_point = bytes.to_vec();
+        (state, high_water)
     }
-    /// Replaces the replica by a new one. Only the hard state stays.
-    pub fn join(&mut self, added: (u64, u64)) {
-        *self = Part { hard_state: self.hard_state, added, ..Part::default() };
+    /// Replaces the replica with a new one, which retains only the hard state.
+    pub fn join(&mut self, added_at: (u64, u64)) {
+        *self = PartitionState { hard_state: self.hard_state, added_at, ..PartitionState::default() };
     }
-    /// Begins the log after an entry.
-    pub fn begin(&mut self, index: u64, generation: u64, keeps: bool, base: &[u8]) {
-        if !keeps {
+    /// Restarts the log after a snapshot point. Existing entries are discarded unless `keeps_entries` is set.
+    pub fn set_snapshot_point(
+        &mut self,
+        index: u64,
+        generation: u64,
+        keeps_entries: bool,
+        snapshot_point: &[u8],
+    ) {
+        if !keeps_entries {
             self.entries = vec![(generation, Vec::new()); index as usize];
         }
-        (self.low, self.base) = (index + 1, base.to_vec());
+        (self.low_water, self.snapshot_point) = (index + 1, snapshot_point.to_vec());
     }
     pub fn last(&self) -> Position {
         let index = self.entries.len() as u64;
@@ -79,11 +89,11 @@ impl Part {
     }
 }
 
-pub type State = BTreeMap<u64, Part>;
+pub type State = BTreeMap<u64, PartitionState>;
 
-/// A step that the WAL was given.
+/// An operation that was appended to the WAL.
 #[derive(Clone, Debug)]
-pub enum Act {
+pub enum ModelOp {
     Entry {
         partition: u64,
         generation: u64,
@@ -102,60 +112,66 @@ pub enum Act {
         partition: u64,
         first: u64,
     },
-    /// The start of a replica that an entry added.
+    /// The start of a new replica, which the entry at `added_at` added to the partition.
     Joined {
         partition: u64,
-        added: (u64, u64),
+        added_at: (u64, u64),
     },
-    /// The log begins after an entry, which it has if `keeps`.
-    Base {
+    /// A snapshot point: the log now begins after this entry, which the log contains if `keeps_entries` is set.
+    SnapshotPoint {
         partition: u64,
         index: u64,
         generation: u64,
-        keeps: bool,
-        base: Vec<u8>,
+        keeps_entries: bool,
+        payload: Vec<u8>,
     },
-    /// Lost entries were written again.
-    Moved,
+    /// Lost entries were repaired by appending them again.
+    Repaired,
     Forget {
         partition: u64,
     },
     CatalogMark(Position),
 }
 
-pub fn apply(state: &mut State, act: &Act) {
-    match act {
-        Act::Entry { partition, generation, payload } => {
+pub fn apply(state: &mut State, op: &ModelOp) {
+    match op {
+        ModelOp::Entry { partition, generation, payload } => {
             state.entry(*partition).or_default().entries.push((*generation, payload.clone()));
         }
-        Act::HardState { partition, generation, vote } => {
+        ModelOp::HardState { partition, generation, vote } => {
             state.entry(*partition).or_default().hard_state = (*generation, *vote);
         }
-        Act::Truncate { partition, keep } => {
+        ModelOp::Truncate { partition, keep } => {
             state.entry(*partition).or_default().entries.truncate(*keep as usize);
         }
-        Act::Moved | Act::CatalogMark(_) => {}
-        Act::Forget { partition } => _ = state.remove(partition),
-        Act::Joined { partition, added } => state.entry(*partition).or_default().join(*added),
-        Act::Base { partition, index, generation, keeps, base } => {
-            state.entry(*partition).or_default().begin(*index, *generation, *keeps, base);
+        ModelOp::Repaired | ModelOp::CatalogMark(_) => {}
+        ModelOp::Forget { partition } => _ = state.remove(partition),
+        ModelOp::Joined { partition, added_at } => state.entry(*partition).or_default().join(*added_at),
+        ModelOp::SnapshotPoint { partition, index, generation, keeps_entries, payload } => {
+            state.entry(*partition).or_default().set_snapshot_point(
+                *index,
+                *generation,
+                *keeps_entries,
+                payload,
+            );
         }
-        Act::LowWater { partition, first } => state.entry(*partition).or_default().low = *first,
+        ModelOp::LowWater { partition, first } => state.entry(*partition).or_default().low_water = *first,
     }
 }
 
 /// A copy of the state without the payloads below the low-water marks.
-pub fn kept(state: &State) -> State {
-    state.iter().map(|(id, part)| (*id, part.kept())).collect()
+pub fn retained(state: &State) -> State {
+    state.iter().map(|(id, partition)| (*id, partition.retained())).collect()
 }
 
-/// A short description of a state.
-pub fn brief(state: &State) -> BTreeMap<u64, String> {
+/// A short description of a state, for failure messages.
+pub fn describe(state: &State) -> BTreeMap<u64, String> {
     state
         .iter()
-        .map(|(p, part)| {
-            let runs: Vec<_> = part.entries.iter().map(|e| format!("{}:{}", e.0, e.1.len())).collect();
-            (*p, format!("promise {:?} entries {}", part.hard_state, runs.join(" ")))
+        .map(|(id, partition)| {
+            let entries: Vec<_> =
+                partition.entries.iter().map(|e| format!("{}:{}", e.0, e.1.len())).collect();
+            (*id, format!("hard state {:?} entries {}", partition.hard_state, entries.join(" ")))
         })
         .collect()
 }

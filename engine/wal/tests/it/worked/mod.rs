@@ -1,9 +1,9 @@
 //! The worked examples of `docs/formats`: their bytes, and helpers that read them independently of the code under test.
 
-#![allow(dead_code, unreachable_pub)] // each test file uses its part
+#![allow(dead_code, unreachable_pub)] // each test file uses only some of the helpers
 
-/// The bytes of a document's `nth` example, from 0: lines of offset and bytes, zeros
-/// left out, the length last.
+/// The bytes of a document's `nth` example, counted from 0. An example is a hex dump in which each line has an offset
+/// and bytes, all-zero lines are omitted, and the last line gives the length.
 pub fn example(document: &str, nth: usize) -> Vec<u8> {
     let block = document.split("```hex\n").nth(nth + 1).expect("an example").split("```").next().unwrap();
     let mut bytes = Vec::new();
@@ -28,11 +28,11 @@ fn dump(bytes: &[u8]) -> String {
     out + &format!("{:04x}\n", bytes.len())
 }
 
-pub fn pinned(document: &str, nth: usize, encoded: &[u8]) {
+pub fn assert_matches_example(document: &str, nth: usize, encoded: &[u8]) {
     assert!(example(document, nth) == encoded, "the encoder now gives:\n{}", dump(encoded));
 }
 
-/// CRC32C, bit by bit.
+/// A bitwise implementation of CRC32C.
 pub fn crc(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0u32, |crc, byte| {
         (0..8).fold(
@@ -42,7 +42,7 @@ pub fn crc(bytes: &[u8]) -> u32 {
     })
 }
 
-/// A little-endian number.
-pub fn number(bytes: &[u8], at: usize, len: usize) -> u64 {
-    bytes[at..at + len].iter().rev().fold(0, |n, b| n << 8 | u64::from(*b))
+/// Reads a little-endian integer of `len` bytes at `offset`.
+pub fn read_le(bytes: &[u8], offset: usize, len: usize) -> u64 {
+    bytes[offset..offset + len].iter().rev().fold(0, |n, b| n << 8 | u64::from(*b))
 }

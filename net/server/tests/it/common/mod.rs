@@ -1,22 +1,23 @@
-//! A simulated cluster: nodes with the real transport and a stub shard, and clients with the real core.
+//! A simulated cluster whose nodes run the real transport on top of a stub shard, and whose clients run the real client
+//! core.
 //!
-//! Prefer `TestCluster`. The stub is for tests that look at the events which a shard consumes, or that need hellos and
-//! answers which a healthy node does not give on demand.
+//! Prefer `TestCluster`. The stub is for tests that inspect the transport events that a shard consumes, or that need
+//! hellos and responses which a healthy node does not produce on demand.
 
+pub(crate) mod raw_endpoint;
 pub(crate) mod requests;
-pub(crate) mod strangers;
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
-use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{
-    BusyReason, Level, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
+    BusyReason, ConsistencyLevel, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
 };
 use tidelog::internal::transport::{ClientRef, NotFound, PeerBody, PeerMessage, Transport, TransportEvent};
-use tidelog_consensus::{Append, FreeMessage, Message};
+use tidelog::internal::wal_epochs::PeerEpochs;
+use tidelog_consensus::{Append, ImmediateMessage, Message};
 use tidelog_io::{ConnId, Io, IoTag, Op, Output, Wait};
 use tidelog_net::client::ClientOptions;
 use tidelog_net::client::wire::{ClientRequest, FinishedRequest};
@@ -25,130 +26,140 @@ use tidelog_protocol::Start;
 use tidelog_sim::{SimEvent, SimIo, World};
 use tidelog_testing::internal::{BareClient, poll_transport};
 use tidelog_types::{
-    At, ClusterId, Generation, Incarnation, Index, NodeId, Offset, Offsets, PartitionId, Position, SessionId,
-    SessionRef, filled,
+    ClusterId, Generation, Incarnation, Index, NodeId, Offset, OffsetAndEpoch, Offsets, PartitionId,
+    Position, SessionId, SessionRef, filled,
 };
 
+/// One second in nanoseconds, the simulator's unit of time.
 pub(crate) const SECOND: u64 = 1_000_000_000;
 pub(crate) const MS: u64 = 1_000_000;
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(50);
 pub(crate) const PORT: u16 = 7101;
 
-/// How a node's stand-in for a shard answers appends.
+/// How a node's stub shard responds to appends.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Mood {
-    /// Answers as the leader.
-    Leads,
-    /// Redirects to another node, or to none.
-    Follows(Option<u64>),
-    /// Never answers.
-    Silent,
-    /// Refuses every n-th request as busy.
+pub(crate) enum StubMode {
+    /// Appends the record and responds as the leader.
+    Leader,
+    /// Responds with `NotLeader`, with this node as the leader hint, if any.
+    Follower(Option<u64>),
+    /// Never responds.
+    Unresponsive,
+    /// Acts as the leader, but rejects every n-th request as busy.
     BusyEvery(u64),
-    /// Answers that the outcome is unknown.
-    Unknown,
-    /// Refuses with this error.
-    Refuses(RequestError),
+    /// Appends the record, but responds that the outcome is unknown.
+    UnknownOutcome,
+    /// Rejects every append with this error.
+    Rejects(RequestError),
 }
 
+/// A node's transport, together with a stub shard that records the transport's events.
 pub(crate) struct Node {
     pub(crate) io: SimIo,
     pub(crate) net: NetTransport,
     /// The node's own hello.
-    pub(crate) own: Hello,
-    pub(crate) mood: Mood,
-    pub(crate) up: Vec<u64>,
-    pub(crate) ups: usize,
-    pub(crate) downs: usize,
+    pub(crate) local_hello: Hello,
+    pub(crate) mode: StubMode,
+    /// The peers whose channels are currently up.
+    pub(crate) connected_peers: Vec<u64>,
+    pub(crate) up_count: usize,
+    pub(crate) down_count: usize,
     pub(crate) hellos: Vec<Hello>,
-    pub(crate) sought: Vec<(u64, Result<Option<Incarnation>, NotFound>)>,
+    /// The results of this node's probes: the ID of the probed node, and its data directory if it is waiting to be
+    /// admitted.
+    pub(crate) probe_results: Vec<(u64, Result<Option<Incarnation>, NotFound>)>,
     /// Whether the node was already bootstrapped at its start.
     bootstrapped: bool,
-    pub(crate) heard: Vec<(u64, PeerMessage)>,
+    /// The received peer messages, with their senders.
+    pub(crate) received: Vec<(u64, PeerMessage)>,
     /// The appended payloads in order, with their sessions.
     pub(crate) log: Vec<(Option<SessionRef>, Bytes)>,
-    pub(crate) asked: u64,
-    /// The number of runs that have arrived.
-    pub(crate) runs: u64,
-    pub(crate) unanswered: Vec<ClientRef>,
+    pub(crate) request_count: u64,
+    /// The number of coalesced append requests that have arrived.
+    pub(crate) coalesced_request_count: u64,
+    pub(crate) pending_requests: Vec<ClientRef>,
     /// Whether reads hang, as on a stalled disk.
     pub(crate) reads_hang: bool,
-    /// The node's answer to requests for routes.
+    /// The node's response to routes requests.
     pub(crate) routes: Option<tidelog_protocol::Routes>,
-    pub(crate) gone: usize,
-    /// The reasons of the refusals that the transport has reported.
-    pub(crate) refusals: Vec<String>,
-    /// The peers' WAL openings that the transport asked to persist.
-    pub(crate) remembered: PeerOpenings,
-    /// Peers whose processes the node has seen end.
-    pub(crate) ended: Vec<u64>,
-    /// Updates for the address book, which this stub does not keep.
-    pub(crate) learned: Vec<tidelog::internal::transport::AddressUpdate>,
-    /// Refusals that would exclude the node's data directory.
-    pub(crate) verdicts: Vec<tidelog::internal::transport::ExpulsionReason>,
+    /// The number of client connections that have closed.
+    pub(crate) client_disconnects: usize,
+    /// The reasons for the rejections that the transport has reported.
+    pub(crate) rejections: Vec<String>,
+    /// The peers' WAL epochs that the transport last asked to persist.
+    pub(crate) persisted_epochs: PeerEpochs,
+    /// The peers whose processes this node has seen exit.
+    pub(crate) exited_peers: Vec<u64>,
+    /// Updates for the address book. The stub has no address book, so it only records them.
+    pub(crate) address_updates: Vec<tidelog::internal::transport::AddressUpdate>,
+    /// The reasons from rejections that would exclude the node's data directory from the cluster.
+    pub(crate) exclusion_reasons: Vec<tidelog::internal::transport::ReportedExclusion>,
 }
 
-/// A further process that claims to be a node. It has turns only within [`Self::run`].
-pub(crate) struct Double {
+/// An extra process that claims to be one of the nodes. It makes progress only within [`Self::run`].
+pub(crate) struct Impostor {
     io: SimIo,
     net: NetTransport,
 }
 
-impl Double {
-    /// Starts it on a machine of its own. Its configuration lists `peers` at their usual addresses.
-    pub(crate) fn start(cluster: &Cluster, machine: u64, peers: &[u64], hello: Hello) -> Double {
+impl Impostor {
+    /// Starts the impostor on its own simulated machine. Its configuration lists `peers` at their usual addresses.
+    pub(crate) fn start(cluster: &Cluster, machine: u64, peers: &[u64], hello: Hello) -> Impostor {
         let mut nodes = BTreeMap::from_iter(peers.iter().map(|peer| (NodeId(*peer), cluster.address(*peer))));
         nodes.entry(hello.node).or_insert(cluster.address(machine));
         let mut options = NetOptions::new(hello.node, Vec::from_iter(nodes), HEARTBEAT);
         options.listen = cluster.address(machine).into();
-        let (mut io, mut net) = (cluster.world.node(machine), NetTransport::new(options));
+        let (mut io, mut net) = (cluster.world.boot(machine), NetTransport::new(options));
         net.start(&mut io, hello).unwrap();
-        Double { io, net }
+        Impostor { io, net }
     }
 
-    /// Runs it beside the cluster. Returns the refusals with their senders, and all other events.
+    /// Runs the impostor and the cluster for `ms` milliseconds. Returns the rejections with their senders, and all
+    /// other events.
     pub(crate) fn run(
         &mut self,
         cluster: &mut Cluster,
         ms: u64,
     ) -> (Vec<(u64, String)>, Vec<TransportEvent>) {
-        let (mut refusals, mut others) = (Vec::new(), Vec::new());
+        let (mut rejections, mut other_events) = (Vec::new(), Vec::new());
         for _ in 0..ms {
             for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
                 match event {
-                    TransportEvent::Refused { node, reason, .. } => refusals.push((node.0, reason)),
-                    other => others.push(other),
+                    TransportEvent::Rejected { node, reason, .. } => rejections.push((node.0, reason)),
+                    other => other_events.push(other),
                 }
             }
             self.net.flush(&mut self.io);
             cluster.run(MS);
         }
-        (refusals, others)
+        (rejections, other_events)
     }
 }
 
 /// An endpoint that sends and receives raw bytes, over any number of connections.
-pub(crate) struct Stranger {
+pub(crate) struct RawEndpoint {
     pub(crate) io: SimIo,
-    /// Connections by the order in which they were dialled: what they received, and whether they have ended.
+    /// The connections, numbered in the order in which they were dialled. Each has its ID, the bytes received, and
+    /// whether it is closed.
     pub(crate) conns: BTreeMap<u64, (ConnId, Vec<u8>, bool)>,
-    /// Whether the stranger reads from its connections.
-    pub(crate) reads: bool,
-    dialled: u64,
+    /// Whether the endpoint reads from its connections.
+    pub(crate) is_reading: bool,
+    last_conn_number: u64,
 }
 
-impl Stranger {
-    /// Creates a stranger without connections on the machine `id`.
-    pub(crate) fn on(world: &World, id: u64) -> Stranger {
-        Stranger { io: world.node(id), conns: BTreeMap::new(), reads: true, dialled: 0 }
+impl RawEndpoint {
+    /// Creates an endpoint without connections on the simulated machine `id`.
+    pub(crate) fn new(world: &World, id: u64) -> RawEndpoint {
+        RawEndpoint { io: world.boot(id), conns: BTreeMap::new(), is_reading: true, last_conn_number: 0 }
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            let (what, n) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
-            match (what, completion.result) {
+            // The high half of a tag is the operation: 0 listen, 1 connect or accept, 2 receive, 3 send, 4 close.
+            let (op, n) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
+            match (op, completion.result) {
                 (0, Ok(Output::Listening { listener, .. })) => {
                     self.io.submit(IoTag::net(1 << 32 | n), Op::Accept { listener });
                 }
@@ -168,33 +179,33 @@ impl Stranger {
     }
 
     pub(crate) fn dial(&mut self, address: SocketAddr) -> u64 {
-        self.dialled += 1;
-        self.io.submit(IoTag::net(1 << 32 | self.dialled), Op::Connect { address: address.into() });
-        self.dialled
+        self.last_conn_number += 1;
+        self.io.submit(IoTag::net(1 << 32 | self.last_conn_number), Op::Connect { address: address.into() });
+        self.last_conn_number
     }
 
     /// Accepts one connection at this address.
     pub(crate) fn listen(&mut self, address: SocketAddr) -> u64 {
-        self.dialled += 1;
-        self.io.submit(IoTag::net(self.dialled), Op::Listen { address: address.into() });
-        self.dialled
+        self.last_conn_number += 1;
+        self.io.submit(IoTag::net(self.last_conn_number), Op::Listen { address: address.into() });
+        self.last_conn_number
     }
 
-    /// Ends a connection.
-    pub(crate) fn hang_up(&mut self, n: u64) {
+    /// Closes connection `n`.
+    pub(crate) fn close(&mut self, n: u64) {
         let conn = self.conns[&n].0;
         self.io.submit(IoTag::net(4 << 32 | n), Op::Close { conn });
     }
 
     fn receive(&mut self, n: u64) {
-        if self.reads {
+        if self.is_reading {
             let (conn, buffer) = (self.conns[&n].0, tidelog_io::RecvBuffer::new(4096));
             self.io.submit(IoTag::net(2 << 32 | n), Op::Recv { conn, buffer });
         }
     }
 
-    /// Sends bytes. The caller must keep to one send at a time.
-    pub(crate) fn say(&mut self, n: u64, bytes: &[u8]) {
+    /// Sends bytes on connection `n`. The caller must not have more than one send in flight.
+    pub(crate) fn send(&mut self, n: u64, bytes: &[u8]) {
         let conn = self.conns[&n].0;
         self.io.submit(
             IoTag::net(3 << 32 | n),
@@ -207,21 +218,21 @@ pub(crate) struct Cluster {
     pub(crate) world: World,
     pub(crate) nodes: BTreeMap<u64, Node>,
     pub(crate) clients: BTreeMap<u64, BareClient>,
-    pub(crate) strangers: BTreeMap<u64, Stranger>,
+    pub(crate) raw_endpoints: BTreeMap<u64, RawEndpoint>,
     pub(crate) limits: Limits,
     pub(crate) channel_timeout: Duration,
-    processes: u64,
+    last_process_nonce: u64,
 }
 
-/// The two halves of this id differ, so that the cluster's tag differs from the id.
+/// The two halves of this ID differ, so that the cluster's tag differs from its ID.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed_0000_0000_004d);
 
-/// The name of a node's data directory.
+/// Returns the incarnation that identifies a node's data directory.
 pub(crate) const fn directory(node: u64) -> Incarnation {
     Incarnation(0xd1ec_7031_0000_0000 + node)
 }
 
-pub(crate) fn bootstrapped(nodes: &[u64]) -> BootstrapRecord {
+pub(crate) fn bootstrap_record(nodes: &[u64]) -> BootstrapRecord {
     let members = nodes.iter().map(|n| Member { node: NodeId(*n), incarnation: directory(*n) }).collect();
     BootstrapRecord { cluster: CLUSTER, members }
 }
@@ -236,21 +247,21 @@ pub(crate) fn hello(node: u64) -> Hello {
         payload_bytes_max: 2 << 20,
         feature_level: 1,
         heartbeat_ms: 50,
-        bootstrapped: Some(bootstrapped(&[1, 2, 3])),
+        bootstrapped: Some(bootstrap_record(&[1, 2, 3])),
         ..Hello::default()
     }
 }
 
-pub(crate) fn unbootstrapped(node: u64) -> Hello {
+pub(crate) fn unbootstrapped_hello(node: u64) -> Hello {
     Hello { bootstrapped: None, ..hello(node) }
 }
 
 pub(crate) fn heartbeat(round: u64) -> PeerMessage {
-    let message = FreeMessage::Heartbeat { generation: Generation(1), high_water: Index(0), round };
+    let message = ImmediateMessage::Heartbeat { generation: Generation(1), high_water: Index(0), round };
     PeerMessage {
         partition: PartitionId(1),
-        ends: Default::default(),
-        message: PeerBody::Raft(Message::Free(message)),
+        replicas: Default::default(),
+        message: PeerBody::Raft(Message::Immediate(message)),
         records: Default::default(),
     }
 }
@@ -262,9 +273,9 @@ pub(crate) fn append(round: u64, bytes: usize) -> PeerMessage {
         count: 1,
         high_water: Index(0),
         round,
-        frees: false,
+        frees_space: false,
     };
-    let message = PeerBody::Raft(Message::Free(FreeMessage::Append(append)));
+    let message = PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(append)));
     PeerMessage { message, records: [Bytes::from(vec![round as u8; bytes])].into(), ..heartbeat(round) }
 }
 
@@ -274,10 +285,10 @@ impl Cluster {
             world: World::new(seed),
             nodes: BTreeMap::new(),
             clients: BTreeMap::new(),
-            strangers: BTreeMap::new(),
+            raw_endpoints: BTreeMap::new(),
             limits: Limits::default(),
             channel_timeout: 10 * HEARTBEAT,
-            processes: 1000,
+            last_process_nonce: 1000,
         }
     }
 
@@ -300,10 +311,10 @@ impl Cluster {
         self
     }
 
-    /// Makes a node answer as the leader, and its followers name it.
+    /// Makes `leader` respond as the leader, and makes `followers` redirect to it.
     pub(crate) fn elect(&mut self, leader: u64, followers: impl IntoIterator<Item = u64>) {
-        followers.into_iter().for_each(|node| self.node(node).mood = Mood::Follows(Some(leader)));
-        self.node(leader).mood = Mood::Leads;
+        followers.into_iter().for_each(|node| self.node(node).mode = StubMode::Follower(Some(leader)));
+        self.node(leader).mode = StubMode::Leader;
     }
 
     pub(crate) fn address(&self, node: u64) -> SocketAddr {
@@ -321,10 +332,10 @@ impl Cluster {
 
     pub(crate) fn start_with(&mut self, mut hello: Hello, options: NetOptions) {
         let id = hello.node.0;
-        self.processes += 1;
-        hello.process = self.processes;
-        let (own, bootstrapped) = (hello.clone(), hello.bootstrapped.is_some());
-        let mut io = self.world.node(id);
+        self.last_process_nonce += 1;
+        hello.process_nonce = self.last_process_nonce;
+        let (local_hello, bootstrapped) = (hello.clone(), hello.bootstrapped.is_some());
+        let mut io = self.world.boot(id);
         let mut net = NetTransport::new(options);
         net.start(&mut io, hello).expect("the address is free").expect("it listens");
         net.flush(&mut io);
@@ -332,27 +343,27 @@ impl Cluster {
         let node = Node {
             io,
             net,
-            own,
-            mood: Mood::Follows(None),
-            up: vec![],
-            ups: 0,
-            downs: 0,
+            local_hello,
+            mode: StubMode::Follower(None),
+            connected_peers: vec![],
+            up_count: 0,
+            down_count: 0,
             hellos: vec![],
-            sought: vec![],
+            probe_results: vec![],
             bootstrapped,
-            heard: vec![],
+            received: vec![],
             log: vec![],
-            asked: 0,
-            runs: 0,
-            unanswered: vec![],
+            request_count: 0,
+            coalesced_request_count: 0,
+            pending_requests: vec![],
             reads_hang: false,
             routes: None,
-            gone: 0,
-            refusals: Vec::new(),
-            remembered: Default::default(),
-            ended: vec![],
-            learned: vec![],
-            verdicts: vec![],
+            client_disconnects: 0,
+            rejections: Vec::new(),
+            persisted_epochs: Default::default(),
+            exited_peers: vec![],
+            address_updates: vec![],
+            exclusion_reasons: vec![],
         };
         self.nodes.insert(id, node);
     }
@@ -363,95 +374,95 @@ impl Cluster {
         self.nodes.remove(&id);
     }
 
-    pub(crate) fn client(&mut self, id: u64, options: ClientOptions) {
-        self.clients.insert(id, BareClient::new(Box::new(self.world.node(id)), options));
+    pub(crate) fn add_client(&mut self, id: u64, options: ClientOptions) {
+        self.clients.insert(id, BareClient::new(Box::new(self.world.boot(id)), options));
     }
 
-    /// A client that knows the first node only.
-    pub(crate) fn plain_client(&mut self, id: u64) {
+    /// Adds a client that knows only the address of node 1.
+    pub(crate) fn add_default_client(&mut self, id: u64) {
         let options = ClientOptions::new(vec![self.address(1)]);
-        self.client(id, options);
+        self.add_client(id, options);
     }
 
-    /// Adds a stranger with `connections` established connections to the first node.
-    pub(crate) fn stranger(&mut self, id: u64, connections: u64) {
-        self.strangers.insert(id, Stranger::on(&self.world, id));
+    /// Adds a raw endpoint with `connections` established connections to node 1.
+    pub(crate) fn add_raw_endpoint(&mut self, id: u64, connections: u64) {
+        self.raw_endpoints.insert(id, RawEndpoint::new(&self.world, id));
         self.dial(id, connections);
     }
 
-    /// Gives a stranger further established connections to the first node.
+    /// Opens `connections` more connections from a raw endpoint to node 1, and waits until they are established.
     pub(crate) fn dial(&mut self, id: u64, connections: u64) {
-        let (address, all) = (self.address(1), self.strangers[&id].dialled + connections);
+        let (address, total) = (self.address(1), self.raw_endpoints[&id].last_conn_number + connections);
         for _ in 0..connections {
-            self.stranger_mut(id).dial(address);
+            self.raw_endpoint_mut(id).dial(address);
         }
-        assert!(self.run_until(SECOND, |c| c.strangers[&id].conns.len() as u64 == all));
+        assert!(self.run_until(SECOND, |c| c.raw_endpoints[&id].conns.len() as u64 == total));
     }
 
-    pub(crate) fn stranger_mut(&mut self, id: u64) -> &mut Stranger {
-        self.strangers.get_mut(&id).expect("a stranger")
+    pub(crate) fn raw_endpoint_mut(&mut self, id: u64) -> &mut RawEndpoint {
+        self.raw_endpoints.get_mut(&id).expect("the raw endpoint exists")
     }
 
-    /// Whether the stranger's connection has been ended by the node.
-    pub(crate) fn ended(&self, id: u64, n: u64) -> bool {
-        self.strangers[&id].conns[&n].2
+    /// Whether the node has closed connection `n` of the raw endpoint `id`.
+    pub(crate) fn is_closed(&self, id: u64, n: u64) -> bool {
+        self.raw_endpoints[&id].conns[&n].2
     }
 
-    pub(crate) fn ask(&mut self, client: u64, tag: u64, request: ClientRequest) {
-        let asker = self.clients.get_mut(&client).expect("a client");
-        assert!(asker.submit(request, tag), "room");
-        asker.flush();
-        asker.core.drain(&mut asker.done);
-        self.world.sleep_until(client, asker.core.deadline());
+    pub(crate) fn submit(&mut self, client: u64, tag: u64, request: ClientRequest) {
+        let bare_client = self.clients.get_mut(&client).expect("a client");
+        assert!(bare_client.submit(request, tag), "the client has room for the request");
+        bare_client.flush();
+        bare_client.core.drain(&mut bare_client.finished);
+        self.world.sleep_until(client, bare_client.core.deadline());
     }
 
     pub(crate) fn node(&mut self, id: u64) -> &mut Node {
         self.nodes.get_mut(&id).expect("a node")
     }
 
-    pub(crate) fn done(&self, client: u64) -> &[FinishedRequest] {
-        &self.clients[&client].done
+    pub(crate) fn finished(&self, client: u64) -> &[FinishedRequest] {
+        &self.clients[&client].finished
     }
 
-    /// Queues a message and flushes.
+    /// Queues a peer message and flushes the transport. Returns whether the transport accepted the message.
     pub(crate) fn send(&mut self, from: u64, to: u64, message: PeerMessage) -> bool {
         let node = self.node(from);
-        let taken = node.net.send(NodeId(to), message);
+        let accepted = node.net.send(NodeId(to), message);
         node.net.flush(&mut node.io);
         let deadline = node.net.deadline();
         self.world.sleep_until(from, deadline);
-        taken
+        accepted
     }
 
     /// Bootstraps a node, and announces its new identity to its peers.
     pub(crate) fn bootstrap(&mut self, id: u64, bootstrapped: &BootstrapRecord) {
         let node = self.node(id);
-        node.own.bootstrapped = Some(bootstrapped.clone());
-        node.net.introduce(&mut node.io, node.own.clone());
+        node.local_hello.bootstrapped = Some(bootstrapped.clone());
+        node.net.update_hello(&mut node.io, node.local_hello.clone());
         node.net.flush(&mut node.io);
         let deadline = node.net.deadline();
         self.world.sleep_until(id, deadline);
     }
 
-    pub(crate) fn turn(&mut self, id: u64) {
+    pub(crate) fn tick(&mut self, id: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
-            node.turn();
+            node.tick();
             self.world.sleep_until(id, node.net.deadline());
         }
-        if let Some(stranger) = self.strangers.get_mut(&id) {
-            stranger.turn();
+        if let Some(endpoint) = self.raw_endpoints.get_mut(&id) {
+            endpoint.tick();
         }
-        if let Some(asker) = self.clients.get_mut(&id) {
-            self.world.sleep_until(id, asker.turn(Wait::No));
+        if let Some(bare_client) = self.clients.get_mut(&id) {
+            self.world.sleep_until(id, bare_client.tick(Wait::No));
         }
     }
 
-    /// Runs until `met`; false if that takes longer than `limit_ns`.
-    pub(crate) fn run_until(&mut self, limit_ns: u64, mut met: impl FnMut(&Cluster) -> bool) -> bool {
+    /// Runs until `condition` holds. Returns `false` if that takes longer than `limit_ns`.
+    pub(crate) fn run_until(&mut self, limit_ns: u64, mut condition: impl FnMut(&Cluster) -> bool) -> bool {
         let end = self.world.now() + limit_ns;
-        while !met(self) {
+        while !condition(self) {
             match self.world.step_until(end) {
-                Some(SimEvent::Node(id)) => self.turn(id),
+                Some(SimEvent::Tick(id)) => self.tick(id),
                 Some(_) => {}
                 None => return false,
             }
@@ -459,10 +470,10 @@ impl Cluster {
         true
     }
 
-    /// Runs until `met`, which must take at most `limit_ns`.
+    /// Runs until `condition` holds, and panics if that takes longer than `limit_ns`.
     #[track_caller]
-    pub(crate) fn until(&mut self, limit_ns: u64, met: impl FnMut(&Cluster) -> bool) {
-        assert!(self.run_until(limit_ns, met), "not within {} ms", limit_ns / MS);
+    pub(crate) fn until(&mut self, limit_ns: u64, condition: impl FnMut(&Cluster) -> bool) {
+        assert!(self.run_until(limit_ns, condition), "not within {} ms", limit_ns / MS);
     }
 
     pub(crate) fn run(&mut self, ns: u64) {
@@ -470,7 +481,7 @@ impl Cluster {
     }
 
     pub(crate) fn all_up(&self) -> bool {
-        self.nodes.values().all(|n| n.up.len() == 2)
+        self.nodes.values().all(|n| n.connected_peers.len() == 2)
     }
 }
 
@@ -480,103 +491,109 @@ pub(crate) const READ: Request = Request::Read(Read::Records {
     from: Start::First,
     to: None,
     bytes_max: 1 << 20,
-    level: Level::Local,
+    consistency: ConsistencyLevel::Local,
     wait_policy: tidelog::internal::request::WaitPolicy::NONE,
 });
 
 impl Node {
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
             match event {
                 TransportEvent::Hello { hello, .. } => self.hellos.push(*hello),
-                TransportEvent::Sought { node, found } => {
-                    self.sought.push((node.0, found.map(|found| found.waits)))
+                TransportEvent::Probed { node, result: found } => {
+                    self.probe_results.push((node.0, found.map(|found| found.pending_directory)))
                 }
                 TransportEvent::Up(node) => {
-                    assert!(!self.up.contains(&node.node.0), "up is said once");
-                    self.up.push(node.node.0);
-                    self.ups += 1;
+                    assert!(!self.connected_peers.contains(&node.node.0), "Up is reported only once");
+                    self.connected_peers.push(node.node.0);
+                    self.up_count += 1;
                 }
                 TransportEvent::Down(node) => {
-                    if self.up.contains(&node.node.0) {
-                        self.up.retain(|n| *n != node.node.0);
-                        self.downs += 1;
+                    if self.connected_peers.contains(&node.node.0) {
+                        self.connected_peers.retain(|n| *n != node.node.0);
+                        self.down_count += 1;
                     } else {
                         // Before both nodes are bootstrapped, a connection can go down without having been up.
                         let mut hellos = self.hellos.iter().filter(|hello| hello.node == node.node);
                         assert!(
                             hellos.any(|hello| hello.bootstrapped.is_none()) || !self.bootstrapped,
-                            "down follows up"
+                            "Down must follow Up"
                         );
                     }
                 }
                 TransportEvent::Peer { from, message } => {
-                    assert!(self.up.contains(&from.node.0), "messages only over a channel that is up");
-                    self.heard.push((from.node.0, message));
+                    assert!(
+                        self.connected_peers.contains(&from.node.0),
+                        "messages only over a channel that is up"
+                    );
+                    self.received.push((from.node.0, message));
                 }
-                TransportEvent::Request { client, request } => self.answer(client, &request),
-                TransportEvent::Learned(learned) => self.learned.push(learned),
-                TransportEvent::Remember(openings) => self.remembered = openings,
-                TransportEvent::Ended(peer) => {
-                    assert!(!self.up.contains(&peer.node.0), "no process ends while its channel is up");
-                    self.ended.push(peer.node.0);
+                TransportEvent::Request { client, request } => self.handle_request(client, &request),
+                TransportEvent::AddressUpdate(update) => self.address_updates.push(update),
+                TransportEvent::PeerEpochsChanged(epochs) => self.persisted_epochs = epochs,
+                TransportEvent::ProcessExited(peer) => {
+                    assert!(
+                        !self.connected_peers.contains(&peer.node.0),
+                        "no process ends while its channel is up"
+                    );
+                    self.exited_peers.push(peer.node.0);
                 }
-                TransportEvent::Refused { verdict, reason, .. } => {
-                    self.verdicts.extend(verdict);
-                    self.refusals.push(reason);
+                TransportEvent::Rejected { exclusion: exclusion_reason, reason, .. } => {
+                    self.exclusion_reasons.extend(exclusion_reason);
+                    self.rejections.push(reason);
                 }
                 TransportEvent::Cancelled { .. } | TransportEvent::ShardHeartbeat { .. } => {}
-                TransportEvent::ClientGone { connection } => {
-                    for client in self.unanswered.extract_if(.., |c| c.connection == connection) {
+                TransportEvent::ClientDisconnected { connection } => {
+                    for client in self.pending_requests.extract_if(.., |c| c.connection == connection) {
                         self.net.respond(client, Err(RequestError::Unknown));
                     }
-                    self.gone += 1;
+                    self.client_disconnects += 1;
                 }
             }
         }
         self.net.flush(&mut self.io);
     }
 
-    /// Ends the simulated disk stall, and answers the waiting reads.
-    pub(crate) fn answer_reads(&mut self) {
+    /// Ends the simulated disk stall, and responds to the waiting reads.
+    pub(crate) fn resume_reads(&mut self) {
         self.reads_hang = false;
-        for client in std::mem::take(&mut self.unanswered) {
-            self.answer(client, &READ);
+        for client in std::mem::take(&mut self.pending_requests) {
+            self.handle_request(client, &READ);
         }
         self.net.flush(&mut self.io);
         self.io.world().sleep_until(self.io.node(), self.net.deadline());
     }
 
-    fn answer(&mut self, client: ClientRef, request: &Request) {
-        if let Some(appends) = client.split_run(request) {
-            self.runs += 1;
-            return appends.for_each(|(client, append)| self.answer(client, &append));
+    fn handle_request(&mut self, client: ClientRef, request: &Request) {
+        if let Some(appends) = client.split_coalesced(request) {
+            self.coalesced_request_count += 1;
+            return appends.for_each(|(client, append)| self.handle_request(client, &append));
         }
         if matches!(request, Request::Read(Read::Routes { .. })) {
             if let Some(routes) = &self.routes {
                 return self.net.respond(client, Ok(Reply::Routes(routes.clone().into())));
             }
-            let none = RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log");
-            return self.net.respond(client, Err(none));
+            let error = RequestError::invalid(tidelog_protocol::InvalidReason::Other, "a plain log");
+            return self.net.respond(client, Err(error));
         }
-        self.asked += 1;
+        self.request_count += 1;
         if self.reads_hang && matches!(request, Request::Read(Read::Records { .. })) {
-            return self.unanswered.push(client);
+            return self.pending_requests.push(client);
         }
         let response = match request {
             Request::Read(Read::Status { .. }) => Ok(Reply::Status(Box::new(filled!(NodeStatus {
                 node: NodeId(self.io.node()),
                 address: self.io.world().address(self.io.node(), PORT).to_string()
             })))),
-            Request::Read(Read::Records { level: Level::Linearizable, .. })
-                if matches!(self.mood, Mood::Follows(_)) =>
+            Request::Read(Read::Records { consistency: ConsistencyLevel::Linearizable, .. })
+                if matches!(self.mode, StubMode::Follower(_)) =>
             {
                 Err(self.not_leader())
             }
             Request::Read(Read::Records {
-                from: Start::At(At { offset: asked @ Offset(u64::MAX), .. }),
+                from: Start::At(OffsetAndEpoch { offset: requested @ Offset(u64::MAX), .. }),
                 ..
-            }) => Err(RequestError::BeyondEnd { asked: *asked, end: Offset(self.log.len() as u64) }),
+            }) => Err(RequestError::BeyondEnd { requested: *requested, end: Offset(self.log.len() as u64) }),
             Request::Read(Read::Records { from, bytes_max, .. }) => {
                 Ok(Reply::Records(Box::new(filled!(Records {
                     offsets: Offsets::new(if let Start::At(at) = from { at.offset } else { Offset(0) }, 1),
@@ -584,31 +601,31 @@ impl Node {
                     records: vec![Bytes::from(vec![1u8; *bytes_max as usize])],
                 }))))
             }
-            _ => match &self.mood {
-                Mood::Silent => return self.unanswered.push(client),
-                Mood::Refuses(error) => Err(error.clone()),
-                Mood::Unknown => {
+            _ => match &self.mode {
+                StubMode::Unresponsive => return self.pending_requests.push(client),
+                StubMode::Rejects(error) => Err(error.clone()),
+                StubMode::UnknownOutcome => {
                     self.append(request).ok();
                     Err(RequestError::Unknown)
                 }
-                Mood::Follows(_) => Err(self.not_leader()),
-                Mood::BusyEvery(n) if self.asked.is_multiple_of(*n) => Err(RequestError::Busy {
+                StubMode::Follower(_) => Err(self.not_leader()),
+                StubMode::BusyEvery(n) if self.request_count.is_multiple_of(*n) => Err(RequestError::Busy {
                     retry_after: Duration::from_millis(3),
                     reason: BusyReason::DiskFull,
                 }),
-                Mood::Leads | Mood::BusyEvery(_) => self.append(request),
+                StubMode::Leader | StubMode::BusyEvery(_) => self.append(request),
             },
         };
         self.net.respond(client, response);
     }
 
     fn not_leader(&self) -> RequestError {
-        let Mood::Follows(hint) = self.mood else { panic!("{:?} is no follower", self.mood) };
+        let StubMode::Follower(hint) = self.mode else { panic!("{:?} is no follower", self.mode) };
         let address = hint.map(|n| self.io.world().address(n, PORT).to_string());
         RequestError::NotLeader { hint: hint.map(NodeId), address }
     }
 
-    /// Appends like a leader: sequences are dense, and each is appended at most once.
+    /// Appends like a leader: a session's sequence numbers must have no gaps, and each is appended at most once.
     fn append(&mut self, request: &Request) -> Response {
         match request {
             Request::Write(Write::Append { session, batch, payload_crc, .. }) => {
@@ -635,28 +652,29 @@ impl Node {
         }
     }
 
-    /// Answers all unanswered requests.
-    pub(crate) fn answer_all(&mut self) {
-        for client in std::mem::take(&mut self.unanswered) {
+    /// Responds to all pending requests with a successful append.
+    pub(crate) fn respond_to_all(&mut self) {
+        for client in std::mem::take(&mut self.pending_requests) {
             self.net.respond(client, Ok(appended(0)));
         }
         self.net.flush(&mut self.io);
         self.io.world().sleep_until(self.io.node(), self.net.deadline());
     }
 
+    /// Returns the round numbers of the received heartbeats and appends, which tests use to identify messages.
     pub(crate) fn rounds(&self) -> Vec<u64> {
-        self.heard
+        self.received
             .iter()
             .filter_map(|(_, m)| match &m.message {
-                PeerBody::Raft(Message::Free(FreeMessage::Heartbeat { round, .. })) => Some(*round),
-                PeerBody::Raft(Message::Free(FreeMessage::Append(a))) => Some(a.round),
+                PeerBody::Raft(Message::Immediate(ImmediateMessage::Heartbeat { round, .. })) => Some(*round),
+                PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(a))) => Some(a.round),
                 _ => None,
             })
             .collect()
     }
 }
 
-/// The answer for one record at this offset, in a log without other entries.
+/// Returns the reply for one record at this offset, in a log without other entries.
 fn appended(offset: u64) -> Reply {
     let position = Position::new(Index(offset + 1), Generation(1));
     Reply::Appended {
@@ -666,7 +684,8 @@ fn appended(offset: u64) -> Reply {
     }
 }
 
-/// Whether received records that the WAL may borrow begin on a page.
+/// Whether received records start on a page boundary if they are large enough for the WAL to write them without
+/// copying.
 pub(crate) fn is_aligned_if_large(records: &[u8]) -> bool {
     use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES};
     records.len() < LARGE_PAYLOAD_BYTES || records.as_ptr().addr().is_multiple_of(PAGE_BYTES)

@@ -1,4 +1,4 @@
-//! Whole nodes and their clients in a simulated world.
+//! A test harness that runs complete nodes and their clients in the simulator.
 
 use crate::common::{MS, PORT, SECOND};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,33 +9,33 @@ use tidelog::internal::{Node, Options};
 use tidelog_connection::LayerFactory;
 use tidelog_io::Wait;
 use tidelog_metadata::{
-    Answer, Command, LogInfo, LogRefusal, LogSpec, LogView, Outcome, PartitionMap, Query,
+    Command, LogInfo, LogRejection, LogSpec, LogView, Outcome, PartitionMap, Query, QueryResponse,
 };
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
 use tidelog_net::internal::{Limits, Security};
-use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request};
+use tidelog_protocol::{ConsistencyLevel, Description, Operation, PartitionStatus, Reply, Request};
 use tidelog_sim::World;
 use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
 use tidelog_types::{LogId, NodeId, PartitionId};
 
 pub(crate) const CLIENT: u64 = 9;
-/// The longest wait, in simulated nanoseconds.
-const PATIENCE: u64 = 60 * SECOND;
+/// The timeout of a wait, in simulated nanoseconds.
+const WAIT_TIMEOUT_NS: u64 = 60 * SECOND;
 
 pub(crate) struct Cluster {
     pub(crate) world: World,
     size: u64,
     nodes: SimNodes,
     pub(crate) wiped: BTreeSet<u64>,
-    /// The settings and the seeds of the next starts.
+    /// The security settings of each node. Like `seeds` and `limits`, they take effect when a node next boots.
     pub(crate) security: BTreeMap<u64, Security>,
     pub(crate) seeds: Vec<tidelog_types::Address>,
     pub(crate) limits: Option<Limits>,
     clients: BTreeMap<u64, BareClient>,
-    /// The machine of the client that makes the requests.
-    client: u64,
-    last_log: u128,
+    /// The simulated machine of the active client, which sends all requests.
+    active_client: u64,
+    last_log_id: u128,
 }
 
 impl Cluster {
@@ -61,8 +61,8 @@ impl Cluster {
             seeds,
             limits: None,
             clients,
-            client: CLIENT,
-            last_log: 0,
+            active_client: CLIENT,
+            last_log_id: 0,
         };
         cluster.connect(tls);
         (1..=size).for_each(|node| cluster.boot(node));
@@ -71,21 +71,21 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a further client, which makes the next requests. Returns its machine.
+    /// Starts another client and makes it the active client. Returns its simulated machine.
     pub(crate) fn connect(&mut self, tls: Option<Arc<dyn LayerFactory>>) -> u64 {
         let mut options =
             ClientOptions::new((1..=self.size).map(|node| self.world.address(node, PORT)).collect());
         options.tls = tls;
-        let timeout = Duration::from_nanos(PATIENCE / if self.clients.is_empty() { 2 } else { 20 });
-        self.client = CLIENT + self.clients.len() as u64;
-        let client = BareClient::new(Box::new(self.world.node(self.client)), options.timeout(timeout));
-        self.clients.insert(self.client, client);
-        self.client
+        let timeout = Duration::from_nanos(WAIT_TIMEOUT_NS / if self.clients.is_empty() { 2 } else { 20 });
+        self.active_client = CLIENT + self.clients.len() as u64;
+        let client = BareClient::new(Box::new(self.world.boot(self.active_client)), options.timeout(timeout));
+        self.clients.insert(self.active_client, client);
+        self.active_client
     }
 
-    /// Lets the client on a machine make the next requests. Returns the one that did so before.
+    /// Makes the client on `machine` the active client. Returns the machine of the previous one.
     pub(crate) fn act_as(&mut self, machine: u64) -> u64 {
-        std::mem::replace(&mut self.client, machine)
+        std::mem::replace(&mut self.active_client, machine)
     }
 
     fn node(&self, node: u64) -> &Node {
@@ -100,8 +100,8 @@ impl Cluster {
         self.node(node).status()
     }
 
-    pub(crate) fn roster(&self, node: u64) -> &tidelog::internal::roster::Roster {
-        self.node(node).shard().addresses().roster()
+    pub(crate) fn allowlist(&self, node: u64) -> &tidelog::internal::peer_allowlist::PeerAllowlist {
+        self.node(node).shard().addresses().allowlist()
     }
 
     pub(crate) fn boot(&mut self, node: u64) {
@@ -118,23 +118,24 @@ impl Cluster {
             (self.security.get(&node).cloned().unwrap_or_default(), self.seeds.clone());
         self.nodes
             .running
-            .insert(node, SimProcess::server(Box::new(self.world.node(node)), options, net).unwrap());
+            .insert(node, SimProcess::server(Box::new(self.world.boot(node)), options, net).unwrap());
     }
 
-    /// The payload bytes that a node's WAL has written, and how many of them it has copied.
+    /// Returns the number of payload bytes that a node's WAL has written, and how many of them it had to copy.
     pub(crate) fn payload_bytes(&self, node: u64) -> (u64, u64) {
         let stats = self.node(node).shard().wal().unwrap().stats();
         (stats.payload_bytes, stats.copied_bytes)
     }
 
-    /// The node's machine loses its power. The client notices that, so its next append has a known outcome.
+    /// Simulates a power loss on the node's machine. The clients' connections are reset, so that the next append has a
+    /// known outcome.
     pub(crate) fn crash(&mut self, node: u64) {
         self.clients.keys().for_each(|client| self.world.break_connections(*client, node));
         self.nodes.cut_power(node);
         self.run_until(10 * MS, |_| false);
     }
 
-    /// The node loses its disk. At its next start it asks to join.
+    /// Crashes the node and erases its disk. On its next boot, the node requests to join the cluster.
     pub(crate) fn wipe(&mut self, node: u64) {
         self.crash(node);
         self.world.wipe(node);
@@ -142,10 +143,10 @@ impl Cluster {
     }
 
     /// Runs until the condition holds, for at most `limit_ns`. Returns whether it holds.
-    pub(crate) fn run_until(&mut self, limit_ns: u64, mut met: impl FnMut(&Cluster) -> bool) -> bool {
+    pub(crate) fn run_until(&mut self, limit_ns: u64, mut condition: impl FnMut(&Cluster) -> bool) -> bool {
         let end = self.world.now() + limit_ns;
-        while !met(self) {
-            if !self.nodes.step(end, &mut |id| self.clients.get_mut(&id)?.turn(Wait::No)).unwrap() {
+        while !condition(self) {
+            if !self.nodes.step(end, &mut |id| self.clients.get_mut(&id)?.tick(Wait::No)).unwrap() {
                 return false;
             }
         }
@@ -153,77 +154,82 @@ impl Cluster {
     }
 
     #[track_caller]
-    pub(crate) fn until(&mut self, what: &str, met: impl FnMut(&Cluster) -> bool) {
-        assert!(self.run_until(PATIENCE, met), "still waiting for {what}");
+    pub(crate) fn until(&mut self, description: &str, condition: impl FnMut(&Cluster) -> bool) {
+        assert!(self.run_until(WAIT_TIMEOUT_NS, condition), "still waiting for {description}");
     }
 
     /// Sends all requests at once, and returns their results in order.
-    pub(crate) fn ask_all(
+    pub(crate) fn request_all(
         &mut self,
         requests: impl Iterator<Item = ClientRequest>,
     ) -> Vec<Result<Reply, Error>> {
-        let client = self.clients.get_mut(&self.client).unwrap();
-        // The clock of an idle client is that of its last turn.
-        client.turn(Wait::No);
+        let client = self.clients.get_mut(&self.active_client).unwrap();
+        // An idle client's clock is still at its last tick, so update it before submitting.
+        client.tick(Wait::No);
         let mut count = 0;
         for request in requests {
-            assert!(client.submit(request, count as u64), "room");
+            assert!(client.submit(request, count as u64), "the client has room for the request");
             count += 1;
         }
-        self.world.sleep_until(self.client, client.turn(Wait::No));
-        self.until("the answers", |cluster| cluster.clients[&cluster.client].done.len() == count);
-        let done = &mut self.clients.get_mut(&self.client).unwrap().done;
+        self.world.sleep_until(self.active_client, client.tick(Wait::No));
+        self.until("the responses", |cluster| {
+            cluster.clients[&cluster.active_client].finished.len() == count
+        });
+        let done = &mut self.clients.get_mut(&self.active_client).unwrap().finished;
         done.sort_by_key(|done| done.tag);
         done.drain(..).map(|done| done.result).collect()
     }
 
-    pub(crate) fn ask(&mut self, request: ClientRequest) -> Result<Reply, Error> {
-        self.ask_all([request].into_iter()).remove(0)
+    pub(crate) fn request(&mut self, request: ClientRequest) -> Result<Reply, Error> {
+        self.request_all([request].into_iter()).remove(0)
     }
 
-    /// Sends commands for logs at once. Those whose outcomes are unknown are sent again.
-    pub(crate) fn order_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRefusal>> {
-        let results = self.ask_all(commands.iter().map(ClientRequest::command));
+    /// Sends log commands concurrently, and retries any command whose outcome is unknown.
+    pub(crate) fn execute_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRejection>> {
+        let results = self.request_all(commands.iter().map(ClientRequest::command));
         let outcome = |(result, command): (_, &Command)| match result {
             Ok(Reply::Appended { result: Ok(result), .. }) => match Outcome::decode(&result) {
                 Some(Outcome::Log(log)) => Ok(log.info),
-                Some(Outcome::LogRefused(refusal)) => Err(refusal),
+                Some(Outcome::LogRejected(rejection)) => Err(rejection),
                 other => panic!("{other:?}"),
             },
-            Err(Error::Unknown { .. }) => self.order(command.clone()),
+            Err(Error::Unknown { .. }) => self.execute(command.clone()),
             other => panic!("{other:?}"),
         };
         results.into_iter().zip(commands).map(outcome).collect()
     }
 
-    pub(crate) fn order(&mut self, command: Command) -> Result<LogInfo, LogRefusal> {
-        self.order_all(&[command]).remove(0)
+    pub(crate) fn execute(&mut self, command: Command) -> Result<LogInfo, LogRejection> {
+        self.execute_all(&[command]).remove(0)
     }
 
-    pub(crate) fn creation(&mut self, name: &str, spec: LogSpec) -> Command {
-        self.last_log += 1;
-        Command::create_log(LogId(self.last_log), name, spec)
+    pub(crate) fn create_log_command(&mut self, name: &str, spec: LogSpec) -> Command {
+        self.last_log_id += 1;
+        Command::create_log(LogId(self.last_log_id), name, spec)
     }
 
     /// Creates a log with one partition.
-    pub(crate) fn create(&mut self, name: &str) -> (LogId, PartitionId) {
-        let command = self.creation(name, LogSpec::default());
-        let log = self.order(command).unwrap();
+    pub(crate) fn create_log(&mut self, name: &str) -> (LogId, PartitionId) {
+        let command = self.create_log_command(name, LogSpec::default());
+        let log = self.execute(command).unwrap();
         (log.id, log.partitions.get(0).unwrap())
     }
 
-    /// Deletes a log, and waits until the core has forgotten it.
-    pub(crate) fn delete(&mut self, log: LogId) {
-        self.order(Command::DeleteLog { log, force: false }).unwrap();
-        assert_eq!(self.settled(log), None);
+    /// Deletes a log, and waits until the consistent core has removed it.
+    pub(crate) fn delete_log(&mut self, log: LogId) {
+        self.execute(Command::DeleteLog { log, force: false }).unwrap();
+        assert_eq!(self.wait_until_settled(log), None);
     }
 
     fn query(&mut self, query: &Query) -> Option<Option<LogView>> {
-        let request = ClientRequest::query(PartitionId::CORE, query.encode(), Level::Linearizable);
-        let Ok(Reply::Answer { answer }) = self.ask(request.wait_for_answer(Duration::from_secs(1))) else {
+        let request = ClientRequest::query(PartitionId::CORE, query.encode(), ConsistencyLevel::Linearizable);
+        let Ok(Reply::QueryResult { result: response }) =
+            self.request(request.wait_for_result(Duration::from_secs(1)))
+        else {
             panic!()
         };
-        Answer::decode(&answer).map(|answer| if let Answer::Log(log) = answer { log } else { panic!() })
+        QueryResponse::decode(&response)
+            .map(|response| if let QueryResponse::Log(log) = response { log } else { panic!() })
     }
 
     pub(crate) fn log(&mut self, name: &str) -> Option<LogView> {
@@ -231,13 +237,16 @@ impl Cluster {
     }
 
     /// Waits until no partition of a log is pending.
-    pub(crate) fn settled(&mut self, log: LogId) -> Option<LogInfo> {
-        (0..60).find_map(|_| self.query(&Query::Settled(log))).expect("the log settles").map(|log| log.info)
+    pub(crate) fn wait_until_settled(&mut self, log: LogId) -> Option<LogInfo> {
+        (0..60)
+            .find_map(|_| self.query(&Query::WaitUntilSettled(log)))
+            .expect("the log settles")
+            .map(|log| log.info)
     }
 
     /// Appends a record, and returns its offset.
     pub(crate) fn append(&mut self, partition: PartitionId, record: &'static str) -> Result<u64, Error> {
-        let Reply::Appended { offsets, .. } = self.ask(ClientRequest::append(partition, record))? else {
+        let Reply::Appended { offsets, .. } = self.request(ClientRequest::append(partition, record))? else {
             panic!()
         };
         Ok(offsets.start.0)
@@ -245,11 +254,11 @@ impl Cluster {
 
     pub(crate) fn describe(&mut self, partition: PartitionId) -> Description {
         let request = ClientRequest::new(Request::operate(partition, Operation::Describe));
-        let Ok(Reply::Described(description)) = self.ask(request) else { panic!("no description") };
+        let Ok(Reply::Described(description)) = self.request(request) else { panic!("no description") };
         *description
     }
 
-    /// The partitions of which a node has replicas.
+    /// Returns the partitions that have a replica on the node.
     pub(crate) fn partitions(&self, node: u64) -> Vec<PartitionId> {
         self.node(node).shard().partitions().collect()
     }

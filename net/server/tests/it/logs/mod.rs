@@ -1,19 +1,20 @@
-//! The life of a log on simulated nodes: created, altered and deleted while nodes are away, restart or lose their disks.
+//! Tests of the log lifecycle on simulated nodes: logs are created, altered and deleted while nodes are offline,
+//! restart or lose their disks.
 
 pub(crate) mod cluster;
 
 use crate::common::{MS, PORT, SECOND};
 use cluster::Cluster;
-use tidelog_metadata::{Command, LogRefusal, LogSpec, LogState};
+use tidelog_metadata::{Command, LogRejection, LogSpec, LogState};
 use tidelog_net::client::Error;
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_protocol::{Level, Reply, Request, RequestError};
+use tidelog_protocol::{ConsistencyLevel, Reply, Request, RequestError};
 use tidelog_types::{AppendOptions, LogSettings, NodeId, Offset, PartitionId};
 
-const DELETED: Result<u64, Error> = Err(Error::Refused(RequestError::LogDeleted));
+const DELETED: Result<u64, Error> = Err(Error::Rejected(RequestError::LogDeleted));
 
 impl Cluster {
-    fn has(&self, node: u64, partition: PartitionId) -> bool {
+    fn has_replica(&self, node: u64, partition: PartitionId) -> bool {
         self.partitions(node).contains(&partition)
     }
 
@@ -21,214 +22,228 @@ impl Cluster {
         let admit = ClientRequest::admit(NodeId(node), self.world.address(node, PORT), replace);
         let is_admitted = (0..600).any(|_| {
             self.run_until(100 * MS, |_| false);
-            self.ask(admit.clone()).is_ok()
+            self.request(admit.clone()).is_ok()
         });
         assert!(is_admitted);
     }
 
-    /// Admits a wiped node, and waits until it votes in the partition again. Node 1 must run.
+    /// Admits a wiped node, and waits until it is a voter of the partition again. Node 1 must be running.
     pub(crate) fn replace(&mut self, node: u64, partition: PartitionId) {
-        let members = |c: &Cluster| Some(c.map(1)?.held(partition)?.members.clone());
+        let members = |c: &Cluster| Some(c.map(1)?.entry(partition)?.members.clone());
         self.until("the map", |c| members(c).is_some());
-        let lost = members(self).unwrap();
+        let old_members = members(self).unwrap();
         self.admit(node, true);
         self.until("the replacement", |c| {
-            let now = members(c).unwrap();
+            let new_members = members(c).unwrap();
             assert!(
-                now.at > lost.at || !c.has(node, partition),
-                "the replica began before a leader had added it"
+                new_members.position > old_members.position || !c.has_replica(node, partition),
+                "the replica started before a leader had added it"
             );
-            now.voters.len() == 3 && now.directory(NodeId(node)) != lost.directory(NodeId(node))
+            new_members.voters.len() == 3
+                && new_members.directory(NodeId(node)) != old_members.directory(NodeId(node))
         });
     }
 
-    /// Waits until a node's replica has so many committed records.
+    /// Waits until the committed records of a node's replica end at offset `end`.
     #[track_caller]
-    fn until_end(&mut self, node: u64, partition: PartitionId, end: u64) {
+    fn wait_for_end_offset(&mut self, node: u64, partition: PartitionId, end: u64) {
         self.until("the records", |c| c.replica(node, partition).is_some_and(|it| it.end == Offset(end)));
     }
 }
 
 #[test]
-fn a_new_log_takes_its_first_record_at_once() {
+fn new_log_accepts_first_record_promptly() {
     for size in [1, 3] {
         let mut cluster = Cluster::start(size, size);
         let mut times: Vec<u64> = (0..9)
             .map(|number| {
-                let begun = cluster.world.now();
-                let (_, partition) = cluster.create(&format!("log-{number}"));
+                let started_at = cluster.world.now();
+                let (_, partition) = cluster.create_log(&format!("log-{number}"));
                 assert_eq!(cluster.append(partition, "a"), Ok(0));
-                cluster.world.now() - begun
+                cluster.world.now() - started_at
             })
             .collect();
         times.sort_unstable();
         assert!(times[4] < 20 * MS && times[8] < 100 * MS, "{size} nodes: {times:?}");
         let log = cluster.log("log-8").unwrap().info;
-        assert_eq!(cluster.settled(log.id).unwrap().state, LogState::Live);
-        let too_many = cluster.creation("wide", LogSpec { replicas: Some(4), ..LogSpec::default() });
-        assert!(matches!(cluster.order(too_many), Err(LogRefusal::TooFewNodes { replicas: 4, .. })));
+        assert_eq!(cluster.wait_until_settled(log.id).unwrap().state, LogState::Live);
+        let too_many =
+            cluster.create_log_command("wide", LogSpec { replicas: Some(4), ..LogSpec::default() });
+        assert!(matches!(cluster.execute(too_many), Err(LogRejection::TooFewNodes { replicas: 4, .. })));
     }
 }
 
 #[test]
-fn a_node_that_was_away_gets_the_new_log_and_drops_the_deleted_one_of_the_same_name() {
-    for away in 1..=3 {
-        let mut cluster = Cluster::start(away, 3);
-        let (log, old) = cluster.create("a");
+fn offline_node_replaces_deleted_log_with_recreated_one() {
+    for offline_node in 1..=3 {
+        let mut cluster = Cluster::start(offline_node, 3);
+        let (log, old) = cluster.create_log("a");
         cluster.append(old, "old").unwrap();
-        cluster.until_end(away, old, 1);
-        cluster.crash(away);
-        cluster.delete(log);
-        let (_, new) = cluster.create("a");
+        cluster.wait_for_end_offset(offline_node, old, 1);
+        cluster.crash(offline_node);
+        cluster.delete_log(log);
+        let (_, new) = cluster.create_log("a");
         assert_eq!((cluster.append(new, "new"), cluster.append(old, "late")), (Ok(0), DELETED));
-        cluster.boot(away);
-        cluster.until_end(away, new, 1);
-        cluster.until("the old replicas to go", |c| (1..=3).all(|node| !c.has(node, old)));
+        cluster.boot(offline_node);
+        cluster.wait_for_end_offset(offline_node, new, 1);
+        cluster.until("the old replicas to be removed", |c| (1..=3).all(|node| !c.has_replica(node, old)));
         assert_eq!((cluster.append(new, "next"), cluster.append(old, "later")), (Ok(1), DELETED));
     }
 }
 
-/// After a restart, a node applies the core's log again, and passes through states in which the deleted logs exist.
+/// After a restart, a node replays the consistent core's log, and so passes through states in which the deleted logs
+/// still exist.
 #[test]
-fn a_restart_keeps_the_live_logs_and_brings_no_deleted_one_back() {
+fn restart_retains_live_logs_and_never_resurrects_deleted_ones() {
     for size in [1, 3] {
         let mut cluster = Cluster::start(size, size);
-        let ((log, deleted), (_, kept)) = (cluster.create("deleted"), cluster.create("kept"));
+        let ((log, deleted), (_, live)) = (cluster.create_log("deleted"), cluster.create_log("kept"));
         cluster.append(deleted, "a").unwrap();
-        cluster.delete(log);
-        let first = cluster.log("default").unwrap().info.id;
-        cluster.delete(first);
-        let is_gone =
-            |c: &Cluster| (1..=size).all(|node| !c.has(node, deleted) && !c.has(node, PartitionId(0)));
-        cluster.until("the replicas to go", is_gone);
-        assert_eq!(cluster.append(kept, "a"), Ok(0));
-        (1..=size).for_each(|node| cluster.until_end(node, kept, 1));
+        cluster.delete_log(log);
+        let default_log = cluster.log("default").unwrap().info.id;
+        cluster.delete_log(default_log);
+        let is_removed = |c: &Cluster| {
+            (1..=size).all(|node| !c.has_replica(node, deleted) && !c.has_replica(node, PartitionId(0)))
+        };
+        cluster.until("the replicas to be removed", is_removed);
+        assert_eq!(cluster.append(live, "a"), Ok(0));
+        (1..=size).for_each(|node| cluster.wait_for_end_offset(node, live, 1));
         cluster.run_until(SECOND, |_| false);
         (1..=size).for_each(|node| cluster.crash(node));
         (1..=size).for_each(|node| cluster.boot(node));
-        assert!(!cluster.run_until(3 * SECOND, |c| !is_gone(c)), "a deleted replica is back");
-        assert_eq!((cluster.append(kept, "b"), cluster.append(deleted, "b")), (Ok(1), DELETED));
+        assert!(!cluster.run_until(3 * SECOND, |c| !is_removed(c)), "a deleted replica is back");
+        assert_eq!((cluster.append(live, "b"), cluster.append(deleted, "b")), (Ok(1), DELETED));
     }
 }
 
-/// Regression: the old directory led its sole replica before it heard of its replacement, and went on acknowledging.
+/// Regression test: the old directory became the leader of its single-replica partition before it learned that it had
+/// been replaced, and kept acknowledging appends.
 #[test]
-fn a_replaced_directory_stops_leading_its_sole_replica() {
+fn replaced_directory_stops_leading_single_replica_partition() {
     let mut cluster = Cluster::start(1, 3);
-    let creation = cluster.creation("a", LogSpec { partitions: 3, replicas: Some(1), ..LogSpec::default() });
-    let log = cluster.order(creation).unwrap();
-    cluster.settled(log.id);
-    let partition =
-        (0..3).filter_map(|number| log.partitions.get(number)).find(|id| cluster.has(3, *id)).unwrap();
+    let create_command =
+        cluster.create_log_command("a", LogSpec { partitions: 3, replicas: Some(1), ..LogSpec::default() });
+    let log = cluster.execute(create_command).unwrap();
+    cluster.wait_until_settled(log.id);
+    let partition = (0..3)
+        .filter_map(|number| log.partitions.get(number))
+        .find(|id| cluster.has_replica(3, *id))
+        .unwrap();
     assert_eq!(cluster.append(partition, "before"), Ok(0));
-    let old = cluster.world.disk_image(3);
+    let old_image = cluster.world.disk_image(3);
     cluster.wipe(3);
     cluster.boot(3);
     cluster.replace(3, PartitionId(0));
 
     cluster.crash(3);
     cluster.wiped.clear();
-    cluster.world.put_back(3, &old);
+    cluster.world.restore_image(3, &old_image);
     [1, 2].into_iter().for_each(|peer| cluster.world.partition(3, peer));
     cluster.boot(3);
-    cluster.until("its election", |c| c.replica(3, partition).is_some_and(|it| it.leader == Some(NodeId(3))));
+    cluster.until("node 3 to become the leader", |c| {
+        c.replica(3, partition).is_some_and(|it| it.leader == Some(NodeId(3)))
+    });
     cluster.world.heal_all();
-    cluster.until("its exclusion", |c| c.replica(3, partition).is_some_and(|it| it.excluded));
+    cluster.until("node 3 to be excluded", |c| c.replica(3, partition).is_some_and(|it| it.excluded));
     assert!(cluster.append(partition, "after").is_err());
 }
 
-/// Nodes 1 and 2 acknowledge a record. If node 2 began the replica again on its empty disk, it could elect node 3.
+/// Only nodes 1 and 2 acknowledge a record. If node 2 recreated its replica on an empty disk, it could elect node 3,
+/// which is missing that record.
 #[test]
-fn a_wiped_node_does_not_begin_the_replica_of_its_lost_directory() {
+fn wiped_node_does_not_recreate_its_lost_replica() {
     let mut cluster = Cluster::start(1, 3);
     cluster.crash(3);
-    let (_, partition) = cluster.create("a");
+    let (_, partition) = cluster.create_log("a");
     assert_eq!(cluster.append(partition, "acknowledged"), Ok(0));
     cluster.wipe(2);
     cluster.boot(2);
     cluster.boot(3);
     cluster.replace(2, partition);
-    let (_, later) = cluster.create("b");
+    let (_, later_partition) = cluster.create_log("b");
     cluster.crash(1);
-    cluster.until_end(2, partition, 1);
+    cluster.wait_for_end_offset(2, partition, 1);
     assert_eq!(cluster.describe(partition).bounds.end, Offset(1));
-    assert_eq!(cluster.append(later, "on the new directory"), Ok(0));
-    // An initial replica on a directory that has joined is replaced like any other.
+    assert_eq!(cluster.append(later_partition, "on the new directory"), Ok(0));
+    // An initial replica is replaced like any other, even if it is on a directory that joined the cluster later.
     cluster.boot(1);
-    cluster.until_end(1, later, 1);
+    cluster.wait_for_end_offset(1, later_partition, 1);
     cluster.wipe(2);
     cluster.boot(2);
-    cluster.replace(2, later);
-    cluster.until_end(2, later, 1);
+    cluster.replace(2, later_partition);
+    cluster.wait_for_end_offset(2, later_partition, 1);
 }
 
 #[test]
-fn an_alteration_reaches_every_partition_and_changes_its_replicas() {
+fn alter_log_updates_settings_and_replicas_of_every_partition() {
     let mut cluster = Cluster::start(1, 3);
     let single = LogSpec { replicas: Some(1), ..LogSpec::default() };
-    let creation = cluster.creation("a", single);
-    let log = cluster.order(creation).unwrap();
+    let create_command = cluster.create_log_command("a", single);
+    let log = cluster.execute(create_command).unwrap();
     let first = log.partitions.get(0).unwrap();
     cluster.append(first, "a").unwrap();
     let settings = LogSettings { record_bytes_max: 4, ..LogSettings::default() };
     for replicas in [3, 1] {
         cluster
-            .order(Command::alter_log(
+            .execute(Command::alter_log(
                 log.id,
                 None,
                 LogSpec { partitions: 2, replicas: Some(replicas), settings },
             ))
             .unwrap();
-        let altered = cluster.settled(log.id).unwrap();
+        let altered = cluster.wait_until_settled(log.id).unwrap();
         for partition in altered.partitions.iter() {
             cluster.until("the replicas", |c| {
-                let is_settled = c.map(1).is_some_and(|map| map.orders().next().is_none());
-                is_settled && (1..=3).filter(|node| c.has(*node, partition)).count() == replicas as usize
+                let is_settled = c.map(1).is_some_and(|map| map.move_requests().next().is_none());
+                is_settled
+                    && (1..=3).filter(|node| c.has_replica(*node, partition)).count() == replicas as usize
             });
             let description = cluster.describe(partition);
             assert_eq!((description.settings, description.settings_version), (settings, altered.version));
         }
     }
-    assert!(matches!(cluster.append(first, "large"), Err(Error::Refused(RequestError::TooLarge { .. }))));
+    assert!(matches!(cluster.append(first, "large"), Err(Error::Rejected(RequestError::TooLarge { .. }))));
     assert_eq!(cluster.append(first, "b"), Ok(1));
 }
 
-/// Crashes node 3, and at once lowers a log's replicas from three to one. `is_noticed` resets the node's channels.
-fn shrink_after_a_crash(seed: u64, is_noticed: bool) -> (Cluster, Vec<PartitionId>) {
+/// Crashes node 3, and immediately reduces a log from three replicas to one. If `is_noticed` is set, the node's
+/// connections are reset, so its peers detect the crash at once.
+fn shrink_after_crash(seed: u64, is_noticed: bool) -> (Cluster, Vec<PartitionId>) {
     let mut cluster = Cluster::start(seed, 3);
-    let creation = cluster.creation("a", LogSpec { partitions: 6, ..LogSpec::default() });
-    let log = cluster.order(creation).unwrap();
-    cluster.settled(log.id);
+    let create_command = cluster.create_log_command("a", LogSpec { partitions: 6, ..LogSpec::default() });
+    let log = cluster.execute(create_command).unwrap();
+    cluster.wait_until_settled(log.id);
     let partitions = Vec::from_iter(log.partitions.iter());
     partitions.iter().for_each(|partition| assert_eq!(cluster.append(*partition, "a"), Ok(0)));
     if is_noticed {
         (1..=2).for_each(|node| cluster.world.break_connections(node, 3));
     }
     cluster.crash(3);
-    cluster.order(Command::alter_log(log.id, None, LogSpec { replicas: Some(1), ..log.spec() })).unwrap();
+    cluster.execute(Command::alter_log(log.id, None, LogSpec { replicas: Some(1), ..log.spec() })).unwrap();
     (cluster, partitions)
 }
 
 #[test]
-fn a_log_that_gets_fewer_replicas_just_after_a_crash_keeps_those_that_work() {
+fn shrinking_after_crash_retains_working_replicas() {
     for seed in 1..=6 {
-        let (mut cluster, partitions) = shrink_after_a_crash(seed, true);
+        let (mut cluster, partitions) = shrink_after_crash(seed, true);
         for partition in partitions {
-            cluster.until("one replica", |c| c.has(1, partition) != c.has(2, partition));
+            cluster.until("one replica", |c| c.has_replica(1, partition) != c.has_replica(2, partition));
             assert_eq!(cluster.append(partition, "b"), Ok(1));
         }
     }
 }
 
-/// For one election time-out, a silent node still counts as working. A partition may keep its replica, and then waits.
+/// An unreachable node still counts as working for one election timeout. A partition may therefore retain the replica
+/// on that node, and is then unavailable until the node returns.
 #[test]
-fn a_log_that_gets_fewer_replicas_just_after_a_silent_crash_goes_on_when_the_node_is_back() {
+fn shrinking_after_undetected_crash_completes_when_node_returns() {
     for seed in 1..=4 {
-        let (mut cluster, partitions) = shrink_after_a_crash(seed, false);
+        let (mut cluster, partitions) = shrink_after_crash(seed, false);
         cluster.run_until(3 * SECOND, |_| false);
         cluster.boot(3);
         for partition in partitions {
-            let voters = |c: &Cluster| Some(c.map(1)?.held(partition)?.members.voters.len());
+            let voters = |c: &Cluster| Some(c.map(1)?.entry(partition)?.members.voters.len());
             cluster.until("one voter", |c| voters(c) == Some(1));
             assert_eq!(cluster.append(partition, "b"), Ok(1));
         }
@@ -236,45 +251,49 @@ fn a_log_that_gets_fewer_replicas_just_after_a_silent_crash_goes_on_when_the_nod
 }
 
 #[test]
-fn a_deletion_waits_for_a_partition_without_a_quorum_unless_it_is_forced() {
+fn deletion_waits_for_partition_without_quorum_unless_forced() {
     let mut cluster = Cluster::start(1, 3);
-    let creation = cluster.creation("a", LogSpec { partitions: 3, replicas: Some(1), ..LogSpec::default() });
-    let log = cluster.order(creation).unwrap();
-    cluster.settled(log.id);
-    let (number, stranded) = (0..).zip(log.partitions.iter()).find(|(_, id)| cluster.has(3, *id)).unwrap();
+    let create_command =
+        cluster.create_log_command("a", LogSpec { partitions: 3, replicas: Some(1), ..LogSpec::default() });
+    let log = cluster.execute(create_command).unwrap();
+    cluster.wait_until_settled(log.id);
+    let (number, unavailable) =
+        (0..).zip(log.partitions.iter()).find(|(_, id)| cluster.has_replica(3, *id)).unwrap();
     cluster.crash(3);
-    cluster.order(Command::DeleteLog { log: log.id, force: false }).unwrap();
+    cluster.execute(Command::DeleteLog { log: log.id, force: false }).unwrap();
     cluster.run_until(3 * SECOND, |_| false);
     assert_eq!(cluster.log("a").unwrap().pending_numbers, [number]);
-    cluster.order(Command::DeleteLog { log: log.id, force: true }).unwrap();
+    cluster.execute(Command::DeleteLog { log: log.id, force: true }).unwrap();
     cluster.boot(3);
-    cluster.until("the replica to go", |c| c.has(3, PartitionId::CORE) && !c.has(3, stranded));
-    assert_eq!((cluster.log("a"), cluster.append(stranded, "late")), (None, DELETED));
+    cluster.until("the replica to be removed", |c| {
+        c.has_replica(3, PartitionId::CORE) && !c.has_replica(3, unavailable)
+    });
+    assert_eq!((cluster.log("a"), cluster.append(unavailable, "late")), (None, DELETED));
 }
 
-/// Creates, writes and deletes `count` logs at once. Returns the time until all had a record.
+/// Creates, appends to and deletes `count` logs concurrently. Returns the nanoseconds until every log had a record.
 fn churn(cluster: &mut Cluster, count: usize) -> u64 {
-    let begun = cluster.world.now();
-    let creations: Vec<_> =
-        (0..count).map(|n| cluster.creation(&format!("log-{n}"), LogSpec::default())).collect();
-    let logs: Vec<_> = cluster.order_all(&creations).into_iter().map(Result::unwrap).collect();
+    let started_at = cluster.world.now();
+    let create_commands: Vec<_> =
+        (0..count).map(|n| cluster.create_log_command(&format!("log-{n}"), LogSpec::default())).collect();
+    let logs: Vec<_> = cluster.execute_all(&create_commands).into_iter().map(Result::unwrap).collect();
     let appends = logs.iter().map(|log| ClientRequest::append(log.partitions.get(0).unwrap(), "a"));
-    cluster.ask_all(appends).into_iter().for_each(|appended| drop(appended.unwrap()));
-    let took = cluster.world.now() - begun;
+    cluster.request_all(appends).into_iter().for_each(|appended| drop(appended.unwrap()));
+    let elapsed_ns = cluster.world.now() - started_at;
     let deletions: Vec<_> = logs.iter().map(|log| Command::DeleteLog { log: log.id, force: false }).collect();
-    cluster.order_all(&deletions);
-    cluster.until("the logs to go", |c| {
-        (1..=3).all(|node| c.map(node).is_some_and(|map| map.partitions() == 1))
+    cluster.execute_all(&deletions);
+    cluster.until("the logs to be removed", |c| {
+        (1..=3).all(|node| c.map(node).is_some_and(|map| map.partition_count() == 1))
     });
-    took
+    elapsed_ns
 }
 
 #[test]
-fn thousands_of_logs_come_and_go_and_the_log_of_the_core_stays_short() {
+fn core_log_stays_short_under_log_churn() {
     let mut cluster = Cluster::start(1, 3);
     for _ in 0..5 {
-        let took = churn(&mut cluster, 1000);
-        assert!(took < 2 * SECOND, "{} ms", took / MS);
+        let elapsed_ns = churn(&mut cluster, 1000);
+        assert!(elapsed_ns < 2 * SECOND, "{} ms", elapsed_ns / MS);
     }
     cluster.run_until(2 * SECOND, |_| false);
     for node in 1..=3 {
@@ -285,7 +304,7 @@ fn thousands_of_logs_come_and_go_and_the_log_of_the_core_stays_short() {
 
 #[test]
 #[ignore = "it takes a minute: `.ci/long` runs it"]
-fn a_hundred_thousand_logs_leave_nothing_behind() {
+fn churn_of_100k_logs_leaks_no_files_or_space() {
     let mut cluster = Cluster::start(1, 3);
     let sizes = [(); 5].map(|()| {
         (0..20).for_each(|_| _ = churn(&mut cluster, 1000));
@@ -294,46 +313,55 @@ fn a_hundred_thousand_logs_leave_nothing_behind() {
         [world.disk_used(1), world.files(1).len() as u64, world.open_files(1) as u64, core.bytes]
     });
     println!("bytes on disk, files, open files, bytes of the core's log: {sizes:?}");
-    assert!((0..3).all(|at| sizes[4][at] <= 2 * sizes[0][at]) && sizes.iter().all(|size| size[3] < 4 << 20));
+    assert!((0..3).all(|i| sizes[4][i] <= 2 * sizes[0][i]) && sizes.iter().all(|size| size[3] < 4 << 20));
 }
 
 #[test]
 #[ignore = "it takes a minute: `.ci/long` runs it"]
-fn a_log_is_created_at_once_beside_the_most_partitions() {
+fn log_creation_stays_fast_near_partition_limit() {
     let mut cluster = Cluster::start(1, 3);
-    let creation = cluster.creation("wide", LogSpec { partitions: 65_435, ..LogSpec::default() });
-    let wide = cluster.order(creation).unwrap().id;
-    cluster.settled(wide);
+    let create_command =
+        cluster.create_log_command("wide", LogSpec { partitions: 65_435, ..LogSpec::default() });
+    let wide = cluster.execute(create_command).unwrap().id;
+    cluster.wait_until_settled(wide);
     for number in 0..100 {
-        let begun = cluster.world.now();
-        let (_, partition) = cluster.create(&format!("log-{number}"));
-        assert!(cluster.append(partition, "a") == Ok(0) && cluster.world.now() - begun < 100 * MS);
+        let started_at = cluster.world.now();
+        let (_, partition) = cluster.create_log(&format!("log-{number}"));
+        assert!(cluster.append(partition, "a") == Ok(0) && cluster.world.now() - started_at < 100 * MS);
     }
-    let creation = cluster.creation("more", LogSpec::default());
-    assert_eq!(cluster.order(creation), Err(LogRefusal::TooManyPartitions { wanted: 1, free: 0 }));
-    cluster.delete(wide);
+    let create_command = cluster.create_log_command("more", LogSpec::default());
+    assert_eq!(
+        cluster.execute(create_command),
+        Err(LogRejection::TooManyPartitions { requested: 1, free: 0 })
+    );
+    cluster.delete_log(wide);
 }
 
 #[test]
-fn no_replica_copies_the_whole_pages_of_a_large_payload() {
+fn full_pages_of_large_payloads_are_written_without_copying() {
     let mut cluster = Cluster::start(1, 3);
-    let (_, partition) = cluster.create("pages");
+    let (_, partition) = cluster.create_log("pages");
     cluster.append(partition, "first").unwrap();
     let before = [1, 2, 3].map(|node| cluster.payload_bytes(node));
     let payloads =
-        [16 << 10, 20_000, 64 << 10].map(|len| (0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+        [16 << 10, 20_000, 64 << 10].map(|len| (0..len).map(|i| (i % 251) as u8).collect::<Vec<_>>());
     for (offset, payload) in (1..).zip(&payloads) {
-        // One append has a condition, which travels beside the payload.
+        // One append is conditional, because a condition is sent alongside the payload.
         let options = if offset == 1 { AppendOptions::new().expect(Offset(1)) } else { AppendOptions::new() };
-        cluster.ask(ClientRequest::new(Request::append(partition, options, payload.clone().into()))).unwrap();
+        cluster
+            .request(ClientRequest::new(Request::append(partition, options, payload.clone().into())))
+            .unwrap();
     }
     cluster.run_until(SECOND, |_| false);
     for (node, (written, copied)) in (1..).zip(before) {
-        let now = cluster.payload_bytes(node);
-        // On a follower, the 64 bytes of the header move as many bytes of each payload to a further page.
-        assert!(now.0 - written >= 101_920 && now.1 - copied < 20_000 % 4096 + 1024, "node {node}: {now:?}");
+        let after = cluster.payload_bytes(node);
+        // On a follower, the 64-byte header pushes the last 64 bytes of each payload onto an extra page.
+        assert!(
+            after.0 - written >= 101_920 && after.1 - copied < 20_000 % 4096 + 1024,
+            "node {node}: {after:?}"
+        );
     }
-    let read = ClientRequest::read(partition, Offset(1).., Level::Linearizable);
-    let Ok(Reply::Records(read)) = cluster.ask(read) else { panic!("no records") };
+    let read = ClientRequest::read(partition, Offset(1).., ConsistencyLevel::Linearizable);
+    let Ok(Reply::Records(read)) = cluster.request(read) else { panic!("no records") };
     assert!(read.decode().unwrap().iter().map(|record| &record.payload).eq(&payloads));
 }

@@ -1,4 +1,5 @@
-//! Tests of the certificates that count as those of members.
+//! Tests of node identity. A node certificate counts as a member's only together with the key of the data directory
+//! that was admitted to the cluster.
 
 use super::*;
 use crate::common::{MS, PORT, SECOND};
@@ -9,11 +10,12 @@ impl Cluster {
         self.status(id).connected.into_iter().map(NodeId::get).collect()
     }
 
-    fn until_bound(&mut self) {
-        let is_bound = |c: &Cluster, id| {
-            c.roster(id).members.values().filter(|(_, key)| key.is_some()).count() == c.running().count()
+    /// Waits until every running node's peer allowlist has the directory keys of all running nodes.
+    fn wait_for_directory_keys(&mut self) {
+        let has_all_keys = |c: &Cluster, id| {
+            c.allowlist(id).members.values().filter(|(_, key)| key.is_some()).count() == c.running().count()
         };
-        self.until("the keys", |c| c.running().all(|id| is_bound(c, id)));
+        self.until("the directory keys", |c| c.running().all(|id| has_all_keys(c, id)));
     }
 
     fn restart_with(&mut self, id: u64, security: Security) {
@@ -37,50 +39,50 @@ impl Cluster {
     fn remove(&mut self, id: u64) {
         self.command(&Command::Remove { node: NodeId(id), force: true }).unwrap();
         self.until("the removal", |c| {
-            c.running().all(|at| at == id || !c.roster(at).members.contains_key(&NodeId(id)))
+            c.running().all(|peer| peer == id || !c.allowlist(peer).members.contains_key(&NodeId(id)))
         });
     }
 
-    /// Asserts that node 1 takes these credentials neither from the running node `id` nor from a client.
+    /// Asserts that node 1 rejects these credentials, both from the running node `id` and from a client.
     #[track_caller]
-    fn shuts_out(&mut self, id: u64, tls: Tls) {
-        self.until("the end of its channel", |c| !c.peers_of(1).contains(&id));
+    fn assert_excluded(&mut self, id: u64, tls: Tls) {
+        self.until("the channel to close", |c| !c.peers_of(1).contains(&id));
         assert!(!self.run_until(8 * SECOND, |c| c.peers_of(1).contains(&id)));
-        self.connect(Some(tls.layers));
-        let first = Target::Address(self.world.address(1, PORT).into());
-        fails_with(self.ask(ClientRequest::status(first)), "only for the running member");
+        self.connect(Some(tls.layer_factory));
+        let node_1 = Target::Address(self.world.address(1, PORT).into());
+        assert_fails_with(self.request(ClientRequest::status(node_1)), "only for the running member");
         self.act_as(ADMIN);
     }
 }
 
 #[test]
-fn a_stranger_gets_nothing_and_a_client_with_tls_never_falls_back() {
+fn plaintext_client_is_rejected_and_tls_client_never_downgrades() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(1);
     cluster.connect(None);
-    fails_with(
-        cluster.ask(ClientRequest::admit(NodeId(66), cluster.world.address(66, PORT), false)),
+    assert_fails_with(
+        cluster.request(ClientRequest::admit(NodeId(66), cluster.world.address(66, PORT), false)),
         "accepts only TLS",
     );
     cluster.restart_with(1, Security::default());
     assert_eq!(cluster.append(P, "plain"), Ok(1));
     cluster.connect(Some(pki.credentials(&client("admin"))));
-    fails_with(cluster.append(P, "secret"), "does not speak TLS");
+    assert_fails_with(cluster.append(P, "secret"), "does not speak TLS");
 }
 
 #[test]
-fn a_certificate_counts_only_with_the_key_of_the_admitted_directory() {
+fn node_certificate_requires_key_of_admitted_directory() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(3);
-    cluster.until_bound();
-    // The thief knows the cluster's id and the incarnation, and has a valid certificate.
-    let (owner, thief) = (cluster.tls_of(3), pki.tls(3));
-    cluster.restart_with(3, secured(thief.clone()));
-    cluster.shuts_out(3, thief);
-    let rotated = Tls { layers: pki.credentials(&node(3)), ..owner };
+    cluster.wait_for_directory_keys();
+    // The impostor knows the cluster ID and the incarnation and has a valid certificate, but not the directory key.
+    let (owner, impostor) = (cluster.tls_of(3), pki.tls(3));
+    cluster.restart_with(3, secured(impostor.clone()));
+    cluster.assert_excluded(3, impostor);
+    let rotated = Tls { layer_factory: pki.credentials(&node(3)), ..owner };
     cluster.restart_with(3, secured(rotated.clone()));
     cluster.until("the owner's return", |c| c.peers_of(3) == [1, 2]);
-    cluster.connect(Some(rotated.layers.clone()));
+    cluster.connect(Some(rotated.layer_factory.clone()));
     assert_eq!(cluster.append(P, "forwarded"), Ok(1));
 
     cluster.act_as(ADMIN);
@@ -88,38 +90,41 @@ fn a_certificate_counts_only_with_the_key_of_the_admitted_directory() {
     cluster.security.insert(3, secured(pki.tls(3)));
     cluster.boot(3);
     cluster.replace(3, P);
-    // The replaced machine has even learned the incarnation of its successor.
+    // The replaced machine is rejected even though it knows the incarnation of its successor.
     cluster.restart_with(3, secured(rotated.clone()));
-    cluster.shuts_out(3, rotated);
+    cluster.assert_excluded(3, rotated);
 }
 
 #[test]
-fn a_removed_node_is_refused_until_an_admin_adds_it_again() {
+fn removed_node_is_rejected_until_readmitted() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(3);
-    cluster.until_bound();
+    cluster.wait_for_directory_keys();
     cluster.remove(3);
-    cluster.shuts_out(3, cluster.tls_of(3));
+    cluster.assert_excluded(3, cluster.tls_of(3));
     cluster.restart_with(1, secured(cluster.tls_of(1)));
-    assert!(!cluster.roster(1).members.is_empty(), "the roster is there before the core's log is applied");
-    cluster.shuts_out(3, cluster.tls_of(3));
+    assert!(
+        !cluster.allowlist(1).members.is_empty(),
+        "the peer allowlist is loaded before the core's log is applied"
+    );
+    cluster.assert_excluded(3, cluster.tls_of(3));
     cluster.admit(3, false);
-    cluster.until("its return", |c| c.peers_of(3) == [1, 2]);
+    cluster.until("node 3 to reconnect", |c| c.peers_of(3) == [1, 2]);
 }
 
 #[test]
-fn a_node_that_was_away_learns_new_members_from_one_that_it_knows_or_that_is_vouched_for() {
-    for knows_one in [true, false] {
+fn offline_node_learns_new_members_from_known_or_vouched_peer() {
+    for has_known_peer in [true, false] {
         let pki = Pki::new();
         let mut cluster = pki.cluster(3);
-        cluster.until_bound();
+        cluster.wait_for_directory_keys();
         cluster.crash(3);
         cluster.add(&pki, 4);
         cluster.run_until(SECOND, |_| false);
         cluster.crash(1);
-        if !knows_one {
+        if !has_known_peer {
             cluster.crash(2);
-            // A seed proves nothing: a removed node may have its address.
+            // A seed address is not enough to trust a node, because a removed node may be listening there.
             cluster.seeds = vec![cluster.world.address(4, PORT).into()];
             cluster.boot(3);
             assert!(!cluster.run_until(8 * SECOND, |c| c.peers_of(3).contains(&4)));
@@ -128,19 +133,20 @@ fn a_node_that_was_away_learns_new_members_from_one_that_it_knows_or_that_is_vou
         }
         cluster.boot(3);
         cluster.until("a channel to the new member", |c| {
-            c.peers_of(3).contains(&4) && c.roster(3).members.len() == 4
+            c.peers_of(3).contains(&4) && c.allowlist(3).members.len() == 4
         });
     }
 }
 
 #[test]
-fn a_cluster_changes_its_mode_node_by_node_and_back() {
+fn rolling_restart_enables_and_disables_tls() {
     let (pki, mut cluster) = (Pki::new(), Cluster::start(1, 3));
     let tls = [1, 2, 3].map(|id| pki.tls(id));
     let steps = [(false, false), (true, false), (true, true), (true, false), (false, false)];
     for (step, mode) in steps.map(Some).into_iter().chain([None]).enumerate() {
         for (id, tls) in (1..).zip(tls.clone()) {
-            let security = mode.map(|(dials, is_required)| secured(Tls { dials, is_required, ..tls }));
+            let security =
+                mode.map(|(dials_with_tls, is_required)| secured(Tls { dials_with_tls, is_required, ..tls }));
             cluster.restart_with(id, security.unwrap_or_default());
             cluster.until("all channels", |c| c.running().all(|id| c.peers_of(id).len() == 2));
             cluster.run_until(2000 * MS, |_| false);
@@ -151,55 +157,62 @@ fn a_cluster_changes_its_mode_node_by_node_and_back() {
 }
 
 #[test]
-fn a_client_refuses_another_node_at_an_address_that_it_was_told() {
+fn client_rejects_wrong_node_at_advertised_address() {
     use crate::common::{self, HEARTBEAT};
     let (pki, mut cluster) = (Pki::new(), common::Cluster::new(1));
-    // Node 1 names the address of node 3 as that of node 2.
+    // Node 1 advertises the address of node 3 as the address of node 2.
     for (id, nodes) in [(1, vec![(1, 1), (2, 3)]), (3, vec![(3, 3)])] {
-        let nodes: Vec<_> = nodes.into_iter().map(|(id, at)| (NodeId(id), cluster.address(at))).collect();
+        let nodes: Vec<_> =
+            nodes.into_iter().map(|(id, machine)| (NodeId(id), cluster.address(machine))).collect();
         let mut options = tidelog_net::internal::NetOptions::new(NodeId(id), nodes, HEARTBEAT);
         options.security = secured(pki.tls(id));
         cluster.start_with(common::hello(id), options);
     }
-    cluster.client(
+    cluster.add_client(
         ADMIN,
         tidelog_net::ClientOptions::new(vec![cluster.address(1)]).tls(pki.credentials(&client("admin"))),
     );
-    cluster.ask(ADMIN, 0, ClientRequest::status(Target::Node(NodeId(2))));
-    assert!(cluster.run_until(10 * SECOND, |c| !c.done(ADMIN).is_empty()));
-    fails_with(cluster.done(ADMIN)[0].result.clone(), "has the certificate of node 3, and should be node 2");
+    cluster.submit(ADMIN, 0, ClientRequest::status(Target::Node(NodeId(2))));
+    assert!(cluster.run_until(10 * SECOND, |c| !c.finished(ADMIN).is_empty()));
+    assert_fails_with(
+        cluster.finished(ADMIN)[0].result.clone(),
+        "has the certificate of node 3, and should be node 2",
+    );
 }
 
 #[test]
-fn a_node_reports_only_itself_and_its_own_replicas() {
+fn node_may_report_only_itself_and_its_replicas() {
     let core = tidelog_metadata::Core::bootstrap([vec![NodeId(1)]], 1);
-    let members = core.map().held(P).unwrap().members.clone();
+    let members = core.map().entry(P).unwrap().members.clone();
     for report in [
         Command::ReportDisk { node: NodeId(1), report: Default::default() },
-        Command::Report(vec![(P, members)]),
-        Command::Confirm(vec![(P, 1)]),
-        Command::Attained(vec![(P, tidelog_metadata::Goal { deleted: true, ..Default::default() })]),
+        Command::ReportMembers(vec![(P, members)]),
+        Command::ConfirmMoves(vec![(P, 1)]),
+        Command::ReportCommittedState(vec![(
+            P,
+            tidelog_metadata::DesiredState { deleted: true, ..Default::default() },
+        )]),
     ] {
         assert_eq!(
-            [1, 2].map(|from| report.clone().reported_by(NodeId(from), core.map())),
+            [1, 2].map(|from| report.clone().restrict_to_sender(NodeId(from), core.map())),
             [Some(report), None]
         );
     }
-    assert_eq!(Command::Left(NodeId(1)).reported_by(NodeId(1), core.map()), None);
+    assert_eq!(Command::NodeLeft(NodeId(1)).restrict_to_sender(NodeId(1), core.map()), None);
 }
 
-/// These nodes are real, because forwarding needs a thread.
+/// Uses real nodes instead of simulated ones, because forwarding needs a thread.
 #[test]
-fn an_embedded_node_forwards_under_its_own_certificate() {
+fn embedded_node_forwards_with_its_own_certificate() {
     let pki = Pki::new();
-    let files = [1, 2].map(|id| pki.issue(&node(id), ALWAYS));
+    let files = [1, 2].map(|id| pki.issue(&node(id), ALWAYS_VALID));
     let nodes = crate::nodes::Nodes::start_with(&[1, 1], move |config| {
         let Files { ca, certificate, key } = files[config.node.id.0 as usize - 1].clone();
         let security = &mut config.security;
         [security.ca, security.certificate, security.key] = [ca, certificate, key].map(Some);
     });
     for id in [1, 2] {
-        let cluster = nodes.engine(id).cluster().within(crate::nodes::LONG);
+        let cluster = nodes.engine(id).cluster().within(crate::nodes::LONG_TIMEOUT);
         cluster.create_log(&format!("of-{id}"), tidelog::LogOptions::until_trimmed()).wait().unwrap();
     }
     nodes.close();

@@ -1,16 +1,17 @@
-//! Real TLS between whole nodes and clients in a simulated world: certificates, members, rights and quotas.
+//! Security tests with real TLS between complete nodes and clients in the simulator: certificates, node identities,
+//! permissions, quotas and request floods.
 
 mod certificates;
 mod floods;
 mod members;
+mod permissions;
 mod quotas;
-mod rights;
 
 use crate::logs::cluster::Cluster;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_metadata::{AccountChange, Command, Grant, Outcome, Right};
+use tidelog_metadata::{AccountChange, Command, Grant, Outcome, PermissionKind};
 use tidelog_net::internal::{Security, Tls};
 use tidelog_net::{ClientRequest, Error};
 use tidelog_protocol::{Reply, RequestError};
@@ -19,11 +20,12 @@ use tidelog_types::{NodeId, PartitionId, Principal};
 
 /// The partition of the log `default`.
 const P: PartitionId = PartitionId(0);
-/// The machine of the client `admin`, with which a cluster begins.
+/// The simulated machine of the client `admin`, which is the first client of every cluster.
 const ADMIN: u64 = crate::logs::cluster::CLIENT;
-const ALWAYS: Range<Duration> = years(1)..years(500);
+/// A certificate validity period that always includes the present.
+const ALWAYS_VALID: Range<Duration> = years(1)..years(500);
 
-/// A time since 1970.
+/// Returns `count` years, for use as a time since the Unix epoch.
 const fn years(count: u64) -> Duration {
     Duration::from_secs(count * 365 * 86_400)
 }
@@ -36,6 +38,7 @@ fn client(name: &str) -> Principal {
     Principal::Client(name.into())
 }
 
+/// A certificate authority in a temporary directory.
 struct Pki {
     dir: tempfile::TempDir,
     authority: Authority,
@@ -47,12 +50,13 @@ impl Pki {
         Pki { authority: Authority::create(dir.path(), "test").unwrap(), dir }
     }
 
-    /// Issues a certificate whose files no later one replaces.
-    fn issue(&self, principal: &Principal, valid: Range<Duration>) -> Files {
-        let (Files { ca, certificate, key }, own) =
-            (self.authority.issue(principal, &[], valid).unwrap(), self.new_dir());
+    /// Issues a certificate and copies its files to a new directory, so that a later certificate for the same principal
+    /// does not overwrite them.
+    fn issue(&self, principal: &Principal, validity: Range<Duration>) -> Files {
+        let (Files { ca, certificate, key }, dir) =
+            (self.authority.issue(principal, &[], validity).unwrap(), self.new_dir());
         let [ca, certificate, key] = [ca, certificate, key].map(|from| {
-            let to = own.join(from.file_name().unwrap());
+            let to = dir.join(from.file_name().unwrap());
             std::fs::copy(from, &to).map(|_| to).unwrap()
         });
         Files { ca, certificate, key }
@@ -63,13 +67,20 @@ impl Pki {
     }
 
     fn credentials(&self, principal: &Principal) -> Arc<Credentials> {
-        Credentials::load(self.issue(principal, ALWAYS)).unwrap()
+        Credentials::load(self.issue(principal, ALWAYS_VALID)).unwrap()
     }
 
-    /// The settings of a node with a new certificate and a new directory key.
+    /// Returns the TLS settings of node `id`, with a new certificate and a new data directory key.
     fn tls(&self, id: u64) -> Tls {
-        let (layers, admins) = (self.credentials(&node(id)), vec!["admin".into()]);
-        Tls { layers, data_dir: self.new_dir(), dials: true, is_required: true, admins, vouch_for: None }
+        let (credentials, admins) = (self.credentials(&node(id)), vec!["admin".into()]);
+        Tls {
+            layer_factory: credentials,
+            data_dir: self.new_dir(),
+            dials_with_tls: true,
+            is_required: true,
+            admins,
+            vouch_for: None,
+        }
     }
 
     fn cluster(&self, size: u64) -> Cluster {
@@ -84,28 +95,34 @@ fn secured(tls: Tls) -> Security {
 
 impl Cluster {
     fn command(&mut self, command: &Command) -> Result<Outcome, Error> {
-        let Reply::Appended { result, .. } = self.ask(ClientRequest::command(command))? else { panic!() };
+        let Reply::Appended { result, .. } = self.request(ClientRequest::command(command))? else { panic!() };
         Ok(Outcome::decode(&result.unwrap()).unwrap())
     }
 
-    /// Changes an account as the admin, and waits until the running nodes have the change.
-    fn change(&mut self, name: &str, change: AccountChange) {
-        let before = self.act_as(ADMIN);
-        let done = self.command(&Command::Account { name: name.into(), change });
-        let Ok(Outcome::Done { version }) = done else { panic!("{done:?}") };
-        self.until("the change", |c| c.running().all(|id| c.status(id).map_version >= Some(version)));
-        self.act_as(before);
+    /// Changes an account as the admin, and waits until all running nodes have applied the change.
+    fn change_account(&mut self, name: &str, change: AccountChange) {
+        let previous_client = self.act_as(ADMIN);
+        let outcome = self.command(&Command::Account { name: name.into(), change });
+        let Ok(Outcome::Done { version }) = outcome else { panic!("{outcome:?}") };
+        self.until("the account change", |c| c.running().all(|id| c.status(id).map_version >= Some(version)));
+        self.act_as(previous_client);
     }
 
-    /// Grants rights to a new client, which makes the next requests. Returns its machine.
-    fn enrol(&mut self, pki: &Pki, name: &str, rights: &[Right], prefix: &str) -> u64 {
-        self.change(name, AccountChange::Grant(grants(rights, prefix)));
+    /// Grants permissions to a new client and makes it the active client. Returns its simulated machine.
+    fn connect_with_grants(
+        &mut self,
+        pki: &Pki,
+        name: &str,
+        permissions: &[PermissionKind],
+        prefix: &str,
+    ) -> u64 {
+        self.change_account(name, AccountChange::Grant(grants(permissions, prefix)));
         self.connect(Some(pki.credentials(&client(name))))
     }
 }
 
-fn grants(rights: &[Right], prefix: &str) -> Vec<Grant> {
-    rights.iter().map(|&right| Grant::prefix(right, prefix)).collect()
+fn grants(permissions: &[PermissionKind], prefix: &str) -> Vec<Grant> {
+    permissions.iter().map(|&permission| Grant::prefix(permission, prefix)).collect()
 }
 
 fn is_denied<T>(result: &Result<T, Error>) -> bool {
@@ -113,15 +130,15 @@ fn is_denied<T>(result: &Result<T, Error>) -> bool {
 }
 
 #[track_caller]
-fn fails_with<T: std::fmt::Debug, E: ToString>(result: Result<T, E>, words: &str) {
+fn assert_fails_with<T: std::fmt::Debug, E: ToString>(result: Result<T, E>, expected: &str) {
     let text = result.map_err(|error| error.to_string()).unwrap_err();
-    assert!(text.contains(words), "{text}");
+    assert!(text.contains(expected), "{text}");
 }
 
 fn put(key: &str, lease: u64) -> Command {
     Command::Put { key: key.into(), value: b"v".into(), expected: None, lease }
 }
 
-fn hold(resource: &str) -> Command {
-    Command::Grant { resource: resource.into(), holder: "worker".into(), time_ms: 600_000 }
+fn grant_lease(resource: &str) -> Command {
+    Command::Grant { resource: resource.into(), holder: "worker".into(), ttl_ms: 600_000 }
 }

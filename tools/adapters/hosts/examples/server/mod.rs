@@ -1,7 +1,8 @@
-//! The part of the thread-per-core servers that is the same on each runtime.
+//! The code of the thread-per-core example servers that is the same for each runtime.
 //!
-//! Core c listens on PORT + c, and owns shard c with a partition of the log `default`. Each datagram is one record, and
-//! the answer is its offset. The core that leads the partition receives, appends, replicates and answers it.
+//! Core c listens on PORT + c, and owns shard c, which has a partition of the log `default`. Each datagram is one
+//! record, and the response is its offset. The core that leads the partition receives the record, appends it,
+//! replicates it and responds.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -11,13 +12,13 @@ use tidelog::{
     hosting::{Opening, UnstartedShard},
 };
 
-pub type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
+pub type ServerResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The size of the largest datagram.
 pub const DATAGRAM_BYTES: usize = 64 << 10;
 
-/// Opens the node of the command line, and calls `core` on a thread for each shard.
-pub fn main(core: fn(UnstartedShard, Opening, SocketAddr) -> Outcome) -> Outcome {
+/// Opens the node that the command line specifies, and calls `run_core` on one thread per shard.
+pub fn main(run_core: fn(UnstartedShard, Opening, SocketAddr) -> ServerResult) -> ServerResult {
     let [_, file, port] = &std::env::args().collect::<Vec<_>>()[..] else {
         return Err("give the node's configuration file and the first UDP port".into());
     };
@@ -25,25 +26,26 @@ pub fn main(core: fn(UnstartedShard, Opening, SocketAddr) -> Outcome) -> Outcome
     let (opening, shards) = tidelog_net::hosted(Config::load(file)?, tidelog::embedded::no_machines())?;
     let spawn = |(shard, port)| {
         let opening = opening.clone();
-        std::thread::spawn(move || core(shard, opening, SocketAddr::from(([127, 0, 0, 1], port))))
+        std::thread::spawn(move || run_core(shard, opening, SocketAddr::from(([127, 0, 0, 1], port))))
     };
     let threads: Vec<_> = shards.into_iter().zip(port..=u16::MAX).map(spawn).collect();
     threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a core has panicked")?)
 }
 
-/// Returns the replica that this shard holds. The log `default` needs a partition for each shard.
-pub async fn replica_of(shard: u32, opening: Opening) -> Outcome<LocalReplica> {
+/// Returns this shard's replica of the log `default`, which must have a partition for each shard.
+pub async fn replica_of(shard: u32, opening: Opening) -> ServerResult<LocalReplica> {
     let engine = opening.await?;
-    engine.wait_serving(|obstacle| eprintln!("waiting: {obstacle}")).await?;
+    engine.wait_serving(|reason| eprintln!("waiting: {reason}")).await?;
     let log = engine.cluster().open_log("default").await?;
-    let own = log.partitions().find(|partition| engine.shard_of(partition.id()) == shard);
-    Ok(engine.replica(own.ok_or("set cluster.partitions to at least node.shards")?.id()))
+    let local_partition = log.partitions().find(|partition| engine.shard_of(partition.id()) == shard);
+    Ok(engine.replica(local_partition.ok_or("set cluster.partitions to at least node.shards")?.id()))
 }
 
-/// Appends a record, and returns the answer. A node that does not lead names the one that does.
-pub async fn answer(replica: &LocalReplica, record: Vec<u8>) -> Vec<u8> {
+/// Appends a record and returns the response. A node that is not the leader responds with an error that names the
+/// leader.
+pub async fn append_and_respond(replica: &LocalReplica, record: Vec<u8>) -> Vec<u8> {
     match replica.append(record).await {
-        Ok(done) => format!("{}\n", done.offsets.start).into(),
+        Ok(appended) => format!("{}\n", appended.offsets.start).into(),
         Err(error) => format!("error: {error}\n").into(),
     }
 }

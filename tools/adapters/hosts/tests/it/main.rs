@@ -1,4 +1,4 @@
-//! The same tests on each host.
+//! Runs the same tests on each async runtime that can host a shard.
 #![allow(clippy::disallowed_methods)] // these tests run in real time
 
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use tidelog::embedded::Role;
 use tidelog::hosting::{Next, Shard};
 use tidelog::{Engine, PartitionId, config::Config};
 
-const P: PartitionId = PartitionId(0);
-const LONG: Duration = Duration::from_secs(60);
+const PARTITION: PartitionId = PartitionId(0);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
 enum Host {
@@ -20,27 +20,29 @@ enum Host {
     Glommio,
 }
 
-/// The test's hold on the turns of a shard.
+/// Lets the test count, stall or stop the ticks of a shard.
 #[derive(Default)]
-struct Control {
-    turns: AtomicU64,
+struct TickControl {
+    ticks: AtomicU64,
     kill: AtomicBool,
     stall: AtomicBool,
-    /// Without timers, a lost wake-up stops the shard for good.
+    /// Disables timers, so that a lost wakeup stalls the shard permanently instead of being masked by a timer.
     no_timers: AtomicBool,
 }
 
-impl Control {
-    fn turn(&self, shard: &mut Shard) -> Next {
-        self.turns.fetch_add(1, SeqCst);
+impl TickControl {
+    fn tick(&self, shard: &mut Shard) -> Next {
+        self.ticks.fetch_add(1, SeqCst);
         while self.stall.load(SeqCst) {
             sleep(Duration::from_millis(10));
         }
         if self.kill.load(SeqCst) {
             return Next::Ended;
         }
-        match shard.turn(tidelog_hosts::BUDGET) {
-            Next::IdleUntil(time) if self.no_timers.load(SeqCst) => Next::IdleUntil(time + LONG * 60),
+        match shard.tick(tidelog_hosts::BUDGET) {
+            Next::IdleUntil(deadline) if self.no_timers.load(SeqCst) => {
+                Next::IdleUntil(deadline + TIMEOUT * 60)
+            }
             next => next,
         }
     }
@@ -48,7 +50,7 @@ impl Control {
 
 struct Node {
     engine: Engine,
-    control: Arc<Control>,
+    control: Arc<TickControl>,
     thread: JoinHandle<()>,
 }
 
@@ -57,23 +59,23 @@ impl Node {
     fn open(
         host: Host,
         config: Config,
-        task: impl AsyncFnOnce(Engine, Arc<Control>) + Send + 'static,
+        task: impl AsyncFnOnce(Engine, Arc<TickControl>) + Send + 'static,
     ) -> Node {
         let (opening, mut shards) = tidelog_net::hosted(config, tidelog::embedded::no_machines()).unwrap();
-        let control = Arc::<Control>::default();
-        let (own, turns, opened) = (control.clone(), control.clone(), opening.clone());
+        let control = Arc::<TickControl>::default();
+        let (task_control, tick_control, task_opening) = (control.clone(), control.clone(), opening.clone());
         let thread = std::thread::spawn(move || {
             let shard = shards.remove(0).start().unwrap();
-            let turn = move |shard: &mut Shard| turns.turn(shard);
-            let task = async move { task(opened.await.unwrap(), own).await };
+            let tick = move |shard: &mut Shard| tick_control.tick(shard);
+            let task = async move { task(task_opening.await.unwrap(), task_control).await };
             match host {
                 Host::TokioUring => tokio_uring::start(async {
-                    let shard = tokio_uring::spawn(tidelog_hosts::tokio::run_with(shard, turn));
+                    let shard = tokio_uring::spawn(tidelog_hosts::tokio::run_with(shard, tick));
                     task.await;
                     shard.await.unwrap().unwrap();
                 }),
                 Host::Glommio => glommio::LocalExecutor::default().run(async {
-                    let shard = glommio::spawn_local(tidelog_hosts::glommio::run_with(shard, turn));
+                    let shard = glommio::spawn_local(tidelog_hosts::glommio::run_with(shard, tick));
                     task.await;
                     shard.await.unwrap();
                 }),
@@ -93,122 +95,127 @@ fn configs(dir: &Path, count: u64, back_end: &str) -> Vec<Config> {
     static PORT: AtomicU16 = AtomicU16::new(7301);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let address = || SocketAddr::from(([127, 128 + high % 64, middle, low], PORT.fetch_add(1, SeqCst)));
-    let base = Config::builder("hosts").profile("tiny").set("node.create", true).set("io.backend", back_end);
-    let base = (1..=count).fold(base, |base, id| base.initial_member(id, address()));
-    (1..=count).map(|id| base.clone().node(id, dir.join(id.to_string())).build().unwrap()).collect()
+    let builder =
+        Config::builder("hosts").profile("tiny").set("node.create", true).set("io.backend", back_end);
+    let builder = (1..=count).fold(builder, |builder, id| builder.initial_member(id, address()));
+    (1..=count).map(|id| builder.clone().node(id, dir.join(id.to_string())).build().unwrap()).collect()
 }
 
-fn until<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
+fn retry_until_some<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
+    let started_at = Instant::now();
     loop {
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(began.elapsed() < LONG, "no progress");
+        assert!(started_at.elapsed() < TIMEOUT, "no progress");
         sleep(Duration::from_millis(10));
     }
 }
 
-/// Appends at whichever of `nodes` leads. Returns that node.
+/// Appends on whichever of `nodes` is the leader. Returns the index of that node.
 fn append(nodes: &[Node], acknowledged: &mut Vec<String>) -> usize {
     let payload = acknowledged.len().to_string();
-    let takes = |node: &Node| node.engine.replica(P).append(payload.clone()).wait_timeout(LONG).is_ok();
-    let leader = until(|| nodes.iter().position(takes));
+    let accepts_append =
+        |node: &Node| node.engine.replica(PARTITION).append(payload.clone()).wait_timeout(TIMEOUT).is_ok();
+    let leader = retry_until_some(|| nodes.iter().position(accepts_append));
     acknowledged.push(payload);
     leader
 }
 
-fn assert_has(node: &Node, acknowledged: &[String]) {
-    until(|| {
-        let records = node.engine.replica(P).read(..).wait().ok()?;
-        let mut found = records.iter();
-        acknowledged.iter().all(|payload| found.any(|record| record.payload == *payload)).then_some(())
+fn assert_has_records(node: &Node, acknowledged: &[String]) {
+    retry_until_some(|| {
+        let records = node.engine.replica(PARTITION).read(..).wait().ok()?;
+        let mut remaining = records.iter();
+        acknowledged.iter().all(|payload| remaining.any(|record| record.payload == *payload)).then_some(())
     });
 }
 
-fn lose_the_leader(host: Host, back_end: &str, is_killed: bool) {
+fn check_leader_failure(host: Host, back_end: &str, is_killed: bool) {
     let dir = tempfile::tempdir().unwrap();
     let open = |config| Node::open(host, config, async |_, _| {});
     let mut configs = configs(dir.path(), 3, back_end);
     let mut nodes: Vec<Node> = configs.iter().cloned().map(open).collect();
     let mut acknowledged = Vec::new();
     let leader = (0..20).map(|_| append(&nodes, &mut acknowledged)).last().unwrap();
-    let mut old = nodes.remove(leader);
-    (if is_killed { &old.control.kill } else { &old.control.stall }).store(true, SeqCst);
-    let began = Instant::now();
+    let mut old_leader = nodes.remove(leader);
+    (if is_killed { &old_leader.control.kill } else { &old_leader.control.stall }).store(true, SeqCst);
+    let started_at = Instant::now();
     (0..20).for_each(|_| _ = append(&nodes, &mut acknowledged));
     if is_killed {
-        old.thread.join().unwrap();
-        old = open(configs.remove(leader));
+        old_leader.thread.join().unwrap();
+        old_leader = open(configs.remove(leader));
     } else {
-        sleep(Duration::from_secs(1).saturating_sub(began.elapsed()));
-        old.control.stall.store(false, SeqCst);
+        sleep(Duration::from_secs(1).saturating_sub(started_at.elapsed()));
+        old_leader.control.stall.store(false, SeqCst);
     }
-    nodes.push(old);
+    nodes.push(old_leader);
     append(&nodes, &mut acknowledged);
-    nodes.iter().for_each(|node| assert_has(node, &acknowledged));
+    nodes.iter().for_each(|node| assert_has_records(node, &acknowledged));
     nodes.into_iter().for_each(Node::close);
 }
 
-fn wake_ups(host: Host) {
+fn check_no_lost_wakeups(host: Host) {
     let rounds: u32 = std::env::var("TIDELOG_WAKE_UPS").map_or(1000, |text| text.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
-    let (tell, told) = std::sync::mpsc::channel();
+    let (done_tx, done_rx) = std::sync::mpsc::channel();
     let node = Node::open(host, configs(dir.path(), 1, "uring").remove(0), async move |engine, control| {
         control.no_timers.store(true, SeqCst);
         for _ in 0..rounds {
             engine.status().await.unwrap();
-            tell.send(()).unwrap();
+            done_tx.send(()).unwrap();
         }
     });
-    (0..rounds).for_each(|_| told.recv_timeout(LONG).expect("a request of the host's thread is answered"));
+    (0..rounds).for_each(|_| {
+        done_rx.recv_timeout(TIMEOUT).expect("a request from the host's thread gets a response")
+    });
     for _ in 0..rounds {
-        node.engine.status().wait_timeout(LONG).expect("a request of another thread is answered");
+        node.engine.status().wait_timeout(TIMEOUT).expect("a request from another thread gets a response");
     }
     node.close();
 }
 
-fn parks(host: Host) {
+fn check_idle_shard_parks(host: Host) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(host, configs(dir.path(), 1, "uring").remove(0), async |_, _| {});
-    assert_eq!(node.engine.replica(P).leadership().unwrap().role, Role::Leader);
-    // The shard first prepares its spare segments. A shard that never parks has thousands of turns in each second.
-    until(|| {
-        let before = node.control.turns.load(SeqCst);
+    assert_eq!(node.engine.replica(PARTITION).leadership().unwrap().role, Role::Leader);
+    // Retry, because the shard first prepares its spare segments. A shard that never parks ticks thousands of times per
+    // second.
+    retry_until_some(|| {
+        let before = node.control.ticks.load(SeqCst);
         sleep(Duration::from_secs(1));
-        (node.control.turns.load(SeqCst) - before < 100).then_some(())
+        (node.control.ticks.load(SeqCst) - before < 100).then_some(())
     });
     node.close();
 }
 
-macro_rules! on {
+macro_rules! tests_for_host {
     ($module:ident, $host:expr) => {
         mod $module {
             use super::*;
 
             #[test]
-            fn three_nodes_with_a_killed_leader_lose_nothing() {
-                lose_the_leader($host, "uring", true);
-                lose_the_leader($host, "blocking", true);
+            fn killed_leader_loses_no_acknowledged_records() {
+                check_leader_failure($host, "uring", true);
+                check_leader_failure($host, "blocking", true);
             }
 
             #[test]
-            fn a_host_that_stops_turning_loses_only_leaderships() {
-                lose_the_leader($host, "uring", false);
+            fn stalled_host_loses_leadership_but_no_records() {
+                check_leader_failure($host, "uring", false);
             }
 
             #[test]
-            fn no_wake_up_is_lost() {
-                wake_ups($host);
+            fn no_wakeup_is_lost() {
+                check_no_lost_wakeups($host);
             }
 
             #[test]
-            fn an_idle_shard_parks() {
-                parks($host);
+            fn idle_shard_parks() {
+                check_idle_shard_parks($host);
             }
         }
     };
 }
 
-on!(on_tokio_uring, Host::TokioUring);
-on!(on_glommio, Host::Glommio);
+tests_for_host!(on_tokio_uring, Host::TokioUring);
+tests_for_host!(on_glommio, Host::Glommio);

@@ -1,5 +1,5 @@
-//! The tests of the store.
+//! Integration tests of the openraft log store.
 
 mod kills;
-mod power;
+mod power_loss;
 mod suite;

@@ -1,4 +1,4 @@
-//! The store on the real disk: openraft's own suite, and what it leaves out.
+//! Tests the store on a real disk, with openraft's own storage test suite and with cases that the suite does not cover.
 
 use openraft::StorageError;
 use openraft::entry::RaftEntry;
@@ -6,7 +6,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::testing::log_id;
 use openraft::type_config::alias::EntryOf;
-use openraft_harness::machine::Machine;
+use openraft_harness::state_machine::StateMachine;
 use openraft_harness::{Types, block_on};
 use std::path::Path;
 use tempfile::TempDir;
@@ -22,34 +22,34 @@ struct Builder {
     cache_bytes: usize,
 }
 
-impl StoreBuilder<Types, LogStore<Types>, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore<Types>, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, LogStore<Types>, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore<Types>, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let (store, machine) =
-            (open(dir.path(), self.cache_bytes), Machine::open(dir.path().join("snapshot")));
+            (open(dir.path(), self.cache_bytes), StateMachine::open(dir.path().join("snapshot")));
         Ok((dir, store, machine.unwrap()))
     }
 }
 
 #[test]
-fn the_suite_of_openraft_passes() {
+fn openraft_suite_passes() {
     block_on(Suite::test_all(Builder { cache_bytes: 1 << 20 })).unwrap();
 }
 
 #[test]
-fn the_suite_of_openraft_passes_without_a_cache() {
+fn openraft_suite_passes_without_cache() {
     block_on(Suite::test_all(Builder { cache_bytes: 0 })).unwrap();
 }
 
 #[test]
-fn a_dropped_store_has_written_its_committed_log_id() {
+fn drop_persists_committed_log_id() {
     let (dir, committed) = (tempfile::tempdir().unwrap(), Some(log_id::<Types>(1, 1, 5)));
     block_on(open(dir.path(), 0).save_committed(committed)).unwrap();
     assert_eq!(block_on(open(dir.path(), 0).read_committed()).unwrap(), committed);
 }
 
 #[test]
-fn an_append_with_a_hole_is_refused() {
+fn append_with_index_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path(), 0);
     let mut append = |indexes: &[u64]| {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[tokio::test]
-async fn the_collector_keeps_referenced_and_young_batches() {
+async fn collector_retains_referenced_and_recent_batches() {
     let fixture = Fixture::new();
     let db = fixture.open().await;
     put(&db, "a", "1").await.unwrap();
@@ -19,12 +19,12 @@ async fn the_collector_keeps_referenced_and_young_batches() {
     assert_eq!(fixture.collect(Duration::ZERO, false).await, 0);
     flush_memtable(&db).await;
     let options = CheckpointOptions::default();
-    // This checkpoint needs no batch, so it holds none.
+    // This checkpoint references no batch, so it does not hold back the collector.
     db.create_checkpoint(CheckpointScope::Durable, &options).await.unwrap();
     put(&db, "checkpoint", "3").await.unwrap();
     let checkpoint = db.create_checkpoint(CheckpointScope::Durable, &options).await.unwrap().id;
     put(&db, "d", "4").await.unwrap();
-    put(&db, "e", three_pieces()).await.unwrap();
+    put(&db, "e", three_chunk_value()).await.unwrap();
     flush_memtable(&db).await;
     put(&db, "logged", "6").await.unwrap();
 
@@ -35,17 +35,20 @@ async fn the_collector_keeps_referenced_and_young_batches() {
     let reader = reader.with_reader_mode(DbReaderMode::Checkpoint(checkpoint)).build().await.unwrap();
     assert!(reader.get("checkpoint").await.unwrap().is_some() && reader.get("d").await.unwrap().is_none());
 
-    // SlateDB also references the last flushed batch, "e". All its pieces stay.
+    // SlateDB also references the last flushed batch, "e", so all its chunks are retained.
     fixture.admin(PATH).delete_checkpoint(checkpoint).await.unwrap();
     assert_eq!(fixture.collect(Duration::ZERO, false).await, 4);
     assert_eq!(keys(&fixture.open().await).await, ["a", "b", "checkpoint", "d", "e", "logged"]);
 }
 
 #[tokio::test]
-async fn a_database_trims_its_log_by_itself() {
-    let (fixture, time) = (Fixture::new(), Duration::from_millis(10));
-    let wal_options =
-        Some(GarbageCollectorDirectoryOptions { interval: Some(time), min_age: time, dry_run: false });
+async fn database_trims_its_log_automatically() {
+    let (fixture, interval) = (Fixture::new(), Duration::from_millis(10));
+    let wal_options = Some(GarbageCollectorDirectoryOptions {
+        interval: Some(interval),
+        min_age: interval,
+        dry_run: false,
+    });
     let garbage_collector_options = Some(GarbageCollectorOptions { wal_options, ..Default::default() });
     let settings = Settings { garbage_collector_options, ..settings() };
     let db = fixture.wal().db_builder(fixture.store.clone(), settings).build().await.unwrap();
@@ -57,26 +60,26 @@ async fn a_database_trims_its_log_by_itself() {
 }
 
 #[tokio::test]
-async fn the_deletion_of_a_database_deletes_its_log_and_no_other() {
+async fn deleting_database_deletes_only_its_own_log() {
     let fixture = Fixture::new();
     let db = fixture.open().await;
     put(&db, "a", "1").await.unwrap();
-    abandon(db).await;
-    let (wal, other, listed) = (fixture.wal(), "other".into(), "Tidelog log wal".to_owned());
-    assert_fails(wal.delete_wal(&other, false).await, "not of other");
-    let collector = wal.garbage_collector(&other);
+    close_without_flush(db).await;
+    let (wal, other_path, log_description) = (fixture.wal(), "other".into(), "Tidelog log wal".to_owned());
+    assert_fails(wal.delete_wal(&other_path, false).await, "not of other");
+    let collector = wal.garbage_collector(&other_path);
     assert_fails(collector.collect(vec![(2..).into()], Duration::ZERO, false).await, "not of other");
-    assert!(fixture.admin(PATH).delete_db(false).await.unwrap().contains(&listed));
+    assert!(fixture.admin(PATH).delete_db(false).await.unwrap().contains(&log_description));
     assert_eq!(fixture.bounds().await.start.0, 0);
 
-    assert!(fixture.admin(PATH).delete_db(true).await.unwrap().contains(&listed));
+    assert!(fixture.admin(PATH).delete_db(true).await.unwrap().contains(&log_description));
     assert!(fixture.engine.cluster().open_log(LOG).await.is_err());
     assert!(wal.delete_wal(&PATH.into(), false).await.unwrap().is_empty());
     assert!(keys(&fixture.open().await).await.is_empty());
 }
 
 #[tokio::test]
-async fn a_clone_is_refused_unless_the_tables_have_all_writes() {
+async fn clone_is_rejected_until_all_writes_are_flushed() {
     let fixture = Fixture::new();
     let db = fixture.open().await;
     let clone = async |path| {

@@ -1,4 +1,4 @@
-//! One embedded node and one object store.
+//! A test fixture with one embedded node and one object store.
 
 use async_trait::async_trait;
 use slatedb::admin::Admin;
@@ -35,7 +35,7 @@ fn start(dir: &TempDir) -> Engine {
     Engine::open(Config::parse(&text, "the test").unwrap()).unwrap()
 }
 
-/// Nothing happens in the background. So a writer learns only from the log that it is fenced.
+/// Settings without background activity, so that a writer can learn that it is fenced only from the log.
 pub(crate) fn settings() -> Settings {
     Settings {
         manifest_poll_interval: Duration::from_secs(3600),
@@ -45,9 +45,10 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
-/// SlateDB polls the manifest once at its start, on a timer of no length. That poll must not find a later writer.
+/// Waits for the manifest poll that SlateDB makes at startup on a zero-length timer, so that this poll cannot find a
+/// later writer.
 async fn after_first_poll(db: Db) -> Result<Db, slatedb::Error> {
-    // The first call starts the polling task. Timers fire in order, and the second call waits behind the poll.
+    // The first call starts the polling task. Timers fire in order, so the second call is queued after the poll.
     db.refresh_manifest().await?;
     tokio::time::sleep(Duration::from_millis(1)).await;
     tokio::task::yield_now().await;
@@ -82,7 +83,7 @@ impl Fixture {
     }
 
     /// Opens the database with a wrapper around its WAL.
-    pub(crate) async fn open_through(&self, init: impl WriterInit) -> Result<Db, slatedb::Error> {
+    pub(crate) async fn open_with_writer_init(&self, init: impl WriterInit) -> Result<Db, slatedb::Error> {
         let builder = Db::builder(PATH, self.store.clone()).with_settings(settings());
         after_first_poll(builder.with_wal_writer(Box::new(init)).build().await?).await
     }
@@ -90,7 +91,7 @@ impl Fixture {
     /// Opens the database, and records the events of its WAL before SlateDB gets them.
     pub(crate) async fn open_observed(&self, wal: TidelogWal) -> (Db, Arc<Mutex<Vec<WalEvent>>>) {
         let events = Arc::default();
-        (self.open_through(Observed(wal, Arc::clone(&events))).await.unwrap(), events)
+        (self.open_with_writer_init(ObservedWal(wal, Arc::clone(&events))).await.unwrap(), events)
     }
 
     pub(crate) async fn partition(&self) -> Partition {
@@ -105,7 +106,7 @@ impl Fixture {
         Admin::builder(path, self.store.clone()).with_wal_admin(Arc::new(self.wal())).build()
     }
 
-    /// Runs SlateDB's collector once. Returns the start of the log.
+    /// Runs SlateDB's garbage collector once. Returns the start offset of the log.
     pub(crate) async fn collect(&self, min_age: Duration, dry_run: bool) -> u64 {
         let wal_options = Some(GarbageCollectorDirectoryOptions { interval: None, min_age, dry_run });
         self.admin(PATH)
@@ -116,10 +117,10 @@ impl Fixture {
     }
 }
 
-struct Observed(TidelogWal, Arc<Mutex<Vec<WalEvent>>>);
+struct ObservedWal(TidelogWal, Arc<Mutex<Vec<WalEvent>>>);
 
 #[async_trait]
-impl WriterInit for Observed {
+impl WriterInit for ObservedWal {
     async fn fence_and_init(&self, manifest: &mut WriterManifest) -> Result<WriterInitResult, WalError> {
         let (result, events) = (self.0.fence_and_init(manifest).await?, Arc::clone(&self.1));
         result.wal_writer.observer().subscribe(Arc::new(move |event| events.lock().unwrap().push(event)))?;
@@ -135,8 +136,8 @@ pub(crate) async fn flush_memtable(db: &Db) {
     db.flush_with_options(FlushOptions { flush_type: FlushType::MemTable }).await.unwrap();
 }
 
-/// Ends a database without a flush, so that its last writes are only in the log.
-pub(crate) async fn abandon(db: Db) {
+/// Closes a database without a flush, so that its last writes are only in the log.
+pub(crate) async fn close_without_flush(db: Db) {
     db.close_with_options(CloseOptions { flush_type: None }).await.unwrap();
 }
 
@@ -156,20 +157,20 @@ pub(crate) async fn next(batches: &mut Box<dyn WalIterator>) -> Result<Option<St
     }))
 }
 
-/// A value that takes three records.
-pub(crate) fn three_pieces() -> Vec<u8> {
+/// A value that is large enough to be split into three chunks, each of which is one record.
+pub(crate) fn three_chunk_value() -> Vec<u8> {
     vec![3; 600 << 10]
 }
 
 #[track_caller]
-pub(crate) fn assert_fails<T>(result: Result<T, impl std::fmt::Display>, words: &str) {
-    let Err(error) = result else { panic!("it succeeded instead of failing with {words:?}") };
-    assert!(error.to_string().contains(words), "{error}");
+pub(crate) fn assert_fails<T>(result: Result<T, impl std::fmt::Display>, expected_text: &str) {
+    let Err(error) = result else { panic!("it succeeded instead of failing with {expected_text:?}") };
+    assert!(error.to_string().contains(expected_text), "{error}");
 }
 
-pub(crate) async fn eventually(holds: impl AsyncFn() -> bool) {
+pub(crate) async fn eventually(condition: impl AsyncFn() -> bool) {
     let wait = async {
-        while !holds().await {
+        while !condition().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };

@@ -1,4 +1,4 @@
-//! A real SlateDB on an embedded node and an object store in memory.
+//! Tests a real SlateDB against an embedded node and an in-memory object store.
 
 mod admin;
 mod fixture;

@@ -11,13 +11,13 @@ use tidelog::Offset;
 use tidelog::writes::Authority;
 
 #[tokio::test]
-async fn a_range_has_the_whole_batches_whose_ids_are_in_it() {
+async fn range_returns_complete_batches_by_id() {
     let fixture = Fixture::new();
     let wal = fixture.wal();
     assert_eq!(wal.last_wal_file_id(0).await.unwrap(), 0);
     let db = fixture.open().await;
     put(&db, "a", "1").await.unwrap();
-    put(&db, "b", three_pieces()).await.unwrap();
+    put(&db, "b", three_chunk_value()).await.unwrap();
     put(&db, "c", "3").await.unwrap();
     assert_eq!(wal.last_wal_file_id(1).await.unwrap(), 5);
 
@@ -29,18 +29,18 @@ async fn a_range_has_the_whole_batches_whose_ids_are_in_it() {
         }
         assert_eq!(next(&mut batches).await.unwrap(), None, "{ids:?}");
     }
-    let mut beyond = wal.iterator(WalFileRange(Bound::Excluded(4), Bound::Included(6))).await.unwrap();
-    assert_eq!(next(&mut beyond).await.unwrap().unwrap(), "5: c");
-    assert_fails(next(&mut beyond).await, "records up to offset 6 are needed");
+    let mut past_end = wal.iterator(WalFileRange(Bound::Excluded(4), Bound::Included(6))).await.unwrap();
+    assert_eq!(next(&mut past_end).await.unwrap().unwrap(), "5: c");
+    assert_fails(next(&mut past_end).await, "records up to offset 6 are needed");
     assert_fails(wal.iterator(WalFileRange(Bound::Unbounded, Bound::Unbounded)).await, "has no start");
 }
 
 #[tokio::test]
-async fn a_tail_follows_the_log_from_before_its_creation_to_its_deletion() {
+async fn tail_follows_log_from_before_creation_until_deletion() {
     let fixture = Fixture::new();
     let mut tail = fixture.wal().iterator((1..).into()).await.unwrap();
-    for (key, value, expected) in [("a", vec![1], "1: a"), ("b", three_pieces(), "4: b")] {
-        // The tail waits, and a wait that is given up loses nothing.
+    for (key, value, expected) in [("a", vec![1], "1: a"), ("b", three_chunk_value(), "4: b")] {
+        // The tail blocks, and cancelling the wait loses nothing.
         assert!(tokio::time::timeout(Duration::from_millis(20), tail.next()).await.is_err());
         let write = async { put(&fixture.open().await, key, value).await.unwrap() };
         assert_eq!(tokio::join!(next(&mut tail), write).0.unwrap().unwrap(), expected);
@@ -50,7 +50,7 @@ async fn a_tail_follows_the_log_from_before_its_creation_to_its_deletion() {
 }
 
 #[tokio::test]
-async fn a_read_of_trimmed_batches_is_truncated_and_skips_nothing() {
+async fn read_of_trimmed_batches_fails_instead_of_skipping() {
     let fixture = Fixture::new();
     let db = fixture.open().await;
     for key in ["a", "b", "c"] {
@@ -66,7 +66,7 @@ async fn a_read_of_trimmed_batches_is_truncated_and_skips_nothing() {
 }
 
 #[tokio::test]
-async fn a_database_reader_sees_writes_that_are_only_in_the_log() {
+async fn db_reader_sees_writes_only_in_log() {
     let fixture = Fixture::new();
     let db = fixture.open().await;
     put(&db, "before", "1").await.unwrap();
@@ -75,6 +75,6 @@ async fn a_database_reader_sees_writes_that_are_only_in_the_log() {
     let reader = reader.with_wal_reader(Arc::new(fixture.wal())).build().await.unwrap();
     assert!(reader.get("before").await.unwrap().is_some());
 
-    put(&db, "after", three_pieces()).await.unwrap();
+    put(&db, "after", three_chunk_value()).await.unwrap();
     eventually(async || reader.get("after").await.unwrap().is_some()).await;
 }

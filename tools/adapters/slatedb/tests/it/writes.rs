@@ -1,4 +1,4 @@
-//! Replay, fencing, reports and failures of the writer.
+//! Tests of the writer: replay, fencing, durability events and failures.
 
 use crate::fixture::*;
 use async_trait::async_trait;
@@ -16,7 +16,7 @@ use tokio::sync::Barrier;
 const FENCED: ErrorKind = ErrorKind::Closed(CloseReason::Fenced);
 
 #[tokio::test]
-async fn a_replay_restores_the_writes_behind_the_last_table() {
+async fn replay_restores_writes_after_last_memtable_flush() {
     let mut fixture = Fixture::new();
     let db = fixture.open().await;
     put(&db, "deleted", "1").await.unwrap();
@@ -27,7 +27,7 @@ async fn a_replay_restores_the_writes_behind_the_last_table() {
     db.put_with_options("logged", "3", &expiring, &WriteOptions::default()).await.unwrap();
     db.flush().await.unwrap();
     let logged = db.get_key_value("logged").await.unwrap();
-    abandon(db).await;
+    close_without_flush(db).await;
     fixture.engine.close().unwrap();
     fixture.restart();
 
@@ -39,7 +39,7 @@ async fn a_replay_restores_the_writes_behind_the_last_table() {
 }
 
 #[tokio::test]
-async fn a_later_writer_fences_the_earlier_one_in_the_log() {
+async fn later_writer_fences_earlier_writer_through_log() {
     let fixture = Fixture::new();
     let (first, events) = fixture.open_observed(fixture.wal()).await;
     put(&first, "before", "1").await.unwrap();
@@ -50,15 +50,15 @@ async fn a_later_writer_fences_the_earlier_one_in_the_log() {
     assert_eq!(fixture.partition().await.describe().await.unwrap().writer_token, Some(2));
 
     put(&second, "after", "3").await.unwrap();
-    abandon(second).await;
+    close_without_flush(second).await;
     assert_eq!(keys(&fixture.open().await).await, ["after", "before"]);
 }
 
-/// A writer that pauses between its fences of the manifest and of the log.
-struct Paused(TidelogWal, Arc<Barrier>);
+/// A writer that pauses after fencing the manifest and before fencing the log.
+struct PausedWal(TidelogWal, Arc<Barrier>);
 
 #[async_trait]
-impl WriterInit for Paused {
+impl WriterInit for PausedWal {
     async fn fence_and_init(&self, manifest: &mut WriterManifest) -> Result<WriterInitResult, WalError> {
         self.1.wait().await;
         self.1.wait().await;
@@ -67,10 +67,10 @@ impl WriterInit for Paused {
 }
 
 #[tokio::test]
-async fn a_writer_that_was_overtaken_while_it_opened_does_not_fence_its_successor() {
+async fn writer_superseded_during_open_does_not_fence_successor() {
     let (fixture, barrier) = (Fixture::new(), Arc::new(Barrier::new(2)));
     let (slow, successor) =
-        tokio::join!(fixture.open_through(Paused(fixture.wal(), barrier.clone())), async {
+        tokio::join!(fixture.open_with_writer_init(PausedWal(fixture.wal(), barrier.clone())), async {
             barrier.wait().await;
             let successor = fixture.open().await;
             barrier.wait().await;
@@ -81,25 +81,26 @@ async fn a_writer_that_was_overtaken_while_it_opened_does_not_fence_its_successo
 }
 
 #[tokio::test]
-async fn a_write_between_the_two_fences_is_replayed() {
+async fn write_between_manifest_and_log_fencing_is_replayed() {
     let (fixture, barrier) = (Fixture::new(), Arc::new(Barrier::new(2)));
     let first = fixture.open().await;
     put(&first, "before", "1").await.unwrap();
-    let (second, ()) = tokio::join!(fixture.open_through(Paused(fixture.wal(), barrier.clone())), async {
-        barrier.wait().await;
-        put(&first, "between", "2").await.unwrap();
-        barrier.wait().await;
-    });
+    let (second, ()) =
+        tokio::join!(fixture.open_with_writer_init(PausedWal(fixture.wal(), barrier.clone())), async {
+            barrier.wait().await;
+            put(&first, "between", "2").await.unwrap();
+            barrier.wait().await;
+        });
     assert_eq!(keys(&second.unwrap()).await, ["before", "between"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn batches_are_reported_in_order_and_before_their_flush_ends() {
+async fn batches_are_reported_in_order_before_flush_returns() {
     let fixture = Fixture::new();
     let (db, events) = fixture.open_observed(fixture.wal()).await;
     let (mut id, mut expected) = (0, Vec::new());
     for number in 0..300 {
-        let (value, records) = if number % 100 == 50 { (three_pieces(), 3) } else { (vec![1], 1) };
+        let (value, records) = if number % 100 == 50 { (three_chunk_value(), 3) } else { (vec![1], 1) };
         id += records;
         expected.push((id, Some(db.put(format!("{number}"), value).await.unwrap().seqnum())));
     }
@@ -120,8 +121,8 @@ async fn batches_are_reported_in_order_and_before_their_flush_ends() {
 }
 
 #[tokio::test]
-async fn a_batch_above_two_mebibytes_is_replayed_whole_or_not_at_all() {
-    let value: Vec<u8> = (0..3 << 20).map(|at| (at % 251) as u8).collect();
+async fn batch_larger_than_2_mib_is_replayed_atomically() {
+    let value: Vec<u8> = (0..3 << 20).map(|i| (i % 251) as u8).collect();
     let batch = |name: &str| {
         let mut batch = WriteBatch::new();
         batch.put(format!("{name} 1"), "small");
@@ -129,25 +130,25 @@ async fn a_batch_above_two_mebibytes_is_replayed_whole_or_not_at_all() {
         batch.put(format!("{name} 3"), &value);
         batch
     };
-    // The quota ends the writer in the middle of the batch.
+    // The quota makes the writer fail in the middle of the batch.
     let (fixture, options) = (Fixture::new(), LogOptions::until_trimmed().quota(4 << 20));
     fixture.engine.cluster().create_log(LOG, options).await.unwrap();
     let db = fixture.open().await;
     assert_fails(async { db.write(batch("torn")).await?.await_durable().await }.await, "quota");
-    assert!(fixture.bounds().await.end.0 > 1, "some pieces are in the log");
+    assert!(fixture.bounds().await.end.0 > 1, "some chunks are in the log");
 
     fixture.engine.cluster().alter_log(LOG, LogChange::new().quota(None)).await.unwrap();
     let db = fixture.open_with(fixture.wal().buffer_bytes(1 << 20)).await.unwrap();
     assert!(keys(&db).await.is_empty());
     db.write(batch("whole")).await.unwrap().await_durable().await.unwrap();
-    abandon(db).await;
+    close_without_flush(db).await;
     let db = fixture.open().await;
     assert_eq!(keys(&db).await, ["whole 1", "whole 2", "whole 3"]);
     assert!(db.get("whole 3").await.unwrap().unwrap() == value);
 }
 
 #[tokio::test]
-async fn a_write_waits_while_the_buffer_is_full() {
+async fn write_waits_while_buffer_is_full() {
     let fixture = Fixture::new();
     let (db, events) = fixture.open_observed(fixture.wal().buffer_bytes(4096)).await;
     let value = [0; 1000];
@@ -159,14 +160,15 @@ async fn a_write_waits_while_the_buffer_is_full() {
     writes.join_all().await;
     let events = events.lock().unwrap();
     assert_eq!(events.len(), 200);
-    // Each event has just released one batch, which is as much as the buffer may be exceeded by.
+    // The buffer may exceed its limit by one batch, and each event has just released one batch, so the rest must be
+    // below the limit.
     for event in events.iter() {
         assert!(matches!(event, WalEvent::WalFlushed(status) if status.estimated_bytes < 4096), "{event:?}");
     }
 }
 
 #[tokio::test]
-async fn a_node_that_stops_closes_the_database() {
+async fn node_shutdown_closes_database() {
     let mut fixture = Fixture::new();
     let db = fixture.open().await;
     put(&db, "durable", "1").await.unwrap();
@@ -178,18 +180,18 @@ async fn a_node_that_stops_closes_the_database() {
 }
 
 #[tokio::test]
-async fn a_record_of_another_program_ends_the_writer_and_the_replay() {
+async fn foreign_record_fails_writer_and_replay() {
     let fixture = Fixture::new();
     let db = fixture.open().await;
-    let as_the_writer = AppendOptions::new().fence(Fence::writer(1));
+    let with_writer_token = AppendOptions::new().fence(Fence::writer(1));
     assert!(fixture.partition().await.append("without a fence").await.is_err());
-    fixture.partition().await.append_with(as_the_writer, "stray").await.unwrap();
+    fixture.partition().await.append_with(with_writer_token, "stray").await.unwrap();
     assert_fails(put(&db, "a", "1").await, "ends at offset 2 instead of 1");
     assert_fails(fixture.open_with(fixture.wal()).await, "offset 0 is no piece of a write batch");
 }
 
 #[tokio::test]
-async fn a_log_that_does_not_fit_the_manifest_is_refused() {
+async fn log_inconsistent_with_manifest_is_rejected() {
     let (fixture, name) = (Fixture::new(), "other");
     let (cluster, db) = (fixture.engine.cluster(), fixture.open().await);
     put(&db, "a", "1").await.unwrap();
@@ -197,7 +199,7 @@ async fn a_log_that_does_not_fit_the_manifest_is_refused() {
     put(&db, "b", "2").await.unwrap();
     flush_memtable(&db).await;
     put(&db, "c", "3").await.unwrap();
-    abandon(db).await;
+    close_without_flush(db).await;
 
     let open = || fixture.open_with(fixture.wal_of(name, PATH));
     assert_fails(open().await, "records up to offset 3 are needed");

@@ -1,7 +1,7 @@
-//! A process that opens the database and writes until it fails. It prints the number of each durable batch, and at
-//! last its error.
+//! A writer process that opens the database and writes until it fails. It prints the number of each durable batch, and
+//! finally its error.
 
-use crate::processes::PATIENCE;
+use crate::processes::HANG_TIMEOUT;
 use slatedb::config::{GarbageCollectorDirectoryOptions, GarbageCollectorOptions};
 use slatedb::object_store::local::LocalFileSystem;
 use slatedb::{CloseReason, Db, ErrorKind, Settings, WriteBatch};
@@ -14,11 +14,11 @@ use tidelog_slatedb::TidelogWal;
 
 pub(crate) const LOG: &str = "wal";
 pub(crate) const FENCED: &str = "fenced";
-/// The batches that are under way at a time.
-const WINDOW: u64 = 8;
+/// The number of batches in flight.
+const IN_FLIGHT_MAX: u64 = 8;
 
-/// Returns the number of rows of a batch, and the bytes of each value. Some batches have more than 2 MiB.
-pub(crate) fn shape(batch: u64) -> (u64, usize) {
+/// Returns the row count and the value size in bytes for a batch number. Some batches exceed 2 MiB.
+pub(crate) fn batch_shape(batch: u64) -> (u64, usize) {
     match batch % 32 {
         13 => (3, 800 << 10),
         even if even % 2 == 0 => (1, 100),
@@ -38,7 +38,7 @@ pub(crate) async fn open(cluster: Cluster, store: &Path) -> Result<Db, slatedb::
             min_age: Duration::ZERO,
             dry_run: false,
         }),
-        // The local file system lacks the conditional update that the collection of manifests needs.
+        // The local file system does not support the conditional update that garbage collection of manifests needs.
         manifest_options: None,
         compactions_options: None,
         compacted_options: None,
@@ -55,22 +55,23 @@ pub(crate) async fn open(cluster: Cluster, store: &Path) -> Result<Db, slatedb::
         ..Settings::default()
     };
     let store = Arc::new(LocalFileSystem::new_with_prefix(store).unwrap());
-    TidelogWal::new(cluster, LOG, "db").timeout(PATIENCE).db_builder(store, settings).build().await
+    TidelogWal::new(cluster, LOG, "db").timeout(HANG_TIMEOUT).db_builder(store, settings).build().await
 }
 
 async fn write(name: &str, cluster: Cluster, store: &Path) -> Result<Infallible, slatedb::Error> {
-    let (db, mut open) = (open(cluster, store).await?, std::collections::VecDeque::new());
+    let (db, mut in_flight) = (open(cluster, store).await?, std::collections::VecDeque::new());
     let mut number = 0;
     loop {
-        let ((rows, bytes), mut batch) = (shape(number), WriteBatch::new());
+        let ((rows, bytes), mut batch) = (batch_shape(number), WriteBatch::new());
         for key in (0..rows).map(|row| format!("{name}/{number}/{row}")) {
             batch.put(&key, value(&key, bytes));
         }
-        open.push_back((number, db.write(batch).await?));
+        in_flight.push_back((number, db.write(batch).await?));
         number += 1;
-        if let Some((durable, write)) = open.pop_front_if(|(first, _)| number - *first >= WINDOW) {
+        if let Some((durable, write)) = in_flight.pop_front_if(|(first, _)| number - *first >= IN_FLIGHT_MAX)
+        {
             write.await_durable().await?;
-            // This panics when the test is gone, which ends the process.
+            // `println!` panics if the test process has exited, which ends this process too.
             println!("{durable}");
         }
     }

@@ -1,12 +1,12 @@
-//! SlateDB on three real nodes. The variable `TIDELOG` names their program.
+//! Tests SlateDB against three real nodes. The environment variable `TIDELOG` gives the path of the node binary.
 //!
-//! This program has no test harness, because it also starts itself as the writers.
+//! This binary does not use the test harness, because it also spawns itself as the writer processes.
 
+mod competing_writers;
 mod contender;
-mod fight;
 mod processes;
 
-use processes::{Nodes, PATIENCE};
+use processes::{HANG_TIMEOUT, Nodes};
 use slatedb::object_store::memory::InMemory;
 use slatedb::wal::WalReader;
 use slatedb::{ErrorKind, Settings};
@@ -22,22 +22,22 @@ async fn main() {
         contender::run(name, store.as_ref(), addresses).await;
         std::process::exit(0);
     }
-    let bounded =
-        tokio::time::timeout(2 * PATIENCE, without_a_majority_writes_wait_and_then_close_the_database());
-    bounded.await.expect("the test hangs");
+    let test_with_timeout =
+        tokio::time::timeout(2 * HANG_TIMEOUT, quorum_loss_blocks_writes_then_closes_database());
+    test_with_timeout.await.expect("the test hangs");
     println!("ok: without a majority");
-    fight::fighting_writers_lose_no_acknowledged_put_and_the_disk_stays_flat().await;
+    competing_writers::competing_writers_lose_nothing_and_disk_usage_stays_bounded().await;
     println!("ok: the fight");
 }
 
-async fn without_a_majority_writes_wait_and_then_close_the_database() {
+async fn quorum_loss_blocks_writes_then_closes_database() {
     let (mut nodes, store) = (Nodes::start(), Arc::new(InMemory::new()));
-    let wal = TidelogWal::new(nodes.connect(), "wal", "db").timeout(PATIENCE);
-    let hasty = wal.clone().timeout(Duration::from_secs(3)).buffer_bytes(100_000);
-    // A busy host can exceed the short time-out while all nodes are up.
+    let wal = TidelogWal::new(nodes.connect(), "wal", "db").timeout(HANG_TIMEOUT);
+    let short_timeout_wal = wal.clone().timeout(Duration::from_secs(3)).buffer_bytes(100_000);
+    // Retry, because a busy host can exceed the short timeout even while all nodes are up.
     let db = loop {
         let opened = async {
-            let db = hasty.db_builder(store.clone(), Settings::default()).build().await?;
+            let db = short_timeout_wal.db_builder(store.clone(), Settings::default()).build().await?;
             db.put("durable", "1").await?.await_durable().await.map(|()| db)
         };
         match opened.await {
@@ -55,25 +55,28 @@ async fn without_a_majority_writes_wait_and_then_close_the_database() {
             Ok(write) => accepted.push(write),
             Err(error) => break error,
         }
-        assert!(accepted.len() <= 10, "the buffer has no bound");
+        assert!(accepted.len() <= 10, "the buffer is unbounded");
     };
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     for write in &accepted {
         assert!(write.await_durable().await.is_err());
     }
 
-    (0..2).for_each(|node| nodes.begin(node));
+    (0..2).for_each(|node| nodes.spawn(node));
     let db = wal.db_builder(store, Settings::default()).build().await.unwrap();
     assert!(db.get("durable").await.unwrap().is_some());
-    let mut kept = Vec::new();
+    let mut surviving_keys = Vec::new();
     for key in (0..=accepted.len()).map(|number| number.to_string()) {
-        kept.push(db.get(&key).await.unwrap().map(|_| key));
+        surviving_keys.push(db.get(&key).await.unwrap().map(|_| key));
     }
-    assert!(kept.is_sorted_by_key(Option::is_none), "the unknown writes are no prefix: {kept:?}");
+    assert!(
+        surviving_keys.is_sorted_by_key(Option::is_none),
+        "the surviving writes with an unknown outcome are not a prefix: {surviving_keys:?}"
+    );
 
-    // The tail has outlived the outage, and agrees with the replay.
+    // The tail has survived the outage, and must agree with the replay.
     db.put("last", "2").await.unwrap().await_durable().await.unwrap();
-    let mut expected = kept.into_iter().flatten().chain(["last".into()]).peekable();
+    let mut expected = surviving_keys.into_iter().flatten().chain(["last".into()]).peekable();
     while let Some(key) = expected.peek() {
         let row = tail.next().await.unwrap().unwrap().rows.remove(0);
         if row.key != "durable" {

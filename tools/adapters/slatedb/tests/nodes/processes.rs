@@ -1,4 +1,4 @@
-//! Three real nodes. Every process is killed when its handle is dropped.
+//! A cluster of three real node processes. Every process is killed when its handle is dropped.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -7,10 +7,10 @@ use std::process::Child;
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog_client::Cluster;
-use tidelog_launcher::{LocalCluster, Shape, free_address};
+use tidelog_launcher::{ClusterSpec, LocalCluster, free_address};
 
-/// The time after which a wait counts as a hang.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(180);
+/// A wait that takes longer than this counts as a hang.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A child process. Dropping it sends SIGKILL.
 pub(crate) struct Process(pub(crate) Child);
@@ -22,7 +22,7 @@ impl Drop for Process {
     }
 }
 
-/// The methods number the nodes from 0.
+/// The three nodes. The methods of this type number them from 0.
 pub(crate) struct Nodes {
     cluster: LocalCluster,
     pub(crate) addresses: [String; 3],
@@ -32,20 +32,22 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(crate) fn start() -> Nodes {
         let (addresses, dir) = ([(); 3].map(|()| free_address()), TempDir::new().unwrap());
-        let lines = "partitions = 1\n[retention]\nfollower_bytes = \"16MiB\"\n\
+        let config_lines = "partitions = 1\n[retention]\nfollower_bytes = \"16MiB\"\n\
                      [wal]\nsegment_size = \"16MiB\"\nbudget = \"64MiB\"\nspare_segments = 1\ncheckpoint_every = \"8MiB\"\n";
-        let shape = Shape {
-            program: std::env::var_os("TIDELOG").expect("set TIDELOG to the program tidelog").into(),
-            adjust: |_| (),
+        let spec = ClusterSpec {
+            program: std::env::var_os("TIDELOG")
+                .expect("set TIDELOG to the path of the tidelog binary")
+                .into(),
+            customize_command: |_| (),
             name: "fight".into(),
             addresses: addresses.into(),
             profiles: vec!["laptop".into()],
             node_lines: "create = true\n".into(),
-            cluster_lines: lines.into(),
+            cluster_lines: config_lines.into(),
         };
-        let cluster = LocalCluster::prepare(dir.path(), shape).unwrap();
+        let cluster = LocalCluster::prepare(dir.path(), spec).unwrap();
         let mut nodes = Nodes { cluster, addresses: addresses.map(|it| it.to_string()), dir };
-        (0..3).for_each(|node| nodes.begin(node));
+        (0..3).for_each(|node| nodes.spawn(node));
         nodes
     }
 
@@ -53,27 +55,27 @@ impl Nodes {
         self.dir.path()
     }
 
-    /// Starts a node, and does not wait for it.
-    pub(crate) fn begin(&mut self, node: usize) {
+    /// Starts a node without waiting until it is ready.
+    pub(crate) fn spawn(&mut self, node: usize) {
         self.cluster.spawn(node as u64 + 1).unwrap();
     }
 
     pub(crate) fn kill(&mut self, node: usize) {
         let mut process = self.cluster.take(node as u64 + 1);
-        assert_eq!(process.ended(), None, "node {} has ended by itself", node + 1);
+        assert_eq!(process.exit_status(), None, "node {} exited on its own", node + 1);
     }
 
     pub(crate) fn connect(&self) -> Cluster {
-        tidelog_client::connect(&self.addresses).unwrap().within(PATIENCE)
+        tidelog_client::connect(&self.addresses).unwrap().within(HANG_TIMEOUT)
     }
 
-    /// The bytes that the files of the fullest node take on its disk.
+    /// Returns the highest disk usage among the nodes, in bytes.
     pub(crate) fn disk_bytes(&self) -> u64 {
         self.cluster.nodes().map(|node| disk_bytes(&self.cluster.data_dir(node))).max().unwrap_or(0)
     }
 }
 
-/// A file that a node removes meanwhile counts as empty.
+/// Returns the disk usage of `path` in bytes. A file that a node removes concurrently counts as empty.
 fn disk_bytes(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().map(|entry| disk_bytes(&entry.path())).sum(),

@@ -1,16 +1,17 @@
-//! `tidelog bench compare`: two result files, or two subjects that take turns.
+//! `tidelog bench compare`: compares two result files, or two subjects (an executable and its configuration) that are
+//! measured in alternating rounds.
 
 use crate::failure::{Exit, Failure};
-use crate::interrupted;
 use crate::output::OutputArgs;
 use crate::progress::Bar;
+use crate::signals;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
-use tidelog_runner::compare::{Comparison, PAIRS_MAX, PAIRS_MIN, take_turns};
+use tidelog_runner::compare::{Comparison, PAIRS_MAX, PAIRS_MIN, run_interleaved};
 use tidelog_runner::{Report, Results};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -37,7 +38,7 @@ pub(crate) struct Args {
     a: String,
     /// The result file or subject that is compared with A
     b: String,
-    /// With a workload: number of rounds of each side. Four times as many show half the difference
+    /// With a workload: number of rounds for each side. Four times as many detect half the difference
     #[arg(long, value_name = "N", default_value_t = 40, requires = "workload", value_parser = clap::value_parser!(u32).range(i64::from(PAIRS_MIN)..=i64::from(PAIRS_MAX)))]
     pairs: u32,
     /// With result files: by how much the machine's speed may differ between the two runs
@@ -51,42 +52,43 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    let comparison = if args.workload.is_empty() { of_files(&args)? } else { in_turns(&args)? };
+    let comparison =
+        if args.workload.is_empty() { compare_files(&args)? } else { compare_interleaved(&args)? };
     args.output.print(&comparison, format_args!("A: {}\nB: {}\n{comparison}", args.a, args.b))?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-fn of_files(args: &Args) -> Result<Comparison, Failure> {
+fn compare_files(args: &Args) -> Result<Comparison, Failure> {
     let load = |path: &str| {
         Results::load(Path::new(path)).map_err(|error| {
             Failure::from(error).advise("give two files of `--save`, or two subjects and `-- WORKLOAD`")
         })
     };
-    Ok(Comparison::of_runs(&load(&args.a)?.reports, &load(&args.b)?.reports, f64::from(args.drift))?)
+    Ok(Comparison::from_runs(&load(&args.a)?.reports, &load(&args.b)?.reports, f64::from(args.drift))?)
 }
 
-fn in_turns(args: &Args) -> Result<Comparison, Failure> {
+fn compare_interleaved(args: &Args) -> Result<Comparison, Failure> {
     if !WORKLOADS.contains(&args.workload[0].as_str()) {
         return Err(Failure::usage(format!("{:?} is no workload that can take turns", args.workload[0]))
             .advise(format!("after `--`, write one of {}, and its flags", WORKLOADS.join(", "))));
     }
-    let is_own =
+    let is_reserved =
         |flag: &&String| matches!(flag.split('=').next(), Some("--save" | "--rounds" | "--output" | "-o"));
-    if let Some(flag) = args.workload.iter().find(is_own) {
+    if let Some(flag) = args.workload.iter().find(is_reserved) {
         return Err(Failure::usage(format!("{flag} is no flag for a workload that takes turns"))
             .advise("leave it out; --pairs and --output go before `--`"));
     }
     let sides = [Side::parse(&args.a)?, Side::parse(&args.b)?];
-    let turns = take_turns(args.pairs, &Bar::new(), |side| sides[side].round(&args.workload))?;
-    Ok(Comparison::of_turns(&turns)?)
+    let rounds = run_interleaved(args.pairs, &Bar::new(), |side| sides[side].measure_round(&args.workload))?;
+    Ok(Comparison::from_pairs(&rounds)?)
 }
 
-/// A program with the flags that configure its node.
+/// One side of a comparison: an executable, and the flags that configure its node.
 #[derive(PartialEq, Debug)]
 struct Side {
-    /// The text on the command line.
+    /// The subject as written on the command line.
     name: String,
-    /// `None` is this program.
+    /// The executable to run. `None` means the current executable.
     program: Option<PathBuf>,
     flags: Vec<String>,
 }
@@ -111,19 +113,20 @@ impl Side {
         Ok(side)
     }
 
-    /// Measures one round in a new process, so that both sides begin alike.
-    fn round(&self, workload: &[String]) -> Result<Report, Failure> {
+    /// Measures one round in a new process, so that both sides start from the same state.
+    fn measure_round(&self, workload: &[String]) -> Result<Report, Failure> {
         let program = self.program.clone().map_or_else(std::env::current_exe, Ok).map_err(Failure::failed)?;
-        // The action is registered before the child starts, and waits for its id, so no interruption misses the child.
+        // The cleanup action is registered before the child starts, and blocks until the PID is set, so an interrupt
+        // cannot miss the child.
         let pid = Arc::new(Mutex::new(None));
-        let shared = Arc::clone(&pid);
-        let _undo = interrupted::undo(move || {
-            if let Some(pid) = *shared.lock().unwrap_or_else(PoisonError::into_inner) {
-                // The child removes its own files. An error means that it has ended already.
+        let shared_pid = Arc::clone(&pid);
+        let _undo = signals::register_cleanup(move || {
+            if let Some(pid) = *shared_pid.lock().unwrap_or_else(PoisonError::into_inner) {
+                // The child removes its own files. An error means that it has already exited.
                 _ = kill(pid, Signal::SIGTERM).and_then(|()| waitpid(pid, None));
             }
         })?;
-        let mut starting = pid.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pid_guard = pid.lock().unwrap_or_else(PoisonError::into_inner);
         let child = Command::new(&program)
             .args(["bench", &workload[0], "--seconds=0.3", "--warmup=0.1"])
             .args(&workload[1..])
@@ -137,22 +140,22 @@ impl Side {
                 Failure::usage(format!("cannot run {}: {error}", program.display()))
                     .advise("after program:, write the path of a tidelog executable")
             })?;
-        *starting = Some(Pid::from_raw(child.id().cast_signed()));
-        drop(starting);
-        let ended = child.wait_with_output().map_err(Failure::failed)?;
-        // A round that missed its rate has a report and exit code 1. Its latencies count.
-        serde_json::from_slice(&ended.stdout)
+        *pid_guard = Some(Pid::from_raw(child.id().cast_signed()));
+        drop(pid_guard);
+        let output = child.wait_with_output().map_err(Failure::failed)?;
+        // A round that missed its target rate exits with code 1 but still prints a report, and its latencies are used.
+        serde_json::from_slice(&output.stdout)
             .ok()
             .filter(|report: &Report| report.rounds.len() == 1)
             .ok_or_else(|| {
-                let said = String::from_utf8_lossy(&ended.stderr);
-                let said = said.trim().trim_start_matches("error: ");
-                let message = match said {
-                    "" => format!("a round of {} gave no report ({})", self.name, ended.status),
-                    _ => format!("a round of {} failed: {said}", self.name),
+                let stderr = String::from_utf8_lossy(&output.stderr);
+                let stderr = stderr.trim().trim_start_matches("error: ");
+                let message = match stderr {
+                    "" => format!("a round of {} gave no report ({})", self.name, output.status),
+                    _ => format!("a round of {} failed: {stderr}", self.name),
                 };
-                let usage = ended.status.code() == Some(Exit::Usage.number().into());
-                if usage { Failure::usage(message) } else { Failure::failed(message) }
+                let is_usage_error = output.status.code() == Some(Exit::Usage.number().into());
+                if is_usage_error { Failure::usage(message) } else { Failure::failed(message) }
             })
     }
 }
@@ -162,9 +165,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_side_is_a_program_with_profiles_keys_and_a_configuration() {
-        let plain = Side::parse("default").unwrap();
-        assert!(plain.program.is_none() && plain.flags.is_empty());
+    fn side_parses_program_profiles_keys_and_config_file() {
+        let default_side = Side::parse("default").unwrap();
+        assert!(default_side.program.is_none() && default_side.flags.is_empty());
         let side = Side::parse("nvme,program:old/tidelog,wal.in_flight=2,config:n.toml,t.toml").unwrap();
         assert_eq!(side.program, Some("old/tidelog".into()));
         assert_eq!(side.flags, ["--set=wal.in_flight=2", "--config=n.toml", "--profile=nvme,t.toml"]);

@@ -1,7 +1,7 @@
-//! `tidelog bench merge`: one result from the runs of several load generators.
+//! `tidelog bench merge`: combines the runs of several load generators into one result.
 
 use super::prepare_to_write;
-use super::workload::verdict;
+use super::workload::check_report;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub(crate) struct Args {
     /// The result file of each generator
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Write the sum as a result file, for `tidelog bench report`
+    /// Write the merged result to this file, for `tidelog bench report`
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
     #[command(flatten)]
@@ -32,10 +32,10 @@ pub(crate) struct Args {
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut runs = Vec::new();
     for path in &args.files {
-        let is_saved_to = |save: &PathBuf| {
+        let is_same_file = |save: &PathBuf| {
             save.canonicalize().is_ok_and(|save| path.canonicalize().is_ok_and(|it| it == save))
         };
-        if args.save.as_ref().is_some_and(is_saved_to) {
+        if args.save.as_ref().is_some_and(is_same_file) {
             return Err(Failure::usage(format!("--save would replace the run in {}", path.display()))
                 .advise("give another name"));
         }
@@ -43,7 +43,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             Results::load(path)?.reports.into_iter().map(|report| (path.display().to_string(), report)),
         );
     }
-    args.save.as_deref().map(|path| prepare_to_write(path, Results::HEAD)).transpose()?;
+    args.save.as_deref().map(|path| prepare_to_write(path, Results::PREFIX)).transpose()?;
     let results = Results::new(vec![merge(&runs)?]);
     args.save.as_deref().map(|path| results.save(path)).transpose()?;
     let (mut out, report) = (Printer::new(), &results.reports[0]);
@@ -52,5 +52,5 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         Output::Text => out.line(report)?,
     }
     out.flush()?;
-    verdict(report).map(|()| Exit::Done)
+    check_report(report).map(|()| Exit::Success)
 }

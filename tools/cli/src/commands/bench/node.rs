@@ -1,4 +1,4 @@
-//! The settings of the nodes that a measurement starts.
+//! The configuration of the nodes that a benchmark starts.
 
 use crate::failure::Failure;
 use crate::logging;
@@ -17,17 +17,18 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "A,B", value_delimiter = ',')]
     pub(crate) profile: Vec<String>,
     /// Set one key, such as wal.sync=fdatasync. It overrides the profiles, and can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_assignment)]
     pub(crate) set: Vec<(String, String)>,
 }
 
-fn assignment(text: &str) -> Result<(String, String), String> {
+fn parse_assignment(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("write a key and a value, such as wal.sync=fdatasync")?;
     Ok((key.trim().to_owned(), value.trim().trim_matches('"').to_owned()))
 }
 
-/// Whether a run sets the key by itself: the identity and the places of its nodes, and the retention of its log.
-pub(super) fn is_own(key: &Key) -> bool {
+/// Whether the benchmark sets this key itself. That applies to the identity, directories and addresses of its nodes,
+/// their security settings, and the retention of its log.
+pub(super) fn is_set_by_benchmark(key: &Key) -> bool {
     matches!(key.section(), "node" | "cluster" | "security")
         && !matches!(key.name, "node.shards" | "node.cores")
         || matches!(key.name, "retention.age" | "retention.bytes" | "admin.tls")
@@ -39,39 +40,43 @@ impl NodeArgs {
         self.config.is_none() && self.profile.is_empty() && self.set.is_empty()
     }
 
-    /// Returns the checked configuration of a single node below `dir`, and prints its warnings.
+    /// Returns the validated configuration of a single node with its data in `dir`, and prints the configuration's
+    /// warnings.
     pub(crate) fn config(&self, dir: &Path, partitions: u64) -> Result<Config, Failure> {
-        let mut own = Config::single(dir);
-        own.cluster.partitions = partitions;
+        let mut merged = Config::single(dir);
+        merged.cluster.partitions = partitions;
         let mut profiles = Vec::new();
         if let Some(path) = &self.config {
-            let theirs = Config::load(path)?;
+            let file_config = Config::load(path)?;
             let is_set =
-                |key: &&Key| !matches!(theirs.origin(key.name), Origin::Default | Origin::Derived(_));
-            for key in config::keys().iter().filter(is_set).filter(|key| !is_own(key)) {
-                theirs.get(key.name).map_or(Ok(()), |value| own.set(key.name, &value))?;
+                |key: &&Key| !matches!(file_config.origin(key.name), Origin::Default | Origin::Derived(_));
+            for key in config::keys().iter().filter(is_set).filter(|key| !is_set_by_benchmark(key)) {
+                file_config.get(key.name).map_or(Ok(()), |value| merged.set(key.name, &value))?;
             }
-            profiles = theirs.profile;
+            profiles = file_config.profile;
         }
         for profile in &self.profile {
-            own.apply_profile(profile)?;
+            merged.apply_profile(profile)?;
         }
         for (name, value) in &self.set {
-            if config::keys().iter().any(|key| key.name == name && is_own(key)) {
+            if config::keys().iter().any(|key| key.name == name && is_set_by_benchmark(key)) {
                 return Err(Failure::usage(format!("--set cannot change {name}: the run sets it by itself"))
                     .advise("see --dir, --nodes, --partitions and --keep"));
             }
-            own.set(name, value)?;
+            merged.set(name, value)?;
         }
-        own.checked()?;
-        own.warnings
-            .iter()
-            .for_each(|warning| logging::say(&format!("warning: {}", warning.to_string().trim_start())));
-        // A configuration names one built-in profile of each kind.
+        merged.validated()?;
+        merged.warnings.iter().for_each(|warning| {
+            logging::eprint_line(&format!("warning: {}", warning.to_string().trim_start()))
+        });
+        // A configuration may name only one built-in profile of each kind, so `--profile` replaces the file's profile
+        // of the same kind.
         let kind = |name: &String| config::PROFILES.iter().find(|it| it.name == name).map(|it| it.kind);
-        profiles.retain(|name| kind(name).is_none() || own.profile.iter().all(|own| kind(own) != kind(name)));
-        own.profile.splice(..0, profiles);
-        Ok(own)
+        profiles.retain(|name| {
+            kind(name).is_none() || merged.profile.iter().all(|merged| kind(merged) != kind(name))
+        });
+        merged.profile.splice(..0, profiles);
+        Ok(merged)
     }
 }
 
@@ -80,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_s_file_gives_its_settings_but_not_its_directory_identity_or_retention() {
+    fn config_file_applies_except_for_directory_identity_and_retention() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
         let text = "profile = ['laptop']\n[node]\nid = 7\ndata_dir = '/data'\nshards = 2\n[cluster]\nname = 'orders'\n\
@@ -89,26 +94,26 @@ mod tests {
         std::fs::write(&file, text).unwrap();
         let args = |set| NodeArgs {
             config: Some(file.clone()),
-            set: vec![assignment(set).unwrap()],
+            set: vec![parse_assignment(set).unwrap()],
             profile: Vec::new(),
         };
         let config = args("wal.in_flight=3").config(Path::new("elsewhere"), 1).unwrap();
-        let of = |key| config.get(key).unwrap();
+        let get = |key| config.get(key).unwrap();
         assert_eq!(
-            ["wal.sync", "wal.in_flight", "wal.segment_size", "node.shards"].map(of),
+            ["wal.sync", "wal.in_flight", "wal.segment_size", "node.shards"].map(get),
             ["fdatasync", "3", "16MiB", "2"]
         );
         assert_eq!(
-            ["node.id", "node.data_dir", "cluster.name", "retention.bytes"].map(of),
+            ["node.id", "node.data_dir", "cluster.name", "retention.bytes"].map(get),
             ["1", "elsewhere", "dev", "0B"]
         );
         let nvme = NodeArgs { profile: vec!["nvme".into()], ..args("wal.in_flight=3") }
             .config(dir.path(), 1)
             .unwrap();
         assert_eq!((nvme.wal.segment_size, nvme.profile.concat()), (256 << 20, "nvme".into()));
-        nvme.checked().unwrap();
-        for wrong in ["node.data_dir=/data", "wal.nothing=1", "wal.in_flight=0"] {
-            assert_eq!(args(wrong).config(dir.path(), 1).unwrap_err().exit.number(), 2, "{wrong}");
+        nvme.validated().unwrap();
+        for invalid in ["node.data_dir=/data", "wal.nothing=1", "wal.in_flight=0"] {
+            assert_eq!(args(invalid).config(dir.path(), 1).unwrap_err().exit.number(), 2, "{invalid}");
         }
     }
 }

@@ -1,11 +1,11 @@
-//! `tidelog bench report`: result files as one HTML page, or as single SVG files.
+//! `tidelog bench report`: renders result files as one HTML page, or as individual SVG files.
 
 use super::prepare_to_write;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
 use std::path::{Path, PathBuf};
 use tidelog_runner::page::Page;
-use tidelog_runner::results::write_whole;
+use tidelog_runner::results::write_atomically;
 use tidelog_runner::{Report, Results};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -16,7 +16,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 A result file comes from --save, from `bench suite` or from `demo`. Runs with the same workload and load stand side by \
 side. If two files have the same subject under the same load, each subject is named after its file.";
 
-/// The most reports on one page.
+/// The maximum number of reports on one page.
 const REPORTS_MAX: usize = 2000;
 
 #[derive(Debug, clap::Args)]
@@ -43,13 +43,13 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let loaded = args.files.iter().map(|path| Ok((path.as_path(), Results::load(path)?.reports)));
-    let reports = joined(loaded.collect::<Result<_, Failure>>()?);
+    let reports = concat_reports(loaded.collect::<Result<_, Failure>>()?);
     if reports.len() > REPORTS_MAX {
         let message =
             format!("the files have {} reports, and a page has at most {REPORTS_MAX}", reports.len());
         return Err(Failure::usage(message).advise("name fewer files"));
     }
-    args.out.as_deref().map(|out| prepare_to_write(out, Page::HEAD)).transpose()?;
+    args.out.as_deref().map(|out| prepare_to_write(out, Page::PREFIX)).transpose()?;
 
     let page = Page::new(&args.title, &reports);
     let mut files = Vec::from_iter(args.out.map(|path| (path, page.html())));
@@ -69,7 +69,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         files.extend(plots.iter().map(|plot| (dir.join(format!("{}.svg", plot.name)), plot.svg.clone())));
     }
 
-    files.iter().try_for_each(|(path, text)| write_whole(path, text.as_bytes()))?;
+    files.iter().try_for_each(|(path, text)| write_atomically(path, text.as_bytes()))?;
     let mut out = Printer::new();
     for (path, text) in &files {
         match args.output.output {
@@ -80,14 +80,15 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// Joins the reports of all files. A subject that has the same load in two files is named after its file.
-fn joined(files: Vec<(&Path, Vec<Report>)>) -> Vec<Report> {
+/// Concatenates the reports of all files. If two files have the same subject under the same load, the file name is
+/// appended to the subject's name to tell them apart.
+fn concat_reports(files: Vec<(&Path, Vec<Report>)>) -> Vec<Report> {
     let mut ambiguous = std::collections::BTreeSet::new();
-    for (at, (_, reports)) in files.iter().enumerate() {
-        let earlier = || files[..at].iter().flat_map(|(_, reports)| reports);
+    for (index, (_, reports)) in files.iter().enumerate() {
+        let earlier = || files[..index].iter().flat_map(|(_, reports)| reports);
         let is_repeated = |a: &&Report| {
             earlier().any(|b| (&a.name, a.workload, &a.shape) == (&b.name, b.workload, &b.shape))
         };
@@ -95,15 +96,15 @@ fn joined(files: Vec<(&Path, Vec<Report>)>) -> Vec<Report> {
     }
     let stems: std::collections::BTreeSet<_> = files.iter().map(|(path, _)| path.file_stem()).collect();
     let are_stems_distinct = stems.len() == files.len();
-    let mut all = Vec::new();
+    let mut all_reports = Vec::new();
     for (path, mut reports) in files {
         let file = path.file_stem().filter(|_| are_stems_distinct).unwrap_or(path.as_os_str());
         for report in reports.iter_mut().filter(|report| ambiguous.contains(&report.name)) {
             report.name = format!("{} ({})", report.name, file.display());
         }
-        all.append(&mut reports);
+        all_reports.append(&mut reports);
     }
-    all
+    all_reports
 }
 
 #[cfg(test)]
@@ -111,12 +112,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subject_in_two_files_is_named_after_its_file() {
+    fn duplicate_subject_is_qualified_with_file_name() {
         let names = |files: [(&'static str, &str); 3]| {
             let file = |(path, name): (&'static str, &str)| {
                 (Path::new(path), vec![Report { name: name.into(), ..Report::default() }])
             };
-            joined(files.map(file).to_vec()).into_iter().map(|report| report.name).collect::<Vec<_>>()
+            concat_reports(files.map(file).to_vec()).into_iter().map(|report| report.name).collect::<Vec<_>>()
         };
         assert_eq!(
             names([("d/old.json", "t"), ("new.json", "t"), ("x.json", "e")]),

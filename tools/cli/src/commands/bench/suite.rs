@@ -1,4 +1,4 @@
-//! `tidelog bench suite`: all workloads on one host, within a given time.
+//! `tidelog bench suite`: runs all workloads on one host, within a time budget.
 
 use super::node::NodeArgs;
 use super::prepare_to_write;
@@ -10,7 +10,7 @@ use clap::Parser;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use tidelog_runner::page::Page;
-use tidelog_runner::results::write_whole;
+use tidelog_runner::results::write_atomically;
 use tidelog_runner::{Report, Results, clock};
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -40,7 +40,8 @@ pub(crate) struct Args {
     node: NodeArgs,
 }
 
-/// The steps, each with its number of runs. `SIZE` stands for a size that shrinks in a short suite.
+/// The steps, each with its share of the time budget, in units of one ordinary run. `SIZE` is a placeholder
+/// for a data size that shrinks in a short suite.
 const STEPS: &[(&str, f64)] = &[
     ("append --closed 1", 1.0),
     ("append --closed 1 --baseline raw", 1.0),
@@ -67,7 +68,8 @@ const STEPS: &[(&str, f64)] = &[
 ];
 /// A sweep has about twelve runs, each a third as long as the others.
 const SWEEP_RUNS: f64 = 4.0;
-/// The share of a run's time that is measured. The rest goes to the raw device, the warm-ups and the start.
+/// The fraction of a run's time that is measured. The rest is spent on the raw-device baseline, the warm-ups and
+/// startup.
 const MEASURED_SHARE: f64 = 0.55;
 
 /// The command line of one step.
@@ -78,35 +80,35 @@ struct Step {
 }
 
 impl Args {
-    /// Returns the words of a step that takes about `seconds` for each run.
-    fn words(&self, step: &str, seconds: f64) -> Vec<OsString> {
+    /// Returns the command-line arguments of a step in which each run takes about `seconds`.
+    fn step_args(&self, step: &str, seconds: f64) -> Vec<OsString> {
         let (share, rounds) = if step.starts_with("sweep") || step == "shards" {
             (MEASURED_SHARE / 3.0, 3.0)
         } else {
             (MEASURED_SHARE, 5.0)
         };
-        let round = (seconds * share / rounds).max(0.1);
+        let round_seconds = (seconds * share / rounds).max(0.1);
         let size = format!("{:.0}MiB", (self.minutes * 51.2).clamp(8.0, 512.0));
-        // A short suite has no time to wait for the reuse of segments.
+        // A short suite has no time to wait until the WAL reuses its segments.
         let settle = if step.starts_with("append") && self.minutes >= 5.0 { seconds.max(0.0) } else { 0.0 };
         let line = format!(
             "{} --settle {settle:.0} --seconds {:.1} --warmup {:.2}",
             step.replace("SIZE", &size),
-            round * rounds,
-            round / 6.0
+            round_seconds * rounds,
+            round_seconds / 6.0
         );
-        let mut words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let mut flag = |name: &str, value: OsString| words.extend([name.into(), value]);
-        flag("--dir", self.dir.clone().into());
-        self.node.config.iter().for_each(|path| flag("--config", path.into()));
-        self.node.profile.iter().for_each(|profile| flag("--profile", profile.into()));
-        self.node.set.iter().for_each(|(key, value)| flag("--set", format!("{key}={value}").into()));
-        words
+        let mut argv: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+        let mut push_flag = |name: &str, value: OsString| argv.extend([name.into(), value]);
+        push_flag("--dir", self.dir.clone().into());
+        self.node.config.iter().for_each(|path| push_flag("--config", path.into()));
+        self.node.profile.iter().for_each(|profile| push_flag("--profile", profile.into()));
+        self.node.set.iter().for_each(|(key, value)| push_flag("--set", format!("{key}={value}").into()));
+        argv
     }
 }
 
-fn parse(words: Vec<OsString>) -> Result<Workload, Failure> {
-    Ok(Step::try_parse_from([OsString::from("bench")].into_iter().chain(words))
+fn parse_workload(argv: Vec<OsString>) -> Result<Workload, Failure> {
+    Ok(Step::try_parse_from([OsString::from("bench")].into_iter().chain(argv))
         .map_err(Failure::usage)?
         .workload)
 }
@@ -115,32 +117,33 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     if !(args.minutes > 0.0 && args.minutes <= 1440.0) {
         return Err(Failure::usage("--minutes must be more than 0 and at most 1440"));
     }
-    let page = args.out.clone().unwrap_or_else(|| args.save.with_extension("html"));
-    if page == args.save {
+    let page_path = args.out.clone().unwrap_or_else(|| args.save.with_extension("html"));
+    if page_path == args.save {
         return Err(
             Failure::usage("the result file and the page have the same name").advise("give another --out")
         );
     }
-    prepare_to_write(&args.save, Results::HEAD)?;
-    prepare_to_write(&page, Page::HEAD)?;
-    let (began, bar) = (clock::now(), Bar::new());
-    let (mut reports, mut lines, mut failed) = (Vec::new(), Vec::new(), 0);
-    for (at, (step, _)) in STEPS.iter().enumerate() {
-        // The time that is left is shared anew, so a slow start of nodes does not lengthen the suite.
-        let left = args.minutes * 60.0 - clock::now().since(began).as_secs_f64();
-        let words = args.words(step, left / STEPS[at..].iter().map(|(_, runs)| runs).sum::<f64>());
-        let command = words.join(" ".as_ref());
-        bar.say(&format!("\nstep {} of {}: tidelog bench {}", at + 1, STEPS.len(), command.display()));
-        let result = match parse(words)?.measure(&bar) {
-            Ok((made, _)) => {
-                let result = summary(&made);
-                reports.extend(made);
+    prepare_to_write(&args.save, Results::PREFIX)?;
+    prepare_to_write(&page_path, Page::PREFIX)?;
+    let (started_at, bar) = (clock::now(), Bar::new());
+    let (mut reports, mut lines, mut failed_steps) = (Vec::new(), Vec::new(), 0);
+    for (index, (step, _)) in STEPS.iter().enumerate() {
+        // The remaining time is divided again at each step, so that nodes that start slowly do not lengthen the suite.
+        let remaining_seconds = args.minutes * 60.0 - clock::now().since(started_at).as_secs_f64();
+        let argv = args
+            .step_args(step, remaining_seconds / STEPS[index..].iter().map(|(_, runs)| runs).sum::<f64>());
+        let command = argv.join(" ".as_ref());
+        bar.println(&format!("\nstep {} of {}: tidelog bench {}", index + 1, STEPS.len(), command.display()));
+        let result = match parse_workload(argv)?.measure(&bar) {
+            Ok((step_reports, _)) => {
+                let result = summary(&step_reports);
+                reports.extend(step_reports);
                 result
             }
-            Err(failure) if at == 0 => return Err(failure),
+            Err(failure) if index == 0 => return Err(failure),
             Err(failure) => {
                 failure.report();
-                failed += 1;
+                failed_steps += 1;
                 "failed".to_owned()
             }
         };
@@ -150,25 +153,26 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     lines.extend(note_lines(&reports));
     let results = Results::new(reports);
     let html = Page::new("Tidelog benchmark suite", &results.reports).html();
-    let written = results.save(&args.save).and_then(|()| write_whole(&page, html.as_bytes()));
+    let write_result = results.save(&args.save).and_then(|()| write_atomically(&page_path, html.as_bytes()));
     let mut out = Printer::new();
     match args.output.output {
         Output::Json => results.reports.iter().try_for_each(|report| out.object(report))?,
         Output::Text => {
             out.line("Each figure is the median (lowest to highest) of its rounds.")?;
             lines.iter().try_for_each(|line| out.line(line))?;
-            if written.is_ok() {
-                out.line(format_args!("results  {}\npage     {}", args.save.display(), page.display()))?;
+            if write_result.is_ok() {
+                out.line(format_args!("results  {}\npage     {}", args.save.display(), page_path.display()))?;
             }
         }
     }
     out.flush()?;
-    written?;
-    match failed {
-        0 => Ok(Exit::Done),
-        _ => {
-            Err(Failure::failed(format!("{failed} of {} steps failed: their errors are above", STEPS.len())))
-        }
+    write_result?;
+    match failed_steps {
+        0 => Ok(Exit::Success),
+        _ => Err(Failure::failed(format!(
+            "{failed_steps} of {} steps failed: their errors are above",
+            STEPS.len()
+        ))),
     }
 }
 
@@ -178,10 +182,10 @@ fn summary(reports: &[Report]) -> String {
         let shards = shards_lines(reports);
         return if shards.is_empty() { knee_line(reports) } else { shards.join("; ") };
     };
-    let figures = report.figures().into_iter().filter(|name| !name.starts_with("cpu_"));
+    let figures = report.metric_names().into_iter().filter(|name| !name.starts_with("cpu_"));
     let figures = figures.filter_map(|name| Some(format!("{name} {}", report.spread(&name)?)));
     let errors = (report.errors > 0).then(|| format!("{} errors", report.errors));
-    figures.chain(report.shortfall().or(errors)).collect::<Vec<_>>().join("; ")
+    figures.chain(report.shortfall_warning().or(errors)).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]
@@ -199,7 +203,7 @@ mod tests {
         let args =
             Args { dir: "a dir".into(), minutes: 10.0, save: "r.json".into(), out: None, output, node };
         for (step, _) in STEPS {
-            assert!(parse(args.words(step, -1.0)).is_ok(), "{step}");
+            assert!(parse_workload(args.step_args(step, -1.0)).is_ok(), "{step}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The workloads of `tidelog bench`: their flags, and their output.
+//! The workloads of `tidelog bench`: their flags, how they are run, and their output.
 
-use super::place::DeploymentArgs;
+use super::deployment::DeploymentArgs;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
@@ -8,20 +8,20 @@ use crate::progress::Bar;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_runner::workload::append::{Append, AppendPath};
-use tidelog_runner::workload::read::{Freshness, Read};
+use tidelog_runner::workload::read::{Read, ReadConsistency};
 use tidelog_runner::workload::{
     failover::Failover,
     mixed::Mixed,
     recovery::Recovery,
-    shards::{SHARDS, Shards},
+    shards::{SHARDS_PARAMETER, Shards},
     tail::Tail,
 };
-use tidelog_runner::{Baseline, BenchError, Pace, Progress, Report, Results, Run, Silent, sweep};
+use tidelog_runner::{Baseline, BenchError, NoProgress, Pace, Progress, Report, Results, Run, sweep};
 use tidelog_types::{NodeId, ReplicatedMs};
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Workload {
-    /// Measure appends, and the bare disk in the same run for comparison
+    /// Measure appends, and the raw disk in the same run for comparison
     #[command(
         args_override_self = true,
         after_help = "Examples:
@@ -37,7 +37,7 @@ Without --seconds and --rounds, rounds are added until the run has filled a WAL 
 Exit code 1 if the rate was not reached: more than 1 % of the records were not acknowledged in the measured time."
     )]
     Append(AppendArgs),
-    /// Measure reads of one record at a level of freshness, or scans from the disk
+    /// Measure single-record reads at a consistency level, or scans from the disk
     #[command(
         args_override_self = true,
         after_help = "Examples:
@@ -48,7 +48,7 @@ Exit code 1 if the rate was not reached: more than 1 % of the records were not a
 Each reader waits for the answer to its read before it sends the next. A latency is that of one read."
     )]
     Read(ReadArgs),
-    /// Measure the time until a new record has reached many tails
+    /// Measure the time until a new record has reached many tailing readers
     #[command(
         args_override_self = true,
         after_help = "Examples:
@@ -88,7 +88,7 @@ Each round appends, kills all nodes with SIGKILL, and starts them again. open_ms
 first_ack_ms the time until an append is acknowledged."
     )]
     Recovery(RecoveryArgs),
-    /// Raise the offered rate of appends until the latency bends upwards
+    /// Raise the offered append rate until the latency rises sharply
     #[command(
         args_override_self = true,
         after_help = "Examples:
@@ -111,7 +111,7 @@ worker of the load generator, and --pipelined records in flight."
     Shards(ShardsArgs),
 }
 
-/// The flags of every workload.
+/// The flags that all workloads share.
 #[derive(Debug, clap::Args)]
 pub(crate) struct WorkloadArgs {
     /// Size of each record's payload
@@ -124,17 +124,17 @@ pub(crate) struct WorkloadArgs {
     /// Time before the measurement in each round, in seconds. Default: 0.5
     #[arg(long, value_name = "S", help_heading = "Run")]
     warmup: Option<f64>,
-    /// For append and sweep with nodes of the run: before the first round, run the load until the WAL reuses segments,
-    /// but for at most this many seconds. Default: 30 for append without --warmup, otherwise 0
+    /// For append and sweep on nodes that the benchmark starts: before the first round, run the load until the WAL
+    /// reuses segments, but for at most this many seconds. Default: 30 for append without --warmup, otherwise 0
     #[arg(long, value_name = "S", help_heading = "Run")]
     settle: Option<f64>,
-    /// Before each round, print `ready` and wait for a line of input. A script can so let several runs take turns
+    /// Before each round, print `ready` and wait for a line of input, so that a script can interleave several runs
     #[arg(long, help_heading = "Run")]
     take_turns: bool,
-    /// Number of rounds. Each measures the bare disk and then the load. Default: 5; 3 for sweep and shards
+    /// Number of rounds. Each measures the raw disk and then the load. Default: 5; 3 for sweep and shards
     #[arg(long, value_name = "N", help_heading = "Run", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// Do not measure the bare disk
+    /// Do not measure the raw disk
     #[arg(long, help_heading = "Run")]
     no_device: bool,
     /// Name of this measurement in the report
@@ -168,13 +168,13 @@ enum BaselineName {
     TokioUring,
 }
 
-/// The flags that say how records are appended.
+/// The flags that select how records are appended.
 #[derive(Debug, clap::Args)]
 struct AppendPathArgs {
-    /// Send through an ordered writer for each partition, which packs records
+    /// Send through an ordered writer for each partition, which batches records
     #[arg(long, group = "way")]
     writer: bool,
-    /// Use a request queue, which returns answers in bulk, instead of a future for each record
+    /// Use a request queue, which returns responses in bulk, instead of a future for each record
     #[arg(long, group = "way")]
     queue: bool,
     /// With --closed: each writer is a thread of its own. Default: all writers are futures on one thread
@@ -195,7 +195,7 @@ struct AppendPathArgs {
     /// Number of partitions over which the records are spread. Give each shard at least one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     partitions: u32,
-    /// Number of threads that generate the load. Each has its share of the partitions, and a thread of the client
+    /// Number of threads that generate the load. Each has its share of the partitions, and its own client thread
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     workers: u32,
     /// Size of the log. Older records are removed, so that the WAL reuses its segments
@@ -204,15 +204,15 @@ struct AppendPathArgs {
 }
 
 impl AppendPathArgs {
-    fn append(&self, pace: Pace, payload_bytes: usize) -> Append {
+    fn to_workload(&self, pace: Pace, payload_bytes: usize) -> Append {
         let baseline = self.baseline.map(|name| match name {
             BaselineName::Raw => Baseline::Raw,
             BaselineName::Blocking => Baseline::Blocking,
             BaselineName::Glommio => Baseline::Glommio,
             BaselineName::TokioUring => Baseline::TokioUring,
         });
-        let way = match baseline {
-            Some(which) => AppendPath::Baseline { which, depth: self.depth },
+        let path = match baseline {
+            Some(kind) => AppendPath::Baseline { kind, depth: self.depth },
             None if self.writer => AppendPath::Writer,
             None if self.queue => AppendPath::Queue,
             None if self.threads => AppendPath::Threads,
@@ -220,13 +220,13 @@ impl AppendPathArgs {
             None => AppendPath::Appends,
         };
         Append {
-            way,
+            path,
             pace,
             payload_bytes,
             partitions: self.partitions,
             connections: self.connections,
             workers: self.workers,
-            keep_bytes: self.keep,
+            retention_bytes: self.keep,
         }
     }
 }
@@ -236,15 +236,15 @@ pub(crate) struct AppendArgs {
     /// Open loop: records sent per second
     #[arg(long, value_name = "R", default_value_t = 10_000)]
     rate: u32,
-    /// Closed loop: number of writers. Each waits for the answer to its record before it sends the next, and has its
+    /// Closed loop: number of writers. Each waits for the response to its record before it sends the next, and has its
     /// own connection
     #[arg(long, value_name = "N", conflicts_with_all = ["rate", "pipelined"], value_parser = clap::value_parser!(u32).range(1..=65_536))]
     closed: Option<u32>,
     /// Pipelined load: number of records in flight, over few connections
     #[arg(long, value_name = "N", conflicts_with = "rate", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pipelined: Option<u32>,
-    /// With --cluster: begin to measure at this time, such as 2027-01-05T12:00:00Z. `tidelog bench merge` adds up the
-    /// runs of several hosts that have the same time. The run has one round, by default of 30 s
+    /// With --cluster: start measuring at this time, such as 2027-01-05T12:00:00Z. `tidelog bench merge` combines the
+    /// runs of several hosts that have the same start time. The run has one round, by default of 30 s
     #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["rounds", "take_turns", "dir"])]
     start_at: Option<ReplicatedMs>,
     #[command(flatten)]
@@ -279,7 +279,7 @@ pub(crate) struct ShardsArgs {
     common: WorkloadArgs,
 }
 
-/// How fresh the reads are.
+/// The consistency level of the reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum ReadLevel {
     /// Everything that was acknowledged before the read
@@ -288,20 +288,20 @@ enum ReadLevel {
     Lease,
     /// Everything that was acknowledged longer ago than --max-staleness
     Stale,
-    /// The record itself, by its token
+    /// The record itself, by its session token
     Session,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReadArgs {
-    /// How fresh the reads are
+    /// Consistency level of the reads
     #[arg(long, value_enum, default_value = "linearizable")]
     level: ReadLevel,
     /// With --level stale: the staleness that is allowed
     #[arg(long, value_name = "D", default_value = "1s", value_parser = flag::duration)]
     max_staleness: Duration,
-    /// Scan this many bytes of old records from the disk, again and again, in reads of 1 MiB. Default: read one record
-    /// from memory
+    /// Repeatedly scan this many bytes of old records from the disk, in reads of 1 MiB. Default: read one record from
+    /// memory
     #[arg(long, value_name = "BYTES", value_parser = flag::bytes)]
     scan: Option<u64>,
     /// Number of readers. Default: 16, or 1 with --scan
@@ -316,7 +316,7 @@ pub(crate) struct ReadArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TailArgs {
-    /// Number of tails
+    /// Number of tailing readers
     #[arg(long, value_name = "N", default_value_t = 1000)]
     tails: u32,
     /// Records appended per second
@@ -337,7 +337,7 @@ pub(crate) struct MixedArgs {
     /// Number of readers
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     readers: u32,
-    /// Bytes of old records that each reader scans, again and again
+    /// Bytes of old records that each reader scans repeatedly
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = flag::bytes)]
     scan: u64,
     #[command(flatten)]
@@ -346,8 +346,8 @@ pub(crate) struct MixedArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct FailoverArgs {
-    /// Freeze the leader with SIGSTOP instead of killing it. Its connections then stay open and silent, as when a host
-    /// loses its power, and the others wait for their election time-out
+    /// Freeze the leader with SIGSTOP instead of killing it. Its connections then stay open but unresponsive, as when a
+    /// host loses power, and the other nodes wait for their election timeout
     #[arg(long)]
     freeze: bool,
     /// Records appended per second
@@ -383,31 +383,31 @@ impl Workload {
         }
     }
 
-    /// Measures, prints the reports and saves them.
+    /// Runs the benchmark, and then prints and saves its reports.
     pub(super) fn run(&self) -> Result<Exit, Failure> {
         let common = self.common();
-        for (path, head) in
-            [(&common.save, Results::HEAD), (&common.latency_log, tidelog_runner::latency::LOG_HEAD)]
+        for (path, file_prefix) in
+            [(&common.save, Results::PREFIX), (&common.latency_log, tidelog_runner::latency::LOG_HEADER)]
         {
-            path.as_deref().map(|path| super::prepare_to_write(path, head)).transpose()?;
+            path.as_deref().map(|path| super::prepare_to_write(path, file_prefix)).transpose()?;
         }
-        let (reports, removed) = if common.take_turns {
-            self.measure(&TurnTaking)
+        let (reports, cleanup_result) = if common.take_turns {
+            self.measure(&StdinPacer)
         } else if common.quiet {
-            self.measure(&Silent)
+            self.measure(&NoProgress)
         } else {
             super::warn_if_unoptimised();
             self.measure(&Bar::new())
         }?;
         let results = Results::new(reports);
-        // The figures are printed also if they cannot be saved, and the other way round.
-        let saved = common.save.as_ref().map_or(Ok(()), |path| results.save(path));
-        let printed = self.print(&results.reports, common.output.output);
-        removed.and(saved.map_err(Failure::from)).and(printed)?;
-        self.verdict(&results.reports).map(|()| Exit::Done)
+        // Both steps are always attempted, so the results are printed even if they cannot be saved, and vice versa.
+        let save_result = common.save.as_ref().map_or(Ok(()), |path| results.save(path));
+        let print_result = self.print(&results.reports, common.output.output);
+        cleanup_result.and(save_result.map_err(Failure::from)).and(print_result)?;
+        self.check_reports(&results.reports).map(|()| Exit::Success)
     }
 
-    /// Returns the reports, and whether the run's log was deleted.
+    /// Runs the benchmark. Returns the reports, and the result of deleting the benchmark's temporary log.
     pub(super) fn measure(
         &self,
         progress: &dyn Progress,
@@ -421,56 +421,63 @@ impl Workload {
             Workload::Sweep(_) | Workload::Shards(_) => (None, 3, 1.0),
             _ => (None, 5, 2.0),
         };
-        let place = common.place.open(processes)?;
+        let deployment = common.place.open(processes)?;
         let rounds = common.rounds.unwrap_or(rounds);
-        let settles = matches!(self, Workload::Append(_)) && common.warmup.is_none();
+        let should_settle = matches!(self, Workload::Append(_)) && common.warmup.is_none();
         let run = Run {
-            site: place.site(),
+            deployment: deployment.site(),
             seconds: common.seconds.unwrap_or(round_seconds * f64::from(rounds)),
-            warm_seconds: common.warmup.unwrap_or(0.5),
-            settle_seconds: common.settle.unwrap_or(if settles { 30.0 } else { 0.0 }),
+            warm_up_seconds: common.warmup.unwrap_or(0.5),
+            settle_seconds: common.settle.unwrap_or(if should_settle { 30.0 } else { 0.0 }),
             rounds,
             until_roll: matches!(self, Workload::Append(_))
                 && common.seconds.is_none()
                 && common.rounds.is_none(),
-            device: !common.no_device,
+            measure_device: !common.no_device,
             start_at: start_at.map(|at| Duration::from_millis(at.0)),
             latency_log: common.latency_log.as_deref(),
             progress,
         };
-        let reports = self.reports(&run, usize::try_from(common.payload).unwrap_or(usize::MAX));
-        match (reports, place.close()) {
-            (Ok(mut reports), removed) => {
+        let reports = self.run_workload(&run, usize::try_from(common.payload).unwrap_or(usize::MAX));
+        match (reports, deployment.close()) {
+            (Ok(mut reports), cleanup_result) => {
                 if let Some(label) = &common.label {
                     reports.iter_mut().for_each(|report| report.name.clone_from(label));
                 }
-                Ok((reports, removed))
+                Ok((reports, cleanup_result))
             }
             (Err(error), Ok(())) => Err(error.into()),
-            (Err(error), Err(kept)) => {
+            (Err(error), Err(cleanup_error)) => {
                 Failure::from(error).report();
-                Err(kept)
+                Err(cleanup_error)
             }
         }
     }
 
-    fn reports(&self, run: &Run<'_>, payload_bytes: usize) -> Result<Vec<Report>, BenchError> {
+    fn run_workload(&self, run: &Run<'_>, payload_bytes: usize) -> Result<Vec<Report>, BenchError> {
         let report = match self {
             Workload::Append(args) => {
-                let closed = args.closed.or(args.pipelined).map(|writers| Pace::Closed { writers });
-                let append = args.way.append(closed.unwrap_or(Pace::open(args.rate.into())), payload_bytes);
+                let closed_loop = args.closed.or(args.pipelined).map(|writers| Pace::Closed { writers });
+                let append =
+                    args.way.to_workload(closed_loop.unwrap_or(Pace::open(args.rate.into())), payload_bytes);
                 Append { connections: append.connections.or(args.pipelined.map(|_| 4)), ..append }.run(run)
             }
             Workload::Read(args) => {
                 let freshness = match args.level {
-                    ReadLevel::Linearizable => Freshness::Linearizable,
-                    ReadLevel::Lease => Freshness::Lease,
-                    ReadLevel::Stale => Freshness::Stale(args.max_staleness),
-                    ReadLevel::Session => Freshness::Session,
+                    ReadLevel::Linearizable => ReadConsistency::Linearizable,
+                    ReadLevel::Lease => ReadConsistency::Lease,
+                    ReadLevel::Stale => ReadConsistency::Stale(args.max_staleness),
+                    ReadLevel::Session => ReadConsistency::Session,
                 };
                 let readers = args.closed.unwrap_or(if args.scan.is_some() { 1 } else { 16 });
-                Read { freshness, node: args.node.map(NodeId), readers, payload_bytes, scan_bytes: args.scan }
-                    .run(run)
+                Read {
+                    consistency: freshness,
+                    node: args.node.map(NodeId),
+                    readers,
+                    payload_bytes,
+                    scan_bytes: args.scan,
+                }
+                .run(run)
             }
             Workload::Tail(args) => Tail {
                 per_second: args.rate.into(),
@@ -487,7 +494,7 @@ impl Workload {
             }
             .run(run),
             Workload::Failover(args) => {
-                Failover { per_second: args.rate.into(), payload_bytes, freezes: args.freeze }.run(run)
+                Failover { per_second: args.rate.into(), payload_bytes, freeze_leader: args.freeze }.run(run)
             }
             Workload::Recovery(args) => {
                 Recovery { per_second: args.rate.into(), payload_bytes, log_bytes: args.size }.run(run)
@@ -496,11 +503,11 @@ impl Workload {
                 Err(BenchError::Options("--latency-log is for one run, and this command has many".into()))
             }
             Workload::Shards(args) => {
-                return Shards { to: args.to, in_flight: args.pipelined, payload_bytes }.run(run);
+                return Shards { shards_max: args.to, in_flight: args.pipelined, payload_bytes }.run(run);
             }
             Workload::Sweep(args) => {
-                let at = |rate| args.way.append(Pace::open(rate), payload_bytes).run(run);
-                return sweep::sweep(args.from.into(), args.to.into(), at);
+                let run_at_rate = |rate| args.way.to_workload(Pace::open(rate), payload_bytes).run(run);
+                return sweep::sweep(args.from.into(), args.to.into(), run_at_rate);
             }
         };
         report.map(|report| vec![report])
@@ -525,20 +532,21 @@ impl Workload {
         Ok(out.flush()?)
     }
 
-    /// Fails if the figures do not describe the load that was asked for.
-    fn verdict(&self, reports: &[Report]) -> Result<(), Failure> {
+    /// Fails if the results do not describe the requested load.
+    fn check_reports(&self, reports: &[Report]) -> Result<(), Failure> {
         if let Workload::Sweep(_) = self {
-            let none = || Failure::failed("no rate was sustained").advise("begin lower with --from");
-            return sweep::knee(&Vec::from_iter(reports)).map(drop).ok_or_else(none);
+            let no_sustained_rate =
+                || Failure::failed("no rate was sustained").advise("begin lower with --from");
+            return sweep::knee(&Vec::from_iter(reports)).map(drop).ok_or_else(no_sustained_rate);
         }
-        reports.iter().try_for_each(verdict)
+        reports.iter().try_for_each(check_report)
     }
 }
 
 /// Fails if the report's rate was not reached, or if its requests failed.
-pub(super) fn verdict(report: &Report) -> Result<(), Failure> {
-    match (report.shortfall(), report.errors - report.error_kinds.busy) {
-        (Some(why), _) => Err(Failure::failed(why)
+pub(super) fn check_report(report: &Report) -> Result<(), Failure> {
+    match (report.shortfall_warning(), report.errors - report.error_kinds.busy) {
+        (Some(reason), _) => Err(Failure::failed(reason)
             .advise("offer less with --rate, or see what is possible with `tidelog bench sweep`")),
         (None, 0) if report.records > 0 || report.errors == 0 => Ok(()),
         (None, _) => Err(Failure::failed(format!("{} requests failed", report.errors))
@@ -546,33 +554,35 @@ pub(super) fn verdict(report: &Report) -> Result<(), Failure> {
     }
 }
 
-/// Returns the rate of each number of shards, and its ratio to that of one shard.
+/// Returns one line for each shard count, with its rate and the ratio to the rate of a single shard.
 pub(super) fn shards_lines(reports: &[Report]) -> Vec<String> {
     let line = |report: &Report| {
-        let (shards, rate) = (report.shape.parameters.get(SHARDS)?, report.spread("records_per_s")?);
+        let (shards, rate) =
+            (report.shape.parameters.get(SHARDS_PARAMETER)?, report.spread("records_per_s")?);
         let ratio = rate.median / reports[0].spread("records_per_s")?.median;
         Some(format!("shards {shards}: {rate} records/s, {ratio:.2} ×"))
     };
     reports.iter().filter_map(line).collect()
 }
 
-/// Shows no progress, and lets the caller start each round. Without a caller, the rounds follow each other.
-struct TurnTaking;
+/// The progress reporter for `--take-turns`. It shows no progress, and waits for a line on stdin before each round. If
+/// stdin is closed, the rounds run back to back.
+struct StdinPacer;
 
-impl Progress for TurnTaking {
-    fn wait_for_turn(&self) {
+impl Progress for StdinPacer {
+    fn wait_for_next_round(&self) {
         let mut out = Printer::new();
         if out.line("ready").is_ok() && out.flush().is_ok() {
             drop(std::io::stdin().read_line(&mut String::new()));
         }
     }
 
-    fn stage(&self, _: &str, _: u64) {}
+    fn begin_stage(&self, _: &str, _: u64) {}
     fn step(&self, _: &str) {}
-    fn say(&self, _: &str) {}
+    fn print_line(&self, _: &str) {}
 }
 
-/// Returns a sweep as a table, and its knee.
+/// Formats a rate sweep as a table, followed by the position of its knee (the highest sustained rate).
 fn sweep_table(reports: &[Report]) -> Vec<String> {
     let row = |cells: [&dyn std::fmt::Display; 4]| {
         format!("{:>10} {:>10}  {:<30} {}", cells[0], cells[1], cells[2], cells[3])
@@ -586,7 +596,7 @@ fn sweep_table(reports: &[Report]) -> Vec<String> {
         row([&"offered/s", &"acked/s", &"p50 µs", &"p99 µs"]),
     ];
     for report in reports {
-        let spread = |figure| report.spread(figure).map(|spread| spread.to_string()).unwrap_or_default();
+        let spread = |metric| report.spread(metric).map(|spread| spread.to_string()).unwrap_or_default();
         let offered = report.shape.offered_per_s.unwrap_or_default();
         lines.push(row([&offered, &report.records_per_s.round(), &spread("p50_us"), &spread("p99_us")]));
     }
@@ -595,21 +605,21 @@ fn sweep_table(reports: &[Report]) -> Vec<String> {
     lines
 }
 
-/// Returns one note of each kind that the reports have.
+/// Returns one line for each kind of note in the reports.
 pub(super) fn note_lines(reports: &[Report]) -> Vec<String> {
     let mut notes = Vec::from_iter(reports.iter().flat_map(|report| &report.notes));
-    // The notes of one kind differ only in their numbers. The highest one stays.
+    // Notes of the same kind differ only in their numbers, so keep only the one that sorts highest.
     notes.sort_by(|a, b| b.cmp(a));
     notes.dedup_by_key(|note| note.replace(|c: char| c.is_ascii_digit(), ""));
     notes.iter().map(|note| format!("note on some runs: {note}")).collect()
 }
 
-/// Says where the knee of a sweep is.
+/// Describes the position of a sweep's knee, which is the highest rate that was sustained.
 pub(super) fn knee_line(reports: &[Report]) -> String {
-    let rate = |at: usize| reports[at].shape.offered_per_s.unwrap_or_default();
+    let rate = |index: usize| reports[index].shape.offered_per_s.unwrap_or_default();
     match sweep::knee(&Vec::from_iter(reports)) {
         None => "no rate was sustained".to_owned(),
-        Some(at) if at + 1 == reports.len() => format!("no knee up to {} records/s", rate(at)),
-        Some(at) => format!("the knee is between {} and {} records/s", rate(at), rate(at + 1)),
+        Some(index) if index + 1 == reports.len() => format!("no knee up to {} records/s", rate(index)),
+        Some(index) => format!("the knee is between {} and {} records/s", rate(index), rate(index + 1)),
     }
 }

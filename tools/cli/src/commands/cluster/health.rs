@@ -1,4 +1,4 @@
-//! `tidelog cluster health`: says in ten lines whether a cluster is healthy, and why not.
+//! `tidelog cluster health`: reports in at most ten lines whether a cluster is healthy, and if not, why.
 
 use crate::clock;
 use crate::commands::ClusterArgs;
@@ -6,9 +6,9 @@ use crate::commands::member::forecast;
 use crate::commands::member::target::NodeOrHost;
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::health::{Health, obstacle_to_stop};
+use crate::health::{Health, reason_not_to_stop};
+use crate::node_survey::{self, ClusterName, NodeReport};
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call::{self, ClusterName, NodeLine};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,16 +22,16 @@ pub(super) const EXAMPLES: &str = "Examples:
 Exit code 0 if every partition is served with all its replicas, and nothing is slow or stuck. The consistent core counts as a \
 partition. With --can-stop: exit code 0 if every partition in which the node, or a node of the host, votes has a working majority without it.";
 
-/// The most lines of findings. The summary and the answer to `--can-stop` make ten.
-const FINDINGS_SHOWN: usize = 8;
-const LOOK: Duration = Duration::from_millis(250);
+/// The maximum number of lines of findings. With the summary and the result of `--can-stop`, the output has ten lines.
+const FINDING_LINES_MAX: usize = 8;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Show whether this node, or all nodes of this host, can be stopped now, as in a rolling restart
-    #[arg(long, value_name = "NODE|HOST", value_parser = node_or_host)]
+    #[arg(long, value_name = "NODE|HOST", value_parser = parse_node_or_host)]
     can_stop: Option<NodeOrHost>,
     /// Retry for this long until the answer is yes. The default outlasts an election
     #[arg(long, value_name = "D", default_value = "1s", value_parser = flag::duration)]
@@ -40,7 +40,7 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
-fn node_or_host(text: &str) -> Result<NodeOrHost, String> {
+fn parse_node_or_host(text: &str) -> Result<NodeOrHost, String> {
     match text.parse() {
         Ok(0) => Err("no node has the id 0".into()),
         Ok(node) => Ok(NodeOrHost { node: Some(node), host: None }),
@@ -48,21 +48,27 @@ fn node_or_host(text: &str) -> Result<NodeOrHost, String> {
     }
 }
 
-/// The nodes that are to be stopped. Those that answer name their hosts, so this needs no consistent core. A silent node may be
-/// on the host as well.
-fn stopped(target: &NodeOrHost, lines: &[NodeLine]) -> Vec<NodeId> {
-    let is_on_host = |line: &NodeLine| Some(&line.status.host) == target.host.as_ref();
-    let is_known = lines.iter().any(is_on_host);
-    let on_host = lines.iter().filter(|line| is_on_host(line) || is_known && !line.reachable);
-    on_host.map(|line| line.status.node).chain(target.node.map(NodeId)).collect()
+/// Returns the nodes that would be stopped. Reachable nodes report their own host, so this works without the consistent
+/// core. Unreachable nodes are included, because they may be on that host as well.
+fn nodes_to_stop(target: &NodeOrHost, reports: &[NodeReport]) -> Vec<NodeId> {
+    let is_on_host = |report: &NodeReport| Some(&report.status.host) == target.host.as_ref();
+    let is_host_known = reports.iter().any(is_on_host);
+    let on_host = reports.iter().filter(|report| is_on_host(report) || is_host_known && !report.reachable);
+    on_host.map(|report| report.status.node).chain(target.node.map(NodeId)).collect()
 }
 
-/// The nodes whose replicas would find no room if they failed. Only a cluster that has hosts with several nodes is asked.
-fn lacking_room(client: &Client, lines: &[NodeLine]) -> Option<Vec<(NodeId, u64)>> {
+/// Returns the nodes whose replicas could not be re-replicated after a failure for lack of disk space, each with the
+/// bytes that would not fit. The cluster is only queried if some host runs several nodes.
+fn space_shortfalls(client: &Client, reports: &[NodeReport]) -> Option<Vec<(NodeId, u64)>> {
     let mut hosts = BTreeSet::new();
-    lines.iter().find(|line| !line.status.host.is_empty() && !hosts.insert(&line.status.host))?;
-    let sites = lines.iter().filter(|line| line.reachable).map(|line| (line.status.node, true));
-    Some(forecast::of(&client.with_timeout(roll_call::QUICK), sites).ok()?.lacking_room())
+    reports.iter().find(|report| !report.status.host.is_empty() && !hosts.insert(&report.status.host))?;
+    let placement_nodes =
+        reports.iter().filter(|report| report.reachable).map(|report| (report.status.node, true));
+    Some(
+        forecast::fetch(&client.with_timeout(node_survey::SHORT_TIMEOUT), placement_nodes)
+            .ok()?
+            .space_shortfalls(),
+    )
 }
 
 #[derive(Serialize)]
@@ -80,37 +86,41 @@ struct HealthOutput {
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
-    let until = clock::now().after(args.wait);
+    let deadline = clock::now().after(args.wait);
     loop {
-        let lines = roll_call::members(&client, &args.cluster.cluster, roll_call::PATIENT)?;
-        let obstacle =
-            args.can_stop.as_ref().and_then(|target| obstacle_to_stop(&lines, &stopped(target, &lines)));
-        let (mut health, can_stop) = (Health::of(&lines), args.can_stop.as_ref().map(|_| obstacle.is_none()));
-        let is_yes = can_stop.unwrap_or(health.healthy);
-        if is_yes || clock::now() >= until {
-            health.note_lacking_room(&lacking_room(&client, &lines).unwrap_or_default());
-            print(args, &HealthOutput { cluster: ClusterName::of(&lines), health, can_stop, obstacle })?;
-            return Ok(if is_yes { Exit::Done } else { Exit::Failed });
+        let reports =
+            node_survey::query_members(&client, &args.cluster.cluster, node_survey::MEDIUM_TIMEOUT)?;
+        let obstacle = args
+            .can_stop
+            .as_ref()
+            .and_then(|target| reason_not_to_stop(&reports, &nodes_to_stop(target, &reports)));
+        let (mut health, can_stop) =
+            (Health::from_reports(&reports), args.can_stop.as_ref().map(|_| obstacle.is_none()));
+        let is_ok = can_stop.unwrap_or(health.healthy);
+        if is_ok || clock::now() >= deadline {
+            health.add_space_shortfalls(&space_shortfalls(&client, &reports).unwrap_or_default());
+            print(args, &HealthOutput { cluster: ClusterName::of(&reports), health, can_stop, obstacle })?;
+            return Ok(if is_ok { Exit::Success } else { Exit::Failed });
         }
-        std::thread::park_timeout(LOOK);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
 }
 
-fn print(args: &Args, answer: &HealthOutput) -> std::io::Result<()> {
+fn print(args: &Args, output: &HealthOutput) -> std::io::Result<()> {
     let mut out = Printer::new();
     if args.output.output == Output::Json {
-        out.object(answer)?;
+        out.object(output)?;
         return out.flush();
     }
-    out.line(format!("{} is {}", answer.cluster, answer.health.summary()))?;
-    answer.health.lines(FINDINGS_SHOWN).iter().try_for_each(|line| out.line(line))?;
+    out.line(format!("{} is {}", output.cluster, output.health.summary()))?;
+    output.health.finding_lines(FINDING_LINES_MAX).iter().try_for_each(|line| out.line(line))?;
     let name = |target: &NodeOrHost| match (&target.host, target.node) {
         (Some(host), _) => format!("host {host}"),
         (None, node) => format!("node {}", node.unwrap_or(0)),
     };
-    match (args.can_stop.as_ref().map(name), &answer.obstacle) {
+    match (args.can_stop.as_ref().map(name), &output.obstacle) {
         (Some(name), None) => out.line(format!("{name} can be stopped"))?,
-        (Some(name), Some(why)) => out.line(format!("{name} must NOT be stopped: {why}"))?,
+        (Some(name), Some(reason)) => out.line(format!("{name} must NOT be stopped: {reason}"))?,
         (None, _) => {}
     }
     out.flush()
@@ -119,18 +129,19 @@ fn print(args: &Args, answer: &HealthOutput) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::tests::{cluster, stop};
+    use crate::health::tests::{cluster, stop_node};
 
-    /// Regression: the answer turned to yes while the host's voter was silent.
+    /// Regression test: `--can-stop` used to report yes while the host's voter was unreachable.
     #[test]
-    fn a_silent_node_may_be_on_the_host() {
-        let (mut lines, host) = (cluster(), node_or_host("db3").unwrap());
-        lines[2..].iter_mut().for_each(|line| line.status.host = "db3".into());
-        let can_stop = |lines: &[NodeLine]| obstacle_to_stop(lines, &stopped(&host, lines)).is_none();
-        assert!(can_stop(&lines));
-        for silent in [1, 2] {
-            stop(&mut lines[silent]);
-            assert!(!can_stop(&lines), "{silent}");
+    fn can_stop_assumes_unreachable_node_is_on_host() {
+        let (mut reports, host) = (cluster(), parse_node_or_host("db3").unwrap());
+        reports[2..].iter_mut().for_each(|report| report.status.host = "db3".into());
+        let can_stop =
+            |reports: &[NodeReport]| reason_not_to_stop(reports, &nodes_to_stop(&host, reports)).is_none();
+        assert!(can_stop(&reports));
+        for unreachable in [1, 2] {
+            stop_node(&mut reports[unreachable]);
+            assert!(!can_stop(&reports), "{unreachable}");
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::commands::ClusterArgs;
 use crate::failure::{Exit, Failure};
+use crate::node_survey;
 use crate::output::{Output, OutputArgs, Printer};
-use crate::roll_call;
 use serde::Serialize;
 use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_net::ClientRequest;
@@ -31,19 +31,19 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct ClockStep {
     node: u64,
-    /// The step in milliseconds. If it is negative, the node's time goes back, but timestamps do not.
+    /// The step in milliseconds. If it is negative, the node's time moves backwards, but timestamps do not.
     step_ms: i64,
     accepted: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
-    let (mut out, mut missed) = (Printer::new(), Vec::new());
-    for line in roll_call::required(&client, &args.cluster.cluster)? {
-        let node = line.status.node.get();
-        let step = match (line.reachable, args.dry_run) {
+    let (mut out, mut unanswered) = (Printer::new(), Vec::new());
+    for report in node_survey::query_required(&client, &args.cluster.cluster)? {
+        let node = report.status.node.get();
+        let step = match (report.reachable, args.dry_run) {
             (false, _) => None,
-            (true, true) => Some(line.status.time_step_ms),
+            (true, true) => Some(report.status.time_step_ms),
             (true, false) => match client.request(ClientRequest::accept_time(NodeId(node))).wait() {
                 Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms })) => Some(step_ms),
                 Err(error) if error.is_denied() => return Err(Failure::failed(error)),
@@ -51,7 +51,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             },
         };
         let Some(step_ms) = step else {
-            missed.push(line.status.address);
+            unanswered.push(report.status.address);
             continue;
         };
         let (seconds, verb) =
@@ -68,9 +68,9 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    if missed.is_empty() {
-        return Ok(Exit::Done);
+    if unanswered.is_empty() {
+        return Ok(Exit::Success);
     }
-    Err(Failure::failed(format!("no answer from {}", missed.join(", ")))
+    Err(Failure::failed(format!("no answer from {}", unanswered.join(", ")))
         .advise("start these nodes, and give the command again if `tidelog status` asks for it"))
 }

@@ -1,42 +1,44 @@
-//! The division of a host's cores among its drives.
+//! Divides a host's CPU cores among its drives, each of which runs one node.
 //!
-//! A shard keeps a core busy, so it gets a physical one: of the threads of one core only the first is used. The facts come
-//! from `sys`, as Linux's `Documentation/admin-guide/cputopology.rst` describes it.
+//! A shard keeps a core busy, so it gets a physical core to itself: only the first hardware thread of each core is
+//! used. The topology is read from sysfs, as described in Linux's `Documentation/admin-guide/cputopology.rst`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use tidelog::config::SHARDS_MAX;
 
-/// A physical core, by the number of one of its threads.
+/// A physical core, identified by the CPU number of one of its hardware threads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Core {
-    number: usize,
+    cpu: usize,
     numa_node: Option<u32>,
 }
 
-/// Returns the physical cores that have one of the `permitted` threads, on the machine whose `sys` is in `root`.
-pub(super) fn physical(root: &Path, permitted: &[usize]) -> Vec<Core> {
+/// Returns the physical cores that have at least one of the `allowed_cpus`. `root` is the directory that contains
+/// `sys`.
+pub(super) fn physical_cores(root: &Path, allowed_cpus: &[usize]) -> Vec<Core> {
     let mut seen = BTreeSet::new();
-    let core = |&number: &usize| {
-        let dir = root.join(format!("sys/devices/system/cpu/cpu{number}"));
-        let threads = std::fs::read_to_string(dir.join("topology/thread_siblings_list"));
+    let core = |&cpu: &usize| {
+        let dir = root.join(format!("sys/devices/system/cpu/cpu{cpu}"));
+        let siblings = std::fs::read_to_string(dir.join("topology/thread_siblings_list"));
         let mut names = dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.file_name());
         let numa_node = names.find_map(|name| name.to_str()?.strip_prefix("node")?.parse().ok());
-        threads.map_or(true, |threads| seen.insert(threads)).then_some(Core { number, numa_node })
+        siblings.map_or(true, |siblings| seen.insert(siblings)).then_some(Core { cpu, numa_node })
     };
-    permitted.iter().filter_map(core).collect()
+    allowed_cpus.iter().filter_map(core).collect()
 }
 
-/// Gives each drive equally many cores, those of its own NUMA node first. The lists are empty if there are fewer cores than
-/// drives.
+/// Gives each drive the same number of cores, preferring cores on the drive's NUMA node. `numa_nodes` has one element
+/// for each drive. The returned lists are empty if there are fewer cores than drives.
 pub(super) fn divide(mut cores: Vec<Core>, numa_nodes: &[Option<u32>]) -> Vec<Vec<usize>> {
-    let each = (cores.len() / numa_nodes.len().max(1)).min(SHARDS_MAX as usize);
+    let cores_per_drive = (cores.len() / numa_nodes.len().max(1)).min(SHARDS_MAX as usize);
     let mut lists = vec![Vec::new(); numa_nodes.len()];
     for only_local in [true, false] {
         for (list, numa_node) in lists.iter_mut().zip(numa_nodes) {
-            let fits = |core: &mut Core| !only_local || numa_node.is_some() && core.numa_node == *numa_node;
-            let wanted = each - list.len();
-            list.extend(cores.extract_if(.., fits).take(wanted).map(|core| core.number));
+            let is_eligible =
+                |core: &mut Core| !only_local || numa_node.is_some() && core.numa_node == *numa_node;
+            let needed = cores_per_drive - list.len();
+            list.extend(cores.extract_if(.., is_eligible).take(needed).map(|core| core.cpu));
         }
     }
     lists
@@ -46,8 +48,9 @@ pub(super) fn divide(mut cores: Vec<Core>, numa_nodes: &[Option<u32>]) -> Vec<Ve
 mod tests {
     use super::*;
 
-    /// 64 cores with two threads each. Core c has the threads c and c + 64, and lies in the NUMA node c % 2.
-    fn machine(has_numa: bool) -> tempfile::TempDir {
+    /// Creates a fake sysfs with 64 cores of two threads each. Core c has the threads c and c + 64, and is on NUMA node
+    /// c % 2.
+    fn fake_sysfs(has_numa: bool) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for thread in 0..128 {
             let (dir, core) = (root.path().join(format!("sys/devices/system/cpu/cpu{thread}")), thread % 64);
@@ -61,38 +64,43 @@ mod tests {
         root
     }
 
-    /// Checks that the lists are disjoint and equally long. Returns that length, and the number of local cores.
-    fn divided(root: &Path, permitted: &[usize], drives: &[Option<u32>]) -> (usize, usize) {
-        let lists = divide(physical(root, permitted), drives);
+    /// Divides the cores, and checks that the lists are disjoint and equally long. Returns that length, and the number
+    /// of cores that are on their drive's NUMA node.
+    fn divide_and_check(root: &Path, allowed_cpus: &[usize], drives: &[Option<u32>]) -> (usize, usize) {
+        let lists = divide(physical_cores(root, allowed_cpus), drives);
         let all = lists.concat();
         assert_eq!(BTreeSet::from_iter(all.iter().map(|thread| thread % 64)).len(), all.len());
         assert!(
             lists.iter().all(|list| list.len() == lists[0].len())
-                && all.iter().all(|it| permitted.contains(it))
+                && all.iter().all(|it| allowed_cpus.contains(it))
         );
-        let local = |(list, numa): (&Vec<usize>, &Option<u32>)| {
+        let count_local = |(list, numa): (&Vec<usize>, &Option<u32>)| {
             list.iter().filter(|it| Some(**it as u32 % 2) == *numa).count()
         };
-        (lists[0].len(), lists.iter().zip(drives).map(local).sum())
+        (lists[0].len(), lists.iter().zip(drives).map(count_local).sum())
     }
 
     #[test]
     fn cores_are_disjoint_equally_divided_and_local_where_possible() {
-        let (numa, plain, all) = (machine(true), machine(false), Vec::from_iter(0..128));
-        let both_sides = [0, 0, 0, 0, 1, 1, 1, 1].map(Some);
-        assert_eq!(divided(numa.path(), &all, &both_sides), (8, 64));
-        assert_eq!(divided(numa.path(), &all, &[Some(1); 8]), (8, 32), "one side has all drives");
+        let (numa, no_numa, all_cpus) = (fake_sysfs(true), fake_sysfs(false), Vec::from_iter(0..128));
+        let balanced_drives = [0, 0, 0, 0, 1, 1, 1, 1].map(Some);
+        assert_eq!(divide_and_check(numa.path(), &all_cpus, &balanced_drives), (8, 64));
         assert_eq!(
-            divided(numa.path(), &all, &[None, None, Some(0), Some(0)]),
-            (16, 32),
-            "unknown drives come last"
+            divide_and_check(numa.path(), &all_cpus, &[Some(1); 8]),
+            (8, 32),
+            "all drives are on one NUMA node"
         );
-        assert_eq!(divided(plain.path(), &all, &both_sides).0, 8);
         assert_eq!(
-            divided(numa.path(), &Vec::from_iter((4..22).chain(80..88)), &both_sides),
+            divide_and_check(numa.path(), &all_cpus, &[None, None, Some(0), Some(0)]),
+            (16, 32),
+            "drives without a NUMA node get their cores last"
+        );
+        assert_eq!(divide_and_check(no_numa.path(), &all_cpus, &balanced_drives).0, 8);
+        assert_eq!(
+            divide_and_check(numa.path(), &Vec::from_iter((4..22).chain(80..88)), &balanced_drives),
             (2, 16),
             "a cpuset"
         );
-        assert_eq!(divided(numa.path(), &[3, 67], &both_sides), (0, 0));
+        assert_eq!(divide_and_check(numa.path(), &[3, 67], &balanced_drives), (0, 0));
     }
 }

@@ -1,8 +1,8 @@
-//! `tidelog config init`: writes a first configuration, or one for each drive of a host. Its comments come from the table of
-//! keys.
+//! `tidelog config init`: writes an initial configuration file, or one file for each drive of a host. The comments in
+//! the file come from the table of configuration keys.
 
 use super::cores;
-use crate::disk_space::nearest;
+use crate::disk_space::nearest_existing;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{OutputArgs, count};
@@ -27,14 +27,16 @@ ID.toml, ID+1.toml and so on. Their ports are 100 apart. --nodes names one node 
 With --host, or at an address beyond loopback, the nodes get an admin port and equal shares of the physical cores, with a shard \
 on each.";
 
-/// The sections that every operator should read. The others tune.
-const SECTIONS: [&str; 4] = ["node", "cluster", "admin", "security"];
-/// The longest line of a comment.
-const COLUMNS: usize = 100;
-/// The port of a host's first node, the distance to the next node's port, and the distance to a node's admin port.
+/// The sections that every operator should read, so they are always written. The other sections are for tuning.
+const ESSENTIAL_SECTIONS: [&str; 4] = ["node", "cluster", "admin", "security"];
+/// The maximum width of a comment line in the generated file.
+const COMMENT_WIDTH_MAX: usize = 100;
+/// The port of a host's first node.
 pub(crate) const FIRST_PORT: u16 = 7101;
-pub(crate) const PORTS_APART: u16 = 100;
-const ADMIN_OFFSET: u16 = 79;
+/// The distance between the ports of consecutive nodes on a host.
+pub(crate) const PORT_STRIDE: u16 = 100;
+/// The distance from a node's port to its admin port.
+const ADMIN_PORT_OFFSET: u16 = 79;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -48,7 +50,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", default_value = "tidelog")]
     name: String,
     /// The initial members, as ADDRESS or ID=ADDRESS. Without ID, a member's id is its position
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', default_value = "127.0.0.1:7101", value_parser = member)]
+    #[arg(long, value_name = "A,B,C", value_delimiter = ',', default_value = "127.0.0.1:7101", value_parser = parse_member)]
     nodes: Vec<(Option<u64>, Address)>,
     /// Data directory, or with --host one for each drive. Default: data/nN
     #[arg(long, value_name = "DIR", value_delimiter = ',')]
@@ -75,13 +77,13 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
-fn member(text: &str) -> Result<(Option<u64>, Address), String> {
+fn parse_member(text: &str) -> Result<(Option<u64>, Address), String> {
     let Some((id, address)) = text.split_once('=') else { return Ok((None, flag::address(text)?)) };
     Ok((Some(id.parse().map_err(|_| format!("{id} is not the id of a node"))?), flag::address(address)?))
 }
 
-/// The path without links and `..`, as far as it exists.
-fn resolved(dir: &Path) -> PathBuf {
+/// Returns the absolute path with `..` resolved, and with symlinks resolved as far as the path exists.
+fn resolve_path(dir: &Path) -> PathBuf {
     std::path::absolute(dir).unwrap_or(dir.to_owned()).components().fold(PathBuf::new(), |mut path, part| {
         if part == Component::ParentDir {
             path.pop();
@@ -92,10 +94,11 @@ fn resolved(dir: &Path) -> PathBuf {
     })
 }
 
-/// The positions of a builder's diagnostics are in a text that the user never sees.
-fn of_flags(mut error: ConfigError) -> ConfigError {
-    if let ConfigError::Invalid { origin, diagnostics } = &mut error {
-        *origin = "the command line".into();
+/// Attributes an error to the command line, and removes the source positions of its diagnostics, because they refer to
+/// generated text that the user never sees.
+fn attribute_to_command_line(mut error: ConfigError) -> ConfigError {
+    if let ConfigError::Invalid { source_name, diagnostics } = &mut error {
+        *source_name = "the command line".into();
         diagnostics.iter_mut().for_each(|diagnostic| diagnostic.at = None);
     }
     error
@@ -106,7 +109,7 @@ impl Args {
         (1..).zip(&self.nodes).map(|(position, (id, address))| (id.unwrap_or(position), address))
     }
 
-    fn sets(&self, key: &str) -> bool {
+    fn is_key_set(&self, key: &str) -> bool {
         self.set.iter().any(|set| set.split_once('=').is_some_and(|(name, _)| name == key))
     }
 
@@ -121,53 +124,65 @@ impl Args {
         }
     }
 
-    /// The keys that give the host's node number `at` its ports and its cores.
-    fn layout(
+    /// Returns the configuration keys that assign ports and cores to the node with this `index` on the host.
+    fn port_and_core_keys(
         &self,
-        first: &Address,
-        at: usize,
+        first_address: &Address,
+        index: usize,
         cores: &[usize],
     ) -> Result<Vec<(&'static str, String)>, Failure> {
         let port = |offset: u16| {
-            let port = usize::from(first.port()) + at * usize::from(PORTS_APART) + usize::from(offset);
+            let port =
+                usize::from(first_address.port()) + index * usize::from(PORT_STRIDE) + usize::from(offset);
             u16::try_from(port)
-                .map_err(|_| Failure::usage(format!("{first} leaves too few ports for the nodes")))
+                .map_err(|_| Failure::usage(format!("{first_address} leaves too few ports for the nodes")))
         };
-        // A name may stand for another address on its own host.
-        let is_local = first.socket().is_some() || first.is_loopback();
-        let local =
-            if is_local { first.clone() } else { SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into() };
+        // A host name may resolve to a different address on the host itself, so such a node listens on all interfaces.
+        let can_bind = first_address.socket().is_some() || first_address.is_loopback();
+        let listen_address = if can_bind {
+            first_address.clone()
+        } else {
+            SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into()
+        };
         let mut keys = Vec::new();
-        if !self.sets("node.listen") && !self.sets("node.advertise") {
-            keys.push(("node.listen", local.with_port(port(0)?).to_string()));
-            keys.extend((!is_local).then_some(("node.advertise", first.with_port(port(0)?).to_string())));
+        if !self.is_key_set("node.listen") && !self.is_key_set("node.advertise") {
+            keys.push(("node.listen", listen_address.with_port(port(0)?).to_string()));
+            keys.extend(
+                (!can_bind).then_some(("node.advertise", first_address.with_port(port(0)?).to_string())),
+            );
         }
-        if self.host.is_none() && first.is_loopback() {
-            // Such nodes share a machine, and their ports are often next to each other.
+        if self.host.is_none() && first_address.is_loopback() {
+            // Loopback nodes without `--host` share a machine and often have adjacent ports, so they get no admin port
+            // or cores.
             keys.retain(|_| self.address.is_some());
             return Ok(keys);
         }
-        keys.push(("admin.listen", local.with_port(port(ADMIN_OFFSET)?).to_string()));
+        keys.push(("admin.listen", listen_address.with_port(port(ADMIN_PORT_OFFSET)?).to_string()));
         keys.extend(self.host.clone().map(|host| ("node.host", host)));
-        let asked = self.set.iter().find_map(|set| set.strip_prefix("node.shards=")?.parse().ok());
-        let mut tuned = Config::single("");
-        self.profile.iter().try_for_each(|name| tuned.apply_profile(name))?;
-        let is_tuned = !matches!(tuned.origin("node.shards"), Origin::Default | Origin::Derived(_))
-            && tuned.node.shards > 0;
-        let most = if is_tuned { cores.len().min(tuned.node.shards as usize) } else { cores.len() };
-        let cores = cores.get(..asked.unwrap_or(most)).unwrap_or_default();
-        if !cores.is_empty() && !self.sets("node.cores") {
+        let requested_shards = self.set.iter().find_map(|set| set.strip_prefix("node.shards=")?.parse().ok());
+        let mut profile_config = Config::single("");
+        self.profile.iter().try_for_each(|name| profile_config.apply_profile(name))?;
+        let profile_sets_shards =
+            !matches!(profile_config.origin("node.shards"), Origin::Default | Origin::Derived(_))
+                && profile_config.node.shards > 0;
+        let shards_max = if profile_sets_shards {
+            cores.len().min(profile_config.node.shards as usize)
+        } else {
+            cores.len()
+        };
+        let cores = cores.get(..requested_shards.unwrap_or(shards_max)).unwrap_or_default();
+        if !cores.is_empty() && !self.is_key_set("node.cores") {
             keys.push(("node.cores", Vec::from_iter(cores.iter().map(usize::to_string)).join(",")));
             keys.push(("node.shards", cores.len().to_string()));
         }
-        keys.retain(|(key, _)| !self.sets(key));
+        keys.retain(|(key, _)| !self.is_key_set(key));
         Ok(keys)
     }
 
-    /// The configurations of all nodes.
+    /// Builds the configurations of all nodes, one for each data directory.
     fn configs(&self) -> Result<Vec<Config>, Failure> {
-        let usual = [PathBuf::from(format!("data/n{}", self.id))];
-        let dirs = if self.data_dir.is_empty() { &usual[..] } else { &self.data_dir };
+        let default_dirs = [PathBuf::from(format!("data/n{}", self.id))];
+        let dirs = if self.data_dir.is_empty() { &default_dirs[..] } else { &self.data_dir };
         if dirs.len() > 1 && self.host.is_none() {
             return Err(Failure::usage(
                 "several data directories need --host, so that no two replicas are on this machine",
@@ -178,50 +193,57 @@ impl Args {
                 "--host {host}: a host needs a name that is neither a number nor \"none\""
             )));
         }
-        if let Some(key) =
-            ["node.id", "node.host", "node.data_dir"].iter().find(|key| self.host.is_some() && self.sets(key))
+        if let Some(key) = ["node.id", "node.host", "node.data_dir"]
+            .iter()
+            .find(|key| self.host.is_some() && self.is_key_set(key))
         {
             return Err(Failure::usage(format!(
                 "--set cannot change {key} with --host: use --id, --host and --data-dir"
             )));
         }
-        let real = Vec::from_iter(dirs.iter().map(|dir| resolved(dir)));
+        let resolved_dirs = Vec::from_iter(dirs.iter().map(|dir| resolve_path(dir)));
         let devices = Vec::from_iter(dirs.iter().map(|dir| Storage::of(dir).device));
-        let drive = |at: usize| match &devices[at] {
+        let drive_name = |index: usize| match &devices[index] {
             Some(device) => device.name.clone(),
-            None => {
-                nearest(&dirs[at]).metadata().map_or(String::new(), |it| format!("file system {}", it.dev()))
-            }
+            None => nearest_existing(&dirs[index])
+                .metadata()
+                .map_or(String::new(), |it| format!("file system {}", it.dev())),
         };
-        for (one, other) in (0..dirs.len()).flat_map(|other| (0..other).map(move |one| (one, other))) {
-            let (first, second) = (dirs[one].display(), dirs[other].display());
-            if real[one].starts_with(&real[other]) || real[other].starts_with(&real[one]) {
+        for (i, j) in (0..dirs.len()).flat_map(|j| (0..j).map(move |i| (i, j))) {
+            let (first, second) = (dirs[i].display(), dirs[j].display());
+            if resolved_dirs[i].starts_with(&resolved_dirs[j])
+                || resolved_dirs[j].starts_with(&resolved_dirs[i])
+            {
                 return Err(Failure::usage(format!(
                     "{first} and {second} overlap: each node needs its own directory"
                 )));
-            } else if drive(one) == drive(other) && !self.shared_drive {
-                let why =
-                    format!("{first} and {second} are on one drive ({}): mount the drives first", drive(one));
-                return Err(Failure::usage(why + ". For a trial, add --shared-drive"));
+            } else if drive_name(i) == drive_name(j) && !self.shared_drive {
+                let reason = format!(
+                    "{first} and {second} are on one drive ({}): mount the drives first",
+                    drive_name(i)
+                );
+                return Err(Failure::usage(reason + ". For a trial, add --shared-drive"));
             }
         }
         let numa_nodes = devices.iter().map(|device| device.as_ref()?.leaves().first()?.numa_node);
-        let permitted = tidelog_io::cores().map_err(Failure::failed)?;
-        let cores = cores::divide(cores::physical(Path::new("/"), &permitted), &Vec::from_iter(numa_nodes));
+        let allowed_cpus = tidelog_io::cores().map_err(Failure::failed)?;
+        let cores =
+            cores::divide(cores::physical_cores(Path::new("/"), &allowed_cpus), &Vec::from_iter(numa_nodes));
         let (first, mut configs) = (self.first_address()?, Vec::new());
-        for (at, dir) in dirs.iter().enumerate() {
-            let id = self.id.saturating_add(at as u64);
+        for (index, dir) in dirs.iter().enumerate() {
+            let id = self.id.saturating_add(index as u64);
             let mut builder = Config::builder(&self.name).node(id, dir);
             for name in &self.profile {
-                // The file's own names begin at its directory.
+                // Profile paths in a configuration file are relative to that file's directory, so make them absolute.
                 let file = Path::new(name).canonicalize().ok().filter(|_| name.ends_with(".toml"));
                 builder = builder.profile(&file.map_or(name.clone(), |file| file.display().to_string()));
             }
             for (id, address) in self.members() {
                 builder = builder.initial_member_at(id, [address.clone()]);
             }
-            for (key, value) in
-                first.as_ref().map_or(Ok(Vec::new()), |first| self.layout(first, at, &cores[at]))?
+            for (key, value) in first
+                .as_ref()
+                .map_or(Ok(Vec::new()), |first| self.port_and_core_keys(first, index, &cores[index]))?
             {
                 builder = builder.set(key, value);
             }
@@ -231,33 +253,33 @@ impl Args {
                     .ok_or_else(|| Failure::usage(format!("--set {set}: write KEY=VALUE")))?;
                 builder = builder.set(key, value.replace("{id}", &id.to_string()));
             }
-            configs.push(builder.build().map_err(of_flags)?);
+            configs.push(builder.build().map_err(attribute_to_command_line)?);
         }
         self.check_addresses(&configs).map(|()| configs)
     }
 
-    /// Refuses ids and addresses that cannot form a cluster.
+    /// Rejects IDs and addresses that cannot form a cluster.
     fn check_addresses(&self, configs: &[Config]) -> Result<(), Failure> {
-        for (at, config) in configs.iter().enumerate() {
-            let (own, address) = (config.node.id.get(), config.advertised());
-            let is_other =
-                |(id, listed): &(u64, &Address)| (*id == own) != (Some(*listed) == address.as_ref());
-            if let Some((id, listed)) = self.members().find(is_other).filter(|_| self.host.is_some()) {
+        for (index, config) in configs.iter().enumerate() {
+            let (node_id, address) = (config.node.id.get(), config.advertised_address());
+            let is_mismatch =
+                |(id, listed): &(u64, &Address)| (*id == node_id) != (Some(*listed) == address.as_ref());
+            if let Some((id, listed)) = self.members().find(is_mismatch).filter(|_| self.host.is_some()) {
                 return Err(Failure::usage(format!(
-                    "--nodes has node {id} at {listed}, and this host would get node {own} at {}. Write each member as ID=ADDRESS, and give each host its own --id, such as 11, 21 and 31",
+                    "--nodes has node {id} at {listed}, and this host would get node {node_id} at {}. Write each member as ID=ADDRESS, and give each host its own --id, such as 11, 21 and 31",
                     address.map_or(String::new(), |address| address.to_string())
                 )));
             }
-            if at > 0 && config.own().is_some() {
+            if index > 0 && config.local_member().is_some() {
                 return Err(Failure::usage(format!(
-                    "--nodes lists node {own}: list only the first node of each host"
+                    "--nodes lists node {node_id}: list only the first node of each host"
                 )));
             }
-            let shares = |other: &Config| {
-                other.advertised() == address
+            let shares_address = |other: &Config| {
+                other.advertised_address() == address
                     || other.admin.listen.is_some() && other.admin.listen == config.admin.listen
             };
-            if configs[..at].iter().any(shares) {
+            if configs[..index].iter().any(shares_address) {
                 return Err(Failure::usage("--set gives several nodes one address: use --address"));
             }
         }
@@ -267,71 +289,83 @@ impl Args {
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let configs = args.configs()?;
-    let file = |config: &Config| match args.host {
+    let path_for = |config: &Config| match args.host {
         Some(_) => {
             args.path.as_deref().unwrap_or("/etc/tidelog".as_ref()).join(format!("{}.toml", config.node.id))
         }
         None => args.path.clone().unwrap_or("node.toml".into()),
     };
-    if let Some(path) = configs.iter().map(file).find(|path| !args.force && path.symlink_metadata().is_ok()) {
+    if let Some(path) =
+        configs.iter().map(path_for).find(|path| !args.force && path.symlink_metadata().is_ok())
+    {
         return Err(Failure::failed(format!("{} exists", path.display()))
             .advise("name another file, or replace it with --force"));
     }
     for config in &configs {
-        let (path, id) = (file(config), config.node.id);
+        let (path, id) = (path_for(config), config.node.id);
         let name = path.display().to_string();
-        let parent = path.parent().filter(|_| args.host.is_some()).map_or(Ok(()), std::fs::create_dir_all);
-        let opened = parent.and_then(|()| std::fs::File::create(&path));
-        let written = opened.and_then(|mut opened| opened.write_all(commented(config).as_bytes()));
-        written.map_err(|error| Failure::failed(format!("cannot write {name}: {error}")))?;
+        let create_result =
+            path.parent().filter(|_| args.host.is_some()).map_or(Ok(()), std::fs::create_dir_all);
+        let file = create_result.and_then(|()| std::fs::File::create(&path));
+        let write_result = file.and_then(|mut file| file.write_all(render_config(config).as_bytes()));
+        write_result.map_err(|error| Failure::failed(format!("cannot write {name}: {error}")))?;
         let warnings = config.warnings.iter().map(|warning| format!("{}: {}", warning.key, warning.problem));
-        let refusals = tidelog_net::internal::setting_refusals(config).into_iter();
+        let rejections = tidelog_net::internal::config_errors(config).into_iter();
         for warning in
-            warnings.chain(refusals.map(|refusal| format!("node {id} would not start yet: {refusal}")))
+            warnings.chain(rejections.map(|rejection| format!("node {id} would not start yet: {rejection}")))
         {
-            crate::logging::say(&format!("warning: {warning}"));
+            crate::logging::eprint_line(&format!("warning: {warning}"));
         }
-        let join = config.own().map_or(format!(" --join {}", args.nodes[0].1), |_| String::new());
-        let (shards, address) = (config.node.shards, config.advertised());
+        let join = config.local_member().map_or(format!(" --join {}", args.nodes[0].1), |_| String::new());
+        let (shards, address) = (config.node.shards, config.advertised_address());
         let json = serde_json::json!({
             "file": name, "node": id, "cluster": args.name, "address": address, "shards": shards,
             "cores": config.node.cores, "joins": !join.is_empty(),
         });
-        let with =
+        let shards_suffix =
             if shards > 1 { format!(", with {}", count(shards.into(), "shard")) } else { String::new() };
-        let next = format!("`tidelog init --config {name}{join}` creates its data directory");
-        args.output
-            .print(&json, format!("wrote {name} for node {id} of cluster {:?}{with}. {next}", args.name))?;
+        let next_step = format!("`tidelog init --config {name}{join}` creates its data directory");
+        args.output.print(
+            &json,
+            format!("wrote {name} for node {id} of cluster {:?}{shards_suffix}. {next_step}", args.name),
+        )?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// The text of the file. A key that has its default is commented out, so that profiles can still set it.
-fn commented(config: &Config) -> String {
-    let mut text = comment(
+/// Renders the configuration file. A key that has its default value is commented out, so that profiles can still set
+/// it.
+fn render_config(config: &Config) -> String {
+    let mut text = wrap_comment(
         "A node of Tidelog. `tidelog config check FILE` checks this file, and `tidelog config reference` lists all keys. `tidelog doctor` recommends the profile for a disk.",
     );
     text += "#profile = [\"nvme\", \"balanced\"]\n";
     let mut section = "";
     for key in keys() {
         let is_set =
-            key.required() || !matches!(config.origin(key.name), Origin::Default | Origin::Derived(_));
-        let Some(value) = key.value(config).filter(|_| is_set || SECTIONS.contains(&key.section())) else {
+            key.is_required() || !matches!(config.origin(key.name), Origin::Default | Origin::Derived(_));
+        let Some(value) = key.value(config).filter(|_| is_set || ESSENTIAL_SECTIONS.contains(&key.section()))
+        else {
             continue;
         };
         if std::mem::replace(&mut section, key.section()) != key.section() {
             text += &format!("\n[{section}]");
         }
-        text +=
-            &format!("\n{}{}{} = {value}\n", comment(key.effect), if is_set { "" } else { "#" }, key.short());
+        text += &format!(
+            "\n{}{}{} = {value}\n",
+            wrap_comment(key.effect),
+            if is_set { "" } else { "#" },
+            key.short_name()
+        );
     }
     text
 }
 
-fn comment(text: &str) -> String {
+/// Wraps `text` into TOML comment lines.
+fn wrap_comment(text: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
-        match lines.last_mut().filter(|line| line.len() + word.len() < COLUMNS) {
+        match lines.last_mut().filter(|line| line.len() + word.len() < COMMENT_WIDTH_MAX) {
             Some(line) => line.extend([" ", word]),
             None => lines.push(format!("# {word}")),
         }

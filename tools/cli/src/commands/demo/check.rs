@@ -1,4 +1,5 @@
-//! Reading replicas back: from each node's own log, and from the files after the nodes have stopped.
+//! Reads replicas back for the demo's final check: from each running node's own replica, and from the WAL files after
+//! the nodes have stopped.
 
 use super::{ProgressPrinter, pause};
 use crate::commands::read::{ReadParameters, read_all};
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::reads::Start;
 use tidelog::status::{NodeStatus, PartitionStatus};
-use tidelog::{Level, Log, Record};
+use tidelog::{ConsistencyLevel, Log, Record};
 use tidelog_io::{BackEnd, IoOptions, open_back_end};
 use tidelog_launcher::LocalCluster;
 use tidelog_net::Client;
@@ -16,19 +17,20 @@ use tidelog_runner::clock;
 use tidelog_types::{Index, NodeId, PartitionId, RecordKind, ShardId};
 use tidelog_wal::inspect::{self, Item};
 
-/// How long replicas may take to catch up, or partitions to find a leader.
-const SETTLE_MAX: Duration = Duration::from_secs(60);
-/// How long a node has to tell its status.
+/// How long replicas may take to catch up, or partitions to elect a leader.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a node may take to respond to a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The records of one replica, each with its offset.
 pub(super) type ReplicaRecords<T> = Vec<(u64, T)>;
 
-/// The demo's log, and the client that reaches it. Partitions are named by their numbers in the log.
+/// The demo's log, and a client for it. Partitions are identified by their number within the log, not by their
+/// cluster-wide `PartitionId`.
 pub(super) struct DemoLog {
     pub(super) client: Client,
     pub(super) log: Log,
-    /// Shards of each node.
+    /// The number of shards on each node.
     pub(super) shards: u32,
 }
 
@@ -37,77 +39,82 @@ impl DemoLog {
         self.log.partition_count().into()
     }
 
-    /// Returns the number of a partition, if it belongs to the log.
+    /// Returns a partition's number within the log, or `None` if it belongs to another log.
     pub(super) fn number_of(&self, partition: PartitionId) -> Option<u64> {
         self.log.info().partitions.number_of(partition).map(u64::from)
     }
 
-    /// Returns a node's replicas of the log, by their numbers. A node that does not answer has none.
+    /// Returns a node's replicas of the log, by partition number. The map is empty if the node does not respond.
     fn replicas(&self, cluster: &LocalCluster, node: u64) -> BTreeMap<u64, PartitionStatus> {
         let address = Target::Address(cluster.address(node).into());
         let status: NodeStatus = self.client.status(address).wait_timeout(STATUS_TIMEOUT).unwrap_or_default();
         status.partitions.into_iter().filter_map(|p| Some((self.number_of(p.partition)?, p))).collect()
     }
 
-    /// Waits until a node has replicas of these partitions, and `enough` holds for each. Returns its replicas.
+    /// Waits until a node has replicas of these partitions, and `predicate` holds for each of them. Returns the node's
+    /// replicas.
     pub(super) fn wait_for(
         &self,
         cluster: &LocalCluster,
         (node, partitions): (u64, &[u64]),
-        what: &str,
-        enough: impl Fn(u64, &PartitionStatus) -> bool,
+        description: &str,
+        predicate: impl Fn(u64, &PartitionStatus) -> bool,
     ) -> Result<BTreeMap<u64, PartitionStatus>, Failure> {
-        let begun = clock::now();
+        let started_at = clock::now();
         loop {
             let replicas = self.replicas(cluster, node);
-            if partitions.iter().all(|number| replicas.get(number).is_some_and(|p| enough(*number, p))) {
+            if partitions.iter().all(|number| replicas.get(number).is_some_and(|p| predicate(*number, p))) {
                 return Ok(replicas);
             }
-            if clock::now().since(begun) > SETTLE_MAX {
-                return Err(Failure::failed(format!("after {SETTLE_MAX:?}, node {node} still lacks {what}")));
+            if clock::now().since(started_at) > SETTLE_TIMEOUT {
+                return Err(Failure::failed(format!(
+                    "after {SETTLE_TIMEOUT:?}, node {node} still lacks {description}"
+                )));
             }
             pause(Duration::from_millis(50));
         }
     }
 
-    /// Waits until every partition has a leader that every node knows, and returns the leaders.
+    /// Waits until every node knows a leader for every partition, and returns the leaders by partition number.
     pub(super) fn leaders(&self, cluster: &LocalCluster) -> Result<BTreeMap<u64, u64>, Failure> {
-        let (all, mut replicas) = (Vec::from_iter(0..self.partitions()), BTreeMap::new());
+        let (all_partitions, mut replicas) = (Vec::from_iter(0..self.partitions()), BTreeMap::new());
         for node in cluster.nodes() {
-            let is_led = |_, p: &PartitionStatus| p.leader.is_some() && p.high_water > Index::ZERO;
-            replicas = self.wait_for(cluster, (node, &all), "a leader for a partition", is_led)?;
+            let has_leader = |_, p: &PartitionStatus| p.leader.is_some() && p.high_water > Index::ZERO;
+            replicas =
+                self.wait_for(cluster, (node, &all_partitions), "a leader for a partition", has_leader)?;
         }
         Ok(replicas.iter().filter_map(|(number, p)| Some((*number, p.leader?.get()))).collect())
     }
 
-    /// Gives `each` every record that a node has in its own replica of a partition, in order.
+    /// Calls `on_record` for every record in a node's local replica of a partition, in order.
     pub(super) fn read_node(
         &self,
         node: u64,
         partition: u64,
-        mut each: impl FnMut(Record),
+        mut on_record: impl FnMut(Record),
     ) -> Result<(), Failure> {
-        let reading = ReadParameters {
+        let parameters = ReadParameters {
             from: Start::First,
             to: None,
-            level: Level::Local,
+            consistency: ConsistencyLevel::Local,
             target: Target::Node(NodeId(node)),
             timeout: Duration::from_secs(30),
         };
-        let read = read_all(&self.log.partition(partition as u32), &reading, |record| {
-            each(record);
+        let result = read_all(&self.log.partition(partition as u32), &parameters, |record| {
+            on_record(record);
             Ok(())
         });
-        read.map(drop)
+        result.map(drop)
     }
 
-    /// Reads the files of a stopped node. Returns each partition's records, with each payload mapped by `keep`.
+    /// Reads the WAL files of a stopped node. Returns each partition's records, with each payload mapped by
+    /// `map_payload`.
     pub(super) fn read_files<T>(
         &self,
         cluster: &LocalCluster,
         node: u64,
-        talk: &ProgressPrinter,
-        mut keep: impl FnMut(&[u8]) -> T,
+        progress: &ProgressPrinter,
+        mut map_payload: impl FnMut(&[u8]) -> T,
     ) -> Result<BTreeMap<u64, ReplicaRecords<T>>, Failure> {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
         let mut logs: BTreeMap<u64, BTreeMap<Index, ReplicaRecords<T>>> = BTreeMap::new();
@@ -119,7 +126,7 @@ impl DemoLog {
                 let batches = logs.entry(number).or_default();
                 match header.kind {
                     RecordKind::Data => {
-                        let records = header.batch.records(payload).map(&mut keep);
+                        let records = header.batch.records(payload).map(&mut map_payload);
                         batches.insert(header.index, (header.offset.get()..).zip(records).collect());
                     }
                     RecordKind::Truncate => drop(batches.split_off(&header.index.next())),
@@ -128,9 +135,9 @@ impl DemoLog {
             })
             .map_err(Failure::failed)?;
             for finding in &report.findings {
-                talk.say(format!("  node {node}: {finding}"));
+                progress.println(format!("  node {node}: {finding}"));
             }
-            if report.is_damaged() {
+            if report.is_corrupt() {
                 return Err(Failure::failed(format!(
                     "the files of node {node} are damaged: see `tidelog wal verify {}`",
                     dir.display()

@@ -1,54 +1,56 @@
-//! The clients' own list of acknowledged records, and its comparison with the replicas.
+//! The clients' own record of every request and its outcome (the ledger), and its comparison with the replicas.
 //!
-//! The verdict does not rely on anything that a node says about itself. It uses what the clients sent, the
-//! answers with their times, and the records that each replica returns.
+//! The check does not rely on anything that a node reports about itself. It uses only the records that the clients
+//! sent, the responses and their times, and the records that each replica returns.
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Magic at the start of every payload that the load makes.
+/// The magic bytes at the start of every payload that the load generator creates.
 const MAGIC: &[u8; 8] = b"tidedemo";
-/// Shortest payload that identifies itself.
+/// The size of the shortest payload, which holds only the magic bytes, the request number and the length.
 pub(crate) const PAYLOAD_BYTES_MIN: usize = 24;
 
-/// The payload of request `number`: its number and length, then bytes that follow from them.
-pub(crate) fn payload(number: u64, bytes: usize) -> Vec<u8> {
-    let bytes = bytes.max(PAYLOAD_BYTES_MIN);
-    let mut out = Vec::with_capacity(bytes + 8);
+/// Builds the payload of request `number`: the magic bytes, the number and the length, followed by pseudo-random bytes
+/// seeded with the number.
+pub(crate) fn payload(number: u64, size_bytes: usize) -> Vec<u8> {
+    let size_bytes = size_bytes.max(PAYLOAD_BYTES_MIN);
+    let mut out = Vec::with_capacity(size_bytes + 8);
     out.extend_from_slice(MAGIC);
     out.extend_from_slice(&number.to_le_bytes());
-    out.extend_from_slice(&(bytes as u64).to_le_bytes());
+    out.extend_from_slice(&(size_bytes as u64).to_le_bytes());
     let mut random = SplitMix64::seed_from_u64(number);
-    while out.len() < bytes {
+    while out.len() < size_bytes {
         out.extend_from_slice(&random.next_u64().to_le_bytes());
     }
-    out.truncate(bytes);
+    out.truncate(size_bytes);
     out
 }
 
-/// Returns the number of the request that made this payload, or `None` if it is corrupt or foreign.
-pub(crate) fn number_of(bytes: &[u8]) -> Option<u64> {
+/// Returns the request number in a payload, or `None` if the payload is corrupt or was not created by the load
+/// generator.
+pub(crate) fn request_number(bytes: &[u8]) -> Option<u64> {
     let number = u64::from_le_bytes(*bytes.get(8..16)?.first_chunk()?);
     (bytes.starts_with(MAGIC) && payload(number, bytes.len()) == bytes).then_some(number)
 }
 
-/// How a request ended.
+/// The outcome of a request, as the client saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
-    /// Acknowledged at this offset of its partition.
+    /// The record was acknowledged at this offset of its partition. `at` is the time since the start of the load.
     Acked { offset: u64, at: Duration },
     /// The record may be in the log, at most once.
     Unknown,
     /// The record must not be in the log.
-    Refused,
+    Rejected,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     partition: u64,
-    sent: Duration,
+    sent_at: Duration,
     outcome: Outcome,
 }
 
@@ -61,48 +63,50 @@ pub(crate) struct Ledger {
 /// The differences between one replica's copy and the ledger.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub(crate) struct Findings {
-    /// Records read.
+    /// The number of records read.
     pub(crate) records: u64,
     /// Acknowledged records that are absent.
     pub(crate) missing: u64,
-    /// Records at another offset than acknowledged, and corrupt or foreign records.
+    /// Records at a different offset than the acknowledged one, and corrupt or foreign records.
     pub(crate) changed: u64,
     /// Duplicates: requests that appear at more than one offset.
-    pub(crate) doubled: u64,
-    /// Records that follow one that was sent later, and offsets that do not follow the one before.
+    #[serde(rename = "doubled")]
+    pub(crate) duplicated: u64,
+    /// Records that follow a record that was sent later, and offsets that are not consecutive.
     pub(crate) out_of_order: u64,
-    /// Refused records that are in the log.
-    pub(crate) refused_but_present: u64,
+    /// Rejected records that are nevertheless in the log.
+    #[serde(rename = "refused_but_present")]
+    pub(crate) rejected_but_present: u64,
     /// Records with an unknown outcome that are in the log, which is allowed.
     pub(crate) unknown_and_present: u64,
 }
 
 impl Findings {
-    /// Whether nothing is wrong.
-    pub(crate) fn is_good(&self) -> bool {
-        self.missing + self.changed + self.doubled + self.out_of_order + self.refused_but_present == 0
+    /// Whether the copy matches the ledger.
+    pub(crate) fn is_ok(&self) -> bool {
+        self.missing + self.changed + self.duplicated + self.out_of_order + self.rejected_but_present == 0
     }
 
     pub(crate) fn add(&mut self, other: &Findings) {
         self.records += other.records;
         self.missing += other.missing;
         self.changed += other.changed;
-        self.doubled += other.doubled;
+        self.duplicated += other.duplicated;
         self.out_of_order += other.out_of_order;
-        self.refused_but_present += other.refused_but_present;
+        self.rejected_but_present += other.rejected_but_present;
         self.unknown_and_present += other.unknown_and_present;
     }
 }
 
 impl Ledger {
     /// Records the outcome of a request.
-    pub(crate) fn record(&mut self, number: u64, partition: u64, sent: Duration, outcome: Outcome) {
-        let before = self.requests.insert(number, Entry { partition, sent, outcome });
-        assert!(before.is_none(), "each request ends once");
+    pub(crate) fn record(&mut self, number: u64, partition: u64, sent_at: Duration, outcome: Outcome) {
+        let previous = self.requests.insert(number, Entry { partition, sent_at, outcome });
+        assert!(previous.is_none(), "each request has only one outcome");
     }
 
-    pub(crate) fn count(&self, which: impl Fn(&Outcome) -> bool) -> u64 {
-        self.requests.values().filter(|e| which(&e.outcome)).count() as u64
+    pub(crate) fn count(&self, predicate: impl Fn(&Outcome) -> bool) -> u64 {
+        self.requests.values().filter(|e| predicate(&e.outcome)).count() as u64
     }
 
     pub(crate) fn acked(&self) -> u64 {
@@ -120,49 +124,49 @@ impl Ledger {
     }
 
     /// Returns the number of requests sent outside `from..to`, and how many of them were acknowledged.
-    pub(crate) fn outside(&self, from: Duration, to: Duration) -> (u64, u64) {
-        let outside = self.requests.values().filter(|e| e.sent < from || e.sent >= to);
-        outside.fold((0, 0), |(all, acked), e| {
-            (all + 1, acked + u64::from(matches!(e.outcome, Outcome::Acked { .. })))
+    pub(crate) fn count_outside(&self, from: Duration, to: Duration) -> (u64, u64) {
+        let requests = self.requests.values().filter(|e| e.sent_at < from || e.sent_at >= to);
+        requests.fold((0, 0), |(total, acked), e| {
+            (total + 1, acked + u64::from(matches!(e.outcome, Outcome::Acked { .. })))
         })
     }
 
-    /// When the first request of a partition sent at `from` or later was acknowledged.
+    /// Returns the earliest acknowledgement time among a partition's requests that were sent at or after `from`.
     pub(crate) fn first_ack_after(&self, partition: u64, from: Duration) -> Option<Duration> {
-        let later = self.requests.values().filter(|e| e.partition == partition && e.sent >= from);
+        let later = self.requests.values().filter(|e| e.partition == partition && e.sent_at >= from);
         later.filter_map(|e| if let Outcome::Acked { at, .. } = e.outcome { Some(at) } else { None }).min()
     }
 
     /// Compares the records of one partition on one replica with the ledger. `log` yields, in log order, each
-    /// record's offset and, if it is intact, its request number ([`number_of`]).
+    /// record's offset and, if it is intact, its request number ([`request_number`]).
     pub(crate) fn compare(&self, partition: u64, log: impl Iterator<Item = (u64, Option<u64>)>) -> Findings {
         let mut findings = Findings::default();
-        let mut found: BTreeMap<u64, u64> = BTreeMap::new();
-        // A writer appends in the order of sending, which is that of the numbers.
-        let (mut next, mut highest) = (0, 0);
+        let mut offsets_by_number: BTreeMap<u64, u64> = BTreeMap::new();
+        // A writer appends records in the order in which they were sent, so request numbers must increase.
+        let (mut expected_offset, mut highest_number) = (0, 0);
         for (offset, number) in log {
             findings.records += 1;
-            findings.out_of_order += u64::from(offset != next);
-            next = offset + 1;
+            findings.out_of_order += u64::from(offset != expected_offset);
+            expected_offset = offset + 1;
             let known = number.and_then(|n| Some((n, self.requests.get(&n)?)));
             let Some((number, entry)) = known.filter(|(_, e)| e.partition == partition) else {
                 findings.changed += 1;
                 continue;
             };
-            findings.doubled += u64::from(found.insert(number, offset).is_some());
+            findings.duplicated += u64::from(offsets_by_number.insert(number, offset).is_some());
             match entry.outcome {
                 Outcome::Acked { .. } => {}
                 Outcome::Unknown => findings.unknown_and_present += 1,
-                Outcome::Refused => findings.refused_but_present += 1,
+                Outcome::Rejected => findings.rejected_but_present += 1,
             }
-            findings.out_of_order += u64::from(number < highest);
-            highest = highest.max(number);
+            findings.out_of_order += u64::from(number < highest_number);
+            highest_number = highest_number.max(number);
         }
         for (number, entry) in &self.requests {
             if let (Outcome::Acked { offset, .. }, true) = (entry.outcome, entry.partition == partition) {
-                match found.get(number) {
+                match offsets_by_number.get(number) {
                     None => findings.missing += 1,
-                    Some(at) if *at != offset => findings.changed += 1,
+                    Some(actual_offset) if *actual_offset != offset => findings.changed += 1,
                     Some(_) => {}
                 }
             }
@@ -179,36 +183,37 @@ mod tests {
         Duration::from_millis(n)
     }
 
-    /// Requests 1..=4 of partition 0: acked at 0, acked at 1, unknown, refused.
+    /// A ledger with the requests 1..=4 of partition 0: acknowledged at offset 0, acknowledged at offset 1, unknown,
+    /// and rejected.
     fn ledger() -> Ledger {
         let mut ledger = Ledger::default();
         ledger.record(1, 0, ms(10), Outcome::Acked { offset: 0, at: ms(20) });
         ledger.record(2, 0, ms(30), Outcome::Acked { offset: 1, at: ms(40) });
         ledger.record(3, 0, ms(35), Outcome::Unknown);
-        ledger.record(4, 0, ms(36), Outcome::Refused);
+        ledger.record(4, 0, ms(36), Outcome::Rejected);
         ledger
     }
 
-    fn log(of: &[(u64, u64)]) -> impl Iterator<Item = (u64, Option<u64>)> {
-        of.iter().map(|(offset, number)| (*offset, number_of(&payload(*number, 100))))
+    fn log(records: &[(u64, u64)]) -> impl Iterator<Item = (u64, Option<u64>)> {
+        records.iter().map(|(offset, number)| (*offset, request_number(&payload(*number, 100))))
     }
 
     #[test]
-    fn a_good_copy() {
-        let without = ledger().compare(0, log(&[(0, 1), (1, 2)]));
-        assert!(without.is_good() && without.records == 2, "{without:?}");
-        let with = ledger().compare(0, log(&[(0, 1), (1, 2), (2, 3)]));
-        assert!(with.is_good() && with.unknown_and_present == 1, "{with:?}");
+    fn matching_copy_has_no_findings() {
+        let without_unknown = ledger().compare(0, log(&[(0, 1), (1, 2)]));
+        assert!(without_unknown.is_ok() && without_unknown.records == 2, "{without_unknown:?}");
+        let with_unknown = ledger().compare(0, log(&[(0, 1), (1, 2), (2, 3)]));
+        assert!(with_unknown.is_ok() && with_unknown.unknown_and_present == 1, "{with_unknown:?}");
     }
 
     #[test]
-    fn each_wrong_is_named() {
+    fn compare_reports_each_kind_of_difference() {
         let l = ledger();
         assert_eq!(l.compare(0, log(&[(0, 1)])).missing, 1);
-        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (2, 2)])).doubled, 1);
-        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 4)])).refused_but_present, 1);
+        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (2, 2)])).duplicated, 1);
+        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 4)])).rejected_but_present, 1);
         assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 9)])).changed, 1, "nobody's");
-        assert_eq!(l.compare(0, log(&[(0, 1), (2, 2)])).changed, 1, "another offset than acknowledged");
+        assert_eq!(l.compare(0, log(&[(0, 1), (2, 2)])).changed, 1, "not at the acknowledged offset");
         assert_eq!(
             l.compare(0, log(&[(0, 2), (1, 1)])).out_of_order,
             1,
@@ -217,7 +222,7 @@ mod tests {
         assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 3)])).out_of_order, 1, "a gap in the offsets");
         let mut torn = payload(0, 100);
         torn[60] ^= 1;
-        let torn = [(0, Some(1)), (1, number_of(&torn))].into_iter();
+        let torn = [(0, Some(1)), (1, request_number(&torn))].into_iter();
         assert_eq!(l.compare(0, torn).changed, 1);
     }
 }

@@ -1,4 +1,4 @@
-//! The result of a demo: for people, for programs, and as files.
+//! The result of a demo, as text, as JSON and as report files.
 
 use super::ProgressPrinter;
 use super::ledger::Findings;
@@ -8,21 +8,21 @@ use crate::preflight::Preflight;
 use serde::Serialize;
 use std::path::Path;
 use tidelog::config::Config;
-use tidelog_runner::device::{DeviceReport, LoneWrite};
+use tidelog_runner::device::{DeviceReport, SingleWriteLatency};
 use tidelog_runner::host::Host;
 use tidelog_runner::load::Measurements;
 use tidelog_runner::page::Page;
-use tidelog_runner::results::write_whole;
-use tidelog_runner::{Mark, Report, Results, Round, Shape, Site, Workload};
+use tidelog_runner::results::write_atomically;
+use tidelog_runner::{DeploymentSpec, Report, Results, Round, Shape, TimelineMark, Workload};
 
-/// The SIGKILL of a leader and what followed.
+/// The SIGKILL of a leader, and the recovery from it.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Kill {
-    /// The node killed.
+    /// The node that was killed.
     pub(super) node: u64,
     /// The partitions that it led.
     pub(super) partitions: Vec<u64>,
-    /// The time of the kill, from the start of the load.
+    /// The time of the kill, measured from the start of the load.
     pub(super) at_ms: u64,
     /// The time until each of these partitions had acknowledged a record sent after the kill; null if one never did.
     pub(super) fail_over_ms: Option<u64>,
@@ -30,14 +30,15 @@ pub(super) struct Kill {
     pub(super) restart_ms: Option<u64>,
 }
 
-/// One replica's copy.
+/// The result of checking one replica's copy of the log.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct ReplicaCopy {
     pub(super) node: u64,
-    /// `node` if read from the running node without forwarding; `files` if read from its WAL after the stop.
+    /// Where the copy was read from: `node` for the running node, without forwarding; `files` for its WAL after it has
+    /// stopped; `tail` for the tailing readers of `--tour`.
     pub(super) source: &'static str,
     pub(super) findings: Findings,
-    /// With `--input`: SHA-256 of the file put together again.
+    /// With `--input`: the SHA-256 of the file as reassembled from the records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) sha256: Option<String>,
 }
@@ -45,55 +46,60 @@ pub(super) struct ReplicaCopy {
 /// The complete result of a demo.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Outcome {
-    /// The acknowledged share of the load outside the fail-over, in percent.
+    /// The percentage of the records sent outside the failover that were acknowledged.
     pub(super) acked_outside_fail_over_percent: f64,
     pub(super) kill: Option<Kill>,
     pub(super) copies: Vec<ReplicaCopy>,
     /// With `--input`: SHA-256 of the file.
     pub(super) input_sha256: Option<String>,
     #[serde(skip)]
-    pub(super) measured: Measurements,
-    /// The events of the timeline, but for `kill`.
+    pub(super) measurements: Measurements,
+    /// The events on the timeline, except for `kill`.
     #[serde(skip)]
-    pub(super) marks: Vec<Mark>,
+    pub(super) marks: Vec<TimelineMark>,
 }
 
-/// Least acknowledged part of the load outside the fail-over.
+/// The minimum percentage of the records sent outside the failover that must be acknowledged.
 const ACKED_PERCENT_MIN: f64 = 90.0;
 
 impl Outcome {
-    pub(super) fn is_good(&self) -> bool {
-        self.are_copies_good()
-            && self.measured.acked > 0
+    pub(super) fn is_ok(&self) -> bool {
+        self.are_copies_ok()
+            && self.measurements.acked > 0
             && self.acked_outside_fail_over_percent >= ACKED_PERCENT_MIN
             && self.kill.as_ref().is_none_or(|k| k.fail_over_ms.is_some() && k.restart_ms.is_some())
     }
 
-    fn are_copies_good(&self) -> bool {
-        self.copies.iter().all(|copy| copy.findings.is_good() && copy.sha256 == self.input_sha256)
+    fn are_copies_ok(&self) -> bool {
+        self.copies.iter().all(|copy| copy.findings.is_ok() && copy.sha256 == self.input_sha256)
     }
 
-    /// Returns the figures of the run, in the form of `tidelog bench`.
+    /// Returns the measurements of the run as a `tidelog bench` report.
     fn report(&self, shape: Shape, preflight: &Preflight, config: &Config) -> Report {
-        let killed = self.kill.iter().map(|kill| Mark {
+        let kill_mark = self.kill.iter().map(|kill| TimelineMark {
             at_s: kill.at_ms as f64 / 1000.0,
-            label: format!("leader (node {}) killed; fail-over: {}", kill.node, millis(kill.fail_over_ms)),
+            label: format!(
+                "leader (node {}) killed; fail-over: {}",
+                kill.node,
+                format_millis(kill.fail_over_ms)
+            ),
         });
         let (sync, latency) = preflight.faster_sync();
         let (p50_us, p99_us) = (latency.p50_us as f64, latency.p99_us as f64);
-        let lone_write = LoneWrite { back_end: "blocking".into(), sync: sync.into(), p50_us, p99_us };
+        let lone_write =
+            SingleWriteLatency { back_end: "blocking".into(), sync: sync.into(), p50_us, p99_us };
         Report {
-            rounds: vec![Round::of(&self.measured)],
-            marks: killed.chain(self.marks.iter().cloned()).collect(),
+            rounds: vec![Round::from_measurements(&self.measurements)],
+            marks: kill_mark.chain(self.marks.iter().cloned()).collect(),
             device: Some(DeviceReport { lone_write: Some(lone_write), ..DeviceReport::default() }),
             profile: config.profile.join(", "),
-            settings: Site::Embedded(config).settings(),
-            host: Host::of(Some(&config.node.data_dir)),
-            ..Report::new(Workload::Demo, "tidelog".into(), shape, &self.measured)
+            settings: DeploymentSpec::Embedded(config).settings(),
+            host: Host::detect(Some(&config.node.data_dir)),
+            ..Report::new(Workload::Demo, "tidelog".into(), shape, &self.measurements)
         }
     }
 
-    /// Returns a name and a sentence for the clients and for the fail-over.
+    /// Returns the summary lines for the failover and the clients, each as a label and a text.
     fn summary(&self) -> Vec<(&'static str, String)> {
         let mut lines = Vec::from_iter(self.kill.iter().map(|kill| {
             let text = format!(
@@ -101,17 +107,17 @@ impl Outcome {
                 kill.node,
                 kill.at_ms as f64 / 1000.0,
                 kill.partitions,
-                millis(kill.fail_over_ms),
-                millis(kill.restart_ms)
+                format_millis(kill.fail_over_ms),
+                format_millis(kill.restart_ms)
             );
             ("fail-over", text)
         }));
-        let Measurements { acked, errors, usage, .. } = &self.measured;
+        let Measurements { acked, errors, usage, .. } = &self.measurements;
         let clients = format!(
             "{} offered: {acked} acknowledged, {} unknown, {} refused; {:.1} % acknowledged outside the fail-over; {:.0} records/s",
             acked + errors.total(),
             errors.unknown,
-            errors.refused,
+            errors.rejected,
             self.acked_outside_fail_over_percent,
             *acked as f64 / usage.elapsed.as_secs_f64()
         );
@@ -119,8 +125,8 @@ impl Outcome {
         lines
     }
 
-    /// Returns the table of the copies. Its first row is the header.
-    fn copies(&self) -> Vec<Vec<String>> {
+    /// Returns a table with one row for each replica's copy. The first row is the header.
+    fn copies_table(&self) -> Vec<Vec<String>> {
         let header =
             "node,read from,records,missing,changed,doubled,out of order,refused but there,unknown and there";
         let mut rows = vec![Vec::from_iter(header.split(',').map(str::to_owned))];
@@ -130,9 +136,9 @@ impl Outcome {
                 f.records,
                 f.missing,
                 f.changed,
-                f.doubled,
+                f.duplicated,
                 f.out_of_order,
-                f.refused_but_present,
+                f.rejected_but_present,
                 f.unknown_and_present,
             ];
             let mut row = vec![node.to_string(), (*source).to_owned()];
@@ -146,10 +152,10 @@ impl Outcome {
         rows
     }
 
-    fn verdict(&self) -> String {
-        if self.is_good() {
+    fn result_text(&self) -> String {
+        if self.is_ok() {
             "OK: everything acknowledged is on every replica, once, unchanged and in order".to_owned()
-        } else if self.are_copies_good() {
+        } else if self.are_copies_ok() {
             format!(
                 "FAILED: nothing acknowledged is lost, but {ACKED_PERCENT_MIN} % of the load outside the fail-over must be acknowledged, and every partition and node must come back"
             )
@@ -159,15 +165,16 @@ impl Outcome {
     }
 }
 
-fn millis(time: Option<u64>) -> String {
+fn format_millis(time: Option<u64>) -> String {
     time.map_or("never".into(), |time| format!("{time} ms"))
 }
 
 /// The content of `report.json`. It is a result file of `tidelog bench`, with more fields.
 #[derive(Serialize)]
-struct Document<'a> {
+struct ReportJson<'a> {
     event: &'static str,
-    verdict: &'static str,
+    #[serde(rename = "verdict")]
+    result: &'static str,
     #[serde(flatten)]
     outcome: &'a Outcome,
     preflight: &'a Preflight,
@@ -176,18 +183,19 @@ struct Document<'a> {
     results: &'a Results,
 }
 
-/// The files of a report. The first one shows that a demo wrote them.
+/// The files of a report. The content of the first file identifies the report as written by a demo.
 const FILES: [&str; 4] = ["report.json", "report.html", "config.toml", "latency.hlog"];
 
-/// Refuses a directory in which [`write()`] would replace a file that no demo wrote, such as a node's `config.toml`.
+/// Rejects a directory in which [`write()`] would overwrite a file that no demo wrote, such as a node's `config.toml`.
 pub(super) fn check_replaceable(dir: &Path) -> Result<(), Failure> {
     let paths = FILES.map(|name| dir.join(name));
-    let Some(taken) = paths.iter().find(|path| path.exists()) else { return Ok(()) };
-    let earlier = std::fs::read(&paths[0]).unwrap_or_default();
-    if serde_json::from_slice::<serde_json::Value>(&earlier).is_ok_and(|found| found["event"] == "demo") {
+    let Some(existing) = paths.iter().find(|path| path.exists()) else { return Ok(()) };
+    let previous_report = std::fs::read(&paths[0]).unwrap_or_default();
+    if serde_json::from_slice::<serde_json::Value>(&previous_report).is_ok_and(|json| json["event"] == "demo")
+    {
         return Ok(());
     }
-    Err(Failure::usage(format!("{} exists, and `tidelog demo` did not write it", taken.display()))
+    Err(Failure::usage(format!("{} exists, and `tidelog demo` did not write it", existing.display()))
         .advise("name another directory with --report"))
 }
 
@@ -200,34 +208,35 @@ pub(super) fn write(
     config: &Config,
 ) -> Result<String, Failure> {
     let results = Results::new(vec![outcome.report(shape, preflight, config)]);
-    let document = Document {
+    let document = ReportJson {
         event: "demo",
-        verdict: if outcome.is_good() { "ok" } else { "failed" },
+        result: if outcome.is_ok() { "ok" } else { "failed" },
         outcome,
         preflight,
         report: dir.display().to_string(),
         results: &results,
     };
     let json = serde_json::to_string(&document).map_err(Failure::failed)?;
-    let summary = Vec::from_iter([("verdict", outcome.verdict())].into_iter().chain(outcome.summary()));
-    let page = Page::new("Tidelog demo", &results.reports)
-        .summary(&summary)
-        .table("The copies, compared with the clients' own list of acknowledgements", &outcome.copies());
+    let summary = Vec::from_iter([("verdict", outcome.result_text())].into_iter().chain(outcome.summary()));
+    let page = Page::new("Tidelog demo", &results.reports).with_summary(&summary).with_table(
+        "The copies, compared with the clients' own list of acknowledgements",
+        &outcome.copies_table(),
+    );
     let mut log = Vec::new();
     let title = "tidelog demo: acknowledged appends, from the intended start";
-    outcome.measured.latencies.write_log(&mut log, title)?;
+    outcome.measurements.latencies.write_log(&mut log, title)?;
 
     let contents = [format!("{json}\n").into(), page.html().into(), config.to_toml().into(), log];
-    FILES.iter().zip(&contents).try_for_each(|(name, bytes)| write_whole(&dir.join(name), bytes))?;
+    FILES.iter().zip(&contents).try_for_each(|(name, bytes)| write_atomically(&dir.join(name), bytes))?;
     Ok(json)
 }
 
 /// Prints the final summary. `dir` is the report's directory.
-pub(super) fn show(
+pub(super) fn print_summary(
     outcome: &Outcome,
     (dir, json): (&Path, &str),
     output: Output,
-    talk: &ProgressPrinter,
+    progress: &ProgressPrinter,
 ) -> Result<(), Failure> {
     if output == Output::Json {
         let mut out = Printer::new();
@@ -235,25 +244,33 @@ pub(super) fn show(
         out.flush()?;
         return Ok(());
     }
-    talk.say("");
-    outcome.summary().iter().for_each(|(name, text)| talk.say(format!("{name:<10} {text}")));
-    let l = outcome.measured.latencies.summary();
-    talk.say("latency    from the intended start, of acknowledged records (ms)");
-    talk.say("             p50       p90       p99       p99.9     max");
+    progress.println("");
+    outcome.summary().iter().for_each(|(name, text)| progress.println(format!("{name:<10} {text}")));
+    let latency = outcome.measurements.latencies.summary();
+    progress.println("latency    from the intended start, of acknowledged records (ms)");
+    progress.println("             p50       p90       p99       p99.9     max");
     let ms = |us: f64| format!("{:<9.2}", us / 1000.0);
-    talk.say(format!("             {} {} {} {} {}", ms(l.p50), ms(l.p90), ms(l.p99), ms(l.p999), ms(l.max)));
-    talk.say("copies     compared with the clients' own log of acknowledgements");
-    let rows = outcome.copies();
+    progress.println(format!(
+        "             {} {} {} {} {}",
+        ms(latency.p50),
+        ms(latency.p90),
+        ms(latency.p99),
+        ms(latency.p999),
+        ms(latency.max)
+    ));
+    progress.println("copies     compared with the clients' own log of acknowledgements");
+    let rows = outcome.copies_table();
     let width =
         |column: usize| rows.iter().filter_map(|row| row.get(column)).map(String::len).max().unwrap_or(0);
     for row in &rows {
         let cells: Vec<String> =
-            row.iter().enumerate().map(|(at, cell)| format!("{cell:<0$}", width(at))).collect();
-        talk.say(format!("             {}", cells.join("  ").trim_end()));
+            row.iter().enumerate().map(|(column, cell)| format!("{cell:<0$}", width(column))).collect();
+        progress.println(format!("             {}", cells.join("  ").trim_end()));
     }
-    talk.say(format!("verdict    {}", outcome.verdict()));
-    talk.say(format!("report     {} (open it in a browser)", dir.join("report.html").display()));
-    talk.say("             beside it: report.json, latency.hlog (HdrHistogram), config.toml (effective)");
+    progress.println(format!("verdict    {}", outcome.result_text()));
+    progress.println(format!("report     {} (open it in a browser)", dir.join("report.html").display()));
+    progress
+        .println("             beside it: report.json, latency.hlog (HdrHistogram), config.toml (effective)");
     Ok(())
 }
 
@@ -262,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_report_of_a_demo_is_replaced() {
+    fn only_demo_reports_are_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let is_replaceable_with = |name: &str, text: &str| {
             std::fs::write(dir.path().join(name), text).unwrap();

@@ -1,4 +1,5 @@
-//! [`Writers`]: one [`Writer`] for each partition of the demo's log, with the outcomes of all in one place.
+//! [`Writers`]: one [`Writer`] for each partition of the demo's log, with a single method to wait for the outcomes of
+//! all of them.
 
 use crate::failure::Failure;
 use std::collections::VecDeque;
@@ -9,32 +10,32 @@ use tidelog::writes::WriterOptions;
 use tidelog::{Appended, Batch, Error, Log, Pending, Writer};
 use tidelog_types::Offset;
 
-/// The time for one record, retries included. A fail-over fits in easily.
+/// The timeout for one record, including retries. It is far longer than a failover.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-/// The bytes that may wait in one writer.
+/// The maximum number of bytes that one writer buffers.
 const BUFFER_BYTES: usize = 256 << 20;
 
-/// The caller's number of a record, and its offset or the reason why it has none.
+/// The caller's number for a record, and either the record's offset or the error.
 pub(super) type RecordOutcome = (u64, Result<Offset, Error>);
 
-/// A writer, and its records in flight in the order of their sending.
-struct WriterLane {
+/// A writer and its records in flight, in the order in which they were sent.
+struct PartitionWriter {
     writer: Writer,
-    sent: VecDeque<(u64, Pending<Appended>)>,
+    in_flight: VecDeque<(u64, Pending<Appended>)>,
 }
 
-/// The writers of a log, by the number of their partition.
-pub(super) struct Writers(Vec<WriterLane>);
+/// The writers of a log, indexed by partition number.
+pub(super) struct Writers(Vec<PartitionWriter>);
 
 impl Writers {
-    /// Takes each partition over.
+    /// Acquires the exclusive writer of each partition.
     pub(super) fn open(log: &Log) -> Result<Writers, Failure> {
-        let lanes = log.partitions().map(|partition| {
-            let options = WriterOptions::take_over().timeout(TIMEOUT).buffer_bytes(BUFFER_BYTES);
-            Ok(WriterLane { writer: partition.writer_with(options).wait()?, sent: VecDeque::new() })
+        let writers = log.partitions().map(|partition| {
+            let options = WriterOptions::exclusive().timeout(TIMEOUT).buffer_bytes(BUFFER_BYTES);
+            Ok(PartitionWriter { writer: partition.writer_with(options).wait()?, in_flight: VecDeque::new() })
         });
-        let lanes = lanes.collect::<Result<_, Error>>();
-        lanes
+        let writers = writers.collect::<Result<_, Error>>();
+        writers
             .map(Writers)
             .map_err(|error| Failure::failed(format!("cannot take the log {} over: {error}", log.name())))
     }
@@ -44,30 +45,30 @@ impl Writers {
     }
 
     pub(super) fn in_flight(&self) -> usize {
-        self.0.iter().map(|lane| lane.sent.len()).sum()
+        self.0.iter().map(|writer| writer.in_flight.len()).sum()
     }
 
-    /// Sends a record, unless its writer is full or has ended.
+    /// Sends a record. Fails if the partition's writer is full or has terminated.
     pub(super) fn send(&mut self, partition: u64, number: u64, record: Batch) -> Result<(), Error> {
-        let lane = &mut self.0[partition as usize];
-        lane.sent.push_back((number, lane.writer.try_send(record)?));
+        let target = &mut self.0[partition as usize];
+        target.in_flight.push_back((number, target.writer.try_send(record)?));
         Ok(())
     }
 
-    /// Returns the records that have ended. Waits up to `time` for the first one.
-    pub(super) fn wait(&mut self, time: Duration) -> Vec<RecordOutcome> {
-        let mut ended = Vec::new();
-        tidelog_io::wait_on_this_thread(Some(time), |cx| {
-            for WriterLane { sent, .. } in &mut self.0 {
-                while let Some((number, pending)) = sent.front_mut()
+    /// Returns the outcomes of the records that have completed, waiting up to `timeout` for the first one.
+    pub(super) fn wait(&mut self, timeout: Duration) -> Vec<RecordOutcome> {
+        let mut completed = Vec::new();
+        tidelog_io::wait_on_this_thread(Some(timeout), |cx| {
+            for PartitionWriter { in_flight, .. } in &mut self.0 {
+                while let Some((number, pending)) = in_flight.front_mut()
                     && let Poll::Ready(outcome) = Pin::new(pending).poll(cx)
                 {
-                    ended.push((*number, outcome.map(|done| done.offsets.start)));
-                    sent.pop_front();
+                    completed.push((*number, outcome.map(|appended| appended.offsets.start)));
+                    in_flight.pop_front();
                 }
             }
-            if ended.is_empty() { Poll::Pending } else { Poll::Ready(()) }
+            if completed.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         });
-        ended
+        completed
     }
 }

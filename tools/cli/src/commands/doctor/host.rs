@@ -1,6 +1,6 @@
-//! The sum of what the nodes of one host need, and what they must not share.
+//! The total resources that the nodes of one host need, and checks for resources that they must not share.
 
-use crate::output::{about, count};
+use crate::output::{count, human_size};
 use crate::preflight::row;
 use serde::Serialize;
 use tidelog::config::Config;
@@ -8,65 +8,66 @@ use tidelog::internal::Options;
 use tidelog_io::{Machine, Storage};
 
 #[derive(Serialize)]
-pub(super) struct HostNeeds {
+pub(super) struct HostRequirements {
     nodes: usize,
     shards: u64,
-    /// The sum of the configured limits. The indexes of the WALs and the state machines need more.
+    /// The sum of the configured memory limits. The WAL indexes and the state machines need additional memory.
     memory_bytes: u64,
     descriptors: u64,
     warnings: Vec<String>,
 }
 
-impl HostNeeds {
-    pub(super) fn of(configs: &[Config], machine: &Machine) -> HostNeeds {
-        let shards = |config: &Config| u64::from(Options::from(config).shards_of_new());
+impl HostRequirements {
+    pub(super) fn new(configs: &[Config], machine: &Machine) -> HostRequirements {
+        let shards = |config: &Config| u64::from(Options::from(config).shard_count_for_new_dir());
         let memory = |config: &Config| {
-            let of_shard = config.wal.cache + config.limits.peer_bytes + config.io.registered_memory;
-            shards(config) * of_shard as u64 + config.limits.client_bytes as u64
+            let per_shard = config.wal.cache + config.limits.peer_bytes + config.io.registered_memory;
+            shards(config) * per_shard as u64 + config.limits.client_bytes as u64
         };
-        let mut needs = HostNeeds {
+        let mut requirements = HostRequirements {
             nodes: configs.len(),
             shards: configs.iter().map(shards).sum(),
             memory_bytes: configs.iter().map(memory).sum(),
-            descriptors: configs.iter().map(tidelog_net::internal::descriptors).sum(),
+            descriptors: configs.iter().map(tidelog_net::internal::descriptors_max).sum(),
             warnings: Vec::new(),
         };
-        if (1..needs.memory_bytes).contains(&machine.memory_bytes) {
-            let (needed, there) = (about(needs.memory_bytes), about(machine.memory_bytes));
-            needs.warnings.push(format!("the nodes may take {needed} of memory, and the host has {there}: lower wal.cache or node.shards"));
+        if (1..requirements.memory_bytes).contains(&machine.memory_bytes) {
+            let (needed, available) =
+                (human_size(requirements.memory_bytes), human_size(machine.memory_bytes));
+            requirements.warnings.push(format!("the nodes may take {needed} of memory, and the host has {available}: lower wal.cache or node.shards"));
         }
         let drives = Vec::from_iter(
             configs.iter().map(|config| Storage::of(&config.node.data_dir).device.map(|it| it.name)),
         );
-        for (one, other) in (0..configs.len()).flat_map(|other| (0..other).map(move |one| (one, other))) {
-            let (first, second) = (&configs[one].node, &configs[other].node);
-            let faults = [
+        for (i, j) in (0..configs.len()).flat_map(|j| (0..j).map(move |i| (i, j))) {
+            let (first, second) = (&configs[i].node, &configs[j].node);
+            let checks = [
                 (
                     first.host.is_empty() || first.host != second.host,
                     "do not have the same node.host, so both may get a replica of one partition",
                 ),
                 (first.cores.iter().any(|core| second.cores.contains(core)), "share a core of node.cores"),
                 (
-                    drives[one].is_some() && drives[one] == drives[other],
+                    drives[i].is_some() && drives[i] == drives[j],
                     "are on one drive: is the other one mounted?",
                 ),
             ];
-            let found = faults.into_iter().filter(|(holds, _)| *holds);
-            needs
-                .warnings
-                .extend(found.map(|(_, fault)| format!("the nodes {} and {} {fault}", first.id, second.id)));
+            let conflicts = checks.into_iter().filter(|(applies, _)| *applies);
+            requirements.warnings.extend(
+                conflicts.map(|(_, message)| format!("the nodes {} and {} {message}", first.id, second.id)),
+            );
         }
-        needs
+        requirements
     }
 
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
         let (nodes, shards) = (count(self.nodes as u64, "node"), count(self.shards, "shard"));
-        let sum = format!(
+        let summary = format!(
             "{nodes} with {shards}: up to {} of buffers, {} descriptors",
-            about(self.memory_bytes),
+            human_size(self.memory_bytes),
             self.descriptors
         );
-        [row("host", sum)].into_iter().chain(self.warnings.iter().map(|warning| row("warning", warning)))
+        [row("host", summary)].into_iter().chain(self.warnings.iter().map(|warning| row("warning", warning)))
     }
 }
 
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_share_cores_or_lack_a_host_or_memory_are_named() {
+    fn warns_of_shared_cores_missing_host_and_low_memory() {
         let node = |(id, cores): (u64, &str)| {
             let mut config = Config::single("/proc/none");
             config.node.id.0 = id;
@@ -86,7 +87,8 @@ mod tests {
         };
         let machine = Machine { memory_bytes: 4 << 30, ..Machine::default() };
         let text =
-            Vec::from_iter(HostNeeds::of(&[(1, "0,1"), (2, "1,2")].map(node), &machine).lines()).join("\n");
+            Vec::from_iter(HostRequirements::new(&[(1, "0,1"), (2, "1,2")].map(node), &machine).lines())
+                .join("\n");
         for part in [
             "2 nodes with 4 shards",
             "lower wal.cache",

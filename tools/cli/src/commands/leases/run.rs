@@ -1,7 +1,7 @@
-//! `tidelog lease run`: runs a command for no longer than a lease is held.
+//! `tidelog lease run`: runs a command while holding a lease, and stops the command before the lease can expire.
 
 use super::job::{ChildCommand, TICK, now};
-use super::{failed, name, taken, ttl};
+use super::{already_held, name, to_failure, ttl};
 use crate::commands::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -50,74 +50,79 @@ pub(crate) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let (core, resource) = (consistent_core(&args.cluster)?, args.resource.as_str());
-    let tell = |json| if args.output.output == Output::Json { args.output.print(&json, "") } else { Ok(()) };
-    let lease = match core.lease(resource, args.ttl).wait().map_err(failed)? {
+    let print_json =
+        |json| if args.output.output == Output::Json { args.output.print(&json, "") } else { Ok(()) };
+    let lease = match core.lease(resource, args.ttl).wait().map_err(to_failure)? {
         Ok(lease) => lease,
-        Err(held) if args.wait => {
-            logging::say(&format!("waiting: {held}"));
-            core.lease_when_free(resource, args.ttl).wait().map_err(failed)?
+        Err(conflict) if args.wait => {
+            logging::eprint_line(&format!("waiting: {conflict}"));
+            core.lease_when_free(resource, args.ttl).wait().map_err(to_failure)?
         }
-        Err(held) => {
-            tell(serde_json::json!({ "outcome": "held", "holder": held.holder }))?;
-            return Err(taken(resource, &held));
+        Err(conflict) => {
+            print_json(serde_json::json!({ "outcome": "held", "holder": conflict.holder }))?;
+            return Err(already_held(resource, &conflict));
         }
     };
-    let (ended, token, left) = (supervise(args, &lease), lease.token(), lease.left());
-    let fate = if lease.release().wait_timeout(left).is_ok() { "is released" } else { "ends by itself" };
-    let Some(status) = ended? else {
-        tell(serde_json::json!({ "outcome": "lost", "lease": token }))?;
-        let why = format!(
+    let (result, token, remaining) = (supervise(args, &lease), lease.token(), lease.remaining());
+    let lease_state =
+        if lease.release().wait_timeout(remaining).is_ok() { "is released" } else { "ends by itself" };
+    let Some(status) = result? else {
+        print_json(serde_json::json!({ "outcome": "lost", "lease": token }))?;
+        let reason = format!(
             "lease {token} of {resource:?} was revoked or not renewed in time, so the command was stopped"
         );
         return Err(
-            Failure::failed(why).advise("see `tidelog status`. A longer --ttl outlasts a longer outage")
+            Failure::failed(reason).advise("see `tidelog status`. A longer --ttl outlasts a longer outage")
         );
     };
-    // Shells report a signal in this way.
+    // Like a shell, report death by a signal as 128 plus the signal number.
     let code = status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8;
-    tell(serde_json::json!({ "outcome": "ended", "lease": token, "exit_code": code }))?;
-    logging::say(&format!(
-        "the command has ended with code {code}, and lease {token} of {resource:?} {fate}"
+    print_json(serde_json::json!({ "outcome": "ended", "lease": token, "exit_code": code }))?;
+    logging::eprint_line(&format!(
+        "the command has ended with code {code}, and lease {token} of {resource:?} {lease_state}"
     ));
-    Ok(Exit::Passed(code))
+    Ok(Exit::ChildCode(code))
 }
 
-/// Runs the command to its end. Returns `None` if it was stopped for lack of the lease.
+/// Runs the command to completion. Returns `None` if it was stopped because the lease was lost.
 fn supervise(args: &Args, lease: &Lease) -> Result<Option<ExitStatus>, Failure> {
     let (margin, grace) = (args.ttl / 10, args.ttl / 5);
-    // The clock is read first, so a pause between the two readings makes the deadline earlier.
-    let deadline = || now() + lease.left().saturating_sub(margin);
-    let (interrupt, interruptions) = std::sync::mpsc::sync_channel(1);
-    tidelog_io::signals::on_termination(move |times| _ = interrupt.send(times)).map_err(Failure::failed)?;
-    if lease.left() <= margin + grace {
+    // The clock is read before the lease's remaining time, so a pause between the two readings can only make the
+    // deadline earlier.
+    let deadline = || now() + lease.remaining().saturating_sub(margin);
+    let (signal_tx, signal_rx) = std::sync::mpsc::sync_channel(1);
+    tidelog_io::signals::on_termination(move |signal_count| _ = signal_tx.send(signal_count))
+        .map_err(Failure::failed)?;
+    if lease.remaining() <= margin + grace {
         return Err(Failure::failed(
             "the lease was nearly over when it was granted, so the command was not run",
         )
         .advise("give a longer --ttl"));
     }
-    let cannot = |error| Failure::failed(format!("cannot run {}: {error}", args.command[0].display()));
-    let mut job = ChildCommand::start(&mut command(args, lease.token()), deadline()).map_err(cannot)?;
+    let run_error = |error| Failure::failed(format!("cannot run {}: {error}", args.command[0].display()));
+    let mut job =
+        ChildCommand::start(&mut build_command(args, lease.token()), deadline()).map_err(run_error)?;
     let mut is_lost = false;
     loop {
-        let ended = job.ended().map_err(cannot)?;
-        if job.left().is_zero() || lease.left().is_zero() {
+        let exit_status = job.try_wait().map_err(run_error)?;
+        if job.remaining().is_zero() || lease.remaining().is_zero() {
             return Ok(None);
-        } else if ended.is_some() {
-            return Ok(ended.filter(|_| !is_lost));
+        } else if exit_status.is_some() {
+            return Ok(exit_status.filter(|_| !is_lost));
         } else if !is_lost {
             job.extend(deadline());
-            is_lost = job.left() <= grace;
+            is_lost = job.remaining() <= grace;
             if is_lost {
                 job.signal(Signal::SIGTERM);
             }
         }
-        if let Ok(times) = interruptions.recv_timeout(TICK) {
-            job.signal(if times == 1 { Signal::SIGTERM } else { Signal::SIGKILL });
+        if let Ok(signal_count) = signal_rx.recv_timeout(TICK) {
+            job.signal(if signal_count == 1 { Signal::SIGTERM } else { Signal::SIGKILL });
         }
     }
 }
 
-fn command(args: &Args, token: u64) -> Command {
+fn build_command(args: &Args, token: u64) -> Command {
     let mut command = Command::new(&args.command[0]);
     command
         .args(&args.command[1..])
@@ -126,7 +131,8 @@ fn command(args: &Args, token: u64) -> Command {
         .env("TIDELOG_CLUSTER", args.cluster.addresses())
         .envs(args.cluster.cluster_name.iter().map(|name| ("TIDELOG_CLUSTER_NAME", name)));
     if std::io::stdin().is_terminal() {
-        // A read would suspend a group that is not in the foreground, while its lease is renewed for ever.
+        // Reading from the terminal would suspend a background process group, and its lease would then be renewed
+        // forever.
         command.stdin(Stdio::null());
     }
     command

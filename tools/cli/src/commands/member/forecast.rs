@@ -1,4 +1,5 @@
-//! `--dry-run` of the commands after which the consistent core moves partitions.
+//! `--dry-run` for the commands that make the consistent core move partitions: predicts the moves from the core's
+//! current state.
 
 use super::{Members, MembersClient};
 use crate::failure::{Exit, Failure};
@@ -16,7 +17,7 @@ pub(crate) struct DryRunArgs {
     pub(crate) dry_run: bool,
 }
 
-/// A partition that would move.
+/// A partition that would move, with its current and its future members.
 #[derive(Serialize)]
 struct ForecastLine {
     partition: u64,
@@ -35,20 +36,22 @@ struct ForecastSummary {
     replicas_kept: u64,
 }
 
-/// Asks the consistent core for the state of a cluster. `sites` has its nodes, and whether each is up.
-pub(crate) fn of(client: &Client, sites: impl Iterator<Item = (NodeId, bool)>) -> Result<Forecast, Error> {
+/// Fetches the cluster state that a forecast needs from the consistent core. `nodes` yields each node of the cluster,
+/// and whether it is up.
+pub(crate) fn fetch(client: &Client, nodes: impl Iterator<Item = (NodeId, bool)>) -> Result<Forecast, Error> {
     let core = client.consistent_core();
     Ok(Forecast {
         partitions: core.partitions().wait()?,
         nodes: core.nodes().wait()?,
         settings: core.settings().wait()?,
         frozen: !core.is_balancing().wait()?,
-        sites: sites.map(|(node, is_up)| (node, PlacementNode { is_up })).collect(),
+        placement_nodes: nodes.map(|(node, is_up)| (node, PlacementNode { is_up })).collect(),
     })
 }
 
-/// Prints the partitions that would move after some commands. The nodes that these admit would be up by then.
-pub(crate) fn show(
+/// Prints the partitions that would move if `commands` were applied. Nodes that the commands admit are assumed to be
+/// up.
+pub(crate) fn print_dry_run(
     cluster: &MembersClient<'_>,
     output: &OutputArgs,
     commands: impl IntoIterator<Item = Command>,
@@ -56,32 +59,33 @@ pub(crate) fn show(
     let (commands, statuses) = (Vec::from_iter(commands), cluster.nodes()?);
     let is_up = |node: NodeId| (node, statuses.iter().any(|status| status.node == node));
     let admitted = commands.iter().filter_map(|command| match command {
-        Command::Admit { stated, .. } => Some((stated.node, true)),
+        Command::Admit { registration, .. } => Some((registration.node, true)),
         _ => None,
     });
-    let sites = cluster.members()?.into_iter().map(NodeId).map(is_up).chain(admitted);
-    let forecast = of(&cluster.client, sites).map_err(Failure::failed)?;
+    let nodes = cluster.members()?.into_iter().map(NodeId).map(is_up).chain(admitted);
+    let forecast = fetch(&cluster.client, nodes).map_err(Failure::failed)?;
     let is_drained = |node: &NodeId| commands.contains(&Command::Drain { node: *node, drained: true });
-    let drained = |members: &tidelog_metadata::Members| members.all().filter(is_drained).count() as u64;
-    let moves = forecast.after(commands.clone()).map_err(Failure::failed)?;
-    let held: u64 = forecast.partitions.iter().map(|view| drained(&view.members)).sum();
-    let replicas_kept =
-        moves.iter().fold(held, |kept, moved| kept + drained(&moved.to) - drained(&moved.from));
-    let mut sum = ForecastSummary {
+    let count_drained = |members: &tidelog_metadata::Members| members.all().filter(is_drained).count() as u64;
+    let moves = forecast.relocations_after(commands.clone()).map_err(Failure::failed)?;
+    let replicas_on_drained: u64 = forecast.partitions.iter().map(|view| count_drained(&view.members)).sum();
+    let replicas_kept = moves.iter().fold(replicas_on_drained, |kept, relocation| {
+        kept + count_drained(&relocation.to) - count_drained(&relocation.from)
+    });
+    let mut summary = ForecastSummary {
         event: "dry_run",
         partitions_moved: moves.len() as u64,
         replicas_copied: 0,
         replicas_kept,
     };
     let mut out = Printer::new();
-    for moved in &moves {
-        let (from, to) = (&moved.from, &moved.to);
-        let is_new = |node: &NodeId| !from.has(*node) || from.directory(*node) != to.directory(*node);
-        sum.replicas_copied += to.all().filter(is_new).count() as u64;
+    for relocation in &moves {
+        let (from, to) = (&relocation.from, &relocation.to);
+        let is_new = |node: &NodeId| !from.contains(*node) || from.directory(*node) != to.directory(*node);
+        summary.replicas_copied += to.all().filter(is_new).count() as u64;
         let line = ForecastLine {
-            partition: moved.partition.get(),
-            now: Members::of(&moved.from),
-            next: Members::of(&moved.to),
+            partition: relocation.partition.get(),
+            now: Members::of(&relocation.from),
+            next: Members::of(&relocation.to),
         };
         match output.output {
             Output::Json => out.object(&line)?,
@@ -98,13 +102,13 @@ pub(crate) fn show(
         kept => format!(" {} would stay, because no other node could hold them.", count(kept, "replica")),
     };
     match output.output {
-        Output::Json => out.object(&sum)?,
+        Output::Json => out.object(&summary)?,
         Output::Text => out.line(format!(
             "dry run: {} would move, and {} would be copied.{kept} Nothing was changed",
-            count(sum.partitions_moved, "partition"),
-            count(sum.replicas_copied, "replica")
+            count(summary.partitions_moved, "partition"),
+            count(summary.replicas_copied, "replica")
         ))?,
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

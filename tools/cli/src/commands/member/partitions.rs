@@ -1,29 +1,32 @@
-//! `tidelog partition`: the placement and the moves of partitions, and emergency changes of their members.
+//! `tidelog partition`: shows and changes the placement of partitions, which the consistent core manages, and changes
+//! their membership directly in emergencies.
 
 use super::forecast::{self, DryRunArgs};
 use super::{
-    ClusterArgs, LEADER, LOOK, Members, MembersClient, MoveOptionArgs, Nodes, REQUEST, names, orders, reach,
+    ClusterArgs, LEADER_TIMEOUT, Members, MembersClient, MoveOptionArgs, Nodes, POLL_INTERVAL,
+    REQUEST_TIMEOUT, format_nodes, reconfigure_to, requests,
 };
 use crate::clock;
-use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
+use crate::commands::log::{self, CACHED_CATALOG_TIMEOUT, LogArgs, partition_label};
 use crate::failure::{Exit, Failure};
 use crate::logging;
-use crate::output::{Output, OutputArgs, Printer, about, count};
-use crate::progress::{WaitIndicator, time_left};
-use crate::roll_call::nodes_of;
+use crate::node_survey::reachable_statuses;
+use crate::output::{Output, OutputArgs, Printer, count, human_size};
+use crate::progress::{WaitIndicator, estimate_time_left};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::internal::request::{Reply, RequestError};
 use tidelog_metadata::{Command as CoreCommand, HashRing};
-use tidelog_net::client::placement::{Members as Held, NodeView, PartitionView};
+use tidelog_net::client::placement::{Members as PlacedMembers, NodeView, PartitionView};
 use tidelog_net::reads::Target;
 use tidelog_net::{ClientRequest, Error};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{LogId, LogName, NodeId, PartitionId};
 
-/// The time within which the leaders of a new cluster report the members of their partitions.
-const REPORTED_WITHIN: Duration = Duration::from_secs(10);
+/// How long the leaders of a new cluster may take to report the members of their partitions. Until they have, a move is
+/// rejected as unavailable, and is retried.
+const MEMBERS_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
@@ -81,7 +84,7 @@ all of the log; then the voters change. An interrupted command is given again wi
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Show the nodes of each partition, and the moves that are under way
+    /// Show the nodes of each partition, and the moves in progress
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
     /// Explain the placement of a partition
@@ -111,7 +114,7 @@ pub(crate) enum Command {
 pub(crate) struct ListArgs {
     #[command(flatten)]
     log: LogArgs,
-    /// Only partitions that move
+    /// Show only partitions that are moving
     #[arg(long)]
     moving: bool,
     #[command(flatten)]
@@ -247,54 +250,57 @@ struct ForgetOutput {
 #[derive(Serialize)]
 struct PlacementLine {
     partition: u64,
-    /// The name of the partition's log, or its id if the name is not known.
+    /// The name of the partition's log, or the log's ID if the name is not known.
     log: String,
     /// The number of the partition in its log.
     number: u32,
     voters: Nodes,
     learners: Nodes,
-    /// The id of the configuration.
+    /// The ID of the partition's membership configuration.
     configuration: u64,
     /// Whether the partition feeds a state machine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     state_machine: bool,
-    /// The nodes that are known not to run that state machine.
+    /// The log-only nodes: those that are known not to run that state machine.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    plain: Nodes,
+    #[serde(rename = "plain")]
+    log_only_nodes: Nodes,
     #[serde(skip_serializing_if = "Option::is_none")]
     moves: Option<Move>,
 }
 
-/// A move that is under way.
+/// A move that is in progress.
 #[derive(Serialize)]
 struct Move {
     /// The voters after the move.
     voters: Nodes,
     reason: String,
-    /// Nodes that are to get a replica, and whose disks are full.
+    /// The target nodes of the move whose disks are full.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     waits_for_space: Nodes,
-    /// The size of the partition, as its leader has last reported it.
+    /// The size of the partition, as last reported by its leader.
     bytes: u64,
-    /// The bytes that its new replica lacks, once the copy has begun.
+    /// The bytes that remain to be copied to the new replica, once the copy has started.
     #[serde(skip_serializing_if = "Option::is_none")]
-    left_bytes: Option<u64>,
-    /// The time that those will take at the present rate, if they shrink.
+    #[serde(rename = "left_bytes")]
+    remaining_bytes: Option<u64>,
+    /// The estimated time to copy those bytes at the current rate, if the copy is making progress.
     #[serde(skip_serializing_if = "Option::is_none")]
-    left_ms: Option<u64>,
+    #[serde(rename = "left_ms")]
+    remaining_ms: Option<u64>,
 }
 
 impl PlacementLine {
-    /// Builds the line for a partition. `full` has the nodes whose disks are full.
-    fn of(view: &PartitionView, logs: &LogNames, full: &Nodes) -> PlacementLine {
-        let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
-        let moves = view.order.as_ref().map(|order| Move {
-            voters: set(&order.to.voters),
-            reason: order.reason.to_string(),
-            waits_for_space: &set(&order.moved().0) & full,
+    /// Builds the line for a partition. `full_nodes` are the nodes whose disks are full.
+    fn new(view: &PartitionView, logs: &LogNames, full_nodes: &Nodes) -> PlacementLine {
+        let to_set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
+        let moves = view.move_request.as_ref().map(|request| Move {
+            voters: to_set(&request.to.voters),
+            reason: request.reason.to_string(),
+            waits_for_space: &to_set(&request.targets_and_sources().0) & full_nodes,
             bytes: view.bytes,
-            left_bytes: None,
-            left_ms: None,
+            remaining_bytes: None,
+            remaining_ms: None,
         });
         PlacementLine {
             partition: view.partition.get(),
@@ -304,11 +310,11 @@ impl PlacementLine {
                 None => view.log.to_string(),
             },
             number: view.number,
-            voters: set(&view.members.voters),
-            learners: set(&view.members.learners),
-            configuration: view.members.at.index.get(),
-            state_machine: view.machines.fed,
-            plain: set(&view.machines.plain),
+            voters: to_set(&view.members.voters),
+            learners: to_set(&view.members.learners),
+            configuration: view.members.position.index.get(),
+            state_machine: view.state_machines.has_state_machine,
+            log_only_nodes: to_set(&view.state_machines.log_only_nodes),
             moves,
         }
     }
@@ -316,24 +322,37 @@ impl PlacementLine {
     fn text(&self) -> String {
         let members = Members { voters: self.voters.clone(), learners: self.learners.clone() };
         let moves = self.moves.as_ref().map_or(String::new(), |moves| {
-            let waits = match moves.waits_for_space.is_empty() {
+            let wait_text = match moves.waits_for_space.is_empty() {
                 true => String::new(),
-                false => format!("; waits for space on node {}", names(&moves.waits_for_space)),
+                false => format!("; waits for space on node {}", format_nodes(&moves.waits_for_space)),
             };
-            let time =
-                moves.left_ms.map_or(String::new(), |ms| format!(", about {}", crate::health::age(ms)));
-            let left =
-                moves.left_bytes.map_or(String::new(), |left| format!("; {} to copy{time}", about(left)));
-            format!("; moves to {}, because {}{waits}{left}", names(&moves.voters), moves.reason)
+            let eta_text = moves
+                .remaining_ms
+                .map_or(String::new(), |ms| format!(", about {}", crate::health::format_age(ms)));
+            let remaining = moves
+                .remaining_bytes
+                .map_or(String::new(), |remaining| format!("; {} to copy{eta_text}", human_size(remaining)));
+            format!(
+                "; moves to {}, because {}{wait_text}{remaining}",
+                format_nodes(&moves.voters),
+                moves.reason
+            )
         });
-        let state = match (self.state_machine, self.plain.is_empty()) {
+        let state = match (self.state_machine, self.log_only_nodes.is_empty()) {
             (false, _) => String::new(),
             (true, true) => "; feeds a state machine".into(),
             (true, false) => {
-                format!("; feeds a state machine, which does not run on node {}", names(&self.plain))
+                format!(
+                    "; feeds a state machine, which does not run on node {}",
+                    format_nodes(&self.log_only_nodes)
+                )
             }
         };
-        format!("{}: {}{state}{moves}", named(self.partition, &self.log, self.number), members.text())
+        format!(
+            "{}: {}{state}{moves}",
+            partition_label(self.partition, &self.log, self.number),
+            members.text()
+        )
     }
 }
 
@@ -350,42 +369,43 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// Nodes whose disks are full. They get no new replicas.
-fn full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
+/// Returns the nodes whose disks are full, which get no new replicas.
+fn fetch_full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
     let full = cluster.client.consistent_core().full_nodes().wait().map_err(Failure::failed)?;
     Ok(full.into_iter().map(NodeId::get).collect())
 }
 
 type LogNames = BTreeMap<LogId, String>;
 
-/// Returns the names of the logs. They are only for the reader, so the command goes on without them.
+/// Returns the names of the logs. They only make the output more readable, so an error yields an empty map.
 pub(super) fn log_names(cluster: &MembersClient<'_>) -> LogNames {
-    let logs = cluster.client.cluster().list_logs().wait_timeout(COPY_TIMEOUT).unwrap_or_default();
+    let logs = cluster.client.cluster().list_logs().wait_timeout(CACHED_CATALOG_TIMEOUT).unwrap_or_default();
     logs.into_iter().map(|log| (log.id, log.name)).collect()
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
-    let only = args.log.open(&cluster.client)?.map(|log| log.id());
+    let selected_log = args.log.open(&cluster.client)?.map(|log| log.id());
     let (mut views, logs) = match core.partitions().wait() {
         Ok(views) => (views, log_names(&cluster)),
-        // Every node has the map.
+        // Every node has a copy of the partition map, so fall back to a possibly stale read.
         Err(error) => {
-            let known = core.partitions_known().wait().map_err(|_| Failure::failed(&error))?;
-            logging::say(&format!("warning: this is what one node knows, and may be old: {error}"));
-            (known, LogNames::new())
+            let stale_views = core.partitions_stale().wait().map_err(|_| Failure::failed(&error))?;
+            logging::eprint_line(&format!("warning: this is what one node knows, and may be old: {error}"));
+            (stale_views, LogNames::new())
         }
     };
-    views.retain(|view| only.is_none_or(|only| view.log == only));
-    let moving = views.iter().any(|view| view.order.is_some());
-    let full = if moving { full_nodes(&cluster)? } else { Nodes::new() };
-    let left = if moving && args.moving { copies_left(&cluster) } else { BTreeMap::new() };
+    views.retain(|view| selected_log.is_none_or(|selected_log| view.log == selected_log));
+    let any_moving = views.iter().any(|view| view.move_request.is_some());
+    let full_nodes = if any_moving { fetch_full_nodes(&cluster)? } else { Nodes::new() };
+    let remaining = if any_moving && args.moving { remaining_copy_work(&cluster) } else { BTreeMap::new() };
     let mut out = Printer::new();
-    for view in views.iter().filter(|view| !args.moving || view.order.is_some()) {
-        let mut line = PlacementLine::of(view, &logs, &full);
-        if let Some((moves, (bytes, time))) = line.moves.as_mut().zip(left.get(&view.partition)) {
-            (moves.left_bytes, moves.left_ms) = (Some(*bytes), time.map(|time| time.as_millis() as u64));
+    for view in views.iter().filter(|view| !args.moving || view.move_request.is_some()) {
+        let mut line = PlacementLine::new(view, &logs, &full_nodes);
+        if let Some((moves, (bytes, eta))) = line.moves.as_mut().zip(remaining.get(&view.partition)) {
+            (moves.remaining_bytes, moves.remaining_ms) =
+                (Some(*bytes), eta.map(|eta| eta.as_millis() as u64));
         }
         match args.output.output {
             Output::Json => out.object(&line)?,
@@ -393,44 +413,52 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// Returns the bytes that the learners of each partition lack, and the time that they will take. The leaders are asked twice.
-fn copies_left(cluster: &MembersClient<'_>) -> BTreeMap<PartitionId, (u64, Option<Duration>)> {
+/// Returns the bytes that remain to be copied to the learners of each partition, and the estimated time for that. The
+/// leaders are sampled twice, one second apart, to measure the rate.
+fn remaining_copy_work(cluster: &MembersClient<'_>) -> BTreeMap<PartitionId, (u64, Option<Duration>)> {
     let sample = || {
         let replicas = cluster.nodes().into_iter().flatten().flat_map(|node| node.partitions);
-        let lacking = |it: tidelog::status::PartitionStatus| {
-            let learners = it.followers.iter().filter(|follower| it.learners.contains(&follower.node));
-            Some((it.partition, learners.map(|learner| learner.bytes_behind.unwrap_or(it.bytes)).max()?))
+        let learner_lag = |replica: tidelog::status::PartitionStatus| {
+            let learners =
+                replica.followers.iter().filter(|follower| replica.learners.contains(&follower.node));
+            Some((
+                replica.partition,
+                learners.map(|learner| learner.bytes_behind.unwrap_or(replica.bytes)).max()?,
+            ))
         };
-        (BTreeMap::from_iter(replicas.filter_map(lacking)), clock::now())
+        (BTreeMap::from_iter(replicas.filter_map(learner_lag)), clock::now())
     };
-    let (before, began) = sample();
+    let (before, first_sampled_at) = sample();
     if !before.is_empty() {
         std::thread::park_timeout(Duration::from_secs(1));
     }
     let (after, now) = sample();
-    let time = |id, left| time_left(*before.get(&id)?, left, now.since(began));
-    after.into_iter().map(|(id, left)| (id, (left, time(id, left)))).collect()
+    let eta = |id, remaining_bytes| {
+        estimate_time_left(*before.get(&id)?, remaining_bytes, now.since(first_sampled_at))
+    };
+    after.into_iter().map(|(id, remaining_bytes)| (id, (remaining_bytes, eta(id, remaining_bytes)))).collect()
 }
 
-/// Returns the core's current view of a partition.
-fn view_of(cluster: &MembersClient<'_>, partition: u64) -> Result<Option<PartitionView>, Failure> {
+/// Returns the consistent core's current view of a partition.
+fn fetch_view(cluster: &MembersClient<'_>, partition: u64) -> Result<Option<PartitionView>, Failure> {
     let views = cluster.client.consistent_core().partitions().wait().map_err(Failure::failed)?;
     Ok(views.into_iter().find(|view| view.partition.get() == partition))
 }
 
-/// Returns a message if the move is done or in progress already, or `None` if it is still needed.
-fn is_moved(view: &PartitionView, from: u64, to: u64) -> Option<String> {
+/// Returns a message if the move is already complete or in progress, or `None` if it still has to be requested.
+fn already_moved_message(view: &PartitionView, from: u64, to: u64) -> Option<String> {
     let partition = view.partition;
-    let is_there =
-        |members: &Held| members.voters.contains(&NodeId(to)) && !members.voters.contains(&NodeId(from));
-    match &view.order {
-        Some(order) if is_there(&order.to) => {
+    let reflects_move = |members: &PlacedMembers| {
+        members.voters.contains(&NodeId(to)) && !members.voters.contains(&NodeId(from))
+    };
+    match &view.move_request {
+        Some(request) if reflects_move(&request.to) => {
             Some(format!("partition {partition} moves from node {from} to node {to} already"))
         }
-        None if is_there(&view.members) => Some(format!(
+        None if reflects_move(&view.members) => Some(format!(
             "partition {partition} has a replica on node {to} already, and none on node {from}: nothing moves"
         )),
         _ => None,
@@ -440,49 +468,55 @@ fn is_moved(view: &PartitionView, from: u64, to: u64) -> Option<String> {
 fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let (partition, from, to) = (args.log.id(&cluster.client, args.partition)?, args.from, args.to);
-    if let Some(text) = view_of(&cluster, partition)?.and_then(|view| is_moved(&view, from, to)) {
+    if let Some(text) =
+        fetch_view(&cluster, partition)?.and_then(|view| already_moved_message(&view, from, to))
+    {
         return match args.wait {
             true => watch_move(&cluster, partition, args),
-            false => said(&args.output, cluster.map_version()?, &text),
+            false => print_done(&args.output, cluster.map_version()?, &text),
         };
     }
-    cluster.expect_member(to)?;
-    if !nodes_of(&cluster.client, &cluster.args.cluster)?.iter().any(|node| node.node.get() == to) {
+    cluster.check_member(to)?;
+    if !reachable_statuses(&cluster.client, &cluster.args.cluster)?.iter().any(|node| node.node.get() == to) {
         return Err(Failure::failed(format!("node {to} does not answer, and could not take the replica"))
             .advise("start it first"));
     }
     if args.plan.dry_run {
         let command =
             CoreCommand::Move { partition: PartitionId(partition), from: NodeId(from), to: NodeId(to) };
-        return forecast::show(&cluster, &args.output, [command]);
+        return forecast::print_dry_run(&cluster, &args.output, [command]);
     }
     let core = cluster.client.consistent_core();
-    let until = clock::now().after(REPORTED_WITHIN);
+    let deadline = clock::now().after(MEMBERS_REPORT_TIMEOUT);
     let map_version = loop {
         match core.move_replica(PartitionId(partition), NodeId(from), NodeId(to)).wait() {
-            Err(Error::Refused(RequestError::Unavailable { .. })) if clock::now() < until => {
-                std::thread::park_timeout(LOOK);
+            Err(Error::Rejected(RequestError::Unavailable { .. })) if clock::now() < deadline => {
+                std::thread::park_timeout(POLL_INTERVAL);
             }
-            told => break told.map_err(Failure::failed)?,
+            result => break result.map_err(Failure::failed)?,
         }
     };
     if args.wait {
         return watch_move(&cluster, partition, args);
     }
-    said(&args.output, map_version, &format!("partition {partition} moves from node {from} to node {to}"))
+    print_done(
+        &args.output,
+        map_version,
+        &format!("partition {partition} moves from node {from} to node {to}"),
+    )
 }
 
-/// Waits for the end of a move. The progress is the number of entries that the new replica lacks.
+/// Waits for a move to finish. Progress is shown as the number of entries that the new replica is missing.
 fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
-    let (from, to, until) = (args.from, args.to, clock::now().after(args.timeout));
+    let (from, to, deadline) = (args.from, args.to, clock::now().after(args.timeout));
     let status = |node: NodeId| {
         let request = ClientRequest::status_from(Target::Node(node), PartitionId(partition));
-        let Ok(Reply::Status(status)) = cluster.client.request(request.within(LEADER)).wait() else {
+        let Ok(Reply::Status(status)) = cluster.client.request(request.within(LEADER_TIMEOUT)).wait() else {
             return None;
         };
         Some(status)
     };
-    let obstacle = |node: &NodeId| {
+    let blocker = |node: &NodeId| {
         let mut waits = status(*node)?.waits.into_iter();
         let wait =
             waits.find(|wait| wait.kind == "move" && wait.partition == Some(PartitionId(partition)))?;
@@ -498,30 +532,38 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
         )
     };
     let mut wait = WaitIndicator::new();
-    while let Some(view) = view_of(cluster, partition)?.filter(|view| is_moved(view, from, to).is_some()) {
-        if view.order.is_none() {
+    while let Some(view) =
+        fetch_view(cluster, partition)?.filter(|view| already_moved_message(view, from, to).is_some())
+    {
+        if view.move_request.is_none() {
             drop(wait);
             let text = format!("partition {partition} has moved from node {from} to node {to}");
-            return said(&args.output, cluster.map_version()?, &text);
+            return print_done(&args.output, cluster.map_version()?, &text);
         }
-        let end = view.members.voters.iter().filter_map(|node| high_water(*node)).max();
-        let left = high_water(NodeId(to)).zip(end).map(|(has, end)| end.saturating_sub(has));
-        let obstacle = view.members.voters.iter().filter(|_| view.machines.fed).find_map(obstacle);
-        let why = match left {
-            _ if let Some(obstacle) = obstacle => obstacle,
+        let max_high_water = view.members.voters.iter().filter_map(|node| high_water(*node)).max();
+        let missing_entries = high_water(NodeId(to))
+            .zip(max_high_water)
+            .map(|(target_high_water, max_high_water)| max_high_water.saturating_sub(target_high_water));
+        let blocker =
+            view.members.voters.iter().filter(|_| view.state_machines.has_state_machine).find_map(blocker);
+        let reason = match missing_entries {
+            _ if let Some(blocker) = blocker => blocker,
             None => format!("node {to}, or every voter of partition {partition}, does not answer"),
             Some(0) => format!("node {to} is becoming a voter of partition {partition}"),
-            Some(left) => format!("node {to} lacks {left} of the entries of partition {partition}"),
+            Some(missing_entries) => {
+                format!("node {to} lacks {missing_entries} of the entries of partition {partition}")
+            }
         };
-        wait.tell(&why, left);
-        if clock::now() >= until {
-            return Err(orders::failure(Error::Unknown { why }));
+        wait.report(&reason, missing_entries);
+        if clock::now() >= deadline {
+            return Err(requests::to_failure(Error::Unknown { reason }));
         }
-        std::thread::park_timeout(LOOK);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
-    let is_plain = view_of(cluster, partition)?.is_some_and(|view| view.machines.is_plain(NodeId(to)));
-    let why = if is_plain { ", because that node runs no state machine for it" } else { "" };
-    Err(Failure::failed(format!("the move of partition {partition} to node {to} was taken back{why}"))
+    let is_log_only =
+        fetch_view(cluster, partition)?.is_some_and(|view| view.state_machines.is_log_only(NodeId(to)));
+    let reason = if is_log_only { ", because that node runs no state machine for it" } else { "" };
+    Err(Failure::failed(format!("the move of partition {partition} to node {to} was taken back{reason}"))
         .advise(format!("`tidelog partition explain {partition}` says where the partition is, and why")))
 }
 
@@ -529,20 +571,24 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
     if args.plan.dry_run {
-        return forecast::show(&cluster, &args.output, [CoreCommand::Cancel(PartitionId(partition))]);
+        return forecast::print_dry_run(
+            &cluster,
+            &args.output,
+            [CoreCommand::CancelMove(PartitionId(partition))],
+        );
     }
-    let before = view_of(&cluster, partition)?.and_then(|view| view.order);
+    let pending_move = fetch_view(&cluster, partition)?.and_then(|view| view.move_request);
     let cancelled = cluster.client.consistent_core().cancel_move(PartitionId(partition));
     let map_version = cancelled.wait().map_err(Failure::failed)?;
-    let text = match (before, view_of(&cluster, partition)?) {
+    let text = match (pending_move, fetch_view(&cluster, partition)?) {
         (None, _) => format!("partition {partition} does not move: nothing is taken back"),
-        (Some(before), Some(now)) if now.members.voters != before.from.voters => {
+        (Some(pending_move), Some(view)) if view.members.voters != pending_move.from.voters => {
             return Err(Failure::failed(format!(
                 "the move of partition {partition} was carried out before it could be taken back"
             ))
             .advise("`tidelog partition move` moves the replica back"));
         }
-        (_, Some(PartitionView { order: Some(order), .. })) if order.confirmed => {
+        (_, Some(PartitionView { move_request: Some(request), .. })) if request.confirmed => {
             return Err(Failure::failed(format!(
                 "the move of partition {partition} was at its last step, and may still be carried out"
             ))
@@ -550,25 +596,29 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
         }
         _ => format!("the move of partition {partition} is taken back"),
     };
-    said(&args.output, map_version, &text)
+    print_done(&args.output, map_version, &text)
 }
 
 fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
     if args.plan.dry_run {
-        return forecast::show(&cluster, &args.output, [CoreCommand::ForgetState(partition)]);
+        return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::ForgetStateMachine(partition)]);
     }
     let map_version =
         cluster.client.consistent_core().forget_state(partition).wait().map_err(Failure::failed)?;
-    said(&args.output, map_version, &format!("partition {partition} counts as a log without a state machine"))
+    print_done(
+        &args.output,
+        map_version,
+        &format!("partition {partition} counts as a log without a state machine"),
+    )
 }
 
 fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let on = args.switch == Switch::On;
     if args.plan.dry_run {
-        return forecast::show(&cluster, &args.output, [CoreCommand::Freeze(!on)]);
+        return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::Freeze(!on)]);
     }
     let switched = cluster.client.consistent_core().set_balancing(on);
     let map_version = switched.wait().map_err(Failure::failed)?;
@@ -576,19 +626,20 @@ fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
         true => "partitions move to level the loads of the nodes",
         false => "partitions move only off drained nodes",
     };
-    said(&args.output, map_version, text)
+    print_done(&args.output, map_version, text)
 }
 
-/// The answer to a command of the consistent core.
+/// The JSON output of a command that the consistent core executes.
 #[derive(Serialize)]
 struct CommandOutput {
     map_version: u64,
 }
 
-/// Says that the consistent core has carried out a command.
-pub(crate) fn said(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
+/// Reports that the consistent core has executed a command: `text` for text output, or the version of the partition map
+/// for JSON.
+pub(crate) fn print_done(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
     output.print(&CommandOutput { map_version }, text)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 /// A node, with the facts that decide whether a partition is placed on it.
@@ -597,13 +648,13 @@ struct Candidate {
     node: u64,
     /// The partition's replica on the node: `voter`, `learner` or `none`.
     replica: &'static str,
-    /// Replicas that the node holds, moves included.
+    /// The number of replicas on the node, counted as if all moves in progress had finished.
     load: usize,
     zone: String,
     host: String,
-    /// The usage of its disk, once it has reported that.
+    /// The usage of the node's disk, once the node has reported it.
     disk_used_percent: Option<u8>,
-    /// Whether it is drained, leaves, or has failed lately.
+    /// Whether the node is drained, is leaving the cluster, or has failed recently.
     drained: bool,
     /// Whether the node's disk is full. It then gets no new replicas.
     disk_full: bool,
@@ -630,7 +681,7 @@ impl Candidate {
 struct PlacementExplanation {
     #[serde(flatten)]
     line: PlacementLine,
-    /// The number of replicas that the partition lacks.
+    /// The number of replicas that the partition is missing.
     missing: usize,
     nodes: Vec<Candidate>,
 }
@@ -639,18 +690,19 @@ struct PlacementExplanation {
 fn candidates(
     partition: PartitionId,
     views: &[PartitionView],
-    marks: &[NodeView],
+    node_info: &[NodeView],
     nodes: &Nodes,
-    full: &Nodes,
+    full_nodes: &Nodes,
 ) -> Vec<Candidate> {
-    let voters =
-        |view: &PartitionView| view.order.as_ref().map_or(&view.members, |order| &order.to).voters.clone();
+    let voters = |view: &PartitionView| {
+        view.move_request.as_ref().map_or(&view.members, |request| &request.to).voters.clone()
+    };
     let mut loads: BTreeMap<NodeId, usize> = BTreeMap::new();
     views.iter().flat_map(voters).for_each(|node| *loads.entry(node).or_default() += 1);
     let view = views.iter().find(|view| view.partition == partition);
     let ring = HashRing::new(nodes.iter().copied().map(NodeId));
-    let candidate = |(at, node): (usize, NodeId)| {
-        let marks = marks.iter().find(|marks| marks.node == node);
+    let candidate = |(rank, node): (usize, NodeId)| {
+        let node_info = node_info.iter().find(|node_info| node_info.node == node);
         Candidate {
             node: node.get(),
             replica: match view {
@@ -659,12 +711,16 @@ fn candidates(
                 _ => "none",
             },
             load: loads.get(&node).copied().unwrap_or(0),
-            zone: marks.map_or(String::new(), |marks| marks.site.zone.clone()),
-            host: marks.map_or(String::new(), |marks| marks.site.host.clone()),
-            disk_used_percent: marks.and_then(|marks| marks.disk).map(|disk| disk.report.usage.used_percent),
-            drained: marks.is_some_and(|marks| marks.drained || marks.leaves || marks.standing.is_failed),
-            disk_full: full.contains(&node.get()),
-            preference: at + 1,
+            zone: node_info.map_or(String::new(), |node_info| node_info.topology.zone.clone()),
+            host: node_info.map_or(String::new(), |node_info| node_info.topology.host.clone()),
+            disk_used_percent: node_info
+                .and_then(|node_info| node_info.disk)
+                .map(|disk| disk.report.usage.used_percent),
+            drained: node_info.is_some_and(|node_info| {
+                node_info.drained || node_info.leaving || node_info.rereplication.is_failed
+            }),
+            disk_full: full_nodes.contains(&node.get()),
+            preference: rank + 1,
         }
     };
     ring.preference(partition).enumerate().map(candidate).collect()
@@ -677,7 +733,8 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let partition = match (&args.key, args.partition) {
         (Some(key), _) => {
             let name = args.log.log.clone().unwrap_or_default();
-            let log = log::open(&cluster.client.cluster(), &name, COPY_TIMEOUT).map_err(Failure::failed)?;
+            let log = log::open(&cluster.client.cluster(), &name, CACHED_CATALOG_TIMEOUT)
+                .map_err(Failure::failed)?;
             log.partition_for(key).id()
         }
         (None, partition) => PartitionId(args.log.id(&cluster.client, partition.unwrap_or(0))?),
@@ -686,10 +743,10 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
         return Err(Failure::failed(format!("the cluster has no partition {partition}"))
             .advise("`tidelog partition list` shows the partitions"));
     };
-    let marks = core.nodes().wait().map_err(Failure::failed)?;
-    let full = full_nodes(&cluster)?;
-    let nodes = candidates(partition, &views, &marks, &cluster.members()?, &full);
-    let (line, mut out) = (PlacementLine::of(view, &log_names(&cluster), &full), Printer::new());
+    let node_views = core.nodes().wait().map_err(Failure::failed)?;
+    let full_nodes = fetch_full_nodes(&cluster)?;
+    let nodes = candidates(partition, &views, &node_views, &cluster.members()?, &full_nodes);
+    let (line, mut out) = (PlacementLine::new(view, &log_names(&cluster), &full_nodes), Printer::new());
     let missing = (view.replicas as usize).saturating_sub(line.voters.len());
     match args.output.output {
         Output::Json => out.object(&PlacementExplanation { line, missing, nodes })?,
@@ -698,10 +755,10 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
             for node in &nodes {
                 out.line(node.text())?;
             }
-            let waits = line.moves.as_ref().map(|moves| names(&moves.waits_for_space));
-            if let Some(waits) = waits.filter(|nodes| !nodes.is_empty()) {
+            let full_targets = line.moves.as_ref().map(|moves| format_nodes(&moves.waits_for_space));
+            if let Some(full_targets) = full_targets.filter(|nodes| !nodes.is_empty()) {
                 out.line(format!(
-                    "  the move waits for space on node {waits}: free some there, or take the move back with `tidelog partition cancel {partition}`"
+                    "  the move waits for space on node {full_targets}: free some there, or take the move back with `tidelog partition cancel {partition}`"
                 ))?;
             }
             if missing > 0 {
@@ -715,42 +772,42 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
-    let mut named = Nodes::new();
-    if let Some(twice) = args.voters.iter().chain(&args.learners).find(|node| !named.insert(**node)) {
-        return Err(Failure::usage(format!("node {twice} is named twice in --voters and --learners")));
+    let mut seen = Nodes::new();
+    if let Some(duplicate) = args.voters.iter().chain(&args.learners).find(|node| !seen.insert(**node)) {
+        return Err(Failure::usage(format!("node {duplicate} is named twice in --voters and --learners")));
     }
-    let wanted = Members {
+    let target = Members {
         voters: args.voters.iter().copied().collect(),
         learners: args.learners.iter().copied().collect(),
     };
     let cluster = MembersClient::connect(&args.how.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
-    reach(&cluster, &args.how, &[partition], args.expect, args.force, |_| wanted.clone())
+    reconfigure_to(&cluster, &args.how, &[partition], args.expect, args.force, |_| target.clone())
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let (partition, node) = (args.log.id(&cluster.client, args.partition)?, args.node);
-    let request = ClientRequest::forget(PartitionId(partition), NodeId(node)).within(REQUEST);
+    let request = ClientRequest::forget_replica(PartitionId(partition), NodeId(node)).within(REQUEST_TIMEOUT);
     cluster.client.request(request).wait().map_err(Failure::failed)?;
     let text = format!("node {node} gives up its replica of partition {partition}");
     args.output.print(&ForgetOutput { partition, node }, text)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_net::client::placement::{Order, Reason};
+    use tidelog_net::client::placement::{MoveReason, MoveRequest};
     use tidelog_types::Position;
 
-    fn held(voters: [u64; 3]) -> Held {
-        Held {
-            at: Position::ZERO,
+    fn members(voters: [u64; 3]) -> PlacedMembers {
+        PlacedMembers {
+            position: Position::ZERO,
             voters: voters.map(NodeId).to_vec(),
             learners: vec![],
             directories: vec![],
@@ -758,53 +815,71 @@ mod tests {
     }
 
     #[test]
-    fn a_move_counts_for_the_node_that_gets_the_replica() {
-        let order = Order {
+    fn pending_move_counts_towards_target_node_load() {
+        let request = MoveRequest {
             number: 1,
-            from: held([1, 2, 3]),
-            to: held([1, 2, 4]),
-            reason: Reason::Load,
+            from: members([1, 2, 3]),
+            to: members([1, 2, 4]),
+            reason: MoveReason::Load,
             confirmed: false,
         };
-        let view = |partition, order| PartitionView {
+        let view = |partition, request| PartitionView {
             partition: PartitionId(partition),
-            members: held([1, 2, 3]),
+            members: members([1, 2, 3]),
             reported: true,
-            order,
+            move_request: request,
             ..PartitionView::default()
         };
-        let views = [view(0, None), view(1, Some(order))];
+        let views = [view(0, None), view(1, Some(request))];
         let found = candidates(PartitionId(1), &views, &[], &(1..=4).collect(), &Nodes::new());
-        let of = |node| found.iter().find(|found| found.node == node).unwrap();
-        assert_eq!((of(3).load, of(3).replica, of(4).load, of(4).replica), (1, "voter", 1, "none"));
+        let candidate = |node| found.iter().find(|found| found.node == node).unwrap();
+        assert_eq!(
+            (candidate(3).load, candidate(3).replica, candidate(4).load, candidate(4).replica),
+            (1, "voter", 1, "none")
+        );
         let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other shards hold fewer partitions";
-        assert_eq!(PlacementLine::of(&views[1], &LogNames::new(), &[1].into()).text(), moves);
+        assert_eq!(PlacementLine::new(&views[1], &LogNames::new(), &[1].into()).text(), moves);
         // The target of the move has no disk space.
         assert_eq!(
-            PlacementLine::of(&views[1], &LogNames::new(), &[4].into()).text(),
+            PlacementLine::new(&views[1], &LogNames::new(), &[4].into()).text(),
             format!("{moves}; waits for space on node 4")
         );
     }
 
     #[test]
-    fn a_replica_that_is_there_does_not_move() {
+    fn completed_or_pending_move_is_not_repeated() {
         let partition = PartitionId(0);
-        let rests =
-            PartitionView { partition, members: held([1, 2, 4]), reported: true, ..PartitionView::default() };
-        let told = is_moved(&rests, 3, 4).expect("it is there");
-        assert!(told.contains("has a replica on node 4 already") && told.contains("nothing moves"), "{told}");
-        assert_eq!((is_moved(&rests, 1, 3), is_moved(&rests, 1, 4)), (None, None));
-        let order = Order {
+        let settled = PartitionView {
+            partition,
+            members: members([1, 2, 4]),
+            reported: true,
+            ..PartitionView::default()
+        };
+        let message = already_moved_message(&settled, 3, 4).expect("the replica is already on node 4");
+        assert!(
+            message.contains("has a replica on node 4 already") && message.contains("nothing moves"),
+            "{message}"
+        );
+        assert_eq!(
+            (already_moved_message(&settled, 1, 3), already_moved_message(&settled, 1, 4)),
+            (None, None)
+        );
+        let request = MoveRequest {
             number: 1,
-            from: held([1, 2, 4]),
-            to: held([1, 2, 3]),
-            reason: Reason::Operator,
+            from: members([1, 2, 4]),
+            to: members([1, 2, 3]),
+            reason: MoveReason::Operator,
             confirmed: false,
         };
-        let moves = PartitionView { order: Some(order), ..rests };
+        let moving = PartitionView { move_request: Some(request), ..settled };
         assert!(
-            is_moved(&moves, 4, 3).is_some_and(|told| told.contains("moves from node 4 to node 3 already"))
+            already_moved_message(&moving, 4, 3)
+                .is_some_and(|message| message.contains("moves from node 4 to node 3 already"))
         );
-        assert_eq!(is_moved(&moves, 3, 4), None, "it is there, and goes");
+        assert_eq!(
+            already_moved_message(&moving, 3, 4),
+            None,
+            "the replica is on node 4, but is moving away"
+        );
     }
 }

@@ -1,29 +1,31 @@
-//! `tidelog recover`: the recovery of partitions that cannot recover by themselves.
+//! `tidelog recover`: disaster recovery for partitions that cannot recover by themselves, for example because they have
+//! lost their quorum.
 //!
-//! Only an operator can know that nodes never come back, or give up an entry that may have been committed. The planner of
-//! [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints the plan, and waits.
+//! Only an operator can know that nodes will never come back, or decide to discard an entry that may have been
+//! committed. The planner in [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints
+//! the plan, and waits for it to be executed.
 
 use crate::clock;
 use crate::commands::ClusterArgs;
-use crate::commands::log::{LogArgs, named, settings_words};
+use crate::commands::log::{LogArgs, describe_settings, partition_label};
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::node_survey::query_all_with_retry;
 use crate::output::{Output, OutputArgs, Printer, count};
 use crate::progress::WaitIndicator;
-use crate::roll_call::ask_persistently;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_net::client::admin::{
-    Admin, Consent, DamagedEntry, GivenUpEntries, Nodes, PartitionPlan, RecoveryError, RecoveryOutlook,
-    RecoveryPlan, names,
+    Admin, Consent, CorruptEntry, DiscardedEntries, Nodes, PartitionPlan, RecoveryError, RecoveryOutlook,
+    RecoveryPlan, format_nodes,
 };
 use tidelog_types::{LogName, PartitionId};
 
-/// The most partitions of the usual kind that a plan describes without `--verbose`.
-const USUAL_MAX: u64 = 3;
-/// Time between two steps.
-const LOOK: Duration = Duration::from_millis(100);
+/// The maximum number of routine cases (see `is_routine`) that a plan describes individually without `--verbose`.
+const ROUTINE_SHOWN_MAX: u64 = 3;
+/// The pause between two recovery steps.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
@@ -83,7 +85,7 @@ pub(crate) struct PlanArgs {
     /// The partition; all if absent
     #[arg(long, value_name = "P", value_parser = flag::partition)]
     partition: Option<u64>,
-    /// Describe every partition, also those that work and those that are like the ones before
+    /// Describe every partition, including healthy ones and repetitions of the same case
     #[arg(short, long)]
     verbose: bool,
     #[command(flatten)]
@@ -92,7 +94,7 @@ pub(crate) struct PlanArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ApplyArgs {
-    /// Ids of the nodes that are permanently lost. Omit it if all nodes answer
+    /// Ids of the nodes that are permanently lost. Omit it if all nodes respond
     #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     lost: Vec<u64>,
     /// The id of the plan that `tidelog recover plan` has shown; needed if a partition may lose entries
@@ -131,168 +133,176 @@ struct RecoveryLine<'a> {
     #[serde(flatten)]
     partition: &'a PartitionPlan,
     plan: &'a str,
-    /// The partition's log and its number there, if a replica has named them.
+    /// The partition's log and its number within that log, if a replica has reported them.
     #[serde(flatten)]
-    name: Option<&'a Name>,
-    /// Whether a recovery of the consistent core has lost the partition's creation.
+    name: Option<&'a PartitionName>,
+    /// Whether the partition is an orphan: a recovery of the consistent core has lost the record of its creation.
     orphan: bool,
 }
 
 #[derive(Serialize)]
-struct Name {
+struct PartitionName {
     log: String,
     number: u32,
 }
 
-/// The names of the partitions that the nodes have, by their ids.
-type Names = BTreeMap<u64, Name>;
+/// The log name and number of each partition that the nodes have a replica of, by partition ID.
+type PartitionNames = BTreeMap<u64, PartitionName>;
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Plan(args) => plan(&args),
         Command::Apply(args) => apply(&args),
-        Command::Name(args) => name(args),
+        Command::Name(args) => name_orphans(args),
         Command::SkipEntry(args) => crate::commands::skip_entry::run(&args),
     }
 }
 
 fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
-    let (_, plan, found) = survey(args)?;
+    let (_, plan, names) = build_plan(args)?;
     let mut out = Printer::new();
-    describe(&mut out, args, (&plan, &found), plan.partitions.iter())?;
-    plan.check_complete().map_err(refused)?;
+    print_plan(&mut out, args, (&plan, &names), plan.partitions.iter())?;
+    plan.check_complete().map_err(to_failure)?;
     if args.output.output == Output::Text && plan.partitions.iter().any(PartitionPlan::continues_alone) {
-        let lost = Some(names(&plan.silent())).filter(|lost| !lost.is_empty());
-        let lost = lost.map_or(String::new(), |lost| format!(" --lost {lost}"));
-        let only = args.partition.and(plan.partitions.first());
-        let partition =
-            only.map_or(String::new(), |one| format!(" --partition {}", PartitionId(one.partition)));
+        let lost_flag = Some(format_nodes(&plan.unreachable())).filter(|lost_flag| !lost_flag.is_empty());
+        let lost_flag = lost_flag.map_or(String::new(), |lost_flag| format!(" --lost {lost_flag}"));
+        let selected = args.partition.and(plan.partitions.first());
+        let partition_flag =
+            selected.map_or(String::new(), |p| format!(" --partition {}", PartitionId(p.partition)));
         out.line(format!(
-            "to accept this: tidelog recover apply --plan {}{lost}{partition} --cluster {}",
+            "to accept this: tidelog recover apply --plan {}{lost_flag}{partition_flag} --cluster {}",
             plan.id,
             args.cluster.addresses()
         ))?;
         out.flush()?;
     }
-    Ok(if plan.partitions.iter().all(PartitionPlan::is_healthy) { Exit::Done } else { Exit::Failed })
+    Ok(if plan.partitions.iter().all(PartitionPlan::is_healthy) { Exit::Success } else { Exit::Failed })
 }
 
 fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
-    let until = clock::now().after(args.timeout);
-    let (admin, plan, found) = survey(&args.of)?;
-    let shown = args.plan.clone().or_else(|| args.dry_run.then(|| plan.id.clone()));
-    let consent = Consent { lost: args.lost.iter().copied().collect(), plan: shown };
-    let mut recovery = plan.accept(&consent).map_err(refused)?;
+    let deadline = clock::now().after(args.timeout);
+    let (admin, plan, names) = build_plan(&args.of)?;
+    let plan_id = args.plan.clone().or_else(|| args.dry_run.then(|| plan.id.clone()));
+    let consent = Consent { lost: args.lost.iter().copied().collect(), plan: plan_id };
+    let mut recovery = plan.accept(&consent).map_err(to_failure)?;
     let (mut out, changed) = (Printer::new(), recovery.partitions());
-    let begins_in_damage = |p: &&PartitionPlan| {
+    let is_affected = |p: &&PartitionPlan| {
         changed.binary_search(&p.partition).is_ok() || p.is_beyond_recovery() || is_orphan(&plan, p)
     };
-    describe(&mut out, &args.of, (&plan, &found), plan.partitions.iter().filter(begins_in_damage))?;
-    let mut wait = WaitIndicator::new();
+    print_plan(&mut out, &args.of, (&plan, &names), plan.partitions.iter().filter(is_affected))?;
+    let mut indicator = WaitIndicator::new();
     while !args.dry_run
         && let Some(step) = recovery
             .next(&admin.statuses(recovery.nodes()).wait().map_err(Failure::failed)?)
-            .map_err(refused)?
+            .map_err(to_failure)?
     {
-        let why = admin.perform(step).wait().map_err(Failure::failed)?;
-        if clock::now() >= until {
-            return Err(Failure::failed(why).advise("give the command again: it goes on from there"));
+        let reason = admin.perform(step).wait().map_err(Failure::failed)?;
+        if clock::now() >= deadline {
+            return Err(Failure::failed(reason).advise("give the command again: it goes on from there"));
         }
-        wait.tell(&why, None);
-        std::thread::park_timeout(LOOK);
+        indicator.report(&reason, None);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
-    drop(wait);
-    let beyond: Nodes =
+    drop(indicator);
+    let unrecoverable: Nodes =
         plan.partitions.iter().filter(|p| p.is_beyond_recovery()).map(|p| p.partition).collect();
-    if let Some(first) = beyond.first() {
-        let more = if beyond.len() > 1 { format!(" and {} more", beyond.len() - 1) } else { String::new() };
-        let why = format!("this command does not recover partition {}{more}", PartitionId(*first));
-        return Err(Failure::failed(why).advise("`tidelog recover plan` says why"));
+    if let Some(first) = unrecoverable.first() {
+        let more = if unrecoverable.len() > 1 {
+            format!(" and {} more", unrecoverable.len() - 1)
+        } else {
+            String::new()
+        };
+        let reason = format!("this command does not recover partition {}{more}", PartitionId(*first));
+        return Err(Failure::failed(reason).advise("`tidelog recover plan` says why"));
     }
     if !args.dry_run && changed.contains(&PartitionId::CORE.get()) {
-        args.of.output.sum_up("the retention of recovered logs is suspended: check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`")?;
-        args.of.output.sum_up("Kafka consumers of these logs may be ahead of the new ends: reset their offsets before producers go on")?;
+        args.of.output.print_summary("the retention of recovered logs is suspended: check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`")?;
+        args.of.output.print_summary("Kafka consumers of these logs may be ahead of the new ends: reset their offsets before producers go on")?;
     }
-    args.of.output.sum_up(match args.dry_run {
+    args.of.output.print_summary(match args.dry_run {
         true => format!(
             "dry run: {} would be recovered. Nothing was changed",
             count(changed.len() as u64, "partition")
         ),
         false => format!("partitions recovered: {}. No other one needs it", changed.len()),
     })?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-fn name(NameArgs { name, new_name, partitions, cluster, output }: NameArgs) -> Result<Exit, Failure> {
-    let all = PlanArgs { cluster, log: LogArgs { log: None }, partition: None, verbose: false, output };
-    let (admin, RecoveryPlan { mut orphans, .. }, _) = survey(&all)?;
+fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameArgs) -> Result<Exit, Failure> {
+    let plan_args = PlanArgs { cluster, log: LogArgs { log: None }, partition: None, verbose: false, output };
+    let (admin, RecoveryPlan { mut orphans, .. }, _) = build_plan(&plan_args)?;
     orphans.retain(|it| {
         it.log == name.as_str() && (partitions.is_empty() || partitions.contains(&it.partition))
     });
-    let fails =
-        |why: String, advice| Failure::failed(format!("cannot name the log {name}: {why}")).advise(advice);
-    let Some(first) = orphans.first().map(|it| if new_name.is_some() { 0 } else { it.number }) else {
-        return Err(fails("no such orphan was found".into(), "`tidelog recover plan` lists the orphans"));
+    let failure = |reason: String, advice| {
+        Failure::failed(format!("cannot name the log {name}: {reason}")).advise(advice)
     };
-    let anew = "start the nodes that are down, or make a new log with --as";
+    let Some(first) = orphans.first().map(|it| if new_name.is_some() { 0 } else { it.number }) else {
+        return Err(failure("no such orphan was found".into(), "`tidelog recover plan` lists the orphans"));
+    };
+    let retry_advice = "start the nodes that are down, or make a new log with --as";
     if !orphans.is_sorted_by(|a, b| a.number < b.number) {
-        return Err(fails(
+        return Err(failure(
             "several logs had this name".into(),
             "choose the orphans of one with --partitions",
         ));
     } else if let Some((_, missing)) =
         orphans.iter().zip(first..).find(|(it, number)| new_name.is_none() && it.number != *number)
     {
-        return Err(fails(format!("its partition {missing} is missing"), anew));
+        return Err(failure(format!("its partition {missing} is missing"), retry_advice));
     }
-    let named = admin.name_orphans(new_name.as_ref().unwrap_or(&name).as_str(), first, &orphans).wait();
-    let log = named.map_err(|error| fails(error.to_string(), anew))?;
+    let result = admin.name_orphans(new_name.as_ref().unwrap_or(&name).as_str(), first, &orphans).wait();
+    let log = result.map_err(|error| failure(error.to_string(), retry_advice))?;
     let (partitions, settings) =
-        (count(log.partitions.len().into(), "partition"), settings_words(&log.settings));
+        (count(log.partitions.len().into(), "partition"), describe_settings(&log.settings));
     let json = serde_json::json!({ "name": log.name, "partition_count": log.partitions.len() });
     output.print(&json, format!("named {}: {partitions}, {settings}", log.name))?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
-/// Finds the nodes, and makes the plan.
-fn survey(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, Names), Failure> {
+/// Queries all nodes, and computes the recovery plan.
+fn build_plan(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, PartitionNames), Failure> {
     let client = super::MembersClient::connect(&args.cluster)?.client;
-    let lines = ask_persistently(&client, &args.cluster.cluster)?;
-    let only = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
-    let replicas = lines.iter().flat_map(|line| line.partitions()).filter(|p| !p.log.is_empty());
-    let replicas = replicas.filter(|p| only.is_none_or(|only| only == p.partition.get()));
-    let names = replicas.map(|p| (p.partition.get(), Name { log: p.log.clone(), number: p.number }));
-    let found = names.collect();
+    let reports = query_all_with_retry(&client, &args.cluster.cluster)?;
+    let selected = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
+    let replicas = reports.iter().flat_map(|report| report.partitions()).filter(|p| !p.log.is_empty());
+    let replicas = replicas.filter(|p| selected.is_none_or(|selected| selected == p.partition.get()));
+    let entries =
+        replicas.map(|p| (p.partition.get(), PartitionName { log: p.log.clone(), number: p.number }));
+    let names = entries.collect();
     let admin = Admin::new(client);
-    let survey =
-        admin.survey(lines.iter().filter(|line| line.reachable).map(|line| line.status.node.get())).wait();
+    let survey = admin
+        .survey(reports.iter().filter(|report| report.reachable).map(|report| report.status.node.get()))
+        .wait();
     let mut survey = survey.map_err(|error| {
         Failure::failed(format!("a node does not tell its partition map: {error}"))
             .advise("give the command again")
     })?;
-    for line in lines.into_iter().filter(|line| !line.reachable) {
-        match line.status.node.get() {
-            0 => survey.nameless.push(line.status.address),
-            node => survey.silent.extend([node]),
+    for report in reports.into_iter().filter(|report| !report.reachable) {
+        match report.status.node.get() {
+            0 => survey.unidentified_addresses.push(report.status.address),
+            node => survey.unreachable.extend([node]),
         }
     }
-    Ok((admin, RecoveryPlan::new(survey, only).map_err(refused)?, found))
+    Ok((admin, RecoveryPlan::new(survey, selected).map_err(to_failure)?, names))
 }
 
-fn refused(error: RecoveryError) -> Failure {
-    Failure::failed(error.why).advise(error.advice)
+fn to_failure(error: RecoveryError) -> Failure {
+    Failure::failed(error.reason).advise(error.advice)
 }
 
 fn is_orphan(plan: &RecoveryPlan, partition: &PartitionPlan) -> bool {
     plan.orphans.binary_search_by_key(&partition.partition, |orphan| orphan.partition).is_ok()
 }
 
-/// Whether a partition has lost its majority, and has no other problem and no known loss.
-fn is_usual(p: &PartitionPlan) -> bool {
-    p.outcome == RecoveryOutlook::Recoverable && p.damaged.is_none() && has_no_known_loss(p)
+/// Whether a partition is a routine case: it has lost its quorum, but has no other problem and no known data loss.
+fn is_routine(p: &PartitionPlan) -> bool {
+    p.outcome == RecoveryOutlook::Recoverable && p.corrupt_entry.is_none() && has_no_known_loss(p)
 }
 
-/// Whether a partition keeps its state and all entries that are known to be committed, and has a single log.
+/// Whether a partition keeps its state machine's state and all entries that are known to be committed, and its log has
+/// not diverged.
 fn has_no_known_loss(p: &PartitionPlan) -> bool {
     p.kept_to >= p.committed_to
         && !p.loses_state
@@ -301,92 +311,102 @@ fn has_no_known_loss(p: &PartitionPlan) -> bool {
         && p.contradicted.is_empty()
 }
 
-/// Prints the partitions that an operator must read about, and the total of the whole plan.
-fn describe<'a>(
+/// Prints the partitions that need the operator's attention, followed by the totals of the entire plan.
+fn print_plan<'a>(
     out: &mut Printer,
     args: &PlanArgs,
-    (plan, found): (&RecoveryPlan, &Names),
+    (plan, names): (&RecoveryPlan, &PartitionNames),
     partitions: impl Iterator<Item = &'a PartitionPlan>,
 ) -> Result<(), Failure> {
     let shows_all = args.verbose || args.partition.is_some() || args.output.output == Output::Json;
-    let mut usual = 0;
+    let mut routine_count = 0;
     for p in partitions {
         let may_omit = !shows_all && !is_orphan(plan, p);
-        let is_counted = may_omit && is_usual(p) && p.partition != PartitionId::CORE.get();
-        usual += u64::from(is_counted);
-        if !(may_omit && p.is_healthy() || is_counted && usual > USUAL_MAX) {
-            say(out, args, (plan, found), p)?;
+        let counts_as_routine = may_omit && is_routine(p) && p.partition != PartitionId::CORE.get();
+        routine_count += u64::from(counts_as_routine);
+        if !(may_omit && p.is_healthy() || counts_as_routine && routine_count > ROUTINE_SHOWN_MAX) {
+            print_partition(out, args, (plan, names), p)?;
         }
     }
-    if usual > USUAL_MAX {
-        let more = count(usual - USUAL_MAX, "more partition");
-        args.output.sum_up(format!(
+    if routine_count > ROUTINE_SHOWN_MAX {
+        let more = count(routine_count - ROUTINE_SHOWN_MAX, "more partition");
+        args.output.print_summary(format!(
             "{more} can go on in the same way, and may lose acknowledged records: --verbose describes each"
         ))?;
     }
-    if let Some(total) = total_given_up(&plan.partitions) {
-        args.output.sum_up(total)?;
+    if let Some(total) = discarded_summary(&plan.partitions) {
+        args.output.print_summary(total)?;
     }
-    Ok(args.output.sum_up(total(&plan.partitions))?)
+    Ok(args.output.print_summary(plan_summary(&plan.partitions))?)
 }
 
-/// Sums up the entries that the plan gives up, if there are any.
-fn total_given_up(partitions: &[PartitionPlan]) -> Option<String> {
-    let all = Vec::from_iter(partitions.iter().filter_map(|p| p.given_up));
-    let entries: u64 = all.iter().map(|it| it.last - it.first + 1).sum();
-    let committed = match all.iter().filter(|it| it.known_committed).count() as u64 {
+/// Summarizes the entries that the plan discards, if there are any.
+fn discarded_summary(partitions: &[PartitionPlan]) -> Option<String> {
+    let discarded = Vec::from_iter(partitions.iter().filter_map(|p| p.given_up));
+    let entries: u64 = discarded.iter().map(|it| it.last - it.first + 1).sum();
+    let committed = match discarded.iter().filter(|it| it.known_committed).count() as u64 {
         0 => "None is known to be committed, but any of them may have been acknowledged".to_owned(),
-        some => format!("In {}, some are KNOWN TO BE COMMITTED", count(some, "partition")),
+        partition_count => {
+            format!("In {}, some are KNOWN TO BE COMMITTED", count(partition_count, "partition"))
+        }
     };
-    let partitions = count(all.len() as u64, "partition");
+    let partitions = count(discarded.len() as u64, "partition");
     (entries > 0).then(|| format!("entries given up: {entries}, in {partitions}. {committed}"))
 }
 
-fn given_up_text(GivenUpEntries { first, last, known_committed, .. }: GivenUpEntries) -> String {
+fn discarded_text(DiscardedEntries { first, last, known_committed, .. }: DiscardedEntries) -> String {
     let entries = if first == last { format!("entry {first}") } else { format!("entries {first} to {last}") };
     let committed =
         if known_committed { "some are KNOWN TO BE COMMITTED" } else { "not known to be committed" };
     format!("gives up {entries} ({committed})")
 }
 
-/// Returns one line for a partition whose only problem is a torn end. A power cut may leave thousands of them.
-fn torn_text(p: &PartitionPlan) -> Option<String> {
+/// Returns a single line for a partition whose only problem is a torn tail, because a power loss may leave thousands of
+/// such partitions.
+fn torn_tail_text(p: &PartitionPlan) -> Option<String> {
     let is_only_torn = p.outcome == RecoveryOutlook::Undecidable
         && has_no_known_loss(p)
         && p.partition != PartitionId::CORE.get();
-    let given_up = given_up_text(p.given_up.filter(|_| is_only_torn)?);
+    let discarded = discarded_text(p.given_up.filter(|_| is_only_torn)?);
     let missing = match p.missing.is_empty() {
         true => String::new(),
-        false => format!(", and later entries that only the nodes {} have", names(&p.missing)),
+        false => format!(", and later entries that only the nodes {} have", format_nodes(&p.missing)),
     };
-    Some(format!("torn write: {given_up}{missing}. Node {} keeps the entries up to {}", p.node?, p.kept_to))
+    Some(format!("torn write: {discarded}{missing}. Node {} keeps the entries up to {}", p.node?, p.kept_to))
 }
 
-fn total(partitions: &[PartitionPlan]) -> String {
-    let number = |is: fn(&PartitionPlan) -> bool| partitions.iter().filter(|p| is(p)).count();
-    let (well, recoverable) = (number(PartitionPlan::is_healthy), number(PartitionPlan::continues_alone));
-    let losing = number(|p| p.continues_alone() && p.kept_to < p.committed_to || p.skips_corrupt_entries);
+fn plan_summary(partitions: &[PartitionPlan]) -> String {
+    let count_where =
+        |predicate: fn(&PartitionPlan) -> bool| partitions.iter().filter(|p| predicate(p)).count();
+    let (healthy, recoverable) =
+        (count_where(PartitionPlan::is_healthy), count_where(PartitionPlan::continues_alone));
+    let with_data_loss =
+        count_where(|p| p.continues_alone() && p.kept_to < p.committed_to || p.skips_corrupt_entries);
     format!(
-        "{}: {well} working, {recoverable} to recover ({losing} with entries that are surely lost), {} with other problems",
+        "{}: {healthy} working, {recoverable} to recover ({with_data_loss} with entries that are surely lost), {} with other problems",
         count(partitions.len() as u64, "partition"),
-        partitions.len() - well - recoverable
+        partitions.len() - healthy - recoverable
     )
 }
 
-fn say(
+fn print_partition(
     out: &mut Printer,
     args: &PlanArgs,
-    (plan, found): (&RecoveryPlan, &Names),
+    (plan, names): (&RecoveryPlan, &PartitionNames),
     partition: &PartitionPlan,
 ) -> Result<(), Failure> {
     let (id, orphan) = (partition.partition, is_orphan(plan, partition));
-    let name = found.get(&id);
+    let name = names.get(&id);
     match args.output.output {
         Output::Json => out.object(&RecoveryLine { partition, plan: &plan.id, name, orphan })?,
         Output::Text => {
             let (log, number) = name.map_or(("", 0), |name| (&name.log, name.number));
-            let short = torn_text(partition).filter(|_| !args.verbose && args.partition.is_none());
-            out.line(format!("{}: {}", named(id, log, number), short.unwrap_or_else(|| text(partition))))?;
+            let short_text = torn_tail_text(partition).filter(|_| !args.verbose && args.partition.is_none());
+            out.line(format!(
+                "{}: {}",
+                partition_label(id, log, number),
+                short_text.unwrap_or_else(|| partition_text(partition))
+            ))?;
             if orphan {
                 out.line(format!(
                     "  it is an orphan: the consistent core has lost its creation, so no log and no backup has it. Its records are kept: `tidelog recover name {log}` makes it a log again"
@@ -397,27 +417,27 @@ fn say(
     Ok(out.flush()?)
 }
 
-fn text(p: &PartitionPlan) -> String {
+fn partition_text(p: &PartitionPlan) -> String {
     let mut text = outcome_text(p);
     if p.loses_state {
         text += "\n  no replica that answers has the state of its state machine, and the log cannot rebuild it. Bring a node with the state back, or restore a backup";
     }
-    if let Some(also) = p.also_led_by.filter(|_| p.outcome != RecoveryOutlook::Works) {
+    if let Some(other_leader) = p.also_led_by.filter(|_| p.outcome != RecoveryOutlook::Works) {
         text += &format!(
-            "\n  node {also} leads the voters {}, which were given up as lost, and serves clients with another log. Stop those nodes first",
-            names(&p.left_behind)
+            "\n  node {other_leader} leads the voters {}, which were given up as lost, and serves clients with another log. Stop those nodes first",
+            format_nodes(&p.left_behind)
         );
     }
     if !p.stranded.is_empty() {
         text += &format!(
             "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. Their stderr names it (`chosen`). If it answers, or is lost for good, `tidelog recover apply` ends the wait: name all nodes that do not answer with --lost",
-            names(&p.stranded)
+            format_nodes(&p.stranded)
         );
     }
     if !p.contradicted.is_empty() {
         text += &format!(
             "\n  the nodes {} have other committed entries than their leader: there have been two logs. Stop the nodes that were given up as lost, and replace these",
-            names(&p.contradicted)
+            format_nodes(&p.contradicted)
         );
     }
     text
@@ -425,30 +445,32 @@ fn text(p: &PartitionPlan) -> String {
 
 fn outcome_text(p: &PartitionPlan) -> String {
     let PartitionPlan { kept_to, committed_to, .. } = p;
-    let (voters, missing) = (names(&p.voters), names(&p.missing));
+    let (voters, missing) = (format_nodes(&p.voters), format_nodes(&p.missing));
     let node = p.node.unwrap_or(0);
-    let damaged =
-        p.damaged.as_ref().map_or(String::new(), |DamagedEntry { node, index, generation, .. }| {
+    let corrupt =
+        p.corrupt_entry.as_ref().map_or(String::new(), |CorruptEntry { node, index, generation, .. }| {
             format!(": entry {index} of generation {generation} is damaged on node {node}")
         });
     match p.outcome {
         RecoveryOutlook::Works => {
             let mut text = format!("it works, and node {node} leads it");
-            let others = names(&p.left_behind);
-            if let Some(also) = p.also_led_by.filter(|also| !p.left_behind.contains(also)) {
+            let others = format_nodes(&p.left_behind);
+            if let Some(other_leader) =
+                p.also_led_by.filter(|other_leader| !p.left_behind.contains(other_leader))
+            {
                 text += &format!(
-                    "\n  node {also} leads it as well: one of the two went on without the other, and two logs serve clients. Stop the nodes that were given up as lost in the last recovery, and remove their data directories"
+                    "\n  node {other_leader} leads it as well: one of the two went on without the other, and two logs serve clients. Stop the nodes that were given up as lost in the last recovery, and remove their data directories"
                 );
-            } else if let Some(also) = p.also_led_by {
+            } else if let Some(other_leader) = p.also_led_by {
                 text += &format!(
-                    "\n  node {also} leads it as well, for the voters {others}, which were given up as lost: two logs serve clients. Stop those of them that were given up as lost, and give `tidelog recover apply` again for the others; records that only they have are no part of the partition"
+                    "\n  node {other_leader} leads it as well, for the voters {others}, which were given up as lost: two logs serve clients. Stop those of them that were given up as lost, and give `tidelog recover apply` again for the others; records that only they have are no part of the partition"
                 );
             } else if !p.left_behind.is_empty() {
                 text += &format!(
                     "\n  the nodes {others} have replicas of before it went on without them: stop those that were given up as lost, and give `tidelog recover apply` again for the others"
                 );
             } else if !p.unpromoted.is_empty() {
-                let learners = names(&p.unpromoted);
+                let learners = format_nodes(&p.unpromoted);
                 text += &format!(
                     "\n  it is the only voter: give `tidelog recover apply` again, to make the nodes {learners} voters"
                 );
@@ -461,40 +483,43 @@ fn outcome_text(p: &PartitionPlan) -> String {
         RecoveryOutlook::Gone => String::from(
             "no node that answers has a replica. Nothing can be recovered unless one comes back. With the consistent core running, `tidelog partition list` names its log, and `tidelog log delete --force` gives that up",
         ),
-        RecoveryOutlook::Damaged if p.skips_corrupt_entries => {
+        RecoveryOutlook::Corrupt if p.skips_corrupt_entries => {
             let mut text = format!(
-                "committed entries are corrupt on every replica that answers{damaged}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you delete it. Backups of this log fail until it is trimmed past the corrupt entries"
+                "committed entries are corrupt on every replica that answers{corrupt}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you delete it. Backups of this log fail until it is trimmed past the corrupt entries"
             );
             if !p.missing.is_empty() {
                 text += &format!(
                     "\n  the nodes {missing} may have intact copies and later records: start them instead, if you can"
                 );
             }
-            if !p.silent.is_empty() {
-                text +=
-                    &format!("\n  first the nodes {} must answer or be named with --lost", names(&p.silent));
+            if !p.unreachable.is_empty() {
+                text += &format!(
+                    "\n  first the nodes {} must answer or be named with --lost",
+                    format_nodes(&p.unreachable)
+                );
             }
             text
         }
-        RecoveryOutlook::Damaged => format!(
-            "every log that is left has lost committed entries{damaged}. They cannot be skipped, because a state machine needs them or the logs differ. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
+        RecoveryOutlook::Corrupt => format!(
+            "every log that is left has lost committed entries{corrupt}. They cannot be skipped, because a state machine needs them or the logs differ. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
         ),
         RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
-            let sure = *kept_to.min(committed_to);
-            let why = match p.outcome {
+            let surely_kept_to = *kept_to.min(committed_to);
+            let reason = match p.outcome {
                 RecoveryOutlook::Recoverable => {
-                    format!("the voters {missing} of {voters} are missing{damaged}")
+                    format!("the voters {missing} of {voters} are missing{corrupt}")
                 }
-                _ => format!("nobody can be elected{damaged}, and no node that answers has its bytes"),
+                _ => format!("nobody can be elected{corrupt}, and no node that answers has its bytes"),
             };
-            let mut text = format!("{why}. Node {node} can go on\n  surely kept: entries up to {sure}");
+            let mut text =
+                format!("{reason}. Node {node} can go on\n  surely kept: entries up to {surely_kept_to}");
             if !p.missing.is_empty() {
                 text += &format!(
                     "\n  perhaps lost: records after that which only the nodes {missing} had, also if they were acknowledged; likewise trims, seals, cursors, settings and deletions"
                 );
             }
             if let Some(entries) = p.given_up {
-                text += &format!("\n  {}. They may have been acknowledged", given_up_text(entries));
+                text += &format!("\n  {}. They may have been acknowledged", discarded_text(entries));
             }
             if p.partition == PartitionId::CORE.get() {
                 text += "\n  warning: a revocation of a client or a removal of a node may be lost. Check `tidelog acl list` and `tidelog node list` afterwards";
@@ -505,16 +530,17 @@ fn outcome_text(p: &PartitionPlan) -> String {
                     "\n  surely lost: entries {first} to {committed_to}, unless a missing node comes back, or a damaged log that has them is repaired"
                 );
             }
-            if *kept_to > sure {
+            if *kept_to > surely_kept_to {
                 text += &format!(
                     "\n  kept as well: entries {} to {kept_to} of its log, which may never have been acknowledged",
-                    sure + 1
+                    surely_kept_to + 1
                 );
             }
-            if !p.silent.is_empty() {
-                let silent = names(&p.silent);
-                text +=
-                    &format!("\n  before it goes on, the nodes {silent} must answer or be named with --lost");
+            if !p.unreachable.is_empty() {
+                let unreachable = format_nodes(&p.unreachable);
+                text += &format!(
+                    "\n  before it goes on, the nodes {unreachable} must answer or be named with --lost"
+                );
             }
             text
         }
@@ -527,8 +553,8 @@ mod tests {
     use tidelog_types::filled;
 
     #[test]
-    fn torn_partition_takes_one_line_unless_it_gives_up_committed_entries() {
-        let given_up = filled!(GivenUpEntries { first: 91, last: 93 });
+    fn torn_tail_takes_one_line_unless_committed_entries_are_discarded() {
+        let given_up = filled!(DiscardedEntries { first: 91, last: 93 });
         let torn = filled!(PartitionPlan {
             outcome: RecoveryOutlook::Undecidable,
             node: Some(3),
@@ -537,39 +563,42 @@ mod tests {
             given_up: Some(given_up)
         });
         assert_eq!(
-            torn_text(&torn).unwrap(),
+            torn_tail_text(&torn).unwrap(),
             "torn write: gives up entries 91 to 93 (not known to be committed). Node 3 keeps the entries up to 90"
         );
-        let given_up = Some(filled!(GivenUpEntries { known_committed: true, ..given_up }));
+        let given_up = Some(filled!(DiscardedEntries { known_committed: true, ..given_up }));
         let committed = filled!(PartitionPlan { committed_to: 91, given_up, ..torn.clone() });
-        assert!(torn_text(&committed).is_none() && text(&committed).contains("KNOWN TO BE COMMITTED"));
+        assert!(
+            torn_tail_text(&committed).is_none()
+                && partition_text(&committed).contains("KNOWN TO BE COMMITTED")
+        );
         assert_eq!(
-            total_given_up(&[torn, committed]).unwrap(),
+            discarded_summary(&[torn, committed]).unwrap(),
             "entries given up: 6, in 2 partitions. In 1 partition, some are KNOWN TO BE COMMITTED"
         );
     }
 
     #[test]
-    fn the_text_names_the_losses_and_the_nodes_to_stop() {
+    fn plan_text_names_losses_and_nodes_to_stop() {
         let lost = filled!(PartitionPlan {
             outcome: RecoveryOutlook::Recoverable,
             kept_to: 80,
             committed_to: 95,
-            silent: [1, 6].into()
+            unreachable: [1, 6].into()
         });
-        let works = filled!(PartitionPlan { outcome: RecoveryOutlook::Works, also_led_by: Some(1) });
-        assert!(!is_usual(&lost), "a known loss is never left out");
+        let working = filled!(PartitionPlan { outcome: RecoveryOutlook::Works, also_led_by: Some(1) });
+        assert!(!is_routine(&lost), "a known data loss is never omitted");
         assert_eq!(
-            total(&[lost.clone(), works.clone()]),
+            plan_summary(&[lost.clone(), working.clone()]),
             "2 partitions: 0 working, 1 to recover (1 with entries that are surely lost), 1 with other problems"
         );
         let left_behind = Nodes::from([1, 5]);
         for (plan, part) in [
             (lost.clone(), "surely lost: entries 81 to 95"),
             (lost.clone(), "the nodes 1,6 must answer"),
-            (works.clone(), "went on without the other"),
+            (working.clone(), "went on without the other"),
             (
-                filled!(PartitionPlan { left_behind: left_behind.clone(), ..works.clone() }),
+                filled!(PartitionPlan { left_behind: left_behind.clone(), ..working.clone() }),
                 "two logs serve clients",
             ),
             (
@@ -578,11 +607,11 @@ mod tests {
             ),
             (filled!(PartitionPlan { stranded: [5].into() }), "the nodes 5 wait for a recovery"),
             (
-                filled!(PartitionPlan { contradicted: [2].into(), ..works }),
+                filled!(PartitionPlan { contradicted: [2].into(), ..working }),
                 "the nodes 2 have other committed entries",
             ),
         ] {
-            assert!(text(&plan).contains(part), "{part}: {}", text(&plan));
+            assert!(partition_text(&plan).contains(part), "{part}: {}", partition_text(&plan));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The nodes that a command concerns: one node, or all nodes of a host.
+//! The nodes that a command applies to: either one node, or all nodes of a host.
 
 use crate::failure::Failure;
 use std::collections::BTreeSet;
@@ -17,7 +17,8 @@ pub(crate) struct NodeOrHost {
 }
 
 impl NodeOrHost {
-    /// Returns the nodes in ascending order. There is at least one. The consistent core knows the hosts of nodes that are down.
+    /// Returns the selected nodes in ascending order; there is at least one. A host is looked up in the consistent
+    /// core, which also knows the hosts of nodes that are down.
     pub(crate) fn nodes(&self, client: &Client) -> Result<Vec<NodeId>, Failure> {
         match &self.host {
             Some(host) => nodes_on(client, host),
@@ -29,11 +30,11 @@ impl NodeOrHost {
 /// Returns the members of the cluster that are on a host, in ascending order. There is at least one.
 fn nodes_on(client: &Client, host: &str) -> Result<Vec<NodeId>, Failure> {
     let mut nodes = client.consistent_core().nodes().wait().map_err(Failure::failed)?;
-    nodes.retain(|it| !it.site.host.is_empty());
-    let found = Vec::from_iter(nodes.iter().filter(|it| it.site.host == host).map(|it| it.node));
-    if found.is_empty() {
+    nodes.retain(|it| !it.topology.host.is_empty());
+    let on_host = Vec::from_iter(nodes.iter().filter(|it| it.topology.host == host).map(|it| it.node));
+    if on_host.is_empty() {
         let hosts =
-            Vec::from_iter(BTreeSet::from_iter(nodes.iter().map(|it| it.site.host.as_str()))).join(", ");
+            Vec::from_iter(BTreeSet::from_iter(nodes.iter().map(|it| it.topology.host.as_str()))).join(", ");
         let advice = if hosts.is_empty() {
             "no node has set node.host".into()
         } else {
@@ -41,5 +42,5 @@ fn nodes_on(client: &Client, host: &str) -> Result<Vec<NodeId>, Failure> {
         };
         return Err(Failure::failed(format!("no node of the cluster is on the host {host}")).advise(advice));
     }
-    Ok(found)
+    Ok(on_host)
 }

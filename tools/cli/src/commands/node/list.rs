@@ -1,10 +1,10 @@
-//! `tidelog node list`: one line for each node.
+//! `tidelog node list`: prints one line for each node.
 
 use crate::commands::ClusterArgs;
 use crate::failure::{Exit, Failure};
-use crate::health::age;
-use crate::output::{Output, OutputArgs, Printer, about};
-use crate::roll_call::{self, NodeLine};
+use crate::health::format_age;
+use crate::node_survey::{self, NodeReport};
+use crate::output::{Output, OutputArgs, Printer, human_size};
 use serde::Serialize;
 use tidelog::status::ReplicaRole;
 
@@ -28,7 +28,7 @@ struct Row<'a> {
     address: &'a str,
     state: &'static str,
     #[serde(flatten)]
-    answer: Option<NodeDetails<'a>>,
+    details: Option<NodeDetails<'a>>,
 }
 
 #[derive(Serialize)]
@@ -45,11 +45,11 @@ struct NodeDetails<'a> {
     disk_used_percent: Option<u8>,
 }
 
-fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
+fn row(NodeReport { reachable, status, .. }: &NodeReport) -> Row<'_> {
     let states = [
         (!reachable, "down"),
         (!status.waiting.is_empty(), "waiting"),
-        (status.reports.iter().any(|report| report.leaves), "leaving"),
+        (status.reports.iter().any(|report| report.is_leaving), "leaving"),
         (status.has_failed, "failed"),
         (status.drained, "drained"),
         (status.in_maintenance, "maintenance"),
@@ -57,8 +57,8 @@ fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
     Row {
         node: Some(status.node.get()).filter(|node| *node > 0),
         address: &status.address,
-        state: states.into_iter().find(|(holds, _)| *holds).map_or("up", |(_, state)| state),
-        answer: reachable.then(|| NodeDetails {
+        state: states.into_iter().find(|(applies, _)| *applies).map_or("up", |(_, state)| state),
+        details: reachable.then(|| NodeDetails {
             zone: &status.zone,
             host: &status.host,
             version: &status.version,
@@ -74,17 +74,17 @@ fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
 }
 
 /// Prints the table of the nodes.
-pub(crate) fn print(out: &mut Printer, lines: &[NodeLine]) -> std::io::Result<()> {
-    let head = [
+pub(crate) fn print(out: &mut Printer, reports: &[NodeReport]) -> std::io::Result<()> {
+    let header = [
         "node", "address", "state", "host", "zone", "version", "up", "shards", "replicas", "leads", "WAL",
         "free", "used",
     ];
-    let mut rows = Vec::from_iter(lines.iter().map(row));
+    let mut rows = Vec::from_iter(reports.iter().map(row));
     rows.sort_by_key(|row| row.node);
-    let cells = |Row { node, address, state, answer }| {
+    let cells = |Row { node, address, state, details }| {
         let mut cells =
             vec![node.map_or("?".into(), |node| node.to_string()), address.to_owned(), state.to_owned()];
-        cells.extend(answer.into_iter().flat_map(|it: NodeDetails<'_>| {
+        cells.extend(details.into_iter().flat_map(|it: NodeDetails<'_>| {
             let [host, zone] = [it.host, it.zone].map(|name| if name.is_empty() { "-" } else { name });
             let [shards, replicas, leads] =
                 [it.shards as usize, it.replicas, it.leads].map(|count| count.to_string());
@@ -92,30 +92,30 @@ pub(crate) fn print(out: &mut Printer, lines: &[NodeLine]) -> std::io::Result<()
                 host.into(),
                 zone.into(),
                 it.version.into(),
-                age(it.uptime_ms),
+                format_age(it.uptime_ms),
                 shards,
                 replicas,
                 leads,
-                about(it.disk_log_bytes),
-                it.disk_free_bytes.map_or("-".into(), about),
+                human_size(it.disk_log_bytes),
+                it.disk_free_bytes.map_or("-".into(), human_size),
                 it.disk_used_percent.map_or("-".into(), |percent| format!("{percent}%")),
             ]
         }));
         cells
     };
-    out.table(&head, rows.into_iter().map(cells))
+    out.table(&header, rows.into_iter().map(cells))
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
-    let mut lines = roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK)?;
-    roll_call::require_answer(&lines)?;
-    lines.sort_by_key(|line| line.status.node);
+    let mut reports = node_survey::query_members(&client, &args.cluster.cluster, node_survey::SHORT_TIMEOUT)?;
+    node_survey::require_response(&reports)?;
+    reports.sort_by_key(|report| report.status.node);
     let mut out = Printer::new();
     match args.output.output {
-        Output::Json => lines.iter().try_for_each(|line| out.object(&row(line)))?,
-        Output::Text => print(&mut out, &lines)?,
+        Output::Json => reports.iter().try_for_each(|report| out.object(&row(report)))?,
+        Output::Text => print(&mut out, &reports)?,
     }
     out.flush()?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

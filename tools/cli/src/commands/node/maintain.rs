@@ -1,4 +1,5 @@
-//! `tidelog node maintain`: announces that nodes will be away, so that the cluster does not heal them.
+//! `tidelog node maintain`: announces that nodes will be offline, so that the cluster does not re-replicate their
+//! partitions.
 
 use crate::commands::ClusterArgs;
 use crate::commands::member::target::NodeOrHost;
@@ -6,7 +7,7 @@ use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::OutputArgs;
 use std::time::Duration;
-use tidelog::config::unit::duration_text;
+use tidelog::config::unit::format_duration;
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog node maintain 2 --for 2h --cluster 127.0.0.1:7101
@@ -33,14 +34,14 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
     let nodes = args.target.nodes(&client)?;
     let map_version =
-        client.consistent_core().maintain(nodes.clone(), args.time).wait().map_err(Failure::failed)?;
-    let named = crate::health::nodes_text(&nodes.iter().copied().collect());
+        client.consistent_core().set_maintenance(nodes.clone(), args.time).wait().map_err(Failure::failed)?;
+    let nodes_text = crate::health::format_nodes(&nodes.iter().copied().collect());
     let text = match args.time {
-        Duration::ZERO => format!("the maintenance of {named} has ended"),
-        time => format!("{named} may be away for {}: no replica moves for that", duration_text(time)),
+        Duration::ZERO => format!("the maintenance of {nodes_text} has ended"),
+        time => format!("{nodes_text} may be away for {}: no replica moves for that", format_duration(time)),
     };
     let json =
         serde_json::json!({ "nodes": nodes, "for_ms": args.time.as_millis(), "map_version": map_version });
     args.output.print(&json, text)?;
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }

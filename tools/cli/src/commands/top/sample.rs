@@ -1,13 +1,14 @@
-//! The figures of `top`: the differences between two statuses of each node.
+//! The metrics that `tidelog top` shows, computed from the difference between two consecutive statuses of each node.
 
 use crate::health::Health;
-use crate::roll_call::{ClusterName, NodeLine};
+use crate::node_survey::{ClusterName, NodeReport};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog::internal::transport::owner;
 use tidelog::status::{Histogram, NodeStatus, PartitionStatus, ShardReport};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
+/// The maximum number of logs in a sample.
 const LOGS_MAX: usize = 20;
 
 #[derive(Serialize)]
@@ -16,7 +17,7 @@ pub(super) struct Sample {
     pub(super) cluster: ClusterName,
     pub(super) health: Health,
     pub(super) nodes: Vec<NodeRow>,
-    /// The busiest first.
+    /// The logs, with the busiest first.
     pub(super) logs: Vec<LogRow>,
 }
 
@@ -30,16 +31,17 @@ pub(super) struct NodeRow {
     pub(super) shards: BTreeMap<u32, Load>,
 }
 
-/// The work of one or more shards.
+/// The load on one or more shards.
 #[derive(Default, Serialize)]
 pub(super) struct Load {
+    /// The number of partitions that these shards lead.
     pub(super) leads: u64,
     pub(super) appends_per_s: f64,
     pub(super) written_bytes_per_s: f64,
     pub(super) append_p50_us: Option<u64>,
     pub(super) append_p99_us: Option<u64>,
     pub(super) write_p99_us: Option<u64>,
-    /// The share of the time that the busiest of them spent in turns.
+    /// The percentage of the time that the busiest of these shards spent in event-loop ticks.
     pub(super) busy_percent: f64,
     pub(super) lag_entries: u64,
     pub(super) wal_bytes: u64,
@@ -53,84 +55,95 @@ pub(super) struct LogRow {
     pub(super) bytes: u64,
 }
 
-/// The last statuses, and their time.
+/// Turns statuses into samples. It stores the previous statuses and their time, so that it can compute rates.
 #[derive(Default)]
 pub(super) struct Sampler {
-    before: Vec<NodeLine>,
-    at: Option<Monotonic>,
+    previous: Vec<NodeReport>,
+    previous_at: Option<Monotonic>,
 }
 
 impl Sampler {
-    pub(super) fn next(&mut self, now: Monotonic, mut lines: Vec<NodeLine>) -> Sample {
-        lines.sort_by_key(|line| line.status.node);
-        let seconds = self.at.replace(now).map_or(1.0, |then| now.since(then).as_secs_f64());
+    pub(super) fn next(&mut self, now: Monotonic, mut reports: Vec<NodeReport>) -> Sample {
+        reports.sort_by_key(|report| report.status.node);
+        let seconds =
+            self.previous_at.replace(now).map_or(1.0, |previous_at| now.since(previous_at).as_secs_f64());
         let sample = Sample {
-            cluster: ClusterName::of(&lines),
-            health: Health::of(&lines),
-            nodes: lines
+            cluster: ClusterName::of(&reports),
+            health: Health::from_reports(&reports),
+            nodes: reports
                 .iter()
-                .filter(|line| line.status.node.get() > 0)
-                .map(|line| self.node(line, &lines))
+                .filter(|report| report.status.node.get() > 0)
+                .map(|report| self.node_row(report, &reports))
                 .collect(),
-            logs: self.logs(&lines, seconds),
+            logs: self.log_rows(&reports, seconds),
         };
-        self.before = lines;
+        self.previous = reports;
         sample
     }
 
-    fn node(&self, NodeLine { status, reachable, .. }: &NodeLine, all: &[NodeLine]) -> NodeRow {
-        let before = self
-            .before
+    fn node_row(
+        &self,
+        NodeReport { status, reachable, .. }: &NodeReport,
+        all_reports: &[NodeReport],
+    ) -> NodeRow {
+        let previous = self
+            .previous
             .iter()
-            .find(|line| line.status.node == status.node)
-            .map_or(&[][..], |line| &line.status.reports);
-        let lag = lag_by_shard(status, all);
-        let of_shard = |report: &ShardReport| {
+            .find(|report| report.status.node == status.node)
+            .map_or(&[][..], |report| &report.status.reports);
+        let lag = lag_by_shard(status, all_reports);
+        let shard_load = |report: &ShardReport| {
             (
                 report.shard,
-                load(std::slice::from_ref(report), before, lag.get(&report.shard).copied().unwrap_or(0)),
+                compute_load(
+                    std::slice::from_ref(report),
+                    previous,
+                    lag.get(&report.shard).copied().unwrap_or(0),
+                ),
             )
         };
         NodeRow {
             node: status.node,
             reachable: *reachable,
             free_bytes: status.disk_free_bytes,
-            load: load(&status.reports, before, lag.values().sum()),
-            shards: status.reports.iter().map(of_shard).collect(),
+            load: compute_load(&status.reports, previous, lag.values().sum()),
+            shards: status.reports.iter().map(shard_load).collect(),
         }
     }
 
-    fn logs(&self, lines: &[NodeLine], seconds: f64) -> Vec<LogRow> {
-        let (before, mut logs) = (furthest(&self.before), BTreeMap::new());
-        for (id, now) in furthest(lines) {
-            let row =
-                logs.entry(&now.log).or_insert_with(|| LogRow { log: now.log.clone(), ..LogRow::default() });
+    fn log_rows(&self, reports: &[NodeReport], seconds: f64) -> Vec<LogRow> {
+        let (previous, mut logs) = (most_advanced_replicas(&self.previous), BTreeMap::new());
+        for (id, current) in most_advanced_replicas(reports) {
+            let row = logs
+                .entry(&current.log)
+                .or_insert_with(|| LogRow { log: current.log.clone(), ..LogRow::default() });
             row.partitions += 1;
-            row.bytes += now.bytes;
+            row.bytes += current.bytes;
             row.records_per_s +=
-                before.get(&id).map_or(0, |then| now.end.get().saturating_sub(then.end.get())) as f64
+                previous.get(&id).map_or(0, |earlier| current.end.get().saturating_sub(earlier.end.get()))
+                    as f64
                     / seconds;
         }
         let mut logs = Vec::from_iter(logs.into_values());
-        logs.sort_by(|one, other| {
-            other.records_per_s.total_cmp(&one.records_per_s).then(other.bytes.cmp(&one.bytes))
-        });
+        logs.sort_by(|a, b| b.records_per_s.total_cmp(&a.records_per_s).then(b.bytes.cmp(&a.bytes)));
         logs.truncate(LOGS_MAX);
         logs
     }
 }
 
-/// The replica of each partition of a log that knows of the most records.
-fn furthest(lines: &[NodeLine]) -> BTreeMap<PartitionId, &PartitionStatus> {
-    let mut replicas =
-        Vec::from_iter(lines.iter().flat_map(NodeLine::partitions).filter(|replica| !replica.log.is_empty()));
+/// Returns, for each partition that belongs to a log, the replica with the highest end offset.
+fn most_advanced_replicas(reports: &[NodeReport]) -> BTreeMap<PartitionId, &PartitionStatus> {
+    let mut replicas = Vec::from_iter(
+        reports.iter().flat_map(NodeReport::partitions).filter(|replica| !replica.log.is_empty()),
+    );
     replicas.sort_by_key(|replica| replica.end);
     replicas.into_iter().map(|replica| (replica.partition, replica)).collect()
 }
 
-fn lag_by_shard(node: &NodeStatus, all: &[NodeLine]) -> BTreeMap<u32, u64> {
+/// Returns how many entries the node's replicas lag behind their leaders, summed for each shard.
+fn lag_by_shard(node: &NodeStatus, all_reports: &[NodeReport]) -> BTreeMap<u32, u64> {
     let mut lag = BTreeMap::new();
-    for leader in all.iter().flat_map(NodeLine::partitions) {
+    for leader in all_reports.iter().flat_map(NodeReport::partitions) {
         if let Some(follower) = leader.followers.iter().find(|follower| follower.node == node.node) {
             *lag.entry(owner(leader.partition, node.shards.max(1)).get()).or_default() +=
                 follower.entries_behind;
@@ -139,25 +152,28 @@ fn lag_by_shard(node: &NodeStatus, all: &[NodeLine]) -> BTreeMap<u32, u64> {
     lag
 }
 
-fn load(reports: &[ShardReport], before: &[ShardReport], lag_entries: u64) -> Load {
+fn compute_load(reports: &[ShardReport], previous_reports: &[ShardReport], lag_entries: u64) -> Load {
     let (mut load, [mut appends, mut writes]) =
         (Load { lag_entries, ..Load::default() }, [Histogram::default(); 2]);
-    for now in reports {
-        load.leads += now.replicas.leaders;
-        load.wal_bytes += now.metrics.disk_bytes;
-        // After a restart there is nothing to compare with.
-        let Some(then) = before.iter().find(|then| then.shard == now.shard && then.uptime_ms < now.uptime_ms)
+    for current in reports {
+        load.leads += current.replicas.leaders;
+        load.wal_bytes += current.metrics.disk_bytes;
+        // After a restart the counters have been reset, so there is no earlier report to compare with.
+        let Some(previous) = previous_reports
+            .iter()
+            .find(|previous| previous.shard == current.shard && previous.uptime_ms < current.uptime_ms)
         else {
             continue;
         };
-        let seconds = (now.uptime_ms - then.uptime_ms) as f64 / 1e3;
-        let new = now.traffic.append_us.since(&then.traffic.append_us);
-        load.appends_per_s += new.count() as f64 / seconds;
+        let seconds = (current.uptime_ms - previous.uptime_ms) as f64 / 1e3;
+        let new_appends = current.traffic.append_us.since(&previous.traffic.append_us);
+        load.appends_per_s += new_appends.count() as f64 / seconds;
         load.written_bytes_per_s +=
-            now.metrics.log_bytes.saturating_sub(then.metrics.log_bytes) as f64 / seconds;
+            current.metrics.log_bytes.saturating_sub(previous.metrics.log_bytes) as f64 / seconds;
         load.busy_percent =
-            load.busy_percent.max(now.turn_us.since(&then.turn_us).sum() as f64 / 1e4 / seconds);
-        (appends, writes) = (appends.with(&new), writes.with(&now.write_us.since(&then.write_us)));
+            load.busy_percent.max(current.tick_us.since(&previous.tick_us).sum() as f64 / 1e4 / seconds);
+        (appends, writes) =
+            (appends.merged(&new_appends), writes.merged(&current.write_us.since(&previous.write_us)));
     }
     Load {
         append_p50_us: appends.quantile(0.5),

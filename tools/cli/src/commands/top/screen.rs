@@ -1,7 +1,7 @@
 //! The interactive screen of `top`, for a terminal of at least 80 × 24.
 
 use super::sample::Sample;
-use super::tables::{LOGS, NODES, View, logs};
+use super::tables::{LOG_COLUMNS, NODE_COLUMNS, View, log_rows};
 use crate::failure::{Exit, Failure};
 use crossbeam_channel::Receiver;
 use ratatui::Frame;
@@ -15,10 +15,10 @@ use ratatui::text::{Line, Text};
 use ratatui::widgets::{Row, Table};
 use std::time::Duration;
 
-/// The longest wait for a key before a new sample is drawn.
-const LOOK: Duration = Duration::from_millis(100);
-const FINDINGS_SHOWN: usize = 3;
-/// The rows that the logs keep beside many nodes or shards.
+/// How long to wait for a key press before checking for a new sample and redrawing.
+const INPUT_POLL_TIMEOUT: Duration = Duration::from_millis(100);
+const FINDING_LINES_MAX: usize = 3;
+/// The number of rows that are reserved for the table of logs, even if there are many nodes or shards.
 const LOG_ROWS_MIN: u16 = 5;
 
 /// Shows the samples until the user quits, and restores the terminal.
@@ -27,12 +27,12 @@ pub(super) fn show(
     samples: &Receiver<Result<Sample, Failure>>,
     view: View,
 ) -> Result<Exit, Failure> {
-    let ended = watch(first, samples, Screen { view, first_row: 0 });
+    let result = event_loop(first, samples, Screen { view, first_row: 0 });
     drop(ratatui::try_restore());
-    ended
+    result
 }
 
-fn watch(
+fn event_loop(
     mut sample: Sample,
     samples: &Receiver<Result<Sample, Failure>>,
     mut screen: Screen,
@@ -47,13 +47,15 @@ fn watch(
     loop {
         sample = samples.try_recv().unwrap_or(Ok(sample))?;
         terminal.draw(|frame| screen.draw(&sample, frame))?;
-        if event::poll(LOOK)?
+        if event::poll(INPUT_POLL_TIMEOUT)?
             && let Event::Key(key) = event::read()?
         {
             match key.code {
-                KeyCode::Char('q') | KeyCode::Esc => return Ok(Exit::Done),
-                KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Ok(Exit::Done),
-                KeyCode::Char('s') => screen.view.shards = !screen.view.shards,
+                KeyCode::Char('q') | KeyCode::Esc => return Ok(Exit::Success),
+                KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => {
+                    return Ok(Exit::Success);
+                }
+                KeyCode::Char('s') => screen.view.show_shards = !screen.view.show_shards,
                 KeyCode::Down => screen.first_row += 1,
                 KeyCode::Up => screen.first_row = screen.first_row.saturating_sub(1),
                 _ => {}
@@ -64,47 +66,49 @@ fn watch(
 
 struct Screen {
     view: View,
+    /// The scroll position: the index of the first visible row of the node table.
     first_row: usize,
 }
 
 impl Screen {
     fn draw(&mut self, sample: &Sample, frame: &mut Frame<'_>) {
         let summary = Line::from(sample.health.summary());
-        let mut head = vec![
+        let mut header = vec![
             Line::from(sample.cluster.to_string()).bold(),
             if sample.health.healthy { summary.green() } else { summary.red() },
         ];
-        head.extend(
+        header.extend(
             sample
                 .health
                 .findings
                 .iter()
-                .take(FINDINGS_SHOWN)
+                .take(FINDING_LINES_MAX)
                 .map(|finding| Line::from(finding.to_string()).yellow()),
         );
-        let (nodes, head_rows) = (self.view.nodes(sample), head.len() as u16);
-        // Three empty lines, two lines of titles and the keys.
-        let room = frame.area().height.saturating_sub(head_rows + 6 + LOG_ROWS_MIN).max(1);
-        let shown = nodes.len().min(room.into());
-        self.first_row = self.first_row.min(nodes.len() - shown);
-        let keys = format!(
+        let (nodes, header_rows) = (self.view.node_rows(sample), header.len() as u16);
+        // The 6 fixed lines are three spacers, two table headers and the key help.
+        let available_rows = frame.area().height.saturating_sub(header_rows + 6 + LOG_ROWS_MIN).max(1);
+        let visible_rows = nodes.len().min(available_rows.into());
+        self.first_row = self.first_row.min(nodes.len() - visible_rows);
+        let key_help = format!(
             "q ends   s shards   ↑↓ rows {} to {} of {}",
             self.first_row + 1,
-            self.first_row + shown,
+            self.first_row + visible_rows,
             nodes.len()
         );
-        let layout = Layout::vertical([Length(head_rows), Length(shown as u16 + 1), Fill(1), Length(1)]);
-        let [top, middle, bottom, foot] = layout.spacing(1).areas(frame.area());
-        frame.render_widget(Text::from(head), top);
-        frame.render_widget(table(&NODES, nodes.into_iter().skip(self.first_row)), middle);
-        frame.render_widget(table(&LOGS, logs(sample)), bottom);
-        frame.render_widget(keys.dim(), foot);
+        let layout =
+            Layout::vertical([Length(header_rows), Length(visible_rows as u16 + 1), Fill(1), Length(1)]);
+        let [top, middle, bottom, footer] = layout.spacing(1).areas(frame.area());
+        frame.render_widget(Text::from(header), top);
+        frame.render_widget(table(&NODE_COLUMNS, nodes.into_iter().skip(self.first_row)), middle);
+        frame.render_widget(table(&LOG_COLUMNS, log_rows(sample)), bottom);
+        frame.render_widget(key_help.dim(), footer);
     }
 }
 
 fn table(columns: &[(&str, u16)], rows: impl Iterator<Item = Vec<String>>) -> Table<'static> {
-    let cell = |(at, text): (usize, String)| {
-        if at == 0 { Line::from(text) } else { Line::from(text).right_aligned() }
+    let cell = |(column, text): (usize, String)| {
+        if column == 0 { Line::from(text) } else { Line::from(text).right_aligned() }
     };
     let row = |cells: Vec<String>| Row::new(cells.into_iter().enumerate().map(cell));
     let titles = row(columns.iter().map(|(title, _)| title.to_string()).collect());
@@ -123,7 +127,7 @@ mod tests {
         let screen = |width, height| {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
             terminal
-                .draw(|frame| Screen { view: View { shards: true }, first_row: 99 }.draw(&sample, frame))
+                .draw(|frame| Screen { view: View { show_shards: true }, first_row: 99 }.draw(&sample, frame))
                 .unwrap();
             Vec::from_iter(terminal.backend().to_string().split_whitespace()).join(" ")
         };

@@ -1,10 +1,10 @@
-//! The rows of `top`, and their output as plain lines.
+//! The table rows of `tidelog top`, and their non-interactive output as text lines.
 
 use super::sample::{Load, Sample};
-use crate::output::{Printer, about};
+use crate::output::{Printer, human_size};
 
-/// The titles of the columns, and their widths.
-pub(super) const NODES: [(&str, u16); 11] = [
+/// The titles and widths of the columns of the node table.
+pub(super) const NODE_COLUMNS: [(&str, u16); 11] = [
     ("node", 5),
     ("leads", 5),
     ("appends/s", 9),
@@ -17,69 +17,75 @@ pub(super) const NODES: [(&str, u16); 11] = [
     ("WAL", 8),
     ("free", 8),
 ];
-pub(super) const LOGS: [(&str, u16); 4] = [("log", 44), ("partitions", 11), ("records/s", 11), ("size", 11)];
+/// The titles and widths of the columns of the log table.
+pub(super) const LOG_COLUMNS: [(&str, u16); 4] =
+    [("log", 44), ("partitions", 11), ("records/s", 11), ("size", 11)];
 
-/// The choices of the person who watches.
+/// The display options that the user has chosen.
 #[derive(Clone, Copy)]
 pub(super) struct View {
-    pub(super) shards: bool,
+    pub(super) show_shards: bool,
 }
 
 impl View {
     pub(super) fn print(self, sample: &Sample, out: &mut Printer) -> std::io::Result<()> {
         out.line(format!("{} is {}", sample.cluster, sample.health.summary()))?;
-        out.table(&NODES.map(|(title, _)| title), self.nodes(sample))?;
-        out.table(&LOGS.map(|(title, _)| title), logs(sample))
+        out.table(&NODE_COLUMNS.map(|(title, _)| title), self.node_rows(sample))?;
+        out.table(&LOG_COLUMNS.map(|(title, _)| title), log_rows(sample))
     }
 
-    pub(super) fn nodes(self, sample: &Sample) -> Vec<Vec<String>> {
+    pub(super) fn node_rows(self, sample: &Sample) -> Vec<Vec<String>> {
         let mut rows = Vec::new();
         for node in &sample.nodes {
-            let mut row = cells(node.node.to_string(), &node.load);
-            row.push(node.free_bytes.map_or("-".into(), about));
+            let mut row = load_cells(node.node.to_string(), &node.load);
+            row.push(node.free_bytes.map_or("-".into(), human_size));
             rows.push(if node.reachable { row } else { vec![node.node.to_string(), "down".into()] });
             rows.extend(
                 node.shards
                     .iter()
-                    .filter(|_| self.shards)
-                    .map(|(shard, load)| cells(format!(" /{shard}"), load)),
+                    .filter(|_| self.show_shards)
+                    .map(|(shard, load)| load_cells(format!(" /{shard}"), load)),
             );
         }
         rows
     }
 }
 
-fn cells(name: String, load: &Load) -> Vec<String> {
+fn load_cells(name: String, load: &Load) -> Vec<String> {
     vec![
         name,
-        short(load.leads as f64),
-        short(load.appends_per_s),
-        time(load.append_p50_us),
-        time(load.append_p99_us),
-        short(load.written_bytes_per_s) + "B",
-        time(load.write_p99_us),
+        format_compact(load.leads as f64),
+        format_compact(load.appends_per_s),
+        format_micros(load.append_p50_us),
+        format_micros(load.append_p99_us),
+        format_compact(load.written_bytes_per_s) + "B",
+        format_micros(load.write_p99_us),
         format!("{:.0}%", load.busy_percent),
-        short(load.lag_entries as f64),
-        about(load.wal_bytes),
+        format_compact(load.lag_entries as f64),
+        human_size(load.wal_bytes),
     ]
 }
 
-pub(super) fn logs(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
-    sample
-        .logs
-        .iter()
-        .map(|it| vec![it.log.clone(), it.partitions.to_string(), short(it.records_per_s), about(it.bytes)])
+pub(super) fn log_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
+    sample.logs.iter().map(|it| {
+        vec![
+            it.log.clone(),
+            it.partitions.to_string(),
+            format_compact(it.records_per_s),
+            human_size(it.bytes),
+        ]
+    })
 }
 
-/// A number in at most five characters: `950`, `12.3k`, `456M`.
-fn short(number: f64) -> String {
+/// Formats a number in at most five characters: `950`, `12.3k`, `456M`.
+fn format_compact(number: f64) -> String {
     match [(1e9, 'G'), (1e6, 'M'), (1e3, 'k')].into_iter().find(|(size, _)| number >= *size) {
         Some((size, prefix)) => format!("{:.*}{prefix}", usize::from(number / size < 99.9), number / size),
         None => format!("{number:.0}"),
     }
 }
 
-fn time(us: Option<u64>) -> String {
+fn format_micros(us: Option<u64>) -> String {
     match us {
         None => "-".into(),
         Some(u64::MAX) => ">8s".into(),
@@ -95,12 +101,14 @@ pub(super) mod tests {
     use crate::health::tests::cluster;
     use std::time::Duration;
 
-    /// A sample of two seconds in which node 1 has served appends.
+    /// Returns a sample that covers two seconds in which node 1 served appends.
     pub(in super::super) fn busy_sample() -> Sample {
-        let (mut sampler, start, mut lines) =
+        let (mut sampler, start, mut reports) =
             (Sampler::default(), crate::clock::now(), [cluster(), cluster()]);
-        lines.iter_mut().for_each(|lines| lines[0].status.reports[0].traffic.append_us.add(900_000, 50_000));
-        let [first, mut second] = lines;
+        reports
+            .iter_mut()
+            .for_each(|reports| reports[0].status.reports[0].traffic.append_us.add(900_000, 50_000));
+        let [first, mut second] = reports;
         let node = &mut second[0].status;
         (node.reports[0].uptime_ms, node.partitions[0].end.0, node.disk_free_bytes) =
             (2000, 600, Some(1023 << 29));
@@ -110,12 +118,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn rates_and_latencies_are_those_between_two_samples() {
+    fn rates_and_latencies_cover_interval_between_samples() {
         let sample = busy_sample();
         assert_eq!(
-            View { shards: true }.nodes(&sample)[0].join(" "),
+            View { show_shards: true }.node_rows(&sample)[0].join(" "),
             "1 0 12.3k 768µs 768µs 0B - 0% 0 0B 511.5GiB"
         );
-        assert!(logs(&sample).any(|row| row.join(" ") == "orders 1 300 0B"));
+        assert!(log_rows(&sample).any(|row| row.join(" ") == "orders 1 300 0B"));
     }
 }

@@ -1,24 +1,23 @@
-//! Copies of the files that a repair is about to change. They are durable before the repair begins.
+//! Backs up the files that a repair is about to change. The copies are durable before the repair starts.
 //!
-//! A backup is a directory of its own (`repair-0001` and so on) with one directory for each shard. The files
-//! keep their names, so copying them back undoes the repair. The program never writes to a backup again and
-//! never removes one.
+//! Each backup is a separate directory (`repair-0001` and so on) with one subdirectory for each shard. The files keep
+//! their names, so copying them back undoes the repair. Tidelog never modifies or removes a finished backup.
 
 use std::path::{Path, PathBuf};
 use tidelog_io::{BufferPool, FileId, Foreground, Io, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Bytes copied at a time.
-const PIECE_BYTES: usize = 1 << 20;
+/// The number of bytes copied at a time.
+const COPY_CHUNK_BYTES: usize = 1 << 20;
 
-/// A backup that is being made.
+/// A backup directory that is being filled.
 pub(super) struct Backup {
     pub(super) dir: PathBuf,
 }
 
 impl Backup {
     /// Creates a new backup directory in `parent`.
-    pub(super) fn begin(io: &mut dyn Io, parent: &Path) -> Result<Backup, IoError> {
+    pub(super) fn create(io: &mut dyn Io, parent: &Path) -> Result<Backup, IoError> {
         let mut fg = Foreground::new(io);
         fg.run(Op::CreateDir { path: parent.to_owned() })?;
         let names = list(&mut fg, parent)?;
@@ -31,71 +30,71 @@ impl Backup {
     }
 
     /// Copies a file of a shard, and makes the copy and its directory entry durable.
-    pub(super) fn keep(&self, io: &mut dyn Io, shard_dir: &Path, file: &Path) -> Result<(), IoError> {
+    pub(super) fn copy_file(&self, io: &mut dyn Io, shard_dir: &Path, file: &Path) -> Result<(), IoError> {
         let (Some(shard), Some(name)) = (shard_dir.file_name(), file.file_name()) else {
-            return Err(wrong("back up", file, "it has no name"));
+            return Err(io_error("back up", file, "it has no name"));
         };
         let pool = io.buffers();
         let mut fg = Foreground::new(io);
         let dir = self.dir.join(shard);
         fg.run(Op::CreateDir { path: dir.clone() })?;
         fg.run(Op::SyncDir { path: self.dir.clone() })?;
-        let (from, bytes) = open(&mut fg, file, OpenMode::Read)?;
-        let copy = dir.join(name);
-        let (to, _) = open(&mut fg, &copy, OpenMode::Create)?;
-        let copied = copy_bytes(&mut fg, &pool, (from, file), to, bytes);
-        fg.run(Op::CloseFile { file: from })?;
-        fg.run(Op::CloseFile { file: to })?;
-        copied?;
+        let (source, bytes) = open(&mut fg, file, OpenMode::Read)?;
+        let copy_path = dir.join(name);
+        let (target, _) = open(&mut fg, &copy_path, OpenMode::Create)?;
+        let copy_result = copy_bytes(&mut fg, &pool, (source, file), target, bytes);
+        fg.run(Op::CloseFile { file: source })?;
+        fg.run(Op::CloseFile { file: target })?;
+        copy_result?;
         fg.run(Op::SyncDir { path: dir }).map(|_| ())
     }
 }
 
-/// Copies the whole file, and pads its last piece with zeros to a full page.
+/// Copies the entire file, and pads its last chunk with zeros to a full page.
 fn copy_bytes(
     fg: &mut Foreground<'_>,
     pool: &BufferPool,
-    (from, file): (FileId, &Path),
-    to: FileId,
+    (source, file): (FileId, &Path),
+    target: FileId,
     bytes: u64,
 ) -> Result<(), IoError> {
     let mut offset = 0;
     while offset < bytes {
-        let Output::Read { mut buffer, bytes: got } =
-            fg.run(Op::Read { file: from, offset, buffer: pool.take_zeroed(PIECE_BYTES) })?
+        let Output::Read { mut buffer, bytes: bytes_read } =
+            fg.run(Op::Read { file: source, offset, buffer: pool.take_zeroed(COPY_CHUNK_BYTES) })?
         else {
-            return Err(wrong("read", file, "the back-end answered with something else"));
+            return Err(io_error("read", file, "the back-end answered with something else"));
         };
-        if got == 0 {
-            return Err(wrong("read", file, "it became shorter while it was copied"));
+        if bytes_read == 0 {
+            return Err(io_error("read", file, "it became shorter while it was copied"));
         }
-        let whole = got.next_multiple_of(PAGE_BYTES);
-        if let Some(rest) = buffer.get_mut(got..whole) {
-            rest.fill(0);
+        let padded_len = bytes_read.next_multiple_of(PAGE_BYTES);
+        if let Some(padding) = buffer.get_mut(bytes_read..padded_len) {
+            padding.fill(0);
         }
-        let data = vec![buffer.freeze().slice(..whole)];
-        fg.run(Op::Write { file: to, offset, data })?;
-        offset += got as u64;
+        let data = vec![buffer.freeze().slice(..padded_len)];
+        fg.run(Op::Write { file: target, offset, data })?;
+        offset += bytes_read as u64;
     }
-    fg.run(Op::Sync { file: to }).map(|_| ())
+    fg.run(Op::Sync { file: target }).map(|_| ())
 }
 
-/// Names in a directory.
+/// Returns the names of the entries in a directory.
 pub(super) fn list(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, IoError> {
     match fg.run(Op::List { path: dir.to_owned() })? {
         Output::Names(names) => Ok(names),
-        _ => Err(wrong("list", dir, "the back-end answered with something else")),
+        _ => Err(io_error("list", dir, "the back-end answered with something else")),
     }
 }
 
 fn open(fg: &mut Foreground<'_>, path: &Path, mode: OpenMode) -> Result<(FileId, u64), IoError> {
     match fg.run(Op::Open { path: path.to_owned(), mode })? {
         Output::Opened { file, bytes } => Ok((file, bytes)),
-        _ => Err(wrong("open", path, "the back-end answered with something else")),
+        _ => Err(io_error("open", path, "the back-end answered with something else")),
     }
 }
 
-fn wrong(operation: &'static str, path: &Path, message: &str) -> IoError {
+fn io_error(operation: &'static str, path: &Path, message: &str) -> IoError {
     IoError {
         kind: IoErrorKind::Other,
         operation,

@@ -1,23 +1,24 @@
 //! `tidelog wal dump`: prints every batch and record of a WAL, or a selection of them.
 //!
-//! The output has everything that was written, in WAL order, including entries that were later truncated and records
-//! that were moved. The command does not verify the WAL. It fails at a position beyond which it cannot read.
+//! The output contains everything that was written, in WAL order, including entries that were later truncated and
+//! records that were copied by a repair or a scrub. The command does not verify the WAL, but it fails when it reaches a
+//! position past which it cannot read.
 
 use super::selection::Selection;
-use super::verify::BadBatch;
-use super::{DumpArgs, kind_name, logs, open_io};
+use super::verify::InvalidBatch;
+use super::{DumpArgs, find_wal_dirs, kind_name, open_io};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::path::Path;
-use tidelog::config::unit::size_text;
+use tidelog::config::unit::format_size;
 use tidelog_types::{CursorName, LogSettings, PartitionId, RecordHeader, RecordKind};
 use tidelog_wal::format::{FLAG_DONE, FLAG_MARKER, FLAG_OPEN};
 use tidelog_wal::inspect::{InspectOptions, Item, walk};
 
-/// Bytes of a payload that are shown to people.
+/// The number of payload bytes that the text output shows.
 const PREVIEW_BYTES: usize = 48;
 
 /// How payloads are shown.
@@ -40,25 +41,26 @@ pub(super) fn run(args: &DumpArgs) -> Result<Exit, Failure> {
         payload: args.payload,
         pending: Vec::new(),
     };
-    for dir in logs(io.as_mut(), &args.dirs)? {
-        let mut written = Ok(());
+    for dir in find_wal_dirs(io.as_mut(), &args.dirs)? {
+        let mut write_result = Ok(());
         let report = walk(io.as_mut(), &dir, InspectOptions::default(), &mut |item| {
-            if written.is_ok() {
-                written = dump.show(&item);
+            if write_result.is_ok() {
+                write_result = dump.on_item(&item);
             }
-            if written.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
-                // The reader is gone (`| head`). A walk cannot be stopped, and nothing here needs closing.
+            if write_result.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
+                // The reader has closed the pipe, as `| head` does. A walk cannot be aborted, and nothing here needs to
+                // be closed, so exit.
                 std::process::exit(0);
             }
         });
-        written?;
+        write_result?;
         dump.printer.flush()?;
         let report = report.map_err(Failure::failed)?;
-        if let Some(why) = report.stopped {
-            return Err(Failure::failed(why).advise("`tidelog wal verify` says what is damaged"));
+        if let Some(reason) = report.open_error {
+            return Err(Failure::failed(reason).advise("`tidelog wal verify` says what is damaged"));
         }
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 struct Dump {
@@ -67,12 +69,13 @@ struct Dump {
     selection: Selection,
     /// The encoding of payloads. `None` means a preview in text, and base64 in JSON.
     payload: Option<Encoding>,
-    /// The lines of the current segment and batch, held until their first selected record.
-    pending: Vec<(Level, DumpLine)>,
+    /// The lines of the current segment and batch, which are deferred until their first selected record.
+    pending: Vec<(NestingLevel, DumpLine)>,
 }
 
+/// The nesting level of a deferred line: segments contain batches.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd)]
-enum Level {
+enum NestingLevel {
     Segment,
     Batch,
 }
@@ -91,7 +94,8 @@ enum DumpLine {
         bytes: u64,
         epoch: u64,
     },
-    SortedFile {
+    #[serde(rename = "sorted_file")]
+    SortedSegment {
         file: String,
         base_lsn: u64,
         stored_bytes: u64,
@@ -123,16 +127,16 @@ enum DumpLine {
         generation: u64,
         prev_generation: u64,
         timestamp_ms: u64,
-        /// The offset of an entry's first record. `offset` is its place in the file.
+        /// The log offset of an entry's first record. By contrast, the `offset` field is a byte position in the file.
         #[serde(skip_serializing_if = "Option::is_none")]
         first_offset: Option<u64>,
         /// The number of records in a data entry.
         count: u32,
-        /// The format of a data entry's batch. In format 0 the payload is the record.
+        /// The format of a data entry's batch. In format 0, the payload is a single record.
         batch_format: u8,
         /// The content of an entry that changes the state of its partition.
         #[serde(flatten)]
-        change: Option<Change>,
+        change: Option<StateChange>,
         /// The fields of a control record.
         #[serde(flatten)]
         control: Option<Control>,
@@ -145,26 +149,53 @@ enum DumpLine {
         #[serde(skip)]
         preview: String,
     },
-    Bad(BadBatch),
+    Bad(InvalidBatch),
 }
 
-/// The content of a control record, with descriptive field names.
+/// The content of a control record, with descriptive field names. Control records are local to the WAL, and reuse the
+/// index and generation fields of the header.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Control {
-    HardState { promised_generation: u64, vote_for: Option<u64> },
-    Truncate { keeps_index: u64, keeps_generation: u64 },
-    HighWater { high_water: u64 },
-    LowWater { first_kept: u64 },
-    SnapshotMark { covers_index: u64, covers_generation: u64 },
-    Moved { moved_records: u64 },
-    Replica { added_by_index: u64, added_by_generation: u64 },
-    Base { begins_behind_index: u64, begins_behind_generation: u64 },
-    CatalogMark { catalog_version: u64 },
+    HardState {
+        promised_generation: u64,
+        vote_for: Option<u64>,
+    },
+    Truncate {
+        keeps_index: u64,
+        keeps_generation: u64,
+    },
+    HighWater {
+        high_water: u64,
+    },
+    LowWater {
+        first_kept: u64,
+    },
+    SnapshotMark {
+        covers_index: u64,
+        covers_generation: u64,
+    },
+    Moved {
+        moved_records: u64,
+    },
+    Replica {
+        added_by_index: u64,
+        added_by_generation: u64,
+    },
+    #[serde(rename = "Base")]
+    SnapshotPoint {
+        #[serde(rename = "begins_behind_index")]
+        begins_after_index: u64,
+        #[serde(rename = "begins_behind_generation")]
+        begins_after_generation: u64,
+    },
+    CatalogMark {
+        catalog_version: u64,
+    },
 }
 
 impl Control {
-    fn of(header: &RecordHeader) -> Option<Control> {
+    fn from_header(header: &RecordHeader) -> Option<Control> {
         let (index, generation) = (header.index.get(), header.generation.get());
         Some(match header.kind {
             RecordKind::HardState => Control::HardState {
@@ -181,8 +212,8 @@ impl Control {
             RecordKind::Joined | RecordKind::Removed | RecordKind::Left => {
                 Control::Replica { added_by_index: index, added_by_generation: generation }
             }
-            RecordKind::Base | RecordKind::KnownBase => {
-                Control::Base { begins_behind_index: index, begins_behind_generation: generation }
+            RecordKind::SnapshotPoint | RecordKind::KnownSnapshotPoint => {
+                Control::SnapshotPoint { begins_after_index: index, begins_after_generation: generation }
             }
             RecordKind::CatalogMark => Control::CatalogMark { catalog_version: index },
             _ => return None,
@@ -193,55 +224,75 @@ impl Control {
 /// The content of an entry that changes the state of its partition, with descriptive field names.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Change {
-    Import { import: String },
-    SessionEnd { ended_session: u64 },
-    TakeOver { writer_token: u64 },
-    LogStart { start_index: u64, start_offset: u64 },
-    Settings { settings_version: u64, settings: LogSettings },
-    Cursor { cursor: CursorName, cursor_offset: Option<u64>, expiry_ms: u64, cursor_token: u64 },
+enum StateChange {
+    Import {
+        import: String,
+    },
+    SessionEnd {
+        ended_session: u64,
+    },
+    #[serde(rename = "TakeOver")]
+    AcquireWriter {
+        writer_token: u64,
+    },
+    LogStart {
+        start_index: u64,
+        start_offset: u64,
+    },
+    Settings {
+        settings_version: u64,
+        settings: LogSettings,
+    },
+    Cursor {
+        cursor: CursorName,
+        cursor_offset: Option<u64>,
+        expiry_ms: u64,
+        cursor_token: u64,
+    },
 }
 
-impl Change {
-    fn of(header: &RecordHeader) -> Option<Change> {
+impl StateChange {
+    fn from_header(header: &RecordHeader) -> Option<StateChange> {
         use tidelog_types::Control as Content;
         Some(match header.control() {
             Content::SessionClose(id) | Content::Session { evicts: Some(id), .. } => {
-                Change::SessionEnd { ended_session: id.get() }
+                StateChange::SessionEnd { ended_session: id.get() }
             }
-            Content::TakeOver { token, .. } => Change::TakeOver { writer_token: token },
+            Content::AcquireWriter { token, .. } => StateChange::AcquireWriter { writer_token: token },
             Content::LogStart { index, offset } => {
-                Change::LogStart { start_index: index.get(), start_offset: offset.get() }
+                StateChange::LogStart { start_index: index.get(), start_offset: offset.get() }
             }
             Content::Settings { version, settings } => {
-                Change::Settings { settings_version: version, settings }
+                StateChange::Settings { settings_version: version, settings }
             }
-            Content::Cursor { name, offset, expiry_ms, token } => Change::Cursor {
+            Content::Cursor { name, offset, expiry_ms, token } => StateChange::Cursor {
                 cursor: name.unpack(),
                 cursor_offset: offset.map(|offset| offset.get()),
                 expiry_ms,
                 cursor_token: token,
             },
-            Content::Import(import) => Change::Import { import: format!("{import:?}") },
+            Content::Import(import) => StateChange::Import { import: format!("{import:?}") },
             Content::None | Content::Session { .. } | Content::Seal | Content::Delete => return None,
         })
     }
 }
 
-impl std::fmt::Display for Change {
+impl std::fmt::Display for StateChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Change::Import { import } => f.write_str(import),
-            Change::SessionEnd { ended_session } => write!(f, "ends the session {ended_session}"),
-            Change::TakeOver { writer_token } => write!(f, "writer's token {writer_token}"),
-            Change::LogStart { start_index, start_offset } => {
+            StateChange::Import { import } => f.write_str(import),
+            StateChange::SessionEnd { ended_session } => write!(f, "ends the session {ended_session}"),
+            StateChange::AcquireWriter { writer_token } => write!(f, "writer's token {writer_token}"),
+            StateChange::LogStart { start_index, start_offset } => {
                 write!(f, "readers begin at offset {start_offset}, in entry {start_index} or a later one")
             }
-            Change::Settings { settings_version, settings } => {
-                write!(f, "version {settings_version}: {}", crate::commands::log::settings_words(settings))
+            StateChange::Settings { settings_version, settings } => {
+                write!(f, "version {settings_version}: {}", crate::commands::log::describe_settings(settings))
             }
-            Change::Cursor { cursor, cursor_offset: None, .. } => write!(f, "deletes the cursor {cursor}"),
-            Change::Cursor { cursor, cursor_offset: Some(offset), expiry_ms, cursor_token } => {
+            StateChange::Cursor { cursor, cursor_offset: None, .. } => {
+                write!(f, "deletes the cursor {cursor}")
+            }
+            StateChange::Cursor { cursor, cursor_offset: Some(offset), expiry_ms, cursor_token } => {
                 write!(f, "sets the cursor {cursor} to offset {offset}")?;
                 if *cursor_token > 0 {
                     write!(f, " under token {cursor_token}")?;
@@ -259,17 +310,17 @@ impl std::fmt::Display for Control {
             Control::Replica { added_by_index, added_by_generation } => {
                 write!(f, "replica added by entry {added_by_index} of generation {added_by_generation}")
             }
-            Control::Base { begins_behind_index, begins_behind_generation } => {
+            Control::SnapshotPoint { begins_after_index, begins_after_generation } => {
                 write!(
                     f,
-                    "the log begins behind index {begins_behind_index} of generation {begins_behind_generation}"
+                    "the log begins behind index {begins_after_index} of generation {begins_after_generation}"
                 )
             }
             Control::HardState { promised_generation, vote_for: None } => {
                 write!(f, "generation {promised_generation}, no vote")
             }
             Control::HardState { promised_generation, vote_for: Some(node) } => {
-                write!(f, "generation {promised_generation}, {}", super::vote(*node))
+                write!(f, "generation {promised_generation}, {}", super::describe_vote(*node))
             }
             Control::Truncate { keeps_index, keeps_generation } => {
                 write!(f, "keeps up to index {keeps_index} of generation {keeps_generation}")
@@ -290,38 +341,46 @@ impl std::fmt::Display for Control {
 }
 
 impl Dump {
-    fn show(&mut self, item: &Item<'_>) -> std::io::Result<()> {
+    fn on_item(&mut self, item: &Item<'_>) -> std::io::Result<()> {
         match item {
             Item::Segment { file, header } => {
                 self.pending.clear();
                 let line = DumpLine::Segment {
-                    file: name(file),
+                    file: path_string(file),
                     shard: header.shard.get(),
                     node: header.node.get(),
-                    store: format!("{:016x}", header.store.get()),
+                    store: format!("{:016x}", header.incarnation.get()),
                     segment_seq: header.segment_seq,
                     base_lsn: header.base.get(),
                     bytes: header.bytes,
                     epoch: header.epoch,
                 };
-                self.later(Level::Segment, line)
+                self.print_or_defer(NestingLevel::Segment, line)
             }
-            &Item::SortedFile { file, base, stored_bytes, live_bytes } => {
+            &Item::SortedSegment { file, base, stored_bytes, live_bytes } => {
                 self.pending.clear();
-                self.later(
-                    Level::Segment,
-                    DumpLine::SortedFile { file: name(file), base_lsn: base.get(), stored_bytes, live_bytes },
+                self.print_or_defer(
+                    NestingLevel::Segment,
+                    DumpLine::SortedSegment {
+                        file: path_string(file),
+                        base_lsn: base.get(),
+                        stored_bytes,
+                        live_bytes,
+                    },
                 )
             }
             Item::Summary { file, segment } => {
                 self.pending.clear();
-                self.later(Level::Segment, DumpLine::Summary { file: name(file), base_lsn: segment.get() })
+                self.print_or_defer(
+                    NestingLevel::Segment,
+                    DumpLine::Summary { file: path_string(file), base_lsn: segment.get() },
+                )
             }
             Item::Batch { file, offset, header, footer } => {
-                self.pending.retain(|(level, _)| *level < Level::Batch);
+                self.pending.retain(|(level, _)| *level < NestingLevel::Batch);
                 let flags = [(FLAG_OPEN, "open"), (FLAG_DONE, "done"), (FLAG_MARKER, "marker")];
                 let line = DumpLine::Batch {
-                    file: name(file),
+                    file: path_string(file),
                     offset: *offset,
                     lsn: header.lsn.get(),
                     batch_seq: header.batch_seq,
@@ -336,23 +395,23 @@ impl Dump {
                     wall_ms: header.wall.get(),
                     footer: footer.is_some(),
                 };
-                self.later(Level::Batch, line)
+                self.print_or_defer(NestingLevel::Batch, line)
             }
-            Item::Record { header, .. } if !self.selection.has(header) => Ok(()),
+            Item::Record { header, .. } if !self.selection.matches(header) => Ok(()),
             Item::Record { file, offset, lsn, header, payload } => {
                 for (_, line) in std::mem::take(&mut self.pending) {
                     self.print(&line)?;
                 }
-                let line = self.record(file, *offset, lsn.get(), header, payload);
+                let line = self.record_line(file, *offset, lsn.get(), header, payload);
                 self.print(&line)
             }
-            Item::Bad(finding) => self.print(&DumpLine::Bad(BadBatch::from(*finding))),
+            Item::Invalid(finding) => self.print(&DumpLine::Bad(InvalidBatch::from(*finding))),
         }
     }
 
-    /// Prints a line now, or holds it until the first selected record if there is a filter.
-    fn later(&mut self, level: Level, line: DumpLine) -> std::io::Result<()> {
-        if self.selection.is_all() {
+    /// Prints a line immediately if there is no filter. Otherwise defers it until the first selected record.
+    fn print_or_defer(&mut self, level: NestingLevel, line: DumpLine) -> std::io::Result<()> {
+        if self.selection.is_unfiltered() {
             return self.print(&line);
         }
         self.pending.push((level, line));
@@ -366,16 +425,23 @@ impl Dump {
         }
     }
 
-    fn record(&self, file: &Path, offset: u64, lsn: u64, header: &RecordHeader, payload: &[u8]) -> DumpLine {
+    fn record_line(
+        &self,
+        file: &Path,
+        offset: u64,
+        lsn: u64,
+        header: &RecordHeader,
+        payload: &[u8],
+    ) -> DumpLine {
         let session = header.session();
-        let whole = match (self.payload, self.output) {
+        let encoded = match (self.payload, self.output) {
             (Some(Encoding::Base64), _) | (None, Output::Json) => Some(STANDARD.encode(payload)),
             (Some(Encoding::Hex), _) => Some(hex(payload)),
             (Some(Encoding::None), _) | (None, Output::Text) => None,
         };
-        let preview = match (self.output, self.payload, &whole) {
+        let preview = match (self.output, self.payload, &encoded) {
             (Output::Json, ..) | (Output::Text, Some(Encoding::None), _) => String::new(),
-            (Output::Text, _, Some(whole)) => whole.clone(),
+            (Output::Text, _, Some(encoded)) => encoded.clone(),
             (Output::Text, _, None) if header.batch.format == tidelog_types::BatchHead::KAFKA => {
                 "a Kafka batch".into()
             }
@@ -385,7 +451,7 @@ impl Dump {
             (Output::Text, _, None) => preview(payload),
         };
         DumpLine::Record {
-            file: name(file),
+            file: path_string(file),
             offset,
             lsn,
             kind: kind_name(header.kind),
@@ -397,19 +463,19 @@ impl Dump {
             first_offset: header.kind.is_entry().then_some(header.offset.get()),
             count: header.batch.count,
             batch_format: header.batch.format,
-            change: Change::of(header),
-            control: Control::of(header),
+            change: StateChange::from_header(header),
+            control: Control::from_header(header),
             session: session.map(|s| s.session.get()),
             sequence: session.map(|s| s.sequence.get()),
             payload_crc: header.payload_crc,
             payload_bytes: header.payload_len,
-            payload: whole.filter(|_| header.kind == RecordKind::Data),
+            payload: encoded.filter(|_| header.kind == RecordKind::Data),
             preview,
         }
     }
 }
 
-/// The beginning of a payload, readable on any terminal.
+/// Returns the start of a payload, escaped so that it is safe to print on any terminal.
 fn preview(payload: &[u8]) -> String {
     let shown = payload.get(..PREVIEW_BYTES).unwrap_or(payload);
     let more = if shown.len() < payload.len() { "..." } else { "" };
@@ -421,7 +487,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-fn name(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.display().to_string()
 }
 
@@ -431,14 +497,14 @@ impl std::fmt::Display for DumpLine {
             DumpLine::Segment { file, shard, node, store, segment_seq, base_lsn, bytes, epoch } => write!(
                 f,
                 "segment {segment_seq} {file}: node {node}, shard {shard}, store {store}, epoch {epoch}, lsn {base_lsn}, {}",
-                size_text(*bytes)
+                format_size(*bytes)
             ),
-            DumpLine::SortedFile { file, stored_bytes, live_bytes, .. } => {
+            DumpLine::SortedSegment { file, stored_bytes, live_bytes, .. } => {
                 write!(
                     f,
                     "sorted file {file}: {} of entries, {} live",
-                    size_text(*stored_bytes),
-                    size_text(*live_bytes)
+                    format_size(*stored_bytes),
+                    format_size(*live_bytes)
                 )
             }
             DumpLine::Summary { file, base_lsn } => {
@@ -447,7 +513,7 @@ impl std::fmt::Display for DumpLine {
             DumpLine::Batch { offset, lsn, batch_seq, flags, bytes, records, footer, .. } => {
                 let flags: String = flags.iter().map(|flag| format!(", {flag}")).collect();
                 let footer = if *footer { "" } else { ", footer not valid" };
-                let size = size_text(u64::from(*bytes));
+                let size = format_size(u64::from(*bytes));
                 write!(
                     f,
                     "  batch {batch_seq} at {offset}: lsn {lsn}, {size}, records {records}{flags}{footer}"
@@ -494,7 +560,7 @@ impl std::fmt::Display for DumpLine {
                     (bytes, preview) => write!(f, ", {bytes} bytes {preview}"),
                 }
             }
-            DumpLine::Bad(found) => write!(f, "  {found}"),
+            DumpLine::Bad(bad_batch) => write!(f, "  {bad_batch}"),
         }
     }
 }

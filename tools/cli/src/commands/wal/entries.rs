@@ -1,34 +1,34 @@
-//! The entries of each partition in a node's WAL, after replaying all records. Truncations are applied, and moved
-//! records count once.
+//! Reconstructs the entries of each partition by replaying all records of a node's WAL. Truncations are applied, and an
+//! entry that was copied within the WAL counts once.
 //!
-//! An entry is represented by its generation, its offsets, and the checksums of its header and payload.
-//! This is enough to compare two logs, because index and generation determine the bytes. Payloads are not
-//! kept. Entries in damaged batches appear as gaps.
+//! An entry is represented by a fingerprint: its generation, its offsets, and the checksums of its header and payload.
+//! That is enough to compare two logs, because the index and generation determine the bytes, so payloads are not
+//! retained. Entries in corrupt batches appear as gaps.
 
 use std::collections::BTreeMap;
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Generation, Index, Offset, PartitionId, RecordHeader, RecordKind};
 
-/// Entries of one chunk.
-const CHUNK: usize = 1024;
+/// The number of entries in one chunk.
+const CHUNK_ENTRIES: usize = 1024;
 
 /// The fingerprint of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct EntryFingerprint {
     pub(super) generation: Generation,
-    /// The offset of its first record, and the number of its records.
+    /// The offset of the entry's first record, and its number of records.
     pub(super) offset: Offset,
     pub(super) count: u32,
-    /// Checksum of the header with all its fields, and the payload's.
+    /// The checksums of the complete header and of the payload.
     crcs: (u32, u32),
 }
 
-/// One partition of one node.
+/// The entries of one partition on one node, stored in fixed-size chunks by index.
 #[derive(Default)]
 pub(super) struct Entries {
-    chunks: BTreeMap<u64, Box<[Option<EntryFingerprint>; CHUNK]>>,
+    chunks: BTreeMap<u64, Box<[Option<EntryFingerprint>; CHUNK_ENTRIES]>>,
     pub(super) last: Index,
-    /// The first index that is kept, according to the WAL; 0 if all are kept.
+    /// The first retained index according to the WAL, or 0 if all entries are retained.
     pub(super) low_water: Index,
     /// A lower bound of the commit index, according to the WAL.
     pub(super) high_water: Index,
@@ -36,94 +36,98 @@ pub(super) struct Entries {
     pub(super) contradictions: Vec<Index>,
 }
 
-/// All partitions of one node.
+/// The entries of all partitions of one node.
 pub(super) type Logs = BTreeMap<PartitionId, Entries>;
 
-/// Applies the next record of a WAL.
-pub(super) fn take(logs: &mut Logs, header: &RecordHeader) {
-    let of = |logs| BTreeMap::entry(logs, header.partition).or_insert_with(Entries::default);
+/// Applies the next record of a WAL to `logs`.
+pub(super) fn replay_record(logs: &mut Logs, header: &RecordHeader) {
+    let entries_of = |logs| BTreeMap::entry(logs, header.partition).or_insert_with(Entries::default);
     match header.kind {
-        kind if kind.is_entry() => Entries::put(of(logs), header),
-        RecordKind::Truncate => Entries::truncate(of(logs), header.index),
-        // A new replica begins or the old one is deleted, so earlier entries are gone.
-        RecordKind::Joined | RecordKind::Left => *of(logs) = Entries::default(),
+        kind if kind.is_entry() => Entries::insert(entries_of(logs), header),
+        RecordKind::Truncate => Entries::truncate(entries_of(logs), header.index),
+        // Either a new replica starts or the old one is deleted, so the earlier entries no longer exist.
+        RecordKind::Joined | RecordKind::Left => *entries_of(logs) = Entries::default(),
         RecordKind::Forget => drop(logs.remove(&header.partition)),
-        RecordKind::Base => {
+        RecordKind::SnapshotPoint => {
             let low_water = header.index.next();
             let (high_water, last) = (header.index, header.index);
-            *of(logs) = Entries { high_water, low_water, last, ..Entries::default() };
+            *entries_of(logs) = Entries { high_water, low_water, last, ..Entries::default() };
         }
-        RecordKind::KnownBase => {
-            let entries: &mut Entries = of(logs);
+        RecordKind::KnownSnapshotPoint => {
+            let entries: &mut Entries = entries_of(logs);
             entries.low_water = entries.low_water.max(header.index.next());
         }
         RecordKind::HighWater => {
-            let entries: &mut Entries = of(logs);
+            let entries: &mut Entries = entries_of(logs);
             entries.high_water = entries.high_water.max(header.index);
         }
         RecordKind::LowWater => {
-            let entries: &mut Entries = of(logs);
+            let entries: &mut Entries = entries_of(logs);
             entries.low_water = entries.low_water.max(header.index);
         }
         _ => {}
     }
 }
 
-fn place(index: Index) -> (u64, usize) {
-    let chunk = CHUNK as u64;
+/// Returns the chunk that holds `index`, and the slot within that chunk.
+fn locate(index: Index) -> (u64, usize) {
+    let chunk = CHUNK_ENTRIES as u64;
     (index.get() / chunk, usize::try_from(index.get() % chunk).unwrap_or(0))
 }
 
 impl Entries {
-    fn put(&mut self, header: &RecordHeader) {
+    fn insert(&mut self, header: &RecordHeader) {
         let mut bytes = [0; 2 * HEADER_BYTES];
         header.encode(&mut bytes);
         let crc = bytes.first_chunk().map_or(0, |crc| u32::from_le_bytes(*crc));
-        let known = EntryFingerprint {
+        let fingerprint = EntryFingerprint {
             generation: header.generation,
             offset: header.offset,
             count: header.batch.count,
             crcs: (crc, header.payload_crc),
         };
-        let (chunk, at) = place(header.index);
-        let slots = self.chunks.entry(chunk).or_insert_with(|| Box::new([None; CHUNK]));
-        let Some(slot) = slots.get_mut(at) else { return };
-        if slot.is_some_and(|there| there.generation == known.generation && there != known) {
+        let (chunk, slot_index) = locate(header.index);
+        let slots = self.chunks.entry(chunk).or_insert_with(|| Box::new([None; CHUNK_ENTRIES]));
+        let Some(slot) = slots.get_mut(slot_index) else { return };
+        if slot
+            .is_some_and(|existing| existing.generation == fingerprint.generation && existing != fingerprint)
+        {
             self.contradictions.push(header.index);
         }
-        *slot = Some(known);
+        *slot = Some(fingerprint);
         self.last = self.last.max(header.index);
     }
 
-    fn truncate(&mut self, keep: Index) {
-        let (chunk, at) = place(keep.next());
-        drop(self.chunks.split_off(&(chunk + u64::from(at > 0))));
-        if at > 0
+    fn truncate(&mut self, last_retained: Index) {
+        let (chunk, slot_index) = locate(last_retained.next());
+        drop(self.chunks.split_off(&(chunk + u64::from(slot_index > 0))));
+        if slot_index > 0
             && let Some(slots) = self.chunks.get_mut(&chunk)
         {
-            slots.iter_mut().skip(at).for_each(|slot| *slot = None);
+            slots.iter_mut().skip(slot_index).for_each(|slot| *slot = None);
         }
-        self.last = self.last.min(keep);
+        self.last = self.last.min(last_retained);
     }
 
-    /// Drops the entries that an opening would not have. The records that removed them may lie in reclaimed segments.
-    pub(super) fn limit(&mut self, end: &tidelog_wal::inspect::PartitionEnd) {
+    /// Drops the entries that WAL recovery would not restore. The replay alone can miss this, because the records that
+    /// removed them may be in reclaimed segments.
+    pub(super) fn clamp_to(&mut self, end: &tidelog_wal::inspect::PartitionEnd) {
         self.truncate(end.last.index);
         self.low_water = self.low_water.max(end.low_water);
         self.high_water = self.high_water.min(end.high_water);
     }
 
     pub(super) fn get(&self, index: Index) -> Option<EntryFingerprint> {
-        let (chunk, at) = place(index);
-        *self.chunks.get(&chunk)?.get(at)?
+        let (chunk, slot_index) = locate(index);
+        *self.chunks.get(&chunk)?.get(slot_index)?
     }
 
-    /// All entries that are kept, by index.
+    /// Iterates over all retained entries in index order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (Index, EntryFingerprint)> {
         let first = self.low_water;
         let all = self.chunks.iter().flat_map(|(chunk, slots)| {
-            let base = chunk * CHUNK as u64;
-            (base..).zip(slots.iter()).filter_map(|(index, slot)| Some((Index(index), (*slot)?)))
+            let first_index = chunk * CHUNK_ENTRIES as u64;
+            (first_index..).zip(slots.iter()).filter_map(|(index, slot)| Some((Index(index), (*slot)?)))
         });
         all.filter(move |(index, _)| *index >= first)
     }
@@ -156,32 +160,32 @@ mod tests {
     }
 
     #[test]
-    fn cuts_moves_and_marks_are_followed() {
+    fn replay_applies_truncations_copies_and_watermarks() {
         let mut logs = Logs::new();
         for index in 1..=3000 {
-            take(&mut logs, &entry(index, 1, 0));
+            replay_record(&mut logs, &entry(index, 1, 0));
         }
-        for (keep, left) in [(2500, 2500), (2048, 2048), (2047, 2047), (1000, 1000)] {
-            take(&mut logs, &control(RecordKind::Truncate, keep));
+        for (last_retained, remaining) in [(2500, 2500), (2048, 2048), (2047, 2047), (1000, 1000)] {
+            replay_record(&mut logs, &control(RecordKind::Truncate, last_retained));
             assert_eq!(
                 (indexes(&logs[&PartitionId(0)]).len(), logs[&PartitionId(0)].last),
-                (left, Index(keep))
+                (remaining, Index(last_retained))
             );
         }
-        take(&mut logs, &entry(1001, 2, 0));
-        take(&mut logs, &entry(5, 1, 0)); // a moved record repeats an entry
-        take(&mut logs, &control(RecordKind::HighWater, 900));
-        take(&mut logs, &control(RecordKind::LowWater, 999));
+        replay_record(&mut logs, &entry(1001, 2, 0));
+        replay_record(&mut logs, &entry(5, 1, 0)); // A record that was copied within the WAL repeats an entry.
+        replay_record(&mut logs, &control(RecordKind::HighWater, 900));
+        replay_record(&mut logs, &control(RecordKind::LowWater, 999));
         let entries = &logs[&PartitionId(0)];
         assert_eq!(
             (indexes(entries), entries.first(), entries.last),
             (vec![999, 1000, 1001], Index(999), Index(1001))
         );
         assert_eq!((entries.high_water, entries.contradictions.len()), (Index(900), 0));
-        assert_eq!(entries.get(Index(1001)).map(|known| known.generation), Some(Generation(2)));
-        take(&mut logs, &entry(1001, 2, 7));
+        assert_eq!(entries.get(Index(1001)).map(|fingerprint| fingerprint.generation), Some(Generation(2)));
+        replay_record(&mut logs, &entry(1001, 2, 7));
         assert_eq!(logs[&PartitionId(0)].contradictions, [Index(1001)]);
-        take(&mut logs, &control(RecordKind::Forget, 0));
+        replay_record(&mut logs, &control(RecordKind::Forget, 0));
         assert!(logs.is_empty(), "a deleted partition is not compared");
     }
 }

@@ -1,7 +1,7 @@
-//! The two copies of each segment's header.
+//! Checks and repairs the two copies of each segment's header.
 //!
-//! One good copy is enough to open a segment. Both copies have the same bytes, so a damaged one can be rewritten from
-//! the good one. The module does not know whether a segment is part of the WAL.
+//! One intact copy is enough to open a segment. Both copies have the same bytes, so a corrupt copy can be rewritten
+//! from the intact one. This module does not know whether a segment is part of the WAL.
 
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -9,38 +9,39 @@ use tidelog_io::{BufferPool, FileId, Foreground, Io, IoError, Op, OpenMode, Outp
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_wal::format::SegmentHeader;
 
-/// A damaged header copy whose other copy is good.
+/// A corrupt copy of a segment header, whose other copy is intact.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct BadCopy {
-    #[serde(serialize_with = "as_text")]
+pub(super) struct CorruptHeaderCopy {
+    #[serde(serialize_with = "serialize_path")]
     pub(super) file: PathBuf,
-    /// The offset of the copy: the first page or the second.
+    /// The byte offset of the corrupt copy, which is either the first or the second page.
     pub(super) offset: u64,
-    pub(super) why: String,
-    /// The header from the good copy.
+    #[serde(rename = "why")]
+    pub(super) reason: String,
+    /// The header from the intact copy.
     #[serde(skip)]
-    pub(super) good: Box<SegmentHeader>,
+    pub(super) intact: Box<SegmentHeader>,
 }
 
-fn as_text<S: serde::Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(&path.display())
+fn serialize_path<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&path.display())
 }
 
-impl std::fmt::Display for BadCopy {
+impl std::fmt::Display for CorruptHeaderCopy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
             "{}: the copy of the segment header at byte {} is damaged: {}; the other one is good",
             self.file.display(),
             self.offset,
-            self.why
+            self.reason
         )
     }
 }
 
-/// Checks all segments of a directory. Skips files that cannot be read or have no good copy, because the walk over the
-/// WAL reports those.
-pub(super) fn bad_copies(io: &mut dyn Io, dir: &Path) -> Vec<BadCopy> {
+/// Returns the corrupt header copies of all segments in a directory. Files that cannot be read or have no intact copy
+/// are skipped, because the walk over the WAL reports those.
+pub(super) fn find_corrupt_copies(io: &mut dyn Io, dir: &Path) -> Vec<CorruptHeaderCopy> {
     let pool = io.buffers();
     let mut fg = Foreground::new(io);
     let Ok(Output::Names(names)) = fg.run(Op::List { path: dir.to_owned() }) else { return Vec::new() };
@@ -48,11 +49,15 @@ pub(super) fn bad_copies(io: &mut dyn Io, dir: &Path) -> Vec<BadCopy> {
     names
         .iter()
         .filter(|name| is_segment(name))
-        .filter_map(|name| bad_copy(&mut fg, &pool, dir.join(name)).ok().flatten())
+        .filter_map(|name| check_segment(&mut fg, &pool, dir.join(name)).ok().flatten())
         .collect()
 }
 
-fn bad_copy(fg: &mut Foreground<'_>, pool: &BufferPool, file: PathBuf) -> Result<Option<BadCopy>, IoError> {
+fn check_segment(
+    fg: &mut Foreground<'_>,
+    pool: &BufferPool,
+    file: PathBuf,
+) -> Result<Option<CorruptHeaderCopy>, IoError> {
     let Output::Opened { file: id, .. } = fg.run(Op::Open { path: file.clone(), mode: OpenMode::Read })?
     else {
         return Ok(None);
@@ -63,7 +68,7 @@ fn bad_copy(fg: &mut Foreground<'_>, pool: &BufferPool, file: PathBuf) -> Result
         copies.push(match fg.run(Op::Read { file: id, offset, buffer }) {
             Ok(Output::Read { buffer, bytes }) => {
                 match SegmentHeader::decode(buffer.get(..bytes).unwrap_or_default()) {
-                    // A newer version wrote this header, so this one cannot judge it.
+                    // A newer version wrote this header, so this version cannot validate it.
                     Err(error) if error.is_newer() => return close(fg, id).map(|()| None),
                     decoded => decoded.map_err(|error| error.to_string()),
                 }
@@ -74,15 +79,20 @@ fn bad_copy(fg: &mut Foreground<'_>, pool: &BufferPool, file: PathBuf) -> Result
     }
     close(fg, id)?;
     Ok(match copies.as_slice() {
-        [Err(why), Ok(good)] => Some(BadCopy { file, offset: 0, why: why.clone(), good: Box::new(*good) }),
-        [Ok(good), Err(why)] => {
-            Some(BadCopy { file, offset: PAGE_BYTES as u64, why: why.clone(), good: Box::new(*good) })
+        [Err(reason), Ok(intact)] => {
+            Some(CorruptHeaderCopy { file, offset: 0, reason: reason.clone(), intact: Box::new(*intact) })
         }
-        [Ok(good), Ok(other)] if good != other => Some(BadCopy {
+        [Ok(intact), Err(reason)] => Some(CorruptHeaderCopy {
             file,
             offset: PAGE_BYTES as u64,
-            why: "it says something else than the first".into(),
-            good: Box::new(*good),
+            reason: reason.clone(),
+            intact: Box::new(*intact),
+        }),
+        [Ok(intact), Ok(other)] if intact != other => Some(CorruptHeaderCopy {
+            file,
+            offset: PAGE_BYTES as u64,
+            reason: "it says something else than the first".into(),
+            intact: Box::new(*intact),
         }),
         _ => None,
     })
@@ -92,21 +102,21 @@ fn close(fg: &mut Foreground<'_>, file: FileId) -> Result<(), IoError> {
     fg.run(Op::CloseFile { file }).map(|_| ())
 }
 
-/// Writes a bad copy again, durably.
-pub(super) fn rewrite(io: &mut dyn Io, bad: &BadCopy) -> Result<(), IoError> {
+/// Durably overwrites a corrupt copy with the intact header.
+pub(super) fn rewrite(io: &mut dyn Io, copy: &CorruptHeaderCopy) -> Result<(), IoError> {
     let pool = io.buffers();
     let mut fg = Foreground::new(io);
     let mode = OpenMode::ReadWrite;
-    let Output::Opened { file, .. } = fg.run(Op::Open { path: bad.file.clone(), mode })? else {
+    let Output::Opened { file, .. } = fg.run(Op::Open { path: copy.file.clone(), mode })? else {
         return Ok(());
     };
     let mut buffer = pool.take_zeroed(PAGE_BYTES);
     if let Some(page) = buffer.first_chunk_mut() {
-        bad.good.encode(page);
+        copy.intact.encode(page);
     }
     let data = vec![buffer.freeze()];
-    let written =
-        fg.run(Op::WriteDurable { file, offset: bad.offset, data }).and_then(|_| fg.run(Op::Sync { file }));
+    let write_result =
+        fg.run(Op::WriteDurable { file, offset: copy.offset, data }).and_then(|_| fg.run(Op::Sync { file }));
     fg.run(Op::CloseFile { file })?;
-    written.map(|_| ())
+    write_result.map(|_| ())
 }

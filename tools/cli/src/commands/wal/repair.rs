@@ -1,22 +1,23 @@
-//! `tidelog wal repair`: reports the repairs that are possible in the WAL of a stopped node, and makes them on request.
+//! `tidelog wal repair`: lists the repairs that are possible in the WAL of a stopped node, and performs them with
+//! `--apply`.
 //!
-//! **Guarantees.** Without `--apply`, nothing changes. With it, the directory is locked, every file that changes is
-//! first copied durably, and nothing is removed that may have been committed.
+//! **Guarantees.** Without `--apply`, nothing changes. With it, the directory is locked, every file is durably backed
+//! up before it changes, and nothing that may have been committed is removed.
 //!
-//! **Repairs.** A damaged copy of a segment's header is rewritten from the other copy. Files that are not part of a
-//! sound WAL are removed. A torn or suspect tail is left to the next start, where each partition decides. Damaged
-//! entries stay as they are: when the node runs, the other voters return them and can prove that they are right. A tool
-//! that sees only one disk cannot.
+//! **Repairs.** A corrupt copy of a segment header is rewritten from the other copy. If the WAL is intact, files that
+//! are not part of it are removed. A torn or suspect tail is left to the next startup, where each partition decides
+//! what to do with it. Corrupt entries are left as they are, because a running node fetches them from the other voters,
+//! which can prove that they are the right entries. A tool that sees only one disk cannot do that.
 //!
-//! **Failures.** A disk error ends the repair. Every step until then was durable and safe by itself, and the
-//! backup has the earlier files.
+//! **Failures.** A disk error aborts the repair. Every step before it was durable and safe on its own, and the backup
+//! has the original files.
 
 use super::backup::{Backup, list};
-use super::headers::{BadCopy, bad_copies, rewrite};
-use super::look::{Inspection, is_damage, look};
+use super::headers::{CorruptHeaderCopy, find_corrupt_copies, rewrite};
+use super::inspection::{Inspection, inspect_wal, is_corruption};
 use super::{
-    CORRUPT_SNAPSHOT, RepairArgs, cannot_read, damaged_copy, dry_run, identity_of_wal, inspect_options, logs,
-    open_io, salvage,
+    CORRUPT_SNAPSHOT_ADVICE, RepairArgs, cannot_read, describe_corrupt_copy, dry_run, find_wal_dirs,
+    inspect_options, load_wal_identity, open_io, salvage,
 };
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
@@ -25,41 +26,41 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog::internal::identity::IdentityFile;
 use tidelog_io::{Foreground, Io, IoError, Op};
-use tidelog_wal::Verdict;
+use tidelog_wal::Classification;
 use tidelog_wal::inspect::InspectOptions;
 
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
     let io = io.as_mut();
-    if salvage::is_local_log(&super::list(io, &args.dir)?) {
+    if salvage::is_local_log(&super::list_dir(io, &args.dir)?) {
         return salvage::run(args);
     }
     if args.into.is_some() {
         return Err(Failure::usage("--into is only for a local log").advise("a node is repaired in place"));
     }
-    let dirs = logs(io, std::slice::from_ref(&args.dir))?;
-    // A shard's own directory may be named: the identity and the lock are beside it.
+    let dirs = find_wal_dirs(io, std::slice::from_ref(&args.dir))?;
+    // The user may have named a shard's directory. The identity file and the lock are always in its parent.
     let data_dir = match dirs.first() {
         Some(shard) => {
             shard.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
         }
         None => args.dir.clone(),
     };
-    let _lock = if args.apply { Some(hold(&data_dir)?) } else { None };
+    let _lock = if args.apply { Some(lock_data_dir(&data_dir)?) } else { None };
     let mut backup = None;
-    let (mut printer, mut exit) = (Printer::new(), Exit::Done);
+    let (mut printer, mut exit) = (Printer::new(), Exit::Success);
     for dir in dirs {
-        let identity = identity_of_wal(io, &dir)?;
-        let mut plan = RepairPlan::make(io, &dir, identity.as_ref())?;
+        let identity = load_wal_identity(io, &dir)?;
+        let mut plan = RepairPlan::build(io, &dir, identity.as_ref())?;
         if args.apply && !plan.steps.is_empty() {
             let parent = args.backup.as_deref().unwrap_or(&data_dir);
-            let kept = match &mut backup {
-                Some(kept) => kept,
-                none => none.insert(Backup::begin(io, parent).map_err(nothing_changed)?),
+            let backup_dir = match &mut backup {
+                Some(backup_dir) => backup_dir,
+                none => none.insert(Backup::create(io, parent).map_err(backup_failure)?),
             };
-            plan.apply(io, &dir, kept)?;
+            plan.apply(io, &dir, backup_dir)?;
         }
-        if !plan.left.is_empty() {
+        if !plan.unrepaired.is_empty() {
             exit = Exit::Failed;
         }
         match args.output.output {
@@ -75,15 +76,15 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     Ok(exit)
 }
 
-fn hold(data_dir: &Path) -> Result<tidelog_io::DirectoryLock, Failure> {
-    crate::owner::become_owner_of(data_dir)?;
+fn lock_data_dir(data_dir: &Path) -> Result<tidelog_io::DirectoryLock, Failure> {
+    crate::owner::switch_to_owner_of(data_dir)?;
     tidelog_io::lock_directory(data_dir).map_err(|error| {
         Failure::failed(error)
             .advise("stop the node first. Without --apply the command also works while the node runs")
     })
 }
 
-fn nothing_changed(error: IoError) -> Failure {
+fn backup_failure(error: IoError) -> Failure {
     Failure::failed(format!("no backup could be made: {error}"))
         .advise("nothing was changed; --backup DIR puts the backup on another disk")
 }
@@ -92,95 +93,115 @@ fn nothing_changed(error: IoError) -> Failure {
 #[derive(Serialize)]
 struct RepairPlan {
     dir: String,
-    /// `sound` if there is nothing to do, `planned` or `applied` for the steps, and `damaged` if something is left that
-    /// this command cannot repair.
+    /// `"add_cleanup_steps"` if there is nothing to do, `"planned"` or `"applied"` if there are steps, and `"damaged"`
+    /// if a problem remains that this command cannot repair.
     outcome: &'static str,
     steps: Vec<RepairStep>,
     /// The problems that are not repaired.
-    left: Vec<UnrepairedProblem>,
+    #[serde(rename = "left")]
+    unrepaired: Vec<UnrepairedProblem>,
     /// The backup directory with the original files, or null if nothing was changed.
     backup: Option<String>,
 }
 
-/// One repair step. Each leaves a sound WAL.
+/// One repair step. The WAL is valid after each step.
 #[derive(Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 enum RepairStep {
-    /// The copy of a header that is damaged is written again from the good one.
-    RewriteHeader { copy: BadCopy },
-    /// A file that is not part of the WAL is removed.
-    RemoveFile { file: String, why: &'static str },
+    /// Rewrites a corrupt copy of a segment header from the intact copy.
+    RewriteHeader { copy: CorruptHeaderCopy },
+    /// Removes a file that is not part of the WAL.
+    RemoveFile {
+        file: String,
+        #[serde(rename = "why")]
+        reason: &'static str,
+    },
 }
 
 /// A problem that this command does not repair.
 #[derive(Serialize)]
 struct UnrepairedProblem {
-    verdict: String,
-    what: String,
-    next: &'static str,
+    #[serde(rename = "verdict")]
+    classification: String,
+    #[serde(rename = "what")]
+    description: String,
+    #[serde(rename = "next")]
+    advice: &'static str,
 }
 
-const DAMAGED: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries. If nobody has them and the partition has no leader, `tidelog recover plan` says how it can go on. If a partition has no other replica, this is the only copy, and the entries may have been acknowledged, so nothing is removed. Copy the directory to another disk before you start the node. The kernel's log says whether the disk failed; if so, try to read it again. A backup can be restored, but lacks later records";
-const UNKNOWN: &str = "the lost bytes may have contained a vote, so this node must not vote again from this directory. Keep the directory: it is the only copy of partitions without other replicas. The other nodes go on without this one";
-const IDENTITY: &str = "restore the identity file from a backup of this directory. Without it the node does not start, and nothing can be repaired";
-const REJECTED: &str =
+const CORRUPT_ENTRIES_ADVICE: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries. If nobody has them and the partition has no leader, `tidelog recover plan` says how it can go on. If a partition has no other replica, this is the only copy, and the entries may have been acknowledged, so nothing is removed. Copy the directory to another disk before you start the node. The kernel's log says whether the disk failed; if so, try to read it again. A backup can be restored, but lacks later records";
+const UNKNOWN_LOSS_ADVICE: &str = "the lost bytes may have contained a vote, so this node must not vote again from this directory. Keep the directory: it is the only copy of partitions without other replicas. The other nodes go on without this one";
+const IDENTITY_ADVICE: &str = "restore the identity file from a backup of this directory. Without it the node does not start, and nothing can be repaired";
+const REJECTED_ADVICE: &str =
     "keep the directory. The node does not start on it, and this command cannot change that";
-const IDENTITY_COPY: &str = "start the node: it uses the good copy, and writes both again";
+const IDENTITY_COPY_ADVICE: &str = "start the node: it uses the good copy, and writes both again";
 
 impl RepairPlan {
-    fn make(
+    fn build(
         io: &mut dyn Io,
         dir: &Path,
         identity: Option<&Result<IdentityFile, String>>,
     ) -> Result<RepairPlan, Failure> {
-        let eyes = inspect_options(identity.and_then(|found| found.as_ref().ok()));
-        let looked = look(io, dir, eyes);
-        if let Some(error) = looked.unread() {
+        let options = inspect_options(identity.and_then(|file| file.as_ref().ok()));
+        let inspection = inspect_wal(io, dir, options);
+        if let Some(error) = inspection.read_error() {
             return Err(cannot_read(error));
         }
         let mut plan = RepairPlan {
             dir: dir.display().to_string(),
             outcome: "sound",
             steps: Vec::new(),
-            left: Vec::new(),
+            unrepaired: Vec::new(),
             backup: None,
         };
-        let copies = bad_copies(io, dir);
+        let copies = find_corrupt_copies(io, dir);
         plan.steps.extend(copies.into_iter().map(|copy| RepairStep::RewriteHeader { copy }));
         match identity {
-            Some(Ok(found)) => {
-                if let Some(why) = damaged_copy(found) {
-                    plan.leave("identity", why, IDENTITY_COPY);
+            Some(Ok(file)) => {
+                if let Some(reason) = describe_corrupt_copy(file) {
+                    plan.add_unrepaired("identity", reason, IDENTITY_COPY_ADVICE);
                 }
             }
-            Some(Err(why)) => plan.leave("identity", why.clone(), IDENTITY),
-            None => plan.leave("identity", "there is no identity file beside this WAL".into(), IDENTITY),
+            Some(Err(reason)) => plan.add_unrepaired("identity", reason.clone(), IDENTITY_ADVICE),
+            None => plan.add_unrepaired(
+                "identity",
+                "there is no identity file beside this WAL".into(),
+                IDENTITY_ADVICE,
+            ),
         }
-        for finding in looked.report.findings.iter().filter(|finding| is_damage(finding)) {
-            let next = if finding.verdict == Verdict::Damaged { DAMAGED } else { UNKNOWN };
-            plan.leave(&finding.verdict.to_string(), finding.to_string(), next);
+        for finding in inspection.report.findings.iter().filter(|finding| is_corruption(finding)) {
+            let advice = if finding.classification == Classification::Corrupt {
+                CORRUPT_ENTRIES_ADVICE
+            } else {
+                UNKNOWN_LOSS_ADVICE
+            };
+            plan.add_unrepaired(&finding.classification.to_string(), finding.to_string(), advice);
         }
-        if let Some(what) = looked.earlier_losses() {
-            plan.leave("damaged", what, DAMAGED);
+        if let Some(description) = inspection.earlier_losses() {
+            plan.add_unrepaired("damaged", description, CORRUPT_ENTRIES_ADVICE);
         }
-        for error in looked.refusals() {
-            plan.leave("unknown", error.to_string(), UNKNOWN);
+        for error in inspection.rejections() {
+            plan.add_unrepaired("unknown", error.to_string(), UNKNOWN_LOSS_ADVICE);
         }
-        if identity.is_some_and(Result::is_ok) && looked.opens() {
-            let start = dry_run(io, dir)?;
-            for file in start.corrupt_files.iter().filter(|file| file.is_needed) {
-                plan.leave("snapshot", format!("{}: {}", file.path.display(), file.why), CORRUPT_SNAPSHOT);
+        if identity.is_some_and(Result::is_ok) && inspection.can_open() {
+            let startup = dry_run(io, dir)?;
+            for file in startup.corrupt_files.iter().filter(|file| file.is_required) {
+                plan.add_unrepaired(
+                    "snapshot",
+                    format!("{}: {}", file.path.display(), file.reason),
+                    CORRUPT_SNAPSHOT_ADVICE,
+                );
             }
-            if let Some(rejection) = start.rejection {
-                plan.leave("rejected", rejection.to_string(), REJECTED);
+            if let Some(rejection) = startup.rejection {
+                plan.add_unrepaired("rejected", rejection.to_string(), REJECTED_ADVICE);
                 return Ok(RepairPlan { outcome: "damaged", ..plan });
             }
         }
-        // The files that belong to the WAL are known only if all of it is sound.
-        if identity.is_some_and(Result::is_ok) && !looked.is_damaged() {
-            plan.sound(io, dir, &looked)?;
+        // Which files belong to the WAL is known only if the entire WAL is intact.
+        if identity.is_some_and(Result::is_ok) && !inspection.is_corrupt() {
+            plan.add_cleanup_steps(io, dir, &inspection)?;
         }
-        plan.outcome = match (plan.left.is_empty(), plan.steps.is_empty()) {
+        plan.outcome = match (plan.unrepaired.is_empty(), plan.steps.is_empty()) {
             (false, _) => "damaged",
             (true, false) => "planned",
             (true, true) => "sound",
@@ -188,55 +209,65 @@ impl RepairPlan {
         Ok(plan)
     }
 
-    /// Adds the steps for a WAL that is sound except for the remains of a crash.
-    fn sound(&mut self, io: &mut dyn Io, dir: &Path, looked: &Inspection) -> Result<(), Failure> {
-        for file in &looked.report.left_over {
-            let why = "a segment left by an interrupted start, or behind the end of the WAL";
-            self.steps.push(RepairStep::RemoveFile { file: file.display().to_string(), why });
+    /// Adds the steps that remove the leftovers of a crash from an otherwise intact WAL.
+    fn add_cleanup_steps(
+        &mut self,
+        io: &mut dyn Io,
+        dir: &Path,
+        inspection: &Inspection,
+    ) -> Result<(), Failure> {
+        for file in &inspection.report.left_over {
+            let reason = "a segment left by an interrupted start, or behind the end of the WAL";
+            self.steps.push(RepairStep::RemoveFile { file: file.display().to_string(), reason });
         }
         let names = list(&mut Foreground::new(io), dir).map_err(Failure::failed)?;
         for name in names.iter().filter(|name| is_unfinished(name)) {
             let file = dir.join(name).display().to_string();
-            self.steps.push(RepairStep::RemoveFile { file, why: "a segment whose creation was interrupted" });
+            self.steps
+                .push(RepairStep::RemoveFile { file, reason: "a segment whose creation was interrupted" });
         }
         Ok(())
     }
 
-    fn leave(&mut self, verdict: &str, what: String, next: &'static str) {
-        self.left.push(UnrepairedProblem { verdict: verdict.to_owned(), what, next });
+    fn add_unrepaired(&mut self, classification: &str, description: String, advice: &'static str) {
+        self.unrepaired.push(UnrepairedProblem {
+            classification: classification.to_owned(),
+            description,
+            advice,
+        });
     }
 
     /// Applies the plan. The caller holds the directory's lock.
     fn apply(&mut self, io: &mut dyn Io, dir: &Path, backup: &Backup) -> Result<(), Failure> {
-        let mut touched: BTreeSet<PathBuf> = BTreeSet::new();
+        let mut affected_files: BTreeSet<PathBuf> = BTreeSet::new();
         for step in &self.steps {
             match step {
-                RepairStep::RewriteHeader { copy } => drop(touched.insert(copy.file.clone())),
-                RepairStep::RemoveFile { file, .. } => drop(touched.insert(file.into())),
+                RepairStep::RewriteHeader { copy } => drop(affected_files.insert(copy.file.clone())),
+                RepairStep::RemoveFile { file, .. } => drop(affected_files.insert(file.into())),
             }
         }
-        for file in &touched {
-            backup.keep(io, dir, file).map_err(nothing_changed)?;
+        for file in &affected_files {
+            backup.copy_file(io, dir, file).map_err(backup_failure)?;
         }
         self.backup = Some(backup.dir.display().to_string());
-        let failed = |error: IoError| {
+        let to_failure = |error: IoError| {
             Failure::failed(error).advise(format!("the original files are in {}", backup.dir.display()))
         };
         for step in &self.steps {
             match step {
-                RepairStep::RewriteHeader { copy } => rewrite(io, copy).map_err(failed)?,
+                RepairStep::RewriteHeader { copy } => rewrite(io, copy).map_err(to_failure)?,
                 RepairStep::RemoveFile { file, .. } => {
                     let mut fg = Foreground::new(io);
-                    fg.run(Op::Remove { path: file.into() }).map_err(failed)?;
-                    fg.run(Op::SyncDir { path: dir.to_owned() }).map_err(failed)?;
+                    fg.run(Op::Remove { path: file.into() }).map_err(to_failure)?;
+                    fg.run(Op::SyncDir { path: dir.to_owned() }).map_err(to_failure)?;
                 }
             }
         }
-        let after = look(io, dir, InspectOptions::default());
-        for error in after.error.iter().chain(&after.report.stopped) {
-            self.leave("unknown", error.to_string(), "keep the directory and the backup");
+        let inspection = inspect_wal(io, dir, InspectOptions::default());
+        for error in inspection.error.iter().chain(&inspection.report.open_error) {
+            self.add_unrepaired("unknown", error.to_string(), "keep the directory and the backup");
         }
-        if self.outcome == "planned" && self.left.is_empty() {
+        if self.outcome == "planned" && self.unrepaired.is_empty() {
             self.outcome = "applied";
         } else {
             self.outcome = "damaged";
@@ -256,9 +287,9 @@ impl RepairPlan {
         if let Some(backup) = &self.backup {
             lines.push(format!("  done; the original files are in {backup}"));
         }
-        for left in &self.left {
-            lines.push(format!("  left as it is: {}: {}", left.verdict, left.what));
-            lines.push(format!("    next: {}", left.next));
+        for problem in &self.unrepaired {
+            lines.push(format!("  left as it is: {}: {}", problem.classification, problem.description));
+            lines.push(format!("    next: {}", problem.advice));
         }
         lines
     }
@@ -273,17 +304,18 @@ impl std::fmt::Display for RepairStep {
                     "write the header at byte {} of {} again: {}",
                     copy.offset,
                     copy.file.display(),
-                    copy.why
+                    copy.reason
                 )
             }
-            RepairStep::RemoveFile { file, why } => write!(f, "remove {file}: {why}"),
+            RepairStep::RemoveFile { file, reason } => write!(f, "remove {file}: {reason}"),
         }
     }
 }
 
 /// Whether the name is that of a segment file whose creation was interrupted.
 fn is_unfinished(name: &str) -> bool {
-    let base = |stem: &str| stem.len() == 16 && stem.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let spare = |stem: &str| stem.strip_prefix("free-").is_some_and(|number| number.parse::<u64>().is_ok());
-    name.strip_suffix(".tmp").is_some_and(|stem| base(stem) || spare(stem))
+    let is_segment = |stem: &str| stem.len() == 16 && stem.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_spare =
+        |stem: &str| stem.strip_prefix("free-").is_some_and(|number| number.parse::<u64>().is_ok());
+    name.strip_suffix(".tmp").is_some_and(|stem| is_segment(stem) || is_spare(stem))
 }

@@ -1,5 +1,6 @@
-//! `tidelog wal repair` for the directory of a `LocalLog`: reports what each group would lose, and copies the rest into a
-//! new log on request. The damaged log is never changed.
+//! `tidelog wal repair` for the directory of a `LocalLog`, the embedded log that stores the entries of several Raft
+//! groups. It reports what each group would lose and, with `--apply`, copies the rest into a new log. The corrupt log
+//! is never modified.
 
 use super::RepairArgs;
 use crate::failure::{Exit, Failure};
@@ -8,12 +9,14 @@ use serde::Serialize;
 use std::ops::Range;
 use tidelog_local::salvage::{self, GroupReport, Report};
 
-const OUTDATED: &str = "  writes of unknown content may be lost: ANY group may have older keys (a vote), have removed entries again, lack entries, or be missing";
-const RAFT: &str = "  a Raft member that has lost anything must join its group again as a new member";
+const OUTDATED_WARNING: &str = "  writes of unknown content may be lost: ANY group may have older keys (a vote), have removed entries again, lack entries, or be missing";
+const REJOIN_WARNING: &str =
+    "  a Raft member that has lost anything must join its group again as a new member";
 
-/// Whether these are the files of a local log. One that has lost its identity still has its lock beside its segments.
+/// Whether these are the files of a local log. A local log that has lost its identity file is recognized by the `LOCK`
+/// file next to its segments.
 pub(super) fn is_local_log(names: &[String]) -> bool {
-    let has = |fits: fn(&String) -> bool| names.iter().any(fits);
+    let has = |predicate: fn(&String) -> bool| names.iter().any(predicate);
     has(|name| name.starts_with("local-1-"))
         || has(|name| name == "LOCK") && has(|name| name.ends_with(".wal"))
 }
@@ -22,29 +25,30 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     if args.apply && args.into.is_none() {
         return Err(Failure::usage("a local log is salvaged into a new directory").advise("add --into DIR"));
     }
-    crate::owner::become_owner_of(&args.dir)?;
+    crate::owner::switch_to_owner_of(&args.dir)?;
     let report = match &args.into {
         Some(into) => salvage::copy(&args.dir, into),
         None => salvage::survey(&args.dir),
     };
-    let (output, mut printer) = (SalvageOutput::of(args, report.map_err(Failure::failed)?), Printer::new());
+    let (output, mut printer) = (SalvageOutput::new(args, report.map_err(Failure::failed)?), Printer::new());
     match args.output.output {
         Output::Json => printer.object(&output)?,
         Output::Text => output.lines().into_iter().try_for_each(|line| printer.line(line))?,
     }
     printer.flush()?;
-    Ok(if output.outcome == "damaged" { Exit::Failed } else { Exit::Done })
+    Ok(if output.outcome == "damaged" { Exit::Failed } else { Exit::Success })
 }
 
-/// A [`Report`], as it is printed.
+/// The printed form of a [`Report`].
 #[derive(Serialize)]
 struct SalvageOutput {
     dir: String,
-    /// `sound`, `damaged` or `salvaged`.
+    /// `"sound"`, `"damaged"` or `"salvaged"`.
     outcome: &'static str,
     into: Option<String>,
     lossless: bool,
-    refusal: Option<String>,
+    #[serde(rename = "refusal")]
+    rejection: Option<String>,
     may_be_outdated: bool,
     groups: Vec<SalvagedGroup>,
 }
@@ -59,20 +63,20 @@ struct SalvagedGroup {
 }
 
 impl SalvageOutput {
-    fn of(args: &RepairArgs, report: Report) -> SalvageOutput {
+    fn new(args: &RepairArgs, report: Report) -> SalvageOutput {
         let lossless = report.is_lossless();
         SalvageOutput {
             dir: args.dir.display().to_string(),
             outcome: match args.into {
                 Some(_) => "salvaged",
-                None if lossless && report.refusal.is_none() => "sound",
+                None if lossless && report.rejection.is_none() => "sound",
                 None => "damaged",
             },
             into: args.into.as_ref().map(|into| into.display().to_string()),
             lossless,
-            refusal: report.refusal,
+            rejection: report.rejection,
             may_be_outdated: report.may_be_outdated,
-            groups: report.groups.into_iter().map(SalvagedGroup::of).collect(),
+            groups: report.groups.into_iter().map(SalvagedGroup::new).collect(),
         }
     }
 
@@ -81,10 +85,10 @@ impl SalvageOutput {
             return vec![format!("{}: the log opens, and a salvage would lose nothing", self.dir)];
         }
         let mut lines = vec![format!("{}: {}", self.dir, self.outcome)];
-        lines.extend(self.refusal.iter().map(|why| format!("  it does not open: {why}")));
+        lines.extend(self.rejection.iter().map(|reason| format!("  it does not open: {reason}")));
         lines.extend(self.groups.iter().map(SalvagedGroup::line));
-        lines.extend(self.may_be_outdated.then(|| OUTDATED.to_owned()));
-        lines.push(if self.lossless { "  nothing is lost" } else { RAFT }.to_owned());
+        lines.extend(self.may_be_outdated.then(|| OUTDATED_WARNING.to_owned()));
+        lines.push(if self.lossless { "  nothing is lost" } else { REJOIN_WARNING }.to_owned());
         lines.push(match &self.into {
             Some(into) => format!("  next: let the program use {into}. The old log is unchanged"),
             None => "  next: --apply --into DIR copies what is kept into a new log".to_owned(),
@@ -94,7 +98,7 @@ impl SalvageOutput {
 }
 
 impl SalvagedGroup {
-    fn of((group, report): (u64, GroupReport)) -> SalvagedGroup {
+    fn new((group, report): (u64, GroupReport)) -> SalvagedGroup {
         let GroupReport { kept, lost, outdated_keys, undoes_removal, .. } = report;
         let outdated_keys = outdated_keys.iter().map(|key| key.escape_ascii().to_string()).collect();
         SalvagedGroup { group, kept, lost, outdated_keys, undoes_removal }

@@ -1,4 +1,4 @@
-//! The records that a dump shows.
+//! The filters that select which records `tidelog wal dump` shows.
 
 use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 
@@ -23,9 +23,9 @@ pub(super) struct Selection {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Kind {
-    /// All kinds that take an index in a partition
+    /// All kinds that occupy an index in a partition
     Entry,
-    /// Empty entry with which a new leader begins
+    /// Empty entry that a new leader appends first
     Noop,
     /// Batch of records
     Data,
@@ -35,7 +35,7 @@ enum Kind {
     Configuration,
     /// New start of a partition, after a trim or by its retention
     LogStart,
-    /// Take-over of a partition by a writer
+    /// Acquisition of a partition's writer
     TakeOver,
     /// End of a partition's records
     Seal,
@@ -45,7 +45,7 @@ enum Kind {
     Settings,
     /// Change of a cursor
     Cursor,
-    /// Part of a backup that is no record: a gap, a token or a snapshot
+    /// Part of a backup that is not a record: a gap, a token or a snapshot
     Import,
     /// Hard state: a vote, or the newest generation that the node has seen
     #[value(name = "promise")]
@@ -55,7 +55,7 @@ enum Kind {
     Truncate,
     /// Commit index as of that moment
     HighWater,
-    /// First entry that the node keeps
+    /// First entry that the node retains
     LowWater,
     /// Snapshot that is complete, and the last entry that it covers
     SnapshotMark,
@@ -73,20 +73,20 @@ enum Kind {
     Removed,
     /// Deletion of the entries of a removed replica
     Left,
-    /// New beginning of a log, after entries that the leader had removed
+    /// Snapshot point: the log restarts after entries that the leader had removed
     Base,
-    /// Later beginning of a log, after entries that were damaged
+    /// Later snapshot point, after entries that were corrupt
     KnownBase,
     /// Beginning of an initial replica of a created partition
     Created,
-    /// Removal of everything of a deleted partition
+    /// Removal of all data of a deleted partition
     Forget,
-    /// Version of the catalog that the shard has followed
+    /// Version of the catalog that the shard has applied
     CatalogMark,
 }
 
 impl Kind {
-    fn covers(self, kind: RecordKind) -> bool {
+    fn matches(self, kind: RecordKind) -> bool {
         match self {
             Kind::Entry => kind.is_entry(),
             Kind::Noop => kind == RecordKind::Noop,
@@ -105,10 +105,10 @@ impl Kind {
             Kind::Joined => kind == RecordKind::Joined,
             Kind::Removed => kind == RecordKind::Removed,
             Kind::Left => kind == RecordKind::Left,
-            Kind::Base => kind == RecordKind::Base,
-            Kind::KnownBase => kind == RecordKind::KnownBase,
+            Kind::Base => kind == RecordKind::SnapshotPoint,
+            Kind::KnownBase => kind == RecordKind::KnownSnapshotPoint,
             Kind::LogStart => kind == RecordKind::LogStart,
-            Kind::TakeOver => kind == RecordKind::TakeOver,
+            Kind::TakeOver => kind == RecordKind::AcquireWriter,
             Kind::Import => kind == RecordKind::Import,
             Kind::Seal => kind == RecordKind::Seal,
             Kind::Delete => kind == RecordKind::Delete,
@@ -122,23 +122,24 @@ impl Kind {
 }
 
 impl Selection {
-    /// Whether everything is shown.
-    pub(super) fn is_all(&self) -> bool {
+    /// Whether no filter is set, so that everything is shown.
+    pub(super) fn is_unfiltered(&self) -> bool {
         self.partitions.is_empty() && self.kinds.is_empty() && self.from.is_none() && self.to.is_none()
     }
 
-    /// Whether a record is shown. Padding never is.
-    pub(super) fn has(&self, record: &RecordHeader) -> bool {
+    /// Whether a record passes the filters. Padding never does.
+    pub(super) fn matches(&self, record: &RecordHeader) -> bool {
         record.kind != RecordKind::Pad
             && (self.partitions.is_empty()
                 || self.partitions.iter().any(|p| PartitionId(*p) == record.partition))
-            && (self.kinds.is_empty() || self.kinds.iter().any(|kind| kind.covers(record.kind)))
-            && self.concerns(record)
+            && (self.kinds.is_empty() || self.kinds.iter().any(|kind| kind.matches(record.kind)))
+            && self.matches_range(record)
     }
 
-    /// Whether a record concerns the range of indexes: an entry or a mark in it, or a truncation below its end. Hard
-    /// state and the shard's own records concern no index.
-    fn concerns(&self, record: &RecordHeader) -> bool {
+    /// Whether a record is relevant to the index range: an entry, a watermark or a snapshot mark within the range, or a
+    /// truncation below its end. Hard state and the shard's own records have no index, so they match only if no range
+    /// is set.
+    fn matches_range(&self, record: &RecordHeader) -> bool {
         let (from, to) = (self.from.unwrap_or(0), self.to.unwrap_or(u64::MAX));
         if self.from.is_none() && self.to.is_none() {
             return true;
@@ -165,11 +166,11 @@ mod tests {
     }
 
     #[test]
-    fn all_filters_must_hold_and_one_value_of_each_is_enough() {
-        let all = Selection::default();
-        assert!(all.is_all() && all.has(&record(RecordKind::HardState, 1, 9)));
-        assert!(!all.has(&record(RecordKind::Pad, 1, 0)));
-        let some = Selection {
+    fn record_must_match_one_value_of_every_filter() {
+        let unfiltered = Selection::default();
+        assert!(unfiltered.is_unfiltered() && unfiltered.matches(&record(RecordKind::HardState, 1, 9)));
+        assert!(!unfiltered.matches(&record(RecordKind::Pad, 1, 0)));
+        let selection = Selection {
             partitions: vec![1, 2],
             kinds: vec![Kind::Entry, Kind::Truncate],
             from: Some(5),
@@ -183,17 +184,29 @@ mod tests {
             (RecordKind::Data, 1, 8, false),
             (RecordKind::HardState, 1, 5, false),
         ] {
-            assert_eq!(some.has(&record(kind, partition, index)), shown, "{kind:?} {partition} {index}");
+            assert_eq!(
+                selection.matches(&record(kind, partition, index)),
+                shown,
+                "{kind:?} {partition} {index}"
+            );
         }
     }
 
-    /// A truncation removes the entries above the index that it keeps, so it concerns any range that reaches above it.
+    /// A truncation removes the entries above the index that it retains, so it is relevant to any range that extends
+    /// above that index.
     #[test]
-    fn a_cut_concerns_what_it_may_have_removed() {
-        let some = Selection { from: Some(5), to: Some(7), ..Selection::default() };
-        for (keep, shown) in [(1, true), (4, true), (6, true), (7, false), (9, false)] {
-            assert_eq!(some.has(&record(RecordKind::Truncate, 1, keep)), shown, "keeps {keep}");
+    fn truncation_matches_ranges_above_its_index() {
+        let selection = Selection { from: Some(5), to: Some(7), ..Selection::default() };
+        for (last_retained, shown) in [(1, true), (4, true), (6, true), (7, false), (9, false)] {
+            assert_eq!(
+                selection.matches(&record(RecordKind::Truncate, 1, last_retained)),
+                shown,
+                "keeps {last_retained}"
+            );
         }
-        assert!(!some.has(&record(RecordKind::HardState, 1, 6)), "its index is a node");
+        assert!(
+            !selection.matches(&record(RecordKind::HardState, 1, 6)),
+            "the index field of a hard state record is a node ID"
+        );
     }
 }

@@ -1,69 +1,71 @@
-//! `tidelog wal verify`: checks whether a WAL is intact, and names the places where it is not. A [`DryRun`] of the start
-//! validates the rest of the data directory.
+//! `tidelog wal verify`: checks whether a WAL is intact, and reports the locations where it is not. A [`DryRun`] of the
+//! node's startup validates the rest of the data directory.
 //!
-//! The exit code is 1 if something that may have been acknowledged is not intact, if its state is unknown, or if the
-//! WAL cannot be read. Other faults are listed but are not damage: the remains of a crash (a torn or suspect tail,
-//! left-over files), records that a later one made obsolete, and parts of which another copy is intact (a footer, one
-//! copy of a header). On a running node, a fault counts as damage only after two passes have found it.
+//! The exit code is 1 if data that may have been acknowledged is not intact, if its state is unknown, or if the WAL
+//! cannot be read. Other faults are listed but do not count as corruption: the leftovers of a crash (a torn or suspect
+//! tail, stray files), records that a later record made obsolete, and parts of which another copy is intact (a footer,
+//! one copy of a header). Because the node may be running, a fault counts as corruption only after two scans have found
+//! it.
 
-use super::headers::{BadCopy, bad_copies};
-use super::look::{Inspection, look};
+use super::headers::{CorruptHeaderCopy, find_corrupt_copies};
+use super::inspection::{Inspection, inspect_wal};
 use super::{
-    CORRUPT_SNAPSHOT, NO_IDENTITY, VerifyArgs, cannot_read, damaged_copy, dry_run, identity, identity_of_wal,
-    inspect_options, is_below, kind_name, logs, open_io,
+    CORRUPT_SNAPSHOT_ADVICE, NO_IDENTITY, VerifyArgs, cannot_read, describe_corrupt_copy, dry_run,
+    find_wal_dirs, inspect_options, is_in_data_dir, kind_name, load_identity, load_wal_identity, open_io,
 };
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, Printer, about, count, ignore_broken_pipe};
+use crate::output::{Output, Printer, count, human_size, ignore_broken_pipe};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use tidelog::internal::DataDir;
 use tidelog::internal::directory::DryRun;
 use tidelog_io::Io;
 use tidelog_types::ShardId;
-use tidelog_wal::{Finding, Verdict as WalVerdict};
+use tidelog_wal::{Classification, Finding};
 
 pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
     let mut printer = Printer::new();
-    let mut damaged = false;
-    let logs = logs(io.as_mut(), &args.dirs)?;
-    for dir in &logs {
-        let identity = identity_of_wal(io.as_mut(), dir)?;
-        let eyes = inspect_options(identity.as_ref().and_then(|found| found.as_ref().ok()));
-        let looked = look(io.as_mut(), dir, eyes);
-        if let Some(error) = looked.unread() {
+    let mut corrupt = false;
+    let wal_dirs = find_wal_dirs(io.as_mut(), &args.dirs)?;
+    for dir in &wal_dirs {
+        let identity = load_wal_identity(io.as_mut(), dir)?;
+        let options = inspect_options(identity.as_ref().and_then(|file| file.as_ref().ok()));
+        let inspection = inspect_wal(io.as_mut(), dir, options);
+        if let Some(error) = inspection.read_error() {
             return Err(cannot_read(error));
         }
-        let headers_bad = bad_copies(io.as_mut(), dir);
-        // Otherwise the dry run would only repeat the error.
-        let can_start = looked.opens() && matches!(identity, Some(Ok(_)));
-        let start = if can_start { dry_run(io.as_mut(), dir)? } else { DryRun::default() };
+        let corrupt_headers = find_corrupt_copies(io.as_mut(), dir);
+        // If the WAL or the identity file is unusable, the dry run would only repeat that error.
+        let can_start = inspection.can_open() && matches!(identity, Some(Ok(_)));
+        let startup = if can_start { dry_run(io.as_mut(), dir)? } else { DryRun::default() };
         let identity = match identity {
-            Some(Ok(found)) => damaged_copy(&found).map(|why| {
-                format!("{why}. The node uses the good copy, and writes both again when it starts")
+            Some(Ok(file)) => describe_corrupt_copy(&file).map(|reason| {
+                format!("{reason}. The node uses the good copy, and writes both again when it starts")
             }),
-            Some(Err(why)) => Some(why),
-            None => is_below(&args.dirs, dir).then(|| NO_IDENTITY.to_owned()),
+            Some(Err(reason)) => Some(reason),
+            None => is_in_data_dir(&args.dirs, dir).then(|| NO_IDENTITY.to_owned()),
         };
-        let verdict = VerifyOutput::of(dir, &looked, headers_bad, identity, start);
-        damaged |= verdict.outcome == "damaged";
-        // Continue if the reader is gone, so that the exit code still covers all WALs.
-        let written = match args.output.output {
-            Output::Json => printer.object(&verdict),
-            Output::Text => verdict.lines().into_iter().try_for_each(|line| printer.line(line)),
+        let output = VerifyOutput::new(dir, &inspection, corrupt_headers, identity, startup);
+        corrupt |= output.outcome == "damaged";
+        // Continue if the reader has closed the pipe, so that the exit code still covers all WALs.
+        let write_result = match args.output.output {
+            Output::Json => printer.object(&output),
+            Output::Text => output.lines().into_iter().try_for_each(|line| printer.line(line)),
         };
-        ignore_broken_pipe(written.and_then(|()| printer.flush()))?;
+        ignore_broken_pipe(write_result.and_then(|()| printer.flush()))?;
     }
-    args.dirs.iter().try_for_each(|dir| check_missing_shards(io.as_mut(), dir, &logs))?;
-    Ok(if damaged { Exit::Failed } else { Exit::Done })
+    args.dirs.iter().try_for_each(|dir| check_missing_shards(io.as_mut(), dir, &wal_dirs))?;
+    Ok(if corrupt { Exit::Failed } else { Exit::Success })
 }
 
-/// Fails if a data directory lacks the WAL directory of a shard that a start needs.
-fn check_missing_shards(io: &mut dyn Io, data_dir: &Path, logs: &[PathBuf]) -> Result<(), Failure> {
-    let Some(Ok(found)) = identity(io, data_dir)? else { return Ok(()) };
-    let all = (0..found.identity.shard_count).map(|shard| DataDir::new(data_dir).wal(ShardId(shard)));
-    for log in all.filter(|log| !logs.contains(log)) {
-        if let Some(rejection) = dry_run(io, &log)?.rejection {
+/// Fails if a data directory is missing the WAL directory of a shard that the node needs to start.
+fn check_missing_shards(io: &mut dyn Io, data_dir: &Path, wal_dirs: &[PathBuf]) -> Result<(), Failure> {
+    let Some(Ok(identity_file)) = load_identity(io, data_dir)? else { return Ok(()) };
+    let expected_dirs =
+        (0..identity_file.identity.shard_count).map(|shard| DataDir::new(data_dir).wal(ShardId(shard)));
+    for wal_dir in expected_dirs.filter(|wal_dir| !wal_dirs.contains(wal_dir)) {
+        if let Some(rejection) = dry_run(io, &wal_dir)?.rejection {
             return Err(Failure::failed(rejection));
         }
     }
@@ -74,7 +76,7 @@ fn check_missing_shards(io: &mut dyn Io, data_dir: &Path, logs: &[PathBuf]) -> R
 #[derive(Serialize)]
 struct VerifyOutput {
     dir: String,
-    /// `ok` or `damaged`.
+    /// `"ok"` or `"damaged"`.
     outcome: &'static str,
     epoch: u64,
     segments: usize,
@@ -84,13 +86,14 @@ struct VerifyOutput {
     spares: usize,
     left_over: Vec<String>,
     partitions: Vec<VerifiedPartition>,
-    findings: Vec<BadBatch>,
-    /// Good batches whose footer is damaged.
+    findings: Vec<InvalidBatch>,
+    /// The number of intact batches whose footer is corrupt.
     footers_bad: u64,
-    /// Damaged copies of segment headers whose other copy is good.
-    headers_bad: Vec<BadCopy>,
-    /// The reason why the next start would refuse the WAL, apart from the findings; null if there is none.
-    stopped: Option<String>,
+    /// The corrupt copies of segment headers whose other copy is intact.
+    headers_bad: Vec<CorruptHeaderCopy>,
+    /// The reason why the next startup would reject the WAL, apart from the findings; null if there is none.
+    #[serde(rename = "stopped")]
+    startup_error: Option<String>,
     /// The problem with the data directory's identity file; null if there is none or the file was not checked.
     identity: Option<String>,
     /// Snapshots and small files that are not intact.
@@ -102,8 +105,9 @@ struct VerifyOutput {
 #[derive(Serialize)]
 struct CorruptFileLine {
     file: String,
-    why: String,
-    /// Whether nothing else in the directory has its content.
+    #[serde(rename = "why")]
+    reason: String,
+    /// Whether the file is required, because nothing else in the directory has its content.
     needed: bool,
 }
 
@@ -113,25 +117,28 @@ struct VerifiedPartition {
     /// The first index, or 0 if there is no entry.
     first: u64,
     last: u64,
-    /// The offset after the last entry, committed or not; null if that entry is damaged or removed.
+    /// The offset after the last entry, committed or not; null if that entry is corrupt or has been removed.
     end_offset: Option<u64>,
     generation: u64,
+    /// The generation in the replica's hard state.
     promised: u64,
     vote: Option<u64>,
     high_water: u64,
 }
 
-/// A batch that is not good.
+/// A batch that failed validation.
 #[derive(Serialize)]
-pub(super) struct BadBatch {
-    verdict: String,
+pub(super) struct InvalidBatch {
+    #[serde(rename = "verdict")]
+    classification: String,
     file: String,
     offset: u64,
     lsn: u64,
     epoch: u64,
     bytes: u64,
-    why: String,
-    /// The batch's content; empty if it is unknown.
+    #[serde(rename = "why")]
+    reason: String,
+    /// The ranges of records that the batch contained; empty if they are unknown.
     spans: Vec<Span>,
     #[serde(skip)]
     text: String,
@@ -146,71 +153,73 @@ struct Span {
     last: u64,
 }
 
-impl From<&Finding> for BadBatch {
-    fn from(finding: &Finding) -> BadBatch {
+impl From<&Finding> for InvalidBatch {
+    fn from(finding: &Finding) -> InvalidBatch {
         let spans = finding.spans.iter().map(|span| Span {
             partition: span.partition.get(),
-            kind: if span.is_of_entries() { "entries" } else { kind_name(span.kind) },
+            kind: if span.describes_entries() { "entries" } else { kind_name(span.kind) },
             generation: span.generation.get(),
-            first: span.a.get(),
+            first: span.index.get(),
             last: span.last().get(),
         });
-        BadBatch {
-            verdict: finding.verdict.to_string(),
+        InvalidBatch {
+            classification: finding.classification.to_string(),
             file: finding.file.display().to_string(),
             offset: finding.offset,
             lsn: finding.lsn.get(),
             epoch: finding.epoch,
             bytes: finding.bytes,
-            why: finding.why.to_string(),
+            reason: finding.reason.to_string(),
             spans: spans.collect(),
             text: finding.to_string(),
         }
     }
 }
 
-impl std::fmt::Display for BadBatch {
+impl std::fmt::Display for InvalidBatch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.text)
     }
 }
 
 impl VerifyOutput {
-    fn of(
+    fn new(
         dir: &Path,
-        looked: &Inspection,
-        headers_bad: Vec<BadCopy>,
+        inspection: &Inspection,
+        corrupt_headers: Vec<CorruptHeaderCopy>,
         identity: Option<String>,
-        start: DryRun,
+        startup: DryRun,
     ) -> VerifyOutput {
-        let wal_damaged = looked.is_damaged() || identity.is_some();
-        let has_file = |is_needed| start.corrupt_files.iter().any(|file| file.is_needed == is_needed);
-        let damaged = wal_damaged || start.rejection.is_some() || has_file(true);
-        let stopped = looked.refusals().next().map(ToString::to_string);
-        let stopped = stopped.or(start.rejection.as_ref().map(ToString::to_string));
-        let of_start = [
-            (has_file(true), CORRUPT_SNAPSHOT),
+        let wal_corrupt = inspection.is_corrupt() || identity.is_some();
+        let has_corrupt_file =
+            |is_needed| startup.corrupt_files.iter().any(|file| file.is_required == is_needed);
+        let corrupt = wal_corrupt || startup.rejection.is_some() || has_corrupt_file(true);
+        let startup_error = inspection.rejections().next().map(ToString::to_string);
+        let startup_error = startup_error.or(startup.rejection.as_ref().map(ToString::to_string));
+        let startup_notes = [
+            (has_corrupt_file(true), CORRUPT_SNAPSHOT_ADVICE),
             (
-                has_file(false),
+                has_corrupt_file(false),
                 "a corrupt file that is not needed loses nothing, because the node writes it again",
             ),
             (
-                start.is_copy,
+                startup.is_copy,
                 "this directory is a copy. A node starts on it only after `tidelog node adopt`, or with node.place = \"unchecked\"",
             ),
         ];
-        let of_start = of_start.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
-        let earlier = looked.earlier_losses();
-        let (report, footers_bad) = (&looked.report, looked.footers_bad);
-        let covered = footers_bad > 0 || !headers_bad.is_empty();
-        let notes = earlier
+        let startup_notes =
+            startup_notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
+        let earlier_losses = inspection.earlier_losses();
+        let (report, footers_bad) = (&inspection.report, inspection.corrupt_footers);
+        let has_redundant_corruption = footers_bad > 0 || !corrupt_headers.is_empty();
+        let notes = earlier_losses
             .into_iter()
-            .chain(notes(&report.findings, wal_damaged, covered))
-            .chain(of_start)
+            .chain(explain_findings(&report.findings, wal_corrupt, has_redundant_corruption))
+            .chain(startup_notes)
             .collect();
         VerifyOutput {
             dir: dir.display().to_string(),
-            outcome: if damaged { "damaged" } else { "ok" },
+            outcome: if corrupt { "damaged" } else { "ok" },
             epoch: report.epoch,
             segments: report.segments,
             batches: report.batches,
@@ -225,25 +234,25 @@ impl VerifyOutput {
                     partition: partition.get(),
                     first: end.first.get(),
                     last: end.last.index.get(),
-                    end_offset: looked.end_offset(*partition).map(|offset| offset.get()),
+                    end_offset: inspection.end_offset(*partition).map(|offset| offset.get()),
                     generation: end.last.generation.get(),
                     promised: end.generation.get(),
                     vote: end.vote.map(|node| node.get()),
                     high_water: end.high_water.get(),
                 })
                 .collect(),
-            findings: report.findings.iter().map(BadBatch::from).collect(),
+            findings: report.findings.iter().map(InvalidBatch::from).collect(),
             footers_bad,
-            headers_bad,
-            stopped,
+            headers_bad: corrupt_headers,
+            startup_error,
             identity,
-            corrupt_files: start
+            corrupt_files: startup
                 .corrupt_files
                 .into_iter()
                 .map(|it| CorruptFileLine {
                     file: it.path.display().to_string(),
-                    why: it.why,
-                    needed: it.is_needed,
+                    reason: it.reason,
+                    needed: it.is_required,
                 })
                 .collect(),
             notes,
@@ -260,7 +269,7 @@ impl VerifyOutput {
             count(self.spares as u64, "spare"),
             if self.batches == 1 { "1 batch".to_owned() } else { format!("{} batches", self.batches) },
             count(self.records, "record"),
-            about(self.bytes),
+            human_size(self.bytes),
         )];
         for p in &self.partitions {
             let entries = if p.last == 0 {
@@ -269,7 +278,7 @@ impl VerifyOutput {
                 let end = p.end_offset.map_or(String::new(), |end| format!(", next offset {end}"));
                 format!("entries {}..={} (last of generation {}){end}", p.first, p.last, p.generation)
             };
-            let vote = p.vote.map_or(String::new(), |node| format!(", {}", super::vote(node)));
+            let vote = p.vote.map_or(String::new(), |node| format!(", {}", super::describe_vote(node)));
             lines.push(format!(
                 "  partition {}: {entries}, promised generation {}{vote}, high-water hint {}",
                 tidelog_types::PartitionId(p.partition),
@@ -280,47 +289,54 @@ impl VerifyOutput {
         for path in &self.left_over {
             lines.push(format!("  left over: {path}: not part of the WAL"));
         }
-        lines.extend(self.findings.iter().map(|found| format!("  {found}")));
+        lines.extend(self.findings.iter().map(|finding| format!("  {finding}")));
         lines.extend(self.headers_bad.iter().map(|copy| format!("  {copy}")));
         if self.footers_bad > 0 {
             lines.push(format!("  {} good batches have a damaged footer", self.footers_bad));
         }
-        for CorruptFileLine { file, why, needed } in &self.corrupt_files {
-            lines.push(format!("  {file}: {why}{}", if *needed { "" } else { " (not needed)" }));
+        for CorruptFileLine { file, reason, needed } in &self.corrupt_files {
+            lines.push(format!("  {file}: {reason}{}", if *needed { "" } else { " (not needed)" }));
         }
-        if let Some(why) = &self.stopped {
-            lines.push(format!("  not to be opened: {why}"));
+        if let Some(reason) = &self.startup_error {
+            lines.push(format!("  not to be opened: {reason}"));
         }
-        if let Some(why) = &self.identity {
-            lines.push(format!("  identity: {why}"));
+        if let Some(reason) = &self.identity {
+            lines.push(format!("  identity: {reason}"));
         }
         lines.extend(self.notes.iter().map(|note| format!("  note: {note}")));
         lines
     }
 }
 
-/// Returns one explanation for each kind of verdict among the findings.
-fn notes(findings: &[Finding], damaged: bool, covered: bool) -> Vec<String> {
-    let has = |verdict| findings.iter().any(|finding| finding.verdict == verdict);
+/// Returns one explanation for each classification among the findings. `has_redundant_corruption` means that a footer
+/// or a header copy is corrupt, but its other copy is intact.
+fn explain_findings(findings: &[Finding], corrupt: bool, has_redundant_corruption: bool) -> Vec<String> {
+    let has = |classification| findings.iter().any(|finding| finding.classification == classification);
     let mut notes = Vec::new();
-    let mut say = |when: bool, what: &str| {
-        if when {
-            notes.push(what.to_owned());
+    let mut add_note = |applies: bool, note: &str| {
+        if applies {
+            notes.push(note.to_owned());
         }
     };
-    say(
-        has(WalVerdict::Torn),
+    add_note(
+        has(Classification::Torn),
         "torn: this write was interrupted by a crash, or is in progress. It was not acknowledged, and the next start removes it",
     );
-    say(
-        has(WalVerdict::Suspect),
+    add_note(
+        has(Classification::Suspect),
         "suspect: this write was interrupted by a crash, or was complete and is damaged; one disk cannot tell. The next start copies it to `quarantine/`. A partition without other replicas then removes its entries, and the others fetch them. If nobody has them, `tidelog recover plan` names the entry",
     );
-    say(
-        has(WalVerdict::Superseded),
+    add_note(
+        has(Classification::Superseded),
         "superseded: damaged, but no longer needed, because later records replace it",
     );
-    say(covered, "a damaged footer or header copy loses nothing, because the other copy is good");
-    say(damaged, "damaged: keep this directory as it is; `tidelog wal repair DIR` says what can be done");
+    add_note(
+        has_redundant_corruption,
+        "a damaged footer or header copy loses nothing, because the other copy is good",
+    );
+    add_note(
+        corrupt,
+        "damaged: keep this directory as it is; `tidelog wal repair DIR` says what can be done",
+    );
     notes
 }

@@ -1,4 +1,5 @@
-//! Runs the target that the variable `FUZZ_TARGET` names under libFuzzer. The script `run` builds and starts it.
+//! Runs the target named by the environment variable `FUZZ_TARGET` under libFuzzer. The script `run` builds and starts
+//! this binary.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -6,7 +7,7 @@ use tidelog_fuzz::{TARGETS, Target};
 
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     let name = std::env::var("FUZZ_TARGET").unwrap_or_default();
-    TARGETS.iter().find(|target| target.0 == name).expect("FUZZ_TARGET names a folder of the corpus")
+    TARGETS.iter().find(|target| target.0 == name).expect("FUZZ_TARGET names a directory of the corpus")
 });
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| TARGET.1(data));

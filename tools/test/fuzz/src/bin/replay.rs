@@ -1,16 +1,16 @@
 //! Runs every target over its corpus and over simple mutations of it, on any compiler: `replay [ROUNDS]`.
 //!
-//! The run is not coverage-guided. Slow targets get fewer rounds.
-//! The mutations come from a fixed seed, so failures repeat. The failing input is saved in `replay-input.bin`.
+//! The run is not coverage-guided. Slow targets get fewer rounds. The mutations come from a fixed seed, so failures are
+//! reproducible. The failing input is saved in `replay-input.bin`.
 
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::path::Path;
 use tidelog_fuzz::TARGETS;
 
-struct Numbers(SplitMix64);
+struct Rng(SplitMix64);
 
-impl Numbers {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0.next_u64()
     }
@@ -20,18 +20,18 @@ impl Numbers {
     }
 }
 
-fn change(input: &mut Vec<u8>, numbers: &mut Numbers) {
-    for _ in 0..=numbers.below(3) {
-        let at = numbers.below(input.len());
-        match (numbers.below(5), input.get_mut(at)) {
-            (0, Some(byte)) => *byte ^= 1 << numbers.below(8),
-            (1, Some(byte)) => *byte = [0, 1, 0x7F, 0x80, 0xFF][numbers.below(5)],
-            (2, _) => input.truncate(at),
-            (3, _) => input.insert(at.min(input.len()), numbers.next() as u8),
+fn mutate(input: &mut Vec<u8>, rng: &mut Rng) {
+    for _ in 0..=rng.below(3) {
+        let position = rng.below(input.len());
+        match (rng.below(5), input.get_mut(position)) {
+            (0, Some(byte)) => *byte ^= 1 << rng.below(8),
+            (1, Some(byte)) => *byte = [0, 1, 0x7F, 0x80, 0xFF][rng.below(5)],
+            (2, _) => input.truncate(position),
+            (3, _) => input.insert(position.min(input.len()), rng.next() as u8),
             (_, _) => {
-                let word = [0, 1, u64::MAX, 1 << 32, numbers.next()][numbers.below(5)].to_le_bytes();
-                let end = (at + 8).min(input.len());
-                input[at.min(end)..end].copy_from_slice(&word[..end - at.min(end)]);
+                let word = [0, 1, u64::MAX, 1 << 32, rng.next()][rng.below(5)].to_le_bytes();
+                let end = (position + 8).min(input.len());
+                input[position.min(end)..end].copy_from_slice(&word[..end - position.min(end)]);
             }
         }
     }
@@ -50,12 +50,12 @@ fn main() {
         assert!(!files.is_empty(), "the corpus of {name} is empty");
         let inputs: Vec<Vec<u8>> = files.iter().map(|file| std::fs::read(file).expect("a file")).collect();
         inputs.iter().for_each(|input| target(input));
-        let mut numbers = Numbers(SplitMix64::seed_from_u64(1));
+        let mut rng = Rng(SplitMix64::seed_from_u64(1));
         for round in 0..rounds {
             let mut input = inputs[round % inputs.len()].clone();
-            change(&mut input, &mut numbers);
-            let tried = input.clone();
-            if std::panic::catch_unwind(|| target(&tried)).is_err() {
+            mutate(&mut input, &mut rng);
+            let mutated = input.clone();
+            if std::panic::catch_unwind(|| target(&mutated)).is_err() {
                 std::fs::write("replay-input.bin", &input).expect("a file");
                 eprintln!("{name}: failed in round {round}; the input is in replay-input.bin");
                 std::process::exit(1);

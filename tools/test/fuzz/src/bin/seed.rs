@@ -1,17 +1,20 @@
-//! Writes the corpus, except for the configurations, Kafka's inputs and the headers of the WAL. Some inputs are the worked examples of `docs/formats`.
+//! Writes the seed corpus of the fuzz targets, except for the configuration files, the Kafka inputs and the WAL
+//! headers. Some inputs are the worked examples in `docs/formats`.
 
 use core::time::Duration;
 use std::path::Path;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::{BootstrapRecord, Member};
 use tidelog::internal::identity::Identity;
-use tidelog::internal::openings::{PeerOpenings, WalOpening};
+use tidelog::internal::peer_allowlist::PeerAllowlist;
 use tidelog::internal::request::{
-    Admin, Batch, Level, Operation, Read, Request, RequestError, Start, UnavailableReason, Write,
+    Admin, Batch, ConsistencyLevel, Operation, Read, Request, RequestError, Start, UnavailableReason, Write,
 };
-use tidelog::internal::roster::Roster;
-use tidelog_metadata::{AccountChange, Command, Core, Grant, LogSpec, Query, Quota, Right, Statement};
-use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_answer, encode_request};
+use tidelog::internal::wal_epochs::{PeerEpochs, WalEpoch};
+use tidelog_metadata::{
+    AccountChange, Command, Core, Grant, LogSpec, PermissionKind, Query, Quota, Registration,
+};
+use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_request, encode_response};
 use tidelog_types::{
     AppendOptions, ClusterId, Fence, Incarnation, LogId, NodeId, Offset, PartitionId, ResourceId, SessionKey,
 };
@@ -20,24 +23,25 @@ use tidelog_types::{DirectoryKey, Generation, Index, Position, PrincipalId};
 fn main() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
     let write = |name: String, bytes: &[u8]| std::fs::write(corpus.join(name), bytes).expect("a file");
-    for (page, number, target) in [
+    for (doc_page, number, target) in [
         ("checkpoint", 0, "checkpoint"),
         ("checkpoint", 2, "checkpoint"),
         ("record", 2, "checkpoint"),
         ("record", 3, "checkpoint"),
         ("summary", 0, "summary"),
     ] {
-        write(format!("{target}/{page}-{number}"), &example(page, number));
+        write(format!("{target}/{doc_page}-{number}"), &doc_example(doc_page, number));
     }
-    (0..2).for_each(|number| write(format!("record/example-{number}"), &example("record", number)));
-    let heads: Vec<_> = example("snapshot", 0).chunks(4096).flat_map(|page| page[..64].to_vec()).collect();
-    write("snapshot/example-0".into(), &heads);
-    peers(write);
-    // A handshake, and frames in both directions. The client's last record is then repeated.
-    let talk = [0, 1, 0, 1, 2, 3, 0, 1].map(|action| [action, 0, 16, 7]).concat();
-    write("tls/stranger".into(), &[&[2], &talk[..]].concat());
-    write("tls/node".into(), &[&[0], &talk[..]].concat());
-    write("tls/client".into(), &[&[1], &talk[..], &[2, 0, 0, 0, 10, 23, 0, 0]].concat());
+    (0..2).for_each(|number| write(format!("record/example-{number}"), &doc_example("record", number)));
+    let page_prefixes: Vec<_> =
+        doc_example("snapshot", 0).chunks(4096).flat_map(|doc_page| doc_page[..64].to_vec()).collect();
+    write("snapshot/example-0".into(), &page_prefixes);
+    write_peer_inputs(write);
+    // A handshake, followed by frames in both directions. The `client` input then replays the client's last TLS record.
+    let steps = [0, 1, 0, 1, 2, 3, 0, 1].map(|action| [action, 0, 16, 7]).concat();
+    write("tls/stranger".into(), &[&[2], &steps[..]].concat());
+    write("tls/node".into(), &[&[0], &steps[..]].concat());
+    write("tls/client".into(), &[&[1], &steps[..], &[2, 0, 0, 0, 10, 23, 0, 0]].concat());
     write("tls/alert".into(), &[0, 9, 0, 0, 7, 21, 3, 3, 0, 2, 1, 0]);
     for code in 0..=u8::MAX {
         if let Some(kind) = FrameKind::from_code(code) {
@@ -46,59 +50,68 @@ fn main() {
             write(format!("frame/kind-{code}"), &frame(kind, &vec![1; meta], payload));
         }
     }
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for error in [
         RequestError::busy(Duration::from_millis(5)),
         RequestError::NotLeader { hint: Some(NodeId(2)), address: Some("127.0.0.1:7102".into()) },
-        RequestError::unavailable(UnavailableReason::Opening, "it is being recovered"),
+        RequestError::unavailable(UnavailableReason::Recovering, "it is being recovered"),
     ] {
-        encode_answer(&mut answers, 7, &Err(error));
+        encode_response(&mut responses, 7, &Err(error));
     }
-    write("frame/answers".into(), &frame(FrameKind::Answers, &answers, 0));
-    let fence = Fence { resource: ResourceId::own(7), token: 3 };
+    write("frame/answers".into(), &frame(FrameKind::Responses, &responses, 0));
+    let fence = Fence { resource: ResourceId::numbered(7), token: 3 };
     let conditional = AppendOptions::new().expect(Offset(1)).fence(fence);
-    let (partition, at) = (PartitionId(0), Offset(1).into());
+    let (partition, position) = (PartitionId(0), Offset(1).into());
     let (name, expiry) =
         ("backup".parse::<tidelog_types::CursorName>().expect("a name"), Some(Duration::from_secs(60)));
     let operate = |operation| Request::operate(partition, operation);
-    let (from, to, level, wait_policy) = (Start::At(at), Some(Offset(20)), Level::Local, Default::default());
+    let (from, to, consistency, wait_policy) =
+        (Start::At(position), Some(Offset(20)), ConsistencyLevel::Local, Default::default());
     let mut requests = Vec::new();
     for (name, request) in [
         ("frame/append", Request::append(partition, AppendOptions::new(), "hello".into())),
         ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
         (
             "frame/read",
-            Request::Read(Read::Records { partition, from, to, bytes_max: 4096, level, wait_policy }),
+            Request::Read(Read::Records { partition, from, to, bytes_max: 4096, consistency, wait_policy }),
         ),
-        ("frame/trim", operate(Operation::Trim { before: at, by: fence.into() })),
-        ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4), window: 0 })),
+        ("frame/trim", operate(Operation::Trim { before: position, by: fence.into() })),
+        (
+            "frame/take-over",
+            operate(Operation::AcquireWriter { key: SessionKey(9), token: Some(4), window: 0 }),
+        ),
         (
             "frame/cursor",
-            operate(Operation::SetCursor { name: name.pack(), at, expiry: expiry.into(), by: fence.into() }),
+            operate(Operation::SetCursor {
+                name: name.pack(),
+                at: position,
+                expiry: expiry.into(),
+                by: fence.into(),
+            }),
         ),
     ] {
-        let append = encode_request(1, &request);
-        write(name.into(), &append);
-        requests.extend(append);
+        let encoded = encode_request(1, &request);
+        write(name.into(), &encoded);
+        requests.extend(encoded);
     }
     write("client_connection/log".into(), &[&[0, 50], &requests[..]].concat());
     write("client_connection/denied".into(), &[&[1, 0], &requests[..]].concat());
-    let connection = |name: &str, requests: &[Request]| {
+    let write_connection = |name: &str, requests: &[Request]| {
         let frames = (1..).zip(requests).flat_map(|(number, request)| encode_request(number, request));
         write(format!("client_connection/{name}"), &Vec::from_iter([0, 64].into_iter().chain(frames)));
     };
     let (voters, address) = (vec![NodeId(1)], "10.0.0.2:7101".parse().expect("an address"));
     let query = Query::Accounts(PrincipalId::NONE).encode().into();
-    connection(
+    write_connection(
         "admin",
         &[
             Request::Write(Write::OpenSession { partition, key: SessionKey(9), terms: Default::default() }),
-            Request::Read(Read::Query { partition: PartitionId::CORE, level, wait_policy, query }),
+            Request::Read(Read::Query { partition: PartitionId::CORE, consistency, wait_policy, query }),
             Request::Admin(Admin::Snapshot { partition: PartitionId::CORE }),
-            Request::Write(Write::Import { partition, entries: example("record", 0).into() }),
+            Request::Write(Write::Import { partition, entries: doc_example("record", 0).into() }),
             Request::Admin(Admin::Reconfigure {
                 partition,
-                expect: Index(0),
+                expected_configuration: Index(0),
                 voters,
                 learners: vec![NodeId(2)],
                 force: true,
@@ -120,23 +133,23 @@ fn main() {
         key_hash: tidelog::internal::MAP_VERSION,
         bootstrapped: Some(BootstrapRecord { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
         wal_epoch: 1,
-        place: None,
+        file_identity: None,
         excluded: None,
         joined: false,
-        skip_eras: 0,
+        skip_recovery_epochs: 0,
         feature_level: 2,
-        openings: vec![WalOpening { epoch: 1, name: 9, taken: 0 }],
+        epoch_history: vec![WalEpoch { epoch: 1, nonce: 9, recovered_batch: 0 }],
     };
     write("identity/formed".into(), &identity.encode());
-    let (name, holder, time_ms) = (|| "jobs065-OqDsqVvp".to_owned(), || "a".to_owned(), 1000);
+    let (name, holder, ttl_ms) = (|| "jobs065-OqDsqVvp".to_owned(), || "a".to_owned(), 1000);
     let put = |lease| Command::Put { key: b"k".to_vec(), value: vec![1], expected: None, lease };
     let log = [
-        (0, Command::Grant { resource: name(), holder: holder(), time_ms }),
-        (0, Command::Join { group: name(), tasks: 1024, holder: holder(), time_ms }),
+        (0, Command::Grant { resource: name(), holder: holder(), ttl_ms }),
+        (0, Command::Join { group: name(), tasks: 1024, holder: holder(), ttl_ms }),
         (3, Command::Tick),
         (0, put(1)),
-        (4, Command::GiveBack { group: name(), task: 1023, token: 3 }),
-        (1, Command::Keep(vec![1, 2])),
+        (4, Command::ReleaseTask { group: name(), task: 1023, token: 3 }),
+        (1, Command::Renew(vec![1, 2])),
         (0, Command::Tick),
         (0, Command::Expire(vec![(1, 1)])),
         (2, put(0)),
@@ -147,15 +160,15 @@ fn main() {
         (2, Command::DeleteLog { log: LogId(7), force: false }),
         (4, Command::DeleteLog { log: LogId(7), force: true }),
     ];
-    let entry = |(event, command): (u8, Command)| {
+    let encode_entry = |(event, command): (u8, Command)| {
         let bytes = command.encode();
         [vec![event, u8::try_from(bytes.len()).expect("short")], bytes].concat()
     };
     let account = |change| Command::Account { name: "a".into(), change };
     let limits = [Quota::Keys, Quota::Leases, Quota::Logs, Quota::Partitions].map(|quota| (quota, Some(1)));
-    let authored = [
-        (64, Command::Grant { resource: name(), holder: holder(), time_ms }),
-        (0, account(AccountChange::Grant(vec![Grant::prefix(Right::OwnLogs, "w")]))),
+    let commands_with_authors = [
+        (64, Command::Grant { resource: name(), holder: holder(), ttl_ms }),
+        (0, account(AccountChange::Grant(vec![Grant::prefix(PermissionKind::OwnLogs, "w")]))),
         (0, account(AccountChange::Limit(limits.into()))),
         (64, put(1)),
         (128, Command::Revoke(1)),
@@ -163,35 +176,44 @@ fn main() {
         (68, Command::alter_log(LogId(7), None, LogSpec { partitions: 2, ..LogSpec::default() })),
         (0, account(AccountChange::Revoke)),
     ];
-    connection(
+    write_connection(
         "core",
-        &authored.each_ref().map(|(_, it)| Request::Write(Write::Command { command: it.encode().into() })),
+        &commands_with_authors
+            .each_ref()
+            .map(|(_, it)| Request::Write(Write::Command { command: it.encode().into() })),
     );
     let (mut core, mut saved) = (Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3), Vec::new());
-    for (index, (_, command)) in (1..).zip(&authored[..4]) {
+    for (index, (_, command)) in (1..).zip(&commands_with_authors[..4]) {
         core.apply(Position::new(Index(index), Generation(1)), &command.encode());
     }
-    std::io::copy(&mut core.save(), &mut saved).expect("a state");
+    std::io::copy(&mut core.save(), &mut saved).expect("the state can be saved");
     write("consistent_core/state".into(), &saved);
-    write("consistent_core/accounts".into(), &authored.map(entry).concat());
-    write("consistent_core/log".into(), &log.map(entry).concat());
+    write("consistent_core/accounts".into(), &commands_with_authors.map(encode_entry).concat());
+    write("consistent_core/log".into(), &log.map(encode_entry).concat());
 }
 
-/// Writes what nodes send to each other, and what they store of it.
-fn peers(write: impl Fn(String, &[u8])) {
+/// Writes the inputs for the messages that nodes exchange, and for the files in which nodes store what they learn about
+/// their peers.
+fn write_peer_inputs(write: impl Fn(String, &[u8])) {
     let (key, address) = (Some(DirectoryKey([7; 32])), "db:7101".parse().expect("an address"));
-    let site = tidelog_metadata::Site { zone: "a".into(), host: "b".into(), shards: 1 };
-    let statement = Statement { number: 1, address, site, key };
-    let roster =
-        Roster { version: 2, access_version: 1, members: [(NodeId(2), (Incarnation(2), key))].into() };
-    let (mut hello, mut book, mut sent) = (tidelog_fuzz::peer_hello(2), AddressBook::default(), Vec::new());
-    book.state((Incarnation(2), false), statement.address.clone(), statement.site.clone(), key);
-    write("peer_files/addresses".into(), &book.encode()[..128]);
-    write("peer_files/peers".into(), &PeerOpenings::default().encode()[..64]);
-    (hello.hello.statement, hello.roster) = (Some(statement), roster);
-    hello.put(&mut sent);
-    write("frame/hello".into(), &sent);
-    write("peer_connection/stranger".into(), &[&[0, 0], &sent[..]].concat());
+    let topology = tidelog_metadata::Topology { zone: "a".into(), host: "b".into(), shards: 1 };
+    let registration = Registration { version: 1, address, topology, key };
+    let allowlist =
+        PeerAllowlist { version: 2, access_version: 1, members: [(NodeId(2), (Incarnation(2), key))].into() };
+    let (mut hello, mut address_book, mut encoded_hello) =
+        (tidelog_fuzz::peer_hello(2), AddressBook::default(), Vec::new());
+    address_book.set_local_registration(
+        (Incarnation(2), false),
+        registration.address.clone(),
+        registration.topology.clone(),
+        key,
+    );
+    write("peer_files/addresses".into(), &address_book.encode()[..128]);
+    write("peer_files/peers".into(), &PeerEpochs::default().encode()[..64]);
+    (hello.hello.registration, hello.allowlist) = (Some(registration), allowlist);
+    hello.put(&mut encoded_hello);
+    write("frame/hello".into(), &encoded_hello);
+    write("peer_connection/stranger".into(), &[&[0, 0], &encoded_hello[..]].concat());
     let message = |kind, code, payload| frame(kind, &[&[code][..], &[0; 63]].concat(), payload);
     let channel = [
         vec![1, 100],
@@ -199,14 +221,15 @@ fn peers(write: impl Fn(String, &[u8])) {
         message(FrameKind::Append, 3, 64),
         frame(FrameKind::Fetched, &[&[1][..], &[0; 15], &[1, 1], &[0; 46]].concat(), 64),
         message(FrameKind::ShardHeartbeat, 0, 0),
-        sent,
+        encoded_hello,
     ];
     write("peer_connection/member".into(), &channel.concat());
 }
 
-/// The bytes of a worked example. Each line has an offset and the bytes there.
-fn example(page: &str, number: usize) -> Vec<u8> {
-    let path = format!("{}/../../../docs/formats/{page}.md", env!("CARGO_MANIFEST_DIR"));
+/// Returns the bytes of a worked example in `docs/formats`. Each line of an example has an offset and the bytes at that
+/// offset.
+fn doc_example(doc_page: &str, number: usize) -> Vec<u8> {
+    let path = format!("{}/../../../docs/formats/{doc_page}.md", env!("CARGO_MANIFEST_DIR"));
     let (text, mut bytes) = (std::fs::read_to_string(path).expect("a page"), Vec::new());
     for line in
         text.split("```hex\n").nth(number + 1).expect("an example").lines().take_while(|it| *it != "```")

@@ -1,13 +1,13 @@
-//! The logs that are created and deleted during a run (invariants 20, 45, 46).
+//! Checks the creation, settings and deletion of logs during a run (invariants 20, 45, 46).
 //!
-//! The checker learns the partitions from the nodes' maps, and the deletions that were asked for from the clients. The
-//! disks show what was committed, and what is left of a deleted log.
+//! The checker learns the partitions from the nodes' partition maps, and the requested deletions from the clients. The
+//! disks show what was committed, and what remains of a deleted log.
 
 use super::commit::Commits;
-use super::kept::SNAPSHOTS;
-use super::{Checkers, DurableLog, Verdict, ensure};
+use super::retention::SNAPSHOT_DIR;
+use super::{CheckResult, Checkers, DurableLog, ensure};
 use crate::cluster::Node;
-use crate::platter::kind;
+use crate::wal_reader::kind;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::Replica;
 use tidelog_metadata::PartitionMap;
@@ -23,15 +23,15 @@ pub(crate) const fn is_created(partition: u64) -> bool {
 struct CreatedPartition {
     log: LogId,
     name: String,
-    /// The true time at which a map first had it.
+    /// The simulated time at which it first appeared in a partition map.
     seen_ns: u64,
     /// The lowest number of replicas that it ever had.
     replicas_min: usize,
-    /// Whether the consistent core has forgotten it.
-    gone: bool,
+    /// Whether the consistent core has removed it from the partition map.
+    removed: bool,
 }
 
-/// The partitions of all logs.
+/// Tracks the partitions of all logs, and the deletions that clients have requested.
 #[derive(Debug, Default)]
 pub(crate) struct CatalogChecker {
     /// The partitions in the newest map, without the core.
@@ -39,22 +39,22 @@ pub(crate) struct CatalogChecker {
     created: BTreeMap<u64, CreatedPartition>,
     /// The versions of the map that were seen.
     versions: BTreeSet<u64>,
-    /// The numbers of the settings that the core wants, by partition and version.
-    goals: BTreeMap<(u64, u64), [u64; 5]>,
-    /// The names of which a deletion has no answer yet, once for each.
+    /// The desired settings in the consistent core, encoded as integers, by partition and settings version.
+    desired_settings: BTreeMap<(u64, u64), [u64; 5]>,
+    /// The log names with a deletion request in flight, once per request.
     deleting: Vec<String>,
     /// The logs that a client may have deleted, and those of them that it may have deleted by force.
-    doomed: BTreeSet<LogId>,
-    forced: BTreeSet<LogId>,
-    /// Pairs of a node that has lost its directory, and a partition that was created before.
+    deletion_requested: BTreeSet<LogId>,
+    force_requested: BTreeSet<LogId>,
+    /// Pairs of a node that has lost its data directory and a partition that was created before that loss.
     wiped: BTreeSet<(u64, u64)>,
-    /// The pairs of partition and token that take-overs returned.
+    /// The pairs of partition and fencing token that writer acquisitions returned.
     tokens: BTreeSet<(u64, u64)>,
 }
 
 impl CatalogChecker {
-    pub(super) fn new(seeded: u64) -> CatalogChecker {
-        CatalogChecker { live: (0..seeded).collect(), ..CatalogChecker::default() }
+    pub(super) fn new(initial_partitions: u64) -> CatalogChecker {
+        CatalogChecker { live: (0..initial_partitions).collect(), ..CatalogChecker::default() }
     }
 
     /// The partitions that exist, without the core.
@@ -63,89 +63,104 @@ impl CatalogChecker {
     }
 
     /// Whether a created partition has ever had fewer than three replicas.
-    pub(crate) fn is_thin(&self, partition: u64) -> bool {
+    pub(crate) fn had_few_replicas(&self, partition: u64) -> bool {
         self.created.get(&partition).is_some_and(|created| created.replicas_min < 3)
     }
 
-    /// Records that a client is about to delete the log that has a name.
-    pub(crate) fn deletes(&mut self, name: &str) {
+    /// Records that a client is about to delete a log by its name.
+    pub(crate) fn record_deletion_by_name(&mut self, name: &str) {
         self.deleting.push(name.to_owned());
         let named = self.created.values().filter(|created| created.name == name);
-        self.doomed.extend(named.map(|created| created.log));
+        self.deletion_requested.extend(named.map(|created| created.log));
     }
 
     /// Records that a client is about to delete a log by its id.
-    pub(crate) fn note_deletion_request(&mut self, log: LogId, force: bool) {
-        self.doomed.insert(log);
-        self.forced.extend(force.then_some(log));
+    pub(crate) fn record_deletion_by_id(&mut self, log: LogId, force: bool) {
+        self.deletion_requested.insert(log);
+        self.force_requested.extend(force.then_some(log));
     }
 
-    /// Checks the answer to a deletion that was asked for at `asked_ns`. After a success, every partition that had the
-    /// name until then has committed its deletion.
-    pub(crate) fn deleted(&mut self, name: &str, asked_ns: u64, done: bool, commits: &Commits) -> Verdict {
+    /// Checks the response to a deletion that was requested at `requested_ns`. If it succeeded, every partition that
+    /// belonged to a log of that name until then must have committed its deletion.
+    pub(crate) fn check_deletion_response(
+        &mut self,
+        name: &str,
+        requested_ns: u64,
+        succeeded: bool,
+        commits: &Commits,
+    ) -> CheckResult {
         if let Some(at) = self.deleting.iter().position(|other| other == name) {
             self.deleting.swap_remove(at);
         }
-        let named = self.created.iter().filter(|(_, it)| done && it.name == name && it.seen_ns < asked_ns);
+        let named =
+            self.created.iter().filter(|(_, it)| succeeded && it.name == name && it.seen_ns < requested_ns);
         named
-            .filter(|(_, it)| !it.gone)
-            .try_for_each(|(id, _)| self.has_ended(*id, commits, "its deletion succeeded"))
+            .filter(|(_, it)| !it.removed)
+            .try_for_each(|(id, _)| self.check_deleted(*id, commits, "its deletion succeeded"))
     }
 
-    /// Checks that a client has asked for the deletion of a partition's log.
-    pub(crate) fn check_deletion_requested(&self, partition: u64, sign: &str) -> Verdict {
-        let doomed = self.created.get(&partition).is_some_and(|it| self.doomed.contains(&it.log));
-        ensure(45, doomed, || format!("partition {partition}: {sign}, and nobody asked to delete its log"))
-    }
-
-    /// Checks that a partition has committed a deletion that was asked for, or that its log was deleted by force.
-    pub(super) fn has_ended(&self, partition: u64, commits: &Commits, sign: &str) -> Verdict {
-        self.check_deletion_requested(partition, sign)?;
-        let forced = self.created.get(&partition).is_some_and(|it| self.forced.contains(&it.log));
-        ensure(45, forced || commits.proves(partition, |(kind, ..)| kind == kind::DELETE), || {
-            format!("partition {partition}: {sign}, and it has not committed its deletion")
+    /// Checks that a client has requested the deletion of a partition's log. `evidence` describes what suggests that
+    /// the log is deleted.
+    pub(crate) fn check_deletion_requested(&self, partition: u64, evidence: &str) -> CheckResult {
+        let requested =
+            self.created.get(&partition).is_some_and(|it| self.deletion_requested.contains(&it.log));
+        ensure(45, requested, || {
+            format!("partition {partition}: {evidence}, but no client requested the deletion of its log")
         })
     }
 
-    /// Checks that no two take-overs get the same token.
-    pub(crate) fn took_over(&mut self, partition: u64, token: u64) -> Verdict {
+    /// Checks that a partition's deletion was requested, and that it either committed the deletion or was deleted by
+    /// force.
+    pub(super) fn check_deleted(&self, partition: u64, commits: &Commits, evidence: &str) -> CheckResult {
+        self.check_deletion_requested(partition, evidence)?;
+        let forced = self.created.get(&partition).is_some_and(|it| self.force_requested.contains(&it.log));
+        ensure(45, forced || commits.has_evidence(partition, |(kind, ..)| kind == kind::DELETE), || {
+            format!("partition {partition}: {evidence}, but it has not committed its deletion")
+        })
+    }
+
+    /// Checks that no two writer acquisitions get the same fencing token.
+    pub(crate) fn check_writer_acquired(&mut self, partition: u64, token: u64) -> CheckResult {
         ensure(44, self.tokens.insert((partition, token)), || {
-            format!("partition {partition}: two take-overs got the token {token}")
+            format!("partition {partition}: two writer acquisitions got the fencing token {token}")
         })
     }
 
-    /// Records that a node has lost its directory.
-    pub(super) fn wipe(&mut self, node: u64) {
+    /// Records that a node has lost its data directory.
+    pub(super) fn record_wipe(&mut self, node: u64) {
         self.wiped.extend(self.created.keys().map(|partition| (node, *partition)));
     }
 
-    /// Learns the partitions of a map. No id passes to another log or comes back, and none goes without a deletion.
-    pub(super) fn learn(&mut self, map: &PartitionMap, now: u64, commits: &mut Commits) -> Verdict {
+    /// Records the partitions of a partition map. Checks that no partition id moves to another log or reappears, and
+    /// that none disappears without a deletion.
+    pub(super) fn observe_map(&mut self, map: &PartitionMap, now: u64, commits: &mut Commits) -> CheckResult {
         let is_newest = self.versions.last() < Some(&map.version());
         if !map.is_bootstrapped() || !self.versions.insert(map.version()) {
             return Ok(());
         }
-        for (id, held) in map.all() {
-            self.goals.extend(map.goal(id).map(|goal| ((id.0, goal.version), goal.settings.to_numbers())));
+        for (id, entry) in map.entries() {
+            self.desired_settings.extend(
+                map.desired_state(id).map(|desired| ((id.0, desired.version), desired.settings.to_words())),
+            );
             if !is_created(id.0) {
                 continue;
             }
             let created = self.created.entry(id.0).or_insert_with(|| {
-                let name = map.log(held.log).map(|log| log.name.to_string()).unwrap_or_default();
-                self.doomed.extend(self.deleting.contains(&name).then_some(held.log));
-                commits.contents().created(id.0, held.initial.len());
+                let name = map.log(entry.log).map(|log| log.name.to_string()).unwrap_or_default();
+                self.deletion_requested.extend(self.deleting.contains(&name).then_some(entry.log));
+                commits.contents().record_created(id.0, entry.initial_replicas.len());
                 CreatedPartition {
-                    log: held.log,
+                    log: entry.log,
                     name,
                     seen_ns: now,
-                    replicas_min: held.initial.len(),
-                    gone: !is_newest,
+                    replicas_min: entry.initial_replicas.len(),
+                    removed: !is_newest,
                 }
             });
-            created.replicas_min = created.replicas_min.min(held.replicas as usize);
-            ensure(45, created.log == held.log && !(created.gone && is_newest), || {
+            created.replicas_min = created.replicas_min.min(entry.replicas as usize);
+            ensure(45, created.log == entry.log && !(created.removed && is_newest), || {
                 format!(
-                    "partition {id} was {created:?}, and version {} of the map has {held:?}",
+                    "partition {id} was {created:?}, and version {} of the map has {entry:?}",
                     map.version()
                 )
             })?;
@@ -153,16 +168,16 @@ impl CatalogChecker {
         if !is_newest {
             return Ok(());
         }
-        for id in std::mem::replace(&mut self.live, map.all().map(|(id, _)| id.0).collect()) {
-            if map.held(PartitionId(id)).is_none() {
-                self.has_ended(id, commits, "the core has forgotten it")?;
-                self.created.entry(id).and_modify(|created| created.gone = true);
+        for id in std::mem::replace(&mut self.live, map.entries().map(|(id, _)| id.0).collect()) {
+            if map.entry(PartitionId(id)).is_none() {
+                self.check_deleted(id, commits, "the consistent core has removed it")?;
+                self.created.entry(id).and_modify(|created| created.removed = true);
             }
         }
         Ok(())
     }
 
-    /// Checks a replica after a turn. `log` is the partition on its disk.
+    /// Checks a replica after a tick. `log` is the partition's log on that node's disk.
     pub(super) fn observe(
         &self,
         node: u64,
@@ -170,21 +185,21 @@ impl CatalogChecker {
         replica: &Replica,
         log: &DurableLog,
         commits: &Commits,
-    ) -> Verdict {
-        let here = || format!("node {node} partition {partition}");
-        ensure(45, !log.forgotten, || {
-            format!("{}: it has dropped the deleted partition, and has a replica again", here())
+    ) -> CheckResult {
+        let context = || format!("node {node} partition {partition}");
+        ensure(45, !log.dropped, || {
+            format!("{}: it has dropped the deleted partition, but has a replica again", context())
         })?;
-        let had_one = log.replica == ((0, 0), true) || self.wiped.contains(&(node, partition));
-        ensure(20, !had_one || replica.member().added != Position::ZERO, || {
-            format!("{}: it begins an initial replica for the second time", here())
+        let had_initial_replica = log.replica == ((0, 0), true) || self.wiped.contains(&(node, partition));
+        ensure(20, !had_initial_replica || replica.member().added_at != Position::ZERO, || {
+            format!("{}: it creates an initial replica for the second time", context())
         })?;
         let Some(state) = commits.state(partition) else { return Ok(()) };
-        if let Some((version, numbers)) = state.settings {
-            let goal = self.goals.get(&(partition, version));
-            ensure(46, goal.is_none_or(|goal| *goal == numbers), || {
+        if let Some((version, settings)) = state.settings {
+            let desired = self.desired_settings.get(&(partition, version));
+            ensure(46, desired.is_none_or(|desired| *desired == settings), || {
                 format!(
-                    "partition {partition} has the settings {numbers:?} of version {version}, the core {goal:?}"
+                    "partition {partition} has the settings {settings:?} of version {version}, but the consistent core has {desired:?}"
                 )
             })?;
         }
@@ -197,14 +212,17 @@ impl CatalogChecker {
 }
 
 impl Checkers {
-    /// Checks that no node has anything of a deleted log: a replica, state in its WAL, or a snapshot.
-    pub(crate) fn nothing_is_left<'a>(&self, nodes: impl Iterator<Item = &'a Node>) -> Result<(), String> {
+    /// Checks that no node retains anything of a deleted log: a replica, state in its WAL, or a snapshot.
+    pub(crate) fn check_deleted_logs_purged<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a Node>,
+    ) -> Result<(), String> {
         for (node, process) in nodes.filter_map(|node| Some((node.id, node.process.as_ref()?))) {
             let files = self.world.files(node);
-            for (&id, _) in self.catalog.created.iter().filter(|(_, created)| created.gone) {
-                let (partition, snapshots) = (PartitionId(id), format!("{SNAPSHOTS}/{id}/"));
-                let wal = process.at(process.holder(partition)).wal();
-                let left = [
+            for (&id, _) in self.catalog.created.iter().filter(|(_, created)| created.removed) {
+                let (partition, snapshots) = (PartitionId(id), format!("{SNAPSHOT_DIR}/{id}/"));
+                let wal = process.shard_at(process.shard_of(partition)).wal();
+                let leftovers = [
                     (process.replica(partition).is_some(), "a replica"),
                     (
                         wal.is_some_and(|wal| wal.partitions().any(|other| other == partition)),
@@ -216,8 +234,10 @@ impl Checkers {
                     ),
                     (files.iter().any(|(path, _)| path.starts_with(&snapshots)), "a snapshot"),
                 ];
-                if let Some((_, what)) = left.iter().find(|(is_left, _)| *is_left) {
-                    return Err(format!("partition {id} is deleted, and node {node} still has {what}"));
+                if let Some((_, description)) = leftovers.iter().find(|(exists, _)| *exists) {
+                    return Err(format!(
+                        "partition {id} is deleted, but node {node} still has {description}"
+                    ));
                 }
             }
         }

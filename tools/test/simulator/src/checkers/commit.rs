@@ -1,13 +1,13 @@
-//! Checks committed entries (invariants 4, 5, 6, 12, 21). A node's high-water mark counts only if the simulator's own
-//! model of the disks agrees.
+//! Reconstructs the committed log of each partition and checks it (invariants 4, 5, 6, 12, 21). A node's high-water
+//! mark is accepted only if the simulator's own model of the disks confirms it.
 
 use super::content::{Contents, EntryContent};
 use super::history::AwaitedAppend;
 use super::ledger::{Ledger, LedgerState, appends};
-use super::violation::{Verdict, broken, ensure};
+use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, Members};
 use crate::payload::AppendId;
-use crate::platter::{Piece, kind};
+use crate::wal_reader::{UserRecord, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog::RequestError;
@@ -23,47 +23,50 @@ pub(crate) struct CommittedEntry {
     /// The first offset, and the offset after the last record.
     pub(crate) offset: u64,
     pub(crate) end: u64,
-    pub(crate) pieces: Arc<[Piece]>,
-    /// The numbers of the extension.
-    pub(crate) numbers: [u64; 7],
+    pub(crate) user_records: Arc<[UserRecord]>,
+    /// The integers of the record's header extension, whose meaning depends on `kind`.
+    pub(crate) extension: [u64; 7],
     pub(crate) bytes: u64,
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) fence: Option<Fence>,
     pub(crate) timestamp: u64,
-    /// The state that a state machine has once it has applied the entry.
-    pub(crate) state: u32,
+    /// The hash that a simulated state machine holds once it has applied the entry.
+    pub(crate) state_hash: u32,
 }
 
-/// An entry that supports an answer: its kind, the offset after it, and the numbers of its extension.
-type Proof = (u8, u64, [u64; 7]);
+/// The parts of an entry that can justify a response: its kind, the offset after it, and its header extension.
+type Evidence = (u8, u64, [u64; 7]);
 
 #[derive(Debug, Default)]
 struct CommittedLog {
-    /// The last entry that opened or used each session.
-    used: BTreeMap<u64, u64>,
-    /// Sessions that an entry has ended, or that a client was told have expired.
-    expired: BTreeSet<u64>,
+    /// The index of the last entry that opened or used each session.
+    session_last_used: BTreeMap<u64, u64>,
+    /// The sessions that an entry has ended, or that were reported to a client as expired.
+    expired_sessions: BTreeSet<u64>,
     entries: Vec<CommittedEntry>,
     /// Pairs of (commit index, generation): a leader of that generation or an older one committed up to that index.
-    /// Both values rise.
-    under: Vec<(u64, u64)>,
-    sessions: BTreeMap<(u64, u64), u64>,
+    /// Both values increase monotonically.
+    commit_generations: Vec<(u64, u64)>,
+    /// The index at which each (session, sequence number) is committed.
+    sequences: BTreeMap<(u64, u64), u64>,
     /// The fences of all entries.
     fences: BTreeSet<Fence>,
-    idents: BTreeMap<AppendId, u64>,
-    /// Pairs of (index of a log-start entry, first index kept once it is committed). Both values rise.
-    starts: Vec<(u64, u64)>,
+    /// The index at which each client append is committed.
+    appends: BTreeMap<AppendId, u64>,
+    /// Pairs of (index of a log-start entry, first index retained once it is committed). Both values increase
+    /// monotonically.
+    log_starts: Vec<(u64, u64)>,
     /// The membership changes, by index.
     members: BTreeMap<u64, Arc<Members>>,
-    /// Appends that clients were told are not in the log.
-    denied: BTreeSet<AppendId>,
+    /// The appends that were reported to their clients as definitely not appended.
+    not_appended: BTreeSet<AppendId>,
     ledger: Ledger,
 }
 
 impl CommittedLog {
-    fn token(fences: &BTreeSet<Fence>, resource: ResourceId) -> u64 {
-        let of_it = Fence { resource, token: 0 }..=Fence { resource, token: u64::MAX };
-        fences.range(of_it).next_back().map_or(0, |fence| fence.token)
+    fn highest_token(fences: &BTreeSet<Fence>, resource: ResourceId) -> u64 {
+        let of_resource = Fence { resource, token: 0 }..=Fence { resource, token: u64::MAX };
+        fences.range(of_resource).next_back().map_or(0, |fence| fence.token)
     }
 }
 
@@ -81,24 +84,32 @@ impl Commits {
     }
 
     /// Returns the number of committed membership changes in all partitions.
-    pub(crate) fn changes(&self) -> u64 {
+    pub(crate) fn membership_changes(&self) -> u64 {
         self.logs.values().map(|log| log.members.len() as u64).sum()
     }
 
-    /// Checks a replica that was told that the entry `by` removed it from its partition (invariant 15). The same entry
-    /// may have removed the leader that committed it, so that leader's high-water mark may be gone.
-    pub(crate) fn told_to_leave(&mut self, partition: u64, member: &Member, by: (u64, u64)) -> Verdict {
-        self.shown(partition, by.0, by.1, &|| {
-            format!("partition {partition}: replica {member:?} was told that it left")
+    /// Checks a message which notifies a replica that the entry `removed_by` removed it from its partition (invariant
+    /// 15). The same entry may have removed the leader that committed it, so that leader's high-water mark may no
+    /// longer be observable.
+    pub(crate) fn check_removal_notice(
+        &mut self,
+        partition: u64,
+        member: &Member,
+        removed_by: (u64, u64),
+    ) -> CheckResult {
+        self.check_exposed(partition, removed_by.0, removed_by.1, &|| {
+            format!("partition {partition}: replica {member:?} was notified of its removal")
         })?;
-        let committed = self.get(partition, by.0).is_some_and(|entry| entry.generation == by.1);
-        let members = self.logs.get(&partition).and_then(|log| log.members.range(..=by.0).next_back());
-        // Without a change, the members are those of the bootstrap. The entry that added the replica was then
-        // truncated.
-        let is_gone = members.map_or(member.1 != (0, 0), |(_, members)| !members.has(member));
-        ensure(15, committed && is_gone, || {
+        let committed =
+            self.get(partition, removed_by.0).is_some_and(|entry| entry.generation == removed_by.1);
+        let members =
+            self.logs.get(&partition).and_then(|log| log.members.range(..=removed_by.0).next_back());
+        // Without a committed membership change, the members are those of the bootstrap. In that case the entry that
+        // added the replica was truncated.
+        let is_removed = members.map_or(member.1 != (0, 0), |(_, members)| !members.contains(member));
+        ensure(15, committed && is_removed, || {
             format!(
-                "partition {partition}: replica {member:?} was told that it left by entry {by:?} (index, generation); committed {committed}, members {members:?}"
+                "partition {partition}: replica {member:?} was notified of its removal by entry {removed_by:?} (index, generation); committed {committed}, members {members:?}"
             )
         })
     }
@@ -107,7 +118,7 @@ impl Commits {
         &mut self.contents
     }
 
-    /// How many entries are committed in a partition.
+    /// Returns the number of committed entries in a partition.
     pub(crate) fn len(&self, partition: u64) -> u64 {
         self.logs.get(&partition).map_or(0, |log| log.entries.len() as u64)
     }
@@ -127,138 +138,159 @@ impl Commits {
     }
 
     /// Returns the index of the committed entry that holds a record, the entry, and the record.
-    pub(crate) fn record(&self, partition: u64, offset: u64) -> Option<(u64, &CommittedEntry, &Piece)> {
+    pub(crate) fn record(&self, partition: u64, offset: u64) -> Option<(u64, &CommittedEntry, &UserRecord)> {
         let entries = &self.logs.get(&partition)?.entries;
         let at = entries.partition_point(|entry| entry.end <= offset);
         let entry = entries.get(at)?;
-        Some((at as u64 + 1, entry, entry.pieces.get(usize::try_from(offset - entry.offset).ok()?)?))
+        Some((at as u64 + 1, entry, entry.user_records.get(usize::try_from(offset - entry.offset).ok()?)?))
     }
 
-    /// The last committed entry that has no record from `offset` on.
+    /// Returns the index of the last committed entry that has no record at or after `offset`.
     pub(crate) fn last_below(&self, partition: u64, offset: u64) -> u64 {
         self.record(partition, offset).map_or(self.len(partition), |(index, ..)| index - 1)
     }
 
-    /// Whether a recovery has begun an era at `offset`.
-    pub(crate) fn era_begins_at(&self, partition: u64, offset: u64) -> bool {
-        let era = |entry: &CommittedEntry| entry.generation >> 16;
+    /// Whether a lost-quorum recovery began a new recovery epoch at `offset`.
+    pub(crate) fn recovery_epoch_begins_at(&self, partition: u64, offset: u64) -> bool {
+        let recovery_epoch = |entry: &CommittedEntry| entry.generation >> 16;
         let entries = self.logs.get(&partition).map_or(&[][..], |log| &log.entries);
-        let before = std::iter::once(0).chain(entries.iter().map(era));
-        entries.iter().zip(before).any(|(entry, before)| entry.offset == offset && era(entry) > before)
+        let before = std::iter::once(0).chain(entries.iter().map(recovery_epoch));
+        entries
+            .iter()
+            .zip(before)
+            .any(|(entry, before)| entry.offset == offset && recovery_epoch(entry) > before)
     }
 
-    /// Checks a record that a reader got.
-    pub(crate) fn delivered(&mut self, partition: u64, record: &tidelog::Record) -> Verdict {
-        let here = || {
-            format!("partition {partition}: a reader got offset {} in entry {}", record.offset, record.index)
+    /// Checks that a record which a reader received matches the committed one.
+    pub(crate) fn check_delivered(&mut self, partition: u64, record: &tidelog::Record) -> CheckResult {
+        let context = || {
+            format!(
+                "partition {partition}: a reader received offset {} in entry {}",
+                record.offset, record.index
+            )
         };
-        self.shown(partition, record.index.0, record.generation.0, &here)?;
-        let committed = self.record(partition, record.offset.0).map(|(index, _, piece)| (index, *piece));
-        let piece = Piece::of(&record.payload);
-        ensure(5, committed == Some((record.index.0, piece)), || {
-            format!("{} as {piece:?}; committed is {committed:?}", here())
+        self.check_exposed(partition, record.index.0, record.generation.0, &context)?;
+        let committed =
+            self.record(partition, record.offset.0).map(|(index, _, user_record)| (index, *user_record));
+        let user_record = UserRecord::of(&record.payload);
+        ensure(5, committed == Some((record.index.0, user_record)), || {
+            format!("{} as {user_record:?}; the committed record is {committed:?}", context())
         })
     }
 
-    /// The history of a partition's state.
+    /// Returns the ledger, which tracks the partition state that follows from the committed entries.
     pub(crate) fn ledger(&mut self, partition: u64) -> &mut Ledger {
         &mut self.logs.entry(partition).or_default().ledger
     }
 
     /// The newest committed state of a partition, if it has any entry.
     pub(crate) fn state(&self, partition: u64) -> Option<&LedgerState> {
-        self.logs.get(&partition).map(|log| log.ledger.newest())
+        self.logs.get(&partition).map(|log| log.ledger.latest_state())
     }
 
-    /// Checks the end and the state that a replica has derived from its committed entries (invariants 40, 46).
-    pub(crate) fn agrees(&self, node: u64, partition: u64, replica: &Replica) -> Verdict {
-        let (mark, own) = (replica.marks().high_water.0, replica.log());
-        let is_known = own.unknown_from(Index(1)).is_none() && !replica.status().raising;
+    /// Checks the end offset and the partition state that a replica has derived from its committed entries (invariants
+    /// 40, 46).
+    pub(crate) fn check_replica_state(&self, node: u64, partition: u64, replica: &Replica) -> CheckResult {
+        let (high_water, replica_log) = (replica.watermarks().high_water.0, replica.log());
+        let is_known = replica_log.unknown_from(Index(1)).is_none() && !replica.status().low_water_pending;
         let Some(log) = self.logs.get(&partition).filter(|_| is_known) else { return Ok(()) };
-        let here = || format!("node {node} partition {partition}");
-        let end = self.end_at(partition, mark);
-        // A base does not tell the end of the entry that it stands for. The next entry does.
-        let is_fresh = replica.marks().low_water.0 > mark && replica.end_offset().0 < end;
-        ensure(40, is_fresh || replica.end_offset().0 == end, || {
+        let context = || format!("node {node} partition {partition}");
+        let end = self.end_at(partition, high_water);
+        // A snapshot point does not carry the end offset of the entry that it replaces. The replica learns it from the
+        // next entry.
+        let is_end_unknown = replica.watermarks().low_water.0 > high_water && replica.end_offset().0 < end;
+        ensure(40, is_end_unknown || replica.end_offset().0 == end, || {
             format!(
-                "{}: its records up to entry {mark} end at {}, the committed ones at {end}",
-                here(),
+                "{}: its records up to entry {high_water} end at {}, the committed ones at {end}",
+                context(),
                 replica.end_offset()
             )
         })?;
-        log.ledger.agrees(replica, log.entries.last().map_or(0, |entry| entry.timestamp), &here)
+        log.ledger.check_replica(replica, log.entries.last().map_or(0, |entry| entry.timestamp), &context)
     }
 
-    /// Returns the entries that are durable at a majority, and not known to be committed. A node may have committed them,
-    /// answered a client and lost its high-water mark, all in one turn.
-    pub(crate) fn decided(&self, partition: u64) -> impl Iterator<Item = &EntryContent> {
+    /// Returns the entries that are durable on a majority but not known to be committed. A node may have committed
+    /// them, responded to a client and lost its high-water mark, all within one tick.
+    pub(crate) fn durable_on_quorum(&self, partition: u64) -> impl Iterator<Item = &EntryContent> {
         let members = self.logs.get(&partition).and_then(|log| log.members.values().next_back());
         let above = self.contents.above(partition, self.len(partition));
-        above.filter(move |content| self.contents.is_decided(partition, content, members.map(|m| &**m)))
+        above.filter(move |content| {
+            self.contents.is_durable_on_quorum(partition, content, members.map(|m| &**m))
+        })
     }
 
-    /// Whether a committed or [decided](Self::decided) entry supports an answer that names no entry.
-    pub(crate) fn proves(&self, partition: u64, supports: impl Fn(Proof) -> bool) -> bool {
+    /// Whether a committed or [quorum-durable](Self::durable_on_quorum) entry satisfies `supports`. Used for responses
+    /// that do not identify an entry.
+    pub(crate) fn has_evidence(&self, partition: u64, supports: impl Fn(Evidence) -> bool) -> bool {
         let mut entries = self.logs.get(&partition).into_iter().flat_map(|log| log.entries.iter().rev());
-        entries.any(|entry| supports((entry.kind, entry.end, entry.numbers)))
-            || self.decided(partition).any(|entry| supports((entry.kind, entry.end, entry.numbers)))
+        entries.any(|entry| supports((entry.kind, entry.end, entry.extension)))
+            || self
+                .durable_on_quorum(partition)
+                .any(|entry| supports((entry.kind, entry.end, entry.extension)))
     }
 
     /// Whether the log was sealed at `end`.
     pub(crate) fn is_sealed_at(&self, partition: u64, end: u64) -> bool {
-        self.proves(partition, |(kind, at, _)| (kind, at) == (kind::SEAL, end))
+        self.has_evidence(partition, |(kind, at, _)| (kind, at) == (kind::SEAL, end))
     }
 
     /// Whether the records below `first` were removed for all replicas.
     pub(crate) fn is_trimmed_to(&self, partition: u64, first: u64) -> bool {
         first <= self.state(partition).map_or(0, |state| state.start)
-            || self.proves(partition, |(kind, _, numbers)| kind == kind::LOG_START && first <= numbers[1])
+            || self.has_evidence(partition, |(kind, _, extension)| {
+                kind == kind::LOG_START && first <= extension[1]
+            })
     }
 
-    /// The highest committed token of a resource.
-    fn token(&self, partition: u64, resource: ResourceId) -> u64 {
+    /// Returns the highest committed fencing token of a resource.
+    fn highest_token(&self, partition: u64, resource: ResourceId) -> u64 {
         let log = self.logs.get(&partition);
-        log.map_or(0, |log| CommittedLog::token(&log.fences, resource))
+        log.map_or(0, |log| CommittedLog::highest_token(&log.fences, resource))
     }
 
-    /// Checks the refusal of a conditional append: the reported log end or fencing token must be true.
-    pub(crate) fn conditions(&self, append: &AwaitedAppend, error: &RequestError) -> Verdict {
+    /// Checks the rejection of a conditional append: the reported log end or fencing token must be correct.
+    pub(crate) fn check_condition_failure(
+        &self,
+        append: &AwaitedAppend,
+        error: &RequestError,
+    ) -> CheckResult {
         let AwaitedAppend { partition, expected, fence, .. } = *append;
         match error {
             RequestError::Mismatch { end } => {
-                let ended = end.0 == 0 || self.proves(partition, |(_, at, _)| at == end.0);
-                ensure(21, ended && expected.is_some_and(|expected| expected.offset != *end), || {
+                let was_log_end = end.0 == 0 || self.has_evidence(partition, |(_, at, _)| at == end.0);
+                ensure(21, was_log_end && expected.is_some_and(|expected| expected.offset != *end), || {
                     format!(
-                        "partition {partition}: an append expected {expected:?}, and was told that the log ends at {end}; committed: {ended}"
+                        "partition {partition}: an append expected {expected:?}, but was rejected with the log end {end}; committed: {was_log_end}"
                     )
                 })
             }
             RequestError::Sealed { end } => ensure(21, self.is_sealed_at(partition, end.0), || {
                 format!(
-                    "partition {partition}: an append was told of a seal at {end}, which is not committed"
+                    "partition {partition}: an append was rejected because of a seal at {end}, which is not committed"
                 )
             }),
             RequestError::TokenTooOld { newest }
                 if fence.is_none_or(|fence| fence.resource == ResourceId::WRITER) =>
             {
-                let taken = self
-                    .proves(partition, |(kind, _, numbers)| (kind, numbers[3]) == (kind::TAKE_OVER, *newest));
-                ensure(21, taken && fence != Some(Fence::writer(*newest)), || {
+                let was_acquired = self.has_evidence(partition, |(kind, _, extension)| {
+                    (kind, extension[3]) == (kind::ACQUIRE_WRITER, *newest)
+                });
+                ensure(21, was_acquired && fence != Some(Fence::writer(*newest)), || {
                     format!(
-                        "partition {partition}: {fence:?} was told of a take-over with token {newest}; committed: {taken}"
+                        "partition {partition}: {fence:?} was rejected because of a writer acquisition with token {newest}; committed: {was_acquired}"
                     )
                 })
             }
             RequestError::TokenTooOld { newest: 0 } => {
                 ensure(21, fence.is_some_and(|fence| fence.resource.is_named()), || {
-                    format!("partition {partition}: {fence:?} was told that its lease is over")
+                    format!("partition {partition}: {fence:?} was rejected because its lease has ended")
                 })
             }
             RequestError::TokenTooOld { newest } => {
-                let found = fence.map_or(0, |fence| self.token(partition, fence.resource));
-                ensure(21, fence.is_some_and(|fence| fence.token < *newest) && *newest <= found, || {
+                let highest = fence.map_or(0, |fence| self.highest_token(partition, fence.resource));
+                ensure(21, fence.is_some_and(|fence| fence.token < *newest) && *newest <= highest, || {
                     format!(
-                        "partition {partition}: {fence:?} was told that the token is {newest}; committed is {found}"
+                        "partition {partition}: {fence:?} was rejected because the newest token is {newest}; the committed one is {highest}"
                     )
                 })
             }
@@ -267,133 +299,163 @@ impl Commits {
     }
 
     /// Returns the index at which a client's append is committed.
-    pub(crate) fn find(&self, partition: u64, ident: &AppendId) -> Option<u64> {
-        self.logs.get(&partition)?.idents.get(ident).copied()
+    pub(crate) fn find(&self, partition: u64, append_id: &AppendId) -> Option<u64> {
+        self.logs.get(&partition)?.appends.get(append_id).copied()
     }
 
-    /// Returns the log start that follows from the committed entries up to `mark`, or 1 if none sets it.
-    pub(crate) fn log_start(&self, partition: u64, mark: u64) -> u64 {
+    /// Returns the log start that follows from the committed entries up to `high_water`, or 1 if none of them sets it.
+    pub(crate) fn log_start(&self, partition: u64, high_water: u64) -> u64 {
         let Some(log) = self.logs.get(&partition) else { return 1 };
-        let behind = log.starts.partition_point(|(index, _)| *index <= mark);
-        behind.checked_sub(1).and_then(|at| log.starts.get(at)).map_or(1, |(_, first)| *first)
+        let count = log.log_starts.partition_point(|(index, _)| *index <= high_water);
+        count.checked_sub(1).and_then(|at| log.log_starts.get(at)).map_or(1, |(_, first)| *first)
     }
 
-    /// Records and checks that a client was told that an append is not in the log.
-    pub(crate) fn denied(&mut self, partition: u64, ident: AppendId, why: &str) -> Verdict {
+    /// Records that an append was reported to its client as definitely not appended, and checks that it is not
+    /// committed.
+    pub(crate) fn record_not_appended(
+        &mut self,
+        partition: u64,
+        append_id: AppendId,
+        reason: &str,
+    ) -> CheckResult {
         let log = self.logs.entry(partition).or_default();
-        log.denied.insert(ident);
-        ensure(7, !log.idents.contains_key(&ident), || {
+        log.not_appended.insert(append_id);
+        ensure(7, !log.appends.contains_key(&append_id), || {
             format!(
-                "partition {partition}: {ident:?} is committed and was reported as not appended: {why} (R4)"
+                "partition {partition}: {append_id:?} is committed and was reported as not appended: {reason} (R4)"
             )
         })
     }
 
-    /// Returns how long a session was unused before `until`, by the timestamps of committed entries. Returns `None` if
-    /// it was never opened.
-    pub(crate) fn unused(&self, partition: u64, session: u64, until: u64) -> Option<u64> {
-        let used = *self.logs.get(&partition)?.used.get(&session)?;
+    /// Returns how many milliseconds a session had been idle at the entry `until`, by the timestamps of committed
+    /// entries. Returns `None` if the session was never opened.
+    pub(crate) fn session_idle_ms(&self, partition: u64, session: u64, until: u64) -> Option<u64> {
+        let last_used = *self.logs.get(&partition)?.session_last_used.get(&session)?;
         let timestamp = |index| self.get(partition, index).map(|entry| entry.timestamp);
-        Some(timestamp(until)?.saturating_sub(timestamp(used)?))
+        Some(timestamp(until)?.saturating_sub(timestamp(last_used)?))
     }
 
     /// Checks a report that a session has expired. The committed entries must show that it was unused for `expiry_ms`,
     /// and no later entry may belong to it.
-    pub(crate) fn expired(&mut self, partition: u64, session: u64, expiry_ms: u64) -> Verdict {
-        let unused = self.unused(partition, session, self.len(partition));
-        ensure(21, unused.is_some_and(|ms| ms >= expiry_ms), || {
+    pub(crate) fn check_session_expired(
+        &mut self,
+        partition: u64,
+        session: u64,
+        expiry_ms: u64,
+    ) -> CheckResult {
+        let idle_ms = self.session_idle_ms(partition, session, self.len(partition));
+        ensure(21, idle_ms.is_some_and(|ms| ms >= expiry_ms), || {
             format!(
-                "partition {partition}: session {session} was reported as expired; by what is committed it was unused for {unused:?} ms of {expiry_ms}"
+                "partition {partition}: session {session} was reported as expired; according to the committed entries it was idle for {idle_ms:?} ms of {expiry_ms}"
             )
         })?;
-        self.logs.entry(partition).or_default().expired.insert(session);
+        self.logs.entry(partition).or_default().expired_sessions.insert(session);
         Ok(())
     }
 
-    /// Checks a report that a session's next sequence is `expected`. The sequences before it must be committed or
-    /// [decided](Self::decided).
-    pub(crate) fn gap(&self, partition: u64, session: u64, expected: u64) -> Verdict {
+    /// Checks a report that a session's next sequence number is `expected`. The preceding one must be committed or
+    /// [quorum-durable](Self::durable_on_quorum).
+    pub(crate) fn check_sequence_gap(&self, partition: u64, session: u64, expected: u64) -> CheckResult {
         let log = self.logs.get(&partition);
-        let before = expected == 1
-            || log.is_some_and(|log| log.sessions.contains_key(&(session, expected - 1)))
-            || self.decided(partition).any(|entry| entry.session == Some((session, expected - 1)));
-        ensure(21, before, || {
+        let has_previous = expected == 1
+            || log.is_some_and(|log| log.sequences.contains_key(&(session, expected - 1)))
+            || self.durable_on_quorum(partition).any(|entry| entry.session == Some((session, expected - 1)));
+        ensure(21, has_previous, || {
             format!(
-                "partition {partition}: session {session} was reported to be at sequence {expected}; the one before is not committed"
+                "partition {partition}: session {session} was reported to be at sequence {expected}; the previous sequence is not committed"
             )
         })
     }
 
-    /// Checks a report that a client's sequence is at `offset` with a different payload.
-    pub(crate) fn reused(&self, partition: u64, of: (u64, u64), own: AppendId, offset: u64) -> Verdict {
+    /// Checks a report that a (session, sequence number) was already used at `offset` with a different payload.
+    pub(crate) fn check_sequence_reused(
+        &self,
+        partition: u64,
+        sequence: (u64, u64),
+        append_id: AppendId,
+        offset: u64,
+    ) -> CheckResult {
         let found =
             self.record(partition, offset).map(|(_, entry, _)| entry).filter(|entry| entry.offset == offset);
-        let is_other = |session, pieces| session == Some(of) && appends(pieces).next() != Some(own);
-        let so = match found {
-            Some(entry) => is_other(entry.session, &entry.pieces),
-            None => self.decided(partition).any(|it| it.offset == offset && is_other(it.session, &it.pieces)),
+        let is_other = |session, user_records| {
+            session == Some(sequence) && appends(user_records).next() != Some(append_id)
         };
-        ensure(21, so, || {
+        let is_confirmed = match found {
+            Some(entry) => is_other(entry.session, &entry.user_records),
+            None => self
+                .durable_on_quorum(partition)
+                .any(|it| it.offset == offset && is_other(it.session, &it.user_records)),
+        };
+        ensure(21, is_confirmed, || {
             format!(
-                "partition {partition}: {of:?} of {own:?} was reported to be used at offset {offset}: {found:?}"
+                "partition {partition}: {sequence:?} of {append_id:?} was reported to be used at offset {offset}: {found:?}"
             )
         })
     }
 
-    /// Checks a rise of `node`'s high-water mark from `from`. `leading` says that it was and is the leader of its
-    /// generation.
-    pub(crate) fn raised(
+    /// Checks an advance of `node`'s high-water mark from `from`. `leading` is set if the node was the leader of its
+    /// generation both before and after the advance.
+    pub(crate) fn check_high_water_advance(
         &mut self,
         node: u64,
         partition: u64,
         from: u64,
         replica: &Replica,
         leading: bool,
-    ) -> Verdict {
-        let (mark, under) = (replica.marks().high_water.0, replica.generation().0);
-        let here = || format!("node {node} partition {partition}: high-water mark {mark}");
-        // The mark rose, and a base replaced the log in the same turn. Only the mark can be checked.
-        if replica.status().raising && replica.log().generation_at(Index(mark)).is_none() {
-            return ensure(5, mark <= self.len(partition), || format!("{} is not committed", here()));
+    ) -> CheckResult {
+        let (high_water, commit_generation) = (replica.watermarks().high_water.0, replica.generation().0);
+        let context = || format!("node {node} partition {partition}: high-water mark {high_water}");
+        // The high-water mark advanced and a snapshot point replaced the log in the same tick, so only the mark itself
+        // can be checked.
+        if replica.status().low_water_pending && replica.log().generation_at(Index(high_water)).is_none() {
+            return ensure(5, high_water <= self.len(partition), || {
+                format!("{} is not committed", context())
+            });
         }
-        for index in from + 1..=mark {
+        for index in from + 1..=high_water {
             let Some(generation) = replica.log().generation_at(Index(index)).map(|g| g.0) else {
-                return broken(5, format!("{} beyond its log", here()));
+                return violated(5, format!("{} is past the end of its log", context()));
             };
-            self.claim(partition, index, generation, &here)?;
+            self.check_committed(partition, index, generation, &context)?;
         }
         let log = self.logs.entry(partition).or_default();
-        if log.under.last().is_none_or(|(last, _)| *last < mark) {
-            let under = log.under.last().map_or(under, |(_, older)| under.max(*older));
-            log.under.push((mark, under));
+        if log.commit_generations.last().is_none_or(|(last, _)| *last < high_water) {
+            let commit_generation = log
+                .commit_generations
+                .last()
+                .map_or(commit_generation, |(_, older)| commit_generation.max(*older));
+            log.commit_generations.push((high_water, commit_generation));
         }
-        let newest =
-            log.entries.get(usize::try_from(mark - 1).unwrap_or(usize::MAX)).map_or(0, |e| e.generation);
-        ensure(4, !leading || newest == under, || {
+        let entry_generation = log
+            .entries
+            .get(usize::try_from(high_water - 1).unwrap_or(usize::MAX))
+            .map_or(0, |e| e.generation);
+        ensure(4, !leading || entry_generation == commit_generation, || {
             format!(
-                "{}: the leader of generation {under} committed an entry of generation {newest} by counting (R15)",
-                here()
+                "{}: the leader of generation {commit_generation} committed an entry of generation {entry_generation} by counting replicas (R15)",
+                context()
             )
         })
     }
 
-    /// Checks an entry that a node showed as committed to a client or a state machine. The high-water mark that covered
-    /// it within the turn may be gone, so the entry is checked against the disks.
-    pub(crate) fn shown(
+    /// Checks an entry that a node exposed as committed to a client or a state machine. The high-water mark that
+    /// covered it during the tick may no longer be observable, so the entry and its predecessors are checked against
+    /// the disks.
+    pub(crate) fn check_exposed(
         &mut self,
         partition: u64,
         index: u64,
         generation: u64,
-        here: &dyn Fn() -> String,
-    ) -> Verdict {
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
         let mut chain = vec![(index, generation)];
         while let Some((index, generation)) = chain.last().copied()
             && index > self.len(partition) + 1
         {
             let Some(content) = self.contents.get(partition, generation, index) else {
-                return broken(
+                return violated(
                     6,
-                    format!("{}: entry {index} of generation {generation} is on no disk", here()),
+                    format!("{}: entry {index} of generation {generation} is on no disk", context()),
                 );
             };
             chain.push((index - 1, content.prev_generation));
@@ -401,18 +463,25 @@ impl Commits {
         chain
             .into_iter()
             .rev()
-            .try_for_each(|(index, generation)| self.claim(partition, index, generation, here))
+            .try_for_each(|(index, generation)| self.check_committed(partition, index, generation, context))
     }
 
-    /// Checks the claim that entry `index` is committed and has `generation`.
-    fn claim(&mut self, partition: u64, index: u64, generation: u64, here: &dyn Fn() -> String) -> Verdict {
+    /// Checks the claim that entry `index` is committed and has `generation`. A newly committed entry is added to the
+    /// model.
+    fn check_committed(
+        &mut self,
+        partition: u64,
+        index: u64,
+        generation: u64,
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
         let Commits { contents, logs } = self;
         let log = logs.entry(partition).or_default();
         if let Some(known) = usize::try_from(index - 1).ok().and_then(|at| log.entries.get(at)) {
             return ensure(5, known.generation == generation, || {
                 format!(
-                    "{}: committed entry {index} is of generation {generation}, elsewhere of {}",
-                    here(),
+                    "{}: committed entry {index} is of generation {generation}, but elsewhere of generation {}",
+                    context(),
                     known.generation
                 )
             });
@@ -420,121 +489,128 @@ impl Commits {
         let found = contents.get(partition, generation, index);
         let newest = log.members.last_key_value().map(|(_, members)| members);
         let members = found.and_then(|content| content.members.as_ref()).or(newest);
-        let decided = |content: &&EntryContent| {
-            contents.is_decided(partition, content, members.map(|m| &**m))
-                || contents.went_on(partition, index, content)
+        let is_committed = |content: &&EntryContent| {
+            contents.is_durable_on_quorum(partition, content, members.map(|m| &**m))
+                || contents.survived_recovery(partition, index, content)
         };
-        let Some(content) = found.filter(decided) else {
-            return broken(
+        let Some(content) = found.filter(is_committed) else {
+            return violated(
                 6,
                 format!(
-                    "{}: entry {index} of generation {generation} was not durable at a majority of {members:?} (none: the initial ones): {found:?}",
-                    here()
+                    "{}: entry {index} of generation {generation} was not durable at a majority of {members:?} (None: the initial members): {found:?}",
+                    context()
                 ),
             );
         };
-        let before = log.entries.last().map_or(0, |e| e.generation);
-        ensure(3, content.prev_generation == before, || {
+        let previous = log.entries.last().map_or(0, |e| e.generation);
+        ensure(3, content.prev_generation == previous, || {
             format!(
-                "{}: entry {index} follows generation {}, committed is {before}",
-                here(),
+                "{}: entry {index} follows generation {}, but the previous committed entry has generation {previous}",
+                context(),
                 content.prev_generation
             )
         })?;
         if let Some((session, sequence)) = content.session {
-            ensure(21, !log.expired.contains(&session), || {
+            ensure(21, !log.expired_sessions.contains(&session), || {
                 format!(
                     "partition {partition}: session {session} has ended or was reported as expired, and its sequence {sequence} is committed at {index}"
                 )
             })?;
-            log.used.insert(session, index);
-        } else if matches!(content.kind, kind::SESSION_OPEN | kind::TAKE_OVER) {
-            log.used.insert(index, index);
+            log.session_last_used.insert(session, index);
+        } else if matches!(content.kind, kind::SESSION_OPEN | kind::ACQUIRE_WRITER) {
+            log.session_last_used.insert(index, index);
         }
         if let (kind::NOOP, [ended @ (1..), ..]) | (kind::SESSION_OPEN, [_, _, _, ended @ (1..), ..]) =
-            (content.kind, content.numbers)
+            (content.kind, content.extension)
         {
-            log.expired.insert(ended);
+            log.expired_sessions.insert(ended);
         }
         if let Some(session) = content.session
-            && let Some(first) = log.sessions.insert(session, index)
+            && let Some(first) = log.sequences.insert(session, index)
         {
-            return broken(
+            return violated(
                 12,
                 format!("partition {partition}: {session:?} is committed at {first} and at {index}"),
             );
         }
-        for ident in appends(&content.pieces) {
-            if let Some(first) = log.idents.insert(ident, index) {
-                return broken(
+        for append_id in appends(&content.user_records) {
+            if let Some(first) = log.appends.insert(append_id, index) {
+                return violated(
                     12,
                     format!(
-                        "partition {partition}: {ident:?} was appended once and is committed at {first} and at {index}"
+                        "partition {partition}: {append_id:?} was appended once and is committed at {first} and at {index}"
                     ),
                 );
             }
-            ensure(7, !log.denied.contains(&ident), || {
+            ensure(7, !log.not_appended.contains(&append_id), || {
                 format!(
-                    "partition {partition}: {ident:?} was reported as not appended and is committed at {index} (R4)"
+                    "partition {partition}: {append_id:?} was reported as not appended and is committed at {index} (R4)"
                 )
             })?;
         }
-        log.ledger.follow(partition, &log.entries, content)?;
-        // The ledger comes first, because it has the stricter rule for the token of a writer.
+        log.ledger.apply(partition, &log.entries, content)?;
+        // The ledger is checked first, because it has the stricter rule for a writer's fencing token.
         if let Some(fence) = content.fence {
-            let newest = CommittedLog::token(&log.fences, fence.resource);
+            let newest = CommittedLog::highest_token(&log.fences, fence.resource);
             ensure(13, fence.token >= newest, || {
                 format!(
-                    "partition {partition}: {fence:?} is committed at {index}, and {newest} was before it"
+                    "partition {partition}: {fence:?} is committed at {index}, but token {newest} was committed earlier"
                 )
             })?;
             log.fences.insert(fence);
         }
         let first = match content.kind {
-            kind::LOG_START => content.numbers[0],
+            kind::LOG_START => content.extension[0],
             kind::DELETE => index,
             _ => 0,
         };
-        if first > log.starts.last().map_or(1, |(_, first)| *first) {
-            log.starts.push((index, first));
+        if first > log.log_starts.last().map_or(1, |(_, first)| *first) {
+            log.log_starts.push((index, first));
         }
         if let Some(members) = &content.members {
             log.members.insert(index, Arc::clone(members));
         }
-        let before = log.entries.last().map_or(0, |entry| entry.state);
-        let state = content.pieces.iter().fold(before, |hash, piece| crate::machine::hashed(hash, piece.crc));
+        let previous = log.entries.last().map_or(0, |entry| entry.state_hash);
+        let state_hash = content
+            .user_records
+            .iter()
+            .fold(previous, |hash, user_record| crate::state_machine::extend_hash(hash, user_record.crc));
         log.entries.push(CommittedEntry {
             generation,
             kind: content.kind,
             hash: content.hash,
             offset: content.offset,
             end: content.end,
-            pieces: Arc::clone(&content.pieces),
-            numbers: content.numbers,
+            user_records: Arc::clone(&content.user_records),
+            extension: content.extension,
             bytes: content.bytes,
             session: content.session,
             fence: content.fence,
             timestamp: content.timestamp,
-            state,
+            state_hash,
         });
         Ok(())
     }
 
-    /// Checks that a leader of `generation`, elected with a log up to `last`, has all earlier committed entries.
-    pub(crate) fn held_by(
+    /// Checks leader completeness: a leader of `generation`, elected with a log up to `last`, must have all entries
+    /// committed in earlier generations.
+    pub(crate) fn check_leader_completeness(
         &self,
         partition: u64,
         generation: u64,
         last: u64,
         generation_at: impl Fn(u64) -> u64,
-    ) -> Verdict {
+    ) -> CheckResult {
         let Some(log) = self.logs.get(&partition) else { return Ok(()) };
-        let earlier = log.under.partition_point(|(_, under)| *under < generation);
-        let Some((must, _)) = earlier.checked_sub(1).and_then(|at| log.under.get(at)) else { return Ok(()) };
-        ensure(4, last >= *must, || {
-            format!("partition {partition}: its log ends at {last}, {must} entries were committed before")
+        let earlier =
+            log.commit_generations.partition_point(|(_, commit_generation)| *commit_generation < generation);
+        let Some((required, _)) = earlier.checked_sub(1).and_then(|at| log.commit_generations.get(at)) else {
+            return Ok(());
+        };
+        ensure(4, last >= *required, || {
+            format!("partition {partition}: its log ends at {last}, {required} entries were committed before")
         })?;
-        let committed = log.entries.iter().take(usize::try_from(*must).unwrap_or(usize::MAX));
+        let committed = log.entries.iter().take(usize::try_from(*required).unwrap_or(usize::MAX));
         for (index, entry) in (1..).zip(committed) {
             ensure(4, generation_at(index) == entry.generation, || {
                 format!(
@@ -548,7 +624,13 @@ impl Commits {
     }
 
     /// Checks a truncation that removed `index` of `generation`, and all later entries, from a disk.
-    pub(crate) fn removed(&self, node: u64, partition: u64, index: u64, generation: u64) -> Verdict {
+    pub(crate) fn check_truncation(
+        &self,
+        node: u64,
+        partition: u64,
+        index: u64,
+        generation: u64,
+    ) -> CheckResult {
         let committed = self.get(partition, index).is_some_and(|e| e.generation == generation);
         ensure(8, !committed, || {
             format!(
@@ -558,49 +640,57 @@ impl Commits {
     }
 
     /// Checks a state machine that had applied `previous` and was restored from a snapshot up to `index`.
-    pub(crate) fn restored(
+    pub(crate) fn check_restored(
         &self,
         node: u64,
         partition: u64,
         previous: u64,
         index: u64,
         hash: u32,
-    ) -> Verdict {
-        let here = || format!("node {node} partition {partition}: restored entries up to {index}");
-        ensure(11, previous <= index, || format!("{}, behind {previous}", here()))?;
+    ) -> CheckResult {
+        let context = || format!("node {node} partition {partition}: restored entries up to {index}");
+        ensure(11, previous <= index, || format!("{}, after it had applied {previous}", context()))?;
         ensure(6, index <= self.len(partition), || {
-            format!("{}, {} are committed", here(), self.len(partition))
+            format!("{}, {} are committed", context(), self.len(partition))
         })?;
-        let committed = self.get(partition, index).map(|entry| entry.state);
-        ensure(11, committed == Some(hash), || format!("{}: they are not the committed ones", here()))
+        let committed = self.get(partition, index).map(|entry| entry.state_hash);
+        ensure(11, committed == Some(hash), || {
+            format!("{}: the state does not match the committed entries", context())
+        })
     }
 
     /// Checks that a state machine applied the committed entry `index` directly after `previous`. `records` has the offset
     /// and the checksum of each record that it was given.
-    pub(crate) fn applied(
+    pub(crate) fn check_applied(
         &mut self,
         (node, partition): (u64, u64),
         previous: u64,
         (index, generation): (u64, u64),
         records: &[(u64, u32)],
-    ) -> Verdict {
-        let here =
+    ) -> CheckResult {
+        let context =
             || format!("node {node} partition {partition}: applied entry {index} of generation {generation}");
-        self.shown(partition, index, generation, &here)?;
+        self.check_exposed(partition, index, generation, &context)?;
         let entry = self.get(partition, index);
-        let given =
+        let has_same_offsets =
             |entry: &CommittedEntry| records.iter().map(|(offset, _)| *offset).eq(entry.offset..entry.end);
-        ensure(41, entry.is_some_and(given), || {
-            format!("{} as {records:?}; committed is {entry:?}", here())
+        ensure(41, entry.is_some_and(has_same_offsets), || {
+            format!("{} as {records:?}; the committed entry is {entry:?}", context())
         })?;
-        let same = |entry: &CommittedEntry| {
-            entry.pieces.iter().map(|piece| piece.crc).eq(records.iter().map(|(_, crc)| *crc))
+        let has_same_payloads = |entry: &CommittedEntry| {
+            entry
+                .user_records
+                .iter()
+                .map(|user_record| user_record.crc)
+                .eq(records.iter().map(|(_, crc)| *crc))
         };
-        ensure(5, entry.is_some_and(same), || format!("{}, committed is another one", here()))?;
+        ensure(5, entry.is_some_and(has_same_payloads), || {
+            format!("{}, but the committed entry has different records", context())
+        })?;
         let skipped =
             (previous + 1..index).find(|i| self.get(partition, *i).is_none_or(|e| e.kind == kind::DATA));
         ensure(5, previous < index && skipped.is_none(), || {
-            format!("{} behind {previous}: a gap or a step back", here())
+            format!("{} after {previous}: a gap, or out of order", context())
         })
     }
 }
@@ -608,8 +698,8 @@ impl Commits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::payload::{Label, WRITERS_FROM};
-    use crate::platter::Record;
+    use crate::payload::{FIRST_WRITER_ID, Label};
+    use crate::wal_reader::Record;
 
     fn record(
         index: u64,
@@ -627,122 +717,134 @@ mod tests {
             prev_generation,
             session,
             offset: index - 1,
-            offsets: 1,
+            offset_count: 1,
             hash: generation << 32 | index,
-            pieces: pieces(AppendId { client, number: index, random: 0 }, &[(0, 1)]),
+            user_records: records_of_append(AppendId { client, number: index, random: 0 }, &[(0, 1)]),
             ..Record::default()
         }
     }
 
-    /// Records of one append, each as (part, parts). The checksum is the append's number.
-    fn pieces(ident: AppendId, parts: &[(u16, u16)]) -> Arc<[Piece]> {
-        let piece = |&(part, parts)| Piece {
-            label: Some(Label { ident, part, parts }),
+    /// Builds the user records of one append, each given as (part, parts). Their checksum is the append's number.
+    fn records_of_append(append_id: AppendId, parts: &[(u16, u16)]) -> Arc<[UserRecord]> {
+        let user_record = |&(part, parts)| UserRecord {
+            label: Some(Label { append_id, part, parts }),
             len: 32,
-            crc: ident.number as u32,
+            crc: append_id.number as u32,
         };
-        parts.iter().map(piece).collect()
+        parts.iter().map(user_record).collect()
     }
 
     fn stored(records: &[(Record, &[u64])]) -> Commits {
         let mut commits = Commits::new(3, &[1, 2, 3]);
         for (record, nodes) in records {
-            nodes.iter().for_each(|node| commits.contents().durable(*node, (0, 0), record).unwrap());
+            nodes.iter().for_each(|node| commits.contents().record_durable(*node, (0, 0), record).unwrap());
         }
         commits
     }
 
-    fn number(verdict: Verdict) -> u8 {
-        verdict.unwrap_err().invariant
+    fn violated_invariant(result: CheckResult) -> u8 {
+        result.unwrap_err().invariant
     }
 
-    fn here() -> String {
+    fn context() -> String {
         "a test".into()
     }
 
     #[test]
-    fn committed_is_what_a_quorum_of_disks_had() {
+    fn entry_is_committed_only_if_durable_on_quorum() {
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2]), (record(2, 1, 1, None, 1), &[3])]);
-        commits.shown(0, 1, 1, &here).unwrap();
-        assert_eq!(number(commits.shown(0, 2, 1, &here)), 6, "on one disk");
-        assert_eq!(number(commits.shown(0, 3, 1, &here)), 6, "on none");
-        assert_eq!(number(commits.shown(0, 1, 2, &here)), 5, "another entry");
+        commits.check_exposed(0, 1, 1, &context).unwrap();
+        assert_eq!(violated_invariant(commits.check_exposed(0, 2, 1, &context)), 6, "on one disk");
+        assert_eq!(violated_invariant(commits.check_exposed(0, 3, 1, &context)), 6, "on no disk");
+        assert_eq!(violated_invariant(commits.check_exposed(0, 1, 2, &context)), 5, "another entry");
         assert_eq!((commits.len(0), commits.total()), (1, 1));
     }
 
-    /// Seed 611000017: a leader committed, refused a request and left its partition in one turn.
+    /// Seed 611000017: a leader committed an entry, rejected a request and left its partition, all in one tick.
     #[test]
-    fn a_refusal_of_a_sequence_needs_its_entry_on_a_quorum_of_disks() {
-        let own = AppendId { client: 2, number: 1, random: 0 };
-        for (nodes, holds) in [(&[1, 2][..], true), (&[1], false)] {
+    fn sequence_rejection_requires_entry_durable_on_quorum() {
+        let append_id = AppendId { client: 2, number: 1, random: 0 };
+        for (nodes, is_valid) in [(&[1, 2][..], true), (&[1], false)] {
             let commits = stored(&[(record(1, 1, 0, Some((9, 1)), 1), nodes)]);
-            assert_eq!(commits.reused(0, (9, 1), own, 0).is_ok(), holds);
-            assert_eq!(commits.gap(0, 9, 2).is_ok(), holds);
-            assert!(commits.reused(0, (9, 2), own, 0).is_err() && commits.gap(0, 9, 3).is_err());
+            assert_eq!(commits.check_sequence_reused(0, (9, 1), append_id, 0).is_ok(), is_valid);
+            assert_eq!(commits.check_sequence_gap(0, 9, 2).is_ok(), is_valid);
+            assert!(
+                commits.check_sequence_reused(0, (9, 2), append_id, 0).is_err()
+                    && commits.check_sequence_gap(0, 9, 3).is_err()
+            );
         }
     }
 
     #[test]
-    fn other_bytes_under_the_same_name_are_noticed() {
+    fn different_bytes_at_same_position_are_detected() {
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1])]);
         let other = Record { hash: 9, ..record(1, 1, 0, None, 1) };
-        assert_eq!(number(commits.contents().durable(2, (0, 0), &other)), 3);
+        assert_eq!(violated_invariant(commits.contents().record_durable(2, (0, 0), &other)), 3);
     }
 
     #[test]
-    fn a_session_s_sequence_and_a_client_s_append_are_committed_once() {
-        let twice = |second: Record| {
+    fn duplicate_sequence_or_append_is_detected() {
+        let commit_second = |second: Record| {
             let mut commits = stored(&[(record(1, 1, 0, Some((9, 1)), 1), &[1, 2]), (second, &[1, 2])]);
-            commits.shown(0, 2, 1, &here)
+            commits.check_exposed(0, 2, 1, &context)
         };
-        twice(record(2, 1, 1, Some((9, 2)), 2)).unwrap();
-        assert_eq!(number(twice(record(2, 1, 1, Some((9, 1)), 2))), 12);
+        commit_second(record(2, 1, 1, Some((9, 2)), 2)).unwrap();
+        assert_eq!(violated_invariant(commit_second(record(2, 1, 1, Some((9, 1)), 2))), 12);
         let same = Record {
-            pieces: pieces(AppendId { client: 1, number: 1, random: 0 }, &[(0, 1)]),
+            user_records: records_of_append(AppendId { client: 1, number: 1, random: 0 }, &[(0, 1)]),
             ..record(2, 1, 1, None, 1)
         };
-        assert_eq!(number(twice(same)), 12);
+        assert_eq!(violated_invariant(commit_second(same)), 12);
     }
 
     #[test]
-    fn what_a_client_was_told_is_not_in_the_log_must_not_be() {
-        let ident = AppendId { client: 1, number: 1, random: 0 };
+    fn append_reported_as_not_appended_must_not_commit() {
+        let append_id = AppendId { client: 1, number: 1, random: 0 };
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2])]);
-        commits.denied(0, ident, "busy").unwrap();
-        assert_eq!(number(commits.shown(0, 1, 1, &here)), 7);
+        commits.record_not_appended(0, append_id, "busy").unwrap();
+        assert_eq!(violated_invariant(commits.check_exposed(0, 1, 1, &context)), 7);
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2])]);
-        commits.shown(0, 1, 1, &here).unwrap();
-        assert_eq!(number(commits.denied(0, ident, "busy")), 7);
-        assert_eq!(number(commits.removed(1, 0, 1, 1)), 8);
-        commits.removed(1, 0, 1, 2).unwrap();
+        commits.check_exposed(0, 1, 1, &context).unwrap();
+        assert_eq!(violated_invariant(commits.record_not_appended(0, append_id, "busy")), 7);
+        assert_eq!(violated_invariant(commits.check_truncation(1, 0, 1, 1)), 8);
+        commits.check_truncation(1, 0, 1, 2).unwrap();
     }
 
     #[test]
-    fn state_machines_are_given_the_committed_log_in_order() {
+    fn state_machines_must_apply_committed_log_in_order() {
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2]), (record(2, 1, 1, None, 1), &[1, 2])]);
-        commits.applied((1, 0), 0, (1, 1), &[(0, 1)]).unwrap();
-        commits.applied((1, 0), 1, (2, 1), &[(1, 2)]).unwrap();
-        assert_eq!(number(commits.applied((1, 0), 0, (2, 1), &[(1, 2)])), 5, "a gap");
-        assert_eq!(number(commits.applied((1, 0), 2, (1, 1), &[(0, 1)])), 5, "again");
-        assert_eq!(number(commits.applied((1, 0), 1, (2, 1), &[(2, 2)])), 41, "another offset");
-        assert_eq!(number(commits.applied((1, 0), 1, (2, 1), &[(1, 7)])), 5, "other bytes");
+        commits.check_applied((1, 0), 0, (1, 1), &[(0, 1)]).unwrap();
+        commits.check_applied((1, 0), 1, (2, 1), &[(1, 2)]).unwrap();
+        assert_eq!(violated_invariant(commits.check_applied((1, 0), 0, (2, 1), &[(1, 2)])), 5, "a gap");
+        assert_eq!(violated_invariant(commits.check_applied((1, 0), 2, (1, 1), &[(0, 1)])), 5, "again");
+        assert_eq!(
+            violated_invariant(commits.check_applied((1, 0), 1, (2, 1), &[(2, 2)])),
+            41,
+            "another offset"
+        );
+        assert_eq!(violated_invariant(commits.check_applied((1, 0), 1, (2, 1), &[(1, 7)])), 5, "other bytes");
     }
 
-    /// Commits one record, and then these entries. Clients have asked for a seal and for a trim to offset 1. Returns the
-    /// invariant that is broken.
-    fn broken_by(entries: &[Record]) -> Option<u8> {
+    /// Commits one record followed by `entries`, after clients have requested a seal and a trim to offset 1. Returns
+    /// the invariant that is violated, if any.
+    fn violation_of(entries: &[Record]) -> Option<u8> {
         let mut commits = stored(&[(record(1, 1, 0, None, 1), &[1, 2])]);
-        (commits.ledger(0).may_seal, commits.ledger(0).trims) = (true, [1].into());
+        (commits.ledger(0).forced_seal, commits.ledger(0).forced_trims) = (true, [1].into());
         for (index, entry) in (2..).zip(entries) {
             let entry = Record { index, ..entry.clone() };
-            [1, 2].into_iter().for_each(|node| commits.contents().durable(node, (0, 0), &entry).unwrap());
+            [1, 2]
+                .into_iter()
+                .for_each(|node| commits.contents().record_durable(node, (0, 0), &entry).unwrap());
         }
-        commits.shown(0, entries.len() as u64 + 1, 1, &here).err().map(|violation| violation.invariant)
+        commits
+            .check_exposed(0, entries.len() as u64 + 1, 1, &context)
+            .err()
+            .map(|violation| violation.invariant)
     }
 
     fn control(kind: u8, first: &[u64]) -> Record {
-        let numbers = std::array::from_fn(|at| first.get(at).copied().unwrap_or(0));
-        Record { kind, generation: 1, prev_generation: 1, offset: 1, numbers, ..Record::default() }
+        let extension = std::array::from_fn(|at| first.get(at).copied().unwrap_or(0));
+        Record { kind, generation: 1, prev_generation: 1, offset: 1, extension, ..Record::default() }
     }
 
     fn data() -> Record {
@@ -750,40 +852,40 @@ mod tests {
     }
 
     #[test]
-    fn gaps_of_offsets_and_parts_of_batches_are_found() {
+    fn offset_gaps_and_partial_batches_are_detected() {
         let batch = |parts: &[(u16, u16)]| {
-            let pieces = pieces(AppendId { client: 2, number: 1, random: 0 }, parts);
-            broken_by(&[Record { offsets: parts.len() as u64, pieces, ..data() }])
+            let user_records = records_of_append(AppendId { client: 2, number: 1, random: 0 }, parts);
+            violation_of(&[Record { offset_count: parts.len() as u64, user_records, ..data() }])
         };
         assert_eq!(batch(&[(0, 2), (1, 2)]), None);
         assert_eq!([batch(&[(0, 2)]), batch(&[(1, 2)]), batch(&[(1, 2), (0, 2)])], [Some(41); 3]);
-        assert_eq!([0, 2].map(|offset| broken_by(&[Record { offset, ..data() }])), [Some(40); 2]);
+        assert_eq!([0, 2].map(|offset| violation_of(&[Record { offset, ..data() }])), [Some(40); 2]);
     }
 
     #[test]
-    fn a_removal_needs_a_reason_and_passes_no_cursor() {
+    fn trim_needs_cause_and_must_not_pass_cursor() {
         let (trim, cursor) = (control(kind::LOG_START, &[2, 1]), control(kind::CURSOR, &[0, 0, 7]));
-        assert_eq!(broken_by(&[control(kind::CURSOR, &[1, 0, 7]), trim.clone()]), None);
-        assert_eq!(broken_by(&[cursor.clone(), trim.clone()]), Some(42));
-        assert_eq!(broken_by(&[trim, cursor]), Some(42));
-        let unasked = Record { offset: 2, timestamp: 500, ..control(kind::LOG_START, &[1, 2]) };
+        assert_eq!(violation_of(&[control(kind::CURSOR, &[1, 0, 7]), trim.clone()]), None);
+        assert_eq!(violation_of(&[cursor.clone(), trim.clone()]), Some(42));
+        assert_eq!(violation_of(&[trim, cursor]), Some(42));
+        let unrequested = Record { offset: 2, timestamp: 500, ..control(kind::LOG_START, &[1, 2]) };
         let with_age =
-            |age| broken_by(&[control(kind::SETTINGS, &[1, age, 0, 0, 99]), data(), unasked.clone()]);
+            |age| violation_of(&[control(kind::SETTINGS, &[1, age, 0, 0, 99]), data(), unrequested.clone()]);
         assert_eq!([0, 501, 500].map(with_age), [Some(42), Some(42), None]);
     }
 
     #[test]
-    fn records_behind_a_seal_a_deletion_or_a_take_over_are_found() {
-        assert_eq!(broken_by(&[control(kind::SEAL, &[]), data()]), Some(43));
-        assert_eq!(broken_by(&[control(kind::DELETE, &[]), data()]), Some(45));
-        let take_over = || control(kind::TAKE_OVER, &[0, 0, 0, 5]);
+    fn records_after_seal_deletion_or_fencing_are_detected() {
+        assert_eq!(violation_of(&[control(kind::SEAL, &[]), data()]), Some(43));
+        assert_eq!(violation_of(&[control(kind::DELETE, &[]), data()]), Some(45));
+        let acquire_writer = || control(kind::ACQUIRE_WRITER, &[0, 0, 0, 5]);
         let fenced = |token: Option<u64>| {
-            broken_by(&[take_over(), Record { fence: token.map(Fence::writer), ..data() }])
+            violation_of(&[acquire_writer(), Record { fence: token.map(Fence::writer), ..data() }])
         };
         assert_eq!([Some(5), Some(4), None].map(fenced), [None, Some(44), Some(44)]);
-        assert_eq!(broken_by(&[take_over(), take_over()]), Some(44));
+        assert_eq!(violation_of(&[acquire_writer(), acquire_writer()]), Some(44));
         assert_eq!(
-            broken_by(&[record(2, 1, 1, None, WRITERS_FROM)]),
+            violation_of(&[record(2, 1, 1, None, FIRST_WRITER_ID)]),
             Some(44),
             "the writer's first batch is missing"
         );

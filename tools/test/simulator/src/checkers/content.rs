@@ -1,10 +1,11 @@
-//! The content of each (partition, generation, index), taken from the first disk on which it was durable
-//! (invariant 3), and the disks on which it was ever durable (for invariant 6).
+//! Records the content of each (partition, generation, index) from the first disk on which it became durable, so that
+//! other copies can be compared with it (invariant 3). Also records every replica on which it was ever durable, for
+//! quorum checks (invariant 6).
 
-use super::durable_log::{ABSENT, DurableLog, StoredEntry};
-use super::violation::{Verdict, broken, ensure};
+use super::durable_log::{DurableLog, StoredEntry, UNKNOWN_HASH};
+use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, Members, ReplicaNumber};
-use crate::platter::{Piece, Record};
+use crate::wal_reader::{Record, UserRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog_types::{Fence, FixedMap, NodeId};
@@ -21,183 +22,203 @@ pub(crate) struct EntryContent {
     /// The first offset, and the offset after the last record.
     pub(crate) offset: u64,
     pub(crate) end: u64,
-    /// The numbers of the extension.
-    pub(crate) numbers: [u64; 7],
-    pub(crate) pieces: Arc<[Piece]>,
+    /// The integers of the record's header extension, whose meaning depends on `kind`.
+    pub(crate) extension: [u64; 7],
+    pub(crate) user_records: Arc<[UserRecord]>,
     /// The stored length.
     pub(crate) bytes: u64,
     /// The new members, if the entry is a membership change.
     pub(crate) members: Option<Arc<Members>>,
-    /// Bit n is set if the entry was durable at the partition's initial replica on node n.
-    initial_members: u64,
-    /// The other replicas at which the entry was durable.
-    later: Vec<Member>,
+    /// Bit `n` is set if the entry was durable on the partition's initial replica on node `n`.
+    durable_on_initial: u64,
+    /// The replicas added after the bootstrap on which the entry was durable.
+    durable_on_added: Vec<Member>,
 }
 
 impl EntryContent {
-    /// Whether it was ever durable at a replica.
-    pub(crate) fn was_on(&self, member: &Member) -> bool {
+    /// Whether the entry was ever durable on `member`.
+    pub(crate) fn was_durable_on(&self, member: &Member) -> bool {
         match member {
-            (node, (0, 0)) => self.initial_members >> node & 1 == 1,
-            _ => self.later.contains(member),
+            (node, (0, 0)) => self.durable_on_initial >> node & 1 == 1,
+            _ => self.durable_on_added.contains(member),
         }
     }
 
     /// Returns the number of initial replicas at which the entry was durable.
-    fn initial_members(&self) -> usize {
-        self.initial_members.count_ones() as usize
+    fn initial_copy_count(&self) -> usize {
+        self.durable_on_initial.count_ones() as usize
     }
 }
 
 /// All entries that were ever durable anywhere.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
-    /// The number of initial voters of a partition. With 0, nothing is counted.
+    /// The number of initial voters of a partition. If 0, quorums are not checked.
     replication: usize,
     /// The number of initial voters of the consistent core.
-    core: usize,
+    core_voters: usize,
     /// The number of initial voters of each partition that was created after the bootstrap.
-    created: BTreeMap<u64, usize>,
+    created_voters: BTreeMap<u64, usize>,
     entries: FixedMap<(u64, u64, u64), EntryContent>,
-    /// The members that continued without a majority, by partition.
-    alone: BTreeSet<(u64, Member)>,
+    /// The (partition, member) pairs that a lost-quorum recovery made the sole voter.
+    sole_survivors: BTreeSet<(u64, Member)>,
 }
 
 impl Contents {
     /// `nodes` are the cluster's initial members.
     pub(crate) fn new(replication: usize, nodes: &[u64]) -> Contents {
         let nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-        let core = tidelog_metadata::first_voters(&nodes).len();
-        Contents { replication, core, ..Contents::default() }
+        let core_voters = tidelog_metadata::initial_voters(&nodes).len();
+        Contents { replication, core_voters, ..Contents::default() }
     }
 
     /// Returns the number of initial voters of a partition.
-    fn initial(&self, partition: u64) -> usize {
+    fn initial_voter_count(&self, partition: u64) -> usize {
         if partition == tidelog_types::PartitionId::CORE.get() {
-            return self.core;
+            return self.core_voters;
         }
-        self.created.get(&partition).copied().unwrap_or(self.replication)
+        self.created_voters.get(&partition).copied().unwrap_or(self.replication)
     }
 
     /// Records the number of initial voters of a created partition.
-    pub(crate) fn created(&mut self, partition: u64, voters: usize) {
-        self.created.insert(partition, voters);
+    pub(crate) fn record_created(&mut self, partition: u64, voters: usize) {
+        self.created_voters.insert(partition, voters);
     }
 
-    /// Returns the entries of a partition above `index`, of all generations. It visits every entry of the run.
+    /// Returns the entries of a partition above `index`, of all generations. This scans every entry of the run.
     pub(crate) fn above(&self, partition: u64, index: u64) -> impl Iterator<Item = &EntryContent> {
-        let entries = self.entries.iter().filter(move |((of, _, at), _)| *of == partition && *at > index);
+        let entries = self.entries.iter().filter(move |((entry_partition, _, entry_index), _)| {
+            *entry_partition == partition && *entry_index > index
+        });
         entries.map(|(_, content)| content)
     }
 
     /// Whether enough replicas had an entry for it to be committed. `members` is the configuration at the entry; `None`
     /// means the initial one.
     ///
-    /// A leader may count an entry of a joint configuration after it has left that configuration. This does not apply
-    /// to the entry that began the joint configuration.
-    pub(crate) fn is_decided(
+    /// A leader may commit an entry of a joint configuration after it has left that configuration, so a majority of the
+    /// incoming voters suffices. This does not apply to the entry that began the joint configuration.
+    pub(crate) fn is_durable_on_quorum(
         &self,
         partition: u64,
         content: &EntryContent,
         members: Option<&Members>,
     ) -> bool {
-        let had = |member: &Member| content.was_on(member);
+        let had_entry = |member: &Member| content.was_durable_on(member);
         match members {
-            None => 2 * content.initial_members() > self.initial(partition),
-            Some(members) if content.members.is_some() => members.decide(&had),
-            Some(members) => members.is_incoming(&had),
+            None => 2 * content.initial_copy_count() > self.initial_voter_count(partition),
+            Some(members) if content.members.is_some() => members.is_quorum(&had_entry),
+            Some(members) => members.is_incoming_majority(&had_entry),
         }
     }
 
-    /// Whether a member that later continued alone had the entry. That commits it.
-    pub(crate) fn went_on(&self, partition: u64, index: u64, content: &EntryContent) -> bool {
-        let had =
-            |(of, member): &(u64, Member)| *of == partition && index < member.1.0 && content.was_on(member);
-        self.alone.iter().any(had)
+    /// Whether a member that a lost-quorum recovery later made the sole voter had the entry, which commits it.
+    pub(crate) fn survived_recovery(&self, partition: u64, index: u64, content: &EntryContent) -> bool {
+        let had_entry = |(member_partition, member): &(u64, Member)| {
+            *member_partition == partition && index < member.1.0 && content.was_durable_on(member)
+        };
+        self.sole_survivors.iter().any(had_entry)
     }
 
-    /// Whether so many voters deny an entry that no majority can have it.
-    pub(crate) fn is_denied(&self, partition: u64, members: Option<&Members>, by: &BTreeSet<Member>) -> bool {
+    /// Whether so many voters deny having an entry that no majority can have it.
+    pub(crate) fn is_denied(
+        &self,
+        partition: u64,
+        members: Option<&Members>,
+        deniers: &BTreeSet<Member>,
+    ) -> bool {
         match members {
             None => {
-                let denials = by.iter().filter(|(_, added)| *added == (0, 0)).count();
-                let initial = self.initial(partition);
+                let denials = deniers.iter().filter(|(_, added)| *added == (0, 0)).count();
+                let initial = self.initial_voter_count(partition);
                 2 * (initial - denials.min(initial)) <= initial
             }
-            Some(members) => members.deny(&|member| by.contains(member)),
+            Some(members) => members.is_blocking_set(&|member| deniers.contains(member)),
         }
     }
 
     /// Returns the members in force at `index` of a log, or `None` for the initial members.
     pub(crate) fn members_at(&self, partition: u64, log: &DurableLog, index: u64) -> Option<Arc<Members>> {
-        let (at, generation) = log.configured_at(index)?;
+        let (at, generation) = log.membership_change_at(index)?;
         self.get(partition, generation, at)?.members.clone()
     }
 
     /// Checks a membership change that became durable in `log` (invariant 15). The previous change must be committed,
     /// and so must an entry of the leader's own generation.
-    pub(crate) fn judge_change(&self, node: u64, log: &DurableLog, record: &Record) -> Verdict {
+    pub(crate) fn check_membership_change(
+        &self,
+        node: u64,
+        log: &DurableLog,
+        record: &Record,
+    ) -> CheckResult {
         if self.replication == 0 {
             return Ok(());
         }
         let Record { partition, index, generation, .. } = *record;
-        let here = || {
+        let context = || {
             format!(
-                "node {node} partition {partition}: entry {index} of generation {generation} changes the members"
+                "node {node} partition {partition}: entry {index} of generation {generation} changes the membership"
             )
         };
-        if let Some(next) = record.members.as_ref().filter(|members| members.recovers) {
-            // An operator declared the quorum lost. One new member remains.
-            let alone = next.voters.iter().all(|(_, added)| *added == (index, generation));
-            return ensure(15, alone && next.voters.len() == 1, || format!("{}: to {next:?}", here()));
+        if let Some(next) = record.members.as_ref().filter(|members| members.is_forced) {
+            // An operator declared the quorum lost, so the only voter must be a member that this entry adds.
+            let all_new = next.voters.iter().all(|(_, added)| *added == (index, generation));
+            return ensure(15, all_new && next.voters.len() == 1, || format!("{}: to {next:?}", context()));
         }
-        let before = self.members_at(partition, log, index - 1);
-        let is_decided = |at: u64, generation: u64| {
+        let previous = self.members_at(partition, log, index - 1);
+        let is_committed = |at: u64, generation: u64| {
             let members = self.members_at(partition, log, at);
             let content = self.get(partition, generation, at);
-            content.is_none_or(|content| self.is_decided(partition, content, members.as_deref()))
+            content.is_none_or(|content| self.is_durable_on_quorum(partition, content, members.as_deref()))
         };
-        if let Some((at, generation)) = log.configured_at(index - 1) {
-            ensure(15, is_decided(at, generation), || {
-                format!("{}, and the change at {at} was not committed", here())
+        if let Some((at, generation)) = log.membership_change_at(index - 1) {
+            ensure(15, is_committed(at, generation), || {
+                format!("{}, but the change at {at} was not committed", context())
             })?;
         }
-        let mut own = index;
-        while own > 1 && log.generation_at(own - 1) == Some(generation) {
-            own -= 1;
+        let mut generation_start = index;
+        while generation_start > 1 && log.generation_at(generation_start - 1) == Some(generation) {
+            generation_start -= 1;
         }
-        ensure(15, own < index && is_decided(own, generation), || {
-            format!("{}, and its leader had committed nothing of its generation", here())
+        ensure(15, generation_start < index && is_committed(generation_start, generation), || {
+            format!("{}, but its leader had not committed an entry of its own generation", context())
         })?;
         let Some(next) = &record.members else {
-            return broken(15, format!("{}, and does not say to what", here()));
+            return violated(15, format!("{}, but has no valid configuration", context()));
         };
-        let follows = match &before {
-            Some(before) => before.lead_to(next),
+        let is_valid_transition = match &previous {
+            Some(previous) => previous.may_change_to(next),
             None => {
                 let initial = if next.outgoing.is_empty() { &next.voters } else { &next.outgoing };
-                initial.len() == self.initial(partition) && initial.iter().all(|(_, added)| *added == (0, 0))
+                initial.len() == self.initial_voter_count(partition)
+                    && initial.iter().all(|(_, added)| *added == (0, 0))
             }
         };
-        ensure(15, follows, || format!("{} from {before:?} to {next:?}", here()))
+        ensure(15, is_valid_transition, || format!("{} from {previous:?} to {next:?}", context()))
     }
 
-    /// Records that a replica continues as this member, the only one.
-    pub(crate) fn goes_on(&mut self, partition: u64, member: Member) {
-        self.alone.insert((partition, member));
+    /// Records that a lost-quorum recovery made `member` the sole voter of the partition.
+    pub(crate) fn record_sole_survivor(&mut self, partition: u64, member: Member) {
+        self.sole_survivors.insert((partition, member));
     }
 
     /// Records that a known entry was durable at another replica as well.
-    pub(crate) fn also_on(&mut self, partition: u64, generation: u64, index: u64, member: Member) {
+    pub(crate) fn record_also_durable_on(
+        &mut self,
+        partition: u64,
+        generation: u64,
+        index: u64,
+        member: Member,
+    ) {
         if let Some(content) = self.entries.get_mut(&(partition, generation, index))
-            && !content.was_on(&member)
+            && !content.was_durable_on(&member)
         {
-            content.later.push(member);
+            content.durable_on_added.push(member);
         }
     }
 
-    /// Records that `record` is durable at the replica `added` on `node`, and compares it with other copies.
-    pub(crate) fn durable(&mut self, node: u64, added: ReplicaNumber, record: &Record) -> Verdict {
+    /// Records that `record` is durable on the replica `added` of `node`, and compares it with the other copies.
+    pub(crate) fn record_durable(&mut self, node: u64, added: ReplicaNumber, record: &Record) -> CheckResult {
         let key = (record.partition, record.generation, record.index);
         let known = self.entries.entry(key).or_insert_with(|| EntryContent {
             kind: record.kind,
@@ -207,37 +228,37 @@ impl Contents {
             session: record.session,
             fence: record.fence,
             offset: record.offset,
-            end: record.offset.saturating_add(record.offsets),
-            numbers: record.numbers,
-            pieces: Arc::clone(&record.pieces),
+            end: record.offset.saturating_add(record.offset_count),
+            extension: record.extension,
+            user_records: Arc::clone(&record.user_records),
             bytes: record.bytes,
             members: record.members.clone(),
-            initial_members: 0,
-            later: Vec::new(),
+            durable_on_initial: 0,
+            durable_on_added: Vec::new(),
         });
         match (node, added) {
-            (_, (0, 0)) => known.initial_members |= 1 << node,
-            member if known.later.contains(&member) => {}
-            member => known.later.push(member),
+            (_, (0, 0)) => known.durable_on_initial |= 1 << node,
+            member if known.durable_on_added.contains(&member) => {}
+            member => known.durable_on_added.push(member),
         }
         ensure(3, known.hash == record.hash, || {
             format!(
-                "node {node} holds other bytes at partition {} index {} generation {} than another disk",
+                "node {node} has different bytes at partition {} index {} generation {} than another disk",
                 record.partition, record.index, record.generation
             )
         })
     }
 
-    /// Returns the entries up to `index`, as far back as they are known. A base at `index` stands for them. Each comes
-    /// with whether it is a membership change.
+    /// Returns the entries up to `index`, as far back as they are known, which a snapshot point at `index` replaces.
+    /// Each comes with whether it is a membership change.
     pub(crate) fn prefix(&self, partition: u64, index: u64, generation: u64) -> Vec<(StoredEntry, bool)> {
-        let unknown = StoredEntry { generation, hash: ABSENT, batch: 0, bytes: 0, lost: false };
+        let unknown = StoredEntry { generation, hash: UNKNOWN_HASH, batch: 0, bytes: 0, lost: false };
         let mut prefix = vec![(unknown, false); usize::try_from(index).unwrap_or_default()];
         let mut generation = generation;
-        for (at, (entry, changes)) in prefix.iter_mut().enumerate().rev() {
+        for (at, (entry, is_membership_change)) in prefix.iter_mut().enumerate().rev() {
             let Some(content) = self.get(partition, generation, at as u64 + 1) else { break };
             *entry = StoredEntry { generation, hash: content.hash, ..unknown };
-            *changes = content.members.is_some();
+            *is_membership_change = content.members.is_some();
             generation = content.prev_generation;
         }
         prefix

@@ -1,36 +1,37 @@
-//! The simulator's own model of one node's disk: the logs and hard states that no power loss can remove. It is read
-//! from bytes that became durable, whatever the node believes.
+//! The simulator's independent model of one node's disk: the logs and hard states that no power loss can remove. The
+//! model is built from the bytes that became durable, regardless of what the node believes.
 //!
-//! Batches count in order, because recovery may drop a batch behind a gap. When a node reopens its WAL, the part before
-//! `prev_epoch_end` stays, and the batches written by the recovery follow. At the last of these, everything that was
-//! durable before must still be there.
+//! Batches are applied in LSN order, because recovery may drop a batch that follows a gap. Each time a node reopens its
+//! WAL, a new WAL epoch begins: the batches before `prev_epoch_end` stay, and the batches that the recovery writes
+//! follow them. At the recovery's last batch, everything that was durable before must still be present.
 
+use super::batch_location::BatchLocation;
 use super::content::Contents;
 use super::durable_log::{DurableLog, StoredEntry};
-use super::place::BatchLocation;
-use super::sorted::{EntryKey, SortedFile, SortedFiles};
-use super::violation::{Verdict, broken, ensure};
-use crate::platter::{self, Batch, Record, kind};
+use super::sorted_segments::{EntryKey, SortedSegment, SortedSegments};
+use super::violation::{CheckResult, ensure, violated};
+use crate::wal_reader::{self, Batch, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The LSN that stands for no batch.
-const NONE: u64 = u64::MAX;
+/// Sentinel LSN that means "no batch".
+const NO_BATCH: u64 = u64::MAX;
 
-/// The phase in which a segment or a sorted file was removed or renamed.
+/// The phase in which a segment or a sorted segment was removed or renamed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RemovalPhase {
-    /// While the WAL was running. The file must not be needed at that moment.
+    /// While the WAL was running. The file must no longer be needed at that moment.
     Running,
-    /// While the WAL was being opened, or in a turn that opened it. The leftovers of an unfinished opening are removed
-    /// then, and their position is reused.
-    Opening,
+    /// During WAL recovery, or in a tick that opened the WAL. The leftovers of an unfinished recovery are removed in
+    /// this phase, and their position is reused.
+    Recovering,
 }
 
+/// A durable record, with the WAL epoch and LSN of its batch.
 #[derive(Clone, Debug)]
 struct WrittenRecord {
     epoch: u64,
     lsn: u64,
-    /// Whether the record is a copy behind a move marker.
+    /// Whether the record is a copy of an existing entry, announced by a preceding `MOVED` record.
     moved: bool,
     record: Record,
 }
@@ -39,70 +40,73 @@ struct WrittenRecord {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingTruncation {
     pub(crate) partition: u64,
-    /// The first entry removed.
+    /// The index of the first removed entry.
     pub(crate) index: u64,
     pub(crate) generation: u64,
 }
 
-/// One node's disk.
+/// The model of one WAL on a node's disk.
 #[derive(Debug, Default)]
 pub(crate) struct DiskChecker {
     node: u64,
     epoch: u64,
-    /// The last batch of the epoch, and where the next one begins if it is in the same segment.
-    last: u64,
-    expected: u64,
-    /// Durable batches that follow one that is not durable yet, by LSN.
-    early: BTreeMap<u64, Batch>,
+    /// The LSN of the epoch's last batch. `next_lsn` is where the next batch begins if it is in the same segment.
+    last_lsn: u64,
+    next_lsn: u64,
+    /// Durable batches that are waiting for an earlier batch to become durable, by LSN.
+    out_of_order: BTreeMap<u64, Batch>,
     written: Vec<WrittenRecord>,
     /// The batches of the WAL, in order.
-    places: Vec<BatchLocation>,
-    /// The LSN up to which the newest epoch's own headers prove durability.
-    proven: u64,
-    /// The checkpoints that the newest batch names.
-    named: (u64, u64),
+    batches: Vec<BatchLocation>,
+    /// The LSN below which batches are known durable, according to the batch headers of the newest epoch.
+    known_durable_lsn: u64,
+    /// The LSNs of the batches that end the two checkpoints which the newest batch references.
+    checkpoint_refs: (u64, u64),
     logs: BTreeMap<u64, DurableLog>,
-    /// The logs that were durable before the opening in progress.
-    before: Option<BTreeMap<u64, DurableLog>>,
-    /// Batches of older epochs count only before this LSN.
+    /// The logs that were durable before the recovery in progress. `None` if no recovery is in progress.
+    logs_before_recovery: Option<BTreeMap<u64, DurableLog>>,
+    /// Batches of older epochs are valid only below this LSN.
     retain_before: u64,
-    /// The lowest index kept in each partition by truncations that this opening found and that were not known to be
-    /// durable.
+    /// The lowest last index that each partition was truncated to, among the truncations that this recovery found and
+    /// that were not known to be durable.
     truncations: BTreeMap<u64, u64>,
-    /// Truncations behind `retain_before` that were known to be durable.
+    /// The record hashes of the truncations at or after `retain_before` that were known to be durable.
     known_truncations: BTreeSet<u64>,
-    /// The entries that each base stands for, by the hash of the base's record.
-    bases: BTreeMap<u64, Vec<(StoredEntry, bool)>>,
-    /// The records with which a peer's base replaced damaged or forgotten entries.
-    recoveries: BTreeSet<u64>,
-    /// The partition and index of the last record if it was a base. `installed` counts the snapshots that came with
-    /// such a base.
-    begun: Option<(u64, u64)>,
-    installed: u64,
-    /// The partitions whose logs restarted after a base, and have had no snapshot since. The next one is a peer's.
-    restarted: BTreeSet<u64>,
-    /// Votes that were ever durable: (partition, generation).
+    /// The log prefix that each snapshot point replaces, by the hash of its record. The flag marks membership changes.
+    snapshot_prefixes: BTreeMap<u64, Vec<(StoredEntry, bool)>>,
+    /// The hashes of the records with which a peer's snapshot point replaced corrupt or missing entries.
+    snapshot_point_repairs: BTreeSet<u64>,
+    /// The partition and index of the previous record, if it was a snapshot point. `installed_snapshots` counts the
+    /// snapshots that arrived together with a snapshot point.
+    last_snapshot_point: Option<(u64, u64)>,
+    installed_snapshots: u64,
+    /// The partitions whose logs were reset to a snapshot point and have had no snapshot since. Their next snapshot
+    /// comes from a peer.
+    awaiting_snapshot: BTreeSet<u64>,
+    /// Every vote that was ever durable, by (partition, generation).
     votes: BTreeMap<(u64, u64), u64>,
-    pub(crate) removed: Vec<PendingTruncation>,
+    pub(crate) pending_truncations: Vec<PendingTruncation>,
     /// The partitions that were dropped since the last check.
-    pub(crate) forgotten: Vec<u64>,
-    pub(crate) sorted: SortedFiles,
-    /// The batches that the simulator has damaged.
-    pub(super) damaged: BTreeSet<u64>,
-    /// The epoch and the end of the last durable batch of each segment, by its position. Segments differ in length.
+    pub(crate) dropped_partitions: Vec<u64>,
+    pub(crate) sorted: SortedSegments,
+    /// The LSNs of the batches that the simulator has corrupted.
+    pub(super) corrupt: BTreeSet<u64>,
+    /// The epoch and end LSN of each segment's last durable batch, by the segment's base LSN. This is tracked because
+    /// segments differ in length.
     segment_ends: BTreeMap<u64, (u64, u64)>,
     /// The positions of released files that have not been checked yet.
-    given_up: Vec<(u64, RemovalPhase)>,
-    /// The number of completed openings.
-    pub(crate) openings: u64,
+    released_files: Vec<(u64, RemovalPhase)>,
+    /// The number of times that the WAL has been opened successfully.
+    pub(crate) completed_opens: u64,
 }
 
 static EMPTY: DurableLog = DurableLog::empty();
 
-/// Returns the node's new member number if the record makes it continue alone.
-fn recovered_member(node: u64, record: &Record) -> Option<(u64, u64)> {
+/// Returns the node's new replica number if the record is a lost-quorum recovery that makes this node the remaining
+/// voter.
+fn recovered_replica_number(node: u64, record: &Record) -> Option<(u64, u64)> {
     let (members, number) = (record.members.as_ref()?, (record.index, record.generation));
-    (members.recovers && members.voters.first() == Some(&(node, number))).then_some(number)
+    (members.is_forced && members.voters.first() == Some(&(node, number))).then_some(number)
 }
 
 impl DiskChecker {
@@ -120,51 +124,58 @@ impl DiskChecker {
 
     /// Returns the LSN of the last batch.
     pub(crate) fn last_batch(&self) -> u64 {
-        self.last
+        self.last_lsn
     }
 
     /// Returns the batches of the WAL, in order.
-    pub(crate) fn places(&self) -> &[BatchLocation] {
-        &self.places
+    pub(crate) fn batches(&self) -> &[BatchLocation] {
+        &self.batches
     }
 
-    /// Whether a batch lies in a segment that was not given up.
+    /// Returns whether the batch at `lsn` is in a segment that has not been released.
     pub(crate) fn has_batch(&self, lsn: u64) -> bool {
-        self.places.iter().any(|place| place.lsn == lsn)
+        self.batches.iter().any(|location| location.lsn == lsn)
     }
 
     /// Returns the live entries of all partitions.
-    pub(crate) fn live(&self) -> impl Iterator<Item = (EntryKey, &StoredEntry)> {
+    pub(crate) fn live_entries(&self) -> impl Iterator<Item = (EntryKey, &StoredEntry)> {
         self.logs().flat_map(|(partition, log)| {
-            log.live().map(move |(index, entry)| ((partition, index, entry.hash), entry))
+            log.live_entries().map(move |(index, entry)| ((partition, index, entry.hash), entry))
         })
     }
 
-    /// Returns the length of the newest checkpoint that is named.
+    /// Returns the size in bytes of the newest referenced checkpoint.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        let (newest, _) = self.named();
-        self.places.iter().filter(|place| place.checkpoint == newest).map(|place| place.chunk_bytes).sum()
+        let (newest, _) = self.referenced_checkpoints();
+        self.batches
+            .iter()
+            .filter(|location| location.checkpoint == newest)
+            .map(|location| location.chunk_bytes)
+            .sum()
     }
 
-    /// Whether later batches prove that a batch is durable.
-    pub(crate) fn is_proven(&self, place: &BatchLocation) -> bool {
-        place.lsn < if place.epoch == self.epoch { self.proven } else { self.retain_before }
+    /// Returns whether a batch is known durable, which means that a later batch records that it was fsynced.
+    pub(crate) fn is_known_durable(&self, location: &BatchLocation) -> bool {
+        location.lsn < if location.epoch == self.epoch { self.known_durable_lsn } else { self.retain_before }
     }
 
-    /// Returns the positions of up to two checkpoints that the newest batch names, the newer one first.
-    pub(crate) fn named(&self) -> (Option<u64>, Option<u64>) {
-        let at = |batch: u64| {
-            let place = self.places.iter().rfind(|p| p.lsn == batch && p.checkpoint_end)?;
-            place.checkpoint
+    /// Returns the positions of up to two checkpoints that the newest batch references, the newer one first.
+    pub(crate) fn referenced_checkpoints(&self) -> (Option<u64>, Option<u64>) {
+        let checkpoint_of = |batch: u64| {
+            let location = self.batches.iter().rfind(|p| p.lsn == batch && p.checkpoint_end)?;
+            location.checkpoint
         };
-        (at(self.named.0), at(self.named.1))
+        (checkpoint_of(self.checkpoint_refs.0), checkpoint_of(self.checkpoint_refs.1))
     }
 
-    /// Returns the index of the last batch in `places`, unless the WAL is being opened.
-    pub(crate) fn tail(&self) -> Option<usize> {
-        let last = self.places.len().checked_sub(1)?;
-        let place = self.places.get(last).filter(|place| place.lsn == self.last && place.epoch == self.epoch);
-        place.filter(|_| self.before.is_none()).map(|_| last)
+    /// Returns the index of the last batch in `batches`, or `None` during a recovery.
+    pub(crate) fn last_batch_index(&self) -> Option<usize> {
+        let last = self.batches.len().checked_sub(1)?;
+        let location = self
+            .batches
+            .get(last)
+            .filter(|location| location.lsn == self.last_lsn && location.epoch == self.epoch);
+        location.filter(|_| self.logs_before_recovery.is_none()).map(|_| last)
     }
 
     /// The logs of all partitions.
@@ -173,198 +184,222 @@ impl DiskChecker {
     }
 
     /// Records the files released since the last check.
-    pub(crate) fn given_up(&mut self, segments: Vec<(u64, RemovalPhase)>) {
-        self.given_up.extend(segments);
+    pub(crate) fn record_released(&mut self, segments: Vec<(u64, RemovalPhase)>) {
+        self.released_files.extend(segments);
     }
 
     /// Checks the released files (invariant 10). `epoch` is the current or last epoch of the node's WAL, and `files`
     /// lists the existing files.
     ///
-    /// A segment released by a running WAL is checked at once. A segment removed by an opening may be the leftover of
-    /// an unfinished opening. That is known only when this opening completes, and it may have reused the position.
-    pub(crate) fn judge_given_up(&mut self, epoch: u64, files: impl Fn() -> Vec<(String, u64)>) -> Verdict {
-        let opened = self.before.is_none() && self.epoch == epoch;
-        for (base, by) in std::mem::take(&mut self.given_up) {
-            let bases: Vec<u64> =
-                files().iter().filter_map(|(path, _)| platter::segment_base(path)).collect();
-            let written = self.segment_ends.get(&base).map_or(base, |(_, end)| *end);
-            let end = bases.iter().copied().filter(|next| *next > base).fold(written, u64::min);
-            match by {
-                RemovalPhase::Running if base >= platter::SORTED_FROM => self.released_sorted(base)?,
-                RemovalPhase::Running => self.released(base..end)?,
-                RemovalPhase::Opening if !opened => self.given_up.push((base, by)),
-                RemovalPhase::Opening if base >= platter::SORTED_FROM => self.released_sorted(base)?,
-                RemovalPhase::Opening if bases.contains(&base) => {}
-                RemovalPhase::Opening => self.released(base..end)?,
+    /// A segment released by a running WAL is checked immediately. A segment removed during a recovery may be the
+    /// leftover of an earlier, unfinished recovery. Its check is deferred until the current recovery completes, because
+    /// that recovery may reuse the position.
+    pub(crate) fn check_released(
+        &mut self,
+        epoch: u64,
+        files: impl Fn() -> Vec<(String, u64)>,
+    ) -> CheckResult {
+        let is_open = self.logs_before_recovery.is_none() && self.epoch == epoch;
+        for (base_lsn, phase) in std::mem::take(&mut self.released_files) {
+            let base_lsns: Vec<u64> =
+                files().iter().filter_map(|(path, _)| wal_reader::segment_base(path)).collect();
+            let written_end = self.segment_ends.get(&base_lsn).map_or(base_lsn, |(_, end)| *end);
+            let end = base_lsns.iter().copied().filter(|next| *next > base_lsn).fold(written_end, u64::min);
+            match phase {
+                RemovalPhase::Running if base_lsn >= wal_reader::FIRST_SORTED_POSITION => {
+                    self.check_released_sorted(base_lsn)?
+                }
+                RemovalPhase::Running => self.check_released_segment(base_lsn..end)?,
+                RemovalPhase::Recovering if !is_open => self.released_files.push((base_lsn, phase)),
+                RemovalPhase::Recovering if base_lsn >= wal_reader::FIRST_SORTED_POSITION => {
+                    self.check_released_sorted(base_lsn)?
+                }
+                RemovalPhase::Recovering if base_lsns.contains(&base_lsn) => {}
+                RemovalPhase::Recovering => self.check_released_segment(base_lsn..end)?,
             }
         }
         Ok(())
     }
 
-    /// Checks that each live entry of a released segment is in a settled sorted file.
-    fn released(&mut self, held: std::ops::Range<u64>) -> Verdict {
-        self.fall_back(&held)?;
-        for (key, _) in self.live().filter(|(_, entry)| held.contains(&entry.batch)) {
-            let is_kept = self.sorted.holding(key).any(SortedFile::is_settled);
-            ensure(10, is_kept, || self.describe_loss(&format!("the segment at {:#x}", held.start), key))?;
+    /// Checks that each live entry of a released segment has a copy in a settled sorted segment (one that two
+    /// checkpoints have followed).
+    fn check_released_segment(&mut self, lsns: std::ops::Range<u64>) -> CheckResult {
+        self.fall_back_to_older_copies(&lsns)?;
+        for (key, _) in self.live_entries().filter(|(_, entry)| lsns.contains(&entry.batch)) {
+            let has_copy = self.sorted.containing(key).any(SortedSegment::is_settled);
+            ensure(10, has_copy, || self.describe_loss(&format!("the segment at {:#x}", lsns.start), key))?;
         }
-        self.places.retain(|place| !held.contains(&place.lsn));
+        self.batches.retain(|location| !lsns.contains(&location.lsn));
         Ok(())
     }
 
-    /// Points each entry whose repair in `held` is damaged at its older copy, if that still exists. An opening does the same.
-    fn fall_back(&mut self, held: &std::ops::Range<u64>) -> Verdict {
-        for at in (0..self.written.len()).rev() {
-            let WrittenRecord { lsn, moved, record, .. } = &self.written[at];
-            if !(*moved && held.contains(lsn) && self.damaged.contains(lsn)) {
+    /// Points each entry whose repaired copy in `lsns` is corrupt back at its older copy, if that still exists. WAL
+    /// recovery does the same.
+    fn fall_back_to_older_copies(&mut self, lsns: &std::ops::Range<u64>) -> CheckResult {
+        for i in (0..self.written.len()).rev() {
+            let WrittenRecord { lsn, moved, record, .. } = &self.written[i];
+            if !(*moved && lsns.contains(lsn) && self.corrupt.contains(lsn)) {
                 continue;
             }
-            let is_older = |w: &&WrittenRecord| {
+            let is_older_copy = |w: &&WrittenRecord| {
                 let count = if kind::is_lost(w.record.kind) {
                     w.record.count
                 } else {
-                    u64::from(w.record.kind < kind::ENTRIES)
+                    u64::from(w.record.kind < kind::FIRST_CONTROL)
                 };
                 (w.record.partition, w.record.generation) == (record.partition, record.generation)
-                    && record.index.checked_sub(w.record.index).is_some_and(|nth| nth < count)
-                    && !held.contains(&w.lsn)
+                    && record.index.checked_sub(w.record.index).is_some_and(|delta| delta < count)
+                    && !lsns.contains(&w.lsn)
                     && self.has_batch(w.lsn)
             };
-            let is_sorted = self
+            let has_sorted_copy = self
                 .sorted
-                .holding((record.partition, record.index, record.hash))
-                .any(SortedFile::is_settled);
-            if !is_sorted
-                && let Some(older) = self.written[..at].iter().rfind(is_older)
+                .containing((record.partition, record.index, record.hash))
+                .any(SortedSegment::is_settled);
+            if !has_sorted_copy
+                && let Some(older) = self.written[..i].iter().rfind(is_older_copy)
                 && let Some(log) = self.logs.get_mut(&record.partition)
                 && log.entry(record.index).is_some_and(|entry| entry.batch == *lsn)
             {
                 log.relocate(self.node, record, older.lsn)?;
-                self.written.remove(at);
+                self.written.remove(i);
             }
         }
         Ok(())
     }
 
-    /// Checks that each live entry of a released sorted file is in a batch or in a settled sorted file.
-    fn released_sorted(&mut self, position: u64) -> Verdict {
+    /// Checks that each live entry of a released sorted segment has a copy in a batch or in another settled sorted
+    /// segment.
+    fn check_released_sorted(&mut self, position: u64) -> CheckResult {
         let Some(file) = self.sorted.remove(position) else { return Ok(()) };
-        let batches: BTreeSet<u64> = self.places.iter().map(|place| place.lsn).collect();
-        let mut was_source = false;
-        for (key, _) in self.live().filter(|(key, entry)| file.holds(*key) && !batches.contains(&entry.batch))
+        let batches: BTreeSet<u64> = self.batches.iter().map(|location| location.lsn).collect();
+        let mut was_rewritten = false;
+        for (key, _) in
+            self.live_entries().filter(|(key, entry)| file.contains(*key) && !batches.contains(&entry.batch))
         {
-            let is_kept = self.sorted.holding(key).any(SortedFile::is_settled);
-            ensure(10, is_kept, || self.describe_loss(&file.path, key))?;
-            was_source |= self.sorted.holding(key).all(|other| other.number > file.number);
+            let has_copy = self.sorted.containing(key).any(SortedSegment::is_settled);
+            ensure(10, has_copy, || self.describe_loss(&file.path, key))?;
+            was_rewritten |= self.sorted.containing(key).all(|other| other.number > file.number);
         }
-        self.sorted.sorted_again += u64::from(was_source);
+        self.sorted.rewritten_again += u64::from(was_rewritten);
         Ok(())
     }
 
     fn describe_loss(&self, file: &str, key @ (partition, index, _): EntryKey) -> String {
         format!(
-            "node {}: {file} is given up with entry {index} of partition {partition}, whose low-water mark is {}; its copies in {:?} await two checkpoints",
+            "node {}: {file} was released while it held entry {index} of partition {partition}, whose low-water mark is {}; its copies in {:?} await two checkpoints",
             self.node,
             self.log(partition).low_water,
-            Vec::from_iter(self.sorted.holding(key).map(|file| &file.path))
+            Vec::from_iter(self.sorted.containing(key).map(|file| &file.path))
         )
     }
 
-    /// Returns the vote that was ever durable in a generation. 0 stands for a hard state without a vote.
+    /// Returns the durable vote in a generation, if a hard state for it was ever durable. 0 means a hard state without
+    /// a vote.
     pub(crate) fn vote(&self, partition: u64, generation: u64) -> Option<u64> {
         self.votes.get(&(partition, generation)).copied()
     }
 
-    /// Notes that a durable batch lies in the segment at `base`.
-    pub(crate) fn note_segment(&mut self, base: u64, batch: &Batch) {
-        let end = self.segment_ends.entry(base).or_default();
+    /// Records that a durable batch is in the segment that begins at `base_lsn`.
+    pub(crate) fn record_segment_end(&mut self, base_lsn: u64, batch: &Batch) {
+        let end = self.segment_ends.entry(base_lsn).or_default();
         *end = (batch.epoch, batch.end).max(*end);
     }
 
     /// Applies a batch that became durable. `prev_epoch_end` comes from its segment's header.
-    pub(crate) fn durable(&mut self, batch: Batch, prev_epoch_end: u64, contents: &mut Contents) -> Verdict {
+    pub(crate) fn on_durable_batch(
+        &mut self,
+        batch: Batch,
+        prev_epoch_end: u64,
+        contents: &mut Contents,
+    ) -> CheckResult {
         if batch.epoch < self.epoch {
-            return broken(
+            return violated(
                 3,
                 format!("node {} writes batches of epoch {} in epoch {}", self.node, batch.epoch, self.epoch),
             );
         }
         if batch.epoch > self.epoch {
-            self.begin(batch.epoch, batch.lsn, prev_epoch_end)?;
+            self.begin_epoch(batch.epoch, batch.lsn, prev_epoch_end)?;
         }
-        if batch.lsn < self.expected && self.last != NONE {
-            // The batch was seen before. A range may be read when more of it is durable than was reported.
+        if batch.lsn < self.next_lsn && self.last_lsn != NO_BATCH {
+            // The batch was applied before, because reading a range can return more durable bytes than were reported.
             return Ok(());
         }
-        self.early.insert(batch.lsn, batch);
-        while let Some(entry) = self.early.first_entry() {
+        self.out_of_order.insert(batch.lsn, batch);
+        while let Some(entry) = self.out_of_order.first_entry() {
             let batch = entry.get();
-            if batch.lsn != self.expected && batch.prev != self.last {
+            if batch.lsn != self.next_lsn && batch.prev != self.last_lsn {
                 break;
             }
             let batch = entry.remove();
-            (self.last, self.expected) = (batch.lsn, batch.end);
-            self.proven = self.proven.max(batch.durable);
-            self.named = batch.named;
-            self.places.push(BatchLocation::of(&batch));
-            let mut copies = 0;
+            (self.last_lsn, self.next_lsn) = (batch.lsn, batch.end);
+            self.known_durable_lsn = self.known_durable_lsn.max(batch.durable);
+            self.checkpoint_refs = batch.checkpoint_lsns;
+            self.batches.push(BatchLocation::of(&batch));
+            let mut remaining_copies = 0;
             for record in batch.records {
-                let moved = copies > 0 && record.kind < kind::ENTRIES;
-                copies -= u64::from(moved);
+                let moved = remaining_copies > 0 && record.kind < kind::FIRST_CONTROL;
+                remaining_copies -= u64::from(moved);
                 if record.kind == kind::MOVED {
-                    copies = record.index;
+                    remaining_copies = record.index;
                 }
-                self.follow_recovery(&record, contents);
-                if record.kind < kind::ENTRIES {
-                    contents.durable(self.node, self.log(record.partition).replica.0, &record)?;
+                self.track_quorum_recovery(&record, contents);
+                if record.kind < kind::FIRST_CONTROL {
+                    contents.record_durable(self.node, self.log(record.partition).replica.0, &record)?;
                 }
                 if record.kind == kind::CHECKPOINT_END {
-                    self.sorted.checkpoint_ended();
+                    self.sorted.on_checkpoint_end();
                 }
                 if record.kind == kind::HARD_STATE {
-                    self.voted(&record)?;
+                    self.check_vote(&record)?;
                 }
-                if record.kind == kind::BASE {
+                if record.kind == kind::SNAPSHOT_POINT {
                     let prefix = || contents.prefix(record.partition, record.index, record.generation);
-                    self.bases.entry(record.hash).or_insert_with(prefix);
+                    self.snapshot_prefixes.entry(record.hash).or_insert_with(prefix);
                 }
-                let begins = matches!(record.kind, kind::BASE | kind::KNOWN_BASE);
-                let begun = self.begun.replace((record.partition, record.index)).filter(|_| !begins);
-                if record.kind == kind::BASE {
-                    self.restarted.insert(record.partition);
+                let is_snapshot_point =
+                    matches!(record.kind, kind::SNAPSHOT_POINT | kind::KNOWN_SNAPSHOT_POINT);
+                let snapshot_point = self
+                    .last_snapshot_point
+                    .replace((record.partition, record.index))
+                    .filter(|_| !is_snapshot_point);
+                if record.kind == kind::SNAPSHOT_POINT {
+                    self.awaiting_snapshot.insert(record.partition);
                 }
                 if record.kind == kind::SNAPSHOT_MARK
-                    && (self.restarted.remove(&record.partition)
-                        || begun == Some((record.partition, record.index)))
+                    && (self.awaiting_snapshot.remove(&record.partition)
+                        || snapshot_point == Some((record.partition, record.index)))
                 {
-                    self.installed += 1;
+                    self.installed_snapshots += 1;
                 }
-                if !begins {
-                    self.begun = None;
+                if !is_snapshot_point {
+                    self.last_snapshot_point = None;
                 }
-                if record.kind == kind::KNOWN_BASE {
-                    self.recoveries.insert(record.hash);
+                if record.kind == kind::KNOWN_SNAPSHOT_POINT {
+                    self.snapshot_point_repairs.insert(record.hash);
                 }
                 self.apply(&record, moved, batch.lsn)?;
                 if record.kind == kind::FORGET {
-                    self.forgotten.push(record.partition);
+                    self.dropped_partitions.push(record.partition);
                 }
-                // An opening only rewrites existing records.
-                if record.kind == kind::MEMBERS && !moved && self.before.is_none() {
-                    contents.judge_change(self.node, self.log(record.partition), &record)?;
+                // A recovery only rewrites existing records, so they need no new check.
+                if record.kind == kind::MEMBERS && !moved && self.logs_before_recovery.is_none() {
+                    contents.check_membership_change(self.node, self.log(record.partition), &record)?;
                 }
                 self.written.push(WrittenRecord { epoch: batch.epoch, lsn: batch.lsn, moved, record });
             }
-            if batch.done {
-                self.opened()?;
+            if batch.ends_recovery {
+                self.finish_recovery()?;
             }
         }
         Ok(())
     }
 
-    /// Follows a recovery from a lost quorum. From this entry on, the replica is a new member with the same log.
-    fn follow_recovery(&mut self, record: &Record, contents: &mut Contents) {
-        let (partition, Some(number)) = (record.partition, recovered_member(self.node, record)) else {
+    /// Tracks a recovery from a lost quorum. From this entry on, the replica is a new member with the same log.
+    fn track_quorum_recovery(&mut self, record: &Record, contents: &mut Contents) {
+        let (partition, Some(number)) = (record.partition, recovered_replica_number(self.node, record))
+        else {
             return;
         };
         let log = self.logs.entry(partition).or_default();
@@ -372,13 +407,13 @@ impl DiskChecker {
             return;
         }
         log.replica.0 = number;
-        contents.goes_on(partition, (self.node, number));
-        for (index, stored) in log.live() {
-            contents.also_on(partition, stored.generation, index, (self.node, number));
+        contents.record_sole_survivor(partition, (self.node, number));
+        for (index, stored) in log.live_entries() {
+            contents.record_also_durable_on(partition, stored.generation, index, (self.node, number));
         }
     }
 
-    fn apply(&mut self, record: &Record, moved: bool, batch: u64) -> Verdict {
+    fn apply(&mut self, record: &Record, moved: bool, batch: u64) -> CheckResult {
         let Record { partition, index, .. } = *record;
         if kind::is_derived(record.kind) {
             return Ok(());
@@ -388,49 +423,60 @@ impl DiskChecker {
             return log.relocate(self.node, record, batch);
         }
         if kind::is_lost(record.kind) {
-            log.lose(record, batch, self.before.as_ref().and_then(|before| before.get(&partition)));
+            log.append_lost(
+                record,
+                batch,
+                self.logs_before_recovery.as_ref().and_then(|before| before.get(&partition)),
+            );
             return Ok(());
         }
-        let prefix = self.bases.get(&record.hash).filter(|_| record.kind == kind::BASE);
+        let prefix = self.snapshot_prefixes.get(&record.hash).filter(|_| record.kind == kind::SNAPSHOT_POINT);
         if record.kind == kind::TRUNCATE || prefix.is_some() {
-            let kept = |log: &DurableLog| prefix.map_or(index, |prefix| log.shared(prefix));
-            // A truncation that was in progress at a crash shows only when the WAL is reopened.
-            let found = self.before.as_ref().filter(|_| !self.known_truncations.contains(&record.hash));
-            if let Some(old) = found.map(|before| before.get(&partition).unwrap_or(&EMPTY)) {
-                let index = kept(old);
-                let least = self.truncations.entry(partition).or_insert(index);
-                *least = index.min(*least);
+            let last_retained =
+                |log: &DurableLog| prefix.map_or(index, |prefix| log.common_prefix_len(prefix));
+            // A truncation that was in progress during a crash becomes visible only when the WAL is reopened.
+            let previous_logs =
+                self.logs_before_recovery.as_ref().filter(|_| !self.known_truncations.contains(&record.hash));
+            if let Some(old) = previous_logs.map(|before| before.get(&partition).unwrap_or(&EMPTY)) {
+                let index = last_retained(old);
+                let min_index = self.truncations.entry(partition).or_insert(index);
+                *min_index = index.min(*min_index);
                 if let Some(generation) = old.generation_at(index + 1) {
-                    self.removed.push(PendingTruncation { partition, index: index + 1, generation });
+                    self.pending_truncations.push(PendingTruncation {
+                        partition,
+                        index: index + 1,
+                        generation,
+                    });
                 }
             }
-            let index = kept(log);
+            let index = last_retained(log);
             if let Some(generation) = log.generation_at(index + 1) {
-                self.removed.push(PendingTruncation { partition, index: index + 1, generation });
+                self.pending_truncations.push(PendingTruncation { partition, index: index + 1, generation });
             }
         }
         match prefix {
-            Some(prefix) => log.begin(self.node, record, prefix),
+            Some(prefix) => log.reset_to_snapshot_point(self.node, record, prefix),
             None => log.apply(self.node, record, batch),
         }
     }
 
-    /// Returns how often a log restarted from a base.
-    pub(crate) fn based(&self) -> u64 {
-        self.bases.len() as u64
+    /// Returns how often a log was reset to a snapshot point.
+    pub(crate) fn snapshot_point_resets(&self) -> u64 {
+        self.snapshot_prefixes.len() as u64
     }
 
     /// Returns the number of snapshots installed from other replicas.
-    pub(crate) fn installed(&self) -> u64 {
-        self.installed
+    pub(crate) fn installed_snapshots(&self) -> u64 {
+        self.installed_snapshots
     }
 
-    /// Returns how often a base repaired a log that kept its entries.
-    pub(crate) fn made_whole(&self) -> u64 {
-        self.recoveries.len() as u64
+    /// Returns how often a snapshot point repaired a log that retained its entries.
+    pub(crate) fn snapshot_point_repairs(&self) -> u64 {
+        self.snapshot_point_repairs.len() as u64
     }
 
-    fn voted(&mut self, record: &Record) -> Verdict {
+    /// Checks that the node votes at most once per generation (invariant 1).
+    fn check_vote(&mut self, record: &Record) -> CheckResult {
         let vote = self.votes.entry((record.partition, record.generation)).or_insert(record.index);
         if *vote == 0 {
             *vote = record.index;
@@ -444,63 +490,67 @@ impl DiskChecker {
     }
 
     /// Handles the first batch of a new epoch.
-    fn begin(&mut self, epoch: u64, lsn: u64, prev_epoch_end: u64) -> Verdict {
+    fn begin_epoch(&mut self, epoch: u64, lsn: u64, prev_epoch_end: u64) -> CheckResult {
         let logs = std::mem::take(&mut self.logs);
-        if self.before.is_none() {
-            self.before = Some(logs);
+        if self.logs_before_recovery.is_none() {
+            self.logs_before_recovery = Some(logs);
         } else {
-            // The previous opening did not complete, so its batches do not count.
+            // The previous recovery did not complete, so its batches are discarded.
             let discarded = self.epoch;
             self.written.retain(|w| w.epoch != discarded);
-            self.places.retain(|place| place.epoch != discarded);
+            self.batches.retain(|location| location.epoch != discarded);
         }
         self.epoch = epoch;
-        self.early.clear();
-        self.sorted.opening();
-        (self.last, self.expected) = (NONE, lsn);
-        self.proven = 0;
-        let kept = |w: &&WrittenRecord| w.lsn < prev_epoch_end && !kind::is_derived(w.record.kind);
-        for w in self.written.iter().filter(kept) {
+        self.out_of_order.clear();
+        self.sorted.on_reopen();
+        (self.last_lsn, self.next_lsn) = (NO_BATCH, lsn);
+        self.known_durable_lsn = 0;
+        let is_retained = |w: &&WrittenRecord| w.lsn < prev_epoch_end && !kind::is_derived(w.record.kind);
+        for w in self.written.iter().filter(is_retained) {
             let log = self.logs.entry(w.record.partition).or_default();
-            let before = self.before.as_ref().and_then(|before| before.get(&w.record.partition));
-            if let Some(number) = recovered_member(self.node, &w.record).filter(|_| !w.moved) {
+            let previous_log = self
+                .logs_before_recovery
+                .as_ref()
+                .and_then(|previous_log| previous_log.get(&w.record.partition));
+            if let Some(number) = recovered_replica_number(self.node, &w.record).filter(|_| !w.moved) {
                 log.replica.0 = number;
             }
             match w.moved {
                 true => log.relocate(self.node, &w.record, w.lsn)?,
-                // An entry that an earlier opening lost keeps its known hash.
-                false if kind::is_lost(w.record.kind) => log.lose(&w.record, w.lsn, before),
-                false if w.record.kind == kind::BASE => {
-                    let prefix = self.bases.get(&w.record.hash).map_or(&[][..], Vec::as_slice);
-                    log.begin(self.node, &w.record, prefix)?;
+                // An entry that an earlier recovery marked as lost keeps its known hash.
+                false if kind::is_lost(w.record.kind) => log.append_lost(&w.record, w.lsn, previous_log),
+                false if w.record.kind == kind::SNAPSHOT_POINT => {
+                    let prefix = self.snapshot_prefixes.get(&w.record.hash).map_or(&[][..], Vec::as_slice);
+                    log.reset_to_snapshot_point(self.node, &w.record, prefix)?;
                 }
                 false => log.apply(self.node, &w.record, w.lsn)?,
             }
         }
         self.retain_before = prev_epoch_end;
         self.truncations.clear();
-        let truncations = |kind| matches!(kind, kind::TRUNCATE | kind::BASE);
-        let behind = self.written.iter().filter(|w| w.lsn >= prev_epoch_end && truncations(w.record.kind));
-        self.known_truncations = behind.map(|w| w.record.hash).collect();
+        let is_truncation = |kind| matches!(kind, kind::TRUNCATE | kind::SNAPSHOT_POINT);
+        let truncation_records =
+            self.written.iter().filter(|w| w.lsn >= prev_epoch_end && is_truncation(w.record.kind));
+        self.known_truncations = truncation_records.map(|w| w.record.hash).collect();
         Ok(())
     }
 
-    /// Checks, at an opening's last batch, that everything that was durable before is still there.
-    fn opened(&mut self) -> Verdict {
+    /// Checks, at the last batch of a recovery, that everything that was durable before is still present.
+    fn finish_recovery(&mut self) -> CheckResult {
         let (epoch, end) = (self.epoch, self.retain_before);
         self.written.retain(|w| w.epoch == epoch || w.lsn < end);
-        self.places.retain(|place| place.epoch == epoch || place.lsn < end);
-        self.openings += 1;
-        let Some(before) = self.before.take() else { return Ok(()) };
-        for (partition, old) in &before {
+        self.batches.retain(|location| location.epoch == epoch || location.lsn < end);
+        self.completed_opens += 1;
+        let Some(previous_logs) = self.logs_before_recovery.take() else { return Ok(()) };
+        for (partition, old) in &previous_logs {
             let new = self.log(*partition);
-            ensure(45, new.forgotten || !old.forgotten, || {
+            ensure(45, new.dropped || !old.dropped, || {
                 format!(
                     "node {} partition {partition}: recovery brought the deleted partition back",
                     self.node
                 )
             })?;
-            if new.forgotten {
+            if new.dropped {
                 continue;
             }
             ensure(2, new.hard_state.0 >= old.hard_state.0, || {
@@ -509,33 +559,40 @@ impl DiskChecker {
                     self.node, old.hard_state.0
                 )
             })?;
-            let voted = new.hard_state.0 > old.hard_state.0
+            let vote_preserved = new.hard_state.0 > old.hard_state.0
                 || old.hard_state.1 == 0
                 || new.hard_state.1 == old.hard_state.1;
-            ensure(1, voted, || {
+            ensure(1, vote_preserved, || {
                 format!(
                     "node {} partition {partition}: recovery forgot the vote in generation {}",
                     self.node, old.hard_state.0
                 )
             })?;
-            let later = |log: &DurableLog| (log.replica.0.1, log.replica.0.0, log.replica.1);
-            ensure(15, later(new) >= later(old), || {
+            let replica_order = |log: &DurableLog| (log.replica.0.1, log.replica.0.0, log.replica.1);
+            ensure(15, replica_order(new) >= replica_order(old), || {
                 format!(
-                    "node {} partition {partition}: recovery made replica {:?} (number, whether it left) of {:?}",
+                    "node {} partition {partition}: recovery produced replica {:?} (number, whether it left), which is older than {:?}",
                     self.node, new.replica, old.replica
                 )
             })?;
             if new.replica != old.replica {
                 continue; // The replica was being removed when the process ended.
             }
-            let must = self.truncations.get(partition).map_or(old.last(), |kept| old.last().min(*kept));
-            // A base also stands for entries that were lost on this disk.
-            let lost: BTreeSet<u64> =
-                if new.base > old.base { old.lost().collect() } else { BTreeSet::new() };
-            let kept = new.last() >= must && new.hash(must, &lost) == old.hash(must, &lost);
-            ensure(8, kept, || {
+            let required_last = self
+                .truncations
+                .get(partition)
+                .map_or(old.last(), |retained_end| old.last().min(*retained_end));
+            // A snapshot point also covers entries that were lost on this disk.
+            let lost: BTreeSet<u64> = if new.snapshot_index > old.snapshot_index {
+                old.lost_indexes().collect()
+            } else {
+                BTreeSet::new()
+            };
+            let retained_end = new.last() >= required_last
+                && new.hash(required_last, &lost) == old.hash(required_last, &lost);
+            ensure(8, retained_end, || {
                 format!(
-                    "node {} partition {partition}: recovery lost durable entries: {must} were there, now {}",
+                    "node {} partition {partition}: recovery lost durable entries: {required_last} were there, now {}",
                     self.node,
                     new.last()
                 )
@@ -567,181 +624,189 @@ mod tests {
         record(kind::DATA, index, generation, prev)
     }
 
-    struct Log {
+    struct TestWal {
         disk: DiskChecker,
         contents: Contents,
         epoch: u64,
-        at: u64,
-        last: u64,
-        end: u64,
+        next_lsn: u64,
+        last_lsn: u64,
+        prev_epoch_end: u64,
     }
 
-    impl Log {
-        fn new() -> Log {
-            let mut log = Log {
+    impl TestWal {
+        fn new() -> TestWal {
+            let mut wal = TestWal {
                 disk: DiskChecker::new(1),
                 contents: Contents::default(),
                 epoch: 0,
-                at: 0,
-                last: 0,
-                end: 0,
+                next_lsn: 0,
+                last_lsn: 0,
+                prev_epoch_end: 0,
             };
-            log.open(0, vec![]).unwrap();
-            log
+            wal.open(0, vec![]).unwrap();
+            wal
         }
 
         fn batch(&mut self, done: bool, records: Vec<Record>) -> Batch {
             let batch = Batch {
                 epoch: self.epoch,
-                lsn: self.at,
-                prev: self.last,
-                end: self.at + 4096,
-                durable: self.at,
-                named: (0, 0),
+                lsn: self.next_lsn,
+                prev: self.last_lsn,
+                end: self.next_lsn + 4096,
+                durable: self.next_lsn,
+                checkpoint_lsns: (0, 0),
                 footer: 512,
                 records_end: 512,
-                done,
+                ends_recovery: done,
                 in_use: true,
                 records,
             };
-            (self.last, self.at) = (batch.lsn, batch.end);
+            (self.last_lsn, self.next_lsn) = (batch.lsn, batch.end);
             batch
         }
 
-        fn write(&mut self, records: Vec<Record>) -> Verdict {
+        fn write(&mut self, records: Vec<Record>) -> CheckResult {
             let batch = self.batch(false, records);
-            self.disk.durable(batch, self.end, &mut self.contents)
+            self.disk.on_durable_batch(batch, self.prev_epoch_end, &mut self.contents)
         }
 
         /// Reopens the WAL, keeps the batches before `end`, and rewrites `records`.
-        fn open(&mut self, end: u64, records: Vec<Record>) -> Verdict {
-            (self.epoch, self.end) = (self.epoch + 1, end);
-            self.at += 1 << 20;
+        fn open(&mut self, end: u64, records: Vec<Record>) -> CheckResult {
+            (self.epoch, self.prev_epoch_end) = (self.epoch + 1, end);
+            self.next_lsn += 1 << 20;
             let batch = self.batch(true, records);
-            self.disk.durable(batch, end, &mut self.contents)
+            self.disk.on_durable_batch(batch, end, &mut self.contents)
         }
     }
 
-    fn number(verdict: Verdict) -> u8 {
-        verdict.unwrap_err().invariant
+    fn violated_invariant(result: CheckResult) -> u8 {
+        result.unwrap_err().invariant
     }
 
     #[test]
-    fn entries_follow_each_other_and_their_promise() {
-        let mut log = Log::new();
-        assert_eq!(number(log.write(vec![entry(1, 1, 0)])), 2, "no hard state");
-        let mut log = Log::new();
-        log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0), entry(2, 1, 1)]).unwrap();
-        assert_eq!((log.disk.log(0).last(), log.disk.log(0).hard_state), (2, (1, 2)));
-        assert_eq!(number(log.write(vec![entry(4, 1, 1)])), 3, "a gap");
-        assert_eq!(number(log.write(vec![entry(3, 1, 9)])), 3, "another one before it");
-        assert_eq!(number(log.write(vec![record(kind::HARD_STATE, 0, 0, 0)])), 2, "a hard state going back");
-        assert_eq!(number(log.write(vec![record(kind::HARD_STATE, 3, 1, 0)])), 1, "a second vote");
+    fn entries_must_be_contiguous_and_follow_hard_state() {
+        let mut wal = TestWal::new();
+        assert_eq!(violated_invariant(wal.write(vec![entry(1, 1, 0)])), 2, "no hard state");
+        let mut wal = TestWal::new();
+        wal.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0), entry(2, 1, 1)]).unwrap();
+        assert_eq!((wal.disk.log(0).last(), wal.disk.log(0).hard_state), (2, (1, 2)));
+        assert_eq!(violated_invariant(wal.write(vec![entry(4, 1, 1)])), 3, "a gap");
+        assert_eq!(violated_invariant(wal.write(vec![entry(3, 1, 9)])), 3, "wrong previous generation");
+        assert_eq!(
+            violated_invariant(wal.write(vec![record(kind::HARD_STATE, 0, 0, 0)])),
+            2,
+            "the hard state regresses"
+        );
+        assert_eq!(
+            violated_invariant(wal.write(vec![record(kind::HARD_STATE, 3, 1, 0)])),
+            1,
+            "a second vote"
+        );
     }
 
     #[test]
-    fn a_batch_counts_once_all_before_it_do() {
-        let mut log = Log::new();
-        let first = log.batch(false, vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0)]);
-        let second = log.batch(false, vec![entry(2, 1, 1)]);
-        log.disk.durable(second.clone(), 0, &mut log.contents).unwrap();
-        assert_eq!(log.disk.log(0).last(), 0);
-        log.disk.durable(first, 0, &mut log.contents).unwrap();
-        log.disk.durable(second, 0, &mut log.contents).unwrap();
-        assert_eq!(log.disk.log(0).last(), 2, "and not twice");
+    fn batch_applies_only_after_its_predecessors() {
+        let mut wal = TestWal::new();
+        let first = wal.batch(false, vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0)]);
+        let second = wal.batch(false, vec![entry(2, 1, 1)]);
+        wal.disk.on_durable_batch(second.clone(), 0, &mut wal.contents).unwrap();
+        assert_eq!(wal.disk.log(0).last(), 0);
+        wal.disk.on_durable_batch(first, 0, &mut wal.contents).unwrap();
+        wal.disk.on_durable_batch(second, 0, &mut wal.contents).unwrap();
+        assert_eq!(wal.disk.log(0).last(), 2, "a batch is applied only once");
     }
 
     #[test]
-    fn recovery_must_bring_back_what_was_durable() {
-        let start = || {
-            let mut log = Log::new();
-            log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
-            let proven = log.at;
-            log.write(vec![entry(2, 1, 1), entry(3, 1, 1)]).unwrap();
-            (log, proven)
+    fn recovery_must_preserve_durable_state() {
+        let setup = || {
+            let mut wal = TestWal::new();
+            wal.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
+            let durable_end = wal.next_lsn;
+            wal.write(vec![entry(2, 1, 1), entry(3, 1, 1)]).unwrap();
+            (wal, durable_end)
         };
-        let (mut log, proven) = start();
-        log.open(proven, vec![entry(2, 1, 1), entry(3, 1, 1)]).unwrap();
-        assert_eq!((log.disk.log(0).last(), log.disk.openings), (3, 2));
-        let (mut log, proven) = start();
-        assert_eq!(number(log.open(proven, vec![entry(2, 1, 1)])), 8, "an entry is lost");
-        let (mut log, _) = start();
+        let (mut wal, durable_end) = setup();
+        wal.open(durable_end, vec![entry(2, 1, 1), entry(3, 1, 1)]).unwrap();
+        assert_eq!((wal.disk.log(0).last(), wal.disk.completed_opens), (3, 2));
+        let (mut wal, durable_end) = setup();
+        assert_eq!(violated_invariant(wal.open(durable_end, vec![entry(2, 1, 1)])), 8, "an entry is lost");
+        let (mut wal, _) = setup();
         let hard_state = record(kind::HARD_STATE, 0, 1, 0);
         let all = vec![hard_state, entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)];
-        assert_eq!(number(log.open(0, all)), 1, "the vote is lost");
+        assert_eq!(violated_invariant(wal.open(0, all)), 1, "the vote is lost");
     }
 
     #[test]
-    fn what_an_opening_lost_is_the_same_at_the_next_one() {
-        let mut log = Log::new();
-        log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
-        let proven = log.at;
-        log.write(vec![entry(2, 1, 1)]).unwrap();
+    fn lost_entry_keeps_its_hash_across_recoveries() {
+        let mut wal = TestWal::new();
+        wal.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
+        let durable_end = wal.next_lsn;
+        wal.write(vec![entry(2, 1, 1)]).unwrap();
         let lost = Record { count: 1, ..record(kind::LOST, 2, 1, 0) };
-        log.open(proven, vec![lost]).unwrap();
-        let kept = log.at;
-        log.open(kept, vec![]).unwrap();
-        let of = |log: &Log| *log.disk.log(0).entry(2).unwrap();
-        assert!(of(&log).lost && of(&log).hash == entry(2, 1, 1).hash);
+        wal.open(durable_end, vec![lost]).unwrap();
+        let recovered_end = wal.next_lsn;
+        wal.open(recovered_end, vec![]).unwrap();
+        let second_entry = |wal: &TestWal| *wal.disk.log(0).entry(2).unwrap();
+        assert!(second_entry(&wal).lost && second_entry(&wal).hash == entry(2, 1, 1).hash);
     }
 
-    /// Regression (seed 383604129): the segment of a damaged repair was still taken for needed.
+    /// Regression (seed 383604129): the segment of a corrupt repaired copy was still considered necessary.
     #[test]
-    fn the_older_copy_takes_the_place_of_a_damaged_repair() {
-        let mut log = Log::new();
-        log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
-        let repair = log.at;
-        log.write(vec![record(kind::MOVED, 1, 0, 0), entry(1, 1, 0)]).unwrap();
-        assert_eq!(number(log.disk.released(repair..log.at)), 10);
-        log.disk.damaged.insert(repair);
-        log.disk.released(repair..log.at).unwrap();
-        assert_eq!(number(log.disk.released(0..repair)), 10);
+    fn older_copy_replaces_corrupt_repair() {
+        let mut wal = TestWal::new();
+        wal.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
+        let repair = wal.next_lsn;
+        wal.write(vec![record(kind::MOVED, 1, 0, 0), entry(1, 1, 0)]).unwrap();
+        assert_eq!(violated_invariant(wal.disk.check_released_segment(repair..wal.next_lsn)), 10);
+        wal.disk.corrupt.insert(repair);
+        wal.disk.check_released_segment(repair..wal.next_lsn).unwrap();
+        assert_eq!(violated_invariant(wal.disk.check_released_segment(0..repair)), 10);
     }
 
-    /// Seed 7610115: a short segment was taken to reach into the next one, whose file was missing.
+    /// Regression (seed 7610115): a short segment was assumed to extend into the next one, whose file was missing.
     #[test]
-    fn a_released_segment_ends_with_its_own_batches() {
-        let mut log = Log::new();
+    fn released_segment_ends_at_its_last_batch() {
+        let mut wal = TestWal::new();
         let [empty, live] = [record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)].map(|record| {
-            let (base, batch) = (log.at, log.batch(false, vec![record]));
-            log.disk.note_segment(base, &batch);
-            log.disk.durable(batch, 0, &mut log.contents).unwrap();
-            base
+            let (base_lsn, batch) = (wal.next_lsn, wal.batch(false, vec![record]));
+            wal.disk.record_segment_end(base_lsn, &batch);
+            wal.disk.on_durable_batch(batch, 0, &mut wal.contents).unwrap();
+            base_lsn
         });
-        let mut release = |base| {
-            log.disk.given_up(vec![(base, RemovalPhase::Running)]);
-            log.disk.judge_given_up(1, Vec::new)
+        let mut release = |base_lsn| {
+            wal.disk.record_released(vec![(base_lsn, RemovalPhase::Running)]);
+            wal.disk.check_released(1, Vec::new)
         };
         release(empty).unwrap();
-        assert_eq!(number(release(live)), 10);
+        assert_eq!(violated_invariant(release(live)), 10);
     }
 
     #[test]
-    fn an_opening_that_was_not_finished_does_not_count() {
-        let mut log = Log::new();
-        log.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0)]).unwrap();
-        let proven = log.at;
-        log.write(vec![entry(2, 1, 1)]).unwrap();
-        (log.epoch, log.end, log.at) = (2, proven, log.at + (1 << 20));
-        log.write(vec![]).unwrap();
-        assert_eq!(log.disk.log(0).last(), 1, "not yet written again");
-        log.open(proven, vec![entry(2, 1, 1)]).unwrap();
-        assert_eq!(log.disk.log(0).last(), 2);
+    fn unfinished_recovery_is_discarded() {
+        let mut wal = TestWal::new();
+        wal.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0)]).unwrap();
+        let durable_end = wal.next_lsn;
+        wal.write(vec![entry(2, 1, 1)]).unwrap();
+        (wal.epoch, wal.prev_epoch_end, wal.next_lsn) = (2, durable_end, wal.next_lsn + (1 << 20));
+        wal.write(vec![]).unwrap();
+        assert_eq!(wal.disk.log(0).last(), 1, "entry 2 is not rewritten yet");
+        wal.open(durable_end, vec![entry(2, 1, 1)]).unwrap();
+        assert_eq!(wal.disk.log(0).last(), 2);
     }
 
     #[test]
-    fn a_cut_that_was_under_way_at_a_crash_explains_what_is_missing() {
-        let mut log = Log::new();
-        log.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)])
+    fn truncation_in_flight_at_crash_explains_missing_entries() {
+        let mut wal = TestWal::new();
+        wal.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)])
             .unwrap();
-        let proven = log.at;
-        log.open(
-            proven,
+        let durable_end = wal.next_lsn;
+        wal.open(
+            durable_end,
             vec![record(kind::HARD_STATE, 0, 2, 0), record(kind::TRUNCATE, 1, 1, 0), entry(2, 2, 1)],
         )
         .unwrap();
-        assert_eq!(log.disk.log(0).last(), 2);
-        let removed: Vec<_> = log.disk.removed.iter().map(|r| (r.index, r.generation)).collect();
+        assert_eq!(wal.disk.log(0).last(), 2);
+        let removed: Vec<_> = wal.disk.pending_truncations.iter().map(|r| (r.index, r.generation)).collect();
         assert!(removed.contains(&(2, 1)), "{removed:?}");
     }
 }

@@ -1,17 +1,17 @@
-//! The log of one partition on a disk, as its records define it. It must be there again after any crash.
+//! The model of one partition's log on a disk, as its records define it. This state must survive any crash.
 //!
-//! The module takes records in order and refuses those that do not follow. It does not know which records are
-//! durable or count (`disk` does).
+//! The module applies records in order and reports a violation for a record that does not follow from the previous
+//! ones. The `disk` module decides which records are durable and valid.
 
-use super::violation::{Verdict, ensure};
+use super::violation::{CheckResult, ensure};
 use crate::members::ReplicaNumber;
-use crate::platter::{Record, kind};
+use crate::wal_reader::{Record, kind};
 use std::collections::BTreeSet;
 
-/// Hash of an entry whose bytes are lost and were never known to be durable here.
-const LOST: u64 = 0;
-/// The hash of an unknown entry that lies before a log's base.
-pub(crate) const ABSENT: u64 = 1;
+/// The placeholder hash of an entry whose bytes are lost and were never known to be durable on this disk.
+const LOST_HASH: u64 = 0;
+/// The placeholder hash of an unknown entry that precedes a log's snapshot point.
+pub(crate) const UNKNOWN_HASH: u64 = 1;
 
 /// A hard state: the generation and the vote (0 for none).
 pub(crate) type HardState = (u64, u64);
@@ -22,7 +22,8 @@ pub(crate) struct StoredEntry {
     pub(crate) generation: u64,
     /// The hash of the entry's record.
     pub(crate) hash: u64,
-    /// The LSN of the batch that holds the entry's newest copy, or held it before a pass sorted the entry.
+    /// The LSN of the batch that holds the entry's newest copy, or that held it before a segment rewrite moved the
+    /// entry to a sorted segment.
     pub(crate) batch: u64,
     /// The length of the record, if it was ever durable on this disk.
     pub(crate) bytes: u64,
@@ -37,43 +38,48 @@ pub(crate) struct DurableLog {
     entries: Vec<StoredEntry>,
     pub(crate) hard_state: HardState,
     /// The LSN of the batch that holds the hard state.
-    pub(crate) promised_in: u64,
+    pub(crate) hard_state_lsn: u64,
     /// Whether the WAL has dropped the partition, because its log is deleted.
-    pub(crate) forgotten: bool,
+    pub(crate) dropped: bool,
     /// The first live entry. 0 and 1 both mean that all entries are live.
     pub(crate) low_water: u64,
     /// The number of the replica, and whether it has left its partition.
     pub(crate) replica: (ReplicaNumber, bool),
     /// The index and generation of each membership change.
-    configured: Vec<(u64, u64)>,
-    /// The entry after which the log last restarted. Earlier entries come from other logs and have not been written to
-    /// this disk since.
-    pub(crate) base: u64,
+    membership_changes: Vec<(u64, u64)>,
+    /// The index of the snapshot point to which the log was last reset. Entries up to it are taken from other replicas'
+    /// logs and have not been written to this disk since.
+    pub(crate) snapshot_index: u64,
 }
 
 impl DurableLog {
     /// Returns the length of the common prefix of this log and `prefix`.
-    pub(crate) fn shared(&self, prefix: &[(StoredEntry, bool)]) -> u64 {
-        let same = |(own, (other, _)): &(&StoredEntry, &(StoredEntry, bool))| {
-            let known =
-                own.hash == other.hash || [own.hash, other.hash].iter().any(|h| [LOST, ABSENT].contains(h));
-            own.generation == other.generation && known
+    pub(crate) fn common_prefix_len(&self, prefix: &[(StoredEntry, bool)]) -> u64 {
+        let is_same = |(entry, (other, _)): &(&StoredEntry, &(StoredEntry, bool))| {
+            let hashes_match = entry.hash == other.hash
+                || [entry.hash, other.hash].iter().any(|h| [LOST_HASH, UNKNOWN_HASH].contains(h));
+            entry.generation == other.generation && hashes_match
         };
-        self.entries.iter().zip(prefix).take_while(same).count() as u64
+        self.entries.iter().zip(prefix).take_while(is_same).count() as u64
     }
 
-    /// Restarts the log after a base that stands for `prefix`.
-    pub(crate) fn begin(&mut self, node: u64, record: &Record, prefix: &[(StoredEntry, bool)]) -> Verdict {
+    /// Resets the log to a snapshot point that replaces the entries in `prefix`.
+    pub(crate) fn reset_to_snapshot_point(
+        &mut self,
+        node: u64,
+        record: &Record,
+        prefix: &[(StoredEntry, bool)],
+    ) -> CheckResult {
         ensure(2, record.index >= self.low_water, || {
             format!(
-                "node {node} partition {}: the log is to begin behind {}, and began at {} before",
+                "node {node} partition {}: the log is reset to start after {}, but it already started at {}",
                 record.partition, record.index, self.low_water
             )
         })?;
         self.entries = prefix.iter().map(|(entry, _)| *entry).collect();
         let changes = (1..).zip(prefix).filter(|(_, (_, changes))| *changes);
-        self.configured = changes.map(|(index, (entry, _))| (index, entry.generation)).collect();
-        (self.base, self.low_water) = (record.index, record.index + 1);
+        self.membership_changes = changes.map(|(index, (entry, _))| (index, entry.generation)).collect();
+        (self.snapshot_index, self.low_water) = (record.index, record.index + 1);
         Ok(())
     }
 
@@ -81,12 +87,12 @@ impl DurableLog {
         DurableLog {
             entries: Vec::new(),
             hard_state: (0, 0),
-            promised_in: 0,
-            forgotten: false,
+            hard_state_lsn: 0,
+            dropped: false,
             low_water: 0,
             replica: ((0, 0), false),
-            configured: Vec::new(),
-            base: 0,
+            membership_changes: Vec::new(),
+            snapshot_index: 0,
         }
     }
 
@@ -95,9 +101,10 @@ impl DurableLog {
     }
 
     /// Returns the index before the first lost entry after `from`, or the last index if none is lost.
-    pub(crate) fn whole(&self, from: u64) -> u64 {
+    pub(crate) fn last_intact_index(&self, from: u64) -> u64 {
         let skip = usize::try_from(from).unwrap_or(usize::MAX);
-        let lost = (from + 1..).zip(self.entries.iter().skip(skip)).find(|(_, entry)| entry.hash == LOST);
+        let lost =
+            (from + 1..).zip(self.entries.iter().skip(skip)).find(|(_, entry)| entry.hash == LOST_HASH);
         lost.map_or(self.last(), |(index, _)| index - 1)
     }
 
@@ -110,45 +117,45 @@ impl DurableLog {
     }
 
     /// Returns the index and generation of the last membership change up to `index`.
-    pub(crate) fn configured_at(&self, index: u64) -> Option<(u64, u64)> {
-        self.configured.iter().rfind(|(at, _)| *at <= index).copied()
+    pub(crate) fn membership_change_at(&self, index: u64) -> Option<(u64, u64)> {
+        self.membership_changes.iter().rfind(|(change_index, _)| *change_index <= index).copied()
     }
 
-    /// Entry `index`, from 1.
+    /// Returns the entry at `index`, counting from 1.
     pub(crate) fn entry(&self, index: u64) -> Option<&StoredEntry> {
         self.entries.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
     /// Returns the entries from the low-water mark on, with their indexes.
-    pub(crate) fn live(&self) -> impl Iterator<Item = (u64, &StoredEntry)> {
+    pub(crate) fn live_entries(&self) -> impl Iterator<Item = (u64, &StoredEntry)> {
         let first = self.low_water.max(1);
         let skip = usize::try_from(first - 1).unwrap_or(usize::MAX);
         (first..).zip(self.entries.iter().skip(skip))
     }
 
     /// Returns the indexes of the entries whose bytes are lost.
-    pub(crate) fn lost(&self) -> impl Iterator<Item = u64> {
-        (1..).zip(&self.entries).filter(|(_, entry)| entry.hash == LOST).map(|(index, _)| index)
+    pub(crate) fn lost_indexes(&self) -> impl Iterator<Item = u64> {
+        (1..).zip(&self.entries).filter(|(_, entry)| entry.hash == LOST_HASH).map(|(index, _)| index)
     }
 
     /// Hashes the first `count` entries. For those in `lost`, only the generation counts.
     pub(crate) fn hash(&self, count: u64, lost: &BTreeSet<u64>) -> u64 {
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         (1..).zip(self.entries.iter().take(count)).fold(0, |hash, (index, entry)| {
-            let bytes = if lost.contains(&index) { LOST } else { entry.hash };
+            let bytes = if lost.contains(&index) { LOST_HASH } else { entry.hash };
             (hash.rotate_left(7) ^ bytes).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ entry.generation
         })
     }
 
     /// Applies a moved copy of an existing entry. It only changes the entry's location.
-    pub(crate) fn relocate(&mut self, node: u64, record: &Record, batch: u64) -> Verdict {
-        let at = record.index.checked_sub(1).and_then(|at| usize::try_from(at).ok());
-        let entry = at.and_then(|at| self.entries.get_mut(at));
-        let same = entry.as_ref().map(|e| (e.generation, e.hash));
-        let lost = entry.as_ref().is_some_and(|e| e.hash == LOST && e.generation == record.generation);
-        ensure(3, lost || same == Some((record.generation, record.hash)), || {
+    pub(crate) fn relocate(&mut self, node: u64, record: &Record, batch: u64) -> CheckResult {
+        let slot = record.index.checked_sub(1).and_then(|slot| usize::try_from(slot).ok());
+        let entry = slot.and_then(|slot| self.entries.get_mut(slot));
+        let existing = entry.as_ref().map(|e| (e.generation, e.hash));
+        let lost = entry.as_ref().is_some_and(|e| e.hash == LOST_HASH && e.generation == record.generation);
+        ensure(3, lost || existing == Some((record.generation, record.hash)), || {
             format!(
-                "node {node} partition {}: entry {} of generation {} was moved; the log holds {same:?} there",
+                "node {node} partition {}: entry {} of generation {} was moved; the log holds {existing:?} there",
                 record.partition, record.index, record.generation
             )
         })?;
@@ -158,14 +165,14 @@ impl DurableLog {
         Ok(())
     }
 
-    /// Adds entries without their bytes, from a write that cannot be told from a durable one. `before` is the log that
-    /// was durable before this opening. Entries that it knows keep their hash.
-    pub(crate) fn lose(&mut self, record: &Record, batch: u64, before: Option<&DurableLog>) {
+    /// Appends entries whose bytes are lost, because they came from a write that is indistinguishable from a durable
+    /// one. `previous_log` is the log that was durable before this recovery. Entries that it contains keep their hash.
+    pub(crate) fn append_lost(&mut self, record: &Record, batch: u64, previous_log: Option<&DurableLog>) {
         for index in record.index..record.index.saturating_add(record.count) {
             if index == self.last() + 1 {
-                let known = before.and_then(|log| log.entry(index));
+                let known = previous_log.and_then(|log| log.entry(index));
                 let known = known.filter(|entry| entry.generation == record.generation);
-                let hash = known.map_or(LOST, |entry| entry.hash);
+                let hash = known.map_or(LOST_HASH, |entry| entry.hash);
                 let bytes = known.map_or(0, |entry| entry.bytes);
                 self.entries.push(StoredEntry {
                     generation: record.generation,
@@ -175,16 +182,17 @@ impl DurableLog {
                     lost: true,
                 });
                 if record.kind == kind::LOST_MEMBERS {
-                    self.configured.push((index, record.generation));
+                    self.membership_changes.push((index, record.generation));
                 }
             }
         }
     }
 
-    pub(crate) fn apply(&mut self, node: u64, record: &Record, batch: u64) -> Verdict {
-        let begins = record.kind < kind::ENTRIES
+    /// Applies the next record, which is in the batch at LSN `batch`, and checks that it is valid in this state.
+    pub(crate) fn apply(&mut self, node: u64, record: &Record, batch: u64) -> CheckResult {
+        let creates_state = record.kind < kind::FIRST_CONTROL
             || matches!(record.kind, kind::HARD_STATE | kind::JOINED | kind::CREATED);
-        ensure(45, !(self.forgotten && begins), || {
+        ensure(45, !(self.dropped && creates_state), || {
             format!(
                 "node {node} partition {}: a record of kind {} follows its deletion",
                 record.partition, record.kind
@@ -192,18 +200,18 @@ impl DurableLog {
         })?;
         match record.kind {
             kind::FORGET => {
-                *self = DurableLog { forgotten: true, ..DurableLog::default() };
+                *self = DurableLog { dropped: true, ..DurableLog::default() };
                 Ok(())
             }
             kind::LOST | kind::LOST_MEMBERS => {
-                self.lose(record, batch, None);
+                self.append_lost(record, batch, None);
                 Ok(())
             }
-            kind::LOW_WATER | kind::KNOWN_BASE => {
-                let first = record.index + u64::from(record.kind == kind::KNOWN_BASE);
+            kind::LOW_WATER | kind::KNOWN_SNAPSHOT_POINT => {
+                let first = record.index + u64::from(record.kind == kind::KNOWN_SNAPSHOT_POINT);
                 ensure(2, first >= self.low_water, || {
                     format!(
-                        "node {node} partition {}: low-water mark {first} behind {}",
+                        "node {node} partition {}: low-water mark {first} follows the higher mark {}",
                         record.partition, self.low_water
                     )
                 })?;
@@ -220,25 +228,25 @@ impl DurableLog {
             kind::HARD_STATE => {
                 ensure(2, record.generation >= self.hard_state.0, || {
                     format!(
-                        "node {node} partition {}: hard state of generation {} behind one of {}",
+                        "node {node} partition {}: hard state of generation {} follows one of generation {}",
                         record.partition, record.generation, self.hard_state.0
                     )
                 })?;
-                (self.hard_state, self.promised_in) = ((record.generation, record.index), batch);
+                (self.hard_state, self.hard_state_lsn) = ((record.generation, record.index), batch);
                 Ok(())
             }
             kind::TRUNCATE => {
-                let keep = usize::try_from(record.index).unwrap_or(usize::MAX);
-                self.entries.truncate(keep);
-                self.configured.retain(|(index, _)| *index <= record.index);
+                let len = usize::try_from(record.index).unwrap_or(usize::MAX);
+                self.entries.truncate(len);
+                self.membership_changes.retain(|(index, _)| *index <= record.index);
                 Ok(())
             }
             kind::JOINED | kind::LEFT => {
                 let replica = ((record.index, record.generation), record.kind == kind::LEFT);
-                let (was, is) = (self.replica.0.1, self.replica.0.0);
+                let (old_generation, old_index) = (self.replica.0.1, self.replica.0.0);
                 let follows = match replica.1 {
                     true => replica.0 == self.replica.0 && !self.replica.1,
-                    false => (record.generation, record.index) > (was, is),
+                    false => (record.generation, record.index) > (old_generation, old_index),
                 };
                 ensure(15, follows, || {
                     format!(
@@ -246,17 +254,18 @@ impl DurableLog {
                         record.partition, self.replica
                     )
                 })?;
-                let DurableLog { hard_state, promised_in, .. } = *self;
-                *self = DurableLog { hard_state, promised_in, replica, ..DurableLog::default() };
+                let DurableLog { hard_state, hard_state_lsn: promised_in, .. } = *self;
+                *self =
+                    DurableLog { hard_state, hard_state_lsn: promised_in, replica, ..DurableLog::default() };
                 Ok(())
             }
-            k if k < kind::ENTRIES => {
+            k if k < kind::FIRST_CONTROL => {
                 let last = self.last();
-                let fits =
+                let is_contiguous =
                     record.index == last + 1 && Some(record.prev_generation) == self.generation_at(last);
-                ensure(3, fits, || {
+                ensure(3, is_contiguous, || {
                     format!(
-                        "node {node} partition {}: entry {} (generation {}, behind one of {}) follows entry {last} of generation {:?}",
+                        "node {node} partition {}: entry {} (generation {}, previous generation {}) follows entry {last} of generation {:?}",
                         record.partition,
                         record.index,
                         record.generation,
@@ -266,14 +275,14 @@ impl DurableLog {
                 })?;
                 ensure(2, record.generation <= self.hard_state.0, || {
                     format!(
-                        "node {node} partition {}: entry {} of generation {} before its hard state (R10); promised is {}",
+                        "node {node} partition {}: entry {} of generation {} precedes its hard state (R10); the durable generation is {}",
                         record.partition, record.index, record.generation, self.hard_state.0
                     )
                 })?;
                 let Record { generation, hash, bytes, .. } = *record;
                 self.entries.push(StoredEntry { generation, hash, batch, bytes, lost: false });
                 if record.kind == kind::MEMBERS {
-                    self.configured.push((record.index, generation));
+                    self.membership_changes.push((record.index, generation));
                 }
                 Ok(())
             }

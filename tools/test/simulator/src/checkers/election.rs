@@ -1,12 +1,12 @@
-//! Leaders, votes, and the claims of replicas in their messages to each other (invariants 1, 2, 4, 9).
+//! Checks leaders, votes, and the claims that replicas make in their messages to each other (invariants 1, 2, 4, 9).
 
 use super::commit::Commits;
 use super::disk::DiskChecker;
-use super::violation::{Verdict, broken, ensure};
-use crate::members::{Member, number};
+use super::violation::{CheckResult, ensure, violated};
+use crate::members::{Member, replica_number};
 use std::collections::BTreeMap;
 use tidelog::internal::transport::{PeerBody, PeerMessage};
-use tidelog_consensus::{AssertingMessage, FreeMessage, Message, RepairMessage, Replica};
+use tidelog_consensus::{AssertingMessage, ImmediateMessage, Message, RepairMessage, Replica};
 use tidelog_types::{Generation, Index, Position};
 
 /// A leader, and the log that it was elected with.
@@ -15,8 +15,8 @@ struct Leader {
     node: u64,
     /// The leader's last index when it was first observed.
     last: u64,
-    /// The runs of equal generation in that log, as (first index, generation).
-    runs: Vec<(u64, u64)>,
+    /// The ranges of equal generation in that log, as (first index, generation).
+    generation_ranges: Vec<(u64, u64)>,
 }
 
 impl Leader {
@@ -24,20 +24,24 @@ impl Leader {
         if index > self.last {
             return generation;
         }
-        let behind = self.runs.partition_point(|(first, _)| *first <= index);
-        behind.checked_sub(1).and_then(|at| self.runs.get(at)).map_or(0, |(_, generation)| *generation)
+        let next_range = self.generation_ranges.partition_point(|(first, _)| *first <= index);
+        next_range
+            .checked_sub(1)
+            .and_then(|i| self.generation_ranges.get(i))
+            .map_or(0, |(_, generation)| *generation)
     }
 }
 
-/// The last observed state of a replica, within one opening of its WAL.
+/// The last observed state of a replica, within one WAL epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct ObservedReplica {
     run_id: (u64, u64),
     /// The position of the entry that added the replica.
-    added: Position,
+    added_at: Position,
     generation: u64,
     high_water: u64,
-    led: Option<u64>,
+    /// The generation in which the replica is the leader, if it is one.
+    leader_generation: Option<u64>,
 }
 
 /// The key of an acknowledgement: partition, generation, the receiving leader and the sending replica.
@@ -50,55 +54,57 @@ pub(crate) struct ElectionChecker {
     /// The node that acted as leader, by (partition, generation).
     claims: BTreeMap<(u64, u64), u64>,
     /// The highest index acknowledged to each leader.
-    confirmed: BTreeMap<AckKey, u64>,
-    seen: BTreeMap<(u64, u64), ObservedReplica>,
-    /// Each replica's generation before the turn being checked.
-    spoke: BTreeMap<(u64, u64), u64>,
-    /// Each replica's first known damaged entry above its high-water mark, before and after that turn.
-    damaged: BTreeMap<(u64, u64), (Option<Index>, Option<Index>)>,
-    pub(crate) elected: u64,
-    /// Requests to stand for election in planned transfers.
+    acked: BTreeMap<AckKey, u64>,
+    observed: BTreeMap<(u64, u64), ObservedReplica>,
+    /// Each replica's generation before the tick being checked.
+    previous_generations: BTreeMap<(u64, u64), u64>,
+    /// Each replica's first known corrupt entry above its high-water mark, before and after that tick.
+    first_corrupt: BTreeMap<(u64, u64), (Option<Index>, Option<Index>)>,
+    pub(crate) elections_won: u64,
+    /// The number of requests to start an election (Raft's `TimeoutNow`) in planned leadership transfers.
     pub(crate) transfers: u64,
-    /// Whether a member lies. Rules that compare two nodes are then not checked.
-    alone: bool,
+    /// Whether a member is Byzantine, that is, sends false messages. Rules that compare two nodes are then not checked.
+    single_node: bool,
 }
 
-/// Finds the generation runs of a replica's log by bisection. Entries that it no longer keeps come from the disk model.
-fn runs(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64, u64)> {
-    let last = replica.marks().last.0;
-    let at = |index: u64| {
-        let kept = replica.log().generation_at(Index(index)).map(|g| g.0);
-        kept.or_else(|| durable.generation_at(index)).unwrap_or(0)
+/// Finds the ranges of equal generation in a replica's log by binary search. Entries that the replica no longer retains
+/// are looked up in the disk model.
+fn generation_ranges(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64, u64)> {
+    let last = replica.watermarks().last.0;
+    let generation_at = |index: u64| {
+        let retained = replica.log().generation_at(Index(index)).map(|g| g.0);
+        retained.or_else(|| durable.generation_at(index)).unwrap_or(0)
     };
-    let mut out = Vec::new();
+    let mut ranges = Vec::new();
     let mut first = 1;
     while first <= last {
-        let generation = at(first);
+        let generation = generation_at(first);
         let (mut low, mut high) = (first, last);
         while low < high {
             let middle = low + (high - low).div_ceil(2);
-            if at(middle) == generation { low = middle } else { high = middle - 1 }
+            if generation_at(middle) == generation { low = middle } else { high = middle - 1 }
         }
-        out.push((first, generation));
+        ranges.push((first, generation));
         first = low + 1;
     }
-    out
+    ranges
 }
 
 impl ElectionChecker {
     /// Creates a checker that checks each node in isolation.
-    pub(crate) fn alone() -> ElectionChecker {
-        ElectionChecker { alone: true, ..ElectionChecker::default() }
+    pub(crate) fn single_node() -> ElectionChecker {
+        ElectionChecker { single_node: true, ..ElectionChecker::default() }
     }
 
-    /// The leader of the highest generation seen in a partition.
-    pub(crate) fn newest(&self, partition: u64) -> Option<(u64, u64)> {
-        let mut of = self.leaders.range((partition, 0)..=(partition, u64::MAX));
-        of.next_back().map(|((_, generation), leader)| (*generation, leader.node))
+    /// Returns the highest generation that has had a leader in a partition, and that leader.
+    pub(crate) fn latest_leader(&self, partition: u64) -> Option<(u64, u64)> {
+        let mut leaders = self.leaders.range((partition, 0)..=(partition, u64::MAX));
+        leaders.next_back().map(|((_, generation), leader)| (*generation, leader.node))
     }
 
-    fn claim(&mut self, partition: u64, generation: u64, node: u64) -> Verdict {
-        if self.alone {
+    /// Records that `node` acts as leader, and checks that the generation has no other leader (invariant 1).
+    fn claim_leadership(&mut self, partition: u64, generation: u64, node: u64) -> CheckResult {
+        if self.single_node {
             return Ok(());
         }
         let holder = *self.claims.entry((partition, generation)).or_insert(node);
@@ -109,7 +115,7 @@ impl ElectionChecker {
         })
     }
 
-    /// Checks a replica's state after a turn. `run_id` identifies the process and the opening of its WAL.
+    /// Checks a replica's state after a tick. `run_id` identifies the process and its WAL epoch.
     pub(crate) fn observe(
         &mut self,
         node: u64,
@@ -118,30 +124,35 @@ impl ElectionChecker {
         replica: &Replica,
         disk: &DiskChecker,
         commits: &mut Commits,
-    ) -> Verdict {
-        let (generation, marks) = (replica.generation().0, replica.marks());
-        let before = self.seen.get(&(node, partition)).copied().filter(|s| s.run_id == run_id);
-        let added = replica.member().added;
-        let before = before.filter(|s| s.added == added);
-        let now = ObservedReplica {
+    ) -> CheckResult {
+        let (generation, watermarks) = (replica.generation().0, replica.watermarks());
+        let previous = self.observed.get(&(node, partition)).copied().filter(|s| s.run_id == run_id);
+        let added_at = replica.member().added_at;
+        let previous = previous.filter(|s| s.added_at == added_at);
+        let current = ObservedReplica {
             run_id,
-            added,
+            added_at,
             generation,
-            high_water: marks.high_water.0,
-            led: replica.is_leader().then_some(generation),
+            high_water: watermarks.high_water.0,
+            leader_generation: replica.is_leader().then_some(generation),
         };
-        let damaged = replica.log().damaged_from(marks.high_water.next());
-        let known = self.damaged.get(&(node, partition)).and_then(|(_, now)| *now);
-        self.damaged.insert((node, partition), (known, damaged));
-        self.spoke.insert((node, partition), before.map_or(0, |before| before.generation));
-        if before == Some(now) && !replica.is_leader() {
+        let corrupt = replica.log().corrupt_from(watermarks.high_water.next());
+        let previous_corrupt = self.first_corrupt.get(&(node, partition)).and_then(|(_, current)| *current);
+        self.first_corrupt.insert((node, partition), (previous_corrupt, corrupt));
+        self.previous_generations
+            .insert((node, partition), previous.map_or(0, |previous| previous.generation));
+        if previous == Some(current) && !replica.is_leader() {
             return Ok(());
         }
-        self.seen.insert((node, partition), now);
-        let here = || format!("node {node} partition {partition}");
+        self.observed.insert((node, partition), current);
+        let label = || format!("node {node} partition {partition}");
         let durable = disk.log(partition);
         ensure(2, generation >= durable.hard_state.0, || {
-            format!("{} is in generation {generation}, its disk promised {}", here(), durable.hard_state.0)
+            format!(
+                "{} is in generation {generation}, its durable generation is {}",
+                label(),
+                durable.hard_state.0
+            )
         })?;
         let vote = replica.status().vote.map_or(0, |n| n.0);
         ensure(
@@ -150,89 +161,105 @@ impl ElectionChecker {
             || {
                 format!(
                     "{} forgot its vote for {} in generation {generation}: it believes {vote}",
-                    here(),
+                    label(),
                     durable.hard_state.1
                 )
             },
         )?;
-        if let Some(before) = before {
-            ensure(2, generation >= before.generation, || {
-                format!("{}: generation went from {} to {generation}", here(), before.generation)
+        if let Some(previous) = previous {
+            ensure(2, generation >= previous.generation, || {
+                format!("{}: generation went from {} to {generation}", label(), previous.generation)
             })?;
-            ensure(2, marks.high_water.0 >= before.high_water, || {
-                format!("{}: high-water mark went from {} to {}", here(), before.high_water, marks.high_water)
+            ensure(2, watermarks.high_water.0 >= previous.high_water, || {
+                format!(
+                    "{}: high-water mark went from {} to {}",
+                    label(),
+                    previous.high_water,
+                    watermarks.high_water
+                )
             })?;
         }
-        ensure(9, marks.durable.0 <= durable.whole(marks.high_water.0), || {
+        ensure(9, watermarks.durable.0 <= durable.last_intact_index(watermarks.high_water.0), || {
             format!(
                 "{} believes {} entries durable, its disk has {}",
-                here(),
-                marks.durable,
-                durable.whole(marks.high_water.0)
+                label(),
+                watermarks.durable,
+                durable.last_intact_index(watermarks.high_water.0)
             )
         })?;
-        let (believed, stored) =
-            (replica.log().generation_at(marks.durable).map(|g| g.0), durable.generation_at(marks.durable.0));
-        // While a base is being written, the marks still refer to the previous log.
-        let begins = believed.is_none() && replica.status().raising;
-        ensure(9, believed == stored || begins, || {
+        let (believed, stored) = (
+            replica.log().generation_at(watermarks.durable).map(|g| g.0),
+            durable.generation_at(watermarks.durable.0),
+        );
+        // While a snapshot point is being written, the watermarks still refer to the previous log.
+        let is_resetting = believed.is_none() && replica.status().low_water_pending;
+        ensure(9, believed == stored || is_resetting, || {
             format!(
-                "{} believes entry {} of generation {believed:?} durable, its disk has there one of {stored:?}",
-                here(),
-                marks.durable
+                "{} believes entry {} of generation {believed:?} durable, but the entry on its disk has generation {stored:?}",
+                label(),
+                watermarks.durable
             )
         })?;
-        if !self.alone && before.is_none_or(|b| b.high_water != marks.high_water.0) && marks.high_water.0 > 0
+        if !self.single_node
+            && previous.is_none_or(|b| b.high_water != watermarks.high_water.0)
+            && watermarks.high_water.0 > 0
         {
             // Entries below the low-water mark were committed when they were removed.
-            let removed = marks.low_water.0.saturating_sub(1);
-            let from = before.map_or(removed, |b| b.high_water.max(removed));
-            let led = before.and_then(|b| b.led).filter(|led| replica.is_leader() && *led == generation);
-            commits.raised(node, partition, from, replica, led.is_some())?;
+            let removed = watermarks.low_water.0.saturating_sub(1);
+            let from = previous.map_or(removed, |b| b.high_water.max(removed));
+            let led_generation = previous
+                .and_then(|b| b.leader_generation)
+                .filter(|led_generation| replica.is_leader() && *led_generation == generation);
+            commits.check_high_water_advance(node, partition, from, replica, led_generation.is_some())?;
         }
-        for peer in replica.followers().filter(|_| !self.alone) {
-            let number =
-                replica.configuration().member(peer.node).map_or((0, 0), |member| number(member.added));
-            let told = (partition, generation, node, (peer.node.0, number));
-            let told = self.confirmed.get(&told).copied().unwrap_or(0);
-            ensure(6, peer.matched.0 <= told, || {
+        for peer in replica.followers().filter(|_| !self.single_node) {
+            let number = replica
+                .configuration()
+                .member(peer.node)
+                .map_or((0, 0), |member| replica_number(member.added_at));
+            let acked = (partition, generation, node, (peer.node.0, number));
+            let acked = self.acked.get(&acked).copied().unwrap_or(0);
+            ensure(6, peer.matched.0 <= acked, || {
                 format!(
-                    "{}: the leader of generation {generation} counts node {} up to {}; in that generation it was told {told}",
-                    here(),
+                    "{}: the leader of generation {generation} counts node {} up to {}; in that generation the node acknowledged only {acked}",
+                    label(),
                     peer.node,
                     peer.matched
                 )
             })?;
         }
-        if replica.is_leader() && before.is_none_or(|b| b.led != Some(generation)) {
-            self.elect(node, partition, replica, disk, commits)?;
+        if replica.is_leader() && previous.is_none_or(|b| b.leader_generation != Some(generation)) {
+            self.on_elected(node, partition, replica, disk, commits)?;
         }
         Ok(())
     }
 
-    fn elect(
+    /// Checks a newly elected leader: its vote for itself is durable, and it has every committed entry.
+    fn on_elected(
         &mut self,
         node: u64,
         partition: u64,
         replica: &Replica,
         disk: &DiskChecker,
         commits: &Commits,
-    ) -> Verdict {
+    ) -> CheckResult {
         let generation = replica.generation().0;
-        self.elected += 1;
-        self.claim(partition, generation, node)?;
+        self.elections_won += 1;
+        self.claim_leadership(partition, generation, node)?;
         ensure(9, disk.vote(partition, generation) == Some(node), || {
             format!(
                 "node {node} leads partition {partition} in generation {generation} without a durable vote for itself"
             )
         })?;
-        if self.alone {
+        if self.single_node {
             return Ok(());
         }
-        let runs = runs(replica, disk.log(partition));
-        let leader = Leader { node, last: replica.marks().last.0, runs };
+        let ranges = generation_ranges(replica, disk.log(partition));
+        let leader = Leader { node, last: replica.watermarks().last.0, generation_ranges: ranges };
         commits
-            .held_by(partition, generation, leader.last, |index| leader.generation_at(generation, index))
+            .check_leader_completeness(partition, generation, leader.last, |index| {
+                leader.generation_at(generation, index)
+            })
             .map_err(|mut v| {
                 v.message = format!("leader {node} of generation {generation}: {}", v.message);
                 v
@@ -241,58 +268,60 @@ impl ElectionChecker {
         Ok(())
     }
 
-    /// Checks that a leader transfers leadership only to a node that has acknowledged its whole log (invariant 28).
-    pub(crate) fn asked_to_stand(
+    /// Checks that a leader transfers leadership only to a node that has acknowledged its entire log (invariant 28).
+    pub(crate) fn check_transfer(
         &mut self,
         node: u64,
         to: u64,
         message: &PeerMessage,
         replica: &Replica,
-    ) -> Verdict {
-        let PeerBody::Raft(Message::Free(FreeMessage::TransferLeadership { generation, transfer: 1.. })) =
-            &message.message
+    ) -> CheckResult {
+        let PeerBody::Raft(Message::Immediate(ImmediateMessage::TransferLeadership {
+            generation,
+            transfer: 1..,
+        })) = &message.message
         else {
             return Ok(());
         };
         if !replica.is_leader() || replica.generation() != *generation {
-            return Ok(()); // deposed in the same turn
+            return Ok(()); // The leader was deposed in the same tick.
         }
         self.transfers += 1;
         let partition = message.partition.0;
-        let told = (partition, generation.0, node, (to, number(message.ends.to)));
-        let told = self.confirmed.get(&told).copied().unwrap_or(0);
-        let last = replica.marks().last.0;
-        ensure(28, told >= last, || {
+        let acked = (partition, generation.0, node, (to, replica_number(message.replicas.to)));
+        let acked = self.acked.get(&acked).copied().unwrap_or(0);
+        let last = replica.watermarks().last.0;
+        ensure(28, acked >= last, || {
             format!(
-                "partition {partition}: node {node} asks node {to} to stand, which has confirmed its log up to {told} of {last}"
+                "partition {partition}: node {node} asks node {to} to start an election, but that node has acknowledged its log only up to {acked} of {last}"
             )
         })
     }
 
     /// Checks a message from `node` to `to` against the node's durable state `disk`. Entries up to `committed` may be
     /// lost there.
-    pub(crate) fn sent(
+    pub(crate) fn check_sent(
         &mut self,
         node: u64,
         to: u64,
         message: &PeerMessage,
         disk: &DiskChecker,
         committed: u64,
-    ) -> Verdict {
+    ) -> CheckResult {
         let partition = message.partition.0;
-        let own = (node, number(message.ends.from));
-        let promised = |generation: Generation, what: &str| {
+        let sender = (node, replica_number(message.replicas.from));
+        let check_generation_durable = |generation: Generation, description: &str| {
             ensure(9, disk.log(partition).hard_state.0 >= generation.0, || {
                 format!(
-                    "node {node} sent {what} of partition {partition} generation {generation} to node {to}, its disk promised {}",
+                    "node {node} sent {description} of partition {partition} generation {generation} to node {to}, but its durable generation is {}",
                     disk.log(partition).hard_state.0
                 )
             })
         };
         let message = match &message.message {
             PeerBody::Raft(message) => message,
-            PeerBody::Repair(RepairMessage::Missing { promised: by, .. }) => {
-                return promised(*by, "a denial");
+            PeerBody::Repair(RepairMessage::Missing { durable_generation, .. }) => {
+                return check_generation_durable(*durable_generation, "a missing-entry response");
             }
             PeerBody::Repair(_)
             | PeerBody::Snapshot(_)
@@ -302,42 +331,42 @@ impl ElectionChecker {
                 return Ok(());
             }
         };
-        if let Message::Asserting(said) = message {
-            // A message that waited for the disk must be checked again before it is sent. It is obsolete once the
-            // replica has adopted another generation.
-            let was = self.spoke.get(&(node, partition)).copied().unwrap_or(0);
-            ensure(2, said.generation().0 >= was, || {
+        if let Message::Asserting(assertion) = message {
+            // A message that waited for the disk must be checked again before it is sent, because it is obsolete once
+            // the replica has adopted another generation.
+            let previous_generation = self.previous_generations.get(&(node, partition)).copied().unwrap_or(0);
+            ensure(2, assertion.generation().0 >= previous_generation, || {
                 format!(
-                    "node {node} was in generation {was} of partition {partition}, and then said {said:?} to node {to}"
+                    "node {node} was in generation {previous_generation} of partition {partition}, and then sent {assertion:?} to node {to}"
                 )
             })?;
         }
         let vote = |generation: Generation| disk.vote(partition, generation.0).unwrap_or(0);
         match message {
-            Message::Free(
-                FreeMessage::PreVote { .. }
-                | FreeMessage::PreVoteReply { granted: true, .. }
-                | FreeMessage::Removed { .. }
-                | FreeMessage::TransferRefused { .. }
-                | FreeMessage::ReadIndex { .. }
-                | FreeMessage::ReadIndexReply { index: Index::ZERO, .. },
+            Message::Immediate(
+                ImmediateMessage::PreVote { .. }
+                | ImmediateMessage::PreVoteReply { granted: true, .. }
+                | ImmediateMessage::Removed { .. }
+                | ImmediateMessage::TransferRejected { .. }
+                | ImmediateMessage::ReadIndex { .. }
+                | ImmediateMessage::ReadIndexReply { index: Index::ZERO, .. },
             ) => Ok(()),
-            Message::Free(FreeMessage::PreVoteReply { generation, granted: false }) => {
-                promised(*generation, "a pre-vote's refusal")
+            Message::Immediate(ImmediateMessage::PreVoteReply { generation, granted: false }) => {
+                check_generation_durable(*generation, "a pre-vote rejection")
             }
-            Message::Free(
-                FreeMessage::Append(tidelog_consensus::Append { generation, .. })
-                | FreeMessage::Lost { generation, .. }
-                | FreeMessage::Heartbeat { generation, .. }
-                | FreeMessage::Base { generation, .. }
-                | FreeMessage::TransferLeadership { generation, .. }
-                | FreeMessage::ReadIndexReply { generation, .. },
+            Message::Immediate(
+                ImmediateMessage::Append(tidelog_consensus::Append { generation, .. })
+                | ImmediateMessage::EntriesLost { generation, .. }
+                | ImmediateMessage::Heartbeat { generation, .. }
+                | ImmediateMessage::SnapshotPoint { generation, .. }
+                | ImmediateMessage::TransferLeadership { generation, .. }
+                | ImmediateMessage::ReadIndexReply { generation, .. },
             ) => {
-                promised(*generation, "a leader's message")?;
-                self.claim(partition, generation.0, node)
+                check_generation_durable(*generation, "a leader's message")?;
+                self.claim_leadership(partition, generation.0, node)
             }
             Message::Asserting(AssertingMessage::Vote { generation, .. }) => {
-                promised(*generation, "a vote request")?;
+                check_generation_durable(*generation, "a vote request")?;
                 ensure(9, vote(*generation) == node, || {
                     format!(
                         "node {node} asks for votes in partition {partition} generation {generation}; its disk's vote is {}",
@@ -346,7 +375,7 @@ impl ElectionChecker {
                 })
             }
             Message::Asserting(AssertingMessage::VoteReply { generation, granted, .. }) => {
-                promised(*generation, "a vote")?;
+                check_generation_durable(*generation, "a vote")?;
                 ensure(9, !granted || vote(*generation) == to, || {
                     format!(
                         "node {node} gave node {to} its vote in partition {partition} generation {generation}; its disk's vote is {}",
@@ -355,28 +384,28 @@ impl ElectionChecker {
                 })
             }
             Message::Asserting(AssertingMessage::AppendReply { generation, matched, .. }) => {
-                promised(*generation, "an acknowledgement")?;
-                self.confirm((partition, generation.0, to, own), *matched);
-                self.matched(node, partition, *generation, *matched, disk, committed)
+                check_generation_durable(*generation, "an acknowledgement")?;
+                self.record_ack((partition, generation.0, to, sender), *matched);
+                self.check_matched(node, partition, *generation, *matched, disk, committed)
             }
             Message::Asserting(AssertingMessage::HeartbeatReply { generation, matched, .. }) => {
-                promised(*generation, "a heartbeat's answer")?;
-                self.confirm((partition, generation.0, to, own), *matched);
-                self.matched(node, partition, *generation, *matched, disk, committed)
+                check_generation_durable(*generation, "a heartbeat response")?;
+                self.record_ack((partition, generation.0, to, sender), *matched);
+                self.check_matched(node, partition, *generation, *matched, disk, committed)
             }
-            Message::Asserting(AssertingMessage::AppendRefused { generation, .. }) => {
-                promised(*generation, "a refusal")
+            Message::Asserting(AssertingMessage::AppendRejected { generation, .. }) => {
+                check_generation_durable(*generation, "an append rejection")
             }
         }
     }
 
-    fn confirm(&mut self, told: AckKey, matched: Index) {
-        let most = self.confirmed.entry(told).or_default();
-        *most = matched.0.max(*most);
+    fn record_ack(&mut self, key: AckKey, matched: Index) {
+        let max_acked = self.acked.entry(key).or_default();
+        *max_acked = matched.0.max(*max_acked);
     }
 
     /// Checks a node's claim that its log is durable and matches the leader's up to `matched`.
-    fn matched(
+    fn check_matched(
         &self,
         node: u64,
         partition: u64,
@@ -384,30 +413,30 @@ impl ElectionChecker {
         matched: Index,
         disk: &DiskChecker,
         committed: u64,
-    ) -> Verdict {
-        if let Some((before, Some(lost))) = self.damaged.get(&(node, partition)) {
-            ensure(9, *before != Some(*lost) || matched < *lost, || {
+    ) -> CheckResult {
+        if let Some((previous, Some(corrupt_index))) = self.first_corrupt.get(&(node, partition)) {
+            ensure(9, *previous != Some(*corrupt_index) || matched < *corrupt_index, || {
                 format!(
-                    "node {node} acknowledged partition {partition} up to {matched}, and knows that entry {lost} is damaged"
+                    "node {node} acknowledged partition {partition} up to {matched}, and knows that entry {corrupt_index} is corrupt"
                 )
             })?;
         }
         let log = disk.log(partition);
-        let there = log.generation_at(matched.0).filter(|_| matched.0 <= log.whole(committed));
-        let Some(own) = there else {
-            return broken(
+        let on_disk = log.generation_at(matched.0).filter(|_| matched.0 <= log.last_intact_index(committed));
+        let Some(disk_generation) = on_disk else {
+            return violated(
                 9,
                 format!(
                     "node {node} acknowledged partition {partition} up to {matched}, its disk has {}",
-                    log.whole(committed)
+                    log.last_intact_index(committed)
                 ),
             );
         };
         let Some(leader) = self.leaders.get(&(partition, generation.0)) else { return Ok(()) };
-        let theirs = leader.generation_at(generation.0, matched.0);
-        ensure(9, own == theirs, || {
+        let leader_generation = leader.generation_at(generation.0, matched.0);
+        ensure(9, disk_generation == leader_generation, || {
             format!(
-                "node {node} acknowledged partition {partition} index {matched} to the leader of generation {generation}: on its disk that is an entry of generation {own}, at the leader one of {theirs}"
+                "node {node} acknowledged partition {partition} index {matched} to the leader of generation {generation}: on its disk that is an entry of generation {disk_generation}, at the leader one of generation {leader_generation}"
             )
         })
     }

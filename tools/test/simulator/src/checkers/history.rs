@@ -1,57 +1,77 @@
-//! Checks the answers to clients (invariants 7, 12, 14, 27). An acknowledged append is committed once, at the index
-//! that the client was told. Positions respect real time. A read shows only committed entries. A linearizable read
-//! shows all entries that were acknowledged before it began. A read with a token shows the token's entry. Any other
-//! read shows the entries that were acknowledged longer ago than its staleness, by true time. The result of an append
-//! is that of its own entry.
+//! Checks the responses that clients receive (invariants 7, 12, 14, 27):
+//!
+//! - An acknowledged append is committed exactly once, at the index that was reported to the client, and the order of
+//!   indexes respects real time.
+//! - A read returns only committed entries.
+//! - A linearizable read reflects every entry that was acknowledged before the read began, and a read with a read
+//!   position reflects the entry at that position.
+//! - Any other read reflects every entry that was acknowledged longer ago than its staleness bound, measured in true
+//!   (simulator) time.
+//! - The result returned for an append is the state machine's result for that append's own entry.
 
 use super::commit::{Commits, CommittedEntry};
 use super::ledger::appends;
-use super::violation::{Verdict, broken, ensure};
+use super::violation::{CheckResult, ensure, violated};
 use crate::log_history::LogHistory;
 use crate::payload::AppendId;
-use crate::platter::{self, Record, kind};
+use crate::wal_reader::{self, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::Appended;
 use tidelog::internal::request::{Bounds, Page, Records, Start};
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::{AppendOptions, At, Era, Fence, Offset, Offsets, ResourceId};
+use tidelog_types::{AppendOptions, Fence, Offset, OffsetAndEpoch, Offsets, RecoveryEpoch, ResourceId};
 
 /// An append that a client is waiting for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AwaitedAppend {
     pub(crate) partition: u64,
-    pub(crate) ident: AppendId,
+    pub(crate) append_id: AppendId,
     pub(crate) session: Option<(u64, u64)>,
-    pub(crate) expected: Option<At>,
+    pub(crate) expected: Option<OffsetAndEpoch>,
     pub(crate) fence: Option<Fence>,
     /// The highest index acknowledged to any client when the append was first submitted.
-    pub(crate) floor: u64,
-    /// The true time of the first submission.
-    pub(crate) asked_ns: u64,
+    pub(crate) acked_index: u64,
+    /// The true time of the first submission, in nanoseconds.
+    pub(crate) submitted_ns: u64,
 }
 
 impl AwaitedAppend {
-    /// A plain append.
-    pub(crate) fn plain(partition: u64, ident: AppendId, history: &HistoryChecker) -> AwaitedAppend {
-        let (floor, asked_ns) = (history.floor(partition), history.now);
-        AwaitedAppend { partition, ident, session: None, expected: None, fence: None, floor, asked_ns }
+    /// Creates a non-idempotent append, which has no session and no conditions.
+    pub(crate) fn non_idempotent(
+        partition: u64,
+        append_id: AppendId,
+        history: &HistoryChecker,
+    ) -> AwaitedAppend {
+        let (acked_index, submitted_ns) = (history.acked_index(partition), history.now);
+        AwaitedAppend {
+            partition,
+            append_id,
+            session: None,
+            expected: None,
+            fence: None,
+            acked_index,
+            submitted_ns,
+        }
     }
 
-    /// Gives some appends an expected log end (the highest acknowledged one), a fence, or both. Some of the fencing
-    /// tokens are stale.
-    pub(crate) fn draw_conditions(&mut self, history: &HistoryChecker) {
-        let (luck, floor) = (self.ident.random, self.floor);
-        let old = u64::from(luck / 32 % 8 == 0);
+    /// Randomly gives the append an expected log end (the highest acknowledged one), a fence, both or neither. Some of
+    /// the fencing tokens are deliberately stale.
+    pub(crate) fn randomize_conditions(&mut self, history: &HistoryChecker) {
+        let (random, acked_index) = (self.append_id.random, self.acked_index);
+        let stale_by = u64::from(random / 32 % 8 == 0);
         let fence = Fence {
-            resource: ResourceId::own(1 + luck / 8 % 3),
-            token: (2 + floor / 64).saturating_sub(old),
+            resource: ResourceId::numbered(1 + random / 8 % 3),
+            token: (2 + acked_index / 64).saturating_sub(stale_by),
         };
-        let era = history.newest(self.partition).map(|(_, generation)| Era(generation >> 16));
-        let end =
-            At { offset: Offset(history.end(self.partition)), era: era.filter(|_| luck / 256 % 2 == 0) };
-        self.expected = (luck % 8 < 2).then_some(end);
-        self.fence = (1..4).contains(&(luck % 8)).then_some(fence);
+        let recovery_epoch =
+            history.latest_acked(self.partition).map(|(_, generation)| RecoveryEpoch(generation >> 16));
+        let end = OffsetAndEpoch {
+            offset: Offset(history.acked_end(self.partition)),
+            recovery_epoch: recovery_epoch.filter(|_| random / 256 % 2 == 0),
+        };
+        self.expected = (random % 8 < 2).then_some(end);
+        self.fence = (1..4).contains(&(random % 8)).then_some(fence);
     }
 
     pub(crate) fn options(&self) -> AppendOptions {
@@ -66,17 +86,17 @@ impl AwaitedAppend {
 pub(crate) struct AwaitedRead {
     pub(crate) partition: u64,
     pub(crate) from: Start,
-    /// The offset after the last record wanted.
+    /// The exclusive end offset of the read.
     pub(crate) to: Option<Offset>,
     /// The highest index that the read must reflect, given its consistency level.
-    pub(crate) floor: u64,
-    /// The true time at which the read was submitted.
-    pub(crate) asked_ns: u64,
+    pub(crate) min_index: u64,
+    /// The true time at which the read was submitted, in nanoseconds.
+    pub(crate) submitted_ns: u64,
     /// Whether the read's consistency level promises linearizability.
     pub(crate) linearizable: bool,
 }
 
-/// The maximum drift of node clocks in parts per million, unless the profile has `wild_clocks`.
+/// The maximum drift of node clocks in parts per million, unless the profile sets a drift beyond the supported bound.
 const DRIFT_PPM: u64 = 500;
 
 /// The number of operations with each outcome.
@@ -84,31 +104,34 @@ const DRIFT_PPM: u64 = 500;
 pub(crate) struct Outcomes {
     pub(crate) acked: u64,
     pub(crate) unknown: u64,
-    pub(crate) refused: u64,
+    pub(crate) rejected: u64,
     pub(crate) reads: u64,
     /// Appends that were acknowledged with a result.
     pub(crate) results: u64,
-    /// Appends that were acknowledged without a result, although the state machine returns one that may be sent.
+    /// Appends that were acknowledged without a result, although the state machine returned one that is small enough to
+    /// send.
     pub(crate) without_result: u64,
 }
 
-/// All clients' histories.
+/// Records the histories of all clients and checks each response against them.
 #[derive(Debug, Default)]
 pub(crate) struct HistoryChecker {
     /// Whether partitions have state machines.
-    machines: bool,
-    /// The first of the nodes that run none nevertheless.
-    plain_from: Option<u64>,
-    /// The partitions and generations that such nodes have led. They pack appends until they hear of a state machine.
-    led_plainly: BTreeSet<(u64, u64)>,
+    has_state_machines: bool,
+    /// The lowest ID of the log-only nodes, which run no state machine even if partitions have one.
+    log_only_from: Option<u64>,
+    /// The partitions and generations that log-only nodes have led. Such a leader packs several appends into one entry
+    /// until it learns that another replica has a state machine.
+    led_by_log_only: BTreeSet<(u64, u64)>,
     /// The maximum clock drift in parts per million.
     drift_ppm: u64,
-    /// The true time.
+    /// The true time, in nanoseconds.
     pub(crate) now: u64,
-    /// Each rise of the highest acknowledged index, as (time, index, generation), by partition.
-    highest: BTreeMap<u64, Vec<(u64, u64, u64)>>,
+    /// Each increase of the highest acknowledged index, as (time, index, generation), by partition.
+    ack_timeline: BTreeMap<u64, Vec<(u64, u64, u64)>>,
     /// The offset after the highest acknowledged record, by partition.
-    ends: BTreeMap<u64, u64>,
+    acked_ends: BTreeMap<u64, u64>,
+    /// The index and generation of each acknowledged append, by partition and append ID.
     acked: BTreeMap<(u64, AppendId), (u64, u64)>,
     /// Session ids by (partition, key).
     sessions: BTreeMap<(u64, u128), u64>,
@@ -118,107 +141,116 @@ pub(crate) struct HistoryChecker {
 }
 
 impl HistoryChecker {
-    pub(crate) fn new(machines: bool, plain_from: Option<u64>, wild_clocks: Option<u64>) -> HistoryChecker {
-        let drift_ppm = wild_clocks.unwrap_or(DRIFT_PPM);
-        HistoryChecker { machines, plain_from, drift_ppm, ..HistoryChecker::default() }
+    pub(crate) fn new(
+        has_state_machines: bool,
+        log_only_from: Option<u64>,
+        excess_drift_ppm: Option<u64>,
+    ) -> HistoryChecker {
+        let drift_ppm = excess_drift_ppm.unwrap_or(DRIFT_PPM);
+        HistoryChecker { has_state_machines, log_only_from, drift_ppm, ..HistoryChecker::default() }
     }
 
-    pub(crate) fn note_leader(&mut self, node: u64, partition: u64, generation: u64) {
-        if self.plain_from.is_some_and(|first| node >= first) {
-            self.led_plainly.insert((partition, generation));
+    pub(crate) fn record_leader(&mut self, node: u64, partition: u64, generation: u64) {
+        if self.log_only_from.is_some_and(|first| node >= first) {
+            self.led_by_log_only.insert((partition, generation));
         }
     }
 
-    /// Highest index acknowledged so far.
-    pub(crate) fn floor(&self, partition: u64) -> u64 {
-        self.newest(partition).map_or(0, |(index, _)| index)
+    /// Returns the highest index acknowledged so far.
+    pub(crate) fn acked_index(&self, partition: u64) -> u64 {
+        self.latest_acked(partition).map_or(0, |(index, _)| index)
     }
 
     /// The offset after the highest record acknowledged so far.
-    pub(crate) fn end(&self, partition: u64) -> u64 {
-        self.ends.get(&partition).copied().unwrap_or(0)
+    pub(crate) fn acked_end(&self, partition: u64) -> u64 {
+        self.acked_ends.get(&partition).copied().unwrap_or(0)
     }
 
     /// Returns the index and generation of the highest acknowledged entry.
-    pub(crate) fn newest(&self, partition: u64) -> Option<(u64, u64)> {
-        self.highest.get(&partition)?.last().map(|(_, index, generation)| (*index, *generation))
+    pub(crate) fn latest_acked(&self, partition: u64) -> Option<(u64, u64)> {
+        self.ack_timeline.get(&partition)?.last().map(|(_, index, generation)| (*index, *generation))
     }
 
-    /// Returns the highest index that was acknowledged more than `ns` ago, allowing for clock drift.
-    pub(crate) fn floor_before(&self, partition: u64, ns: u64) -> u64 {
-        self.floor_at(partition, self.now, ns)
+    /// Returns the highest index that was acknowledged more than `age_ns` ago, allowing for clock drift.
+    pub(crate) fn acked_index_before(&self, partition: u64, age_ns: u64) -> u64 {
+        self.acked_index_at(partition, self.now, age_ns)
     }
 
-    /// Like `floor_before`, but measured from the time `now`.
-    fn floor_at(&self, partition: u64, now: u64, ns: u64) -> u64 {
-        let Some(highest) = self.highest.get(&partition) else { return 0 };
-        // A staleness is measured by two clocks, which may drift in opposite directions.
-        let drift = ns / 1_000_000 * 2 * self.drift_ppm + 1000;
-        let since = now.saturating_sub(ns.saturating_add(drift));
-        let before = highest.partition_point(|(at, ..)| *at < since);
-        before.checked_sub(1).and_then(|last| highest.get(last)).map_or(0, |(_, index, _)| *index)
+    /// Like `acked_index_before`, but measured from the time `now`.
+    fn acked_index_at(&self, partition: u64, now: u64, age_ns: u64) -> u64 {
+        let Some(timeline) = self.ack_timeline.get(&partition) else { return 0 };
+        // Staleness is measured by two clocks, which may drift in opposite directions.
+        let drift = age_ns / 1_000_000 * 2 * self.drift_ppm + 1000;
+        let cutoff = now.saturating_sub(age_ns.saturating_add(drift));
+        let count = timeline.partition_point(|(time, ..)| *time < cutoff);
+        count.checked_sub(1).and_then(|last| timeline.get(last)).map_or(0, |(_, index, _)| *index)
     }
 
     /// Checks the acknowledgement of an append.
-    pub(crate) fn acked(
+    pub(crate) fn check_append(
         &mut self,
         append: &AwaitedAppend,
-        done: &Appended,
+        appended: &Appended,
         commits: &mut Commits,
-    ) -> Verdict {
+    ) -> CheckResult {
         self.outcomes.acked += 1;
-        let (index, generation) = (done.index.0, done.generation.0);
-        let AwaitedAppend { partition, ident, session, expected, fence, floor, asked_ns } = append;
-        let here =
-            || format!("partition {partition}: {ident:?} (session {session:?}) was acknowledged at {index}");
-        commits.shown(*partition, index, generation, &here)?;
-        let entry = commits.get(*partition, index);
-        let committed = || entry.into_iter().flat_map(|entry| appends(&entry.pieces));
-        ensure(7, committed().any(|it| it == *ident), || {
-            format!("{}; committed there is {:?}", here(), Vec::from_iter(committed()))
-        })?;
-        let (Offsets { start, end }, entry_end) = (done.offsets, entry.map_or(0, |entry| entry.end));
-        // Only a plain append of one record may share its entry.
-        let has_machine = self.machines && !self.led_plainly.contains(&(*partition, generation));
-        let may_share = !has_machine && session.is_none() && expected.is_none() && fence.is_none();
-        let is_packed = |entry: &CommittedEntry| {
-            let piece = start.0.checked_sub(entry.offset).and_then(|at| entry.pieces.get(at as usize));
-            let label = piece.and_then(|piece| piece.label).map(|label| (label.ident, label.parts));
-            may_share && end == start.next() && label == Some((*ident, 1))
+        let (index, generation) = (appended.index.0, appended.generation.0);
+        let AwaitedAppend { partition, append_id, session, expected, fence, acked_index, submitted_ns } =
+            append;
+        let context = || {
+            format!("partition {partition}: {append_id:?} (session {session:?}) was acknowledged at {index}")
         };
-        let is_alone =
+        commits.check_exposed(*partition, index, generation, &context)?;
+        let entry = commits.get(*partition, index);
+        let committed = || entry.into_iter().flat_map(|entry| appends(&entry.user_records));
+        ensure(7, committed().any(|it| it == *append_id), || {
+            format!("{}; committed there is {:?}", context(), Vec::from_iter(committed()))
+        })?;
+        let (Offsets { start, end }, entry_end) = (appended.offsets, entry.map_or(0, |entry| entry.end));
+        // Only a non-idempotent, unconditional append of one record may share its entry with other appends.
+        let has_state_machine =
+            self.has_state_machines && !self.led_by_log_only.contains(&(*partition, generation));
+        let may_share = !has_state_machine && session.is_none() && expected.is_none() && fence.is_none();
+        let is_packed = |entry: &CommittedEntry| {
+            let record = start.0.checked_sub(entry.offset).and_then(|i| entry.user_records.get(i as usize));
+            let label = record.and_then(|record| record.label).map(|label| (label.append_id, label.parts));
+            may_share && end == start.next() && label == Some((*append_id, 1))
+        };
+        let owns_entry =
             |entry: &CommittedEntry| (entry.offset, entry.end, committed().count()) == (start.0, end.0, 1);
-        ensure(40, entry.is_some_and(|entry| is_alone(entry) || is_packed(entry)), || {
-            format!("{} with the offsets {start}..{end}; committed there is {entry:?}", here())
+        ensure(40, entry.is_some_and(|entry| owns_entry(entry) || is_packed(entry)), || {
+            format!("{} with the offsets {start}..{end}; committed there is {entry:?}", context())
         })?;
         ensure(30, expected.is_none_or(|expected| expected.offset == start), || {
-            format!("{}, at offset {start}, and was to follow {expected:?}", here())
+            format!("{}, at offset {start}, but its expected end was {expected:?}", context())
         })?;
-        let kept = commits.get(*partition, index).and_then(|entry| entry.fence);
-        ensure(13, kept == *fence, || format!("{} with {kept:?} instead of {fence:?}", here()))?;
-        if let Some(before) = self.acked.insert((*partition, *ident), (index, generation)) {
-            ensure(12, before == (index, generation), || {
-                format!("{} and before that at {before:?}", here())
+        let committed_fence = commits.get(*partition, index).and_then(|entry| entry.fence);
+        ensure(13, committed_fence == *fence, || {
+            format!("{} with {committed_fence:?} instead of {fence:?}", context())
+        })?;
+        if let Some(previous) = self.acked.insert((*partition, *append_id), (index, generation)) {
+            ensure(12, previous == (index, generation), || {
+                format!("{} and before that at {previous:?}", context())
             })?;
         } else if committed().count() > 1 {
-            self.logs.entry(*partition).or_default().packed(*asked_ns, self.now, index);
+            self.logs.entry(*partition).or_default().record_packed_append(*submitted_ns, self.now, index);
         } else {
-            self.logs.entry(*partition).or_default().appended(*asked_ns, self.now, index);
+            self.logs.entry(*partition).or_default().record_append(*submitted_ns, self.now, index);
         }
-        ensure(7, index > *floor, || {
-            format!("{}, though {floor} was acknowledged before it was submitted", here())
+        ensure(7, index > *acked_index, || {
+            format!("{}, though {acked_index} was acknowledged before it was submitted", context())
         })?;
-        self.raise(*partition, index, generation, entry_end);
-        let expected = self.result(*partition, index, commits);
-        match (done.result.as_ref().ok(), expected) {
-            (Some(told), expected) => {
+        self.advance_acked(*partition, index, generation, entry_end);
+        let expected = self.expected_result(*partition, index, commits);
+        match (appended.result.as_ref().ok(), expected) {
+            (Some(reported), expected) => {
                 self.outcomes.results += 1;
-                ensure(27, expected.as_deref() == Some(told), || {
+                ensure(27, expected.as_deref() == Some(reported), || {
                     let start = |bytes: &[u8]| (bytes.len(), bytes.get(..4).map(<[u8]>::to_vec));
                     format!(
-                        "{} with the result {:?}; its own is {:?} (length and first bytes)",
-                        here(),
-                        start(told),
+                        "{} with the result {:?}; the result of its entry is {:?} (length and first bytes)",
+                        context(),
+                        start(reported),
                         expected.as_deref().map(start)
                     )
                 })
@@ -231,73 +263,92 @@ impl HistoryChecker {
         }
     }
 
-    fn raise(&mut self, partition: u64, index: u64, generation: u64, end: u64) {
-        if index > self.floor(partition) {
-            self.highest.entry(partition).or_default().push((self.now, index, generation));
-            self.ends.insert(partition, end);
+    /// Advances the highest acknowledged index and end offset, if `index` is higher.
+    fn advance_acked(&mut self, partition: u64, index: u64, generation: u64, end: u64) {
+        if index > self.acked_index(partition) {
+            self.ack_timeline.entry(partition).or_default().push((self.now, index, generation));
+            self.acked_ends.insert(partition, end);
         }
     }
 
     /// Checks the offsets that a `Writer` reports for a batch. Its entry may hold other batches too.
-    pub(crate) fn written(&mut self, append: &AwaitedAppend, offsets: Offsets, commits: &Commits) -> Verdict {
+    pub(crate) fn check_writer_batch(
+        &mut self,
+        append: &AwaitedAppend,
+        offsets: Offsets,
+        commits: &Commits,
+    ) -> CheckResult {
         self.outcomes.acked += 1;
-        let AwaitedAppend { partition, ident, expected, floor, .. } = *append;
-        let here = || format!("partition {partition}: {ident:?} was acknowledged with the offsets {offsets}");
+        let AwaitedAppend { partition, append_id, expected, acked_index, .. } = *append;
+        let context =
+            || format!("partition {partition}: {append_id:?} was acknowledged with the offsets {offsets}");
         let Some((index, entry, first)) = commits.record(partition, offsets.start.0) else {
-            let decided =
-                commits.decided(partition).any(|entry| appends(&entry.pieces).any(|it| it == ident));
-            return ensure(7, decided, || format!("{}, and is not committed", here()));
+            let is_committed = commits
+                .durable_on_quorum(partition)
+                .any(|entry| appends(&entry.user_records).any(|it| it == append_id));
+            return ensure(7, is_committed, || format!("{}, and is not committed", context()));
         };
-        let label = first.label.map(|label| (label.ident, label.part, u64::from(label.parts)));
-        ensure(40, label == Some((ident, 0, offsets.len())), || {
-            format!("{}; committed there is {first:?}", here())
+        let label = first.label.map(|label| (label.append_id, label.part, u64::from(label.parts)));
+        ensure(40, label == Some((append_id, 0, offsets.len())), || {
+            format!("{}; committed there is {first:?}", context())
         })?;
         ensure(30, expected.is_none_or(|expected| expected.offset == offsets.start), || {
-            format!("{}, and was to follow {expected:?}", here())
+            format!("{}, but its expected end was {expected:?}", context())
         })?;
-        ensure(7, index > floor, || format!("{} in entry {index}; {floor} was acknowledged before", here()))?;
-        self.acked.insert((partition, ident), (index, entry.generation));
-        self.raise(partition, index, entry.generation, entry.end);
+        ensure(7, index > acked_index, || {
+            format!("{} in entry {index}; {acked_index} was acknowledged before", context())
+        })?;
+        self.acked.insert((partition, append_id), (index, entry.generation));
+        self.advance_acked(partition, index, entry.generation, entry.end);
         Ok(())
     }
 
-    /// Checks that a reader is told of no start that the log does not have.
-    pub(crate) fn begins_at(&self, partition: u64, first: u64, commits: &Commits) -> Verdict {
+    /// Checks that a log start reported to a reader is backed by a committed trim.
+    pub(crate) fn check_log_start(&self, partition: u64, first: u64, commits: &Commits) -> CheckResult {
         ensure(42, commits.is_trimmed_to(partition, first), || {
             format!(
-                "partition {partition}: a client is told that the records below {first} are removed; committed is {:?}",
+                "partition {partition}: a response claims that the records below {first} are removed; committed is {:?}",
                 commits.state(partition)
             )
         })
     }
 
-    /// Checks the extent that an answer reports. The answer must reflect the entry `floor`.
-    pub(crate) fn extends(&self, partition: u64, floor: u64, bounds: Bounds, commits: &Commits) -> Verdict {
-        let here = || format!("partition {partition}: a client is told of {bounds:?}");
-        self.begins_at(partition, bounds.start.0, commits)?;
-        let (end, least) = (bounds.end.0, commits.end_at(partition, floor));
-        ensure(14, end >= least, || format!("{}, and must see the records below {least}", here()))?;
-        // A replica behind a base may know of a start inside a batch that it does not have yet.
-        ensure(40, end == bounds.start.0 || commits.proves(partition, |(_, at, _)| at == end), || {
-            format!("{}; no committed entry ends there", here())
-        })?;
+    /// Checks the log bounds that a response reports. The response must reflect the entry at `min_index`.
+    pub(crate) fn check_bounds(
+        &self,
+        partition: u64,
+        min_index: u64,
+        bounds: Bounds,
+        commits: &Commits,
+    ) -> CheckResult {
+        let context = || format!("partition {partition}: a response reports {bounds:?}");
+        self.check_log_start(partition, bounds.start.0, commits)?;
+        let (end, min_end) = (bounds.end.0, commits.end_at(partition, min_index));
+        ensure(14, end >= min_end, || format!("{}, and must see the records below {min_end}", context()))?;
+        // A replica that was reset to a snapshot point may know of a log start inside a batch that it does not have
+        // yet.
+        ensure(
+            40,
+            end == bounds.start.0 || commits.has_evidence(partition, |(_, entry_end, _)| entry_end == end),
+            || format!("{}; no committed entry ends there", context()),
+        )?;
         ensure(43, !bounds.sealed || commits.is_sealed_at(partition, end), || {
-            format!("{}; no such seal is committed", here())
+            format!("{}; no such seal is committed", context())
         })
     }
 
-    /// Returns the result that the appender of a committed entry must get, or `None` if there is no result that may be
-    /// sent.
-    pub(crate) fn result(&self, partition: u64, index: u64, commits: &Commits) -> Option<Vec<u8>> {
-        let entry = commits.get(partition, index).filter(|_| self.machines)?;
+    /// Returns the result that the client which appended a committed entry must get, or `None` if there is no state
+    /// machine or the result is too large to send.
+    pub(crate) fn expected_result(&self, partition: u64, index: u64, commits: &Commits) -> Option<Vec<u8>> {
+        let entry = commits.get(partition, index).filter(|_| self.has_state_machines)?;
         let mut result = Vec::new();
-        crate::machine::result_of(entry.state, &mut result);
+        crate::state_machine::write_result(entry.state_hash, &mut result);
         (result.len() <= RESULT_BYTES_MAX).then_some(result)
     }
 
-    /// Checks a session that was opened or found under a key. A session expires when it is unused for `expiry_ms`; its
-    /// key may then name a new one.
-    pub(crate) fn opened(
+    /// Checks a session that was opened, or found under its key. A session expires when it is unused for `expiry_ms`,
+    /// and only then may its key refer to a new session.
+    pub(crate) fn check_session(
         &mut self,
         partition: u64,
         key: u128,
@@ -305,18 +356,18 @@ impl HistoryChecker {
         generation: u64,
         commits: &mut Commits,
         expiry_ms: u64,
-    ) -> Verdict {
+    ) -> CheckResult {
         let known = *self.sessions.entry((partition, key)).or_insert(session);
-        commits.shown(partition, session, generation, &|| {
+        commits.check_exposed(partition, session, generation, &|| {
             format!("partition {partition}: session {session} was opened")
         })?;
         if known != session {
-            // An answer about the older one may arrive late.
+            // A response about the older session may arrive late.
             let (older, newer) = (known.min(session), known.max(session));
-            let unused = commits.unused(partition, older, newer);
-            ensure(12, unused.is_some_and(|ms| ms >= expiry_ms), || {
+            let idle_ms = commits.session_idle_ms(partition, older, newer);
+            ensure(12, idle_ms.is_some_and(|ms| ms >= expiry_ms), || {
                 format!(
-                    "partition {partition}: session key {key:x} is session {older}, and then {newer}, after {unused:?} ms"
+                    "partition {partition}: session key {key:x} is session {older}, and then {newer}, after {idle_ms:?} ms"
                 )
             })?;
             self.sessions.insert((partition, key), newer);
@@ -329,119 +380,143 @@ impl HistoryChecker {
         })
     }
 
-    /// Checks the answer to a read.
-    pub(crate) fn read(&mut self, read: &AwaitedRead, answer: &Records, commits: &mut Commits) -> Verdict {
-        let AwaitedRead { partition, from, floor, .. } = read;
-        let (high_water, bytes) = (answer.high_water.0, answer.records.concat());
-        let here = || format!("partition {partition}: a read from {from:?} that reflects {floor}");
-        let records: Vec<Record> = match platter::records(&bytes) {
+    /// Checks the raw response to a read.
+    pub(crate) fn check_read(
+        &mut self,
+        read: &AwaitedRead,
+        response: &Records,
+        commits: &mut Commits,
+    ) -> CheckResult {
+        let AwaitedRead { partition, from, min_index, .. } = read;
+        let (high_water, bytes) = (response.high_water.0, response.records.concat());
+        let context = || format!("partition {partition}: a read from {from:?} that reflects {min_index}");
+        let records: Vec<Record> = match wal_reader::decode_records(&bytes) {
             Ok(records) => records,
-            Err(why) => return broken(3, format!("{} gave bytes that are no records: {why}", here())),
+            Err(reason) => {
+                return violated(
+                    3,
+                    format!("{} returned bytes that are not valid records: {reason}", context()),
+                );
+            }
         };
-        let mut expected = records.first().map_or(0, |first| first.index);
+        let mut next_index = records.first().map_or(0, |first| first.index);
         if let Some(last) = records.last() {
-            commits.shown(*partition, last.index, last.generation, &here)?;
+            commits.check_exposed(*partition, last.index, last.generation, &context)?;
         }
         for record in &records {
             let committed = commits.get(*partition, record.index);
-            let same = record.index == expected
+            let is_committed = record.index == next_index
                 && committed.is_some_and(|e| e.generation == record.generation && e.hash == record.hash);
-            ensure(5, same, || {
+            ensure(5, is_committed, || {
                 format!(
-                    "{} gave entry {} of generation {}, expected is {expected}: {committed:?}",
-                    here(),
+                    "{} returned entry {} of generation {}, expected is {next_index}: {committed:?}",
+                    context(),
                     record.index,
                     record.generation
                 )
             })?;
-            expected += 1;
+            next_index += 1;
         }
-        ensure(5, expected <= high_water + 1, || {
-            format!("{} went up to {expected} above the mark {high_water}", here())
+        ensure(5, next_index <= high_water + 1, || {
+            format!("{} went up to {next_index} above the high-water mark {high_water}", context())
         })?;
         self.outcomes.reads += 1;
-        match Page::try_from(answer) {
-            Ok(page) => self.page(read, &page, commits),
-            Err(why) => broken(5, format!("{} gave {}: {why}", here(), answer.offsets)),
+        match Page::try_from(response) {
+            Ok(page) => self.check_page(read, &page, commits),
+            Err(reason) => violated(5, format!("{} returned {}: {reason}", context(), response.offsets)),
         }
     }
 
-    /// Checks the decoded answer to a read: it has the committed records from the place that was asked for, without gaps.
-    pub(crate) fn page(&mut self, read: &AwaitedRead, page: &Page, commits: &mut Commits) -> Verdict {
-        let AwaitedRead { partition, from, to, floor, .. } = *read;
-        self.reflects(read, page.high_water.0, page.staleness)?;
-        page.records.iter().try_for_each(|record| commits.delivered(partition, record))?;
-        let Page { next: At { offset: next, .. }, bounds, .. } = *page;
-        self.extends(partition, floor, bounds, commits)?;
+    /// Checks the decoded response to a read: it must have the committed records from the requested position, without
+    /// gaps.
+    pub(crate) fn check_page(
+        &mut self,
+        read: &AwaitedRead,
+        page: &Page,
+        commits: &mut Commits,
+    ) -> CheckResult {
+        let AwaitedRead { partition, from, to, min_index, .. } = *read;
+        self.check_freshness(read, page.high_water.0, page.staleness)?;
+        page.records.iter().try_for_each(|record| commits.check_delivered(partition, record))?;
+        let Page { next: OffsetAndEpoch { offset: next, .. }, bounds, .. } = *page;
+        self.check_bounds(partition, min_index, bounds, commits)?;
         let first = page.records.first().map_or(next, |record| record.offset);
-        let here = || {
+        let context = || {
             format!(
-                "partition {partition}: a read from {from:?} to {to:?} gave {first}..{next} of {bounds:?}"
+                "partition {partition}: a read from {from:?} to {to:?} returned {first}..{next} of {bounds:?}"
             )
         };
-        let stamp = |offset: u64| commits.record(partition, offset).map(|(_, entry, _)| entry.timestamp);
-        let is_cut = page.records.is_empty() && to.is_some_and(|to| to <= next);
-        let begins = match from {
-            Start::At(at) => first == at.offset,
-            // The answer may have been read before a later start was committed, or after it.
-            Start::First => first <= bounds.start || self.begins_at(partition, first.0, commits).is_ok(),
-            Start::End => first.0 >= commits.end_at(partition, floor),
+        let timestamp_at =
+            |offset: u64| commits.record(partition, offset).map(|(_, entry, _)| entry.timestamp);
+        let is_past_limit = page.records.is_empty() && to.is_some_and(|to| to <= next);
+        let starts_correctly = match from {
+            Start::At(position) => first == position.offset,
+            // The records may have been read before or after a later log start was committed.
+            Start::First => {
+                first <= bounds.start || self.check_log_start(partition, first.0, commits).is_ok()
+            }
+            Start::End => first.0 >= commits.end_at(partition, min_index),
             Start::Time(time) => {
-                let skips = first > bounds.start && stamp(first.0 - 1).is_some_and(|before| before >= time.0);
-                (!skips || self.begins_at(partition, first.0, commits).is_ok())
+                let skips = first > bounds.start
+                    && timestamp_at(first.0 - 1).is_some_and(|previous| previous >= time.0);
+                (!skips || self.check_log_start(partition, first.0, commits).is_ok())
                     && page.records.first().is_none_or(|record| record.timestamp >= time)
             }
         };
-        ensure(14, begins || is_cut, || {
-            let times = [first.0.checked_sub(1), Some(first.0)].map(|offset| stamp(offset?));
-            format!("{}: it begins elsewhere. The timestamps before and at its start are {times:?}", here())
+        ensure(14, starts_correctly || is_past_limit, || {
+            let times = [first.0.checked_sub(1), Some(first.0)].map(|offset| timestamp_at(offset?));
+            format!(
+                "{}: it begins at the wrong offset. The timestamps before and at its start are {times:?}",
+                context()
+            )
         })?;
         let consecutive = page.records.iter().map(|record| record.offset.0).eq(first.0..next.0);
-        let ends = page.records.is_empty() || next <= bounds.end.min(to.unwrap_or(next));
-        ensure(40, consecutive && ends, || format!("{}: it has a gap, or goes too far", here()))
+        let within_limit = page.records.is_empty() || next <= bounds.end.min(to.unwrap_or(next));
+        ensure(40, consecutive && within_limit, || format!("{}: it has a gap, or goes too far", context()))
     }
 
-    /// Checks the high-water mark and the staleness that an answer reports.
-    pub(crate) fn reflects(
+    /// Checks the high-water mark and the staleness that a response reports.
+    pub(crate) fn check_freshness(
         &mut self,
         read: &AwaitedRead,
         high_water: u64,
         staleness: Option<Duration>,
-    ) -> Verdict {
-        let AwaitedRead { partition, from, floor, asked_ns, linearizable, .. } = read;
+    ) -> CheckResult {
+        let AwaitedRead { partition, from, min_index, submitted_ns, linearizable, .. } = read;
         if *linearizable {
-            self.logs.entry(*partition).or_default().read(*asked_ns, self.now, high_water);
+            self.logs.entry(*partition).or_default().record_read(*submitted_ns, self.now, high_water);
         }
-        ensure(14, high_water >= *floor, || {
+        ensure(14, high_water >= *min_index, || {
             format!(
-                "partition {partition}: a read from {from:?} saw a mark of {high_water}; it must reflect {floor}"
+                "partition {partition}: a read from {from:?} saw a high-water mark of {high_water}; it must reflect {min_index}"
             )
         })?;
         let Some(staleness) = staleness else { return Ok(()) };
-        // The answer was made after the read was submitted.
-        let ns = u64::try_from(staleness.as_nanos()).unwrap_or(u64::MAX);
-        let floor = self.floor_at(*partition, *asked_ns, ns);
-        ensure(14, high_water >= floor, || {
+        // The response was produced after the read was submitted, so staleness is measured from the submission.
+        let staleness_ns = u64::try_from(staleness.as_nanos()).unwrap_or(u64::MAX);
+        let min_index = self.acked_index_at(*partition, *submitted_ns, staleness_ns);
+        ensure(14, high_water >= min_index, || {
             format!(
-                "partition {partition}: a read from {from:?} saw a mark of {high_water}, and said that it misses nothing older than {staleness:?}; {floor} was acknowledged before that"
+                "partition {partition}: a read from {from:?} saw a high-water mark of {high_water}, and reported a staleness of at most {staleness:?}; {min_index} was acknowledged before that"
             )
         })
     }
 
     /// Checks that the appends and linearizable reads of each partition are linearizable.
-    pub(crate) fn is_linearizable(&self) -> Verdict {
+    pub(crate) fn check_linearizable(&self) -> CheckResult {
         self.logs.iter().try_for_each(|(partition, log)| {
-            log.judge().or_else(|why| broken(14, format!("partition {partition}: {why}")))
+            log.check_linearizable()
+                .or_else(|reason| violated(14, format!("partition {partition}: {reason}")))
         })
     }
 
     /// Checks at the end of a run that every acknowledged append is still at its acknowledged index.
-    pub(crate) fn check_acked_present(&self, commits: &Commits) -> Verdict {
-        for ((partition, ident), (index, _)) in &self.acked {
-            let found = commits.find(*partition, ident);
+    pub(crate) fn check_acked_present(&self, commits: &Commits) -> CheckResult {
+        for ((partition, append_id), (index, _)) in &self.acked {
+            let found = commits.find(*partition, append_id);
             ensure(7, found == Some(*index), || {
                 format!(
-                    "partition {partition}: {ident:?} was acknowledged at {index} and is found at {found:?}"
+                    "partition {partition}: {append_id:?} was acknowledged at {index} and is found at {found:?}"
                 )
             })?;
         }

@@ -1,19 +1,19 @@
-//! The state of a partition as its committed entries define it, and the rules that each new entry must obey (invariants
-//! 40 to 46).
+//! A reference model of a partition's state as its committed entries define it, and the rules that each new entry must
+//! obey (invariants 40 to 46).
 //!
-//! It is written from `docs/formats/record.md` and shares no code with the product. Clients announce their trims and
-//! seals here before they send them, so an entry that nobody asked for is noticed.
+//! The model is written from `docs/formats/record.md` and shares no code with the product. Clients announce their trims
+//! and seals here before they send them, so that an entry which no client requested is detected.
 
 use super::commit::CommittedEntry;
 use super::content::EntryContent;
-use super::violation::{Verdict, ensure};
-use crate::payload::{AppendId, Label, WRITERS_FROM};
-use crate::platter::{Piece, kind};
+use super::violation::{CheckResult, ensure};
+use crate::payload::{AppendId, FIRST_WRITER_ID, Label};
+use crate::wal_reader::{UserRecord, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::Replica;
 use tidelog_types::{Authority, Fence, ReplicatedMs, ResourceId};
 
-/// The name of a cursor, as entries have it.
+/// The name of a cursor, in the packed form that entries store.
 type CursorKey = [u64; 4];
 
 /// The replicated state of a partition after some entry.
@@ -21,12 +21,13 @@ type CursorKey = [u64; 4];
 pub(crate) struct LedgerState {
     /// The first offset that readers see.
     pub(crate) start: u64,
-    /// The token of the newest take-over.
+    /// The fencing token of the most recent writer acquisition.
     pub(crate) writer: Option<u64>,
-    /// The end of a sealed log.
+    /// The end offset of the log, if it is sealed.
     pub(crate) sealed: Option<u64>,
     pub(crate) deleted: bool,
-    /// The version of the settings, and their numbers: age, bytes, quota, largest record, flags (bit 0: fence required).
+    /// The version of the settings, and their values: maximum age, maximum bytes, quota, maximum record size, flags
+    /// (bit 0: fence required).
     pub(crate) settings: Option<(u64, [u64; 5])>,
     /// The cursors that were set and not deleted.
     cursors: BTreeMap<CursorKey, LedgerCursor>,
@@ -36,7 +37,7 @@ pub(crate) struct LedgerState {
 struct LedgerCursor {
     offset: u64,
     /// The replicated time at which it expires.
-    expires: u64,
+    expires_at: u64,
     token: u64,
 }
 
@@ -51,22 +52,22 @@ static INITIAL: LedgerState = LedgerState {
 
 impl LedgerState {
     /// The name, offset and token of each cursor that has not expired at `now`.
-    fn cursors(&self, now: u64) -> impl Iterator<Item = (CursorKey, (u64, u64))> {
+    fn active_cursors(&self, now: u64) -> impl Iterator<Item = (CursorKey, (u64, u64))> {
         self.cursors
             .iter()
-            .filter(move |(_, it)| now < it.expires)
+            .filter(move |(_, it)| now < it.expires_at)
             .map(|(name, it)| (*name, (it.offset, it.token)))
     }
 
     fn matches_replica(&self, replica: &Replica, now: u64) -> bool {
-        let own = replica.state();
-        let cursors = own
+        let state = replica.state();
+        let cursors = state
             .cursors(ReplicatedMs(now))
-            .map(|cursor| (cursor.name.pack().to_numbers(), (cursor.offset.0, cursor.token)));
-        (own.start().0, own.writer(), own.sealed().map(|end| end.0), own.is_deleted())
+            .map(|cursor| (cursor.name.pack().to_words(), (cursor.offset.0, cursor.token)));
+        (state.start().0, state.writer(), state.sealed().map(|end| end.0), state.is_deleted())
             == (self.start, self.writer, self.sealed, self.deleted)
-            && own.settings_version().map(|version| (version, own.settings().to_numbers())) == self.settings
-            && BTreeMap::from_iter(cursors).into_iter().eq(self.cursors(now))
+            && state.settings_version().map(|version| (version, state.settings().to_words())) == self.settings
+            && BTreeMap::from_iter(cursors).into_iter().eq(self.active_cursors(now))
     }
 }
 
@@ -75,128 +76,157 @@ impl LedgerState {
 pub(crate) struct Ledger {
     /// Each state, with the index of the entry that led to it.
     states: Vec<(u64, LedgerState)>,
-    /// The number of the last committed batch of each `Writer`.
-    written: BTreeMap<u64, u64>,
-    /// The offsets to which clients may trim, whoever the writer is.
-    pub(crate) trims: BTreeSet<u64>,
-    /// Whether a client may seal, whoever the writer is.
-    pub(crate) may_seal: bool,
-    /// The other requests: the offset of a trim or `None` for a seal, and the writer's token that the client named.
-    unforced: BTreeSet<(Option<u64>, Option<u64>)>,
+    /// The sequence number of the last committed batch of each `Writer`.
+    last_batches: BTreeMap<u64, u64>,
+    /// The offsets to which clients have requested a forced trim, which is valid regardless of the current writer.
+    pub(crate) forced_trims: BTreeSet<u64>,
+    /// Whether a client has requested a forced seal, which is valid regardless of the current writer.
+    pub(crate) forced_seal: bool,
+    /// The requests that are not forced, as (the offset of a trim or `None` for a seal, the writer's fencing token in
+    /// the request).
+    unforced_requests: BTreeSet<(Option<u64>, Option<u64>)>,
 }
 
-/// The appends that have records in an entry, in their order. A `Writer` packs several into one.
-pub(crate) fn appends(pieces: &[Piece]) -> impl Iterator<Item = AppendId> {
-    pieces.iter().filter_map(|piece| piece.label).filter(|label| label.part == 0).map(|label| label.ident)
+/// Returns the appends that have records in an entry, in order. A `Writer` packs several appends into one entry.
+pub(crate) fn appends(records: &[UserRecord]) -> impl Iterator<Item = AppendId> {
+    records
+        .iter()
+        .filter_map(|record| record.label)
+        .filter(|label| label.part == 0)
+        .map(|label| label.append_id)
 }
 
-/// Whether each append has all its records here, in their order.
-fn are_whole(pieces: &[Piece]) -> bool {
-    pieces.chunk_by(|_, next| next.label.is_some_and(|label| label.part > 0)).all(|append| {
-        let Some(Label { ident, parts, .. }) = append[0].label else { return append.len() == 1 };
-        append.iter().map(|piece| piece.label).eq((0..parts).map(|part| Some(Label { ident, part, parts })))
+/// Returns whether each append has all its records in `records`, in order.
+fn appends_are_complete(records: &[UserRecord]) -> bool {
+    records.chunk_by(|_, next| next.label.is_some_and(|label| label.part > 0)).all(|append| {
+        let Some(Label { append_id, parts, .. }) = append[0].label else { return append.len() == 1 };
+        append
+            .iter()
+            .map(|record| record.label)
+            .eq((0..parts).map(|part| Some(Label { append_id, part, parts })))
     })
 }
 
 impl Ledger {
     /// The newest committed state.
-    pub(crate) fn newest(&self) -> &LedgerState {
+    pub(crate) fn latest_state(&self) -> &LedgerState {
         self.states.last().map_or(&INITIAL, |(_, state)| state)
     }
 
-    /// Notes that a client asks for a trim to an offset, or else for a seal.
-    pub(crate) fn announce(&mut self, trim: Option<u64>, by: Authority) {
-        match (by, trim) {
-            (Authority::Force, Some(offset)) => drop(self.trims.insert(offset)),
-            (Authority::Force, None) => self.may_seal = true,
-            _ => drop(self.unforced.insert((trim, by.fence().map(|fence| fence.token)))),
+    /// Records that a client is about to request a trim to the offset `trim`, or a seal if `trim` is `None`.
+    pub(crate) fn announce(&mut self, trim: Option<u64>, authority: Authority) {
+        match (authority, trim) {
+            (Authority::Force, Some(offset)) => drop(self.forced_trims.insert(offset)),
+            (Authority::Force, None) => self.forced_seal = true,
+            _ => drop(self.unforced_requests.insert((trim, authority.fence().map(|fence| fence.token)))),
         }
     }
 
-    /// Whether a client that could append now has asked for this trim or seal.
-    fn writer_asked(&self, trim: Option<u64>) -> bool {
-        let LedgerState { writer, settings, .. } = *self.newest();
-        let needs_fence = settings.is_some_and(|(_, numbers)| numbers[4] & 1 == 1);
-        self.unforced.contains(&(trim, writer)) && (writer.is_some() || !needs_fence)
+    /// Returns whether this trim or seal was requested by a client that is currently allowed to append.
+    fn requested_by_writer(&self, trim: Option<u64>) -> bool {
+        let LedgerState { writer, settings, .. } = *self.latest_state();
+        let needs_fence = settings.is_some_and(|(_, values)| values[4] & 1 == 1);
+        self.unforced_requests.contains(&(trim, writer)) && (writer.is_some() || !needs_fence)
     }
 
-    /// The state after the entry `index`, and all later ones.
-    fn since(&self, index: u64) -> impl Iterator<Item = &LedgerState> {
-        let (before, later) = self.states.split_at(self.states.partition_point(|(at, _)| *at <= index));
-        [before.last().map_or(&INITIAL, |(_, state)| state)]
+    /// Returns the state after the entry at `index`, followed by all later states.
+    fn states_since(&self, index: u64) -> impl Iterator<Item = &LedgerState> {
+        let (earlier, later) =
+            self.states.split_at(self.states.partition_point(|(state_index, _)| *state_index <= index));
+        [earlier.last().map_or(&INITIAL, |(_, state)| state)]
             .into_iter()
             .chain(later.iter().map(|(_, state)| state))
     }
 
-    /// Checks that a replica has the state that the entries up to its high-water mark define. A base may have brought
-    /// it a later one. `now` is the newest committed timestamp.
-    pub(crate) fn agrees(&self, replica: &Replica, now: u64, here: &dyn Fn() -> String) -> Verdict {
-        let mark = replica.marks().high_water.0;
+    /// Checks that a replica has the state that the entries up to its high-water mark define, or a later state, which a
+    /// snapshot point may have given it. `now` is the newest committed timestamp.
+    pub(crate) fn check_replica(
+        &self,
+        replica: &Replica,
+        now: u64,
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
+        let high_water = replica.watermarks().high_water.0;
         let now = now.max(replica.log().newest_timestamp().0);
-        ensure(46, self.since(mark).any(|state| state.matches_replica(replica, now)), || {
-            let (own, first) = (replica.state(), self.since(mark).next());
-            format!("{} has the state {own:?}; the entries up to its mark {mark} define {first:?}", here())
+        ensure(46, self.states_since(high_water).any(|state| state.matches_replica(replica, now)), || {
+            let (actual, expected) = (replica.state(), self.states_since(high_water).next());
+            format!(
+                "{} has the state {actual:?}; the entries up to its high-water mark {high_water} define {expected:?}",
+                context()
+            )
         })
     }
 
-    /// Checks an entry that is committed behind `before`, and applies it.
-    pub(crate) fn follow(
+    /// Checks the entry that is committed after `preceding`, and applies it to the model.
+    pub(crate) fn apply(
         &mut self,
         partition: u64,
-        before: &[CommittedEntry],
+        preceding: &[CommittedEntry],
         entry: &EntryContent,
-    ) -> Verdict {
-        let index = before.len() as u64 + 1;
-        let here = || format!("partition {partition}: entry {index} of kind {}", entry.kind);
-        let end = before.last().map_or(0, |last| last.end);
-        let counts = (entry.end > entry.offset) == (entry.kind == kind::DATA);
-        ensure(40, entry.offset == end && counts, || {
-            format!("{} has the offsets {}..{}, and the log ended at {end}", here(), entry.offset, entry.end)
+    ) -> CheckResult {
+        let index = preceding.len() as u64 + 1;
+        let context = || format!("partition {partition}: entry {index} of kind {}", entry.kind);
+        let end = preceding.last().map_or(0, |last| last.end);
+        let only_data_has_offsets = (entry.end > entry.offset) == (entry.kind == kind::DATA);
+        ensure(40, entry.offset == end && only_data_has_offsets, || {
+            format!(
+                "{} has the offsets {}..{}, and the log ended at {end}",
+                context(),
+                entry.offset,
+                entry.end
+            )
         })?;
-        let [a, b, c, d, e, f, g] = entry.numbers;
+        // The meaning of these words depends on the kind of entry. `LOG_START`: `b` is the offset. Writer acquisition:
+        // `d` is the fencing token. `SETTINGS`: `a` is the version, and `b` to `f` are the values. `CURSOR`: `a` is the
+        // offset (`u64::MAX` deletes the cursor), `b` the time to live, `c` to `f` the name, and `g` the fencing token.
+        let [a, b, c, d, e, f, g] = entry.extension;
         let mut state = match entry.kind {
-            kind::DATA => return self.admits(entry, &here),
-            kind::LOG_START | kind::TAKE_OVER..=kind::CURSOR => self.newest().clone(),
+            kind::DATA => return self.check_data_entry(entry, &context),
+            kind::LOG_START | kind::ACQUIRE_WRITER..=kind::CURSOR => self.latest_state().clone(),
             _ => return Ok(()),
         };
         if entry.kind == kind::CURSOR {
-            let present = state.cursors(entry.timestamp).find(|(name, _)| *name == [c, d, e, f]);
-            let guard = present.map_or(0, |(_, (_, token))| token);
-            ensure(44, g == guard || Some(g) == state.writer, || {
-                format!("{} has the token {g}, its cursor {guard}, and the writer {:?}", here(), state.writer)
+            let existing = state.active_cursors(entry.timestamp).find(|(name, _)| *name == [c, d, e, f]);
+            let cursor_token = existing.map_or(0, |(_, (_, token))| token);
+            ensure(44, g == cursor_token || Some(g) == state.writer, || {
+                format!(
+                    "{} has the token {g}, its cursor {cursor_token}, and the writer {:?}",
+                    context(),
+                    state.writer
+                )
             })?;
         }
         match entry.kind {
             kind::LOG_START => {
-                self.may_remove(partition, before, entry, &here)?;
+                self.check_log_start(partition, preceding, entry, &context)?;
                 state.start = state.start.max(b);
             }
-            kind::TAKE_OVER => {
+            kind::ACQUIRE_WRITER => {
                 ensure(44, Some(d) > state.writer, || {
-                    format!("{} takes over with token {d}, after {:?}", here(), state.writer)
+                    format!("{} acquires the writer with token {d}, after {:?}", context(), state.writer)
                 })?;
                 state.writer = Some(d);
             }
             kind::SEAL => {
-                ensure(43, self.may_seal || self.writer_asked(None), || {
-                    format!("{} seals the log, and nobody with authority asked for that", here())
+                ensure(43, self.forced_seal || self.requested_by_writer(None), || {
+                    format!("{} seals the log, and no client with authority requested that", context())
                 })?;
                 state.sealed = Some(end);
             }
             kind::DELETE => state.deleted = true,
             kind::SETTINGS => {
                 ensure(46, state.settings.is_none_or(|(version, _)| version < a), || {
-                    format!("{} has the version {a}, after {:?}", here(), state.settings)
+                    format!("{} has the version {a}, after {:?}", context(), state.settings)
                 })?;
                 state.settings = Some((a, [b, c, d, e, f]));
             }
             _ if a == u64::MAX => drop(state.cursors.remove(&[c, d, e, f])),
             _ => {
                 ensure(42, (state.start..=end).contains(&a), || {
-                    format!("{} sets a cursor at {a}, and the log has {}..{end}", here(), state.start)
+                    format!("{} sets a cursor at {a}, and the log has {}..{end}", context(), state.start)
                 })?;
-                let expires = if b == 0 { u64::MAX } else { entry.timestamp.saturating_add(b) };
-                state.cursors.insert([c, d, e, f], LedgerCursor { offset: a, expires, token: g });
+                let expires_at = if b == 0 { u64::MAX } else { entry.timestamp.saturating_add(b) };
+                state.cursors.insert([c, d, e, f], LedgerCursor { offset: a, expires_at, token: g });
             }
         }
         self.states.push((index, state));
@@ -204,68 +234,91 @@ impl Ledger {
     }
 
     /// Checks a data entry.
-    fn admits(&mut self, entry: &EntryContent, here: &dyn Fn() -> String) -> Verdict {
-        let (state, EntryContent { pieces, fence, .. }) = (self.newest(), entry);
-        ensure(41, pieces.len() as u64 == entry.end - entry.offset && are_whole(pieces), || {
-            format!("{} takes the offsets {}..{} for {pieces:?}", here(), entry.offset, entry.end)
-        })?;
-        ensure(43, state.sealed.is_none(), || format!("{} has records behind the seal", here()))?;
-        ensure(45, !state.deleted, || format!("{} has records of a deleted log", here()))?;
-        let as_writer = fence.filter(|fence| fence.resource == ResourceId::WRITER);
-        ensure(44, as_writer == state.writer.map(Fence::writer), || {
-            format!("{} has {fence:?}, and the newest take-over has the token {:?}", here(), state.writer)
+    fn check_data_entry(&mut self, entry: &EntryContent, context: &dyn Fn() -> String) -> CheckResult {
+        let (state, EntryContent { user_records: records, fence, .. }) = (self.latest_state(), entry);
+        ensure(
+            41,
+            records.len() as u64 == entry.end - entry.offset && appends_are_complete(records),
+            || format!("{} takes the offsets {}..{} for {records:?}", context(), entry.offset, entry.end),
+        )?;
+        ensure(43, state.sealed.is_none(), || format!("{} has records after the seal", context()))?;
+        ensure(45, !state.deleted, || format!("{} has records of a deleted log", context()))?;
+        let writer_fence = fence.filter(|fence| fence.resource == ResourceId::WRITER);
+        ensure(44, writer_fence == state.writer.map(Fence::writer), || {
+            format!(
+                "{} has {fence:?}, and the latest writer acquisition has the token {:?}",
+                context(),
+                state.writer
+            )
         })?;
         if let Some((_, [_, _, _, record_bytes, flags])) = state.settings {
-            let fits = pieces.iter().all(|piece| u64::from(piece.len) <= record_bytes);
+            let fits = records.iter().all(|record| u64::from(record.len) <= record_bytes);
             ensure(46, fits && (flags & 1 == 0 || fence.is_some()), || {
-                format!("{} has {fence:?} and {pieces:?}, against {:?}", here(), state.settings)
+                format!(
+                    "{} has {fence:?} and {records:?}, which violates the settings {:?}",
+                    context(),
+                    state.settings
+                )
             })?;
         }
-        for AppendId { client, number, .. } in appends(pieces).filter(|ident| ident.client >= WRITERS_FROM) {
-            let last = self.written.insert(client, number).unwrap_or(0);
+        for AppendId { client, number, .. } in
+            appends(records).filter(|append_id| append_id.client >= FIRST_WRITER_ID)
+        {
+            let last = self.last_batches.insert(client, number).unwrap_or(0);
             ensure(44, number == last + 1, || {
                 format!(
                     "{} has batch {number} of writer {client:x}, whose last one in the log was {last}",
-                    here()
+                    context()
                 )
             })?;
         }
         Ok(())
     }
 
-    /// Checks a log start: a trim or the settings ask for it, and it passes no cursor.
-    fn may_remove(
+    /// Checks an entry that advances the log start: a trim or the retention settings must require it, and it must not
+    /// pass a cursor.
+    fn check_log_start(
         &self,
         partition: u64,
-        before: &[CommittedEntry],
+        preceding: &[CommittedEntry],
         entry: &EntryContent,
-        here: &dyn Fn() -> String,
-    ) -> Verdict {
-        let (state, [index, offset, ..]) = (self.newest(), entry.numbers);
-        let at = |index: u64| before.get(usize::try_from(index.checked_sub(1)?).ok()?);
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
+        let (state, [index, offset, ..]) = (self.latest_state(), entry.extension);
+        let at = |index: u64| preceding.get(usize::try_from(index.checked_sub(1)?).ok()?);
         let released = index.checked_sub(1).and_then(at).map_or(0, |last| last.end);
-        let is_inside = offset <= entry.offset && index <= before.len() as u64 + 1;
+        let is_inside = offset <= entry.offset && index <= preceding.len() as u64 + 1;
         ensure(42, is_inside && released <= offset.max(state.start), || {
-            format!("{} starts the log at offset {offset}, and releases the records below {released}", here())
+            format!(
+                "{} starts the log at offset {offset}, and releases the records below {released}",
+                context()
+            )
         })?;
         if offset <= state.start || partition == tidelog_types::PartitionId::CORE.get() {
             return Ok(());
         }
-        let held = state.cursors(entry.timestamp).find(|(_, (at, _))| *at < offset);
-        ensure(42, held.is_none(), || format!("{} starts the log at {offset}, behind {held:?}", here()))?;
-        let [age, bytes, ..] = state.settings.map_or([0; 5], |(_, numbers)| numbers);
-        let from = |offset: u64| &before[before.partition_point(|entry| entry.end <= offset)..];
-        let is_old = age > 0 && from(offset - 1)[0].timestamp.saturating_add(age) <= entry.timestamp;
-        let is_large = || {
-            from(offset).iter().filter(|entry| entry.kind == kind::DATA).map(|entry| entry.bytes).sum::<u64>()
-                >= bytes
+        let blocking_cursor = state.active_cursors(entry.timestamp).find(|(_, (at, _))| *at < offset);
+        ensure(42, blocking_cursor.is_none(), || {
+            format!("{} starts the log at {offset}, past the cursor {blocking_cursor:?}", context())
+        })?;
+        let [max_age, max_bytes, ..] = state.settings.map_or([0; 5], |(_, values)| values);
+        let entries_from = |offset: u64| &preceding[preceding.partition_point(|entry| entry.end <= offset)..];
+        let exceeds_age =
+            max_age > 0 && entries_from(offset - 1)[0].timestamp.saturating_add(max_age) <= entry.timestamp;
+        let exceeds_size = || {
+            entries_from(offset)
+                .iter()
+                .filter(|entry| entry.kind == kind::DATA)
+                .map(|entry| entry.bytes)
+                .sum::<u64>()
+                >= max_bytes
         };
-        let is_asked = self.trims.contains(&offset) || self.writer_asked(Some(offset));
-        ensure(42, is_asked || is_old || bytes > 0 && is_large(), || {
+        let is_requested = self.forced_trims.contains(&offset) || self.requested_by_writer(Some(offset));
+        ensure(42, is_requested || exceeds_age || max_bytes > 0 && exceeds_size(), || {
             let (start, settings) = (state.start, state.settings);
             format!(
-                "{} removes {start}..{offset}; no trim with authority asked for that, and the settings are {settings:?}",
-                here()
+                "{} removes {start}..{offset}; no client with authority requested that trim, and the settings are {settings:?}",
+                context()
             )
         })
     }

@@ -1,50 +1,52 @@
-//! The disk space that WALs take, compared with the entries that their replicas keep (invariant 25).
+//! Checks the disk space that each WAL uses against the entries that its replicas retain (invariant 25).
 //!
-//! The space is the sum of the files' lengths. The entries are those above the low-water marks in the model
-//! of the disk. They count only up to the amount that retention lets a replica keep, or that it holds back
-//! for other replicas, which may be everything. A node's own counters are not used.
+//! The space used is the sum of the file lengths. The retained entries are those above the low-water marks in the disk
+//! model. They count only up to the amount that retention lets a replica retain, or that it holds back for other
+//! replicas, which may be everything. The node's own counters are not used.
 
 use super::disk::DiskChecker;
 use crate::profile::Profile;
 use tidelog_sim::World;
 
-/// The segments allowed beyond the kept entries: the active one, the prepared ones, those whose spans are in memory,
-/// and tolerated garbage.
-const SEGMENTS: u64 = 12;
-/// The lengths of a checkpoint allowed for the WAL behind the two that are named.
-const CHECKPOINTS: u64 = 32;
-/// The budgets allowed under load: two of unsorted segments, half a one of output, and half a one of garbage.
-const BUDGETS: u64 = 3;
-/// The slack for retention, which is accurate to an eighth of a reopened log and runs once a second.
-const KEPT_PART: u64 = 4;
-const KEPT_MORE: u64 = 1 << 20;
+/// The number of segments allowed in addition to the retained entries: the active segment, the spare segments, the
+/// segments whose spans are in memory, and tolerated garbage.
+const EXTRA_SEGMENTS: u64 = 12;
+/// The space allowed for the WAL after the two referenced checkpoints, in multiples of the checkpoint size.
+const EXTRA_CHECKPOINTS: u64 = 32;
+/// The multiples of `wal.budget` allowed under load: two for unsorted segments, half for rewrite output, and half for
+/// garbage.
+const EXTRA_BUDGETS: u64 = 3;
+/// The slack for retention, as a fraction of the limit plus a fixed size. It is needed because retention is accurate
+/// only to an eighth of a reopened log, and runs once a second.
+const RETENTION_SLACK_DIVISOR: u64 = 4;
+const RETENTION_SLACK_BYTES: u64 = 1 << 20;
 
-/// The traffic under which a WAL's size is judged.
+/// The load under which a WAL's size is checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Load {
     Paused,
-    /// Appends go on. The WAL may exceed its size by this many segments.
+    /// Appends continue. The WAL may exceed its size limit by `extra_segments` segments.
     Appends {
-        more: u64,
+        extra_segments: u64,
     },
 }
 
 /// The space limits of a WAL.
 #[derive(Debug)]
-pub(crate) struct Sizes {
+pub(crate) struct SpaceLimits {
     segment_bytes: u64,
     budget: u64,
-    /// The maximum bytes that a replica of the log `default` keeps.
-    kept_max: Option<u64>,
+    /// The maximum number of bytes that a replica of the log `default` retains.
+    retained_bytes_max: Option<u64>,
     partitions: u64,
 }
 
-impl Sizes {
-    pub(crate) fn new(profile: &Profile) -> Sizes {
-        Sizes {
+impl SpaceLimits {
+    pub(crate) fn new(profile: &Profile) -> SpaceLimits {
+        SpaceLimits {
             segment_bytes: profile.segment_bytes(),
-            budget: profile.log_bytes_target,
-            kept_max: profile.kept_bytes_max(),
+            budget: profile.wal_budget_bytes,
+            retained_bytes_max: profile.retained_bytes_max(),
             partitions: profile.partitions,
         }
     }
@@ -61,33 +63,39 @@ impl Sizes {
         let files = world.files(node);
         let used: u64 =
             files.iter().filter(|(path, _)| path.starts_with(&directory)).map(|(_, bytes)| bytes).sum();
-        let mut kept = 0;
+        let mut retained_bytes = 0;
         for (partition, log) in disk.logs() {
-            let most = self
-                .kept_max
+            let max_bytes = self
+                .retained_bytes_max
                 .filter(|_| partition < self.partitions)
-                .map_or(u64::MAX, |most| most + most / KEPT_PART + KEPT_MORE);
-            let live: Vec<u64> = log.live().map(|(_, entry)| entry.bytes).collect();
-            let mut records = 0;
-            for bytes in live.iter().rev().take_while(|bytes| {
-                records += **bytes;
-                records <= most
+                .map_or(u64::MAX, |max_bytes| {
+                    max_bytes + max_bytes / RETENTION_SLACK_DIVISOR + RETENTION_SLACK_BYTES
+                });
+            let entry_sizes: Vec<u64> = log.live_entries().map(|(_, entry)| entry.bytes).collect();
+            let mut total_bytes = 0;
+            for bytes in entry_sizes.iter().rev().take_while(|bytes| {
+                total_bytes += **bytes;
+                total_bytes <= max_bytes
             }) {
-                kept += bytes;
+                retained_bytes += bytes;
             }
         }
-        let paused = kept + kept / 4 + SEGMENTS * self.segment_bytes + CHECKPOINTS * disk.checkpoint_bytes();
-        let most = match load {
-            Load::Paused => paused,
-            Load::Appends { more } => {
-                self.budget.saturating_mul(BUDGETS).saturating_add(paused + more * self.segment_bytes)
-            }
+        let paused_max = retained_bytes
+            + retained_bytes / 4
+            + EXTRA_SEGMENTS * self.segment_bytes
+            + EXTRA_CHECKPOINTS * disk.checkpoint_bytes();
+        let max_bytes = match load {
+            Load::Paused => paused_max,
+            Load::Appends { extra_segments } => self
+                .budget
+                .saturating_mul(EXTRA_BUDGETS)
+                .saturating_add(paused_max + extra_segments * self.segment_bytes),
         };
-        if used <= most {
+        if used <= max_bytes {
             return Ok(());
         }
         Err(format!(
-            "node {node} has a WAL of {used} bytes in {} files on its disk; what it keeps is {kept} bytes, so that {most} would do ({load:?}, budget {})",
+            "node {node} has a WAL of {used} bytes in {} files on its disk; it retains {retained_bytes} bytes of entries, so the limit is {max_bytes} ({load:?}, budget {})",
             files.iter().filter(|(path, _)| path.starts_with(&directory)).count(),
             self.budget
         ))

@@ -1,11 +1,12 @@
-//! Invariant 37: committed timestamps never fall, and never leap.
+//! Checks that committed timestamps never decrease and never jump ahead (invariant 37).
 //!
-//! The checker keeps a ceiling that no node's time may be above. The ceiling rises with true time. It steps to a wall
-//! clock only when a node starts within the bound of it, when a node starts that knows no earlier time, and when an
-//! operator accepts that clock.
+//! The checker maintains a ceiling that no node's replicated time may exceed. The ceiling rises with true (simulator)
+//! time. It steps up to a node's wall clock in only three cases: the node starts with a wall clock within
+//! `TIME_STEP_MAX` of the ceiling, the node starts without any record of an earlier time, or an operator accepts that
+//! node's clock.
 
 use super::commit::Commits;
-use super::violation::{Verdict, ensure};
+use super::violation::{CheckResult, ensure};
 use crate::cluster::Node;
 use crate::profile::TIME_STEP_MAX;
 use std::collections::BTreeMap;
@@ -17,47 +18,57 @@ const SLACK_MS: u64 = 100;
 #[derive(Debug, Default)]
 pub(crate) struct TimestampChecker {
     /// The ceiling at true time 0, in milliseconds.
-    base: u64,
-    /// The last entry that was judged in each partition, and its timestamp.
-    judged: BTreeMap<u64, (u64, u64)>,
+    initial_ceiling_ms: u64,
+    /// The index and timestamp of the last checked entry of each partition.
+    last_checked: BTreeMap<u64, (u64, u64)>,
 }
 
 impl TimestampChecker {
-    /// The rise of the ceiling since true time 0. The world's clocks run up to half too fast, and the slew adds a twentieth.
-    fn risen(world: &World) -> u64 {
+    /// Returns how far the ceiling has risen since true time 0, in milliseconds. Simulated clocks run up to 50% fast,
+    /// and slewing adds another 5%.
+    fn ceiling_rise_ms(world: &World) -> u64 {
         world.now() / 1_000_000 * 8 / 5
     }
 
     /// Raises the ceiling if a starting node will accept its wall clock.
-    pub(crate) fn starts(&mut self, world: &World, node: &Node) {
+    pub(crate) fn on_node_start(&mut self, world: &World, node: &Node) {
         let name = |shard| if shard == 0 { "time".to_owned() } else { format!("time-{shard:04}") };
         let has_file = |shard| world.read_raw(node.id, format!("/data/node/{}", name(shard))).is_some();
-        let step = world.clock(node.id).wall.0.saturating_sub(self.base + Self::risen(world));
+        let step = world
+            .clock(node.id)
+            .wall
+            .0
+            .saturating_sub(self.initial_ceiling_ms + Self::ceiling_rise_ms(world));
         if u128::from(step) <= TIME_STEP_MAX.as_millis() || !(0..node.shards).all(has_file) {
-            self.accepts(world, node.id);
+            self.accept_clock(world, node.id);
         }
     }
 
     /// Raises the ceiling to a node's wall clock.
-    pub(crate) fn accepts(&mut self, world: &World, node: u64) {
-        self.base = self.base.max(world.clock(node).wall.0.saturating_sub(Self::risen(world)));
+    pub(crate) fn accept_clock(&mut self, world: &World, node: u64) {
+        self.initial_ceiling_ms = self
+            .initial_ceiling_ms
+            .max(world.clock(node).wall.0.saturating_sub(Self::ceiling_rise_ms(world)));
     }
 
-    /// Judges the entries that were committed since the last call.
-    pub(super) fn observe(&mut self, world: &World, partition: u64, commits: &Commits) -> Verdict {
-        let (last, before) = self.judged.entry(partition).or_default();
-        if *last > commits.len(partition) {
-            (*last, *before) = (0, 0); // a recovery has shortened the log
+    /// Checks the entries that were committed since the last call.
+    pub(super) fn observe(&mut self, world: &World, partition: u64, commits: &Commits) -> CheckResult {
+        let (last_index, last_timestamp) = self.last_checked.entry(partition).or_default();
+        if *last_index > commits.len(partition) {
+            (*last_index, *last_timestamp) = (0, 0); // A recovery has shortened the log.
         }
-        while let Some(entry) = commits.get(partition, *last + 1) {
-            let (index, timestamp, ceiling) =
-                (*last + 1, entry.timestamp, self.base + Self::risen(world) + SLACK_MS);
-            ensure(37, (*before..=ceiling).contains(&timestamp), || {
+        while let Some(entry) = commits.get(partition, *last_index + 1) {
+            let (index, timestamp, ceiling) = (
+                *last_index + 1,
+                entry.timestamp,
+                self.initial_ceiling_ms + Self::ceiling_rise_ms(world) + SLACK_MS,
+            );
+            ensure(37, (*last_timestamp..=ceiling).contains(&timestamp), || {
                 format!(
-                    "partition {partition}: entry {index} has the timestamp {timestamp}, behind one with {before}; no node's time may be above {ceiling}"
+                    "partition {partition}: entry {index} has the timestamp {timestamp}, after an entry with {last_timestamp}; no node's time may be above {ceiling}"
                 )
             })?;
-            (*last, *before) = (index, timestamp);
+            (*last_index, *last_timestamp) = (index, timestamp);
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! The report of a checker.
+//! The result type of all checkers, and helpers that report a violated invariant.
 
-/// A broken invariant of `docs/INVARIANTS.md`.
+/// A violation of one of the invariants in `docs/INVARIANTS.md`.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invariant {invariant}: {message}")]
 pub(crate) struct Violation {
@@ -9,14 +9,14 @@ pub(crate) struct Violation {
 }
 
 /// The result of a check.
-pub(crate) type Verdict = Result<(), Violation>;
+pub(crate) type CheckResult = Result<(), Violation>;
 
-/// Fails with invariant `invariant` unless `holds`.
-pub(crate) fn ensure(invariant: u8, holds: bool, message: impl FnOnce() -> String) -> Verdict {
-    if holds { Ok(()) } else { Err(Violation { invariant, message: message() }) }
+/// Returns a violation of `invariant` unless `condition` is true.
+pub(crate) fn ensure(invariant: u8, condition: bool, message: impl FnOnce() -> String) -> CheckResult {
+    if condition { Ok(()) } else { Err(Violation { invariant, message: message() }) }
 }
 
 /// Returns a violation of `invariant`.
-pub(crate) fn broken<T>(invariant: u8, message: impl Into<String>) -> Result<T, Violation> {
+pub(crate) fn violated<T>(invariant: u8, message: impl Into<String>) -> Result<T, Violation> {
     Err(Violation { invariant, message: message.into() })
 }

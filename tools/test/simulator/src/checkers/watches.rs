@@ -1,21 +1,23 @@
-//! Watches of the key space (invariant 35).
+//! Checks watches on the key space of the consistent core (invariant 35).
 //!
-//! An answer to a watch states, for each version that it covers, all changes of the keys with some prefix. The
-//! acknowledgement of a put states the one change of its version. All statements about a version must agree, whichever node
-//! made them. Every version has a change, so a watch of all keys must give one for each.
+//! For each version that it covers, a watch response reports all changes to the keys with some prefix. The
+//! acknowledgement of a put reports the single change of its version. All reports about a version must agree,
+//! regardless of which node sent them. Every version has a change, so a watch on all keys must return at least one
+//! change per version.
 
-use super::{Verdict, ensure};
+use super::{CheckResult, ensure};
 use std::collections::BTreeMap;
 use tidelog_metadata::Change;
 
-/// The bytes of keys and values that the history keeps, by `docs/guarantees.md`, "Limits".
-const KEPT_BYTES: usize = 4 << 20;
-/// The number of changes that the history keeps.
-const KEPT_CHANGES: u64 = 16_384;
+/// The bytes of keys and values that the core's change history retains, according to `docs/guarantees.md`, "Limits".
+const HISTORY_BYTES: usize = 4 << 20;
+/// The number of changes that the change history retains.
+const HISTORY_CHANGES: u64 = 16_384;
 /// Versions continue from here after a recovery of the core.
-const RECOVERED_FROM: u64 = 1 << 48;
+const FIRST_RECOVERED_VERSION: u64 = 1 << 48;
 
-/// All changes of one version whose keys have the prefix: the key, and the checksum of its value.
+/// A report of all changes in one version to the keys with `prefix`. Each change is the key and the checksum of its
+/// value, or `None` for a deletion.
 #[derive(PartialEq, Eq, Debug)]
 struct VersionChanges {
     prefix: &'static str,
@@ -23,61 +25,68 @@ struct VersionChanges {
 }
 
 impl VersionChanges {
-    fn of(prefix: &'static str, changes: &[Change]) -> VersionChanges {
-        let short = |change: &Change| (change.key.clone(), change.value.as_deref().map(crc32c::crc32c));
-        VersionChanges { prefix, changes: changes.iter().map(short).collect() }
+    fn new(prefix: &'static str, changes: &[Change]) -> VersionChanges {
+        let digest = |change: &Change| (change.key.clone(), change.value.as_deref().map(crc32c::crc32c));
+        VersionChanges { prefix, changes: changes.iter().map(digest).collect() }
     }
 
-    /// Returns the changes whose keys the other statement covers too.
+    /// Returns the changes whose keys the other report also covers.
     fn shared_with(&self, other: &VersionChanges) -> impl Iterator<Item = &(Vec<u8>, Option<u32>)> {
         self.changes.iter().filter(|(key, _)| key.starts_with(other.prefix.as_bytes()))
     }
 }
 
-/// Compares all statements about each version.
+/// Compares all reports about each version.
 #[derive(Debug, Default)]
 pub(crate) struct WatchChecker {
     versions: BTreeMap<u64, Vec<VersionChanges>>,
-    /// The total bytes of the values that programs have sent.
+    /// The total bytes of the values that the simulated applications have sent.
     sent_bytes: usize,
     /// The number of versions that watches have covered.
     pub(crate) covered: u64,
 }
 
 impl WatchChecker {
-    /// Records that a program is about to put a value of `bytes` bytes.
-    pub(crate) fn puts(&mut self, bytes: usize) {
+    /// Records that an application is about to put a value of `bytes` bytes.
+    pub(crate) fn record_put(&mut self, bytes: usize) {
         self.sent_bytes += bytes;
     }
 
     /// Checks an acknowledged put.
-    pub(crate) fn acknowledged(&mut self, change: Change) -> Verdict {
-        self.state(change.version, VersionChanges::of("", &[change]))
+    pub(crate) fn check_put(&mut self, change: Change) -> CheckResult {
+        self.record_report(change.version, VersionChanges::new("", &[change]))
     }
 
-    /// Checks the answer to a watch from version `from`: these changes, and `next` as the version to continue at.
-    pub(crate) fn told(&mut self, prefix: &'static str, from: u64, changes: &[Change], next: u64) -> Verdict {
+    /// Checks the response to a watch from version `from`, which returned `changes` and says to resume at version
+    /// `next`.
+    pub(crate) fn check_response(
+        &mut self,
+        prefix: &'static str,
+        from: u64,
+        changes: &[Change],
+        next: u64,
+    ) -> CheckResult {
         // A watch of a prefix may skip dropped changes of other keys, but never a recovery of the core.
-        let most = if prefix.is_empty() { KEPT_CHANGES } else { RECOVERED_FROM / 2 };
-        ensure(35, from < next && next - from <= most, || {
-            format!("a watch from version {from} is told to go on at {next}")
+        let max_span = if prefix.is_empty() { HISTORY_CHANGES } else { FIRST_RECOVERED_VERSION / 2 };
+        ensure(35, from < next && next - from <= max_span, || {
+            format!("a watch from version {from} is asked to resume at {next}")
         })?;
         let mut rest = changes;
         for version in from..next {
-            let (these, later) = rest.split_at(rest.iter().take_while(|it| it.version == version).count());
+            let (current, later) = rest.split_at(rest.iter().take_while(|it| it.version == version).count());
             rest = later;
-            ensure(35, !these.is_empty() || !prefix.is_empty(), || {
-                format!("a watch of all keys from version {from} to {next} lacks version {version}")
+            ensure(35, !current.is_empty() || !prefix.is_empty(), || {
+                format!("a watch of all keys from version {from} to {next} is missing version {version}")
             })?;
-            let statement = VersionChanges::of(prefix, these);
-            let keys = || statement.changes.iter().map(|(key, _)| key);
-            let fits = |key: &Vec<u8>| {
+            let report = VersionChanges::new(prefix, current);
+            let keys = || report.changes.iter().map(|(key, _)| key);
+            let is_valid = |key: &Vec<u8>| {
                 key.starts_with(prefix.as_bytes()) && keys().filter(|other| *other == key).count() == 1
             };
-            ensure(35, keys().all(fits), || {
-                format!("version {version} has a key twice, or one that was not asked for: {statement:?}")
+            ensure(35, keys().all(is_valid), || {
+                format!("version {version} has a key twice, or one that was not requested: {report:?}")
             })?;
-            self.state(version, statement)?;
+            self.record_report(version, report)?;
         }
         self.covered += next - from;
         ensure(35, rest.is_empty(), || {
@@ -86,24 +95,28 @@ impl WatchChecker {
         })
     }
 
-    /// Checks an answer that tells a watch from version `from` that changes are kept only from `first` on.
-    pub(crate) fn compacted(&self, from: u64, first: u64) -> Verdict {
-        // Keys and the small values of other clients are not counted. They take far less than a quarter.
-        let is_full = self.sent_bytes >= KEPT_BYTES * 3 / 4 || self.newest() >= KEPT_CHANGES * 3 / 4;
-        ensure(35, from < first && (is_full || first > RECOVERED_FROM), || {
+    /// Checks a response that rejects a watch from version `from` because the history retains changes only from `first`
+    /// on.
+    pub(crate) fn check_compacted(&self, from: u64, first: u64) -> CheckResult {
+        // Keys and the small values of other clients are not counted, but they take far less than a quarter of the
+        // history.
+        let is_full =
+            self.sent_bytes >= HISTORY_BYTES * 3 / 4 || self.latest_version() >= HISTORY_CHANGES * 3 / 4;
+        ensure(35, from < first && (is_full || first > FIRST_RECOVERED_VERSION), || {
             format!(
-                "a watch from version {from} is told that changes begin at {first}, after values of {} bytes",
+                "a watch from version {from} is rejected because the history begins at {first}, after values of {} bytes",
                 self.sent_bytes
             )
         })
     }
 
-    /// The highest version that a program knows of.
-    pub(crate) fn newest(&self) -> u64 {
+    /// Returns the highest version that any application has seen.
+    pub(crate) fn latest_version(&self) -> u64 {
         self.versions.last_key_value().map_or(0, |(version, _)| *version)
     }
 
-    fn state(&mut self, version: u64, new: VersionChanges) -> Verdict {
+    /// Records a report about `version`, and checks that it agrees with all earlier reports.
+    fn record_report(&mut self, version: u64, new: VersionChanges) -> CheckResult {
         let known = self.versions.entry(version).or_default();
         for old in known.iter() {
             ensure(35, old.shared_with(&new).eq(new.shared_with(old)), || {
@@ -125,32 +138,32 @@ mod tests {
         Change { version, key: key.into(), value: Some(vec![1]) }
     }
 
-    /// The put of key `a` has version 2. Judges the answer to a watch from version 1.
-    fn judged(prefix: &'static str, changes: &[Change], next: u64) -> Verdict {
+    /// Checks the response to a watch from version 1, after a put of key `a` was acknowledged with version 2.
+    fn check_watch(prefix: &'static str, changes: &[Change], next: u64) -> CheckResult {
         let mut watches = WatchChecker::default();
-        watches.acknowledged(put(2, "a")).unwrap();
-        watches.told(prefix, 1, changes, next)
+        watches.check_put(put(2, "a")).unwrap();
+        watches.check_response(prefix, 1, changes, next)
     }
 
     #[test]
-    fn gaps_doubles_and_wrong_changes_are_found() {
-        judged("", &[put(1, "b"), put(2, "a")], 3).unwrap();
-        judged("b", &[put(1, "b")], 4).unwrap();
-        assert!(judged("", &[put(2, "a")], 3).is_err(), "a gap");
-        assert!(judged("a", &[], 3).is_err(), "an acknowledged put is missing");
-        assert!(judged("", &[put(1, "b"), put(1, "b")], 2).is_err(), "a double");
-        assert!(judged("b", &[put(3, "b"), put(1, "b")], 4).is_err(), "the wrong order");
-        assert!(judged("b", &[put(1, "b")], 1).is_err(), "it would come again");
-        assert!(judged("", &[put(1, "b"), Change { value: None, ..put(2, "a") }], 3).is_err());
+    fn detects_gaps_duplicates_and_wrong_changes() {
+        check_watch("", &[put(1, "b"), put(2, "a")], 3).unwrap();
+        check_watch("b", &[put(1, "b")], 4).unwrap();
+        assert!(check_watch("", &[put(2, "a")], 3).is_err(), "a gap");
+        assert!(check_watch("a", &[], 3).is_err(), "an acknowledged put is missing");
+        assert!(check_watch("", &[put(1, "b"), put(1, "b")], 2).is_err(), "a duplicate");
+        assert!(check_watch("b", &[put(3, "b"), put(1, "b")], 4).is_err(), "the wrong order");
+        assert!(check_watch("b", &[put(1, "b")], 1).is_err(), "the change would be delivered again");
+        assert!(check_watch("", &[put(1, "b"), Change { value: None, ..put(2, "a") }], 3).is_err());
     }
 
     #[test]
-    fn a_history_that_is_dropped_too_early_is_found() {
+    fn detects_history_compacted_too_early() {
         let mut watches = WatchChecker::default();
-        assert!(watches.compacted(1, 5).is_err());
-        watches.compacted(1, RECOVERED_FROM + 1).unwrap();
-        watches.puts(KEPT_BYTES);
-        watches.compacted(1, 5).unwrap();
-        assert!(watches.compacted(5, 5).is_err());
+        assert!(watches.check_compacted(1, 5).is_err());
+        watches.check_compacted(1, FIRST_RECOVERED_VERSION + 1).unwrap();
+        watches.record_put(HISTORY_BYTES);
+        watches.check_compacted(1, 5).unwrap();
+        assert!(watches.check_compacted(5, 5).is_err());
     }
 }

@@ -1,110 +1,115 @@
-//! Clients that hold resources for a while. They renew their leases or fail to, and append under their fencing tokens.
+//! Simulated clients that hold leases on resources for a while. They renew their leases or let them expire, and append
+//! with their fencing tokens.
 
 use super::{Client, SentRequest};
-use crate::checkers::{Checkers, Verdict};
+use crate::checkers::{CheckResult, Checkers};
 use core::time::Duration;
 use tidelog_metadata::{Command, Outcome};
 use tidelog_net::ClientRequest;
 use tidelog_types::{Fence, Monotonic, ResourceId};
 
-/// A holder shortens its lease by 1/`DRIFT` of its duration, as the client library does.
-const DRIFT: u32 = 100;
-/// The resources that clients want.
+/// A holder shortens its lease by 1/`DRIFT_DIVISOR` of its duration to allow for clock drift, as the client library
+/// does.
+const DRIFT_DIVISOR: u32 = 100;
+/// The resources that clients compete for.
 const RESOURCES: [&str; 2] = ["disk", "printer"];
 
 /// A lease that a client holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeldLease {
     pub(crate) fence: Fence,
-    time: Duration,
+    ttl: Duration,
     /// The end of the lease, by the client's own clock.
-    until: Monotonic,
+    expires_at: Monotonic,
 }
 
-/// A request about a lease.
+/// A request to grant or renew a lease that has no response yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingLeaseRequest {
-    sent: Monotonic,
-    time: Duration,
+    sent_at: Monotonic,
+    ttl: Duration,
     /// The lease to renew, or `None` if a new one was requested.
-    keeps: Option<Fence>,
+    renews: Option<Fence>,
     /// The number of leases that the client had revoked when it sent the request.
-    revoked: u64,
+    revocations: u64,
 }
 
 impl Client {
     /// Requests a lease, or renews or revokes the one that the client holds.
-    pub(super) fn ask_lease(&mut self, checkers: &mut Checkers) {
-        let sent = self.net.io.clock().now;
-        self.holding = self.holding.take().filter(|holding| holding.until > sent);
-        let (command, asked) = match self.holding {
+    pub(super) fn submit_lease_request(&mut self, checkers: &mut Checkers) {
+        let sent_at = self.net.io.clock().now;
+        self.held_lease = self.held_lease.take().filter(|lease| lease.expires_at > sent_at);
+        let (command, pending) = match self.held_lease {
             Some(HeldLease { fence, .. }) if self.random.below(6) == 0 => {
-                checkers.holders.gives_up(self.id, fence, checkers.history.now);
-                self.holding = None;
-                self.revoked += 1;
-                return self.command_core(&Command::Revoke(fence.token));
+                checkers.holders.record_release(self.id, fence, checkers.history.now);
+                self.held_lease = None;
+                self.revoked_leases += 1;
+                return self.send_core_command(&Command::Revoke(fence.token));
             }
-            Some(HeldLease { fence, time, .. }) => (
-                Command::Keep(vec![fence.token]),
-                PendingLeaseRequest { sent, time, keeps: Some(fence), revoked: self.revoked },
+            Some(HeldLease { fence, ttl, .. }) => (
+                Command::Renew(vec![fence.token]),
+                PendingLeaseRequest { sent_at, ttl, renews: Some(fence), revocations: self.revoked_leases },
             ),
             None => {
                 let resource = self.random.pick(&RESOURCES).copied().unwrap_or_default().into();
-                // Every request under this name uses the same duration. Otherwise a late one could shorten the lease.
-                let time_ms =
-                    1000 + u32::try_from((self.id * 7919 + self.revoked * 104_729) % 1500).unwrap_or(0);
-                let time = Duration::from_millis(u64::from(time_ms));
-                let holder = format!("client {}.{}", self.id, self.revoked);
+                // Every request with this holder name uses the same duration, because otherwise a delayed request could
+                // shorten the lease.
+                let ttl_ms = 1000
+                    + u32::try_from((self.id * 7919 + self.revoked_leases * 104_729) % 1500).unwrap_or(0);
+                let ttl = Duration::from_millis(u64::from(ttl_ms));
+                let holder = format!("client {}.{}", self.id, self.revoked_leases);
                 (
-                    Command::Grant { resource, holder, time_ms },
-                    PendingLeaseRequest { sent, time, keeps: None, revoked: self.revoked },
+                    Command::Grant { resource, holder, ttl_ms },
+                    PendingLeaseRequest { sent_at, ttl, renews: None, revocations: self.revoked_leases },
                 )
             }
         };
-        self.submit(ClientRequest::command(&command), SentRequest::Lease(asked));
+        self.submit(ClientRequest::command(&command), SentRequest::Lease(pending));
     }
 
-    /// Handles the answer to a lease request.
-    pub(super) fn answered(
+    /// Handles the response to a lease request.
+    pub(super) fn on_lease_response(
         &mut self,
-        asked: PendingLeaseRequest,
+        pending: PendingLeaseRequest,
         result: &[u8],
         checkers: &mut Checkers,
-    ) -> Verdict {
-        let PendingLeaseRequest { sent, time, keeps, revoked } = asked;
-        if revoked != self.revoked {
+    ) -> CheckResult {
+        let PendingLeaseRequest { sent_at, ttl, renews, revocations } = pending;
+        if revocations != self.revoked_leases {
             return Ok(()); // The client has revoked this lease since.
         }
-        let fence = match (Outcome::decode(result), keeps) {
+        let fence = match (Outcome::decode(result), renews) {
             (Some(Outcome::Granted { lease, resource }), None) => Fence { resource, token: lease },
-            (Some(Outcome::Lost(lost)), Some(fence)) if lost.is_empty() => fence,
-            (Some(Outcome::Lost(_)), Some(fence)) => {
-                checkers.holders.gives_up(self.id, fence, checkers.history.now);
-                self.holding = self.holding.take().filter(|holding| holding.fence != fence);
+            (Some(Outcome::LostLeases(lost)), Some(fence)) if lost.is_empty() => fence,
+            (Some(Outcome::LostLeases(_)), Some(fence)) => {
+                checkers.holders.record_release(self.id, fence, checkers.history.now);
+                self.held_lease = self.held_lease.take().filter(|lease| lease.fence != fence);
                 return Ok(());
             }
             _ => return Ok(()), // Another client holds the resource.
         };
-        // The client may have given up this lease meanwhile, or got another one.
-        if keeps.is_some() && self.holding.map(|holding| holding.fence) != keeps {
+        // The client may have released this lease in the meantime, or acquired another one.
+        if renews.is_some() && self.held_lease.map(|lease| lease.fence) != renews {
             return Ok(());
         }
-        let (now, until) = (self.net.io.clock().now, sent.after(time - time / DRIFT));
-        let until =
-            until.max(self.holding.filter(|held| held.fence == fence).map_or(until, |held| held.until));
-        self.holding = Some(HeldLease { fence, time, until });
+        let (now, expires_at) = (self.net.io.clock().now, sent_at.after(ttl - ttl / DRIFT_DIVISOR));
+        let expires_at = expires_at.max(
+            self.held_lease.filter(|held| held.fence == fence).map_or(expires_at, |held| held.expires_at),
+        );
+        self.held_lease = Some(HeldLease { fence, ttl, expires_at });
         let true_now = checkers.history.now;
-        let left = u64::try_from(until.since(now).as_nanos()).unwrap_or(u64::MAX);
-        checkers.holders.holds(self.id, fence, true_now, true_now.saturating_add(left))
+        let remaining_ns = u64::try_from(expires_at.since(now).as_nanos()).unwrap_or(u64::MAX);
+        checkers.holders.check_holder(self.id, fence, true_now, true_now.saturating_add(remaining_ns))
     }
 
-    /// Draws a fence for an append: the client's own, an earlier one, or one that was never granted.
+    /// Picks a random fence for an append: none, the client's own (which may have expired), or one that was never
+    /// granted.
     pub(super) fn draw_fence(&mut self) -> Option<Fence> {
         match self.random.below(40) {
             0 => {
                 Some(Fence { resource: ResourceId::named(self.random.below(3).into()), token: u64::MAX - 7 })
             }
-            1..=9 => self.holding.map(|holding| holding.fence),
+            1..=9 => self.held_lease.map(|holding| holding.fence),
             _ => None,
         }
     }

@@ -1,4 +1,4 @@
-//! The requests of an operator: members, lost majorities, feature levels.
+//! The requests that a simulated operator sends: membership changes, recovery from a lost quorum, and feature levels.
 
 use super::{Client, SentRequest};
 use std::net::SocketAddr;
@@ -9,36 +9,43 @@ use tidelog_sim::Random;
 use tidelog_types::{Authority, Index, NodeId, Offset, PartitionId};
 
 impl Client {
-    /// Asks a node to raise the feature level to the one that its program supports.
-    pub(crate) fn raise(&mut self, node: u64) {
-        self.submit(ClientRequest::raise(NodeId(node)), SentRequest::Raise);
+    /// Requests that a node raise the feature level to the one that its binary supports.
+    pub(crate) fn raise_feature_level(&mut self, node: u64) {
+        self.submit(ClientRequest::raise_feature_level(NodeId(node)), SentRequest::RaiseFeatureLevel);
     }
 
     /// Sends a command to the consistent core.
-    pub(crate) fn command_core(&mut self, command: &Command) {
-        self.submit(ClientRequest::command(command), SentRequest::Core);
+    pub(crate) fn send_core_command(&mut self, command: &Command) {
+        self.submit(ClientRequest::command(command), SentRequest::CoreCommand);
     }
 
-    /// Sends any command that operators may send.
-    pub(super) fn draw_core_command(&mut self, partition: u64, nodes: &[u64]) {
+    /// Sends a random command from among those that operators may send.
+    pub(super) fn send_random_core_command(&mut self, partition: u64, nodes: &[u64]) {
         let command = draw_command(&mut self.random, PartitionId(partition), nodes);
         match command {
-            // The client does not know which nodes hold the partition: it tries them all.
+            // The client does not know which nodes host the partition, so it tries them all.
             Command::Move { partition, to, .. } => {
                 for from in nodes.iter().copied().map(NodeId).filter(|from| *from != to) {
-                    self.command_core(&Command::Move { partition, from, to });
+                    self.send_core_command(&Command::Move { partition, from, to });
                 }
             }
-            command => self.command_core(&command),
+            command => self.send_core_command(&command),
         }
     }
 
     /// Requests a forced membership change, as an operator does in an emergency.
-    pub(crate) fn change_members(&mut self, partition: u64, expect: u64, voters: &[u64], learners: &[u64]) {
+    pub(crate) fn change_members(
+        &mut self,
+        partition: u64,
+        expected_config: u64,
+        voters: &[u64],
+        learners: &[u64],
+    ) {
         let nodes = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
-        let (partition, expect) = (PartitionId(partition), Index(expect));
-        let request = ClientRequest::change_members(partition, expect, nodes(voters), nodes(learners));
-        self.submit(request.forced(), SentRequest::Change);
+        let (partition, expected_config) = (PartitionId(partition), Index(expected_config));
+        let request =
+            ClientRequest::change_members(partition, expected_config, nodes(voters), nodes(learners));
+        self.submit(request.forced(), SentRequest::MembershipChange);
     }
 
     /// Requests a forced trim.
@@ -48,19 +55,19 @@ impl Client {
         self.submit(ClientRequest::new(request), SentRequest::Trim);
     }
 
-    /// Asks for a step of a recovery.
-    pub(crate) fn recover(&mut self, step: ClientRequest) {
-        self.submit(step, SentRequest::Change);
+    /// Submits one step of a recovery from a lost quorum.
+    pub(crate) fn submit_recovery_step(&mut self, step: ClientRequest) {
+        self.submit(step, SentRequest::MembershipChange);
     }
 
-    /// Asks the core to admit a node; with `replace`, in place of a lost data directory.
+    /// Requests that the core admit a node. With `replace`, the node replaces a lost data directory.
     pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
-        self.submit(ClientRequest::admit(NodeId(node), address, replace), SentRequest::Change);
+        self.submit(ClientRequest::admit(NodeId(node), address, replace), SentRequest::MembershipChange);
     }
 
     /// Whether a membership request is pending.
-    pub(crate) fn changes_members(&self) -> bool {
-        self.asked.values().any(|asked| matches!(asked, SentRequest::Change))
+    pub(crate) fn has_pending_membership_request(&self) -> bool {
+        self.pending.values().any(|request| matches!(request, SentRequest::MembershipChange))
     }
 }
 
@@ -68,12 +75,12 @@ fn draw_command(random: &mut Random, partition: PartitionId, nodes: &[u64]) -> C
     let node = NodeId(random.pick(nodes).copied().unwrap_or(1));
     match random.below(16) {
         0 | 1 => Command::Drain { node, drained: true },
-        // Undrain too. If most nodes are drained, no operator can move anything.
+        // Also undo drains, because no operator can move anything while most nodes are drained.
         2 | 3 => Command::Drain { node, drained: false },
-        4 => Command::Cancel(partition),
+        4 => Command::CancelMove(partition),
         5 => Command::Freeze(random.below(3) == 0),
-        6 => Command::Set { heal_after_ms: Some(15_000), disk_high_percent: None },
-        7 => Command::Maintain { nodes: vec![node], time_ms: random.below(10_000) },
+        6 => Command::SetClusterSettings { heal_after_ms: Some(15_000), disk_high_percent: None },
+        7 => Command::SetMaintenance { nodes: vec![node], duration_ms: random.below(10_000) },
         _ => {
             let to = NodeId(random.pick(nodes).copied().unwrap_or(1));
             Command::Move { partition, from: node, to }
@@ -86,10 +93,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operators_also_move_replicas() {
+    fn random_commands_include_replica_moves() {
         let mut random = Random::new(1);
         let mut draw = || draw_command(&mut random, PartitionId(2), &[1, 2, 3, 4]);
-        let wanted = Command::Move { partition: PartitionId(2), from: NodeId(1), to: NodeId(4) };
-        assert!((0..1000).any(|_| draw() == wanted));
+        let expected = Command::Move { partition: PartitionId(2), from: NodeId(1), to: NodeId(4) };
+        assert!((0..1000).any(|_| draw() == expected));
     }
 }

@@ -1,4 +1,5 @@
-//! Sessions of a client: appends that enter the log at most once, tried again until their outcome is clear.
+//! The sessions of a simulated client. An append in a session is idempotent: it enters the log at most once, so the
+//! client retries it until its outcome is known.
 
 use super::{Client, SentRequest};
 use crate::checkers::{AwaitedAppend, Checkers};
@@ -9,156 +10,178 @@ use tidelog::Batch;
 use tidelog_net::ClientRequest;
 use tidelog_types::{Monotonic, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
-/// The maximum number of unacknowledged sequences of a session.
+/// The maximum number of unacknowledged sequence numbers in a session.
 const SESSION_WINDOW: usize = 8;
 /// The delay before an append without a definite outcome is retried.
-const PARKED_FOR: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// An append of a session. Its content is the same in every attempt.
+/// An append in a session. Its content is the same in every attempt.
 #[derive(Clone, Debug)]
 pub(super) struct SessionAppend {
     pub(super) append: AwaitedAppend,
-    /// The session as its client names it. The append has its id in the log.
-    pub(super) given: SessionId,
+    /// The session ID as the client knows it. `append` has the ID that the log stores, which omits the recovery epoch.
+    pub(super) session_id: SessionId,
     pub(super) payload: Batch,
     /// Whether the outcome of an earlier attempt is unknown.
-    pub(super) unknown: bool,
+    pub(super) outcome_unknown: bool,
 }
 
-/// One partition's session of a client.
+/// A client's session in one partition.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
     pub(super) id: Option<SessionId>,
     /// Whether the request to open the session is in flight.
-    pub(super) opening: bool,
-    pub(super) next: u64,
+    pub(super) open_in_flight: bool,
+    pub(super) next_sequence: u64,
     /// The unacknowledged appends, by sequence.
-    pub(super) open: BTreeMap<u64, SessionAppend>,
-    /// The sequences in `open` that wait for a retry.
-    pub(super) parked: BTreeSet<u64>,
+    pub(super) unacked: BTreeMap<u64, SessionAppend>,
+    /// The sequence numbers in `unacked` that are waiting for a retry.
+    pub(super) awaiting_retry: BTreeSet<u64>,
     /// The acknowledged appends, by sequence.
-    pub(super) done: BTreeMap<u64, SessionAppend>,
+    pub(super) acked: BTreeMap<u64, SessionAppend>,
 }
 
 impl Session {
-    /// Whether it is the session with this id in the log.
-    pub(super) fn is(&self, in_log: u64) -> bool {
-        self.id.is_some_and(|id| id.in_log().0 == in_log)
+    /// Returns whether the log stores this session under the ID `id_in_log`.
+    pub(super) fn has_log_id(&self, id_in_log: u64) -> bool {
+        self.id.is_some_and(|id| id.without_recovery_epoch().0 == id_in_log)
     }
 
     /// Starts over after the session expired, and abandons its pending appends.
     pub(super) fn restart(&mut self, id: Option<SessionId>) {
-        (self.id, self.next) = (id, 1);
-        self.open.clear();
-        self.parked.clear();
-        self.done.clear();
+        (self.id, self.next_sequence) = (id, 1);
+        self.unacked.clear();
+        self.awaiting_retry.clear();
+        self.acked.clear();
     }
 }
 
 impl Client {
     /// Whether the client has a session in the partition and can append in it now.
-    pub(crate) fn uses_at_once(&self, partition: u64) -> bool {
+    pub(crate) fn is_session_ready(&self, partition: u64) -> bool {
         self.sessions.get(&partition).is_some_and(|session| {
-            session.id.is_some() && session.parked.is_empty() && session.open.len() < SESSION_WINDOW
+            session.id.is_some()
+                && session.awaiting_retry.is_empty()
+                && session.unacked.len() < SESSION_WINDOW
         })
     }
 
     /// Submits the next append of a session, or opens the session first.
-    pub(crate) fn ask_session(&mut self, partition: u64, checkers: &Checkers, payload_max: usize) {
+    pub(crate) fn submit_session_append(&mut self, partition: u64, checkers: &Checkers, payload_max: usize) {
         let key = u128::from(self.id) << 64 | u128::from(partition);
         let session = self.sessions.entry(partition).or_insert_with(|| Session {
             id: None,
-            opening: false,
-            next: 1,
-            open: BTreeMap::new(),
-            parked: BTreeSet::new(),
-            done: BTreeMap::new(),
+            open_in_flight: false,
+            next_sequence: 1,
+            unacked: BTreeMap::new(),
+            awaiting_retry: BTreeSet::new(),
+            acked: BTreeMap::new(),
         });
         let Some(id) = session.id else {
-            if !session.opening {
-                session.opening = true;
-                self.open(partition, key);
+            if !session.open_in_flight {
+                session.open_in_flight = true;
+                self.open_session(partition, key);
             }
             return;
         };
-        if session.open.len() >= SESSION_WINDOW || !session.parked.is_empty() {
+        if session.unacked.len() >= SESSION_WINDOW || !session.awaiting_retry.is_empty() {
             return;
         }
-        // Now and then the session is opened again, under its key.
+        // Occasionally reopen the session under the same key.
         if self.random.below(50) == 0 {
-            return self.open(partition, key);
+            return self.open_session(partition, key);
         }
-        let sequence = session.next;
-        session.next += 1;
-        let ident = self.ident();
+        let sequence = session.next_sequence;
+        session.next_sequence += 1;
+        let append_id = self.new_append_id();
         let len = self.payload_len(payload_max);
-        let session = Some((id.in_log().0, sequence));
-        let append = AwaitedAppend { session, ..AwaitedAppend::plain(partition, ident, &checkers.history) };
-        let entry = SessionAppend { append, given: id, payload: ident.batch(len), unknown: false };
-        let sent = self.send(&entry);
+        let session = Some((id.without_recovery_epoch().0, sequence));
+        let append = AwaitedAppend {
+            session,
+            ..AwaitedAppend::non_idempotent(partition, append_id, &checkers.history)
+        };
+        let entry =
+            SessionAppend { append, session_id: id, payload: append_id.batch(len), outcome_unknown: false };
+        let sent = self.send_session_append(&entry);
         if let Some(session) = self.sessions.get_mut(&partition) {
-            session.open.insert(sequence, entry);
+            session.unacked.insert(sequence, entry);
             if !sent {
-                session.parked.insert(sequence);
+                session.awaiting_retry.insert(sequence);
             }
         }
     }
 
-    /// Appends once into another client's session, near that session's current sequence.
-    pub(crate) fn append_as_rival(&mut self, rival: Option<(u64, SessionId, u64)>, checkers: &Checkers) {
-        let Some((partition, id, next)) = rival else { return };
-        let sequence = (next + 1).saturating_sub(self.random.below(4)).max(1);
-        let ident = self.ident();
-        let session = Some((id.in_log().0, sequence));
-        let append = AwaitedAppend { session, ..AwaitedAppend::plain(partition, ident, &checkers.history) };
-        self.send(&SessionAppend { append, given: id, payload: ident.batch(100), unknown: false });
+    /// Appends once in another client's session, with a sequence number close to that session's current one. `victim`
+    /// is that session's partition, ID and next sequence number.
+    pub(crate) fn append_in_foreign_session(
+        &mut self,
+        victim: Option<(u64, SessionId, u64)>,
+        checkers: &Checkers,
+    ) {
+        let Some((partition, id, next_sequence)) = victim else { return };
+        let sequence = (next_sequence + 1).saturating_sub(self.random.below(4)).max(1);
+        let append_id = self.new_append_id();
+        let session = Some((id.without_recovery_epoch().0, sequence));
+        let append = AwaitedAppend {
+            session,
+            ..AwaitedAppend::non_idempotent(partition, append_id, &checkers.history)
+        };
+        self.send_session_append(&SessionAppend {
+            append,
+            session_id: id,
+            payload: append_id.batch(100),
+            outcome_unknown: false,
+        });
     }
 
-    pub(super) fn open(&mut self, partition: u64, key: u128) {
+    pub(super) fn open_session(&mut self, partition: u64, key: u128) {
         let request = ClientRequest::open_session(PartitionId(partition), SessionKey(key));
-        if !self.submit(request, SentRequest::Open { partition, key })
+        if !self.submit(request, SentRequest::OpenSession { partition, key })
             && let Some(session) = self.sessions.get_mut(&partition)
         {
-            session.opening = false;
+            session.open_in_flight = false;
         }
     }
 
-    pub(super) fn send(&mut self, entry: &SessionAppend) -> bool {
+    pub(super) fn send_session_append(&mut self, entry: &SessionAppend) -> bool {
         let Some((_, sequence)) = entry.append.session else { return false };
-        let of = SessionRef { session: entry.given, sequence: Sequence(sequence) };
-        let request =
-            ClientRequest::append_once(PartitionId(entry.append.partition), of, entry.payload.clone());
-        self.submit(request, SentRequest::Append(entry.append, !entry.unknown))
+        let session_ref = SessionRef { session: entry.session_id, sequence: Sequence(sequence) };
+        let request = ClientRequest::append_once(
+            PartitionId(entry.append.partition),
+            session_ref,
+            entry.payload.clone(),
+        );
+        self.submit(request, SentRequest::Append(entry.append, !entry.outcome_unknown))
     }
 
     /// Resends an append that was already acknowledged.
-    pub(super) fn repeat(&mut self, partition: u64) {
+    pub(super) fn resend_acked(&mut self, partition: u64) {
         let Some(session) = self.sessions.get(&partition) else { return };
-        let known: Vec<u64> = session.done.keys().copied().collect();
-        if let Some(entry) = self.random.pick(&known).and_then(|s| session.done.get(s)).cloned() {
+        let sequences: Vec<u64> = session.acked.keys().copied().collect();
+        if let Some(entry) = self.random.pick(&sequences).and_then(|s| session.acked.get(s)).cloned() {
             // The real-time order was checked at the first acknowledgement.
-            let append = AwaitedAppend { floor: 0, ..entry.append };
-            self.send(&SessionAppend { append, unknown: true, ..entry });
+            let append = AwaitedAppend { acked_index: 0, ..entry.append };
+            self.send_session_append(&SessionAppend { append, outcome_unknown: true, ..entry });
         }
     }
 
     /// Retries the appends without a definite outcome, in sequence order.
-    pub(super) fn resume(&mut self, now: Monotonic) {
-        self.parked_until = now.after(PARKED_FOR);
-        let mut again = Vec::new();
+    pub(super) fn retry_session_appends(&mut self, now: Monotonic) {
+        self.parked_until = now.after(RETRY_DELAY);
+        let mut retries = Vec::new();
         for session in self.sessions.values_mut() {
             // No append of the session may be in flight, or the sequences could be reordered.
-            if session.parked.len() == session.open.len() {
-                session.parked.clear();
-                again.extend(session.open.values().cloned());
+            if session.awaiting_retry.len() == session.unacked.len() {
+                session.awaiting_retry.clear();
+                retries.extend(session.unacked.values().cloned());
             }
         }
-        for entry in again {
-            if !self.send(&entry)
+        for entry in retries {
+            if !self.send_session_append(&entry)
                 && let Some((_, sequence)) = entry.append.session
                 && let Some(session) = self.sessions.get_mut(&entry.append.partition)
             {
-                session.parked.insert(sequence);
+                session.awaiting_retry.insert(sequence);
             }
         }
     }

@@ -1,21 +1,22 @@
-//! The hostile member: it has the place, the name and the identity of one node, and sends false messages in
-//! hand-made frames.
+//! The hostile (Byzantine) member. It takes over the address, name and identity of one node, and sends forged messages
+//! in hand-built frames.
 //!
-//! It knows all identities, the cluster's id, the process numbers from hellos, and the state of every
-//! replica's log, so its false messages can be very close to true ones. `words` draws their content. The
-//! kinds of messages that it uses are drawn once for each run. It speaks over simulated connections of its
-//! own, like any process. Of the product it uses only the types of frames and messages.
+//! It knows all identities, the cluster ID, the process IDs from the hellos (handshake frames), and the state of every
+//! replica's log, so its forged messages can be very close to genuine ones. The `forger` module generates their
+//! content. The kinds of messages that it uses are chosen at random once per run. It communicates over its own
+//! simulated connections, like any other process, and uses only the frame and message types of the product.
 //!
-//! It may break agreement between nodes, because it can vote twice and acknowledge entries that it does not have. So
-//! its runs are checked node by node (`checkers/alone.rs`).
+//! It can break agreement between nodes, because it can vote twice and acknowledge entries that it does not have. In
+//! its runs, each node is therefore checked in isolation, by the `SingleNodeChecker`.
 
-mod line;
-mod words;
+mod connection;
+mod forger;
 
 use crate::cluster::Cluster;
 use crate::profile::PORT;
 use bytes::Bytes;
-use line::HostileConnection;
+use connection::HostileConnection;
+pub(crate) use forger::Behaviours;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -26,12 +27,11 @@ use tidelog_io::{Io, IoTag, ListenerId, Op, Output, Wait};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
 use tidelog_sim::{Random, SimIo, World};
 use tidelog_types::{NodeId, PartitionId};
-pub(crate) use words::Behaviours;
 
 /// The maximum number of connections.
-const LINES_MAX: usize = 64;
-/// The maximum number of earlier hellos that are kept for replay.
-const RECORDED_MAX: usize = 32;
+const CONNECTIONS_MAX: usize = 64;
+/// The maximum number of earlier hellos that are retained for replay.
+const RECORDED_HELLOS_MAX: usize = 32;
 /// The size of a receive buffer.
 const RECV_BYTES: usize = 64 << 10;
 
@@ -42,14 +42,14 @@ const RECEIVE: u64 = 4;
 const SEND: u64 = 5;
 const CLOSE: u64 = 6;
 
-fn tag(what: u64, line: u64) -> IoTag {
-    IoTag::net(what << 32 | line)
+fn tag(op: u64, key: u64) -> IoTag {
+    IoTag::net(op << 32 | key)
 }
 
 /// The counters of a run's hostile member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HostileCounters {
-    /// Channels that honest nodes took for a member's.
+    /// The number of channels that honest nodes accepted as a genuine member's.
     pub(crate) channels: u64,
     /// Frames sent.
     pub(crate) frames: u64,
@@ -64,32 +64,33 @@ pub(crate) struct HostileMember {
     id: u64,
     io: SimIo,
     random: Random,
-    habits: Behaviours,
+    behaviours: Behaviours,
     /// The hello that an honest process of this node would send.
     hello: Hello,
     others: Vec<(u64, SocketAddr)>,
     partitions: u64,
     listener: Option<ListenerId>,
-    lines: BTreeMap<u64, HostileConnection>,
-    last_line: u64,
+    connections: BTreeMap<u64, HostileConnection>,
+    last_key: u64,
     /// Earlier hellos, each with its recipient.
-    recorded: Vec<(u64, Bytes)>,
-    /// The generations that it pretends to lead, by partition.
-    thrones: BTreeMap<u64, u64>,
-    pub(crate) told: HostileCounters,
+    recorded_hellos: Vec<(u64, Bytes)>,
+    /// The generation that it pretends to lead, by partition.
+    claimed_generations: BTreeMap<u64, u64>,
+    pub(crate) counters: HostileCounters,
 }
 
 impl HostileMember {
-    /// Takes the place of a node whose process is gone. `hello` is that node's true hello.
+    /// Creates a hostile member that impersonates a node whose process has stopped. `hello` is that node's genuine
+    /// hello.
     pub(crate) fn new(
         world: &World,
         id: u64,
         (hello, partitions): (Hello, u64),
         others: Vec<(u64, SocketAddr)>,
-        habits: Behaviours,
+        behaviours: Behaviours,
         random: Random,
     ) -> HostileMember {
-        let mut io = world.node(id);
+        let mut io = world.boot(id);
         io.submit(tag(LISTEN, 0), Op::Listen { address: world.address(id, PORT).into() });
         world.wake(id);
         HostileMember {
@@ -97,186 +98,203 @@ impl HostileMember {
             id,
             io,
             random,
-            habits,
+            behaviours,
             partitions,
             hello,
             others,
             listener: None,
-            lines: BTreeMap::new(),
-            last_line: 0,
-            recorded: Vec::new(),
-            thrones: BTreeMap::new(),
-            told: HostileCounters::default(),
+            connections: BTreeMap::new(),
+            last_key: 0,
+            recorded_hellos: Vec::new(),
+            claimed_generations: BTreeMap::new(),
+            counters: HostileCounters::default(),
         }
     }
 
-    /// Runs one turn: receives, answers, and sends unsolicited messages.
-    pub(crate) fn turn(&mut self, cluster: &Cluster) {
+    /// Runs one tick: receives frames, responds to them, and sends unsolicited messages.
+    pub(crate) fn tick(&mut self, cluster: &Cluster) {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            let (what, line) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
-            match (what, completion.result) {
+            let (op, key) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
+            match (op, completion.result) {
                 (LISTEN, Ok(Output::Listening { listener, .. })) => {
                     self.listener = Some(listener);
                     self.io.submit(tag(ACCEPT, 0), Op::Accept { listener });
                 }
                 (ACCEPT, Ok(Output::Connected { conn, .. })) => {
-                    let number = self.number();
-                    self.lines.insert(number, HostileConnection::accepted(conn));
-                    self.receive(number);
+                    let new_key = self.next_key();
+                    self.connections.insert(new_key, HostileConnection::accepted(conn));
+                    self.receive(new_key);
                     if let Some(listener) = self.listener {
                         self.io.submit(tag(ACCEPT, 0), Op::Accept { listener });
                     }
                 }
                 (CONNECT, Ok(Output::Connected { conn, .. })) => {
-                    if let Some(open) = self.lines.get_mut(&line) {
-                        open.conn = Some(conn);
+                    if let Some(connection) = self.connections.get_mut(&key) {
+                        connection.conn = Some(conn);
                     }
-                    self.begin(line);
-                    self.receive(line);
+                    self.start_handshake(key);
+                    self.receive(key);
                 }
                 (RECEIVE, Ok(Output::Received { buffer, bytes })) if bytes > 0 => {
-                    if let Some(open) = self.lines.get_mut(&line) {
-                        open.heard.extend_from_slice(&buffer.bytes);
+                    if let Some(connection) = self.connections.get_mut(&key) {
+                        connection.recv_buffer.extend_from_slice(&buffer.bytes);
                     }
-                    self.hear(line, cluster);
-                    if !self.habits.deaf {
-                        self.receive(line);
+                    self.process_frames(key, cluster);
+                    if !self.behaviours.stops_reading {
+                        self.receive(key);
                     }
                 }
                 (SEND, Ok(_)) => {
-                    if let Some(open) = self.lines.get_mut(&line) {
-                        open.sending = false;
+                    if let Some(connection) = self.connections.get_mut(&key) {
+                        connection.sending = false;
                     }
                 }
-                (CONNECT | RECEIVE | SEND, _) => self.close(line),
+                (CONNECT | RECEIVE | SEND, _) => self.close(key),
                 _ => {}
             }
         }
-        self.act(cluster);
-        let numbers: Vec<u64> = self.lines.keys().copied().collect();
-        numbers.into_iter().for_each(|line| self.flush(line));
-        let pause = Duration::from_micros(self.random.between((500, self.habits.pause_us)));
+        self.act_randomly(cluster);
+        let keys: Vec<u64> = self.connections.keys().copied().collect();
+        keys.into_iter().for_each(|key| self.flush(key));
+        let pause = Duration::from_micros(self.random.between((500, self.behaviours.pause_us_max)));
         self.world.sleep_until(self.id, Some(self.io.clock().now.after(pause)));
     }
 
-    fn number(&mut self) -> u64 {
-        self.last_line += 1;
-        self.last_line
+    /// Allocates a key for `connections`.
+    fn next_key(&mut self) -> u64 {
+        self.last_key += 1;
+        self.last_key
     }
 
-    /// Dials, sends and closes at random.
-    fn act(&mut self, cluster: &Cluster) {
-        if self.lines.len() < LINES_MAX && self.random.below(8) == 0 {
+    /// Randomly dials other nodes, sends frames and closes connections.
+    fn act_randomly(&mut self, cluster: &Cluster) {
+        if self.connections.len() < CONNECTIONS_MAX && self.random.below(8) == 0 {
             self.dial();
         }
-        let up: Vec<u64> = self.lines.iter().filter(|(_, line)| line.is_up()).map(|(n, _)| *n).collect();
-        for line in up {
-            if let Some(open) = self.lines.get_mut(&line) {
-                self.told.channels += u64::from(!std::mem::replace(&mut open.counted, true));
+        let established: Vec<u64> = self
+            .connections
+            .iter()
+            .filter(|(_, channel)| channel.is_established())
+            .map(|(n, _)| *n)
+            .collect();
+        for channel in established {
+            if let Some(connection) = self.connections.get_mut(&channel) {
+                self.counters.channels += u64::from(!std::mem::replace(&mut connection.counted, true));
             }
-            for _ in 0..self.random.between((0, self.habits.frames_max)) {
-                if self.lines.get(&line).is_some_and(HostileConnection::has_room) {
-                    self.send_random_frame(line, cluster);
+            for _ in 0..self.random.between((0, self.behaviours.frames_max)) {
+                if self.connections.get(&channel).is_some_and(HostileConnection::has_room) {
+                    self.send_random_frame(channel, cluster);
                 }
             }
             if self.random.below(400) == 0 {
-                self.close(line);
+                self.close(channel);
             }
         }
     }
 
-    /// Dials another node, usually only if no connection to it is up.
+    /// Dials another node, usually only if no connection to it is established.
     fn dial(&mut self) {
         let Some((to, address)) = self.random.pick(&self.others).copied() else { return };
-        let up = self.lines.values().any(|line| line.to == Some(to) && (line.is_up() || line.conn.is_none()));
-        if up && !(self.habits.other_names && self.random.below(16) == 0) {
+        let is_connected = self.connections.values().any(|connection| {
+            connection.peer == Some(to) && (connection.is_established() || connection.conn.is_none())
+        });
+        if is_connected && !(self.behaviours.impersonates && self.random.below(16) == 0) {
             return;
         }
-        let number = self.number();
-        self.lines.insert(number, HostileConnection::dialled(to));
-        self.io.submit(tag(CONNECT, number), Op::Connect { address: address.into() });
+        let key = self.next_key();
+        self.connections.insert(key, HostileConnection::dialled(to));
+        self.io.submit(tag(CONNECT, key), Op::Connect { address: address.into() });
     }
 
     /// Sends the first frames on a dialled connection.
-    fn begin(&mut self, number: u64) {
-        let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
-        let recorded: Vec<Bytes> =
-            self.recorded.iter().filter(|(node, _)| *node == to).map(|(_, bytes)| bytes.clone()).collect();
-        if self.habits.recorded && self.random.below(3) == 0 && !recorded.is_empty() {
+    fn start_handshake(&mut self, key: u64) {
+        let Some(to) = self.connections.get(&key).and_then(|connection| connection.peer) else { return };
+        let recorded: Vec<Bytes> = self
+            .recorded_hellos
+            .iter()
+            .filter(|(node, _)| *node == to)
+            .map(|(_, bytes)| bytes.clone())
+            .collect();
+        if self.behaviours.replays_hellos && self.random.below(3) == 0 && !recorded.is_empty() {
             // Replay the hellos of an earlier connection.
-            recorded.into_iter().rev().take(2).for_each(|bytes| self.queue(number, bytes));
+            recorded.into_iter().rev().take(2).for_each(|bytes| self.enqueue(key, bytes));
             return;
         }
-        self.greet(number);
+        self.send_hello(key);
     }
 
-    /// Sends the hello that is due on this connection, or a falsified one.
-    fn greet(&mut self, number: u64) {
+    /// Sends the hello that the handshake requires next on this connection, or a forged one.
+    fn send_hello(&mut self, key: u64) {
         let mut hello = self.hello.clone();
-        let Some(line) = self.lines.get_mut(&number) else { return };
-        hello.process = line.process(&mut self.random);
-        let mut said = PeerHello {
+        let Some(connection) = self.connections.get_mut(&key) else { return };
+        hello.process_nonce = connection.process_id(&mut self.random);
+        let mut peer_hello = PeerHello {
             hello,
-            attempt: line.attempt,
+            attempt: connection.attempt,
             to_shard: 0,
-            to_process: line.theirs,
+            to_process: connection.peer_process,
             admitted: false,
-            introduces: false,
+            is_introduction: false,
             ..PeerHello::default()
         };
-        if self.habits.hellos && self.random.below(4) == 0 {
-            words::spoil_hello(&mut self.random, &mut said, line.to, self.habits.other_names);
+        if self.behaviours.forges_hellos && self.random.below(4) == 0 {
+            forger::forge_hello(
+                &mut self.random,
+                &mut peer_hello,
+                connection.peer,
+                self.behaviours.impersonates,
+            );
         }
-        let to = line.to;
-        line.greeted |= said.to_process != 0;
+        let to = connection.peer;
+        connection.echo_sent |= peer_hello.to_process != 0;
         let mut bytes = Vec::new();
-        said.put(&mut bytes);
+        peer_hello.put(&mut bytes);
         let bytes = Bytes::from(bytes);
         if let Some(to) = to {
-            if self.recorded.len() == RECORDED_MAX {
-                self.recorded.remove(0);
+            if self.recorded_hellos.len() == RECORDED_HELLOS_MAX {
+                self.recorded_hellos.remove(0);
             }
-            self.recorded.push((to, bytes.clone()));
+            self.recorded_hellos.push((to, bytes.clone()));
         }
-        self.queue(number, bytes);
+        self.enqueue(key, bytes);
     }
 
     /// Handles the frames received on a connection.
-    fn hear(&mut self, number: u64, cluster: &Cluster) {
-        while let Some(line) = self.lines.get_mut(&number) {
-            let Ok(Some(header)) = FrameHeader::decode(&line.heard) else { return };
-            if line.heard.len() < header.frame_bytes() {
+    fn process_frames(&mut self, key: u64, cluster: &Cluster) {
+        while let Some(connection) = self.connections.get_mut(&key) {
+            let Ok(Some(header)) = FrameHeader::decode(&connection.recv_buffer) else { return };
+            if connection.recv_buffer.len() < header.frame_bytes() {
                 return;
             }
-            let frame: Vec<u8> = line.heard.drain(..header.frame_bytes()).collect();
+            let frame: Vec<u8> = connection.recv_buffer.drain(..header.frame_bytes()).collect();
             let meta_len = usize::try_from(header.meta_len).unwrap_or(0);
             let meta = frame.get(64..64 + meta_len).unwrap_or_default();
             match header.kind {
                 FrameKind::Hello => {
-                    let Ok(said) = PeerHello::decode(&header, meta) else { continue };
-                    line.to = Some(said.hello.node.0);
-                    line.theirs = said.hello.process;
-                    if !line.dialled {
-                        line.attempt = said.attempt;
+                    let Ok(peer_hello) = PeerHello::decode(&header, meta) else { continue };
+                    connection.peer = Some(peer_hello.hello.node.0);
+                    connection.peer_process = peer_hello.hello.process_nonce;
+                    if !connection.dialled {
+                        connection.attempt = peer_hello.attempt;
                     }
-                    line.present |= said.to_process != 0;
-                    if !line.greeted {
-                        self.greet(number);
+                    connection.echo_received |= peer_hello.to_process != 0;
+                    if !connection.echo_sent {
+                        self.send_hello(key);
                     }
                 }
                 FrameKind::Messages | FrameKind::Append => {
                     let payload = Bytes::copy_from_slice(&frame[64 + header.meta_padded()..]);
-                    self.answer(number, words::said(header.kind, meta, payload), cluster);
+                    self.respond(key, forger::decode_frame(header.kind, meta, payload), cluster);
                 }
-                FrameKind::Refused => return self.close(number),
+                FrameKind::Rejected => return self.close(key),
                 FrameKind::ClientHello => {
                     // Clients get garbage.
-                    let bytes = words::garbage(&mut self.random);
-                    self.queue(number, bytes);
-                    self.flush(number);
-                    return self.close(number);
+                    let bytes = forger::garbage(&mut self.random);
+                    self.enqueue(key, bytes);
+                    self.flush(key);
+                    return self.close(key);
                 }
                 _ => {}
             }
@@ -284,90 +302,93 @@ impl HostileMember {
     }
 
     /// Sends one random frame.
-    fn send_random_frame(&mut self, number: u64, cluster: &Cluster) {
-        let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
-        if self.habits.garbage && self.random.below(200) == 0 {
-            let bytes = words::garbage(&mut self.random);
-            return self.queue(number, bytes);
+    fn send_random_frame(&mut self, key: u64, cluster: &Cluster) {
+        let Some(to) = self.connections.get(&key).and_then(|connection| connection.peer) else { return };
+        if self.behaviours.sends_garbage && self.random.below(200) == 0 {
+            let bytes = forger::garbage(&mut self.random);
+            return self.enqueue(key, bytes);
         }
-        if self.habits.hellos && self.random.below(100) == 0 {
-            return self.greet(number);
+        if self.behaviours.forges_hellos && self.random.below(100) == 0 {
+            return self.send_hello(key);
         }
         let partition = PartitionId(self.random.below(self.partitions));
         let replica = cluster.replica(to, partition);
-        if self.habits.leads && self.random.below(6) == 0 {
+        if self.behaviours.claims_leadership && self.random.below(6) == 0 {
             self.pretend_to_lead(partition, cluster);
         }
-        let leads = replica.is_some_and(Replica::is_leader);
-        self.told.to_leaders += u64::from(leads);
-        self.told.to_followers += u64::from(!leads);
-        let throne = self.thrones.get(&partition.0).copied();
+        let is_leader = replica.is_some_and(Replica::is_leader);
+        self.counters.to_leaders += u64::from(is_leader);
+        self.counters.to_followers += u64::from(!is_leader);
+        let claimed_generation = self.claimed_generations.get(&partition.0).copied();
         let tag = self
             .hello
             .bootstrapped
             .as_ref()
             .map_or(0, |bootstrapped: &BootstrapRecord| bootstrapped.cluster.tag());
-        let mut words = words::FrameForger {
+        let mut forger = forger::FrameForger {
             random: &mut self.random,
-            habits: &self.habits,
+            behaviours: &self.behaviours,
             replica,
             partition,
-            throne,
-            tag,
+            claimed_generation,
+            cluster_tag: tag,
         };
-        let bytes = words.frame();
-        self.queue(number, bytes);
+        let bytes = forger.random_frame();
+        self.enqueue(key, bytes);
     }
 
     /// Pretends to lead the next generation of a partition from now on.
     fn pretend_to_lead(&mut self, partition: PartitionId, cluster: &Cluster) {
-        let nodes = self.others.iter().filter_map(|(node, _)| cluster.replica(*node, partition));
-        let newest = nodes.map(|replica| replica.generation().0).max().unwrap_or(0);
-        let own = self.thrones.entry(partition.0).or_insert(0);
-        if *own < newest || self.random.below(50) == 0 {
-            *own = newest + 1;
+        let replicas = self.others.iter().filter_map(|(node, _)| cluster.replica(*node, partition));
+        let max_generation = replicas.map(|replica| replica.generation().0).max().unwrap_or(0);
+        let claimed = self.claimed_generations.entry(partition.0).or_insert(0);
+        if *claimed < max_generation || self.random.below(50) == 0 {
+            *claimed = max_generation + 1;
         }
     }
 
-    /// Sends false answers to a peer's messages.
-    fn answer(&mut self, number: u64, said: Vec<(PartitionId, PeerBody)>, cluster: &Cluster) {
-        let Some(to) = self.lines.get(&number).and_then(|line| line.to) else { return };
-        for (partition, message) in said {
+    /// Sends forged responses to a peer's messages.
+    fn respond(&mut self, key: u64, messages: Vec<(PartitionId, PeerBody)>, cluster: &Cluster) {
+        let Some(to) = self.connections.get(&key).and_then(|connection| connection.peer) else { return };
+        for (partition, message) in messages {
             let replica = cluster.replica(to, partition);
-            if let Some(bytes) = words::reply(&mut self.random, &self.habits, replica, partition, &message)
-                && self.lines.get(&number).is_some_and(HostileConnection::has_room)
+            if let Some(bytes) =
+                forger::forge_reply(&mut self.random, &self.behaviours, replica, partition, &message)
+                && self.connections.get(&key).is_some_and(HostileConnection::has_room)
             {
-                self.queue(number, bytes);
+                self.enqueue(key, bytes);
             }
         }
     }
 
-    fn queue(&mut self, number: u64, bytes: Bytes) {
-        if let Some(line) = self.lines.get_mut(&number) {
-            line.queue.push(bytes);
-            self.told.frames += 1;
+    fn enqueue(&mut self, key: u64, bytes: Bytes) {
+        if let Some(connection) = self.connections.get_mut(&key) {
+            connection.send_queue.push(bytes);
+            self.counters.frames += 1;
         }
     }
 
-    fn flush(&mut self, number: u64) {
-        let Some(line) = self.lines.get_mut(&number) else { return };
-        if let Some(conn) = line.conn.filter(|_| !line.sending && !line.queue.is_empty()) {
-            line.sending = true;
-            let data = std::mem::take(&mut line.queue);
-            self.io.submit(tag(SEND, number), Op::Send { conn, data: data.into() });
+    fn flush(&mut self, key: u64) {
+        let Some(connection) = self.connections.get_mut(&key) else { return };
+        if let Some(conn) =
+            connection.conn.filter(|_| !connection.sending && !connection.send_queue.is_empty())
+        {
+            connection.sending = true;
+            let data = std::mem::take(&mut connection.send_queue);
+            self.io.submit(tag(SEND, key), Op::Send { conn, data: data.into() });
         }
     }
 
-    fn receive(&mut self, number: u64) {
-        if let Some(conn) = self.lines.get(&number).and_then(|line| line.conn) {
+    fn receive(&mut self, key: u64) {
+        if let Some(conn) = self.connections.get(&key).and_then(|connection| connection.conn) {
             let buffer = tidelog_io::RecvBuffer::new(RECV_BYTES);
-            self.io.submit(tag(RECEIVE, number), Op::Recv { conn, buffer });
+            self.io.submit(tag(RECEIVE, key), Op::Recv { conn, buffer });
         }
     }
 
-    fn close(&mut self, number: u64) {
-        if let Some(conn) = self.lines.remove(&number).and_then(|line| line.conn) {
-            self.io.submit(tag(CLOSE, number), Op::Close { conn });
+    fn close(&mut self, key: u64) {
+        if let Some(conn) = self.connections.remove(&key).and_then(|connection| connection.conn) {
+            self.io.submit(tag(CLOSE, key), Op::Close { conn });
         }
     }
 

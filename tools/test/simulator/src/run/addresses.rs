@@ -1,118 +1,125 @@
-//! Nodes that start with another address or zone, and node ids that leave the cluster and join it again.
+//! Nodes that restart with a different address or zone, and node IDs that leave the cluster and join it again.
 
-use super::identity::identity;
-use super::replaced::CatchUpDeadline;
+use super::disk_replacement::CatchUpDeadline;
+use super::identity::read_identity;
 use super::{Run, SECOND};
-use crate::checkers::{Verdict, ensure};
+use crate::checkers::{CheckResult, ensure};
 use tidelog_metadata::Command;
 use tidelog_types::NodeId;
 
-/// Longest time after healing until all nodes know each other's statements.
-const KNOWN_MAX_NS: u64 = 30 * SECOND;
+/// The time limit, after the faults end, for all nodes to learn each other's registrations (address and zone).
+const PROPAGATION_MAX_NS: u64 = 30 * SECOND;
 /// The interval between two checks.
-const LOOK_NS: u64 = SECOND / 8;
+const POLL_INTERVAL_NS: u64 = SECOND / 8;
 
 impl Run {
-    /// Under faults, a node may start with another zone or address. The first node keeps its address, so that every
-    /// list of nodes has one seed that is right.
-    pub(super) fn draw_statement(&mut self, id: u64) {
-        let is_bootstrapped = |node: &u64| identity(self, *node).is_some_and(|it| it.bootstrapped.is_some());
-        if !self.cluster.statements.are_drawn || self.calm || !self.profile.nodes.iter().all(is_bootstrapped)
+    /// During the fault phase, randomly changes the zone, retention or address with which a node is about to start. The
+    /// first node keeps its address, so that every node's seed list has at least one correct entry.
+    pub(super) fn randomize_node_config(&mut self, id: u64) {
+        let is_bootstrapped =
+            |node: &u64| read_identity(self, *node).is_some_and(|it| it.bootstrapped.is_some());
+        if !self.cluster.node_configs.randomize
+            || self.fault_free
+            || !self.profile.nodes.iter().all(is_bootstrapped)
         {
             return;
         }
-        let statements = &mut self.cluster.statements;
+        let configs = &mut self.cluster.node_configs;
         if self.random.below(3) == 0 {
             let zone = self.random.pick(&["a", "b", "c"]).copied().unwrap_or_default();
-            statements.zones.insert(id, zone.into());
-            *self.dealt.entry("statements: another zone").or_insert(0) += 1;
+            configs.zones.insert(id, zone.into());
+            *self.fault_counts.entry("statements: another zone").or_insert(0) += 1;
         }
         if self.random.below(8) == 0 {
-            statements.stale_files.insert(id);
-            *self.dealt.entry("statements: another retention").or_insert(0) += 1;
+            configs.short_retention.insert(id);
+            *self.fault_counts.entry("statements: another retention").or_insert(0) += 1;
         }
-        if statements.named && self.profile.nodes.first() != Some(&id) && self.random.coin() {
-            statements.rename(&self.world, id);
-            *self.dealt.entry("statements: another address").or_insert(0) += 1;
+        if configs.use_host_names && self.profile.nodes.first() != Some(&id) && self.random.coin() {
+            configs.rename(&self.world, id);
+            *self.fault_counts.entry("statements: another address").or_insert(0) += 1;
         }
     }
 
-    /// The last fault: nodes lose their zones, so that the load can be balanced. That takes a restart.
-    pub(super) fn take_zones_back(&mut self) {
-        self.cluster.statements.are_drawn = false;
-        for id in std::mem::take(&mut self.cluster.statements.zones).into_keys() {
+    /// Removes the zones from all nodes, so that the load can be balanced. This is the last fault of a run, because it
+    /// requires a restart.
+    pub(super) fn clear_zones(&mut self) {
+        self.cluster.node_configs.randomize = false;
+        for id in std::mem::take(&mut self.cluster.node_configs.zones).into_keys() {
             if self.world.is_up(id) && !self.impostors.contains_key(&id) {
-                self.end(id, false);
+                self.terminate(id, false);
             }
         }
     }
 
-    /// Checks invariant 38: all nodes and the core learn the address and zone that each node states.
-    pub(super) fn settle_statements(&mut self) -> Verdict {
-        let limit = self.world.now() + KNOWN_MAX_NS;
-        while let Err(why) = self.statements_are_known() {
-            ensure(38, self.world.now() < limit, || why)?;
-            self.until(self.world.now() + LOOK_NS, |_| false)?;
+    /// Checks invariant 38: all nodes and the core learn the address and zone that each node registers.
+    pub(super) fn wait_for_registrations(&mut self) -> CheckResult {
+        let deadline = self.world.now() + PROPAGATION_MAX_NS;
+        while let Err(reason) = self.check_registrations() {
+            ensure(38, self.world.now() < deadline, || reason)?;
+            self.run_until(self.world.now() + POLL_INTERVAL_NS, |_| false)?;
         }
-        // Later trials take any node away, the first one too.
-        self.cluster.statements.correct_lists();
+        // Later trials may take down any node, including the first, so all seed lists must be up to date.
+        self.cluster.node_configs.update_node_lists();
         Ok(())
     }
 
-    pub(super) fn statements_are_known(&self) -> Result<(), String> {
-        let (statements, nodes) = (&self.cluster.statements, &self.profile.nodes);
+    pub(super) fn check_registrations(&self) -> Result<(), String> {
+        let (configs, nodes) = (&self.cluster.node_configs, &self.profile.nodes);
         for &id in nodes.iter().filter(|_| nodes.len() > 1) {
-            let zone = statements.zones.get(&id).cloned().unwrap_or_default();
-            let stated = Some((statements.address(&self.world, id), zone));
+            let zone = configs.zones.get(&id).cloned().unwrap_or_default();
+            let expected = Some((configs.address(&self.world, id), zone));
             for other in nodes {
                 let process = self.cluster.nodes.get(other).and_then(|node| node.process.as_ref());
-                let held = process.and_then(|process| process.shard().addresses().stated(NodeId(id)));
-                let held =
-                    held.map(|held| (held.statement.address.clone(), held.statement.site.zone.clone()));
-                if held != stated {
-                    return Err(format!("node {id} states {stated:?}, and node {other} has {held:?}"));
+                let known =
+                    process.and_then(|process| process.shard().addresses().node_registration(NodeId(id)));
+                let known = known.map(|known| {
+                    (known.registration.address.clone(), known.registration.topology.zone.clone())
+                });
+                if known != expected {
+                    return Err(format!("node {id} registers {expected:?}, and node {other} has {known:?}"));
                 }
             }
-            let recorded = self.leading_map().and_then(|map| map.statement(NodeId(id)));
-            let recorded = recorded.map(|it| (it.address, it.site.zone));
-            if recorded != stated {
-                return Err(format!("node {id} states {stated:?}, and the core has {recorded:?}"));
+            let recorded = self.leader_map().and_then(|map| map.registration(NodeId(id)));
+            let recorded = recorded.map(|it| (it.address, it.topology.zone));
+            if recorded != expected {
+                return Err(format!("node {id} registers {expected:?}, and the core has {recorded:?}"));
             }
         }
         Ok(())
     }
 
-    /// A node that the cluster can do without leaves it. Then its id joins again, on an empty disk.
-    pub(super) fn join_again(&mut self) -> Verdict {
+    /// Removes a node that the cluster can do without, and then lets its ID join again with an empty disk.
+    pub(super) fn remove_and_rejoin_node(&mut self) -> CheckResult {
         let nodes = self.profile.nodes.clone();
-        let can_spare = self.profile.takes_new_nodes() && nodes.len() > self.profile.replication;
-        // A node with a copy of a state stays while only plain nodes could take its place.
-        let plain = Vec::from_iter(nodes.iter().copied().filter(|id| self.profile.states.is_plain(*id)));
-        let spare = if plain.is_empty() || nodes.len() - plain.len() > self.profile.replication {
+        let can_spare = self.profile.can_add_nodes() && nodes.len() > self.profile.replication;
+        // A node that holds a copy of a state machine's state cannot leave if only log-only nodes could replace it.
+        let log_only =
+            Vec::from_iter(nodes.iter().copied().filter(|id| self.profile.machine_profile.is_log_only(*id)));
+        let candidates = if log_only.is_empty() || nodes.len() - log_only.len() > self.profile.replication {
             &nodes
         } else {
-            &plain
+            &log_only
         };
-        let Some(&id) = self.random.pick(spare).filter(|_| can_spare) else { return Ok(()) };
+        let Some(&id) = self.random.pick(candidates).filter(|_| can_spare) else { return Ok(()) };
         let mut catch_up = CatchUpDeadline::new(self);
-        while !self.leading_map().is_some_and(|map| map.is_gone(NodeId(id))) {
-            ensure(39, catch_up.lasts(self, &nodes), || {
+        while !self.leader_map().is_some_and(|map| map.has_left(NodeId(id))) {
+            ensure(39, catch_up.has_time_left(self, &nodes), || {
                 format!("node {id} does not leave: {}", self.cluster.describe().join("; "))
             })?;
-            if self.leading_map().is_some_and(|map| !map.leaves(NodeId(id))) {
-                self.workload.command_core(&Command::Remove { node: NodeId(id), force: false });
+            if self.leader_map().is_some_and(|map| !map.is_leaving(NodeId(id))) {
+                self.workload.send_core_command(&Command::Remove { node: NodeId(id), force: false });
             }
-            self.until(self.world.now() + LOOK_NS, |_| false)?;
+            self.run_until(self.world.now() + POLL_INTERVAL_NS, |_| false)?;
         }
-        self.take_disk(id)?;
-        if self.cluster.statements.named {
-            self.cluster.statements.rename(&self.world, id);
+        self.crash_and_wipe(id)?;
+        if self.cluster.node_configs.use_host_names {
+            self.cluster.node_configs.rename(&self.world, id);
         }
         self.boot(id)?;
         self.admit_replacement(id)?;
-        *self.dealt.entry("members: a node id joined again").or_insert(0) += 1;
-        self.settle_statements()?;
-        self.progress()
+        *self.fault_counts.entry("members: a node id joined again").or_insert(0) += 1;
+        self.wait_for_registrations()?;
+        self.wait_for_progress()
     }
 }
 
@@ -120,15 +127,16 @@ impl Run {
 mod tests {
     use super::*;
 
-    /// Seed 7610033: the trial removed a node whose state no other node could take.
+    /// Regression (seed 7610033): the trial removed a node whose state machine copy no other node could take over.
     #[test]
-    fn the_node_that_joins_again_has_no_needed_copy_of_a_state() {
-        let mut run = Run::calmed(1, |profile| {
-            (profile.machines, profile.joined_node, profile.states.plain_from) = (true, Some(4), Some(4));
-            (profile.moves, profile.takes_nodes_despite_snapshots) = (true, true);
+    fn rejoin_spares_nodes_with_needed_state_copy() {
+        let mut run = Run::warmed_up(1, |profile| {
+            (profile.state_machines, profile.joined_node, profile.machine_profile.log_only_from) =
+                (true, Some(4), Some(4));
+            (profile.membership_changes, profile.adds_nodes_despite_snapshots) = (true, true);
         });
-        run.add_a_node().unwrap();
-        run.join_again().unwrap();
-        assert_eq!(run.dealt["members: a node id joined again"], 1);
+        run.add_node().unwrap();
+        run.remove_and_rejoin_node().unwrap();
+        assert_eq!(run.fault_counts["members: a node id joined again"], 1);
     }
 }

@@ -1,34 +1,35 @@
-//! The focus of a seed: a feature that its cluster is certain to have.
+//! The focus of a seed: a feature that its cluster is guaranteed to exercise.
 //!
-//! Some branches of the protocol need five or six choices of the profile at once, so independent draws seldom reach them.
-//! A seed first draws a focus, and then draws profiles until one suits it. All other choices stay random, so the feature
-//! still meets the other features and all faults.
+//! Some branches of the protocol need five or six specific choices in the profile (the cluster's random configuration)
+//! at once, so independent random choices seldom reach them. A seed therefore first picks a focus, and then generates
+//! profiles until one is compatible with it. All other choices stay random, so the feature still interacts with the
+//! other features and with all faults.
 
-use super::ambush::AmbushTrigger;
+use super::triggered_faults::FaultTrigger;
+use crate::core_app::CoreAppProfile;
 use crate::faults::{InjectedFault, Schedule};
 use crate::profile::Profile;
-use crate::program::Programs;
 use tidelog_sim::Random;
 
-/// The feature that a seed is certain to exercise.
+/// The feature that a seed is guaranteed to exercise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Focus {
     /// Any cluster.
     None,
-    /// Voters are replaced, and leaders fail meanwhile.
+    /// Voters are replaced while leaders fail.
     Members,
-    /// Two of three nodes lose their disks in the end.
+    /// Two of three nodes lose their disks at the end of the run.
     LostMajority,
-    /// Leaderships are transferred, and nodes fail meanwhile.
+    /// Leaderships are transferred while nodes fail.
     Transfers,
-    /// Followers are left behind, and catch up by a base.
-    LeftBehind,
+    /// Followers lag so far that they must catch up from a snapshot point.
+    LaggingFollowers,
     /// Disks are corrupted.
-    Damage,
-    /// A disk loses the end of a log that few nodes have.
+    Corruption,
+    /// A disk loses the tail of a log that few other nodes have.
     LoneTail,
-    /// Programs write more than the history of the key space keeps.
-    Flood,
+    /// Applications write more than the change history of the core's key space retains.
+    KeyFlood,
     /// Logs are created, written and deleted, and nodes fail in each step.
     Logs,
 }
@@ -39,28 +40,29 @@ impl Focus {
             0..=3 => Focus::Members,
             4 | 5 => Focus::LostMajority,
             6 => Focus::Transfers,
-            7 | 8 => Focus::LeftBehind,
-            9 | 10 => Focus::Damage,
+            7 | 8 => Focus::LaggingFollowers,
+            9 | 10 => Focus::Corruption,
             11..=13 => Focus::LoneTail,
-            14 => Focus::Flood,
+            14 => Focus::KeyFlood,
             15 | 16 => Focus::Logs,
             _ => Focus::None,
         }
     }
 
-    /// Draws a profile that suits the focus.
+    /// Generates a random profile that is compatible with the focus.
     pub(super) fn profile(self, random: &mut Random) -> Profile {
         let mut profiles = std::iter::repeat_with(|| Profile::draw(random));
-        let mut profile = profiles.find(|profile| self.suits(profile)).expect("the draws have no end");
-        let certain = matches!(self, Focus::LostMajority | Focus::Flood);
-        if profile.replication > 1 && (certain || random.coin()) {
+        let mut profile =
+            profiles.find(|profile| self.is_compatible(profile)).expect("the iterator is infinite");
+        let needs_core_apps = matches!(self, Focus::LostMajority | Focus::KeyFlood);
+        if profile.replication > 1 && (needs_core_apps || random.coin()) {
             let (count, tasks) = (random.between((2, 3)), random.between((1, 8)) as u32);
-            profile.programs = Programs { count, tasks, flood: self == Focus::Flood };
+            profile.core_apps = CoreAppProfile { count, tasks, flood: self == Focus::KeyFlood };
         }
         profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
-        profile.draw_states(&mut Random::new(random.clone().bits() ^ 0x57A7));
+        profile.draw_machine_profile(&mut Random::new(random.clone().bits() ^ 0x57A7));
         profile.draw_tuning(&mut Random::new(random.clone().bits() ^ 0x7E5E));
-        profile.draw_sorting(&mut Random::new(random.clone().bits() ^ 0x5027));
+        profile.draw_wal_budget(&mut Random::new(random.clone().bits() ^ 0x5027));
         profile.certificates = Random::new(random.clone().bits() ^ 0x715).below(3) == 0;
         if self == Focus::Logs || random.coin() {
             profile.add_owners();
@@ -68,38 +70,45 @@ impl Focus {
         profile
     }
 
-    fn suits(self, profile: &Profile) -> bool {
+    fn is_compatible(self, profile: &Profile) -> bool {
         match self {
             Focus::None | Focus::Logs => true,
-            Focus::Members => profile.moves && profile.nodes.len() >= 4,
-            Focus::LostMajority => profile.can_lose_a_majority() && profile.joined_node.is_none(),
-            Focus::Damage => profile.replication >= 3,
+            Focus::Members => profile.membership_changes && profile.nodes.len() >= 4,
+            Focus::LostMajority => profile.can_lose_majority() && profile.joined_node.is_none(),
+            Focus::Corruption => profile.replication >= 3,
             Focus::LoneTail => {
                 let one_shard = profile.nodes.iter().all(|node| profile.shards_of(*node) == 1);
-                profile.replication >= 3 && one_shard && !profile.moves && !profile.transfers
+                profile.replication >= 3
+                    && one_shard
+                    && !profile.membership_changes
+                    && !profile.leader_transfers
             }
-            Focus::Transfers => profile.transfers && profile.replication >= 3,
-            Focus::LeftBehind => profile.leaves_behind() && profile.keeps_little() && !profile.machines,
-            // Without state machines the core takes no snapshots, each of which would copy the whole history.
-            Focus::Flood => profile.replication > 1 && !profile.machines && profile.disk_bytes.is_none(),
+            Focus::Transfers => profile.leader_transfers && profile.replication >= 3,
+            Focus::LaggingFollowers => {
+                profile.limits_follower_lag() && profile.has_small_retention() && !profile.state_machines
+            }
+            // Without state machines the core takes no snapshots, each of which would copy the entire history.
+            Focus::KeyFlood => {
+                profile.replication > 1 && !profile.state_machines && profile.disk_bytes.is_none()
+            }
         }
     }
 
-    /// Adds the faults that the run is certain to have.
-    pub(super) fn arrange(self, schedule: &mut Schedule, seconds: u64, random: &mut Random) {
+    /// Adds the faults that this focus requires to the schedule.
+    pub(super) fn add_faults(self, schedule: &mut Schedule, seconds: u64, random: &mut Random) {
         match self {
-            Focus::Damage => schedule.add_early(&[InjectedFault::Damage; 3], seconds, random),
-            Focus::LoneTail => schedule.begin_with_tail(),
+            Focus::Corruption => schedule.add_early(&[InjectedFault::Corruption; 3], seconds, random),
+            Focus::LoneTail => schedule.begin_with_lone_tail(),
             _ => {}
         }
     }
 
-    /// The state that an ambush is certain to wait for.
-    pub(super) const fn prey(self) -> Option<AmbushTrigger> {
+    /// Returns the fault trigger that this focus requires.
+    pub(super) const fn required_trigger(self) -> Option<FaultTrigger> {
         match self {
-            Focus::Members => Some(AmbushTrigger::Joint),
-            Focus::Transfers => Some(AmbushTrigger::Transfer),
-            Focus::Logs => Some(AmbushTrigger::Deletion),
+            Focus::Members => Some(FaultTrigger::JointConfiguration),
+            Focus::Transfers => Some(FaultTrigger::Transfer),
+            Focus::Logs => Some(FaultTrigger::Deletion),
             _ => None,
         }
     }

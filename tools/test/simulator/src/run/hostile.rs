@@ -1,48 +1,50 @@
-//! The last part of some runs: a member that sends false messages takes the place of one node, and the others
-//! must survive it.
+//! The last phase of some runs: a hostile (Byzantine) member that sends forged messages replaces one node, and the
+//! other nodes must survive it.
 //!
-//! All checks that need honest members come before. From then on, each of the other nodes is judged by itself
-//! (`checkers/alone.rs`). Its entries at or below its own commit index do not change, its process does not
-//! end, and its memory stays within its bounds, also over restarts while the false member is active. When
-//! that member stops, a node with an empty disk or no node takes its place. The others must then acknowledge
-//! new appends (invariant 18) within ten election time-outs and the time for which the member was active,
-//! because generations that it drove apart meet at the pace at which they rose.
+//! All checks that need honest members run before this phase. From then on, each of the other nodes is checked in
+//! isolation by the `SingleNodeChecker`: its entries at or below its own high-water mark do not change, its process
+//! does not exit, and its memory stays within its bounds, even across restarts while the hostile member is active. When
+//! that member stops, it is replaced by a node with an empty disk, or not at all. The others must then acknowledge new
+//! appends (invariant 18) within ten election timeouts plus the time for which the member was active, because
+//! generations that it drove apart converge at the pace at which they rose.
 //!
-//! Two effects that no other node can undo are excused and counted. The false member can make nodes commit different
-//! entries, or remove entries that another node lacks; such partitions wait for an operator. As a leader it can claim
-//! that a node lost acknowledged entries, which excludes the node until an operator readmits it. The run does this as
-//! an operator would.
+//! Two effects that no other node can undo are tolerated and counted. First, the hostile member can make nodes commit
+//! different entries, or remove entries that another node is missing; such partitions wait for an operator. Second, as
+//! a leader it can claim that a node lost acknowledged entries, which excludes the node until an operator readmits it.
+//! The run readmits such nodes as an operator would.
 
-use super::{BOOT, Run, SECOND, identity};
-use crate::checkers::{Verdict, ensure};
+use super::{ALARM_BOOT, Run, SECOND, identity};
+use crate::checkers::{CheckResult, ensure};
 use crate::hostile::{Behaviours, HostileCounters, HostileMember};
 use std::path::Path;
 use tidelog_sim::Random;
 use tidelog_types::PartitionId;
 
 /// The range of the time for which the hostile member is active.
-const ACTS_NS: (u64, u64) = (2 * SECOND, 10 * SECOND);
-/// The range of the downtime of an honest node that is restarted meanwhile.
-const DOWN_NS: (u64, u64) = (SECOND / 50, SECOND);
-/// The maximum number of restarts of honest nodes meanwhile.
+const ACTIVE_NS: (u64, u64) = (2 * SECOND, 10 * SECOND);
+/// The range of the downtime of an honest node that is restarted during this phase.
+const DOWNTIME_NS: (u64, u64) = (SECOND / 50, SECOND);
+/// The maximum number of restarts of honest nodes during this phase.
 const RESTARTS_MAX: u64 = 3;
 
 /// The counters of the hostile phase.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HostilePhaseCounters {
-    told: HostileCounters,
+    sent: HostileCounters,
     /// The number of runs that had a hostile member.
     pub(super) runs: u64,
     /// Partitions that acknowledged appends again.
-    again: u64,
-    /// Partitions whose replicas were made to contradict each other, or to lack entries that another one has removed.
-    split: u64,
+    resumed: u64,
+    /// Partitions whose replicas were made to contradict each other, or to miss entries that another replica has
+    /// removed.
+    diverged: u64,
     /// Nodes that were made to believe that they lost acknowledged entries.
     excluded: u64,
-    /// Nodes restarted meanwhile.
+    /// Nodes that were restarted during this phase.
     restarts: u64,
     /// 1 if a node with an empty disk replaced the hostile member.
-    empty: u64,
+    replaced_by_empty_disk: u64,
+    /// How often a node's committed entry was compared with its earlier value.
     compared: u64,
 }
 
@@ -50,178 +52,187 @@ impl HostilePhaseCounters {
     pub(super) fn counts(&self) -> [(&'static str, u64); 8] {
         [
             ("liar: a member lies", self.runs),
-            ("liar: channels", self.told.channels),
-            ("liar: partitions that went on", self.again),
-            ("liar: partitions that it divided", self.split),
+            ("liar: channels", self.sent.channels),
+            ("liar: partitions that went on", self.resumed),
+            ("liar: partitions that it divided", self.diverged),
             ("liar: nodes that it excluded", self.excluded),
             ("liar: nodes restarted", self.restarts),
-            ("liar: replaced by an empty disk", self.empty),
+            ("liar: replaced by an empty disk", self.replaced_by_empty_disk),
             ("liar: committed entries compared", self.compared),
         ]
     }
 }
 
 impl Run {
-    pub(super) fn run_hostile_phase(&mut self) -> Verdict {
-        if !self.profile.liar || !self.lost.is_empty() {
+    pub(super) fn run_hostile_phase(&mut self) -> CheckResult {
+        if !self.profile.has_hostile_member || !self.lost_entries.is_empty() {
             return Ok(());
         }
         let partition = self.random.below(self.profile.partitions);
         let leader = self.checkers.leader(partition).filter(|_| self.random.coin());
-        let Some(liar) = leader.or_else(|| self.random.pick(&self.profile.nodes).copied()) else {
+        let Some(hostile_id) = leader.or_else(|| self.random.pick(&self.profile.nodes).copied()) else {
             return Ok(());
         };
-        let hello = self.cluster.hello(liar);
+        let hello = self.cluster.hello(hostile_id);
         let Some(hello) = hello.filter(|hello| hello.bootstrapped.is_some()) else { return Ok(()) };
-        self.world.kill(liar);
-        self.cluster.reap_process(liar);
+        self.world.kill(hostile_id);
+        self.cluster.reap_process(hostile_id);
         self.checkers.check_acked_committed()?;
-        self.checkers.alone(liar);
+        self.checkers.mark_hostile(hostile_id);
         let others = self.profile.addresses(&self.world).into_iter();
-        let others = others.filter(|(node, _)| node.0 != liar).map(|(node, at)| (node.0, at)).collect();
+        let others = others
+            .filter(|(node, _)| node.0 != hostile_id)
+            .map(|(node, address)| (node.0, address))
+            .collect();
         let mut random = Random::new(self.random.bits());
-        let habits = self.habits.take().unwrap_or_else(|| Behaviours::draw(&mut random));
-        self.outlived.runs = 1;
+        let behaviours = self.hostile_behaviours.take().unwrap_or_else(|| Behaviours::draw(&mut random));
+        self.hostile_counters.runs = 1;
         self.hostile = Some(HostileMember::new(
             &self.world,
-            liar,
+            hostile_id,
             (hello, self.profile.partitions),
             others,
-            habits,
+            behaviours,
             random,
         ));
-        let began = self.world.now();
-        self.run_hostile_member(liar)?;
-        let acted = self.world.now() - began;
-        self.stop_hostile_member(liar)?;
-        self.go_on(acted)
+        let started_at = self.world.now();
+        self.run_hostile_member(hostile_id)?;
+        let active_ns = self.world.now() - started_at;
+        self.stop_hostile_member(hostile_id)?;
+        self.wait_for_honest_progress(active_ns)
     }
 
     /// Lets the hostile member act for a while, and restarts some honest nodes meanwhile.
-    fn run_hostile_member(&mut self, liar: u64) -> Verdict {
-        let until = self.world.now() + self.random.between(ACTS_NS);
+    fn run_hostile_member(&mut self, hostile_id: u64) -> CheckResult {
+        let end_at = self.world.now() + self.random.between(ACTIVE_NS);
         let restarts = self.random.below(RESTARTS_MAX + 1);
         for _ in 0..restarts {
             let now = self.world.now();
-            let at = now + self.random.between((0, (until.saturating_sub(now)) / 2));
-            self.until(at, |_| false)?;
-            let up: Vec<u64> = self.cluster.up().into_iter().filter(|id| *id != liar).collect();
-            let Some(id) = self.random.pick(&up).copied() else { continue };
+            let at = now + self.random.between((0, (end_at.saturating_sub(now)) / 2));
+            self.run_until(at, |_| false)?;
+            let honest_nodes: Vec<u64> =
+                self.cluster.running_nodes().into_iter().filter(|id| *id != hostile_id).collect();
+            let Some(id) = self.random.pick(&honest_nodes).copied() else { continue };
             let power_lost = self.random.coin();
-            self.end(id, power_lost);
-            self.outlived.restarts += 1;
-            let down = self.random.between(DOWN_NS);
-            self.world.alarm(self.world.now() + down, BOOT + id);
+            self.terminate(id, power_lost);
+            self.hostile_counters.restarts += 1;
+            let downtime = self.random.between(DOWNTIME_NS);
+            self.world.set_alarm(self.world.now() + downtime, ALARM_BOOT + id);
         }
-        self.until(until, |_| false)?;
+        self.run_until(end_at, |_| false)?;
         Ok(())
     }
 
-    /// Ends the hostile member. Its place stays vacant or goes to a node with an empty disk.
-    fn stop_hostile_member(&mut self, liar: u64) -> Verdict {
+    /// Stops the hostile member and readmits the nodes that it got excluded. Then either leaves its node down or
+    /// restarts it with an empty disk.
+    fn stop_hostile_member(&mut self, hostile_id: u64) -> CheckResult {
         if let Some(hostile) = self.hostile.take() {
-            self.outlived.told = hostile.told;
+            self.hostile_counters.sent = hostile.counters;
         }
-        self.world.kill(liar);
+        self.world.kill(hostile_id);
         // Wait until the restarted nodes are back.
-        self.until(self.world.now() + DOWN_NS.1 + 1, |_| false)?;
+        self.run_until(self.world.now() + DOWNTIME_NS.1 + 1, |_| false)?;
         for id in self.profile.nodes.clone() {
             let is_excluded =
-                identity::identity(self, id).is_some_and(|identity| identity.excluded.is_some());
-            if id == liar || !is_excluded {
+                identity::read_identity(self, id).is_some_and(|identity| identity.excluded.is_some());
+            if id == hostile_id || !is_excluded {
                 continue;
             }
-            self.outlived.excluded += 1;
+            self.hostile_counters.excluded += 1;
             self.world.kill(id);
             self.cluster.reap_process(id);
             self.checkers.read_disk(id)?;
-            let mut io = self.world.node(id);
+            let mut io = self.world.boot(id);
             let lifted = tidelog::internal::adoption::adopt(&mut io, Path::new("/data/node"), true, true);
             drop(io);
             self.world.kill(id);
             ensure(20, lifted.is_ok(), || {
-                format!("node {id} was excluded by a member that lies: {lifted:?}")
+                format!("node {id} was excluded by the hostile member: {lifted:?}")
             })?;
             self.boot(id)?;
         }
         if self.random.coin() {
-            self.outlived.empty = 1;
-            let own = self.world.disk_image(liar);
-            self.world.wipe(liar);
-            self.impostors.insert(liar, identity::Impostor::Wiped(own));
-            self.boot(liar)?;
+            self.hostile_counters.replaced_by_empty_disk = 1;
+            let original_disk = self.world.disk_image(hostile_id);
+            self.world.wipe(hostile_id);
+            self.impostors.insert(hostile_id, identity::Impostor::Wiped(original_disk));
+            self.boot(hostile_id)?;
         }
         Ok(())
     }
 
-    /// Checks that the honest nodes acknowledge new appends in every partition, if the replicas of each can agree. If
-    /// those of one cannot, its unanswered appends hold memory that other appends wait for. Then the other partitions
-    /// only need to get a leader.
-    fn go_on(&mut self, acted: u64) -> Verdict {
+    /// Checks that the honest nodes acknowledge new appends in every partition, provided that the replicas of each can
+    /// still agree. If those of one partition cannot, its pending appends hold memory that other appends wait for, so
+    /// the other partitions then only need to elect a leader.
+    fn wait_for_honest_progress(&mut self, active_ns: u64) -> CheckResult {
         // Let the operations in progress finish first.
-        self.until(self.world.now() + SECOND, |_| false)?;
-        let goal: Vec<Option<u64>> = (0..)
+        self.run_until(self.world.now() + SECOND, |_| false)?;
+        let ack_target: Vec<Option<u64>> = (0..)
             .zip(self.workload.acked())
             .map(|(partition, acked)| self.can_agree(partition).then_some(acked + 3))
             .collect();
-        self.outlived.again = goal.iter().flatten().count() as u64;
-        self.outlived.split = goal.len() as u64 - self.outlived.again;
-        let patience = u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
-        let limit = self.world.now() + patience + 10 * SECOND + acted;
-        let wanted = goal.clone();
-        let split = self.outlived.split > 0;
+        self.hostile_counters.resumed = ack_target.iter().flatten().count() as u64;
+        self.hostile_counters.diverged = ack_target.len() as u64 - self.hostile_counters.resumed;
+        let timeout = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
+        let deadline = self.world.now() + timeout + 10 * SECOND + active_ns;
+        let expected = ack_target.clone();
+        let any_diverged = self.hostile_counters.diverged > 0;
         let reached = move |run: &mut Run| {
-            (0..).zip(run.workload.acked().iter().zip(&wanted)).all(|(partition, (now, goal))| match goal {
-                Some(_) if split => run.is_led(partition),
-                Some(goal) => now >= goal,
-                None => true,
+            (0..).zip(run.workload.acked().iter().zip(&expected)).all(|(partition, (count, ack_target))| {
+                match ack_target {
+                    Some(_) if any_diverged => run.has_leader(partition),
+                    Some(ack_target) => count >= ack_target,
+                    None => true,
+                }
             })
         };
-        let done = self.until(limit, reached)?;
+        let done = self.run_until(deadline, reached)?;
         ensure(18, done, || {
             format!(
-                "a member that lied is gone, and the others do not go on: acknowledged by partition {:?}, asked for {goal:?}",
+                "the hostile member has stopped, but the other nodes make no progress: acknowledged by partition {:?}, expected {ack_target:?}",
                 self.workload.acked()
             )
         })?;
-        self.outlived.compared = self.checkers.compared();
-        self.lost = self.atlas.unhealed(&self.checkers);
-        self.lost.extend(self.cluster.every_damaged());
+        self.hostile_counters.compared = self.checkers.single_node_comparisons();
+        self.lost_entries = self.atlas.unrepaired_entries(&self.checkers);
+        self.lost_entries.extend(self.cluster.corrupt_entries());
         Ok(())
     }
 
-    fn is_led(&self, partition: u64) -> bool {
-        let leads = |id: u64| self.cluster.replica(id, PartitionId(partition)).is_some_and(|r| r.is_leader());
-        self.cluster.up().into_iter().any(leads)
+    fn has_leader(&self, partition: u64) -> bool {
+        let is_leader =
+            |id: u64| self.cluster.replica(id, PartitionId(partition)).is_some_and(|r| r.is_leader());
+        self.cluster.running_nodes().into_iter().any(is_leader)
     }
 
-    /// Whether every electable replica of a partition holds the entries that the others have committed, and can catch
-    /// them up, and whether the partition still takes appends.
+    /// Returns whether every electable replica of a partition has the entries that the others have committed and can
+    /// catch them up, and whether the partition still accepts appends.
     fn can_agree(&self, partition: u64) -> bool {
         let id = PartitionId(partition);
-        let here: Vec<_> = self
+        let replicas: Vec<_> = self
             .cluster
-            .up()
+            .running_nodes()
             .into_iter()
             .filter_map(|node| Some((self.cluster.replica(node, id)?, self.checkers.log(node, partition)?)))
             .collect();
         let end = |log: &crate::checkers::DurableLog| (log.generation_at(log.last()), log.last());
-        // A false leader can seal, delete or take over a partition, or give it settings that refuse appends.
-        let refuses = |replica: &tidelog_consensus::Replica| {
+        // A hostile leader can seal or delete a partition, acquire its writer, or give it settings that reject appends.
+        let rejects = |replica: &tidelog_consensus::Replica| {
             let state = replica.log().newest_state();
             let tidelog_types::LogSettings { retention_age_ms, retention_bytes, .. } = state.settings();
-            let usual =
+            let defaults =
                 tidelog_types::LogSettings { retention_age_ms, retention_bytes, ..Default::default() };
             state.sealed().is_some()
                 || state.is_deleted()
                 || state.writer().is_some()
-                || state.settings() != usual
+                || state.settings() != defaults
         };
-        !here.iter().any(|(replica, _)| refuses(replica))
-            && here.iter().all(|(_, best)| {
-                here.iter().filter(|(_, log)| end(log) <= end(best)).all(|(replica, log)| {
-                    let fed = best.low_water <= log.last() + 1;
-                    fed && crate::checkers::holds(best, log, replica.marks().high_water.0)
+        !replicas.iter().any(|(replica, _)| rejects(replica))
+            && replicas.iter().all(|(_, candidate)| {
+                replicas.iter().filter(|(_, log)| end(log) <= end(candidate)).all(|(replica, log)| {
+                    let can_catch_up = candidate.low_water <= log.last() + 1;
+                    can_catch_up
+                        && crate::checkers::has_same_prefix(candidate, log, replica.watermarks().high_water.0)
                 })
             })
     }
@@ -232,55 +243,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_others_outlive_a_member_that_lies() {
-        let (mut channels, mut frames, mut again) = (0, 0, 0);
+    fn honest_nodes_survive_hostile_member() {
+        let (mut channels, mut frames, mut resumed) = (0, 0, 0);
         for seed in 41..44 {
-            let mut run = Run::calmed(seed, |profile| profile.liar = true);
+            let mut run = Run::warmed_up(seed, |profile| profile.has_hostile_member = true);
             run.run_hostile_phase().unwrap();
             run.stop_all().unwrap();
-            run.checkers.finish(&run.lost).unwrap();
-            assert!(run.outlived.compared > 0);
-            channels += run.outlived.told.channels;
-            frames += run.outlived.told.frames;
-            again += run.outlived.again;
+            run.checkers.finish(&run.lost_entries).unwrap();
+            assert!(run.hostile_counters.compared > 0);
+            channels += run.hostile_counters.sent.channels;
+            frames += run.hostile_counters.sent.frames;
+            resumed += run.hostile_counters.resumed;
         }
-        assert!(channels > 5 && frames > 500 && again > 0, "{channels} {frames} {again}");
+        assert!(channels > 5 && frames > 500 && resumed > 0, "{channels} {frames} {resumed}");
     }
 
     /// Sends every repair and snapshot message, with out-of-range fields, to every role.
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
-    fn messages_of_repair_and_snapshots_harm_nobody() {
+    fn forged_repair_and_snapshot_messages_are_harmless() {
         let (mut to_leaders, mut to_followers) = (0, 0);
         for seed in 51..53 {
-            let mut run = Run::calmed(seed, |profile| profile.liar = true);
-            run.habits = Some(Behaviours::repairs());
+            let mut run = Run::warmed_up(seed, |profile| profile.has_hostile_member = true);
+            run.hostile_behaviours = Some(Behaviours::repair_only());
             run.run_hostile_phase().unwrap();
             run.stop_all().unwrap();
-            run.checkers.finish(&run.lost).unwrap();
-            assert!(run.outlived.compared > 0);
-            to_followers += run.outlived.told.to_followers;
-            to_leaders += run.outlived.told.to_leaders;
+            run.checkers.finish(&run.lost_entries).unwrap();
+            assert!(run.hostile_counters.compared > 0);
+            to_followers += run.hostile_counters.sent.to_followers;
+            to_leaders += run.hostile_counters.sent.to_leaders;
         }
         assert!(to_leaders > 500 && to_followers > 500, "{to_leaders} {to_followers}");
     }
 
-    /// Regression: a node without a replica of the partition always named the partition's first replica, and clients
-    /// went back and forth between the two.
+    /// Regression: a node without a replica of the partition always redirected clients to the partition's first
+    /// replica, even if that node was down, so clients went back and forth between the two.
     #[test]
-    fn a_node_that_is_down_is_named_to_no_client() {
-        let mut run = Run::calmed(45, |profile| {
+    fn clients_are_not_redirected_to_down_node() {
+        let mut run = Run::warmed_up(45, |profile| {
             profile.nodes = vec![1, 2, 3, 4, 5];
             profile.partitions = 4;
         });
-        // Each node in turn is down for as long as it takes, and holds the first replica of some partition.
+        // Take down each node in turn until the cluster has made progress without it. Each holds the first replica of
+        // some partition.
         for down in 1..=5 {
             run.world.kill(down);
             run.cluster.reap_process(down);
-            run.until(run.world.now() + SECOND, |_| false).unwrap();
-            run.progress().unwrap();
+            run.run_until(run.world.now() + SECOND, |_| false).unwrap();
+            run.wait_for_progress().unwrap();
             run.boot(down).unwrap();
-            run.until(run.world.now() + 2 * SECOND, |_| false).unwrap();
+            run.run_until(run.world.now() + 2 * SECOND, |_| false).unwrap();
         }
     }
 }

@@ -1,11 +1,12 @@
-//! Wrong data directories (copied, restored from an older copy, used by two processes, emptied), and crashes during the
-//! bootstrap.
+//! Faults that give a node the wrong data directory (copied, restored from an older copy, used by two processes, or
+//! wiped), and crashes during the bootstrap.
 //!
-//! A node that lost acknowledged entries neither votes nor acknowledges (invariant 20). This is judged by its messages
-//! and by whether it opens at all. While a machine has a disk that is not its own, the disk models do not follow it.
+//! A node that lost acknowledged entries must neither vote nor acknowledge (invariant 20). This is checked from its
+//! messages and from whether it starts at all. While a machine has a disk that is not its own, the disk models do not
+//! track it.
 
-use super::{BOOT, Run, SECOND};
-use crate::checkers::{Verdict, broken, ensure};
+use super::{ALARM_BOOT, Run, SECOND};
+use crate::checkers::{CheckResult, ensure, violated};
 use crate::cluster::ProcessExit;
 use crate::faults::InjectedFault;
 use std::path::Path;
@@ -18,68 +19,69 @@ use tidelog_sim::{CrashPoint, DiskImage};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, NodeId, PartitionId};
 
-/// A node's duplicate runs on the machine whose id is the node's id plus this offset.
-const DOUBLE: u64 = 1 << 20;
-/// The range of the time for which an emptied node runs before it gets its own disk back.
+/// A node's duplicate runs on the machine whose ID is the node's ID plus this offset.
+const DUPLICATE_ID_OFFSET: u64 = 1 << 20;
+/// The range of the time for which a wiped node runs before it gets its original disk back.
 const WIPED_NS: (u64, u64) = (SECOND / 10, 3 * SECOND);
-/// The number of disk operations of a first start among which a crash may fall. They cover the creation of the
-/// directory, the bootstrap, and the first opening of the WAL.
+/// A crash during the first start hits one of this many initial disk operations. They cover the creation of the
+/// directory, the bootstrap, and opening the WAL for the first time.
 const BOOTSTRAP_OPERATIONS: u64 = 40;
 
-/// A machine whose disk is not its node's own.
+/// A machine that runs on a different disk than its node's original one.
 #[derive(Debug)]
 pub(super) enum Impostor {
-    /// The disk is empty, so the node must not take part. Holds the node's own disk.
+    /// The disk is empty, so the node must not participate. Holds the node's original disk.
     Wiped(DiskImage),
-    /// The disk is in an earlier state. Holds the node's own disk.
+    /// The disk is rolled back to an earlier state. Holds the node's original disk.
     RolledBack(DiskImage),
 }
 
 impl Impostor {
-    fn own(&self) -> &DiskImage {
+    fn original_disk(&self) -> &DiskImage {
         match self {
-            Impostor::Wiped(own) | Impostor::RolledBack(own) => own,
+            Impostor::Wiped(disk) | Impostor::RolledBack(disk) => disk,
         }
     }
 }
 
-pub(super) fn identity(run: &Run, id: u64) -> Option<Identity> {
+/// Reads the identity file of a node's data directory.
+pub(super) fn read_identity(run: &Run, id: u64) -> Option<Identity> {
     let bytes = run.world.read_raw(id, Path::new("/data/node/identity"))?;
     bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok())
 }
 
 impl Run {
     /// Boots all nodes for the first time. Some crash during the bootstrap.
-    pub(super) fn first_boots(&mut self) -> Verdict {
+    pub(super) fn boot_initial_members(&mut self) -> CheckResult {
         for id in self.profile.nodes.clone() {
             self.world.set_capacity(id, self.profile.disk_bytes);
             let crash = (self.random.below(4) == 0).then(|| {
-                let moment = *self
+                let crash_point = *self
                     .random
                     .pick(&[CrashPoint::Before, CrashPoint::Inside, CrashPoint::After])
                     .unwrap_or(&CrashPoint::Inside);
-                (self.random.below(BOOTSTRAP_OPERATIONS), moment)
+                (self.random.below(BOOTSTRAP_OPERATIONS), crash_point)
             });
             match crash {
                 None => self.boot(id)?,
                 Some(crash) => {
                     self.count_fault(InjectedFault::CrashInBootstrap);
-                    let end = self.start_process(id, Some(crash));
-                    self.check(id)?;
-                    end.map_or(Ok(()), |end| self.ended(id, end))?;
+                    let exit = self.start_process(id, Some(crash));
+                    self.check_node(id)?;
+                    exit.map_or(Ok(()), |exit| self.on_process_exit(id, exit))?;
                 }
             }
         }
         if self.random.below(3) == 0 {
             let at = self.random.between((1, SECOND / 50));
             let victim = self.random.pick(&self.profile.nodes).copied().unwrap_or(1);
-            self.world.alarm(at, super::WIPE + victim);
+            self.world.set_alarm(at, super::ALARM_WIPE + victim);
         }
         Ok(())
     }
 
-    fn count_fault(&mut self, blow: InjectedFault) {
-        *self.dealt.entry(blow.name()).or_insert(0) += 1;
+    fn count_fault(&mut self, fault: InjectedFault) {
+        *self.fault_counts.entry(fault.name()).or_insert(0) += 1;
     }
 
     /// Whether any disk records a completed bootstrap.
@@ -87,89 +89,90 @@ impl Run {
         self.profile
             .nodes
             .iter()
-            .any(|id| identity(self, *id).is_some_and(|identity| identity.bootstrapped.is_some()))
+            .any(|id| read_identity(self, *id).is_some_and(|identity| identity.bootstrapped.is_some()))
     }
 
-    /// Empties the disk of an initial member before the bootstrap. It then takes part with a new incarnation.
-    pub(super) fn wipe_initial_member(&mut self, id: u64) -> Verdict {
+    /// Wipes the disk of an initial member before the bootstrap. The node then participates with a new incarnation.
+    pub(super) fn wipe_initial_member(&mut self, id: u64) -> CheckResult {
         if self.is_bootstrapped() {
             return Ok(());
         }
         self.count_fault(InjectedFault::WipeInitialMember);
-        let own = self.world.disk_image(id);
+        let original = self.world.disk_image(id);
         if self.world.is_up(id) {
-            self.end(id, true);
+            self.terminate(id, true);
         }
-        // The others may not know of its end yet. If they bootstrap with its old incarnation, it needs its old disk
-        // back.
+        // The other nodes may not have noticed the crash yet. If they bootstrap with the node's old incarnation, it
+        // needs its original disk back.
         self.world.wipe(id);
-        self.impostors.insert(id, Impostor::Wiped(own));
+        self.impostors.insert(id, Impostor::Wiped(original));
         Ok(())
     }
 
-    /// Copies, duplicates or wipes a node's directory. The node must then be refused or unable to act.
-    pub(super) fn spoil_directory(&mut self, blow: InjectedFault, id: u64) -> Verdict {
-        let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
-        // While no other node has bootstrapped, none knows the old incarnation of an emptied node. It would be an
-        // initial member of another cluster.
+    /// Copies, duplicates or wipes a node's directory. The node must then fail to start or be unable to participate.
+    pub(super) fn inject_directory_fault(&mut self, fault: InjectedFault, id: u64) -> CheckResult {
+        let is_member = read_identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
+        // Until another node has bootstrapped, no node knows the old incarnation of a wiped node, which would then be
+        // an initial member of a different cluster.
         let bootstrapped =
-            |other: &u64| identity(self, *other).is_some_and(|identity| identity.bootstrapped.is_some());
-        let alone = blow == InjectedFault::WipeDirectory
+            |other: &u64| read_identity(self, *other).is_some_and(|identity| identity.bootstrapped.is_some());
+        let wipe_is_undetectable = fault == InjectedFault::WipeDirectory
             && !self.profile.nodes.iter().any(|other| *other != id && bootstrapped(other));
-        if !settled
-            || alone
+        if !is_member
+            || wipe_is_undetectable
             || self.impostors.contains_key(&id)
             || self.cluster.nodes.get(&id).is_none_or(|n| n.process.is_none())
         {
             return Ok(());
         }
-        self.count_fault(blow);
-        let own = self.world.disk_image(id);
-        match blow {
-            InjectedFault::DoubleDirectory => {
-                let double = DOUBLE + id;
-                self.world.wipe(double);
-                self.world.put_copy(double, &own);
-                let end = self.cluster.boot_double(id, double);
-                refused(id, &end)
+        self.count_fault(fault);
+        let original = self.world.disk_image(id);
+        match fault {
+            InjectedFault::DuplicateDirectory => {
+                let duplicate_id = DUPLICATE_ID_OFFSET + id;
+                self.world.wipe(duplicate_id);
+                self.world.restore_image_as_copy(duplicate_id, &original);
+                let exit = self.cluster.boot_duplicate(id, duplicate_id);
+                check_copy_rejected(id, &exit)
             }
             InjectedFault::CopyDirectory => {
-                self.end(id, false);
+                self.terminate(id, false);
                 self.checkers.read_disk(id)?;
-                let own = self.world.disk_image(id);
-                self.world.put_copy(id, &own);
-                let end = self.start_process(id, None);
+                let original = self.world.disk_image(id);
+                self.world.restore_image_as_copy(id, &original);
+                let exit = self.start_process(id, None);
                 self.cluster.reap_process(id);
                 self.world.kill(id);
                 drop(self.world.take_durable(id));
-                self.world.put_back(id, &own);
-                refused(id, &end)
+                self.world.restore_image(id, &original);
+                check_copy_rejected(id, &exit)
             }
             _ => {
-                self.end(id, true);
+                self.terminate(id, true);
                 self.checkers.read_disk(id)?;
-                let own = self.world.disk_image(id);
+                let original = self.world.disk_image(id);
                 self.world.wipe(id);
-                self.impostors.insert(id, Impostor::Wiped(own));
-                let after = self.random.between(WIPED_NS);
-                self.world.alarm(self.world.now() + after, super::WIPE + id);
+                self.impostors.insert(id, Impostor::Wiped(original));
+                let delay = self.random.between(WIPED_NS);
+                self.world.set_alarm(self.world.now() + delay, super::ALARM_WIPE + id);
                 Ok(())
             }
         }
     }
 
-    /// Gives a machine its node's own disk back. It boots later.
-    pub(super) fn put_own_disk_back(&mut self, id: u64) {
-        if self.take_own_disk_back(id) {
-            self.world.alarm(self.world.now() + 1, BOOT + id);
+    /// Restores a node's original disk, if it runs on another one, and schedules its boot.
+    pub(super) fn restore_disk_and_reboot(&mut self, id: u64) {
+        if self.restore_original_disk(id) {
+            self.world.set_alarm(self.world.now() + 1, ALARM_BOOT + id);
         }
     }
 
-    /// Ends a machine that has another disk than its node's own, and gives it that back. Returns whether it did.
-    pub(super) fn take_own_disk_back(&mut self, id: u64) -> bool {
+    /// If a node runs on a disk other than its original one, crashes it and restores the original disk. Returns whether
+    /// it did.
+    pub(super) fn restore_original_disk(&mut self, id: u64) -> bool {
         let Some(impostor) = self.impostors.remove(&id) else { return false };
-        if matches!(impostor, Impostor::Wiped(_)) && self.is_member_as_it_is(id) {
-            return false; // It was emptied before the bootstrap, and the cluster has its new incarnation.
+        if matches!(impostor, Impostor::Wiped(_)) && self.is_member_with_current_incarnation(id) {
+            return false; // It was wiped before the bootstrap, so the cluster knows its new incarnation.
         }
         if self.world.is_up(id) {
             self.world.crash(id);
@@ -177,31 +180,33 @@ impl Run {
         self.cluster.reap_process(id);
         // Discard the durable ranges of the other disk.
         drop(self.world.take_durable(id));
-        self.world.put_back(id, impostor.own());
+        self.world.restore_image(id, impostor.original_disk());
         true
     }
 
-    /// Cuts the power of a node if it runs, and starts it on an earlier state of its disk.
-    pub(super) fn start_on_older_disk(&mut self, id: u64, older: &DiskImage) -> Verdict {
+    /// Cuts a node's power if it is running, and starts it on an earlier state of its disk.
+    pub(super) fn start_on_older_disk(&mut self, id: u64, older: &DiskImage) -> CheckResult {
         if self.world.is_up(id) {
             self.world.crash(id);
             self.cluster.reap_process(id);
             self.checkers.read_disk(id)?;
         }
         self.impostors.insert(id, Impostor::RolledBack(self.world.disk_image(id)));
-        self.world.put_back(id, older);
+        self.world.restore_image(id, older);
         self.count_fault(InjectedFault::RollBackDisk);
-        let end = self.start_process(id, None);
-        ensure(20, end.is_none(), || format!("node {id} does not start on an older disk of its own: {end:?}"))
+        let exit = self.start_process(id, None);
+        ensure(20, exit.is_none(), || {
+            format!("node {id} does not start on an older disk of its own: {exit:?}")
+        })
     }
 
     /// Handles the alarm that wipes an initial member or gives a wiped node its disk back.
-    pub(super) fn wipe_alarm(&mut self, id: u64) -> Verdict {
+    pub(super) fn on_wipe_alarm(&mut self, id: u64) -> CheckResult {
         match self.impostors.get(&id) {
-            None if !self.calm => self.wipe_initial_member(id),
+            None if !self.fault_free => self.wipe_initial_member(id),
             None => Ok(()),
             Some(_) => {
-                self.put_own_disk_back(id);
+                self.restore_disk_and_reboot(id);
                 Ok(())
             }
         }
@@ -209,7 +214,7 @@ impl Run {
 
     /// Checks that a node that runs replicas has durably recorded the members, so that a power loss cannot make it
     /// bootstrap again.
-    pub(super) fn check_bootstrap(&mut self, id: u64) -> Verdict {
+    pub(super) fn check_bootstrap(&mut self, id: u64) -> CheckResult {
         let Some(node) = self.cluster.nodes.get(&id) else { return Ok(()) };
         let bootstrapped =
             node.process.as_ref().is_some_and(|process| process.shards().any(Shard::is_bootstrapped));
@@ -225,8 +230,8 @@ impl Run {
         })
     }
 
-    /// Checks the turn of a machine whose disk is not its own.
-    pub(super) fn check_impostor(&mut self, id: u64) -> Verdict {
+    /// Checks the tick of a machine that does not run on its original disk.
+    pub(super) fn check_impostor(&mut self, id: u64) -> CheckResult {
         let Some(impostor) = self.impostors.get(&id) else { return Ok(()) };
         let Some(node) = self.cluster.nodes.get_mut(&id) else { return Ok(()) };
         let sent = node.take_sent();
@@ -238,26 +243,28 @@ impl Run {
                 // Before the others have bootstrapped, it is an initial member like any other.
                 let known = self.profile.nodes.iter().filter(|other| **other != id);
                 let known =
-                    known.filter_map(|other| identity(self, *other)?.bootstrapped).collect::<Vec<_>>();
-                let own = identity(self, id).map(|identity| identity.incarnation);
-                let counts = known
-                    .iter()
-                    .all(|bootstrapped| bootstrapped.members.iter().any(|m| Some(m.incarnation) == own));
-                ensure(20, counts, || format!("node {id} was emptied, and takes part"))?;
+                    known.filter_map(|other| read_identity(self, *other)?.bootstrapped).collect::<Vec<_>>();
+                let incarnation = read_identity(self, id).map(|identity| identity.incarnation);
+                let is_member = known.iter().all(|bootstrapped| {
+                    bootstrapped.members.iter().any(|m| Some(m.incarnation) == incarnation)
+                });
+                ensure(20, is_member, || format!("node {id} was wiped, but participates"))?;
                 self.impostors.remove(&id);
                 Ok(())
             }
             Impostor::Wiped(_) => {
                 // The others bootstrapped with its old incarnation.
-                let lost = sent.first().map(|(_, message)| format!("{message:?}"));
-                ensure(20, lost.is_none(), || format!("node {id} was emptied, and sent {lost:?}"))?;
-                if !self.calm && self.is_bootstrapped_without(id) {
-                    self.put_own_disk_back(id);
+                let first_message = sent.first().map(|(_, message)| format!("{message:?}"));
+                ensure(20, first_message.is_none(), || {
+                    format!("node {id} was wiped, but sent {first_message:?}")
+                })?;
+                if !self.fault_free && self.is_bootstrapped_without(id) {
+                    self.restore_disk_and_reboot(id);
                 }
                 Ok(())
             }
             Impostor::RolledBack(_) => sent.iter().try_for_each(|(to, message)| {
-                let (says, what) = match &message.message {
+                let (is_forbidden, description) = match &message.message {
                     PeerBody::Raft(Message::Asserting(AssertingMessage::VoteReply { granted, .. })) => {
                         (*granted, "its vote")
                     }
@@ -267,44 +274,47 @@ impl Run {
                     PeerBody::Raft(Message::Asserting(
                         AssertingMessage::AppendReply { matched, .. }
                         | AssertingMessage::HeartbeatReply { matched, .. },
-                    )) => (*matched > Index::ZERO, "a confirmation"),
+                    )) => (*matched > Index::ZERO, "an acknowledgement"),
                     _ => (false, ""),
                 };
-                ensure(20, !says, || {
-                    format!("node {id} runs on an older disk, and sent {what} to node {to}: {message:?}")
+                ensure(20, !is_forbidden, || {
+                    format!(
+                        "node {id} runs on an older disk, and sent {description} to node {to}: {message:?}"
+                    )
                 })
             }),
         }
     }
 
     /// Whether the cluster bootstrapped with this node's current incarnation.
-    fn is_member_as_it_is(&self, id: u64) -> bool {
-        let own = identity(self, id).map(|identity| identity.incarnation);
-        let bootstrapped = self.profile.nodes.iter().filter_map(|other| identity(self, *other)?.bootstrapped);
-        own.is_some()
+    fn is_member_with_current_incarnation(&self, id: u64) -> bool {
+        let incarnation = read_identity(self, id).map(|identity| identity.incarnation);
+        let bootstrapped =
+            self.profile.nodes.iter().filter_map(|other| read_identity(self, *other)?.bootstrapped);
+        incarnation.is_some()
             && bootstrapped
                 .flat_map(|bootstrapped| bootstrapped.members)
-                .any(|m| m.node.0 == id && Some(m.incarnation) == own)
+                .any(|m| m.node.0 == id && Some(m.incarnation) == incarnation)
     }
 
     /// Whether the cluster bootstrapped with another incarnation of this node.
     fn is_bootstrapped_without(&self, id: u64) -> bool {
-        let own = identity(self, id).map(|identity| identity.incarnation);
+        let incarnation = read_identity(self, id).map(|identity| identity.incarnation);
         let others = self.profile.nodes.iter().filter(|other| **other != id);
-        others.filter_map(|other| identity(self, *other)?.bootstrapped).any(|bootstrapped| {
-            bootstrapped.members.iter().any(|m| m.node.0 == id && Some(m.incarnation) != own)
+        others.filter_map(|other| read_identity(self, *other)?.bootstrapped).any(|bootstrapped| {
+            bootstrapped.members.iter().any(|m| m.node.0 == id && Some(m.incarnation) != incarnation)
         })
     }
 
-    /// In the calm, rolls back the disk of a node that leads no partition to before its last acknowledgements. The
-    /// other nodes must detect this, even if all of them were restarted meanwhile, and exclude the node. With its own
-    /// disk it must be a voter again.
-    pub(super) fn roll_back_a_disk(&mut self) -> Verdict {
+    /// In the fault-free phase, rolls back the disk of a node that leads no partition to a state before its last
+    /// acknowledgements. The other nodes must detect this and exclude the node, even if all of them were restarted in
+    /// the meantime. Once it has its original disk back, the node must be a voter again.
+    pub(super) fn check_disk_rollback(&mut self) -> CheckResult {
         let partitions = (0..self.profile.partitions).map(PartitionId).collect::<Vec<_>>();
-        let leads = |run: &Run, id: u64| {
+        let is_leader = |run: &Run, id: u64| {
             partitions.iter().any(|p| run.cluster.replica(id, *p).is_some_and(|replica| replica.is_leader()))
         };
-        let holds = |run: &Run, id: u64| {
+        let voter_count = |run: &Run, id: u64| {
             partitions
                 .iter()
                 .filter(|p| {
@@ -316,7 +326,8 @@ impl Run {
                 .count()
         };
         let nodes = self.profile.nodes.clone();
-        let Some(id) = nodes.into_iter().find(|id| !leads(self, *id) && holds(self, *id) > 0) else {
+        let Some(id) = nodes.into_iter().find(|id| !is_leader(self, *id) && voter_count(self, *id) > 0)
+        else {
             return Ok(());
         };
         self.world.crash(id);
@@ -324,16 +335,23 @@ impl Run {
         self.checkers.read_disk(id)?;
         let older = self.world.disk_image(id);
         self.boot(id)?;
-        let back = self.world.now() + u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
-        self.until(back, |run| run.checkers.led(run.cluster.nodes.values()).is_ok())?;
-        let had: Vec<_> =
-            partitions.iter().map(|p| self.cluster.replica(id, *p).map(|r| r.marks().high_water)).collect();
-        self.progress()?;
-        let settle = self.world.now() + SECOND;
-        self.until(settle, |_| false)?;
-        let has: Vec<_> =
-            partitions.iter().map(|p| self.cluster.replica(id, *p).map(|r| r.marks().high_water)).collect();
-        if had == has {
+        let rejoin_deadline =
+            self.world.now() + u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
+        self.run_until(rejoin_deadline, |run| {
+            run.checkers.check_leaders(run.cluster.nodes.values()).is_ok()
+        })?;
+        let marks_before: Vec<_> = partitions
+            .iter()
+            .map(|p| self.cluster.replica(id, *p).map(|r| r.watermarks().high_water))
+            .collect();
+        self.wait_for_progress()?;
+        let settled_at = self.world.now() + SECOND;
+        self.run_until(settled_at, |_| false)?;
+        let marks_after: Vec<_> = partitions
+            .iter()
+            .map(|p| self.cluster.replica(id, *p).map(|r| r.watermarks().high_water))
+            .collect();
+        if marks_before == marks_after {
             return Ok(()); // The node has acknowledged nothing since.
         }
         self.world.crash(id);
@@ -349,36 +367,38 @@ impl Run {
             }
         }
         self.start_on_older_disk(id, &older)?;
-        let patience = self.profile.election_timeout * 10 + Duration::from_secs(5);
-        let limit = self.world.now() + u64::try_from(patience.as_nanos()).unwrap_or(SECOND);
+        let timeout = self.profile.election_timeout * 10 + Duration::from_secs(5);
+        let deadline = self.world.now() + u64::try_from(timeout.as_nanos()).unwrap_or(SECOND);
         let excluded = move |run: &mut Run| {
             let process = run.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
             process.and_then(|process| process.node().identity()?.excluded).is_some()
         };
-        let found_out = self.until(limit, excluded)?;
-        self.put_own_disk_back(id);
-        if !found_out {
-            return broken(20, format!("node {id} runs on an older disk, and the others do not notice"));
+        let detected = self.run_until(deadline, excluded)?;
+        self.restore_disk_and_reboot(id);
+        if !detected {
+            return violated(20, format!("node {id} runs on an older disk, and the others do not notice"));
         }
-        let limit = self.world.now() + u64::try_from(self.cluster.patience().as_nanos()).unwrap_or(SECOND);
-        let led = self.until(limit, |run| run.checkers.led(run.cluster.nodes.values()).is_ok())?;
-        if !led && self.cluster.is_unable_to_elect(self.checkers.partitions()) {
+        let deadline =
+            self.world.now() + u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
+        let has_leaders =
+            self.run_until(deadline, |run| run.checkers.check_leaders(run.cluster.nodes.values()).is_ok())?;
+        if !has_leaders && self.cluster.is_unable_to_elect(self.checkers.partitions()) {
             self.undecided = true;
             return Ok(());
         }
-        ensure(18, led, || {
+        ensure(18, has_leaders, || {
             format!(
-                "node {id} has its own disk again, and is not back: {:?}",
-                self.checkers.led(self.cluster.nodes.values())
+                "node {id} has its original disk again, but does not rejoin: {:?}",
+                self.checkers.check_leaders(self.cluster.nodes.values())
             )
         })
     }
 }
 
-/// Checks that a copy of a directory was refused, or failed before that.
-fn refused(id: u64, end: &Option<ProcessExit>) -> Verdict {
-    ensure(23, !matches!(end, Some(ProcessExit::Misjudged(_))), || {
-        format!("a copy of node {id}'s directory: {end:?}")
+/// Checks that a node refused to start on a copy of its directory, or failed even earlier.
+fn check_copy_rejected(id: u64, exit: &Option<ProcessExit>) -> CheckResult {
+    ensure(23, !matches!(exit, Some(ProcessExit::Mispredicted(_))), || {
+        format!("a copy of node {id}'s directory: {exit:?}")
     })?;
-    ensure(20, end.is_some(), || format!("a copy of node {id}'s directory was opened"))
+    ensure(20, exit.is_some(), || format!("a copy of node {id}'s directory was opened"))
 }

@@ -1,66 +1,66 @@
-//! The logs of the [owners](crate::owner) in the calm: every creation, change and deletion ends, and nothing is left of a
-//! deleted log (invariants 45, 46).
+//! Checks the logs of the [log owners](crate::log_owner) in the fault-free phase: every creation, change and deletion
+//! completes, and nothing remains of a deleted log (invariants 45, 46).
 
 use super::{Run, SECOND};
-use crate::checkers::{Verdict, broken, ensure, is_created};
+use crate::checkers::{CheckResult, ensure, is_created, violated};
 use tidelog_metadata::{Command, LogSpec, LogState};
 
 /// The time limit for each step.
 const STEP_MAX_NS: u64 = 60 * SECOND;
 /// The interval between two checks, and between two attempts of a command.
-const LOOK_NS: u64 = SECOND / 8;
+const POLL_INTERVAL_NS: u64 = SECOND / 8;
 
 impl Run {
-    /// Waits for the owners' last requests, and checks that the catalog comes to rest and that every log serves.
-    pub(super) fn settle_logs(&mut self) -> Verdict {
+    /// Waits for the owners' last requests, and checks that the catalog settles and that every log serves requests.
+    pub(super) fn settle_logs(&mut self) -> CheckResult {
         if self.profile.owners == 0 || self.undecided {
             return Ok(());
         }
-        self.workload.let_owners_act(false);
-        self.owners_end("their last requests")?;
-        self.look_until(46, Run::catalog_rests)?;
-        self.look_until(45, |run| run.checkers.nothing_is_left(run.cluster.nodes.values()))?;
-        self.workload.prove_logs();
-        self.owners_end("a take-over of every partition")
+        self.workload.set_owners_may_operate(false);
+        self.wait_for_owners("their last requests")?;
+        self.poll_until(46, Run::check_catalog_settled)?;
+        self.poll_until(45, |run| run.checkers.check_deleted_logs_purged(run.cluster.nodes.values()))?;
+        self.workload.verify_logs();
+        self.wait_for_owners("acquiring the writer of every partition")
     }
 
-    /// The owners go on for a second, after nodes have lost their disks.
-    pub(super) fn use_logs_again(&mut self) -> Verdict {
+    /// Lets the owners run for another second after nodes have lost their disks, and checks their logs again.
+    pub(super) fn exercise_logs_after_disk_loss(&mut self) -> CheckResult {
         if self.profile.owners == 0 {
             return Ok(());
         }
-        self.workload.let_owners_act(true);
-        self.until(self.world.now() + SECOND, |_| false)?;
-        *self.dealt.entry("logs: used after disks were lost").or_insert(0) += 1;
+        self.workload.set_owners_may_operate(true);
+        self.run_until(self.world.now() + SECOND, |_| false)?;
+        *self.fault_counts.entry("logs: used after disks were lost").or_insert(0) += 1;
         self.settle_logs()?;
         self.settle_map()
     }
 
-    fn owners_end(&mut self, work: &str) -> Verdict {
+    fn wait_for_owners(&mut self, work: &str) -> CheckResult {
         let idle = |run: &mut Run| run.workload.owners_are_idle();
-        let ended = idle(self) || self.until(self.world.now() + STEP_MAX_NS, idle)?;
-        ensure(18, ended, || format!("everything works, and the owners of logs do not complete {work}"))
+        let finished = idle(self) || self.run_until(self.world.now() + STEP_MAX_NS, idle)?;
+        ensure(18, finished, || format!("there are no faults, but the log owners do not complete {work}"))
     }
 
-    fn look_until(&mut self, invariant: u8, holds: impl Fn(&mut Run) -> Result<(), String>) -> Verdict {
-        let limit = self.world.now() + STEP_MAX_NS;
-        while let Err(why) = holds(self) {
-            if self.world.now() >= limit {
-                return broken(invariant, why);
+    fn poll_until(&mut self, invariant: u8, check: impl Fn(&mut Run) -> Result<(), String>) -> CheckResult {
+        let deadline = self.world.now() + STEP_MAX_NS;
+        while let Err(reason) = check(self) {
+            if self.world.now() >= deadline {
+                return violated(invariant, reason);
             }
-            self.until(self.world.now() + LOOK_NS, |_| false)?;
+            self.run_until(self.world.now() + POLL_INTERVAL_NS, |_| false)?;
         }
         Ok(())
     }
 
-    /// Checks that every partition has committed the settings of its log. The later trials take nodes away, so each log
-    /// is deleted, or gets as many replicas as the log `default`.
-    fn catalog_rests(&mut self) -> Result<(), String> {
-        let map = self.leading_map().ok_or("the core has no leader")?;
+    /// Checks that every partition has committed the settings of its log. Because later trials take nodes down, each
+    /// log is also either deleted or given as many replicas as the log `default`.
+    fn check_catalog_settled(&mut self) -> Result<(), String> {
+        let map = self.leader_map().ok_or("the core has no leader")?;
         let replicas = self.profile.replication as u32;
         for log in map.logs().filter(|log| log.partitions.iter().all(|id| is_created(id.0))) {
             if log.state != LogState::Live {
-                return Err(format!("{log:?} does not come to rest"));
+                return Err(format!("{log:?} does not settle"));
             }
             if log.replicas != replicas {
                 let spec = LogSpec {
@@ -68,20 +68,20 @@ impl Run {
                     replicas: Some(replicas),
                     settings: log.settings,
                 };
-                self.checkers.catalog.note_deletion_request(log.id, false);
+                self.checkers.catalog.record_deletion_by_id(log.id, false);
                 let command = match self.random.coin() {
                     true => Command::alter_log(log.id, None, spec),
                     false => Command::DeleteLog { log: log.id, force: false },
                 };
-                self.workload.command_core(&command);
+                self.workload.send_core_command(&command);
                 return Err(format!("{log:?} keeps its number of replicas"));
             }
             for id in log.partitions.iter() {
-                let wanted = map.goal(id).map(|goal| (goal.version, goal.settings.to_numbers()));
+                let desired = map.desired_state(id).map(|state| (state.version, state.settings.to_words()));
                 let committed = self.checkers.commits_mut().state(id.0).and_then(|state| state.settings);
-                if committed != wanted {
+                if committed != desired {
                     return Err(format!(
-                        "partition {id} has the settings {committed:?}, and the core wants {wanted:?}"
+                        "partition {id} has the settings {committed:?}, and the core wants {desired:?}"
                     ));
                 }
             }

@@ -1,18 +1,18 @@
-//! Lone tails: the end of a partition's log reaches only a minority, whose nodes then crash ([`crate::tail`] has the
-//! plan).
+//! Executes the lone-tail fault, in which the tail of a partition's log reaches only some nodes, which then crash.
+//! [`crate::lone_tail_fault`] plans its stages.
 
-use super::{Run, TAIL};
-use crate::checkers::Verdict;
+use super::{ALARM_LONE_TAIL, Run};
+use crate::checkers::CheckResult;
+use crate::corruption;
 use crate::faults::InjectedFault;
-use crate::rot;
-use crate::tail::{self, LoneTailFault};
+use crate::lone_tail_fault::{self, LoneTailFault};
 use tidelog_sim::CrashPoint;
 
 impl Run {
-    /// Begins a lone tail if all voters of the partition are up and follow the leader, and none is in progress. Returns
-    /// whether it did.
-    pub(super) fn begin_tail(&mut self, partition: u64) -> bool {
-        let Some(leader) = self.checkers.leader(partition).filter(|_| self.tail.is_none()) else {
+    /// Begins a lone-tail fault if all voters of the partition are up and follow the leader, and no such fault is in
+    /// progress. Returns whether it did.
+    pub(super) fn begin_lone_tail(&mut self, partition: u64) -> bool {
+        let Some(leader) = self.checkers.leader(partition).filter(|_| self.lone_tail.is_none()) else {
             return false;
         };
         let voters = self.cluster.voters(leader, partition);
@@ -20,7 +20,7 @@ impl Run {
         if voters.len() < 3 || !voters.iter().all(follows) {
             return false;
         }
-        *self.dealt.entry(InjectedFault::LoneTail.name()).or_insert(0) += 1;
+        *self.fault_counts.entry(InjectedFault::LoneTail.name()).or_insert(0) += 1;
         let tail = LoneTailFault::draw(
             &mut self.random,
             self.world.now(),
@@ -28,63 +28,67 @@ impl Run {
             leader,
             self.profile.election_timeout,
         );
-        for (one, other) in tail.cuts() {
+        for (node, other) in tail.partitioned_pairs() {
             // Otherwise the data in transit would reach the other nodes when the link heals.
-            self.world.break_connections(one, other);
-            self.world.partition(one, other);
+            self.world.break_connections(node, other);
+            self.world.partition(node, other);
         }
-        for (n, (_, at)) in (0..).zip(tail.steps()) {
-            self.world.alarm(at, TAIL + n);
+        for (n, (_, at)) in (0..).zip(tail.stages()) {
+            self.world.set_alarm(at, ALARM_LONE_TAIL + n);
         }
-        self.tail = Some(tail);
+        self.lone_tail = Some(tail);
         true
     }
 
     /// Whether a WAL ends with a batch that holds entries and nothing else whose loss would matter.
-    pub(super) fn has_plain_tail(&self, id: u64) -> bool {
+    pub(super) fn last_batch_has_only_entries(&self, id: u64) -> bool {
         let disk = self.checkers.disk((id, 0));
-        disk.and_then(|disk| disk.places().get(disk.tail()?)).is_some_and(|place| place.plain)
+        disk.and_then(|disk| disk.batches().get(disk.last_batch_index()?))
+            .is_some_and(|batch| batch.only_entries)
     }
 
-    pub(super) fn advance_lone_tail(&mut self, step: tail::TailStage) -> Verdict {
-        let Some(tail) = self.tail.clone() else { return Ok(()) };
+    pub(super) fn advance_lone_tail(&mut self, script: lone_tail_fault::TailStage) -> CheckResult {
+        let Some(tail) = self.lone_tail.clone() else { return Ok(()) };
         let leader = tail.leader;
-        match step {
-            tail::TailStage::Lead => match tail.torn_within {
+        match script {
+            lone_tail_fault::TailStage::CrashLeader => match tail.torn_after_ops {
                 _ if !self.world.is_up(leader) => {}
-                // The WAL may end with a plain batch a moment later.
-                None if !self.has_plain_tail(leader) && self.world.now() < tail.lead_until() => {
-                    self.world.alarm(self.world.now() + tail::LOOK_NS, TAIL);
+                // A moment later, the WAL may end with a batch that holds only entries.
+                None if !self.last_batch_has_only_entries(leader)
+                    && self.world.now() < tail.leader_crash_deadline() =>
+                {
+                    self.world
+                        .set_alarm(self.world.now() + lone_tail_fault::POLL_INTERVAL_NS, ALARM_LONE_TAIL);
                 }
-                Some(ahead) => {
-                    self.world.crash_at(leader, self.world.disk_ops(leader) + ahead, CrashPoint::Inside)
+                Some(ops) => {
+                    self.world.crash_at(leader, self.world.disk_ops(leader) + ops, CrashPoint::Inside)
                 }
                 None => {
-                    self.end(leader, true);
+                    self.terminate(leader, true);
                     self.checkers.read_disk(leader)?;
                     let Run { atlas, world, checkers, random, .. } = self;
-                    if atlas.strike_tail(world, checkers, random, (leader, 0)) {
-                        *self.dealt.entry(rot::TAIL_STRUCK).or_insert(0) += 1;
+                    if atlas.corrupt_tail(world, checkers, random, (leader, 0)) {
+                        *self.fault_counts.entry(corruption::TAIL_CORRUPTED).or_insert(0) += 1;
                     }
                 }
             },
-            tail::TailStage::Follow => {
-                for id in tail.with_it.iter().chain([&leader]) {
+            lone_tail_fault::TailStage::CrashFollowers => {
+                for id in tail.connected_followers.iter().chain([&leader]) {
                     if self.world.is_up(*id) {
-                        self.end(*id, true);
+                        self.terminate(*id, true);
                     }
                 }
             }
-            tail::TailStage::Meet => {
+            lone_tail_fault::TailStage::ReconnectLeader => {
                 for other in &tail.others {
                     self.world.heal(leader, *other);
                 }
             }
-            tail::TailStage::End => {
-                for (one, other) in tail.cuts() {
-                    self.world.heal(one, other);
+            lone_tail_fault::TailStage::HealNetwork => {
+                for (node, other) in tail.partitioned_pairs() {
+                    self.world.heal(node, other);
                 }
-                self.tail = None;
+                self.lone_tail = None;
             }
         }
         Ok(())

@@ -1,40 +1,42 @@
-//! Scenarios: tests that tell one story about a cluster, in simulated time.
+//! Scenarios: tests that take a cluster through one specific sequence of events, in simulated time.
 //!
-//! A scenario has the nodes and the checkers of every other run, and no load and no fault but its own. Its clients are
-//! the production [`tidelog_net::Client`]. Time passes only inside the methods of [`Scenario`] that wait.
+//! A scenario uses the same nodes and checkers as a randomised run, but it has no load and no faults except those that
+//! it adds itself. Its clients are the production [`tidelog_net::Client`]. Time passes only inside the methods of
+//! [`Scenario`] that wait.
 //!
-//! A scenario arranges its situation, and must pass under every seed of the world. `TIDELOG_TEST_ROUNDS=50` tries 50.
-//! A broken invariant, or a wait that exceeds its bound, is a panic. `tools/test/simulator/README.md` has an example.
+//! A scenario must set up its situation explicitly, because it has to pass with every seed of the simulated world.
+//! `TIDELOG_TEST_ROUNDS=50` tries 50 seeds. A violated invariant, or a wait that exceeds its timeout, causes a panic.
+//! `tools/test/simulator/README.md` has an example.
 
 mod client;
 
 mod addresses;
-mod behind;
-mod copies;
+mod alarms;
 mod core_failures;
 mod corruption;
-mod healing;
+mod disk_space;
+mod idle_leaders;
 mod keys;
+mod lagging_followers;
 mod leases;
 mod logs;
 mod members;
+mod paused_nodes;
 mod producers;
-mod quiet;
 mod reads;
 mod recovery;
-mod removed;
-mod slow;
-mod snapshot_turns;
-mod space;
-mod symptoms;
+mod removed_replicas;
+mod rereplication;
+mod snapshot_fairness;
+mod state_copies;
 mod time;
 mod transfer;
 
-use super::{Run, rounds};
-use crate::checkers::{MapChecker, Verdict};
+use super::{Run, test_rounds};
+use crate::checkers::{CheckResult, MapChecker};
 use crate::faults::Schedule;
-use crate::profile::{CLIENTS_FROM, PORT, Profile};
-use client::{Client, Load, Program};
+use crate::profile::{FIRST_CLIENT_ID, PORT, Profile};
+use client::{Client, ClientProcess, Load};
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -55,8 +57,8 @@ use tidelog_types::{Index, NodeId, PartitionId};
 const P0: PartitionId = PartitionId(0);
 /// The partition of the consistent core.
 const CORE: PartitionId = PartitionId::CORE;
-/// The default time limit of a wait.
-const PATIENCE: Duration = secs(60);
+/// The default timeout of a wait.
+const WAIT_TIMEOUT: Duration = secs(60);
 
 const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
@@ -66,20 +68,21 @@ const fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// Runs a story on three nodes with one partition and the consistent core. Both have a leader when it begins.
-fn scenario(story: impl Fn(&Scenario)) {
-    scenario_with(|_| {}, story);
+/// Runs `test` on three nodes with one partition and the consistent core. Both have a leader when it begins.
+fn scenario(test: impl Fn(&Scenario)) {
+    scenario_with(|_| {}, test);
 }
 
-/// Like `scenario`, on a cluster of another shape. `Profile::clients` adds the random load of the seeds.
-fn scenario_with(shape: impl Fn(&mut Profile), story: impl Fn(&Scenario)) {
-    for seed in 1..=rounds() {
+/// Like `scenario`, with a profile modified by `adjust`. Setting `Profile::clients` adds the random load of the
+/// randomised runs.
+fn scenario_with(adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
+    for seed in 1..=test_rounds() {
         let mut profile = Profile::fixed();
         profile.certificates = seed % 2 == 0;
-        shape(&mut profile);
-        let scenario = Scenario::begin(seed, profile);
-        story(&scenario);
-        scenario.end();
+        adjust(&mut profile);
+        let scenario = Scenario::new(seed, profile);
+        test(&scenario);
+        scenario.finish();
     }
 }
 
@@ -91,35 +94,36 @@ fn two_shards(profile: &mut Profile) {
     profile.use_shards(2);
 }
 
-fn of_nodes(count: u64) -> impl Fn(&mut Profile) {
+fn with_nodes(count: u64) -> impl Fn(&mut Profile) {
     move |profile| profile.nodes = (1..=count).collect()
 }
 
-fn of_partitions(count: u64) -> impl Fn(&mut Profile) {
+fn with_partitions(count: u64) -> impl Fn(&mut Profile) {
     move |profile| profile.partitions = count
 }
 
-/// A cluster and its clients. Both are named by their ids in the world: nodes from 1 on, clients by [`Client::id`].
+/// A cluster and its clients. Both are identified by their IDs in the simulated world: nodes are numbered from 1, and
+/// clients by [`Client::id`].
 struct Scenario {
     world: World,
     run: Rc<RefCell<Run>>,
-    programs: RefCell<BTreeMap<u64, Program>>,
+    clients: RefCell<BTreeMap<u64, ClientProcess>>,
     last_client: Cell<u64>,
     paused: RefCell<BTreeSet<u64>>,
     isolated: RefCell<BTreeSet<u64>>,
 }
 
 impl Scenario {
-    fn begin(seed: u64, profile: Profile) -> Scenario {
+    fn new(seed: u64, profile: Profile) -> Scenario {
         let world = World::new(seed);
-        let last_client = Cell::new(CLIENTS_FROM + profile.clients);
+        let last_client = Cell::new(FIRST_CLIENT_ID + profile.clients);
         let mut run = Run::new(world.clone(), profile, Schedule::none(), Random::new(seed));
-        // No fault excuses a node that gives up, and no node starts again by itself.
-        (run.calm, run.closing) = (true, true);
+        // Without injected faults, a node that exits by itself is a violation. No node restarts automatically.
+        (run.fault_free, run.shutting_down) = (true, true);
         run.workload.start();
-        let (run, programs, paused, isolated) =
+        let (run, clients, paused, isolated) =
             (Rc::new(RefCell::new(run)), RefCell::default(), RefCell::default(), RefCell::default());
-        let scenario = Scenario { world, run, programs, last_client, paused, isolated };
+        let scenario = Scenario { world, run, clients, last_client, paused, isolated };
         scenario.start_all();
         for partition in scenario.partitions() {
             scenario.leader(partition);
@@ -127,20 +131,20 @@ impl Scenario {
         scenario
     }
 
-    /// The nodes that still run stop cleanly. Then the checkers judge the histories and the disks.
-    fn end(&self) {
-        self.programs.take();
-        self.world.calm();
-        self.checked(|run| {
-            run.checkers.judge_histories()?;
-            if !run.cluster.up().is_empty() {
+    /// Stops the remaining nodes cleanly, and then checks the client histories and the disks.
+    fn finish(&self) {
+        self.clients.take();
+        self.world.clear_faults();
+        self.run_checked(|run| {
+            run.checkers.check_linearizable()?;
+            if !run.cluster.running_nodes().is_empty() {
                 run.stop_all()?;
             }
             // A kill can tear a write, and the node may have stopped before it fetched these entries again.
-            let mut torn = run.lost.clone();
+            let mut torn = run.lost_entries.clone();
             for ((node, _), disk) in run.checkers.disks() {
                 for (partition, log) in disk.logs() {
-                    torn.extend(log.lost().map(|index| (node, partition, index)));
+                    torn.extend(log.lost_indexes().map(|index| (node, partition, index)));
                 }
             }
             run.checkers.finish(&torn)
@@ -148,73 +152,75 @@ impl Scenario {
     }
 
     #[track_caller]
-    fn checked(&self, action: impl FnOnce(&mut Run) -> Verdict) {
+    /// Runs `action` on the underlying run, and panics if it reports a violation.
+    fn run_checked(&self, action: impl FnOnce(&mut Run) -> CheckResult) {
         client::checked(&self.run, action);
     }
 
     // Time.
 
-    /// The time since the world began.
+    /// Returns the simulated time since the start.
     fn now(&self) -> Duration {
         Duration::from_nanos(self.world.now())
     }
 
-    /// Lets time pass.
+    /// Runs the simulation for `time`.
     #[track_caller]
-    fn pass(&self, time: Duration) {
+    fn run_for(&self, time: Duration) {
         self.advance(time, || false);
     }
 
-    /// Runs until the condition holds, which must be within the bound. The condition is tested after each event.
+    /// Runs until `condition` holds, and panics if that takes longer than `timeout`. The condition is tested after each
+    /// event.
     #[track_caller]
-    fn until(&self, bound: Duration, what: &str, condition: impl FnMut() -> bool) {
-        assert!(self.advance(bound, condition), "not within {bound:?}: {what}");
+    fn wait_until(&self, timeout: Duration, description: &str, condition: impl FnMut() -> bool) {
+        assert!(self.advance(timeout, condition), "not within {timeout:?}: {description}");
     }
 
-    /// Lets time pass, while the condition must hold after each event.
+    /// Runs for `time`, and panics unless `condition` holds after each event.
     #[track_caller]
-    fn throughout(&self, time: Duration, what: &str, mut condition: impl FnMut() -> bool) {
-        assert!(!self.advance(time, || !condition()), "not throughout {time:?}: {what}");
+    fn assert_throughout(&self, time: Duration, description: &str, mut condition: impl FnMut() -> bool) {
+        assert!(!self.advance(time, || !condition()), "not throughout {time:?}: {description}");
     }
 
     /// Runs until a future of a client is ready, and returns its result.
     #[track_caller]
     fn wait<T>(&self, future: impl Future<Output = T>) -> T {
-        self.wait_within(PATIENCE, future)
+        self.wait_within(WAIT_TIMEOUT, future)
     }
 
     /// Like `wait`, with an explicit time limit.
     #[track_caller]
-    fn wait_within<T>(&self, bound: Duration, future: impl Future<Output = T>) -> T {
+    fn wait_within<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> T {
         let (mut future, mut result) = (pin!(future), Poll::Pending);
-        self.advance(bound, || {
+        self.advance(timeout, || {
             result = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             result.is_ready()
         });
-        let Poll::Ready(result) = result else { panic!("no result within {bound:?}") };
+        let Poll::Ready(result) = result else { panic!("no result within {timeout:?}") };
         result
     }
 
     /// Runs until `operations` more operations of a load have succeeded.
     #[track_caller]
-    fn progress<T, E>(&self, load: &Load<Result<T, E>>, operations: usize) {
-        let goal = load.successes() + operations;
-        self.until(PATIENCE, "the load makes progress", || load.successes() >= goal);
+    fn wait_for_progress<T, E>(&self, load: &Load<Result<T, E>>, operations: usize) {
+        let target = load.successes() + operations;
+        self.wait_until(WAIT_TIMEOUT, "the load makes progress", || load.successes() >= target);
     }
 
     /// Runs for `time`, or until `done`. Returns whether `done` ended it.
     #[track_caller]
     fn advance(&self, time: Duration, mut done: impl FnMut() -> bool) -> bool {
-        let limit = u64::try_from((self.now() + time).as_nanos()).expect("less than 500 years");
+        let deadline = u64::try_from((self.now() + time).as_nanos()).expect("less than 500 years");
         while !done() {
-            self.programs.borrow().values().for_each(Program::wake_if_asked);
-            let step = self.world.step_until(limit);
+            self.clients.borrow().values().for_each(ClientProcess::wake_if_needed);
+            let step = self.world.step_until(deadline);
             self.run.borrow_mut().checkers.history.now = self.world.now();
-            let mut programs = self.programs.borrow_mut();
-            programs.values().for_each(Program::set_time);
+            let mut clients = self.clients.borrow_mut();
+            clients.values().for_each(ClientProcess::set_time);
             match step {
-                Some(SimEvent::Node(id)) if let Some(program) = programs.get_mut(&id) => program.turn(),
-                Some(step) => self.checked(|run| run.step(step)),
+                Some(SimEvent::Tick(id)) if let Some(client) = clients.get_mut(&id) => client.tick(),
+                Some(step) => self.run_checked(|run| run.handle_event(step)),
                 None => return false,
             }
         }
@@ -237,8 +243,8 @@ impl Scenario {
     fn client_with(&self, options: ClientOptions) -> Client {
         let id = self.last_client.get() + 1;
         self.last_client.set(id);
-        let (program, client) = Program::start(id, &self.run, options);
-        self.programs.borrow_mut().insert(id, program);
+        let (process, client) = ClientProcess::start(id, &self.run, options);
+        self.clients.borrow_mut().insert(id, process);
         client
     }
 
@@ -247,10 +253,10 @@ impl Scenario {
         ClientOptions::new(nodes.iter().map(|node| self.address(*node)).collect())
     }
 
-    /// Starts a client that appends one record after the other, and waits for the first of them.
-    fn appending(&self, pause: Duration) -> Load<Result<Appended, Error>> {
+    /// Starts a client that appends one record after another, and waits until 20 appends have succeeded.
+    fn start_appending(&self, pause: Duration) -> Load<Result<Appended, Error>> {
         let load = self.client().repeat(pause, async |client| client.append(P0).await);
-        self.progress(&load, 20);
+        self.wait_for_progress(&load, 20);
         load
     }
 
@@ -259,8 +265,8 @@ impl Scenario {
     /// Starts the process of a node that is down.
     #[track_caller]
     fn start(&self, node: u64) {
-        assert!(!self.world.is_up(node), "node {node} runs already");
-        self.checked(|run| run.boot(node));
+        assert!(!self.world.is_up(node), "node {node} is already running");
+        self.run_checked(|run| run.boot(node));
     }
 
     /// Starts every node that is down.
@@ -271,42 +277,42 @@ impl Scenario {
         }
     }
 
-    /// Stops a node cleanly, as SIGTERM does, and waits for its end.
+    /// Stops a node cleanly, as SIGTERM does, and waits until it has exited.
     #[track_caller]
     fn stop(&self, node: u64) {
         self.run.borrow_mut().cluster.stop(node);
-        self.until(PATIENCE, "the node stops", || !self.world.is_up(node));
+        self.wait_until(WAIT_TIMEOUT, "the node stops", || !self.world.is_up(node));
     }
 
-    /// Ends the process of a node or a client, as SIGKILL does.
+    /// Kills the process of a node or a client, as SIGKILL does.
     fn kill(&self, id: u64) {
         self.paused.borrow_mut().remove(&id);
-        if self.programs.borrow_mut().remove(&id).is_none() {
-            self.checked(|run| {
-                run.end(id, false);
+        if self.clients.borrow_mut().remove(&id).is_none() {
+            self.run_checked(|run| {
+                run.terminate(id, false);
                 run.checkers.read_disk(id)
             });
         }
     }
 
-    /// Kills all nodes at one moment.
+    /// Kills all nodes at the same instant.
     fn kill_all(&self) {
         self.nodes().into_iter().for_each(|node| self.kill(node));
     }
 
-    /// The machine of a node loses power. Writes that were not synced may be lost.
+    /// Simulates a power loss on a node's machine. Writes that were not fsynced may be lost.
     fn crash(&self, node: u64) {
         self.paused.borrow_mut().remove(&node);
-        self.checked(|run| {
-            run.end(node, true);
+        self.run_checked(|run| {
+            run.terminate(node, true);
             run.checkers.read_disk(node)
         });
     }
 
-    /// A node loses its process and its disk. At its next start it asks to join the cluster.
+    /// Crashes a node and wipes its disk. At its next start, it requests to join the cluster.
     fn wipe(&self, node: u64) {
         self.paused.borrow_mut().remove(&node);
-        self.checked(|run| run.take_disk(node));
+        self.run_checked(|run| run.crash_and_wipe(node));
     }
 
     /// Pauses a node or a client, as SIGSTOP does. Its kernel still accepts connections and bytes.
@@ -315,25 +321,26 @@ impl Scenario {
         self.world.pause(id, Duration::MAX);
     }
 
-    /// Ends a pause.
+    /// Resumes a paused node or client.
     fn resume(&self, id: u64) {
         self.paused.borrow_mut().remove(&id);
         self.world.resume(id);
     }
 
-    /// Cuts a node off from the other nodes. Clients still reach it.
+    /// Partitions a node from the other nodes. Clients can still reach it.
     fn isolate(&self, node: u64) {
         self.isolated.borrow_mut().insert(node);
         self.others(node).into_iter().for_each(|other| self.world.partition(node, other));
     }
 
-    /// Restores every link.
+    /// Heals all network partitions.
     fn heal(&self) {
         self.isolated.take();
         self.world.heal_all();
     }
 
-    /// Twice pauses the leader of a partition, and twice kills it. `progress` waits before and after each step.
+    /// Pauses and then kills the leader of a partition, in two rounds. `progress` is called between the steps, to wait
+    /// for the load to make progress.
     #[track_caller]
     fn pause_and_kill_leaders(&self, partition: PartitionId, progress: impl Fn()) {
         progress();
@@ -353,7 +360,7 @@ impl Scenario {
     /// Transfers leadership to a node, and returns the new generation. Retries while the leader cannot transfer yet.
     #[track_caller]
     fn make_leader(&self, node: u64, partition: PartitionId) -> u64 {
-        use TransferReason::{Behind, Changing, Overtaken, Unsteady};
+        use TransferReason::{Behind, ChangeInProgress, OtherLeaderElected, Unhealthy};
         let operator = self.client();
         let request = ClientRequest::transfer_leadership(partition, Some(NodeId(node)));
         let generation = self.wait(async {
@@ -362,8 +369,8 @@ impl Scenario {
                     Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) if leader.0 == node => {
                         break generation.0;
                     }
-                    Err(Error::Refused(RequestError::NotTransferred {
-                        reason: Behind | Changing | Overtaken | Unsteady,
+                    Err(Error::Rejected(RequestError::NotTransferred {
+                        reason: Behind | ChangeInProgress | OtherLeaderElected | Unhealthy,
                         ..
                     })) => operator.sleep(ms(50)).await,
                     other => panic!("partition {partition} is not transferred to node {node}: {other:?}"),
@@ -374,7 +381,7 @@ impl Scenario {
         generation
     }
 
-    /// Starts one of `Profile::later_nodes` on an empty disk. It waits to be admitted.
+    /// Starts one of `Profile::later_nodes` on an empty disk. The node then waits to be admitted.
     #[track_caller]
     fn start_joining(&self, node: u64) {
         let mut run = self.run.borrow_mut();
@@ -384,10 +391,10 @@ impl Scenario {
         self.start(node);
     }
 
-    /// Admits a node that waits, as `tidelog member add` or `replace` does. Returns when it is a member of the core.
+    /// Admits a waiting node, as `tidelog member add` or `replace` does. Returns when the node is a member of the core.
     #[track_caller]
     fn admit(&self, node: u64, replace: bool) -> Result<(), Error> {
-        self.insist(ClientRequest::admit(NodeId(node), self.address(node), replace))
+        self.retry_request(ClientRequest::admit(NodeId(node), self.address(node), replace))
     }
 
     /// Removes a node from the cluster, and waits until it has left.
@@ -395,20 +402,24 @@ impl Scenario {
     fn remove(&self, node: u64) {
         self.leader(CORE);
         self.wait(self.client().core().remove(NodeId(node))).unwrap();
-        self.until(PATIENCE, "the node has left", || self.map(|map| map.is_gone(NodeId(node))));
+        self.wait_until(WAIT_TIMEOUT, "the node has left", || {
+            self.map_satisfies(|map| map.has_left(NodeId(node)))
+        });
     }
 
-    /// Repeats a request about members until it is carried out, or refused for good.
+    /// Retries a membership request until it succeeds or is rejected permanently.
     #[track_caller]
-    fn insist(&self, request: ClientRequest) -> Result<(), Error> {
+    fn retry_request(&self, request: ClientRequest) -> Result<(), Error> {
         use RequestError::{Invalid, MembersUnchanged};
         let operator = self.client();
         let result = self.wait(async {
             loop {
                 match operator.request(request.clone()).await {
                     Ok(_) => break Ok(()),
-                    Err(never @ Error::Refused(Invalid { .. } | MembersUnchanged { again: false, .. })) => {
-                        break Err(never);
+                    Err(
+                        error @ Error::Rejected(Invalid { .. } | MembersUnchanged { retryable: false, .. }),
+                    ) => {
+                        break Err(error);
                     }
                     Err(_) => operator.sleep(ms(100)).await,
                 }
@@ -420,26 +431,28 @@ impl Scenario {
 
     /// Waits until no partition has a pending move.
     #[track_caller]
-    fn rest(&self) {
-        self.until(PATIENCE, "no partition moves", || self.map(|map| map.orders().next().is_none()));
+    fn wait_for_moves(&self) {
+        self.wait_until(WAIT_TIMEOUT, "no partition moves", || {
+            self.map_satisfies(|map| map.move_requests().next().is_none())
+        });
     }
 
-    /// Whether the core has a leader, and its map meets a condition.
-    fn map(&self, condition: impl FnOnce(&PartitionMap) -> bool) -> bool {
-        self.leading(CORE).is_some_and(|leader| self.map_of(leader, condition))
+    /// Returns whether the core has a leader and the leader's partition map satisfies `condition`.
+    fn map_satisfies(&self, condition: impl FnOnce(&PartitionMap) -> bool) -> bool {
+        self.current_leader(CORE).is_some_and(|leader| self.node_map_satisfies(leader, condition))
     }
 
-    /// Whether a node has a copy of the map that meets a condition.
-    fn map_of(&self, node: u64, condition: impl FnOnce(&PartitionMap) -> bool) -> bool {
-        self.run.borrow().cluster.nodes.get(&node).and_then(MapChecker::of).is_some_and(condition)
+    /// Returns whether a node has a copy of the partition map that satisfies `condition`.
+    fn node_map_satisfies(&self, node: u64, condition: impl FnOnce(&PartitionMap) -> bool) -> bool {
+        self.run.borrow().cluster.nodes.get(&node).and_then(MapChecker::map_of).is_some_and(condition)
     }
 
-    /// Waits until all replicas are the same, on disk and in their marks. Every node must run.
+    /// Waits until all replicas are identical, both on disk and in their watermarks. Every node must be running.
     #[track_caller]
-    fn converge(&self) {
-        self.until(PATIENCE, "all replicas are the same", || {
+    fn wait_for_convergence(&self) {
+        self.wait_until(WAIT_TIMEOUT, "all replicas are the same", || {
             let run = self.run.borrow();
-            run.checkers.converged(run.cluster.nodes.values()).is_ok()
+            run.checkers.check_converged(run.cluster.nodes.values()).is_ok()
         });
     }
 
@@ -449,7 +462,7 @@ impl Scenario {
         self.run.borrow().profile.nodes.clone()
     }
 
-    /// All nodes but one.
+    /// Returns all nodes except `node`.
     fn others(&self, node: u64) -> Vec<u64> {
         self.nodes().into_iter().filter(|other| *other != node).collect()
     }
@@ -463,28 +476,31 @@ impl Scenario {
         crate::profile::with_core(self.run.borrow().checkers.partitions()).map(PartitionId).collect()
     }
 
-    /// The status of a node that runs.
+    /// Returns the status of a running node.
     #[track_caller]
     fn status(&self, node: u64) -> NodeStatus {
-        self.run.borrow().cluster.status(node).expect("the node runs")
+        self.run.borrow().cluster.status(node).expect("the node is running")
     }
 
-    /// Waits until a partition has a leader: see [`Self::leading`].
+    /// Waits until a partition has a leader, as [`Self::current_leader`] defines it, and returns that node.
     #[track_caller]
     fn leader(&self, partition: PartitionId) -> u64 {
-        self.until(PATIENCE, "the partition has a leader", || self.leading(partition).is_some());
-        self.leading(partition).expect("no time has passed")
+        self.wait_until(WAIT_TIMEOUT, "the partition has a leader", || {
+            self.current_leader(partition).is_some()
+        });
+        self.current_leader(partition).expect("no time has passed")
     }
 
     /// The leader of a partition, if it has committed in its generation and the members follow it. Nodes that are
     /// down, paused or isolated do not count.
-    fn leading(&self, partition: PartitionId) -> Option<u64> {
+    fn current_leader(&self, partition: PartitionId) -> Option<u64> {
         let run = self.run.borrow();
         let (paused, isolated) = (self.paused.borrow(), self.isolated.borrow());
-        let present = run.cluster.nodes.keys().filter(|id| !paused.contains(id) && !isolated.contains(id));
-        let replicas = present.filter_map(|id| Some((NodeId(*id), run.cluster.replica(*id, partition)?)));
+        let reachable = run.cluster.nodes.keys().filter(|id| !paused.contains(id) && !isolated.contains(id));
+        let replicas = reachable.filter_map(|id| Some((NodeId(*id), run.cluster.replica(*id, partition)?)));
         let (id, leader) = replicas.clone().find(|(_, replica)| replica.is_leader())?;
-        let committed = leader.log().generation_at(leader.marks().high_water) == Some(leader.generation());
+        let committed =
+            leader.log().generation_at(leader.watermarks().high_water) == Some(leader.generation());
         let mut members = replicas.filter(|(node, _)| leader.configuration().member(*node).is_some());
         let followed = members.all(|(_, r)| (r.leader(), r.generation()) == (Some(id), leader.generation()));
         (committed && followed).then_some(id.0)
@@ -493,21 +509,25 @@ impl Scenario {
     /// Waits until a partition has a leader, and returns its generation.
     #[track_caller]
     fn generation(&self, partition: PartitionId) -> u64 {
-        self.replica(self.leader(partition), partition).expect("it leads").generation().0
+        self.replica(self.leader(partition), partition).expect("the leader has a replica").generation().0
     }
 
-    /// The voters of a partition, once it has a leader.
+    /// Waits until a partition has a leader, and returns its voters.
     fn voters(&self, partition: PartitionId) -> Vec<u64> {
         let leader = self.leader(partition);
         self.run.borrow().cluster.voters(leader, partition.0)
     }
 
-    /// The id of a partition's configuration, once it has a leader.
+    /// Waits until a partition has a leader, and returns the index of the entry with its current configuration.
     fn configuration(&self, partition: PartitionId) -> Index {
-        self.replica(self.leader(partition), partition).expect("it leads").log().configured_at().index
+        self.replica(self.leader(partition), partition)
+            .expect("the leader has a replica")
+            .log()
+            .configured_at()
+            .index
     }
 
-    /// The replica of a node that runs. Drop it before time passes.
+    /// Returns the replica on a running node. It borrows the run, so drop it before simulated time passes.
     fn replica(&self, node: u64, partition: PartitionId) -> Option<Ref<'_, tidelog_consensus::Replica>> {
         Ref::filter_map(self.run.borrow(), |run| run.cluster.replica(node, partition)).ok()
     }
@@ -518,7 +538,7 @@ impl Scenario {
 }
 
 impl Drop for Scenario {
-    /// A scenario that fails prints its seed and the state of every replica.
+    /// Prints the seed and the state of every replica if the scenario has failed.
     fn drop(&mut self) {
         if std::thread::panicking() {
             let state = self.run.borrow().cluster.describe();

@@ -1,79 +1,80 @@
 //! A WAL segment that is missing or truncated when its node starts (invariants 8, 20, 23).
 //!
-//! A person removed a file, or a file system check truncated it, while the node was down. The start must be refused, or
-//! the recovery must report the damage. If the WAL opened as if nothing were missing, the node could vote twice in one
-//! generation, and lose entries that it had acknowledged.
+//! The fault models an operator who removed a file, or a file system check that truncated it, while the node was down.
+//! The node must either fail to start or report the corruption during WAL recovery. If the WAL opened as if nothing
+//! were missing, the node could vote twice in one generation, and lose entries that it had acknowledged.
 //!
-//! The opened WAL is checked before the node's first turn, so that no other node hears of it. Then the node gets its
-//! own disk back. The tools are asked before the opening, as at every start ([`crate::foretold`]).
+//! The recovered WAL is checked before the node's first tick, so that no other node observes its state. Then the node's
+//! original disk is restored. As at every start, the offline tools first predict the outcome of the recovery
+//! ([`crate::open_prediction`]).
 //!
-//! Where the [fault atlas](crate::rot) permits, an old file is also lost for good. The node must start, and its peers must
-//! repair it.
+//! Where the [fault atlas](crate::corruption) permits it, an old file is also removed permanently. The node must then
+//! start, and its peers must repair it.
 //!
-//! The loss of the newest file is not drawn. A WAL cannot tell it from a power loss before the file had its name, as
-//! long as the next segment has not been prepared (`docs/formats/segment.md`).
+//! The newest segment is never removed. As long as the next segment has not been prepared, a WAL cannot distinguish
+//! that loss from a power loss before the file got its name (`docs/formats/segment.md`).
 
 use super::Run;
-use super::identity::identity;
-use crate::checkers::{Verdict, Violation, broken, ensure};
+use super::identity::read_identity;
+use crate::checkers::{CheckResult, Violation, ensure, violated};
 use crate::cluster::ProcessExit;
 use crate::faults::InjectedFault;
-use crate::platter;
+use crate::wal_reader;
 use std::ops::Range;
 use tidelog_types::{Index, PartitionId};
 
-/// The outcomes of the starts on such disks.
+/// Counts the outcomes of node starts with a missing or truncated segment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Segments {
-    /// Starts that were refused.
-    refused: u64,
+pub(super) struct SegmentLossCounts {
+    /// Starts that failed.
+    start_failed: u64,
     /// WALs that opened with no live entry missing.
-    unharmed: u64,
-    /// WALs that opened and reported the damage.
-    named: u64,
+    nothing_lost: u64,
+    /// WALs that opened with a live entry missing, and reported the corruption.
+    corruption_reported: u64,
 }
 
-impl Segments {
+impl SegmentLossCounts {
     /// Returns the counters by their report names.
     pub(super) fn counts(self) -> [(&'static str, u64); 3] {
         [
-            ("segment lost or cut: start refused", self.refused),
-            ("segment lost or cut: nothing wanted was in it", self.unharmed),
-            ("segment lost or cut: damage named", self.named),
+            ("segment lost or cut: start refused", self.start_failed),
+            ("segment lost or cut: nothing wanted was in it", self.nothing_lost),
+            ("segment lost or cut: damage named", self.corruption_reported),
         ]
     }
 }
 
 impl Run {
-    /// Ends a node, removes or truncates one of its segments, starts it, checks the result, and restores the disk.
-    pub(super) fn take_segment(&mut self, blow: InjectedFault, id: u64) -> Verdict {
-        if !self.end_for_loss(id)? {
+    /// Crashes a node, removes or truncates one of its segments, starts it, checks the result, and restores the disk.
+    pub(super) fn inject_segment_loss(&mut self, fault: InjectedFault, id: u64) -> CheckResult {
+        if !self.crash_before_file_loss(id)? {
             return Ok(());
         }
-        let own = self.world.disk_image(id);
-        let Some(missing) = self.spoil_segment(blow, id) else { return Ok(()) };
-        *self.dealt.entry(blow.name()).or_insert(0) += 1;
-        let end = self.start_process(id, None);
-        let verdict = match end {
-            Some(ProcessExit::Misjudged(why)) => broken(23, why),
+        let original_disk = self.world.disk_image(id);
+        let Some(missing) = self.remove_or_truncate_segment(fault, id) else { return Ok(()) };
+        *self.fault_counts.entry(fault.name()).or_insert(0) += 1;
+        let exit = self.start_process(id, None);
+        let result = match exit {
+            Some(ProcessExit::Mispredicted(reason)) => violated(23, reason),
             Some(_) => {
-                self.segments.refused += 1;
+                self.segments.start_failed += 1;
                 Ok(())
             }
-            None => self.judge_opened(id, &missing),
+            None => self.check_recovered_wal(id, &missing),
         };
         self.cluster.reap_process(id);
         self.world.kill(id);
-        // Discard the ranges that this opening made durable. They do not belong to the node's own disk.
+        // Discard the ranges that this WAL recovery made durable, because they do not belong to the original disk.
         drop(self.world.take_durable(id));
-        self.world.put_back(id, &own);
-        verdict
+        self.world.restore_image(id, &original_disk);
+        result
     }
 
-    /// Ends a node, and removes an old segment, a sorted file or a summary for good.
-    pub(super) fn lose_file(&mut self, id: u64) -> Verdict {
-        if self.end_for_loss(id)? {
-            let Run { atlas, world, checkers, random, profile, dealt, .. } = self;
+    /// Crashes a node, and permanently removes an old segment, a sorted segment or a summary file.
+    pub(super) fn lose_file(&mut self, id: u64) -> CheckResult {
+        if self.crash_before_file_loss(id)? {
+            let Run { atlas, world, checkers, random, profile, fault_counts: dealt, .. } = self;
             let shard = (id, random.below(profile.shards_of(id).into()) as u32);
             if let Some(name) = atlas.remove_file(world, checkers, random, shard) {
                 for name in [name, InjectedFault::LoseFile.name()] {
@@ -84,85 +85,105 @@ impl Run {
         Ok(())
     }
 
-    /// Ends a node if it runs on its own, bootstrapped disk. Returns whether it did.
-    fn end_for_loss(&mut self, id: u64) -> Result<bool, Violation> {
-        let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
-        let runs = self.cluster.nodes.get(&id).is_some_and(|node| node.process.is_some());
-        if !settled || !runs || self.impostors.contains_key(&id) {
+    /// Crashes a node, with or without a power loss, if it is running on its own, bootstrapped disk. Returns whether
+    /// the node was crashed.
+    fn crash_before_file_loss(&mut self, id: u64) -> Result<bool, Violation> {
+        let bootstrapped = read_identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
+        let is_running = self.cluster.nodes.get(&id).is_some_and(|node| node.process.is_some());
+        if !bootstrapped || !is_running || self.impostors.contains_key(&id) {
             return Ok(false);
         }
         let power_lost = self.random.coin();
-        self.end(id, power_lost);
+        self.terminate(id, power_lost);
         self.checkers.read_disk(id).map(|()| true)
     }
 
-    /// Removes or truncates a segment's file. Returns the LSNs that are gone.
-    fn spoil_segment(&mut self, blow: InjectedFault, id: u64) -> Option<Range<u64>> {
-        let of = |(path, bytes): (String, u64)| Some((platter::segment_base(&path)?, path, bytes));
-        let mut files: Vec<_> = platter::files_of(&self.world, id, 0).into_iter().filter_map(of).collect();
+    /// Removes or truncates a segment file. Returns the range of LSNs that were lost.
+    fn remove_or_truncate_segment(&mut self, fault: InjectedFault, id: u64) -> Option<Range<u64>> {
+        let parse_segment =
+            |(path, bytes): (String, u64)| Some((wal_reader::segment_base(&path)?, path, bytes));
+        let mut files: Vec<_> =
+            wal_reader::files_of(&self.world, id, 0).into_iter().filter_map(parse_segment).collect();
         files.sort_unstable();
-        if blow == InjectedFault::LoseSegment {
+        if fault == InjectedFault::LoseSegment {
             files.pop();
         }
         // Half of the time, pick a segment with live entries.
         let disk = self.checkers.disk((id, 0))?;
-        let holds = |base: u64, bytes: u64| {
-            disk.logs().any(|(_, log)| log.live().any(|(_, e)| (base..base + bytes).contains(&e.batch)))
+        let has_live_entries = |base: u64, bytes: u64| {
+            disk.logs()
+                .any(|(_, log)| log.live_entries().any(|(_, e)| (base..base + bytes).contains(&e.batch)))
         };
-        let full: Vec<_> = files.iter().filter(|(base, _, bytes)| holds(*base, *bytes)).cloned().collect();
-        let from = if self.random.coin() && !full.is_empty() { &full } else { &files };
-        let (base, path, bytes) = self.random.pick(from).cloned()?;
-        if blow == InjectedFault::LoseSegment {
+        let live_files: Vec<_> =
+            files.iter().filter(|(base, _, bytes)| has_live_entries(*base, *bytes)).cloned().collect();
+        let candidates = if self.random.coin() && !live_files.is_empty() { &live_files } else { &files };
+        let (base, path, bytes) = self.random.pick(candidates).cloned()?;
+        if fault == InjectedFault::LoseSegment {
             self.world.remove(id, &path).then_some(base..base + bytes)
         } else {
-            let left = self.random.below(bytes);
-            self.world.truncate(id, &path, left).then_some(base + left..base + bytes)
+            let remaining_bytes = self.random.below(bytes);
+            self.world.truncate(id, &path, remaining_bytes).then_some(base + remaining_bytes..base + bytes)
         }
     }
 
-    /// Checks an opened WAL. Its replicas must know their hard states, and every committed entry that the disk had or
-    /// that it is damaged.
-    fn judge_opened(&mut self, id: u64, missing: &Range<u64>) -> Verdict {
+    /// Checks a recovered WAL. Each replica must have its hard state. It must also have every committed entry that was
+    /// on the disk, or else know that the entry is corrupt.
+    fn check_recovered_wal(&mut self, id: u64, missing: &Range<u64>) -> CheckResult {
         let Some(disk) = self.checkers.disk((id, 0)) else { return Ok(()) };
         let shard = self.cluster.nodes.get(&id).and_then(|node| Some(node.process.as_ref()?.shard()));
         // On a disk without space for another segment, the WAL is opened later.
         let Some(shard) = shard.filter(|shard| shard.wal().is_some()) else { return Ok(()) };
-        let named = shard.recovery().is_some_and(|report| !report.findings.is_empty());
-        let mut wanted = false;
+        let reported_corruption = shard.recovery().is_some_and(|report| !report.findings.is_empty());
+        let mut lost_live_entry = false;
         for (partition, log) in disk.logs() {
             let Some(replica) = shard.replica(PartitionId(partition)) else { continue };
-            let here = || format!("node {id} partition {partition}, whose log lacks {missing:x?}");
+            let context = || format!("node {id} partition {partition}, whose log is missing {missing:x?}");
             let hard_state = (replica.generation().0, replica.status().vote.map_or(0, |node| node.0));
-            let kept = hard_state.0 > log.hard_state.0
+            let hard_state_intact = hard_state.0 > log.hard_state.0
                 || hard_state.0 == log.hard_state.0
                     && (log.hard_state.1 == 0 || hard_state.1 == log.hard_state.1);
-            ensure(20, kept, || {
-                format!("{}: it promised {:?}, and is opened with {hard_state:?}", here(), log.hard_state)
+            ensure(20, hard_state_intact, || {
+                format!(
+                    "{}: the durable hard state was {:?}, but it recovered {hard_state:?}",
+                    context(),
+                    log.hard_state
+                )
             })?;
-            // The record that begins a later replica was on its way to the disk. That replica owes no earlier entry.
-            let (added, (index, generation)) = (replica.member().added, log.replica.0);
-            if (added.generation.0, added.index.0) > (generation, index) {
+            // The record that creates a newer replica of this partition was being written at the crash. That replica is
+            // not required to have any earlier entry.
+            let (added_at, (index, generation)) = (replica.member().added_at, log.replica.0);
+            if (added_at.generation.0, added_at.index.0) > (generation, index) {
                 continue;
             }
-            let marks = replica.marks();
-            for (index, entry) in log.live().filter(|(index, _)| *index >= marks.low_water.0) {
+            let watermarks = replica.watermarks();
+            for (index, entry) in log.live_entries().filter(|(index, _)| *index >= watermarks.low_water.0) {
                 if self.checkers.committed_generation(partition, index) != Some(entry.generation) {
                     break; // A write in flight at the crash may have truncated this entry.
                 }
-                ensure(20, index <= marks.last.0, || {
-                    format!("{}: it is opened up to {}, and had entry {index}", here(), marks.last)
+                ensure(20, index <= watermarks.last.0, || {
+                    format!(
+                        "{}: it recovered entries up to {}, but had entry {index}",
+                        context(),
+                        watermarks.last
+                    )
                 })?;
-                let is_sorted = disk.sorted.holding((partition, index, entry.hash)).next().is_some();
-                let gone = missing.contains(&entry.batch) && !entry.lost && !is_sorted;
-                wanted |= gone;
+                let is_sorted = disk.sorted.containing((partition, index, entry.hash)).next().is_some();
+                let is_missing = missing.contains(&entry.batch) && !entry.lost && !is_sorted;
+                lost_live_entry |= is_missing;
                 ensure(
                     8,
-                    !gone || named || replica.log().damaged_from(Index(index)) == Some(Index(index)),
-                    || format!("{}: entry {index} lay there, and is taken for whole", here()),
+                    !is_missing
+                        || reported_corruption
+                        || replica.log().corrupt_from(Index(index)) == Some(Index(index)),
+                    || format!("{}: entry {index} was in that range, but is treated as intact", context()),
                 )?;
             }
         }
-        *(if wanted { &mut self.segments.named } else { &mut self.segments.unharmed }) += 1;
+        *(if lost_live_entry {
+            &mut self.segments.corruption_reported
+        } else {
+            &mut self.segments.nothing_lost
+        }) += 1;
         Ok(())
     }
 }

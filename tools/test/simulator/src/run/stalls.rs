@@ -1,18 +1,18 @@
 //! Stalls: the disk of one node hangs or is very slow while everything else works, and acknowledgements must
 //! continue.
 //!
-//! Under faults, an observer cannot say whether the other voters were steady, so this test belongs to the
-//! calm period, when all nodes are up, whole and connected. The disk of one node, usually of a leader, hangs
-//! for a long time. Every partition must go on acknowledging new appends within a bound that is a number of
-//! election time-outs (invariant 18).
+//! While other faults are injected, a checker cannot know whether the other voters were healthy. So this check runs in
+//! the fault-free period at the end of a run, when all nodes are up, intact and connected. The disk of one node,
+//! usually a leader, hangs for a long time. Every partition must keep acknowledging new appends, within a bound that is
+//! measured in election timeouts (invariant 18).
 
 use super::{Run, SECOND};
-use crate::checkers::{Verdict, ensure};
+use crate::checkers::{CheckResult, ensure};
 use crate::faults::Schedule;
 use std::time::Duration;
 use tidelog_types::PartitionId;
 
-/// A partition must acknowledge a new append within the stall time-out plus this many election time-outs.
+/// A partition must acknowledge a new append within the stall timeout plus this many election timeouts.
 const ELECTION_TIMEOUTS: u32 = 10;
 /// The longest wait for lagging replicas.
 const CATCH_UP_MAX_NS: u64 = 20 * SECOND;
@@ -21,7 +21,7 @@ const VOTERS_MIN: usize = 3;
 
 impl Run {
     /// Whether each partition has a majority without this node.
-    fn can_spare(&self, node: u64) -> bool {
+    fn has_majority_without(&self, node: u64) -> bool {
         (0..self.profile.partitions).all(|partition| {
             let leader = self.checkers.leader(partition).unwrap_or(node);
             let voters = self.cluster.voters(leader, partition);
@@ -29,7 +29,7 @@ impl Run {
         })
     }
 
-    fn nobody_needs_a_snapshot(&self) -> bool {
+    fn no_follower_needs_snapshot(&self) -> bool {
         (0..self.profile.partitions).all(|partition| {
             let leader = self.checkers.leader(partition);
             let replica = leader.and_then(|node| self.cluster.replica(node, PartitionId(partition)));
@@ -37,65 +37,67 @@ impl Run {
         })
     }
 
-    pub(super) fn outlive_stalls(&mut self) -> Verdict {
-        // Entries that no replica has any more keep replicas from leading. That is not tested here.
-        if self.profile.replication < VOTERS_MIN || !self.lost.is_empty() {
+    /// Hangs or slows the disk of one node, and checks that every partition keeps acknowledging appends.
+    pub(super) fn check_disk_stall(&mut self) -> CheckResult {
+        // An entry that is lost on all replicas prevents them from leading, which is not what this check is about.
+        if self.profile.replication < VOTERS_MIN || !self.lost_entries.is_empty() {
             return Ok(());
         }
         let partition = self.random.below(self.profile.partitions);
-        let leads = self.checkers.leader(partition).filter(|_| self.random.below(4) != 0);
-        let Some(node) = leads.or_else(|| self.random.pick(&self.profile.nodes).copied()) else {
+        let leader = self.checkers.leader(partition).filter(|_| self.random.below(4) != 0);
+        let Some(node) = leader.or_else(|| self.random.pick(&self.profile.nodes).copied()) else {
             return Ok(());
         };
-        if !self.can_spare(node) {
+        if !self.has_majority_without(node) {
             return Ok(());
         }
-        // A client with few request slots may use all of them for reads from that node. So add a client that only
-        // appends, and that first asks this node for the leader. A slow disk is no stall: an append that waits for the
-        // leader's state machine may then take as long as the previous batch and its own (seed 20, 8 s).
+        // A client with few request slots may use all of them for reads from the stalled node. So add a client that
+        // only appends, and that first asks this node for the leader. A slow disk does not count as stalled, so an
+        // append that waits for the leader's state machine may take as long as the previous batch plus its own (8 s
+        // with seed 20).
         self.workload.add_appender(node, self.profile.stall_timeout() * 2, &mut self.random);
-        self.progress()?;
-        // A replica that still needs a snapshot cannot help to form a majority (seed 386, 10 s).
-        if !self.until(self.world.now() + CATCH_UP_MAX_NS, |run| run.nobody_needs_a_snapshot())? {
-            self.workload.rest_appenders();
+        self.wait_for_progress()?;
+        // A replica that still needs a snapshot cannot help to form a majority (a gap of 10 s with seed 386).
+        if !self.run_until(self.world.now() + CATCH_UP_MAX_NS, |run| run.no_follower_needs_snapshot())? {
+            self.workload.stop_appenders();
             return Ok(());
         }
-        let long = Schedule::hang(&mut self.random);
-        let crawls = self.random.below(4) == 0;
-        if crawls {
+        let duration = Schedule::draw_hang(&mut self.random);
+        let is_slow = self.random.below(4) == 0;
+        if is_slow {
             self.world.slow_disk(node, Schedule::draw_slowdown(&mut self.random));
         } else {
-            self.world.hang_disk(node, long);
+            self.world.hang_disk(node, duration);
         }
-        self.keeps_acknowledging(long, node, crawls)?;
-        self.stalls_outlived += 1;
-        self.workload.rest_appenders();
-        self.world.thaw_disk(node);
+        self.check_acks_continue(duration, node, is_slow)?;
+        self.stalls_survived += 1;
+        self.workload.stop_appenders();
+        self.world.resume_disk(node);
         self.world.slow_disk(node, 1);
         // Let the node catch up before anything else is checked.
-        self.until(self.world.now() + 2 * nanos(self.gap_max()) + SECOND, |_| false)?;
+        self.run_until(self.world.now() + 2 * nanos(self.ack_gap_max()) + SECOND, |_| false)?;
         Ok(())
     }
 
-    /// The longest time between two acknowledgements of a partition.
-    fn gap_max(&self) -> Duration {
+    /// The longest permitted time between two acknowledgements of a partition.
+    fn ack_gap_max(&self) -> Duration {
         self.profile.stall_timeout() + self.profile.election_timeout_max() * ELECTION_TIMEOUTS
     }
 
-    fn keeps_acknowledging(&mut self, long: Duration, node: u64, crawls: bool) -> Verdict {
-        let until = self.world.now() + nanos(long);
-        let gap = self.gap_max();
-        while self.world.now() < until {
+    fn check_acks_continue(&mut self, duration: Duration, node: u64, is_slow: bool) -> CheckResult {
+        let deadline = self.world.now() + nanos(duration);
+        let gap = self.ack_gap_max();
+        while self.world.now() < deadline {
             let before = self.workload.acked_to_appenders().to_vec();
-            let began = self.world.now();
-            let all = |run: &mut Run| {
-                run.workload.acked_to_appenders().iter().zip(&before).all(|(now, then)| now > then)
+            let started_at = self.world.now();
+            let all_acked = |run: &mut Run| {
+                run.workload.acked_to_appenders().iter().zip(&before).all(|(now, earlier)| now > earlier)
             };
-            let on = self.until(began + nanos(gap), all)?;
-            ensure(18, on, || {
+            let acked = self.run_until(started_at + nanos(gap), all_acked)?;
+            ensure(18, acked, || {
                 format!(
-                    "the disk of node {node} {}, all else is well, and in {} ms not every partition has acknowledged anything: {before:?}, then {:?}; {:?}",
-                    if crawls { "crawls" } else { "hangs" },
+                    "the disk of node {node} {}, there is no other fault, and within {} ms some partition acknowledged nothing: {before:?}, then {:?}; {:?}",
+                    if is_slow { "crawls" } else { "hangs" },
                     gap.as_millis(),
                     self.workload.acked_to_appenders(),
                     self.workload.describe()
@@ -114,36 +116,36 @@ fn nanos(time: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    /// Its appends wait for its own disk, which is not slow enough to count as stalled.
+    /// The leader's appends wait for its own disk, which is not slow enough to count as stalled.
     #[test]
-    fn a_leader_with_a_state_machine_acknowledges_on_a_crawling_disk() {
+    fn leader_with_state_machine_acknowledges_on_slow_disk() {
         let failure = |seed| {
-            let mut run = Run::calmed(seed, |profile| {
-                profile.machines = true;
-                profile.draw_states(&mut tidelog_sim::Random::new(seed));
+            let mut run = Run::warmed_up(seed, |profile| {
+                profile.state_machines = true;
+                profile.draw_machine_profile(&mut tidelog_sim::Random::new(seed));
             });
             let (node, factor) = (run.checkers.leader(0).unwrap(), Schedule::draw_slowdown(&mut run.random));
             run.workload.add_appender(node, run.profile.stall_timeout() * 2, &mut run.random);
             run.world.slow_disk(node, factor);
-            let violation = run.keeps_acknowledging(2 * run.gap_max(), node, true).err()?;
-            let (states, nodes) = (run.profile.states, run.cluster.describe());
+            let violation = run.check_acks_continue(2 * run.ack_gap_max(), node, true).err()?;
+            let (states, nodes) = (run.profile.machine_profile, run.cluster.describe());
             Some(format!("seed {seed}, {factor} times slower, {states:?}: {}; {nodes:?}", violation.message))
         };
-        let failures: Vec<String> = (1..=crate::run::rounds()).filter_map(failure).collect();
+        let failures: Vec<String> = (1..=crate::run::test_rounds()).filter_map(failure).collect();
         assert!(failures.is_empty(), "{}", failures.join("\n"));
     }
 
-    /// Disks that hang now and then, each time for less than half the stall time-out, cost nobody the leadership.
-    /// `TIDELOG_TEST_ROUNDS=10` makes ten minutes of it.
+    /// Disks that hang occasionally, each time for less than half the stall timeout, cause no leader change. With
+    /// `TIDELOG_TEST_ROUNDS=10` the test covers ten minutes of simulated time.
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
-    fn short_stalls_change_no_leader() {
+    fn short_stalls_cause_no_leader_change() {
         let (mut stalls, mut clusters) = (0, 0);
-        for seed in 1..=2 * crate::run::rounds() {
-            let mut run = Run::calmed(seed, |_| {});
-            let most = nanos(run.profile.stall_timeout()) / 2;
+        for seed in 1..=2 * crate::run::test_rounds() {
+            let mut run = Run::warmed_up(seed, |_| {});
+            let longest = nanos(run.profile.stall_timeout()) / 2;
             let shortest = 50_000_000;
-            if most <= shortest {
+            if longest <= shortest {
                 continue;
             }
             clusters += 1;
@@ -155,10 +157,10 @@ mod tests {
             let end = run.world.now() + 30 * SECOND;
             while run.world.now() < end {
                 let node = run.profile.nodes[run.random.below(run.profile.nodes.len() as u64) as usize];
-                let stall = run.random.between((shortest, most));
+                let stall = run.random.between((shortest, longest));
                 run.world.hang_disk(node, Duration::from_nanos(stall));
                 let pause = run.random.between((10_000_000, 500_000_000));
-                run.until(run.world.now() + stall + pause, |_| false).unwrap();
+                run.run_until(run.world.now() + stall + pause, |_| false).unwrap();
                 stalls += 1;
             }
             assert_eq!(leadership(&run), before, "seed {seed}, after {stalls} stalls");

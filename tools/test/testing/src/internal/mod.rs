@@ -1,6 +1,7 @@
-//! The driver under [`TestCluster`](crate::TestCluster), for Tidelog's own tests and tools. It is not stable.
+//! The simulation driver behind [`TestCluster`](crate::TestCluster), exposed for Tidelog's own tests and tools. This
+//! API is not stable.
 //!
-//! Nothing here is generic, so the code is compiled once for all test programs. Nothing here draws a random number.
+//! Nothing here is generic, so the code is compiled once for all test binaries. Nothing here consumes random numbers.
 
 mod bare;
 mod nodes;

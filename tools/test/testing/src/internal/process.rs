@@ -1,59 +1,65 @@
-//! [`SimProcess`]: the shards of one node, without threads.
+//! [`SimProcess`]: the shards of one node, run without threads.
 
 use std::any::Any;
 use tidelog::EngineError;
 use tidelog::embedded::{MachineFactory, no_machines};
 use tidelog::internal::engine::Handles;
 use tidelog::internal::transport::Transport;
-use tidelog::internal::{Commands, Node, Options, Turn};
+use tidelog::internal::{InboxReceiver, Node, Options, TickOutcome};
 use tidelog_io::{Io, Wait};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_sim::SimIo;
 use tidelog_types::Monotonic;
 
-/// The back-end of a shard. A tool wraps [`SimIo`] to watch the shard, or to measure it.
+/// The I/O backend of a shard. Tools wrap [`SimIo`] to observe or measure the shard.
 pub trait ShardIo: Io + Any {
-    /// Runs one turn of the shard on this back-end, without waiting.
-    fn turn(&mut self, node: &mut Node) -> Result<Turn, EngineError>;
+    /// Runs one event-loop iteration of the shard on this backend, without blocking.
+    fn tick(&mut self, node: &mut Node) -> Result<TickOutcome, EngineError>;
 
-    /// Whether another shard's poll has queued completions for this shard.
+    /// Whether a poll by another shard has queued completions for this shard.
     fn has_completions(&self) -> bool {
         false
     }
 }
 
 impl ShardIo for SimIo {
-    fn turn(&mut self, node: &mut Node) -> Result<Turn, EngineError> {
-        node.turn(self, Wait::No)
+    fn tick(&mut self, node: &mut Node) -> Result<TickOutcome, EngineError> {
+        node.tick(self, Wait::No)
     }
 }
 
-/// A shard with its back-end.
+/// A shard together with its I/O backend.
 pub struct SimShard {
     pub node: Node,
     pub io: Box<dyn ShardIo>,
     has_stopped: bool,
-    /// The messages that waited after the last turn.
-    mail: usize,
+    /// The number of messages that were still pending after the last tick.
+    pending_messages: usize,
 }
 
-/// The process of a node. It ends when it is dropped.
+/// The simulated process of a node. Dropping it ends the process.
 #[derive(Default)]
 pub struct SimProcess {
     pub shards: Vec<SimShard>,
-    /// The handles of the embedding program. Each turn runs their timers.
+    /// The handles of the embedding application. Their timers are advanced on every tick.
     pub handles: Option<Handles>,
 }
 
 impl SimProcess {
-    /// Opens a server with one shard: it has neither an embedding program nor state machines.
+    /// Opens a standalone server with one shard, which has neither an embedding application nor state machines.
     pub fn server(
         io: Box<dyn ShardIo>,
         options: Options,
         net: NetOptions,
     ) -> Result<SimProcess, EngineError> {
         let mut process = SimProcess::default();
-        process.open_shard(io, options, Box::new(NetTransport::new(net)), Commands::none(), no_machines())?;
+        process.open_shard(
+            io,
+            options,
+            Box::new(NetTransport::new(net)),
+            InboxReceiver::detached(),
+            no_machines(),
+        )?;
         Ok(process)
     }
 
@@ -63,11 +69,11 @@ impl SimProcess {
         mut io: Box<dyn ShardIo>,
         options: Options,
         transport: Box<dyn Transport>,
-        inbox: Commands,
-        machines: MachineFactory,
+        inbox: InboxReceiver,
+        state_machines: MachineFactory,
     ) -> Result<(), EngineError> {
-        let node = Node::open(&mut *io, options, transport, inbox, machines)?;
-        self.shards.push(SimShard { node, io, has_stopped: false, mail: 0 });
+        let node = Node::open(&mut *io, options, transport, inbox, state_machines)?;
+        self.shards.push(SimShard { node, io, has_stopped: false, pending_messages: 0 });
         Ok(())
     }
 
@@ -81,36 +87,38 @@ impl SimProcess {
         self.shards[0].io.clock().now
     }
 
-    /// Whether a shard has got a message since its turn. Threads do not wake each other here.
-    pub(super) fn has_mail(&self) -> bool {
-        self.shards.iter().any(|it| it.node.shard().pending_messages() > it.mail)
+    /// Whether any shard has received a message since its last tick. This must be polled, because there are no threads
+    /// to wake each other.
+    pub(super) fn has_new_messages(&self) -> bool {
+        self.shards.iter().any(|it| it.node.shard().pending_messages() > it.pending_messages)
     }
 
-    /// Gives each shard a turn. Returns the time of the next one, or `None` if all have stopped.
-    pub fn turn(&mut self) -> Result<Option<Monotonic>, EngineError> {
-        let mut next = Monotonic(u64::MAX);
+    /// Runs one tick of each shard. Returns the deadline for the next tick, or `None` if all shards have stopped.
+    pub fn tick(&mut self) -> Result<Option<Monotonic>, EngineError> {
+        let mut next_tick = Monotonic(u64::MAX);
         for shard in &mut self.shards {
             if !shard.has_stopped {
-                match shard.io.turn(&mut shard.node)? {
-                    Turn::Until(deadline) => next = next.min(deadline),
-                    Turn::Stopped => shard.has_stopped = true,
+                match shard.io.tick(&mut shard.node)? {
+                    TickOutcome::WakeAt(deadline) => next_tick = next_tick.min(deadline),
+                    TickOutcome::Stopped => shard.has_stopped = true,
                 }
             }
-            shard.mail = shard.node.shard().pending_messages();
+            shard.pending_messages = shard.node.shard().pending_messages();
         }
         if self.shards.iter().all(|it| it.has_stopped) {
             return Ok(None);
         }
-        let has_news = |it: &SimShard| !it.has_stopped && (it.node.has_news() || it.io.has_completions());
-        if self.has_mail() || self.shards.iter().any(has_news) {
-            next = self.now();
+        let has_work =
+            |it: &SimShard| !it.has_stopped && (it.node.has_pending_events() || it.io.has_completions());
+        if self.has_new_messages() || self.shards.iter().any(has_work) {
+            next_tick = self.now();
         }
         let timer = self.handles.as_ref().and_then(|handles| handles.set_time(self.now()));
-        Ok(Some(timer.map_or(next, |timer| timer.min(next))))
+        Ok(Some(timer.map_or(next_tick, |timer| timer.min(next_tick))))
     }
 }
 
-/// The default settings of a node's transport.
+/// Returns the default transport settings for a node.
 pub fn net_options(options: &Options) -> NetOptions {
     NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat)
 }

@@ -2,15 +2,16 @@
 
 use super::*;
 use tidelog_metadata::{Command, Query};
-use tidelog_net::client::Level;
+use tidelog_net::client::ConsistencyLevel;
 use tidelog_net::reads::Target;
 
-/// The state machines of these nodes fail at a poisoned command.
+/// Makes the core's state machine on these nodes fail when it applies a poisoned command.
 fn failing_on(nodes: &[u64]) -> impl Fn(&mut Profile) {
     move |profile| profile.failing_cores = nodes.to_vec()
 }
 
-/// The entry that the status of a node says to skip.
+/// Returns the entry at which the node's core has stalled, taken from the `skip-entry` command that its status
+/// suggests.
 fn stalled_at(s: &Scenario, node: u64) -> Option<Index> {
     let wait = s.status(node).waits.into_iter().find(|wait| wait.kind == "core_entry")?;
     Some(Index(wait.command.strip_prefix("tidelog recover skip-entry ")?.parse().ok()?))
@@ -18,141 +19,145 @@ fn stalled_at(s: &Scenario, node: u64) -> Option<Index> {
 
 /// Asserts that every node has exactly these keys in its own up-to-date state.
 #[track_caller]
-fn all_have(s: &Scenario, client: &Client, expected: &[&str]) {
+fn assert_keys_on_all_nodes(s: &Scenario, client: &Client, expected: &[&str]) {
     for node in s.nodes() {
-        let list = Query::List { prefix: Vec::new(), behind: None };
-        let tidelog_metadata::Answer::Keys { keys, .. } = answer_of(s, client, node, &list) else { panic!() };
+        let list = Query::List { prefix: Vec::new(), after: None };
+        let tidelog_metadata::QueryResponse::Keys { keys, .. } = query_node(s, client, node, &list) else {
+            panic!()
+        };
         let keys: Vec<_> = keys.into_iter().map(|view| String::from_utf8(view.key).unwrap()).collect();
         assert_eq!(keys, expected, "node {node}");
     }
 }
 
 #[track_caller]
-fn answer_of(s: &Scenario, client: &Client, node: u64, query: &Query) -> tidelog_metadata::Answer {
-    let request = ClientRequest::query(CORE, query.encode(), Level::Linearizable);
-    let reply = s.wait(client.request(request.at(Target::Node(NodeId(node))).within(PATIENCE / 2)));
-    let Ok(Reply::Answer { answer }) = reply else { panic!("node {node}: {reply:?}") };
-    tidelog_metadata::Answer::decode(&answer).unwrap()
+fn query_node(s: &Scenario, client: &Client, node: u64, query: &Query) -> tidelog_metadata::QueryResponse {
+    let request = ClientRequest::query(CORE, query.encode(), ConsistencyLevel::Linearizable);
+    let reply = s.wait(client.request(request.at(Target::Node(NodeId(node))).within(WAIT_TIMEOUT / 2)));
+    let Ok(Reply::QueryResult { result: encoded }) = reply else { panic!("node {node}: {reply:?}") };
+    tidelog_metadata::QueryResponse::decode(&encoded).unwrap()
 }
 
 #[test]
-fn an_operator_skips_an_entry_that_no_node_can_apply() {
+fn operator_skips_entry_that_no_node_can_apply() {
     scenario_with(failing_on(&[1, 2, 3]), |s| {
         let client = s.client();
         let core = client.core();
         s.wait(core.put("before", "1")).unwrap();
-        let refused = s.wait(core.skip_entry(Index(1))).unwrap_err();
-        assert!(refused.to_string().contains("has not failed at entry 1"), "{refused}");
+        let error = s.wait(core.skip_entry(Index(1))).unwrap_err();
+        assert!(error.to_string().contains("has not failed at entry 1"), "{error}");
         let put = |key: &str| client.spawn(core.put(key, "1"));
         for failed in [put("poison"), put("poison too"), put("lost")] {
             assert!(s.wait(failed).is_err());
         }
-        s.until(PATIENCE, "the node stalls", || stalled_at(s, 1).is_some());
+        s.wait_until(WAIT_TIMEOUT, "the node stalls", || stalled_at(s, 1).is_some());
         let entry = stalled_at(s, 1).unwrap();
 
-        // The partitions go on, also after a start of all nodes.
+        // The data partitions remain available, even after a restart of all nodes.
         s.wait(client.partition(P0).append("a")).unwrap();
         s.kill_all();
         s.start_all();
-        s.until(PATIENCE, "all nodes stall", || (1..=3).all(|node| stalled_at(s, node) == Some(entry)));
+        s.wait_until(WAIT_TIMEOUT, "all nodes stall", || {
+            (1..=3).all(|node| stalled_at(s, node) == Some(entry))
+        });
         s.leader(P0);
         s.wait(s.client().partition(P0).append("b")).unwrap();
-        let refused = s.wait(core.get("before")).unwrap_err();
-        assert!(refused.to_string().contains("recover skip-entry"), "{refused}");
+        let error = s.wait(core.get("before")).unwrap_err();
+        assert!(error.to_string().contains("recover skip-entry"), "{error}");
 
-        // One node misses the command.
+        // One node misses the skip command.
         s.stop(3);
         s.leader(CORE);
-        assert!(s.wait(core.skip_entry(entry.next())).is_err(), "it is another entry");
+        assert!(s.wait(core.skip_entry(entry.next())).is_err(), "the core has not stalled at this entry");
         s.wait(core.skip_entry(entry)).unwrap();
         s.wait(core.put("later", "1")).unwrap();
         s.start(3);
-        all_have(s, &client, &["before", "later"]);
+        assert_keys_on_all_nodes(s, &client, &["before", "later"]);
         s.kill_all();
         s.start_all();
-        all_have(s, &client, &["before", "later"]);
+        assert_keys_on_all_nodes(s, &client, &["before", "later"]);
     });
 }
 
 #[test]
-fn a_single_node_skips_an_entry() {
-    let shape = |profile: &mut Profile| {
+fn single_node_skips_failed_entry() {
+    let configure = |profile: &mut Profile| {
         (profile.nodes, profile.replication, profile.failing_cores) = (vec![1], 1, vec![1])
     };
-    scenario_with(shape, |s| {
+    scenario_with(configure, |s| {
         let client = s.client();
         assert!(s.wait(client.core().put("poison", "1")).is_err());
         s.wait(client.core().skip_entry(stalled_at(s, 1).unwrap())).unwrap();
         s.wait(client.core().put("later", "1")).unwrap();
-        all_have(s, &client, &["later"]);
+        assert_keys_on_all_nodes(s, &client, &["later"]);
     });
 }
 
 #[test]
-fn a_node_that_fails_alone_gets_the_state_of_a_peer() {
+fn only_failing_node_fetches_state_from_peer() {
     for leader in [1, 2] {
         scenario_with(failing_on(&[1]), |s| {
             let client = s.client();
             s.make_leader(leader, CORE);
             let put = client.spawn(client.core().put("poison", "1"));
-            s.until(secs(1), "the node stalls", || stalled_at(s, 1).is_some());
-            // A leader that stalls cannot tell the outcome.
+            s.wait_until(secs(1), "the node stalls", || stalled_at(s, 1).is_some());
+            // A stalled leader cannot know the outcome of the command.
             assert_eq!(
                 s.wait(put).err().map(|error| error.outcome()),
                 (leader == 1).then_some(tidelog::Outcome::Unknown)
             );
-            s.until(secs(5), "the node goes on", || stalled_at(s, 1).is_none());
+            s.wait_until(secs(5), "the node resumes", || stalled_at(s, 1).is_none());
             s.wait(client.core().put("later", "1")).unwrap();
-            all_have(s, &client, &["later", "poison"]);
+            assert_keys_on_all_nodes(s, &client, &["later", "poison"]);
         });
     }
 }
 
-/// The only node that can apply the entry is away while the others skip it.
+/// The only node that can apply the entry is offline while the others skip it.
 #[test]
-fn a_node_that_has_applied_a_skipped_entry_takes_the_state_of_the_others() {
+fn node_that_applied_skipped_entry_fetches_state_from_peers() {
     scenario_with(failing_on(&[1, 2]), |s| {
         let client = s.client();
         s.make_leader(3, CORE);
         s.wait(client.core().put("poison", "1")).unwrap();
         s.pause(3);
-        s.until(PATIENCE, "the others stall", || stalled_at(s, 1).and(stalled_at(s, 2)).is_some());
+        s.wait_until(WAIT_TIMEOUT, "the others stall", || stalled_at(s, 1).and(stalled_at(s, 2)).is_some());
         s.leader(CORE);
         let operator = s.client_of(&[1, 2]).core();
         s.wait(operator.skip_entry(stalled_at(s, 1).unwrap())).unwrap();
         s.wait(operator.put("later", "1")).unwrap();
         s.resume(3);
-        s.until(PATIENCE, "the node finds the skip", || stalled_at(s, 3).is_some());
-        all_have(s, &client, &["later"]);
+        s.wait_until(WAIT_TIMEOUT, "the node learns of the skip", || stalled_at(s, 3).is_some());
+        assert_keys_on_all_nodes(s, &client, &["later"]);
     });
 }
 
-/// A command of a client, with names and numbers that are right, or at and beyond their limits.
-fn any_command(random: &mut Random, leases: &[u64]) -> Command {
+/// Returns a random client command, whose names and numbers are either ordinary or at or beyond their limits.
+fn random_command(random: &mut Random, leases: &[u64]) -> Command {
     let lease = random.pick(leases).copied().unwrap_or(u64::MAX);
     let names = ["a".into(), "jobs065-OqDsqVvp".into(), "a#0".into(), "é".repeat(128), "x".repeat(40_000)];
     let [name, holder] = [(); 2].map(|()| names[random.below(5) as usize].clone());
     let number = [0, 1, 1024, u32::MAX][random.below(4) as usize];
     let time_ms = if random.below(8) == 0 { u32::MAX } else { 3_600_000 };
     match random.below(8) {
-        0 => Command::Grant { resource: name, holder, time_ms },
-        1 | 2 => Command::Join { group: name, tasks: number, holder, time_ms },
-        3 => Command::Keep(vec![lease; number.min(2000) as usize]),
+        0 => Command::Grant { resource: name, holder, ttl_ms: time_ms },
+        1 | 2 => Command::Join { group: name, tasks: number, holder, ttl_ms: time_ms },
+        3 => Command::Renew(vec![lease; number.min(2000) as usize]),
         4 => Command::Revoke(lease),
-        5 => Command::GiveBack { group: name, task: number, token: lease.saturating_add(1) },
+        5 => Command::ReleaseTask { group: name, task: number, token: lease.saturating_add(1) },
         6 => Command::Put { key: name.into(), value: holder.into(), expected: None, lease },
         _ => Command::Delete { key: name.into(), expected: random.coin().then_some(number.into()) },
     }
 }
 
-/// One node starts from a snapshot, and the others apply all commands again.
+/// One node restarts from a snapshot, and the others replay all commands.
 #[test]
-fn any_commands_lead_to_the_same_state_after_a_start() {
+fn random_commands_yield_same_state_after_restart() {
     // The assignment of 1,024 tasks of a group with a long name does not fit a small batch.
     scenario_with(Profile::use_large_batches, |s| {
         let (client, mut random, mut leases) = (s.client(), Random::new(s.world.seed()), vec![0]);
         for round in 0..400 {
-            let request = ClientRequest::command(&any_command(&mut random, &leases));
+            let request = ClientRequest::command(&random_command(&mut random, &leases));
             let reply = s.wait(client.request(request));
             let Ok(Reply::Appended { result: Ok(result), .. }) = reply else { panic!("{reply:?}") };
             if let tidelog_metadata::Outcome::Granted { lease, .. } =
@@ -165,8 +170,8 @@ fn any_commands_lead_to_the_same_state_after_a_start() {
             }
         }
         assert!(leases.len() > 5, "{leases:?}");
-        let queries = [Query::Leases(0), Query::List { prefix: Vec::new(), behind: None }];
-        let state_of = |node| queries.each_ref().map(|query| answer_of(s, &client, node, query));
+        let queries = [Query::Leases(0), Query::List { prefix: Vec::new(), after: None }];
+        let state_of = |node| queries.each_ref().map(|query| query_node(s, &client, node, query));
         let before = state_of(1);
         s.kill_all();
         s.start_all();

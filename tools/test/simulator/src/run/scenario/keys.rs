@@ -1,4 +1,4 @@
-//! The key space: values that several programs change without losing each other's changes.
+//! The key-value store of the consistent core: keys that several clients update concurrently without lost updates.
 
 use super::*;
 use crate::key_history::{KeyOutcome, KeyRequest};
@@ -10,75 +10,78 @@ use tidelog_net::client::{LogOptions, Outcome};
 use tidelog_net::reads::Target;
 use tidelog_types::{AppendOptions, SessionKey};
 
-/// Regression: a program counted partitions from 1, and so appended to the core. One of its records parsed as a
-/// command.
+/// Regression test: an application numbered partitions from 1, and so appended to the consistent core. One of its
+/// records parsed as a command.
 #[test]
-fn clients_write_to_the_core_by_its_commands_only() {
+fn clients_can_write_to_core_only_through_commands() {
     scenario_with(two_shards, |s| {
         let client = s.client();
-        let refusal = |request| match s.wait(client.request(request)) {
-            Err(Error::Refused(error)) => error,
+        let rejection = |request| match s.wait(client.request(request)) {
+            Err(Error::Rejected(error)) => error,
             other => panic!("{other:?}"),
         };
         let drain = Command::Drain { node: NodeId(1), drained: true }.encode();
-        let behind = PartitionId(2);
-        let refused = refusal(ClientRequest::append(behind, drain.clone()));
-        assert_eq!(refused, RequestError::NoSuchPartition(behind));
+        let past_last = PartitionId(2);
+        let error = rejection(ClientRequest::append(past_last, drain.clone()));
+        assert_eq!(error, RequestError::NoSuchPartition(past_last));
         let conditional = AppendOptions::new().expect(Offset(1));
         for request in [
             ClientRequest::append(CORE, drain.clone()),
             ClientRequest::append_with(CORE, conditional, drain),
             ClientRequest::open_session(CORE, SessionKey(7)),
-            ClientRequest::command(&Command::Left(NodeId(1))),
+            ClientRequest::command(&Command::NodeLeft(NodeId(1))),
             ClientRequest::new(Request::Write(Write::Command { command: "garbage".into() })),
         ] {
             // Shard 1 forwards requests for the core to shard 0.
             for port in [PORT, PORT + 1] {
-                let at = Target::Address(s.world.address(s.leader(CORE), port).into());
-                let refused = refusal(request.clone().at(at));
+                let target = Target::Address(s.world.address(s.leader(CORE), port).into());
+                let error = rejection(request.clone().at(target));
                 let is_invalid =
-                    matches!(refused, RequestError::Invalid { reason: InvalidReason::NotPermitted, .. });
-                assert!(is_invalid, "{request:?}: {refused:?}");
+                    matches!(error, RequestError::Invalid { reason: InvalidReason::NotPermitted, .. });
+                assert!(is_invalid, "{request:?}: {error:?}");
             }
         }
         let nodes = s.wait(client.core().nodes()).unwrap();
-        assert!(nodes.iter().all(|node| !node.drained && !node.leaves), "no node has a mark: {nodes:?}");
+        assert!(
+            nodes.iter().all(|node| !node.drained && !node.leaving),
+            "no node is drained or leaving: {nodes:?}"
+        );
     });
 }
 
 #[test]
-fn a_cluster_without_replication_has_a_core() {
+fn unreplicated_cluster_has_consistent_core() {
     for nodes in [vec![1], vec![1, 2, 3]] {
-        let shape = |profile: &mut Profile| (profile.nodes, profile.replication) = (nodes.clone(), 1);
-        scenario_with(shape, |s| {
+        let configure = |profile: &mut Profile| (profile.nodes, profile.replication) = (nodes.clone(), 1);
+        scenario_with(configure, |s| {
             let core = s.client().core();
             assert_eq!(s.wait(core.put("a", "1")), Ok(1));
             s.nodes().into_iter().for_each(|node| s.crash(node));
             s.start_all();
-            // A put on a connection from before the crash would be unknown.
+            // Use a new client, because a put on a connection from before the crash would have an unknown outcome.
             let core = s.client().core();
             assert_eq!(s.wait(core.put("b", "2")), Ok(2));
-            // Every node learns the core's log, so that it knows which tokens were granted.
+            // Every node replicates the core's log, so that it knows which fencing tokens were granted.
             let has_map = |node| s.status(node).map_version.is_some();
-            s.until(PATIENCE, "every node to have the map", || s.nodes().into_iter().all(has_map));
+            s.wait_until(WAIT_TIMEOUT, "every node has the map", || s.nodes().into_iter().all(has_map));
             if let Some(&to) = s.others(s.leader(P0)).first() {
-                s.until(PATIENCE, "the leader reports", || {
-                    s.map(|map| map.all().all(|(_, held)| held.reported))
+                s.wait_until(WAIT_TIMEOUT, "the leader reports", || {
+                    s.map_satisfies(|map| map.entries().all(|(_, entry)| entry.reported))
                 });
                 // A move to a node whose zone is not recorded yet is cancelled.
-                s.until(PATIENCE, "the node is recorded", || {
-                    s.map(|map| map.register().get(NodeId(to)).is_some())
+                s.wait_until(WAIT_TIMEOUT, "the node is recorded", || {
+                    s.map_satisfies(|map| map.registry().get(NodeId(to)).is_some())
                 });
                 s.wait(core.move_replica(P0, NodeId(s.leader(P0)), NodeId(to))).unwrap();
-                s.rest();
-                assert_eq!(s.leader(P0), to, "an only replica can move");
+                s.wait_for_moves();
+                assert_eq!(s.leader(P0), to, "the only replica can move");
             }
         });
     }
 }
 
 #[test]
-fn keys_outlive_the_leader_of_the_core_and_a_restart_of_all_nodes() {
+fn keys_survive_core_failover_and_cluster_restart() {
     scenario(|s| {
         let core = s.client().core();
         assert_eq!(s.wait(core.put("jobs/limit", "20")), Ok(1));
@@ -95,18 +98,18 @@ fn keys_outlive_the_leader_of_the_core_and_a_restart_of_all_nodes() {
     });
 }
 
-fn number(value: &[u8]) -> u64 {
+fn decode_u64(value: &[u8]) -> u64 {
     u64::from_le_bytes(value.try_into().expect("a number"))
 }
 
-/// Four programs increment one key by compare-and-set while the core's leader is killed. No version is followed by two
-/// changes.
+/// Four clients increment one key by compare-and-set while the core's leader is killed. No two updates may replace the
+/// same version.
 #[test]
-fn no_change_of_a_key_is_lost_when_the_leader_of_the_core_dies() {
-    /// Returns the version that the change replaced, its own version, and its value.
-    async fn count(client: &Client) -> Result<(u64, u64, u64), ()> {
+fn no_update_is_lost_when_core_leader_dies() {
+    /// Returns the version that the update replaced, the new version, and the new value.
+    async fn increment(client: &Client) -> Result<(u64, u64, u64), ()> {
         let before = client.core().get("counter").await.unwrap().unwrap();
-        let next = number(&before.value) + 1;
+        let next = decode_u64(&before.value) + 1;
         match client.core().put_if("counter", next.to_le_bytes(), before.version).await {
             Ok(Ok(version)) => Ok((before.version, version, next)),
             Ok(Err(_)) | Err(_) => Err(()),
@@ -115,27 +118,27 @@ fn no_change_of_a_key_is_lost_when_the_leader_of_the_core_dies() {
     scenario(|s| {
         let core = s.client().core();
         s.wait(core.put("counter", 0u64.to_le_bytes())).unwrap();
-        let writers = [3, 4, 5, 6].map(|pause| s.client().repeat(ms(pause), count));
-        writers.iter().for_each(|writer| s.progress(writer, 3));
+        let writers = [3, 4, 5, 6].map(|pause| s.client().repeat(ms(pause), increment));
+        writers.iter().for_each(|writer| s.wait_for_progress(writer, 3));
         s.kill(s.leader(CORE));
-        writers.iter().for_each(|writer| s.progress(writer, 3));
+        writers.iter().for_each(|writer| s.wait_for_progress(writer, 3));
 
         let results: Vec<_> = writers.into_iter().flat_map(|writer| s.wait(writer.finish())).collect();
-        assert!(results.iter().any(Result::is_err), "the programs got in each other's way");
+        assert!(results.iter().any(Result::is_err), "the clients conflicted at least once");
         let mut changes: Vec<_> = results.into_iter().flatten().collect();
         changes.sort_unstable_by_key(|(_, version, _)| *version);
-        // A change of unknown outcome may lie between two that were acknowledged.
+        // An update with an unknown outcome may lie between two acknowledged updates.
         let follows = |a: &(u64, u64, u64), b: &(u64, u64, u64)| a.1 <= b.0 && b.0 < b.1 && a.2 < b.2;
         assert!(changes.is_sorted_by(follows), "{changes:?}");
-        let last = number(&s.wait(core.get("counter")).unwrap().unwrap().value);
+        let last = decode_u64(&s.wait(core.get("counter")).unwrap().unwrap().value);
         assert!(last >= changes.len() as u64, "{last} after {} changes", changes.len());
     });
 }
 
-/// The core's leader is cut off and accepts a change. The client retries and is refused. It used to report that nothing
-/// was changed.
+/// The core's leader loses contact with its followers and accepts a write. The client retries, and the retry is
+/// rejected. The client used to report that nothing had changed.
 #[test]
-fn a_change_that_may_have_been_made_is_not_called_refused() {
+fn possibly_applied_write_is_not_reported_as_rejected() {
     scenario(|s| {
         let leader = s.leader(CORE);
         let core = s.client_of(&[leader]).core();
@@ -148,103 +151,107 @@ fn a_change_that_may_have_been_made_is_not_called_refused() {
     });
 }
 
-/// Four programs get, set and delete keys while leaders of the core pause and die. The linearizability checker judges
-/// their answers at the end.
+/// Four clients get, set and delete keys while leaders of the core are paused and killed. At the end, the
+/// linearizability checker validates the responses.
 #[test]
-fn the_key_space_is_linearizable_while_leaders_stop_and_die() {
+fn keys_are_linearizable_while_leaders_pause_and_die() {
     scenario(|s| {
-        let programs = [1, 2, 3, 4].map(|program: u64| {
-            let (run, mut number) = (s.run.clone(), program << 32);
+        let workers = [1, 2, 3, 4].map(|worker: u64| {
+            let (run, mut number) = (s.run.clone(), worker << 32);
             s.client_with(s.options(&s.nodes()).timeout(secs(2))).repeat(ms(5), async move |client| {
                 number += 1;
-                operate(client, number, &run).await
+                run_key_operation(client, number, &run).await
             })
         });
-        s.pause_and_kill_leaders(CORE, || programs.iter().for_each(|program| s.progress(program, 4)));
+        s.pause_and_kill_leaders(CORE, || workers.iter().for_each(|worker| s.wait_for_progress(worker, 4)));
     });
 }
 
-/// One operation on the key that is in use. `number` selects the operation, and is the value of a change.
-async fn operate(client: &Client, number: u64, run: &RefCell<Run>) -> Result<KeyOutcome, Error> {
+/// Performs one operation on the checker's current key, and records it in the history. `number` selects the operation,
+/// and is also the value to write.
+async fn run_key_operation(client: &Client, number: u64, run: &RefCell<Run>) -> Result<KeyOutcome, Error> {
     let (key, version) = run.borrow_mut().checkers.keys.key();
     let (core, name) = (client.core(), format!("key {key}"));
     let expected = if number.is_multiple_of(3) { 0 } else { version.unwrap_or(0) };
-    let asked = match number % 8 {
+    let request = match number % 8 {
         0..=3 => KeyRequest::Get,
         4 => KeyRequest::Change { to: 0, expected: Some(expected) },
         _ => KeyRequest::Change { to: number, expected: Some(expected) },
     };
-    let call = run.borrow_mut().checkers.keys.call(key, asked);
+    let call = run.borrow_mut().checkers.keys.call(key, request);
     let conflict = |conflict: Conflict| KeyOutcome::Conflict(conflict.version);
-    let result = match asked {
+    let result = match request {
         KeyRequest::Get => core.get(name).await.map(|found| {
             found.map_or(KeyOutcome::Found(0, 0), |found| {
-                KeyOutcome::Found(self::number(&found.value), found.version)
+                KeyOutcome::Found(self::decode_u64(&found.value), found.version)
             })
         }),
         KeyRequest::Change { to: 0, .. } => core
             .delete_if(name, expected)
             .await
-            .map(|done| done.map_or_else(conflict, |_| KeyOutcome::Changed(None))),
+            .map(|response| response.map_or_else(conflict, |_| KeyOutcome::Changed(None))),
         KeyRequest::Change { to, .. } => {
-            let done = core.put_if(name, to.to_le_bytes(), expected).await;
-            done.map(|done| done.map_or_else(conflict, |version| KeyOutcome::Changed(Some(version))))
+            let response = core.put_if(name, to.to_le_bytes(), expected).await;
+            response
+                .map(|response| response.map_or_else(conflict, |version| KeyOutcome::Changed(Some(version))))
         }
     };
-    let told = match &result {
-        Ok(told) => *told,
+    let outcome = match &result {
+        Ok(outcome) => *outcome,
         Err(error) if error.outcome() == Outcome::NotDone => KeyOutcome::Failed,
         Err(_) => KeyOutcome::Unknown,
     };
-    run.borrow_mut().checkers.keys.answer(call, told);
+    run.borrow_mut().checkers.keys.respond(call, outcome);
     result
 }
 
-/// Runs a command whose leader dies after it has sent the entry to its followers. `later` runs before the client notices.
-fn unanswered<T: 'static>(
+/// Runs a command whose leader dies after sending the entry to its followers, so that the client gets no response.
+/// `meanwhile` runs before the client notices.
+fn run_with_lost_response<T: 'static>(
     s: &Scenario,
     client: &Client,
     command: impl Future<Output = T> + 'static,
-    later: impl FnOnce(),
+    meanwhile: impl FnOnce(),
 ) -> T {
-    s.rest();
+    s.wait_for_moves();
     let leader = s.leader(CORE);
-    let last = |node| s.replica(node, CORE).map(|replica| replica.marks().last);
+    let last = |node| s.replica(node, CORE).map(|replica| replica.watermarks().last);
     let (before, task) = (last(leader), client.spawn(command));
-    s.until(PATIENCE, "a follower has the command", || {
+    s.wait_until(WAIT_TIMEOUT, "a follower has the command", || {
         s.others(leader).into_iter().any(|node| last(node) > before)
     });
     s.pause(client.id());
     s.kill(leader);
     s.leader(CORE);
-    later();
+    meanwhile();
     s.resume(client.id());
     s.start(leader);
     s.wait(task)
 }
 
-/// Regression: the client sent such a command again, and so undid the change of another client.
+/// Regression test: the client resent a command with an unknown outcome, and so overwrote another client's change.
 #[test]
-fn a_command_with_an_unknown_outcome_is_not_made_again_over_a_later_one() {
+fn command_with_unknown_outcome_never_overwrites_later_one() {
     scenario(|s| {
         let (first, other) = (s.client(), || s.client().core());
         let is_unknown = |result: Result<u64, Error>| matches!(result, Err(Error::Unknown { .. }));
         for change in [first.core().put("k", "early"), first.core().delete("k")] {
-            let result = unanswered(s, &first, change, || _ = s.wait(other().put("k", "late")).unwrap());
+            let result =
+                run_with_lost_response(s, &first, change, || _ = s.wait(other().put("k", "late")).unwrap());
             assert_eq!(s.wait(other().get("k")).unwrap().unwrap().value, b"late");
             assert!(is_unknown(result));
         }
-        let result = unanswered(s, &first, first.core().set_balancing(false), || {
+        let result = run_with_lost_response(s, &first, first.core().set_balancing(false), || {
             _ = s.wait(other().set_balancing(true)).unwrap()
         });
         assert!(is_unknown(result) && s.wait(other().is_balancing()).unwrap());
 
         let cluster = first.handle.cluster();
         s.wait(cluster.create_log("wal", LogOptions::until_trimmed())).unwrap();
-        s.pass(secs(2));
+        s.run_for(secs(2));
         let limit = |bytes| LogChange::new().record_bytes_max(Some(bytes));
         let alter = async move { cluster.alter_log("wal", limit(1000)).await.map(|log| log.info().version) };
-        let later = || _ = s.wait(s.client().handle.cluster().alter_log("wal", limit(2000))).unwrap();
-        assert!(is_unknown(unanswered(s, &first, alter, later)));
+        let alter_again = || _ = s.wait(s.client().handle.cluster().alter_log("wal", limit(2000))).unwrap();
+        assert!(is_unknown(run_with_lost_response(s, &first, alter, alter_again)));
     });
 }

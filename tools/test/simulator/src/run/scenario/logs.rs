@@ -1,4 +1,4 @@
-//! Logs that are created, written and deleted while nodes are away, restart or lose their disks.
+//! Logs that are created, written and deleted while nodes are offline, restart or lose their disks.
 
 use super::*;
 use tidelog_net::client::logs::LogChange;
@@ -11,60 +11,62 @@ fn create(s: &Scenario, client: &Client, options: LogOptions) -> Log {
 }
 
 fn delete(s: &Scenario, client: &Client, log: &Log) {
-    s.run.borrow_mut().checkers.catalog.note_deletion_request(log.id(), false);
+    s.run.borrow_mut().checkers.catalog.record_deletion_by_id(log.id(), false);
     s.wait(client.handle.cluster().delete_log(log.name())).unwrap();
 }
 
-fn until_nothing_is_left(s: &Scenario) {
+/// Waits until no node has anything left of a deleted log.
+fn wait_for_cleanup(s: &Scenario) {
     for _ in 0..100 {
-        s.pass(ms(100));
-        if left(s).is_ok() {
+        s.run_for(ms(100));
+        if check_cleanup(s).is_ok() {
             return;
         }
     }
-    left(s).unwrap();
+    check_cleanup(s).unwrap();
 }
 
-fn left(s: &Scenario) -> Result<(), String> {
+fn check_cleanup(s: &Scenario) -> Result<(), String> {
     let run = s.run.borrow();
-    run.checkers.nothing_is_left(run.cluster.nodes.values())
+    run.checkers.check_deleted_logs_purged(run.cluster.nodes.values())
 }
 
-/// Each restart replays the creation from the log of the core, before it reaches the deletion.
+/// Each restart replays the log's creation from the core's log before it reaches the deletion.
 #[test]
-fn a_node_that_was_away_drops_a_deleted_log_and_never_begins_it_again() {
-    let shape = |profile: &mut Profile| {
+fn offline_node_drops_deleted_log_and_never_recreates_it() {
+    let configure = |profile: &mut Profile| {
         profile.use_shards(2);
-        profile.machines = true;
+        profile.state_machines = true;
     };
-    scenario_with(shape, |s| {
+    scenario_with(configure, |s| {
         let client = s.client();
         let log = create(s, &client, LogOptions::until_trimmed().partitions(2));
         log.partitions().for_each(|partition| _ = s.wait(client.append(partition.id())).unwrap());
-        s.pass(secs(4));
+        s.run_for(secs(4));
         s.crash(3);
         s.leader(CORE);
         delete(s, &client, &log);
         s.start(3);
-        until_nothing_is_left(s);
+        wait_for_cleanup(s);
         for _ in 0..2 {
             s.nodes().into_iter().for_each(|node| s.crash(node));
             s.start_all();
-            let has = |node, id| s.has_replica(node, id);
-            let is_back = || (1..=3).any(|node| log.info().partitions.iter().any(|id| has(node, id)));
-            s.throughout(secs(2), "no replica comes back", || !is_back());
-            until_nothing_is_left(s);
+            let has_replica = |node, id| s.has_replica(node, id);
+            let is_recreated =
+                || (1..=3).any(|node| log.info().partitions.iter().any(|id| has_replica(node, id)));
+            s.assert_throughout(secs(2), "no replica is recreated", || !is_recreated());
+            wait_for_cleanup(s);
         }
     });
 }
 
 #[test]
-fn handles_writers_and_tails_of_a_deleted_log_never_reach_the_next_log_of_its_name() {
+fn handles_of_deleted_log_never_reach_recreated_log() {
     scenario(|s| {
-        let (client, deleted) = (s.client(), Error::Refused(RequestError::LogDeleted));
+        let (client, deleted) = (s.client(), Error::Rejected(RequestError::LogDeleted));
         let log = create(s, &client, LogOptions::until_trimmed());
         let old = log.partition(0);
-        let (mut writer, mut tail) = (s.wait(old.take_over()).unwrap(), old.tail(Start::First));
+        let (mut writer, mut tail) = (s.wait(old.acquire_writer()).unwrap(), old.tail(Start::First));
         assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
         delete(s, &client, &log);
         let new = create(s, &client, LogOptions::until_trimmed()).partition(0);
@@ -77,38 +79,40 @@ fn handles_writers_and_tails_of_a_deleted_log_never_reach_the_next_log_of_its_na
     });
 }
 
-/// Regression: commands took the copy of the first node. They called a live log deleted, and sent keys to old partitions.
+/// Regression test: CLI commands used the catalog of the first node that they reached. They reported a live log as
+/// deleted, and routed keys to old partitions.
 #[test]
-fn a_node_that_is_cut_off_does_not_decide_which_log_has_a_name() {
+fn log_lookup_ignores_stale_catalog_of_isolated_node() {
     scenario(|s| {
         let stale = s.others(s.leader(CORE))[0];
         let client = s.client_of(&s.others(stale));
         let old = create(s, &client, LogOptions::until_trimmed());
-        s.converge();
+        s.wait_for_convergence();
         s.isolate(stale);
-        let known = || {
-            let log = s.wait(s.client_of(&[stale]).handle.cluster().open_log_known("wal")).unwrap();
+        let lookup = || {
+            let log = s.wait(s.client_of(&[stale]).handle.cluster().open_log_cached("wal")).unwrap();
             (log.id(), log.partition_count())
         };
         s.wait(client.handle.cluster().alter_log("wal", LogChange::new().partitions(2))).unwrap();
-        assert_eq!(known(), (old.id(), 2));
+        assert_eq!(lookup(), (old.id(), 2));
         delete(s, &client, &old);
         let new = create(s, &client, LogOptions::until_trimmed());
-        assert_eq!(known(), (new.id(), 1));
-        s.pass(secs(1));
+        assert_eq!(lookup(), (new.id(), 1));
+        s.run_for(secs(1));
         s.kill(s.leader(CORE));
-        assert_eq!(known(), (new.id(), 1), "without the core");
+        assert_eq!(lookup(), (new.id(), 1), "without the core");
     });
 }
 
-/// Regression: after a restart of all nodes, the cached catalogs were old, and commands reported a live log as deleted.
+/// Regression test: after a restart of all nodes, the cached catalogs were stale, and commands reported a live log as
+/// deleted.
 #[test]
-fn an_outdated_catalog_never_reports_a_live_log_as_deleted_or_missing() {
+fn stale_catalog_never_reports_live_log_as_deleted_or_missing() {
     scenario(|s| {
         let stale = s.others(s.leader(CORE))[0];
         let client = s.client_of(&s.others(stale));
         let old = create(s, &client, LogOptions::until_trimmed());
-        s.converge();
+        s.wait_for_convergence();
         s.isolate(stale);
         delete(s, &client, &old);
         let new = create(s, &client, LogOptions::until_trimmed());
@@ -116,30 +120,31 @@ fn an_outdated_catalog_never_reports_a_live_log_as_deleted_or_missing() {
         s.others(stale).into_iter().for_each(|node| s.crash(node));
 
         // The node stays isolated, because packets that are still in flight could update its catalog.
-        let late = s.client();
-        let cluster = late.handle.cluster();
-        let cached = s.wait(cluster.open_log_known("wal")).unwrap();
+        let new_client = s.client();
+        let cluster = new_client.handle.cluster();
+        let cached = s.wait(cluster.open_log_cached("wal")).unwrap();
         assert_eq!((cached.id(), cached.uses_cached_catalog()), (old.id(), true));
-        let missing = s.wait(cluster.clone().within(secs(3)).open_log_known("later")).unwrap_err();
+        let missing = s.wait(cluster.clone().within(secs(3)).open_log_cached("later")).unwrap_err();
         assert!(missing.is_transient(), "{missing}");
 
         s.heal();
         s.start_all();
-        s.converge();
-        until_nothing_is_left(s);
+        s.wait_for_convergence();
+        wait_for_cleanup(s);
         let (partition, stale) = (cached.partition(0), Error::StaleCatalog);
         assert_eq!(s.wait(partition.describe()), Err(stale.clone()));
         assert_eq!(s.wait(partition.append("late")), Err(stale.clone()));
-        assert_eq!(s.wait(partition.take_over()).err(), Some(stale.clone()));
+        assert_eq!(s.wait(partition.acquire_writer()).err(), Some(stale.clone()));
         assert_eq!(s.wait(partition.tail(Start::First).next()), Some(Err(TailError::Failed(stale))));
-        assert_eq!(s.wait(cluster.open_log_known("wal")).unwrap().id(), new.id());
-        assert!(matches!(s.wait(cluster.open_log_known("never")), Err(Error::NoSuchLog { .. })));
+        assert_eq!(s.wait(cluster.open_log_cached("wal")).unwrap().id(), new.id());
+        assert!(matches!(s.wait(cluster.open_log_cached("never")), Err(Error::NoSuchLog { .. })));
     });
 }
 
-/// Two nodes have acknowledged a record. If the wiped one began the partition again, it could elect the third.
+/// Two nodes have acknowledged a record, and one of them is wiped. If the wiped node bootstrapped the partition again,
+/// it could elect the third node, which is missing the record.
 #[test]
-fn a_wiped_node_does_not_begin_a_created_partition_again() {
+fn wiped_node_does_not_bootstrap_existing_partition_again() {
     scenario(|s| {
         let client = s.client();
         s.kill(3);
@@ -148,43 +153,43 @@ fn a_wiped_node_does_not_begin_a_created_partition_again() {
         s.wait(client.append(id)).unwrap();
         s.start(3);
         s.run.borrow().cluster.drop_messages_of(3, Some(id));
-        s.pass(secs(2));
+        s.run_for(secs(2));
         s.wipe(2);
         s.start(2);
         s.admit(2, true).unwrap();
-        s.pass(secs(3));
+        s.run_for(secs(3));
         s.run.borrow().cluster.drop_messages_of(3, None);
-        s.rest();
+        s.wait_for_moves();
         s.leader(id);
         assert_eq!(s.wait(client.append(id)).unwrap().offsets.start, Offset(1));
     });
 }
 
 #[test]
-fn the_state_of_a_partition_outlives_a_trim_of_everything_and_reaches_a_replica_by_a_base() {
-    scenario_with(Profile::leave_behind, |s| {
+fn partition_state_survives_full_trim_and_replicates_by_snapshot_point() {
+    scenario_with(Profile::limit_follower_lag, |s| {
         let client = s.client();
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
         let id = partition.id();
-        let behind = s.others(s.leader(id))[0];
-        s.kill(behind);
-        let mut writer = s.wait(partition.take_over()).unwrap();
+        let lagging = s.others(s.leader(id))[0];
+        s.kill(lagging);
+        let mut writer = s.wait(partition.acquire_writer()).unwrap();
         for _ in 0..20 {
             s.wait(writer.try_send(Batch::from_iter([[7; 1000]; 5])).unwrap()).unwrap();
         }
         s.wait(client.handle.cluster().alter_log("wal", LogChange::new().quota(Some(1 << 20)))).unwrap();
         s.wait(partition.set_cursor("consumer", Offset(100))).unwrap();
-        s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(100);
+        s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(100);
         s.wait(writer.trim(Offset(100))).unwrap();
-        s.pass(secs(3));
+        s.run_for(secs(3));
         let before = s.wait(partition.describe()).unwrap();
 
-        s.start(behind);
-        s.converge();
-        assert!(s.run.borrow().checkers.based() > 0);
+        s.start(lagging);
+        s.wait_for_convergence();
+        assert!(s.run.borrow().checkers.snapshot_point_restarts() > 0);
         s.kill_all();
         s.start_all();
-        s.make_leader(behind, id);
+        s.make_leader(lagging, id);
         let after = s.wait(partition.describe()).unwrap();
         assert_eq!((after.bounds, after.settings), (before.bounds, before.settings));
         assert_eq!((after.writer_token, after.cursors.len()), (before.writer_token, 1));
@@ -192,92 +197,98 @@ fn the_state_of_a_partition_outlives_a_trim_of_everything_and_reaches_a_replica_
     });
 }
 
-/// Regression: the low-water mark was durable before any hint of the trim's commit. The restarted leader had no base to
-/// give until it committed an entry, which needed the replica that waited for the base.
+/// Regression test: the low-water mark became durable before any commit hint that covered the trim. The restarted
+/// leader could not send a snapshot point until it had committed an entry, and that commit needed the replica that was
+/// waiting for the snapshot point.
 #[test]
-fn a_leader_that_crashes_right_after_a_trim_still_gives_a_base() {
-    for machines in [false, true] {
-        let shape = |profile: &mut Profile| {
-            profile.machines = machines;
-            profile.leave_behind();
+fn leader_sends_snapshot_point_after_crash_right_after_trim() {
+    for with_state_machines in [false, true] {
+        let configure = |profile: &mut Profile| {
+            profile.state_machines = with_state_machines;
+            profile.limit_follower_lag();
         };
-        scenario_with(shape, |s| {
+        scenario_with(configure, |s| {
             let client = s.client();
             let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
             let (id, leader) = (partition.id(), s.leader(partition.id()));
-            let behind = s.others(leader)[0];
+            let lagging = s.others(leader)[0];
             let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
             append();
-            s.converge();
-            s.kill(behind);
-            s.pass(secs(1));
+            s.wait_for_convergence();
+            s.kill(lagging);
+            s.run_for(secs(1));
             (1..19).for_each(|_| _ = append());
-            if machines {
+            if with_state_machines {
                 let target = tidelog_net::reads::Target::Node(NodeId(leader));
                 s.wait(client.request(ClientRequest::snapshot(id, target))).unwrap();
             }
-            s.pass(secs(2));
-            append(); // the next hint follows its hint only after a pause
-            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(10);
+            s.run_for(secs(2));
+            append(); // This append writes a commit hint, which delays the next hint.
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(10);
             s.wait(partition.trim(Offset(10))).unwrap();
-            let low_water = || s.replica(leader, id).expect("it runs").marks().low_water;
-            s.until(PATIENCE, "entries are removed", || low_water().0 > 10);
-            s.others(behind).into_iter().for_each(|node| s.crash(node));
-            [leader, behind].into_iter().for_each(|node| s.start(node));
+            let low_water = || s.replica(leader, id).expect("it runs").watermarks().low_water;
+            s.wait_until(WAIT_TIMEOUT, "entries are removed", || low_water().0 > 10);
+            s.others(lagging).into_iter().for_each(|node| s.crash(node));
+            [leader, lagging].into_iter().for_each(|node| s.start(node));
             let client = s.client();
             assert_eq!(s.wait(client.append(id)).unwrap().offsets.start, Offset(20));
         });
     }
 }
 
-/// Regression: the replica installed a peer's snapshot in place of the damaged entry, and dropped the records up to it.
+/// Regression test: the replica installed a peer's snapshot to replace the corrupt entry, and dropped all records up to
+/// the snapshot.
 #[test]
-fn a_replica_with_damage_below_a_trim_keeps_the_records_that_a_snapshot_covers() {
-    let shape = |profile: &mut Profile| {
-        profile.machines = true;
-        profile.leave_behind();
+fn repair_below_trim_retains_records_covered_by_snapshot() {
+    let configure = |profile: &mut Profile| {
+        profile.state_machines = true;
+        profile.limit_follower_lag();
     };
-    scenario_with(shape, |s| {
+    scenario_with(configure, |s| {
         let client = s.client();
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
-        let (id, damaged) = (partition.id(), s.others(s.leader(partition.id()))[0]);
+        let (id, corrupt_node) = (partition.id(), s.others(s.leader(partition.id()))[0]);
         let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
-        let marks = |node| s.replica(node, id).expect("it runs").marks();
-        s.pass(secs(1));
+        let watermarks = |node| s.replica(node, id).expect("it runs").watermarks();
+        s.run_for(secs(1));
         let first = append().position.index;
         (1..20).for_each(|_| _ = append());
-        s.converge();
-        s.kill(damaged);
-        let batch = s.run.borrow().checkers.log(damaged, id.0).unwrap().entry(first.0).unwrap().batch;
-        super::recovery::flip_a_record(s, damaged, batch);
+        s.wait_for_convergence();
+        s.kill(corrupt_node);
+        let batch = s.run.borrow().checkers.log(corrupt_node, id.0).unwrap().entry(first.0).unwrap().batch;
+        super::recovery::corrupt_data_record(s, corrupt_node, batch);
 
-        s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(10);
+        s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(10);
         s.wait(partition.trim(Offset(10))).unwrap();
-        for node in s.others(damaged) {
-            s.until(PATIENCE, "the trim is applied", || marks(node).high_water.0 > first.0 + 19);
+        for node in s.others(corrupt_node) {
+            s.wait_until(WAIT_TIMEOUT, "the trim is applied", || {
+                watermarks(node).high_water.0 > first.0 + 19
+            });
             let target = tidelog_net::reads::Target::Node(NodeId(node));
             s.wait(client.request(ClientRequest::snapshot(id, target))).unwrap();
-            s.until(PATIENCE, "the entry is removed", || marks(node).low_water > first);
+            s.wait_until(WAIT_TIMEOUT, "the entry is removed", || watermarks(node).low_water > first);
         }
-        s.start(damaged);
-        s.until(PATIENCE, "the damaged entry is dropped", || marks(damaged).low_water > first);
-        s.converge();
-        assert!(marks(damaged).low_water <= first.plus(10), "{:?}", marks(damaged));
+        s.start(corrupt_node);
+        s.wait_until(WAIT_TIMEOUT, "the corrupt entry is dropped", || {
+            watermarks(corrupt_node).low_water > first
+        });
+        s.wait_for_convergence();
+        assert!(watermarks(corrupt_node).low_water <= first.plus(10), "{:?}", watermarks(corrupt_node));
     });
 }
 
-/// Regression: the leader has as many uncommitted entries as it admits, and they fill several messages.
+/// Regression test: the leader has reached its limit of uncommitted entries, and they span several messages.
 #[test]
-fn a_trim_frees_a_full_majority_behind_a_long_uncommitted_tail() {
+fn trim_after_long_uncommitted_tail_frees_full_followers() {
     for one_is_down in [false, true] {
-        let shape = |profile: &mut Profile| profile.uncommitted_entries = 16;
-        scenario_with(shape, |s| {
+        let configure = |profile: &mut Profile| profile.uncommitted_entries = 16;
+        scenario_with(configure, |s| {
             let (operator, writer) = (s.client(), s.client());
             let partition = create(s, &operator, LogOptions::until_trimmed()).partition(0);
             let (id, text) = (partition.id(), "x".repeat(50_000));
             let append = |client: &Client| client.append_with(id, AppendOptions::new(), &text);
             let leader = s.leader(id);
-            let marks = || s.replica(leader, id).unwrap().marks();
+            let watermarks = || s.replica(leader, id).unwrap().watermarks();
             s.wait(partition.set_cursor("consumer", Offset::ZERO)).unwrap();
             (0..60).for_each(|_| _ = s.wait(append(&writer)).unwrap());
             let followers = s.others(leader);
@@ -285,69 +296,77 @@ fn a_trim_frees_a_full_majority_behind_a_long_uncommitted_tail() {
                 s.kill(followers[0]);
             }
             followers.iter().for_each(|node| s.world.set_capacity(*node, Some(s.world.disk_used(*node))));
-            while marks().last < marks().high_water.plus(16) {
-                assert!(marks().last.0 < 500, "the followers fill up");
+            while watermarks().last < watermarks().high_water.plus(16) {
+                assert!(watermarks().last.0 < 500, "the followers fill up");
                 let _sent = append(&writer);
-                s.pass(ms(50));
+                s.run_for(ms(50));
             }
             s.kill(writer.id());
-            let committed = marks().high_water;
-            s.throughout(secs(17), "nothing is committed", || marks().high_water == committed);
+            let committed = watermarks().high_water;
+            s.assert_throughout(secs(17), "nothing is committed", || watermarks().high_water == committed);
 
-            let released = partition.delete_cursor("consumer");
-            s.pass(ms(100));
-            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(60);
+            let cursor_deletion = partition.delete_cursor("consumer");
+            s.run_for(ms(100));
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(60);
             assert_eq!(s.wait_within(secs(5), partition.trim(Offset(60))).unwrap().start, Offset(60));
-            s.wait(released).unwrap();
+            s.wait(cursor_deletion).unwrap();
             s.wait(append(&operator)).unwrap();
         });
     }
 }
 
-/// Regression: each follower kept `retention.follower_bytes` of each partition, although no replica needed them.
+/// Regression test: each follower retained `retention.follower_bytes` of each partition, although no replica needed
+/// those entries.
 #[test]
-fn followers_keep_trimmed_entries_only_while_a_replica_lacks_them() {
+fn followers_retain_trimmed_entries_only_for_lagging_replica() {
     scenario(|s| {
         let client = s.client();
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
         let (id, leader) = (partition.id(), s.leader(partition.id()));
-        let (follower, away) = (s.others(leader)[0], s.others(leader)[1]);
-        let low_water = |node| s.replica(node, id).map_or(Index::ZERO, |it| it.marks().low_water);
+        let (follower, offline) = (s.others(leader)[0], s.others(leader)[1]);
+        let low_water = |node| s.replica(node, id).map_or(Index::ZERO, |it| it.watermarks().low_water);
         let append_and_trim = |end| {
             let last = (0..10).map(|_| s.wait(client.append(id)).unwrap().position.index).last().unwrap();
-            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(end);
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(end);
             s.wait(partition.trim(Offset(end))).unwrap();
             last
         };
         let first = append_and_trim(10);
-        s.until(secs(2), "all release the entries", || (1..=3).all(|node| low_water(node) >= first));
+        s.wait_until(secs(2), "all replicas release the entries", || {
+            (1..=3).all(|node| low_water(node) >= first)
+        });
 
-        s.kill(away);
-        let lacked = s.replica(leader, id).unwrap().marks().last.next();
+        s.kill(offline);
+        let first_missing = s.replica(leader, id).unwrap().watermarks().last.next();
         let second = append_and_trim(20);
-        s.throughout(secs(5), "the follower keeps them", || low_water(follower) <= lacked);
-        s.start(away);
-        s.until(secs(5), "all release the entries", || (1..=3).all(|node| low_water(node) >= second));
+        s.assert_throughout(secs(5), "the follower retains the entries", || {
+            low_water(follower) <= first_missing
+        });
+        s.start(offline);
+        s.wait_until(secs(5), "all replicas release the entries", || {
+            (1..=3).all(|node| low_water(node) >= second)
+        });
     });
 }
 
-/// Regression: the entries of the core needed space, so a full node refused the deletion that would free it.
+/// Regression test: the core's entries needed disk space, so a full node rejected the deletion that would have freed
+/// space.
 #[test]
-fn a_log_is_deleted_although_every_disk_is_full() {
-    freed_although_every_disk_is_full(delete);
+fn log_can_be_deleted_when_every_disk_is_full() {
+    assert_frees_space_on_full_disks(delete);
 }
 
 #[test]
-fn a_retention_is_set_although_every_disk_is_full() {
-    freed_although_every_disk_is_full(|s, operator, _| {
+fn retention_can_be_set_when_every_disk_is_full() {
+    assert_frees_space_on_full_disks(|s, operator, _| {
         let change = LogChange::new().retention_bytes(Some(100_000));
         s.wait(operator.handle.cluster().alter_log("wal", change)).unwrap();
     });
 }
 
-fn freed_although_every_disk_is_full(free: fn(&Scenario, &Client, &Log)) {
-    for shape in [single_node, |_: &mut Profile| {}] {
-        scenario_with(shape, |s| {
+fn assert_frees_space_on_full_disks(free_space: fn(&Scenario, &Client, &Log)) {
+    for configure in [single_node, |_: &mut Profile| {}] {
+        scenario_with(configure, |s| {
             let (operator, writer) = (s.client(), s.client());
             let log = create(s, &operator, LogOptions::until_trimmed());
             let (id, text) = (log.partition(0).id(), "x".repeat(50_000));
@@ -366,32 +385,33 @@ fn freed_although_every_disk_is_full(free: fn(&Scenario, &Client, &Log)) {
             };
             let is_full_everywhere = (0..500).any(|_| {
                 let _sent = append(&writer, id);
-                s.pass(ms(50));
+                s.run_for(ms(50));
                 s.nodes().into_iter().all(is_full)
             });
             assert!(is_full_everywhere);
             s.kill(writer.id());
-            free(s, &operator, &log);
-            s.until(PATIENCE, "space is back", || !s.nodes().into_iter().any(is_full));
+            free_space(s, &operator, &log);
+            s.wait_until(WAIT_TIMEOUT, "space is freed", || !s.nodes().into_iter().any(is_full));
             s.wait(append(&operator, P0)).unwrap();
         });
     }
 }
 
-/// Regression: the follower dropped every message of the core that did not hold the deletion itself.
+/// Regression test: the follower dropped every message of the core that did not contain the deletion itself.
 #[test]
-fn a_follower_that_filled_up_long_before_a_deletion_gets_its_space_back() {
-    a_full_follower_is_freed(1, true);
+fn follower_full_long_before_deletion_reclaims_space() {
+    assert_deletion_frees_full_follower(1, true);
 }
 
-/// Regression: a follower that lacked over 2 MiB of the core's entries stayed full.
+/// Regression test: a follower that was missing more than 2 MiB of the core's entries stayed full.
 #[test]
-fn a_full_follower_far_behind_in_the_core_learns_of_a_deletion_from_its_peers() {
-    a_full_follower_is_freed(40, false);
+fn full_follower_lagging_in_core_learns_deletion_from_peers() {
+    assert_deletion_frees_full_follower(40, false);
 }
 
-/// The core gets three times `puts` entries of 24 kB between the filling of the disk and the deletion.
-fn a_full_follower_is_freed(puts: usize, follows_the_core: bool) {
+/// Fills a follower's disk, writes `3 * puts` entries of 24 kB to the core, and deletes the log. `follows_core` says
+/// whether the follower should learn of the deletion through its own replica of the core.
+fn assert_deletion_frees_full_follower(puts: usize, follows_core: bool) {
     scenario(move |s| {
         let client = s.client();
         let log = create(s, &client, LogOptions::until_trimmed());
@@ -399,105 +419,112 @@ fn a_full_follower_is_freed(puts: usize, follows_the_core: bool) {
         let append = || s.wait(client.append_with(id, AppendOptions::new(), &text)).unwrap();
         (0..60).for_each(|_| _ = append());
         let leaders = [s.leader(CORE), s.leader(id)];
-        let full = s.nodes().into_iter().find(|node| !leaders.contains(node)).unwrap();
-        s.world.set_capacity(full, Some(s.world.disk_used(full)));
+        let full_node = s.nodes().into_iter().find(|node| !leaders.contains(node)).unwrap();
+        s.world.set_capacity(full_node, Some(s.world.disk_used(full_node)));
         let is_full = || {
             let run = s.run.borrow();
-            run.cluster.nodes[&full].process.as_ref().unwrap().shard().wal().is_some_and(|wal| wal.is_full())
+            run.cluster.nodes[&full_node]
+                .process
+                .as_ref()
+                .unwrap()
+                .shard()
+                .wal()
+                .is_some_and(|wal| wal.is_full())
         };
         assert!((0..500).any(|_| {
             append();
             is_full()
         }));
-        // The entries of the core lie in several files, and have left the tail cache.
+        // Spread the core's entries over several segments, and evict them from the tail cache.
         for key in ["a", "b", "c"] {
             (0..puts).for_each(|_| _ = s.wait(client.core().put(key, &text[..24_000])).unwrap());
             (0..60).for_each(|_| _ = append());
         }
         delete(s, &client, &log);
-        let knows = || {
+        let removal_is_in_map = || {
             let run = s.run.borrow();
-            let shard = run.cluster.nodes[&full].process.as_ref().unwrap().shard();
+            let shard = run.cluster.nodes[&full_node].process.as_ref().unwrap().shard();
             shard
                 .replica(id)
                 .is_none()
-                .then(|| shard.partition_map().is_some_and(|map| map.held(id).is_none()))
+                .then(|| shard.partition_map().is_some_and(|map| map.entry(id).is_none()))
         };
-        s.until(PATIENCE, "the replica ends", || knows().is_some());
-        assert_eq!(knows(), Some(follows_the_core));
-        s.until(PATIENCE, "space is back", || !is_full());
-        s.world.set_capacity(full, None);
+        s.wait_until(WAIT_TIMEOUT, "the replica is removed", || removal_is_in_map().is_some());
+        assert_eq!(removal_is_in_map(), Some(follows_core));
+        s.wait_until(WAIT_TIMEOUT, "space is freed", || !is_full());
+        s.world.set_capacity(full_node, None);
     });
 }
 
 #[test]
-fn the_retention_in_a_node_s_file_removes_nothing() {
+fn stale_retention_in_node_config_removes_nothing() {
     scenario(|s| {
         let client = s.client();
         (0..20).for_each(|_| _ = s.wait(client.partition(P0).append(vec![7; 1000])).unwrap());
         s.kill_all();
-        s.run.borrow_mut().cluster.statements.stale_files = [1, 2, 3].into();
+        s.run.borrow_mut().cluster.node_configs.short_retention = [1, 2, 3].into();
         s.start_all();
         s.leader(P0);
-        s.pass(secs(3));
+        s.run_for(secs(3));
         assert_eq!(s.wait(client.partition(P0).describe()).unwrap().bounds.start, Offset::ZERO);
     });
 }
 
 #[test]
-fn a_handle_learns_of_partitions_that_another_client_has_added() {
+fn handle_discovers_partitions_added_by_another_client() {
     scenario(|s| {
         let old = create(s, &s.client(), LogOptions::until_trimmed());
         for count in [4, 9] {
-            s.pass(secs(3));
+            s.run_for(secs(3));
             let new = s
                 .wait(s.client().handle.cluster().alter_log("wal", LogChange::new().partitions(count)))
                 .unwrap();
-            s.pass(ms(1200));
+            s.run_for(ms(1200));
             assert!((0..100).all(|key| old.partition_for([key]).id() == new.partition_for([key]).id()));
         }
     });
 }
 
 #[test]
-fn a_seal_bars_new_partitions_and_reaches_those_that_its_handle_did_not_know() {
+fn seal_covers_undiscovered_partitions_and_prevents_new_ones() {
     scenario(|s| {
         let (other, client) = (s.client().handle.cluster(), s.client());
         let grow = |count| s.wait(other.alter_log("wal", LogChange::new().partitions(count)));
         let old = create(s, &client, LogOptions::until_trimmed().replicas(1));
         for id in grow(3).unwrap().info().partitions.iter() {
-            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).may_seal = true;
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_seal = true;
         }
-        assert_eq!(old.partition_count(), 1, "the handle has not heard of them yet");
+        assert_eq!(old.partition_count(), 1, "the handle has not discovered the new partitions yet");
         let ends = s.wait(old.seal()).unwrap().all().unwrap();
         assert!(ends.len() == 3 && ends.iter().all(|bounds| bounds.sealed));
-        // No partition has to answer for the refusal.
+        // The rejection does not depend on a response from any partition.
         s.kill(s.leader(old.partition(0).id()));
-        assert!(matches!(grow(4), Err(Error::Log(tidelog_metadata::LogRefusal::Sealed { .. }))));
+        assert!(matches!(grow(4), Err(Error::Log(tidelog_metadata::LogRejection::Sealed { .. }))));
     });
 }
 
-/// Regression: the log `default` had no settings, so its new replica began at the snapshot, behind the cursor.
+/// Regression test: the log `default` had no settings, so its new replica began at the snapshot, which was past the
+/// cursor.
 #[test]
-fn a_move_of_the_first_log_keeps_the_records_behind_its_snapshot() {
-    let shape = |profile: &mut Profile| (profile.machines, profile.replication) = (true, 1);
-    scenario_with(shape, |s| {
+fn moving_default_log_retains_records_covered_by_snapshot() {
+    let configure = |profile: &mut Profile| (profile.state_machines, profile.replication) = (true, 1);
+    scenario_with(configure, |s| {
         let (client, from) = (s.client(), s.leader(P0));
         let to = s.others(from)[0];
         (0..20).for_each(|_| _ = s.wait(client.append(P0)).unwrap());
         s.wait(client.partition(P0).set_cursor("reader", Offset(10))).unwrap();
         s.wait(client.request(ClientRequest::snapshot(P0, tidelog_net::reads::Target::Leader))).unwrap();
-        s.pass(secs(2));
-        let order = tidelog_metadata::Command::Move { partition: P0, from: NodeId(from), to: NodeId(to) };
-        s.insist(ClientRequest::command(&order)).unwrap();
-        s.until(PATIENCE, "the partition has moved", || s.leading(P0) == Some(to));
+        s.run_for(secs(2));
+        let command = tidelog_metadata::Command::Move { partition: P0, from: NodeId(from), to: NodeId(to) };
+        s.retry_request(ClientRequest::command(&command)).unwrap();
+        s.wait_until(WAIT_TIMEOUT, "the partition has moved", || s.current_leader(P0) == Some(to));
         let bounds = s.wait(client.partition(P0).describe()).unwrap().bounds;
         assert_eq!((bounds.start, bounds.end), (Offset(0), Offset(20)));
     });
 }
 
 #[test]
-fn a_seal_that_lacks_the_fence_bars_no_partition() {
+fn seal_without_required_fence_still_allows_new_partitions() {
     scenario(|s| {
         let client = s.client();
         let log = create(s, &client, LogOptions::until_trimmed().require_fence(true));

@@ -1,14 +1,14 @@
-//! Producers that come and go.
+//! Short-lived producers, and the sessions that they open.
 
 use super::*;
 use tidelog_net::client::LogOptions;
 use tidelog_types::{Sequence, SessionKey, SessionRef};
 
-/// Regression: a connection could open only a few writers within an hour, even one after the other.
+/// Regression test: a connection could open only a few writers per hour, even one after the other.
 #[test]
-fn dropped_writers_and_closed_sessions_give_their_places_back() {
-    let shape = |profile: &mut Profile| profile.sessions_per_connection = 2;
-    scenario_with(shape, |s| {
+fn dropped_writers_and_closed_sessions_free_their_slots() {
+    let configure = |profile: &mut Profile| profile.sessions_per_connection = 2;
+    scenario_with(configure, |s| {
         let client = s.client();
         let log = s
             .wait(client.handle.cluster().create_log("jobs", LogOptions::until_trimmed()))
@@ -23,8 +23,8 @@ fn dropped_writers_and_closed_sessions_give_their_places_back() {
             let late = log.append_once(SessionRef { session, sequence: Sequence(1) }, "late");
             assert_eq!(s.wait(late), Err(RequestError::SessionExpired.into()));
         }
-        let _held = [(); 2].map(|()| s.wait(log.writer()).unwrap());
-        assert!(matches!(s.wait(log.writer()), Err(Error::Refused(RequestError::SessionsFull { .. }))));
-        s.wait(log.take_over()).unwrap();
+        let _writers = [(); 2].map(|()| s.wait(log.writer()).unwrap());
+        assert!(matches!(s.wait(log.writer()), Err(Error::Rejected(RequestError::SessionsFull { .. }))));
+        s.wait(log.acquire_writer()).unwrap();
     });
 }

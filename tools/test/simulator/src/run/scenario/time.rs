@@ -1,40 +1,43 @@
-//! Replicated time under wall clocks that step. The nodes adopt steps of up to twenty minutes.
+//! Replicated time, from which records get their timestamps, when wall clocks jump. In these scenarios, nodes adopt
+//! steps of up to twenty minutes without an operator.
 
 use super::*;
 use crate::profile::TIME_STEP_MAX;
-use tidelog_net::client::Level;
+use tidelog_net::client::ConsistencyLevel;
 use tidelog_net::reads::Target;
 
-const MINUTE: i64 = 60_000;
-const YEAR: i64 = 365 * 24 * 60 * MINUTE;
+const MINUTE_MS: i64 = 60_000;
+const YEAR_MS: i64 = 365 * 24 * 60 * MINUTE_MS;
 
-/// Runs a story on a single node, and on three nodes of two shards.
-fn on_one_and_three(story: impl Fn(&Scenario)) {
-    scenario_with(single_node, &story);
-    scenario_with(two_shards, &story);
+/// Runs a scenario on a single node, and then on three nodes with two shards each.
+fn on_one_and_three_nodes(body: impl Fn(&Scenario)) {
+    scenario_with(single_node, &body);
+    scenario_with(two_shards, &body);
 }
 
 impl Scenario {
     fn step_clocks(&self, ms: i64) {
-        self.nodes().into_iter().for_each(|node| self.world.jump_wall(node, ms));
+        self.nodes().into_iter().for_each(|node| self.world.jump_wall_clock(node, ms));
     }
 
     /// Appends to each partition. Returns how far replicated time is ahead of the wall clock of node 1, in whole seconds.
     #[track_caller]
-    fn lead_s(&self) -> i64 {
+    fn seconds_ahead(&self) -> i64 {
         let client = self.client();
-        let lead = |partition| {
-            let at = self.wait(client.append(partition)).unwrap().offsets.start;
-            let read = self.wait(client.read(partition, at, Level::Linearizable, Target::Leader)).unwrap();
+        let skew = |partition| {
+            let offset = self.wait(client.append(partition)).unwrap().offsets.start;
+            let read = self
+                .wait(client.read(partition, offset, ConsistencyLevel::Linearizable, Target::Leader))
+                .unwrap();
             let (timestamp, wall) = (read.records[0].timestamp.0, self.world.clock(1).wall.0);
             (timestamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)
         };
-        let leads = Vec::from_iter(self.partitions().into_iter().filter(|id| *id != CORE).map(lead));
-        assert!(leads.iter().all(|lead| lead.abs_diff(leads[0]) <= 1), "the partitions differ: {leads:?}");
-        leads[0]
+        let skews = Vec::from_iter(self.partitions().into_iter().filter(|id| *id != CORE).map(skew));
+        assert!(skews.iter().all(|skew| skew.abs_diff(skews[0]) <= 1), "the partitions differ: {skews:?}");
+        skews[0]
     }
 
-    /// The nodes whose status names the command that accepts their clocks.
+    /// Returns the nodes whose status suggests the `accept-time` command.
     fn waiting_for_time(&self) -> Vec<u64> {
         let waits =
             |node: &u64| self.status(*node).waits.iter().any(|wait| wait.command.ends_with("accept-time"));
@@ -42,7 +45,7 @@ impl Scenario {
     }
 
     fn accept_time(&self, node: u64) {
-        self.run.borrow_mut().checkers.timestamps.accepts(&self.world, node);
+        self.run.borrow_mut().checkers.timestamps.accept_clock(&self.world, node);
         let accepted = self.wait(self.client().request(ClientRequest::accept_time(NodeId(node))));
         assert!(
             matches!(accepted, Ok(Reply::Admin(AdminReply::TimeAccepted { step_ms })) if step_ms != 0),
@@ -51,7 +54,7 @@ impl Scenario {
     }
 
     fn restart_all(&self, meanwhile: impl FnOnce()) {
-        self.pass(secs(1));
+        self.run_for(secs(1));
         self.kill_all();
         meanwhile();
         self.start_all();
@@ -59,80 +62,81 @@ impl Scenario {
     }
 }
 
-/// Regression: records got timestamps a year ahead. That expired everything, and then nothing for a year.
+/// Regression test: records got timestamps a year ahead. Retention then expired all existing records, and no further
+/// record for a year.
 #[test]
-fn clocks_that_are_a_year_ahead_for_a_moment_leave_no_trace() {
-    on_one_and_three(|s| {
-        s.step_clocks(YEAR);
-        s.pass(secs(2));
-        assert_eq!((s.lead_s(), s.waiting_for_time()), (-YEAR / 1000, s.nodes()));
-        s.step_clocks(-YEAR);
-        s.pass(secs(2));
-        assert_eq!((s.lead_s(), s.waiting_for_time()), (0, vec![]));
+fn brief_one_year_clock_jump_has_no_effect() {
+    on_one_and_three_nodes(|s| {
+        s.step_clocks(YEAR_MS);
+        s.run_for(secs(2));
+        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (-YEAR_MS / 1000, s.nodes()));
+        s.step_clocks(-YEAR_MS);
+        s.run_for(secs(2));
+        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
         s.restart_all(|| ());
-        assert_eq!(s.lead_s(), 0);
+        assert_eq!(s.seconds_ahead(), 0);
     });
 }
 
 #[test]
-fn a_large_step_at_a_start_waits_for_the_operator() {
-    on_one_and_three(|s| {
-        s.restart_all(|| s.step_clocks(YEAR));
+fn large_clock_step_at_startup_waits_for_operator() {
+    on_one_and_three_nodes(|s| {
+        s.restart_all(|| s.step_clocks(YEAR_MS));
         s.restart_all(|| ());
         assert_eq!(s.waiting_for_time(), s.nodes());
-        let held = s.lead_s();
-        assert!((-YEAR / 1000 - 10..=-YEAR / 1000).contains(&held), "{held}");
-        s.pass(secs(10));
-        assert!(s.lead_s().abs_diff(held) <= 1, "time goes on meanwhile");
+        let skew = s.seconds_ahead();
+        assert!((-YEAR_MS / 1000 - 10..=-YEAR_MS / 1000).contains(&skew), "{skew}");
+        s.run_for(secs(10));
+        assert!(s.seconds_ahead().abs_diff(skew) <= 1, "replicated time keeps advancing meanwhile");
 
         s.nodes().into_iter().for_each(|node| s.accept_time(node));
-        s.pass(secs(1));
-        assert_eq!((s.lead_s(), s.waiting_for_time()), (0, vec![]));
+        s.run_for(secs(1));
+        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
         s.restart_all(|| ());
-        assert_eq!((s.lead_s(), s.waiting_for_time()), (0, vec![]));
+        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
     });
 }
 
 #[test]
-fn a_small_step_is_slewed_while_a_node_runs_and_adopted_at_its_start() {
-    on_one_and_three(|s| {
-        s.step_clocks(10 * MINUTE);
-        s.pass(secs(40));
-        assert_eq!((s.lead_s(), s.waiting_for_time()), (2 - 600, vec![]));
+fn small_clock_step_is_slewed_live_and_adopted_at_startup() {
+    on_one_and_three_nodes(|s| {
+        s.step_clocks(10 * MINUTE_MS);
+        s.run_for(secs(40));
+        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (2 - 600, vec![]));
         s.restart_all(|| ());
-        assert_eq!(s.lead_s(), 0);
+        assert_eq!(s.seconds_ahead(), 0);
 
-        // Time neither falls with the clocks nor stands still.
-        s.restart_all(|| s.step_clocks(-10 * MINUTE));
-        let ahead = s.lead_s();
-        s.pass(secs(40));
-        let lost = ahead - s.lead_s();
-        assert!(ahead > 590 && (1..=3).contains(&lost), "{ahead} s ahead, and {lost} s less after 40 s");
+        // Replicated time neither goes backwards with the clocks nor stands still.
+        s.restart_all(|| s.step_clocks(-10 * MINUTE_MS));
+        let ahead = s.seconds_ahead();
+        s.run_for(secs(40));
+        let slewed = ahead - s.seconds_ahead();
+        assert!(ahead > 590 && (1..=3).contains(&slewed), "{ahead} s ahead, and {slewed} s less after 40 s");
     });
 }
 
 /// The newest timestamp of an idle log says nothing about the length of a downtime.
 #[test]
-fn a_log_that_was_idle_for_longer_than_the_bound_restarts_without_an_operator() {
+fn log_idle_beyond_step_limit_restarts_without_operator() {
     scenario_with(single_node, |s| {
-        s.pass(TIME_STEP_MAX + secs(60));
+        s.run_for(TIME_STEP_MAX + secs(60));
         s.restart_all(|| ());
-        assert_eq!((s.lead_s(), s.waiting_for_time()), (0, vec![]));
+        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
     });
 }
 
 #[test]
-fn a_node_that_was_away_adopts_the_step_that_the_others_have_accepted() {
+fn offline_node_adopts_clock_step_accepted_by_others() {
     scenario(|s| {
-        s.pass(secs(1));
+        s.run_for(secs(1));
         s.kill(3);
-        s.step_clocks(YEAR);
+        s.step_clocks(YEAR_MS);
         [1, 2].into_iter().for_each(|node| s.accept_time(node));
-        s.pass(secs(2));
-        assert_eq!(s.lead_s(), 0);
+        s.run_for(secs(2));
+        assert_eq!(s.seconds_ahead(), 0);
         s.start(3);
         assert_eq!(s.waiting_for_time(), [3]);
-        s.pass(secs(3));
+        s.run_for(secs(3));
         assert!(s.waiting_for_time().is_empty());
     });
 }

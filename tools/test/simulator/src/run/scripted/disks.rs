@@ -1,121 +1,129 @@
-//! Scripted runs about disks that fail or hang at a certain moment.
+//! Scripted runs in which a disk fails or hangs at a specific moment.
 
 use super::*;
 use tidelog_types::NodeId;
 
-/// Regression: the third failure of a WAL came before the calm, and the node ended only in the calm. The checker took
-/// that for an end without a reason.
+/// Regression test: the third failure of a WAL occurred before the final fault-free period, but the node exited only
+/// during that period. The checker treated this as an unexplained exit.
 #[test]
-fn a_node_may_end_in_the_calm_for_a_failure_that_came_before_it() {
-    let mut stage = ScriptedRun::new(3);
-    let (node, _) = followers(stage.leader());
-    let writes = |stage: &ScriptedRun| {
-        let process = stage.run.cluster.nodes[&node].process.as_ref().unwrap();
+fn node_may_exit_in_fault_free_period_for_earlier_failure() {
+    let mut script = ScriptedRun::new(3);
+    let (node, _) = followers(script.leader());
+    let is_writing = |script: &ScriptedRun| {
+        let process = script.run.cluster.nodes[&node].process.as_ref().unwrap();
         process.shard().wal().is_some_and(|wal| wal.stats().in_flight > 0)
     };
     for failures in 1..=3 {
-        stage.run_for(1_000);
-        assert!(stage.until(10_000, writes), "it writes a batch");
-        stage.run.world.fail_next(node, DiskFault::WriteError);
+        script.run_for(1_000);
+        assert!(script.run_until(10_000, is_writing), "the node writes a batch");
+        script.run.world.fail_next(node, DiskFault::WriteError);
         if failures == 3 {
-            stage.run.world.pause(node, Duration::from_secs(60));
+            script.run.world.pause(node, Duration::from_secs(60));
         }
     }
-    stage.run_for(100);
-    assert_eq!(stage.run.world.fault_counts()["write error"], 3);
-    assert_eq!(stage.run.cluster.nodes[&node].boots, 1);
-    stage.run.settle_down().unwrap();
-    let again = |run: &mut Run| run.cluster.nodes[&node].boots == 2;
-    assert!(stage.run.until(stage.run.world.now() + SECOND, again).unwrap(), "it ends and is started again");
-    stage.end();
+    script.run_for(100);
+    assert_eq!(script.run.world.fault_counts()["write error"], 3);
+    assert_eq!(script.run.cluster.nodes[&node].boots, 1);
+    script.run.begin_fault_free_phase().unwrap();
+    let restarted = |run: &mut Run| run.cluster.nodes[&node].boots == 2;
+    assert!(
+        script.run.run_until(script.run.world.now() + SECOND, restarted).unwrap(),
+        "the node exits and is restarted"
+    );
+    script.finish();
 }
 
 #[test]
-fn an_earlier_failure_does_not_explain_another_end_in_the_calm() {
-    let mut stage = ScriptedRun::new(3);
-    stage.run.world.fail_next(1, DiskFault::WriteError);
-    assert!(stage.until(30_000, |stage| stage.run.world.fault_counts()["write error"] == 1));
-    stage.run_for(1_000);
-    stage.run.settle_down().unwrap();
-    let verdict = stage.run.ended(1, ProcessExit::Failed("sync /data/node: input/output error".into()));
-    assert_eq!(verdict.unwrap_err().invariant, 17);
+fn earlier_failure_does_not_excuse_unrelated_exit() {
+    let mut script = ScriptedRun::new(3);
+    script.run.world.fail_next(1, DiskFault::WriteError);
+    assert!(script.run_until(30_000, |script| script.run.world.fault_counts()["write error"] == 1));
+    script.run_for(1_000);
+    script.run.begin_fault_free_phase().unwrap();
+    let result =
+        script.run.on_process_exit(1, ProcessExit::Failed("sync /data/node: input/output error".into()));
+    assert_eq!(result.unwrap_err().invariant, 17);
 }
 
-/// Regression: the WAL drops entries as soon as a low-water mark is submitted, and the replica only when the mark is
-/// durable. A leader that read such entries for a peer retried in each turn, and its thread never slept. The checkers
-/// count such turns (invariant 26).
+/// Regression test: the WAL drops entries as soon as a low-water mark is submitted, but the replica drops them only
+/// when the mark is durable. A leader that read such entries for a peer retried in every tick, so its thread never
+/// slept. The checkers count such busy ticks (invariant 26).
 #[test]
-fn a_read_that_the_log_cannot_take_now_is_not_asked_for_in_each_turn() {
-    let mut stage = ScriptedRun::with(7, |profile| {
-        profile.leave_behind();
-        // Leadership and connections outlast the script.
+fn read_of_dropped_entries_is_not_retried_every_tick() {
+    let mut script = ScriptedRun::with_profile(7, |profile| {
+        profile.limit_follower_lag();
+        // Make the leadership and the connections outlast the script.
         profile.election_timeout = Duration::from_secs(3);
     });
-    stage.run.settle_down().unwrap();
-    stage.run.progress().unwrap();
-    let leader = stage.leader();
-    let (behind, _) = followers(leader);
-    stage.run.world.pause(behind, Duration::from_secs(3));
-    let next = |stage: &ScriptedRun| {
-        stage.replica(leader).followers().find(|peer| peer.node == NodeId(behind)).unwrap().next
+    script.run.begin_fault_free_phase().unwrap();
+    script.run.wait_for_progress().unwrap();
+    let leader = script.leader();
+    let (lagging, _) = followers(leader);
+    script.run.world.pause(lagging, Duration::from_secs(3));
+    let next = |script: &ScriptedRun| {
+        script.replica(leader).followers().find(|peer| peer.node == NodeId(lagging)).unwrap().next
     };
-    let passes = |stage: &ScriptedRun| {
-        stage.replica(leader).status().raising && stage.replica(leader).status().log_start > next(stage)
+    let log_start_is_past_follower = |script: &ScriptedRun| {
+        script.replica(leader).status().low_water_pending
+            && script.replica(leader).status().log_start > next(script)
     };
-    assert!(stage.until(3_000, passes), "{:?}", stage.run.cluster.describe());
-    stage.run.world.hang_disk(leader, Duration::from_secs(60));
-    stage.run_for(4_000);
-    // The follower has all that it was sent, and waits for an entry that only the replica still counts.
-    assert!(stage.replica(leader).is_leader() && passes(&stage));
-    assert_eq!(stage.replica(behind).marks().last.next(), next(&stage));
-    assert!(stage.replica(leader).marks().low_water <= next(&stage));
-    stage.run.world.thaw_disk(leader);
-    stage.run.catch_up().unwrap();
+    assert!(script.run_until(3_000, log_start_is_past_follower), "{:?}", script.run.cluster.describe());
+    script.run.world.hang_disk(leader, Duration::from_secs(60));
+    script.run_for(4_000);
+    // The follower has everything that it was sent, and waits for an entry that the leader's replica still counts but
+    // its WAL has dropped.
+    assert!(script.replica(leader).is_leader() && log_start_is_past_follower(&script));
+    assert_eq!(script.replica(lagging).watermarks().last.next(), next(&script));
+    assert!(script.replica(leader).watermarks().low_water <= next(&script));
+    script.run.world.resume_disk(leader);
+    script.run.wait_for_catch_up().unwrap();
 }
 
-/// Regression: the run took a disagreement with the tools for a failed node, and excused it after any earlier disk
-/// error.
+/// Regression test: when a node's start disagreed with the prediction of the offline tools, the run treated that as an
+/// ordinary node failure, and excused it after any earlier disk error.
 #[test]
-fn an_earlier_failure_does_not_excuse_tools_that_disagree_with_a_start() {
-    let mut stage = ScriptedRun::new(3);
-    stage.run.world.fail_next(1, DiskFault::WriteError);
-    assert!(stage.until(30_000, |stage| stage.run.world.fault_counts()["write error"] == 1));
-    let verdict = stage.run.ended(2, ProcessExit::Misjudged("the log ends elsewhere".into()));
-    assert_eq!(verdict.unwrap_err().invariant, 23);
+fn earlier_failure_does_not_excuse_mispredicted_start() {
+    let mut script = ScriptedRun::new(3);
+    script.run.world.fail_next(1, DiskFault::WriteError);
+    assert!(script.run_until(30_000, |script| script.run.world.fault_counts()["write error"] == 1));
+    let result = script.run.on_process_exit(2, ProcessExit::Mispredicted("the log ends elsewhere".into()));
+    assert_eq!(result.unwrap_err().invariant, 23);
 }
 
-/// Regression: the checker knew that a failed write explains a refused start, but did not count a short write as one.
+/// Regression test: the checker knew that a failed write explains a failed start, but did not count a short write as a
+/// failed write.
 #[test]
-fn a_short_write_explains_a_start_that_the_tools_did_not_foretell() {
-    let mut stage = ScriptedRun::new(3);
-    stage.run.end(1, false);
-    stage.run.world.fail_next(1, DiskFault::ShortWrite);
-    let end = stage.run.cluster.boot(1, None);
-    assert!(matches!(&end, Some(ProcessExit::Failed(why)) if why.contains("fewer bytes")), "{end:?}");
+fn short_write_explains_unpredicted_start_failure() {
+    let mut script = ScriptedRun::new(3);
+    script.run.terminate(1, false);
+    script.run.world.fail_next(1, DiskFault::ShortWrite);
+    let exit = script.run.cluster.boot(1, None);
+    assert!(matches!(&exit, Some(ProcessExit::Failed(reason)) if reason.contains("fewer bytes")), "{exit:?}");
 }
 
-/// Regression: the tools read no snapshot, so they passed a directory whose node could not restore its state.
+/// Regression test: the offline tools did not read snapshots, so they accepted a directory whose node could not restore
+/// its state.
 #[test]
 fn tools_report_a_corrupt_snapshot_that_replaces_the_log() {
-    let mut stage = ScriptedRun::with(7, |profile| {
-        profile.leave_behind();
-        profile.machines = true;
+    let mut script = ScriptedRun::with_profile(7, |profile| {
+        profile.limit_follower_lag();
+        profile.state_machines = true;
     });
-    let is_replaced = |stage: &ScriptedRun| {
-        let log = stage.replica(1).log();
-        log.base().index > Index::ZERO && log.snapshot().index >= log.base().index
+    let is_replaced = |script: &ScriptedRun| {
+        let log = script.replica(1).log();
+        log.snapshot_point().index > Index::ZERO && log.snapshot().index >= log.snapshot_point().index
     };
-    assert!(stage.until(60_000, is_replaced));
-    stage.crash(1);
-    let (world, options) = (&stage.run.world, stage.run.profile.options(1, &stage.run.world));
-    let examine = || tidelog::internal::directory::DryRun::of(&mut world.node(1), &options);
-    let intact = examine();
+    assert!(script.run_until(60_000, is_replaced));
+    script.crash(1);
+    let (world, options) = (&script.run.world, script.run.profile.options(1, &script.run.world));
+    let dry_run = || tidelog::internal::directory::DryRun::for_shard(&mut world.boot(1), &options);
+    let intact = dry_run();
     assert!(intact.rejection.is_none() && intact.corrupt_files.is_empty(), "{intact:?}");
     for (path, _) in world.files(1).iter().filter(|(path, _)| path.contains("/snap/0/")) {
-        world.flip(1, path, tidelog_types::limits::PAGE_BYTES as u64 + 100);
+        world.flip_bit(1, path, tidelog_types::limits::PAGE_BYTES as u64 + 100);
     }
-    let corrupt = examine();
-    assert!(matches!(&corrupt.corrupt_files[..], [file] if file.is_needed), "{corrupt:?}");
-    let end = stage.run.cluster.boot(1, None);
-    assert!(!matches!(end, Some(ProcessExit::Misjudged(_))), "{end:?}");
+    let corrupt = dry_run();
+    assert!(matches!(&corrupt.corrupt_files[..], [file] if file.is_required), "{corrupt:?}");
+    let exit = script.run.cluster.boot(1, None);
+    assert!(!matches!(exit, Some(ProcessExit::Mispredicted(_))), "{exit:?}");
 }

@@ -1,71 +1,74 @@
-//! Lease reads from a leader that is cut off, with drifting clocks and a process that pauses.
+//! Lease reads from an isolated leader, with drifting clocks and a process that pauses.
 //!
-//! `TIDELOG_TEST_ROUNDS=334` makes over 1,000 seeds of each test.
+//! With `TIDELOG_TEST_ROUNDS=334`, each test runs over 1,000 seeds.
 
 use super::*;
 
-/// Clients keep reading from an isolated leader while the others elect a new one. The old leader's clock loses
-/// `wrong_ppm` parts per million, and the other clocks gain as much. `declared` is the drift that the nodes assume.
-/// Returns the violated invariants.
-fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> {
-    let mut stage = ScriptedRun::with(seed, |profile| {
-        profile.leases = Some(declared);
+/// Clients keep reading from an isolated leader while the other nodes elect a new one. The old leader's clock loses
+/// `drift_ppm` parts per million, and the other clocks gain as much. `declared_ppm` is the drift that the nodes assume.
+/// Returns the numbers of the violated invariants.
+fn read_from_isolated_leader(seed: u64, drift_ppm: i64, declared_ppm: u32) -> Vec<u8> {
+    let mut script = ScriptedRun::with_profile(seed, |profile| {
+        profile.lease_drift_ppm = Some(declared_ppm);
         (profile.election_timeout, profile.heartbeat) =
             (Duration::from_millis(200), Duration::from_millis(20));
     });
-    let old = stage.leader();
-    let (one, other) = followers(old);
-    stage.run.world.set_drift(old, -wrong_ppm);
-    [one, other].iter().for_each(|id| stage.run.world.set_drift(*id, wrong_ppm));
-    // Clocks that are too wrong may give a lease of the consistent core two holders already now.
-    let mut broken = Vec::new();
-    let begun = stage.run.world.now() + 1000 * MILLI;
-    while let Some(step) = stage.run.world.step_until(begun) {
-        broken.extend(stage.run.step(step).err().map(|violation| violation.invariant));
+    let old_leader = script.leader();
+    let (follower_a, follower_b) = followers(old_leader);
+    script.run.world.set_drift(old_leader, -drift_ppm);
+    [follower_a, follower_b].iter().for_each(|id| script.run.world.set_drift(*id, drift_ppm));
+    // With excessive drift, a lease of the consistent core may already have two holders during the warm-up.
+    let mut violations = Vec::new();
+    let warmup_end = script.run.world.now() + 1000 * MILLI;
+    while let Some(step) = script.run.world.step_until(warmup_end) {
+        violations.extend(script.run.handle_event(step).err().map(|violation| violation.invariant));
     }
-    assert!(stage.leader() == old && stage.replica(old).lease().is_some());
-    stage.cut(&[(old, one), (old, other)]);
-    let end = stage.run.world.now() + 1000 * MILLI;
-    stage.run.workload.leader_lost(old, end);
-    // In two runs of three the old leader pauses for a while. It may wake with reads in its sockets.
-    let begins = stage.run.world.now() + stage.run.random.between((0, 250 * MILLI));
-    let mut pause = (!seed.is_multiple_of(3)).then(|| stage.run.random.between((MILLI, 500 * MILLI)));
-    while let Some(step) = stage.run.world.step_until(end) {
-        if let Some(pause) = pause.take_if(|_| stage.run.world.now() >= begins) {
-            stage.run.world.pause(old, Duration::from_nanos(pause));
+    assert!(script.leader() == old_leader && script.replica(old_leader).lease().is_some());
+    script.partition_links(&[(old_leader, follower_a), (old_leader, follower_b)]);
+    let end = script.run.world.now() + 1000 * MILLI;
+    script.run.workload.target_stale_leader(old_leader, end);
+    // In two of three runs the old leader pauses for a while, so it may wake up with reads waiting in its sockets.
+    let pause_at = script.run.world.now() + script.run.random.between((0, 250 * MILLI));
+    let mut pause = (!seed.is_multiple_of(3)).then(|| script.run.random.between((MILLI, 500 * MILLI)));
+    while let Some(step) = script.run.world.step_until(end) {
+        if let Some(pause) = pause.take_if(|_| script.run.world.now() >= pause_at) {
+            script.run.world.pause(old_leader, Duration::from_nanos(pause));
         }
-        let verdict = stage.run.step(step);
-        broken.extend(verdict.err().map(|violation| violation.invariant));
+        let result = script.run.handle_event(step);
+        violations.extend(result.err().map(|violation| violation.invariant));
     }
-    assert!(stage.replica(one).is_leader() || stage.replica(other).is_leader(), "another one was elected");
-    broken.extend(stage.run.checkers.judge_histories().err().map(|violation| violation.invariant));
-    broken
+    assert!(
+        script.replica(follower_a).is_leader() || script.replica(follower_b).is_leader(),
+        "a new leader was elected"
+    );
+    violations.extend(script.run.checkers.check_linearizable().err().map(|violation| violation.invariant));
+    violations
 }
 
 #[test]
-fn leases_end_before_another_leader_is_elected_if_clocks_are_as_good_as_declared() {
-    for seed in 1..=3 * rounds() {
-        let broken = read_from_a_lost_leader(seed, 100_000, 100_000);
-        assert!(broken.is_empty(), "seed {seed}: {broken:?}");
+fn lease_expires_before_next_election_within_declared_drift() {
+    for seed in 1..=3 * test_rounds() {
+        let violations = read_from_isolated_leader(seed, 100_000, 100_000);
+        assert!(violations.is_empty(), "seed {seed}: {violations:?}");
     }
 }
 
-/// Without this, the test above would prove nothing.
+/// Shows that the checkers detect stale reads. Otherwise the test above would prove nothing.
 #[test]
-fn clocks_that_are_worse_than_declared_lead_to_stale_reads() {
-    let mut broken = Vec::new();
-    // Whether a client asks the old leader in the right moment is a matter of luck.
-    let mut stale = 0;
-    for seed in 1..=120 * rounds() {
-        let of_seed = read_from_a_lost_leader(seed, 400_000, 1000);
-        stale += u64::from(of_seed.contains(&14));
-        broken.extend(of_seed);
-        if seed >= 3 * rounds() && stale > 0 {
-            println!("clients saw stale reads in {stale} of {seed} runs");
+fn drift_beyond_declared_bound_causes_stale_reads() {
+    let mut violations = Vec::new();
+    // Whether a client reads from the old leader at the right moment depends on the seed.
+    let mut stale_runs = 0;
+    for seed in 1..=120 * test_rounds() {
+        let seed_violations = read_from_isolated_leader(seed, 400_000, 1000);
+        stale_runs += u64::from(seed_violations.contains(&14));
+        violations.extend(seed_violations);
+        if seed >= 3 * test_rounds() && stale_runs > 0 {
+            println!("clients saw stale reads in {stale_runs} of {seed} runs");
             break;
         }
     }
-    assert!(broken.contains(&13), "a leader was elected while another one had a lease: {broken:?}");
-    assert!(broken.contains(&14), "a client saw old records: {broken:?}");
-    assert!(broken.iter().all(|invariant| [13, 14].contains(invariant)), "{broken:?}");
+    assert!(violations.contains(&13), "a leader was elected while another one had a lease: {violations:?}");
+    assert!(violations.contains(&14), "a client saw stale records: {violations:?}");
+    assert!(violations.iter().all(|invariant| [13, 14].contains(invariant)), "{violations:?}");
 }

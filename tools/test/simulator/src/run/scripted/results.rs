@@ -1,26 +1,31 @@
-//! Results of `apply` that a leader cannot give.
+//! Appends that are committed although their leader cannot return the result of `apply`.
 
 use super::*;
 
-/// The other two make the leader's entries durable and committed. Its own disk hangs, so it cannot apply
-/// them; then it is deposed.
+/// The two followers make the leader's entries durable, so they commit. The leader's own disk hangs, so it cannot apply
+/// them, and then it loses its leadership.
 #[test]
-fn entries_that_their_leader_cannot_apply_are_acknowledged_without_a_result() {
-    // The hanging write must hold entries, because later entries are not sent.
-    let mut stages = (15..35).map(|seed| ScriptedRun::with(seed, |profile| profile.machines = true));
-    let found = stages.find_map(|mut stage| {
-        let (leader, before) = (stage.leader(), stage.run.checkers.history.outcomes);
-        stage.run.world.hang_disk(leader, Duration::from_secs(60));
-        let is_ahead = |marks: tidelog_consensus::Marks| marks.high_water > marks.durable;
-        stage.run_for(100);
-        is_ahead(stage.replica(leader).marks()).then_some((stage, leader, before))
+fn entries_leader_cannot_apply_are_acknowledged_without_result() {
+    // Find a seed in which the hanging write contains entries, because later entries are not sent to the followers.
+    let mut scripts =
+        (15..35).map(|seed| ScriptedRun::with_profile(seed, |profile| profile.state_machines = true));
+    let found = scripts.find_map(|mut script| {
+        let (leader, before) = (script.leader(), script.run.checkers.history.outcomes);
+        script.run.world.hang_disk(leader, Duration::from_secs(60));
+        let is_ahead = |watermarks: tidelog_consensus::Watermarks| watermarks.high_water > watermarks.durable;
+        script.run_for(100);
+        is_ahead(script.replica(leader).watermarks()).then_some((script, leader, before))
     });
-    let (mut stage, leader, before) = found.expect("in one of these clusters the others commit more");
+    let (mut script, leader, before) =
+        found.expect("in one of these clusters the followers commit entries that the leader has not written");
     assert!(before.results > 0);
-    assert!(stage.until(30_000, |stage| !stage.replica(leader).is_leader()), "it transfers its leadership");
-    stage.run_for(50);
-    let after = stage.run.checkers.history.outcomes;
+    assert!(
+        script.run_until(30_000, |script| !script.replica(leader).is_leader()),
+        "the leader transfers its leadership"
+    );
+    script.run_for(50);
+    let after = script.run.checkers.history.outcomes;
     assert!(after.without_result > before.without_result, "{before:?}, {after:?}");
-    stage.run.world.thaw_disk(leader);
-    stage.end();
+    script.run.world.resume_disk(leader);
+    script.finish();
 }

@@ -3,46 +3,49 @@
 use super::identity::Impostor;
 use super::*;
 
-/// The image of a follower's disk is taken while it runs. The follower and the leader then commit records without the
-/// third node. All three lose power, and the image is put back.
+/// An image of a follower's disk is taken while it runs. The follower and the leader then commit records without the
+/// third node. All three lose power, and the follower's disk is rolled back to the image.
 #[test]
-fn records_that_are_lost_with_an_unnoticed_rollback_are_reported() {
-    let mut stage = ScriptedRun::new(5);
-    let leader = stage.leader();
+fn records_lost_by_undetected_rollback_are_reported() {
+    let mut script = ScriptedRun::new(5);
+    let leader = script.leader();
     let (victim, other) = followers(leader);
-    let older = stage.run.world.disk_image(victim);
-    stage.run_for(500);
-    stage.crash(other);
-    stage.run_for(3000);
-    let kept_by_other = Index(stage.run.checkers.log(other, 0).unwrap().last());
-    let lost = stage.replica(leader).marks().high_water;
-    let generation = stage.replica(leader).generation();
-    assert!(lost > kept_by_other, "two nodes have committed records alone");
-    stage.run_for(3000);
-    stage.crash(leader);
-    stage.crash(victim);
-    let own = stage.run.world.disk_image(victim);
-    stage.run.world.put_back(victim, &older);
-    stage.run.impostors.insert(victim, Impostor::RolledBack(own));
+    let old_image = script.run.world.disk_image(victim);
+    script.run_for(500);
+    script.crash(other);
+    script.run_for(3000);
+    let last_on_other = Index(script.run.checkers.log(other, 0).unwrap().last());
+    let lost_index = script.replica(leader).watermarks().high_water;
+    let generation = script.replica(leader).generation();
+    assert!(lost_index > last_on_other, "two nodes have committed records without the third");
+    script.run_for(3000);
+    script.crash(leader);
+    script.crash(victim);
+    let original_disk = script.run.world.disk_image(victim);
+    script.run.world.restore_image(victim, &old_image);
+    script.run.impostors.insert(victim, Impostor::RolledBack(original_disk));
 
-    // The third node has heard nothing that contradicts the image. The checkers report its election.
-    let mut broken = BTreeSet::new();
-    let mut run_for = |stage: &mut ScriptedRun, ms: u64| {
-        let end = stage.run.world.now() + ms * MILLI;
-        while let Some(step) = stage.run.world.step_until(end) {
-            broken.extend(stage.run.step(step).err().map(|violation| violation.invariant));
+    // The third node has seen nothing that contradicts the image, so it is elected. The checkers report that election.
+    let mut violations = BTreeSet::new();
+    let mut run_for = |script: &mut ScriptedRun, ms: u64| {
+        let end = script.run.world.now() + ms * MILLI;
+        while let Some(step) = script.run.world.step_until(end) {
+            violations.extend(script.run.handle_event(step).err().map(|violation| violation.invariant));
         }
     };
-    [victim, other].into_iter().for_each(|id| stage.run.boot(id).unwrap());
-    run_for(&mut stage, 5000);
-    assert!(stage.replica(other).is_leader(), "{:?}", stage.run.cluster.describe());
+    [victim, other].into_iter().for_each(|id| script.run.boot(id).unwrap());
+    run_for(&mut script, 5000);
+    assert!(script.replica(other).is_leader(), "{:?}", script.run.cluster.describe());
 
-    // The node that has the records keeps them, and tells its operator.
-    stage.run.boot(leader).unwrap();
-    run_for(&mut stage, 5000);
-    let status = stage.run.cluster.status(leader).unwrap();
-    assert!(status.partitions[0].contradicted, "{:?}", stage.run.cluster.describe());
-    assert_eq!(stage.replica(leader).log().generation_at(lost), Some(generation));
-    assert!(broken.contains(&20), "a node voted that had lost what it confirmed: {broken:?}");
-    assert!(broken.contains(&4), "a leader lacks committed entries: {broken:?}");
+    // The node that still has the records retains them, and reports the contradiction in its status.
+    script.run.boot(leader).unwrap();
+    run_for(&mut script, 5000);
+    let status = script.run.cluster.status(leader).unwrap();
+    assert!(status.partitions[0].contradicted, "{:?}", script.run.cluster.describe());
+    assert_eq!(script.replica(leader).log().generation_at(lost_index), Some(generation));
+    assert!(
+        violations.contains(&20),
+        "a node voted after losing entries that it had acknowledged: {violations:?}"
+    );
+    assert!(violations.contains(&4), "a leader is missing committed entries: {violations:?}");
 }

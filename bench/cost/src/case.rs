@@ -1,0 +1,163 @@
+//! A benchmark case (a *cell* in the output): a cluster and a workload.
+
+use crate::state_machine::RecordCounter;
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::Path;
+use tidelog::LogOptions;
+use tidelog::config::Config;
+use tidelog::embedded::MachineFactory;
+use tidelog::internal::Options;
+use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
+
+/// The number of writers, and so of records per round, in the larger workload.
+const MANY_WRITERS: u64 = 256;
+
+/// The log to which the records are appended. Its partitions have large ids, like those of every log except `default`.
+pub(crate) const LOG: &str = "cost";
+
+/// The optional feature that a case's appends use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum AppendFeature {
+    Basic,
+    /// Each writer has its own session.
+    Session,
+    /// All writers use the same fencing token.
+    Fence,
+    /// A state machine returns a result for each append.
+    StateMachine,
+}
+
+/// One benchmark case. The workload runs in rounds: each writer appends one record, and the next round begins when all
+/// records are acknowledged. Records go to the partitions round-robin. Without writers, a round is one idle tick of one
+/// node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct CostCase {
+    pub(crate) nodes: u64,
+    pub(crate) partitions: u64,
+    pub(crate) writers: u64,
+    pub(crate) payload_bytes: usize,
+    /// The client's connections to each node.
+    pub(crate) connections: u32,
+    pub(crate) feature: AppendFeature,
+}
+
+impl CostCase {
+    /// The payload sizes, in bytes.
+    pub(crate) const SMALL: usize = 128;
+    pub(crate) const LARGE: usize = 1024;
+    /// The smallest payload size that no node copies.
+    pub(crate) const ZERO_COPY: usize = LARGE_PAYLOAD_BYTES;
+
+    pub(crate) fn all() -> Vec<CostCase> {
+        let base = CostCase {
+            nodes: 3,
+            partitions: 1,
+            writers: MANY_WRITERS,
+            payload_bytes: CostCase::SMALL,
+            connections: 1,
+            feature: AppendFeature::Basic,
+        };
+        let mut cases = Vec::new();
+        for nodes in [1, 3] {
+            cases.push(CostCase { nodes, writers: 0, ..base });
+            for partitions in [1, 1000] {
+                for writers in [1, MANY_WRITERS] {
+                    for payload_bytes in [CostCase::SMALL, CostCase::LARGE] {
+                        cases.push(CostCase { nodes, partitions, writers, payload_bytes, ..base });
+                    }
+                }
+            }
+            cases.push(CostCase { nodes, writers: 16, payload_bytes: CostCase::ZERO_COPY, ..base });
+            for feature in [AppendFeature::Session, AppendFeature::Fence, AppendFeature::StateMachine] {
+                cases.push(CostCase { nodes, feature, ..base });
+            }
+        }
+        for payload_bytes in [CostCase::SMALL, CostCase::LARGE] {
+            cases.push(CostCase { payload_bytes, connections: MANY_WRITERS as u32, ..base });
+        }
+        cases
+    }
+
+    pub(crate) fn from_name(name: &str) -> Option<CostCase> {
+        CostCase::all().into_iter().find(|case| case.to_string() == name)
+    }
+
+    /// Returns the number of records in each warm-up round. The warm-up reaches every partition and fills the log's
+    /// cache.
+    pub(crate) fn warm_up(self) -> impl Iterator<Item = u64> {
+        let case_rounds = match (self.writers, self.payload_bytes) {
+            (0, _) => 1000, // until the last messages and writes have completed
+            (1, _) => 130,  // the cache holds 128 small batches
+            (_, CostCase::SMALL) => 20,
+            _ => 4,
+        };
+        let initial_writers =
+            if self.payload_bytes == CostCase::ZERO_COPY { self.writers } else { MANY_WRITERS };
+        std::iter::repeat_n(initial_writers, 4).chain(std::iter::repeat_n(self.writers, case_rounds))
+    }
+
+    /// The number of measured rounds. Together with the warm-up, they fit into one segment.
+    pub(crate) fn rounds(self) -> u64 {
+        if self.writers <= 1 { 200 } else { 8 }
+    }
+
+    /// The number of measured records, or of idle ticks if there are no writers.
+    pub(crate) fn records(self) -> u64 {
+        self.rounds() * self.writers.max(1)
+    }
+
+    pub(crate) fn log_options(self) -> LogOptions {
+        LogOptions::until_trimmed().partitions(self.partitions as u32)
+    }
+
+    pub(crate) fn state_machines(self) -> MachineFactory {
+        tidelog::machines(move |name| {
+            (self.feature == AppendFeature::StateMachine && name.log.as_str() == LOG)
+                .then_some(RecordCounter(0))
+        })
+    }
+
+    /// Returns the configuration of node `id`. Segments are as small as allowed, because the setup also runs under
+    /// valgrind.
+    pub(crate) fn config(self, id: u64, dir: &Path, addresses: &[SocketAddr]) -> Config {
+        let nodes: Vec<String> = (1..)
+            .zip(addresses)
+            .map(|(id, address)| format!("{{ id = {id}, address = \"{address}\" }}"))
+            .collect();
+        let text = format!(
+            "[node]\nid = {id}\ndata_dir = {dir:?}\ncreate = true\n\
+             [cluster]\nname = \"cost\"\npartitions = 1\nnodes = [{}]\n\
+             [wal]\nsegment_size = \"16MiB\"\n",
+            nodes.join(", ")
+        );
+        Config::parse(&text, "the cell").expect("the case's configuration is valid")
+    }
+}
+
+/// Returns the options of a node whose event loop the benchmark drives itself. Buffers return to their pool only when
+/// the cache is full, so the cache is small enough for the warm-up to fill it.
+pub(crate) fn options(config: &Config) -> Options {
+    let mut options = Options::from(config);
+    options.wal.cache = 1 << 20;
+    options
+}
+
+impl fmt::Display for CostCase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "n{}-p{}-w{}-", self.nodes, self.partitions, self.writers)?;
+        if self.writers == 0 {
+            return f.write_str("empty");
+        }
+        write!(f, "{}B", self.payload_bytes)?;
+        if self.connections > 1 {
+            write!(f, "-c{}", self.connections)?;
+        }
+        f.write_str(match self.feature {
+            AppendFeature::Basic => "",
+            AppendFeature::Session => "-session",
+            AppendFeature::Fence => "-fence",
+            AppendFeature::StateMachine => "-machine",
+        })
+    }
+}

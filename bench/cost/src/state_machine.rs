@@ -1,0 +1,29 @@
+//! A state machine with almost no work of its own.
+
+use std::io::{self, Cursor, Read};
+use tidelog::StateMachine;
+use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot};
+
+/// Returns the number of records so far as the result of each entry.
+pub(crate) struct RecordCounter(pub(crate) u64);
+
+impl StateMachine for RecordCounter {
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
+        for entry in batch {
+            self.0 += entry.offsets.len();
+            results.set(entry, self.0.to_le_bytes());
+        }
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<Snapshot> {
+        Ok(Box::new(Cursor::new(self.0.to_le_bytes())))
+    }
+
+    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> Result<()> {
+        let mut count = [0; 8];
+        snapshot.read_exact(&mut count)?;
+        self.0 = u64::from_le_bytes(count);
+        Ok(())
+    }
+}

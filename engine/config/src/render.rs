@@ -1,0 +1,203 @@
+//! Renders human-readable output: the effective configuration, the explanation of a key, and the reference page.
+
+use super::constraint::CONSTRAINTS;
+use super::key::{Key, Scope};
+use super::profile::{PROFILES, ProfileKind, find_built_in, one_line};
+use super::{Config, Origin, keys};
+use std::fmt;
+use std::fmt::Write;
+
+/// The explanation of a key and of its value in one configuration. Use its `Display` implementation to print it.
+pub struct Explanation<'c> {
+    /// The key.
+    pub key: &'static Key,
+    /// The configuration whose value is shown.
+    pub(super) config: &'c Config,
+}
+
+impl Explanation<'_> {
+    /// The value as TOML, or `None` if it is unset.
+    pub fn value(&self) -> Option<String> {
+        self.key.value(self.config)
+    }
+
+    /// Where the value came from.
+    pub fn origin(&self) -> &Origin {
+        self.config.origin(self.key.name)
+    }
+}
+
+impl Scope {
+    /// Describes the scope for users.
+    pub fn description(self) -> &'static str {
+        match self {
+            Scope::Identity => "this node's own",
+            Scope::Cluster => "the same on every node, fixed when the cluster is created",
+            Scope::Bootstrap => {
+                "read once, by any one of the initial members, when the log default is created"
+            }
+            Scope::Node => "may differ from node to node",
+        }
+    }
+}
+
+impl fmt::Display for Explanation<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let key = self.key;
+        match self.value() {
+            Some(value) => writeln!(f, "{} = {value}", key.name)?,
+            None => writeln!(f, "{} is not set", key.name)?,
+        }
+        writeln!(f, "  effect   {}", key.effect)?;
+        writeln!(f, "  origin   {}", self.origin())?;
+        writeln!(f, "  unit     {}", key.type_description())?;
+        writeln!(f, "  bounds   {}", key.bounds())?;
+        writeln!(f, "  default  {}", key.default_text())?;
+        write!(f, "  scope    {}", key.scope.description())?;
+        Ok(())
+    }
+}
+
+/// Formats all keys with their values as TOML, each with a comment that says where the value came from.
+pub(super) fn effective_toml(config: &Config) -> String {
+    let mut text = String::new();
+    // Only built-in profiles are named. The values from profile files are written out below, so the result stays valid
+    // on a host that does not have those files.
+    let built_in = config.profile.iter().filter_map(|name| find_built_in(name));
+    let names: Vec<String> = built_in.map(|profile| format!("{:?}", profile.name)).collect();
+    if !names.is_empty() {
+        let _ = writeln!(text, "profile = [{}]", names.join(", "));
+    }
+    let mut section = "";
+    for key in keys() {
+        let Some(value) = key.value(config) else { continue };
+        if key.section() != section {
+            section = key.section();
+            let _ = writeln!(text, "\n[{section}]");
+        }
+        let _ = writeln!(
+            text,
+            "{} = {value} # {}",
+            key.short_name(),
+            one_line(&config.origin(key.name).to_string())
+        );
+    }
+    text
+}
+
+/// Returns the reference of all keys and profiles in Markdown, which is the content of `docs/configuration.md`.
+pub fn reference() -> String {
+    let mut page = String::from(INTRODUCTION);
+    page.push_str(PROFILE_RULES);
+    page.push_str("| Profile | For | Sets |\n|---|---|---|\n");
+    for profile in PROFILES {
+        let kind = if profile.kind == ProfileKind::Device { "device" } else { "goal" };
+        let settings: Vec<String> =
+            profile.settings.iter().map(|(key, value)| format!("`{key}` {value}")).collect();
+        let settings = if settings.is_empty() { "nothing".into() } else { settings.join(", ") };
+        let _ = writeln!(page, "| `{}` ({kind}) | {} | {settings} |", profile.name, profile.summary);
+    }
+    let mut section = "";
+    for key in keys() {
+        if key.section() != section {
+            section = key.section();
+            let _ = writeln!(page, "\n## [{section}]");
+        }
+        let _ = writeln!(page, "\n### `{}`\n{}\n", key.name, key.effect);
+        let _ = writeln!(page, "- Takes: {}; {}.", key.type_description(), key.bounds());
+        let _ = writeln!(page, "- Default: {}.", key.default_text());
+        let _ = writeln!(page, "- Scope: {}.", key.scope.description());
+        if key.scope == Scope::Node && !key.is_tunable() {
+            let _ = writeln!(page, "- No profile can set this key.");
+        }
+    }
+    page.push_str("\n## Relations\nThese relations are checked whenever a configuration is read:\n\n");
+    for constraint in CONSTRAINTS.iter().filter(|r| !r.rule.is_empty()) {
+        let _ = writeln!(page, "- {}", constraint.rule);
+    }
+    page
+}
+
+const INTRODUCTION: &str = r#"# Configuration
+
+One TOML file configures a node. The file is checked before anything is opened. Unknown keys, values out of bounds, missing
+units and contradictions between keys are refused. All diagnostics are reported at once, each with key, value, bound, line and column.
+
+```
+tidelog config init node.toml                     # a new file, with comments
+tidelog config check node.toml                    # all errors and warnings
+tidelog config show node.toml                     # every key with its value and the origin of the value
+tidelog config explain node.toml wal.segment_size # one key: value, effect, origin, unit, bounds
+```
+
+This is a complete example for the first of three nodes. Keys that are not set have their defaults.
+
+```toml
+profile = ["laptop", "balanced"]   # a device profile, then a goal profile
+
+[node]
+id = 1
+data_dir = "data/n1"
+shards = 1
+
+[cluster]
+name = "demo"
+nodes = [
+  { id = 1, address = "127.0.0.1:7101" },
+  { id = 2, address = "127.0.0.1:7102" },
+  { id = 3, address = "127.0.0.1:7103" },
+]
+partitions = 8
+replication = 3
+
+[io]
+backend = "auto"
+
+[wal]
+segment_size = "16MiB"
+sync = "auto"
+
+[replication]
+heartbeat = "50ms"
+election_timeout = "500ms"
+
+[snapshot]
+every = "64MiB"
+```
+
+Durations take `us`, `ms`, `s`, `min` or `m`, `h`, `d` and `w`. Sizes take `B`, `KiB` to `TiB` (powers of 1024), and `kB` to `TB`
+(powers of 1000, rounded down where a key needs a multiple). Fractions and sums work too: `1.5s`, `1h30m`.
+
+The environment overrides any key: `TIDELOG_WAL_SEGMENT_SIZE=32MiB` sets `segment_size` of `[wal]`. A value has no quotes, but
+`TIDELOG_CLUSTER_NODES` is written as in the file. A variable that names a section and none of its keys is refused. `TIDELOG_CLUSTER`
+is no key: it is the default of `--cluster`.
+
+The program writes this page from the table by which it checks configurations. A test compares the two.
+"#;
+
+const PROFILE_RULES: &str = r#"
+## Profiles
+A configuration names at most one built-in profile for the device, one for the goal, and any profile files:
+`profile = ["nvme", "latency", "tuned.toml"]`. `tidelog doctor` recommends the device's profile, and `tidelog tune` writes a file.
+
+- A name that has a `/` or ends with `.toml` is a file. Its path begins at the configuration's directory. It has sections and keys
+  like a configuration, but only keys that tune: no identity, addresses, retention, or assumptions about clocks.
+- The keys of the configuration override all profiles. Files override built-in profiles, and a later file overrides an earlier one.
+- Where the device's and the goal's profile set one key differently, the device's value holds, and a warning names both values.
+- No profile changes the meaning of an acknowledgement: the record is on stable storage on a majority of the replicas.
+
+"#;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reference_page_example_is_valid() {
+        let example =
+            INTRODUCTION.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+        let config = Config::parse(example, "example").unwrap();
+        assert!(config.warnings.is_empty(), "{:?}", config.warnings);
+        assert_eq!(config.profile, ["laptop", "balanced"]);
+    }
+}

@@ -1,0 +1,19 @@
+//! The watermarks of a partition on one replica: how far its log is retained, durable, committed and intact.
+
+use tidelog_types::Index;
+
+/// The watermarks of a partition on this replica. With `applicable` as the last index that may be applied,
+/// `low_water - 1 <= applicable <= min(high_water, durable)` and `durable <= last`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Watermarks {
+    /// The first retained index.
+    pub low_water: Index,
+    /// The last index that is durable on this node. It stops before the first corrupt entry above the high-water mark.
+    pub durable: Index,
+    /// The last index appended on this node.
+    pub last: Index,
+    /// The commit index: the highest index known to be durable on a quorum, inclusive.
+    pub high_water: Index,
+    /// The last index before the first corrupt entry, or `last` if no entry is corrupt.
+    pub intact: Index,
+}

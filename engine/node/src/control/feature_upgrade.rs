@@ -1,0 +1,84 @@
+//! Handles an operator's request to raise the feature level, which determines the record and message formats that a
+//! node may use. The shard checks that the peers support the new level, and the node then persists it.
+
+use super::{ClusterNodes, ReplicaSet, ReplicaView};
+use crate::request::{InvalidReason, RequestError, UnavailableReason};
+use std::collections::BTreeSet;
+use tidelog_types::NodeId;
+
+/// The state of a request to raise the feature level, passed from the shard to the node and back.
+#[derive(Debug, Default)]
+pub(crate) struct FeatureUpgrade {
+    /// The level that the node is to use from now on.
+    accepted_level: Option<u32>,
+    /// The reason why the level could not be persisted, retained until it is reported.
+    failure: Option<String>,
+}
+
+impl FeatureUpgrade {
+    /// Requests a raise from the level in use to the level that this binary supports.
+    ///
+    /// # Errors
+    /// If a member of a partition on this shard is disconnected or supports only a lower level, or if the previous
+    /// raise could not be persisted.
+    pub(crate) fn request(
+        &mut self,
+        (current_level, level): (u32, u32),
+        replicas: Option<&impl ReplicaSet>,
+        nodes: ClusterNodes<'_>,
+    ) -> Result<(), RequestError> {
+        let local_node = nodes.local_node;
+        if let Some(reason) = self.failure.take() {
+            let reason = format!("node {local_node} cannot write its file `identity`: {reason}");
+            return Err(RequestError::unavailable(UnavailableReason::Other, reason));
+        }
+        let replicas = replicas.into_iter().flat_map(|replicas| replicas.all());
+        let members: BTreeSet<NodeId> = replicas
+            .flat_map(|(_, it)| it.configuration().members())
+            .filter(|node| *node != local_node)
+            .collect();
+        let blocker = |node: NodeId| match nodes.peers.feature_level(node) {
+            None => Some(format!("node {node} is not connected to node {local_node}")),
+            Some(supported) => (supported < level)
+                .then(|| format!("node {node} runs an earlier program, which speaks level {supported}")),
+        };
+        if let Some(reason) = members.into_iter().find_map(blocker) {
+            let reason = format!("the feature level is not raised to {level}: {reason}");
+            return Err(RequestError::invalid(InvalidReason::NotPermitted, reason));
+        }
+        self.accepted_level = (level > current_level).then_some(level);
+        Ok(())
+    }
+
+    /// Takes the accepted level, which the node must persist.
+    pub(crate) fn take_accepted(&mut self) -> Option<u32> {
+        self.accepted_level.take()
+    }
+
+    /// Records that the node could not persist the level. The next request fails with this reason.
+    pub(crate) fn record_failure(&mut self, reason: String) {
+        self.failure = Some(reason);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::fixtures::{Cluster, FakeReplica, replicas};
+    use tidelog_types::Incarnation;
+
+    #[test]
+    fn upgrade_needs_every_member_and_reports_failed_write_once() {
+        let (mut cluster, replicas) = (Cluster::new(2, &[&[1, 2]]), replicas([FakeReplica::leader(&[1, 2])]));
+        let mut upgrade = FeatureUpgrade::default();
+        assert!(
+            upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_err(),
+            "node 2 supports level 1"
+        );
+        cluster.peers.on_connected(NodeId(2), Incarnation(2), 2);
+        upgrade.record_failure("no space".into());
+        let mut request =
+            || (upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_ok(), upgrade.take_accepted());
+        assert_eq!([request(), request()], [(false, None), (true, Some(2))]);
+    }
+}

@@ -1,0 +1,115 @@
+//! A partition's watermarks (commit index, first readable index and others), which any thread can read.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use tidelog_consensus::Role;
+use tidelog_types::memory::Prefetch;
+use tidelog_types::{Generation, Index, NodeId};
+
+/// The watermarks of a partition on this node. `low_water - 1 <= applied <= min(high_water, durable)` always holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Watermarks {
+    /// The first index that this node retains, for itself and its peers. The first index available to readers may be
+    /// higher: see `first_readable`.
+    pub low_water: Index,
+    /// The first index that can be read: the higher of the first index retained on this node and the log start that all
+    /// replicas agreed on.
+    pub first_readable: Index,
+    /// The highest index that the state machine would still have after a restart, thanks to a flush or a snapshot. Zero
+    /// if there is no state machine.
+    pub flushed: Index,
+    /// The highest index applied on this node. While a state machine is being restored, this is already the index of
+    /// its snapshot, so only a read barrier guarantees that the state may be read.
+    pub applied: Index,
+    /// The highest index that is durable on this node.
+    pub durable: Index,
+    /// The highest index known to be committed (Raft's commit index), inclusive.
+    pub high_water: Index,
+}
+
+/// The leadership of a partition, as known to this node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Leadership {
+    /// The latest generation (Raft term) known to this node.
+    pub generation: Generation,
+    /// The leader of that generation, if it is known.
+    pub leader: Option<NodeId>,
+    /// The role of this node's replica.
+    pub role: Role,
+}
+
+/// The watermarks that the owning shard writes at the end of an event-loop tick and that handles read. Each watermark
+/// is exact as of some recent tick, but they are not read atomically as a set. The high-water mark never lags behind a
+/// response, because it is raised before a caller learns that its entry is committed.
+#[derive(Debug, Default)]
+#[repr(C)] // keeps the watermarks adjacent in memory
+pub(crate) struct SharedWatermarks {
+    low_water: AtomicU64,
+    first_readable: AtomicU64,
+    flushed: AtomicU64,
+    applied: AtomicU64,
+    durable: AtomicU64,
+    high_water: AtomicU64,
+    /// The cluster tag shifted left by one. The low bit is set once the tag is known.
+    cluster: AtomicU64,
+    /// The shard takes this lock only when the leadership changes.
+    leadership: Mutex<Option<Leadership>>,
+}
+
+impl SharedWatermarks {
+    /// Marks the entries up to `to` as committed. The high-water mark never decreases, even while a reopened WAL has
+    /// yet to learn it again.
+    pub(crate) fn raise_high_water(&self, to: Index) {
+        // The shard is the only writer.
+        if self.high_water.load(Ordering::Relaxed) < to.0 {
+            self.high_water.store(to.0, Ordering::Release);
+        }
+    }
+
+    /// Records the cluster tag when the WAL is opened.
+    pub(crate) fn set_cluster(&self, tag: u32) {
+        self.cluster.store(u64::from(tag) << 1 | 1, Ordering::Release);
+    }
+
+    /// The cluster tag, or `None` if the WAL has never been open.
+    pub(crate) fn cluster(&self) -> Option<u32> {
+        let cluster = self.cluster.load(Ordering::Acquire);
+        u32::try_from(cluster >> 1).ok().filter(|_| cluster & 1 == 1)
+    }
+
+    pub(crate) fn set_leadership(&self, leadership: Option<Leadership>) {
+        *self.leadership.lock().unwrap_or_else(PoisonError::into_inner) = leadership;
+    }
+
+    pub(crate) fn leadership(&self) -> Option<Leadership> {
+        *self.leadership.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn publish(&self, watermarks: Watermarks) {
+        self.raise_high_water(watermarks.high_water);
+        self.durable.store(watermarks.durable.0, Ordering::Release);
+        self.applied.store(watermarks.applied.0, Ordering::Release);
+        self.flushed.store(watermarks.flushed.0, Ordering::Release);
+        self.low_water.store(watermarks.low_water.0, Ordering::Release);
+        self.first_readable.store(watermarks.first_readable.0, Ordering::Release);
+    }
+
+    /// Prefetches the memory that [`Self::publish`] touches.
+    pub(crate) fn prefetch<P: Prefetch>(&self) {
+        P::prefetch(&self.low_water);
+        P::prefetch(&self.high_water);
+    }
+
+    pub(crate) fn load(&self) -> Watermarks {
+        Watermarks {
+            low_water: Index(self.low_water.load(Ordering::Acquire)),
+            first_readable: Index(self.first_readable.load(Ordering::Acquire)),
+            flushed: Index(self.flushed.load(Ordering::Acquire)),
+            applied: Index(self.applied.load(Ordering::Acquire)),
+            durable: Index(self.durable.load(Ordering::Acquire)),
+            high_water: Index(self.high_water.load(Ordering::Acquire)),
+        }
+    }
+}

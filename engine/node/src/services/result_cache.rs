@@ -1,0 +1,67 @@
+//! A cache of the most recent results of a shard's state machines, so that a session's retried append gets its original
+//! result.
+//!
+//! Every replica caches the results, so a new leader has those of its predecessor. They are not part of any snapshot,
+//! and are never written to disk.
+
+use bytes::Bytes;
+use std::collections::{BTreeMap, VecDeque};
+use tidelog_protocol::NoResult;
+use tidelog_types::{Generation, Index, PartitionId, Position};
+
+const BYTES_MAX: usize = 16 << 20;
+/// The memory overhead of a cached result, in addition to its bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 160;
+
+type Key = (PartitionId, Index, Generation);
+
+#[derive(Default)]
+pub(crate) struct ResultCache {
+    results: BTreeMap<Key, Result<Box<[u8]>, NoResult>>,
+    /// The keys and their memory costs in bytes, oldest first.
+    eviction_order: VecDeque<(Key, usize)>,
+    bytes: usize,
+}
+
+impl ResultCache {
+    /// Caches the result of an entry. `None` records that the result is too large.
+    pub(crate) fn insert(&mut self, partition: PartitionId, entry: Position, result: Option<&[u8]>) {
+        let (key, cost) = (
+            (partition, entry.index, entry.generation),
+            ENTRY_OVERHEAD_BYTES + result.map_or(0, <[u8]>::len),
+        );
+        if self.results.insert(key, result.map(Box::from).ok_or(NoResult::TooLarge)).is_none() {
+            self.eviction_order.push_back((key, cost));
+            self.bytes += cost;
+        }
+        while let Some((oldest, cost)) = self.eviction_order.pop_front_if(|_| self.bytes > BYTES_MAX) {
+            self.results.remove(&oldest);
+            self.bytes -= cost;
+        }
+    }
+
+    pub(crate) fn get(&self, partition: PartitionId, entry: Position) -> Result<Bytes, NoResult> {
+        self.results
+            .get(&(partition, entry.index, entry.generation))
+            .ok_or(NoResult::Evicted)?
+            .clone()
+            .map(Bytes::from)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cache_retains_newest_16_mib_of_results() {
+        let (mut cache, position) =
+            (ResultCache::default(), |index| Position::new(Index(index), Generation(1)));
+        (0..=1024).for_each(|index| {
+            cache.insert(PartitionId(1), position(index), Some(&[7; (16 << 10) - ENTRY_OVERHEAD_BYTES]))
+        });
+        let errors = [(1, 0), (1, 1), (2, 1)]
+            .map(|(partition, index)| cache.get(PartitionId(partition), position(index)).err());
+        assert_eq!(errors, [Some(NoResult::Evicted), None, Some(NoResult::Evicted)]);
+    }
+}

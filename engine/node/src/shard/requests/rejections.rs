@@ -1,0 +1,244 @@
+//! [`Rejections`] decides why a request cannot be passed to a replica, and which node the sender should try instead.
+
+use super::write_queue::HoldReason;
+use crate::mailbox::reply_to::ReplyTo;
+use crate::model::address_book::AddressBook;
+use crate::model::transport::PeerShard;
+use crate::model::view::NodeView;
+use crate::replica::deletions::deletion_bytes;
+use crate::request::{
+    Admin, ConsistencyLevel, InvalidReason, Operation, Read, Request, RequestError, UnavailableReason, Write,
+};
+use crate::shard::DISK_FULL;
+use crate::shard::lifecycle::open_wal::OpenWal;
+use crate::shard::lifecycle::state::WalState;
+use std::collections::BTreeSet;
+use tidelog_metadata::{Command, PartitionLifecycle};
+use tidelog_types::{NodeId, PartitionId};
+
+/// The shard state that determines whether a request is rejected.
+pub(in crate::shard) struct Rejections<'a> {
+    pub(in crate::shard) local_node: NodeId,
+    pub(in crate::shard) node: &'a NodeView,
+    pub(in crate::shard) addresses: &'a AddressBook,
+    pub(in crate::shard) connected: &'a BTreeSet<PeerShard>,
+    pub(in crate::shard) state: &'a WalState,
+    /// Whether a graceful shutdown has reached the stage at which it rejects requests.
+    pub(in crate::shard) is_stopping: bool,
+}
+
+impl Rejections<'_> {
+    /// Returns the reason why the replica of a partition cannot accept a request now, if there is one.
+    #[inline]
+    pub(in crate::shard) fn check(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
+        if self.is_stopping {
+            return Some(self.stopping_error(partition, request));
+        }
+        let Some(open) = self.state.as_open() else { return Some(self.wal_unavailable_error(request)) };
+        let Some(local) = open.replicas.partitions.get(partition) else {
+            return Some(match request {
+                _ if open.is_deleted(partition) => RequestError::LogDeleted,
+                Request::Read(Read::Records {
+                    consistency: ConsistencyLevel::Local | ConsistencyLevel::Stale(_),
+                    ..
+                })
+                | Request::Admin(Admin::Snapshot { .. }) => RequestError::NoSuchPartition(partition),
+                _ => self.redirect_for(open, partition),
+            });
+        };
+        // A full disk still allows reads, operations such as a trim, the deletion of a log, and the requests that move
+        // a partition off this node.
+        if open.replicas.is_disk_full
+            && matches!(
+                request,
+                Request::Write(Write::Append { .. } | Write::OpenSession { .. })
+                    | Request::Admin(Admin::Snapshot { .. })
+                    | Request::Write(Write::Import { .. })
+            )
+            && deletion_bytes(request).is_none()
+        {
+            return Some(self.disk_full_error(request, local.replica().leader()));
+        }
+        None
+    }
+
+    /// Whether a request must wait for its newly created partition, instead of being served or rejected.
+    #[cold]
+    pub(super) fn must_await_partition(&self, partition: PartitionId) -> bool {
+        let Some(open) = self.state.as_open() else { return false };
+        // A client cannot know of a partition before the core's leader does.
+        let core = self.state.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
+        let is_unknown = core.is_some_and(|core| {
+            core.map().is_bootstrapped() && core.map().lifecycle(partition) == PartitionLifecycle::Unknown
+        });
+        open.replicas.writes.is_held(partition, HoldReason::NoLeader)
+            || open.awaits_partition(partition) && !is_unknown && !self.is_stopping
+    }
+
+    /// Returns the redirect for a partition that has no replica on this shard. The hint is always a connected node,
+    /// because any other node may be down permanently, and no election on this node would ever correct the hint.
+    ///
+    /// A node whose replica was removed points to the voters at the time of the removal, and a node that never had a
+    /// replica points to the initial voters. Each node thus points to a node that was a member later than itself, so
+    /// redirects cannot loop.
+    fn redirect_for(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
+        let is_known = partition == PartitionId::CORE
+            || open.replicas.origins.contains_key(&partition)
+            || self.node.map.as_ref().is_some_and(|map| map.entry(partition).is_some());
+        if !is_known {
+            return RequestError::NoSuchPartition(partition);
+        }
+        let hint = self.connected_replica_node(open, partition);
+        let address = hint
+            .and_then(|node| self.addresses.partition_address(node, partition))
+            .map(|addr| addr.to_string());
+        RequestError::NotLeader { hint, address }
+    }
+
+    /// Returns a connected node that has a replica of a partition for which this shard has none.
+    pub(in crate::shard) fn connected_replica_node(
+        &self,
+        open: &OpenWal,
+        partition: PartitionId,
+    ) -> Option<NodeId> {
+        let is_connected = |node: &NodeId| {
+            self.connected.iter().any(|peer| peer.node == *node && peer.owns_partition(partition))
+        };
+        let former =
+            open.replicas.former.get(&partition).and_then(|former| former.last_configuration.as_ref());
+        // The partition map reflects later moves of the partition.
+        let entry = self.node.map.as_ref().and_then(|map| map.entry(partition));
+        let map_voters = entry.filter(|entry| entry.reported).map(|entry| &entry.members.voters[..]);
+        let map_voters = map_voters.filter(|voters| !voters.contains(&self.local_node));
+        let voters = map_voters
+            .or(former.map(|configuration| configuration.voters()))
+            .or(open.initial_placement.replicas(partition));
+        match (voters, entry) {
+            (Some(voters), _) => voters.iter().copied().find(is_connected),
+            (None, Some(entry)) => entry.initial_replicas.iter().map(|(node, _)| *node).find(is_connected),
+            (None, None) => open.replicas.origins.get(&partition)?.nodes().find(is_connected),
+        }
+    }
+
+    /// The error for writers while the disk is full. A follower redirects to its leader as usual, because the leader
+    /// may have space, whereas a client that is told to back off would retry on this node.
+    fn disk_full_error(&self, request: &Request, leader: Option<NodeId>) -> RequestError {
+        match leader {
+            Some(leader)
+                if leader != self.local_node
+                    && !matches!(request, Request::Admin(Admin::Snapshot { .. })) =>
+            {
+                let leader_address = request
+                    .partition()
+                    .and_then(|partition| self.addresses.partition_address(leader, partition));
+                let address = leader_address.map(|leader_address| leader_address.to_string());
+                RequestError::NotLeader { hint: Some(leader), address }
+            }
+            _ => DISK_FULL,
+        }
+    }
+
+    /// The error for a request while the node is stopping. Requests that need the leader are redirected to the new
+    /// leader.
+    fn stopping_error(&self, partition: PartitionId, request: &Request) -> RequestError {
+        let replica = self.state.as_open().and_then(|open| open.replicas.partitions.get(partition));
+        let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.local_node);
+        match request {
+            Request::Read(Read::Records {
+                consistency: ConsistencyLevel::Local | ConsistencyLevel::Stale(_),
+                ..
+            })
+            | Request::Admin(Admin::Snapshot { .. }) => {}
+            _ if leader.is_some() => {
+                let address = leader
+                    .and_then(|node| self.addresses.partition_address(node, partition))
+                    .map(|addr| addr.to_string());
+                return RequestError::NotLeader { hint: leader, address };
+            }
+            _ => {}
+        }
+        RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping")
+    }
+
+    fn wal_unavailable_error(&self, request: &Request) -> RequestError {
+        let (reason, detail) = match (self.state.out_of_space_reason(), request) {
+            (Some(_), Request::Read(Read::Records { .. })) => {
+                (UnavailableReason::Recovering, "the WAL is not open: there is no space for its next segment")
+            }
+            (Some(_), _) => return DISK_FULL,
+            (None, _) if self.node.bootstrapped.is_some() => {
+                (UnavailableReason::Recovering, "the shard's WAL is being opened again")
+            }
+            (None, _) => (
+                UnavailableReason::NotBootstrapped,
+                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must run and be connected at the same time",
+            ),
+        };
+        RequestError::unavailable(reason, detail)
+    }
+
+    /// Returns the error for a request that must not reach the core's log. The shard that first receives the request
+    /// must decide this, because the core's shard cannot distinguish a forwarded client request from a node's request.
+    pub(in crate::shard) fn check_core_request(
+        &self,
+        reply_to: &ReplyTo,
+        request: &Request,
+    ) -> Option<RequestError> {
+        let reason = match request {
+            Request::Write(Write::Operate { operation: Operation::BeginRecoveryEpoch(_), .. }) => {
+                return None;
+            }
+            Request::Write(
+                Write::Append { partition: PartitionId::CORE, .. }
+                | Write::Import { partition: PartitionId::CORE, .. }
+                | Write::OpenSession { partition: PartitionId::CORE, .. }
+                | Write::Operate { partition: PartitionId::CORE, .. },
+            ) => {
+                "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
+            }
+            Request::Write(Write::Command { command }) => {
+                match Command::decode_with_author(command).map(|(command, _)| command) {
+                    None => "not a command that the consistent core of this version knows",
+                    Some(command) if !command.is_for_clients() && matches!(reply_to, ReplyTo::Client(_)) => {
+                        "only nodes send this command"
+                    }
+                    Some(command) => return self.state.core()?.command_rejection(&command),
+                }
+            }
+            _ => return None,
+        };
+        Some(RequestError::invalid(InvalidReason::NotPermitted, reason))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidelog_types::{AppendOptions, Monotonic};
+
+    #[test]
+    fn rejects_appends_without_wal_and_appends_to_core() {
+        let (node, connected, mut disk_full) = (NodeView::default(), BTreeSet::new(), WalState::Unopened);
+        disk_full.wait_for_space(Monotonic(1), "full".into());
+        let rejections = |state, is_stopping| Rejections {
+            local_node: NodeId(1),
+            node: &node,
+            addresses: &node.addresses,
+            connected: &connected,
+            state,
+            is_stopping,
+        };
+        let append = |id| Request::append(id, AppendOptions::new(), vec![0].into());
+        let id = PartitionId(0);
+        assert_eq!(rejections(&disk_full, false).check(id, &append(id)), Some(DISK_FULL));
+        for (is_stopping, expected) in
+            [(false, UnavailableReason::NotBootstrapped), (true, UnavailableReason::Stopped)]
+        {
+            let error = rejections(&WalState::Unopened, is_stopping).check(id, &append(id));
+            assert!(matches!(error, Some(RequestError::Unavailable { reason, .. }) if reason == expected));
+        }
+        let is_rejected =
+            |id| rejections(&disk_full, false).check_core_request(&ReplyTo::Node, &append(id)).is_some();
+        assert_eq!([id, PartitionId::CORE].map(is_rejected), [false, true]);
+    }
+}

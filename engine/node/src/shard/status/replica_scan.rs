@@ -1,0 +1,185 @@
+//! A periodic scan that counts a shard's replicas and their problems for the shard's report.
+//!
+//! The scan is incremental: each tick covers a few replicas, in proportion to the elapsed time. The cost of a tick, and
+//! of reading the report, therefore does not grow with the number of partitions.
+
+use crate::control::ReplicaSizes;
+use crate::replica::{PartitionReplica, waits};
+use crate::request::{PeerReport, ReplicaCounts};
+use crate::services::Liveness;
+use crate::shard::lifecycle::open_wal::OpenWal;
+use std::time::Duration;
+use tidelog_consensus::{DiskHealth, Peer, Replica};
+use tidelog_metadata::{ITEMS_MAX, PartitionMap, should_report_size};
+use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, ReplicatedMs, filled};
+
+/// The scan covers one replica for each such interval of elapsed time.
+const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
+/// The maximum number of replicas that are scanned in one tick.
+const REPLICAS_PER_STEP_MAX: u128 = 4000;
+/// The maximum number of committed bytes by which an in-sync replica may lag.
+const LAG_BYTES_MAX: u64 = 16 << 20;
+
+/// The result of one scan of all replicas.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct ScanResult {
+    pub(in crate::shard) replicas: ReplicaCounts,
+    /// The other members of the partitions, in ascending order.
+    pub(in crate::shard) peers: Vec<PeerReport>,
+    /// The cursor that prevents the most bytes from being trimmed.
+    pub(in crate::shard) cursor: Option<(PartitionId, CursorName)>,
+    /// The first partition that makes no progress although it has a leader, with the reason.
+    pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,
+    /// The first partition that this shard leads and that has reached its quota, with that quota.
+    pub(in crate::shard) at_quota: Option<(PartitionId, u64)>,
+    /// Whether a replica has not caught up since startup, although it has a leader or may soon learn of one.
+    pub(in crate::shard) is_catching_up: bool,
+    /// Whether the WAL was open and the partition map was known, so that the scan saw all of the shard's replicas, even
+    /// if there are none.
+    pub(in crate::shard) is_complete: bool,
+    /// The sizes of the replicas. `None` once the control plane has taken them, and while the WAL is being opened.
+    pub(in crate::shard) sizes: Option<ReplicaSizes>,
+}
+
+/// The scan that is in progress, and the result of the last completed one.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct ReplicaScan {
+    pub(in crate::shard) last: ScanResult,
+    /// The next partition to scan, and the result for the partitions before it. `None` between scans.
+    in_progress: Option<(PartitionId, ScanResult)>,
+    last_step_at: Monotonic,
+}
+
+impl ReplicaScan {
+    /// Starts a scan, unless one is in progress.
+    pub(in crate::shard) fn start(&mut self) {
+        self.in_progress.get_or_insert_default();
+    }
+
+    /// Scans the next few replicas.
+    pub(in crate::shard) fn step(
+        &mut self,
+        clock: Clock,
+        open: Option<&OpenWal>,
+        map: Option<&PartitionMap>,
+    ) {
+        let elapsed = clock.now.since(std::mem::replace(&mut self.last_step_at, clock.now));
+        let Some((first, mut result)) = self.in_progress.take() else { return };
+        if let Some(open) = open {
+            let mut remaining = open.replicas.partitions.starting_at(first);
+            for (_, local) in remaining
+                .by_ref()
+                .take((elapsed.as_micros() / INTERVAL_PER_REPLICA.as_micros()).min(REPLICAS_PER_STEP_MAX)
+                    as usize)
+            {
+                result.add(clock, local, &open.liveness, map);
+            }
+            if let Some((next, _)) = remaining.next() {
+                self.in_progress = Some((next, result));
+                return;
+            }
+        }
+        if open.is_some() {
+            result.sizes.get_or_insert_default();
+        }
+        result.is_complete = open.is_some() && (map.is_some() || result.replicas.all > 0);
+        self.last = result;
+    }
+}
+
+impl ScanResult {
+    fn add(
+        &mut self,
+        Clock { now, wall }: Clock,
+        local: &PartitionReplica,
+        liveness: &Liveness,
+        map: Option<&PartitionMap>,
+    ) {
+        let (id, replica) = (local.id(), local.replica());
+        let (log, members, local_node) = (replica.log(), replica.configuration(), replica.member().node);
+        self.replicas.all += 1;
+        self.replicas.corrupt_entries += log.corrupt_entries();
+        if replica.status().is_long_leaderless(now) {
+            self.replicas.leaderless += 1;
+        } else {
+            self.stuck = self.stuck.or_else(|| waits::stall_reason(local, now).map(|reason| (id, reason)));
+            self.is_catching_up |= !replica.status().has_been_up_to_date;
+        }
+        let (sizes, bytes) =
+            (self.sizes.get_or_insert_default(), log.bytes_from(replica.watermarks().low_water));
+        sizes.bytes = sizes.bytes.saturating_add(bytes);
+        let map_entry = || map?.entry(id).filter(|_| sizes.resized.len() < ITEMS_MAX);
+        if replica.is_leader() && map_entry().is_some_and(|entry| should_report_size(entry.bytes, bytes)) {
+            sizes.resized.push((id, bytes));
+        }
+        for node in members.voters().iter().chain(members.learners()).filter(|node| **node != local_node) {
+            self.peer(*node);
+        }
+        if !replica.is_leader() {
+            return;
+        }
+        // If the retention size does not exceed the quota, retention frees space by itself.
+        let settings = replica.state().settings();
+        let quota = settings
+            .quota_bytes
+            .filter(|quota| settings.retention_bytes.is_none_or(|retention| retention > *quota));
+        let reached_quota = quota.map(u64::from).filter(|quota| local.bytes() >= *quota);
+        self.at_quota = self.at_quota.or(reached_quota.map(|quota| (id, quota)));
+        let is_full_voter =
+            |node| members.is_voter(node) && !map.is_some_and(|map| map.is_log_only(id, node));
+        let mut in_sync = usize::from(!replica.status().environment.is_log_only);
+        for follower in replica.followers() {
+            in_sync +=
+                usize::from(is_full_voter(follower.node) && is_in_sync(id, replica, &follower, liveness));
+            let peer = self.peer(follower.node);
+            peer.lag_entries += replica.watermarks().high_water.get().saturating_sub(follower.matched.get());
+            peer.lag_bytes += lag_bytes(replica, &follower);
+        }
+        self.replicas.leaders += 1;
+        self.replicas.under_replicated +=
+            u64::from(in_sync < members.voters().len().max(replication_factor(id, map) as usize));
+        for cursor in replica.state().cursors(ReplicatedMs(wall.get())) {
+            let bytes = log.record_bytes_from(cursor.offset);
+            if bytes > self.replicas.cursor_bytes {
+                (self.replicas.cursor_bytes, self.cursor) = (bytes, Some((id, cursor.name)));
+            }
+        }
+    }
+
+    fn peer(&mut self, node: NodeId) -> &mut PeerReport {
+        let index = self.peers.partition_point(|peer| peer.node < node);
+        if self.peers.get(index).is_none_or(|peer| peer.node != node) {
+            self.peers.insert(index, filled!(PeerReport { node }));
+        }
+        &mut self.peers[index]
+    }
+}
+
+/// The replication factor of a partition's log, or 0 if the partition is not in the map.
+pub(in crate::shard) fn replication_factor(id: PartitionId, map: Option<&PartitionMap>) -> u32 {
+    map.and_then(|map| map.entry(id)).map_or(0, |entry| entry.replicas)
+}
+
+/// Whether a follower is in sync, which means that it could acknowledge the leader's next entry soon.
+pub(in crate::shard) fn is_in_sync(
+    id: PartitionId,
+    leader: &Replica,
+    follower: &Peer,
+    liveness: &Liveness,
+) -> bool {
+    liveness.last_acked(follower.node, id).is_some_and(|ack| ack.disk.health != DiskHealth::Stalled)
+        && !(follower.lost_entries || follower.stuck || follower.needs_snapshot)
+        && follower.matched.get() > 0
+        && follower.matched.next() >= leader.watermarks().low_water
+        && lag_bytes(leader, follower) <= LAG_BYTES_MAX
+}
+
+/// The bytes of the committed entries that the leader retains and the follower has not acknowledged.
+fn lag_bytes(leader: &Replica, follower: &Peer) -> u64 {
+    let (watermarks, log) = (leader.watermarks(), leader.log());
+    if follower.matched >= watermarks.high_water {
+        return 0;
+    }
+    log.bytes_from(follower.matched.next().max(watermarks.low_water))
+        .saturating_sub(log.bytes_from(watermarks.high_water.next()))
+}

@@ -1,0 +1,626 @@
+//! Fetches a snapshot from a peer.
+//!
+//! The snapshot comes from a single peer, chunk by chunk, and each chunk is requested while the previous one is being
+//! written. The file has the suffix `.recv` and the peer's node ID, and only parts with valid checksums are appended to
+//! it. The transfer can therefore resume after a broken channel, an unresponsive peer, or a restart of either node. The
+//! complete file is fsynced, read back, verified in full, and renamed. The snapshot takes effect once the log starts
+//! after it ([`PartitionReplica::install_snapshot`]), which is a single durable step. Until then, WAL recovery removes
+//! the renamed file.
+//!
+//! - **Every request has a timeout.** If a peer does not respond, the request is retried, and eventually sent to
+//!   another peer.
+//! - **Valid data is kept.** A late or duplicated chunk is ignored, and a file is discarded only for a later snapshot
+//!   or if it is corrupt.
+//! - **The replica decides** whether it needs a snapshot and whether a snapshot is usable. This module knows neither.
+
+use super::files::{self, META_BYTES_MAX};
+use super::format::{ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
+use super::io_tags::IoTags;
+use super::throttle::{SnapshotThrottle, io_bytes_max};
+use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
+use crate::model::data_dir::DataDir;
+use crate::model::transport::SnapshotMessage;
+use crate::replica::schedule::Partitions;
+use crate::replica::{Context, PartitionReplica};
+use bytes::Bytes;
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::time::Duration;
+use tidelog_consensus::{Member, SnapshotMeta};
+use tidelog_io::{IoError, IoErrorKind, Op, Output};
+use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
+
+/// The timeout of a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of unsuccessful requests to the peer that has sent part of the file, before another peer is tried.
+const PEER_ATTEMPTS_MAX: u32 = 10;
+/// The number of unsuccessful requests after which the fetch yields to another partition.
+const PARTITION_ATTEMPTS_MAX: u32 = 2 * PEER_ATTEMPTS_MAX;
+/// The delay between two requests if no peer has a snapshot, or the disk failed.
+const POLL_DELAY: Duration = Duration::from_millis(200);
+/// The retry delay after a snapshot could not be stored.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+enum ReceiveStage {
+    /// Runs these operations in order, and then continues with the given stage. A missing file is not an error.
+    RunOps(VecDeque<Op>, Box<ReceiveStage>),
+    /// Lists the directory to find a partial file from an earlier attempt.
+    List,
+    OpenPartial,
+    VerifyPartial,
+    /// Requests the next chunk and waits for it.
+    Request,
+    Create,
+    Write,
+    /// Fsyncs, verifies and renames the complete file.
+    Commit,
+    Install,
+    Finished,
+}
+
+/// The verified prefix of a received chunk, which ends with a complete part of the file format.
+#[derive(Debug)]
+struct VerifiedChunk {
+    data: Bytes,
+    offset: u64,
+    is_last: bool,
+}
+
+/// A chunk as it was received from a peer, not yet verified.
+struct IncomingChunk {
+    /// The peer, and the last entry that its snapshot covers.
+    source: (NodeId, Position),
+    offset: u64,
+    /// The length of the file. The sender of a stream reports 0 until the last chunk.
+    file_bytes: u64,
+    bytes: Bytes,
+}
+
+/// A snapshot being fetched.
+struct FetchJob {
+    partition: PartitionId,
+    dir: PathBuf,
+    cluster: u32,
+    /// The sending peer and the last entry that its snapshot covers. `None` before the first chunk.
+    source: Option<(NodeId, Position)>,
+    /// The local file for the snapshot from `source`.
+    file: Option<AtomicFile>,
+    /// Positioned after the last verified part.
+    verifier: SnapshotVerifier,
+    file_bytes: u64,
+    /// The encoded `SnapshotMeta`, which is collected while the file is read back.
+    meta: Vec<u8>,
+    writing: Option<VerifiedChunk>,
+    /// The next chunk, which waits here until `writing` has been written.
+    incoming: Option<IncomingChunk>,
+    stage: ReceiveStage,
+    /// The deadline for the peer's response.
+    response_deadline: Option<Monotonic>,
+    /// The number of unsuccessful requests since the last chunk.
+    attempts: u32,
+    /// The round-robin counter that selects the next peer to try.
+    next_peer: usize,
+    started_at: Monotonic,
+    failed: bool,
+}
+
+/// The progress of a snapshot that is being received, for the status.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FetchProgress {
+    pub(crate) from: NodeId,
+    pub(crate) bytes: u64,
+    pub(crate) file_bytes: u64,
+    pub(crate) started_at: Monotonic,
+}
+
+/// Fetches snapshots from peers for the replicas of a shard, one at a time.
+pub(super) struct SnapshotReceiver {
+    data_dir: DataDir,
+    /// The replicas that need a snapshot, each with the earliest time of its next attempt.
+    pending: BTreeMap<PartitionId, Monotonic>,
+    job: Option<FetchJob>,
+    /// The I/O tag and start time of the operation in flight.
+    in_flight: Option<(u64, Monotonic)>,
+    /// The result and duration of the last operation, until they are handled.
+    io_result: Option<(Result<Output, IoError>, Duration)>,
+    throttle: SnapshotThrottle,
+    resume_at: Monotonic,
+}
+
+impl SnapshotReceiver {
+    pub(super) fn new(data_dir: DataDir) -> SnapshotReceiver {
+        SnapshotReceiver {
+            data_dir,
+            pending: BTreeMap::new(),
+            job: None,
+            in_flight: None,
+            io_result: None,
+            throttle: SnapshotThrottle::default(),
+            resume_at: Monotonic(0),
+        }
+    }
+
+    /// Schedules a fetch for a replica that needs a snapshot.
+    pub(super) fn schedule(&mut self, partition: PartitionId) {
+        self.pending.entry(partition).or_insert(Monotonic(0));
+    }
+
+    pub(super) fn is_scheduled(&self, partition: PartitionId) -> bool {
+        self.pending.contains_key(&partition) || self.is_receiving(partition)
+    }
+
+    pub(super) fn is_receiving(&self, partition: PartitionId) -> bool {
+        self.job.as_ref().is_some_and(|job| job.partition == partition)
+    }
+
+    /// Whether a fetch is pending or in progress, or an I/O result has not been handled yet.
+    pub(super) fn has_work(&self) -> bool {
+        !self.pending.is_empty() || self.job.is_some() || self.io_result.is_some()
+    }
+
+    pub(super) fn progress(&self, partition: PartitionId) -> Option<FetchProgress> {
+        let job = self.job.as_ref().filter(|job| job.partition == partition)?;
+        let (from, _) = job.source?;
+        Some(FetchProgress {
+            from,
+            bytes: job.verifier.offset(),
+            file_bytes: job.file_bytes,
+            started_at: job.started_at,
+        })
+    }
+
+    /// Stores the result if `tag` belongs to the receiver's operation. Otherwise returns the result as `Err`.
+    pub(super) fn complete(
+        &mut self,
+        tag: u64,
+        result: Result<Output, IoError>,
+        now: Monotonic,
+    ) -> Result<(), Result<Output, IoError>> {
+        let Some((_, started_at)) = self.in_flight.take_if(|(in_flight_tag, _)| *in_flight_tag == tag) else {
+            return Err(result);
+        };
+        self.io_result = Some((result, now.since(started_at)));
+        Ok(())
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
+    }
+
+    /// The time of the next step that is not triggered by an I/O completion.
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        if self.in_flight.is_some() {
+            return None;
+        }
+        match &self.job {
+            Some(job) => Some(
+                job.response_deadline
+                    .filter(|_| job.is_waiting_for_peer())
+                    .map_or(self.resume_at, |at| at.max(self.resume_at)),
+            ),
+            None => self.pending.values().copied().min(),
+        }
+    }
+
+    /// Handles a peer's response.
+    pub(super) fn handle_incoming(
+        &mut self,
+        cx: &Context<'_>,
+        partition: PartitionId,
+        from: Member,
+        message: SnapshotMessage,
+        bytes: Bytes,
+    ) {
+        let Some(job) = self.job.as_mut().filter(|job| job.partition == partition) else { return };
+        match message {
+            SnapshotMessage::Chunk { covered, offset, file_bytes } => {
+                job.incoming =
+                    Some(IncomingChunk { source: (from.node, covered), offset, file_bytes, bytes });
+                job.process_incoming(cx);
+            }
+            SnapshotMessage::Unavailable if job.response_deadline.is_some() => {
+                job.attempts += 1;
+                let is_current_source = job.source.is_some_and(|(source, _)| source == from.node);
+                job.response_deadline = None;
+                self.resume_at = cx.clock.now.after(POLL_DELAY);
+                if is_current_source {
+                    job.attempts = job.attempts.max(PEER_ATTEMPTS_MAX); // the peer has a later snapshot, or soon will
+                }
+            }
+            SnapshotMessage::Unavailable | SnapshotMessage::Fetch { .. } => {}
+        }
+    }
+
+    /// Advances the fetch. Calls `touch` for each partition whose state changed.
+    pub(super) fn run(
+        &mut self,
+        cx: &mut Context<'_>,
+        partitions: &mut Partitions,
+        tags: &mut IoTags,
+        touch: &mut impl FnMut(PartitionId),
+    ) {
+        let now = cx.clock.now;
+        if let Some((result, io_duration)) = self.io_result.take()
+            && let Some(job) = &mut self.job
+        {
+            self.resume_at = self.resume_at.max(now.after(self.throttle.pause(cx.load, io_duration)));
+            job.on_completion(result);
+            job.process_incoming(cx);
+        }
+        while self.in_flight.is_none() {
+            let Some(job) = &mut self.job else {
+                if !self.start_next(cx, partitions) {
+                    return;
+                }
+                continue;
+            };
+            if now < self.resume_at {
+                return;
+            }
+            let replica = partitions.get_mut(job.partition);
+            let Some(replica) =
+                replica.filter(|replica| replica.retention_view().required_snapshot_index().is_some())
+            else {
+                // The partial file is kept, in case it is needed after all.
+                let Some(close) = job.close() else {
+                    self.job = None;
+                    continue;
+                };
+                job.stage = ReceiveStage::Finished;
+                self.in_flight = Some((tags.submit(cx.io, close), now));
+                return;
+            };
+            match &job.stage {
+                ReceiveStage::Request if job.response_deadline.is_some_and(|deadline| now < deadline) => {
+                    return;
+                }
+                // Yield to other partitions, which may be able to find a snapshot.
+                ReceiveStage::Request
+                    if job.attempts >= PARTITION_ATTEMPTS_MAX && !self.pending.is_empty() =>
+                {
+                    let ops = job.close().into_iter().collect();
+                    job.stage = ReceiveStage::RunOps(ops, Box::new(ReceiveStage::Finished));
+                }
+                ReceiveStage::Request => job.request_chunk(cx, replica),
+                ReceiveStage::Install
+                    if replica.replica().status().low_water_pending
+                        || replica.replica().status().snapshot_mark_pending =>
+                {
+                    self.resume_at = now.after(POLL_DELAY);
+                }
+                // Wait for the entries up to the snapshot. Without a leader they will not arrive, so yield to other
+                // partitions in that case.
+                ReceiveStage::Install
+                    if job.source.is_some_and(|(_, covered)| {
+                        replica.retention_view().awaits_entries(covered.index)
+                    }) && (replica.replica().leader().is_some() || self.pending.is_empty()) =>
+                {
+                    self.resume_at = now.after(POLL_DELAY);
+                }
+                ReceiveStage::Install => {
+                    job.install(cx, replica);
+                    touch(job.partition);
+                }
+                ReceiveStage::Finished => {
+                    let pause = if job.failed { RETRY_AFTER } else { POLL_DELAY };
+                    self.pending.insert(job.partition, now.after(pause));
+                    self.job = None;
+                }
+                _ => {
+                    if let Some(op) = job.next_op(cx) {
+                        if matches!(op, Op::Write { .. })
+                            && job.writing.as_ref().is_some_and(|chunk| !chunk.is_last)
+                        {
+                            job.request_chunk(cx, replica);
+                        }
+                        self.in_flight = Some((tags.submit(cx.io, op), now));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Starts the fetch for the replica that has been due the longest. Returns `false` if none is due.
+    fn start_next(&mut self, cx: &Context<'_>, partitions: &Partitions) -> bool {
+        let now = cx.clock.now;
+        let needs_snapshot = |id: &PartitionId| {
+            partitions.get(*id).is_some_and(|p| p.retention_view().required_snapshot_index().is_some())
+        };
+        self.pending.retain(|id, _| needs_snapshot(id));
+        let due = self.pending.iter().filter(|(_, at)| **at <= now);
+        let Some(id) = due.min_by_key(|(_, at)| **at).map(|(id, _)| *id) else {
+            return false;
+        };
+        self.pending.remove(&id);
+        let (dir, ops) = (self.data_dir.snapshots(id), self.data_dir.create_snapshots(id));
+        self.resume_at = now;
+        self.job = Some(FetchJob {
+            partition: id,
+            dir,
+            cluster: cx.cluster,
+            source: None,
+            file: None,
+            verifier: SnapshotVerifier::default(),
+            file_bytes: 0,
+            meta: Vec::new(),
+            writing: None,
+            incoming: None,
+            stage: ReceiveStage::RunOps(ops.into(), Box::new(ReceiveStage::List)),
+            response_deadline: None,
+            attempts: 0,
+            next_peer: 0,
+            started_at: now,
+            failed: false,
+        });
+        true
+    }
+}
+
+impl FetchJob {
+    fn new_file(&self, (from, covered): (NodeId, Position)) -> AtomicFile {
+        let temporary = self.dir.join(files::receiving_file_name(covered, from));
+        AtomicFile::with_temporary(temporary, self.dir.join(files::file_name(covered)))
+    }
+
+    fn close(&mut self) -> Option<Op> {
+        self.file.as_mut()?.close()
+    }
+
+    fn discard(&mut self) -> VecDeque<Op> {
+        self.file.iter_mut().flat_map(AtomicFile::discard).collect()
+    }
+
+    fn expected_header(&self, covered: Position) -> SnapshotHeader {
+        SnapshotHeader { partition: self.partition, covered, cluster: self.cluster }
+    }
+
+    /// Requests the next chunk from the peer that sent the current file, or else from the next peer in round-robin
+    /// order.
+    fn request_chunk(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) {
+        let sources = replica.retention_view().snapshot_sources();
+        let is_current_source = |member: &&Member| self.source.is_some_and(|(node, _)| node == member.node);
+        let current_peer =
+            sources.iter().find(is_current_source).filter(|_| self.attempts < PEER_ATTEMPTS_MAX);
+        let peer_index = self.next_peer % sources.len().max(1);
+        self.next_peer += usize::from(current_peer.is_none());
+        self.response_deadline = Some(cx.clock.now.after(REQUEST_TIMEOUT));
+        self.attempts += 1;
+        if let (Some(to), Some(above)) =
+            (current_peer.or(sources.get(peer_index)), replica.retention_view().required_snapshot_index())
+        {
+            let generation = self.source.filter(|(node, _)| *node == to.node);
+            let (covered, offset) =
+                generation.map_or((Position::ZERO, 0), |(_, covered)| (covered, self.verifier.offset()));
+            let (log, high_water) = (replica.replica().log(), replica.watermarks().high_water);
+            let committed = log
+                .generation_at(high_water)
+                .map_or(Position::ZERO, |generation| Position::new(high_water, generation));
+            let fetch = SnapshotMessage::Fetch { covered, offset, min_index: above, committed };
+            cx.send_snapshot(replica.replica(), *to, fetch, Vec::new());
+        }
+    }
+
+    fn is_waiting_for_peer(&self) -> bool {
+        matches!(self.stage, ReceiveStage::Request)
+    }
+
+    /// Processes the incoming chunk, unless the previous one is still being written.
+    fn process_incoming(&mut self, cx: &Context<'_>) {
+        let Some(chunk) = self.incoming.take_if(|_| !matches!(self.stage, ReceiveStage::Write)) else {
+            return;
+        };
+        let (from, is_continuation) = (chunk.source.0, self.source == Some(chunk.source) && chunk.offset > 0);
+        match self.accept_chunk(cx, chunk) {
+            Ok(()) => {}
+            // The peer has started another stream, whose first chunk was lost.
+            Err(error @ FormatError::Inconsistent { .. }) if is_continuation => self.fail(&error.to_string()),
+            Err(error) => {
+                tracing::warn!(partition = %self.partition, %from, %error, "received an invalid snapshot chunk; it will be requested again");
+            }
+        }
+    }
+
+    /// Accepts a chunk if it continues the current file, starts a later snapshot or a new stream, or starts another
+    /// peer's file while the current peer is unresponsive.
+    fn accept_chunk(&mut self, cx: &Context<'_>, chunk: IncomingChunk) -> Result<(), FormatError> {
+        let IncomingChunk { source: chunk_source, offset, file_bytes, bytes } = chunk;
+        let is_continuation = self.source == Some(chunk_source) && offset == self.verifier.offset();
+        let is_later = self.source.is_none_or(|(_, covered)| chunk_source.1.index > covered.index);
+        let replaces_file = match self.source {
+            Some(source) if source == chunk_source => !self.verifier.matches_header(&bytes),
+            Some((node, _)) if node == chunk_source.0 => true,
+            _ => is_later || self.attempts >= PEER_ATTEMPTS_MAX,
+        };
+        if !self.is_waiting_for_peer() || !(is_continuation || offset == 0 && replaces_file) {
+            return Ok(());
+        }
+        let mut verifier = if is_continuation { self.verifier.clone() } else { SnapshotVerifier::default() };
+        let is_last = verifier.verify_all(&bytes, self.expected_header(chunk_source.1), |_, _| {})?;
+        if verifier.is_stateless() {
+            return Err(FormatError::Stateless);
+        } else if is_last != (verifier.offset() == file_bytes) {
+            return Err(FormatError::Length { bytes: file_bytes, expected_bytes: verifier.offset() });
+        }
+        let verified_bytes = usize::try_from(verifier.offset() - offset).unwrap_or(usize::MAX);
+        let mut buffer = cx.io.buffers().take(verified_bytes);
+        buffer.copy_from_slice(bytes.get(..verified_bytes).unwrap_or_default());
+        let to_chunk = |buffer: Bytes| VerifiedChunk { data: buffer, offset, is_last };
+        self.writing = Some(to_chunk(buffer.freeze()));
+        (self.response_deadline, self.attempts) = (None, 0);
+        self.stage = if is_continuation {
+            ReceiveStage::Write
+        } else {
+            let ops = self.discard();
+            (self.source, self.file) = (Some(chunk_source), Some(self.new_file(chunk_source)));
+            ReceiveStage::RunOps(ops, Box::new(ReceiveStage::Create))
+        };
+        (self.verifier, self.file_bytes) = (verifier, file_bytes);
+        Ok(())
+    }
+
+    /// Returns the next operation, or `None` if the current stage has none.
+    fn next_op(&mut self, cx: &Context<'_>) -> Option<Op> {
+        let read = |file| Op::Read {
+            file,
+            offset: self.verifier.offset(),
+            buffer: cx.io.buffers().take(io_bytes_max(cx.load, cx.clock.now)),
+        };
+        Some(match &mut self.stage {
+            ReceiveStage::RunOps(ops, next_stage) => match ops.pop_front() {
+                Some(op) => op,
+                None => {
+                    self.stage = std::mem::replace(&mut **next_stage, ReceiveStage::Finished);
+                    return None;
+                }
+            },
+            ReceiveStage::List => Op::List { path: self.dir.clone() },
+            ReceiveStage::Request | ReceiveStage::Install | ReceiveStage::Finished => return None,
+            stage => {
+                match (self.file.as_ref().expect("the other stages have a file").step(), &self.writing) {
+                    (FileStep::Run(op), _) => op,
+                    (FileStep::Write(file), Some(chunk)) => {
+                        Op::Write { file, offset: chunk.offset, data: vec![chunk.data.clone()] }
+                    }
+                    // A resumed file is read and verified before its next chunk is requested.
+                    (FileStep::Write(file), None) | (FileStep::ReadBack(file), _) => read(file),
+                    (FileStep::Done, _) => {
+                        *stage = ReceiveStage::Install;
+                        return None;
+                    }
+                }
+            }
+        })
+    }
+
+    /// Handles the result of the job's operation.
+    fn on_completion(&mut self, result: Result<Output, IoError>) {
+        if let Err(reason) = self.advance(result) {
+            self.fail(&reason);
+        }
+    }
+
+    /// Fails the fetch and discards its file.
+    fn fail(&mut self, reason: &str) {
+        tracing::warn!(partition = %self.partition, %reason, "a peer's snapshot could not be stored; the fetch will be retried");
+        self.failed = true;
+        self.stage = ReceiveStage::RunOps(self.discard(), Box::new(ReceiveStage::Finished));
+    }
+
+    fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
+        let stage = std::mem::replace(&mut self.stage, ReceiveStage::Finished);
+        let expected = self.expected_header(self.source.map_or(Position::ZERO, |(_, covered)| covered));
+        let result = match (&stage, &mut self.file) {
+            (ReceiveStage::OpenPartial | ReceiveStage::Create | ReceiveStage::Commit, Some(file)) => {
+                file.complete(result)
+            }
+            _ => result,
+        };
+        let output = match (&stage, result) {
+            (ReceiveStage::RunOps(..), Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
+            (ReceiveStage::RunOps(_, next_stage), Err(_))
+                if matches!(**next_stage, ReceiveStage::Finished) =>
+            {
+                Output::Done
+            }
+            (ReceiveStage::OpenPartial, Err(_)) => {
+                (self.source, self.file, self.stage) = (None, None, ReceiveStage::Request);
+                return Ok(());
+            }
+            (_, result) => result.map_err(|error| error.to_string())?,
+        };
+        self.stage = match (stage, output) {
+            (stage @ ReceiveStage::RunOps(..), _) => stage,
+            (ReceiveStage::List, Output::Names(names)) => self.choose_partial_file(&names),
+            (ReceiveStage::OpenPartial, Output::Opened { bytes, .. }) => {
+                self.file_bytes = bytes;
+                if bytes == 0 { ReceiveStage::Request } else { ReceiveStage::VerifyPartial }
+            }
+            (ReceiveStage::VerifyPartial, Output::Read { buffer, bytes }) => {
+                match self.verifier.verify_all(buffer.get(..bytes).unwrap_or_default(), expected, |_, _| {}) {
+                    Err(error @ FormatError::WrongSnapshot { .. }) => return Err(error.to_string()),
+                    Ok(true) => self.commit(),
+                    Ok(false) if self.verifier.offset() < self.file_bytes => ReceiveStage::VerifyPartial,
+                    // The rest of the file was still being written when the node stopped.
+                    Ok(_) | Err(_) => ReceiveStage::Request,
+                }
+            }
+            (ReceiveStage::Create, Output::Opened { .. }) => ReceiveStage::Write,
+            (ReceiveStage::Write, _) => match self.writing.take() {
+                Some(chunk) if chunk.is_last => self.commit(),
+                _ => ReceiveStage::Request,
+            },
+            (ReceiveStage::Commit, Output::Opened { .. }) => {
+                (self.verifier, self.meta) = (SnapshotVerifier::default(), Vec::new());
+                ReceiveStage::Commit
+            }
+            (ReceiveStage::Commit, Output::Read { buffer, bytes }) => {
+                let collect_meta = |kind, payload: &[u8]| {
+                    self.meta.extend(payload.iter().take_while(|_| kind == ChunkKind::Meta))
+                };
+                match self.verifier.verify_all(
+                    buffer.get(..bytes).unwrap_or_default(),
+                    expected,
+                    collect_meta,
+                ) {
+                    Err(error) => return Err(format!("read back: {error}")),
+                    Ok(_) if self.meta.len() > META_BYTES_MAX => {
+                        return Err("the snapshot metadata is too long".into());
+                    }
+                    Ok(true) => self.file.iter_mut().for_each(AtomicFile::verified),
+                    Ok(false) => {}
+                }
+                ReceiveStage::Commit
+            }
+            (stage @ (ReceiveStage::Create | ReceiveStage::Commit), _) => stage,
+            (stage @ (ReceiveStage::Request | ReceiveStage::Install | ReceiveStage::Finished), _) => stage,
+            (stage, _) => return Err(format!("{stage:?}: unexpected I/O result")),
+        };
+        Ok(())
+    }
+
+    fn commit(&mut self) -> ReceiveStage {
+        if let Some(file) = &mut self.file {
+            file.commit(ContentState::Unsynced, Some(self.verifier.offset()));
+        }
+        ReceiveStage::Commit
+    }
+
+    /// Chooses the newest partial file of an earlier attempt, if there is one, and removes the others.
+    fn choose_partial_file(&mut self, names: &[String]) -> ReceiveStage {
+        let mut found: Vec<_> = names.iter().filter_map(|name| files::parse_receiving_name(name)).collect();
+        found.sort_unstable();
+        let newest = found.pop();
+        let old =
+            found.iter().map(|(covered, from)| self.dir.join(files::receiving_file_name(*covered, *from)));
+        let ops = old.map(|path| Op::Remove { path }).collect();
+        self.source = newest.map(|(covered, from)| (from, covered));
+        self.file = self.source.map(|source| self.new_file(source).resumed());
+        ReceiveStage::RunOps(
+            ops,
+            Box::new(if newest.is_some() { ReceiveStage::OpenPartial } else { ReceiveStage::Request }),
+        )
+    }
+
+    /// Installs the complete, renamed file in the replica.
+    fn install(&mut self, cx: &mut Context<'_>, replica: &mut PartitionReplica) {
+        let (partition, meta_bytes) = (self.partition, std::mem::take(&mut self.meta));
+        let Some((from, covered)) = self.source else { return self.stage = ReceiveStage::Finished };
+        let installed = match SnapshotMeta::decode(&meta_bytes) {
+            Ok(meta) if meta.position() == covered => replica.install_snapshot(cx, &meta, from),
+            _ => false,
+        };
+        if installed {
+            let ms = u64::try_from(cx.clock.now.since(self.started_at).as_millis()).unwrap_or(u64::MAX);
+            tracing::info!(%partition, %from, covered = %covered.index, bytes = self.file_bytes, ms, "installed a peer's snapshot");
+            self.stage = ReceiveStage::Finished;
+        } else {
+            tracing::info!(%partition, %from, covered = %covered.index, "a peer's snapshot is no longer needed");
+            // The file may have replaced this node's own snapshot file, which must not be removed.
+            let path = (covered != replica.replica().log().snapshot())
+                .then(|| self.dir.join(files::file_name(covered)));
+            let ops = path.map(|path| Op::Remove { path }).into_iter().collect();
+            self.stage = ReceiveStage::RunOps(ops, Box::new(ReceiveStage::Finished));
+        }
+    }
+}

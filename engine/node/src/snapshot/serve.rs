@@ -1,0 +1,228 @@
+//! Serves this node's snapshot files to peers.
+//!
+//! A peer requests the file chunk by chunk, so the peer controls the rate. The sender keeps no state except the file
+//! that it read last, so after a broken channel or a restart of either node the peer can resume where it left off. One
+//! chunk is read at a time, and none is sent while the channel is full of more urgent data.
+
+use super::files;
+use super::format::CHUNK_BYTES;
+use super::io_tags::IoTags;
+use super::throttle::io_bytes_max;
+use crate::model::data_dir::DataDir;
+use crate::model::transport::SnapshotMessage;
+use crate::replica::Context;
+use crate::replica::schedule::Partitions;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tidelog_consensus::Member;
+use tidelog_io::{FileId, IoError, Op, OpenMode, Output};
+use tidelog_types::{Monotonic, PartitionId, Position};
+
+/// The minimum free room in a channel for sending a chunk. The chunk takes half of that room, so it contains at least
+/// one complete chunk of the file format, wherever it starts.
+pub(super) const ROOM_MIN: usize = 4 * CHUNK_BYTES;
+/// The maximum number of waiting requests. Further requests are dropped, and the peers retry them.
+pub(crate) const WAITING_MAX: usize = 64;
+/// A file is closed when no peer has requested it for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval between two checks of a channel that is full of other data.
+const CHANNEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A peer's request for a chunk of a snapshot.
+#[derive(Debug)]
+pub(super) struct ChunkRequest {
+    pub(super) partition: PartitionId,
+    pub(super) to: Member,
+    /// The last entry that the snapshot covers.
+    pub(super) covered: Position,
+    pub(super) offset: u64,
+}
+
+/// The file that was read last.
+#[derive(Debug)]
+struct OpenSnapshot {
+    partition: PartitionId,
+    covered: Position,
+    file: FileId,
+    bytes: u64,
+}
+
+#[derive(Debug)]
+enum SenderOp {
+    Open(ChunkRequest),
+    Read(ChunkRequest),
+    Close,
+}
+
+/// Sends this shard's snapshot files to peers.
+pub(super) struct SnapshotSender {
+    data_dir: DataDir,
+    requests: VecDeque<ChunkRequest>,
+    open_file: Option<OpenSnapshot>,
+    /// The operation in flight, with its I/O tag.
+    in_flight: Option<(u64, SenderOp)>,
+    io_result: Option<Result<Output, IoError>>,
+    /// The time of the last request from a peer.
+    last_request_at: Monotonic,
+    resume_at: Monotonic,
+}
+
+impl SnapshotSender {
+    pub(super) fn new(data_dir: DataDir) -> SnapshotSender {
+        SnapshotSender {
+            data_dir,
+            requests: VecDeque::new(),
+            open_file: None,
+            in_flight: None,
+            io_result: None,
+            last_request_at: Monotonic(0),
+            resume_at: Monotonic(0),
+        }
+    }
+
+    /// The number of chunks that peers are waiting for.
+    pub(super) fn request_count(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Queues a peer's request for a chunk, replacing any earlier request of that peer for the same partition.
+    pub(super) fn enqueue(&mut self, now: Monotonic, request: ChunkRequest) {
+        self.last_request_at = now;
+        self.requests
+            .retain(|queued| (queued.partition, queued.to.node) != (request.partition, request.to.node));
+        if self.requests.len() < WAITING_MAX {
+            self.requests.push_back(request);
+        }
+    }
+
+    /// Stores the result if `tag` belongs to the sender's operation. Otherwise returns the result as `Err`.
+    pub(super) fn complete(
+        &mut self,
+        tag: u64,
+        result: Result<Output, IoError>,
+    ) -> Result<(), Result<Output, IoError>> {
+        match &self.in_flight {
+            Some((in_flight_tag, _)) if *in_flight_tag == tag => {
+                self.io_result = Some(result);
+                Ok(())
+            }
+            _ => Err(result),
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_none() || self.io_result.is_some()
+    }
+
+    /// Whether a request is waiting, a file is open, or an I/O result has not been handled yet.
+    pub(super) fn has_work(&self) -> bool {
+        !self.requests.is_empty() || self.open_file.is_some() || self.io_result.is_some()
+    }
+
+    /// The time of the next step that is not triggered by an I/O completion.
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
+        if !self.is_idle() {
+            return None;
+        }
+        match (self.requests.is_empty(), &self.open_file) {
+            (false, _) => Some(self.resume_at),
+            (true, Some(_)) => Some(self.last_request_at.after(IDLE_TIMEOUT)),
+            (true, None) => self.io_result.as_ref().map(|_| self.resume_at),
+        }
+    }
+
+    /// Handles the last I/O result, and submits the next operation.
+    pub(super) fn run(&mut self, cx: &mut Context<'_>, partitions: &Partitions, tags: &mut IoTags) {
+        if let Some(result) = self.io_result.take()
+            && let Some((_, sender_op)) = self.in_flight.take()
+        {
+            self.finish(cx, partitions, sender_op, result);
+        }
+        let now = cx.clock.now;
+        if self.in_flight.is_some() || now < self.resume_at {
+            return;
+        }
+        let Some(request) = self.requests.pop_front() else {
+            if now >= self.last_request_at.after(IDLE_TIMEOUT)
+                && let Some(open) = &self.open_file
+            {
+                let op = Op::CloseFile { file: open.file };
+                self.submit(cx, tags, op, SenderOp::Close);
+            }
+            return;
+        };
+        let room = cx.transport.send_capacity(request.to.node, request.partition);
+        match room {
+            0 => return, // the peer is offline, or will retry
+            room if room < ROOM_MIN => {
+                self.requests.push_back(request);
+                self.resume_at = now.after(CHANNEL_POLL_INTERVAL);
+                return;
+            }
+            _ => {}
+        }
+        match &self.open_file {
+            Some(open) if (open.partition, open.covered) == (request.partition, request.covered) => {
+                if request.offset >= open.bytes {
+                    return notify(cx, partitions, &request, SnapshotMessage::Unavailable);
+                }
+                let (file, offset) = (open.file, request.offset);
+                let bytes = io_bytes_max(cx.load, now).min(room / ROOM_MIN * ROOM_MIN / 2);
+                let op = Op::Read { file, offset, buffer: cx.io.buffers().take(bytes) };
+                self.submit(cx, tags, op, SenderOp::Read(request));
+            }
+            Some(open) => {
+                let op = Op::CloseFile { file: open.file };
+                self.requests.push_front(request);
+                self.submit(cx, tags, op, SenderOp::Close);
+            }
+            None => {
+                let dir = self.data_dir.snapshots(request.partition);
+                let op = Op::Open { path: dir.join(files::file_name(request.covered)), mode: OpenMode::Read };
+                self.submit(cx, tags, op, SenderOp::Open(request));
+            }
+        }
+    }
+
+    fn submit(&mut self, cx: &mut Context<'_>, tags: &mut IoTags, op: Op, sender_op: SenderOp) {
+        let tag = tags.submit(cx.io, op);
+        self.in_flight = Some((tag, sender_op));
+    }
+
+    fn finish(
+        &mut self,
+        cx: &mut Context<'_>,
+        partitions: &Partitions,
+        sender_op: SenderOp,
+        result: Result<Output, IoError>,
+    ) {
+        match (sender_op, result) {
+            (SenderOp::Open(request), Ok(Output::Opened { file, bytes })) => {
+                let ChunkRequest { partition, covered, .. } = request;
+                self.open_file = Some(OpenSnapshot { partition, covered, file, bytes });
+                self.requests.push_front(request);
+            }
+            (SenderOp::Read(request), Ok(Output::Read { mut buffer, bytes })) => {
+                let file_bytes = self.open_file.as_ref().map_or(0, |open| open.bytes);
+                buffer.truncate(bytes);
+                let message =
+                    SnapshotMessage::Chunk { covered: request.covered, offset: request.offset, file_bytes };
+                if let Some(partition) = partitions.get(request.partition) {
+                    cx.send_snapshot(partition.replica(), request.to, message, vec![buffer.freeze()]);
+                }
+            }
+            (SenderOp::Close, _) => self.open_file = None,
+            (SenderOp::Open(request) | SenderOp::Read(request), outcome) => {
+                let error = outcome.err().map(|error| error.to_string());
+                tracing::warn!(partition = %request.partition, error, "a snapshot could not be read for a peer");
+                notify(cx, partitions, &request, SnapshotMessage::Unavailable);
+            }
+        }
+    }
+}
+
+fn notify(cx: &mut Context<'_>, partitions: &Partitions, request: &ChunkRequest, message: SnapshotMessage) {
+    if let Some(partition) = partitions.get(request.partition) {
+        cx.send_snapshot(partition.replica(), request.to, message, Vec::new());
+    }
+}

@@ -1,0 +1,393 @@
+//! Segment rewrites: background jobs that copy the live entries of old segments into immutable *sorted segments*, in
+//! which the entries of each partition are contiguous. This makes reads of old entries sequential, keeps the index
+//! small, and frees the space of dead entries.
+//!
+//! [`Rewriter`] runs one job at a time: either a [`segment_rewrite`] or a [`recount`] of a file's live bytes.
+//! [`planner`] selects the job, and [`throttle`] limits its speed. A job has one read and one write in flight, and does
+//! a bounded amount of work per tick. A failed write abandons only the job, and a source file that cannot be opened is
+//! skipped.
+
+mod corrupt_sources;
+pub(crate) mod output;
+mod planner;
+mod recount;
+mod segment_rewrite;
+mod source;
+mod throttle;
+
+use crate::error::{ReadError, WalError};
+use crate::segment::file_writer::FileWriter;
+use crate::segment::name;
+use crate::segment::table::TableVersion;
+use crate::wal::bad_files::is_access_error;
+use crate::wal::operations::PendingOp;
+use crate::wal::read::job::{ReadJob, ReadPurpose};
+use crate::wal::wal_core::WalCore;
+use bytes::Bytes;
+use core::time::Duration;
+use corrupt_sources::CorruptSources;
+use planner::RewriteConditions;
+use recount::Recount;
+use segment_rewrite::{Progress, SegmentRewrite};
+use source::Need;
+use throttle::Throttle;
+use tidelog_io::{FileId, Io, IoError, IoErrorKind, Op, Output};
+use tidelog_types::{Lsn, Monotonic};
+
+/// Minimum time between two planning attempts if only live bytes or free space have changed.
+const PLAN_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum delay before the next job after a failure. The delay starts at [`PLAN_INTERVAL`] and doubles.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+enum Job {
+    Rewrite(Box<SegmentRewrite>),
+    Recount(Box<Recount>),
+}
+
+/// The state that determines when the next job is planned.
+#[derive(Debug, Default)]
+struct Schedule {
+    /// The inputs of the last planning attempt, or `None` if another attempt is needed even if they are unchanged.
+    last_inputs: Option<(TableVersion, RewriteConditions)>,
+    planned_at: Monotonic,
+    /// The time at which appends will count as paused, if that would change the plan.
+    pause_at: Option<Monotonic>,
+    /// The delay after the last job, if it failed.
+    backoff: Option<Duration>,
+    /// Whether the last job ran out of space, regardless of the free space that the file system reported.
+    is_out_of_space: bool,
+}
+
+/// The corruption that a finished rewrite has handled, for the scrubber's statistics.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RewriteFindings {
+    /// The number of entries that the rewrite reported as corrupt.
+    pub(crate) lost_entries: u64,
+    /// The number of corrupt files whose readable entries the rewrite copied.
+    pub(crate) repaired_files: u64,
+}
+
+/// Plans and runs the segment rewrites of one WAL.
+#[derive(Debug)]
+pub(crate) struct Rewriter {
+    job: Option<Job>,
+    /// What the job is waiting for. If that is a read, it has been submitted only if `is_reading` is set.
+    progress: Progress,
+    is_reading: bool,
+    writer: FileWriter,
+    throttle: Throttle,
+    schedule: Schedule,
+    corrupt_sources: CorruptSources,
+    /// Set when the last tick stopped stalling appends, so that the stalled appends need another tick.
+    has_unblocked_appends: bool,
+    findings: RewriteFindings,
+}
+
+impl Rewriter {
+    pub(crate) fn new(writer: FileWriter, now: Monotonic) -> Rewriter {
+        Rewriter {
+            job: None,
+            progress: Progress::Needs(Need::Step),
+            is_reading: false,
+            writer,
+            throttle: Throttle::new(now),
+            schedule: Schedule::default(),
+            corrupt_sources: CorruptSources::default(),
+            has_unblocked_appends: false,
+            findings: RewriteFindings::default(),
+        }
+    }
+
+    /// Accounts for a batch of foreground writes, which a caller is waiting for.
+    #[inline]
+    pub(crate) fn record_traffic(&mut self, bytes: u64, now: Monotonic) {
+        self.throttle.record_traffic(bytes, now);
+    }
+
+    /// Whether no job is in progress and no further tick is needed.
+    pub(crate) const fn may_idle(&self) -> bool {
+        self.job.is_none() && !self.has_unblocked_appends
+    }
+
+    pub(crate) const fn is_rewriting(&self) -> bool {
+        matches!(self.job, Some(Job::Rewrite(_)))
+    }
+
+    /// The files that are open for writing.
+    pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
+        self.writer.files()
+    }
+
+    /// Takes the findings of the finished rewrites.
+    pub(crate) fn take_findings(&mut self) -> RewriteFindings {
+        std::mem::take(&mut self.findings)
+    }
+
+    /// The time at which the next step is due, or `None` if there is no work or it is waiting for I/O. A job starts
+    /// only if `may_begin` is set, and reads only if `may_read` is set.
+    pub(crate) fn next_deadline(&self, core: &WalCore, may_begin: bool, may_read: bool) -> Option<Monotonic> {
+        let now = core.clock.now;
+        let step_at = match self.progress {
+            _ if self.has_unblocked_appends => Some(now),
+            _ if self.job.is_none() => self.next_plan_at(core).filter(|_| may_begin),
+            _ if self.is_reading => None,
+            _ if self.writer.has_failed() => (self.writer.backlog() == 0).then_some(now),
+            Progress::Needs(Need::Read { .. }) => may_read.then(|| self.next_read_at(core)),
+            Progress::Needs(_) => Some(now),
+            Progress::AwaitsWriter => None,
+        };
+        let write_at = self.writer.has_next().then(|| self.next_write_at(core));
+        Monotonic::earliest([
+            step_at,
+            write_at,
+            self.throttle.stall_appends_until().filter(|_| core.stalls_appends),
+        ])
+    }
+
+    fn is_far_behind(core: &WalCore) -> bool {
+        core.files.totals().unsorted_bytes / 2 > core.options.interleaved_budget
+    }
+
+    fn is_urgent(core: &WalCore) -> bool {
+        core.is_tight() || Self::is_far_behind(core)
+    }
+
+    fn next_read_at(&self, core: &WalCore) -> Monotonic {
+        if Self::is_urgent(core) { core.clock.now } else { self.throttle.next_read_at() }
+    }
+
+    fn next_write_at(&self, core: &WalCore) -> Monotonic {
+        if Self::is_urgent(core) { core.clock.now } else { self.throttle.next_write_at() }
+    }
+
+    /// The conditions for planning, assuming that appends have not paused.
+    fn conditions(&self, core: &WalCore) -> RewriteConditions {
+        let (segment_bytes, pressure) = (core.options.segment_bytes, core.disk_pressure());
+        RewriteConditions {
+            segment_bytes,
+            interleaved_budget: core.options.interleaved_budget,
+            reclaims_eagerly: core.options.reclaims_eagerly,
+            is_aggressive: pressure.is_short(),
+            pressure,
+            available_bytes: if self.schedule.is_out_of_space { 0 } else { core.rewrite_bytes_available() },
+            has_spare: core.allocator.spares.iter().any(|spare| spare.bytes == segment_bytes),
+            has_surplus: core.allocator.has_surplus(),
+        }
+    }
+
+    /// Whether disk pressure makes the planner consider all files rather than only the segment table's candidates.
+    fn considers_all_files(core: &WalCore) -> bool {
+        let totals = core.files.totals();
+        core.disk_pressure().rewrites_dense_files(totals.live_bytes, totals.garbage_bytes)
+    }
+
+    /// The time of the next planning attempt, or `None` if none is needed.
+    fn next_plan_at(&self, core: &WalCore) -> Option<Monotonic> {
+        let Schedule { last_inputs, planned_at, pause_at, backoff, .. } = self.schedule;
+        let version = core.files.version();
+        let has_sources = core.files.candidates().next().is_some() || Self::considers_all_files(core);
+        match last_inputs {
+            _ if !has_sources && !core.allocator.has_surplus() => None,
+            None => Some(planned_at.after(backoff.unwrap_or_default())),
+            Some((last_inputs, _)) if last_inputs.files != version.files => Some(planned_at),
+            Some(last_inputs) if last_inputs != (version, self.conditions(core)) => {
+                Some(planned_at.after(PLAN_INTERVAL))
+            }
+            Some(_) => pause_at,
+        }
+    }
+
+    /// Plans and starts the next job, if any is needed.
+    fn plan_next_job(&mut self, core: &mut WalCore) {
+        let (now, conditions) = (core.clock.now, self.conditions(core));
+        let is_paused = now >= self.throttle.paused_from();
+        if is_paused {
+            core.allocator.drop_surplus();
+        }
+        let mut candidates = match Self::considers_all_files(core) {
+            true => Vec::from_iter(core.files.rewritable()),
+            false => Vec::from_iter(core.files.candidates()),
+        };
+        self.corrupt_sources.forget_released(core);
+        candidates.retain(|(base, _)| !(conditions.is_tight() && self.corrupt_sources.contains(*base)));
+        let totals = core.files.totals();
+        let aggressive = RewriteConditions { is_aggressive: true, ..conditions };
+        let current = if is_paused { aggressive } else { conditions };
+        let recount_candidate = candidates
+            .iter()
+            .find(|(_, file)| file.is_estimated && (current.reclaims_eagerly || current.is_tight()));
+        if let Some(plan) = current.plan(&candidates, totals) {
+            tracing::debug!(
+                sources = plan.sources.len(),
+                plan.level,
+                plan.fills_spare,
+                "segment rewrite started"
+            );
+            self.job = Some(Job::Rewrite(Box::new(SegmentRewrite::new(plan))));
+        } else if let Some(&(base, _)) = recount_candidate.filter(|_| current.is_aggressive) {
+            self.job = Some(Job::Recount(Box::new(Recount::new(core, base))));
+        }
+        let awaits_pause = self.job.is_none()
+            && !is_paused
+            && (recount_candidate.is_some()
+                || core.allocator.has_surplus()
+                || aggressive.plan(&candidates, totals).is_some());
+        // If filling a spare does not help either, the next attempt trusts the reported free space again.
+        let has_no_work = self.job.is_none() && !std::mem::take(&mut self.schedule.is_out_of_space);
+        self.schedule.last_inputs = has_no_work.then(|| (core.files.version(), conditions));
+        (self.schedule.planned_at, self.schedule.pause_at) =
+            (now, awaits_pause.then(|| self.throttle.paused_from()));
+        self.progress = Progress::Needs(Need::Step);
+        self.throttle.begin();
+    }
+
+    /// Does one tick's work, and returns the read that the job needs next, if any. No checkpoint has been started at or
+    /// after `next_checkpoint`.
+    pub(crate) fn advance(
+        &mut self,
+        core: &mut WalCore,
+        io: &mut dyn Io,
+        (may_begin, may_read): (bool, bool),
+        next_checkpoint: Lsn,
+    ) -> Option<ReadJob> {
+        let now = core.clock.now;
+        if self.job.is_none() && may_begin && self.next_plan_at(core).is_some_and(|at| now >= at) {
+            self.plan_next_job(core);
+        }
+        self.run_job(core, next_checkpoint);
+        self.submit(core, io);
+        let read = self.next_read().filter(|_| may_read && now >= self.next_read_at(core));
+        if let Some(read) = &read {
+            self.is_reading = true;
+            self.throttle.record_read(read.extent_bytes, now);
+            core.stats.rewrite_read_bytes += read.extent_bytes as u64;
+        }
+        let is_copying = matches!(&self.job, Some(Job::Rewrite(rewrite)) if rewrite.is_copying());
+        let stalls_appends = is_copying
+            && Self::is_far_behind(core)
+            && self.throttle.stall_appends_until().is_some_and(|until| now < until);
+        self.has_unblocked_appends =
+            std::mem::replace(&mut core.stalls_appends, stalls_appends) && !stalls_appends;
+        read
+    }
+
+    fn next_read(&self) -> Option<ReadJob> {
+        let Progress::Needs(Need::Read { base, extent, bytes }) = self.progress else { return None };
+        let is_needed = self.job.is_some() && !self.is_reading && !self.writer.has_failed();
+        is_needed.then(|| ReadJob::raw(ReadPurpose::Rewrite, base, extent, bytes))
+    }
+
+    /// Runs the job until it has to wait, finishes, or has used up this tick's budget.
+    fn run_job(&mut self, core: &mut WalCore, next_checkpoint: Lsn) {
+        if self.is_reading || self.job.is_none() {
+            return;
+        }
+        if self.writer.has_failed() {
+            if let Some(error) = self.writer.take_error() {
+                self.fail(core, &error);
+            }
+            return;
+        }
+        let mut budget = self.throttle.tick_budget();
+        while budget > 0 && self.progress == Progress::Needs(Need::Step) {
+            self.progress = match &mut self.job {
+                Some(Job::Rewrite(rewrite)) => {
+                    rewrite.step(core, &mut self.writer, next_checkpoint, &mut budget)
+                }
+                Some(Job::Recount(recount)) => Progress::Needs(recount.step(core, &mut budget)),
+                None => return,
+            };
+            if let Some(Job::Rewrite(rewrite)) = &mut self.job
+                && let Some((base, entries)) = rewrite.corrupt.take()
+                && core.is_tight()
+                && self.corrupt_sources.insert(core, base, entries)
+            {
+                let (subject, message) =
+                    (core.path_of(base).display().to_string(), "it has a corrupt entry".into());
+                self.writer.abandon(IoError {
+                    kind: IoErrorKind::Other,
+                    operation: "free",
+                    subject,
+                    message,
+                });
+                // The next rewrite has different sources, so the backoff need not grow.
+                self.schedule.backoff = None;
+                return;
+            }
+        }
+        if self.progress == Progress::Needs(Need::Nothing) {
+            if let Some(Job::Rewrite(rewrite)) = self.job.take() {
+                core.stats.rewrites += 1;
+                self.findings = RewriteFindings {
+                    lost_entries: rewrite.lost_entries,
+                    repaired_files: rewrite.repaired_files,
+                };
+            }
+            (self.schedule.backoff, self.schedule.is_out_of_space) = (None, false);
+        }
+    }
+
+    /// Ends a failed job, whose output files are deleted, and backs off.
+    fn fail(&mut self, core: &WalCore, error: &IoError) {
+        tracing::warn!(%error, "segment rewrite abandoned; its sources are retained and it will be retried");
+        let schedule = &mut self.schedule;
+        schedule.backoff =
+            Some(schedule.backoff.map_or(PLAN_INTERVAL, |backoff| BACKOFF_MAX.min(2 * backoff)));
+        schedule.is_out_of_space = matches!(error.kind, IoErrorKind::NoSpace | IoErrorKind::ShortWrite);
+        (schedule.planned_at, self.job) = (core.clock.now, None);
+    }
+
+    fn submit(&mut self, core: &mut WalCore, io: &mut dyn Io) {
+        if !core.failed
+            && self.writer.has_next()
+            && core.clock.now >= self.next_write_at(core)
+            && let Some(op) = self.writer.next_operation()
+        {
+            if let Op::Write { data, .. } = &op {
+                self.throttle.record_write(data.iter().map(Bytes::len).sum(), core.clock.now);
+            }
+            core.submit(io, PendingOp::WriteSorted, op);
+        }
+    }
+
+    /// Handles the result of the job's read.
+    pub(crate) fn on_read_complete(&mut self, extent: Lsn, result: Result<Bytes, ReadError>) {
+        (self.is_reading, self.progress) = (false, Progress::Needs(Need::Step));
+        let bytes = match result {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                // Skip only if the source itself is inaccessible. If only its summary is, the segment is scanned
+                // instead.
+                if matches!(&error, ReadError::Io(error) if is_access_error(error))
+                    && name::segment_of(extent) == extent
+                    && let Some(Job::Rewrite(rewrite)) = &mut self.job
+                {
+                    return rewrite.skip_source();
+                }
+                Bytes::new()
+            }
+        };
+        match &mut self.job {
+            Some(Job::Rewrite(rewrite)) => rewrite.on_read(extent, bytes),
+            Some(Job::Recount(recount)) => recount.on_read(extent, bytes),
+            None => {}
+        }
+    }
+
+    /// Handles the completion of an operation on a sorted segment.
+    #[cold]
+    pub(crate) fn on_write_complete(
+        &mut self,
+        core: &mut WalCore,
+        io: &mut dyn Io,
+        result: Result<Output, IoError>,
+    ) -> Result<(), WalError> {
+        self.writer.on_complete(result)?;
+        if self.progress == Progress::AwaitsWriter {
+            self.progress = Progress::Needs(Need::Step);
+        }
+        self.submit(core, io);
+        Ok(())
+    }
+}

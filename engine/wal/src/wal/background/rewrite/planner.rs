@@ -1,0 +1,317 @@
+//! Chooses the source files of the next segment rewrite, using only the statistics in the segment table.
+//!
+//! An *interleaved* segment mixes the entries of many partitions, and a *small-partition file* is a sorted segment that
+//! holds only small partitions. The first of these triggers that applies selects the sources:
+//!
+//! | Trigger | Sources |
+//! |---|---|
+//! | a file is corrupt or missing | those files |
+//! | the interleaved segments exceed the budget | the oldest half |
+//! | four segments are less than 1/16 live | those segments |
+//! | garbage exceeds a quarter of the live bytes and four segments, or the free space | the emptiest files |
+//! | sixteen small-partition files of one merge level share a partition | those files |
+
+use crate::segment::name::is_sorted;
+use crate::segment::stats::{Health, Layout, SegmentStats, Totals};
+use crate::wal::disk_pressure::DiskPressure;
+use tidelog_types::{Lsn, PartitionId};
+
+/// Maximum live bytes that one rewrite copies, in segments. Its output files are not quite full, so this leaves enough
+/// headroom for them to fit [`super::output::RANGES_MAX`].
+const SEGMENTS_MAX: u64 = 30;
+/// Maximum number of source files of one rewrite.
+const SOURCES_MAX: usize = 256;
+/// A segment counts as nearly empty if less than one in this many of its entry bytes is live.
+const NEARLY_EMPTY_DIVISOR: u64 = 16;
+/// The number of nearly empty segments, or of segments' worth of garbage, that is tolerated.
+const SLACK_SEGMENTS: u64 = 4;
+/// The number of small-partition files that one rewrite merges.
+const MERGE_FAN_IN: usize = 16;
+
+/// The state of the WAL and its disk that planning depends on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct RewriteConditions {
+    pub(super) segment_bytes: u64,
+    /// The bytes of interleaved segments above which the oldest half is rewritten.
+    pub(super) interleaved_budget: u64,
+    /// Whether space is reclaimed even while the WAL is within its budget.
+    pub(super) reclaims_eagerly: bool,
+    /// Whether recent segments are rewritten without waiting for their entries to be trimmed, because space is short or
+    /// appends have paused.
+    pub(super) is_aggressive: bool,
+    pub(super) pressure: DiskPressure,
+    /// The disk space that new files may take, in bytes.
+    pub(super) available_bytes: u64,
+    /// Whether a spare segment is available to be overwritten instead of creating a new file.
+    pub(super) has_spare: bool,
+    /// Whether there are surplus spares, which are deleted when appends pause. They appear some time after their files
+    /// were reclaimed.
+    pub(super) has_surplus: bool,
+}
+
+/// A file whose live entries a rewrite copies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Source {
+    pub(super) base: Lsn,
+    /// The partition whose entries are left in place, because it fills most of the file.
+    pub(super) skipped_partition: Option<PartitionId>,
+}
+
+/// The sources and output options of one rewrite.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct RewritePlan {
+    /// The sources, in the order in which they are read.
+    pub(super) sources: Vec<Source>,
+    /// The merge level of the small-partition files that the rewrite writes.
+    pub(super) level: u8,
+    /// Whether the rewrite writes into a single spare segment, and ends when that spare is full.
+    pub(super) fills_spare: bool,
+}
+
+type Candidate = (Lsn, SegmentStats);
+
+impl RewriteConditions {
+    /// Whether space is so tight that only rewrites that free space may run.
+    pub(super) fn is_tight(&self) -> bool {
+        self.pressure.is_tight()
+    }
+
+    /// Plans the next rewrite from the segment table's `candidates`, which are in ascending order.
+    pub(super) fn plan(&self, candidates: &[Candidate], totals: Totals) -> Option<RewritePlan> {
+        let with_health = |health| candidates.iter().copied().filter(move |(_, file)| file.health == health);
+        let missing =
+            with_health(Health::Missing).map(|(base, file)| (base, SegmentStats { live_bytes: 0, ..file }));
+        self.plan_prefix(missing, 0)
+            .or_else(|| self.plan_prefix(with_health(Health::Corrupt).filter(|_| !self.is_tight()), 0))
+            .or_else(|| self.plan_over_budget(candidates, totals))
+            .or_else(|| self.plan_nearly_empty(candidates))
+            .or_else(|| self.plan_garbage(candidates, totals))
+            .or_else(|| self.plan_merge(candidates))
+    }
+
+    /// Plans a rewrite of the longest prefix of `files` for which there is disk space. Older entries are read first.
+    fn plan_prefix(&self, files: impl Iterator<Item = Candidate>, level: u8) -> Option<RewritePlan> {
+        let (mut bytes, bytes_max) = (0, self.available_bytes.min(SEGMENTS_MAX * self.segment_bytes));
+        let fitting = files.take(SOURCES_MAX).take_while(|(_, file)| {
+            bytes += file.live_bytes;
+            bytes <= bytes_max || bytes == file.live_bytes && bytes <= self.available_bytes
+        });
+        let mut sources: Vec<_> = fitting.map(|(base, _)| Source { base, skipped_partition: None }).collect();
+        sources.sort_by_key(|source| (!is_sorted(source.base), source.base));
+        (!sources.is_empty()).then_some(RewritePlan { sources, level, fills_spare: false })
+    }
+
+    fn plan_over_budget(&self, candidates: &[Candidate], totals: Totals) -> Option<RewritePlan> {
+        if totals.unsorted_bytes <= self.interleaved_budget || self.is_tight() {
+            return None;
+        }
+        let interleaved: Vec<_> =
+            candidates.iter().copied().filter(|(_, file)| file.is_interleaved()).collect();
+        let mut plan =
+            self.plan_prefix(interleaved.iter().copied().take(interleaved.len().div_ceil(2)), 0)?;
+        for (source, (_, file)) in plan.sources.iter_mut().zip(interleaved) {
+            if let Layout::Interleaved { dominant } = file.layout {
+                source.skipped_partition = dominant.filter(|_| !file.is_sparse());
+            }
+        }
+        Some(plan)
+    }
+
+    fn plan_nearly_empty(&self, candidates: &[Candidate]) -> Option<RewritePlan> {
+        let is_nearly_empty = |(base, file): &Candidate| {
+            !is_sorted(*base) && file.live_bytes * NEARLY_EMPTY_DIVISOR < file.stored_bytes
+        };
+        let nearly_empty = candidates.iter().copied().filter(is_nearly_empty);
+        (self.reclaims_eagerly && nearly_empty.clone().count() as u64 >= SLACK_SEGMENTS)
+            .then(|| self.plan_prefix(nearly_empty, 0))?
+    }
+
+    fn plan_garbage(&self, candidates: &[Candidate], totals: Totals) -> Option<RewritePlan> {
+        if !self.reclaims_eagerly && !self.is_tight() {
+            return None;
+        }
+        // Under load, interleaved segments are exempt, because their recent entries may be trimmed soon anyway.
+        let is_exempt = |file: &SegmentStats| !self.is_aggressive && file.is_interleaved();
+        let exempt = candidates.iter().filter(|(_, file)| is_exempt(file));
+        let (live, mut garbage) = exempt
+            .fold((totals.live_bytes, totals.garbage_bytes), |(live, garbage), (_, file)| {
+                (live - file.live_bytes, garbage - file.garbage_bytes())
+            });
+        let slack = SLACK_SEGMENTS * self.segment_bytes
+            + if self.is_aggressive { 0 } else { self.interleaved_budget / 2 };
+        let tolerated = self.pressure.garbage_max(live, slack);
+        if garbage <= tolerated {
+            return None;
+        }
+        let copy_ratio_max = self.pressure.copy_ratio_max(live);
+        let is_worthwhile = |(_, file): &Candidate| file.costs_less_than(copy_ratio_max) && !is_exempt(file);
+        let mut worthwhile: Vec<_> = candidates.iter().copied().filter(is_worthwhile).collect();
+        worthwhile.sort_by_key(|(_, file)| (file.live_bytes << 16) / file.capacity_bytes);
+        // Continue until the garbage is down to half the limit, so that rewrites are few and large.
+        let selected = worthwhile.iter().copied().take_while(|(_, file)| {
+            let garbage_before = garbage;
+            garbage -= file.garbage_bytes();
+            garbage_before > tolerated / 2
+        });
+        self.plan_prefix(selected, 0).or_else(|| self.plan_into_spare(&worthwhile))
+    }
+
+    /// Plans a rewrite into a spare segment, if the live entries of `files` would fit in fewer segments than they
+    /// occupy now.
+    fn plan_into_spare(&self, files: &[Candidate]) -> Option<RewritePlan> {
+        let (live, occupied) = files
+            .iter()
+            .fold((0, 0), |sum, (_, file)| (sum.0 + file.live_bytes, sum.1 + file.capacity_bytes));
+        let needed = (live + live / 64).next_multiple_of(self.segment_bytes);
+        let sources = files
+            .iter()
+            .take(SOURCES_MAX)
+            .map(|&(base, _)| Source { base, skipped_partition: None })
+            .collect();
+        (self.has_spare && occupied > needed).then_some(RewritePlan { sources, level: 0, fills_spare: true })
+    }
+
+    fn plan_merge(&self, candidates: &[Candidate]) -> Option<RewritePlan> {
+        let small_files = candidates.iter().filter_map(|candidate| match candidate.1.layout {
+            Layout::SmallPartitions { level, first, last } => Some((level, first, last, *candidate)),
+            _ => None,
+        });
+        let mut small_files: Vec<_> =
+            small_files.filter(|_| self.reclaims_eagerly && !self.is_tight()).collect();
+        small_files.sort_by_key(|(level, first, ..)| (*level, *first));
+        // The files of the current level whose partition range includes the current file's first partition.
+        let mut overlapping = Vec::new();
+        for (level, first, last, candidate) in small_files {
+            overlapping.retain(|(other_level, other_last, _)| *other_level == level && *other_last >= first);
+            overlapping.push((level, last, candidate));
+            if overlapping.len() == MERGE_FAN_IN {
+                let plan = self.plan_prefix(
+                    overlapping.iter().map(|(.., candidate)| *candidate),
+                    level.saturating_add(1),
+                );
+                return plan.filter(|plan| plan.sources.len() == MERGE_FAN_IN);
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::segment::name::SORTED_START;
+
+    const INTERLEAVED: Layout = Layout::Interleaved { dominant: None };
+    const LOADED: RewriteConditions = RewriteConditions {
+        segment_bytes: 100,
+        interleaved_budget: 1000,
+        reclaims_eagerly: true,
+        is_aggressive: false,
+        pressure: DiskPressure::new(u64::MAX, false, 300, 0),
+        available_bytes: u64::MAX,
+        has_spare: true,
+        has_surplus: false,
+    };
+    const PAUSED: RewriteConditions = RewriteConditions { is_aggressive: true, ..LOADED };
+    const FULL: RewriteConditions =
+        RewriteConditions { pressure: DiskPressure::new(0, true, 300, 0), available_bytes: 0, ..PAUSED };
+
+    /// Plans a rewrite for files of 100 bytes each, given as their layout and live bytes.
+    fn plan(
+        conditions: RewriteConditions,
+        files: impl IntoIterator<Item = (Layout, u64)>,
+    ) -> Option<RewritePlan> {
+        let file = |(i, (layout, live)): (u64, (Layout, u64))| {
+            let start = if matches!(layout, Layout::SmallPartitions { .. }) { SORTED_START } else { Lsn(0) };
+            (
+                start.plus(i),
+                SegmentStats {
+                    layout,
+                    live_bytes: live,
+                    stored_bytes: 100,
+                    capacity_bytes: 100,
+                    ..SegmentStats::default()
+                },
+            )
+        };
+        let (all, mut totals): (Vec<_>, _) = ((0..).zip(files).map(file).collect(), Totals::default());
+        all.iter().for_each(|(_, file)| totals.replace(Totals::default(), file.totals()));
+        let includes_dense =
+            conditions.pressure.rewrites_dense_files(totals.live_bytes, totals.garbage_bytes);
+        let is_considered = |(_, file): &Candidate| includes_dense || file.is_candidate();
+        conditions.plan(&Vec::from_iter(all.into_iter().filter(is_considered)), totals)
+    }
+
+    fn sources(conditions: RewriteConditions, files: impl IntoIterator<Item = (Layout, u64)>) -> Vec<u64> {
+        plan(conditions, files)
+            .iter()
+            .flat_map(|plan| &plan.sources)
+            .map(|source| source.base.0 % (1 << 32))
+            .collect()
+    }
+
+    #[test]
+    fn over_budget_rewrites_oldest_half_but_never_dense_data() {
+        assert_eq!(sources(PAUSED, [(INTERLEAVED, 95); 10]), []);
+        assert_eq!(sources(LOADED, [(INTERLEAVED, 95); 11]), [0, 1, 2, 3, 4, 5]);
+        assert_eq!(
+            sources(RewriteConditions { available_bytes: 200, ..LOADED }, [(INTERLEAVED, 95); 11]),
+            [0, 1]
+        );
+        assert_eq!(sources(FULL, [(INTERLEAVED, 95); 11]), [], "it would free nothing");
+        assert_eq!(sources(PAUSED, [(Layout::Sorted, 80); 1000]), []);
+        let dominant = Some(PartitionId(7));
+        let skipped = |live| {
+            plan(LOADED, [(Layout::Interleaved { dominant }, live); 11]).unwrap().sources[0].skipped_partition
+        };
+        assert_eq!((skipped(90), skipped(70)), (dominant, None));
+    }
+
+    #[test]
+    fn nearly_empty_segments_are_rewritten_once_four_exist() {
+        assert_eq!(sources(LOADED, [(INTERLEAVED, 6); 3]), []);
+        assert_eq!(sources(LOADED, [6, 7, 6, 6, 6].map(|live| (INTERLEAVED, live))), [0, 2, 3, 4]);
+    }
+
+    #[test]
+    fn recent_garbage_waits_until_appends_pause() {
+        let files = [40, 30, 50, 20, 60, 70, 30, 30, 30, 30].map(|live| (INTERLEAVED, live));
+        assert_eq!(sources(LOADED, files), []);
+        assert_eq!(sources(PAUSED, files), [1, 3, 6, 7, 8, 9]);
+        assert_eq!(sources(LOADED, [(Layout::Sorted, 30); 14]), []);
+        assert_eq!(sources(LOADED, [(Layout::Sorted, 30); 15]).len(), 8);
+    }
+
+    #[test]
+    fn full_disk_fills_spare_only_to_gain_segment() {
+        assert_eq!(plan(FULL, [(INTERLEAVED, 10)]), None);
+        assert_eq!(plan(FULL, [(INTERLEAVED, 70); 3]), None);
+        assert_eq!(sources(FULL, [70, 70, 90, 60, 70].map(|live| (INTERLEAVED, live))), [3, 0, 1, 4, 2]);
+        assert_eq!(plan(RewriteConditions { has_spare: false, ..FULL }, [(INTERLEAVED, 10); 2]), None);
+        let fills_spare = |available_bytes| {
+            plan(RewriteConditions { available_bytes, ..FULL }, [(INTERLEAVED, 10); 2]).unwrap().fills_spare
+        };
+        assert_eq!((fills_spare(9), fills_spare(10)), (true, false));
+    }
+
+    #[test]
+    fn evenly_spread_garbage_is_reclaimed_when_it_exceeds_the_free_space() {
+        let with_free =
+            |free| RewriteConditions { pressure: DiskPressure::new(free, false, 300, 0), ..PAUSED };
+        assert_eq!(sources(with_free(1000), [(Layout::Sorted, 90); 100]), []);
+        assert_eq!(sources(with_free(900), [(Layout::Sorted, 90); 100]).len(), 33);
+        assert_eq!(sources(FULL, [(Layout::Sorted, 96); 100]).len(), 100);
+        assert_eq!(sources(FULL, [(Layout::Sorted, 97); 100]), []);
+    }
+
+    #[test]
+    fn small_partition_files_merge_if_they_share_partition_and_level() {
+        let small_file = |level, first| {
+            (Layout::SmallPartitions { level, first: PartitionId(first), last: PartitionId(first + 9) }, 100)
+        };
+        assert_eq!(plan(LOADED, (0..64).map(|i| small_file(0, i * 10))), None);
+        assert_eq!(plan(LOADED, (0..30).map(|i| small_file(i % 2, 0))), None);
+        let merge = plan(LOADED, (0..31).map(|i| small_file(2, i % 2 * 10 + i % 3))).unwrap();
+        assert_eq!((merge.sources.len(), merge.level), (16, 3));
+    }
+}

@@ -1,0 +1,120 @@
+//! Recovery detects missing segments, including the loss of the newest written segment.
+
+use crate::common::{DIR, ModelHarness, NODE, no_checkpoint_options, segments, tiny_options};
+use std::time::Duration;
+use tidelog_io::{Foreground, Op};
+use tidelog_wal::{BatchDefect, OpenError, Options};
+
+fn remove(harness: &mut ModelHarness, file: &str) {
+    harness.io = None;
+    harness.wal = None;
+    let mut io = harness.world.boot(NODE);
+    let mut fg = Foreground::new(&mut io);
+    fg.run(Op::Remove { path: file.into() }).unwrap();
+    fg.run(Op::SyncDir { path: DIR.into() }).unwrap();
+    fg.finish();
+}
+
+/// A WAL that went through `epochs` WAL epochs (process runs) with some entries in each, and the names of its segments.
+fn wal_with_epochs(options: &Options, epochs: u64, entries: u8) -> (ModelHarness, Vec<String>) {
+    let mut harness = ModelHarness::new(epochs, options.clone());
+    for epoch in 0..epochs {
+        harness.open().unwrap();
+        for i in 0..entries {
+            harness.write(0, &vec![i; 3000]);
+        }
+        match epoch % 3 {
+            0 => harness.close(),
+            1 => {
+                harness.idle_for(Duration::from_millis(30));
+                harness.world.crash(NODE);
+            }
+            _ => harness.world.kill(NODE),
+        }
+        harness.wal = None;
+    }
+    let files = segments(&harness);
+    (harness, files)
+}
+
+/// Regression test. The WAL epoch after a restart has written one segment and prepared the next. Without the first
+/// segment, the second looked like the leftover of an unfinished recovery, so the WAL opened in its earlier state.
+#[test]
+fn loss_of_only_written_segment_of_epoch_is_detected() {
+    for options in [tiny_options(), no_checkpoint_options()] {
+        for epochs in 1..=5 {
+            let (mut harness, files) = wal_with_epochs(&options, epochs, 8);
+            let newest =
+                files.iter().rev().nth(1).expect("the newest written one, and a prepared one").clone();
+            remove(&mut harness, &newest);
+            match harness.open() {
+                Err(
+                    OpenError::SegmentMissing { .. }
+                    | OpenError::Checkpoint { .. }
+                    | OpenError::WalMissing { .. },
+                ) => {}
+                other => panic!("{epochs} epochs, {newest} is gone: {other:?}"),
+            }
+        }
+    }
+}
+
+/// The loss of any segment with live data is detected.
+#[test]
+fn loss_of_any_live_segment_is_detected() {
+    let mut detected = 0;
+    for options in [tiny_options(), no_checkpoint_options()] {
+        for (epochs, entries) in [(1, 60), (2, 70), (3, 40), (4, 90)] {
+            let (_, files) = wal_with_epochs(&options, epochs, entries);
+            for file in files.iter().rev().skip(1) {
+                let (mut harness, _) = wal_with_epochs(&options, epochs, entries);
+                remove(&mut harness, file);
+                match harness.open() {
+                    Err(
+                        OpenError::SegmentMissing { .. }
+                        | OpenError::Checkpoint { .. }
+                        | OpenError::BatchesLost { .. },
+                    ) => detected += 1,
+                    // The checkpoint lists the segment's entries, which are reported as lost.
+                    Ok(report)
+                        if report.findings.iter().any(|finding| finding.reason == BatchDefect::Missing) =>
+                    {
+                        harness.idle_for(Duration::from_millis(200));
+                        assert!(
+                            !harness.lost.is_empty() && harness.check_all(),
+                            "{epochs} epochs, {file} is gone"
+                        );
+                        detected += 1;
+                    }
+                    // The segment had no live entries.
+                    Ok(_) => assert!(harness.check_all(), "{epochs} epochs, {file} is gone"),
+                    other => panic!("{epochs} epochs, {file} is gone: {other:?}"),
+                }
+            }
+        }
+    }
+    assert!(detected > 20, "{detected}");
+}
+
+/// The next segment's header records how far the WAL was durable, so a file that was restored to an older state can be
+/// distinguished from one that was never written.
+#[test]
+fn segment_restored_to_older_state_is_detected() {
+    let mut harness = ModelHarness::opened(3, no_checkpoint_options());
+    let mut older = None;
+    while harness.wal().stats().segments < 2 {
+        harness.write(0, &[3; 3000]);
+        if older.is_none() {
+            let file = segments(&harness).into_iter().rev().nth(1).unwrap();
+            older = harness.world.read_raw(NODE, &file).map(|bytes| (file, bytes));
+        }
+    }
+    harness.idle_for(Duration::from_millis(30));
+    harness.close();
+    let (file, bytes) = older.unwrap();
+    assert!(harness.world.write_raw(NODE, &file, 0, &bytes));
+    match harness.open() {
+        Err(OpenError::Corrupt(_) | OpenError::BatchesLost { .. }) => {}
+        other => panic!("{other:?}"),
+    }
+}

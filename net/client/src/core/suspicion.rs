@@ -1,0 +1,348 @@
+//! Failure detection for slow nodes. A node becomes *suspected* when it has been silent for longer than its share of a
+//! request's timeout. The client then tries other nodes as well.
+//!
+//! The connection to a suspected node stays open. The suspicion ends when bytes arrive from the node, or when the
+//! connection ends. A non-idempotent append that a suspected node may have accepted is never sent to another node. It
+//! waits until the node responds, the request times out, the connection is closed, or another node responds as the
+//! leader.
+
+use super::{ClientCore, PendingRequest, RequestLocation};
+use crate::link::LinkState;
+use crate::route::AddressId;
+use crate::route::RouteKey;
+use core::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use tidelog_connection::SlabKey;
+use tidelog_io::Io;
+use tidelog_protocol::{ConsistencyLevel, Read, Request, Start, WaitPolicy};
+use tidelog_types::Monotonic;
+
+/// Lower and upper bound of the time to wait for a node's hello.
+const HELLO_TIMEOUT_BOUNDS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// Lower bound of the silence that is tolerated after a node's hello.
+const SILENCE_MIN: Duration = Duration::from_millis(50);
+/// The maximum number of slow connections that a request remembers. Responses from further connections are ignored.
+const EARLIER_LINKS_MAX: usize = 8;
+
+impl ClientCore {
+    pub(super) fn is_suspected(&self, address: AddressId) -> bool {
+        self.address_states.get(&address).is_some_and(|state| state.is_suspected)
+    }
+
+    /// Returns the silence that is tolerated for a request with this deadline. Each known address gets an equal share
+    /// of the remaining time, and one share is spare.
+    fn timeout_share(&self, deadline: Monotonic, now: Monotonic) -> Duration {
+        let shares = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX).saturating_add(1);
+        deadline.since(now) / shares
+    }
+
+    /// Returns how long a request with this deadline waits for the hello of a node.
+    pub(super) fn hello_timeout(&self, deadline: Monotonic, now: Monotonic) -> Duration {
+        self.timeout_share(deadline, now).clamp(HELLO_TIMEOUT_BOUNDS.0, HELLO_TIMEOUT_BOUNDS.1)
+    }
+
+    /// Returns the longest silence that is tolerated from a node with requests in flight. Such a node sends a keepalive
+    /// every 0.4 s. The default of 0.6 s is a little less than the usual time to fail over from an unreachable leader.
+    fn silence_max(&self) -> Duration {
+        self.options.link_timeout / 5
+    }
+
+    /// Starts timing the node's silence, after a request was queued for a connection or sent over it.
+    pub(super) fn start_suspicion_timer(&mut self, link: SlabKey, deadline: Monotonic, now: Monotonic) {
+        let (share, silence_max) = (self.timeout_share(deadline, now), self.silence_max());
+        let hello_timeout = self.hello_timeout(deadline, now);
+        let Some(link) = self.links.get_mut(link) else { return };
+        let timeout = match link.state {
+            LinkState::Up => share.max(SILENCE_MIN).min(silence_max),
+            _ => hello_timeout,
+        };
+        if link.suspicion_timer.is_none_or(|(_, current)| timeout < current) {
+            let since = link.suspicion_timer.map_or(now, |(since, _)| since);
+            link.suspicion_timer = Some((since, timeout));
+            let due = since.after(timeout);
+            self.suspicion_check_at = Some(self.suspicion_check_at.map_or(due, |at| at.min(due)));
+        }
+    }
+
+    /// Marks the nodes of connections that have been silent for too long as suspected.
+    pub(super) fn detect_silent_nodes(&mut self, now: Monotonic) {
+        if self.suspicion_check_at.is_none_or(|at| at > now) {
+            return;
+        }
+        self.suspicion_check_at = None;
+        let mut suspects = Vec::new();
+        for key in self.links.keys() {
+            let Some(link) = self.links.get_mut(key) else { continue };
+            let is_waiting = match link.state {
+                LinkState::Up => link.in_flight > 0,
+                LinkState::Closed => false,
+                LinkState::Idle | LinkState::Connecting | LinkState::AwaitingHello => !link.queue.is_empty(),
+            };
+            let Some((since, timeout)) = link.suspicion_timer.filter(|_| is_waiting) else {
+                link.suspicion_timer = None;
+                continue;
+            };
+            let last_activity = link.pipe.as_ref().map_or(since, |p| p.last_received.max(since));
+            let since = if link.state == LinkState::Up { last_activity } else { since };
+            let due = since.after(timeout);
+            if due <= now {
+                link.suspicion_timer = None;
+                suspects.push((link.address, link.state, now.since(since)));
+            } else {
+                self.suspicion_check_at = Some(self.suspicion_check_at.map_or(due, |at| at.min(due)));
+            }
+        }
+        for (address, state, silence) in suspects {
+            let silence_ms = silence.as_millis();
+            self.suspect(
+                address,
+                &match state {
+                    LinkState::Up => format!("received requests and has not answered for {silence_ms} ms"),
+                    LinkState::AwaitingHello => {
+                        format!("accepted the connection, and did not greet within {silence_ms} ms")
+                    }
+                    _ => format!("did not accept the connection within {silence_ms} ms"),
+                },
+            );
+        }
+    }
+
+    /// Marks the node at `address` as suspected.
+    pub(super) fn suspect(&mut self, address: AddressId, reason: &str) {
+        let state = self.address_states.entry(address).or_default();
+        if !state.denies_client {
+            reason.clone_into(&mut state.last_outcome);
+        }
+        if !std::mem::replace(&mut state.is_suspected, true) {
+            self.reroute_from_suspected();
+        }
+    }
+
+    /// Clears the suspicion of `address` after bytes have arrived from it.
+    pub(super) fn clear_suspicion(&mut self, address: AddressId) {
+        let Some(state) = self.address_states.get_mut(&address) else { return };
+        if std::mem::take(&mut state.is_suspected) {
+            self.reroute_from_suspected();
+        }
+    }
+
+    /// Reroutes those requests at suspected nodes that can safely be sent to another node.
+    fn reroute_from_suspected(&mut self) {
+        if self.addresses.iter().all(|a| self.is_suspected(*a)) {
+            return; // no other node is better
+        }
+        let mut moved = Vec::new();
+        for key in self.requests.keys() {
+            let Some(pending) = self.requests.get(key) else { continue };
+            let (link, sent) = match pending.location {
+                RequestLocation::Queued(link) => (link, false),
+                RequestLocation::Sent(link) => (link, true),
+                RequestLocation::Waiting => continue,
+            };
+            let Some(link) = self.links.get(link).filter(|l| self.is_suspected(l.address)) else { continue };
+            if matches!(pending.route, RouteKey::Leader(_)) && !(sent && pending.is_non_idempotent()) {
+                moved.push((key, link.address, pending.location));
+            }
+        }
+        for (key, address, location) in moved {
+            let Some(pending) = self.requests.get_mut(key) else { continue };
+            if let RequestLocation::Sent(link) = location {
+                pending.is_ambiguous |= pending.is_write();
+                if pending.earlier_links.len() < EARLIER_LINKS_MAX {
+                    pending.earlier_links.push(link);
+                }
+            }
+            let route = self.routes.entry(pending.route).or_default();
+            route.record_miss(address, &self.addresses);
+            self.requeue(key);
+        }
+        self.probe_leaders();
+    }
+
+    /// Returns the non-idempotent appends that suspected nodes may have accepted, with the addresses of these nodes.
+    fn stuck_appends(&self) -> impl Iterator<Item = (SlabKey, &PendingRequest, AddressId)> {
+        self.requests.iter().filter_map(|(key, pending)| {
+            let RequestLocation::Sent(link) = pending.location else { return None };
+            let address = self.links.get(link)?.address;
+            (pending.is_non_idempotent() && self.is_suspected(address)).then_some((key, pending, address))
+        })
+    }
+
+    /// Probes for the leader of each partition whose non-idempotent appends are waiting at a suspected node, because
+    /// there may be no other request that would discover a new leader. The probe is a linearizable read at the end of
+    /// the log, so only a leader responds to it, and the response has no records.
+    fn probe_leaders(&mut self) {
+        let mut probes: BTreeMap<RouteKey, (Monotonic, AddressId)> = BTreeMap::new();
+        for (_, pending, suspected) in self.stuck_appends() {
+            let (deadline, _) = probes.entry(pending.route).or_insert((pending.deadline, suspected));
+            *deadline = pending.deadline.max(*deadline);
+        }
+        for (route, (deadline, suspected)) in probes {
+            let RouteKey::Leader(partition) = route else { continue };
+            // Otherwise the suspected node would remain the known leader, and the client would never try a node that
+            // knows the new one.
+            self.routes.entry(route).or_default().record_miss(suspected, &self.addresses);
+            let (from, consistency, wait_policy) =
+                (Start::End, ConsistencyLevel::Linearizable, WaitPolicy::default());
+            self.submit_internal(
+                route,
+                0,
+                Request::Read(Read::Records {
+                    partition,
+                    from,
+                    to: None,
+                    bytes_max: 1,
+                    consistency,
+                    wait_policy,
+                }),
+                deadline,
+            );
+        }
+    }
+
+    /// Submits an internal request, unless one is in flight on that route.
+    pub(super) fn submit_internal(
+        &mut self,
+        route: RouteKey,
+        lane: u32,
+        request: Request,
+        deadline: Monotonic,
+    ) {
+        if self.internal_requests.contains_key(&route) {
+            return;
+        }
+        self.last_submit_order += 1;
+        let key = self.requests.insert(PendingRequest {
+            tag: 0,
+            request,
+            coalesced: None,
+            route,
+            lane,
+            submit_order: self.last_submit_order,
+            deadline,
+            location: RequestLocation::Waiting,
+            timeout: self.options.timeout,
+            sent_at: Monotonic(0),
+            earlier_links: Vec::new(),
+            is_internal: true,
+            is_ambiguous: false,
+            no_retry: false,
+            redirects: 0,
+            redirect_shard: None,
+            busy_reason: None,
+        });
+        self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
+        self.internal_requests.insert(route, key);
+        self.requeue(key);
+    }
+
+    /// Handles a response that proves that `leader` is the leader, to a request that was sent at `sent_at`.
+    /// Non-idempotent appends that were sent to a suspected node before then end with an unknown outcome, because that
+    /// node was deposed or will not respond in time.
+    pub(super) fn on_leader_confirmed(&mut self, route: RouteKey, leader: AddressId, sent_at: Monotonic) {
+        if !self.address_states.values().any(|state| state.is_suspected) {
+            return;
+        }
+        let stranded: Vec<(SlabKey, AddressId)> = self
+            .stuck_appends()
+            .filter(|(_, pending, address)| {
+                pending.route == route && *address != leader && pending.sent_at < sent_at
+            })
+            .map(|(key, _, address)| (key, address))
+            .collect();
+        for (key, address) in stranded {
+            let (address, leader) = (&self.address_table[address], &self.address_table[leader]);
+            let reason = format!(
+                "{address} received the request and stopped answering, and {leader} leads the partition now"
+            );
+            self.give_up(key, &reason);
+        }
+    }
+
+    /// Abandons a connect that is still in progress in the kernel.
+    pub(super) fn abandon_connect(&mut self, link: SlabKey, address: AddressId) {
+        let attempt =
+            self.pending_connects.iter().find(|(_, key)| **key == link).map(|(attempt, _)| *attempt);
+        if let Some(attempt) = attempt {
+            self.pending_connects.remove(&attempt);
+            self.abandoned_connects.insert(attempt, address);
+            self.address_states.entry(address).or_default().abandoned_connects += 1;
+        }
+    }
+
+    /// Handles the completion of an abandoned connect.
+    pub(super) fn on_abandoned_connect_done(&mut self, attempt: u64, connected: bool) {
+        let Some(address) = self.abandoned_connects.remove(&attempt) else { return };
+        if let Some(state) = self.address_states.get_mut(&address) {
+            state.abandoned_connects = state.abandoned_connects.saturating_sub(1);
+            if connected {
+                state.retry_at = Monotonic(0);
+            }
+        }
+    }
+
+    /// Describes the last response or failure of each node other than `except`, for error messages.
+    pub(super) fn describe_attempts(&self, except: Option<AddressId>, now: Monotonic) -> String {
+        const LISTED_MAX: usize = 5;
+        let known: BTreeSet<AddressId> =
+            self.addresses.iter().chain(self.address_states.keys()).copied().collect();
+        let others: Vec<_> = known.into_iter().filter(|address| Some(*address) != except).collect();
+        let listed = others.iter().take(LISTED_MAX);
+        let mut descriptions: Vec<String> = listed
+            .map(|address| {
+                format!("{}: {}", self.address_table[*address], self.describe_last_outcome(*address, now))
+            })
+            .collect();
+        if others.len() > LISTED_MAX {
+            descriptions.push(format!("and {} more nodes", others.len() - LISTED_MAX));
+        }
+        descriptions.join("; ")
+    }
+
+    /// Describes the last response or failure of a node, for error messages.
+    pub(super) fn describe_last_outcome(&self, address: AddressId, now: Monotonic) -> String {
+        let mut links = self.links_by_lane.range((address, 0)..=(address, u32::MAX));
+        let connecting = links.find_map(|(_, key)| {
+            self.links.get(*key).filter(|l| !matches!(l.state, LinkState::Up | LinkState::Closed))
+        });
+        // An attempt that has only just begun is less informative than the outcome of the previous one.
+        let has_outcome =
+            self.address_states.get(&address).is_some_and(|state| !state.last_outcome.is_empty());
+        let connecting =
+            connecting.filter(|_| self.address_states.get(&address).is_none_or(|state| !state.denies_client));
+        if let Some(link) =
+            connecting.filter(|link| !has_outcome || now.since(link.state_since) >= HELLO_TIMEOUT_BOUNDS.1)
+        {
+            let elapsed_ms = now.since(link.state_since).as_millis();
+            return match link.state {
+                LinkState::AwaitingHello => {
+                    format!("accepted the connection, and did not greet within {elapsed_ms} ms")
+                }
+                _ => format!("did not accept the connection within {elapsed_ms} ms"),
+            };
+        }
+        match self.address_states.get(&address).map(|state| state.last_outcome.as_str()) {
+            None | Some("") => "not tried yet".into(),
+            Some(outcome) => outcome.into(),
+        }
+    }
+
+    /// Records the last response or failure of a node.
+    pub(super) fn record_outcome(&mut self, address: AddressId, description: impl Into<String>) {
+        self.address_states.entry(address).or_default().last_outcome = description.into();
+    }
+
+    /// Marks a node as suspected if a request timed out and the node has been silent since the request was sent.
+    pub(super) fn suspect_after_timeout(&mut self, key: SlabKey, io: &dyn Io) {
+        let Some(pending) = self.requests.get(key) else { return };
+        let RequestLocation::Sent(link) = pending.location else { return };
+        let silent_link = self
+            .links
+            .get(link)
+            .filter(|l| l.pipe.as_ref().is_some_and(|p| p.last_received <= pending.sent_at));
+        if let Some(address) = silent_link.map(|l| l.address) {
+            let silence_ms = io.clock().now.since(pending.sent_at).as_millis();
+            self.suspect(address, &format!("received requests and has not answered for {silence_ms} ms"));
+        }
+    }
+}

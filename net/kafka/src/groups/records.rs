@@ -1,0 +1,191 @@
+//! The records of the log `__consumer_offsets`. Each record replaces one piece of a group's state (its membership or
+//! one offset), so any suffix of the log that contains all live records is enough to restore the groups.
+
+use crate::fetch::read;
+use crate::wire::{Decoder, Topic, Wire};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tidelog::errors::InvalidReason;
+use tidelog::{ConsistencyLevel, Partition, RequestError};
+use tidelog_protocol::Start;
+use tidelog_types::{LogId, PrincipalId, ReplicatedMs};
+
+/// The number of partitions of `__consumer_offsets`. Any additional partitions stay unused.
+pub(super) const PARTITIONS: u32 = 16;
+
+/// Returns the index of the `__consumer_offsets` partition that stores a group.
+pub fn partition_of_group(group: &str) -> u32 {
+    tidelog_metadata::partition_of(group.as_bytes(), PARTITIONS)
+}
+
+/// A topic name and a partition index.
+pub(super) type TopicPartition = (String, i32);
+
+/// A change to a group. The log stores it together with the group's name, encoded with postcard. Later versions may add
+/// variants.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum GroupRecord {
+    Membership(Membership),
+    Offset(TopicPartition, Option<Commit>),
+    Deleted,
+}
+
+impl GroupRecord {
+    pub(super) fn encode(&self, group: &str) -> Vec<u8> {
+        postcard::to_allocvec(&(group, self)).expect("group records contain only numbers, strings and lists")
+    }
+}
+
+/// A committed offset.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Commit {
+    /// The topic's ID, so that a recreated topic with the same name does not inherit the offset.
+    pub topic: u128,
+    /// The log's ID. Unlike the topic's ID, it changes in a restore.
+    pub log: LogId,
+    /// The offset of the next record to consume.
+    pub offset: i64,
+    /// The leader epoch that the client sent. It is only stored and returned.
+    pub leader_epoch: i32,
+    /// The consumer's free-form metadata.
+    pub metadata: String,
+    /// The time of the commit, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+}
+
+impl Commit {
+    /// Returns the offset at which the group resumes in `log`. A restore may have ended the log below the committed
+    /// offset. Records appended since then are all newer than the commit, so the offset is lowered to the first such
+    /// record.
+    pub fn resume_offset(&self, log: LogId, partition: &Partition) -> tidelog::Pending<i64> {
+        let (offset, from) = (self.offset, Start::Time(ReplicatedMs(self.time_ms + 1)));
+        let first_newer = (log != self.log).then(|| read(partition, from, 1, ConsistencyLevel::Linearizable));
+        tidelog::Pending::from_future(async move {
+            let Some(first_newer) = first_newer else { return Ok(offset) };
+            Ok(offset.min(first_newer.await?.offsets.start.0.cast_signed()))
+        })
+    }
+}
+
+/// A group's membership after a rebalance.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Membership {
+    /// The client whose share of the coordinator's memory the group counts against.
+    pub owner: PrincipalId,
+    /// The group's generation ID, which each rebalance increments.
+    pub generation: i32,
+    /// The time when this membership was written, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The protocol type, such as `consumer`.
+    pub protocol_type: String,
+    /// The selected protocol, that is, the assignor.
+    pub protocol: String,
+    /// The ID of the member that computed the assignment.
+    pub leader: String,
+    /// The members, by member ID.
+    pub members: BTreeMap<String, StoredMember>,
+}
+
+/// A member of a group.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct StoredMember {
+    /// The `group.instance.id` of a static member.
+    pub instance: Option<String>,
+    /// The member's `client.id`.
+    pub client_id: String,
+    /// The member's IP address.
+    pub host: String,
+    pub(super) session_timeout_ms: i32,
+    pub(super) rebalance_timeout_ms: i32,
+    /// The member's assignors with their subscriptions, in order of preference.
+    pub(super) protocols: Vec<(String, Vec<u8>)>,
+    pub(super) assignment: Vec<u8>,
+}
+
+impl StoredMember {
+    /// Returns the partitions that are assigned to a consumer.
+    pub fn assigned(&self) -> Vec<Topic<i32>> {
+        decode_first_field(&self.assignment).unwrap_or_default()
+    }
+
+    pub(super) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
+        self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, it)| &it[..])
+    }
+
+    pub(super) fn topics(&self) -> Option<Vec<String>> {
+        decode_first_field(&self.protocols.first()?.1)
+    }
+
+    /// Returns an upper bound on the member's size in a record, including its ID.
+    pub(super) fn bytes(&self) -> usize {
+        let protocols: usize =
+            self.protocols.iter().map(|(name, metadata)| 48 + name.len() + metadata.len()).sum();
+        128 + 2 * (self.instance.as_ref().map_or(0, String::len) + self.client_id.len())
+            + protocols
+            + self.assignment.len()
+    }
+}
+
+/// Decodes the first field after the version in a message of the consumer protocol (a subscription or an assignment).
+fn decode_first_field<T: Wire>(message: &[u8]) -> Option<T> {
+    T::read(&mut Decoder::new(Bytes::copy_from_slice(message.get(2..)?)))
+}
+
+/// A group's state as stored in the log.
+#[derive(Clone, Debug, Default)]
+pub struct StoredGroup {
+    /// The result of the group's last rebalance.
+    pub membership: Membership,
+    /// The committed offsets, by topic and partition.
+    pub offsets: BTreeMap<(String, i32), Commit>,
+    pub(super) offset_bytes: usize,
+}
+
+pub(super) fn commit_bytes(topic: &str, commit: &Commit) -> usize {
+    128 + topic.len() + commit.metadata.len()
+}
+
+impl StoredGroup {
+    pub(super) fn apply(&mut self, record: GroupRecord) {
+        match record {
+            GroupRecord::Membership(membership) => self.membership = membership,
+            GroupRecord::Offset(key, commit) => {
+                self.offset_bytes -= self.offsets.remove(&key).map_or(0, |it| commit_bytes(&key.0, &it));
+                self.offset_bytes += commit.as_ref().map_or(0, |it| commit_bytes(&key.0, it));
+                self.offsets.extend(commit.map(|commit| (key, commit)));
+            }
+            GroupRecord::Deleted => *self = StoredGroup::default(),
+        }
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = GroupRecord> {
+        let offsets =
+            self.offsets.iter().map(|(key, commit)| GroupRecord::Offset(key.clone(), Some(commit.clone())));
+        offsets.chain([GroupRecord::Membership(self.membership.clone())])
+    }
+}
+
+/// Reads the groups from one partition of `__consumer_offsets`.
+///
+/// # Errors
+/// Fails if the read fails, a coordinator trims the log during the read, or a record cannot be decoded.
+pub fn read_groups(partition: &Partition) -> tidelog::Pending<BTreeMap<String, StoredGroup>> {
+    let (mut groups, mut reader) = (BTreeMap::<String, StoredGroup>::new(), partition.read(..));
+    tidelog::Pending::from_future(async move {
+        while let Some(record) = reader.next().await.transpose()? {
+            match postcard::from_bytes::<(String, GroupRecord)>(&record.payload) {
+                Ok((group, GroupRecord::Deleted)) => drop(groups.remove(&group)),
+                Ok((group, change)) => groups.entry(group).or_default().apply(change),
+                Err(_) => {
+                    let reason = format!(
+                        "the record at offset {} of the groups' log is not of this version: upgrade this program",
+                        record.offset
+                    );
+                    return Err(RequestError::invalid(InvalidReason::Batch, reason).into());
+                }
+            }
+        }
+        Ok(groups)
+    })
+}

@@ -1,0 +1,440 @@
+//! The test harness: a simulated cluster with a gateway on each node, in-memory connections, and builders for Kafka
+//! requests.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
+use futures_util::future::{LocalBoxFuture, join};
+use futures_util::{FutureExt, StreamExt, ready};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tidelog::{Cluster, NodeId, Partition, state_machine as machine};
+pub(crate) use tidelog_kafka::wire::messages::*;
+pub(crate) use tidelog_kafka::wire::{ApiRequest, Code, Topic};
+use tidelog_kafka::wire::{Decoder, Encoder, Wire};
+use tidelog_kafka::{Gateway, Socket, Time};
+use tidelog_protocol::kafka::KafkaBatch;
+use tidelog_testing::TestCluster;
+
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const TOPIC: &str = "orders";
+
+struct SimulatedTime(Cluster);
+
+impl Time for SimulatedTime {
+    fn sleep(&self, time: Duration) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.0.backend().clock().sleep(time))
+    }
+    fn wall_ms(&self) -> u64 {
+        1 + self.0.backend().clock().now().0 / 1_000_000
+    }
+}
+
+/// The gateway's end of an in-memory connection.
+struct ServerEnd {
+    received: RefCell<(Bytes, UnboundedReceiver<Bytes>)>,
+    responses: UnboundedSender<Bytes>,
+}
+
+impl Socket for ServerEnd {
+    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        let (unread, incoming) = &mut *self.received.borrow_mut();
+        if unread.is_empty() {
+            *unread = ready!(incoming.poll_next_unpin(cx)).unwrap_or_default();
+        }
+        let bytes = unread.len().min(buffer.capacity() - buffer.len());
+        buffer.put(unread.split_to(bytes));
+        Poll::Ready(Ok(bytes))
+    }
+
+    fn poll_write(&self, _: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let frame = Vec::from_iter(buffers.iter().map(|it| &**it)).concat();
+        let bytes = frame.len();
+        Poll::Ready(self.responses.unbounded_send(frame.into()).map(|()| bytes).map_err(io::Error::other))
+    }
+}
+
+/// The client's end of an in-memory connection.
+pub(crate) struct Connection {
+    pub(crate) requests: UnboundedSender<Bytes>,
+    pub(crate) responses: UnboundedReceiver<Bytes>,
+}
+
+pub(crate) fn encode_request<C: ApiRequest>(request: &C, version: i16) -> Vec<u8> {
+    let mut out = Encoder::default();
+    // The last three values form the 32-bit correlation ID 7 and an empty client ID.
+    [C::API.key, version, 0, 7, 0].iter().for_each(|field| field.write(&mut out));
+    out.frame(&C::API, version, request).concat()
+}
+
+impl Connection {
+    pub(crate) fn send<C: ApiRequest>(&self, request: &C) {
+        _ = self.requests.unbounded_send(encode_request(request, *C::API.versions.end()).into());
+    }
+
+    /// Receives the next response. Returns `None` if the connection is closed.
+    pub(crate) async fn receive<C: ApiRequest>(&mut self) -> Option<C::Response> {
+        let mut frame = self.responses.next().await?;
+        assert_eq!((frame.len() - 4, 7), (frame.get_u32() as usize, frame.get_u32()));
+        Some(Decoder::new(frame).body(&C::API, *C::API.versions.end()).unwrap())
+    }
+
+    pub(crate) async fn call<C: ApiRequest>(&mut self, request: &C) -> Option<C::Response> {
+        self.send(request);
+        self.receive::<C>().await
+    }
+}
+
+/// The clients' view of the cluster.
+#[derive(Clone)]
+pub(crate) struct Network {
+    ports: Rc<RefCell<BTreeMap<i32, UnboundedSender<ServerEnd>>>>,
+    pub(crate) cluster: Cluster,
+}
+
+impl Network {
+    pub(crate) fn connect(&self, broker: i32) -> Connection {
+        let ((requests, request_receiver), (response_sender, responses)) = (unbounded(), unbounded());
+        if let Some(port) = self.ports.borrow().get(&broker) {
+            _ = port.unbounded_send(ServerEnd {
+                received: RefCell::new((Bytes::new(), request_receiver)),
+                responses: response_sender,
+            });
+        }
+        Connection { requests, responses }
+    }
+
+    pub(crate) async fn pause(&self) {
+        self.cluster.backend().clock().sleep(SECOND / 10).await;
+    }
+
+    /// Sends `request` to random brokers until `extract_broker` finds a broker ID in a response.
+    async fn find_broker<C: ApiRequest>(
+        &self,
+        request: C,
+        extract_broker: fn(C::Response) -> Option<i32>,
+    ) -> i32 {
+        loop {
+            self.pause().await;
+            let random_broker = 1
+                + (tidelog_types::checksum(&self.cluster.backend().clock().unique_id().to_le_bytes())
+                    as usize
+                    % self.ports.borrow().len()) as i32;
+            if let Some(broker @ 1..) =
+                self.connect(random_broker).call(&request).await.and_then(extract_broker)
+            {
+                return broker;
+            }
+        }
+    }
+
+    pub(crate) async fn leader(&self) -> i32 {
+        self.find_broker(metadata_request(TOPIC), |response| {
+            Some(response.topics[0].partitions.first()?.leader)
+        })
+        .await
+    }
+
+    pub(crate) async fn coordinator(&self) -> i32 {
+        self.find_broker(find_coordinator::Request { key: "billing".into(), key_type: 0 }, |response| {
+            Some(response.node)
+        })
+        .await
+    }
+}
+
+pub(crate) struct Harness {
+    pub(crate) cluster: TestCluster,
+    pub(crate) net: Network,
+    gateways: BTreeMap<i32, LocalBoxFuture<'static, ()>>,
+}
+
+impl Harness {
+    pub(crate) fn new(seed: u64, nodes: i32, settings: &[(&str, &str)]) -> Harness {
+        let settings =
+            [&[("kafka.listen", "0.0.0.0:9092"), ("kafka.rebalance_delay", "0s")], settings].concat();
+        let cluster = TestCluster::with(seed, nodes as u64, &settings, |_| {
+            tidelog::machines(|it| (it.log.as_str() == "machine").then_some(NoopMachine))
+        });
+        let mut harness = Harness {
+            net: Network { ports: Rc::default(), cluster: cluster.client().cluster() },
+            cluster,
+            gateways: BTreeMap::new(),
+        };
+        (1..=nodes).for_each(|node| harness.start(node));
+        harness.leader();
+        harness
+    }
+
+    pub(crate) fn start(&mut self, broker: i32) {
+        self.cluster.start(NodeId(broker as u64));
+        let ((config, handles), cluster, (port, accepted)) = (
+            self.cluster.config_and_handles(NodeId(broker as u64)),
+            &self.net.cluster,
+            unbounded::<ServerEnd>(),
+        );
+        let gateway = Gateway::new(
+            config,
+            handles.clone(),
+            cluster.clone(),
+            None,
+            Box::new(SimulatedTime(cluster.clone())),
+        );
+        self.net.ports.borrow_mut().insert(broker, port);
+        self.gateways.insert(
+            broker,
+            only_when_woken(async move {
+                let serve = async |socket| gateway.serve(&socket, ([127, 0, 0, 1], 1).into()).await;
+                join(only_when_woken(gateway.run()), accepted.for_each_concurrent(None, serve)).await;
+            }),
+        );
+    }
+
+    pub(crate) fn lose_power(&mut self, broker: i32) {
+        self.gateways.remove(&broker);
+        self.cluster.cut_power(NodeId(broker as u64));
+    }
+
+    pub(crate) fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let (mut future, mut output) = (Box::pin(future), None);
+        self.run_until(&mut || {
+            output = (&mut future).now_or_never();
+            output.is_some()
+        });
+        output.unwrap()
+    }
+
+    /// Polls the clients and the gateways alternately, several times per step, because simulated time then jumps to the
+    /// nodes' next event.
+    fn run_until(&mut self, is_done: &mut dyn FnMut() -> bool) {
+        self.cluster.until(|_| {
+            (0..3).find(|_| is_done() || self.gateways.values_mut().any(|it| it.now_or_never().is_some()))
+        });
+    }
+
+    pub(crate) fn wait(&mut self, time: Duration) {
+        self.run(self.net.cluster.clone().backend().clock().sleep(time));
+    }
+
+    pub(crate) fn call<C: ApiRequest>(&mut self, broker: i32, request: &C) -> C::Response {
+        self.run(self.net.connect(broker).call(request)).unwrap()
+    }
+
+    pub(crate) fn leader(&mut self) -> i32 {
+        self.run(self.net.clone().leader())
+    }
+
+    pub(crate) fn coordinator(&mut self) -> i32 {
+        self.run(self.net.clone().coordinator())
+    }
+
+    pub(crate) fn log(&mut self) -> Partition {
+        self.run(self.net.cluster.open_log(TOPIC)).unwrap().partition(0)
+    }
+
+    pub(crate) fn produce(&mut self, broker: i32, batch: Bytes) -> Result<i64, Code> {
+        produce_result(self.call(broker, &produce_request(batch)))
+    }
+}
+
+/// Wraps `future` so that it is polled only after it has been woken, however often the wrapper is polled.
+pub(crate) fn only_when_woken<'a>(future: impl Future<Output = ()> + 'a) -> LocalBoxFuture<'a, ()> {
+    Box::pin(futures_util::stream::FuturesUnordered::from_iter([future.boxed_local()]).collect())
+}
+
+struct NoopMachine;
+
+impl tidelog::StateMachine for NoopMachine {
+    fn apply(&mut self, _: &[machine::Entry<'_>], _: &mut machine::Results) -> machine::Result<()> {
+        Ok(())
+    }
+    fn snapshot(&mut self) -> io::Result<machine::Snapshot> {
+        Ok(Box::new(io::empty()))
+    }
+    fn install(&mut self, _: machine::Applied, _: &mut dyn io::Read) -> machine::Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) fn metadata_request(name: &str) -> metadata::Request {
+    metadata::Request {
+        topics: Some(vec![metadata::TopicRequest { id: 0, name: Some(name.into()) }]),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn single_partition<P>(partition: P) -> Vec<Topic<P>> {
+    vec![Topic { name: TOPIC.into(), partitions: vec![partition] }]
+}
+
+pub(crate) fn produce_request(batch: Bytes) -> produce::Request {
+    produce::Request {
+        transactional_id: None,
+        acks: -1,
+        timeout_ms: 3000,
+        topics: single_partition(produce::Partition { index: 0, records: Some(batch) }),
+    }
+}
+
+pub(crate) fn to_result<T>(code: Code, value: T) -> Result<T, Code> {
+    if code == Code::NONE { Ok(value) } else { Err(code) }
+}
+
+pub(crate) fn produce_result(response: produce::Response) -> Result<i64, Code> {
+    to_result(response.topics[0].partitions[0].code, response.topics[0].partitions[0].base_offset)
+}
+
+pub(crate) fn fetch_request(offset: i64, max_bytes: i32) -> fetch::Request {
+    fetch::Request {
+        max_wait_ms: 500,
+        min_bytes: 1,
+        max_bytes,
+        topics: single_partition(fetch::Partition { offset, max_bytes, ..Default::default() }),
+        ..Default::default()
+    }
+}
+
+/// Returns the offsets and values of the records in a Fetch response.
+pub(crate) fn fetched_records(response: fetch::Response) -> Result<Vec<(i64, String)>, Code> {
+    let (fetch::PartitionData { code, mut records, .. }, mut values) =
+        (response.topics[0].partitions[0].clone(), Vec::new());
+    while let (Ok(offset), Ok(length)) = (records.try_get_i64(), records.try_get_u32()) {
+        let mut batch = records.split_to(length as usize).slice(5..);
+        assert_eq!(batch.get_u32(), tidelog_types::checksum(&batch));
+        KafkaBatch::parse(batch)
+            .unwrap()
+            .visit(|offset_delta, it| {
+                values.push((
+                    offset + i64::from(offset_delta),
+                    String::from_utf8_lossy(it.value.unwrap()).into(),
+                ))
+            })
+            .unwrap();
+    }
+    to_result(code, values)
+}
+
+/// A batch's producer ID, producer epoch and base sequence.
+pub(crate) type ProducerFields = (i64, i16, i32);
+pub(crate) const NO_PRODUCER: ProducerFields = (-1, -1, -1);
+
+pub(crate) fn batch(producer_fields: ProducerFields, values: &[&str]) -> Bytes {
+    encode_batch(producer_fields, 0, values.len(), &encode_records(values))
+}
+
+/// Encodes records. Each has the key `k`, the header `h` with a null value, and the timestamp 1000 plus its index.
+pub(crate) fn encode_records(values: &[&str]) -> Vec<u8> {
+    let varint = |number: usize| {
+        Vec::from_iter(
+            std::iter::successors(Some(2 * number), |it| (*it > 127).then_some(it >> 7))
+                .map(|it| it.min(it & 127 | 128) as u8),
+        )
+    };
+    let encoded = values.iter().enumerate().map(|(index, value)| {
+        [
+            &[0][..],
+            &varint(index),
+            &varint(index),
+            b"\x02k",
+            &varint(value.len()),
+            value.as_bytes(),
+            b"\x02\x02h\x01",
+        ]
+        .concat()
+    });
+    Vec::from_iter(encoded.flat_map(|record| [varint(record.len()), record])).concat()
+}
+
+/// Wraps encoded records in a record batch with a valid length and CRC.
+pub(crate) fn encode_batch(
+    (producer, epoch, sequence): ProducerFields,
+    attributes: u8,
+    count: usize,
+    records: &[u8],
+) -> Bytes {
+    let (count, time) = (count as i32, 1000i64.to_be_bytes());
+    let producer_fields =
+        [&producer.to_be_bytes()[..], &epoch.to_be_bytes(), &sequence.to_be_bytes()].concat();
+    let payload = [
+        &[0, attributes][..],
+        &(count - 1).to_be_bytes(),
+        &time,
+        &time,
+        &producer_fields,
+        &count.to_be_bytes(),
+        records,
+    ]
+    .concat();
+    [
+        &[0; 8][..],
+        &(payload.len() as u32 + 9).to_be_bytes(),
+        &[0, 0, 0, 0, 2],
+        &tidelog_types::checksum(&payload).to_be_bytes(),
+        &payload,
+    ]
+    .concat()
+    .into()
+}
+
+pub(crate) fn join_request(member: &str, instance: Option<&str>) -> join_group::Request {
+    let protocols =
+        vec![join_group::Protocol { name: "range".into(), metadata: "\0\0\0\0\0\x01\0\x06orders".into() }];
+    join_group::Request {
+        group: "billing".into(),
+        session_timeout_ms: 6000,
+        rebalance_timeout_ms: 10_000,
+        member: member.into(),
+        instance: instance.map(String::from),
+        protocol_type: "consumer".into(),
+        protocols,
+    }
+}
+
+/// Returns a SyncGroup request in which the leader gives each member its own member ID as the assignment.
+pub(crate) fn sync_request(joined: &join_group::Response) -> sync_group::Request {
+    let assignments = joined
+        .members
+        .iter()
+        .map(|it| sync_group::Assignment { member: it.id.clone(), assignment: it.id.clone().into() })
+        .collect();
+    sync_group::Request {
+        group: "billing".into(),
+        generation: joined.generation,
+        member: joined.member.clone(),
+        assignments,
+        ..Default::default()
+    }
+}
+
+pub(crate) fn heartbeat_request(joined: &join_group::Response) -> heartbeat::Request {
+    heartbeat::Request {
+        group: "billing".into(),
+        generation: joined.generation,
+        member: joined.member.clone(),
+        instance: None,
+    }
+}
+
+pub(crate) fn commit_request(joined: &join_group::Response, offset: i64) -> offset_commit::Request {
+    offset_commit::Request {
+        group: "billing".into(),
+        generation: joined.generation,
+        member: joined.member.clone(),
+        topics: single_partition(offset_commit::Partition { offset, ..Default::default() }),
+        ..Default::default()
+    }
+}
+
+pub(crate) async fn fetch_committed_offset(connection: &mut Connection) -> Option<Result<i64, Code>> {
+    let response = connection
+        .call(&offset_fetch::Request {
+            group: "billing".into(),
+            topics: Some(single_partition(0)),
+            require_stable: false,
+        })
+        .await?;
+    Some(to_result(response.code, response.topics[0].partitions[0].offset))
+}

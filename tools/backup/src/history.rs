@@ -1,0 +1,225 @@
+//! The history of a destination: a numbered sequence of entries, each of which is the manifest of a backup or the
+//! record of a prune.
+//!
+//! Each backup or prune claims the next number with a conditional write, so it has seen every earlier entry. A prune
+//! first lists the backups that it retains and the files that it *condemns* (marks for deletion), and deletes only
+//! afterwards. From then on no backup uses a condemned file, so it does not matter how late the deletion takes effect.
+//!
+//! A slow run could write an entry under a number that a prune has already deleted. Such an entry is below the last
+//! prune, which does not list it as retained, so it is ignored. Its writer finds this out by reading the history again.
+
+use crate::file::BackupFile;
+use crate::manifest::Manifest;
+use crate::{ATTEMPTS_MAX, Error, Result, Store};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use tidelog_types::checksum;
+
+const FORMAT_VERSION: u32 = 2;
+const ENTRIES_DIR: &str = "backups";
+/// After each entry, an empty *receipt* file is written to this directory, so that the loss of the newest entry is
+/// detected.
+const RECEIPTS_DIR: &str = "backups-written";
+const ENTRY_BYTES_MAX: u64 = 512 << 20;
+/// The maximum number of consecutive missing entries that are reported as lost backups.
+const MISSING_ENTRIES_MAX: u64 = 1000;
+
+/// The history entry that a prune writes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct PruneEntry {
+    pub(crate) number: u64,
+    pub(crate) cluster: String,
+    /// The numbers of the earlier backups that the prune retains.
+    pub(crate) kept: BTreeSet<u64>,
+    /// The [ids](BackupFile::id) of all files that were marked for deletion and still existed, including those marked
+    /// by earlier prunes.
+    pub(crate) condemned: BTreeSet<u64>,
+}
+
+enum Entry {
+    Backup(Manifest),
+    Prune(PruneEntry),
+}
+
+/// The backups and the last prune of a destination, as of its newest entry.
+pub(crate) struct BackupHistory<'a> {
+    pub(crate) store: &'a Store,
+    /// The numbers of the entry files, and the numbers of the receipts.
+    listing: [BTreeSet<u64>; 2],
+    /// The last prune. Its number is 0 if there has been none.
+    pub(crate) last_prune: PruneEntry,
+    /// The numbers of the backups. A lost or corrupt entry counts as a backup.
+    pub(crate) backups: BTreeSet<u64>,
+    /// The cluster of the newest entry that can be read.
+    pub(crate) cluster: Option<String>,
+}
+
+impl<'a> BackupHistory<'a> {
+    pub(crate) async fn read(store: &'a Store) -> Result<BackupHistory<'a>> {
+        let mut listing = list_entries(store).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let (history, is_intact) = BackupHistory::from_listing(store, listing).await?;
+            if is_intact {
+                return Ok(history);
+            }
+            // A missing entry may have been pruned since the listing was taken, so list again.
+            listing = list_entries(store).await?;
+            if listing == history.listing {
+                return Ok(history);
+            }
+        }
+        Err(Error::too_many_conflicts(store))
+    }
+
+    /// Builds the history from a listing. Also returns whether the last entry and the last prune could be read.
+    async fn from_listing(
+        store: &'a Store,
+        listing: [BTreeSet<u64>; 2],
+    ) -> Result<(BackupHistory<'a>, bool)> {
+        let (mut prune, mut cluster, mut is_intact) = (PruneEntry::default(), None, true);
+        let written = &listing[0] | &listing[1];
+        for &number in written.iter().rev() {
+            match Error::catch_corruption(read_entry(store, number).await)? {
+                Ok(Entry::Prune(last)) => (cluster, prune) = (Some(last.cluster.clone()), last),
+                Ok(Entry::Backup(Manifest { after_prune: 0, cluster: entry_cluster, .. })) => {
+                    cluster = Some(entry_cluster)
+                }
+                Ok(Entry::Backup(Manifest { after_prune: number, cluster: entry_cluster, .. })) => {
+                    cluster = Some(entry_cluster);
+                    if let Ok(Entry::Prune(last)) = Error::catch_corruption(read_entry(store, number).await)?
+                    {
+                        prune = last;
+                    } else {
+                        let kept = listing[0].range(..number).copied().chain([number]).collect();
+                        (prune, is_intact) = (PruneEntry { number, kept, ..prune }, false);
+                    }
+                }
+                Err(_) => is_intact = false,
+            }
+            if cluster.is_some() {
+                break;
+            }
+        }
+        let (mut backups, mut previous) = (prune.kept.clone(), prune.number);
+        for &number in written.range(previous + 1..) {
+            backups.extend(number.saturating_sub(MISSING_ENTRIES_MAX).max(previous + 1)..=number);
+            previous = number;
+        }
+        Ok((BackupHistory { store, listing, last_prune: prune, backups, cluster }, is_intact))
+    }
+
+    /// The number of the next entry.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.listing.iter().filter_map(BTreeSet::last).max().map_or(1, |last| last + 1)
+    }
+
+    /// Returns the numbers of all backups, or only the `requested` one. Fails instead of returning an empty list.
+    pub(crate) fn select(&self, requested: Option<u64>) -> Result<Vec<u64>> {
+        let numbers = Vec::from_iter(
+            self.backups.iter().copied().filter(|it| requested.is_none_or(|requested| requested == *it)),
+        );
+        let advice = match requested {
+            _ if !numbers.is_empty() => return Ok(numbers),
+            Some(number) => format!(" {number}: `tidelog backup list` shows those that it has"),
+            None => " that has ended: check the destination, or run `tidelog backup create`".into(),
+        };
+        Err(Error::Rejected(format!("{} has no backup{advice}", self.store.destination())))
+    }
+
+    /// Reads the manifest of a backup. The inner error means that the manifest is missing or corrupt.
+    pub(crate) async fn manifest(&self, number: u64) -> Result<Result<Manifest>> {
+        Ok(Error::catch_corruption(read_entry(self.store, number).await)?.and_then(|entry| match entry {
+            Entry::Backup(manifest) if self.cluster.as_ref() == Some(&manifest.cluster) => Ok(manifest),
+            _ => Err(self.store.corruption_error(&entry_path(number), "is no manifest of this cluster")),
+        }))
+    }
+
+    /// Lists a directory. Returns the files that a backup may use, and the files that have the wrong size or are marked
+    /// for deletion.
+    pub(crate) async fn list_files(&self, dir: &str) -> Result<(BTreeSet<BackupFile>, Vec<BackupFile>)> {
+        let (mut usable, mut unusable) = (BTreeSet::new(), Vec::new());
+        for object in self.store.list(dir).await? {
+            let file = BackupFile(object.location.into());
+            if file.bytes() == object.size && !self.last_prune.condemned.contains(&file.id()) {
+                usable.insert(file);
+            } else {
+                unusable.push(file);
+            }
+        }
+        Ok((usable, unusable))
+    }
+
+    /// The paths of the entries and receipts that the last prune has made obsolete.
+    pub(crate) fn obsolete_paths(&self) -> impl Iterator<Item = String> {
+        let [entries, receipts] =
+            self.listing.each_ref().map(|numbers| numbers.range(..self.last_prune.number).copied());
+        entries
+            .filter(|number| !self.backups.contains(number))
+            .map(entry_path)
+            .chain(receipts.map(receipt_path))
+    }
+
+    /// Writes the next entry, and reads the history again. Returns whether the entry took effect, which it does not if
+    /// another writer got its number first.
+    pub(crate) async fn append(&mut self, entry: &impl Serialize) -> Result<bool> {
+        let (store, number) = (self.store, self.next_number());
+        let body =
+            serde_json::to_string(entry).expect("an entry contains only numbers, strings and lists") + "\n";
+        let bytes = Bytes::from(header_line(FORMAT_VERSION, body.as_bytes()) + &body);
+        if bytes.len() as u64 > ENTRY_BYTES_MAX {
+            return Err(store.corruption_error(&entry_path(number), "would be too long"));
+        }
+        let is_written = store.create_if_absent(&entry_path(number), bytes).await?;
+        if is_written {
+            store.create_if_absent(&receipt_path(number), Bytes::new()).await?;
+        }
+        *self = BackupHistory::read(store).await?;
+        Ok(is_written && (self.last_prune.number == number || self.backups.contains(&number)))
+    }
+}
+
+fn entry_path(number: u64) -> String {
+    format!("{ENTRIES_DIR}/{number:08}.json")
+}
+
+fn receipt_path(number: u64) -> String {
+    format!("{RECEIPTS_DIR}/{number:08}")
+}
+
+/// Lists the entries and the receipts. A receipt is written after its entry, so the receipts must be listed first.
+async fn list_entries(store: &Store) -> Result<[BTreeSet<u64>; 2]> {
+    let list_numbers = async |dir, path_of: fn(u64) -> String| -> Result<BTreeSet<u64>> {
+        let number = |it: &object_store::ObjectMeta| {
+            let number = it.location.filename()?.trim_end_matches(".json").parse::<u32>().ok()?.into();
+            (path_of(number) == it.location.as_ref()).then_some(number)
+        };
+        Ok(store.list(dir).await?.iter().filter_map(number).collect())
+    };
+    let receipts = list_numbers(RECEIPTS_DIR, receipt_path).await?;
+    Ok([list_numbers(ENTRIES_DIR, entry_path).await?, receipts])
+}
+
+fn header_line(format: u32, body: &[u8]) -> String {
+    format!("{{\"format\":{format},\"crc32c\":\"{:08x}\"}}\n", checksum(body))
+}
+
+async fn read_entry(store: &Store, number: u64) -> Result<Entry> {
+    let path = entry_path(number);
+    let bytes = store.read(&path, ENTRY_BYTES_MAX).await?;
+    let (first_line, body) =
+        bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1));
+    if !(1..=FORMAT_VERSION).any(|format| first_line == header_line(format, body).as_bytes()) {
+        return Err(store.corruption_error(&path, "is damaged, or was written by a later version"));
+    }
+    let parse_prune = || {
+        let is_valid = |it: &PruneEntry| it.number == number && it.kept.last() < Some(&number);
+        serde_json::from_slice(body).ok().filter(is_valid).map(Entry::Prune)
+    };
+    let manifest =
+        serde_json::from_slice(body).ok().filter(|it: &Manifest| it.number == number && it.is_valid());
+    manifest
+        .map(Entry::Backup)
+        .or_else(parse_prune)
+        .ok_or_else(|| store.corruption_error(&path, "describes what no cluster can have had"))
+}

@@ -1,0 +1,319 @@
+//! Runs the demo under an open-loop load: sends records at a fixed rate, kills and restarts a leader, and then checks
+//! every replica against the acknowledged records.
+
+use super::check::DemoLog;
+use super::ledger::{Findings, Ledger, Outcome as RequestOutcome, payload, request_number};
+use super::report::{Kill, Outcome, ReplicaCopy};
+use super::writers::Writers;
+use super::{Args, ProgressPrinter};
+use crate::failure::Failure;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidelog_launcher::LocalCluster;
+use tidelog_runner::TimelineMark;
+use tidelog_runner::clock::{self, Moment};
+use tidelog_runner::load::Measurements;
+
+/// The maximum number of records in flight. Further records are not sent, and count as rejected.
+const IN_FLIGHT_MAX: usize = 1 << 16;
+/// How long the killed node stays down.
+const DOWNTIME: Duration = Duration::from_secs(2);
+
+/// The load generator, with its records in flight and the outcomes so far.
+pub(super) struct Load {
+    started_at: Moment,
+    interval: Duration,
+    writers: Writers,
+    payload_bytes: usize,
+    /// The number of records offered so far, which is also the number of the next record.
+    next_number: u64,
+    /// The scheduled send time of each record in flight, by record number.
+    in_flight: BTreeMap<u64, Duration>,
+    pub(super) ledger: Ledger,
+    pub(super) measurements: Measurements,
+    pub(super) marks: Vec<TimelineMark>,
+    current_second: SecondCounts,
+}
+
+/// The counters for the progress line of one second.
+#[derive(Default)]
+struct SecondCounts {
+    second: u64,
+    acked: u64,
+    unknown: u64,
+    rejected: u64,
+    latencies_us: Vec<u64>,
+    note: Option<String>,
+}
+
+pub(super) fn run(
+    args: &Args,
+    rate: u64,
+    demo_log: &DemoLog,
+    cluster: &mut LocalCluster,
+    progress: &ProgressPrinter,
+) -> Result<Outcome, Failure> {
+    let partitions = demo_log.partitions();
+    let leaders = demo_log.leaders(cluster)?;
+    progress.println(format!("leaders by partition: {leaders:?}"));
+    progress.println(format!(
+        "load: {rate} records/s of {} bytes for {} s, open loop\n",
+        args.payload.max(super::ledger::PAYLOAD_BYTES_MIN as u64),
+        args.seconds
+    ));
+
+    let duration = Duration::from_secs(args.seconds);
+    let mut load = Load::begin(rate, Writers::open(&demo_log.log)?, args.payload as usize, duration);
+    let started_at = load.started_at;
+    let mut kill = None;
+    if !args.no_kill && args.nodes >= 3 {
+        load.run_until(duration / 2, progress);
+        // Leadership may have moved since the start.
+        let leaders = demo_log.leaders(cluster)?;
+        let node = leaders.get(&0).copied().ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
+        let killed_at = clock::now().since(started_at);
+        cluster.take(node).kill();
+        load.current_second.note = Some(format!("node {node}, the leader of partition 0, killed"));
+        let led_partitions = leaders.iter().filter(|(_, n)| **n == node).map(|(p, _)| *p).collect();
+        load.run_until((killed_at + DOWNTIME).min(duration), progress);
+        let restarted_at = clock::now();
+        cluster.spawn(node).map_err(Failure::failed)?;
+        load.current_second.note = Some(format!("node {node} started again"));
+        load.mark(format!("node {node} started again"));
+        let mut restart_ms = None;
+        while clock::now().since(started_at) < duration || restart_ms.is_none() {
+            if restart_ms.is_none() && cluster.is_ready(node, Duration::ZERO).map_err(Failure::failed)? {
+                restart_ms = Some(millis(clock::now().since(restarted_at)));
+            }
+            let step_end = clock::now().since(started_at) + Duration::from_millis(20);
+            if step_end < duration {
+                load.run_until(step_end, progress);
+            } else {
+                load.run_until(duration, progress);
+                super::pause(Duration::from_millis(5));
+            }
+            if clock::now().since(restarted_at) > Duration::from_secs(120) {
+                break;
+            }
+        }
+        kill = Some(Kill {
+            node,
+            partitions: led_partitions,
+            at_ms: millis(killed_at),
+            fail_over_ms: None,
+            restart_ms,
+        });
+    }
+    load.run_until(duration, progress);
+    load.end(progress);
+
+    let (mut failover_start, mut failover_end) = (Duration::MAX, Duration::MAX);
+    if let Some(kill) = &mut kill {
+        let killed_at = Duration::from_millis(kill.at_ms);
+        let first_acks: Option<Vec<Duration>> =
+            kill.partitions.iter().map(|p| load.ledger.first_ack_after(*p, killed_at)).collect();
+        let end = first_acks.and_then(|times| times.into_iter().max());
+        kill.fail_over_ms = end.map(|end| millis(end.saturating_sub(killed_at)));
+        // Records that were in flight at the time of the kill also count towards the failover.
+        (failover_start, failover_end) =
+            (killed_at.saturating_sub(Duration::from_millis(100)), end.unwrap_or(Duration::MAX));
+    }
+    let (sent, acked) = load.ledger.count_outside(failover_start, failover_end);
+
+    progress.println("\nreading every node back");
+    let ledger = &load.ledger;
+    let (mut copies, all_partitions) = (Vec::new(), Vec::from_iter(0..partitions));
+    for node in cluster.nodes() {
+        copies.push(read_back(demo_log, cluster, node, &all_partitions, ledger)?);
+    }
+    cluster.stop().map_err(Failure::failed)?;
+    for node in cluster.nodes() {
+        let mut findings = Findings::default();
+        let mut logs = demo_log.read_files(cluster, node, progress, request_number)?;
+        for partition in 0..partitions {
+            findings.add(&ledger.compare(partition, logs.remove(&partition).into_iter().flatten()));
+        }
+        copies.push(ReplicaCopy { node, source: "files", findings, sha256: None });
+    }
+    Ok(Outcome {
+        acked_outside_fail_over_percent: 100.0 * acked as f64 / sent.max(1) as f64,
+        kill,
+        copies,
+        input_sha256: None,
+        measurements: load.measurements,
+        marks: load.marks,
+    })
+}
+
+/// Reads the replicas of a node, and compares them with the acknowledged records.
+pub(super) fn read_back(
+    demo_log: &DemoLog,
+    cluster: &LocalCluster,
+    node: u64,
+    partitions: &[u64],
+    ledger: &Ledger,
+) -> Result<ReplicaCopy, Failure> {
+    demo_log.wait_for(cluster, (node, partitions), "acknowledged records", |number, p| {
+        p.end.get() >= ledger.acked_end(number)
+    })?;
+    let mut findings = Findings::default();
+    for &partition in partitions {
+        let mut log = Vec::new();
+        demo_log.read_node(node, partition, |record| {
+            log.push((record.offset.get(), request_number(&record.payload)))
+        })?;
+        findings.add(&ledger.compare(partition, log.into_iter()));
+    }
+    Ok(ReplicaCopy { node, source: "node", findings, sha256: None })
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Load {
+    /// Starts a load of `rate` records per second. `duration` is how long the load is expected to run.
+    pub(super) fn begin(rate: u64, writers: Writers, payload_bytes: usize, duration: Duration) -> Load {
+        let started_at = clock::now();
+        let mut measurements = Measurements::new(duration);
+        measurements.latencies.begin(started_at, clock::wall());
+        Load {
+            started_at,
+            interval: Duration::from_secs(1) / u32::try_from(rate).unwrap_or(u32::MAX),
+            writers,
+            payload_bytes,
+            next_number: 0,
+            in_flight: BTreeMap::new(),
+            ledger: Ledger::default(),
+            measurements,
+            marks: Vec::new(),
+            current_second: SecondCounts::default(),
+        }
+    }
+
+    /// Runs the load for a further `duration`.
+    pub(super) fn run_for(&mut self, duration: Duration, progress: &ProgressPrinter) {
+        self.run_until(clock::now().since(self.started_at) + duration, progress);
+    }
+
+    /// Returns the time since the load started.
+    pub(super) fn elapsed(&self) -> Duration {
+        clock::now().since(self.started_at)
+    }
+
+    /// Adds a labelled marker to the timeline at the current time.
+    pub(super) fn mark(&mut self, label: String) {
+        self.marks.push(TimelineMark { at_s: self.elapsed().as_secs_f64(), label });
+    }
+
+    /// Waits for the records in flight, and completes the measurements.
+    pub(super) fn end(&mut self, progress: &ProgressPrinter) {
+        while self.writers.in_flight() > 0 {
+            self.collect_results(Duration::from_millis(100));
+            self.print_progress(progress);
+        }
+        let (now, measurements) = (clock::now(), &mut self.measurements);
+        measurements.latencies.end(now);
+        measurements.usage.elapsed = now.since(self.started_at);
+        (measurements.due, measurements.acked) = (self.next_number, self.ledger.acked());
+        measurements.errors.unknown = self.ledger.count(|outcome| *outcome == RequestOutcome::Unknown);
+        measurements.errors.rejected = self.ledger.count(|outcome| *outcome == RequestOutcome::Rejected);
+    }
+
+    /// Sends records as they become due and collects their results, until the elapsed time reaches `end`.
+    fn run_until(&mut self, end: Duration, progress: &ProgressPrinter) {
+        loop {
+            let now = clock::now().since(self.started_at);
+            loop {
+                let due = self.interval * u32::try_from(self.next_number).unwrap_or(u32::MAX);
+                if due > now || due >= end {
+                    break;
+                }
+                self.offer(due);
+            }
+            if now >= end {
+                return;
+            }
+            let next_due = self.interval * u32::try_from(self.next_number).unwrap_or(u32::MAX);
+            let wait = next_due.min(end).saturating_sub(now).max(Duration::from_micros(200));
+            self.collect_results(wait);
+            self.print_progress(progress);
+        }
+    }
+
+    fn offer(&mut self, due: Duration) {
+        let number = self.next_number;
+        self.next_number += 1;
+        let partition = number % self.writers.partitions();
+        let payload = payload(number, self.payload_bytes);
+        if self.in_flight.len() < IN_FLIGHT_MAX
+            && self.writers.send(partition, number, payload.into()).is_ok()
+        {
+            self.in_flight.insert(number, due);
+        } else {
+            self.current_second.rejected += 1;
+            self.ledger.record(number, partition, due, RequestOutcome::Rejected);
+        }
+    }
+
+    /// Collects the results of completed appends, waiting up to `timeout` for the first one.
+    fn collect_results(&mut self, timeout: Duration) {
+        let completed = self.writers.wait(timeout);
+        let now = clock::now();
+        let elapsed = now.since(self.started_at);
+        for (number, result) in completed {
+            let Some(due) = self.in_flight.remove(&number) else { continue };
+            let outcome = match result {
+                Ok(offset) => {
+                    self.current_second.acked += 1;
+                    let latency = elapsed.saturating_sub(due);
+                    self.current_second
+                        .latencies_us
+                        .push(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
+                    self.measurements.latencies.record(
+                        now,
+                        u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX),
+                        1,
+                    );
+                    RequestOutcome::Acked { offset: offset.get(), at: elapsed }
+                }
+                Err(error) if error.outcome() == tidelog::Outcome::Unknown => {
+                    self.current_second.unknown += 1;
+                    RequestOutcome::Unknown
+                }
+                Err(_) => {
+                    self.current_second.rejected += 1;
+                    RequestOutcome::Rejected
+                }
+            };
+            self.ledger.record(number, number % self.writers.partitions(), due, outcome);
+        }
+    }
+
+    /// Prints a progress line at the end of each second.
+    fn print_progress(&mut self, progress: &ProgressPrinter) {
+        let in_flight = self.in_flight.len();
+        let second = clock::now().since(self.started_at).as_secs();
+        if second <= self.current_second.second {
+            return;
+        }
+        let mut counts = std::mem::take(&mut self.current_second);
+        self.current_second.second = second;
+        counts.latencies_us.sort_unstable();
+        let percentile_ms = |percent: usize| {
+            counts
+                .latencies_us
+                .get(counts.latencies_us.len() * percent / 100)
+                .map_or(0.0, |us| *us as f64 / 1000.0)
+        };
+        progress.println(format!(
+            "{second:>4} s  acknowledged {:>6}  unknown {:>5}  refused {:>5}  in flight {in_flight:>5}  p50 {:>8.2} ms  p99 {:>8.2} ms{}",
+            counts.acked,
+            counts.unknown,
+            counts.rejected,
+            percentile_ms(50),
+            percentile_ms(99),
+            counts.note.map(|n| format!("  <- {n}")).unwrap_or_default()
+        ));
+    }
+}

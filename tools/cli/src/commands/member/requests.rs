@@ -1,0 +1,343 @@
+//! `tidelog member add|remove|replace` and `tidelog node drain`: membership requests to the consistent core.
+//!
+//! [`Admin`] submits the requests and tracks their progress. This file adds the flags, the dry runs and the advice on
+//! errors.
+
+use super::partitions::log_names;
+use super::partitions::print_done;
+use super::target::NodeOrHost;
+use super::{MembersClient, MoveOptionArgs, POLL_INTERVAL, forecast, reachable_statuses};
+use crate::clock;
+use crate::commands::config::{FIRST_PORT, PORT_STRIDE};
+use crate::commands::log::partition_label;
+use crate::failure::{Exit, Failure};
+use crate::flag;
+use crate::output::{count, human_size};
+use crate::progress::WaitIndicator;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tidelog::internal::request::{NodeStatus, RequestError};
+use tidelog_metadata::{Command, DirectoryRegistration, DiskReport, DiskUsage, Registration, Topology};
+use tidelog_net::Error;
+use tidelog_net::client::Admin;
+use tidelog_net::client::admin::{ChangeProgress, RemovalCheck};
+use tidelog_net::reads::Target;
+use tidelog_types::{Address, Incarnation, Monotonic, NodeId, PartitionId};
+
+/// The maximum number of nodes, one for each drive, that `member add --host` probes for.
+const DRIVES_MAX: u16 = 32;
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct AddArgs {
+    #[command(flatten)]
+    target: NodeOrHost,
+    /// The address at which the node waits to join. With --host, that of its first node. Default: the host's name with
+    /// port 7101
+    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    address: Option<Address>,
+    #[command(flatten)]
+    how: MoveOptionArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ReplaceArgs {
+    /// The node, by its id
+    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
+    node: u64,
+    /// The address at which the node waits with its empty data directory
+    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    address: Option<Address>,
+    #[command(flatten)]
+    how: MoveOptionArgs,
+    /// Abandon the old directory even if it has the only replica of a partition
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct RemoveArgs {
+    #[command(flatten)]
+    target: NodeOrHost,
+    /// Remove the node even if that leaves partitions with fewer replicas than their logs require
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    how: MoveOptionArgs,
+}
+
+/// Issues the admin requests of one command, which all share the deadline from its `--timeout`.
+pub(crate) struct AdminSession<'a> {
+    cluster: &'a MembersClient<'a>,
+    deadline: Monotonic,
+}
+
+impl<'a> AdminSession<'a> {
+    pub(crate) fn new(cluster: &'a MembersClient<'a>, timeout: Duration) -> AdminSession<'a> {
+        AdminSession { cluster, deadline: clock::now().after(timeout) }
+    }
+
+    /// Returns an `Admin` whose timeout is the time until the deadline. Until it is dropped, it displays what it is
+    /// waiting for, and passes each progress update to `on_progress`.
+    pub(crate) fn admin(&self, on_progress: impl Fn(&ChangeProgress) + Send + Sync + 'static) -> Admin {
+        let indicator = Mutex::new(WaitIndicator::new());
+        Admin::new(self.cluster.client.clone()).with_timeout(self.deadline.since(clock::now())).on_progress(
+            move |progress| {
+                on_progress(progress);
+                let mut indicator = indicator.lock().unwrap_or_else(PoisonError::into_inner);
+                match progress.remaining_bytes {
+                    0 => indicator.report(&progress.reason, progress.remaining),
+                    bytes => {
+                        indicator.report(&format!("{} ({})", progress.reason, human_size(bytes)), Some(bytes))
+                    }
+                }
+            },
+        )
+    }
+
+    /// Fails if the node has the only replica of a partition, unless `statuses` shows that the node is serving.
+    fn expect_other_replicas(&self, statuses: &[NodeStatus], node: NodeId) -> Result<(), Failure> {
+        if statuses.iter().any(|it| it.node == node && it.waiting.is_empty()) {
+            return Ok(());
+        }
+        let partitions = loop {
+            match self.cluster.client.consistent_core().partitions().wait() {
+                Ok(partitions) => break partitions,
+                Err(error) if error.is_denied() => return Err(to_failure(error)),
+                Err(error) if clock::now() >= self.deadline => {
+                    return Err(to_failure(Error::Unknown { reason: error.to_string() }));
+                }
+                Err(_) => std::thread::park_timeout(POLL_INTERVAL),
+            }
+        };
+        let Some(partition) = partitions.iter().find(|it| it.members.voters == [node]) else { return Ok(()) };
+        let log = log_names(self.cluster).remove(&partition.log).unwrap_or_default();
+        let partition = partition_label(partition.partition.get(), &log, partition.number);
+        let advice = format!(
+            "start the node on that directory, if it still exists. Otherwise give the log up with `tidelog log delete --force`. After `tidelog member replace {node} --force`, all nodes refuse that directory for good"
+        );
+        Err(Failure::failed(format!(
+            "the old directory of node {node} has the only full replica of {partition}"
+        ))
+        .advise(advice))
+    }
+
+    /// Returns the statuses of the nodes that respond, retrying until at least one does.
+    pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
+        loop {
+            let nodes = reachable_statuses(&self.cluster.client, &self.cluster.args.cluster)?;
+            if !nodes.is_empty() {
+                return Ok(nodes);
+            } else if clock::now() >= self.deadline {
+                return Err(to_failure(Error::Unknown { reason: "no node of the cluster answers".into() }));
+            }
+            std::thread::park_timeout(POLL_INTERVAL);
+        }
+    }
+}
+
+/// Converts an [`Admin`] error into a command failure.
+pub(crate) fn to_failure(error: Error) -> Failure {
+    match error {
+        Error::Unknown { reason } => Failure::failed(format!("--timeout is over: {reason}")).advise(
+            "the cluster goes on with an order that it has accepted, and `tidelog status` says what that waits for. To go on watching, give the command again",
+        ),
+        Error::Rejected(RequestError::Invalid { message: reason, .. }) => Failure::failed(reason),
+        error => Failure::failed(error),
+    }
+}
+
+/// Returns the address of a node that is to be admitted.
+fn address_of(
+    cluster: &MembersClient<'_>,
+    nodes: &[NodeStatus],
+    node: NodeId,
+    explicit_address: Option<&Address>,
+) -> Result<Address, Failure> {
+    let joining = nodes.iter().find(|it| it.node == node && it.cluster.is_empty());
+    let address = explicit_address.cloned().or_else(|| joining?.address.parse().ok());
+    address.or_else(|| cluster.client.nodes().get(&node).cloned()).ok_or_else(|| {
+        Failure::failed(format!("node {node} is not known here")).advise("say with --address where it waits")
+    })
+}
+
+/// Requests the status of the nodes at these addresses, and returns those that respond.
+fn statuses_at(
+    cluster: &MembersClient<'_>,
+    addresses: impl Iterator<Item = Address>,
+) -> Vec<(Address, NodeStatus)> {
+    let addresses = Vec::from_iter(addresses);
+    let Ok(client) = cluster.args.connect_to(addresses.clone()) else { return Vec::new() };
+    let client = client.with_timeout(crate::node_survey::SHORT_TIMEOUT);
+    let requests = Vec::from_iter(
+        addresses
+            .iter()
+            .map(|address| client.status_from(Target::Address(address.clone()), PartitionId::CORE)),
+    );
+    addresses
+        .into_iter()
+        .zip(requests)
+        .filter_map(|(address, response)| Some((address, response.wait().ok()?)))
+        .collect()
+}
+
+/// Discovers the nodes of a host by probing the ports that `config init` assigns to them.
+fn discover_host_nodes(
+    cluster: &MembersClient<'_>,
+    host: &str,
+    first_address: Option<&Address>,
+) -> Result<Vec<(NodeId, Address)>, Failure> {
+    let first_address =
+        first_address.cloned().map_or_else(|| flag::address(&format!("{host}:{FIRST_PORT}")), Ok);
+    let first_address = first_address
+        .map_err(|_| Failure::usage(format!("{host} is no name that can be dialled: add --address")))?;
+    let ports = (0..DRIVES_MAX).map_while(|index| first_address.port().checked_add(index * PORT_STRIDE));
+    let mut statuses = statuses_at(cluster, ports.map(|port| first_address.with_port(port)));
+    statuses.retain(|(_, status)| status.host == host);
+    if statuses.is_empty() {
+        let reason = format!(
+            "no node with node.host = \"{host}\" answers at {first_address}, or at a multiple of {PORT_STRIDE} above it"
+        );
+        return Err(Failure::failed(reason)
+            .advise("start the nodes first, or say with --address where the first one waits"));
+    }
+    Ok(statuses.into_iter().map(|(address, status)| (status.node, address)).collect())
+}
+
+/// Returns the commands that simulate a node's admission in a forecast. The incarnation is a placeholder, because the
+/// new directory only has to differ from the old one. If the node does not report its free space, it is assumed to have
+/// enough.
+fn admission_commands(
+    cluster: &MembersClient<'_>,
+    (node, address): (NodeId, Address),
+    joined: bool,
+) -> [Command; 2] {
+    let status = statuses_at(cluster, [address.clone()].into_iter())
+        .pop()
+        .map(|(_, status)| status)
+        .unwrap_or_default();
+    let (topology, free_bytes) =
+        (Topology { zone: status.zone, host: status.host, shards: status.shards }, status.disk_free_bytes);
+    let registration = Registration { version: 1, address, topology, key: None };
+    let directory_registration =
+        DirectoryRegistration { node, incarnation: Incarnation(1), joined, registration };
+    let size = free_bytes.unwrap_or(u64::MAX).saturating_add(status.disk_log_bytes);
+    // The node's placement weight depends on the size of its whole file system, which its status does not include. So
+    // assume that other files take as much space as on the member where they take the least.
+    let members = cluster.client.consistent_core().nodes().wait().unwrap_or_default();
+    let usages = members.iter().filter_map(|member| Some(member.disk?.report.usage));
+    let other_bytes =
+        usages.map(|usage| usage.total_bytes.saturating_sub(usage.size_bytes)).min().unwrap_or(0);
+    let report = DiskReport {
+        usage: DiskUsage::new(size.saturating_add(other_bytes), size, status.disk_needed_bytes),
+        ..DiskReport::default()
+    };
+    [
+        Command::Admit { registration: directory_registration, replaces: None },
+        Command::ReportDisk { node, report },
+    ]
+}
+
+/// Adds nodes to the cluster.
+pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
+    let (cluster, output) = (MembersClient::connect(&args.how.cluster)?, &args.how.output);
+    let session = AdminSession::new(&cluster, args.how.timeout);
+    let (statuses, explicit_address) = (session.nodes()?, args.address.as_ref());
+    let nodes = match (&args.target.host, NodeId(args.target.node.unwrap_or(0))) {
+        (Some(host), _) => discover_host_nodes(&cluster, host, explicit_address)?,
+        (None, node) => vec![(node, address_of(&cluster, &statuses, node, explicit_address)?)],
+    };
+    let members = cluster.members()?;
+    // After a recovery of the consistent core, a lost node is no longer a member, and admitting it replaces its
+    // directory.
+    for (node, _) in nodes.iter().filter(|(node, _)| !members.contains(&node.get())) {
+        session.expect_other_replicas(&statuses, *node)?;
+    }
+    if args.how.dry_run {
+        return forecast::print_dry_run(
+            &cluster,
+            output,
+            nodes.into_iter().flat_map(|node| admission_commands(&cluster, node, false)),
+        );
+    }
+    for (node, address) in nodes {
+        let progress = session.admin(|_| {}).add(node, address).wait().map_err(to_failure)?;
+        let state =
+            if members.contains(&node.get()) { "is a member already" } else { "has joined the cluster" };
+        print_done(
+            output,
+            progress.version,
+            &format!("node {node} {state}, and gets its share of the partitions"),
+        )?;
+    }
+    Ok(Exit::Success)
+}
+
+/// Readmits a node with a new data directory, which replaces the one that it has lost.
+pub(super) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
+    let (cluster, node) = (MembersClient::connect(&args.how.cluster)?, NodeId(args.node));
+    let session = AdminSession::new(&cluster, args.how.timeout);
+    let nodes = session.nodes()?;
+    let address = address_of(&cluster, &nodes, node, args.address.as_ref())?;
+    if !args.force {
+        session.expect_other_replicas(&nodes, node)?;
+    }
+    if args.how.dry_run {
+        if cluster.client.consistent_core().progress(node).wait().map_err(to_failure)?.partitions == 0 {
+            cluster.check_member(args.node)?;
+        }
+        return forecast::print_dry_run(
+            &cluster,
+            &args.how.output,
+            admission_commands(&cluster, (node, address), true),
+        );
+    }
+    let progress = session.admin(|_| {}).replace(node, address).wait().map_err(to_failure)?;
+    let text = match progress.partitions {
+        0 => format!("node {node} is a member again, and gets its share of the partitions"),
+        replicas => format!("node {node} has its {} again", count(replicas, "replica")),
+    };
+    print_done(&args.how.output, progress.version, &text)
+}
+
+/// Removes nodes from the cluster.
+pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
+    let (cluster, output) = (MembersClient::connect(&args.how.cluster)?, &args.how.output);
+    let session = AdminSession::new(&cluster, args.how.timeout);
+    session.nodes()?;
+    let mut members = Vec::new();
+    let nodes = args.target.nodes(&cluster.client)?;
+    for &node in &nodes {
+        let removal =
+            session.admin(|_| {}).with_group(nodes.clone()).check_removal(node).wait().map_err(to_failure)?;
+        if let RemovalCheck::NotMember(version) = removal {
+            print_done(
+                output,
+                version,
+                &format!("node {node} is no member of the cluster: nothing is to be done"),
+            )?;
+        } else if let Some(reason) = removal.obstacle(node, args.force) {
+            return Err(Failure::failed(reason).advise(match removal {
+                RemovalCheck::LastNode => "add a node, or undrain one",
+                _ => {
+                    "add a node first, or undrain one. With --force, the partitions go on with fewer replicas"
+                }
+            }));
+        } else {
+            members.push(node);
+        }
+    }
+    if args.how.dry_run && !members.is_empty() {
+        return forecast::print_dry_run(
+            &cluster,
+            output,
+            members.iter().map(|&node| Command::Remove { node, force: args.force }),
+        );
+    }
+    for (index, &node) in members.iter().enumerate() {
+        let admin = session.admin(|_| {}).with_group(members[index..].to_vec());
+        let version = admin.remove(node, args.force).wait().map_err(to_failure)?;
+        drop(admin);
+        print_done(output, version, &format!("node {node} has left the cluster: it can be stopped"))?;
+    }
+    Ok(Exit::Success)
+}

@@ -1,0 +1,62 @@
+//! Launch settings for the local node processes that `demo`, `dev` and `bench` spawn from this executable.
+
+use std::io::Error;
+use std::net::{SocketAddr, TcpListener};
+use std::process::{Command, Stdio};
+use tidelog_launcher::ClusterSpec;
+
+/// Describes a local cluster that runs this executable, with no configuration profiles.
+pub(crate) fn cluster_spec(
+    name: &str,
+    addresses: Vec<SocketAddr>,
+    shards: u32,
+    replication: u64,
+) -> Result<ClusterSpec, Error> {
+    Ok(ClusterSpec {
+        program: std::env::current_exe()
+            .map_err(|e| Error::other(format!("cannot find this program: {e}")))?,
+        customize_command: configure_command,
+        name: name.into(),
+        addresses,
+        profiles: Vec::new(),
+        node_lines: format!("shards = {shards}\n"),
+        cluster_lines: format!("partitions = 1\nreplication = {replication}\n"),
+    })
+}
+
+pub(crate) fn configure_command(command: &mut Command) {
+    // This process holds the child's stdin open, so the nodes stop no matter how this process exits.
+    command.arg("--until-stdin-closes").stdin(Stdio::piped());
+    // Environment settings meant for another node, such as its data directory, must not leak into these nodes.
+    for variable in tidelog::config::Environment::from_process().names() {
+        command.env_remove(variable);
+    }
+    command.env("TIDELOG_NODE_CREATE", "true");
+}
+
+/// The maximum number of attempts to find a range of consecutive free ports.
+const ATTEMPTS_MAX: u32 = 1000;
+
+/// Returns one loopback address per node. Its port, and the consecutive ports for the node's other shards, were free a
+/// moment ago.
+pub(crate) fn free_addresses(nodes: u64, shards: u32) -> std::io::Result<Vec<SocketAddr>> {
+    let (mut listeners, mut addresses, mut attempts) = (Vec::new(), Vec::new(), 0);
+    let no_free_ports = |error| Error::other(format!("cannot find free loopback ports: {error}"));
+    while (addresses.len() as u64) < nodes {
+        let first = TcpListener::bind("127.0.0.1:0").map_err(no_free_ports)?;
+        let first_address = first.local_addr()?;
+        let port = |shard: u32| u16::try_from(u32::from(first_address.port()) + shard).unwrap_or(0);
+        let shard_listeners: std::io::Result<Vec<_>> =
+            (1..shards).map(|shard| TcpListener::bind((first_address.ip(), port(shard)))).collect();
+        match shard_listeners {
+            Ok(shard_listeners) => {
+                addresses.push(first_address);
+                listeners.extend(shard_listeners);
+            }
+            Err(error) if attempts == ATTEMPTS_MAX => return Err(no_free_ports(error)),
+            Err(_) => attempts += 1,
+        }
+        listeners.push(first);
+    }
+    Ok(addresses)
+}

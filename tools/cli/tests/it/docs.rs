@@ -1,0 +1,132 @@
+//! Checks that the documentation agrees with the source: `docs/SUMMARY.md` lists every page of `docs/`, excerpts match
+//! their source files, and the messages that `docs/operations.md` explains exist in the code. `cargo xtask lint` checks
+//! the links.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the repository").to_path_buf()
+}
+
+/// Reads every Markdown file of the repository, keyed by its relative path. Hidden folders and build output are
+/// skipped.
+fn pages() -> BTreeMap<PathBuf, String> {
+    let (root, mut pages, mut folders) = (root(), BTreeMap::new(), vec![PathBuf::new()]);
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(root.join(&folder)).expect("a folder") {
+            let entry = entry.expect("an entry");
+            let name = entry.file_name().into_string().expect("a name in UTF-8");
+            let path = folder.join(&name);
+            if entry.file_type().expect("a type").is_dir() {
+                if !name.starts_with('.') && !name.starts_with("target") {
+                    folders.push(path);
+                }
+            } else if name.ends_with(".md") {
+                let page = std::fs::read_to_string(root.join(&path)).expect("a page");
+                pages.insert(path, page);
+            }
+        }
+    }
+    pages
+}
+
+#[test]
+fn summary_lists_every_page() {
+    let pages = pages();
+    let summary = pages.get(Path::new("docs/SUMMARY.md")).expect("docs/SUMMARY.md");
+    let in_docs = Vec::from_iter(pages.keys().filter_map(|path| path.strip_prefix("docs").ok()?.to_str()));
+    assert!(in_docs.len() > 10, "the pages are found: {in_docs:?}");
+    let is_missing = |page: &&str| *page != "SUMMARY.md" && !summary.contains(&format!("]({page})"));
+    let missing = Vec::from_iter(in_docs.into_iter().filter(is_missing));
+    assert!(missing.is_empty(), "pages that docs/SUMMARY.md does not list: {missing:?}");
+}
+
+/// The examples on this page belong to several workspaces, so they are excerpts of files that those workspaces compile.
+#[test]
+fn embedding_examples_match_their_sources() {
+    let page = std::fs::read_to_string(root().join("docs/ways-to-embed.md")).expect("the page");
+    let sections: Vec<&str> = page.split("\n## ").skip(1).collect();
+    assert_eq!(sections.len(), page.matches("](#").count(), "each row of the table has a section");
+    for section in sections {
+        let (text, code) = section.split_once("```rust\n").expect("an example");
+        let (_, link) = text.rsplit_once("](").expect("a link to the source");
+        let file = link.split(')').next().unwrap_or_default();
+        let source = std::fs::read_to_string(root().join("docs").join(file)).expect("the source");
+        let mut lines = source.lines();
+        for quoted in code.lines().map(str::trim).take_while(|line| *line != "```") {
+            assert!(
+                quoted == "// …" || lines.any(|line| line.ends_with(quoted)),
+                "{file} is missing `{quoted}`"
+            );
+        }
+    }
+}
+
+/// Returns the product's source code without comments and tests.
+fn product_source() -> String {
+    let (root, mut code) = (root(), String::new());
+    let mut folders = ["engine", "net", "tools"].map(|name| root.join(name)).to_vec();
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(folder).expect("a folder") {
+            let path = entry.expect("an entry").path();
+            let name = path.file_name().expect("a name").to_string_lossy().into_owned();
+            if path.is_dir() {
+                if !["tests", "simulator"].contains(&name.as_str()) {
+                    folders.push(path);
+                }
+            } else if name.ends_with(".rs") {
+                let text = std::fs::read_to_string(&path).expect("a source file");
+                let text = text.split("\nmod tests {").next().unwrap_or_default();
+                let lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+                lines.for_each(|line| code.extend([line, "\n"]));
+            }
+        }
+    }
+    code
+}
+
+/// Returns the parts of a quoted message that are contiguous in the source. A message is split at `…`, at placeholders
+/// and numbers, and at colons, where the code joins a subject and its problem.
+fn fixed_parts(message: &str) -> Vec<String> {
+    let is_variable = |word: &str| {
+        let word = word.trim_matches(|c: char| c.is_ascii_punctuation());
+        matches!(word, "N" | "DIR") || word.starts_with(|c: char| c.is_ascii_digit())
+    };
+    let mut parts = vec![String::new()];
+    for word in message.replace(": ", "…").split('…').flat_map(|part| part.split_whitespace().chain(["N"]))
+    {
+        match parts.last_mut() {
+            Some(part) if !is_variable(word) => part.extend([if part.is_empty() { "" } else { " " }, word]),
+            _ => parts.push(String::new()),
+        }
+    }
+    // A single word would be found anywhere.
+    parts.retain(|part| part.contains(' '));
+    parts
+}
+
+/// A user who searches the documentation for an error message must find it in the table.
+#[test]
+fn documented_messages_exist_in_source() {
+    let page = std::fs::read_to_string(root().join("docs/operations.md")).expect("the page");
+    let table = page.split("## Messages and what to do").nth(1).expect("the section");
+    let rows = table.lines().skip(1).take_while(|line| !line.starts_with('#'));
+    let cells = rows.filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());
+    let source = product_source();
+    let (mut quoted, mut missing) = (0, Vec::new());
+    for cell in cells {
+        // Quoted names of fields and files are single words, which `fixed_parts` drops.
+        let cell = cell.replace("`` ", "``").replace(" ``", "``");
+        let quotes: Vec<&str> =
+            if cell.contains("``") { cell.split("``").collect() } else { cell.split('`').collect() };
+        for part in quotes.into_iter().skip(1).step_by(2).flat_map(fixed_parts) {
+            quoted += 1;
+            if !source.contains(&part) {
+                missing.push(part);
+            }
+        }
+    }
+    assert!(quoted > 25, "the table is found: {quoted} messages");
+    assert!(missing.is_empty(), "no message in the source contains these words:\n{}", missing.join("\n"));
+}

@@ -1,0 +1,119 @@
+//! Runs a real node with mTLS certificates. The security rules are tested in `net/server/tests/it/trust`; these tests
+//! show that the CLI commands work with them.
+
+use crate::command::{ProgramOutput, TIDELOG_BIN, run};
+use crate::node::{self, ProcessExt, free_address};
+use std::io::{Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+use tidelog_connection::LayerFactory;
+use tidelog_tls::{Credentials, Files};
+
+fn command(dir: &Path, line: &str) -> Command {
+    let mut command = Command::new(TIDELOG_BIN);
+    command.args(line.split(' ')).current_dir(dir);
+    command
+}
+
+#[track_caller]
+fn assert_output(output: &ProgramOutput, code: i32, expected_text: &str) {
+    assert!(
+        output.code == code
+            && (output.stdout.contains(expected_text) || output.stderr.contains(expected_text)),
+        "{output:?}"
+    );
+}
+
+/// Runs a TLS handshake until the other end rejects it or closes the connection.
+fn tls_handshake(address: &str, files: Files) {
+    let (mut tls, mut buffer) = (Credentials::load(files).unwrap().client_layer(), [0; 4096]);
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    while stream.write_all(&tls.encode(&[])).is_ok()
+        && let Ok(bytes @ 1..) = stream.read(&mut buffer)
+        && tls.decode(&buffer[..bytes], &mut |_| {}).is_ok()
+    {}
+}
+
+fn assert_private(path: &Path) {
+    let mode = path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode, if path.is_dir() { 0o700 } else { 0o600 }, "{path:?}");
+    path.read_dir().into_iter().flatten().for_each(|entry| assert_private(&entry.unwrap().path()));
+}
+
+#[test]
+fn node_without_certificate_listens_only_on_loopback() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = run(&mut command(dir.path(), "serve --dev --dir data --listen 0.0.0.0:0"), Vec::new());
+    assert_output(&output, 1, "security.mode = \"open\"");
+    assert!(!dir.path().join("data").exists());
+}
+
+#[test]
+fn permissions_are_granted_enforced_audited_and_revoked() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+    let run_local = |line: &str| run(&mut command(dir.path(), line), b"record\n".to_vec());
+    let run_as = |name: &str, line: &str| {
+        run_local(&format!(
+            "{line} --cluster {address} --tls-ca ca.pem --tls-cert client-{name}.pem --tls-key client-{name}.key"
+        ))
+    };
+    for line in ["init", "issue node 1", "issue client admin shop"] {
+        assert_output(&run_local(&format!("pki {line} --dir .")), 0, "wrote");
+    }
+    assert_output(&run_local("pki init --dir ."), 1, "has a CA already");
+    std::fs::create_dir(dir.path().join("data")).unwrap();
+    let mut serve = command(dir.path(), &format!("serve --dev --dir data --listen {address}"));
+    let files = [("CA", "ca.pem"), ("CERTIFICATE", "node-1.pem"), ("KEY", "node-1.key")];
+    serve.envs(files.map(|(key, file)| (format!("TIDELOG_SECURITY_{key}"), file)));
+    serve.envs([("TIDELOG_ADMIN_LISTEN", "127.0.0.1:0"), ("TIDELOG_LOG", "error")]);
+    let mut node = node::spawn(serve);
+    let admin_port = node.wait_ready()["admin"].as_str().unwrap().to_owned();
+
+    assert_output(&run_as("shop", "read"), 1, "lacks the right read --log ");
+    assert_output(&run_as("admin", "acl grant shop append --keys k"), 2, "do not fit");
+    assert_output(&run_as("admin", "acl grant shop read --log def --wait 60s"), 0, "has read --log \"def\"");
+    assert_output(&run_as("shop", "read"), 1, "lacks the right");
+    for page in ["logs", "clients"] {
+        let (mut plaintext, mut response) =
+            (std::net::TcpStream::connect(&admin_port).unwrap(), String::new());
+        plaintext.write_all(format!("GET /metrics/{page} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
+        plaintext.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 403"), "{response}");
+        node.wait_logged(&[&format!("the admin port: /metrics/{page}")]);
+    }
+    assert_output(
+        &run_as("admin", "acl grant shop read,append --logs def --wait 60s"),
+        0,
+        "confirmed by 1 node",
+    );
+    assert_eq!(run_as("shop", "append").code, 0);
+    assert_output(&run_as("shop", "read"), 0, "record");
+    assert_output(&run_as("shop", "log seal default"), 1, "may not seal");
+    node.wait_logged(&["allowed who=\"client admin\" from=127.", "refused who=\"client shop\" from=127."]);
+    assert_output(&run_as("shop", "member list"), 1, "lacks the right observe");
+    assert_output(&run_as("admin", "acl grant shop observe --wait 60s"), 0, "has observe");
+    assert_output(&run_as("shop", "cluster accept-time"), 1, "lacks the right admin");
+    for (name, sees_log) in [("admin", true), ("shop", false)] {
+        run_as(name, &format!("debug bundle --out {name}.gz --admin {admin_port}"));
+        let (file, mut bundle) =
+            (std::fs::File::open(dir.path().join(format!("{name}.gz"))).unwrap(), String::new());
+        flate2::read::GzDecoder::new(file).read_to_string(&mut bundle).unwrap();
+        assert_eq!((bundle.contains("tidelog_live"), bundle.contains("allowed who=")), (true, sees_log));
+    }
+    node.wait_logged(&["what=\"the admin port: /debug/log\""]);
+    assert_output(&run_as("admin", "acl list"), 0, "shop");
+    node.wait_logged(&["list rights and quotas"]);
+    assert_output(&run_local("pki init --dir other"), 0, "wrote");
+    assert_output(&run_local("pki issue client admin --dir other"), 0, "wrote");
+    let [ca, certificate, key] =
+        ["ca.pem", "other/client-admin.pem", "other/client-admin.key"].map(|it| dir.path().join(it));
+    tls_handshake(&admin_port, Files { ca, certificate, key });
+    node.wait_logged(&["the admin port: TLS: the other end's certificate is not signed by a CA"]);
+    assert_output(&run_as("admin", "acl revoke admin"), 2, "cannot revoke itself");
+    assert_output(&run_as("admin", "acl revoke shop --wait 60s"), 0, "is revoked");
+    assert_output(&run_as("shop", "read"), 1, "client shop is revoked");
+    node.signal(nix::sys::signal::SIGTERM);
+    node.wait_exit();
+    assert_private(&dir.path().join("data"));
+}

@@ -1,0 +1,150 @@
+//! Runs the commands of the user documentation verbatim.
+//!
+//! An `sh` code block contains commands. A `console` block contains commands after `$ `, each followed by its output,
+//! in which `…` stands for any text. A page runs in one shell, which stops at the first failure. The shell has its own
+//! network and process namespaces, so the ports are free and no node outlives it.
+
+use crate::command::TIDELOG_BIN;
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const START: &str = include_str!("../../../../docs/start-here.md");
+const CONCEPTS: &str = include_str!("../../../../docs/concepts.md");
+const BACKUP: &str = include_str!("../../../../docs/backup.md");
+const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
+
+/// Shell text, and the output that the page shows for it. An empty output is not compared.
+struct Example {
+    command: String,
+    output: String,
+}
+
+fn examples(page: &str) -> Vec<Example> {
+    let (mut all, mut lines) = (Vec::<Example>::new(), page.lines());
+    while let Some(line) = lines.next() {
+        let Some((indent, language)) = line.split_once("```") else { continue };
+        let block = lines.by_ref().take_while(|line| line.trim() != "```");
+        let block: Vec<&str> = block.map(|line| line.strip_prefix(indent).unwrap_or(line)).collect();
+        if language == "sh" {
+            all.push(Example { command: block.join("\n"), output: String::new() });
+        }
+        for line in block.into_iter().filter(|_| language == "console") {
+            match line.strip_prefix("$ ") {
+                Some(command) => all.push(Example { command: command.into(), output: String::new() }),
+                None => all.last_mut().expect("a command comes first").output.extend([line, "\n"]),
+            }
+        }
+    }
+    assert!(!all.is_empty(), "the page has no commands");
+    all
+}
+
+fn matches(pattern: &str, text: &str) -> bool {
+    let Some((head, rest)) = pattern.split_once('…') else { return pattern == text };
+    let Some(text) = text.strip_prefix(head) else { return false };
+    (0..=text.len()).filter_map(|start| text.get(start..)).any(|tail| matches(rest, tail))
+}
+
+fn run(examples: impl IntoIterator<Item = Example>) {
+    let (examples, dir) = (Vec::from_iter(examples), tempfile::tempdir().expect("a directory"));
+    let bin = Path::new(TIDELOG_BIN).parent().expect("a directory").display();
+    let mut script = format!("set -ev\nip link set lo up\nPATH={bin}:$PATH\nmkdir work\ncd work\n");
+    for (number, example) in examples.iter().enumerate() {
+        writeln!(script, "{{ {}\n}} >../{number}.out", example.command).expect("a string");
+    }
+    let mut shell = Command::new("timeout");
+    shell.args(["--signal=KILL", "300", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]);
+    shell.args(["bash", "-c", &script]).current_dir(dir.path()).stdin(Stdio::null());
+    let result = shell.output().expect("the shell starts");
+    assert!(result.status.success(), "{}:\n{}", result.status, String::from_utf8_lossy(&result.stderr));
+    for (number, Example { command, output }) in examples.iter().enumerate() {
+        let printed = std::fs::read_to_string(dir.path().join(format!("{number}.out"))).expect("the output");
+        assert!(
+            output.is_empty() || matches(output, &printed),
+            "`{command}` prints:\n{printed}\nnot:\n{output}"
+        );
+    }
+}
+
+/// The examples from "Three nodes" on: the configuration files, the start of the nodes, and the first append.
+fn three_nodes() -> impl Iterator<Item = Example> {
+    examples(START.split_once("## Three nodes").expect("the section").1).into_iter()
+}
+
+#[test]
+fn ellipsis_matches_any_text() {
+    assert!(matches("a…c\n…\n", "abc\nd\ne\n") && matches("a…", "a"));
+    assert!(!matches("a…c", "abcd") && !matches("a…c", "bac") && !matches("a", "ab"));
+}
+
+#[test]
+fn start_page_commands_print_documented_output() {
+    run(examples(START));
+}
+
+#[test]
+fn concepts_page_commands_work() {
+    run(three_nodes().take(3).chain(examples(CONCEPTS)));
+}
+
+#[test]
+fn backup_page_commands_work() {
+    run(three_nodes().take(3).chain(examples(BACKUP)));
+}
+
+#[test]
+fn operations_page_commands_work() {
+    run(three_nodes().take(1).chain(examples(OPERATIONS)));
+}
+
+#[test]
+fn dev_cluster_survives_node_loss_and_restarts_with_its_records() {
+    run(examples(
+        r#"```console
+$ up() { exec 3< <(TMPDIR=$PWD exec tidelog dev -o json "$@"); DEV=$!; read -ru 3 READY; }
+$ up --dir kept; export TIDELOG_CLUSTER=$(jq -r .addresses <<<$READY)
+$ (exec 4<>/dev/tcp/$(jq -r .nodes[2].admin <<<$READY | tr : /); printf 'GET /metrics HTTP/1.0\r\n\r\n' >&4; cat <&4)
+HTTP/1.1 200…tidelog_…
+$ kill -9 $(jq .nodes[0].pid <<<$READY); echo hello | tidelog append --timeout 30s
+$ tidelog dev 2>&1 || echo $?
+error: cannot listen on 127.0.0.1:7102…
+1
+$ kill $DEV; wait $DEV; tidelog dev -n 5 --dir kept 2>&1 || tidelog dev --dir . 2>&1 || echo $?
+error: … has a cluster of 3 nodes…did not write it…
+2
+$ up --dir kept; tidelog read
+hello
+$ kill $DEV; wait $DEV; up -n 1; kill $DEV; wait $DEV; ls
+kept
+```"#,
+    ));
+}
+
+#[test]
+fn text_output_is_escaped_and_brief_and_dry_runs_validate() {
+    run(examples(
+        r#"```console
+$ exec 3< <(exec tidelog dev -n 1 --dir data); read -ru 3; export TIDELOG_CLUSTER=127.0.0.1:7101
+$ printf '\e[2J\xff' | tidelog append --timeout 30s; printf '\e[2J' | tidelog core put key -
+$ script -qec 'tidelog read; tidelog core get key' /dev/null | tr -d '\r'; tidelog read | wc -c
+\x1b[2J\xff
+\x1b[2J
+6
+$ tidelog read --from $(tidelog read -n 1 --timestamps | cut -d' ' -f1) --timestamps
+2…T…Z 0 \x1b[2J\xff
+$ tidelog log seal default >&2; seq 5661 | tidelog append | tail -n +2
+  the same for 5660 more, up to record 5661
+5661 records to partition 0: 0 acknowledged, 0 unknown, 5661 refused
+$ tidelog recover plan
+2 partitions: 2 working, …
+$ for order in 'member remove 1' 'node drain 1' 'member replace 2 --address a:1' 'leader transfer --partition 0 --to 2'; do tidelog $order --dry-run || echo $?; done | xargs
+1 1 1 1
+```"#,
+    ));
+}
+
+#[test]
+fn security_page_tls_setup_works() {
+    run(examples(include_str!("../../../../docs/security.md")));
+}

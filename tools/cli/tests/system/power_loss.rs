@@ -1,0 +1,171 @@
+//! A power loss on all nodes tears the last write on a majority, and one command recovers all partitions.
+//!
+//! Killing a process tears no write, so the tests append a torn batch to the WAL of a killed node.
+
+use crate::clock::wait_for;
+use crate::cluster::{CORE, Cluster, ClusterSpec};
+use crate::command::tidelog;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// The kinds of log entries that occur in these clusters.
+const ENTRY_KINDS: [&str; 6] = ["noop", "data", "session_open", "settings", "configuration", "log_start"];
+const PAGE_BYTES: usize = 4096;
+
+/// The end of the WAL of a node that has a single shard.
+struct WalEnd {
+    file: String,
+    /// The offset of the last batch in `file`.
+    batch_offset: u64,
+    /// The generation and the index of each partition's last entry.
+    last_entries: BTreeMap<u64, (u64, u64)>,
+}
+
+impl WalEnd {
+    fn read(data_dir: &Path) -> WalEnd {
+        let dump =
+            tidelog(&["wal", "dump", "--output", "json", "--payload", "none", data_dir.to_str().unwrap()]);
+        let mut end = WalEnd { file: String::new(), batch_offset: 0, last_entries: BTreeMap::new() };
+        for line in dump.json() {
+            let number = |field: &str| line[field].as_u64().unwrap();
+            if line["event"] == "batch" {
+                (end.file, end.batch_offset) = (line["file"].as_str().unwrap().to_owned(), number("offset"));
+            } else if ENTRY_KINDS.iter().any(|kind| line["kind"] == *kind) {
+                end.last_entries.insert(number("partition"), (number("generation"), number("index")));
+            }
+        }
+        end
+    }
+
+    /// Appends a batch of which only the header and the footer have reached the disk (`docs/formats/batch.md`). The
+    /// footer lists the entries of each partition up to the one after the last intact entry, whose generation and index
+    /// are in `intact`.
+    fn append_torn_batch(&self, intact: &BTreeMap<u64, (u64, u64)>) {
+        let file = std::fs::OpenOptions::new().read(true).write(true).open(&self.file).unwrap();
+        let mut prev_header = [0; 128];
+        file.read_exact_at(&mut prev_header, self.batch_offset).unwrap();
+        let prev_field =
+            |offset: usize| u64::from_le_bytes(prev_header[offset..offset + 8].try_into().unwrap());
+        let prev_batch_bytes = prev_field(80) & 0xffff_ffff;
+        let (lsn, sequence) = (prev_field(40) + prev_batch_bytes, prev_field(48) + 1);
+
+        let (mut spans, mut records) = (Vec::new(), 0);
+        for (partition, (generation, index)) in intact {
+            let last_index = self.last_entries[partition].1;
+            let count = index + 1 - last_index;
+            spans.extend([*partition, *generation, last_index + 1, count | (128 + 128 * records) << 32, 2]);
+            records += count;
+        }
+        let footer_offset = (128 + 128 * records as usize).next_multiple_of(PAGE_BYTES);
+        let bytes = (footer_offset + 64 + 8 * spans.len()).next_multiple_of(PAGE_BYTES);
+        let with_magic_and_crc = |numbers: &[u64], magic: &[u8]| {
+            let rest = Vec::from_iter(numbers.iter().flat_map(|prev_field| prev_field.to_le_bytes()));
+            [magic, &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
+        };
+        let mut header = Vec::from_iter((8..128).step_by(8).map(prev_field));
+        header[0] &= 0xffff_ffff; // no flags
+        header[4..8].copy_from_slice(&[lsn, sequence, prev_field(40), lsn]);
+        header[9..12].copy_from_slice(&[
+            bytes as u64 | (footer_offset as u64) << 32,
+            records,
+            prev_field(0) >> 32,
+        ]);
+        let header = with_magic_and_crc(&header, b"TLba");
+        let header_crc = u32::from_le_bytes(header[4..8].try_into().unwrap());
+        let footer_header =
+            [prev_field(16), prev_field(24), lsn, sequence, intact.len() as u64, 0, header_crc.into()];
+        let footer = with_magic_and_crc(&[&footer_header[..], &spans].concat(), b"TLfo");
+
+        let mut batch = vec![0; bytes];
+        batch[..header.len()].copy_from_slice(&header);
+        batch[footer_offset..][..footer.len()].copy_from_slice(&footer);
+        file.write_all_at(&batch, self.batch_offset + prev_batch_bytes).unwrap();
+    }
+}
+
+const PARTITIONS: u64 = 12;
+
+/// Starts a cluster with a record in one partition, and kills all nodes. Then, on nodes 1 and 2, tears the next entry
+/// of every partition and of the consistent core.
+fn cluster_after_power_loss() -> Cluster {
+    let mut cluster = Cluster::start(&ClusterSpec { partitions: PARTITIONS, ..ClusterSpec::default() });
+    cluster.append_acked("before\n", &["--partition", "0"]);
+    cluster.run_ok(&["partition", "balance", "off"]);
+    wait_for("equal logs", || {
+        let ends = |node| {
+            let end = |it: &Value| [it["last"].clone(), it["durable"].clone(), it["high_water"].clone()];
+            Some(Vec::from_iter(cluster.status(node)?["partitions"].as_array()?.iter().map(end)))
+        };
+        let first = ends(1)?;
+        (first.iter().all(|[last, _, committed]| last == committed)
+            && [ends(2)?, ends(3)?] == [first.clone(), first])
+        .then_some(())
+    });
+    cluster.kill_all();
+    let ends = [1, 2, 3].map(|node| WalEnd::read(&cluster.paths(node).data));
+    let newest =
+        |partition: &u64| (*partition, ends.iter().map(|end| end.last_entries[partition]).max().unwrap());
+    let intact = ends[0].last_entries.keys().map(newest).collect();
+    ends[..2].iter().for_each(|end| end.append_torn_batch(&intact));
+    cluster
+}
+
+/// Waits until `cluster health` reports torn entries for all partitions, and returns the recovery plan.
+fn wait_recovery_plan(cluster: &Cluster) -> Vec<Value> {
+    wait_for("`cluster health` to report the torn entries", || {
+        let health = cluster.command(&["cluster", "health"]).json().pop()?;
+        let all_partitions = format!("{} partitions", PARTITIONS + 1);
+        let covers_all = |it: &Value| {
+            it["kind"] == "torn_entries" && it["text"].as_str().unwrap().starts_with(&all_partitions)
+        };
+        health["findings"].as_array()?.iter().any(covers_all).then_some(())
+    });
+    let plan = cluster.command(&["recover", "plan"]).json();
+    assert!(
+        plan.len() as u64 == PARTITIONS + 1 && plan.iter().any(|line| line["partition"] == CORE),
+        "{plan:?}"
+    );
+    for line in &plan {
+        let torn = line["kept_to"].as_u64().unwrap() + 1;
+        assert_eq!(
+            line["given_up"],
+            json!({ "first": torn, "last": torn, "known_committed": false }),
+            "{line}"
+        );
+    }
+    plan
+}
+
+fn assert_recovered(cluster: &Cluster) {
+    cluster.wait_serving();
+    cluster.append_acked("after\n", &["--partition", "0"]);
+    let read =
+        tidelog(&["read", "--cluster", &cluster.cluster_addresses(), "--partition", "0", "--output", "text"]);
+    assert_eq!(read.assert_success().stdout, "before\nafter\n");
+}
+
+#[test]
+fn one_command_recovers_all_partitions_after_power_loss() {
+    let mut cluster = cluster_after_power_loss();
+    (1..=3).for_each(|node| cluster.spawn_node(node));
+    let plan = wait_recovery_plan(&cluster);
+    cluster.run_ok(&["recover", "apply", "--plan", plan[0]["plan"].as_str().unwrap()]);
+    assert_recovered(&cluster);
+    cluster.stop();
+}
+
+#[test]
+fn node_replacement_continues_after_power_loss_recovery() {
+    let mut cluster = cluster_after_power_loss();
+    std::fs::remove_dir_all(&cluster.paths(3).data).unwrap();
+    (1..=2).for_each(|node| cluster.spawn_node(node));
+    cluster.spawn_joining(3);
+    let plan = wait_recovery_plan(&cluster);
+    cluster.run_ok(&["recover", "apply", "--lost", "3", "--plan", plan[0]["plan"].as_str().unwrap()]);
+    cluster.run_ok(&["member", "add", "3", "--address", &cluster.address(3).to_string()]);
+    cluster.run_ok(&["partition", "balance", "on"]);
+    assert_recovered(&cluster);
+    cluster.stop();
+}

@@ -1,0 +1,73 @@
+//! A disk that hangs without reporting an error, which is simulated by freezing the file system of a running node.
+
+use crate::clock::wait_for;
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::disk::Disk;
+use crate::faulty_disk::{NEEDS_ROOT, run_checked};
+use crate::history::{Load, check_all_logs};
+use crate::node::ProcessExt;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// A frozen file system. It is thawed on drop, even during a panic, because otherwise it could not be unmounted.
+struct FrozenFileSystem(PathBuf);
+
+impl FrozenFileSystem {
+    fn new(mount_point: &Path) -> Result<FrozenFileSystem, String> {
+        run_checked(Command::new("fsfreeze").arg("--freeze").arg(mount_point))?;
+        Ok(FrozenFileSystem(mount_point.to_owned()))
+    }
+}
+
+impl Drop for FrozenFileSystem {
+    fn drop(&mut self) {
+        let _ = run_checked(Command::new("fsfreeze").arg("--unfreeze").arg(&self.0));
+    }
+}
+
+fn number(status: Option<Value>, key: &str) -> u64 {
+    status.and_then(|status| status[key].as_u64()).unwrap_or(0)
+}
+
+/// The leader's disk hangs under load. The leader reports the stall and transfers its leadership, and the other nodes
+/// acknowledge the appends. Once its disk works again, the node catches up as a follower.
+#[test]
+fn leader_with_stalled_disk_transfers_leadership() {
+    let disks = [(); 3].map(|()| Disk::new(200 << 20).expect(NEEDS_ROOT));
+    let mut cluster = Cluster::prepare(&ClusterSpec::default());
+    for (node, disk) in (1..).zip(&disks) {
+        cluster.set_data_dir(node, disk.mount_point.join("data"));
+    }
+    cluster.start_and_wait_leader();
+    let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
+    load.wait_acked(300);
+    let leader = cluster.wait_leader(0);
+    let stalls = number(cluster.status(leader), "stalls");
+    let mount_point = &disks[usize::try_from(leader - 1).expect("a small number")].mount_point;
+    let frozen = FrozenFileSystem::new(mount_point).expect(NEEDS_ROOT);
+    cluster.node(leader).wait_logged(&["the disk has stalled", "the leadership is transferred to that node"]);
+    let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
+    let next_leader = cluster.wait_leader_among(0, &others);
+    load.wait_acked(1000);
+    assert!(
+        number(cluster.status(leader), "stalled_ms") > 0,
+        "the node still serves its status, which reports the stall"
+    );
+    assert_eq!(number(cluster.status(leader), "stalls"), stalls + 1);
+    assert_eq!(number(cluster.status(next_leader), "stalled_ms"), 0);
+
+    drop(frozen);
+    cluster.node(leader).wait_logged(&["the disk takes writes again"]);
+    let recovered =
+        wait_for("the disk to recover", || cluster.status(leader).filter(|status| status["stalled_ms"] == 0));
+    assert!(
+        number(Some(recovered), "ranks_behind_ms") > 0,
+        "the node has a lower election priority for a while"
+    );
+    load.wait_acked(1000);
+    let history = load.finish();
+    assert!(check_all_logs(&cluster, &history) >= 2300);
+    assert_eq!(cluster.wait_leader(0), next_leader, "leadership does not return automatically");
+    cluster.stop();
+}

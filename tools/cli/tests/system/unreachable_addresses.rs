@@ -1,0 +1,75 @@
+//! Addresses that are unreachable, or on which a node cannot listen: each command reports that within a bounded time.
+
+use crate::clock::Deadline;
+use crate::command::{TIDELOG_BIN, tidelog, tidelog_with_stdin};
+use crate::node::{self, ProcessExt, free_address};
+use std::net::TcpListener;
+use std::process::Command;
+use std::time::Duration;
+use tempfile::TempDir;
+
+/// Regression: the cluster was bootstrapped, and its directory written, before the node found that it could not listen.
+#[test]
+fn node_that_cannot_listen_leaves_no_directory() {
+    let temp_dir = TempDir::new().expect("a temporary directory");
+    let dir = temp_dir.path().join("data");
+    let dir_arg = dir.to_str().expect("UTF-8");
+    let in_use = free_address();
+    let _other = TcpListener::bind(in_use).expect("the address is free");
+    // The second address is reserved for documentation, so no host has it.
+    for (address, reason) in
+        [(in_use.to_string(), "is in use"), ("192.0.2.1:7101".into(), "cannot listen on")]
+    {
+        let output = tidelog(&["serve", "--dev", "--dir", dir_arg, "--listen", &address]);
+        output.assert_failure(1, &["cannot listen on", &address, reason]);
+        assert_eq!((output.stdout.as_str(), dir.exists()), ("", false), "no data directory is created");
+    }
+    let mut command = Command::new(TIDELOG_BIN);
+    command.args(["serve", "--dev", "--dir", dir_arg, "--listen", &free_address().to_string()]);
+    node::spawn(command).wait_ready();
+}
+
+/// Regression: each group of 256 lines waited for its own timeout.
+#[test]
+fn large_append_to_unreachable_cluster_fails_in_bounded_time() {
+    const RECORDS: usize = 200_000;
+    let contact = format!("{},{}", free_address(), free_address());
+    let deadline = Deadline::after(Duration::from_secs(50));
+    let args = ["append", "--cluster", &contact, "--timeout", "1s", "--output", "json"];
+    let output = tidelog_with_stdin(&args, b"x\n".repeat(RECORDS));
+    assert!(!deadline.has_passed(), "the time must not grow with the number of records");
+    assert_eq!(output.code, 1);
+    let lines = output.json();
+    assert_eq!(lines.len(), RECORDS, "each record has an outcome");
+    for (sequence, line) in (1..).zip(&lines) {
+        assert_eq!((&line["sequence"], &line["outcome"]), (&sequence.into(), &"refused".into()), "{line}");
+    }
+    let last = lines.last().expect("a line")["error"].to_string();
+    assert!(last.contains("the record was not sent"), "{last}");
+}
+
+/// Regression: the command waited for ten minutes without any output.
+#[test]
+fn snapshot_take_reports_unreachable_node_and_times_out() {
+    let address = free_address().to_string();
+    let output = tidelog(&["snapshot", "take", "--cluster", &address, "--timeout", "7s"]);
+    assert_eq!(output.code, 1, "{output:?}");
+    for part in ["waiting for a snapshot of partition 0", &format!("{address} cannot be reached")] {
+        assert!(output.stderr.contains(part), "{part:?} is not in {output:?}");
+    }
+    for part in [&address, "none was taken: no answer within 7 s (--timeout)"] {
+        assert!(output.stdout.contains(part), "{part:?} is not in {output:?}");
+    }
+}
+
+/// Regression: the log was opened with the client's default timeout of 5 s.
+#[test]
+fn read_timeout_also_applies_to_opening_log() {
+    for command in ["read", "tail"] {
+        let output =
+            tidelog(&[command, "--cluster", &free_address().to_string(), "--log", "a", "--timeout", "6s"]);
+        let timeout_ms =
+            output.stderr.split_once("it had ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+        assert!(output.code == 1 && timeout_ms > Some(5000), "{output:?}");
+    }
+}

@@ -1,0 +1,91 @@
+//! Checks invariant 48: no change of the voters may reduce the number of usable copies of a state machine's state below
+//! the smaller of the old number and the replication factor.
+//!
+//! A copy is usable if its state machine is open and has applied every record that was removed from its disk. The
+//! checker learns this from the state machines' journals and from the disks, and ignores what the replicas report to
+//! each other.
+
+use super::{CheckResult, Checkers, MapChecker, ensure};
+use crate::cluster::Node;
+use std::collections::BTreeMap;
+use tidelog_consensus::Member;
+use tidelog_types::{NodeId, PartitionId, Position};
+
+/// A leader may not yet know of a fault that made a copy unusable within this time.
+const DETECTION_DELAY_NS: u64 = 3_000_000_000;
+
+/// Tracks which replicas have a usable copy of their state machine's state.
+#[derive(Debug, Default)]
+pub(super) struct StateCopyChecker {
+    /// The last time at which each replica was a usable copy.
+    usable_at: BTreeMap<(u64, Member), u64>,
+    /// The last change of each partition's voters that was checked.
+    last_checked: BTreeMap<u64, Position>,
+    /// The lowest replication factor that each partition has had, because a leader may not know of a later one yet.
+    replicas_min: BTreeMap<u64, usize>,
+}
+
+impl Checkers {
+    /// Whether the state machine of a node, in this or an earlier process, has applied everything before the start of
+    /// the node's retained log.
+    pub(crate) fn has_state(&self, node: u64, partition: u64) -> bool {
+        let end = |index| self.commits.end_at(partition, index);
+        let (applied, log) = (self.applied.get(&(node, partition)), self.log(node, partition));
+        applied.zip(log).is_some_and(|((_, index), log)| end(*index) >= end(log.low_water.saturating_sub(1)))
+    }
+
+    /// Records whether a node's copy is usable after a tick, and checks any change of the voters that the node has
+    /// begun as leader.
+    pub(super) fn check_state_copies(&mut self, node: &Node, partition: u64) -> CheckResult {
+        let (id, now) = (PartitionId(partition), self.world.now());
+        let replica = node.process.as_ref().and_then(|process| process.replica(id));
+        let (Some(replica), Some(log)) = (replica, self.log(node.id, partition)) else { return Ok(()) };
+        let applied =
+            self.applied.get(&(node.id, partition)).filter(|(boot, _)| *boot == node.run_id_of(0).0);
+        let end = |index| self.commits.end_at(partition, index);
+        if log.last() >= replica.member().added_at.index.0
+            && applied.is_some_and(|(_, index)| end(*index) >= end(log.low_water.saturating_sub(1)))
+        {
+            self.copies.usable_at.insert((partition, replica.member()), now);
+        }
+        let Some((map, map_entry)) = MapChecker::map_of(node).and_then(|map| Some((map, map.entry(id)?)))
+        else {
+            return Ok(());
+        };
+        let StateCopyChecker { usable_at, last_checked, replicas_min } = &mut self.copies;
+        let replicas_min = replicas_min.entry(partition).or_insert(usize::MAX);
+        *replicas_min = (*replicas_min).min(map_entry.replicas as usize);
+
+        let (members, configured_at) = (replica.configuration(), replica.log().configured_at());
+        let has_begun =
+            members.is_joint() && replica.is_leader() && configured_at.generation == replica.generation();
+        // A log-only leader cannot know that the partition has a state machine until the catalog records it.
+        if !has_begun
+            || last_checked.insert(partition, configured_at) == Some(configured_at)
+            || applied.is_none() && !map_entry.state_machines.has_state_machine
+        {
+            return Ok(());
+        }
+        let is_usable = |node: &NodeId| {
+            let seen = members.member(*node).and_then(|member| usable_at.get(&(partition, member)));
+            seen.is_some_and(|seen| now - seen <= DETECTION_DELAY_NS)
+        };
+        let is_from_dropped_replica = |node: NodeId| {
+            let is_dropped =
+                map.nodes().get(node).is_some_and(|it| it.forced || it.leaving && !self.world.is_up(node.0));
+            is_dropped || map.is_lost(&map_entry.members, node)
+        };
+        let before = members
+            .outgoing()
+            .iter()
+            .filter(|node| is_usable(node) && !is_from_dropped_replica(**node))
+            .count();
+        let after = members.voters().iter().filter(|node| is_usable(node)).count();
+        ensure(48, after >= before.min(*replicas_min).min(members.voters().len()), || {
+            format!(
+                "partition {partition}: node {} goes from {before} usable copies of the state to {after}: {members:?}",
+                node.id
+            )
+        })
+    }
+}

@@ -1,0 +1,615 @@
+//! Injects silent corruption into disks.
+//!
+//! A *fault atlas* tracks all injected corruption and only allows more if the cluster can still repair it. Some node
+//! always retains a good copy of every entry and of every state machine's state. Every disk also retains one copy of
+//! each batch's spans, the footer metadata that lists the entries in the batch. The simulator can therefore require
+//! that corrupt data is never mistaken for correct or missing data, and that all of it is repaired.
+//!
+//! A checkpoint is corrupted only under two conditions. First, WAL recovery cannot use any other corrupt checkpoint,
+//! which it can until the WAL refers to two newer ones. Second, no entry is corrupt in the part of the log that
+//! recovery would read without the checkpoint. The reverse holds for entries. Two such faults on one node would destroy
+//! both copies of what its replicas know about entries that were removed everywhere.
+//!
+//! After a segment rewrite, an entry has several copies on one disk, and the atlas does not know which of them the WAL
+//! uses. So a peer's entry counts as good only if none of its copies is corrupt, and an entry awaits repair only if all
+//! of them are.
+//!
+//! Only batches that are known durable (a later batch records that they were fsynced) are corrupted, because a single
+//! disk cannot distinguish a corrupt tail from a torn write. The exception is a log tail that only some nodes have
+//! ([`crate::lone_tail_fault`]). There the last batch is corrupted while its node is down, and its footer stays
+//! readable. Each entry in that batch either has a good copy elsewhere, or is on no other disk, in which case all other
+//! replicas can deny having it.
+//!
+//! [`FaultAtlas::corrupt_every_copy`] is the only fault that cannot be repaired. Its caller must remove the entry from
+//! the log.
+
+mod files;
+
+use crate::checkers::{BatchLocation, Checkers, DiskChecker, EntryKey, StoredEntry};
+use crate::wal_reader;
+use files::{CorruptFiles, FileCorruption};
+use std::collections::{BTreeMap, BTreeSet};
+use tidelog_sim::{Random, World};
+
+/// A node and the number of one of its shards. Each shard has its own WAL.
+pub(crate) type NodeShard = (u64, u32);
+
+const PAGE_BYTES: u64 = 4096;
+const BATCH_HEADER_BYTES: u64 = 128;
+/// The number of batches at the end of a WAL that are not corrupted, because they prove that the earlier ones are
+/// durable.
+const PROTECTED_TAIL_BATCHES: usize = 4;
+/// The number of batches tried for one injection.
+const ATTEMPTS_MAX: usize = 24;
+
+/// A kind of corruption.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum CorruptionKind {
+    /// One byte of a batch's header.
+    Header,
+    /// One byte of a batch's records.
+    Record,
+    /// One byte of a batch's footer.
+    Footer,
+    /// A page of a batch cannot be read.
+    Unreadable,
+    /// A batch's write was silently lost.
+    LostWrite,
+    /// Another batch's write landed on a batch.
+    Misdirected,
+    /// One copy of a segment's header.
+    SegmentHeader,
+}
+
+const KIND_NAMES: [(CorruptionKind, &str); 7] = [
+    (CorruptionKind::Header, "damage: batch header"),
+    (CorruptionKind::Record, "damage: records"),
+    (CorruptionKind::Footer, "damage: footer"),
+    (CorruptionKind::Unreadable, "damage: unreadable page"),
+    (CorruptionKind::LostWrite, "damage: lost write"),
+    (CorruptionKind::Misdirected, "damage: misdirected write"),
+    (CorruptionKind::SegmentHeader, "damage: segment header copy"),
+];
+
+/// The part of a record that is corrupted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RecordPart {
+    #[cfg(test)]
+    Header,
+    Payload,
+}
+
+/// Special contents of a batch: moved entries, or part of a checkpoint. They are rare, and each is repaired in its own
+/// way.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum BatchContents {
+    Moved,
+    Checkpoint,
+}
+
+const CONTENTS_NAMES: [(BatchContents, &str); 2] = [
+    (BatchContents::Moved, "damage to moved entries"),
+    (BatchContents::Checkpoint, "damage to a checkpoint"),
+];
+
+impl BatchContents {
+    const fn is_in(self, location: &BatchLocation) -> bool {
+        match self {
+            BatchContents::Moved => location.has_moved_entries,
+            BatchContents::Checkpoint => location.checkpoint.is_some(),
+        }
+    }
+}
+
+/// The name in reports for corruption of the last batch of a WAL.
+pub(crate) const TAIL_CORRUPTED: &str = "damage: unproven tail";
+const SEGMENT_MISSING: &str = "damage: old segment missing";
+
+/// Returns the names in reports of all kinds and targets of corruption.
+pub(crate) fn names() -> impl Iterator<Item = &'static str> {
+    let of_batches =
+        KIND_NAMES.iter().map(|(_, name)| *name).chain(CONTENTS_NAMES.iter().map(|(_, name)| *name));
+    of_batches
+        .chain([TAIL_CORRUPTED, SEGMENT_MISSING])
+        .chain(files::SORTED_FAULT_NAMES)
+        .chain(files::SUMMARY_FAULT_NAMES)
+}
+
+/// Tracks all injected corruption, and decides where more can be injected without making it unrepairable.
+#[derive(Debug, Default)]
+pub(crate) struct FaultAtlas {
+    /// The corrupt batches, by shard and LSN.
+    corrupt_batches: BTreeMap<NodeShard, BTreeSet<u64>>,
+    /// The batches of which only the footer is corrupt, by shard and LSN.
+    corrupt_footers: BTreeMap<NodeShard, BTreeSet<u64>>,
+    /// The segments with a corrupt header copy that is not known to be repaired, by shard and base LSN.
+    corrupt_headers: BTreeSet<(NodeShard, u64)>,
+    files: CorruptFiles,
+    /// The corrupt last batch of each WAL that has not been reopened since, as (LSN, number of times that the WAL was
+    /// opened).
+    corrupt_tails: BTreeMap<NodeShard, (u64, u64)>,
+    /// Whether any corruption was ever injected.
+    has_injected: bool,
+}
+
+impl FaultAtlas {
+    /// Corrupts one location on a disk, if the atlas finds a permitted one. Returns the names in reports of the kind
+    /// and the target of the corruption.
+    pub(crate) fn inject(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: NodeShard,
+    ) -> Vec<&'static str> {
+        self.prune(checkers);
+        self.corrupt_headers.retain(|(shard, base)| is_header_corrupt(world, *shard, *base));
+        let Some(disk) = checkers.disk(shard) else { return Vec::new() };
+        if random.below(3) == 0 {
+            let corruption = [FileCorruption::Flip, FileCorruption::Unreadable, FileCorruption::Foreign]
+                [random.below(3) as usize];
+            if let Some(name) = self.corrupt_file(world, checkers, random, shard, corruption) {
+                return vec![name];
+            }
+        }
+        let Some((kind, name)) = random.pick(&KIND_NAMES).copied() else { return Vec::new() };
+        let locations = disk.batches();
+        // Half of the time, aim at a batch with special contents.
+        let target = if random.coin() { random.pick(&CONTENTS_NAMES).copied() } else { None };
+        let mut candidates: Vec<usize> = (0..locations.len())
+            .filter(|at| target.is_some_and(|(contents, _)| contents.is_in(&locations[*at])))
+            .collect();
+        if candidates.is_empty() {
+            candidates = (0..locations.len()).collect();
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(at) = random.pick(&candidates).copied() else { break };
+            if self.may_corrupt(checkers, disk, shard, at)
+                && self.corrupt_batch(world, disk, shard, kind, at, random).is_some()
+            {
+                self.has_injected = true;
+                let affects_records = !matches!(kind, CorruptionKind::SegmentHeader | CorruptionKind::Footer);
+                let affected = CONTENTS_NAMES
+                    .iter()
+                    .filter(|(contents, _)| affects_records && contents.is_in(&locations[at]));
+                return std::iter::once(name).chain(affected.map(|(_, name)| *name)).collect();
+            }
+        }
+        Vec::new()
+    }
+
+    /// Removes an old segment, a sorted segment or a summary from a disk whose node is down, if the atlas permits.
+    /// Returns the fault's name in reports if a file was removed.
+    pub(crate) fn remove_file(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: NodeShard,
+    ) -> Option<&'static str> {
+        self.prune(checkers);
+        let segment = if random.coin() { self.remove_segment(world, checkers, random, shard) } else { None };
+        segment.or_else(|| self.corrupt_file(world, checkers, random, shard, FileCorruption::Missing))
+    }
+
+    /// Removes a segment that is too old for WAL recovery to read.
+    fn remove_segment(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: NodeShard,
+    ) -> Option<&'static str> {
+        let disk = checkers.disk(shard)?;
+        let old_segments =
+            wal_reader::files_of(world, shard.0, shard.1).into_iter().filter_map(|(path, bytes)| {
+                let base = wal_reader::segment_base(&path)?;
+                (base + bytes < FaultAtlas::recovery_start(disk)).then_some((path, base..base + bytes))
+            });
+        let (path, lsns) = random.pick(&Vec::from_iter(old_segments)).cloned()?;
+        let is_permitted =
+            self.is_repairable_from_peers(checkers, shard, |_, entry| lsns.contains(&entry.batch), false);
+        if !is_permitted || !world.remove(shard.0, path) {
+            return None;
+        }
+        let batches = disk.batches().iter().map(|location| location.lsn).filter(|lsn| lsns.contains(lsn));
+        self.corrupt_batches.entry(shard).or_default().extend(batches);
+        self.has_injected = true;
+        Some(SEGMENT_MISSING)
+    }
+
+    /// Corrupts a sorted segment whose entries other nodes also have, or a summary.
+    fn corrupt_file(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: NodeShard,
+        corruption: FileCorruption,
+    ) -> Option<&'static str> {
+        let sorted = Vec::from_iter(checkers.disk(shard)?.sorted.iter());
+        let file = random.pick(&sorted).filter(|file| {
+            random.below(3) != 0
+                && self.is_repairable_from_peers(checkers, shard, |key, _| file.contains(key), false)
+        });
+        let name = match file {
+            Some(file) => self.files.corrupt_sorted(world, random, (shard, file), corruption),
+            None => {
+                let corruption = if random.below(4) == 0 { FileCorruption::Denied } else { corruption };
+                self.files.corrupt_summary(world, random, shard, corruption)
+            }
+        };
+        self.has_injected |= name.is_some();
+        name
+    }
+
+    /// Corrupts the last batch of a disk whose node is down, if the atlas permits. Returns whether it did.
+    pub(crate) fn corrupt_tail(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: NodeShard,
+    ) -> bool {
+        self.prune(checkers);
+        let Some((disk, at)) = checkers.disk(shard).and_then(|disk| Some((disk, disk.last_batch_index()?)))
+        else {
+            return false;
+        };
+        let Some(location) = disk.batches().get(at).copied() else { return false };
+        let previous = at.checked_sub(1).and_then(|at| disk.batches().get(at));
+        let is_permitted = location.only_entries
+            && self.may_lose(disk, shard, &location)
+            && !self.is_batch_or_footer_corrupt(shard, &location)
+            && !previous.is_some_and(|previous| self.is_batch_or_footer_corrupt(shard, previous))
+            && self.is_repairable_from_peers(checkers, shard, |_, entry| entry.batch == location.lsn, true);
+        let record_bytes = location.records_end.saturating_sub(BATCH_HEADER_BYTES);
+        let Some((path, base)) =
+            segment_file(world, shard, location.lsn).filter(|_| is_permitted && record_bytes > 0)
+        else {
+            return false;
+        };
+        let offset = location.lsn - base + BATCH_HEADER_BYTES + random.below(record_bytes);
+        if !world.flip_bit(shard.0, &path, offset) {
+            return false;
+        }
+        self.corrupt_tails.insert(shard, (location.lsn, disk.completed_opens));
+        self.has_injected = true;
+        true
+    }
+
+    /// Corrupts an entry on every disk that retains it, or else on none. Each copy must be in a batch that is known
+    /// durable, and in no sorted segment. Returns the affected nodes.
+    pub(crate) fn corrupt_every_copy(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        (partition, index): (u64, u64),
+        part: RecordPart,
+    ) -> Option<Vec<u64>> {
+        self.prune(checkers);
+        let mut targets = Vec::new();
+        for (shard, disk) in checkers.disks() {
+            let log = disk.log(partition);
+            let Some(entry) = log.entry(index).filter(|_| index >= log.low_water) else { continue };
+            let at = disk.batches().iter().position(|location| location.lsn == entry.batch)?;
+            let is_sorted = disk.sorted.containing((partition, index, entry.hash)).next().is_some();
+            if is_sorted || !self.may_corrupt_batch(disk, shard, at) {
+                return None;
+            }
+            targets.push((
+                shard,
+                entry.batch,
+                locate_entry_byte(world, shard, entry.batch, (partition, index), part)?,
+            ));
+        }
+        for (shard, batch, (path, offset)) in &targets {
+            self.has_injected |= world.flip_bit(shard.0, path, *offset);
+            self.corrupt_batches.entry(*shard).or_default().insert(*batch);
+        }
+        Some(targets.iter().map(|(shard, ..)| shard.0).collect())
+    }
+
+    /// Records a batch that a scripted test corrupted directly.
+    #[cfg(test)]
+    pub(crate) fn record_corrupt_batch(&mut self, shard: NodeShard, batch: u64) {
+        self.corrupt_batches.entry(shard).or_default().insert(batch);
+        self.has_injected = true;
+    }
+
+    /// Whether no corruption was ever injected.
+    pub(crate) const fn is_untouched(&self) -> bool {
+        !self.has_injected
+    }
+
+    /// Returns the live entries whose copies on one disk are all corrupt, as (node, partition, index).
+    pub(crate) fn unrepaired_entries(&self, checkers: &Checkers) -> Vec<(u64, u64, u64)> {
+        let mut out = Vec::new();
+        if self.corrupt_batches.is_empty() && self.files.is_empty() {
+            return out;
+        }
+        for (shard, disk) in checkers.disks() {
+            let corrupt = disk.live_entries().filter(|(key, entry)| {
+                self.has_corrupt_copy((shard, disk), *key, entry)
+                    && disk.sorted.containing(*key).all(|file| self.files.is_corrupt(shard, file))
+                    && (self.is_batch_corrupt(shard, entry.batch) || !disk.has_batch(entry.batch))
+            });
+            out.extend(corrupt.map(|((partition, index, _), _)| (shard.0, partition, index)));
+        }
+        out
+    }
+
+    /// Returns the LSNs of the corrupt batches of a WAL.
+    pub(crate) fn corrupt_batches(&self, shard: NodeShard) -> BTreeSet<u64> {
+        self.corrupt_batches.get(&shard).cloned().unwrap_or_default()
+    }
+
+    /// Whether any copy of an entry on a disk is corrupt.
+    pub(crate) fn has_corrupt_copy(
+        &self,
+        (shard, disk): (NodeShard, &DiskChecker),
+        key: EntryKey,
+        entry: &StoredEntry,
+    ) -> bool {
+        self.is_batch_corrupt(shard, entry.batch)
+            || disk.sorted.containing(key).any(|file| self.files.is_corrupt(shard, file))
+    }
+
+    /// Returns the corrupt checkpoints that a WAL still refers to, as (shard, position).
+    pub(crate) fn corrupt_checkpoints(&self, checkers: &Checkers) -> Vec<(NodeShard, u64)> {
+        let mut out = BTreeSet::new();
+        for (shard, disk) in checkers.disks() {
+            let (newer, older) = disk.referenced_checkpoints();
+            for location in
+                disk.batches().iter().filter(|location| self.is_batch_corrupt(shard, location.lsn))
+            {
+                out.extend(
+                    location
+                        .checkpoint
+                        .filter(|at| [newer, older].contains(&Some(*at)))
+                        .map(|at| (shard, at)),
+                );
+            }
+        }
+        out.into_iter().collect()
+    }
+
+    /// Returns the segments with a corrupt copy of their header, as (shard, base LSN).
+    pub(crate) fn corrupt_headers(&self, world: &World) -> Vec<(NodeShard, u64)> {
+        self.corrupt_headers
+            .iter()
+            .copied()
+            .filter(|(shard, base)| is_header_corrupt(world, *shard, *base))
+            .collect()
+    }
+
+    /// Returns the paths of the corrupt sorted segments, and of the segments with a corrupt summary.
+    pub(crate) fn corrupt_files(&self, world: &World, checkers: &Checkers) -> Vec<(NodeShard, String)> {
+        self.files.not_replaced(world, checkers)
+    }
+
+    fn is_batch_corrupt(&self, shard: NodeShard, batch: u64) -> bool {
+        self.corrupt_batches.get(&shard).is_some_and(|lsns| lsns.contains(&batch))
+            || self.corrupt_tails.get(&shard).is_some_and(|(tail, _)| *tail == batch)
+    }
+
+    fn is_batch_or_footer_corrupt(&self, shard: NodeShard, location: &BatchLocation) -> bool {
+        self.is_batch_corrupt(shard, location.lsn)
+            || self.corrupt_footers.get(&shard).is_some_and(|f| f.contains(&location.lsn))
+    }
+
+    /// Stops tracking corruption in files that the WALs have released.
+    pub(crate) fn prune(&mut self, checkers: &Checkers) {
+        self.files.forget_released(checkers);
+        // A recovery that found the tail corrupt has recorded the loss, and continues writing at the tail's position.
+        self.corrupt_tails.retain(|shard, (_, open_count)| {
+            checkers.disk(*shard).is_some_and(|disk| disk.completed_opens == *open_count)
+        });
+        for (shard, disk) in checkers.disks() {
+            let existing: BTreeSet<u64> = disk.batches().iter().map(|location| location.lsn).collect();
+            for tracked in [&mut self.corrupt_batches, &mut self.corrupt_footers] {
+                if let Some(lsns) = tracked.get_mut(&shard) {
+                    lsns.retain(|lsn| existing.contains(lsn));
+                }
+            }
+        }
+    }
+
+    /// Returns the position from which WAL recovery reads if the newer of its two checkpoints is corrupt.
+    fn recovery_start(disk: &DiskChecker) -> u64 {
+        match disk.referenced_checkpoints() {
+            (Some(newer), Some(older)) => newer.min(older),
+            _ => 0,
+        }
+    }
+
+    /// Whether the checkpoint or the entries at `location` may be lost in addition to the existing corruption. A
+    /// checkpoint and the WAL after the previous checkpoint hold the same information, so one of the two must survive:
+    /// entries that were removed since may not exist on any other node.
+    fn may_lose(&self, disk: &DiskChecker, shard: NodeShard, location: &BatchLocation) -> bool {
+        let recovery_start = FaultAtlas::recovery_start(disk);
+        let mut corrupt = disk.batches().iter().filter(|location| self.is_batch_corrupt(shard, location.lsn));
+        let is_other_checkpoint =
+            |at: Option<u64>| at.is_some_and(|at| at >= recovery_start && Some(at) != location.checkpoint);
+        let is_replayed = location.lsn >= recovery_start;
+        corrupt.all(|corrupt| {
+            let no_second_checkpoint_lost =
+                location.checkpoint.is_none() || !is_other_checkpoint(corrupt.checkpoint);
+            let entries_back_up_checkpoint =
+                location.checkpoint.is_none() || !corrupt.has_entries || corrupt.lsn < recovery_start;
+            let checkpoint_backs_up_entries =
+                !location.has_entries || !is_replayed || !is_other_checkpoint(corrupt.checkpoint);
+            no_second_checkpoint_lost && entries_back_up_checkpoint && checkpoint_backs_up_entries
+        })
+    }
+
+    /// Whether the batch may be lost, and other nodes have its entries.
+    fn may_corrupt(&self, checkers: &Checkers, disk: &DiskChecker, shard: NodeShard, at: usize) -> bool {
+        let is_affected = |_, entry: &StoredEntry| entry.batch == disk.batches()[at].lsn;
+        self.may_corrupt_batch(disk, shard, at)
+            && self.is_repairable_from_peers(checkers, shard, is_affected, false)
+    }
+
+    /// Whether the WAL can be opened without the batch: it is known durable, and its intact neighbours retain a copy of
+    /// its spans.
+    fn may_corrupt_batch(&self, disk: &DiskChecker, shard: NodeShard, at: usize) -> bool {
+        let locations = disk.batches();
+        let (Some(location), Some(next)) = (locations.get(at), locations.get(at + 1)) else { return false };
+        let previous = at.checked_sub(1).and_then(|at| locations.get(at));
+        let is_corrupt = |location: &BatchLocation| self.is_batch_or_footer_corrupt(shard, location);
+        at + PROTECTED_TAIL_BATCHES < locations.len()
+            && self.may_lose(disk, shard, location)
+            && disk.is_known_durable(location)
+            && next.epoch == location.epoch
+            && !is_corrupt(location)
+            && !is_corrupt(next)
+            && !previous.is_some_and(is_corrupt)
+    }
+
+    /// Whether each live entry for which `is_affected` holds has a good copy on another disk or, if `allow_sole_copy`
+    /// is set, is on no other disk.
+    fn is_repairable_from_peers(
+        &self,
+        checkers: &Checkers,
+        shard: NodeShard,
+        is_affected: impl Fn(EntryKey, &StoredEntry) -> bool,
+        allow_sole_copy: bool,
+    ) -> bool {
+        let live = checkers.disk(shard).into_iter().flat_map(DiskChecker::live_entries);
+        live.filter(|(key, entry)| is_affected(*key, entry)).all(|(key @ (partition, index, _), entry)| {
+            let others = checkers.disks().filter(|(other, _)| other.0 != shard.0);
+            let copies: Vec<_> = others
+                .filter_map(|other| Some((other, other.1.log(partition).entry(index)?)))
+                .filter(|(_, copy)| copy.generation == entry.generation)
+                .collect();
+            // Seed 8000027: a peer without the state machine's state may remove its copy, and then has no snapshot to
+            // offer instead.
+            let needs_state = checkers.has_state(shard.0, partition);
+            let has_good = copies.iter().any(|(other, copy)| {
+                copy.hash == entry.hash
+                    && !copy.lost
+                    && !self.has_corrupt_copy(*other, key, copy)
+                    && (!needs_state || checkers.has_state(other.0.0, partition))
+            });
+            // A partition with fewer than three replicas may commit an entry on one disk, and a replica move could then
+            // leave only the corrupt copy.
+            !checkers.catalog.had_few_replicas(partition)
+                && (has_good || allow_sole_copy && copies.is_empty())
+        })
+    }
+
+    fn corrupt_batch(
+        &mut self,
+        world: &World,
+        disk: &DiskChecker,
+        shard: NodeShard,
+        kind: CorruptionKind,
+        at: usize,
+        random: &mut Random,
+    ) -> Option<()> {
+        let location = *disk.batches().get(at)?;
+        let (path, base) = segment_file(world, shard, location.lsn)?;
+        let offset = location.lsn - base;
+        let len = location.end - location.lsn;
+        let injected = match kind {
+            CorruptionKind::SegmentHeader => {
+                // Corrupt at most one of the two header copies.
+                if !self.corrupt_headers.insert((shard, base)) {
+                    return None;
+                }
+                let copy = random.below(2) * PAGE_BYTES;
+                return world.flip_bit(shard.0, &path, copy + random.below(72)).then_some(());
+            }
+            CorruptionKind::Footer => {
+                self.corrupt_footers.entry(shard).or_default().insert(location.lsn);
+                return world
+                    .flip_bit(shard.0, &path, offset + location.footer + random.below(64))
+                    .then_some(());
+            }
+            CorruptionKind::Header => {
+                world.flip_bit(shard.0, &path, offset + random.below(BATCH_HEADER_BYTES))
+            }
+            CorruptionKind::Record => {
+                // An empty batch has no records to corrupt.
+                let record_bytes =
+                    location.records_end.checked_sub(BATCH_HEADER_BYTES).filter(|bytes| *bytes > 0)?;
+                world.flip_bit(shard.0, &path, offset + BATCH_HEADER_BYTES + random.below(record_bytes))
+            }
+            CorruptionKind::Unreadable => world.make_unreadable(
+                shard.0,
+                &path,
+                offset + random.below(len / PAGE_BYTES) * PAGE_BYTES,
+                PAGE_BYTES,
+            ),
+            CorruptionKind::LostWrite => {
+                let zeros = vec![0; usize::try_from(len).ok()?];
+                world.write_raw(shard.0, &path, offset, &zeros)
+            }
+            CorruptionKind::Misdirected => {
+                let other = *random.pick(disk.batches())?;
+                if other.lsn == location.lsn {
+                    return None;
+                }
+                let (from, from_base) = segment_file(world, shard, other.lsn)?;
+                let bytes = usize::try_from((other.end - other.lsn).min(len)).ok()?;
+                let misdirected = world.durable_range(shard.0, from, other.lsn - from_base, bytes)?;
+                world.write_raw(shard.0, &path, offset, &misdirected)
+            }
+        };
+        self.corrupt_batches.entry(shard).or_default().insert(location.lsn);
+        injected.then_some(())
+    }
+}
+
+/// Returns the file and the offset of one byte in `part` of an entry in the batch at LSN `batch`, or `None` if the
+/// entry has no such part.
+fn locate_entry_byte(
+    world: &World,
+    shard: NodeShard,
+    batch: u64,
+    entry: (u64, u64),
+    part: RecordPart,
+) -> Option<(String, u64)> {
+    let (path, base) = segment_file(world, shard, batch)?;
+    let bytes = world.durable_contents(shard.0, &path)?;
+    let records = wal_reader::items_at(&bytes).into_iter().find_map(|(_, item)| match item {
+        wal_reader::Item::Batch(found) if found.lsn == batch => Some(found.records),
+        _ => None,
+    })?;
+    let is_entry = |it: &wal_reader::Record| {
+        it.kind < wal_reader::kind::FIRST_CONTROL && (it.partition, it.index) == entry
+    };
+    let preceding = &records[..records.iter().position(is_entry)?];
+    let start = batch - base + BATCH_HEADER_BYTES + preceding.iter().map(|record| record.bytes).sum::<u64>();
+    // A record header has the payload length at offset 8. Any flag at offset 14 means that an extension follows.
+    let header = bytes.get(usize::try_from(start).ok()?..)?.first_chunk::<64>()?;
+    match part {
+        #[cfg(test)]
+        RecordPart::Header => Some((path, start + 40)),
+        RecordPart::Payload if header[8..12] == [0; 4] => None,
+        RecordPart::Payload => Some((path, start + if header[14] == 0 { 64 } else { 128 })),
+    }
+}
+
+/// Whether a copy of a segment's header is corrupt. Returns false if the segment no longer exists.
+fn is_header_corrupt(world: &World, shard: NodeShard, base: u64) -> bool {
+    let Some((path, file_base)) =
+        segment_file(world, shard, base).filter(|(_, file_base)| *file_base == base)
+    else {
+        return false;
+    };
+    let copy = |at: u64| world.durable_range(shard.0, &path, at, 4096);
+    let is_intact = |bytes: &Vec<u8>| matches!(wal_reader::items(bytes).first(), Some(wal_reader::Item::Segment(segment)) if segment.base == file_base);
+    !copy(0).is_some_and(|bytes| is_intact(&bytes)) || copy(0) != copy(PAGE_BYTES)
+}
+
+/// Returns the path and base LSN of the segment file that contains `lsn`.
+pub(crate) fn segment_file(world: &World, shard: NodeShard, lsn: u64) -> Option<(String, u64)> {
+    wal_reader::files_of(world, shard.0, shard.1)
+        .into_iter()
+        .filter_map(|(path, bytes)| {
+            let base = wal_reader::segment_base(&path)?;
+            (base <= lsn && lsn < base + bytes).then_some((path, base))
+        })
+        .next_back()
+}

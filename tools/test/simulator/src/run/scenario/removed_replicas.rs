@@ -1,0 +1,88 @@
+//! The logs of removed replicas, which are retained for a while. They used to be deleted immediately, so one wrong
+//! membership change erased every copy.
+
+use super::*;
+use tidelog_net::client::ConsistencyLevel;
+use tidelog_net::reads::Target;
+
+/// Runs a scenario in which a follower has just been removed from the partition. `body` receives the removed node and
+/// the index of its last record.
+fn with_removed_follower(body: impl Fn(&Scenario, u64, Index)) {
+    let configure = |profile: &mut Profile| profile.removed_age = secs(30);
+    scenario_with(configure, |s| {
+        let client = s.client();
+        // Otherwise the balancer would give the node its replica back.
+        s.wait(client.core().set_balancing(false)).unwrap();
+        let last = s.wait(client.append(P0)).unwrap().index;
+        s.wait_for_convergence();
+        let removed = s.others(s.leader(P0))[0];
+        s.set_members(&s.others(removed), &[removed]);
+        s.set_members(&s.others(removed), &[]);
+        s.wait_until(WAIT_TIMEOUT, "the replica is removed", || !s.has_replica(removed, P0));
+        s.run_for(secs(1));
+        body(s, removed, last);
+    });
+}
+
+impl Scenario {
+    fn set_members(&self, voters: &[u64], learners: &[u64]) {
+        let expected = self.configuration(P0);
+        let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
+        let request = ClientRequest::change_members(P0, expected, ids(voters), ids(learners));
+        self.wait(self.client().request(request.forced())).unwrap();
+        self.run_for(secs(1));
+    }
+
+    /// Returns the index of the partition's last entry on a node's disk.
+    fn last_on_disk(&self, node: u64) -> Index {
+        Index(self.run.borrow().checkers.log(node, P0.0).expect("the node has a disk").last())
+    }
+}
+
+/// Regression test: the client tried the node without a replica a few times in a row, and then failed the read as if
+/// the partition did not exist.
+#[test]
+fn local_read_waits_while_only_non_replica_node_responds() {
+    with_removed_follower(|s, removed, _| {
+        s.others(removed).into_iter().for_each(|node| s.kill(node));
+        let client = s.client();
+        let read = client.read(P0, Offset::ZERO, ConsistencyLevel::Local, Target::Leader);
+        s.run_for(secs(1));
+        s.others(removed).into_iter().for_each(|node| s.start(node));
+        s.wait(read).unwrap();
+    });
+}
+
+#[test]
+fn removed_log_is_retained_unserved_until_it_expires() {
+    with_removed_follower(|s, removed, last| {
+        for restart in [Scenario::crash, Scenario::stop] {
+            restart(s, removed);
+            s.start(removed);
+            s.assert_throughout(secs(10), "the node has no replica", || !s.has_replica(removed, P0));
+            assert!(s.last_on_disk(removed) >= last);
+            let read =
+                s.client().read(P0, Offset::ZERO, ConsistencyLevel::Local, Target::Node(NodeId(removed)));
+            assert!(matches!(s.wait(read), Err(Error::Rejected(RequestError::NoSuchPartition(_)))));
+        }
+        s.wait_until(secs(25), "the log is deleted", || s.last_on_disk(removed) == Index::ZERO);
+    });
+}
+
+#[test]
+fn new_replica_replaces_retained_log_and_survives_its_expiry() {
+    with_removed_follower(|s, removed, last| {
+        s.set_members(&s.others(removed), &[removed]);
+        s.wait_for_convergence();
+        s.assert_throughout(secs(35), "the new replica retains its log", || s.last_on_disk(removed) > last);
+    });
+}
+
+#[test]
+fn retained_log_is_deleted_when_disk_is_full() {
+    with_removed_follower(|s, removed, last| {
+        assert!(s.last_on_disk(removed) >= last);
+        s.world.set_capacity(removed, Some(s.world.disk_used(removed)));
+        s.wait_until(secs(10), "the log is deleted", || s.last_on_disk(removed) == Index::ZERO);
+    });
+}

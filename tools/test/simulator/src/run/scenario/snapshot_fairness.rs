@@ -1,0 +1,91 @@
+//! A shard takes one snapshot at a time, and fetches one at a time. These tests check that no partition is starved, and
+//! that every peer is tried as a source.
+
+use super::*;
+use tidelog_net::client::writes::AppendOptions;
+use tidelog_net::reads::Target;
+
+const LAST: PartitionId = PartitionId(2);
+const ALL: [PartitionId; 3] = [P0, PartitionId(1), LAST];
+
+fn states_on_disk(profile: &mut Profile) {
+    profile.limit_follower_lag();
+    (profile.partitions, profile.state_machines, profile.machine_profile.on_disk) = (3, true, 4);
+}
+
+fn fail_snapshots(s: &Scenario, node: u64, partition: PartitionId) {
+    s.run.borrow().cluster.nodes[&node].journal.fail_snapshots(partition);
+}
+
+/// Kills node 3, and appends until the other nodes have removed entries that it is missing.
+fn make_node_3_need_snapshot(s: &Scenario, partitions: &[PartitionId]) {
+    s.kill(3);
+    let client = s.client();
+    for &partition in partitions {
+        s.leader(partition);
+        let first = s.wait(client.append(partition)).unwrap().position.index;
+        let low_water = |node| s.replica(node, partition).expect("it runs").watermarks().low_water;
+        while low_water(1).min(low_water(2)) <= first.next() {
+            s.wait(client.append_with(partition, AppendOptions::new(), &"x".repeat(2000))).unwrap();
+        }
+    }
+}
+
+/// Whether the state machine of node 3 has caught up. The high-water mark does not show this, because it also rises
+/// when the replica receives only a snapshot point (the log's new start) without the state.
+fn has_caught_up(s: &Scenario, partition: PartitionId) -> bool {
+    let applied = |node| s.status(node).partitions.iter().find(|it| it.partition == partition)?.applied;
+    applied(3) >= applied(1)
+}
+
+#[track_caller]
+fn restart_and_catch_up(s: &Scenario, partition: PartitionId) {
+    s.start(3);
+    s.wait_until(WAIT_TIMEOUT, "node 3 gets a snapshot", || has_caught_up(s, partition));
+}
+
+/// Regression test (seed 304825204): two partitions alternated forever and starved the third, because the lowest id
+/// always came first.
+#[test]
+fn failing_snapshot_fetches_do_not_starve_other_partitions() {
+    scenario_with(states_on_disk, |s| {
+        make_node_3_need_snapshot(s, &ALL);
+        for partition in &ALL[..2] {
+            [1, 2].into_iter().for_each(|node| fail_snapshots(s, node, *partition));
+        }
+        restart_and_catch_up(s, LAST);
+        assert!(!ALL[..2].iter().any(|partition| has_caught_up(s, *partition)));
+    });
+}
+
+#[test]
+fn follower_serves_snapshot_when_leader_has_none() {
+    scenario_with(states_on_disk, |s| {
+        make_node_3_need_snapshot(s, &[P0]);
+        let leader = s.leader(P0);
+        fail_snapshots(s, leader, P0);
+        restart_and_catch_up(s, P0);
+        assert_eq!(s.leader(P0), leader);
+    });
+}
+
+#[test]
+fn constant_snapshot_requests_do_not_starve_other_partitions() {
+    let configure = |profile: &mut Profile| (profile.partitions, profile.state_machines) = (3, true);
+    scenario_with(configure, |s| {
+        let snapshot = |partition| ClientRequest::snapshot(partition, Target::Node(NodeId(1)));
+        s.world.slow_disk(1, 30);
+        let loads = [P0, P0, ALL[1], ALL[1]].map(|partition| {
+            s.client().repeat(ms(1), async move |client: &Client| {
+                client.append(partition).await?;
+                client.request(snapshot(partition)).await
+            })
+        });
+        let client = s.client();
+        s.wait(client.append(LAST)).unwrap();
+        s.wait_for_progress(&loads[0], 3);
+        let before = loads[0].successes();
+        s.wait(client.request(snapshot(LAST))).unwrap();
+        assert!(loads[0].successes() <= before + 2);
+    });
+}

@@ -1,0 +1,324 @@
+//! The state machine of every simulated replica. It records the entries that it applies in a journal for the checkers.
+//! Its state is a running hash over all applied records: snapshots contain this hash, and the result of each entry is
+//! derived from it.
+//!
+//! A state machine keeps its state in memory or on disk, and runs on the shard's thread or on an apply thread. State on
+//! disk outlives the process and the WAL, so it can be behind the log or ahead of it.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog_sim::Random;
+use tidelog_types::PartitionId;
+use tidelog_types::limits::RESULT_BYTES_MAX;
+
+/// The kinds of state machines in a cluster, and the faults that they suffer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MachineProfile {
+    /// Out of four replicas, how many on average keep their state on disk, and how many run on the shard's thread.
+    pub(crate) on_disk: u64,
+    pub(crate) on_shard: u64,
+    /// The longest time that a call on an apply thread takes.
+    pub(crate) delay_max: Duration,
+    /// Whether calls occasionally fail with `RetryAfter`.
+    pub(crate) retries: bool,
+    /// The node whose on-disk states are occasionally lost at a restart or found to be corrupt.
+    pub(crate) state_loss_node: Option<u64>,
+    /// The nodes from this id on are log-only nodes, which run no state machines.
+    pub(crate) log_only_from: Option<u64>,
+}
+
+impl MachineProfile {
+    pub(crate) fn is_log_only(&self, node: u64) -> bool {
+        self.log_only_from.is_some_and(|first| node >= first)
+    }
+}
+
+/// The kind of a [`MachineStep`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum MachineStepKind {
+    Opened,
+    Installed,
+    Applied,
+}
+
+/// One applied record, or a state that was opened or installed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct MachineStep {
+    pub(crate) partition: u64,
+    pub(crate) index: u64,
+    pub(crate) generation: u64,
+    pub(crate) offset: u64,
+    pub(crate) ends_batch: bool,
+    /// The CRC32C of the payload. For an opened or installed state, this is the hash over all payloads so far.
+    pub(crate) payload_crc: u32,
+    pub(crate) kind: MachineStepKind,
+}
+
+/// Extends the hash over all payloads by one payload.
+pub(crate) fn extend_hash(hash: u32, payload_crc: u32) -> u32 {
+    crc32c::crc32c_append(hash, &payload_crc.to_le_bytes())
+}
+
+/// Writes the result of the entry that produced `hash`, which identifies that entry. Some results are empty, have the
+/// maximum length, or exceed it.
+pub(crate) fn write_result(hash: u32, out: &mut Vec<u8>) {
+    let len = match hash % 256 {
+        0..=7 => 0,
+        8 => RESULT_BYTES_MAX,
+        9 => RESULT_BYTES_MAX + 1,
+        other => other as usize / 4 + 4,
+    };
+    out.extend(hash.to_le_bytes().into_iter().cycle().take(len));
+}
+
+/// Shared by all state machines of a node. It records their steps for the checkers, and holds their simulated on-disk
+/// states across restarts.
+#[derive(Clone, Debug)]
+pub(crate) struct Journal(Arc<Mutex<JournalState>>);
+
+#[derive(Debug)]
+struct JournalState {
+    profile: MachineProfile,
+    loses_state: bool,
+    /// Decides the kind of each partition's state machine, which never changes.
+    seed: u64,
+    random: Random,
+    /// The steps since the last `take`.
+    steps: Vec<MachineStep>,
+    /// The on-disk state of each partition, as (current state, state at the last flush).
+    disk: BTreeMap<PartitionId, (MachineState, MachineState)>,
+    /// The partitions whose snapshots fail.
+    failing_snapshots: Vec<PartitionId>,
+    /// Whether state machines fail with `StopPartition` instead of opening or applying.
+    stops_partition: bool,
+    counts: BTreeMap<&'static str, u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct MachineState {
+    at: Option<Applied>,
+    hash: u32,
+}
+
+impl JournalState {
+    /// Returns true with a chance of one in `one_in`, and counts that as an occurrence of the fault `name`.
+    fn draw_fault(&mut self, name: &'static str, one_in: u64) -> bool {
+        let occurs = self.random.below(one_in) == 0;
+        *self.counts.entry(name).or_default() += u64::from(occurs);
+        occurs
+    }
+}
+
+impl Journal {
+    pub(crate) fn new(profile: MachineProfile, node: u64, seed: u64) -> Journal {
+        let (seed, (steps, disk, failing_snapshots, counts)) = (seed ^ node << 48, Default::default());
+        let (loses_state, random) = (profile.state_loss_node == Some(node), Random::new(seed));
+        Journal(Arc::new(Mutex::new(JournalState {
+            profile,
+            loses_state,
+            seed,
+            random,
+            steps,
+            disk,
+            failing_snapshots,
+            stops_partition: false,
+            counts,
+        })))
+    }
+
+    /// Takes the steps since the last call.
+    pub(crate) fn take(&self) -> Vec<MachineStep> {
+        std::mem::take(&mut self.lock().steps)
+    }
+
+    /// Returns how often each state machine fault has occurred, by its name in reports.
+    pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.lock().counts.clone()
+    }
+
+    /// Removes the states on disk.
+    #[cfg(test)]
+    pub(crate) fn wipe(&self) {
+        self.lock().disk.clear();
+    }
+
+    /// Makes every later snapshot of a partition fail.
+    #[cfg(test)]
+    pub(crate) fn fail_snapshots(&self, partition: PartitionId) {
+        self.lock().failing_snapshots.push(partition);
+    }
+
+    /// Sets whether every state machine fails with `StopPartition` instead of opening or applying.
+    #[cfg(test)]
+    pub(crate) fn set_stops_partition(&self, stops_partition: bool) {
+        self.lock().stops_partition = stops_partition;
+    }
+
+    /// Prepares for a new process. An on-disk state may lose the changes since its last flush.
+    pub(crate) fn restart(&self) {
+        let mut journal = self.lock();
+        journal.steps.clear();
+        for (partition, (visible, flushed)) in std::mem::take(&mut journal.disk) {
+            if !(journal.loses_state && journal.draw_fault("states: lost", 3)) {
+                let visible =
+                    if journal.draw_fault("states: back at their flush", 2) { flushed } else { visible };
+                journal.disk.insert(partition, (visible, flushed));
+            }
+        }
+    }
+
+    /// Creates a state machine that reports to this journal.
+    pub(crate) fn new_state_machine(&self, partition: PartitionId) -> Box<dyn StateMachine> {
+        let journal = self.lock();
+        let mut random = Random::new(journal.seed ^ partition.0);
+        let (on_disk, on_shard) =
+            (random.below(4) < journal.profile.on_disk, random.below(4) < journal.profile.on_shard);
+        Box::new(RecordingStateMachine {
+            partition,
+            on_disk,
+            on_shard,
+            state: MachineState::default(),
+            journal: self.clone(),
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, JournalState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A state machine that hashes the records that it applies, and reports each step to its node's journal.
+struct RecordingStateMachine {
+    partition: PartitionId,
+    on_disk: bool,
+    on_shard: bool,
+    state: MachineState,
+    journal: Journal,
+}
+
+impl RecordingStateMachine {
+    /// Fails with `RetryAfter` once in `one_in` calls, if the profile enables retries.
+    fn maybe_request_retry(&self, one_in: u64) -> Result<()> {
+        let mut journal = self.journal.lock();
+        if journal.profile.retries && journal.draw_fault("states: calls that say later", one_in) {
+            return Err(MachineError::RetryAfter(Duration::from_micros(journal.random.below(20_000))));
+        }
+        Ok(())
+    }
+
+    fn check_not_stopped(&self) -> Result<()> {
+        if self.journal.lock().stops_partition {
+            return Err(MachineError::StopPartition("its volume is missing".into()));
+        }
+        Ok(())
+    }
+
+    fn set_state(&mut self, state: MachineState) {
+        self.state = state;
+        if self.on_disk {
+            self.journal.lock().disk.entry(self.partition).or_default().0 = state;
+        }
+    }
+
+    fn report_state(&self, kind: MachineStepKind) {
+        let (partition, index) = (self.partition.0, self.state.at.map_or(0, |at| at.position.index.0));
+        let step = MachineStep {
+            partition,
+            index,
+            generation: 0,
+            offset: 0,
+            ends_batch: true,
+            payload_crc: self.state.hash,
+            kind,
+        };
+        self.journal.lock().steps.push(step);
+    }
+}
+
+impl StateMachine for RecordingStateMachine {
+    fn open(&mut self) -> Result<Stored> {
+        self.check_not_stopped()?;
+        self.maybe_request_retry(8)?;
+        self.state =
+            self.journal.lock().disk.get(&self.partition).map(|(visible, _)| *visible).unwrap_or_default();
+        self.report_state(MachineStepKind::Opened);
+        Ok(if self.on_disk { self.state.at.map_or(Stored::Empty, Stored::At) } else { Stored::InMemory })
+    }
+
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
+        self.check_not_stopped()?;
+        self.maybe_request_retry(200)?;
+        let (mut journal, mut state, mut result) = (self.journal.lock(), self.state, Vec::new());
+        if self.on_disk && journal.loses_state && journal.draw_fault("states: found damaged", 2_000) {
+            return Err(MachineError::Rebuild("as drawn".into()));
+        }
+        for entry in batch {
+            for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
+                let payload_crc = crc32c::crc32c(record);
+                state =
+                    MachineState { at: Some(entry.applied()), hash: extend_hash(state.hash, payload_crc) };
+                journal.steps.push(MachineStep {
+                    partition: self.partition.0,
+                    index: entry.index.0,
+                    generation: entry.generation.0,
+                    offset: offset.0,
+                    ends_batch: offset.next() == entry.offsets.end,
+                    payload_crc,
+                    kind: MachineStepKind::Applied,
+                });
+            }
+            result.clear();
+            write_result(state.hash, &mut result);
+            results.set(entry, &result);
+        }
+        drop(journal);
+        self.set_state(state);
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        assert!(self.on_disk, "a state in memory is never flushed");
+        self.journal.lock().disk.insert(self.partition, (self.state, self.state));
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+        if self.journal.lock().failing_snapshots.contains(&self.partition) {
+            return Err(std::io::Error::other("the test refuses it"));
+        }
+        // Pad the snapshot, so that its transfer takes more than one chunk.
+        let mut bytes = self.state.at.map_or(0, |at| at.end.0).to_le_bytes().to_vec();
+        bytes.extend_from_slice(&self.state.hash.to_le_bytes());
+        bytes.resize(if self.on_disk { 700_000 } else { 300_000 }, self.state.hash as u8);
+        Ok(Box::new(std::io::Cursor::new(bytes)))
+    }
+
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+        self.maybe_request_retry(8)?;
+        let (mut end, mut hash) = ([0; 8], [0; 4]);
+        snapshot.read_exact(&mut end)?;
+        snapshot.read_exact(&mut hash)?;
+        if u64::from_le_bytes(end) != at.end.0 {
+            return Err(MachineError::StopNode("the snapshot holds other records than it covers".into()));
+        }
+        self.set_state(MachineState { at: Some(at), hash: u32::from_le_bytes(hash) });
+        self.report_state(MachineStepKind::Installed);
+        Ok(())
+    }
+
+    /// Leaves half of the on-disk states in place, so that a replica that is later added to this node again finds a
+    /// stale state.
+    fn removed(self: Box<Self>) {
+        let mut journal = self.journal.lock();
+        if self.on_disk && !journal.draw_fault("states: left behind by their replica", 2) {
+            journal.disk.remove(&self.partition);
+        }
+    }
+
+    fn runs_on_shard(&self) -> bool {
+        self.on_shard
+    }
+}
